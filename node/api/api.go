@@ -85,6 +85,8 @@ type Status struct {
 	AuthFailures uint64             `json:"auth_failures"`
 	Disk         Disk               `json:"disk"`
 	Duplicates   []DuplicateCluster `json:"twins,omitempty"`
+	// Problems lists what is wrong now, as far as the gateway knows without probing. Doctor reports them, too.
+	Problems []Check `json:"problems"`
 }
 
 // Disk is the volume of a gateway's data.

@@ -57,6 +57,12 @@ func statusText(st api.Status) string {
 		}
 		row("warning", "another cluster with the same key is on the LAN: %s, %s, seen at %s", d.Cluster, age, d.Gateway)
 	}
+	for _, p := range st.Problems {
+		row("warning", "%s", p.Text)
+		if p.Hint != "" {
+			row("", "hint: %s", p.Hint)
+		}
+	}
 	return b.String()
 }
 

@@ -46,6 +46,9 @@ var buildModule = sync.OnceValues(func() (string, error) {
 })
 
 var buildGatemesh = sync.OnceValues(func() (string, error) {
+	if program := os.Getenv("GATEMESH_LAB_PROGRAM"); program != "" {
+		return program, nil
+	}
 	if os.Getenv("GATEMESH_LAB_RACE") != "" {
 		return build("gatemesh-race", "-race", ".")
 	}

@@ -34,5 +34,6 @@
 //
 // Environment: GATEMESH_LAB_RACE=1 builds gatemesh with the race detector and
 // fails a test whose gateways report a race. GATEMESH_LAB_KEEP=1 keeps the data
-// directories and logs.
+// directories and logs. GATEMESH_LAB_PROGRAM=PATH runs that program in place of
+// this build, which shows whether a new test fails on an earlier one.
 package labtest

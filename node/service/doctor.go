@@ -20,11 +20,18 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 		return nil, err
 	}
 	all := []api.Check{CheckDirectory(s.cfg.Data), s.checkDisk(), s.checkDataplane(r)}
+	all = append(all, s.standingChecks(r)...)
 	all = append(all, s.checkGateways(r)...)
 	all = append(all, s.checkReach(ctx, r)...)
 	all = append(all, s.checkClocks(r), s.checkVersions(), s.checkReplicas(r))
 	all = append(all, s.checkLAN(ctx, r)...)
 	return append(all, CheckHost(ctx, r.TUN, true, r.Mesh.Addr().Addr())...), nil
+}
+
+// standingChecks returns the checks that only read what the gateway knows already, so that Status can afford them.
+func (s *Service) standingChecks(r *Running) []api.Check {
+	all := []api.Check{}
+	return all
 }
 
 // CheckDirectory checks that other users of the host cannot read the secrets in a data directory. It may be missing.

@@ -2,6 +2,7 @@ package service
 
 import (
 	"context"
+	"slices"
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
@@ -24,6 +25,7 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 		PublicKey: cluster.KeyString(r.PublicKey), Pool: r.Cluster.Pool.String(), Version: s.cfg.Version,
 		AuthFailures: r.Engine.Stats().Forged, Disk: s.disk(), Duplicates: s.membership.Duplicates(),
 		Role: roleOf(own.Standby), Protocol: protocolText(), Format: cluster.Format, Older: []string{},
+		Problems: slices.DeleteFunc(s.standingChecks(r), func(c api.Check) bool { return c.Result == api.OK }),
 	}
 	state, reason := s.sessions.State()
 	if reason == "" && s.membership.Phase() == datadir.Restored {
