@@ -35,7 +35,7 @@ import (
 const helperVariable = "GATEMESH_TUN_HELPER"
 
 type tunOrder struct {
-	Do     string // open, close, close locked, dial, serve, advertise, overlap
+	Do     string // open, prefixes, close, close locked, dial, serve, advertise, overlap
 	ID     string // of the TUN
 	Config Config
 	Device []netip.Addr   // open: addresses of the device
@@ -105,6 +105,8 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		h.tuns[o.ID] = x
 		a.Text, err = x.Name()
 		return a, err
+	case "prefixes":
+		return a, h.tuns[o.ID].SetPrefixes(o.Config.Addresses, o.Config.Masquerade)
 	case "close":
 		x := h.tuns[o.ID]
 		if x.stock != nil {

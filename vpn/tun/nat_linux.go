@@ -6,9 +6,12 @@ import (
 	"fmt"
 	"net/netip"
 	"os/exec"
+	"slices"
 	"strings"
 	"time"
 
+	"github.com/google/nftables"
+	"github.com/google/nftables/userdata"
 	"sigs.k8s.io/knftables"
 )
 
@@ -59,8 +62,65 @@ func newNAT(name string) (*nat, error) {
 	return n, nil
 }
 
+// rules returns the rules of the table. Their comments tell them apart when they are read back.
+func (n *nat) rules(masquerade []netip.Prefix) (rules []*knftables.Rule) {
+	for _, direction := range []string{"oifname", "iifname"} {
+		rules = append(rules, &knftables.Rule{Chain: "forward", Comment: new("MSS by " + direction), Rule: knftables.Concat(
+			direction, quoted(n.name), "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu",
+		)})
+	}
+	for _, p := range masquerade {
+		family := "ip6"
+		if p.Addr().Is4() {
+			family = "ip"
+		}
+		rules = append(rules, &knftables.Rule{Chain: "postrouting", Comment: new("NAT of " + p.String()), Rule: knftables.Concat(
+			family, "saddr", p.Masked(), "oifname !=", quoted(n.name), "masquerade",
+		)})
+	}
+	return rules
+}
+
+// ensure writes the table unless it is as wanted.
+func (n *nat) ensure(c Config) (changed bool, err error) {
+	rules := n.rules(c.Masquerade)
+	if n.holds(rules) {
+		return false, nil
+	}
+	return true, n.install(rules)
+}
+
+// holds reports whether the table is in force, with these rules and no others. It asks by netlink: that takes no process.
+func (n *nat) holds(rules []*knftables.Rule) bool {
+	conn, err := nftables.New(nftables.AsLasting())
+	if err != nil {
+		return false
+	}
+	defer conn.CloseLasting() //nolint:errcheck // it has only read
+	table, err := conn.ListTableOfFamily(n.table, nftables.TableFamilyINet)
+	if err != nil || table.Flags != 0 { // dormant, or owned by another program
+		return false
+	}
+	var have []*nftables.Rule
+	for _, name := range []string{"forward", "postrouting"} {
+		chain, err := conn.ListChain(table, name)
+		if err != nil || chain.Policy == nil || *chain.Policy != nftables.ChainPolicyAccept {
+			return false
+		}
+		more, err := conn.GetRules(table, chain)
+		if err != nil {
+			return false
+		}
+		have = append(have, more...)
+	}
+	return slices.EqualFunc(have, rules, func(h *nftables.Rule, r *knftables.Rule) bool {
+		comment, _ := userdata.GetString(h.UserData, userdata.TypeComment)
+		return comment == *r.Comment
+	})
+}
+
 // install writes the table in one transaction and replaces one of the same name.
-func (n *nat) install(masquerade []netip.Prefix) error {
+func (n *nat) install(rules []*knftables.Rule) error {
 	tx := n.nft.NewTransaction()
 	n.replace(tx)
 	tx.Add(&knftables.Table{Comment: knftables.PtrTo("gatemesh: removed when the gateway stops")})
@@ -71,26 +131,14 @@ func (n *nat) install(masquerade []netip.Prefix) error {
 		Hook:     knftables.PtrTo(knftables.ForwardHook),
 		Priority: knftables.PtrTo(knftables.ManglePriority),
 	})
-	for _, direction := range []string{"oifname", "iifname"} {
-		tx.Add(&knftables.Rule{Chain: "forward", Rule: knftables.Concat(
-			direction, quoted(n.name), "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu",
-		)})
-	}
-
 	tx.Add(&knftables.Chain{
 		Name:     "postrouting",
 		Type:     knftables.PtrTo(knftables.NATType),
 		Hook:     knftables.PtrTo(knftables.PostroutingHook),
 		Priority: knftables.PtrTo(knftables.SNATPriority),
 	})
-	for _, p := range masquerade {
-		family := "ip6"
-		if p.Addr().Is4() {
-			family = "ip"
-		}
-		tx.Add(&knftables.Rule{Chain: "postrouting", Rule: knftables.Concat(
-			family, "saddr", p.Masked(), "oifname !=", quoted(n.name), "masquerade",
-		)})
+	for _, r := range rules {
+		tx.Add(r)
 	}
 	if err := n.run(tx); err != nil {
 		return fmt.Errorf("write nft table %s: %w", n.table, err)

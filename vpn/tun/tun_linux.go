@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"net"
 	"net/netip"
 	"os"
 	"strings"
@@ -30,11 +29,16 @@ type Kernel struct {
 	tun.Device
 	queues *queueSet
 
-	state     string        // Config.StateDir
-	lockWait  time.Duration // how long Close waits for the lock of the namespace
-	link      netlink.Link
+	state    string        // Config.StateDir
+	lockWait time.Duration // how long Close waits for the lock of the namespace
+	link     netlink.Link
+
+	mu        sync.Mutex     // guards the fields below
+	closed    bool           // nothing is set up any more
+	want      Config         // with the name that the interface got
+	addresses []netip.Prefix // that the interface was given
 	announced bool           // the record and the aliases were written
-	changes   []sysctlChange // to be reverted, as known when this gateway opened
+	changes   []sysctlChange // to be reverted
 	nat       *nat           // nil: there is no table
 
 	events       chan tun.Event
@@ -103,6 +107,8 @@ func (t *Kernel) open(c Config, ns *namespace, others []neighbour, inherited []s
 	if t.link, err = netlink.LinkByName(name); err != nil {
 		return fmt.Errorf("find interface %s: %w", name, err)
 	}
+	c.Name = name
+	t.want = c
 	if c.family(netip.Addr.Is6) && !ipv6Enabled(name) {
 		c.Log.Warn("IPv6 is disabled on this host: devices get IPv4 only", "interface", name)
 		c = c.withoutIPv6()
@@ -121,14 +127,9 @@ func (t *Kernel) open(c Config, ns *namespace, others []neighbour, inherited []s
 	if err := t.recordChanges(ns, others, mergeChanges(inherited, plan.undo)); err != nil {
 		return err
 	}
-	if err := applyChanges(plan.set); err != nil {
-		return err
-	}
-	if err := t.configure(c.Addresses); err != nil {
-		return err
-	}
 	t.nat = nat
-	return nat.install(c.Masquerade)
+	_, err = t.reconcile()
+	return err
 }
 
 // recordChanges records changes of the host before they are made: in a file for this gateway's next start, and in the
@@ -146,26 +147,6 @@ func (t *Kernel) recordChanges(ns *namespace, others []neighbour, changes []sysc
 		if err := setAlias(n.link, mergeChanges(n.changes, changes)); err != nil {
 			return err
 		}
-	}
-	return nil
-}
-
-// configure sets the addresses and sets the interface up. It prevents a link-local address, because nobody would
-// receive its solicitations.
-func (t *Kernel) configure(addresses []netip.Prefix) error {
-	name := t.link.Attrs().Name
-	_ = writeSysctl("net/ipv6/conf/"+name+"/addr_gen_mode", "1") // fails without IPv6 and in some containers; only costs a few packets then
-	for _, p := range addresses {
-		a := &netlink.Addr{IPNet: &net.IPNet{IP: p.Addr().AsSlice(), Mask: net.CIDRMask(p.Bits(), p.Addr().BitLen())}}
-		if p.Addr().Is6() {
-			a.Flags = unix.IFA_F_NODAD
-		}
-		if err := netlink.AddrAdd(t.link, a); err != nil {
-			return fmt.Errorf("add address %s to %s: %w", p, name, err)
-		}
-	}
-	if err := netlink.LinkSetUp(t.link); err != nil {
-		return fmt.Errorf("set %s up: %w", name, err)
 	}
 	return nil
 }
@@ -190,6 +171,9 @@ func (t *Kernel) forwardEvents() error {
 // and returns an error. What it cannot undo stays recorded, and the next Open undoes it.
 func (t *Kernel) Close() error {
 	t.closeOnce.Do(func() {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		t.closed = true
 		down := t.setDown()
 		ns, err := lockNamespace(t.lockWait)
 		if err == nil {

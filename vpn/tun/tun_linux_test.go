@@ -148,6 +148,32 @@ func TestTUNRoutes(t *testing.T) {
 	}
 }
 
+func TestTUNSetPrefixes(t *testing.T) {
+	n := newTestNet(t)
+	before := n.state()
+	lan, gw := startHelper(t, n.lan), startHelper(t, n.gw)
+	lan.must(tunOrder{Do: "serve"})
+	o, next := gatewayOrder(t, 1), gatewayOrder(t, 2)
+	o.Config.Addresses, o.Config.Masquerade, o.Device = o.Config.Addresses[:1], o.Config.Masquerade[:1], next.Device
+	next.Do, next.ID = "prefixes", o.ID
+	gw.must(o)
+	gw.must(next)
+	gw.reaches("1")
+	if state := n.state(); strings.Contains(state, "10.101.") {
+		t.Errorf("the former prefix is left:\n%s", state)
+	}
+	handles := n.in("nft", "-a", "list", "ruleset")
+	gw.must(next)
+	if n.in("nft", "-a", "list", "ruleset") != handles {
+		t.Error("the table was written again though nothing differed")
+	}
+	gw.must(tunOrder{Do: "close", ID: "1"})
+	if gw.do(next).Error == "" {
+		t.Error("SetPrefixes after Close: no error")
+	}
+	n.expectState("after Close", before)
+}
+
 func TestTUNForwardingWasOn(t *testing.T) {
 	n := newTestNet(t)
 	n.set("net.ipv4.ip_forward", "1")

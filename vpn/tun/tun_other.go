@@ -4,6 +4,7 @@ package tun
 
 import (
 	"fmt"
+	"net/netip"
 	"runtime"
 
 	"golang.zx2c4.com/wireguard/tun"
@@ -16,3 +17,6 @@ type Kernel struct{ tun.Device }
 func Open(Config) (*Kernel, error) {
 	return nil, fmt.Errorf("open TUN on %s: %w", runtime.GOOS, ErrUnsupported)
 }
+
+// SetPrefixes returns ErrUnsupported.
+func (*Kernel) SetPrefixes(_, _ []netip.Prefix) error { return ErrUnsupported }

@@ -1,0 +1,186 @@
+package tun
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"slices"
+	"time"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+)
+
+// SetPrefixes replaces Config.Addresses and Config.Masquerade, and makes the host match them. Connections of prefixes
+// that stay go on. If the host refuses, they are wanted all the same. After Close the error wraps os.ErrClosed.
+func (t *Kernel) SetPrefixes(addresses, masquerade []netip.Prefix) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	c := t.want
+	c.Addresses, c.Masquerade = slices.Clone(addresses), slices.Clone(masquerade)
+	c, err := c.withDefaults()
+	if err == nil {
+		t.want = c
+		_, err = t.reconcile()
+	}
+	if err != nil {
+		return fmt.Errorf("set prefixes of TUN: %w", err)
+	}
+	return nil
+}
+
+// reconcile makes the host match t.want and names the parts that differed. It writes nothing where nothing differs. A
+// part that fails stops no other; the error is the first. The caller holds t.mu.
+func (t *Kernel) reconcile() (changed []string, err error) {
+	if t.closed {
+		return nil, os.ErrClosed
+	}
+	for _, part := range []struct {
+		name   string
+		ensure func(Config) (changed bool, err error)
+	}{
+		{"interface", t.ensureLink},
+		{"addresses", t.ensureAddresses},
+		{"routes", t.ensureRoutes},
+		{"nft table", t.nat.ensure},
+		{"forwarding", t.ensureForwarding},
+	} {
+		did, failure := part.ensure(t.possible()) // anew for each: IPv6 comes back with the MTU
+		if did && failure == nil {
+			changed = append(changed, part.name)
+		}
+		err = cmp.Or(err, failure)
+	}
+	return changed, err
+}
+
+// possible returns t.want, without IPv6 while that is disabled: the administrator's choice, and no fault.
+func (t *Kernel) possible() Config {
+	if ipv6Enabled(t.want.Name) {
+		return t.want
+	}
+	return t.want.withoutIPv6()
+}
+
+// ensureLink keeps the interface up, with its MTU. It prevents a link-local address, because nobody would receive its
+// solicitations.
+func (t *Kernel) ensureLink(c Config) (changed bool, err error) {
+	link, err := netlink.LinkByIndex(t.link.Attrs().Index)
+	if err != nil {
+		return false, fmt.Errorf("find interface %s: %w", c.Name, err)
+	}
+	if is := link.Attrs(); is.MTU == c.MTU && is.Flags&net.FlagUp != 0 {
+		return false, nil
+	}
+	if err := netlink.LinkSetMTU(link, c.MTU); err != nil {
+		return false, fmt.Errorf("set MTU of %s: %w", c.Name, err)
+	}
+	_ = writeSysctl("net/ipv6/conf/"+c.Name+"/addr_gen_mode", "1") // fails without IPv6 and in some containers; only costs a few packets then
+	if err := netlink.LinkSetUp(link); err != nil {
+		return false, fmt.Errorf("set %s up: %w", c.Name, err)
+	}
+	return true, nil
+}
+
+// ensureAddresses adds the wanted addresses and removes those that were wanted before. Addresses of others stay.
+func (t *Kernel) ensureAddresses(c Config) (changed bool, err error) {
+	for _, p := range t.addresses {
+		if slices.Contains(t.want.Addresses, p) {
+			continue
+		}
+		err := netlink.AddrDel(t.link, &netlink.Addr{IPNet: ipNet(p)})
+		if err != nil && !errors.Is(err, unix.EADDRNOTAVAIL) {
+			return false, fmt.Errorf("remove address %s from %s: %w", p, c.Name, err)
+		}
+	}
+	t.addresses = c.Addresses
+	have, err := dumpAll(func() ([]netlink.Addr, error) { return netlink.AddrList(t.link, netlink.FAMILY_ALL) })
+	if err != nil {
+		return false, fmt.Errorf("list addresses of %s: %w", c.Name, err)
+	}
+	for _, p := range c.Addresses {
+		if slices.ContainsFunc(have, func(a netlink.Addr) bool { return isPrefix(a.IPNet, p) }) {
+			continue
+		}
+		a := &netlink.Addr{IPNet: ipNet(p)}
+		if p.Addr().Is6() {
+			a.Flags = unix.IFA_F_NODAD
+		}
+		if err := netlink.AddrAdd(t.link, a); err != nil {
+			return false, fmt.Errorf("add address %s to %s: %w", p, c.Name, err)
+		}
+		changed = true
+	}
+	return changed, nil
+}
+
+// ensureRoutes puts back the route that the kernel made for each address, in the same form, so that it goes with it.
+func (t *Kernel) ensureRoutes(c Config) (changed bool, err error) {
+	have, err := dumpAll(func() ([]netlink.Route, error) { return netlink.RouteList(t.link, netlink.FAMILY_ALL) })
+	if err != nil {
+		return false, fmt.Errorf("list routes of %s: %w", c.Name, err)
+	}
+	for _, p := range c.Addresses {
+		if p.IsSingleIP() || slices.ContainsFunc(have, func(r netlink.Route) bool { return isPrefix(r.Dst, p.Masked()) }) {
+			continue
+		}
+		r := &netlink.Route{LinkIndex: t.link.Attrs().Index, Dst: ipNet(p.Masked()), Protocol: unix.RTPROT_KERNEL}
+		if p.Addr().Is4() {
+			r.Scope, r.Src = netlink.SCOPE_LINK, p.Addr().AsSlice()
+		} else {
+			r.Priority = 256 // IP6_RT_PRIO_ADDRCONF
+		}
+		if err := netlink.RouteAdd(r); errors.Is(err, unix.EEXIST) {
+			return false, fmt.Errorf("another route to %s has replaced that of %s", p.Masked(), c.Name)
+		} else if err != nil {
+			return false, fmt.Errorf("add route %s to %s: %w", p.Masked(), c.Name, err)
+		}
+		changed = true
+	}
+	return changed, nil
+}
+
+// ensureForwarding switches forwarding on, for the host and for the interface, which has its own switch for IPv4.
+func (t *Kernel) ensureForwarding(c Config) (changed bool, err error) {
+	plan, err := planForwarding(c.family(netip.Addr.Is4), c.family(netip.Addr.Is6), c.Name)
+	if err != nil {
+		return false, err
+	}
+	if all := mergeChanges(t.changes, plan.undo); len(all) > len(t.changes) {
+		t.changes = all
+		if err := t.recordAgain(); err != nil { // a full disk must not keep devices out
+			c.Log.Warn("changes to the host not recorded: if this gateway is killed, forwarding stays on", "error", err)
+		}
+	}
+	own := "net/ipv4/conf/" + c.Name + "/forwarding"
+	if value, _ := readSysctl(own); value == "0" && c.family(netip.Addr.Is4) {
+		plan.set = append(plan.set, sysctlChange{own, "0", "1"})
+	}
+	return len(plan.set) > 0, applyChanges(plan.set)
+}
+
+// recordAgain records t.changes after Open. It waits for the lock only briefly, because devices wait too.
+func (t *Kernel) recordAgain() error {
+	ns, err := lockNamespace(250 * time.Millisecond)
+	if err != nil {
+		return err
+	}
+	defer ns.unlock()
+	gateways, err := neighbours()
+	if err != nil {
+		return err
+	}
+	return t.recordChanges(ns, gateways, t.changes)
+}
+
+func ipNet(p netip.Prefix) *net.IPNet {
+	return &net.IPNet{IP: p.Addr().AsSlice(), Mask: net.CIDRMask(p.Bits(), p.Addr().BitLen())}
+}
+
+func isPrefix(n *net.IPNet, p netip.Prefix) bool {
+	q, ok := prefixOf(n)
+	return ok && q == p
+}
