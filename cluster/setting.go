@@ -20,6 +20,9 @@ const (
 	SettingJoinHosts = "join-hosts" // prefixes, separated by commas; empty: anywhere
 )
 
+// SettingDeviceMTU is the MTU in the configuration of new devices, in bytes; empty: the device chooses.
+const SettingDeviceMTU = "device-mtu"
+
 // Settings with the prefixes of device addresses.
 const (
 	settingPool = "pool"
@@ -43,6 +46,7 @@ var AdminSettings = []AdminSetting{
 		SettingAuditLevel, AuditAll, "", "changes that the audit log records: all, security or off",
 		oneOf(AuditAll, AuditSecurity, AuditOff),
 	},
+	{SettingDeviceMTU, "", "auto", "MTU in the configuration of new devices", orNone(between(1280, 1420))},
 	{SettingJoinHosts, "", "any", "prefixes from which gateways may join", checkHosts},
 	{SettingJoins, "on", "", "whether new gateways may join: on or off", oneOf("on", "off")},
 	{SettingMaxInstances, "", "none", "maximum number of gateways that serve devices", orNone(between(1, MaxInstances))},

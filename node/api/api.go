@@ -185,4 +185,5 @@ type Enrolment struct {
 	PublicKey string `json:"public_key"` // the cluster's key
 	Endpoint  string `json:"endpoint"`   // host:port of this gateway
 	Keepalive int    `json:"keepalive"`  // seconds
+	MTU       int    `json:"mtu"`        // inside the tunnel, in bytes; 0: the device chooses
 }

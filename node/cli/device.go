@@ -45,6 +45,8 @@ func wireGuardFlags() []cli.Flag {
 	return []cli.Flag{
 		&cli.StringFlag{Name: "public-key", Usage: "`KEY` public key of a device that keeps its private key; else a key pair is made"},
 		&cli.StringFlag{Name: "allowed-ips", Usage: "`PREFIXES` destinations routed through the tunnel", Value: "0.0.0.0/0, ::/0"},
+		&cli.IntFlag{Name: "mtu", Usage: "`BYTES` MTU inside the tunnel, such as 1280 for a narrow path; else the setting device-mtu"},
+		&cli.BoolFlag{Name: "ipv4-only", Usage: "leave IPv6 out, for a device that has it switched off"},
 		&cli.BoolFlag{Name: "qr", Usage: "print the configuration as a QR code"},
 	}
 }
@@ -72,7 +74,7 @@ func deviceRekey(c *cli.Context) error {
 // printConfiguration makes a key pair unless the device keeps its own, gives the public key to f, and prints the
 // device's WireGuard configuration. The private key leaves this process on stdout only.
 func printConfiguration(c *cli.Context, f func(s api.Service, public string) (api.Enrolment, error)) error {
-	prefixes, err := parsePrefixes(c.String("allowed-ips"))
+	options, err := parseTunnelOptions(c)
 	if err != nil {
 		return err
 	}
@@ -90,10 +92,14 @@ func printConfiguration(c *cli.Context, f func(s api.Service, public string) (ap
 		if err != nil {
 			return err
 		}
-		text := wgQuick(e, private, prefixes)
+		text := wgQuick(e, private, options)
 		if c.Bool("qr") {
 			qrterminal.GenerateHalfBlock(text, qrterminal.L, c.App.Writer)
 			return nil
+		}
+		if name := e.Device.Name; len(name) > maxInterfaceName {
+			fmt.Fprintf(c.App.ErrWriter, "wg-quick refuses a file called %s.conf: at most %d characters may precede .conf\nhint: call it %s.conf\n",
+				name, maxInterfaceName, strings.TrimRight(name[:maxInterfaceName], "-_."))
 		}
 		_, err = fmt.Fprint(c.App.Writer, text)
 		return err

@@ -1,15 +1,57 @@
 package cli
 
 import (
+	"cmp"
 	"crypto/ecdh"
 	"crypto/rand"
 	"encoding/base64"
 	"fmt"
 	"net/netip"
+	"slices"
 	"strings"
+
+	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
 )
+
+// maxInterfaceName is Linux's limit, in bytes. wg-quick names the interface after the file.
+const maxInterfaceName = 15
+
+// Limits of the MTU inside the tunnel, in bytes.
+const (
+	minMTU4 = 576  // RFC 791
+	minMTU6 = 1280 // RFC 8200
+	maxMTU  = 1420 // that of the gateways
+)
+
+// tunnelOptions is what the command line adds to a device's configuration.
+type tunnelOptions struct {
+	allowed  []netip.Prefix
+	mtu      int // 0: the cluster's
+	ipv4Only bool
+}
+
+func parseTunnelOptions(c *cli.Context) (tunnelOptions, error) {
+	o := tunnelOptions{mtu: c.Int("mtu"), ipv4Only: c.Bool("ipv4-only")}
+	allowed, err := parsePrefixes(c.String("allowed-ips"))
+	if err != nil {
+		return o, err
+	}
+	o.allowed = o.usable(allowed)
+	switch {
+	case c.IsSet("allowed-ips") && len(o.allowed) < len(allowed):
+		return o, usagef("--allowed-ips has an IPv6 prefix; it cannot be used with --ipv4-only")
+	case c.IsSet("mtu") && (o.mtu > maxMTU || o.mtu < minMTU4 || o.mtu < minMTU6 && !o.ipv4Only):
+		return o, usagef("--mtu is %d; use %d to %d, or from %d with --ipv4-only", o.mtu, minMTU6, maxMTU, minMTU4)
+	}
+	return o, nil
+}
+
+// usable removes the prefixes of a family that the device lacks.
+func (o tunnelOptions) usable(all []netip.Prefix) []netip.Prefix {
+	return slices.DeleteFunc(all, func(p netip.Prefix) bool { return o.ipv4Only && p.Addr().Is6() })
+}
 
 // newDeviceKey makes a WireGuard key pair in base64.
 func newDeviceKey() (private, public string, err error) {
@@ -36,7 +78,7 @@ func parsePrefixes(s string) ([]netip.Prefix, error) {
 
 // wgQuick writes the configuration of a device as wg-quick(8) and the apps
 // read it. Without a private key the user adds it on the device.
-func wgQuick(e api.Enrolment, private string, allowed []netip.Prefix) string {
+func wgQuick(e api.Enrolment, private string, o tunnelOptions) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "# gatemesh: %s\n[Interface]\n", e.Device.Name)
 	if private == "" {
@@ -44,8 +86,12 @@ func wgQuick(e api.Enrolment, private string, allowed []netip.Prefix) string {
 	} else {
 		fmt.Fprintf(&b, "PrivateKey = %s\n", private)
 	}
-	fmt.Fprintf(&b, "Address = %s\n\n[Peer]\nPublicKey = %s\n", join(hostPrefixes(e.Device.Addresses)), e.PublicKey)
-	fmt.Fprintf(&b, "AllowedIPs = %s\nEndpoint = %s\nPersistentKeepalive = %d\n", join(allowed), e.Endpoint, e.Keepalive)
+	fmt.Fprintf(&b, "Address = %s\n", join(o.usable(hostPrefixes(e.Device.Addresses))))
+	if mtu := cmp.Or(o.mtu, e.MTU); mtu != 0 {
+		fmt.Fprintf(&b, "MTU = %d\n", mtu)
+	}
+	fmt.Fprintf(&b, "\n[Peer]\nPublicKey = %s\n", e.PublicKey)
+	fmt.Fprintf(&b, "AllowedIPs = %s\nEndpoint = %s\nPersistentKeepalive = %d\n", join(o.allowed), e.Endpoint, e.Keepalive)
 	return b.String()
 }
 

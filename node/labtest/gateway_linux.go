@@ -236,9 +236,9 @@ func (g *Gateway) Key() string {
 func (g *Gateway) Public() netip.AddrPort { return netip.AddrPortFrom(g.Addr, WireGuardPort) }
 
 // AddDevice enrols a device at the gateway and returns its configuration.
-func (g *Gateway) AddDevice(name string) Config {
+func (g *Gateway) AddDevice(name string, flags ...string) Config {
 	g.lab.tb.Helper()
-	conf, err := ParseConfig(g.CLI("device", "add", name))
+	conf, err := ParseConfig(g.CLI(append([]string{"device", "add", name}, flags...)...))
 	if err != nil {
 		g.lab.tb.Fatalf("%s: %v", g.Name, err)
 	}

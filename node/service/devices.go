@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -151,11 +152,17 @@ func (s *Service) enrolment(d cluster.Device) (api.Enrolment, error) {
 	if err != nil {
 		return api.Enrolment{}, err
 	}
+	setting, err := s.store.AdminSetting(cluster.SettingDeviceMTU)
+	if err != nil {
+		return api.Enrolment{}, err
+	}
+	mtu, _ := strconv.Atoi(setting) // 0 if empty
 	return api.Enrolment{
 		Device:    s.device(d, nil, session.Stats{}),
 		PublicKey: cluster.KeyString(r.PublicKey),
 		Endpoint:  s.membership.Self().Public,
 		Keepalive: deviceKeepalive,
+		MTU:       mtu,
 	}, nil
 }
 

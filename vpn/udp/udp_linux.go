@@ -138,7 +138,10 @@ func setOptions(fd int, network string, reuse bool) error {
 		}
 	}
 	if network == "udp4" {
-		return unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_PKTINFO, 1)
+		// Where ICMP is filtered, a datagram with DF that exceeds the path's MTU vanishes. So routers may fragment, as
+		// with Linux's WireGuard (drivers/net/wireguard/socket.c, send4). Under IPv6 only the sender can, and does.
+		return errors.Join(unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_PKTINFO, 1),
+			unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_MTU_DISCOVER, unix.IP_PMTUDISC_DONT))
 	}
 	return errors.Join(unix.SetsockoptInt(fd, unix.IPPROTO_IPV6, unix.IPV6_RECVPKTINFO, 1),
 		unix.SetsockoptInt(fd, unix.IPPROTO_IPV6, unix.IPV6_V6ONLY, 1))
