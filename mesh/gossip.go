@@ -78,6 +78,7 @@ func (m *Mesh) gossipConfig(events chan<- serf.Event) *serf.Config {
 	ml.ProbeTimeout = 250 * time.Millisecond
 	ml.SuspicionMult = 4
 	ml.TCPTimeout = 5 * time.Second
+	ml.UDPBufferSize = maxPayload
 	ml.EnableCompression = false // saves little and costs CPU for unauthenticated bytes
 	ml.DNSConfigPath = ""
 	ml.Alive = aliveFilter{m}

@@ -109,10 +109,10 @@ func (t *transport) WriteTo(b []byte, addr string) (time.Time, error) {
 	if err != nil {
 		return time.Time{}, fmt.Errorf("send packet: %w", err)
 	}
-	if _, err = t.port.udp.WriteTo(b, net.UDPAddrFromAddrPort(to)); err != nil {
-		return time.Time{}, fmt.Errorf("send packet: %w", err)
-	}
-	return time.Now(), nil
+	// Not wrapped: memberlist suspects a member only after a bare *net.OpError (failedRemote in its
+	// state.go).
+	_, err = t.port.udp.WriteTo(b, net.UDPAddrFromAddrPort(to))
+	return time.Now(), err
 }
 
 // PacketCh implements [memberlist.Transport].

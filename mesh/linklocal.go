@@ -15,6 +15,8 @@ import (
 // maxLinks limits the links to try.
 const maxLinks = 16
 
+var errNoLink = errors.New("no link for a link-local address")
+
 // onLinks returns a, or a with the zone of each link if it is link-local and has none.
 func onLinks(a netip.AddrPort) []netip.AddrPort {
 	ip := a.Addr()
@@ -65,7 +67,7 @@ func dialAny(ctx context.Context, d net.Dialer, addrs []netip.AddrPort) (net.Con
 		}()
 	}
 	var first net.Conn
-	err := errors.New("no link for a link-local address")
+	err := errNoLink
 	for i := range addrs {
 		r := <-results
 		switch {
@@ -95,7 +97,7 @@ func (c linkConn) WriteTo(b []byte, to net.Addr) (n int, err error) {
 	if !ok {
 		return c.UDPConn.WriteTo(b, to)
 	}
-	err = errors.New("no link for a link-local address")
+	err = &net.OpError{Op: "write", Net: "udp", Addr: to, Err: errNoLink}
 	sent := false
 	for _, a := range onLinks(u.AddrPort()) {
 		if n, err = c.WriteToUDPAddrPort(b, a); err == nil {

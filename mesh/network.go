@@ -32,6 +32,10 @@ var System Network = system{}
 
 type system struct{}
 
+// maxPayload is the most bytes in a TCP segment or a datagram. With headers they fit the 1,280 that
+// every IPv6 path carries: tunnels between gateways often drop larger packets without an ICMP error.
+const maxPayload = 1200
+
 func (system) ListenPacket(addr string) (net.PacketConn, error) {
 	conn, err := net.ListenPacket("udp", addr)
 	if u, ok := conn.(*net.UDPConn); ok {
@@ -41,12 +45,14 @@ func (system) ListenPacket(addr string) (net.PacketConn, error) {
 }
 
 func (system) Listen(addr string) (net.Listener, error) {
-	return net.Listen("tcp", addr)
+	c := net.ListenConfig{Control: limitSegments}
+	c.SetMultipathTCP(false) // Go's default for listeners, on which most kernels refuse TCP_MAXSEG
+	return c.Listen(context.Background(), "tcp", addr)
 }
 
 func (system) Dial(ctx context.Context, addr netip.AddrPort) (net.Conn, error) {
 	// For joins and logins. On links, heartbeats detect a dead peer much earlier.
-	d := net.Dialer{KeepAlive: 15 * time.Second}
+	d := net.Dialer{KeepAlive: 15 * time.Second, Control: limitSegments}
 	return dialAny(ctx, d, onLinks(addr))
 }
 

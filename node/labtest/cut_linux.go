@@ -19,6 +19,16 @@ func (l *Lab) CutOneWay(a, b []*Node) {
 	l.cut(between(a, b))
 }
 
+// DropFramesAbove makes the switch drop longer frames to and from nodes, in bytes with the Ethernet
+// header. Nobody is told.
+func (l *Lab) DropFramesAbove(size int, nodes []*Node) {
+	l.tb.Helper()
+	for _, n := range nodes {
+		n.Run("ip", "link", "set", internetName, "gso_max_segs", "1") // or TCP's segments would pass in one piece
+		l.sw.Run("ip", "link", "set", n.port, "mtu", fmt.Sprint(size-14))
+	}
+}
+
 // Heal ends Cut and CutOneWay.
 func (l *Lab) Heal() {
 	l.tb.Helper()
