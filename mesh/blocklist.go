@@ -165,7 +165,7 @@ type Refusal struct {
 func (m *Mesh) recordRefusal(a netip.AddrPort, id ID, err error, byUs bool) {
 	var no *RefusedError
 	if !errors.As(err, &no) || no.code == refusedDuplicate || no.code == refusedSelf || no.code == refusedLeaving ||
-		no.code == refusedLink {
+		no.code == refusedLink || !a.IsValid() {
 		return
 	}
 	m.mu.Lock()

@@ -100,6 +100,7 @@ func FuzzMembersFrames(f *testing.F) {
 	f.Add(body(encode(kindHeartbeat, heartbeat{Seq: 1, Payload: []byte("p"), Echo: 3, Held: 4})))
 	f.Add(body(encode(kindWitnessQuery, witnessQuery{make([]byte, 16)})))
 	f.Add(body(encode(kindWitnessReply, witnessReply{make([]byte, 16), true})))
+	f.Add(body(encode(kindNeighbors, neighbors{joinIDs([]ID{{1}, {2}}), joinIDs([]ID{{3}})})))
 	f.Add(body(encode(kindCall, message{"kind", []byte("p"), 9})))
 	f.Add(body(encode(kindAnswer, answer{9, outcomeError, []byte("text")})))
 	f.Add(body(encode(kindDigest, digest{Name: "config", Have: []byte("d"), Want: true, Ack: true, Ask: true})))
@@ -112,6 +113,8 @@ func FuzzMembersFrames(f *testing.F) {
 		_ = m.onWitnessReply(l, b)
 		_ = m.onHeartbeat(l, b)
 		_ = l.onAnswer(b)
+		_ = m.onNeighbors(l, b)
+		_, _ = parseRelayTo(b)
 		if q, err := parseMessage(b); err == nil && (len(q.Kind) > maxNameLen || len(q.Payload) > MaxMessage) {
 			t.Fatalf("%+v", q)
 		}

@@ -11,6 +11,8 @@ import (
 	"time"
 )
 
+var errAnotherGateway = errors.New("another gateway answers")
+
 // isConnRefused reports whether a host answered that nothing listens there.
 func isConnRefused(err error) bool {
 	// 10061 and 10054 are WSAECONNREFUSED and WSAECONNRESET. Package syscall does not map them to
@@ -50,12 +52,17 @@ func (m *Mesh) dialControl(ctx context.Context, a netip.AddrPort, timeout time.D
 	if err != nil {
 		return ID{}, err
 	}
+	return m.openLink(ctx, w, a)
+}
+
+// openLink makes a link of a connection that this gateway dialed, or closes it.
+func (m *Mesh) openLink(ctx context.Context, w *wire, a netip.AddrPort) (ID, error) {
 	id := IDOf(w.key)
 	if id == m.self.id {
 		w.close()
 		return id, nil
 	}
-	if !m.lockDial(id) {
+	if !m.lockDial(id, w) {
 		w.close()
 		return id, nil
 	}
@@ -101,12 +108,12 @@ func (m *Mesh) dialWire(ctx context.Context, a netip.AddrPort, timeout time.Dura
 
 // lockDial reserves the right to make a link to id. It returns false if another attempt is in
 // progress or a link exists that ours would not replace.
-func (m *Mesh) lockDial(id ID) bool {
+func (m *Mesh) lockDial(id ID, w *wire) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	p := m.peer(id)
-	if p == nil || p.dialLocked || m.leaving || p.link != nil && !replacesLink(m.self.id, p.link.dialer) ||
-		p.link != nil && p.link.dialer == m.self.id {
+	if p == nil || p.dialLocked || m.leaving || p.link != nil && !p.link.yieldsTo(w, m.self.id) ||
+		p.link != nil && p.link.dialer == m.self.id && p.link.isDirect() == (w.via == nil) {
 		return false
 	}
 	p.dialLocked = true
@@ -127,7 +134,7 @@ func (m *Mesh) ownHello(c class, nonce [16]byte) hello {
 	return hello{
 		Cluster: m.cfg.Cluster[:], ProtoMin: protoMin, ProtoMax: protoMax,
 		Version: m.cfg.Version, Name: m.cfg.Name, Voucher: m.cfg.Voucher,
-		Class: c, Addr: addr, Boot: m.boot, Link: nonce[:], States: m.stateNames, Gossip: gossip,
+		Class: c, Addr: addr, Boot: m.boot, Link: nonce[:], States: m.stateNames, Gossip: gossip, Relays: true,
 	}
 }
 
@@ -220,25 +227,46 @@ func (l *link) keepBulk(ctx context.Context) {
 
 // dialBulk opens a bulk connection and serves it until it ends.
 func (l *link) dialBulk(ctx context.Context) error {
-	w, err := l.mesh.dialWire(ctx, l.addr, dialTimeout)
+	w, err := l.dialFurther(ctx, classBulk)
 	if err != nil {
 		return err
 	}
 	defer w.close()
 	release := context.AfterFunc(ctx, w.close)
 	defer release()
-	if !w.key.Equal(l.key) {
-		return errors.New("another gateway answers")
+	return l.bulk(w)
+}
+
+// dialFurther opens a further connection of a link that this gateway dialed, the same way.
+func (l *link) dialFurther(ctx context.Context, c class) (w *wire, err error) {
+	if l.isDirect() {
+		w, err = l.mesh.dialWire(ctx, l.addr, dialTimeout)
+	} else {
+		w, err = l.control.via.dialThrough(ctx, l.id)
 	}
-	theirs, _, err := l.mesh.exchangeHellos(w, l.mesh.ownHello(classBulk, [16]byte(l.hello.Link)))
+	if err != nil {
+		return nil, err
+	}
+	release := context.AfterFunc(ctx, w.close)
+	defer release()
+	if err := l.attach(w, c); err != nil {
+		w.close()
+		return nil, err
+	}
+	return w, nil
+}
+
+// attach exchanges the hellos that make w a connection of l.
+func (l *link) attach(w *wire, c class) error {
+	if !w.key.Equal(l.key) {
+		return errAnotherGateway
+	}
+	theirs, _, err := l.mesh.exchangeHellos(w, l.mesh.ownHello(c, [16]byte(l.hello.Link)))
 	if err != nil {
 		return err
 	}
 	if theirs.Boot != l.hello.Boot {
 		return errors.New("another process answers")
 	}
-	if err := w.write(controlTimeout, encode(kindOpen, nil)); err != nil {
-		return err
-	}
-	return l.bulk(w)
+	return w.write(controlTimeout, encode(kindOpen, nil))
 }

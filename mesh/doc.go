@@ -16,6 +16,10 @@
 // messages, bulk carries states, so a large transfer never delays a heartbeat. Both ends prove
 // their Ed25519 keys and use the newest version of the protocol that both speak.
 //
+// Two members that cannot reach each other run these connections through a third one that is
+// linked to both, the relay. It cannot read them. They keep dialing, and a direct link replaces the
+// relayed one.
+//
 // # Failure detection
 //
 // serf finds members, but takes seconds to notice a failure. The links are faster:
@@ -24,7 +28,7 @@
 //	  ┌──────────────────────────────────────┐
 //	  ▼                                      │
 //	alive ── link closed ──► dial it ─ linked ┘
-//	  │                         ├── refused ────────────► Down, at once
+//	  │                         ├── refused, and nobody can relay ─► Down, at once
 //	  │                         └── no answer ─┐
 //	  └── no heartbeat for max(600 ms, 4 RTT) ─┴► ask witnesses ─ one hears it ─► alive
 //	                                                 └ none does, or none there ─► Down

@@ -23,7 +23,7 @@ type evidence struct {
 	silence      time.Duration // since its last heartbeat
 	rtt          time.Duration
 	linked       bool
-	gossipDead   bool          // serf gave it up
+	gossipDead   bool          // serf gave it up, and nobody can relay to it
 	asked        bool          // witnesses were asked
 	waited       time.Duration // since they were asked
 	witnesses    int           // other peers that are linked and not suspected

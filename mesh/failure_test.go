@@ -146,7 +146,7 @@ func TestAsymmetricCutDoesNotFlap(t *testing.T) {
 					t.Fatalf("b sees a %v after %v", s, time.Since(at))
 				}
 			}
-			if a.sees(b).Linked {
+			if a.sees(b).Relay != c.id() {
 				t.Error("a dead link is kept for a minute")
 			}
 			a.state.add([]byte("round by c"))

@@ -222,7 +222,7 @@ func (m *Mesh) joinGossip(l *link) {
 	m.mu.Lock()
 	n := m.gossipNodes[nodeName(l.id, l.hello.gossip())]
 	m.mu.Unlock()
-	if n.status == gossipAlive {
+	if n.status == gossipAlive || !l.isDirect() {
 		return
 	}
 	select {

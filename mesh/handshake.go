@@ -9,8 +9,10 @@ import (
 type class uint8
 
 const (
-	classControl class = 1
-	classBulk    class = 2
+	classControl  class = 1
+	classBulk     class = 2
+	classLeg      class = 3 // see leg
+	classCallBack class = 4 // a leg that the accepting side asked for
 )
 
 // hello is the first frame in each direction on a connection of a link. TLS has proven the sender's
@@ -28,6 +30,7 @@ type hello struct {
 	Link     []byte         `cbor:"10,keyasint"`           // 16 random bytes of the dialer; the same on control and bulk
 	States   []string       `cbor:"11,keyasint,omitempty"` // names
 	Gossip   uint64         `cbor:"12,keyasint,omitempty"` // number in the sender's serf name; 0 if equal to Boot
+	Relays   bool           `cbor:"16,keyasint,omitempty"` // the sender knows legs
 }
 
 // gossip returns the number in the sender's serf name.

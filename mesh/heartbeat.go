@@ -58,6 +58,7 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 			due = now.Add(heartbeatInterval)
 		}
 		wait := min(m.checkPeers(now), due.Sub(now))
+		m.checkUnlinked(ctx, now)
 		timer.Reset(max(wait, time.Millisecond))
 	}
 }
@@ -212,7 +213,7 @@ func (p *peer) isFresh(now time.Time) bool {
 func (m *Mesh) gatherEvidence(p *peer, now time.Time) evidence {
 	e := evidence{
 		silence: now.Sub(p.lastHeard), rtt: p.rtt, linked: p.link != nil,
-		gossipDead: p.gossip == gossipFailed || p.gossip == gossipLeft,
+		gossipDead: (p.gossip == gossipFailed || p.gossip == gossipLeft) && len(relaysTo(p.id, m.carriers(), now)) == 0,
 		asked:      !p.askedAt.IsZero(),
 	}
 	if e.asked {

@@ -45,7 +45,7 @@ type link struct {
 	hello   hello // of the peer
 	proto   uint  // version of the protocol on this link
 	dialer  ID
-	addr    netip.AddrPort // remote address; the peer's listener if we dialed
+	addr    netip.AddrPort // remote address; the peer's listener if we dialed; zero if relayed
 	control *wire
 	rtt     time.Duration // measured by the handshake; 0 if not measured
 
@@ -56,6 +56,11 @@ type link struct {
 	done       chan struct{}
 
 	blocked atomic.Bool // ignore what arrives, see block
+
+	legs       atomic.Int32 // open or being dialed
+	calledBack chan *leg    // unbuffered: legs for askForLeg
+	neighbors  map[ID]bool  // to which the peer can relay; guarded by Mesh.mu
+	told       []byte       // the last kindNeighbors sent; guarded by Mesh.mu
 
 	mu        sync.Mutex // guards the fields below
 	closed    bool
@@ -80,7 +85,7 @@ func newLink(m *Mesh, w *wire, theirs hello, dialer ID, addr netip.AddrPort) *li
 		mesh:  m, id: IDOf(w.key), key: w.key, hello: theirs, dialer: dialer, addr: addr, control: w,
 		out: make(chan []byte, queueLen), heartbeats: make(chan heartbeat, 1), final: make(chan []byte, 1),
 		inbox: make(chan message, inboxLen), done: make(chan struct{}),
-		calls: map[uint64]chan answer{},
+		calls: map[uint64]chan answer{}, calledBack: make(chan *leg),
 	}
 }
 
@@ -249,6 +254,10 @@ func (l *link) read(ctx context.Context, calls *errgroup.Group) error {
 			err = l.mesh.onWitnessQuery(l, body)
 		case kindWitnessReply:
 			err = l.mesh.onWitnessReply(l, body)
+		case kindNeighbors:
+			err = l.mesh.onNeighbors(l, body)
+		case kindCallBack:
+			l.onCallBack(ctx)
 		case kindSend:
 			err = l.onSend(body)
 		case kindCall:

@@ -163,7 +163,7 @@ func (m *Mesh) serveConn(ctx context.Context, s *unauthenticatedConn) {
 	}
 	switch w.proto {
 	case protoLink:
-		err = m.serveLink(ctx, s, w, release)
+		err = m.serveLink(ctx, w, s.from, s.authenticated, release)
 	case protoJoin:
 		err = m.serveJoin(ctx, s, w)
 	case protoAdopt:
@@ -178,8 +178,9 @@ func (m *Mesh) serveConn(ctx context.Context, s *unauthenticatedConn) {
 }
 
 // serveLink answers a gateway that dials a link. The link starts only after the dialer has accepted
-// our hello, too. release detaches the connection from ctx.
-func (m *Mesh) serveLink(ctx context.Context, s *unauthenticatedConn, w *wire, release func() bool) error {
+// our hello, too. from is zero for a relayed connection, authenticated lifts its limits, and release
+// detaches it from ctx.
+func (m *Mesh) serveLink(ctx context.Context, w *wire, from netip.AddrPort, authenticated func(), release func() bool) error {
 	body, err := w.readFirst(kindHello)
 	if err != nil {
 		return err
@@ -190,7 +191,7 @@ func (m *Mesh) serveLink(ctx context.Context, s *unauthenticatedConn, w *wire, r
 	}
 	if code := m.checkDialer(w, theirs); code != 0 {
 		err := m.refuse(w, theirs, code)
-		m.recordRefusal(s.from, IDOf(w.key), err, true)
+		m.recordRefusal(from, IDOf(w.key), err, true)
 		return err
 	}
 	if err := w.write(handshakeTimeout, encode(kindHello, m.ownHello(theirs.Class, [16]byte(theirs.Link)))); err != nil {
@@ -204,21 +205,25 @@ func (m *Mesh) serveLink(ctx context.Context, s *unauthenticatedConn, w *wire, r
 	case k != kindOpen:
 		return fmt.Errorf("%w: kind %d instead of open", errFrame, k)
 	}
-	if theirs.Class == classBulk {
+	if theirs.Class != classControl {
 		l := m.linkFor(w, theirs)
 		if l == nil {
 			w.refuse(refusedLink, "")
 			return nil
 		}
-		s.authenticated()
-		return l.bulk(w)
+		authenticated()
+		if theirs.Class == classBulk {
+			return l.bulk(w)
+		}
+		release() // a leg ends with its link
+		return l.acceptLeg(ctx, w, theirs.Class)
 	}
-	l := newLink(m, w, theirs, IDOf(w.key), s.from)
+	l := newLink(m, w, theirs, IDOf(w.key), from)
 	if !m.installLink(l) {
 		w.refuse(refusedDuplicate, "")
 		return nil
 	}
-	s.authenticated()
+	authenticated()
 	release() // the link ends with a goodbye instead
 	l.run(ctx)
 	return nil
@@ -240,21 +245,22 @@ func (m *Mesh) checkDialer(w *wire, theirs hello) reason {
 	switch {
 	case leaving:
 		return refusedLeaving
-	case theirs.Class == classBulk && m.linkFor(w, theirs) == nil:
-		return refusedLink
-	case theirs.Class == classControl && l != nil && l.hello.Boot == theirs.Boot && !replacesLink(id, l.dialer):
-		return refusedDuplicate
-	case theirs.Class != classBulk && theirs.Class != classControl:
+	case theirs.Class < classControl || theirs.Class > classCallBack:
 		return refusedVersion
+	case theirs.Class != classControl && m.linkFor(w, theirs) == nil:
+		return refusedLink
+	case theirs.Class == classControl && l != nil && l.hello.Boot == theirs.Boot && !l.yieldsTo(w, id):
+		return refusedDuplicate
 	}
 	return 0
 }
 
-// linkFor returns the link to which a bulk connection belongs, by the random ID that the dialer
+// linkFor returns the link to which a further connection belongs, by the random ID that the dialer
 // gave it; nil if that link is gone.
 func (m *Mesh) linkFor(w *wire, theirs hello) *link {
 	l := m.linkTo(IDOf(w.key))
-	if l == nil || l.dialer != l.id || string(l.hello.Link) != string(theirs.Link) || l.hello.Boot != theirs.Boot {
+	if l == nil || l.dialer != l.id || l.control.via != w.via ||
+		string(l.hello.Link) != string(theirs.Link) || l.hello.Boot != theirs.Boot {
 		return nil
 	}
 	return l

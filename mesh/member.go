@@ -72,6 +72,7 @@ type Member struct {
 	Addr          netip.AddrPort // where it listens, as it says
 	Status        Status
 	Linked        bool          // a link to it is up
+	Relay         ID            // the member through which the link runs; zero if it is direct, or there is none
 	Protocol      uint          // version of the protocol on the link; 0 without a link
 	Synced        bool          // all that it had when the link came up is merged
 	RTT           time.Duration // smoothed; 0 if not measured

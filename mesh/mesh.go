@@ -141,7 +141,7 @@ type Mesh struct {
 	gossipJoins chan netip.AddrPort   // addresses for serf's Join
 	merged      chan struct{}         // buffered 1: data from a peer was merged
 	eventsReady chan struct{}         // buffered 1: events are queued
-	witnessed   chan struct{}         // buffered 1: a witness answered
+	witnessed   chan struct{}         // buffered 1: a witness answered, or a link came or went here or at a peer
 	addrChanged chan struct{}         // buffered 1: restart serf with the new address
 
 	spawn func(func())  // starts a goroutine that Run waits for; set by Run

@@ -257,6 +257,11 @@ const (
 	kindAnswer       kind = 13 // control: answer to that
 	kindClosing      kind = 14 // control: this process stops
 	kindLeaving      kind = 15 // control: this gateway leaves the cluster
+	kindNeighbors    kind = 16 // control: to whom this gateway can relay
+	kindCallBack     kind = 17 // control: dial a leg for me
+
+	kindRelayTo kind = 20 // leg: pass what follows on to this member
+	kindRelayed kind = 21 // leg: what follows comes from another member
 
 	kindDigest kind = 24 // bulk: digest of a state
 	kindPart   kind = 25 // bulk, join: part of a delta

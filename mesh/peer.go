@@ -48,6 +48,12 @@ type peer struct {
 	refusedAt   time.Time // when one side refused the other
 	backoff     time.Duration
 	nextDial    time.Time // when to dial it again
+	hostRefused bool      // since its last link ended, its host refused a connection: ours, or its relay's
+
+	via          ID        // the relay of its last link; zero if that was direct
+	relayAt      time.Time // when to dial it through a relay; zero while there is none, or no need
+	relayBackoff time.Duration
+	relayDialing bool
 }
 
 // status derives the status that others see.
@@ -77,7 +83,7 @@ func (p *peer) member(now time.Time) Member {
 		Status: p.lastStatus, Linked: p.link != nil, Synced: p.synced, RTT: p.rtt, Heartbeat: p.heartbeat, Since: p.since,
 	}
 	if p.link != nil {
-		m.Protocol = p.link.proto
+		m.Protocol, m.Relay = p.link.proto, p.via
 	}
 	if !p.heartbeatAt.IsZero() {
 		m.HeartbeatAge = now.Sub(p.heartbeatAt)
@@ -147,7 +153,7 @@ func (m *Mesh) installLink(l *link) bool {
 		p.dialLocked = false
 	}
 	old := p.link
-	if old != nil && old.hello.Boot == l.hello.Boot && !replacesLink(l.dialer, old.dialer) && p.isFresh(now) {
+	if old != nil && old.hello.Boot == l.hello.Boot && !old.yieldsTo(l.control, l.dialer) && p.isFresh(now) {
 		m.mu.Unlock()
 		return false
 	}
@@ -166,12 +172,13 @@ func (m *Mesh) installLink(l *link) bool {
 	p.addAddr(l.hello.Addr, false)
 	listens := netip.AddrPortFrom(l.addr.Addr(), l.hello.Addr.Port())
 	p.addAddr(listens, false)
-	if len(m.idAt) < maxAddrs { // so that the address is not dialed again, which could replace this link
+	if l.isDirect() && len(m.idAt) < maxAddrs { // so that the address is not dialed again, which could replace this link
 		m.idAt[listens] = p.id
 	}
 	p.link, p.synced, p.left, p.down, p.redialNow = l, false, false, false, false
 	p.lastHeard, p.askedAt, p.backoff, p.nextDial = now, time.Time{}, 0, time.Time{}
-	p.rtt = l.rtt
+	rerouted := p.via != l.relayID()
+	p.rtt, p.via, p.hostRefused, p.relayAt, p.relayBackoff = l.rtt, l.relayID(), false, time.Time{}, 0
 	p.updateStatus(now)
 	if !p.up {
 		p.up = true
@@ -181,14 +188,23 @@ func (m *Mesh) installLink(l *link) bool {
 	if old != nil {
 		old.close(errReplaced)
 	}
+	if rerouted {
+		l.logRoute()
+	}
 	wake(m.dialDue)
+	wake(m.witnessed)
 	return true
 }
 
-// replacesLink reports whether a link dialed by a replaces a working one dialed by b. Both ends
-// must choose the same: the lower ID wins. Of two links by the same dialer the newer wins, because
-// it only dials again when it has lost the first.
-func replacesLink(a, b ID) bool { return a.Compare(b) <= 0 }
+// yieldsTo reports whether a link over w replaces l although l works. Both ends must choose the
+// same: a direct link wins, then the dialer with the lower ID. Of two links by the same dialer the
+// newer wins, because it only dials again when it has lost the first.
+func (l *link) yieldsTo(w *wire, dialer ID) bool {
+	if direct := w.via == nil; direct != l.isDirect() {
+		return direct
+	}
+	return dialer.Compare(l.dialer) <= 0
+}
 
 // onLinkClosed is called by a link that was closed. If its peer was up, it is dialed at once to
 // find out whether it lives.
@@ -204,6 +220,7 @@ func (m *Mesh) onLinkClosed(l *link) {
 	if p.up {
 		p.nextDial = time.Now()
 		wake(m.dialDue)
+		wake(m.witnessed)
 	}
 }
 

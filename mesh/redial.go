@@ -105,10 +105,10 @@ func (m *Mesh) dialPeers(ctx context.Context, now time.Time) time.Time {
 	return next
 }
 
-// wantsLink reports whether p should be linked and is not. A peer that went down is dialed forever.
-// The caller holds Mesh.mu.
+// wantsLink reports whether p should be linked directly and is not. A peer that went down is dialed
+// forever. The caller holds Mesh.mu.
 func (p *peer) wantsLink() bool {
-	return p.link == nil && !p.left && len(p.addrs) > 0 && (p.up || p.down || p.gossip == gossipAlive)
+	return !p.link.isDirect() && !p.left && len(p.addrs) > 0 && (p.up || p.down || p.gossip == gossipAlive)
 }
 
 // redialSchedule returns the TCP timeout and the mean pause between dials for a peer that went down
@@ -131,7 +131,7 @@ func redialSchedule(absent, rtt time.Duration) (timeout, pause time.Duration) {
 func (m *Mesh) dialPeer(ctx context.Context, p *peer) {
 	now := time.Now()
 	m.mu.Lock()
-	addrs, listens, probe, checks := slices.Clone(p.addrs), p.listenAddr, p.up, m.rechecks
+	addrs, listens, probe, checks := slices.Clone(p.addrs), p.listenAddr, p.up && p.link == nil, m.rechecks
 	timeout, pause := dialTimeout, time.Duration(0)
 	switch {
 	case probe:
@@ -155,7 +155,7 @@ func (m *Mesh) dialPeer(ctx context.Context, p *peer) {
 			m.mu.Unlock()
 		}
 		if probe && isConnRefused(r.err) && r.addr == listens {
-			m.markGone(p.id, nil, Down, "its host refuses")
+			m.onHostRefused(p)
 			break
 		}
 	}
@@ -170,7 +170,7 @@ func (m *Mesh) dialPeer(ctx context.Context, p *peer) {
 // scheduleDial sets when to dial p again, after about pause; 0 means with growing pauses. The
 // caller holds Mesh.mu.
 func (p *peer) scheduleDial(pause time.Duration) {
-	if p.link != nil || p.redialNow {
+	if p.link.isDirect() || p.redialNow {
 		return
 	}
 	if pause == 0 {
@@ -286,7 +286,7 @@ func (m *Mesh) isWorthDialing(a netip.AddrPort) bool {
 		return true
 	}
 	p := m.peers[id]
-	return id != m.self.id && (p == nil || p.link == nil)
+	return id != m.self.id && (p == nil || !p.link.isDirect())
 }
 
 // dialAddr dials a in a goroutine, unless that is useless or in progress.

@@ -93,6 +93,7 @@ type wire struct {
 	r     *bufio.Reader
 	proto string
 	key   ed25519.PublicKey // of the other side
+	via   *link             // to the relay through which it runs; nil if it is direct
 }
 
 // handshake runs the TLS handshake on raw, as a client of protos[0] or as a server of all protos.

@@ -1,6 +1,8 @@
 package node_test
 
 import (
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -26,4 +28,57 @@ func TestLabNarrowMesh(t *testing.T) {
 	took := waitOneCluster(lab, gws)
 	t.Log("one cluster after", took)
 	lab.Require(took <= 7*time.Second, "one cluster ≤ 7 s: %v", took)
+}
+
+// relayBetween reports whether two gateways list each other as alive, with this relay; "" means none.
+func relayBetween(a, b *labtest.Gateway, relay string) bool {
+	lists := func(g, other *labtest.Gateway) bool {
+		return slices.ContainsFunc(g.Gateways(), func(i labtest.GatewayInfo) bool {
+			return i.Name == other.Name && i.State == "alive" && i.Protocol != 0 && i.Relay == relay
+		})
+	}
+	return lists(a, b) && lists(b, a)
+}
+
+// Two gateways cannot reach each other from the start; then they can; then one way fails; then one is killed.
+func TestLabRelay(t *testing.T) {
+	patient(t)
+	lab := newLab(t)
+	gws := []*labtest.Gateway{lab.Gateway("gw1"), lab.Gateway("gw2"), lab.Gateway("gw3")}
+	relay, a, b := gws[0], gws[1], gws[2]
+	lab.Cut(nodesOf(gws[1:2]), nodesOf(gws[2:]))
+	joinThrough(relay, a, b)
+	formed := waitOneCluster(lab, gws)
+	for _, command := range [][]string{{"gateway", "list"}, {"status"}, {"doctor"}} {
+		out, _ := a.TryCLI(command...)
+		if t.Log("\n" + out); !strings.Contains(out, "alive via gw1") && !strings.Contains(out, "(relayed by gw1)") {
+			t.Errorf("%v does not name the relay", command)
+		}
+	}
+	c := newCrowd(lab, a, 9)
+	c.up(t, time.Second, pingEvery)
+	if _, counts := c.owners(t, gws); counts[2] == 0 {
+		t.Errorf("no device was steered through the relay: %v", counts)
+	}
+
+	begin, all := time.Now(), func(int) bool { return true }
+	lab.Heal()
+	direct := lab.Eventually(recoverLimit, "direct", func() bool { return relayBetween(a, b, "") })
+	lab.CutOneWay(nodesOf(gws[1:2]), nodesOf(gws[2:]))
+	relayed := lab.Eventually(recoverLimit, "relayed", func() bool { return relayBetween(a, b, relay.Name) })
+	lab.Observe(2 * time.Second)
+	_, _, lost := c.gaps(begin, time.Now(), all)
+	deaths := len(goneLine.FindAllString(a.Process.Log()+b.Process.Log(), -1))
+
+	killed := b.Kill()
+	lab.Observe(time.Second)
+	c.waitAnswers(time.Now())
+	gaps, _, _ := c.gaps(killed, time.Now(), all)
+	c.stop()
+	var table labtest.Table
+	table.Row("one cluster after", "direct after", "relayed again after", "given up", "pings lost", "silence after the kill")
+	table.Row(formed, direct, relayed, deaths, lost, gaps.P(1))
+	t.Log(&table)
+	lab.Require(deaths == 0 && lost == 0, "nobody given up, no ping lost: %d, %d", deaths, lost)
+	lab.Require(gaps.P(1) <= time.Second, "answers within 1 s of the kill: %v", gaps)
 }

@@ -24,7 +24,7 @@ func TestOneWayCut(t *testing.T) {
 				w.Net.CutOneWay(addrs(b.Addr), addrs(a.Addr))
 			}
 			seen := watch(t, devices, 45*time.Second, a, b, c)
-			// A new device is served at both, although they cannot pass its initiation to each other.
+			// A new device is served at both, although they cannot reach each other.
 			for j, g := range []*nodetest.Gateway{a, b} {
 				d := w.Device(20+j, fmt.Sprintf("new%d", j), c, g)
 				w.Wait("a new device is served", 11*time.Second, func() bool {

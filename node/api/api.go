@@ -135,6 +135,7 @@ type Gateway struct {
 	RoundTrip   *float64   `json:"round_trip_ms"`   // nil: it is this gateway, or not connected
 	ClockOffset *float64   `json:"clock_offset_ms"` // how far its clock is ahead of this gateway's; nil: unknown
 	Protocol    uint       `json:"protocol"`        // spoken with this gateway; 0: not connected
+	Relay       string     `json:"relay"`           // name of the gateway through which this one reaches it; "": none
 	Format      int        `json:"format"`          // newest data format that it understands
 }
 

@@ -65,7 +65,7 @@ func gatewayTable(w io.Writer, gateways []api.Gateway) error {
 	rows := make([]table.Row, 0, len(gateways))
 	for _, g := range gateways {
 		rows = append(rows, table.Row{
-			g.Name, state(g), fmt.Sprintf("%d/%d", g.Sessions, g.Capacity), g.Role, dash(g.Public), dash(g.Mesh),
+			g.Name, state(g) + via(g), fmt.Sprintf("%d/%d", g.Sessions, g.Capacity), g.Role, dash(g.Public), dash(g.Mesh),
 			g.OS + "/" + g.Arch, dash(g.Version), g.ID,
 		})
 	}
@@ -138,8 +138,16 @@ func state(g api.Gateway) string {
 	return g.State
 }
 
+// via names the relay of a gateway, as an addition to its state.
+func via(g api.Gateway) string {
+	if g.Relay == "" {
+		return ""
+	}
+	return " via " + g.Relay
+}
+
 func stateSince(g api.Gateway, now time.Time) string {
-	text := state(g)
+	text := state(g) + via(g)
 	if g.State == api.Alive && !g.Serving {
 		text += ", serves no devices"
 	}

@@ -262,6 +262,7 @@ type DeviceInfo struct {
 type GatewayInfo struct {
 	Role     string
 	Protocol uint
+	Relay    string
 	Format   int
 	Name     string
 	ID       string

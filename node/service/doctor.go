@@ -31,6 +31,7 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 // standingChecks returns the checks that only read what the gateway knows already, so that Status can afford them.
 func (s *Service) standingChecks(r *Running) []api.Check {
 	all := []api.Check{}
+	all = append(all, s.checkRelays(r)...)
 	return all
 }
 

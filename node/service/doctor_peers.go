@@ -80,6 +80,29 @@ func (s *Service) checkGateways(r *Running) (all []api.Check) {
 	return all
 }
 
+// checkRelays reports the gateways that this one reaches only through another.
+func (s *Service) checkRelays(r *Running) []api.Check {
+	name := func(id mesh.ID) string {
+		if g, err := s.store.Gateway(cluster.Node(id)); err == nil {
+			return g.Name
+		}
+		return id.String()
+	}
+	var relayed []string
+	for _, m := range r.Mesh.Members() {
+		if m.Relay != (mesh.ID{}) {
+			relayed = append(relayed, fmt.Sprintf("%s at %s (relayed by %s)", name(m.ID), m.Addr, name(m.Relay)))
+		}
+	}
+	if len(relayed) == 0 {
+		return nil
+	}
+	return []api.Check{{
+		Name: "relay", Result: api.Warn, Text: "no direct connection to " + nameFew(relayed),
+		Hint: "all works while a relay runs; open that TCP and UDP port between the two, or behind a NAT forward it and give --mesh-public",
+	}}
+}
+
 // checkReach asks the peers whether they can connect to this gateway.
 func (s *Service) checkReach(ctx context.Context, r *Running) []api.Check {
 	had := r.Engine.Stats().Malformed
@@ -89,7 +112,7 @@ func (s *Service) checkReach(ctx context.Context, r *Running) []api.Check {
 	asked := 0
 	var failed []string
 	for _, m := range r.Mesh.Members() {
-		if !m.Linked || asked == maxReachAsked {
+		if !m.Linked || m.Relay != (mesh.ID{}) || asked == maxReachAsked { // checkRelays reports the relayed
 			continue
 		}
 		answer, err := r.Mesh.Call(ctx, m.ID, kindReach, []byte(r.Mesh.Addr().String()))

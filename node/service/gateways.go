@@ -45,6 +45,9 @@ func (s *Service) ListGateways(context.Context) ([]api.Gateway, error) {
 		if a, ok := admitted[g.Node]; ok {
 			l.Admitted, l.AdmittedBy = &a.At, gatewayName(a.Sponsor, names)
 		}
+		if relay := cluster.Node(members[g.Node].Relay); !relay.IsZero() {
+			l.Relay = gatewayName(relay, names)
+		}
 		out = append(out, l)
 	}
 	return out, nil

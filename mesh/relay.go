@@ -1,0 +1,212 @@
+package mesh
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	mrand "math/rand/v2"
+	"net/netip"
+	"slices"
+	"time"
+)
+
+// How long direct dials have before a relay is used.
+const (
+	relayLostAfter = 2 * probeTimeout            // a peer that was linked directly
+	relayNewAfter  = higherIDDelay + dialTimeout // a peer that was never linked
+)
+
+// neighbors is the body of kindNeighbors, which is sent whenever it changes. Its fields are IDs, one
+// after the other.
+type neighbors struct {
+	Heard   []byte `cbor:"1,keyasint,omitempty"` // the sender can relay to these
+	Refused []byte `cbor:"2,keyasint,omitempty"` // see peer.hostRefused
+}
+
+func joinIDs(ids []ID) (b []byte) {
+	slices.SortFunc(ids, ID.Compare)
+	for _, id := range ids {
+		b = append(b, id[:]...)
+	}
+	return b
+}
+
+func splitIDs(b []byte) (map[ID]bool, error) {
+	if len(b)%len(ID{}) != 0 || len(b) > maxPeers*len(ID{}) {
+		return nil, fmt.Errorf("%w: list of members out of bounds", errFrame)
+	}
+	ids := map[ID]bool{}
+	for id := range slices.Chunk(b, len(ID{})) {
+		ids[ID(id)] = true
+	}
+	return ids, nil
+}
+
+// tellNeighbors sends kindNeighbors to the peers that have not got the newest. The caller holds m.mu.
+func (m *Mesh) tellNeighbors(now time.Time) {
+	var heard, refused []ID
+	for id, p := range m.peers {
+		if p.link.carriesLegs() && p.canTestify(now) {
+			heard = append(heard, id)
+		} else if p.hostRefused {
+			refused = append(refused, id)
+		}
+	}
+	frame := encode(kindNeighbors, neighbors{joinIDs(heard), joinIDs(refused)})
+	for _, p := range m.peers {
+		if l := p.link; l.carriesLegs() && !bytes.Equal(l.told, frame) && l.put(frame) == nil {
+			l.told = frame
+		}
+	}
+}
+
+// onNeighbors records to whom a peer can relay. Gossip does not tell of all of them: it gives up
+// members that its datagrams do not reach.
+func (m *Mesh) onNeighbors(l *link, body []byte) error {
+	var n neighbors
+	if err := decode(body, &n); err != nil {
+		return err
+	}
+	heard, err := splitIDs(n.Heard)
+	if err != nil {
+		return err
+	}
+	refused, err := splitIDs(n.Refused)
+	if err != nil {
+		return err
+	}
+	delete(heard, m.self.id)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	l.neighbors = heard
+	for id := range heard {
+		m.peer(id)
+	}
+	for id := range refused {
+		if p := m.peers[id]; p != nil && p.up && p.via == l.id { // we cannot ask that host ourselves
+			p.hostRefused = true
+		}
+	}
+	wake(m.witnessed)
+	return nil
+}
+
+// carriers returns the peers whose links carry legs. The caller holds m.mu.
+func (m *Mesh) carriers() (list []*peer) {
+	for _, p := range m.peers {
+		if p.link.carriesLegs() {
+			list = append(list, p)
+		}
+	}
+	return list
+}
+
+// relaysTo returns the carriers that can relay to id now. The caller holds Mesh.mu.
+func relaysTo(id ID, carriers []*peer, now time.Time) []*peer {
+	return slices.DeleteFunc(slices.Clone(carriers), func(p *peer) bool { return !p.canTestify(now) || !p.link.neighbors[id] })
+}
+
+// onHostRefused records that nothing listens where p did. Either its process is gone or a firewall
+// between us answers; checkUnlinked tells which.
+func (m *Mesh) onHostRefused(p *peer) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if p.link == nil {
+		p.hostRefused = true
+		wake(m.witnessed)
+	}
+}
+
+// checkUnlinked looks for a relay to each peer that has no link. A peer whose host refuses and to
+// which nobody can relay is down.
+func (m *Mesh) checkUnlinked(ctx context.Context, now time.Time) {
+	var gone []ID
+	m.mu.Lock()
+	m.tellNeighbors(now)
+	carriers := m.carriers()
+	for id, p := range m.peers {
+		if p.link != nil || p.left || m.leaving {
+			continue
+		}
+		if relays := relaysTo(id, carriers, now); len(relays) > 0 {
+			m.relayWhenDue(ctx, p, relays, now)
+			continue
+		}
+		p.relayAt, p.relayBackoff = time.Time{}, 0
+		if p.up && p.hostRefused {
+			gone = append(gone, id)
+		}
+		named := slices.ContainsFunc(carriers, func(c *peer) bool { return c.link.neighbors[id] })
+		if !named && p.key == nil && len(p.addrs) == 0 && p.gossip == gossipUnknown && !p.dialLocked {
+			delete(m.peers, id) // only a relay knew of it
+		}
+	}
+	m.mu.Unlock()
+	for _, id := range gone {
+		m.markGone(id, nil, Down, "its host refuses")
+	}
+}
+
+// relayDelay returns how long after a relay was found it is used. The lower ID goes first.
+func (p *peer) relayDelay(self ID) (d time.Duration) {
+	if p.key == nil {
+		d = relayNewAfter
+	} else if p.via == (ID{}) {
+		d = relayLostAfter
+	}
+	if self.Compare(p.id) > 0 {
+		d += 2 * heartbeatInterval
+	}
+	return d
+}
+
+// relayWhenDue dials p through the nearest of relays, and after a failure through any, with growing
+// pauses. The caller holds m.mu.
+func (m *Mesh) relayWhenDue(ctx context.Context, p *peer, relays []*peer, now time.Time) {
+	if p.relayAt.IsZero() {
+		p.relayAt = now.Add(p.relayDelay(m.self.id))
+	}
+	if p.relayDialing || now.Before(p.relayAt) {
+		return
+	}
+	via := slices.MinFunc(relays, func(a, b *peer) int { return cmp.Compare(a.rtt, b.rtt) }).link
+	if p.relayBackoff > 0 {
+		via = relays[mrand.N(len(relays))].link
+	}
+	p.relayBackoff = min(max(2*p.relayBackoff, heartbeatInterval), retryMax)
+	p.relayDialing, p.relayAt = true, now.Add(p.relayBackoff)
+	m.spawn(func() {
+		w, err := via.dialThrough(ctx, p.id)
+		if err == nil {
+			_, err = m.openLink(ctx, w, netip.AddrPort{})
+		}
+		if err != nil {
+			m.log.Debug("no link through relay", "peer", p.id, "relay", via.id, "err", err)
+		}
+		m.mu.Lock()
+		p.relayDialing = false
+		m.mu.Unlock()
+	})
+}
+
+// isDirect reports whether l, which may be nil, is a link without a relay.
+func (l *link) isDirect() bool { return l != nil && l.control.via == nil }
+
+// relayID returns the relay of l; zero if l is direct.
+func (l *link) relayID() ID {
+	if l.isDirect() {
+		return ID{}
+	}
+	return l.control.via.id
+}
+
+// logRoute logs that a new link goes another way than the last one.
+func (l *link) logRoute() {
+	if l.isDirect() {
+		l.mesh.log.Info("gateway connected directly again", "gateway", l.hello.Name, "id", l.id)
+		return
+	}
+	l.mesh.log.Warn("no direct connection to gateway; using a relay",
+		"gateway", l.hello.Name, "id", l.id, "addr", l.hello.Addr, "relay", l.control.via.hello.Name)
+}

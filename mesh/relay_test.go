@@ -1,0 +1,236 @@
+package mesh_test
+
+import (
+	"context"
+	"crypto/ed25519"
+	"errors"
+	"net"
+	"net/netip"
+	"os"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"gatemesh/mesh"
+	"gatemesh/mesh/meshtest"
+)
+
+// firewall fails the dials for which rule returns an error.
+type firewall struct {
+	mesh.Network
+	rule func(from, to netip.Addr) error
+}
+
+func (f firewall) Dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
+	if err := f.rule(f.Source(to.Addr()), to.Addr()); err != nil {
+		return nil, err
+	}
+	return f.Network.Dial(ctx, to)
+}
+
+func firewalled(rule func(from, to netip.Addr) error) func(*mesh.Config) {
+	return func(c *mesh.Config) { c.Network = firewall{c.Network, rule} }
+}
+
+func relayed(a, b, via *gateway) bool {
+	return meshed(a, b) && a.sees(b).Relay == via.id() && b.sees(a).Relay == via.id()
+}
+
+// apart returns two gateways that could never reach each other, and their relay.
+func apart(t *testing.T, n *meshtest.Network, change ...func(*mesh.Config)) (a, b, relay *gateway) {
+	t.Helper()
+	n.Cut([]netip.Addr{meshtest.Addr(2)}, []netip.Addr{meshtest.Addr(3)})
+	relay, a, b = three(t, n, change...)
+	return a, b, relay
+}
+
+func neverDown(t *testing.T, a, b *gateway) {
+	t.Helper()
+	if k := a.count(mesh.Down, b, time.Time{}) + b.count(mesh.Down, a, time.Time{}); k != 0 {
+		t.Errorf("%d times down", k)
+	}
+}
+
+// No gossip passes, and connections can be made one way only, as through a NAT.
+func TestRelayBehindNAT(t *testing.T) {
+	for name, rule := range map[string]func(from, to netip.Addr) bool{
+		"the ends":  func(_, to netip.Addr) bool { return to == meshtest.Addr(3) },
+		"the relay": func(from, _ netip.Addr) bool { return from == meshtest.Addr(3) },
+	} {
+		bubble(t, func(t *testing.T) {
+			n := meshtest.NewNetwork(1)
+			n.Loss(1)
+			nat := firewalled(func(from, to netip.Addr) error {
+				if rule(from, to) {
+					return nil
+				}
+				return syscall.EHOSTUNREACH
+			})
+			a, b, c := build(t, n, "a", 1, nat), build(t, n, "b", 2, nat), build(t, n, "c", 3, nat)
+			b.mesh.Handle("ask", func(_ context.Context, from mesh.ID, _ []byte) ([]byte, error) {
+				return append(from[:], make([]byte, mesh.MaxAnswer-len(from))...), nil
+			})
+			for _, g := range []*gateway{a, b, c} {
+				g.launch()
+				g.mesh.Connect(addrs(a, b, c))
+			}
+			t.Log(name, "behind NAT: relayed after", within(t, 3*time.Second, "relayed", func() bool { return relayed(a, b, c) }))
+			time.Sleep(time.Minute)
+			if got, err := a.mesh.Call(t.Context(), b.id(), "ask", nil); len(got) != mesh.MaxAnswer || mesh.ID(got) != a.id() {
+				t.Errorf("an answer of %d bytes: %v", len(got), err)
+			}
+			if k := a.count(mesh.Synced, b, time.Time{}); k != 1 {
+				t.Errorf("linked %d times", k)
+			}
+			neverDown(t, a, b)
+			closeAll(a, b, c)
+		})
+	}
+}
+
+func TestRelayComesAndGoes(t *testing.T) {
+	for _, how := range []string{"both ways", "one way", "the other way", "rejected"} {
+		bubble(t, func(t *testing.T) {
+			n := meshtest.NewNetwork(1)
+			var reject atomic.Bool
+			a, b, c := three(t, n, firewalled(func(from, to netip.Addr) error {
+				if reject.Load() && from != meshtest.Addr(3) && to != meshtest.Addr(3) {
+					return syscall.ECONNREFUSED
+				}
+				return nil
+			}))
+			switch how {
+			case "both ways":
+				n.Cut(hosts(a), hosts(b))
+			case "one way":
+				n.CutOneWay(hosts(a), hosts(b))
+			case "the other way":
+				n.CutOneWay(hosts(b), hosts(a))
+			case "rejected":
+				reject.Store(true)
+				n.Break(a.host, b.host)
+			}
+			there := within(t, 3*time.Second, how+": relayed", func() bool { return relayed(a, b, c) })
+			time.Sleep(20 * time.Second)
+			reject.Store(false)
+			n.Heal(hosts(a), hosts(b))
+			back := within(t, 9*time.Second, how+": direct", func() bool {
+				return meshed(a, b) && a.sees(b).Relay == mesh.ID{} && b.sees(a).Relay == mesh.ID{}
+			})
+			t.Log(how, "relayed after", there, "direct after", back)
+			neverDown(t, a, b)
+			closeAll(a, b, c)
+		})
+	}
+}
+
+// deaths are the ways in which a gateway ends, with the time in which directly linked ones notice.
+var deaths = []struct {
+	name  string
+	limit time.Duration
+	do    func(*gateway)
+}{
+	{"stopped", 20 * time.Millisecond, (*gateway).close},
+	{"killed", 100 * time.Millisecond, (*gateway).kill},
+	{"vanished", time.Second, func(g *gateway) { g.net.Vanish(g.host) }},
+}
+
+func TestDeathBehindRelay(t *testing.T) {
+	for _, death := range deaths {
+		for _, swap := range []bool{false, true} {
+			bubble(t, func(t *testing.T) {
+				a, b, c := apart(t, meshtest.NewNetwork(1))
+				if swap {
+					a, b = b, a
+				}
+				at := time.Now()
+				death.do(b)
+				took := noticed(t, mesh.Down, b, at, time.Second, a, c)
+				if t.Log(death.name, "down after", took); took > death.limit {
+					t.Errorf("that is more than %v", death.limit)
+				}
+				neverDown(t, a, c)
+				closeAll(a, c)
+			})
+		}
+	}
+}
+
+func TestDeathOfRelay(t *testing.T) {
+	for _, death := range deaths {
+		bubble(t, func(t *testing.T) {
+			n := meshtest.NewNetwork(1)
+			a, b, c := apart(t, n)
+			d := start(t, n, "g4", 4)
+			d.mesh.Connect(addrs(a, b, c))
+			time.Sleep(time.Second)
+			at := time.Now()
+			death.do(c)
+			within(t, 1500*time.Millisecond, "another relay", func() bool { return relayed(a, b, d) })
+			t.Log(death.name, "another relay after", time.Since(at))
+			neverDown(t, a, b)
+
+			death.do(d) // now the network is split
+			noticed(t, mesh.Down, b, at, 2*time.Second, a)
+			closeAll(a, b)
+		})
+	}
+}
+
+// It is enough that the relay or the far end knows of an eviction.
+func TestRelayKeepsEvictedOut(t *testing.T) {
+	for _, knows := range []string{"g1", "g2"} {
+		bubble(t, func(t *testing.T) {
+			var evicted atomic.Bool
+			a, b, c := apart(t, meshtest.NewNetwork(1), func(cfg *mesh.Config) {
+				cfg.Admit = func(peer ed25519.PublicKey, _ []byte) error {
+					if evicted.Load() && cfg.Name == knows && peer.Equal(key("g3").Public()) {
+						return mesh.ErrEvicted
+					}
+					return nil
+				}
+			})
+			evicted.Store(true)
+			at := time.Now()
+			a.mesh.Recheck()
+			c.mesh.Recheck()
+			for range 40 {
+				if time.Sleep(500 * time.Millisecond); a.sees(b).Linked || a.count(mesh.Up, b, at) > 0 {
+					t.Fatalf("linked %v after %s has evicted it", time.Since(at), knows)
+				}
+			}
+			closeAll(a, b, c)
+		})
+	}
+}
+
+func TestRelayIsBounded(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		a, b, c := three(t, meshtest.NewNetwork(1))
+		kept := func(to mesh.ID) bool {
+			conn, err := a.mesh.OpenLeg(t.Context(), c.id(), to)
+			if err != nil {
+				return false
+			}
+			_ = conn.SetReadDeadline(time.Now().Add(5 * time.Millisecond))
+			_, err = conn.Read(make([]byte, 1))
+			return errors.Is(err, os.ErrDeadlineExceeded)
+		}
+		if kept(mesh.ID{1}) {
+			t.Error("relayed to a stranger")
+		}
+		legs := 0
+		for legs <= mesh.MaxLegs && kept(b.id()) {
+			legs++
+		}
+		if legs != mesh.MaxLegs {
+			t.Errorf("%d legs are kept", legs)
+		}
+		if time.Sleep(10 * time.Second); !kept(b.id()) {
+			t.Error("silent legs keep their places")
+		}
+		neverDown(t, a, c)
+		closeAll(a, b, c)
+	})
+}

@@ -1,0 +1,50 @@
+package node_test
+
+import (
+	"crypto/ed25519"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+)
+
+// Two gateways that reach each other only through a third do all that directly linked ones do.
+func TestRelayedGateways(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 74)
+		a, b, c := three(t, w)
+		w.Net.Cut(addrs(a.Addr), addrs(b.Addr))
+		time.Sleep(4 * time.Second)
+		status, err := a.Status(t.Context())
+		if !slices.ContainsFunc(status.Problems, func(c api.Check) bool { return strings.Contains(c.Text, "(relayed by c)") }) {
+			t.Errorf("status names no relay: %v, %v", status.Problems, err)
+		}
+
+		x := newcomer{ed25519.NewKeyFromSeed(make([]byte, 32)), w.Net.Host(w.Gateway(10, "").Addr)}
+		token := mintToken(t, a, api.NewToken{})
+		time.Sleep(time.Second)
+		if err := x.join(token, b, idOf(t, b)); err != nil {
+			t.Errorf("a's token at b: %v", err)
+		}
+
+		devices := connected(t, w, 9, a)
+		if at := count(t, devices, a, b, c); at["b"] != 3 {
+			t.Errorf("a steered the devices to %v", at)
+		}
+		if _, err := c.Drain(t.Context(), api.Drain{}); err != nil { // so that a is the successor of all that b serves
+			t.Fatal(err)
+		}
+		time.Sleep(8 * time.Second)
+		b.Kill()
+		if seen := watch(t, devices, 2*time.Second, a, c); seen.gap > 300*time.Millisecond {
+			t.Errorf("a device was silent for %v", seen.gap)
+		}
+		if n := w.Logged("took over"); n == 0 || n != w.Logged(`"by handshake"=0`) {
+			t.Error("b's sessions were not copied to a")
+		}
+	})
+}
