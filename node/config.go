@@ -55,6 +55,9 @@ type Config struct {
 	Started   func(Started)          // is called once, when the cluster is known; nil: nothing
 	Ready     func()                 // is called once, when the gateway serves devices; nil: nothing
 
+	// OpenFirewall permits rules in the host's firewall that let the packets of devices be forwarded.
+	OpenFirewall bool
+
 	// Tests replace the machine with these. Zero fields mean the machine.
 	Network mesh.Network
 	LAN     discovery.LAN

@@ -9,6 +9,7 @@ import (
 	"os"
 	"runtime"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/crypto/curve25519"
@@ -31,6 +32,9 @@ type dataplane struct {
 	cluster membership.Cluster
 	kind    string       // DataplaneTUN or DataplaneUserspace
 	device  wgtun.Device // the first one
+
+	kernel   atomic.Pointer[tun.Kernel] // the current TUN device; nil: none of the kernel
+	reported tun.Host                   // what onHost saw last
 }
 
 // openDataplane opens a TUN device where that is configured and permitted, or else the user space.
@@ -64,7 +68,8 @@ func (d *dataplane) openUserspace() (wgtun.Device, error) {
 	inner := cluster.GatewayAddresses(d.cluster.Pool, d.cluster.ULA)
 	dialer := &net.Dialer{Timeout: 10 * time.Second}
 	dev, err := tun.NewUserspace(tun.UserspaceConfig{
-		MTU: tun.DefaultMTU, Addresses: inner[:], Dial: dialer.DialContext, Log: d.cfg.Log.With("component", "userspace"),
+		MTU: tun.DefaultMTU, Addresses: inner[:], Dial: dialer.DialContext, Routed: tun.HostRoutes,
+		Log: d.cfg.Log.With("component", "userspace"),
 	})
 	if err != nil {
 		return nil, fmt.Errorf("open userspace stack: %w", err)
@@ -77,15 +82,21 @@ func (d *dataplane) openTUN() (wgtun.Device, error) {
 		return nil, err
 	}
 	inner := cluster.GatewayAddresses(d.cluster.Pool, d.cluster.ULA)
-	return tun.Open(tun.Config{
+	k, err := tun.Open(tun.Config{
 		MTU: tun.DefaultMTU,
 		Addresses: []netip.Prefix{
 			netip.PrefixFrom(inner[0], d.cluster.Pool.Bits()), netip.PrefixFrom(inner[1], d.cluster.ULA.Bits()),
 		},
-		Masquerade: []netip.Prefix{d.cluster.Pool, d.cluster.ULA},
-		StateDir:   d.cfg.Data,
-		Log:        d.cfg.Log.With("component", "tun"),
+		Masquerade:   []netip.Prefix{d.cluster.Pool, d.cluster.ULA},
+		OpenFirewall: d.cfg.OpenFirewall,
+		StateDir:     d.cfg.Data,
+		Log:          d.cfg.Log.With("component", "tun"),
 	})
+	if err != nil {
+		return nil, err
+	}
+	d.kernel.Store(k)
+	return k, nil
 }
 
 // reopen opens another device of the same kind.
@@ -120,7 +131,7 @@ func (d *dataplane) run(ctx context.Context, engine *vpn.Gateway, sessions *sess
 	pause, log := reopenMin, d.cfg.Log
 	for {
 		started := time.Now()
-		err := engine.Run(ctx)
+		err := d.serve(ctx, engine, sessions, events)
 		if ctx.Err() != nil || !errors.Is(err, vpn.ErrTUN) && !errors.Is(err, vpn.ErrSocket) {
 			return err
 		}

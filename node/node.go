@@ -294,7 +294,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	follow := newReconciler(n, engine)
 	n.store.Subscribe(follow.onChange)
 	n.service.Start(service.Running{
-		Cluster: joined, PublicKey: public, Dataplane: plane.kind, TUN: plane.kind == DataplaneTUN,
+		Cluster: joined, PublicKey: public, Dataplane: plane.kind, Host: plane.host,
 		Engine: engine, Mesh: peers, Replication: replicas,
 	})
 	n.connected.Store(true)

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"net/netip"
 	"os"
 	"path/filepath"
 
@@ -19,7 +18,7 @@ import (
 )
 
 // CheckOffline checks what can be seen of a gateway that does not run: its data directory, its ports and its host.
-func CheckOffline(ctx context.Context, cfg Config) ([]api.Check, error) {
+func CheckOffline(cfg Config) ([]api.Check, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
@@ -43,7 +42,7 @@ func CheckOffline(ctx context.Context, cfg Config) ([]api.Check, error) {
 			c.Hint = known.Hint
 		}
 	}
-	return append(append(all, c), service.CheckHost(ctx, cfg.triesTUN(), false, netip.Addr{})...), nil
+	return append(append(all, c), service.CheckHost(cfg.triesTUN(), cfg.OpenFirewall)...), nil
 }
 
 // existingParent returns a directory, or the nearest one above it that exists.

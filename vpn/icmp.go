@@ -45,3 +45,17 @@ func (t *transmitter) writeUnreachables() {
 	clear(u.errors)
 	u.errors = u.errors[:0]
 }
+
+// refuses reports whether the TUN knows that the host cannot carry an IPv6 packet of a device.
+func (g *Gateway) refuses(packet []byte) bool {
+	dev, ok := g.tun().(interface{ Refuses(packet []byte) bool })
+	return ok && dev.Refuses(packet)
+}
+
+// refuse tells a device that the destination of its packet is unreachable, so that its program tries IPv4 at once. The
+// rate is the device's own: the packet was authenticated, and nobody else gets the answer.
+func (g *Gateway) refuse(p *peer, packet []byte, now time.Duration) {
+	if b := tun.Unreachable(packet, 0); b != nil {
+		g.stage(p, b, now)
+	}
+}

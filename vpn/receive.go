@@ -159,6 +159,9 @@ func (r *receiver) transport(buffer, m []byte, from conn.Endpoint, now time.Dura
 		g.count.badPacket.Add(1)
 	case g.allowed.lookup(src) != kp.peer:
 		g.count.badSource.Add(1)
+	case src.Is6() && g.refuses(packet):
+		r.finishRun(now) // the answer goes to where the device is now
+		g.refuse(kp.peer, packet, now)
 	default:
 		r.out = append(r.out, buffer[:headerSize+len(packet)])
 	}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"strconv"
 	"strings"
 
 	"github.com/urfave/cli/v2"
@@ -69,7 +70,7 @@ func checkOffline(c *cli.Context) ([]api.Check, error) {
 		return nil, err
 	}
 	value := func(name, def string) string {
-		if v := os.Getenv("GATEMESH_" + strings.ToUpper(name)); v != "" {
+		if v := os.Getenv("GATEMESH_" + strings.ToUpper(strings.ReplaceAll(name, "-", "_"))); v != "" {
 			return v
 		}
 		if v, ok := old[name]; ok {
@@ -77,8 +78,10 @@ func checkOffline(c *cli.Context) ([]api.Check, error) {
 		}
 		return def
 	}
-	checks, err := node.CheckOffline(c.Context, node.Config{
-		Data: data, Listen: value("listen", node.DefaultListen), Mesh: value("mesh", node.DefaultMesh),
+	open, _ := strconv.ParseBool(value("open-firewall", "false")) // `up` refuses anything else
+	checks, err := node.CheckOffline(node.Config{
+		OpenFirewall: open,
+		Data:         data, Listen: value("listen", node.DefaultListen), Mesh: value("mesh", node.DefaultMesh),
 		Dataplane: value("dataplane", node.DefaultDataplane), Log: slog.New(slog.DiscardHandler),
 	})
 	if err != nil {

@@ -46,6 +46,10 @@ func upCommand() *cli.Command {
 			},
 			&cli.StringFlag{Name: "pool", Usage: "`PREFIX` address pool for devices; only when a cluster is created", DefaultText: node.DefaultPool, EnvVars: env("POOL")},
 			&cli.StringFlag{Name: "dataplane", Usage: "`MODE` auto, tun or userspace", Value: node.DefaultDataplane, EnvVars: env("DATAPLANE")},
+			&cli.BoolFlag{
+				Name: "open-firewall", Usage: "keep rules in the host's firewall that let it forward packets of devices",
+				EnvVars: env("OPEN_FIREWALL"),
+			},
 			&cli.StringFlag{Name: "log", Usage: "`FORMAT` text or json", Value: "text", EnvVars: env("LOG")},
 			&cli.BoolFlag{Name: "debug", Usage: "log debug messages", EnvVars: env("DEBUG")},
 		}, loginFlags()...),
@@ -136,6 +140,9 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 	}
 	if cfg.Standby, err = strconv.ParseBool(given.value("standby", "false")); err != nil {
 		return cfg, usagef("standby is true or false, not %q", given.value("standby", "false"))
+	}
+	if cfg.OpenFirewall, err = strconv.ParseBool(given.value("open-firewall", "false")); err != nil {
+		return cfg, usagef("open-firewall is true or false, not %q", given.value("open-firewall", "false"))
 	}
 	if s := given.forThisStart("pool"); s != "" {
 		if cfg.Pool, err = netip.ParsePrefix(s); err != nil {

@@ -25,13 +25,14 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 	all = append(all, s.checkReach(ctx, r)...)
 	all = append(all, s.checkClocks(r), s.checkVersions(), s.checkReplicas(r))
 	all = append(all, s.checkLAN(ctx, r)...)
-	return append(all, CheckHost(ctx, r.TUN, true, r.Mesh.Addr().Addr())...), nil
+	return append(all, checkMTU(r.Mesh.Addr().Addr())), nil
 }
 
 // standingChecks returns the checks that only read what the gateway knows already, so that Status can afford them.
 func (s *Service) standingChecks(r *Running) []api.Check {
 	all := []api.Check{}
 	all = append(all, s.checkRelays(r)...)
+	all = append(all, hostChecks(r.Host())...)
 	return all
 }
 
@@ -93,6 +94,7 @@ func (s *Service) checkDataplane(r *Running) api.Check {
 	case s.sessions.Has(session.DataplaneDown):
 		c.Result, c.Text, c.Hint = api.Fail, "the data plane failed; no devices are served",
 			"the gateway's log says why; it retries by itself"
+	case s.sessions.Has(session.HostBroken): // the ports are open; CheckForwarding tells
 	case !s.sessions.Ready():
 		c.Result, c.Text, c.Hint = api.Warn, "the gateway is starting and serves no devices yet", "wait a moment"
 	case s.sessions.Has(session.Draining):

@@ -1,10 +1,10 @@
 package service
 
 import (
-	"context"
 	"fmt"
 	"net"
 	"net/netip"
+	"strings"
 
 	"gatemesh/node/api"
 	"gatemesh/vpn/tun"
@@ -40,35 +40,72 @@ func interfaceNames() string {
 	return nameFew(names)
 }
 
-// CheckHost checks whether the host carries and forwards the packets of devices. kernel says that they go through a TUN
-// device, running that the gateway has set it up. at is the address for other gateways; zero: not known.
-func CheckHost(ctx context.Context, kernel, running bool, at netip.Addr) (all []api.Check) {
-	all = append(all, checkMTU(at))
+// CheckHost checks whether the host of a gateway that does not run would carry the packets of devices. kernel says that
+// they would go through a TUN device, openFirewall that the gateway may add rules to the firewall.
+func CheckHost(kernel, openFirewall bool) []api.Check {
+	all := []api.Check{checkMTU(netip.Addr{})}
 	if !kernel {
-		return append(all, api.Check{
-			Name: "forwarding", Result: api.OK,
-			Text: "not needed: the userspace data plane opens connections itself",
-		})
+		return append(all, hostChecks(tun.Host{}, false)...)
 	}
-	v4, v6 := tun.ForwardingState()
+	all = append(all, api.Check{Name: "forwarding", Result: api.OK, Text: "will be switched on by the gateway"})
+	if openFirewall {
+		return append(all, api.Check{Name: "firewall", Result: api.OK, Text: "will be opened by the gateway"})
+	}
+	h := tun.Host{Interface: fmt.Sprintf(tun.DefaultName, 0)}
+	anyPool := []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("fd00::/8")}
+	h.Blocking, h.FirewallErr = tun.BlockingChains(h.Interface, anyPool)
+	return append(all, CheckFirewall(h))
+}
+
+func hostChecks(h tun.Host, kernel bool) []api.Check {
+	if !kernel {
+		return []api.Check{{Name: "forwarding", Result: api.OK, Text: "not needed: the userspace data plane opens connections itself"}}
+	}
+	return []api.Check{CheckForwarding(h), CheckFirewall(h)}
+}
+
+// CheckForwarding tells whether the host is set up for devices. A host without IPv6 is in order.
+func CheckForwarding(h tun.Host) api.Check {
 	c := api.Check{Name: "forwarding", Result: api.OK, Text: "IPv4 and IPv6 are forwarded"}
 	switch {
-	case !running:
-		c.Text = "will be switched on by the gateway"
-	case !v4 || !v6:
-		c.Result, c.Text = api.Fail, fmt.Sprintf("the kernel forwards IPv4: %v, IPv6: %v", v4, v6)
-		c.Hint = "set net.ipv4.ip_forward and net.ipv6.conf.all.forwarding to 1; something switched them off"
+	case h.Fault != nil:
+		c.Result, c.Text = api.Fail, fmt.Sprintf("the set-up of %s cannot be kept: %v", h.Interface, h.Fault)
+		c.Hint = "have the firewall or network manager leave it alone (`nft monitor` and `ip monitor` show changes); " +
+			"the gateway then serves again by itself"
+	case h.IPv6Disabled:
+		c.Text = "IPv4 is forwarded; IPv6 is disabled on this host, so devices get \"unreachable\" for it"
+	case h.NoIPv6Route:
+		c.Text = "IPv4 and IPv6 are forwarded; this host has no IPv6 route to the internet, so devices get \"unreachable\" there"
 	}
-	all = append(all, c)
-	c = api.Check{Name: "firewall", Result: api.OK, Text: "no chain drops forwarded packets"}
-	switch drops, err := tun.DropChains(ctx); {
-	case err != nil:
-		c.Text = "not looked at: " + err.Error()
-	case len(drops) > 0:
-		c.Result, c.Text = api.Warn, "forwarded packets are dropped unless a rule accepts them: "+nameFew(drops)
-		c.Hint = "accept those from and to the gateway's interface (Docker: in DOCKER-USER; ufw: `ufw route allow in on gatemesh0`)"
+	return c
+}
+
+// CheckFirewall tells whether the host's firewall lets devices through, and how to open it.
+func CheckFirewall(h tun.Host) api.Check {
+	c := api.Check{Name: "firewall", Result: api.OK, Text: "no chain of nftables blocks devices"}
+	if len(h.Blocking) == 0 {
+		if h.FirewallErr != nil {
+			c.Text = "not checked: " + h.FirewallErr.Error()
+		}
+		if h.FirewallErr != nil && h.OpenFirewall {
+			c.Result, c.Text = api.Warn, "--open-firewall failed: "+h.FirewallErr.Error()
+			c.Hint = "accept packets from " + h.Interface + " and the replies yourself, and start with --open-firewall=false"
+		}
+		return c
 	}
-	return append(all, c)
+	c.Result, c.Text = api.Warn, "the firewall lets no connection of devices past this host: chain "+nameFew(h.Blocking)
+	c.Hint = fmt.Sprintf("accept packets from %s and the replies in that chain", h.Interface)
+	if strings.Contains(c.Text, " firewalld ") {
+		c.Hint = fmt.Sprintf("run `firewall-cmd --permanent --zone=trusted --add-interface=%s && firewall-cmd --reload`", h.Interface)
+	} else if strings.Contains(c.Text, " filter FORWARD") {
+		c.Hint += fmt.Sprintf(" (Docker: in DOCKER-USER; ufw: `ufw route allow in on %s`)", h.Interface)
+	}
+	if !h.OpenFirewall {
+		c.Hint = "start with `gatemesh up --open-firewall`, or " + c.Hint
+	} else if h.FirewallErr != nil {
+		c.Text += "; --open-firewall failed: " + h.FirewallErr.Error()
+	}
+	return c
 }
 
 // checkMTU checks the interface with an address, or all if it is zero.

@@ -17,6 +17,7 @@ import (
 	"gatemesh/node/replication"
 	"gatemesh/node/session"
 	"gatemesh/vpn"
+	"gatemesh/vpn/tun"
 )
 
 // Config is what a Service needs from the start. All fields are required but Network.
@@ -46,9 +47,9 @@ type Config struct {
 // Running is what exists only once the gateway is in a cluster.
 type Running struct {
 	Cluster     membership.Cluster
-	PublicKey   cluster.Key // with which devices know the cluster
-	Dataplane   string      // the one that is used
-	TUN         bool        // whether that is a TUN device
+	PublicKey   cluster.Key             // with which devices know the cluster
+	Dataplane   string                  // the one that is used
+	Host        func() (tun.Host, bool) // false: the data plane is not the kernel's
 	Engine      *vpn.Gateway
 	Mesh        *mesh.Mesh
 	Replication *replication.Monitor

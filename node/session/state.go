@@ -10,6 +10,7 @@ const (
 	Starting      Condition = 1 << iota // it does not know yet which gateway serves which device
 	DataplaneDown                       // its TUN device or socket has failed: it takes no devices and keeps those it has
 	DataplaneLost                       // the same for so long that its devices move to other gateways
+	HostBroken                          // the host cannot be kept set up to forward: its devices move to other gateways
 	Surplus                             // there are more gateways than max-instances allows: its devices move to others
 	Draining                            // it takes no new devices and moves those it has to other gateways
 	Stopping                            // the process ends: it takes back no device
@@ -17,7 +18,7 @@ const (
 	demoted // it became a standby gateway, and moves all its devices to active ones
 	full    // see isFull
 
-	evacuating = DataplaneLost | Surplus | Draining // all devices move to other gateways
+	evacuating = DataplaneLost | HostBroken | Surplus | Draining // all devices move to other gateways
 )
 
 // State is what a gateway does for devices. It is not stored: it follows from the conditions, the role, and what other
@@ -68,6 +69,8 @@ func (m *Manager) NotReady() string {
 	switch {
 	case m.Has(DataplaneDown):
 		return "its data plane does not work"
+	case m.Has(HostBroken):
+		return "its host does not forward the packets of devices"
 	case m.Has(Surplus):
 		return "more gateways than max-instances allows, and this one was admitted last"
 	}
@@ -75,7 +78,7 @@ func (m *Manager) NotReady() string {
 }
 
 // Ready reports whether this gateway takes devices, as long as it has room and does not drain.
-func (m *Manager) Ready() bool { return !m.Has(Starting | DataplaneDown | Surplus) }
+func (m *Manager) Ready() bool { return !m.Has(Starting | DataplaneDown | HostBroken | Surplus) }
 
 // Has reports whether any of the conditions holds.
 func (m *Manager) Has(c Condition) bool { return m.conditions.has(c) }

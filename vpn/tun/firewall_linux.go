@@ -1,57 +1,219 @@
 package tun
 
 import (
-	"context"
-	"encoding/json"
+	"cmp"
 	"errors"
 	"fmt"
-	"io/fs"
-	"os"
-	"os/exec"
-	"syscall"
+	"net/netip"
+	"regexp"
+	"slices"
+
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
+	"github.com/google/nftables/xt"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
 )
 
-// DropChains lists the firewall chains of the host that drop forwarded packets by default, for example "ip filter
-// FORWARD". Docker and ufw create such chains; packets of devices need an accepting rule there. Errors wrap
-// ErrUnsupported if there is no program nft, or ErrNoPermission: it needs the same rights as a Kernel.
-func DropChains(ctx context.Context) ([]string, error) {
-	ctx, cancel := context.WithTimeout(ctx, nftTimeout)
-	defer cancel()
-	if os.Geteuid() != 0 {
-		return nil, ErrNoPermission
+// BlockingChains names the chains of the host's firewall, such as "ip filter FORWARD", that let no TCP connection of
+// one of the pools pass from the interface of that name to any network of the host. A chain that accepts some, or may,
+// is taken to be as its administrator wants it. It reads nftables, and so iptables-nft but not iptables-legacy, and
+// needs CAP_NET_ADMIN.
+func BlockingChains(name string, pools []netip.Prefix) (chains []string, err error) {
+	s, err := openRuleset()
+	if err != nil {
+		return nil, err
 	}
-	out, err := exec.CommandContext(ctx, "nft", "-j", "list", "chains").Output()
+	defer s.close()
+	tunnel, forward := portOf(name), s.forwardChains()
+	for _, pool := range pools {
+		ways, err := uplinks(pool.Addr().Is4(), name)
+		if err != nil {
+			return nil, err
+		}
+		for _, c := range forward {
+			passes := func(uplink port) bool {
+				p := probe{devices: pool, tunnel: tunnel, uplink: uplink, protocol: unix.IPPROTO_TCP}
+				there, _ := s.drops(c, p, false)
+				p.reply = true
+				back, _ := s.drops(c, p, false)
+				return !there && !back
+			}
+			if len(ways) > 0 && !slices.ContainsFunc(ways, passes) && !slices.Contains(chains, chainName(c)) {
+				chains = append(chains, chainName(c))
+			}
+		}
+	}
+	if s.err != nil {
+		return nil, s.err
+	}
+	return chains, nil
+}
+
+func portOf(name string) port {
+	if link, err := netlink.LinkByName(name); err == nil {
+		return port{name, link.Attrs().Index}
+	}
+	return port{name: name}
+}
+
+// guestBridge matches the interfaces to the host's containers and virtual machines. Their managers accept packets to
+// them in a firewall that is closed otherwise.
+var guestBridge = regexp.MustCompile(`^(docker|br-[0-9a-f]{12}$|podman|cni|virbr|lx[cd]br|incusbr)`)
+
+// uplinks returns the interfaces by which packets from the tunnel may leave the host, for IPv4 or IPv6.
+func uplinks(v4 bool, tunnel string) (ways []port, err error) {
+	names, err := linkNames()
+	if err != nil {
+		return nil, err
+	}
+	addresses, err := dumpAll(func() ([]netlink.Addr, error) { return netlink.AddrList(nil, netlink.FAMILY_ALL) })
+	if err != nil {
+		return nil, fmt.Errorf("list addresses: %w", err)
+	}
+	for _, a := range addresses {
+		p := port{names[a.LinkIndex], a.LinkIndex}
+		if (a.IP.To4() != nil) == v4 && a.IP.IsGlobalUnicast() && p.name != tunnel && p.name != "lo" &&
+			!guestBridge.MatchString(p.name) && !slices.Contains(ways, p) {
+			ways = append(ways, p)
+		}
+	}
+	return ways, nil
+}
+
+// ensureFirewall carries out Config.OpenFirewall. A firewall that stays closed is no fault of the set-up: the reason is
+// left in t.notOpened.
+func (t *Kernel) ensureFirewall(c Config) (changed bool, _ error) {
+	if c.OpenFirewall {
+		changed, t.notOpened = openFirewall(c.Name, c.Addresses)
+	}
+	return changed, nil
+}
+
+// openFirewall accepts packets from an interface, and replies to it, in each chain that would drop them: what one chain
+// accepts, the next can still drop, so a table of our own would not do.
+func openFirewall(name string, pools []netip.Prefix) (changed bool, err error) {
+	s, err := openRuleset()
+	if err != nil {
+		return false, err
+	}
+	defer s.close()
+	tunnel := portOf(name)
+	for _, c := range s.forwardChains() {
+		for _, reply := range []bool{false, true} {
+			opened, failure := s.openChain(c, probe{tunnel: tunnel, reply: reply}, pools)
+			changed, err = changed || opened && failure == nil, cmp.Or(err, failure)
+		}
+	}
+	return changed, cmp.Or(err, s.err)
+}
+
+// openChain keeps the rule for the direction of p in a base chain for as long as a pool needs it: before the rule that
+// drops the rest, and behind those that forbid something in particular. It reports whether the chain was closed. Chains
+// below are left alone, because input and prohibitions may lead there too.
+func (s *ruleset) openChain(c *nftables.Chain, p probe, pools []netip.Prefix) (opened bool, err error) {
+	rules, comment := s.rules(c.Table, c.Name), acceptComment(p.tunnel.name, p.reply)
+	end := len(rules)
+	var closed []probe
+	for _, p.devices = range pools {
+		if all, at := s.drops(c, p, true); all {
+			closed, end = append(closed, p), min(end, at)
+		}
+	}
+	forbids := func(r *nftables.Rule) bool {
+		return slices.ContainsFunc(closed, func(p probe) bool { return s.mayDrop(r, p) })
+	}
+	own := slices.IndexFunc(rules[:end], func(r *nftables.Rule) bool { return hasComment(r, comment) })
 	switch {
-	case errors.Is(err, exec.ErrNotFound):
-		return nil, fmt.Errorf("%w: no program nft in PATH", ErrUnsupported)
-	case errors.Is(err, fs.ErrPermission), errors.Is(err, syscall.EPERM):
-		return nil, ErrNoPermission
-	case err != nil:
-		return nil, fmt.Errorf("nft list chains: %w", err)
+	case s.err != nil:
+		return false, s.err
+	case len(closed) == 0:
+		return false, s.remove(c, comment)
+	case own >= 0 && !slices.ContainsFunc(rules[own:end], forbids):
+		return false, nil
+	case end < len(rules):
+		return own < 0, s.accept(c, p.tunnel.name, p.reply, rules[end].Handle)
 	}
-	return dropChains(out)
+	return own < 0, s.accept(c, p.tunnel.name, p.reply, 0)
 }
 
-// dropChains parses the output of nft -j list chains.
-func dropChains(out []byte) (drops []string, err error) {
-	var list struct {
-		Nftables []struct {
-			Chain *struct{ Family, Table, Name, Hook, Policy string }
-		}
+// closeFirewall removes the rules of openFirewall.
+func closeFirewall(name string) error {
+	s, err := openRuleset()
+	if err != nil {
+		return err
 	}
-	if err := json.Unmarshal(out, &list); err != nil {
-		return nil, fmt.Errorf("read chains of nft: %w", err)
+	defer s.close()
+	for _, c := range s.forwardChains() {
+		err = cmp.Or(err, s.remove(c, acceptComment(name, false)), s.remove(c, acceptComment(name, true)))
 	}
-	for _, e := range list.Nftables {
-		if c := e.Chain; c != nil && c.Hook == "forward" && c.Policy == "drop" {
-			drops = append(drops, c.Family+" "+c.Table+" "+c.Name)
-		}
-	}
-	return drops, nil
+	return cmp.Or(err, s.err)
 }
 
-// ForwardingState reports whether the kernel forwards IPv4 and IPv6.
-func ForwardingState() (v4, v6 bool) {
-	on := func(key string) bool { v, err := readSysctl(key); return err == nil && v != "0" }
-	return on("net/ipv4/ip_forward"), on("net/ipv6/conf/all/forwarding")
+func acceptComment(name string, reply bool) string {
+	if reply {
+		return "gatemesh: replies to " + name
+	}
+	return "gatemesh: from " + name
+}
+
+// accept puts the rule for one direction before the rule with a handle; 0: at the end.
+func (s *ruleset) accept(c *nftables.Chain, name string, reply bool, before uint64) error {
+	comment := acceptComment(name, reply)
+	if err := s.remove(c, comment); err != nil { // one in the wrong place
+		return err
+	}
+	key, state := expr.MetaKeyIIFNAME, []expr.Any(nil)
+	if reply {
+		key, state = expr.MetaKeyOIFNAME, isReply(c)
+	}
+	r := &nftables.Rule{Table: c.Table, Chain: c, Position: before, UserData: commentData(comment), Exprs: slices.Concat(
+		[]expr.Any{&expr.Meta{Key: key, Register: 1}, &expr.Cmp{Register: 1, Data: append([]byte(name), 0)}},
+		state,
+		[]expr.Any{&expr.Counter{}, &expr.Verdict{Kind: expr.VerdictAccept}},
+	)}
+	if before == 0 {
+		s.conn.AddRule(r)
+	} else {
+		s.conn.InsertRule(r)
+	}
+	return s.commit(c)
+}
+
+// isReply returns the match for established and related packets. A chain of iptables-nft gets it in the form of
+// iptables, which refuses the whole table, to Docker and ufw too, once it holds a `ct state` of nftables.
+func isReply(c *nftables.Chain) []expr.Any {
+	const states = expr.CtStateBitESTABLISHED | expr.CtStateBitRELATED
+	if c.Name == "FORWARD" && c.Table.Family != nftables.TableFamilyINet {
+		var info xt.ConntrackMtinfo3
+		info.MatchFlags, info.StateMask = uint16(xt.ConntrackState), uint16(states)
+		return []expr.Any{&expr.Match{Name: "conntrack", Rev: 3, Info: &info}}
+	}
+	return []expr.Any{
+		&expr.Ct{Key: expr.CtKeySTATE, Register: 1},
+		&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: 4, Mask: native32(states), Xor: native32(0)},
+		&expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: native32(0)},
+	}
+}
+
+// remove deletes the rules of a chain that have a comment.
+func (s *ruleset) remove(c *nftables.Chain, comment string) error {
+	for _, r := range s.rules(c.Table, c.Name) {
+		if !hasComment(r, comment) {
+			continue
+		}
+		if err := cmp.Or(s.conn.DelRule(r), s.commit(c)); err != nil && !errors.Is(err, unix.ENOENT) {
+			return err
+		}
+	}
+	return nil
+}
+
+// commit sends the pending change of a chain.
+func (s *ruleset) commit(c *nftables.Chain) error {
+	delete(s.chains, objectName{c.Table.Family, c.Table.Name, c.Name})
+	if err := s.conn.Flush(); err != nil {
+		return fmt.Errorf("change chain %s: %w", chainName(c), err)
+	}
+	return nil
 }

@@ -2,10 +2,7 @@
 
 package tun
 
-import "context"
+import "net/netip"
 
-// DropChains is known on Linux only.
-func DropChains(context.Context) ([]string, error) { return nil, ErrUnsupported }
-
-// ForwardingState is known on Linux only.
-func ForwardingState() (v4, v6 bool) { return true, true }
+// BlockingChains returns ErrUnsupported.
+func BlockingChains(string, []netip.Prefix) ([]string, error) { return nil, ErrUnsupported }

@@ -35,13 +35,14 @@ import (
 const helperVariable = "GATEMESH_TUN_HELPER"
 
 type tunOrder struct {
-	Do     string // open, prefixes, close, close locked, dial, serve, advertise, overlap
+	Do     string // open, prefixes, close, close locked, dial, serve, advertise, blocking, overlap
 	ID     string // of the TUN
 	Config Config
 	Device []netip.Addr   // open: addresses of the device
 	Stock  bool           // open: the device is a stock one behind a Gateway, else it is at the TUN itself
 	To     netip.AddrPort // dial
-	Prefix netip.Prefix   // overlap
+	Limit  time.Duration  // dial: only connect, and give up after this; 0: no
+	Prefix netip.Prefix   // blocking, overlap
 }
 
 type tunAnswer struct {
@@ -131,6 +132,10 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		return a, err
 	case "dial":
 		x := h.tuns[o.ID]
+		if o.Limit > 0 {
+			_, err := x.device.dialWithin(o.To, o.Limit)
+			return a, err
+		}
 		c, err := x.dial(o.To)
 		if err != nil {
 			return a, err
@@ -152,6 +157,9 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		return a, nil
 	case "advertise":
 		return a, advertiseRouter("l0")
+	case "blocking":
+		chains, err := BlockingChains("gatemesh0", []netip.Prefix{o.Prefix})
+		return tunAnswer{Text: strings.Join(chains, ", ")}, err
 	case "overlap":
 		a.Routes, err = OverlappingRoutes(o.Prefix)
 		return a, err

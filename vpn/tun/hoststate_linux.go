@@ -88,6 +88,7 @@ type hostRecord struct {
 	Namespace string         `json:"namespace"`
 	Interface string         `json:"interface"`
 	Changes   []sysctlChange `json:"changes"`
+	Firewall  bool           `json:"firewall,omitempty"` // it may hold rules of openFirewall
 }
 
 // write replaces the record in dir. It does not sync: like the settings, the record is void after a crash of the
@@ -182,6 +183,11 @@ func undoLeftovers(dir string, ns *namespace, others []neighbour, log *slog.Logg
 		}
 		if err := nat.remove(); err != nil {
 			return nil, err
+		}
+		if r.Firewall {
+			if err := closeFirewall(r.Interface); err != nil {
+				log.Warn("firewall rules of a killed gateway may be left", "error", err)
+			}
 		}
 	}
 	if len(others) > 0 {

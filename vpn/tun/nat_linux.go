@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/google/nftables"
-	"github.com/google/nftables/userdata"
+	"github.com/vishvananda/netlink"
 	"sigs.k8s.io/knftables"
 )
 
@@ -87,36 +87,49 @@ func (n *nat) ensure(c Config) (changed bool, err error) {
 	if n.holds(rules) {
 		return false, nil
 	}
-	return true, n.install(rules)
+	if err := n.install(rules); err != nil {
+		return false, err
+	}
+	// NAT is decided at a flow's first packet, so one that began without the table would stay unanswered while it tries.
+	for _, family := range []netlink.InetFamily{netlink.FAMILY_V4, netlink.FAMILY_V6} {
+		if _, err := netlink.ConntrackDeleteFilters(netlink.ConntrackTable, family, untranslated(c.Masquerade)); err != nil {
+			c.Log.Debug("flows without NAT not removed", "error", err)
+		}
+	}
+	return true, nil
 }
 
-// holds reports whether the table is in force, with these rules and no others. It asks by netlink: that takes no process.
+// untranslated selects the flows that lead out of these prefixes without NAT.
+type untranslated []netip.Prefix
+
+// MatchConntrackFlow implements netlink.CustomConntrackFilter.
+func (u untranslated) MatchConntrackFlow(f *netlink.ConntrackFlow) bool {
+	src, _ := netip.AddrFromSlice(f.Forward.SrcIP)
+	dst, _ := netip.AddrFromSlice(f.Forward.DstIP)
+	return withinAny(src.Unmap(), u) && !withinAny(dst.Unmap(), u) &&
+		f.Reverse.DstIP.Equal(f.Forward.SrcIP) && f.Reverse.SrcIP.Equal(f.Forward.DstIP)
+}
+
+// holds reports whether the table is in force, with these rules and no others.
 func (n *nat) holds(rules []*knftables.Rule) bool {
-	conn, err := nftables.New(nftables.AsLasting())
+	s, err := openRuleset()
 	if err != nil {
 		return false
 	}
-	defer conn.CloseLasting() //nolint:errcheck // it has only read
-	table, err := conn.ListTableOfFamily(n.table, nftables.TableFamilyINet)
+	defer s.close()
+	table, err := s.conn.ListTableOfFamily(n.table, nftables.TableFamilyINet)
 	if err != nil || table.Flags != 0 { // dormant, or owned by another program
 		return false
 	}
 	var have []*nftables.Rule
 	for _, name := range []string{"forward", "postrouting"} {
-		chain, err := conn.ListChain(table, name)
+		chain, err := s.conn.ListChain(table, name)
 		if err != nil || chain.Policy == nil || *chain.Policy != nftables.ChainPolicyAccept {
 			return false
 		}
-		more, err := conn.GetRules(table, chain)
-		if err != nil {
-			return false
-		}
-		have = append(have, more...)
+		have = append(have, s.rules(table, name)...)
 	}
-	return slices.EqualFunc(have, rules, func(h *nftables.Rule, r *knftables.Rule) bool {
-		comment, _ := userdata.GetString(h.UserData, userdata.TypeComment)
-		return comment == *r.Comment
-	})
+	return slices.EqualFunc(have, rules, func(h *nftables.Rule, r *knftables.Rule) bool { return hasComment(h, *r.Comment) })
 }
 
 // install writes the table in one transaction and replaces one of the same name.

@@ -25,6 +25,7 @@ func (t *Kernel) SetPrefixes(addresses, masquerade []netip.Prefix) error {
 	if err == nil {
 		t.want = c
 		_, err = t.reconcile()
+		t.wake() // Watch tries again after a failure
 	}
 	if err != nil {
 		return fmt.Errorf("set prefixes of TUN: %w", err)
@@ -47,6 +48,7 @@ func (t *Kernel) reconcile() (changed []string, err error) {
 		{"routes", t.ensureRoutes},
 		{"nft table", t.nat.ensure},
 		{"forwarding", t.ensureForwarding},
+		{"firewall rules", t.ensureFirewall},
 	} {
 		did, failure := part.ensure(t.possible()) // anew for each: IPv6 comes back with the MTU
 		if did && failure == nil {
@@ -74,6 +76,11 @@ func (t *Kernel) ensureLink(c Config) (changed bool, err error) {
 	}
 	if is := link.Attrs(); is.MTU == c.MTU && is.Flags&net.FlagUp != 0 {
 		return false, nil
+	}
+	if link.Attrs().MTU < 1280 { // the kernel has dropped IPv6, and would start it anew with a link-local address
+		if err := t.setDown(); err != nil {
+			return false, err
+		}
 	}
 	if err := netlink.LinkSetMTU(link, c.MTU); err != nil {
 		return false, fmt.Errorf("set MTU of %s: %w", c.Name, err)

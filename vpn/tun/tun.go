@@ -49,12 +49,29 @@ type Config struct {
 	// the LAN needs a route back.
 	Masquerade []netip.Prefix
 
+	// OpenFirewall permits rules in the host's own firewall, where it would drop packets from the interface or the
+	// replies to them. Close removes them.
+	OpenFirewall bool
+
 	// StateDir is an existing directory for tun.json, the record of changes to the host. Empty: there is no record, and
 	// the changes of a killed gateway stay until the next boot.
 	StateDir string
 
 	// Log receives warnings. nil: none.
 	Log *slog.Logger
+}
+
+// Host is how far the host of a Kernel carries the packets of devices.
+type Host struct {
+	Interface string
+	Fault     error // why the set-up cannot be kept; nil: it is in place
+
+	IPv6Disabled bool
+	NoIPv6Route  bool // to the internet
+
+	OpenFirewall bool     // as configured
+	Blocking     []string // see [BlockingChains]; read only
+	FirewallErr  error    // why the firewall could not be read or opened
 }
 
 // withDefaults returns c with defaults, checked.

@@ -8,8 +8,10 @@ import (
 	"os"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
+	"github.com/gaissmai/bart"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
@@ -40,10 +42,16 @@ type Kernel struct {
 	announced bool           // the record and the aliases were written
 	changes   []sysctlChange // to be reverted
 	nat       *nat           // nil: there is no table
+	notOpened error          // why Config.OpenFirewall failed
+
+	host    atomic.Pointer[Host]
+	routes6 atomic.Pointer[bart.Lite] // see routes6
+	sockets []*os.File                // of subscribe
+	changed chan struct{}             // the host may have changed
 
 	events       chan tun.Event
 	stopWatching chan struct{}  // closed to end followLink; nil: it does not run
-	g            errgroup.Group // forwardEvents, followLink
+	g            errgroup.Group // forwardEvents, followLink, listen
 
 	closeOnce sync.Once
 	closeErr  error
@@ -91,6 +99,7 @@ func open(c Config) (_ *Kernel, err error) {
 		return nil, fmt.Errorf("create interface %s: %w", c.Name, err)
 	}
 	t := &Kernel{Device: device, queues: queues, state: c.StateDir, lockWait: lockTimeout, events: make(chan tun.Event, 8)}
+	t.changed = make(chan struct{}, 1)
 	t.g.Go(t.forwardEvents)
 	if err := t.open(c, ns, others, inherited); err != nil {
 		return nil, errors.Join(err, t.undo())
@@ -128,8 +137,11 @@ func (t *Kernel) open(c Config, ns *namespace, others []neighbour, inherited []s
 		return err
 	}
 	t.nat = nat
-	_, err = t.reconcile()
-	return err
+	if _, err := t.reconcile(); err != nil {
+		return err
+	}
+	t.survey(nil)
+	return t.subscribe()
 }
 
 // recordChanges records changes of the host before they are made: in a file for this gateway's next start, and in the
@@ -138,7 +150,7 @@ func (t *Kernel) recordChanges(ns *namespace, others []neighbour, changes []sysc
 	for _, n := range others {
 		changes = mergeChanges(changes, n.changes)
 	}
-	r := hostRecord{Boot: ns.boot, Namespace: ns.id, Interface: t.link.Attrs().Name, Changes: changes}
+	r := hostRecord{Boot: ns.boot, Namespace: ns.id, Interface: t.link.Attrs().Name, Changes: changes, Firewall: t.want.OpenFirewall}
 	if err := r.write(t.state); err != nil {
 		return err
 	}
@@ -200,6 +212,9 @@ func (t *Kernel) undo() error {
 	var errs []error
 	if t.nat != nil {
 		errs = append(errs, t.nat.remove())
+		if t.want.OpenFirewall {
+			errs = append(errs, closeFirewall(t.want.Name))
+		}
 	}
 	gateways, err := neighbours()
 	errs = append(errs, err, t.closeDevice())
@@ -227,6 +242,9 @@ func (t *Kernel) closeDevice() error {
 	err := errors.Join(t.queues.close(), t.Device.Close())
 	if t.stopWatching != nil {
 		close(t.stopWatching)
+	}
+	for _, s := range t.sockets {
+		err = errors.Join(err, s.Close())
 	}
 	_ = t.g.Wait() // no error is returned
 	close(t.events)

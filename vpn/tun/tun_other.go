@@ -3,6 +3,7 @@
 package tun
 
 import (
+	"context"
 	"fmt"
 	"net/netip"
 	"runtime"
@@ -20,3 +21,9 @@ func Open(Config) (*Kernel, error) {
 
 // SetPrefixes returns ErrUnsupported.
 func (*Kernel) SetPrefixes(_, _ []netip.Prefix) error { return ErrUnsupported }
+
+// Watch returns at once.
+func (*Kernel) Watch(context.Context, func(Host)) {}
+
+// Host returns the zero Host.
+func (*Kernel) Host() Host { return Host{} }

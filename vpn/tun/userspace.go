@@ -43,6 +43,9 @@ type UserspaceConfig struct {
 	// a net.Dialer.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 
+	// Routed reports whether Dial has a route to an IPv6 address, as [HostRoutes] does. It must not block. nil: to all.
+	Routed func(netip.Addr) bool
+
 	// Log receives failed connections, at level Debug. nil: none.
 	Log *slog.Logger
 }
@@ -61,6 +64,7 @@ type Userspace struct {
 	mtu    int
 	own    []netip.Addr
 	dial   func(ctx context.Context, network, address string) (net.Conn, error)
+	routed func(netip.Addr) bool
 	log    *slog.Logger
 	limits userspaceLimits
 
@@ -112,6 +116,7 @@ func NewUserspace(c UserspaceConfig) (*Userspace, error) {
 		mtu:      c.MTU,
 		own:      slices.Clone(c.Addresses),
 		dial:     c.Dial,
+		routed:   c.Routed,
 		log:      c.Log,
 		limits:   defaultUserspaceLimits,
 		link:     channel.New(userspaceQueue, uint32(c.MTU), ""),
@@ -233,6 +238,27 @@ func (u *Userspace) protocol(packet []byte) (tcpip.NetworkProtocolNumber, bool) 
 		return header.IPv6ProtocolNumber, !echo || slices.Contains(u.own, netip.AddrFrom16(ip.DestinationAddress().As16()))
 	}
 	return 0, false
+}
+
+// Refuses reports whether a valid IPv6 packet is a SYN or ICMPv6 to an address without a route. The stack refuses UDP.
+func (u *Userspace) Refuses(packet []byte) bool {
+	ip, segment := header.IPv6(packet), header.TCP(packet[header.IPv6MinimumSize:])
+	syn := ip.TransportProtocol() == header.TCPProtocolNumber && len(segment) >= header.TCPMinimumSize &&
+		segment.Flags().Contains(header.TCPFlagSyn)
+	if u.routed == nil || !syn && ip.TransportProtocol() != header.ICMPv6ProtocolNumber {
+		return false
+	}
+	dst := fromStack(ip.DestinationAddress())
+	return forwardable(dst, u.own) && !u.routed(dst)
+}
+
+// HostRoutes reports whether this host has a route and a source address for a destination. It sends nothing.
+func HostRoutes(dst netip.Addr) bool {
+	c, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(netip.AddrPortFrom(dst, 9)))
+	if err == nil {
+		c.Close()
+	}
+	return err == nil
 }
 
 // Close ends all connections and Read, and waits for them. It may be called more than once.

@@ -151,7 +151,11 @@ func (d *testDevice) stop() {
 }
 
 func (d *testDevice) dial(to netip.AddrPort) (*gonet.TCPConn, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
+	return d.dialWithin(to, 20*time.Second)
+}
+
+func (d *testDevice) dialWithin(to netip.AddrPort, limit time.Duration) (*gonet.TCPConn, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
 	protocol, _ := networkOf(to.Addr())
 	return gonet.DialContextTCP(ctx, d.stack, tcpip.FullAddress{NIC: 1, Addr: tcpip.AddrFromSlice(to.Addr().AsSlice()), Port: to.Port()}, protocol)

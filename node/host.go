@@ -1,0 +1,54 @@
+package node
+
+import (
+	"context"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/node/api"
+	"gatemesh/node/service"
+	"gatemesh/node/session"
+	"gatemesh/vpn"
+	"gatemesh/vpn/tun"
+)
+
+// serve runs the engine on the current device, and meanwhile keeps the host set up for it.
+func (d *dataplane) serve(ctx context.Context, engine *vpn.Gateway, sessions *session.Manager, events *service.Events) error {
+	watch, stop := context.WithCancel(ctx)
+	defer stop()
+	var g errgroup.Group
+	g.Go(func() error { defer stop(); return engine.Run(ctx) })
+	if k := d.kernel.Load(); k != nil {
+		k.Watch(watch, func(h tun.Host) { d.onHost(h, sessions, events) })
+	}
+	return g.Wait()
+}
+
+// onHost hands the devices over while the host is not set up, and logs when a problem begins or ends.
+func (d *dataplane) onHost(h tun.Host, sessions *session.Manager, events *service.Events) {
+	log, was := d.cfg.Log, d.reported
+	d.reported = h
+	switch changed := sessions.Set(session.HostBroken, h.Fault != nil); {
+	case changed && h.Fault != nil:
+		events.Publish(api.Event{Kind: api.EventUnready, GatewayID: d.self.String(), Text: h.Fault.Error()})
+		log.Error("cannot keep the host set up; devices move to other gateways", "err", h.Fault, "hint", service.CheckForwarding(h).Hint)
+	case changed:
+		events.Publish(api.Event{Kind: api.EventReady, GatewayID: d.self.String()})
+		log.Info("host is set up again; serving devices")
+	}
+	switch c := service.CheckFirewall(h); {
+	case (len(h.Blocking) > 0) == (len(was.Blocking) > 0):
+	case len(h.Blocking) > 0:
+		log.Warn("firewall blocks devices", "problem", c.Text, "hint", c.Hint)
+	default:
+		log.Info("firewall no longer blocks devices")
+	}
+}
+
+// host returns the state of the host; false if the data plane does not depend on it.
+func (d *dataplane) host() (tun.Host, bool) {
+	if k := d.kernel.Load(); k != nil {
+		return k.Host(), true
+	}
+	return tun.Host{}, false
+}

@@ -1,0 +1,212 @@
+package tun
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/gaissmai/bart"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+)
+
+const (
+	settleTime   = 30 * time.Millisecond  // from a change of the host to the look at it: changes come in bursts
+	restLimit    = 400 * time.Millisecond // between looks that take long, at a host that changes all the time
+	retryPause   = 150 * time.Millisecond // after a failure
+	faultPause   = 2 * time.Second        // between attempts during a fault
+	failureLimit = 3                      // failures in a row that are a fault
+	fightLimit   = 6                      // times in a row that one part is put back, which are a fault
+	fightGap     = 1500 * time.Millisecond
+)
+
+// subscribe has the kernel signal t.changed when interfaces, addresses, routes, forwarding or nftables change. The
+// messages are not decoded, so one that is lost to an overflow does no harm.
+func (t *Kernel) subscribe() error {
+	for protocol, groups := range map[int][]int{
+		unix.NETLINK_NETFILTER: {unix.NFNLGRP_NFTABLES},
+		unix.NETLINK_ROUTE: {
+			unix.RTNLGRP_LINK, unix.RTNLGRP_IPV4_IFADDR, unix.RTNLGRP_IPV4_ROUTE, unix.RTNLGRP_IPV4_NETCONF,
+			unix.RTNLGRP_IPV6_IFINFO, unix.RTNLGRP_IPV6_IFADDR, unix.RTNLGRP_IPV6_ROUTE, unix.RTNLGRP_IPV6_NETCONF,
+		},
+	} {
+		fd, err := unix.Socket(unix.AF_NETLINK, unix.SOCK_RAW|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, protocol)
+		if err != nil {
+			return fmt.Errorf("watch host: %w", err)
+		}
+		socket, address := os.NewFile(uintptr(fd), "netlink"), new(unix.SockaddrNetlink)
+		t.sockets = append(t.sockets, socket)
+		for _, g := range groups {
+			address.Groups |= 1 << (g - 1)
+		}
+		if err := unix.Bind(fd, address); err != nil {
+			return fmt.Errorf("watch host: %w", err)
+		}
+		t.g.Go(func() error { t.listen(socket); return nil })
+	}
+	return nil
+}
+
+func (t *Kernel) listen(socket *os.File) {
+	var start [unix.NLMSG_HDRLEN]byte
+	for {
+		if _, err := socket.Read(start[:]); errors.Is(err, os.ErrClosed) {
+			return
+		} else if err != nil { // an overflow
+			time.Sleep(settleTime)
+		}
+		t.wake()
+	}
+}
+
+func (t *Kernel) wake() {
+	select {
+	case t.changed <- struct{}{}:
+	default:
+	}
+}
+
+// Watch puts back what other programs take away of the set-up, until ctx ends. It sleeps until the kernel tells of a
+// change, and calls report after each look at the host. It must run in the network namespace of Open, once at a time.
+func (t *Kernel) Watch(ctx context.Context, report func(Host)) {
+	var r repairs
+	for {
+		pause, ok := t.look(&r)
+		if !ok {
+			return
+		}
+		report(t.Host())
+		if r.failures > 0 || r.fault != nil {
+			t.wake()
+		}
+		next := time.Now().Add(pause)
+		select {
+		case <-ctx.Done():
+			return
+		case <-t.changed:
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(max(settleTime, time.Until(next))):
+		}
+	}
+}
+
+// look repairs the set-up and returns the least pause before the next look; false after Close.
+func (t *Kernel) look(r *repairs) (pause time.Duration, ok bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.closed {
+		return 0, false
+	}
+	begin := time.Now()
+	changed, err := t.reconcile()
+	if err == nil && t.Host().IPv6Disabled && ipv6Enabled(t.want.Name) {
+		changed = nil // added, not put back
+	}
+	pause, news := r.add(begin, changed, err)
+	if news {
+		t.want.Log.Warn("another program changed the host's set-up; restored", "parts", strings.Join(changed, ", "))
+	}
+	t.survey(r.fault)
+	if len(changed) == 0 {
+		pause = max(pause, min(5*time.Since(begin), restLimit))
+	}
+	return pause, true
+}
+
+// repairs decides when putting the set-up back has failed: the host refuses, or another program undoes it each time.
+type repairs struct {
+	fault    error
+	failures int // in a row
+	parts    map[string]repair
+}
+
+type repair struct {
+	last, logged time.Time
+	streak       int // times, each within fightGap of the one before or during a fault
+}
+
+// add takes the result of reconcile. It returns the pause before the next, and whether to log: once a minute for a part.
+func (r *repairs) add(now time.Time, changed []string, err error) (pause time.Duration, news bool) {
+	if r.parts == nil {
+		r.parts = make(map[string]repair)
+	}
+	var fight error
+	for _, name := range changed {
+		p := r.parts[name]
+		if now.Sub(p.last) > fightGap && r.fault == nil {
+			p.streak = 0
+		}
+		if p.streak++; p.streak >= fightLimit {
+			fight = fmt.Errorf("another program keeps changing the %s", name)
+		}
+		if now.Sub(p.logged) >= time.Minute {
+			p.logged, news = now, true
+		}
+		p.last = now
+		r.parts[name] = p
+	}
+	if r.failures++; err == nil {
+		r.failures = 0
+	} else if r.failures < failureLimit && cmp.Or(r.fault, fight) == nil {
+		return retryPause, news
+	}
+	if r.fault = cmp.Or(fight, err); r.fault != nil {
+		return faultPause, news
+	}
+	return 0, news
+}
+
+// Host returns the state of the host when Open or Watch last looked. It does not block.
+func (t *Kernel) Host() Host { return *t.host.Load() }
+
+// survey finds out what Host and Refuses tell.
+func (t *Kernel) survey(fault error) {
+	c := t.possible()
+	h := Host{Interface: c.Name, Fault: fault, IPv6Disabled: !ipv6Enabled(c.Name), OpenFirewall: c.OpenFirewall}
+	h.Blocking, h.FirewallErr = BlockingChains(c.Name, c.Addresses)
+	h.FirewallErr = cmp.Or(h.FirewallErr, t.notOpened)
+	routes := routes6()
+	h.NoIPv6Route = routes != nil
+	t.routes6.Store(routes)
+	t.host.Store(&h)
+}
+
+// internet6 is the global unicast space (RFC 4291 section 2.4).
+var internet6 = netip.MustParsePrefix("2000::/3")
+
+// routes6 returns the IPv6 destinations to which any routing table leads; nil if that is all the internet, or not known.
+func routes6() *bart.Lite {
+	routes, err := dumpAll(func() ([]netlink.Route, error) {
+		return netlink.RouteListFiltered(netlink.FAMILY_V6, &netlink.Route{Table: unix.RT_TABLE_UNSPEC}, netlink.RT_FILTER_TABLE)
+	})
+	if err != nil {
+		return nil
+	}
+	routed := new(bart.Lite)
+	for _, r := range routes {
+		if r.Type != unix.RTN_UNICAST && r.Type != unix.RTN_LOCAL {
+			continue
+		}
+		dst, ok := prefixOf(r.Dst)
+		if !ok || dst.Bits() <= internet6.Bits() && dst.Overlaps(internet6) {
+			return nil
+		}
+		routed.Insert(dst)
+	}
+	return routed
+}
+
+// Refuses reports whether the host cannot carry a valid IPv6 packet. With IPv6 disabled the kernel would drop it in
+// silence; without a route it would answer only the first few of a burst.
+func (t *Kernel) Refuses(packet []byte) bool {
+	dst, routed := netip.AddrFrom16([16]byte(packet[24:])), t.routes6.Load()
+	return t.host.Load().IPv6Disabled || routed != nil && internet6.Contains(dst) && !routed.Contains(dst)
+}
