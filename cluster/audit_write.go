@@ -191,7 +191,7 @@ func auditText(r ref, field string, c *cell) string {
 		if a, ok := netip.AddrFromSlice(c.value); ok && (field == fieldIPv4 || field == fieldIPv6) {
 			return a.String()
 		}
-		text = field == fieldName || field == fieldCreated
+		text = field == fieldName || field == fieldCreated || field == fieldClockReset
 	case kindGateway:
 		text = true
 	case kindUser:

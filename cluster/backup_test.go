@@ -41,7 +41,7 @@ func TestBackup(t *testing.T) {
 		}
 		check(t, s.SetSettings(t.Context(), big))
 	}
-	check(t, s.SaveTimestamps(t.Context(), map[Key][12]byte{testKey(1): {1}}))
+	check(t, s.SaveTimestamps(t.Context(), map[Key]Received{testKey(1): taiOf(1)}))
 	b := backupOf(t, s)
 	to := openReplica(t, 1)
 	got, err := to.Restore(t.Context(), bytes.NewReader(b))
@@ -53,7 +53,7 @@ func TestBackup(t *testing.T) {
 		t.Error("the states differ")
 	}
 	sound(t, to)
-	if c, err := to.Timestamp(testKey(1)); err != nil || c != [12]byte{} {
+	if c, err := to.Timestamp(testKey(1)); err != nil || c != (Received{}) {
 		t.Errorf("the clock of one disk came along: %v %v", c, err)
 	}
 }

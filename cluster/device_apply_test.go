@@ -110,7 +110,7 @@ func TestDesiredAddresses(t *testing.T) {
 	}
 	seq := func() uint64 {
 		t.Helper()
-		check(t, s.SaveTimestamps(t.Context(), map[Key][12]byte{testKey(9): {}})) // the committer has resolved conflicts before this returns
+		check(t, s.SaveTimestamps(t.Context(), map[Key]Received{testKey(9): {}})) // the committer has resolved conflicts before this returns
 		var heads map[replicaID]head
 		check(t, s.view(func(txn *badger.Txn) (err error) {
 			heads, err = readHeads(txn)

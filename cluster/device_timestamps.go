@@ -2,7 +2,9 @@ package cluster
 
 import (
 	"bytes"
+	"cmp"
 	"context"
+	"encoding/binary"
 	"maps"
 	"slices"
 
@@ -14,10 +16,55 @@ const timestampsPerWrite = 2048
 
 func timestampKey(k Key) []byte { return append([]byte{atTimestamp}, k[:]...) }
 
+// Received is the greatest TAI64N received from a device since a reset of its clock. Copies merge by maximum and the
+// reset counts first, so no copy from before a reset can undo it.
+type Received struct {
+	Reset     uint64   `cbor:"1,keyasint"` // grows with each ResetDeviceClock; 0: none
+	Timestamp [12]byte `cbor:"2,keyasint"`
+}
+
+// After reports whether r supersedes o.
+func (r Received) After(o Received) bool {
+	return cmp.Or(cmp.Compare(r.Reset, o.Reset), bytes.Compare(r.Timestamp[:], o.Timestamp[:])) > 0
+}
+
+// Max returns the one that supersedes the other.
+func (r Received) Max(o Received) Received {
+	if o.After(r) {
+		return o
+	}
+	return r
+}
+
+// encode puts the reset last: earlier versions read and write only the timestamp.
+func (r Received) encode() []byte { return binary.AppendUvarint(r.Timestamp[:], r.Reset) }
+
+func decodeReceived(b []byte) (r Received) {
+	r.Reset, _ = binary.Uvarint(b[copy(r.Timestamp[:], b):])
+	return r
+}
+
+// ResetDeviceClock voids the timestamps that any gateway has received from a device. It returns an error that wraps
+// ErrNotFound.
+func (s *Store) ResetDeviceClock(ctx context.Context, key Key) error {
+	now := s.clock.now()
+	return s.update(ctx, func(t *tx) error {
+		e, err := t.aliveDevice(key)
+		if err != nil {
+			return err
+		}
+		rank := t.time // above resets that this gateway has not seen
+		if c := e.get(fieldClockReset); c != nil {
+			rank = max(rank, c.rank+1)
+		}
+		return t.write(deviceRef(key), cell{field: fieldClockReset, rank: rank, value: []byte(formatTime(now))})
+	})
+}
+
 // SaveTimestamps stores the greatest TAI64N received from each device, on this disk only, so that replayed handshake
 // initiations are recognized after a restart. It ignores values below the stored one, and devices that do not exist.
 // Removing a device removes its timestamp.
-func (s *Store) SaveTimestamps(ctx context.Context, clocks map[Key][12]byte) error {
+func (s *Store) SaveTimestamps(ctx context.Context, clocks map[Key]Received) error {
 	for keys := range slices.Chunk(slices.Collect(maps.Keys(clocks)), timestampsPerWrite) {
 		r := newRequest(func(t *tx) error { return t.saveTimestamps(keys, clocks) })
 		r.local = false // not replicated
@@ -28,7 +75,7 @@ func (s *Store) SaveTimestamps(ctx context.Context, clocks map[Key][12]byte) err
 	return nil
 }
 
-func (t *tx) saveTimestamps(keys []Key, clocks map[Key][12]byte) error {
+func (t *tx) saveTimestamps(keys []Key, clocks map[Key]Received) error {
 	for _, k := range keys {
 		device, err := t.get(viewKey(k))
 		if err != nil {
@@ -38,19 +85,29 @@ func (t *tx) saveTimestamps(keys []Key, clocks map[Key][12]byte) error {
 		if err != nil {
 			return err
 		}
-		if c := clocks[k]; device != nil && bytes.Compare(known, c[:]) < 0 {
-			t.set(timestampKey(k), c[:])
+		if c := clocks[k]; device != nil && c.After(decodeReceived(known)) {
+			t.set(timestampKey(k), c.encode())
 		}
 	}
 	return nil
 }
 
-// Timestamp returns the stored TAI64N of a device, zero if there is none.
-func (s *Store) Timestamp(k Key) (received [12]byte, err error) {
+// Timestamp returns the stored TAI64N of a device, zero if there is none since the last reset of its clock.
+func (s *Store) Timestamp(k Key) (received Received, err error) {
 	err = s.view(func(txn *badger.Txn) error {
 		b, err := snapshot{txn}.get(timestampKey(k))
-		copy(received[:], b)
-		return err
+		if err != nil {
+			return err
+		}
+		e, err := readEntity(snapshot{txn}, deviceRef(k)) // earlier versions could not read a wireDevice with the reset
+		if err != nil {
+			return err
+		}
+		if c := e.get(fieldClockReset); c != nil {
+			received.Reset = c.rank
+		}
+		received = received.Max(decodeReceived(b))
+		return nil
 	})
 	return received, err
 }

@@ -15,8 +15,8 @@ func TestSaveTimestamps(t *testing.T) {
 	add(t, s, "d0", testKey(0))
 	add(t, s, "d1", testKey(1))
 	digest := s.Digest()
-	check(t, s.SaveTimestamps(ctx, map[Key][12]byte{testKey(0): taiOf(5), testKey(1): taiOf(6), testKey(2): taiOf(7)}))
-	check(t, s.SaveTimestamps(ctx, map[Key][12]byte{testKey(0): taiOf(4)}))
+	check(t, s.SaveTimestamps(ctx, map[Key]Received{testKey(0): taiOf(5), testKey(1): taiOf(6), testKey(2): taiOf(7)}))
+	check(t, s.SaveTimestamps(ctx, map[Key]Received{testKey(0): taiOf(4)}))
 	check(t, s.SaveTimestamps(ctx, nil))
 	if !bytes.Equal(digest, s.Digest()) {
 		t.Error("clocks are replicated")
@@ -41,7 +41,14 @@ func TestSaveTimestamps(t *testing.T) {
 }
 
 // taiOf returns a TAI64N that ends with n.
-func taiOf(n byte) (b [12]byte) {
-	b[11] = n
+func taiOf(n byte) (b Received) {
+	b.Timestamp[11] = n
 	return b
+}
+
+func TestTimestampOfEarlierVersion(t *testing.T) {
+	want := taiOf(5)
+	if got := decodeReceived(want.Timestamp[:]); got != want {
+		t.Errorf("got %v, want %v", got, want)
+	}
 }

@@ -21,6 +21,7 @@ type Config struct {
 	Portable   bool             // use no batching of Linux, for comparison
 	Lookup     LookupFunc       // required
 	Steer      SteerFunc        // nil: every initiation is answered here
+	Stale      StaleFunc        // nil: none
 	Notify     func(Event)      // nil: none. Must not block, may call the Gateway but not Close; called from several goroutines
 	Forward    ForwardFunc      // nil: packets for transferred devices are dropped
 	Unknown    UnknownFunc      // nil: messages under unknown receiver indices are dropped
@@ -38,6 +39,7 @@ type Device struct {
 	Addresses    []netip.Prefix // its allowed IPs
 	Received     Timestamp      // latest TAI64N received from it by any gateway
 	Sent         Timestamp      // latest TAI64N sent to it by any gateway
+	ClockReset   uint64         // grows with each reset of its clock, which voids what was received before; 0: none
 }
 
 // LookupFunc finds an enrolled, enabled device. Handshake workers call it concurrently, Refresh calls it in the caller's
@@ -51,6 +53,10 @@ type LookupFunc func(Key) (Device, bool)
 // have received the same initiation. The 148 bytes are valid during the call. A handshake worker calls it, and other
 // handshakes wait meanwhile.
 type SteerFunc func(k Key, from netip.AddrPort, initiation []byte) bool
+
+// StaleFunc is told of an authentic initiation that was refused for its timestamp, which is clock: a replay, or the
+// device's clock went back. A handshake worker calls it, and other handshakes wait meanwhile.
+type StaleFunc func(d Device, clock time.Time)
 
 // ForwardFunc receives a packet for a device whose session was transferred, to pass it to the device's new gateway. It
 // is called on the packet path: it must not block, and must copy what it keeps.

@@ -50,16 +50,17 @@ func (k EventKind) String() string {
 // and Ended comes before any event of its next session. Only Initiating comes from another goroutine, a handshake
 // worker.
 type Event struct {
-	Kind      EventKind
-	Device    Key
-	Endpoint  netip.AddrPort // confirmed address, or invalid; for Answered and Initiating the destination of the message
-	Received  Timestamp      // latest TAI64N that any gateway is known to have received from the device
-	Sent      Timestamp      // latest TAI64N that any gateway is known to have sent to it
-	Initiator bool           // the gateway started the handshake
-	Index     uint32         // receiver index of the current keys; 0: none
-	Imported  bool           // of Confirmed: the keys are those of a takeover
-	Dropped   bool           // of Ended: by Drop or Refresh; false: the keys expired or the handshake failed
-	At        time.Time      // wall clock
+	Kind       EventKind
+	Device     Key
+	Endpoint   netip.AddrPort // confirmed address, or invalid; for Answered and Initiating the destination of the message
+	Received   Timestamp      // latest TAI64N that any gateway is known to have received from the device
+	ClockReset uint64         // the Device.ClockReset that Received belongs to
+	Sent       Timestamp      // latest TAI64N that any gateway is known to have sent to it
+	Initiator  bool           // the gateway started the handshake
+	Index      uint32         // receiver index of the current keys; 0: none
+	Imported   bool           // of Confirmed: the keys are those of a takeover
+	Dropped    bool           // of Ended: by Drop or Refresh; false: the keys expired or the handshake failed
+	At         time.Time      // wall clock
 }
 
 // eventQueue keeps events until notify passes them on, so that neither the packet path nor a lock waits for

@@ -37,8 +37,11 @@ type peer struct {
 	candidate      *endpoint // unconfirmed address from which messages under imported keys came last
 	psk            Key
 	addresses      []netip.Prefix
-	routed         bool      // addresses are in allowedIPs
-	received, sent Timestamp // latest known of the whole cluster
+	routed         bool        // addresses are in allowedIPs
+	received, sent Timestamp   // latest known of the whole cluster
+	clockReset     uint64      // that received belongs to
+	unconfirmed    []Timestamp // answered since then, oldest first
+	nextTimestamp  Timestamp   // of the initiation that made next
 	lastInitiation time.Duration
 	attempts       int
 	roamedEvent    *queuedEvent // not reported yet; nil: none

@@ -2,6 +2,7 @@ package vpn
 
 import (
 	"errors"
+	"slices"
 	"time"
 )
 
@@ -31,6 +32,9 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 	if err != nil {
 		g.refreshIfChanged(in.device, generation)
 		g.countRefused(err)
+		if errors.Is(err, errStale) && g.cfg.Stale != nil {
+			g.cfg.Stale(device, timeOf(in.verified))
+		}
 		return
 	}
 	from := newEndpoint(d.from)
@@ -70,9 +74,9 @@ func (g *Gateway) countRefused(err error) {
 	}
 }
 
-// authenticate verifies that the device which an initiation names has sent it, and refuses replays and floods. It does
-// not change the device's state, which it returns; if there is none, it returns a new one that is not published. That
-// costs one X25519.
+// authenticate verifies that the device which an initiation names has sent it, and refuses replays and floods. The
+// initiation leaves no trace in the device's state, which it returns; if there is none, it returns a new one that is
+// not published. That costs one X25519.
 func (g *Gateway) authenticate(in *incoming, d Device) (p *peer, err error) {
 	if p = g.peer(d.Key); p == nil {
 		if p, err = g.newPeer(d); err != nil {
@@ -88,7 +92,7 @@ func (g *Gateway) authenticate(in *incoming, d Device) (p *peer, err error) {
 		return p, err
 	}
 	if in.verified, err = in.openTimestamp(&p.secret); err == nil {
-		err = p.checkTimestamp(in.verified, d.Received, g.now())
+		err = p.checkTimestamp(in.verified, d, g.now())
 	}
 	if err != nil {
 		g.staticSecrets.put(p)
@@ -98,9 +102,10 @@ func (g *Gateway) authenticate(in *incoming, d Device) (p *peer, err error) {
 
 // checkTimestamp refuses replays, and initiations that follow the last accepted one too soon (whitepaper §5.1). Called
 // with mu held.
-func (p *peer) checkTimestamp(ts, received Timestamp, now time.Duration) error {
+func (p *peer) checkTimestamp(ts Timestamp, d Device, now time.Duration) error {
+	p.mergeReceived(d.ClockReset, d.Received)
 	switch {
-	case !after(ts, later(p.received, received)):
+	case !after(ts, p.received), slices.Contains(p.unconfirmed, ts):
 		return errStale
 	case now-p.lastInitiation <= initiationInterval:
 		return errTooFrequent
@@ -153,10 +158,11 @@ func (g *Gateway) recordTimestamp(p *peer, ts Timestamp, d Device) (psk Key, err
 	}
 	g.applyDevice(p, d)
 	now := g.now()
-	if err := p.checkTimestamp(ts, d.Received, now); err != nil {
+	if err := p.checkTimestamp(ts, d, now); err != nil {
 		return psk, err
 	}
-	p.received, p.lastInitiation = ts, now
+	p.noteAnswered(ts)
+	p.lastInitiation = now
 	return p.psk, nil
 }
 
@@ -164,12 +170,13 @@ func (g *Gateway) recordTimestamp(p *peer, ts Timestamp, d Device) (psk Key, err
 func (g *Gateway) installNext(p *peer, ts Timestamp, kp *keypair, m []byte, from *endpoint) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.dead.Load() || p.received != ts {
+	if p.dead.Load() || p.lastAnswered() != ts {
 		g.eraseKeypairs(kp)
 		return errDead
 	}
 	g.putMACs(p, m)
 	retired := p.install(kp)
+	p.nextTimestamp = ts
 	g.indices.put(kp)
 	g.eraseKeypairs(retired[:]...)
 	p.sentHandshake.Store(int64(kp.created))
@@ -201,6 +208,7 @@ func (g *Gateway) confirmKeypair(kp *keypair, from *endpoint) {
 		g.confirmed.Add(1)
 	}
 	g.eraseKeypairs(p.promote(kp))
+	p.confirmTimestamp(p.nextTimestamp)
 	g.markConfirmed(p, from)
 	staged := g.takeStaged(p)
 	p.mu.Unlock()

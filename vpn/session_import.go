@@ -62,7 +62,8 @@ func (g *Gateway) useImport(p *peer, d Device, h *importedSession, addr netip.Ad
 		return false
 	}
 	g.applyDevice(p, d)
-	p.received, p.sent = later(p.received, h.received), later(p.sent, h.sent)
+	p.mergeReceived(0, h.received) // an export may be older than any reset
+	p.sent = later(p.sent, h.sent)
 	had := p.current.Load() != nil
 	usable := false
 	for i := range h.pairs[:h.n] {

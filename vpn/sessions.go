@@ -43,6 +43,12 @@ func (g *Gateway) Sessions() []Session {
 // Count is the number of devices with usable keys.
 func (g *Gateway) Count() int { return int(g.confirmed.Load()) }
 
+// HeardWithin reports whether a transport message of a device came in within the last d, which is below an hour.
+func (g *Gateway) HeardWithin(k Key, d time.Duration) bool {
+	p := g.peer(k)
+	return p != nil && g.now()-time.Duration(p.heard.Load()) <= d
+}
+
 func (g *Gateway) allPeers() []*peer {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -101,7 +107,8 @@ func (g *Gateway) addPeer(p *peer) *peer {
 // setDevice takes over what the cluster knows. Called with p.mu held, or before p is published.
 func (p *peer) setDevice(d Device) {
 	p.psk = d.PresharedKey
-	p.received, p.sent = later(p.received, d.Received), later(p.sent, d.Sent)
+	p.mergeReceived(d.ClockReset, d.Received)
+	p.sent = later(p.sent, d.Sent)
 	p.addresses = canonical(d.Addresses)
 }
 
@@ -264,7 +271,7 @@ func (g *Gateway) eraseKeypairs(keypairs ...*keypair) {
 
 // event returns an event with what p knows. Called with mu held.
 func (p *peer) event(kind EventKind, at time.Time) Event {
-	e := Event{Kind: kind, Device: p.key, Received: p.received, Sent: p.sent, At: at}
+	e := Event{Kind: kind, Device: p.key, Received: p.received, ClockReset: p.clockReset, Sent: p.sent, At: at}
 	if ep := p.endpoint.Load(); ep != nil {
 		e.Endpoint = ep.addr
 	}

@@ -22,6 +22,11 @@ func stamp(t time.Time) (ts Timestamp) {
 	return ts
 }
 
+// timeOf is the wall clock time of a label.
+func timeOf(ts Timestamp) time.Time {
+	return time.Unix(int64(be.Uint64(ts[:])-tai64Base), int64(be.Uint32(ts[8:])))
+}
+
 // after reports whether a is later than b.
 func after(a, b Timestamp) bool { return bytes.Compare(a[:], b[:]) > 0 }
 

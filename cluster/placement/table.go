@@ -25,7 +25,19 @@ type Session struct {
 	Since     time.Time      // to the millisecond, like Handshake
 	Handshake time.Time      // last one; old sessions expire by it
 	Received  [12]byte       // greatest TAI64N received from the device that the owner knows
+	Reset     uint64         // of the device's clock, that Received belongs to
 	Sent      [12]byte       // greatest TAI64N sent to the device
+}
+
+func (s *Session) received() cluster.Received {
+	return cluster.Received{Reset: s.Reset, Timestamp: s.Received}
+}
+
+// MergeReceived sets Received and Reset unless they supersede r.
+func (s *Session) MergeReceived(r cluster.Received) {
+	if r.After(s.received()) {
+		s.Reset, s.Received = r.Reset, r.Timestamp
+	}
 }
 
 // writer identifies one run of a gateway. Only that gateway writes its rows.
@@ -230,11 +242,11 @@ func (t *Table) Count(n cluster.Node) int {
 }
 
 // Timestamps returns the greatest TAI64N received from a device and sent to it by any gateway.
-func (t *Table) Timestamps(k cluster.Key) (received, sent [12]byte) {
+func (t *Table) Timestamps(k cluster.Key) (received cluster.Received, sent [12]byte) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, r := range t.devices[k] {
-		received, sent = laterTimestamp(received, r.Received), laterTimestamp(sent, r.Sent)
+		received, sent = received.Max(r.received()), laterTimestamp(sent, r.Sent)
 	}
 	return received, sent
 }

@@ -76,25 +76,25 @@ func (t *Table) removeIndices(s Session) {
 
 // noteTimestamp records that a row raises the greatest TAI64N received from its device. It needs mu.
 func (t *Table) noteTimestamp(s Session) {
-	var known [12]byte
+	var known cluster.Received
 	for _, r := range t.devices[s.Device] {
-		known = laterTimestamp(known, r.Received)
+		known = known.Max(r.received())
 	}
-	if laterTimestamp(known, s.Received) != known {
+	if s.received().After(known) {
 		t.risen[s.Device] = struct{}{}
 	}
 }
 
 // RisenTimestamps returns the greatest TAI64N received from each device for which it rose since the last call, to be
 // stored with Store.SaveTimestamps.
-func (t *Table) RisenTimestamps() map[cluster.Key][12]byte {
+func (t *Table) RisenTimestamps() map[cluster.Key]cluster.Received {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	out := make(map[cluster.Key][12]byte, len(t.risen))
+	out := make(map[cluster.Key]cluster.Received, len(t.risen))
 	for k := range t.risen {
-		var received [12]byte
+		var received cluster.Received
 		for _, r := range t.devices[k] {
-			received = laterTimestamp(received, r.Received)
+			received = received.Max(r.received())
 		}
 		out[k] = received
 	}
@@ -103,7 +103,7 @@ func (t *Table) RisenTimestamps() map[cluster.Key][12]byte {
 }
 
 // KeepRisen makes the next RisenTimestamps return the same devices again, because storing them failed.
-func (t *Table) KeepRisen(clocks map[cluster.Key][12]byte) {
+func (t *Table) KeepRisen(clocks map[cluster.Key]cluster.Received) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for k := range clocks {

@@ -91,7 +91,7 @@ func TestRisenTimestamps(t *testing.T) {
 	a.Put(s)
 	meet(t, a, b)
 	for _, x := range []*Table{a, b} {
-		if got := x.RisenTimestamps(); len(got) != 1 || got[testKey(0)] != tai(3) {
+		if got := x.RisenTimestamps(); len(got) != 1 || got[testKey(0)].Timestamp != tai(3) {
 			t.Errorf("renewed %v", got)
 		}
 	}

@@ -64,6 +64,7 @@ type wireRow struct {
 	Claimed   bool   `cbor:"10,keyasint,omitempty"`
 	Index     uint32 `cbor:"11,keyasint,omitempty"`
 	Previous  uint32 `cbor:"12,keyasint,omitempty"`
+	Reset     uint64 `cbor:"13,keyasint,omitempty"`
 }
 
 func (w wireWriter) writer() (writer, error) {
@@ -187,7 +188,7 @@ func wireOf(r *row) wireRow {
 	w := wireRow{
 		Seq: r.seq, Device: r.Device[:], Epoch: r.Epoch, Released: r.Released,
 		Since: millis(r.Since), Handshake: millis(r.Handshake),
-		Claimed: r.Claimed, Index: r.Index, Previous: r.Previous,
+		Claimed: r.Claimed, Index: r.Index, Previous: r.Previous, Reset: r.Reset,
 	}
 	if r.Endpoint.IsValid() {
 		w.Endpoint, _ = r.Endpoint.MarshalBinary() // never fails, netip
@@ -221,9 +222,9 @@ func (w wireRow) session(owner cluster.Node) (Session, error) {
 	s := Session{
 		Owner: owner, Epoch: w.Epoch, Released: w.Released,
 		Since: fromMillis(w.Since), Handshake: fromMillis(w.Handshake),
-		Claimed: w.Claimed, Index: w.Index, Previous: w.Previous,
+		Claimed: w.Claimed, Index: w.Index, Previous: w.Previous, Reset: w.Reset,
 	}
-	if len(w.Device) != len(s.Device) || len(w.Endpoint) > 64 || w.Seq >= maxNumber || w.Epoch >= maxNumber ||
+	if len(w.Device) != len(s.Device) || len(w.Endpoint) > 64 || max(w.Seq, w.Epoch, w.Reset) >= maxNumber ||
 		len(w.Received) != 0 && len(w.Received) != 12 || len(w.Sent) != 0 && len(w.Sent) != 12 {
 		return Session{}, fmt.Errorf("%w: session out of bounds", cluster.ErrInvalidPart)
 	}

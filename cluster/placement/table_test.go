@@ -151,7 +151,7 @@ func TestSessions(t *testing.T) {
 	if len(told) != 1 || !told[0].Released || told[0].Owner != testNode(0) {
 		t.Errorf("told %v", told)
 	}
-	if r, x := b.Timestamps(testKey(0)); r != tai(3) || x != tai(4) {
+	if r, x := b.Timestamps(testKey(0)); r.Timestamp != tai(3) || x != tai(4) {
 		t.Error(r, x)
 	}
 	consistent(t, a)
@@ -177,7 +177,7 @@ func TestRestartedOwner(t *testing.T) {
 		if n := s.Count(testNode(0)); n != 0 {
 			t.Errorf("table %d: %d sessions of a process that is gone", i, n)
 		}
-		if r, _ := s.Timestamps(testKey(4)); r != tai(5) {
+		if r, _ := s.Timestamps(testKey(4)); r.Timestamp != tai(5) {
 			t.Errorf("table %d: clock %v", i, r)
 		}
 		consistent(t, s)

@@ -161,7 +161,14 @@ type Device struct {
 	RxBytes       uint64     `json:"rx_bytes"`       // received from the device
 	TxBytes       uint64     `json:"tx_bytes"`       // sent to the device
 	Enabled       bool       `json:"enabled"`
+	Problems      []string   `json:"problems"` // ClockWentBack, UsedTwice; Status says more
 }
+
+// Problems of a device.
+const (
+	ClockWentBack = "clock went back" // its handshakes are refused as replays
+	UsedTwice     = "used twice"      // two machines have its key
+)
 
 // NewDevice describes a device to add.
 type NewDevice struct {
@@ -178,6 +185,8 @@ type NewKey struct {
 type DeviceChange struct {
 	Name    *string `json:"name,omitempty"`
 	Enabled *bool   `json:"enabled,omitempty"`
+	// ResetClock makes all gateways forget the timestamps of the device's handshakes.
+	ResetClock bool `json:"reset_clock,omitempty"`
 }
 
 // Enrolment is what a device needs for its configuration beside its private key.

@@ -34,6 +34,10 @@ func deviceCommand() *cli.Command {
 				Name: "rekey", Usage: "replace a device's key and print its new configuration", ArgsUsage: ref,
 				Flags: wireGuardFlags(), Action: deviceRekey,
 			},
+			{
+				Name: "reset-clock", Usage: "let a device whose clock went back connect again", ArgsUsage: ref,
+				Action: deviceChange(api.DeviceChange{ResetClock: true}),
+			},
 			{Name: "remove", Aliases: removeAliases, Usage: "remove a device", ArgsUsage: ref, Action: deviceRemove},
 		},
 	}
@@ -120,12 +124,20 @@ func deviceList(c *cli.Context) error {
 				state = "disabled"
 			}
 			rows = append(rows, table.Row{
-				d.Name, dash(firstOf(d.Addresses)), state, dash(d.Endpoint), ago(d.LastHandshake, now),
+				d.Name, dash(firstOf(d.Addresses)), state + deviceMarks(d), dash(d.Endpoint), ago(d.LastHandshake, now),
 				bytesText(d.RxBytes), bytesText(d.TxBytes), d.ID,
 			})
 		}
 		return printTable(w, table.Row{"name", "address", "gateway", "endpoint", "handshake", "received", "sent", "id"}, rows)
 	})
+}
+
+// deviceMarks is what follows the gateway of a device that has problems.
+func deviceMarks(d api.Device) string {
+	if len(d.Problems) == 0 {
+		return ""
+	}
+	return " (" + strings.Join(d.Problems, ", ") + ")"
 }
 
 func firstOf(s []string) string {
@@ -150,7 +162,7 @@ func deviceShow(c *cli.Context) error {
 		}
 		_, err = fmt.Fprintf(c.App.Writer,
 			"name       %s\nid         %s\naddresses  %s\nenabled    %v\ngateway    %s\nendpoint   %s\nhandshake  %s\nreceived   %s\nsent       %s\n",
-			d.Name, d.ID, strings.Join(d.Addresses, ", "), d.Enabled, dash(d.Gateway), dash(d.Endpoint),
+			d.Name, d.ID, strings.Join(d.Addresses, ", "), d.Enabled, dash(d.Gateway)+deviceMarks(d), dash(d.Endpoint),
 			ago(d.LastHandshake, time.Now()), bytesText(d.RxBytes), bytesText(d.TxBytes))
 		return err
 	})
@@ -164,14 +176,16 @@ func deviceRemove(c *cli.Context) error {
 	return ask(c, func(s api.Service) error { return s.RemoveDevice(c.Context, ref) })
 }
 
-func deviceEnable(on bool) cli.ActionFunc {
+func deviceEnable(on bool) cli.ActionFunc { return deviceChange(api.DeviceChange{Enabled: &on}) }
+
+func deviceChange(change api.DeviceChange) cli.ActionFunc {
 	return func(c *cli.Context) error {
 		ref, err := oneArg(c)
 		if err != nil {
 			return err
 		}
 		return ask(c, func(s api.Service) error {
-			_, err := s.ChangeDevice(c.Context, ref, api.DeviceChange{Enabled: &on})
+			_, err := s.ChangeDevice(c.Context, ref, change)
 			return err
 		})
 	}

@@ -91,6 +91,9 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 	if err == nil && c.Enabled != nil && *c.Enabled != d.Enabled {
 		err = done(s.store.EnableDevice(once(ctx, 1), d.Key, *c.Enabled))
 	}
+	if err == nil && c.ResetClock {
+		err = done(s.store.ResetDeviceClock(once(ctx, 2), d.Key))
+	}
 	if err != nil {
 		return api.Device{}, deviceError(ref, err)
 	}
@@ -177,6 +180,7 @@ func (s *Service) device(d cluster.Device, names map[cluster.Node]string, stats 
 		out.Gateway, out.Endpoint = names[v.Gateway], v.Endpoint.String()
 	}
 	out.RxBytes, out.TxBytes = v.RxBytes, v.TxBytes
+	out.Problems = append([]string{}, v.Problems...)
 	if !v.Handshake.IsZero() {
 		handshake := v.Handshake.UTC().Truncate(time.Second)
 		out.LastHandshake = &handshake

@@ -33,6 +33,7 @@ func (s *Service) standingChecks(r *Running) []api.Check {
 	all := []api.Check{}
 	all = append(all, s.checkRelays(r)...)
 	all = append(all, hostChecks(r.Host())...)
+	all = append(all, s.checkDevices()...)
 	return all
 }
 

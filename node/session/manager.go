@@ -48,6 +48,8 @@ type Manager struct {
 	peers       *peers
 	failover    *failoverQueue
 	copies      *sessionCopies
+	symptoms    *symptoms
+	alarms      alarms
 	forwarder   *forwarder
 	misrouted   *misroutedQueue
 	drainWakeup chan struct{} // capacity 1
@@ -67,6 +69,7 @@ func New(cfg Config) *Manager {
 		peers:       newPeers(cfg.Self),
 		failover:    newFailoverQueue(),
 		copies:      newSessionCopies(),
+		symptoms:    newSymptoms(),
 		forwarder:   newForwarder(),
 		misrouted:   newMisroutedQueue(),
 		drainWakeup: make(chan struct{}, 1),
@@ -88,6 +91,8 @@ func (m *Manager) Attach(engine *vpn.Gateway, network *mesh.Mesh) {
 	network.Handle(kindInitiation, m.onInitiation)
 	network.Handle(kindTransfer, m.onTransfer)
 	network.Handle(kindMinCounters, m.onMinCounters)
+	network.Handle(kindAlarm, alarmHandler(m.raiseAlarm))
+	network.Handle(kindLockout, alarmHandler(m.announceIfSilent))
 	network.Handle(kindPacket, m.onPacket)
 	network.Handle(kindKeepaliveRequest, m.onKeepaliveRequest)
 	network.Handle(kindDatagram, m.onDatagram)
@@ -122,13 +127,12 @@ func (m *Manager) Lookup(k vpn.Key) (vpn.Device, bool) {
 	for _, a := range d.Addresses {
 		out.Addresses = append(out.Addresses, netip.PrefixFrom(a, a.BitLen()))
 	}
-	out.Received, out.Sent = m.table.Timestamps(k)
-	saved, err := m.store.Timestamp(k) // of earlier runs of all gateways
+	received, sent, err := m.timestamps(k)
 	if err != nil {
 		m.log.Error("read timestamps of device", "err", err)
 		return vpn.Device{}, false
 	}
-	out.Received = later(out.Received, saved)
+	out.ClockReset, out.Received, out.Sent = received.Reset, received.Timestamp, sent
 	return out, true
 }
 

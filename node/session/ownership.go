@@ -109,6 +109,7 @@ func (m *Manager) onConfirmed(row placement.Session, e vpn.Event, takenOver bool
 		m.failover.retryKeepalives(time.Now(), e.Device)
 	}
 	m.table.Confirm(row, m.store.Stamp())
+	m.watchTurns(m.self, row)
 	if m.cfg.EventsWanted() {
 		m.cfg.Publish(api.Event{Kind: api.EventConnected, GatewayID: m.self.String(), DeviceID: cluster.KeyString(e.Device)})
 	}
@@ -144,7 +145,8 @@ func rowAfter(self cluster.Node, own, owner placement.Session, owned bool, e vpn
 	live := own.Device == e.Device && !own.Released // this gateway has keys, even if another one claimed the device
 	row = own
 	row.Device = e.Device
-	row.Received, row.Sent = later(row.Received, e.Received), later(row.Sent, e.Sent)
+	row.MergeReceived(cluster.Received{Reset: e.ClockReset, Timestamp: e.Received})
+	row.Sent = later(row.Sent, e.Sent)
 	switch e.Kind {
 	case vpn.Confirmed:
 		row.Released, row.Endpoint, row.Handshake = false, e.Endpoint, e.At
@@ -181,6 +183,9 @@ func later(a, b vpn.Timestamp) vpn.Timestamp {
 
 // onRemoteRow follows a row that another gateway wrote.
 func (m *Manager) onRemoteRow(row placement.Session) {
+	if !row.Released && !row.Claimed {
+		m.watchTurns(row.Owner, row)
+	}
 	m.mu.Lock()
 	m.applyTableRow(row.Device)
 	m.mu.Unlock()

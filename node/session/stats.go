@@ -38,6 +38,7 @@ type sessionStats struct {
 type Stats struct {
 	sessions map[cluster.Key]sessionStats
 	answered map[cluster.Node]bool
+	problems map[cluster.Key][]string
 }
 
 // Device is the session of one device.
@@ -47,13 +48,14 @@ type Device struct {
 	Endpoint         netip.AddrPort // valid if Connected
 	Handshake        time.Time      // the last one; zero: none is known
 	RxBytes, TxBytes uint64         // since the last handshake or takeover; 0 if its gateway did not answer
+	Problems         []string       // of its alarms
 }
 
 // Device joins the session table with stats. Where the gateway of a device did not answer, the table must do.
 func (m *Manager) Device(k cluster.Key, stats Stats) Device {
 	owner, owned := m.table.Owner(k)
 	s, connected := stats.sessions[k]
-	d := Device{Handshake: owner.Handshake, RxBytes: s.Rx, TxBytes: s.Tx}
+	d := Device{Handshake: owner.Handshake, RxBytes: s.Rx, TxBytes: s.Tx, Problems: stats.problems[k]}
 	if s.Handshake.After(d.Handshake) {
 		d.Handshake = s.Handshake
 	}
@@ -91,6 +93,10 @@ func (m *Manager) Stats(ctx context.Context) Stats {
 	}
 	_ = g.Wait() // no error is returned
 	stats := Stats{sessions: map[cluster.Key]sessionStats{}, answered: map[cluster.Node]bool{m.self: true}}
+	stats.problems = map[cluster.Key][]string{}
+	for _, a := range m.Alarms() {
+		stats.problems[a.Device] = append(stats.problems[a.Device], a.Problem)
+	}
 	for _, s := range m.engine.Sessions() {
 		if s.Confirmed {
 			stats.sessions[s.Device] = sessionStats{s.Device, s.Endpoint, s.Handshake, s.RxBytes, s.TxBytes}

@@ -3,6 +3,9 @@ package session
 import (
 	"context"
 	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/vpn"
 )
 
 const (
@@ -14,8 +17,15 @@ const (
 	expireInterval = time.Minute
 )
 
+// timestamps returns the greatest TAI64N that any gateway has received from a device, and sent to it.
+func (m *Manager) timestamps(k cluster.Key) (received cluster.Received, sent vpn.Timestamp, err error) {
+	received, sent = m.table.Timestamps(k)
+	saved, err := m.store.Timestamp(k) // of earlier runs of all gateways
+	return received.Max(saved), sent, err
+}
+
 // timestampLoop saves the greatest TAI64N timestamp that any gateway received from each device. So an old initiation is
-// still refused after a restart of all gateways. It also expires rows of the session table.
+// still refused after a restart of all gateways. It also expires rows of the session table, and alarms.
 func (m *Manager) timestampLoop(ctx context.Context) error {
 	tick := time.NewTicker(timestampInterval)
 	defer tick.Stop()
@@ -28,9 +38,11 @@ func (m *Manager) timestampLoop(ctx context.Context) error {
 			return nil
 		case <-expire.C:
 			m.table.Expire(m.now().Add(-rowLife))
+			m.symptoms.expire(time.Now())
 			continue
 		case <-tick.C:
 		}
+		m.endAlarms()
 		err := m.saveTimestamps(ctx)
 		if err != nil && !failed && ctx.Err() == nil {
 			m.log.Error("cannot save the devices' timestamps", "err", err)

@@ -1,0 +1,31 @@
+package service
+
+import (
+	"fmt"
+
+	"gatemesh/node/api"
+)
+
+// maxDeviceChecks keeps the status readable after a power cut has set back the clocks of a whole site.
+const maxDeviceChecks = 5
+
+// checkDevices reports the alarms of devices.
+func (s *Service) checkDevices() (all []api.Check) {
+	alarms := s.sessions.Alarms()
+	for i, a := range alarms {
+		c := api.Check{Name: "devices", Result: api.Warn}
+		switch {
+		case i == maxDeviceChecks:
+			c.Text, c.Hint = fmt.Sprintf("further problems of devices: %d", len(alarms)-i), "`gatemesh device list` marks them"
+			return append(all, c)
+		case a.Problem == api.ClockWentBack:
+			c.Text = fmt.Sprintf("device %s is locked out: its clock went back, so its handshakes look like replays", a.Name)
+			c.Hint = fmt.Sprintf("`gatemesh device reset-clock %s` lets it in again", a.Name)
+		default:
+			c.Text = fmt.Sprintf("device %s is used at two addresses at once: %s and %s", a.Name, a.Addresses[0], a.Addresses[1])
+			c.Hint = fmt.Sprintf("give each machine its own file with `gatemesh device add`; if one is not yours, `gatemesh device rekey %s`", a.Name)
+		}
+		all = append(all, c)
+	}
+	return all
+}

@@ -1,0 +1,205 @@
+package session
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/fxamacker/cbor/v2"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/vpn"
+)
+
+// Both carry an Alarm. They are sent with each new symptom, so one that is lost does no harm.
+const (
+	kindAlarm   = "device-alarm"   // to all gateways
+	kindLockout = "device-lockout" // to the device's owner, which knows whether it is well
+)
+
+const (
+	maxAlarms      = 1024
+	lockoutSilence = 30 * time.Second // longer than a device's keepalive
+)
+
+// alarmLife is how long an alarm outlasts its last symptom.
+var alarmLife = map[string]time.Duration{
+	api.ClockWentBack: 10 * time.Minute, // a device without a keepalive gives up after 90 s
+	api.UsedTwice:     turnWindow,
+}
+
+// Alarm is a problem of a device that only an administrator can solve.
+type Alarm struct {
+	Device    cluster.Key       `cbor:"1,keyasint"`
+	Problem   string            `cbor:"2,keyasint"` // api.ClockWentBack or api.UsedTwice
+	Addresses [2]netip.AddrPort `cbor:"3,keyasint"` // of UsedTwice
+	Received  cluster.Received  `cbor:"4,keyasint"` // of ClockWentBack: what the device fails to exceed
+	Name      string            `cbor:"-"`
+
+	until time.Time
+}
+
+func decodeAlarm(b []byte) (a Alarm, err error) {
+	if cbor.Unmarshal(b, &a) != nil || alarmLife[a.Problem] == 0 {
+		return Alarm{}, errors.New("not a device alarm")
+	}
+	for i, at := range a.Addresses { // a zone may be any text
+		a.Addresses[i] = netip.AddrPortFrom(at.Addr().WithZone(""), at.Port())
+	}
+	return a, nil
+}
+
+// symptoms has at most one entry of each kind for a device of the cluster.
+type symptoms struct {
+	mu       sync.Mutex // guards the fields below
+	refusals map[cluster.Key]refusals
+	turns    map[cluster.Key]turns
+}
+
+func newSymptoms() *symptoms {
+	return &symptoms{refusals: map[cluster.Key]refusals{}, turns: map[cluster.Key]turns{}}
+}
+
+func (s *symptoms) expire(now time.Time) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	maps.DeleteFunc(s.refusals, func(_ cluster.Key, r refusals) bool { return now.Sub(r.at) > maxRetryGap })
+	maps.DeleteFunc(s.turns, func(_ cluster.Key, t turns) bool { return now.Sub(t.at) > vpn.RejectAfterTime })
+}
+
+type alarms struct {
+	mu       sync.Mutex // guards the field below
+	standing []Alarm
+}
+
+// OnStale is the engine's [vpn.StaleFunc].
+func (m *Manager) OnStale(d vpn.Device, clock time.Time) {
+	m.symptoms.mu.Lock()
+	r := m.symptoms.refusals[d.Key]
+	lockedOut := r.observe(clock, time.Now())
+	m.symptoms.refusals[d.Key] = r
+	m.symptoms.mu.Unlock()
+	if !lockedOut {
+		return
+	}
+	a := Alarm{Device: d.Key, Problem: api.ClockWentBack, Received: cluster.Received{Reset: d.ClockReset, Timestamp: d.Received}}
+	if row, owned := m.table.Owner(d.Key); owned && row.Owner != m.self && m.peers.isAlive(row.Owner) {
+		m.sendAlarm(mesh.ID(row.Owner), kindLockout, a)
+		return
+	}
+	m.announceIfSilent(a)
+}
+
+// announceIfSilent keeps a replay of recorded retries from raising an alarm for a device that is being served.
+func (m *Manager) announceIfSilent(a Alarm) {
+	if !m.engine.HeardWithin(a.Device, lockoutSilence) {
+		m.announceAlarm(a)
+	}
+}
+
+// watchTurns takes the confirmed rows of all gateways. The one with the third turn tells the others, which may have
+// missed a row.
+func (m *Manager) watchTurns(owner cluster.Node, row placement.Session) {
+	row.Owner = owner
+	m.symptoms.mu.Lock()
+	t := m.symptoms.turns[row.Device]
+	twice := t.observe(row, time.Now())
+	m.symptoms.turns[row.Device] = t
+	m.symptoms.mu.Unlock()
+	if twice && owner == m.self {
+		a := Alarm{Device: row.Device, Problem: api.UsedTwice, Addresses: [...]netip.AddrPort{t.last, t.other}}
+		slices.SortFunc(a.Addresses[:], netip.AddrPort.Compare)
+		m.announceAlarm(a)
+	}
+}
+
+func (m *Manager) announceAlarm(a Alarm) {
+	m.raiseAlarm(a)
+	for _, member := range m.mesh.Members() {
+		m.sendAlarm(member.ID, kindAlarm, a)
+	}
+}
+
+func (m *Manager) sendAlarm(to mesh.ID, kind string, a Alarm) {
+	b, err := cbor.Marshal(a)
+	if err == nil {
+		err = m.mesh.Send(to, kind, b)
+	}
+	if err != nil {
+		m.log.Debug("device alarm not sent", "to", to, "err", err)
+	}
+}
+
+func alarmHandler(f func(Alarm)) mesh.Handler {
+	return func(_ context.Context, _ mesh.ID, payload []byte) ([]byte, error) {
+		a, err := decodeAlarm(payload)
+		if err == nil {
+			f(a)
+		}
+		return nil, err
+	}
+}
+
+// raiseAlarm starts or prolongs an alarm at this gateway.
+func (m *Manager) raiseAlarm(a Alarm) {
+	a.until = time.Now().Add(alarmLife[a.Problem])
+	if !m.refreshAlarm(&a) {
+		return
+	}
+	m.alarms.mu.Lock()
+	defer m.alarms.mu.Unlock()
+	i := slices.IndexFunc(m.alarms.standing, func(o Alarm) bool { return o.Device == a.Device && o.Problem == a.Problem })
+	switch {
+	case i >= 0:
+		m.alarms.standing[i] = a
+	case len(m.alarms.standing) < maxAlarms:
+		m.alarms.standing = append(m.alarms.standing, a)
+		log := m.log.With("device", a.Name, "problem", a.Problem)
+		if a.Problem == api.UsedTwice {
+			log = log.With("addresses", a.Addresses)
+		}
+		log.Warn("device alarm raised")
+	}
+}
+
+// refreshAlarm sets the device's name and reports whether the alarm still stands.
+func (m *Manager) refreshAlarm(a *Alarm) bool {
+	d, err := m.store.Device(a.Device)
+	if err != nil || !d.Enabled || time.Now().After(a.until) {
+		return false
+	}
+	a.Name = d.Name
+	received, _, err := m.timestamps(d.Key)
+	return a.Problem != api.ClockWentBack || err != nil || !received.After(a.Received)
+}
+
+// endAlarms removes the alarms whose cause is gone.
+func (m *Manager) endAlarms() {
+	m.alarms.mu.Lock()
+	defer m.alarms.mu.Unlock()
+	rest := m.alarms.standing[:0]
+	for _, a := range m.alarms.standing {
+		if m.refreshAlarm(&a) {
+			rest = append(rest, a)
+		} else {
+			m.log.Info("device alarm ended", "device", a.Name, "problem", a.Problem)
+		}
+	}
+	m.alarms.standing = rest
+}
+
+// Alarms returns the alarms of the whole cluster by name, 1,024 at most. The slice belongs to the caller.
+func (m *Manager) Alarms() []Alarm {
+	m.endAlarms()
+	m.alarms.mu.Lock()
+	defer m.alarms.mu.Unlock()
+	return slices.SortedStableFunc(slices.Values(m.alarms.standing), func(a, b Alarm) int { return cmp.Compare(a.Name, b.Name) })
+}
