@@ -137,7 +137,7 @@ func (s *Store) releaseHeld(now time.Time) error {
 		return nil
 	}
 	s.releaseAt = now.Add(releaseInterval)
-	h := futureLimit(s.clock.now())
+	h := futureLimit(s.clock.steady.now())
 	var ripe []ref
 	err := s.db.View(func(txn *badger.Txn) error {
 		return eachHeld(txn, func(r ref, e, shown *entity) {

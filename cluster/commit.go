@@ -136,8 +136,8 @@ func (s *Store) perform(r *request, t *tx) error {
 	if r.run == nil {
 		return nil
 	}
-	t.futureLimit = futureLimit(s.clock.now())
-	t.time = s.clock.nextWithin(t.futureLimit)
+	t.futureLimit, t.stampLimit = futureLimit(s.clock.steady.now()), futureLimit(s.clock.now())
+	t.time = s.clock.nextWithin(t.stampLimit)
 	if err := r.run(t); err != nil {
 		return err
 	}

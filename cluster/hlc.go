@@ -30,7 +30,8 @@ func seenTime(last, now, stamp uint64) uint64 {
 
 // clock is a hybrid logical clock (Kulkarni et al., 2014) with a limit on how far received stamps can push it.
 type clock struct {
-	now func() time.Time
+	now    func() time.Time
+	steady *steadyClock
 
 	mu      sync.Mutex // guards the fields below
 	last    uint64     // greatest time returned or received
@@ -42,7 +43,7 @@ func newClock(now func() time.Time, ceiling uint64) *clock {
 	if now == nil {
 		now = time.Now
 	}
-	return &clock{now: now, last: ceiling, ceiling: ceiling}
+	return &clock{now: now, steady: newSteadyClock(now), last: ceiling, ceiling: ceiling}
 }
 
 // next returns the next time and whether it is above the ceiling.

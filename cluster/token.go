@@ -103,6 +103,7 @@ func (s *Store) MintToken(ctx context.Context, purpose, note string, uses int, e
 	}
 	var id TokenID
 	_, _ = rand.Read(id[:]) // never fails, crypto/rand
+	s.clock.steady.minted(id)
 	w := wireMint{
 		Issuer: s.node[:], Hash: hash[:], Uses: uint64(uses), Minted: s.clock.now().UnixMilli(),
 		Expires: expires.UnixMilli(), Purpose: purpose, Note: note,
@@ -200,7 +201,7 @@ func (s *Store) SpendToken(ctx context.Context, id TokenID, hash [32]byte, by No
 		if err != nil {
 			return err
 		}
-		if err := s.checkUse(&w, e, disk, hash, by, now); err != nil {
+		if err := s.checkUse(&w, e, disk, hash, by, s.TokenNow(id)); err != nil {
 			return err
 		}
 		field := fieldUsed + by.String()

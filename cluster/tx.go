@@ -17,6 +17,7 @@ type tx struct {
 	time    uint64 // hybrid time of local writes
 	// Cells stamped later are held back, see clockskew.go.
 	futureLimit uint64
+	stampLimit  uint64                  // of local writes; lower after the wall clock was set back
 	mayWrite    func(kind string) error // checks the data format; nil: allowed
 
 	seq         uint64          // of local writes; 0 before the first
@@ -164,7 +165,7 @@ func (t *tx) write(r ref, c cell) error {
 	}
 	if old := e.get(c.field); old != nil {
 		c.supersedes = newestPerNode(c.supersedes, old.history())
-		switch far := old.stamp.time >= t.futureLimit && r.canHold(); {
+		switch far := old.stamp.time >= t.stampLimit && r.canHold(); {
 		case !far:
 			c.rank = max(c.rank, old.rank)
 			c.stamp.time = max(c.stamp.time, old.stamp.time+1)

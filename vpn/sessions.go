@@ -49,6 +49,16 @@ func (g *Gateway) HeardWithin(k Key, d time.Duration) bool {
 	return p != nil && g.now()-time.Duration(p.heard.Load()) <= d
 }
 
+// KeyedWithin reports whether a device's current keys were made within the last d, whatever the wall clock did.
+func (g *Gateway) KeyedWithin(k Key, d time.Duration) bool {
+	p := g.peer(k)
+	if p == nil {
+		return false
+	}
+	kp := p.current.Load()
+	return kp != nil && g.now()-kp.created <= d
+}
+
 func (g *Gateway) allPeers() []*peer {
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -200,7 +200,7 @@ func (m *Manager) DescribeToken(t cluster.Token, names map[cluster.Node]string) 
 		out.State = api.TokenRevoked
 	case t.Spent >= t.Uses:
 		out.State = api.TokenUsed
-	case m.cfg.Now().After(t.Expires):
+	case m.cfg.Now().After(t.Expires), t.Issuer == m.self && m.store.TokenNow(t.ID).After(t.Expires):
 		out.State = api.TokenExpired
 	case !current:
 		out.State = api.TokenInvalid

@@ -23,7 +23,7 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 	all = append(all, s.standingChecks(r)...)
 	all = append(all, s.checkGateways(r)...)
 	all = append(all, s.checkReach(ctx, r)...)
-	all = append(all, s.checkClocks(r), s.checkVersions(), s.checkReplicas(r))
+	all = append(all, s.checkVersions(), s.checkReplicas(r))
 	all = append(all, s.checkLAN(ctx, r)...)
 	return append(all, checkMTU(r.Mesh.Addr().Addr())), nil
 }
@@ -34,6 +34,7 @@ func (s *Service) standingChecks(r *Running) []api.Check {
 	all = append(all, s.checkRelays(r)...)
 	all = append(all, hostChecks(r.Host())...)
 	all = append(all, s.checkDevices()...)
+	all = append(all, s.checkClocks(r))
 	return all
 }
 

@@ -301,7 +301,7 @@ func (m *Manager) returnToActive(ctx context.Context) {
 	if len(room) == 0 {
 		return
 	}
-	all, now := m.Has(demoted), m.store.Now()
-	devices := m.activeDevices(func(s placement.Session) bool { return all || now.Sub(s.Handshake) > returnAfter })
+	all := m.Has(demoted)
+	devices := m.activeDevices(func(s placement.Session) bool { return all || !m.engine.KeyedWithin(s.Device, returnAfter) })
 	m.drainRound(ctx, devices, slices.Collect(maps.Keys(room)), room)
 }
