@@ -224,15 +224,21 @@ func (s *Store) notify(changed map[ref]struct{}) {
 	}
 }
 
-// update runs a local transaction and waits until it is durable. If ctx ends first, the transaction may still be
-// committed.
+// update runs a local transaction and waits until it is durable. If ctx ends before its turn, it is not begun; if
+// ctx ends later, it may still be committed.
 func (s *Store) update(ctx context.Context, run func(*tx) error) error {
 	return s.updateAlways(ctx, s.unlessReadOnly(run))
 }
 
 // updateAlways is update even if the store is read-only, except for a full disk.
 func (s *Store) updateAlways(ctx context.Context, run func(*tx) error) error {
-	r := newRequest(s.idempotent(ctx, run))
+	run = s.idempotent(ctx, run)
+	r := newRequest(func(t *tx) error {
+		if ctx.Err() != nil { // t has its stamp already, so it is older than what the caller does after giving up
+			return context.Cause(ctx)
+		}
+		return run(t)
+	})
 	r.actor = actorOf(ctx)
 	return s.submit(ctx, r)
 }

@@ -54,7 +54,7 @@ type Store struct {
 	random io.Reader // of incarnations
 	part   int       // size limit of the parts that Delta makes
 
-	requests chan *request // unbuffered: an accepted request is carried out
+	requests chan *request // unbuffered: an accepted request is answered
 	raise    chan struct{} // buffered 1: the clock is above its stored ceiling
 	changed  chan struct{} // buffered 1: there are local writes to push
 	closing  chan struct{} // closed by Close

@@ -52,6 +52,9 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 			m.excuseDelay(gap, now)
 		}
 		last = now
+		m.mu.Lock()
+		m.lastTick = now
+		m.mu.Unlock()
 		if !now.Before(due) {
 			seq++
 			m.sendHeartbeats(seq)

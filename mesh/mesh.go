@@ -161,6 +161,7 @@ type Mesh struct {
 	rechecks    int                    // number of calls of Recheck
 	events      []Event
 
+	lastTick   time.Time           // of the heartbeat loop; zero before the first
 	refusals   []Refusal           // oldest first
 	knownAddrs map[netip.Addr]bool // the last result of Config.KnownAddrs; replaced, never modified
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"time"
 	"unicode/utf8"
 
 	"github.com/fxamacker/cbor/v2"
@@ -41,7 +42,8 @@ func (e *RemoteError) Error() string { return e.Text }
 // at most [MaxAnswer] bytes, or an error whose text is sent back; for a Send it is ignored.
 //
 // Messages sent over one link are handled one after the other, in order. If too many wait, new ones
-// are dropped. Calls are handled concurrently, up to a limit, and their ctx ends with the link.
+// are dropped. Calls are handled concurrently, up to a limit, and their ctx ends with the link. A call
+// that has waited while this process was suspended is not handled.
 type Handler func(ctx context.Context, from ID, payload []byte) ([]byte, error)
 
 // Handle sets the handler for a kind of message. It must be called before Run.
@@ -193,7 +195,21 @@ func (l *link) onCall(ctx context.Context, calls *errgroup.Group, body []byte) e
 	return nil
 }
 
+// abandoned reports whether the peer waits for no answer any more: the link is closed, or this process was suspended
+// and onStall is about to close it.
+func (l *link) abandoned() bool {
+	l.mesh.mu.Lock()
+	tick := l.mesh.lastTick // first: it moves on after onStall
+	l.mesh.mu.Unlock()
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.closed || !tick.IsZero() && time.Since(tick) > stallGap
+}
+
 func (l *link) handleCall(ctx context.Context, q message) answer {
+	if l.abandoned() {
+		return answer{ID: q.ID, Outcome: outcomeBusy}
+	}
 	fn := l.mesh.handlers[q.Kind]
 	if fn == nil {
 		return answer{ID: q.ID, Outcome: outcomeUnknown}

@@ -60,7 +60,7 @@ func (n *Node) serveAPI(ctx context.Context, l net.Listener) error {
 		Handler:           api.Handler(n.service, n.log.With("component", "api")),
 		ReadHeaderTimeout: 5 * time.Second,
 		IdleTimeout:       time.Minute,
-		ConnContext:       connActor,
+		ConnContext:       connContext,
 	}
 	stop := context.AfterFunc(ctx, func() {
 		n.events.Close() // ends requests that wait for events
@@ -77,11 +77,11 @@ func (n *Node) serveAPI(ctx context.Context, l net.Listener) error {
 	return nil
 }
 
-// connActor is an [http.Server]'s ConnContext: the audit names the user and the process that sent a request.
-func connActor(ctx context.Context, c net.Conn) context.Context {
+// connContext is an [http.Server]'s ConnContext: the audit names the user and the process that sent a request.
+func connContext(ctx context.Context, c net.Conn) context.Context {
 	a := cluster.Actor{Name: "unknown", Source: "control socket"}
 	if name, pid, ok := peerOf(c); ok {
 		a = cluster.Actor{Name: name, Source: fmt.Sprintf("control socket, process %d", pid)}
 	}
-	return cluster.WithActor(ctx, a)
+	return cluster.WithActor(api.WithConn(ctx, c), a)
 }

@@ -77,10 +77,10 @@ func (c *Client) AdoptionCode(ctx context.Context, q AdoptionCodeQuery) (Adoptio
 
 // InspectGateway implements [Adoptions].
 func (c *Client) InspectGateway(ctx context.Context, a GatewayAt) (Candidate, error) {
-	return call[Candidate](ctx, c, http.MethodPost, "/v1/candidates", a)
+	return callUntimed[Candidate](ctx, c, http.MethodPost, "/v1/candidates", a)
 }
 
 // AddGateway implements [Adoptions].
 func (c *Client) AddGateway(ctx context.Context, a GatewayAt) (AddedGateway, error) {
-	return call[AddedGateway](ctx, c, http.MethodPost, "/v1/gateways", a)
+	return callUntimed[AddedGateway](ctx, c, http.MethodPost, "/v1/gateways", a)
 }

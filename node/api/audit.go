@@ -69,12 +69,12 @@ func (c *Client) ListAudit(ctx context.Context, q AuditQuery) ([]AuditRecord, er
 	if !q.Since.IsZero() {
 		v.Set("since", q.Since.Format(time.RFC3339Nano))
 	}
-	return call[[]AuditRecord](ctx, c, http.MethodGet, "/v1/audit?"+v.Encode(), nil)
+	return callUntimed[[]AuditRecord](ctx, c, http.MethodGet, "/v1/audit?"+v.Encode(), nil)
 }
 
 // VerifyAudit implements [Audits].
 func (c *Client) VerifyAudit(ctx context.Context) (AuditReport, error) {
-	return call[AuditReport](ctx, c, http.MethodGet, "/v1/audit/verify", nil)
+	return callUntimed[AuditReport](ctx, c, http.MethodGet, "/v1/audit/verify", nil)
 }
 
 func auditRoutes(mux *http.ServeMux, s Audits, log *slog.Logger) {

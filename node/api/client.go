@@ -63,7 +63,7 @@ func (c *Client) ListGateways(ctx context.Context) ([]Gateway, error) {
 
 // Drain implements [Gateways].
 func (c *Client) Drain(ctx context.Context, d Drain) (Drained, error) {
-	return call[Drained](ctx, c, http.MethodPost, "/v1/drain", d)
+	return callUntimed[Drained](ctx, c, http.MethodPost, "/v1/drain", d)
 }
 
 // ListDevices implements [Devices].
@@ -99,8 +99,16 @@ func (c *Client) RemoveDevice(ctx context.Context, ref string) error {
 
 func device(ref string) string { return "/v1/devices/" + url.PathEscape(ref) }
 
-// call sends in as JSON, unless it is nil, and decodes the answer. If the connection breaks, it sends the request once more.
-func call[Out any](ctx context.Context, c *Client, method, path string, in any) (out Out, err error) {
+// call is callUntimed for at most answerTimeout.
+func call[Out any](ctx context.Context, c *Client, method, path string, in any) (Out, error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, answerTimeout, fmt.Errorf("gave up after %v", answerTimeout))
+	defer cancel()
+	return callUntimed[Out](ctx, c, method, path, in)
+}
+
+// callUntimed sends in as JSON, unless it is nil, and decodes the answer. If the connection breaks, it sends the request
+// once more.
+func callUntimed[Out any](ctx context.Context, c *Client, method, path string, in any) (out Out, err error) {
 	var body []byte
 	if in != nil {
 		if body, err = json.Marshal(in); err != nil {
@@ -116,6 +124,9 @@ func call[Out any](ctx context.Context, c *Client, method, path string, in any) 
 		if again, err2 := c.ask(ctx, method, path, key, bytes.NewReader(body)); err2 == nil {
 			resp, err = again, nil
 		}
+	}
+	if err != nil && ctx.Err() != nil {
+		return out, c.unanswered(ctx, method)
 	}
 	if resp, err = c.accept(resp, err); err != nil {
 		return out, err
@@ -138,6 +149,7 @@ func (c *Client) ask(ctx context.Context, method, path, key string, body io.Read
 	if key != "" && method != http.MethodGet {
 		req.Header.Set(IdempotencyHeader, key)
 	}
+	setDeadline(req)
 	return c.http.Do(req)
 }
 

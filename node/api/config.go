@@ -72,12 +72,12 @@ type PoolConfig struct {
 
 // Config implements [Configs].
 func (c *Client) Config(ctx context.Context, secrets bool) (Config, error) {
-	return call[Config](ctx, c, http.MethodGet, "/v1/config?secrets="+strconv.FormatBool(secrets), nil)
+	return callUntimed[Config](ctx, c, http.MethodGet, "/v1/config?secrets="+strconv.FormatBool(secrets), nil)
 }
 
 // ApplyConfig implements [Configs].
 func (c *Client) ApplyConfig(ctx context.Context, a ConfigApply) (ConfigApplied, error) {
-	return call[ConfigApplied](ctx, c, http.MethodPost, "/v1/config", a)
+	return callUntimed[ConfigApplied](ctx, c, http.MethodPost, "/v1/config", a)
 }
 
 // PoolConfig implements [Configs].

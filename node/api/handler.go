@@ -14,7 +14,8 @@ import (
 const maxBody = 64 << 10
 
 // Handler serves s as JSON over HTTP under /v1/. Errors are sent as [Error]. If s is also an [AnswerCache], a repeated
-// request that changes something gets the first answer and is not carried out again.
+// request that changes something gets the first answer and is not carried out again. A change whose caller no longer
+// waits is not begun.
 func Handler(s Service, log *slog.Logger) http.Handler {
 	mux := http.NewServeMux()
 	route(mux, log, "GET /v1/status", func(ctx context.Context, _ string, _ none) (Status, error) {
@@ -74,7 +75,7 @@ func Handler(s Service, log *slog.Logger) http.Handler {
 	if m, ok := s.(AnswerCache); ok {
 		h = idempotent(h, m, log)
 	}
-	return h
+	return dropAbandoned(h, log)
 }
 
 // none is an empty body.

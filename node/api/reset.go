@@ -29,7 +29,7 @@ type ResetDone struct {
 
 // ResetGateway implements [Resets].
 func (c *Client) ResetGateway(ctx context.Context, r Reset) (ResetDone, error) {
-	return call[ResetDone](ctx, c, http.MethodPost, "/v1/reset", r)
+	return callUntimed[ResetDone](ctx, c, http.MethodPost, "/v1/reset", r)
 }
 
 func resetRoutes(mux *http.ServeMux, s Resets, log *slog.Logger) {

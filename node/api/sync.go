@@ -68,5 +68,5 @@ func (c *Client) SyncStatus(ctx context.Context) (Sync, error) {
 
 // Resync implements [Replication].
 func (c *Client) Resync(ctx context.Context, gateway string) (Resynced, error) {
-	return call[Resynced](ctx, c, http.MethodPost, "/v1/sync/"+url.PathEscape(gateway), nil)
+	return callUntimed[Resynced](ctx, c, http.MethodPost, "/v1/sync/"+url.PathEscape(gateway), nil)
 }

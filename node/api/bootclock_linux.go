@@ -1,0 +1,30 @@
+package api
+
+import (
+	"crypto/sha256"
+	"fmt"
+	"os"
+	"sync"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// bootClock returns the time since the host booted, and a name that all processes with the same clock get; "" if there
+// is no such clock.
+func bootClock() (name string, now time.Duration) {
+	var t unix.Timespec
+	if unix.ClockGettime(unix.CLOCK_BOOTTIME, &t) != nil {
+		return "", 0
+	}
+	return bootClockName(), time.Duration(t.Nano())
+}
+
+var bootClockName = sync.OnceValue(func() string {
+	boot, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
+	if err != nil {
+		return ""
+	}
+	offsets, _ := os.ReadFile("/proc/self/timens_offsets") // missing without time_namespaces(7)
+	return fmt.Sprintf("%.8x", sha256.Sum256(append(boot, offsets...)))
+})

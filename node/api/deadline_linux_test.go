@@ -1,0 +1,91 @@
+package api
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"path/filepath"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+func TestDeadline(t *testing.T) {
+	in := func(d time.Duration) string {
+		ctx, cancel := context.WithTimeout(t.Context(), d)
+		defer cancel()
+		r := httptest.NewRequestWithContext(ctx, http.MethodPost, "/", nil)
+		setDeadline(r)
+		return r.Header.Get(deadlineHeader)
+	}
+	for header, want := range map[string]bool{in(time.Hour): true, in(-time.Second): false, "another-host 1": true, "": true} {
+		begun := false
+		r := httptest.NewRequest(http.MethodPost, "/", nil)
+		r.Header.Set(deadlineHeader, header)
+		dropAbandoned(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { begun = true }), slog.New(slog.DiscardHandler)).
+			ServeHTTP(httptest.NewRecorder(), r)
+		if begun != want {
+			t.Errorf("deadline %q: begun %v", header, begun)
+		}
+	}
+}
+
+func FuzzDeadline(f *testing.F) {
+	clock, _ := bootClock()
+	f.Add(clock + " 1")
+	f.Add("x 99999999999999999999")
+	f.Fuzz(func(t *testing.T, header string) {
+		if pastDeadline(header) && !strings.Contains(header, clock) {
+			t.Errorf("%q is past", header)
+		}
+	})
+}
+
+// A request that waits for the store ends in the moment in which its caller goes, although nobody reads the connection.
+func TestCallerGoes(t *testing.T) {
+	l, err := net.Listen("unix", filepath.Join(t.TempDir(), "s"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Close()
+	caller, err := net.Dial("unix", l.Addr().String())
+	if err != nil {
+		t.Fatal(err)
+	}
+	conn, err := l.Accept()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	fmt.Fprint(caller, "unread")
+	var before, after error
+	dropAbandoned(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		before = r.Context().Err()
+		caller.Close()
+		after = r.Context().Err()
+	}), slog.New(slog.DiscardHandler)).
+		ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(WithConn(t.Context(), conn), http.MethodPost, "/", nil))
+	if before != nil || after == nil {
+		t.Errorf("before it went: %v; after: %v", before, after)
+	}
+}
+
+func TestClientGivesUp(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := NewClient("frozen")
+		c.http.Transport = &http.Transport{DialContext: func(context.Context, string, string) (net.Conn, error) {
+			conn, _ := net.Pipe()
+			return conn, nil
+		}}
+		var e *Error
+		if err := c.RemoveDevice(t.Context(), "phone"); !errors.As(err, &e) ||
+			e.Message != "no answer from the gateway at frozen: gave up after 30s" || !strings.Contains(e.Hint, "may have made it") {
+			t.Errorf("%#v", err)
+		}
+	})
+}

@@ -1,0 +1,24 @@
+//go:build !windows
+
+package api
+
+import (
+	"errors"
+	"net"
+
+	"golang.org/x/sys/unix"
+)
+
+// hungUp reports whether the other end has closed c, even if what it sent is not read yet. It does not block.
+func hungUp(c *net.UnixConn) (yes bool) {
+	raw, err := c.SyscallConn()
+	if err != nil {
+		return true
+	}
+	err = raw.Control(func(fd uintptr) {
+		p := []unix.PollFd{{Fd: int32(fd), Events: unix.POLLIN}} //nolint:gosec // a file descriptor
+		_, err := unix.Poll(p, 0)
+		yes = err == nil && p[0].Revents&unix.POLLHUP != 0
+	})
+	return yes || errors.Is(err, net.ErrClosed)
+}

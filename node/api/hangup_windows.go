@@ -1,0 +1,6 @@
+package api
+
+import "net"
+
+// hungUp is not implemented here. Package http notices a closed connection a moment later.
+func hungUp(*net.UnixConn) bool { return false }
