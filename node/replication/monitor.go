@@ -85,7 +85,7 @@ func (m *Monitor) watch(ctx context.Context) {
 	}
 }
 
-// measure returns how far all other members are.
+// measure returns how far all other members are, and resolves the alerts about gateways that are members no longer.
 func (m *Monitor) measure() map[cluster.Node]lag {
 	admissions, err := m.cfg.Store.Admissions()
 	if err != nil {
@@ -96,6 +96,11 @@ func (m *Monitor) measure() map[cluster.Node]lag {
 	for _, a := range admissions {
 		if node := cluster.NodeOf(a.Key); node != m.cfg.Self {
 			others = append(others, node)
+		}
+	}
+	for _, a := range m.alerts.recent(time.Now()) {
+		if !slices.Contains(others, a.peer) {
+			m.alert(a.kind, a.peer, false, "")
 		}
 	}
 	isBehind := func(digest []byte) bool {

@@ -62,7 +62,7 @@ func (s *Service) checkGateways(r *Running) (all []api.Check) {
 	}
 	all = append(all, c)
 	for _, refusal := range r.Mesh.Refusals() {
-		if time.Since(refusal.At) > refusalListed {
+		if time.Since(refusal.At) > refusalListed || s.departed(refusal.ID) {
 			continue
 		}
 		who := "the gateway at"
@@ -101,6 +101,12 @@ func (s *Service) checkRelays(r *Running) []api.Check {
 		Name: "relay", Result: api.Warn, Text: "no direct connection to " + nameFew(relayed),
 		Hint: "all works while a relay runs; open that TCP and UDP port between the two, or behind a NAT forward it and give --mesh-public",
 	}}
+}
+
+// departed reports whether a gateway is known to be a member no longer. Nothing about it is a fault of this cluster.
+func (s *Service) departed(id mesh.ID) bool {
+	gone, err := s.store.Departed(cluster.Node(id))
+	return gone && err == nil
 }
 
 // checkReach asks the peers whether they can connect to this gateway.
@@ -296,7 +302,7 @@ func (s *Service) checkReplicas(r *Running) api.Check {
 	var text []string
 	for _, a := range status.Alerts {
 		if a.Resolved == nil {
-			text = append(text, fmt.Sprintf("%s (%s)", a.Text, a.Kind))
+			text = append(text, fmt.Sprintf("%s: %s (%s)", a.Gateway, a.Text, a.Kind))
 		}
 	}
 	if len(text) == 0 {
@@ -327,7 +333,7 @@ func (s *Service) checkLAN(ctx context.Context, r *Running) (all []api.Check) {
 	for _, g := range seen {
 		_, admitted, err := s.store.Admitted(cluster.Node(g.ID))
 		switch {
-		case !g.Ours:
+		case !g.Ours || s.departed(g.ID):
 			foreign[g.Addr] = true
 		case cluster.Node(g.ID) == s.self:
 			own = true
