@@ -21,7 +21,8 @@ type State interface {
 	Delta(digest []byte) iter.Seq2[[]byte, error]
 
 	// Merge merges one part of a delta. It may block to write to disk. behind reports that data
-	// between this part and the local replica is missing.
+	// between this part and the local replica is missing. An error whose method Temporary returns true,
+	// such as that of a full disk, is not logged: the state says itself when that begins and ends.
 	Merge(part []byte) (behind bool, err error)
 
 	// Changed returns a channel of capacity 1 that receives a value after local changes.

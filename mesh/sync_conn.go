@@ -1,6 +1,7 @@
 package mesh
 
 import (
+	"errors"
 	"fmt"
 	"iter"
 	mrand "math/rand/v2"
@@ -136,9 +137,10 @@ func (x *syncConn) onPart(body []byte) error {
 	}
 	behind, err := r.state.Merge(p.Data)
 	<-m.mergeSlots[r.name]
-	if err != nil {
+	var passing interface{ Temporary() bool }
+	if err != nil && !(errors.As(err, &passing) && passing.Temporary()) {
 		// The next digest shows that the part is still missing.
-		m.log.Warn("cannot merge data from peer", "peer", x.link.id, "state", r.name, "err", err)
+		m.limitedLog.Warn("cannot merge data from peer", "peer", x.link.id, "state", r.name, "err", err)
 	}
 	x.mu.Lock()
 	if err != nil && !r.failed {

@@ -2,9 +2,11 @@ package node_test
 
 import (
 	"fmt"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"sync"
 	"testing"
@@ -22,15 +24,7 @@ func TestLabDiskFull(t *testing.T) {
 	patient(t)
 	lab := newLab(t)
 	g := lab.Gateway("gw1")
-	if err := unix.Mount("tmpfs", g.Data, "tmpfs", 0, "size=200m,mode=0700"); err != nil {
-		t.Skipf("LAB SKIPPED, nothing was tested: mount a small volume: %v", err)
-	}
-	t.Cleanup(func() {
-		g.Kill()
-		if err := unix.Unmount(g.Data, unix.MNT_DETACH); err != nil {
-			t.Errorf("unmount: %v", err)
-		}
-	})
+	mountSmallVolume(t, g)
 	g.Start()
 	g.WaitReady()
 	clients := addClients(t, lab, g, 2)
@@ -102,6 +96,58 @@ func TestLabDiskFull(t *testing.T) {
 	}
 	g.Stop()
 	t.Logf("%d devices acknowledged, none missing\n%s", load.count(), &table)
+}
+
+// The disk of a gateway is full after a key rotation, while another one makes changes. It says so once, and
+// once that there is room again.
+func TestLabDiskFullLog(t *testing.T) {
+	patient(t)
+	lab := newLab(t)
+	other, g := lab.Gateway("gw1"), lab.Gateway("gw2")
+	mountSmallVolume(t, g)
+	other.Start()
+	other.WaitReady()
+	g.Start("--key", other.Key(), "--join", other.Addr.String())
+	g.WaitReady()
+	other.CLI("key", "rotate", "gossip")
+	mark := len(g.Process.Log())
+	filler := fillVolume(t, g.Data, true)
+	filler.wait(t)
+	const changes = 22 // one a second: keys are checked each 10 s
+	for i := range changes {
+		other.AddDevice(fmt.Sprint("d", i))
+		g.CLI("drain", "--undo")
+		lab.Observe(time.Second)
+	}
+	if err := os.Remove(filler.path); err != nil {
+		t.Fatal(err)
+	}
+	freed := time.Now()
+	lab.Eventually(time.Minute, "it catches up", func() bool { return len(g.Devices()) == changes })
+	t.Logf("caught up %v after there was room", time.Since(freed))
+	lines := map[string]int{}
+	for _, m := range regexp.MustCompile(`msg="(disk [^"]*)"|msg="([^"]*)".*nearly full`).FindAllStringSubmatch(g.Process.Log()[mark:], -1) {
+		lines[m[1]+m[2]]++
+	}
+	if !maps.Equal(lines, map[string]int{
+		"disk nearly full: changes are refused, devices are still served": 1, "disk has room again: changes are accepted": 1,
+	}) {
+		t.Errorf("lines about the disk: %v", lines)
+	}
+}
+
+// mountSmallVolume gives the data of a gateway 200 MB of their own.
+func mountSmallVolume(t *testing.T, g *labtest.Gateway) {
+	t.Helper()
+	if err := unix.Mount("tmpfs", g.Data, "tmpfs", 0, "size=200m,mode=0700"); err != nil {
+		t.Skipf("LAB SKIPPED, nothing was tested: mount a small volume: %v", err)
+	}
+	t.Cleanup(func() {
+		g.Kill()
+		if err := unix.Unmount(g.Data, unix.MNT_DETACH); err != nil {
+			t.Errorf("unmount: %v", err)
+		}
+	})
 }
 
 // filling is a process that fills a volume with one file.

@@ -34,6 +34,9 @@ func (e *ReadOnlyError) Error() string {
 
 func (e *ReadOnlyError) Unwrap() error { return ErrReadOnly }
 
+// Temporary says that the same write can succeed later.
+func (e *ReadOnlyError) Temporary() bool { return true }
+
 // Hint says what to do.
 func (e *ReadOnlyError) Hint() string {
 	return fmt.Sprintf("free space on the volume of %s; writing then resumes by itself", e.Dir)

@@ -108,9 +108,8 @@ func inUseFirst(keys []cluster.SharedKey, id cluster.KeyID) [][32]byte {
 func (m *Manager) rotateKeys(ctx context.Context) error {
 	tick := time.NewTicker(keyCheckInterval)
 	defer tick.Stop()
-	var readOnly *cluster.ReadOnlyReason
 	for late := false; ; {
-		if err := m.rotateStep(ctx, late); err != nil && ctx.Err() == nil && !errors.As(err, &readOnly) {
+		if err := m.rotateStep(ctx, late); err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
 			m.log.Warn("key rotation failed", "err", err)
 		}
 		select {
@@ -155,6 +154,7 @@ func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 		return nil
 	}
 	status := map[cluster.KeyKind]cluster.KeyStatus{}
+	var switched []cluster.KeyKind
 	var remove []cluster.SharedKey
 	if lowest || late {
 		remove = append(remove, r.Undeleted...)
@@ -179,13 +179,16 @@ func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 		}
 		status[kind] = s
 		if r.Status[m.self][kind].Uses != s.Uses && s.Uses != step.Accept[len(step.Accept)-1].ID {
-			m.log.Info("key in use", "kind", kind, "key", s.Uses)
-			m.publishRotated("uses %s key %s", kind, s.Uses)
+			switched = append(switched, kind)
 		}
 	}
 	wake(m.announceChanged)
 	if err := m.store.ReportKeys(ctx, status); err != nil {
 		return fmt.Errorf("write down which keys are in use: %w", err)
+	}
+	for _, kind := range switched {
+		m.log.Info("key in use", "kind", kind, "key", status[kind].Uses)
+		m.publishRotated("uses %s key %s", kind, status[kind].Uses)
 	}
 	if err := m.store.RemoveKeys(ctx, remove...); err != nil {
 		return fmt.Errorf("remove keys: %w", err)

@@ -161,7 +161,7 @@ func (m *Manager) watchOwnAddress(ctx context.Context) error {
 			continue
 		}
 		if err := m.publishSelf(ctx); err != nil {
-			if ctx.Err() == nil {
+			if ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
 				m.log.Warn("new address not published yet, retrying", "err", err)
 			}
 			continue

@@ -227,7 +227,8 @@ func (m *Manager) deleteOldTokens(ctx context.Context) error {
 			if m.cfg.Now().Before(t.Expires.Add(keep)) {
 				continue
 			}
-			if err := m.store.DropToken(ctx, t.ID); err != nil && !errors.Is(err, cluster.ErrNotFound) && ctx.Err() == nil {
+			err := m.store.DropToken(ctx, t.ID)
+			if err != nil && !errors.Is(err, cluster.ErrNotFound) && !errors.Is(err, cluster.ErrReadOnly) && ctx.Err() == nil {
 				m.log.Error("delete token", "id", t.ID, "err", err)
 			}
 		}

@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"log/slog"
 	"math/rand/v2"
 	"slices"
@@ -77,7 +78,7 @@ func (m *Monitor) watch(ctx context.Context) {
 			m.alert(alertDivergence, peer, diverged, "it has the same changes but different data")
 			if diverged && now.Sub(repaired[peer]) > repairPause {
 				repaired[peer] = now
-				if _, err := m.Repair(ctx, peer); err != nil {
+				if _, err := m.Repair(ctx, peer); err != nil && !errors.Is(err, cluster.ErrReadOnly) {
 					m.cfg.Log.Warn("replica repair failed", "peer", peer, "err", err)
 				}
 			}
@@ -135,7 +136,8 @@ func (m *Monitor) acknowledge(ctx context.Context) {
 			return
 		case <-time.After(period/2 + rand.N(period)):
 		}
-		if err := m.cfg.Store.AcknowledgeTombstones(ctx, m.cfg.Horizon); err != nil && ctx.Err() == nil {
+		err := m.cfg.Store.AcknowledgeTombstones(ctx, m.cfg.Horizon)
+		if err != nil && !errors.Is(err, cluster.ErrReadOnly) && ctx.Err() == nil {
 			m.cfg.Log.Warn("cannot acknowledge deletions", "err", err)
 		}
 	}

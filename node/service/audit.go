@@ -43,7 +43,7 @@ func (s *Service) Run(ctx context.Context) error {
 			own := s.cfg.Now().Add(-time.Duration(days) * day)
 			_, err = s.store.CutAudit(ctx, own, own.Add(-otherAuditExtra))
 		}
-		if err != nil && ctx.Err() == nil {
+		if err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
 			s.log.Error("cut audit", "err", err)
 		}
 	}

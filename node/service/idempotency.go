@@ -15,10 +15,14 @@ func (s *Service) Recall(_ context.Context, r api.Request) ([]byte, error) {
 	return s.store.Answer(cluster.IdempotencyKey(r))
 }
 
-// Remember implements [api.AnswerCache]. An answer that is too large is not kept; the request is still
-// carried out only once.
+// Remember implements [api.AnswerCache]. An answer that is too large, or meets a full disk, is not kept; the request
+// is still carried out only once.
 func (s *Service) Remember(ctx context.Context, r api.Request, answer []byte) error {
-	return s.store.SaveAnswer(ctx, cluster.IdempotencyKey(r), answer)
+	err := s.store.SaveAnswer(ctx, cluster.IdempotencyKey(r), answer)
+	if errors.Is(err, cluster.ErrReadOnly) {
+		return nil // the store has logged that
+	}
+	return err
 }
 
 // once makes the store carry out the step-th write of a request only once, however often the request comes.
