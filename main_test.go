@@ -47,8 +47,8 @@ func TestMain(m *testing.M) {
 //
 // Beside testscript's own, a script has the commands
 //
-//	ready SOCKET   wait until the gateway behind SOCKET takes devices
-//	saved FILE RE  set the variable SAVED to the first match of RE in FILE
+//	ready SOCKET [TEXT]  wait until the gateway behind SOCKET takes devices, and its status in JSON has TEXT
+//	saved FILE RE        set the variable SAVED to the first match of RE in FILE
 //
 // the condition [root], and free ports in $PORT1 … $PORT6.
 func TestScripts(t *testing.T) {
@@ -113,14 +113,14 @@ func status(socket string, out, errs io.Writer) int {
 var asking sync.Mutex
 
 func ready(ts *testscript.TestScript, neg bool, args []string) {
-	if neg || len(args) != 1 {
-		ts.Fatalf("usage: ready SOCKET")
+	if neg || len(args) < 1 || len(args) > 2 {
+		ts.Fatalf("usage: ready SOCKET [TEXT]")
 	}
 	var last string
 	for deadline := time.Now().Add(30 * time.Second); time.Now().Before(deadline); time.Sleep(20 * time.Millisecond) {
 		var out, errs bytes.Buffer
 		if status(args[0], &out, &errs) == 0 &&
-			strings.Contains(out.String(), `"ready": true`) {
+			strings.Contains(out.String(), `"ready": true`) && (len(args) == 1 || strings.Contains(out.String(), args[1])) {
 			return
 		}
 		last = out.String() + errs.String()

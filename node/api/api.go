@@ -65,8 +65,8 @@ type Status struct {
 	Cluster   string `json:"cluster"`   // cluster ID
 	Gateway   string `json:"gateway"`   // name of the gateway that answers
 	ID        string `json:"id"`        // its ID
-	Ready     bool   `json:"ready"`     // it serves devices
-	NotReady  string `json:"not_ready"` // why not, if that is known
+	Ready     bool   `json:"ready"`     // it takes devices: State is active or standby
+	NotReady  string `json:"not_ready"` // why not
 	State     string `json:"state"`     // starting, active, standby, draining, unavailable, silenced or stopping
 	Reason    string `json:"reason"`    // why it is in State; "" for active and standby, unless it was restored
 	Gateways  int    `json:"gateways"`  // alive, including this one
@@ -79,6 +79,8 @@ type Status struct {
 	Role      string `json:"role"`     // Active or Standby
 	Protocol  string `json:"protocol"` // protocol versions that it speaks: "1", "1-2"
 	Format    int    `json:"format"`   // newest data format that it understands
+	// Failed names the members that are not alive.
+	Failed []string `json:"failed"`
 	// Older names the gateways that do not understand that format yet. Until they are updated it is not used.
 	Older []string `json:"older"`
 	// AuthFailures counts packets that did not authenticate in this gateway's sessions since it started.

@@ -41,7 +41,7 @@ func statusText(st api.Status) string {
 	row("gateway", "%s", st.Gateway)
 	row("role", "%s", st.Role)
 	row("state", "%s", stateText(st))
-	row("gateways", "%d alive", st.Gateways)
+	row("gateways", "%s", gatewaysText(st))
 	row("devices", "%d", st.Devices)
 	row("sessions", "%d", st.Sessions)
 	row("pool", "%s", st.Pool)
@@ -64,6 +64,14 @@ func statusText(st api.Status) string {
 		}
 	}
 	return b.String()
+}
+
+// gatewaysText counts the gateways, the bad news first.
+func gatewaysText(st api.Status) string {
+	if n := len(st.Failed); n > 0 {
+		return fmt.Sprintf("%d of %d failed: %s; %d alive", n, n+st.Gateways, strings.Join(st.Failed, ", "), st.Gateways)
+	}
+	return fmt.Sprintf("%d alive", st.Gateways)
 }
 
 // stateText is what the gateway does for devices, and why it does not serve them.

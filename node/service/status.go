@@ -1,6 +1,7 @@
 package service
 
 import (
+	"cmp"
 	"context"
 	"slices"
 
@@ -9,6 +10,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/datadir"
 	"gatemesh/node/membership"
+	"gatemesh/node/session"
 )
 
 // Status implements [api.Clusters].
@@ -20,14 +22,14 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 	own := s.membership.Self()
 	out := api.Status{
 		Cluster: membership.ClusterName(r.Cluster.ID), Gateway: own.Name, ID: s.self.String(),
-		Ready: s.sessions.Ready(), NotReady: s.sessions.NotReady(), Gateways: 1,
-		Devices: s.store.CountDevices(), Sessions: r.Engine.Count(), Dataplane: r.Dataplane,
+		Gateways: 1, Devices: s.store.CountDevices(), Sessions: r.Engine.Count(), Dataplane: r.Dataplane,
 		PublicKey: cluster.KeyString(r.PublicKey), Pool: r.Cluster.Pool.String(), Version: s.cfg.Version,
 		AuthFailures: r.Engine.Stats().Forged, Disk: s.disk(), Duplicates: s.membership.Duplicates(),
 		Role: roleOf(own.Standby), Protocol: protocolText(), Format: cluster.Format, Older: []string{},
 		Problems: slices.DeleteFunc(s.standingChecks(r), func(c api.Check) bool { return c.Result == api.OK }),
 	}
 	state, reason := s.sessions.State()
+	out.Ready, out.NotReady = state == session.StateActive || state == session.StateStandby, reason
 	if reason == "" && s.membership.Phase() == datadir.Restored {
 		reason = "restored from a backup; no other member of its cluster has admitted it yet"
 	}
@@ -39,13 +41,33 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 	for _, a := range older {
 		out.Older = append(out.Older, a.Name)
 	}
-	for _, m := range r.Mesh.Members() {
+	peers := r.Mesh.Members()
+	for _, m := range peers {
 		if m.Status == mesh.Alive {
 			out.Gateways++
 			out.Sessions += s.sessions.Peer(cluster.Node(m.ID)).Sessions
 		}
 	}
-	return out, nil
+	out.Failed, err = s.failedMembers(peers)
+	return out, err
+}
+
+// failedMembers returns the names of the other members that are not alive among peers.
+func (s *Service) failedMembers(peers []mesh.Member) ([]string, error) {
+	admissions, err := s.store.Admissions()
+	if err != nil {
+		return nil, err
+	}
+	names, err := s.store.GatewayNames()
+	failed := []string{}
+	for _, a := range admissions {
+		id := cluster.NodeOf(a.Key)
+		alive := func(m mesh.Member) bool { return cluster.Node(m.ID) == id && m.Status == mesh.Alive }
+		if id != s.self && !slices.ContainsFunc(peers, alive) {
+			failed = append(failed, cmp.Or(names[id], a.Name))
+		}
+	}
+	return failed, err
 }
 
 // ClusterKey implements [api.Clusters].
