@@ -122,7 +122,7 @@ func printAdded(c *cli.Context, a api.AddedGateway) error {
 	return err
 }
 
-// confirmFingerprint returns nil if fingerprint is want; without want it asks the person at the terminal.
+// confirmFingerprint returns nil if fingerprint is want; without want it asks.
 func confirmFingerprint(c *cli.Context, where fmt.Stringer, fingerprint, want string) error {
 	want = strings.ToLower(strings.TrimSpace(want))
 	switch {

@@ -13,7 +13,6 @@ import (
 
 	"filippo.io/age"
 	"github.com/urfave/cli/v2"
-	"golang.org/x/term"
 
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -38,7 +37,7 @@ func backup(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	if f, ok := c.App.Writer.(*os.File); ok && path == "-" && term.IsTerminal(int(f.Fd())) { //nolint:gosec // a file descriptor
+	if path == "-" && isTerminal(c.App.Writer) {
 		return usagef("refusing to write a backup to the terminal; redirect it")
 	}
 	to, err := recipients(c)

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/lmittmann/tint"
-	"golang.org/x/term"
 )
 
 // newLog returns a logger in format text or json. On a terminal text is
@@ -21,7 +20,7 @@ func newLog(w io.Writer, format string, debug bool) (*slog.Logger, error) {
 	case "json":
 		return slog.New(slog.NewJSONHandler(w, &slog.HandlerOptions{Level: level})), nil
 	case "text":
-		if f, ok := w.(*os.File); ok && term.IsTerminal(int(f.Fd())) {
+		if isTerminal(w) {
 			return slog.New(tint.NewTextHandler(w, &tint.Options{
 				Level: level, TimeFormat: time.TimeOnly, NoColor: os.Getenv("NO_COLOR") != "",
 			})), nil

@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"bufio"
 	"errors"
 	"fmt"
 	"io"
@@ -103,15 +102,40 @@ func readSecretFile(path string) (string, error) {
 // yesFlag answers confirm.
 var yesFlag = &cli.BoolFlag{Name: "yes", Usage: "do not ask for confirmation"}
 
-// confirm returns nil if the person at the terminal answers yes. flag is what a script gives instead.
+// confirm returns nil if the next line of stdin is yes. flag is what a script may give instead.
 func confirm(c *cli.Context, question, flag string) error {
-	if !term.IsTerminal(int(os.Stdin.Fd())) { //nolint:gosec // a file descriptor
+	fmt.Fprintf(c.App.ErrWriter, "%s [yes/no] ", question)
+	line := make(chan string, 1)
+	go func() { line <- readAnswer(os.Stdin) }() // a signal does not end a read; the process ends without it
+	answer := ""
+	select {
+	case answer = <-line:
+	case <-c.Done():
+	}
+	if !isTerminal(os.Stdin) || c.Err() != nil {
+		fmt.Fprintln(c.App.ErrWriter)
+	}
+	switch strings.ToLower(strings.TrimSpace(answer)) {
+	case "y", "yes":
+		return nil
+	case "":
 		return api.Hintf("use "+flag, "nothing was changed: this needs a confirmation")
 	}
-	fmt.Fprintf(c.App.ErrWriter, "%s [yes/no] ", question)
-	line, err := bufio.NewReader(io.LimitReader(os.Stdin, 64)).ReadString('\n')
-	if a := strings.ToLower(strings.TrimSpace(line)); err != nil || a != "y" && a != "yes" {
-		return errors.New("nothing was changed")
+	return errors.New("nothing was changed")
+}
+
+// readAnswer reads a line of at most 64 bytes, and nothing beyond it: that may be for the next question.
+func readAnswer(r io.Reader) string {
+	var line []byte
+	for b := make([]byte, 1); len(line) < 64; line = append(line, b[0]) {
+		if _, err := io.ReadFull(r, b); err != nil || b[0] == '\n' {
+			break
+		}
 	}
-	return nil
+	return string(line)
+}
+
+func isTerminal(w io.Writer) bool {
+	f, ok := w.(*os.File)
+	return ok && term.IsTerminal(int(f.Fd())) //nolint:gosec // a file descriptor
 }
