@@ -7,6 +7,7 @@ import (
 	"io"
 	"os"
 	"os/signal"
+	"regexp"
 	"strings"
 	"syscall"
 
@@ -83,10 +84,13 @@ type statusError struct {
 func (e *statusError) Error() string { return e.err.Error() }
 func (e *statusError) Unwrap() error { return e.err }
 
+// secretInText matches a cluster key or a join token. Errors quote arguments, and one may be a secret in the wrong place.
+var secretInText = regexp.MustCompile(`(gm[kt]1-)[\w-]+`)
+
 // report writes the error of the command at path as people read it and returns the exit status.
 func report(stderr io.Writer, err error, path []*cli.Command) int {
 	if !errors.Is(err, errDiffers) { // what differs was printed
-		fmt.Fprintf(stderr, "gatemesh: %v\n", err)
+		fmt.Fprintf(stderr, "gatemesh: %s\n", secretInText.ReplaceAllString(err.Error(), "$1…"))
 	}
 	hint, status := "", exitError
 	var refused *api.Error

@@ -164,6 +164,8 @@ func readJoin(s string, cfg *node.Config) error {
 				text = word
 			}
 		}
+	} else if strings.HasPrefix(s, "gmk1-") { // as a host's name it would be logged and sent to DNS
+		return api.Hintf("give it with --key", "--join is a cluster key, not an address or a join token")
 	} else if !membership.IsJoinToken(s) {
 		cfg.Join = s
 		return nil

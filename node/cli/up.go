@@ -79,7 +79,7 @@ func up(c *cli.Context) error {
 	if cfg.Login, err = login(given); err != nil {
 		return err
 	}
-	g := greeting{out: c.App.Writer, cfg: &cfg, named: named}
+	g := greeting{out: c.App.Writer, cfg: &cfg, named: named, terminal: isTerminal(c.App.Writer)}
 	cfg.Started = g.print
 	cfg.Ready = func() {
 		if err := given.saved.save(data); err != nil {
@@ -191,9 +191,10 @@ func readKey(s string) (membership.ClusterKey, error) {
 
 // greeting is printed at the start and says what to do next.
 type greeting struct {
-	out   io.Writer
-	cfg   *node.Config
-	named bool // the data directory was named
+	out      io.Writer
+	cfg      *node.Config
+	named    bool // the data directory was named
+	terminal bool // out is one; else it may be a journal that others read, and gets no secret
 }
 
 func (g greeting) print(s node.Started) {
@@ -206,10 +207,15 @@ func (g greeting) print(s node.Started) {
 		ask += " --socket " + quote(filepath.Join(g.cfg.Data, node.SocketName))
 	}
 	var b strings.Builder
+	key := "KEY"
 	switch {
-	case s.Created:
+	case s.Created && !g.terminal:
 		fmt.Fprintf(&b, "Created a new cluster.\n\n")
-		fmt.Fprintf(&b, "  cluster key   %s\n                (to see it again: %s key show)\n", s.Key, ask)
+		fmt.Fprintf(&b, "  cluster key   not shown without a terminal\n                (to see it: %s key show)\n", ask)
+	case s.Created:
+		key = s.Key.String()
+		fmt.Fprintf(&b, "Created a new cluster.\n\n")
+		fmt.Fprintf(&b, "  cluster key   %s\n                (to see it again: %s key show)\n", key, ask)
 	case s.Joined:
 		fmt.Fprintf(&b, "Joined the cluster.\n\n")
 	default:
@@ -217,7 +223,7 @@ func (g greeting) print(s node.Started) {
 	}
 	fmt.Fprintf(&b, "  data          %s\n  for devices   %s (UDP)\n  for gateways  %s (TCP and UDP)\n\n", g.cfg.Data, s.Public, s.Mesh)
 	if s.Created {
-		fmt.Fprintf(&b, "To add a gateway, run on another machine of this LAN:\n\n    %s up --key %s\n\n", me, s.Key)
+		fmt.Fprintf(&b, "To add a gateway, run on another machine of this LAN:\n\n    %s up --key %s\n\n", me, key)
 		fmt.Fprintf(&b, "Elsewhere add --join %s. To keep the key out of the process list\n", s.Mesh)
 		fmt.Fprintf(&b, "use --key file:PATH or GATEMESH_KEY.\n\n")
 	}
