@@ -146,13 +146,14 @@ func (s *Store) evict(t *tx, n Node) (done bool, err error) {
 		return false, err
 	}
 	w := wireEviction{At: s.clock.now().UnixMilli(), KnownWrites: known.wire(0), SelfAdmitted: [][]byte{}}
-	err = v.each(t, func(a Admission, valid bool) {
-		if own := NodeOf(a.Key); valid && a.selfAdmitted && own != n {
-			w.SelfAdmitted = append(w.SelfAdmitted, own[:])
+	for _, other := range admissionNodes(t) { // also those that have left: the admissions that they wrote depend on theirs
+		a, valid, err := v.admissionOf(t, other)
+		if err != nil {
+			return false, err
 		}
-	})
-	if err != nil {
-		return false, err
+		if _, evicted := v.evicted[other]; valid && a.selfAdmitted && !evicted && other != n {
+			w.SelfAdmitted = append(w.SelfAdmitted, other[:])
+		}
 	}
 	value, err := encoder.Marshal(w)
 	if err != nil {

@@ -229,13 +229,8 @@ func (v *evictionEffects) selfAdmissionKnown(n Node, knew []uint64) bool {
 
 // each calls fn for every gateway that has not left and was not evicted, by node.
 func (v *evictionEffects) each(s source, fn func(a Admission, valid bool)) error {
-	found := map[ref]struct{}{}
-	s.listRefs(kindAdmission, found)
-	for _, r := range slices.Sorted(maps.Keys(found)) {
-		if len(r.id()) != len(Node{}) {
-			continue
-		}
-		a, valid, err := v.memberAdmission(s, Node(r.id()))
+	for _, n := range admissionNodes(s) {
+		a, valid, err := v.memberAdmission(s, n)
 		if err != nil {
 			return err
 		}
@@ -244,4 +239,16 @@ func (v *evictionEffects) each(s source, fn func(a Admission, valid bool)) error
 		}
 	}
 	return nil
+}
+
+// admissionNodes returns the nodes of all admissions, valid or not, sorted.
+func admissionNodes(s source) (all []Node) {
+	found := map[ref]struct{}{}
+	s.listRefs(kindAdmission, found)
+	for _, r := range slices.Sorted(maps.Keys(found)) {
+		if len(r.id()) == len(Node{}) {
+			all = append(all, Node(r.id()))
+		}
+	}
+	return all
 }

@@ -492,3 +492,12 @@ func TestOnlyValidEvictionsFreeTombstones(t *testing.T) {
 		return err
 	}))
 }
+
+// Those whom the founder admitted stay members when it has left and another gateway is evicted.
+func TestEvictAfterFounderLeft(t *testing.T) {
+	c := newCrew(t, 4)
+	check(t, c.all[0].Leave(t.Context()))
+	converge(t, c.all...)
+	check(t, c.all[1].Evict(t.Context(), memberNode(3)))
+	admittedAt(t, map[int]bool{0: false, 1: true, 2: true, 3: false}, c.all[1])
+}
