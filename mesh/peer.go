@@ -27,6 +27,7 @@ type peer struct {
 	dialLocked bool  // we are making a link to it, see lockDial
 	up         bool  // after Up, until Down or Left
 	down       bool  // after Down, until Up
+	exited     bool  // see Member.Exited
 	left       bool  // it said that it leaves the cluster
 	synced     bool
 	gossip     gossipStatus // the best status of its names in serf
@@ -82,6 +83,7 @@ func (p *peer) member(now time.Time) Member {
 		ID: p.id, Key: p.key, Name: p.name, Version: p.version, Addr: p.addr,
 		Status: p.lastStatus, Linked: p.link != nil, Synced: p.synced, RTT: p.rtt, Heartbeat: p.heartbeat, Since: p.since,
 	}
+	m.Exited = p.down && (p.exited || p.hostRefused)
 	if p.link != nil {
 		m.Protocol, m.Relay = p.link.proto, p.via
 	}
@@ -175,7 +177,7 @@ func (m *Mesh) installLink(l *link) bool {
 	if l.isDirect() && len(m.idAt) < maxAddrs { // so that the address is not dialed again, which could replace this link
 		m.idAt[listens] = p.id
 	}
-	p.link, p.synced, p.left, p.down, p.redialNow = l, false, false, false, false
+	p.link, p.synced, p.left, p.down, p.exited, p.redialNow = l, false, false, false, false, false
 	p.lastHeard, p.askedAt, p.backoff, p.nextDial = now, time.Time{}, 0, time.Time{}
 	rerouted := p.via != l.relayID()
 	p.rtt, p.via, p.hostRefused, p.relayAt, p.relayBackoff = l.rtt, l.relayID(), false, time.Time{}, 0
@@ -241,13 +243,14 @@ func (m *Mesh) setGone(p *peer, k EventKind) *link {
 	return l
 }
 
-// markGone calls setGone if l is still the peer's link; a nil l means that the peer has none. The
-// caller does not hold m.mu.
+// markGone records that a peer has exited, if l is still its link; a nil l means that it has none.
+// The caller does not hold m.mu.
 func (m *Mesh) markGone(id ID, l *link, k EventKind, why string) {
 	m.mu.Lock()
 	p := m.peers[id]
 	gone := p != nil && p.up && p.link == l
 	if gone {
+		p.exited = true
 		m.setGone(p, k)
 	}
 	m.mu.Unlock()

@@ -154,9 +154,11 @@ func (m *Mesh) dialPeer(ctx context.Context, p *peer) {
 			}
 			m.mu.Unlock()
 		}
-		if probe && isConnRefused(r.err) && r.addr == listens {
+		if isConnRefused(r.err) && r.addr == listens {
 			m.onHostRefused(p)
-			break
+			if probe {
+				break
+			}
 		}
 	}
 	stop()

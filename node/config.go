@@ -1,6 +1,7 @@
 package node
 
 import (
+	"context"
 	"errors"
 	"log/slog"
 	"net"
@@ -63,8 +64,9 @@ type Config struct {
 	LAN     discovery.LAN
 	Bind    conn.Bind
 	TUN     tun.Device
-	OpenTUN func() (tun.Device, error) // opens another device when TUN has failed; nil: fails
-	Control net.Listener               // instead of the control socket
+	OpenTUN func() (tun.Device, error)                          // opens another device when TUN has failed; nil: fails
+	Control net.Listener                                        // instead of the control socket
+	Probe   func(ctx context.Context, toward []netip.Addr) bool // see session.Config
 	Now     func() time.Time
 }
 
@@ -95,6 +97,9 @@ func (c *Config) Validate() error {
 	}
 	if c.Log == nil {
 		c.Log = slog.New(slog.DiscardHandler)
+	}
+	if c.Probe == nil {
+		c.Probe = probeNetwork
 	}
 	if c.Now == nil {
 		c.Now = time.Now

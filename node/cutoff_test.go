@@ -1,6 +1,7 @@
 package node_test
 
 import (
+	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -110,18 +111,22 @@ func (s *split) rest(t *testing.T, w *nodetest.World) {
 	atRest(t, s.devices, s.all...)
 }
 
-// A gateway is cut off from the other gateways, but not from the devices or from hosts behind it. Each side takes over
-// the other's devices. A gateway that receives nothing from a device any more does not take it back.
+// A gateway is cut off from the other gateways, but not from the devices or from hosts behind it. The larger side takes
+// over its devices and keeps its own. A gateway that receives nothing from a device any more does not take it back.
 func TestCutOff(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 61)
 		s := newSplit(t, w)
-		s.cut(w)
+		time.AfterFunc(time.Second, func() { s.cut(w) })
 		seen := watch(t, s.devices, 50*time.Second, s.all...)
 		t.Logf("longest gap %v, %d pings lost", seen.gap, seen.lost)
 		for _, d := range s.devices {
-			if n := seen.moves[d.Name]; n != 1 {
-				t.Errorf("%s changed its gateway %d times, want once", d.Name, n)
+			want := 0
+			if slices.Contains(s.mine, d) {
+				want = 1
+			}
+			if n := seen.moves[d.Name]; n != want {
+				t.Errorf("%s changed its gateway %d times, want %d", d.Name, n, want)
 			}
 		}
 		if seen.gap > 300*time.Millisecond || seen.lost > 15*len(s.devices) {

@@ -79,7 +79,7 @@ func New(cfg Config) (*Node, error) {
 			own := n.membership.Self()
 			return own.Capacity, own.Standby
 		},
-		Silenced: n.membership.Silenced, Publish: n.events.Publish, EventsWanted: n.events.Wanted,
+		Silenced: n.membership.Silenced, Publish: n.events.Publish, EventsWanted: n.events.Wanted, Probe: cfg.Probe,
 	})
 	n.service = service.New(service.Config{
 		Self: n.self, Store: n.store, Membership: n.membership, Sessions: n.sessions, Events: n.events,

@@ -55,8 +55,9 @@ type Gateway struct {
 	cookies            *cookies
 	knownSources       *knownSources
 	staticSecrets      staticSecretCache
-	sendDeadline       atomic.Int64  // on the engine's clock; see SetSendDeadline
-	partitionSuspected atomic.Bool   // see SetPartitionSuspected
+	sendDeadline       atomic.Int64 // on the engine's clock; see SetSendDeadline
+	partitionSuspected atomic.Bool  // see SetPartitionSuspected
+	deferRenewals      atomic.Bool
 	clockAdvance       atomic.Int64  // sum of AdvanceClock
 	staged             atomic.Int64  // packets of all devices that wait for keys
 	confirmed          atomic.Int64  // devices with a current keypair

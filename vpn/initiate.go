@@ -285,6 +285,7 @@ func (g *Gateway) complete(p *peer, out *outgoing, kp *keypair, from *endpoint) 
 	g.indices.put(kp)
 	g.eraseKeypairs(retired[:]...)
 	p.timers.anyReceived()
+	p.heard.Store(int64(kp.created))
 	erase := kp.created + eraseAfter
 	p.timers.erase.Store(int64(erase))
 	g.schedule.at(p, kp.created+RejectAfterTime)

@@ -80,6 +80,7 @@ func (g *Gateway) useImport(p *peer, d Device, h *importedSession, addr netip.Ad
 	g.setTakenOverEndpoint(p, h, addr)
 	g.unpausePeer(p)
 	p.established = true
+	p.heard.Store(int64(now))
 	p.timers.erase.Store(max(p.timers.erase.Load(), int64(current.created+eraseAfter)))
 	g.route(p)
 	if current.imported.Load() {
@@ -200,11 +201,12 @@ func (g *Gateway) scheduleRenewal(p *peer, now time.Duration) {
 
 // renew requests new keys if p still uses those of the takeover.
 func (g *Gateway) renew(p *peer, now time.Duration) {
-	if kp := p.current.Load(); kp == nil || !kp.imported.Load() || p.timers.retransmit.Load() != 0 {
+	kp := p.current.Load()
+	if kp == nil || !kp.imported.Load() || p.timers.retransmit.Load() != 0 {
 		return
 	}
 	sent := p.sentHandshake.Load()
-	if g.mayInitiate(p, now) && (sent == 0 || now-time.Duration(sent) >= RekeyTimeout) {
+	if g.mayRenew(p, kp, now) && (sent == 0 || now-time.Duration(sent) >= RekeyTimeout) {
 		g.requestHandshake(p, now)
 		return
 	}

@@ -15,6 +15,18 @@ func (t *Table) Claim(sessions []Session, stamp uint64) {
 	t.wake()
 }
 
+// Withdraw takes back this gateway's claim on a device. Its row falls below all others, so the previous owner owns again.
+func (t *Table) Withdraw(k cluster.Key) {
+	t.mu.Lock()
+	if r := t.writers[t.self].rows[k]; r != nil {
+		s := r.Session
+		s.Claimed, s.Released, s.Epoch = false, true, 0
+		t.put(s)
+	}
+	t.mu.Unlock()
+	t.wake()
+}
+
 // nextEpoch returns an epoch greater than all known of a device, at least stamp. It needs mu.
 func (t *Table) nextEpoch(k cluster.Key, stamp uint64) uint64 {
 	if r := t.latest(k); r != nil {

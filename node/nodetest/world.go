@@ -89,8 +89,9 @@ func (g *Gateway) Start(change ...func(*node.Config)) {
 		Network: g.w.Net.Host(g.Addr), LAN: g.w.Net.LAN(g.Addr),
 		Bind: g.w.Internet.Bind(g.Addr), TUN: vpntest.NewEchoTUN(0),
 		Dataplane: node.DataplaneUserspace, Control: newNoListener(),
-		Now: func() time.Time { return time.Now().Add(g.skew) },
-		Log: slog.New(slog.NewTextHandler(testWriter{g.w, g.Name}, nil)),
+		Probe: func(context.Context, []netip.Addr) bool { return g.w.Internet.Receives(g.Addr) },
+		Now:   func() time.Time { return time.Now().Add(g.skew) },
+		Log:   slog.New(slog.NewTextHandler(testWriter{g.w, g.Name}, nil)),
 	}
 	for _, f := range change {
 		f(&cfg)

@@ -35,6 +35,13 @@ func (s *Service) standingChecks(r *Running) []api.Check {
 	all = append(all, hostChecks(r.Host())...)
 	all = append(all, s.checkDevices()...)
 	all = append(all, s.checkClocks(r))
+	if s.sessions.Has(session.Isolated) {
+		all = append(all, api.Check{
+			Name: "network", Result: api.Fail,
+			Text: "this gateway has lost other gateways and hears no device; it leaves the devices to the others",
+			Hint: "check what this host receives: cable, switch, firewall; it resumes by itself",
+		})
+	}
 	return all
 }
 

@@ -123,6 +123,7 @@ func (q *failoverQueue) dueKeepalives(now time.Time) (devices []cluster.Key) {
 type plannedTakeover struct {
 	session placement.Session
 	at      time.Time
+	delay   time.Duration // by its rank
 }
 
 // planFailover returns when this gateway takes over each session that a dead gateway owned: at once if it is the first
@@ -132,7 +133,8 @@ func planFailover(self, dead cluster.Node, sessions []placement.Session, alive [
 	for _, s := range sessions {
 		for rank, node := range placement.Successors(s.Device, dead, alive) {
 			if node == self {
-				out = append(out, plannedTakeover{s, now.Add(time.Duration(rank) * rankDelay)})
+				delay := time.Duration(rank) * rankDelay
+				out = append(out, plannedTakeover{s, now.Add(delay), delay})
 				break
 			}
 		}
@@ -145,6 +147,8 @@ func (m *Manager) failoverLoop(ctx context.Context) error {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	var planned []plannedTakeover
+	var recall recalls
+	was := connected
 	for {
 		select {
 		case <-ctx.Done():
@@ -160,11 +164,24 @@ func (m *Manager) failoverLoop(ctx context.Context) error {
 			m.engine.Keepalive(device)
 		}
 		for _, dead := range m.failover.dueOwners(now) {
+			planned = slices.DeleteFunc(planned, func(t plannedTakeover) bool { return t.session.Owner == dead && m.stillOwns(t.session) })
 			planned = append(planned, m.startFailover(dead, now)...)
 		}
-		planned = m.takeOverDue(planned, now)
-		if len(planned) > 0 || m.failover.hasPending() {
+		p := m.assess() // after dueOwners, so that it knows of those
+		planned = m.takeOverDue(planned, p, now)
+		if p.reach != was {
+			m.onReach(was, p)
+			was = p.reach
+		}
+		for _, device := range recall.due(p, m.engine.Silences(), now) {
+			if m.isActive(device) {
+				m.engine.Recall(device)
+			}
+		}
+		if m.expireClaims(now) || len(planned) > 0 && !p.muted || m.failover.hasPending() {
 			timer.Reset(failoverInterval)
+		} else if p.wantsRecalls(now) {
+			timer.Reset(recallInterval)
 		}
 	}
 }
@@ -173,7 +190,7 @@ func (m *Manager) failoverLoop(ctx context.Context) error {
 // gateway had just answered: only this gateway knows where they are now.
 func (m *Manager) startFailover(dead cluster.Node, now time.Time) []plannedTakeover {
 	var answered map[cluster.Key]placement.Session
-	if !m.peers.isAlive(dead) && !m.isLinked(dead) { // otherwise it has come back since
+	if !m.peers.isAlive(dead) && !m.isLinked(dead) && !m.Has(Isolated) { // otherwise it has come back, or may be alive
 		answered = m.steering.unconfirmed(dead, m.now(), m.rowOf)
 	}
 	sessions := slices.DeleteFunc(m.table.OwnedBy(dead), func(s placement.Session) bool {
@@ -201,20 +218,31 @@ func (m *Manager) rowOf(device cluster.Key) placement.Session {
 	return row
 }
 
+// stillOwns reports whether the owner of a session is the owner of its device.
+func (m *Manager) stillOwns(s placement.Session) bool {
+	row, owned := m.table.Owner(s.Device)
+	return owned && row.Owner == s.Owner
+}
+
 // takeOverDue takes over the planned devices that are due and still have no other gateway. It returns the others.
-func (m *Manager) takeOverDue(planned []plannedTakeover, now time.Time) []plannedTakeover {
+func (m *Manager) takeOverDue(planned []plannedTakeover, p partition, now time.Time) []plannedTakeover {
 	rest := planned[:0]
 	var sessions []placement.Session
 	for _, t := range planned {
-		if now.Before(t.at) {
+		held := p.holdsBack(t.session.Owner)
+		if held {
+			t.at = now.Add(t.delay)
+		}
+		if held || now.Before(t.at) {
 			rest = append(rest, t)
 			continue
 		}
-		current, ok := m.table.Owner(t.session.Device)
-		if !ok || current.Owner != t.session.Owner || m.peers.isAlive(current.Owner) || m.isLinked(current.Owner) {
-			continue // released, taken over by another gateway, or its gateway is back
+		switch row, known := m.table.Latest(t.session.Device); {
+		case !known || row.Released && row.Epoch < t.session.Epoch: // its gateway has restarted and forgotten the device
+			sessions = append(sessions, t.session)
+		case !row.Released && row.Owner == t.session.Owner && !m.peers.isAlive(row.Owner) && !m.isLinked(row.Owner):
+			sessions = append(sessions, row)
 		}
-		sessions = append(sessions, current)
 	}
 	if len(sessions) > 0 {
 		m.takeOver(sessions, false)
@@ -250,13 +278,14 @@ func (m *Manager) takeOverBatch(sessions []placement.Session, transferred bool) 
 	taken := make([]cluster.Key, 0, len(claims))
 	for _, s := range claims {
 		m.steering.confirmed(s.Device)
+		m.claims[s.Device] = time.Time{}
 		at := s.Endpoint
 		if transferred {
 			at = netip.AddrPort{}
 		}
 		if err := m.engine.TakeOver(s.Device, at); err != nil {
 			m.log.Debug("session was not taken over; starting a handshake", "err", err)
-			delete(m.ownership, s.Device) // the claim holds until the handshake is given up
+			delete(m.ownership, s.Device) // active, by the claim
 			m.engine.Initiate(s.Device, s.Endpoint)
 			continue
 		}
@@ -287,6 +316,9 @@ func (m *Manager) OnPeer(e mesh.Event) {
 	id := cluster.Node(e.Member.ID)
 	switch e.Kind {
 	case mesh.Down, mesh.Left:
+		if e.Member.HeartbeatAge > heardWithin { // it may have been cut off before it exited
+			m.restartRecalls()
+		}
 		m.onGatewayDown(id)
 	case mesh.Synced:
 		m.cancelFailover(id)
@@ -321,7 +353,11 @@ func (m *Manager) cancelFailover(id cluster.Node) {
 	for device, o := range m.ownership {
 		if owner, ok := m.table.Owner(device); o == initiating && ok && owner.Owner == id {
 			delete(m.ownership, device)
-			m.engine.CancelInitiate(device)
+			if m.ownershipOf(device) == none { // it may have the keys of a claim that it gave back
+				m.engine.Drop(device)
+			} else {
+				m.engine.CancelInitiate(device)
+			}
 			m.applyTableRow(device) // it may have been passive before
 		}
 	}

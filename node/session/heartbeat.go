@@ -70,7 +70,7 @@ func (m *Manager) Heartbeat() []byte {
 	if m.cfg.Silenced() {
 		until = time.Time{}
 	}
-	m.engine.SetSendDeadline(until)
+	m.renewLease(until)
 	capacity, standby := m.cfg.Offer()
 	sessions := m.engine.Count()
 	m.conditions.set(full, isFull(m.Has(full), sessions, capacity))

@@ -28,6 +28,9 @@ type Config struct {
 	Silenced     func() bool                         // whether it must send nothing to devices and take none over
 	Publish      func(api.Event)                     // must not block
 	EventsWanted func() bool                         // false: nobody receives events, so they need not be made
+
+	// Probe reports whether this host receives from the network towards some devices; true if it cannot tell.
+	Probe func(ctx context.Context, toward []netip.Addr) bool
 }
 
 // Manager steers handshakes, copies sessions to successors, takes over those of dead gateways, and drains this one.
@@ -47,6 +50,7 @@ type Manager struct {
 	steering    *steering
 	peers       *peers
 	failover    *failoverQueue
+	partition   partitionWatch
 	copies      *sessionCopies
 	symptoms    *symptoms
 	alarms      alarms
@@ -58,6 +62,7 @@ type Manager struct {
 	ownership map[cluster.Key]ownership // of devices that are neither active nor none, which the table tells
 	endpoints *endpointIndex            // of active devices
 	keepUntil map[cluster.Key]time.Time // devices that no successor reached: not transferred before
+	claims    map[cluster.Key]time.Time // devices taken over that have not answered: when they are given back; zero: not called yet
 }
 
 // New returns a Manager that is Starting and knows no sessions.
@@ -75,6 +80,8 @@ func New(cfg Config) *Manager {
 		drainWakeup: make(chan struct{}, 1),
 		ownership:   map[cluster.Key]ownership{},
 		endpoints:   newEndpointIndex(),
+		partition:   partitionWatch{probe: make(chan struct{}, 1)},
+		claims:      map[cluster.Key]time.Time{},
 		keepUntil:   map[cluster.Key]time.Time{},
 	}
 	m.conditions.set(Starting, true)
@@ -104,6 +111,7 @@ func (m *Manager) Attach(engine *vpn.Gateway, network *mesh.Mesh) {
 func (m *Manager) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return m.failoverLoop(ctx) })
+	g.Go(func() error { return m.probeLoop(ctx) })
 	g.Go(func() error { return m.copyLoop(ctx) })
 	g.Go(func() error { return m.drainLoop(ctx) })
 	g.Go(func() error { return m.misroutedLoop(ctx) })

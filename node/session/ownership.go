@@ -96,6 +96,9 @@ func (m *Manager) OnEvent(e vpn.Event) {
 	default:
 		m.table.Put(row)
 	}
+	if e.Kind == vpn.Initiating {
+		m.startClaimTimer(e.Device)
+	}
 	if e.Kind == vpn.Ended {
 		m.onSessionEnded(e, owned && owner.Owner == m.self)
 	}
@@ -114,6 +117,7 @@ func (m *Manager) onConfirmed(row placement.Session, e vpn.Event, takenOver bool
 		m.cfg.Publish(api.Event{Kind: api.EventConnected, GatewayID: m.self.String(), DeviceID: cluster.KeyString(e.Device)})
 	}
 	delete(m.ownership, e.Device) // active, by its row
+	delete(m.claims, e.Device)
 	m.forwarder.stop(e.Device)
 	if m.Has(evacuating) {
 		wake(m.drainWakeup)
@@ -127,6 +131,7 @@ func (m *Manager) onConfirmed(row placement.Session, e vpn.Event, takenOver bool
 func (m *Manager) onSessionEnded(e vpn.Event, owned bool) {
 	delete(m.ownership, e.Device)
 	delete(m.keepUntil, e.Device)
+	delete(m.claims, e.Device)
 	m.forwarder.stop(e.Device)
 	m.copies.forget(e.Device)
 	if !owned || !e.Dropped || !e.Endpoint.IsValid() {
@@ -197,7 +202,11 @@ func (m *Manager) onRemoteRow(row placement.Session) {
 // applyTableRow makes the ownership of a device follow its greatest row. m.mu is held.
 func (m *Manager) applyTableRow(device cluster.Key) {
 	row, known := m.table.Latest(device)
-	next, do := m.ownershipOf(device).afterRow(m.self, row, known)
+	is := m.ownershipOf(device)
+	next, do := is.afterRow(m.self, row, known)
+	if is == transferred && do == rehandshake { // given back
+		m.keepUntil[device] = time.Now().Add(keepUnreachable)
+	}
 	m.transition(device, next, do)
 }
 

@@ -14,6 +14,7 @@ const (
 	Surplus                             // there are more gateways than max-instances allows: its devices move to others
 	Draining                            // it takes no new devices and moves those it has to other gateways
 	Stopping                            // the process ends: it takes back no device
+	Isolated                            // it has lost other gateways and hears no device: it sends nothing until it does
 
 	demoted // it became a standby gateway, and moves all its devices to active ones
 	full    // see isFull

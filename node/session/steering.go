@@ -250,6 +250,9 @@ func (i *steeredInitiation) valid() bool {
 // Steer is the engine's [vpn.SteerFunc]: it returns whether this gateway answers an initiation, and otherwise passes it
 // on.
 func (m *Manager) Steer(device vpn.Key, from netip.AddrPort, initiation []byte) bool {
+	if m.Has(Isolated) {
+		m.assess() // this initiation ends it
+	}
 	now := m.now()
 	owner, owned := m.table.Owner(device)
 	to, _ := m.forwarder.successor(device)
@@ -308,7 +311,7 @@ func (m *Manager) onInitiation(_ context.Context, from mesh.ID, payload []byte) 
 
 // canServe reports whether this gateway can answer a device that another one passed on.
 func (m *Manager) canServe(device cluster.Key) bool {
-	if _, err := m.store.Device(device); err != nil || !m.Ready() {
+	if _, err := m.store.Device(device); err != nil || !m.Ready() || m.Has(Isolated) {
 		return false
 	}
 	owner, owned := m.table.Owner(device)

@@ -20,6 +20,7 @@ type Internet struct {
 	faults   Faults
 	cut      map[[2]netip.Addr]bool
 	down     map[netip.Addr]bool
+	deaf     map[netip.Addr]bool
 	taps     []func(Datagram)
 	nextPort uint16
 }
@@ -54,6 +55,7 @@ func NewInternet(seed uint64) *Internet {
 		sockets:  make(map[netip.AddrPort]*Bind),
 		cut:      make(map[[2]netip.Addr]bool),
 		down:     make(map[netip.Addr]bool),
+		deaf:     make(map[netip.Addr]bool),
 		nextPort: firstPort,
 	}
 }
@@ -80,6 +82,20 @@ func (n *Internet) Down(host netip.Addr, down bool) {
 	n.down[host] = down
 }
 
+// Deafen stops or restores delivery to a host. What it sends still arrives.
+func (n *Internet) Deafen(host netip.Addr, deaf bool) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.deaf[host] = deaf
+}
+
+// Receives reports whether a host is neither down nor deaf.
+func (n *Internet) Receives(host netip.Addr) bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return !n.down[host] && !n.deaf[host]
+}
+
 // Tap calls fn for each datagram that is sent, before faults apply. The payload belongs to fn. fn must not block or
 // call the Internet.
 func (n *Internet) Tap(fn func(Datagram)) {
@@ -95,7 +111,8 @@ func (n *Internet) Send(from, to netip.AddrPort, payload []byte) {
 	for _, tap := range n.taps {
 		tap(Datagram{from, to, slices.Clone(payload)})
 	}
-	if n.cut[[2]netip.Addr{from.Addr(), to.Addr()}] || n.down[from.Addr()] || n.down[to.Addr()] || n.chance(n.faults.Loss) {
+	if n.cut[[2]netip.Addr{from.Addr(), to.Addr()}] || n.down[from.Addr()] || n.down[to.Addr()] ||
+		n.deaf[to.Addr()] || n.chance(n.faults.Loss) {
 		return
 	}
 	copies := 1

@@ -1,0 +1,276 @@
+package node_test
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+)
+
+// fleet is gateways with connected devices.
+type fleet struct {
+	*nodetest.World
+	t        *testing.T
+	gateways []*nodetest.Gateway
+	devices  []*nodetest.Device
+}
+
+// withFleet runs a subtest on the fake clock. last alters the configuration of the last gateway.
+func withFleet(t *testing.T, name string, gateways, devices int, test func(*fleet), last ...func(*node.Config)) {
+	t.Run(name, func(t *testing.T) {
+		t.Parallel()
+		synctest.Test(t, func(t *testing.T) {
+			f := &fleet{World: nodetest.New(t, 12), t: t}
+			for i := range gateways {
+				g := f.Gateway(i+1, string(rune('a'+i)))
+				if f.gateways = append(f.gateways, g); i == gateways-1 {
+					g.Start(last...)
+				} else {
+					g.Start()
+				}
+			}
+			f.WaitReady(15*time.Second, f.gateways...)
+			f.devices = connected(t, f.World, devices, f.gateways[0])
+			test(f)
+		})
+	})
+}
+
+func (f *fleet) last() *nodetest.Gateway { return f.gateways[len(f.gateways)-1] }
+
+// sides returns the addresses of some gateways, and those of the others.
+func (f *fleet) sides(some ...*nodetest.Gateway) (these, others []netip.Addr) {
+	for _, g := range f.gateways {
+		if slices.Contains(some, g) {
+			these = append(these, g.Addr)
+		} else {
+			others = append(others, g.Addr)
+		}
+	}
+	return these, others
+}
+
+func (f *fleet) deafen(g *nodetest.Gateway) {
+	it, others := f.sides(g)
+	f.Net.CutOneWay(others, it)
+	f.Internet.Deafen(g.Addr, true)
+}
+
+func (f *fleet) heal() {
+	for _, g := range f.gateways {
+		f.Net.Heal(f.sides(g))
+		f.Internet.Deafen(g.Addr, false)
+	}
+}
+
+// suffer runs a fault of a gateway while the devices ping. It fails the test if a device of that gateway is silent for
+// longer than its, or another device for longer than others.
+func (f *fleet) suffer(g *nodetest.Gateway, its, others time.Duration, fault func()) {
+	f.t.Helper()
+	const pause = 100 * time.Millisecond
+	end, gaps, limits := make(chan struct{}), make([]chan time.Duration, len(f.devices)), map[int]time.Duration{}
+	for i, d := range f.devices {
+		if gaps[i], limits[i] = make(chan time.Duration, 1), others; d.At(f.t, g) == g {
+			limits[i] = its
+		}
+		go func() {
+			for last, gap := time.Now(), time.Duration(0); ; {
+				ok := d.Ping(nodetest.Inner, pause/2)
+				if gap = max(gap, time.Since(last)); ok {
+					last = time.Now()
+					time.Sleep(pause)
+				}
+				select {
+				case <-end:
+					gaps[i] <- gap
+					return
+				default:
+				}
+			}
+		}()
+	}
+	func() {
+		defer close(end)
+		time.Sleep(2 * time.Second)
+		fault()
+	}()
+	var seen []time.Duration
+	for i, d := range f.devices {
+		if seen = append(seen, <-gaps[i]); seen[i] > limits[i] {
+			f.t.Errorf("%s was silent for %v, want at most %v", d.Name, seen[i], limits[i])
+		}
+	}
+	f.t.Logf("longest silences: %v", seen)
+}
+
+// unharmed is the silence of a device that loses no ping.
+const unharmed = 110 * time.Millisecond
+
+func asStandby(c *node.Config) { c.Standby = true }
+
+// answersARP is a host whose own firewall drops what comes in.
+func answersARP(c *node.Config) { c.Probe = func(context.Context, []netip.Addr) bool { return true } }
+
+// A gateway that sends but hears nothing leaves the devices of the others alone. Where it cannot know, it tries once and
+// their owners recall them.
+func TestDeafGateway(t *testing.T) {
+	deaf := func(others, length time.Duration) func(*fleet) {
+		return func(f *fleet) {
+			f.suffer(f.last(), 2*time.Second, others, func() {
+				f.deafen(f.last())
+				time.Sleep(length)
+				s, _ := f.last().Status(context.Background())
+				if !slices.ContainsFunc(s.Problems, func(c api.Check) bool { return c.Name == "network" }) {
+					f.t.Errorf("status does not say it: %+v", s.Problems)
+				}
+				f.heal()
+				time.Sleep(7 * time.Second)
+			})
+			atRest(f.t, f.devices, f.gateways...)
+		}
+	}
+	withFleet(t, "of five", 5, 8, deaf(unharmed, 20*time.Second))
+	withFleet(t, "of two", 2, 4, deaf(unharmed, 20*time.Second))
+	withFleet(t, "idle", 3, 4, deaf(unharmed, 10*time.Second), asStandby)
+	withFleet(t, "firewall", 3, 6, deaf(time.Second, 70*time.Second), answersARP)
+	withFleet(t, "firewall, idle", 3, 4, deaf(time.Second, 10*time.Second), answersARP, asStandby)
+	withFleet(t, "firewall, of two", 2, 4, deaf(time.Second, 10*time.Second), answersARP)
+}
+
+// The last gateway takes over when all others lose power, with or without devices of its own.
+func TestLoneSurvivor(t *testing.T) {
+	survive := func(limit time.Duration) func(*fleet) {
+		return func(f *fleet) {
+			f.suffer(f.last(), unharmed, limit, func() {
+				for _, g := range f.gateways[:len(f.gateways)-1] {
+					g.Disconnect()
+				}
+				time.Sleep(6 * time.Second)
+			})
+			atRest(f.t, f.devices, f.last())
+		}
+	}
+	withFleet(t, "of two", 2, 4, survive(900*time.Millisecond))
+	withFleet(t, "of two, idle", 2, 4, survive(900*time.Millisecond), asStandby)
+	withFleet(t, "of three", 3, 6, survive(2*time.Second))
+	withFleet(t, "of three, idle", 3, 4, survive(2*time.Second), asStandby)
+}
+
+// A gateway dies while it is cut off from the others, which never learn what it has claimed.
+func TestDeathWhileCutOff(t *testing.T) {
+	for _, after := range []time.Duration{1400 * time.Millisecond, 2400 * time.Millisecond} {
+		die := func(f *fleet) {
+			f.suffer(f.last(), time.Second, time.Second, func() {
+				f.Net.Cut(f.sides(f.last()))
+				time.Sleep(after)
+				f.last().Kill()
+				time.Sleep(6 * time.Second)
+			})
+			atRest(f.t, f.devices, f.gateways[:2]...)
+		}
+		withFleet(t, fmt.Sprint("after ", after), 3, 6, die)
+		withFleet(t, fmt.Sprint("idle, after ", after), 3, 4, die, asStandby)
+	}
+	// Of two, one gets all devices. If that one dies, the other learns it when the split ends, or tries after a minute.
+	pair := func(split, limit time.Duration) func(*fleet) {
+		return func(f *fleet) {
+			f.suffer(f.last(), limit, limit, func() {
+				f.Net.Cut(f.sides(f.last()))
+				time.Sleep(2 * time.Second)
+				f.devices[0].At(f.t, f.gateways...).Kill()
+				time.Sleep(split)
+				f.heal()
+				time.Sleep(5 * time.Second)
+			})
+		}
+	}
+	withFleet(t, "of two", 2, 4, pair(500*time.Millisecond, 3*time.Second))
+	withFleet(t, "of two, for good", 2, 2, pair(65*time.Second, 61*time.Second))
+}
+
+// A gateway that comes back to the network draws no device away from the others.
+func TestReturnDisturbsNobody(t *testing.T) {
+	withFleet(t, "of three", 3, 6, func(f *fleet) {
+		for i, away := range []time.Duration{1500, 2500, 5900, 6100} {
+			g := f.gateways[i%3]
+			f.suffer(g, time.Second, unharmed, func() {
+				g.Disconnect()
+				time.Sleep(away * time.Millisecond)
+				g.Reconnect()
+				time.Sleep(6 * time.Second)
+			})
+			atRest(f.t, f.devices, f.gateways...)
+		}
+	})
+}
+
+// A successor hears the other gateways but no device. It gives the devices back, and the next successor serves them.
+func TestUnansweredClaimIsGivenBack(t *testing.T) {
+	withFleet(t, "failover", 3, 4, func(f *fleet) {
+		owner, deaf := f.gateways[0], f.gateways[1]
+		f.devices = slices.DeleteFunc(f.devices, func(d *nodetest.Device) bool { return d.At(f.t, owner) == nil })
+		f.suffer(owner, 8*time.Second, 0, func() {
+			f.Internet.Deafen(deaf.Addr, true)
+			owner.Kill()
+			time.Sleep(20 * time.Second)
+		})
+	}, asStandby)
+}
+
+var splits = flag.Int("node.splits", 1, "histories of TestSplitHistories")
+
+// Splits of every shape and length, some with a death in them, silence no device for more than 3 s.
+func TestSplitHistories(t *testing.T) {
+	for seed := range uint64(*splits) {
+		rnd := rand.New(rand.NewPCG(seed, 12))
+		withFleet(t, fmt.Sprint(seed), 3+rnd.IntN(3), 6, func(f *fleet) {
+			for i := 0; i < 8 && !f.t.Failed(); i++ {
+				f.suffer(f.last(), 3*time.Second, 3*time.Second, func() { f.randomSplit(rnd) })
+				atRest(f.t, f.devices, f.gateways...)
+			}
+		})
+	}
+}
+
+func (f *fleet) randomSplit(rnd *rand.Rand) {
+	pause := func() { time.Sleep(time.Duration(rnd.IntN([]int{1500, 3000, 7000}[rnd.IntN(3)])) * time.Millisecond) }
+	order, kind, dies := rnd.Perm(len(f.gateways)), rnd.IntN(6), rnd.IntN(3) == 0
+	g := f.gateways[order[0]]
+	it, others := f.sides(g)
+	f.t.Logf("%s: fault %d of %s (and %s), dies: %v", time.Now().Format("04:05.000"), kind, g.Name, f.gateways[order[1]].Name, dies)
+	switch kind {
+	case 0:
+		f.Net.Cut(it, others)
+	case 1:
+		f.Net.CutOneWay(it, others)
+	case 2:
+		f.Net.CutOneWay(others, it)
+	case 3:
+		f.Net.Cut(f.sides(g, f.gateways[order[1]]))
+	case 4:
+		f.deafen(g)
+	case 5:
+		g.Disconnect()
+	}
+	if pause(); dies {
+		f.t.Logf("%s: kill", time.Now().Format("04:05.000"))
+		g.Kill()
+		pause()
+	}
+	f.t.Logf("%s: heal", time.Now().Format("04:05.000"))
+	f.heal()
+	if g.Reconnect(); dies {
+		g.Start(withoutKey)
+	}
+	f.WaitReady(15*time.Second, f.gateways...)
+	time.Sleep(2 * time.Second)
+}
