@@ -26,6 +26,10 @@ lab:
 soak:
     go test -count=1 -timeout 50m -v -run TestLabSoak ./node -lab.soak=30m
 
+# random faults in five gateways, under 15 stock clients and writes (root)
+chaos seed="1" time="15m":
+    go test -count=1 -timeout 0 -v -run TestLabChaos ./node -lab.all -lab.seed {{seed}} -lab.chaos {{time}}
+
 # stores under load killed with -9, one alone and three that exchange what they have
 kills n="200":
     go test -count=1 -timeout 30m -v -run TestKill ./cluster -cluster.kills {{n}}

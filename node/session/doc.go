@@ -22,5 +22,6 @@
 // Two gateways that claim a device at once see the same order of their rows, (Epoch, Owner), and the lesser gives way.
 //
 // No datagram leaves unless this gateway's heartbeat ran within the last 500 ms, see fence.go. So a gateway that others
-// take for dead is silent before they take its devices over.
+// take for dead is silent before they take its devices over. One that may itself be deaf or cut off claims nothing
+// until it has heard something, see isolation.go; and owners recall what such a gateway took all the same, see recall.go.
 package session

@@ -37,7 +37,9 @@ type model struct {
 	order   int
 	gws     []*modelGateway
 	linked  map[[2]int]bool
-	reach   []bool // whether the device and gateway i reach each other
+	reach   []bool       // whether the device and gateway i reach each other
+	deaf    map[int]bool // gateways that receive nothing
+	naive   bool         // gateways do without partition.go and recall.go
 	loss    float64
 	used    map[[2]uint64]int // (key, counter) ► gateway
 	keys    uint64            // made so far
@@ -104,6 +106,7 @@ type modelGateway struct {
 	ownership ownership // none: as the table row says
 	alive     []bool
 	fallen    []bool
+	watch     modelWatch
 
 	keys          map[uint64]*modelKey
 	current       uint64
@@ -139,7 +142,7 @@ type modelClient struct {
 func newModel(seed uint64, n int) *model {
 	m := &model{
 		rnd: rand.New(rand.NewPCG(seed, 1)), linked: map[[2]int]bool{}, used: map[[2]uint64]int{}, born: map[uint64]time.Duration{},
-		reach: make([]bool, n), now: time.Hour,
+		reach: make([]bool, n), deaf: map[int]bool{}, now: time.Hour,
 	}
 	m.client = modelClient{keys: map[uint64]map[uint64]bool{}, highest: map[uint64]uint64{}, pings: map[uint64]time.Duration{}, handshake: -time.Hour}
 	for i := range n {
@@ -151,6 +154,7 @@ func newModel(seed uint64, n int) *model {
 		g.start()
 	}
 	m.after(0, m.antiEntropy)
+	m.after(0, m.heartbeat)
 	m.after(0, m.clientTick)
 	return m
 }
@@ -198,6 +202,7 @@ func (g *modelGateway) linkedTo(b int) bool {
 func (g *modelGateway) start() {
 	m := g.m
 	g.boot++
+	g.watch = modelWatch{fell: map[int]time.Duration{}, exited: map[int]bool{}}
 	g.up, g.ownership = true, none
 	g.alive, g.fallen = make([]bool, len(m.gws)), make([]bool, len(m.gws))
 	g.keys, g.current, g.next, g.known, g.paused, g.pausedUntil = map[uint64]*modelKey{}, 0, 0, false, false, 0
@@ -225,7 +230,7 @@ func (g *modelGateway) stamp() uint64 {
 
 // link connects two gateways, which then sync.
 func (m *model) link(a, b int) {
-	if !m.gws[a].up || !m.gws[b].up {
+	if !m.gws[a].up || !m.gws[b].up || m.deaf[a] || m.deaf[b] {
 		return
 	}
 	m.linked[pairOf(a, b)] = true
@@ -235,7 +240,7 @@ func (m *model) link(a, b int) {
 			if !g.linkedTo(o) {
 				return
 			}
-			g.alive[o] = true
+			g.alive[o], g.watch.exited[o] = true, false
 			g.pull(o)
 			g.cancelFailover(o)
 			if g.fallen[o] {
@@ -268,7 +273,8 @@ func (g *modelGateway) fall(o int) {
 	if !g.up || !g.alive[o] {
 		return
 	}
-	g.alive[o], g.fallen[o] = false, true
+	g.alive[o], g.fallen[o], g.watch.fell[o] = false, true, g.m.now
+	g.assess()
 	g.m.logf("%d marks %d as down", g.i, o)
 	if g.ownership == transferred && g.transferredTo == o+1 {
 		if successors := placement.Successors(modelDevice, g.node, g.weighted()); len(successors) > 0 {
@@ -290,8 +296,8 @@ func (m *model) kill(i int) {
 	}
 	g.up = false
 	for b := range m.gws {
-		if b != i {
-			m.linked[pairOf(i, b)] = true // so that the cut is seen
+		if m.linked[pairOf(i, b)] { // the others do not learn of it
+			m.gws[b].watch.exited[i] = true
 			m.cut(i, b, 5*ms)
 		}
 	}
@@ -382,6 +388,7 @@ func (g *modelGateway) transition(s ownership, mv action) {
 // confirmed is the engine's event Confirmed.
 func (g *modelGateway) confirmed() {
 	g.known = true
+	g.watch.claim++
 	own, _ := g.table.Own(modelDevice)
 	own.Device, own.Released, own.Handshake = modelDevice, false, time.Unix(1e9, 0)
 	own.Index, own.Previous = uint32(g.current), own.Index
@@ -501,6 +508,10 @@ func (g *modelGateway) ownerDown(dead int) {
 		g.m.after(time.Duration(rank)*rankDelay, func() {
 			owner, ok := g.table.Owner(modelDevice)
 			if g.up && g.boot == boot && ok && owner.Owner == g.m.gws[dead].node && !g.alive[dead] && !g.linkedTo(dead) {
+				if g.watch.holdsBack(owner.Owner) {
+					g.m.after(failoverInterval, func() { g.ownerDown(dead) })
+					return
+				}
 				g.takeOverDevice()
 			}
 		})
@@ -521,6 +532,7 @@ func (g *modelGateway) takeOverDevice() {
 	g.wrote()
 	g.ownership = none
 	g.takeOver()
+	g.expireClaim()
 	for _, d := range keepaliveRetries {
 		g.m.after(d, g.keepalive)
 	}
@@ -530,7 +542,7 @@ func (g *modelGateway) takeOverDevice() {
 func (g *modelGateway) cancelFailover(o int) {
 	if owner, ok := g.table.Owner(modelDevice); g.ownership == initiating && ok && owner.Owner == g.m.gws[o].node {
 		g.ownership = none
-		if g.current == 0 {
+		if g.current == 0 || g.ownershipNow() == none {
 			g.forget(true)
 		}
 	}
@@ -612,7 +624,7 @@ func (g *modelGateway) takeOver() {
 func (g *modelGateway) renew(boot int, current uint64) {
 	switch {
 	case g.boot != boot || g.current != current:
-	case g.paused:
+	case g.paused, g.watch.yields && g.keys[current] != nil && !g.keys[current].imported && g.m.now-g.heard > 300*ms:
 		g.m.after(time.Second, func() { g.renew(boot, current) })
 	default:
 		g.initiate()
@@ -635,7 +647,7 @@ func (g *modelGateway) keepalive() {
 
 func (g *modelGateway) send(id, reply uint64) {
 	k := g.keys[id]
-	if !g.up || k == nil || g.paused || k.next >= k.end || g.m.now-g.m.born[id] > 180*time.Second {
+	if !g.up || k == nil || g.paused || g.watch.muted || k.next >= k.end || g.m.now-g.m.born[id] > 180*time.Second {
 		return
 	}
 	counter := k.next
@@ -660,7 +672,10 @@ func (g *modelGateway) initiate() {
 	g.initiating, g.initiated = id, g.m.now
 	boot := g.boot
 	g.m.logf("%d initiates key %d", g.i, id)
-	g.m.net(func() { g.m.clientAnswers(g.i, boot, id) })
+	if !g.watch.muted {
+		g.watch.called = true
+		g.m.net(func() { g.m.clientAnswers(g.i, boot, id) })
+	}
 	g.m.after(5*time.Second+time.Duration(g.m.rnd.IntN(300))*ms, func() { // retransmission
 		if g.boot == boot && g.initiating == id && !g.paused && g.up {
 			g.initiating = 0
@@ -851,7 +866,7 @@ func (m *model) clientAnswers(from, boot int, id uint64) {
 	m.trim()
 	g := m.gws[from]
 	m.net(func() {
-		if m.reach[from] {
+		if m.hears(from) {
 			g.completed(boot, id)
 		}
 	})
@@ -877,7 +892,7 @@ func (m *model) clientSends(ping uint64) {
 		return
 	}
 	m.net(func() {
-		if m.reach[to] {
+		if m.hears(to) {
 			m.gws[to].receives(id, counter, ping, 0)
 		}
 	})
@@ -902,7 +917,7 @@ func (m *model) clientTick() {
 		to := c.endpoint
 		m.logf("client sends an initiation to %d", to)
 		m.net(func() {
-			if m.reach[to] {
+			if m.hears(to) {
 				m.gws[to].answer(0)
 			}
 		})
@@ -949,13 +964,9 @@ func (m *model) disturb(what, a, b int) {
 		m.logf("%d and %d are linked", a, b)
 		m.link(a, b)
 	case 4:
-		m.logf("%d is cut off", a)
-		for o := range n {
-			if o != a {
-				m.cut(a, o, time.Duration(600+m.rnd.IntN(400))*ms)
-			}
-		}
+		m.cutOff(a)
 	case 5:
+		m.deaf[a] = false
 		for o := range n {
 			if o != a {
 				m.link(a, o)
@@ -970,6 +981,14 @@ func (m *model) disturb(what, a, b int) {
 		if owner, ok := m.gws[a].table.Owner(modelDevice); ok {
 			m.kill(int(owner.Owner[0]) - 1)
 		}
+	case 9:
+		m.cutOneWay(a, b)
+	case 10:
+		m.deafen(a)
+	case 11:
+		m.cutOff(a)
+		m.run(time.Duration(m.rnd.IntN(3000)) * ms)
+		m.kill(a)
 	}
 	m.expire()
 }
@@ -977,6 +996,7 @@ func (m *model) disturb(what, a, b int) {
 // rest ends all faults, lets time pass and returns what is wrong then.
 func (m *model) rest() string {
 	m.loss = 0
+	clear(m.deaf)
 	at := m.gws[m.client.endpoint] // if it has the client's keys, it or the gateway that claimed the device helps before the client's timers do
 	known := at.up && at.keys[m.client.current] != nil && !m.client.shaking(m.now)
 	for i, g := range m.gws {
@@ -1052,7 +1072,7 @@ func history(seed uint64, tracing bool, draw func(label string, n int) int) (*mo
 	m.run(5 * time.Second)
 	m.loss = []float64{0, 0.05, 0.2}[draw("loss", 3)]
 	for range 1 + draw("events", 20) {
-		m.disturb(draw("what", 9), draw("a", 5), draw("b", 5))
+		m.disturb(draw("what", 12), draw("a", 5), draw("b", 5))
 		m.run(time.Duration([]int{1, 30, 150, 400, 900, 3000, 20000}[draw("pause", 7)]) * ms)
 		if m.broken != "" {
 			return m, m.broken
