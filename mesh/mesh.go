@@ -1,6 +1,7 @@
 package mesh
 
 import (
+	"cmp"
 	"context"
 	"crypto/ed25519"
 	"errors"
@@ -36,9 +37,17 @@ type Config struct {
 	// decision. If Secrets is nil, nobody can join here.
 	Secrets func(kind string, id []byte) ([][32]byte, error)
 
-	Listen    string         // [host]:port for TCP and UDP; "" means DefaultListen
-	Advertise netip.AddrPort // where other gateways reach this one; New chooses an address if this is zero
-	Network   Network        // nil means System
+	Listen  string  // [host]:port for TCP and UDP; "" means DefaultListen
+	Network Network // nil means System
+
+	// Advertise returns where other gateways reach this one if that is not an address of the host,
+	// as behind a port forward. It is called each second and must not block. If it is nil or
+	// returns zero, an address of the host is advertised.
+	Advertise func() netip.AddrPort
+
+	// AddrsChanged is called when [Mesh.Addrs] or the addresses of the host have changed. It must
+	// not block. It may be nil.
+	AddrsChanged func()
 
 	// States are the replicated states, by name. Two gateways exchange the states that both have. A
 	// newcomer receives the one called "config" when it joins.
@@ -95,6 +104,12 @@ func (c Config) withDefaults() (Config, error) {
 	if c.Network == nil {
 		c.Network = System
 	}
+	if c.Advertise == nil {
+		c.Advertise = func() netip.AddrPort { return netip.AddrPort{} }
+	}
+	if c.AddrsChanged == nil {
+		c.AddrsChanged = func() {}
+	}
 	if c.Log == nil {
 		c.Log = slog.Default()
 	}
@@ -127,6 +142,7 @@ type Mesh struct {
 	boot          uint64 // random number of this process
 	port          *port
 	transport     *transport
+	follower      *hostFollower // used by New, then by watchAddr
 	log           *slog.Logger
 	limitedLog    *LimitedLog
 	stateNames    []string // keys of Config.States, sorted
@@ -137,6 +153,7 @@ type Mesh struct {
 	keyring       *memberlist.Keyring      // of serf
 
 	connects    chan []netip.AddrPort // addresses to dial now
+	sightings   chan netip.AddrPort   // addresses to dial once
 	dialDue     chan struct{}         // buffered 1: some peer may be due for a dial
 	gossipJoins chan netip.AddrPort   // addresses for serf's Join
 	merged      chan struct{}         // buffered 1: data from a peer was merged
@@ -149,7 +166,8 @@ type Mesh struct {
 
 	mu          sync.Mutex     // guards the fields below
 	addr        netip.AddrPort // where other gateways reach this one
-	gossipBoot  uint64         // number in this gateway's serf name: boot, or a new one after addr changed
+	own         Addrs
+	gossipBoot  uint64 // number in this gateway's serf name: boot, or a new one after addr changed
 	state       runState
 	stop        context.CancelFunc // cancels Run
 	leaving     bool               // a goodbye was sent; no new links
@@ -200,7 +218,7 @@ func New(cfg Config) (*Mesh, error) {
 		connects: make(chan []netip.AddrPort, 16), dialDue: make(chan struct{}, 1),
 		gossipJoins: make(chan netip.AddrPort, 64), merged: make(chan struct{}, 1), eventsReady: make(chan struct{}, 1),
 		witnessed: make(chan struct{}, 1), addrChanged: make(chan struct{}, 1),
-		done:  make(chan struct{}),
+		sightings: make(chan netip.AddrPort, maxDials), done: make(chan struct{}),
 		peers: map[ID]*peer{}, gossipNodes: map[string]gossipNode{},
 		idAt: map[netip.AddrPort]ID{}, dialing: map[netip.AddrPort]int{},
 	}
@@ -210,42 +228,12 @@ func New(cfg Config) (*Mesh, error) {
 	if m.keyring, err = memberlist.NewKeyring(nil, cfg.GossipKey[:]); err != nil {
 		return nil, errors.Join(fmt.Errorf("gossip key: %w", err), p.close())
 	}
-	m.addr = cfg.Advertise
-	if !m.addr.IsValid() {
-		m.addr = netip.AddrPortFrom(m.chooseAddr(), p.number())
-	}
+	m.follower = newHostFollower(cfg, addrOf(p.tcp.Addr()))
+	m.own, _ = m.follower.check()
+	m.addr = cmp.Or(cfg.Advertise(), m.own.Local)
 	m.transport = newTransport(p, m.addr, label(cfg.Cluster), m.onDatagram)
 	p.limiter.isPeer = m.isPeerAddr
 	return m, nil
-}
-
-// chooseAddr chooses the address to advertise.
-func (m *Mesh) chooseAddr() netip.Addr {
-	if bound := addrOf(m.port.tcp.Addr()).Addr(); bound.IsValid() && !bound.IsUnspecified() {
-		return bound
-	}
-	if s, _ := m.sourceToMembers(); s.IsValid() {
-		return s
-	}
-	if s := m.cfg.Network.Source(netip.Addr{}); s.IsValid() {
-		return s
-	}
-	return netip.IPv6Loopback()
-}
-
-// sourceToMembers returns the local address that the system would use towards the first reachable
-// member, and reports whether any members are known.
-func (m *Mesh) sourceToMembers() (s netip.Addr, known bool) {
-	if m.cfg.KnownAddrs == nil {
-		return s, false
-	}
-	for _, a := range m.cfg.KnownAddrs() {
-		known = true
-		if s := m.cfg.Network.Source(a.Addr()); s.IsValid() && !s.IsUnspecified() {
-			return s, true
-		}
-	}
-	return s, known
 }
 
 // Addr returns the address at which other gateways reach this one. It may change while the mesh

@@ -1,11 +1,12 @@
 package mesh
 
 import (
+	"cmp"
 	"context"
 	"net"
 	"net/netip"
+	"regexp"
 	"slices"
-	"strings"
 	"time"
 )
 
@@ -19,10 +20,12 @@ type Network interface {
 	// Dial opens a TCP connection, or fails when ctx ends. Here and for sent packets, a link-local
 	// address may lack its zone.
 	Dial(ctx context.Context, addr netip.AddrPort) (net.Conn, error)
-	// Source returns the local address that the system uses to reach to. For the zero Addr it
-	// returns the address at which other hosts most likely reach this one. It returns the zero Addr
-	// if there is none.
+	// Source returns the local address that the system uses to reach to; the zero Addr if there is
+	// no route.
 	Source(to netip.Addr) netip.Addr
+	// Addrs returns the addresses at which other hosts may reach this one, with the lengths of
+	// their subnets, the most likely first. Those of loopback and container bridges are left out.
+	Addrs() []netip.Prefix
 	// Local reports whether a is an address of this host.
 	Local(a netip.Addr) bool
 }
@@ -56,21 +59,6 @@ func (system) Dial(ctx context.Context, addr netip.AddrPort) (net.Conn, error) {
 	return dialAny(ctx, d, onLinks(addr))
 }
 
-// Source implements [Network]. It connects a UDP socket, which sends nothing, to let the routing
-// table choose.
-func (s system) Source(to netip.Addr) netip.Addr {
-	if to.IsValid() {
-		return routeTo(to)
-	}
-	// Documentation addresses (RFC 5737, RFC 3849) are reached by the default route.
-	for _, anywhere := range []string{"192.0.2.1", "2001:db8::1"} {
-		if a := routeTo(netip.MustParseAddr(anywhere)); a.IsValid() && !a.IsLoopback() {
-			return a
-		}
-	}
-	return firstPrivate()
-}
-
 // Local implements [Network].
 func (system) Local(a netip.Addr) bool {
 	addrs, err := net.InterfaceAddrs()
@@ -87,7 +75,9 @@ func (system) Local(a netip.Addr) bool {
 	return false
 }
 
-func routeTo(to netip.Addr) netip.Addr {
+// Source implements [Network]. It connects a UDP socket, which sends nothing, to let the routing
+// table choose.
+func (system) Source(to netip.Addr) netip.Addr {
 	conn, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(netip.AddrPortFrom(to, 9)))
 	if err != nil {
 		return netip.Addr{}
@@ -100,53 +90,66 @@ func routeTo(to netip.Addr) netip.Addr {
 	return local.AddrPort().Addr().Unmap().WithZone("")
 }
 
-// firstPrivate returns the address of an interface with the highest addrRank.
-func firstPrivate() netip.Addr {
-	cards, err := net.Interfaces()
-	if err != nil {
-		return netip.Addr{}
-	}
-	var best netip.Addr
-	rank := 0
-	for _, c := range cards {
-		addrs, err := c.Addrs()
-		if err != nil || c.Flags&net.FlagUp == 0 {
+// Addrs implements [Network]. The source of the default route is first, whatever its interface is
+// called.
+func (s system) Addrs() []netip.Prefix {
+	all := rankedAddrs()
+	// Documentation addresses (RFC 5737, RFC 3849) are reached by the default route.
+	for _, anywhere := range []string{"192.0.2.1", "2001:db8::1"} {
+		a := s.Source(netip.MustParseAddr(anywhere))
+		if !a.IsGlobalUnicast() {
 			continue
 		}
+		first := netip.PrefixFrom(a, a.BitLen())
+		if i := indexAddr(all, a); i >= 0 {
+			first = all[i]
+			all = slices.Delete(all, i, i+1)
+		}
+		return slices.Insert(all, 0, first)
+	}
+	return all
+}
+
+// indexAddr returns where a is in a result of Addrs, or -1.
+func indexAddr(addrs []netip.Prefix, a netip.Addr) int {
+	return slices.IndexFunc(addrs, func(p netip.Prefix) bool { return p.Addr() == a })
+}
+
+// rankedAddrs returns the useful addresses of the interfaces that are up, by falling addrRank.
+func rankedAddrs() (all []netip.Prefix) {
+	cards, _ := net.Interfaces() // what cannot be read has no addresses
+	rank := map[netip.Prefix]int{}
+	for _, c := range cards {
+		if c.Flags&net.FlagUp == 0 || innerInterface.MatchString(c.Name) {
+			continue
+		}
+		addrs, _ := c.Addrs()
 		for _, a := range addrs {
-			n, ok := a.(*net.IPNet)
-			if !ok {
-				continue
-			}
-			if ip, ok := netip.AddrFromSlice(n.IP); ok {
-				if r := addrRank(c.Name, c.Flags, ip.Unmap()); r > rank {
-					best, rank = ip.Unmap(), r
-				}
+			p, _ := netip.ParsePrefix(a.String())
+			if r := addrRank(c.Name, c.Flags, p.Addr()); r > 0 {
+				all, rank[p] = append(all, p), r
 			}
 		}
 	}
-	return best
+	slices.SortStableFunc(all, func(a, b netip.Prefix) int { return cmp.Compare(rank[b], rank[a]) })
+	return all
 }
 
-// virtualInterfaces are prefixes of interface names that lead to containers, virtual machines and
-// tunnels, not to other hosts.
-var virtualInterfaces = []string{
-	"docker", "br-", "veth", "virbr", "vmnet", "vboxnet", "cni", "podman", "lxc", "lxd", "flannel", "cali", "tun", "tap",
-	"wg", "utun", "gatemesh",
-}
+var (
+	// innerInterface matches the names of interfaces that lead to containers, virtual machines and
+	// devices. Other hosts have the same addresses on theirs.
+	innerInterface = regexp.MustCompile(
+		`^(docker|br-[0-9a-f]{12}$|veth|virbr|vmnet|vboxnet|cni|podman|lxc|lxd|incus|flannel|cali|cilium|kube-|gatemesh)`)
+	tunnelInterface = regexp.MustCompile(`^(tun|tap|wg|utun)`)
+)
 
 // addrRank ranks an address for being reached from the LAN: IPv4 before IPv6, real interfaces
-// before virtual ones and loopback. 0 means useless.
+// before tunnels. 0 means useless.
 func addrRank(name string, flags net.Flags, ip netip.Addr) int {
-	within := flags&net.FlagPointToPoint != 0 ||
-		slices.ContainsFunc(virtualInterfaces, func(s string) bool { return strings.HasPrefix(name, s) })
+	within := flags&(net.FlagPointToPoint|net.FlagLoopback) != 0 || tunnelInterface.MatchString(name)
 	r := 0
 	switch {
-	case ip.IsLoopback():
-		within = true
-		if r = 1; ip.Is4() {
-			r = 2
-		}
+	case within && !ip.IsGlobalUnicast():
 	case ip.IsLinkLocalUnicast() && ip.Is6():
 		r = 3
 	case ip.IsLinkLocalUnicast():

@@ -35,6 +35,23 @@ func (m *Mesh) Connect(addrs []netip.AddrPort) {
 	}
 }
 
+// SeenAt dials a once unless id is linked directly: somebody says that id listens there. That need
+// not be true, because links are authenticated. SeenAt does not block.
+func (m *Mesh) SeenAt(id ID, a netip.AddrPort) {
+	if id == m.self.id || m.isBlocked(id) || m.linkTo(id).isDirect() {
+		return
+	}
+	m.mu.Lock()
+	if m.idAt[a] != id {
+		delete(m.idAt, a) // the address may have passed from one member to another
+	}
+	m.mu.Unlock()
+	select {
+	case m.sightings <- a:
+	default:
+	}
+}
+
 // redial keeps trying to link all members: known peers with growing pauses, and forever one random
 // address at which no linked peer is.
 func (m *Mesh) redial(ctx context.Context) error {
@@ -52,6 +69,9 @@ func (m *Mesh) redial(ctx context.Context) error {
 				}
 				m.dialAddr(ctx, a)
 			}
+			continue
+		case a := <-m.sightings:
+			m.dialAddr(ctx, a)
 			continue
 		case <-m.dialDue:
 		case <-timer.C:

@@ -131,7 +131,9 @@ func TestSystemSource(t *testing.T) {
 	if s := mesh.System.Source(netip.MustParseAddr("127.0.0.1")); s != netip.MustParseAddr("127.0.0.1") {
 		t.Errorf("towards loopback: %v", s)
 	}
-	if s := mesh.System.Source(netip.Addr{}); !s.IsValid() || s.IsUnspecified() || s.Zone() != "" {
-		t.Errorf("in general: %v", s)
+	for _, p := range mesh.System.Addrs() {
+		if a := p.Addr(); !mesh.System.Local(a) || a.IsLoopback() {
+			t.Errorf("others are to reach this host at %v", a)
+		}
 	}
 }

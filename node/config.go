@@ -39,7 +39,7 @@ type Config struct {
 	Data      string                 // data directory; required
 	Name      string                 // of this gateway; "": the host's name, made unique
 	Listen    string                 // UDP port for devices; "": DefaultListen
-	Public    string                 // host:port at which devices reach it; "": the address that other gateways see
+	Public    string                 // host:port at which devices reach it; "": the host of MeshPublic or Mesh, or this one
 	Mesh      string                 // [host]:port for other gateways, TCP and UDP; "": DefaultMesh
 	Key       *membership.ClusterKey // joins a cluster on the LAN that has this key, or creates one; nil: creates one
 	Join      string                 // host[:port] of a member to join; "": looks on the LAN
@@ -58,6 +58,8 @@ type Config struct {
 
 	// OpenFirewall permits rules in the host's firewall that let the packets of devices be forwarded.
 	OpenFirewall bool
+	// MeshPublic is the host:port at which other gateways reach Mesh through a port forward; "": there is none.
+	MeshPublic string
 
 	// Tests replace the machine with these. Zero fields mean the machine.
 	Network mesh.Network
@@ -128,6 +130,11 @@ func (c *Config) Validate() error {
 	}
 	if _, _, err := membership.SplitPort(c.Mesh); err != nil {
 		return api.Hintf("use --mesh :7946 or --mesh ADDRESS:PORT", "mesh address %q: %w", c.Mesh, err)
+	}
+	if c.MeshPublic != "" {
+		if err := membership.CheckMeshPublic(c.MeshPublic); err != nil {
+			return err
+		}
 	}
 	if c.Public != "" {
 		if err := membership.CheckPublic(c.Public); err != nil {

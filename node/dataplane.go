@@ -252,6 +252,9 @@ func probePorts(cfg *Config) error {
 		network = mesh.System
 	}
 	l, err := network.Listen(cfg.Mesh)
+	if isAddressMissing(err) {
+		return api.Hintf(meshAddressHint, "%w: %s", errNoMeshAddress, cfg.Mesh)
+	}
 	if err != nil {
 		return portInUse("TCP", cfg.Mesh, "--mesh", err)
 	}

@@ -64,7 +64,7 @@ func New(cfg Config) (*Node, error) {
 	}
 	n.membership = membership.New(membership.Config{
 		Data: cfg.Data, Dir: n.dir, Identity: n.key, Store: n.store, Listen: cfg.Mesh, Version: cfg.Version,
-		Network: cfg.Network, LAN: cfg.LAN, Now: cfg.Now, Log: n.log,
+		Network: cfg.Network, LAN: cfg.LAN, MeshPublic: cfg.MeshPublic, Now: cfg.Now, Log: n.log,
 		Key: cfg.Key, Join: cfg.Join, Token: cfg.Token, Login: cfg.Login, Pool: cfg.Pool,
 		Flags:     membership.Advertised{Name: cfg.Name, Public: cfg.Public, Capacity: cfg.Capacity, Standby: cfg.Standby},
 		CheckPool: cfg.checkPool,
@@ -224,7 +224,9 @@ func (n *Node) Run(ctx context.Context) error {
 
 // run connects the parts and starts them.
 func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
-	if err := probePorts(&n.cfg); err != nil {
+	err := probePorts(&n.cfg)
+	early := errors.Is(err, errNoMeshAddress)
+	if err != nil && !early {
 		return err
 	}
 	socket, err := listenControl(&n.cfg)
@@ -234,6 +236,11 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	n.onClose("socket", socket.Close)
 	g.Go(func() error { return n.serveAPI(ctx, socket) })
 
+	if early {
+		if err := n.waitForMeshAddress(ctx); err != nil {
+			return err
+		}
+	}
 	joined, err := n.membership.Join(ctx)
 	if err != nil {
 		return err
@@ -246,10 +253,10 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	if err != nil {
 		return err
 	}
-	// Before the data plane: the mesh must not choose the inner addresses of its TUN device.
 	peers, err := mesh.New(mesh.Config{
 		Key: n.key, Name: n.membership.Self().Name, Cluster: joined.ID, GossipKey: gossip[0],
 		Listen: n.cfg.Mesh, Network: n.cfg.Network, Voucher: admission.Statement,
+		Advertise: n.membership.MeshPublic, AddrsChanged: n.membership.OnAddrsChanged,
 		States:  map[string]mesh.State{replication.State: n.store, "sessions": n.sessions.Table()},
 		Secrets: n.membership.Secrets, Admit: n.membership.Admit, Accept: n.membership.Accept,
 		Adoption: n.membership.Adoption(), Login: n.membership.AcceptLogin, KnownAddrs: n.membership.KnownAddresses,

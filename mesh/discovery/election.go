@@ -90,11 +90,14 @@ func openBeacon(key, b []byte, port uint16) (beacon, error) {
 		return beacon{}, errForeignBeacon
 	}
 	return beacon{
-		role: role(b[1]), id: mesh.ID(b[2:18]),
+		role: role(b[1]), id: beaconID(b),
 		boot: binary.BigEndian.Uint64(b[18:]), count: binary.BigEndian.Uint32(b[26:]),
 		cluster: [8]byte(b[30:38]), created: binary.BigEndian.Uint32(b[38:]),
 	}, nil
 }
+
+// beaconID returns the sender that a beacon of the right length names.
+func beaconID(b []byte) mesh.ID { return mesh.ID(b[2:18]) }
 
 // election decides which of several gateways that start with the same cluster key creates the
 // cluster: the one with the lowest ID.

@@ -2,6 +2,7 @@ package discovery
 
 import (
 	"context"
+	"errors"
 	"net/netip"
 	"time"
 
@@ -11,9 +12,9 @@ import (
 // Gateway is a gateway that announces itself on the LAN.
 type Gateway struct {
 	Addr   netip.AddrPort // where it listens
+	ID     mesh.ID        // as it says; zero if its beacon is malformed
 	Ours   bool           // it has our cluster key; if not, the fields below are zero
-	ID     mesh.ID
-	Member bool // it belongs to a cluster; if not, it looks for one
+	Member bool           // it belongs to a cluster; if not, it looks for one
 
 	// Members only: the first bytes of the cluster's ID, and when it was created.
 	Cluster [8]byte
@@ -46,6 +47,8 @@ func Listen(ctx context.Context, cfg Config, long time.Duration) ([]Gateway, err
 			if s.Member {
 				s.Cluster, s.Created = h.cluster, time.Unix(int64(h.created), 0)
 			}
+		} else if errors.Is(err, errForeignBeacon) {
+			s.ID = beaconID(b)
 		}
 		if _, ok := seen[s]; !ok {
 			seen[s] = struct{}{}

@@ -23,7 +23,7 @@ const (
 	mdnsService       = "_gatemesh._tcp"
 	txtKey            = "h"                    // of the TXT record that holds a beacon
 	queryInterval     = 500 * time.Millisecond // while receiving
-	interfaceInterval = 5 * time.Second        // how often the interfaces are checked
+	interfaceInterval = time.Second            // how often the interfaces are checked
 )
 
 // MDNS is multicast DNS service discovery (RFC 6762, RFC 6763) on all interfaces. It works beside
@@ -258,24 +258,18 @@ func (c *mdnsConn) follow(ctx context.Context) {
 	}
 }
 
-// interfaces lists the names and addresses of interfaces that are up.
-func interfaces() []string {
-	list, err := net.Interfaces()
-	if err != nil {
-		return nil
-	}
-	var s []string
+// interfaces lists the interfaces that are up and the host's addresses. It asks the system twice,
+// however many containers there are.
+func interfaces() (s []string) {
+	list, _ := net.Interfaces() // what cannot be read is not there
 	for _, i := range list {
-		if i.Flags&net.FlagUp == 0 {
-			continue
+		if i.Flags&net.FlagUp != 0 {
+			s = append(s, fmt.Sprint(i.Index))
 		}
-		addrs, err := i.Addrs()
-		if err != nil {
-			continue
-		}
-		for _, a := range addrs {
-			s = append(s, i.Name+" "+a.String())
-		}
+	}
+	addrs, _ := net.InterfaceAddrs()
+	for _, a := range addrs {
+		s = append(s, a.String())
 	}
 	return s
 }

@@ -36,6 +36,9 @@ func (h *Host) Addr() netip.Addr {
 // Source implements [mesh.Network].
 func (h *Host) Source(netip.Addr) netip.Addr { return h.Addr() }
 
+// Addrs implements [mesh.Network].
+func (h *Host) Addrs() []netip.Prefix { return []netip.Prefix{netip.PrefixFrom(h.Addr(), 24)} }
+
 // Local implements [mesh.Network].
 func (h *Host) Local(a netip.Addr) bool { return h.Addr() == a }
 

@@ -27,23 +27,27 @@ func (l *lan) drop(h *Host) {
 }
 
 // LAN returns multicast for the host at addr, which must exist. All hosts are on one segment.
-func (n *Network) LAN(addr netip.Addr) discovery.LAN { return lanHost{n, addr} }
+func (n *Network) LAN(addr netip.Addr) discovery.LAN {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return lanHost{n, n.hosts[addr]}
+}
 
 type lanHost struct {
 	net  *Network
-	addr netip.Addr
+	host *Host
 }
 
 // Open implements [discovery.LAN].
 func (l lanHost) Open(_ string, port uint16, _ *slog.Logger) (discovery.Conn, error) {
 	l.net.mu.Lock()
 	defer l.net.mu.Unlock()
-	h := l.net.hosts[l.addr]
-	if h == nil {
+	h := l.host
+	if h == nil || h.dead {
 		return nil, &net.OpError{Op: "listen", Net: "udp", Err: net.ErrClosed}
 	}
 	c := &lanConn{
-		net: l.net, host: h, from: netip.AddrPortFrom(l.addr, port),
+		net: l.net, host: h, port: port,
 		seen: make(chan heard, 256), closed: make(chan struct{}),
 	}
 	l.net.lan.conns[c] = true
@@ -60,7 +64,7 @@ type heard struct {
 type lanConn struct {
 	net    *Network
 	host   *Host
-	from   netip.AddrPort
+	port   uint16
 	seen   chan heard
 	closed chan struct{}
 	done   bool
@@ -90,7 +94,7 @@ func (c *lanConn) tell(to *lanConn) {
 	if !c.net.passes(c.host.addr, to.host.addr) || c.net.lost() {
 		return
 	}
-	h := heard{append([]byte(nil), c.beacon...), c.from}
+	h := heard{append([]byte(nil), c.beacon...), netip.AddrPortFrom(c.host.addr, c.port)}
 	time.AfterFunc(c.net.delay(), func() {
 		select {
 		case to.seen <- h:

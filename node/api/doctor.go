@@ -37,3 +37,6 @@ func doctorRoutes(mux *http.ServeMux, s Doctors, log *slog.Logger) {
 		return s.Doctor(ctx)
 	})
 }
+
+// AddressCheck is the name of the Check that warns while a gateway has no good address to tell others.
+const AddressCheck = "address"

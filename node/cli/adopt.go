@@ -29,6 +29,7 @@ func adoptionCodeCommand() *cli.Command {
 				if err != nil {
 					return err
 				}
+				warnOfAddress(c, s)
 				if c.Bool("json") {
 					return printJSON(c.App.Writer, code)
 				}

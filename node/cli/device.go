@@ -97,6 +97,7 @@ func printConfiguration(c *cli.Context, f func(s api.Service, public string) (ap
 			return err
 		}
 		text := wgQuick(e, private, options)
+		warnOfAddress(c, s)
 		if c.Bool("qr") {
 			qrterminal.GenerateHalfBlock(text, qrterminal.L, c.App.Writer)
 			return nil

@@ -50,6 +50,7 @@ func poolConfig(c *cli.Context) error {
 		if err != nil {
 			return err
 		}
+		warnOfAddress(c, s)
 		f := poolFile{"file:" + c.String("key-file"), p.Join, p.Listen, p.Mesh, p.Capacity, p.Dataplane}
 		if c.Bool("secrets") {
 			f.Key = p.Key

@@ -88,3 +88,13 @@ func stateText(st api.Status) string {
 	}
 	return state
 }
+
+// warnOfAddress is for commands that print the gateway's address for use elsewhere. It warns if that is a stopgap.
+func warnOfAddress(c *cli.Context, s api.Service) {
+	st, _ := s.Status(c.Context) // the command has succeeded, whatever this does
+	for _, p := range st.Problems {
+		if p.Name == api.AddressCheck {
+			fmt.Fprintf(c.App.ErrWriter, "warning: the address in this output may be useless elsewhere: %s\nhint: %s\n", p.Text, p.Hint)
+		}
+	}
+}

@@ -64,6 +64,7 @@ func tokenCreate(c *cli.Context) error {
 		if err != nil {
 			return err
 		}
+		warnOfAddress(c, s)
 		if t.State == api.TokenWaiting {
 			fmt.Fprintf(c.App.ErrWriter, "warning: this gateway accepts join tokens only after it has connected to another gateway since its start\n")
 		}

@@ -37,8 +37,9 @@ func upCommand() *cli.Command {
 			&cli.StringFlag{Name: "name", Usage: "`NAME` name of this gateway", DefaultText: "the host's", EnvVars: env("NAME")},
 			&cli.StringFlag{Name: "data", Usage: "`DIR` data directory", DefaultText: "/var/lib/gatemesh for root, else in the user's home", EnvVars: env("DATA")},
 			&cli.StringFlag{Name: "listen", Usage: "`:PORT` UDP port for devices", Value: node.DefaultListen, EnvVars: env("LISTEN")},
-			&cli.StringFlag{Name: "public", Usage: "`HOST:PORT` address that devices connect to", DefaultText: "as other gateways see it", EnvVars: env("PUBLIC")},
+			&cli.StringFlag{Name: "public", Usage: "`HOST:PORT` address that devices connect to", DefaultText: "follows the host", EnvVars: env("PUBLIC")},
 			&cli.StringFlag{Name: "mesh", Usage: "`[ADDR]:PORT` TCP and UDP address for other gateways", Value: node.DefaultMesh, EnvVars: env("MESH")},
+			&cli.StringFlag{Name: "mesh-public", Usage: "`HOST:PORT` address that is forwarded to --mesh, TCP and UDP", Value: "none", EnvVars: env("MESH_PUBLIC")},
 			&cli.StringFlag{Name: "capacity", Usage: "`N` devices to serve at most", Value: strconv.Itoa(node.DefaultCapacity), EnvVars: env("CAPACITY")},
 			&cli.BoolFlag{
 				Name: "standby", Usage: "serve devices only while no active gateway has room",
@@ -134,6 +135,9 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 	if cfg.Log, err = newLog(given.c.App.ErrWriter, given.value("log", "text"), given.forThisStart("debug") == "true"); err != nil {
 		return cfg, err
 	}
+	if s := given.value("mesh-public", "none"); s != "none" {
+		cfg.MeshPublic = s
+	}
 	capacity := given.value("capacity", strconv.Itoa(node.DefaultCapacity))
 	if cfg.Capacity, err = strconv.Atoi(capacity); err != nil {
 		return cfg, usagef("capacity %q is not a number", capacity)
@@ -224,7 +228,11 @@ func (g greeting) print(s node.Started) {
 	fmt.Fprintf(&b, "  data          %s\n  for devices   %s (UDP)\n  for gateways  %s (TCP and UDP)\n\n", g.cfg.Data, s.Public, s.Mesh)
 	if s.Created {
 		fmt.Fprintf(&b, "To add a gateway, run on another machine of this LAN:\n\n    %s up --key %s\n\n", me, key)
-		fmt.Fprintf(&b, "Elsewhere add --join %s. To keep the key out of the process list\n", s.Mesh)
+		join := "ADDRESS"
+		if s.Mesh.Addr().IsGlobalUnicast() {
+			join = s.Mesh.String()
+		}
+		fmt.Fprintf(&b, "Elsewhere add --join %s. To keep the key out of the process list\n", join)
 		fmt.Fprintf(&b, "use --key file:PATH or GATEMESH_KEY.\n\n")
 	}
 	fmt.Fprintf(&b, "To add a device:\n\n    %s device add NAME >NAME.conf      (or --qr for a phone)\n\n", ask)

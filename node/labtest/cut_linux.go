@@ -5,7 +5,7 @@ import (
 	"strings"
 )
 
-// Cut lets nothing pass on the internet from the nodes of a to those of b, and
+// Cut lets nothing pass, on either network, from the nodes of a to those of b, and
 // nothing back; it takes the place of an earlier one. It happens in the switch:
 // nobody is told.
 func (l *Lab) Cut(a, b []*Node) {
@@ -52,9 +52,13 @@ table bridge cut {
 // between is the rule that drops what goes from a to b.
 func between(a, b []*Node) string {
 	ports := func(nodes []*Node) string {
-		names := make([]string, len(nodes))
-		for i, n := range nodes {
-			names[i] = fmt.Sprintf("%q", n.port)
+		var names []string
+		for _, n := range nodes {
+			for _, port := range []string{n.port, n.lanPort} {
+				if port != "" {
+					names = append(names, fmt.Sprintf("%q", port))
+				}
+			}
 		}
 		return strings.Join(names, ", ")
 	}

@@ -36,11 +36,12 @@ type Node struct {
 	Addr netip.Addr // on the internet; the zero Addr when it is not on it
 	LAN  netip.Addr // on the LAN; the zero Addr when it is not on it
 
-	lab  *Lab
-	port string // of the switch's internet, where it is plugged in
-	ns   string // name of the namespace
-	fd   netns.NsHandle
-	nl   *netlink.Handle
+	lab     *Lab
+	port    string // of the switch's internet, where it is plugged in
+	lanPort string // the same of its LAN
+	ns      string // name of the namespace
+	fd      netns.NsHandle
+	nl      *netlink.Handle
 }
 
 // Node makes a machine on the given networks with the n-th address of each.
@@ -128,6 +129,8 @@ func (l *Lab) plug(n *Node, network int, name string, addr netip.Prefix) error {
 	veth.Name = "port" + strconv.Itoa(l.ports)
 	if network == Internet {
 		n.port = veth.Name
+	} else {
+		n.lanPort = veth.Name
 	}
 	veth.MasterIndex = l.bridges[network]
 	veth.PeerName = name

@@ -9,9 +9,9 @@ import (
 	"gatemesh/mesh/discovery"
 )
 
-// Discovery returns the configuration with which the LAN is searched for members that have a cluster key. port is that
-// of the own mesh; 0: the configured one.
-func (m *Manager) Discovery(key ClusterKey, port uint16) (discovery.Config, error) {
+// discoveryConfig returns the configuration with which the LAN is searched for members that have a cluster key. port is
+// that of the own mesh; 0: the configured one.
+func (m *Manager) discoveryConfig(key ClusterKey, port uint16) (discovery.Config, error) {
 	if port == 0 {
 		var err error
 		if _, port, err = SplitPort(m.cfg.Listen); err != nil {
@@ -52,7 +52,7 @@ func (m *Manager) announce(ctx context.Context) error {
 
 // announceUnder announces this gateway until ctx ends. A failure is only logged: others can be given an address.
 func (m *Manager) announceUnder(ctx context.Context, key ClusterKey) {
-	cfg, err := m.Discovery(key, m.mesh.Addr().Port())
+	cfg, err := m.discoveryConfig(key, m.mesh.Addrs().Local.Port())
 	if err == nil {
 		cfg.Cluster, cfg.Created = m.cluster.ID, m.clusterCreated()
 		err = discovery.Announce(ctx, cfg)

@@ -1,6 +1,7 @@
 package membership
 
 import (
+	"net/netip"
 	"strings"
 
 	"gatemesh/node/api"
@@ -18,6 +19,20 @@ func CheckName(name string) error {
 func CheckPublic(address string) error {
 	if host, _, err := SplitPort(address); err != nil || host == "" {
 		return api.Errorf(api.Invalid, "use --public HOST:PORT as devices reach it", "public address %q is not HOST:PORT", address)
+	}
+	return nil
+}
+
+// CheckMeshPublic returns an *api.Error if gateways on other machines cannot be given an address.
+func CheckMeshPublic(address string) error {
+	const hint = "use --mesh-public HOST:PORT as other gateways reach it"
+	host, port, err := SplitPort(address)
+	ip, notIP := netip.ParseAddr(host)
+	switch {
+	case err != nil, port == 0, host == "", len(host) > 253, notIP != nil && strings.ContainsFunc(host, InvalidInName):
+		return api.Errorf(api.Invalid, hint, "public mesh address %.80q is not HOST:PORT", address)
+	case notIP == nil && (!ip.IsGlobalUnicast() || ip.Zone() != ""):
+		return api.Errorf(api.Invalid, hint, "other gateways cannot reach %q", address)
 	}
 	return nil
 }

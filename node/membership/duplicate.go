@@ -5,6 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"net/netip"
 	"slices"
 	"sync"
 	"time"
@@ -20,11 +22,8 @@ import (
 // these duplicates would admit the other's newcomers. So members look for duplicates on the LAN. A cluster without
 // devices has nothing to lose: its gateways join the older one. Otherwise an administrator has to decide.
 const (
-	firstDuplicateScan = 10 * time.Second // after the start
-	duplicateScan      = 2 * time.Second  // later ones
-	duplicateScanPause = time.Minute
-	duplicateExpiry    = 5 * time.Minute // since it was last seen
-	maxDuplicates      = 16
+	duplicateExpiry = 5 * time.Minute // since it was last seen
+	maxDuplicates   = 16
 
 	duplicateJoinTimeout = 2 * time.Minute // then the gateway returns to its old cluster
 	duplicateJoinRetry   = time.Hour
@@ -76,6 +75,13 @@ func (t *duplicateClusters) observe(g discovery.Gateway, own [16]byte, now time.
 	return !known
 }
 
+// forgetAt forgets the duplicate that was last seen at a: the gateway there has left it.
+func (t *duplicateClusters) forgetAt(a netip.AddrPort) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	maps.DeleteFunc(t.all, func(_ [8]byte, x duplicateCluster) bool { return x.member.Addr == a })
+}
+
 // list returns the duplicates that were seen of late, the oldest cluster first.
 func (t *duplicateClusters) list(now time.Time) []duplicateCluster {
 	t.mu.Lock()
@@ -122,39 +128,19 @@ func (m *Manager) clusterCreated() time.Time {
 	return createdAt(as)
 }
 
-// watchDuplicates scans the LAN for duplicates, and joins an older one if this cluster has no devices.
-func (m *Manager) watchDuplicates(ctx context.Context) error {
-	for scan := firstDuplicateScan; ctx.Err() == nil; scan = duplicateScan {
-		if err := m.scanForDuplicates(ctx, scan); err != nil && ctx.Err() == nil {
-			m.log.Debug("search for other clusters on the LAN failed", "err", err)
-		}
-		if m.mergeIntoOlder(ctx) {
-			return nil
-		}
-		if err := sleep(ctx, duplicateScanPause); err != nil {
-			return nil //nolint:nilerr // the gateway is being stopped
-		}
-	}
-	return nil
-}
-
-func (m *Manager) scanForDuplicates(ctx context.Context, scan time.Duration) error {
-	key, err := m.ClusterKey()
-	if err != nil {
-		return err
-	}
-	cfg, err := m.Discovery(key, m.mesh.Addr().Port())
-	if err != nil {
-		return err
-	}
-	seen, err := discovery.Listen(ctx, cfg, scan)
+// noteDuplicates takes in the result of a scan of the LAN.
+func (m *Manager) noteDuplicates(seen []discovery.Gateway) {
 	for _, g := range seen {
 		if m.duplicates.observe(g, m.cluster.ID, time.Now()) {
 			m.log.Warn("another cluster with the same key is on the LAN", "cluster", fmt.Sprintf("%x", g.Cluster),
 				"created", g.Created, "gateway", g.Addr)
 		}
 	}
-	return err
+	for _, g := range seen {
+		if m.inThisCluster(g) {
+			m.duplicates.forgetAt(g.Addr)
+		}
+	}
 }
 
 // Duplicates returns the duplicates of this cluster that were seen of late, the oldest first.

@@ -88,6 +88,8 @@ func (m *Manager) OnMeshEvent(e mesh.Event) {
 		}
 	case mesh.Up:
 		delete(m.eviction.refusals, id)
+	case mesh.Down:
+		wake(m.scanDue)
 	case mesh.Synced:
 		m.store.ConfirmTokens()
 	default:

@@ -166,7 +166,7 @@ func (m *Manager) joinByAddress(ctx context.Context) ([]netip.AddrPort, error) {
 // joinOnLAN joins a member that has the cluster key and answers on the LAN. It returns nil if there is none and this
 // gateway is the one that has to create the cluster.
 func (m *Manager) joinOnLAN(ctx context.Context) ([]netip.AddrPort, error) {
-	cfg, err := m.Discovery(*m.cfg.Key, 0)
+	cfg, err := m.discoveryConfig(*m.cfg.Key, 0)
 	if err != nil {
 		return nil, err
 	}

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"gatemesh/mesh"
 	"gatemesh/node/api"
@@ -115,6 +116,11 @@ type reasonOnly struct{ *mesh.RefusedError }
 func (r *reasonOnly) Error() string { return r.Reason }
 func (r *reasonOnly) Unwrap() error { return r.RefusedError }
 
+const (
+	resolveTimeout = 8 * time.Second // lets the second name server answer, which is asked after 5 s
+	maxResolved    = 8               // addresses that are taken from one answer
+)
+
 // resolve returns the addresses of host[:port]. The default port is that of the mesh. An *api.Error means that the text
 // is malformed.
 func resolve(ctx context.Context, target string) ([]netip.AddrPort, error) {
@@ -129,13 +135,21 @@ func resolve(ctx context.Context, target string) ([]netip.AddrPort, error) {
 	if a, err := netip.ParseAddr(host); err == nil {
 		return []netip.AddrPort{netip.AddrPortFrom(a, uint16(port))}, nil
 	}
+	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
+	defer cancel()
 	ips, err := net.DefaultResolver.LookupNetIP(ctx, "ip", host)
 	if err != nil {
 		return nil, fmt.Errorf("resolve %s: %w", host, err)
 	}
-	out := make([]netip.AddrPort, 0, len(ips))
+	var out []netip.AddrPort
 	for _, ip := range ips {
-		out = append(out, netip.AddrPortFrom(ip.Unmap(), uint16(port)))
+		// Resolvers that block a name answer 0.0.0.0, and a dial to that reaches this host.
+		if ip = ip.Unmap(); len(out) < maxResolved && (ip.IsGlobalUnicast() || ip.IsLinkLocalUnicast() || ip.IsLoopback()) {
+			out = append(out, netip.AddrPortFrom(ip, uint16(port)))
+		}
+	}
+	if len(out) == 0 {
+		return nil, fmt.Errorf("resolve %s: the answer has no address that a host can have", host)
 	}
 	return out, nil
 }

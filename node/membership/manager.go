@@ -34,6 +34,9 @@ type Config struct {
 	Now      func() time.Time
 	Log      *slog.Logger
 
+	// MeshPublic is the host:port that is forwarded to Listen; "": none.
+	MeshPublic string
+
 	// How to join, if the gateway is in no cluster yet. Without any of them it creates one.
 	Key   *ClusterKey  // looks for members on the LAN unless Join is given
 	Join  string       // host[:port] of a member; needs Key or Login
@@ -81,6 +84,9 @@ type Manager struct {
 	ownEntry     atomic.Pointer[Advertised] // as the store has it; nil until it is written
 	publishLater bool                       // the disk was full when the entry was to be written
 
+	meshPublic atomic.Pointer[lookup] // never nil
+	published  addresses              // in the own entry; used by Start, then by watchOwnAddress
+
 	admitMu         sync.Mutex // held while the members are counted and one is added
 	pending         pendingAdmissions
 	logins          *loginLimiter
@@ -95,6 +101,8 @@ type Manager struct {
 	keysChanged     chan struct{} // for rotateKeys
 	announceChanged chan struct{} // for announce
 	entryChanged    chan struct{} // for watchOwnEntry
+	addressChanged  chan struct{} // for watchOwnAddress
+	scanDue         chan struct{} // for watchLAN
 }
 
 // New returns the membership of the gateway that the store belongs to. It does no I/O.
@@ -102,12 +110,15 @@ func New(cfg Config) *Manager {
 	if joinIsRevertible(cfg.Dir) { // the flags are about the old cluster
 		cfg.Key, cfg.Join, cfg.Token, cfg.Login, cfg.Pool = nil, "", nil, nil, netip.Prefix{}
 	}
-	return &Manager{
+	m := &Manager{
 		cfg: cfg, store: cfg.Store, log: cfg.Log, self: cluster.NodeOf(cfg.Identity.Public().(ed25519.PublicKey)),
 		started: cfg.Now(),
 		logins:  newLoginLimiter(), unauthenticated: mesh.NewLimitedLog(cfg.Log), eviction: newEvictionWatch(),
 		keysChanged: make(chan struct{}, 1), announceChanged: make(chan struct{}, 1), entryChanged: make(chan struct{}, 1),
+		addressChanged: make(chan struct{}, 1), scanDue: make(chan struct{}, 1),
 	}
+	m.meshPublic.Store(&lookup{})
+	return m
 }
 
 func (m *Manager) publicKey() ed25519.PublicKey { return m.cfg.Identity.Public().(ed25519.PublicKey) }
@@ -122,6 +133,7 @@ func (m *Manager) Join(ctx context.Context) (Cluster, error) {
 	if m.cluster, m.seeds, err = m.joinOrCreate(ctx); err != nil {
 		return Cluster{}, err
 	}
+	m.resolveMeshPublic(ctx)
 	return m.cluster, m.chooseName() // again: the names of the others are known now
 }
 
@@ -138,6 +150,7 @@ func (m *Manager) Start(ctx context.Context, to *mesh.Mesh, devicePort uint16) e
 	}
 	to.Handle(kindRedeem, m.onRedeem)
 	to.Connect(m.seeds)
+	m.published = addresses{to.Addr(), m.publicAddress()}
 	err = m.publishSelf(ctx)
 	if m.publishLater = errors.Is(err, cluster.ErrReadOnly); m.publishLater {
 		return nil
@@ -150,8 +163,8 @@ func (m *Manager) Start(ctx context.Context, to *mesh.Mesh, devicePort uint16) e
 func (m *Manager) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	for _, work := range []func(context.Context) error{
-		m.rejoinAfterRestore, m.deleteOldTokens, m.announce, m.watchOwnAddress, m.watchOwnEntry, m.watchDuplicates,
-		m.rotateKeys, m.watchEviction, m.publishWhenWritable,
+		m.rejoinAfterRestore, m.deleteOldTokens, m.announce, m.watchOwnAddress, m.watchOwnEntry, m.watchLAN,
+		m.watchMeshPublic, m.rotateKeys, m.watchEviction, m.publishWhenWritable,
 	} {
 		g.Go(func() error { return work(ctx) })
 	}

@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"net/netip"
+	"slices"
 	"time"
 
+	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/datadir"
@@ -32,9 +34,10 @@ func (m *Manager) rejoinAfterRestore(ctx context.Context) error {
 		return nil
 	}
 	members := m.KnownAddresses() // now, before newcomers join here that the cluster does not know
+	ids := m.unlinkedMembers()
 	m.log.Info("restored from a backup; contacting its members", "addresses", len(members))
 	for logged := false; len(members) > 0; {
-		err := m.rejoinAny(ctx, members)
+		err := m.rejoinAny(ctx, append(m.findOnLAN(ctx, ids), members...))
 		if err == nil {
 			break
 		}
@@ -52,6 +55,17 @@ func (m *Manager) rejoinAfterRestore(ctx context.Context) error {
 		}
 	}
 	return m.cfg.Dir.Apply(datadir.FinishRestore)
+}
+
+// findOnLAN returns where the given gateways announce themselves now.
+func (m *Manager) findOnLAN(ctx context.Context, ids []cluster.Node) (addrs []netip.AddrPort) {
+	seen, _ := m.ScanLAN(ctx, lanScan) // watchLAN logs the same error
+	for _, g := range seen {
+		if g.Ours && slices.Contains(ids, cluster.Node(g.ID)) && len(addrs) < maxResolved {
+			addrs = append(addrs, g.Addr)
+		}
+	}
+	return addrs
 }
 
 // rejoinAny asks one member after the other until one admits this gateway.

@@ -1,6 +1,7 @@
 package membership
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -14,10 +15,7 @@ import (
 	"gatemesh/cluster"
 )
 
-const (
-	addressCheckInterval = time.Second     // between checks whether the own address has changed
-	roomCheckInterval    = 5 * time.Second // between tries to write the own entry while the disk is full
-)
+const roomCheckInterval = 5 * time.Second // between tries to write the own entry while the disk is full
 
 // Advertised is what the cluster knows about a gateway and an administrator can change from anywhere.
 type Advertised struct {
@@ -81,14 +79,19 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 	own := m.cfg.Flags
 	own.Name, own.Public = m.name, m.publicAddress()
 	err = m.store.EditGateway(ctx, m.self, func(g *cluster.Gateway) {
-		merged, now := mergeThreeWay(m.cfg.Flags, own, advertisedBy(*g), lastAppliedBy(*g))
+		own, last, addrs := own, lastAppliedBy(*g), []netip.AddrPort{m.mesh.Addr()}
+		if addrs[0].Addr().IsLoopback() && m.mesh.Addrs().Missing && len(g.Mesh) > 0 && !g.Mesh[0].Addr().IsLoopback() {
+			// Until the network is up, the addresses of the last start are the best guess.
+			addrs, own.Public = g.Mesh, cmp.Or(m.cfg.Flags.Public, last.Wrote.Public)
+		}
+		merged, now := mergeThreeWay(m.cfg.Flags, own, advertisedBy(*g), last)
 		if g.Told == "" && m.cfg.Token != nil && m.cfg.Token.Standby {
 			merged.Standby = true // as if an administrator had changed it, because the token says so
 		}
 		text, _ := json.Marshal(now) // a struct of texts and numbers always encodes
 		*g = cluster.Gateway{
 			Node: m.self, Name: merged.Name, Public: merged.Public, Capacity: merged.Capacity, Standby: merged.Standby,
-			Told: string(text), Mesh: []netip.AddrPort{m.mesh.Addr()}, OS: runtime.GOOS, Arch: runtime.GOARCH,
+			Told: string(text), Mesh: addrs, OS: runtime.GOOS, Arch: runtime.GOARCH,
 			Hostname: host, Version: m.cfg.Version, Format: cluster.Format,
 			Started: m.started.UTC().Truncate(time.Second),
 		}
@@ -150,35 +153,6 @@ func (m *Manager) watchOwnEntry(ctx context.Context) error {
 			}
 		}
 	}
-}
-
-// watchOwnAddress writes the own entry again when the gateway's address has changed, so that others and new devices
-// find it.
-func (m *Manager) watchOwnAddress(ctx context.Context) error {
-	for was := m.mesh.Addr(); sleep(ctx, addressCheckInterval) == nil; {
-		is := m.mesh.Addr()
-		if is == was {
-			continue
-		}
-		if err := m.publishSelf(ctx); err != nil {
-			if ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
-				m.log.Warn("new address not published yet, retrying", "err", err)
-			}
-			continue
-		}
-		m.log.Info("address of this gateway changed", "mesh", is, "public", m.Self().Public)
-		was = is
-	}
-	return nil
-}
-
-// publicAddress is where devices reach this gateway unless an administrator says otherwise: the flag, or the address at
-// which the other gateways see it.
-func (m *Manager) publicAddress() string {
-	if m.cfg.Flags.Public != "" {
-		return m.cfg.Flags.Public
-	}
-	return netip.AddrPortFrom(m.mesh.Addr().Addr(), m.devicePort).String()
 }
 
 // chooseName sets the gateway's name at this start: the flag or what an administrator has changed since, else the name

@@ -160,14 +160,19 @@ func (m *Manager) tokenMembers(given []string) []tokenMember {
 		add(m.self, a)
 	}
 	own := m.mesh.Addr()
+	// Loopback is for clusters on one machine; elsewhere it leads a newcomer to itself.
+	useful := func(a netip.AddrPort) bool { return a.IsValid() && (!a.Addr().IsLoopback() || own.Addr().IsLoopback()) }
 	add(m.self, own.String())
+	if local := m.mesh.Addrs().Local; useful(local) {
+		add(m.self, local.String())
+	}
 	if host, _, err := net.SplitHostPort(m.Self().Public); err == nil && host != own.Addr().String() &&
 		len(host) < maxMemberAddr-8 {
 		add(m.self, net.JoinHostPort(host, strconv.Itoa(int(own.Port()))))
 	}
 	others := 0
 	for _, peer := range m.mesh.Members() {
-		if peer.Status == mesh.Alive && peer.Addr.IsValid() && others < maxOtherMembers {
+		if peer.Status == mesh.Alive && useful(peer.Addr) && others < maxOtherMembers {
 			add(cluster.Node(peer.ID), peer.Addr.String())
 			others++
 		}

@@ -21,11 +21,12 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 	}
 	all := []api.Check{CheckDirectory(s.cfg.Data), s.checkDisk(), s.checkDataplane(r)}
 	all = append(all, s.standingChecks(r)...)
-	all = append(all, s.checkGateways(r)...)
+	seen, lan := s.checkLAN(ctx)
+	all = append(all, s.checkGateways(r, seen)...)
 	all = append(all, s.checkReach(ctx, r)...)
 	all = append(all, s.checkVersions(), s.checkReplicas(r))
-	all = append(all, s.checkLAN(ctx, r)...)
-	return append(all, checkMTU(r.Mesh.Addr().Addr())), nil
+	all = append(all, lan...)
+	return append(all, checkMTU(r.Mesh.Addrs().Local.Addr())), nil
 }
 
 // standingChecks returns the checks that only read what the gateway knows already, so that Status can afford them.
@@ -42,6 +43,7 @@ func (s *Service) standingChecks(r *Running) []api.Check {
 			Hint: "check what this host receives: cable, switch, firewall; it resumes by itself",
 		})
 	}
+	all = append(all, s.membership.CheckAddress())
 	return all
 }
 

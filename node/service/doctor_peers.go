@@ -36,8 +36,9 @@ const (
 	refusalListed = 10 * time.Minute // older refusals are not reported
 )
 
-// checkGateways reports members that are not connected, and connections that were refused here or by others.
-func (s *Service) checkGateways(r *Running) (all []api.Check) {
+// checkGateways reports members that are not connected, and connections that were refused here or by others. seen
+// are the gateways on the LAN.
+func (s *Service) checkGateways(r *Running, seen []discovery.Gateway) (all []api.Check) {
 	admitted, err := s.store.Admissions()
 	if err != nil {
 		return []api.Check{{Name: "gateways", Result: api.Fail, Text: err.Error()}}
@@ -46,10 +47,13 @@ func (s *Service) checkGateways(r *Running) (all []api.Check) {
 	for _, m := range r.Mesh.Members() {
 		linked[cluster.Node(m.ID)] = m.Linked
 	}
-	var missing []string
+	var missing, heard []string
 	for _, a := range admitted {
 		if !linked[cluster.NodeOf(a.Key)] {
 			missing = append(missing, a.Name)
+			if i := slices.IndexFunc(seen, func(g discovery.Gateway) bool { return g.ID == mesh.IDOf(a.Key) }); i >= 0 {
+				heard = append(heard, fmt.Sprintf("%s at %s", a.Name, seen[i].Addr))
+			}
 		}
 	}
 	c := api.Check{Name: "gateways", Result: api.OK, Text: fmt.Sprintf("all %d are connected", len(admitted))}
@@ -58,7 +62,10 @@ func (s *Service) checkGateways(r *Running) (all []api.Check) {
 	}
 	if len(missing) > 0 {
 		c.Result, c.Text = api.Warn, fmt.Sprintf("%d of %d are not connected: %s", len(missing), len(admitted), nameFew(missing))
-		c.Hint = "start them, or evict those that are gone for good"
+		c.Hint = "start them; if they run, check the network between, or restart this one with --join and a new address of theirs"
+	}
+	if len(heard) > 0 {
+		c.Hint = "running and heard on the LAN: " + nameFew(heard) + "; open that port, TCP and UDP, in the firewalls between"
 	}
 	all = append(all, c)
 	for _, refusal := range r.Mesh.Refusals() {
@@ -134,11 +141,14 @@ func (s *Service) checkReach(ctx context.Context, r *Running) []api.Check {
 	switch {
 	case asked == 0:
 		c.Text = "there is no other gateway to ask"
+	case r.Mesh.Addr().Addr().IsLoopback(): // who tries it reaches its own machine
+		c.Result, c.Text = api.Warn, fmt.Sprintf("gateways on other machines cannot reach %s", r.Mesh.Addr())
+		c.Hint = fmt.Sprintf("unless all run on this one, bring its network up and start with --mesh :%d", r.Mesh.Addr().Port())
 	case len(failed) == 0:
 		c.Text = fmt.Sprintf("%s can make connections to %s", otherGateways(asked), r.Mesh.Addr())
 	default:
 		c.Result, c.Text = api.Warn, fmt.Sprintf("no connections to %s can be made by %s", r.Mesh.Addr(), nameFew(failed))
-		c.Hint = fmt.Sprintf("open TCP and UDP port %d of the firewalls between, or give --mesh an address that they reach",
+		c.Hint = fmt.Sprintf("open TCP and UDP port %d of the firewalls between; behind a NAT, forward it and give --mesh-public",
 			r.Mesh.Addr().Port())
 		if len(failed) == asked {
 			c.Result = api.Fail
@@ -152,9 +162,10 @@ func (s *Service) checkReach(ctx context.Context, r *Running) []api.Check {
 func (s *Service) checkPublic(ctx context.Context, r *Running, asked int, had uint64) api.Check {
 	public := s.membership.Self().Public
 	c := api.Check{Name: "public", Result: api.OK, Text: "there is no other gateway to probe " + public}
-	if at, err := netip.ParseAddrPort(public); asked == 0 && err == nil && at.Addr().IsLoopback() {
+	if at, err := netip.ParseAddrPort(public); err == nil && at.Addr().IsLoopback() {
 		c.Result, c.Text = api.Warn, "devices on other machines cannot reach "+public
 		c.Hint = "say with `gatemesh gateway set NAME --public HOST:PORT` how they reach this gateway"
+		return c
 	}
 	if asked == 0 || s.cfg.NoUDP {
 		return c
@@ -312,21 +323,16 @@ func (s *Service) checkReplicas(r *Running) api.Check {
 }
 
 // checkLAN lists the gateways on the LAN, and checks whether the announcements of this one arrive.
-func (s *Service) checkLAN(ctx context.Context, r *Running) (all []api.Check) {
+func (s *Service) checkLAN(ctx context.Context) (seen []discovery.Gateway, all []api.Check) {
 	multicast := api.Check{Name: "multicast", Result: api.OK}
-	key, err := s.membership.ClusterKey()
-	if err != nil {
-		return []api.Check{{Name: "multicast", Result: api.Fail, Text: err.Error()}}
+	if _, err := s.membership.ClusterKey(); err != nil {
+		return nil, []api.Check{{Name: "multicast", Result: api.Fail, Text: err.Error()}}
 	}
-	cfg, err := s.membership.Discovery(key, r.Mesh.Addr().Port())
-	var seen []discovery.Gateway
-	if err == nil {
-		seen, err = discovery.Listen(ctx, cfg, lanScan)
-	}
+	seen, err := s.membership.ScanLAN(ctx, lanScan)
 	if err != nil {
 		multicast.Result, multicast.Text = api.Warn, "no multicast DNS: "+err.Error()
 		multicast.Hint = "gateways are not found by --key alone; give them --join"
-		return []api.Check{multicast}
+		return nil, []api.Check{multicast}
 	}
 	own, others, foreign := false, 0, map[netip.AddrPort]bool{}
 	var duplicates []string
@@ -356,5 +362,5 @@ func (s *Service) checkLAN(ctx context.Context, r *Running) (all []api.Check) {
 			Hint: "move the gateways of one cluster to the other: reset them and start them with --join",
 		})
 	}
-	return all
+	return seen, all
 }

@@ -64,8 +64,9 @@ type Service struct {
 	sessions   *session.Manager
 	log        *slog.Logger
 
-	running   atomic.Pointer[Running] // nil until Start
-	resetting sync.Mutex              // held while this gateway leaves its cluster, and until it stops
+	running   atomic.Pointer[Running]   // nil until Start
+	waiting   atomic.Pointer[api.Error] // see SetWaiting
+	resetting sync.Mutex                // held while this gateway leaves its cluster, and until it stops
 }
 
 var _ api.Service = (*Service)(nil)
@@ -83,8 +84,14 @@ func (s *Service) Start(r Running) {
 	r.Mesh.Handle(kindReach, s.onReach)
 }
 
+// SetWaiting has requests refused with what the start of the gateway waits for; nil ends that.
+func (s *Service) SetWaiting(why *api.Error) { s.waiting.Store(why) }
+
 // started returns what runs, or an *api.Error while the cluster is not known yet.
 func (s *Service) started() (*Running, error) {
+	if why := s.waiting.Load(); why != nil {
+		return nil, why
+	}
 	r := s.running.Load()
 	if r == nil {
 		text := "the gateway is still starting"

@@ -1,0 +1,148 @@
+package membership
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+	"strconv"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+const (
+	resolveInterval = 30 * time.Second // between lookups of the name in Config.MeshPublic
+	resolveRetry    = 2 * time.Second  // after one that failed
+)
+
+// OnAddrsChanged is [mesh.Config.AddrsChanged].
+func (m *Manager) OnAddrsChanged() {
+	wake(m.addressChanged)
+	wake(m.scanDue)
+}
+
+// watchOwnAddress writes the own entry again when the gateway's addresses have changed, so that others and new devices
+// find it. It logs when a problem with them starts and ends.
+func (m *Manager) watchOwnAddress(ctx context.Context) error {
+	for problem := ""; ; {
+		switch c := m.CheckAddress(); {
+		case c.Result != api.OK && c.Text != problem:
+			problem = c.Text
+			m.log.Warn("others may not reach this gateway", "reason", c.Text, "hint", c.Hint)
+		case c.Result == api.OK && problem != "":
+			problem = ""
+			m.log.Info("this gateway has a usable address now")
+		}
+		var retry <-chan time.Time
+		if err := m.publishAddresses(ctx); err != nil && ctx.Err() == nil {
+			if !errors.Is(err, cluster.ErrReadOnly) {
+				m.log.Warn("new address not published yet, retrying", "err", err)
+			}
+			retry = time.After(roomCheckInterval)
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-m.addressChanged:
+		case <-retry:
+		}
+	}
+}
+
+// addresses are what a gateway tells gateways and devices unless an administrator says otherwise.
+type addresses struct {
+	mesh   netip.AddrPort
+	public string
+}
+
+// publishAddresses writes the own entry if the addresses have changed since it was written.
+func (m *Manager) publishAddresses(ctx context.Context) error {
+	is := addresses{m.mesh.Addr(), m.publicAddress()}
+	if is == m.published {
+		return nil
+	}
+	if err := m.publishSelf(ctx); err != nil {
+		return err
+	}
+	m.published = is
+	m.log.Info("address of this gateway changed", "mesh", is.mesh, "public", m.Self().Public)
+	return nil
+}
+
+// publicAddress is where devices reach this gateway unless an administrator says otherwise: the flag, the host that
+// forwards the mesh port, or this host.
+func (m *Manager) publicAddress() string {
+	if m.cfg.Flags.Public != "" {
+		return m.cfg.Flags.Public
+	}
+	if host, _, err := net.SplitHostPort(m.cfg.MeshPublic); err == nil {
+		return net.JoinHostPort(host, strconv.Itoa(int(m.devicePort)))
+	}
+	return netip.AddrPortFrom(m.mesh.Addrs().Default, m.devicePort).String()
+}
+
+// CheckAddress reports whether the gateway has an address to tell others. It does no I/O.
+func (m *Manager) CheckAddress() api.Check {
+	own := m.mesh.Addrs()
+	c := api.Check{Name: api.AddressCheck, Result: api.Warn, Hint: "bring the host's network up; the gateway follows by itself"}
+	switch at := own.Local.Addr(); {
+	case own.Missing && own.Fixed:
+		c.Text = fmt.Sprintf("this host no longer has %s, the address of --mesh", at)
+		c.Hint = fmt.Sprintf("give it back, or restart with --mesh :%d to follow the host", own.Local.Port())
+	case own.Missing:
+		c.Text = "this host has no address that other machines can reach"
+	case m.meshPublic.Load().failed:
+		c.Text = fmt.Sprintf("--mesh-public %s resolves to no usable address; gateways are told %s", m.cfg.MeshPublic, m.mesh.Addr())
+		c.Hint = "check that name and this host's resolver; the gateway keeps asking"
+	case at.IsLinkLocalUnicast() && !own.Fixed:
+		c.Text = fmt.Sprintf("this host has only the link-local address %s, which nobody beyond its LAN can reach", at)
+	default:
+		c.Result, c.Text, c.Hint = api.OK, "this host has "+at.String(), ""
+	}
+	return c
+}
+
+// lookup is what is known of Config.MeshPublic.
+type lookup struct {
+	addr   netip.AddrPort // the last usable answer; zero: none
+	failed bool           // the last attempt
+}
+
+// MeshPublic returns the address of Config.MeshPublic; zero if there is none. It is [mesh.Config.Advertise].
+func (m *Manager) MeshPublic() netip.AddrPort { return m.meshPublic.Load().addr }
+
+// resolveMeshPublic looks Config.MeshPublic up. The address stays if the answer has it among others, or is useless.
+func (m *Manager) resolveMeshPublic(ctx context.Context) {
+	if m.cfg.MeshPublic == "" {
+		return
+	}
+	addrs, err := resolve(ctx, m.cfg.MeshPublic)
+	addrs = slices.DeleteFunc(addrs, func(a netip.AddrPort) bool { return !a.Addr().IsGlobalUnicast() })
+	now := lookup{m.MeshPublic(), err != nil || len(addrs) == 0}
+	if !now.failed && !slices.Contains(addrs, now.addr) {
+		now.addr = slices.MinFunc(addrs, netip.AddrPort.Compare) // IPv4 first, as port forwards are
+	}
+	m.meshPublic.Store(&now)
+	wake(m.addressChanged)
+}
+
+// watchMeshPublic follows the name in Config.MeshPublic: routers with a port forward often have a dynamic address.
+func (m *Manager) watchMeshPublic(ctx context.Context) error {
+	if _, err := netip.ParseAddrPort(m.cfg.MeshPublic); err == nil || m.cfg.MeshPublic == "" {
+		return nil
+	}
+	for {
+		pause := resolveInterval
+		if m.meshPublic.Load().failed {
+			pause = resolveRetry
+		}
+		if sleep(ctx, pause) != nil {
+			return nil
+		}
+		m.resolveMeshPublic(ctx)
+	}
+}
