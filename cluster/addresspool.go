@@ -36,9 +36,14 @@ func ValidatePool(pool netip.Prefix) error {
 	return &PoolError{Pool: pool.String(), Reason: reason}
 }
 
-// GatewayAddresses returns the addresses that every gateway has inside the tunnel: the first host of each prefix.
-func GatewayAddresses(pool, ula netip.Prefix) [2]netip.Addr {
-	return [2]netip.Addr{pool.Masked().Addr().Next(), ula.Masked().Addr().Next()}
+// GatewayAddress returns the address that every gateway has in a prefix of the pool: the first host.
+func GatewayAddress(prefix netip.Prefix) netip.Addr { return prefix.Masked().Addr().Next() }
+
+// NotForDevices returns the network address, the gateways' address and the broadcast address of an IPv4 prefix.
+func NotForDevices(prefix netip.Prefix) []netip.Addr {
+	last := prefix.Addr().As4()
+	binary.BigEndian.PutUint32(last[:], binary.BigEndian.Uint32(last[:])|^uint32(0)>>prefix.Bits())
+	return []netip.Addr{prefix.Masked().Addr(), GatewayAddress(prefix), netip.AddrFrom4(last)}
 }
 
 // Allocate returns an IPv4 address for a device: the first free one, beginning at a hash of its key. It never returns

@@ -40,8 +40,8 @@ type DeviceEdit struct {
 // PlanDevices returns the edits that turn the devices in have into those in want, removals first, the others in the
 // order of want. A device is matched by key, then by name, in which case it gets a new key. Errors: *NameError,
 // ErrInvalidKey, *ExistsError for duplicates in want, *AddressError.
-func PlanDevices(have []Device, want []DesiredDevice, pool, ula netip.Prefix) ([]DeviceEdit, error) {
-	if err := checkDesired(want, pool, ula); err != nil {
+func PlanDevices(have []Device, want []DesiredDevice, pool Pool) ([]DeviceEdit, error) {
+	if err := checkDesired(want, pool); err != nil {
 		return nil, err
 	}
 	byKey, byName := map[Key]*Device{}, map[string][]*Device{}
@@ -101,7 +101,7 @@ func (w *DesiredDevice) differs(d *Device) bool {
 }
 
 // checkDesired rejects invalid and duplicate names, keys and addresses.
-func checkDesired(want []DesiredDevice, pool, ula netip.Prefix) error {
+func checkDesired(want []DesiredDevice, pool Pool) error {
 	names, keys, addresses := map[string]Key{}, map[Key]bool{}, map[netip.Addr]string{}
 	for _, w := range want {
 		if err := checkName(w.Name); err != nil {
@@ -119,7 +119,7 @@ func checkDesired(want []DesiredDevice, pool, ula netip.Prefix) error {
 		names[w.Name], keys[w.Key] = w.Key, true
 		families := map[string]bool{}
 		for _, a := range w.Addresses {
-			reason := checkAddress(a, pool, ula)
+			reason := pool.checkAddress(a)
 			if other, ok := addresses[a]; ok {
 				reason = "is that of " + other
 			}
@@ -135,29 +135,12 @@ func checkDesired(want []DesiredDevice, pool, ula netip.Prefix) error {
 	return nil
 }
 
-// checkAddress returns why a device cannot have an address, "" if it can.
-func checkAddress(a netip.Addr, pool, ula netip.Prefix) string {
-	prefix := ula
-	if a.Is4() {
-		prefix = pool
-	}
-	own := GatewayAddresses(pool, ula)
-	switch {
-	case a.Zone() != "" || !prefix.Contains(a):
-		return "is not in " + prefix.String()
-	case a == prefix.Masked().Addr(), a == own[0], a == own[1]:
-		return "is not for devices"
-	case a.Is4() && !prefix.Contains(a.Next()):
-		return "is the broadcast address"
-	}
-	return ""
-}
-
 // editsPerWrite is the number of edits that are tried in one transaction.
 const editsPerWrite = 128
 
 // ApplyDevices applies edits in order, and settings together with the first of them. Few edits are one transaction,
-// many are several. It returns how many edits were applied. Errors: ErrDevicesChanged, ErrPoolFull, ErrNoPool.
+// many are several. It returns how many edits were applied. Errors: ErrDevicesChanged, ErrPoolFull, ErrNoPool,
+// *AddressError, and those of SetSettings.
 func (s *Store) ApplyDevices(ctx context.Context, edits []DeviceEdit, settings map[string][]byte) (done int, err error) {
 	planned, reserved := map[Key]bool{}, map[netip.Addr]struct{}{}
 	for _, e := range edits {
@@ -218,6 +201,15 @@ func (t *tx) edit(e DeviceEdit, planned map[Key]bool, created string) error {
 	}
 	if err := t.checkPlanned(*e.New, planned); err != nil {
 		return err
+	}
+	hosts, err := t.reservations()
+	if err != nil {
+		return err
+	}
+	for _, a := range e.New.Addresses {
+		if gateway, ok := hosts.holder(a); ok && (e.Old == nil || !slices.Contains(e.Old.Addresses, a)) {
+			return &AddressError{e.New.Name, a, "is needed by the host of gateway " + gateway}
+		}
 	}
 	return t.applyDesired(e.Old, *e.New, created)
 }

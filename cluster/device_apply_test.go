@@ -32,14 +32,14 @@ func desired(d Device) DesiredDevice {
 // apply applies the desired devices and checks the result.
 func apply(t testing.TB, s *Store, want []DesiredDevice) {
 	t.Helper()
-	edits, err := PlanDevices(devices(t, s), want, testPool, testULA)
+	edits, err := PlanDevices(devices(t, s), want, Pool{ULA: testULA}.With(testPool))
 	check(t, err)
 	n, err := s.ApplyDevices(t.Context(), edits, nil)
 	check(t, err)
 	if n != len(edits) {
 		t.Fatalf("carried out %d of %d", n, len(edits))
 	}
-	left, err := PlanDevices(devices(t, s), want, testPool, testULA)
+	left, err := PlanDevices(devices(t, s), want, Pool{ULA: testULA}.With(testPool))
 	check(t, err)
 	if len(left) > 0 || s.CountDevices() != len(want) {
 		t.Fatalf("%d devices of %d, %d edits left: %+v", s.CountDevices(), len(want), len(left), left)
@@ -65,7 +65,7 @@ func TestDesired(t *testing.T) {
 			want = append(want, w)
 		}
 		for { // a device without desired addresses keeps one that another device wants
-			_, err := PlanDevices(devices(t, s), want, testPool, testULA)
+			_, err := PlanDevices(devices(t, s), want, Pool{ULA: testULA}.With(testPool))
 			var taken *AddressError
 			if !errors.As(err, &taken) {
 				check(t, err)
@@ -119,7 +119,7 @@ func TestDesiredAddresses(t *testing.T) {
 		return heads[*s.replica.Load()].seq
 	}
 	before := seq()
-	edits, err := PlanDevices(nil, want, testPool, testULA)
+	edits, err := PlanDevices(nil, want, Pool{ULA: testULA}.With(testPool))
 	check(t, err)
 	_, err = s.ApplyDevices(t.Context(), edits, nil)
 	check(t, err)
@@ -158,7 +158,7 @@ func TestPlanRefuses(t *testing.T) {
 		(&NameError{Name: "-"}).Error():                               with(func(d *DesiredDevice) { d.Name = "-" }),
 		`device "b": invalid public key: point of low order`:          with(func(d *DesiredDevice) { d.Key = Key{} }),
 	} {
-		if _, err := PlanDevices(nil, want, testPool, testULA); err == nil || err.Error() != text {
+		if _, err := PlanDevices(nil, want, Pool{ULA: testULA}.With(testPool)); err == nil || err.Error() != text {
 			t.Errorf("got %v, want %s", err, text)
 		}
 	}
@@ -171,7 +171,7 @@ func TestChangedMeanwhile(t *testing.T) {
 	before := devices(t, s)
 	plan := func(want ...DesiredDevice) []DeviceEdit {
 		t.Helper()
-		edits, err := PlanDevices(before, want, testPool, testULA)
+		edits, err := PlanDevices(before, want, Pool{ULA: testULA}.With(testPool))
 		check(t, err)
 		return edits
 	}

@@ -143,35 +143,13 @@ func (t *tx) checkKeyFree(key Key) error {
 	return nil
 }
 
-// pools returns the prefixes from the settings "pool" and "ula".
-func (t *tx) pools() (pool, ula netip.Prefix, err error) {
-	for _, p := range []struct {
-		name string
-		to   *netip.Prefix
-	}{{settingPool, &pool}, {settingULA, &ula}} {
-		v, ok, err := readSetting(t, p.name)
-		if err != nil {
-			return pool, ula, err
-		}
-		if !ok {
-			return pool, ula, fmt.Errorf("setting %q is missing: %w", p.name, ErrNoPool)
-		}
-		if *p.to, err = netip.ParsePrefix(string(v)); err != nil {
-			return pool, ula, fmt.Errorf("setting %q: %w: %w", p.name, ErrNoPool, err)
-		}
-	}
-	if err := ValidatePool(pool); err != nil {
-		return pool, ula, fmt.Errorf("%w: %w", ErrNoPool, err)
-	}
-	if !ula.Addr().Is6() || ula.Bits() != 64 {
-		return pool, ula, fmt.Errorf("setting %q is not an IPv6 /64: %w", settingULA, ErrNoPool)
-	}
-	return pool, ula.Masked(), nil
-}
-
 // allocate returns a free address of a family.
 func (t *tx) allocate(key Key, field string) (a netip.Addr, err error) {
-	pool, ula, err := t.pools()
+	pool, err := t.pool()
+	if err != nil {
+		return netip.Addr{}, err
+	}
+	hosts, err := t.reservations()
 	if err != nil {
 		return netip.Addr{}, err
 	}
@@ -195,12 +173,15 @@ func (t *tx) allocate(key Key, field string) (a netip.Addr, err error) {
 	}()
 	if field == fieldIPv6 {
 		// The hash of another key may be taken: a device keeps its address when it gets a new key.
-		for a = Address6(ula, key); taken(a) && err == nil; {
+		for a = Address6(pool.ULA, key); taken(a) && err == nil; {
 			a = a.Next()
 		}
 		return a, err
 	}
-	a, full := Allocate(pool, key, taken)
+	a, full := Allocate(pool.Prefixes[0], key, func(a netip.Addr) bool {
+		_, needed := hosts.holder(a)
+		return needed || pool.checkAddress(a) != "" || taken(a)
+	})
 	return a, errors.Join(err, full)
 }
 

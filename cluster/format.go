@@ -60,13 +60,20 @@ func (s *Store) WithoutFormat(format int) ([]Admission, error) {
 	return WithoutFormat(format, admitted, gateways), nil
 }
 
-// mayWrite returns an *OldFormatError if a kind may not be written yet.
-func (s *Store) mayWrite(kind string) error {
-	older, err := s.WithoutFormat(formats[kind])
+// needFormat returns an *OldFormatError if what a format introduced may not be written yet.
+func (t *tx) needFormat(what string, format int) error {
+	if t.mayWrite == nil {
+		return nil
+	}
+	return t.mayWrite(what, format)
+}
+
+func (s *Store) mayWrite(what string, format int) error {
+	older, err := s.WithoutFormat(format)
 	if err != nil || len(older) == 0 {
 		return err
 	}
-	e := &OldFormatError{Kind: kind, Format: formats[kind]}
+	e := &OldFormatError{Kind: what, Format: format}
 	for _, a := range older {
 		e.Gateways = append(e.Gateways, a.Name)
 	}

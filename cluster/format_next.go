@@ -5,13 +5,13 @@ package cluster
 import "context"
 
 // Format is that of a future version with one more kind, to test clusters of mixed versions.
-const Format = 2
+const Format = 3
 
 const kindNext = "next"
 
 func init() { formats[kindNext] = Format }
 
-// PutNext writes an entity of the new kind, and a setting and a gateway field that version 1 does not know.
+// PutNext writes an entity of the new kind, and a setting and a gateway field that this version does not know.
 func (s *Store) PutNext(ctx context.Context, id, value string) error {
 	return s.update(ctx, func(t *tx) error {
 		if err := t.put(refOf(kindNext, []byte(id)), fieldValue, []byte(value)); err != nil {

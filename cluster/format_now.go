@@ -2,5 +2,5 @@
 
 package cluster
 
-// Format is the newest data format that this version understands.
-const Format = 1
+// Format is the newest data format that this version understands. Format 2 gave the pool several prefixes.
+const Format = 2

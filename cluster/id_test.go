@@ -240,7 +240,7 @@ func TestGateways(t *testing.T) {
 
 func TestAddresses(t *testing.T) {
 	pool, ula := netip.MustParsePrefix("100.64.0.0/10"), netip.MustParsePrefix("fd12:3456:789a:1::/64")
-	if got := GatewayAddresses(pool, ula); got[0] != addr("100.64.0.1") || got[1] != addr("fd12:3456:789a:1::1") {
+	if got := []netip.Addr{GatewayAddress(pool), GatewayAddress(ula)}; got[0] != addr("100.64.0.1") || got[1] != addr("fd12:3456:789a:1::1") {
 		t.Error(got)
 	}
 	free := func(netip.Addr) bool { return false }

@@ -25,7 +25,7 @@ const SettingDeviceMTU = "device-mtu"
 
 // Settings with the prefixes of device addresses.
 const (
-	settingPool = "pool"
+	SettingPool = "pool"
 	settingULA  = "ula"
 )
 
@@ -50,6 +50,7 @@ var AdminSettings = []AdminSetting{
 	{SettingJoinHosts, "", "any", "prefixes from which gateways may join", checkHosts},
 	{SettingJoins, "on", "", "whether new gateways may join: on or off", oneOf("on", "off")},
 	{SettingMaxInstances, "", "none", "maximum number of gateways that serve devices", orNone(between(1, MaxInstances))},
+	{SettingPool, "", "", "prefix from which new devices get addresses; the others keep theirs", checkPool},
 }
 
 // FindAdminSetting returns the description of a setting, and whether there is one.
@@ -170,7 +171,8 @@ func readSetting(r reader, name string) ([]byte, bool, error) {
 }
 
 // SetSettings writes all given settings in one transaction, except those that are unchanged. Names have 1 to 128
-// bytes, values at most MaxValue, all together at most 192 KiB.
+// bytes, values at most MaxValue, all together at most 192 KiB. A change of the pool may fail with a *PoolError or an
+// *OldFormatError.
 func (s *Store) SetSettings(ctx context.Context, values map[string][]byte) error {
 	for name := range values {
 		if err := checkLength("setting name", len(name), maxID); err != nil {
@@ -199,6 +201,11 @@ func (t *tx) setSettings(values map[string][]byte) error {
 		}
 		if e.get(fieldValue) != nil && t.isUnchanged(settingRef(name), fieldValue, values[name]) {
 			continue
+		}
+		if name == SettingPool {
+			if err := t.growPool(string(values[name])); err != nil {
+				return err
+			}
 		}
 		if err := t.put(settingRef(name), fieldValue, values[name]); err != nil {
 			return err

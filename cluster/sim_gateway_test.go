@@ -283,7 +283,7 @@ func (w *world) begin() {
 		w.check(w.all[0].store.Admit(ctx, Admission{Key: testSigner(g.i).Public().(ed25519.PublicKey), At: w.now()}))
 	}
 	w.check(w.all[0].store.SetSettings(ctx, map[string][]byte{
-		settingPool: []byte(w.weather.pool), settingULA: []byte("fd00:1:2:3::/64"),
+		SettingPool: []byte(w.weather.pool), settingULA: []byte("fd00:1:2:3::/64"),
 	}))
 	w.all[0].look()
 	for _, g := range w.all[1:] {

@@ -17,8 +17,8 @@ type tx struct {
 	time    uint64 // hybrid time of local writes
 	// Cells stamped later are held back, see clockskew.go.
 	futureLimit uint64
-	stampLimit  uint64                  // of local writes; lower after the wall clock was set back
-	mayWrite    func(kind string) error // checks the data format; nil: allowed
+	stampLimit  uint64                              // of local writes; lower after the wall clock was set back
+	mayWrite    func(what string, format int) error // checks the data format; nil: allowed
 
 	seq         uint64          // of local writes; 0 before the first
 	written     int             // bytes of local cells
@@ -30,6 +30,7 @@ type tx struct {
 	rolledBack  map[Node]struct{}       // members whose disk was rolled back; may be nil
 	allocated   map[netip.Addr]struct{} // addresses allocated so far; may be nil
 	reserved    map[netip.Addr]struct{} // addresses that must not be allocated; read-only
+	ofHosts     reservations            // nil: not read yet
 }
 
 func newTx(read source, group overlay, a replicaID) *tx {
@@ -145,10 +146,8 @@ func (t *tx) write(r ref, c cell) error {
 	if len(c.value) > MaxValue || len(r.id()) > maxID || len(c.field) > maxField {
 		return fmt.Errorf("%s %s: value %w: at most %d bytes", r.kind(), c.field, ErrTooLarge, MaxValue)
 	}
-	if _, later := formats[r.kind()]; later && t.mayWrite != nil {
-		if err := t.mayWrite(r.kind()); err != nil {
-			return err
-		}
+	if err := t.needFormat(r.kind(), formats[r.kind()]); err != nil {
+		return err
 	}
 	e, err := t.entity(r)
 	if err != nil {

@@ -18,7 +18,6 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/membership"
 	"gatemesh/node/service"
 	"gatemesh/node/session"
 	"gatemesh/vpn"
@@ -27,19 +26,19 @@ import (
 
 // dataplane is what the packets of devices leave this gateway by: a TUN device, or connections in user space.
 type dataplane struct {
-	cfg     *Config
-	self    cluster.Node
-	cluster membership.Cluster
-	kind    string       // DataplaneTUN or DataplaneUserspace
-	device  wgtun.Device // the first one
+	cfg    *Config
+	self   cluster.Node
+	pool   *poolRouter
+	kind   string       // DataplaneTUN or DataplaneUserspace
+	device wgtun.Device // the first one
 
 	kernel   atomic.Pointer[tun.Kernel] // the current TUN device; nil: none of the kernel
 	reported tun.Host                   // what onHost saw last
 }
 
 // openDataplane opens a TUN device where that is configured and permitted, or else the user space.
-func openDataplane(cfg *Config, self cluster.Node, c membership.Cluster) (*dataplane, error) {
-	d := &dataplane{cfg: cfg, self: self, cluster: c, kind: cfg.Dataplane, device: cfg.TUN}
+func openDataplane(cfg *Config, self cluster.Node, pool *poolRouter) (*dataplane, error) {
+	d := &dataplane{cfg: cfg, self: self, pool: pool, kind: cfg.Dataplane, device: cfg.TUN}
 	if cfg.TUN != nil {
 		return d, nil
 	}
@@ -55,20 +54,15 @@ func openDataplane(cfg *Config, self cluster.Node, c membership.Cluster) (*datap
 			cfg.Log.Warn("no TUN device; devices' connections are made in userspace", "err", err)
 		}
 	}
-	if routes, err := tun.OverlappingRoutes(c.Pool); err == nil && len(routes) > 0 {
-		cfg.Log.Warn("the pool overlaps routes of this host: devices cannot reach what lies behind them",
-			"pool", c.Pool, "routes", strings.Join(routes, ", "))
-	}
 	d.kind = DataplaneUserspace
 	d.device, err = d.openUserspace()
 	return d, err
 }
 
 func (d *dataplane) openUserspace() (wgtun.Device, error) {
-	inner := cluster.GatewayAddresses(d.cluster.Pool, d.cluster.ULA)
 	dialer := &net.Dialer{Timeout: 10 * time.Second}
-	dev, err := tun.NewUserspace(tun.UserspaceConfig{
-		MTU: tun.DefaultMTU, Addresses: inner[:], Dial: dialer.DialContext, Routed: tun.HostRoutes,
+	dev, err := d.pool.openUserspace(tun.UserspaceConfig{
+		MTU: tun.DefaultMTU, Dial: dialer.DialContext, Routed: tun.HostRoutes,
 		Log: d.cfg.Log.With("component", "userspace"),
 	})
 	if err != nil {
@@ -78,16 +72,8 @@ func (d *dataplane) openUserspace() (wgtun.Device, error) {
 }
 
 func (d *dataplane) openTUN() (wgtun.Device, error) {
-	if err := poolIsFree(d.cluster.Pool); err != nil {
-		return nil, err
-	}
-	inner := cluster.GatewayAddresses(d.cluster.Pool, d.cluster.ULA)
-	k, err := tun.Open(tun.Config{
-		MTU: tun.DefaultMTU,
-		Addresses: []netip.Prefix{
-			netip.PrefixFrom(inner[0], d.cluster.Pool.Bits()), netip.PrefixFrom(inner[1], d.cluster.ULA.Bits()),
-		},
-		Masquerade:   []netip.Prefix{d.cluster.Pool, d.cluster.ULA},
+	k, err := d.pool.openTUN(tun.Config{
+		MTU:          tun.DefaultMTU,
 		OpenFirewall: d.cfg.OpenFirewall,
 		StateDir:     d.cfg.Data,
 		Log:          d.cfg.Log.With("component", "tun"),
@@ -198,25 +184,12 @@ func (c *Config) triesTUN() bool {
 		c.Dataplane == DataplaneAuto && runtime.GOOS == "linux" && os.Geteuid() == 0)
 }
 
-// checkPool returns why a new cluster on this host should not have a pool.
-func (c *Config) checkPool(pool netip.Prefix) error {
-	if !c.triesTUN() {
+// checkPool returns why the pool should not get a prefix, as far as this host is concerned.
+func (n *Node) checkPool(prefix netip.Prefix) error {
+	if !n.cfg.triesTUN() {
 		return nil
 	}
-	return poolIsFree(pool)
-}
-
-// poolIsFree refuses a pool that overlaps other routes of this host.
-func poolIsFree(pool netip.Prefix) error {
-	routes, err := tun.OverlappingRoutes(pool)
-	if err != nil {
-		return fmt.Errorf("read routes: %w", err)
-	}
-	if len(routes) > 0 {
-		return api.Hintf("create the cluster with another --pool, or run with --dataplane userspace",
-			"the pool %s overlaps routes of this host: %s", pool, strings.Join(routes, ", "))
-	}
-	return nil
+	return n.pool.check(prefix)
 }
 
 func explainTUN(err error) error {

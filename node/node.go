@@ -40,6 +40,7 @@ type Node struct {
 	membership *membership.Manager
 	sessions   *session.Manager
 	service    *service.Service
+	pool       *poolRouter
 
 	runCtx    context.Context    // ends when Run is to end
 	endRun    context.CancelFunc // ends runCtx
@@ -62,12 +63,13 @@ func New(cfg Config) (*Node, error) {
 	if err := n.open(); err != nil {
 		return nil, errors.Join(err, n.Close())
 	}
+	n.pool = newPoolRouter(n.store, n.log)
 	n.membership = membership.New(membership.Config{
 		Data: cfg.Data, Dir: n.dir, Identity: n.key, Store: n.store, Listen: cfg.Mesh, Version: cfg.Version,
 		Network: cfg.Network, LAN: cfg.LAN, MeshPublic: cfg.MeshPublic, Now: cfg.Now, Log: n.log,
 		Key: cfg.Key, Join: cfg.Join, Token: cfg.Token, Login: cfg.Login, Pool: cfg.Pool,
 		Flags:     membership.Advertised{Name: cfg.Name, Public: cfg.Public, Capacity: cfg.Capacity, Standby: cfg.Standby},
-		CheckPool: cfg.checkPool,
+		CheckPool: n.checkPool,
 		// Not called before Run.
 		RoleChanged:     func(standby bool) { n.sessions.RoleChanged(standby) },
 		SilencedChanged: func() { n.sessions.SilencedChanged() },
@@ -267,7 +269,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	}
 	n.onClose("mesh", peers.Close)
 
-	plane, err := openDataplane(&n.cfg, n.self, joined)
+	plane, err := openDataplane(&n.cfg, n.self, n.pool)
 	if err != nil {
 		return err
 	}
@@ -298,17 +300,20 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	if err := n.membership.Start(ctx, peers, engine.Port()); err != nil {
 		return err
 	}
+	n.pool.update(ctx) // before the first device is added
 	follow := newReconciler(n, engine)
 	n.store.Subscribe(follow.onChange)
 	n.service.Start(service.Running{
 		Cluster: joined, PublicKey: public, Dataplane: plane.kind, Host: plane.host,
 		Engine: engine, Mesh: peers, Replication: replicas,
+		CheckPool: n.checkPool, PoolState: n.pool.standing,
 	})
 	n.connected.Store(true)
 	n.reportStart(joined, plane.kind, engine, peers)
 
 	g.Go(func() error { return peers.Run(ctx) })
 	g.Go(func() error { return plane.run(ctx, engine, n.sessions, n.events) })
+	g.Go(func() error { return n.pool.run(ctx) })
 	g.Go(func() error { return follow.run(ctx) })
 	g.Go(func() error { return n.sessions.Run(ctx) })
 	g.Go(func() error { return n.membership.Run(ctx) })

@@ -89,6 +89,9 @@ type Status struct {
 	Duplicates   []DuplicateCluster `json:"twins,omitempty"`
 	// Problems lists what is wrong now, as far as the gateway knows without probing. Doctor reports them, too.
 	Problems []Check `json:"problems"`
+
+	// EarlierPools are the prefixes besides Pool in which devices still have addresses.
+	EarlierPools []string `json:"earlier_pools"`
 }
 
 // Disk is the volume of a gateway's data.

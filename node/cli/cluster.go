@@ -16,8 +16,9 @@ func clusterCommand() *cli.Command {
 			{Name: "show", Usage: "list the settings", Aliases: []string{"list", "ls"}, Flags: []cli.Flag{jsonFlag}, Action: clusterShow},
 			{
 				Name: "set", Usage: "change settings", ArgsUsage: "NAME VALUE | NAME=VALUE…",
-				Description: "`gatemesh cluster show` lists the names. Settings apply to all gateways.",
-				Flags:       []cli.Flag{jsonFlag}, Action: clusterSet,
+				Description: "`gatemesh cluster show` lists the names. Settings apply to all gateways.\n" +
+					"`pool PREFIX` adds a prefix: new devices get addresses from it, the others keep theirs.",
+				Flags: []cli.Flag{jsonFlag}, Action: clusterSet,
 			},
 		},
 	}

@@ -44,6 +44,9 @@ func statusText(st api.Status) string {
 	row("gateways", "%s", gatewaysText(st))
 	row("devices", "%d", st.Devices)
 	row("sessions", "%d", st.Sessions)
+	if len(st.EarlierPools) > 0 {
+		st.Pool += "; earlier devices are in " + strings.Join(st.EarlierPools, ", ")
+	}
 	row("pool", "%s", st.Pool)
 	row("data plane", "%s", st.Dataplane)
 	row("version", "%s", versionText(st))

@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -31,6 +32,8 @@ type Gateway struct {
 	uid    int // 0: root
 	binary string
 	mark   int // length of the log before the last start
+
+	wrapper []string // command that runs the program; nil: none
 }
 
 // Gateway makes a node on both networks with a gateway on it that has not been
@@ -114,7 +117,7 @@ func (g *Gateway) Start(flags ...string) {
 		args = []string{"setpriv", "--reuid=" + id, "--regid=" + id, "--clear-groups", "--no-new-privs", "--pdeathsig=KILL"}
 	}
 	args = append(args, g.binary, "up", "--data", g.Data)
-	g.Process = g.Node.Start("gatemesh-"+g.Name, g.env(), append(args, flags...)...)
+	g.Process = g.Node.Start("gatemesh-"+g.Name, g.env(), slices.Concat(g.wrapper, args, flags)...)
 }
 
 func (g *Gateway) env() []string { return []string{"HOME=" + g.Data, "XDG_RUNTIME_DIR=" + g.Data} }

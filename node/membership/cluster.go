@@ -14,7 +14,7 @@ import (
 type Cluster struct {
 	ID        [16]byte
 	WireGuard [32]byte     // the private key with which all gateways answer devices
-	Pool      netip.Prefix // inner IPv4 addresses of devices
+	Pool      netip.Prefix // for new devices, at this start; it alone can change, see [cluster.Store.Pool]
 	ULA       netip.Prefix // inner IPv6 addresses of devices
 
 	Created, Joined bool // at this start
@@ -26,7 +26,6 @@ const (
 	settingKey       = "key"
 	settingGossip    = "gossip"
 	settingWireGuard = "wireguard"
-	settingPool      = "pool"
 	settingULA       = "ula"
 )
 
@@ -50,12 +49,12 @@ func (c *Cluster) settings(key ClusterKey) map[string][]byte {
 	gossip := make([]byte, 32)
 	rand.Read(gossip) //nolint:errcheck // crypto/rand.Read never fails
 	return map[string][]byte{
-		settingCluster:   c.ID[:],
-		settingKey:       key[:],
-		settingGossip:    gossip,
-		settingWireGuard: c.WireGuard[:],
-		settingPool:      []byte(c.Pool.String()),
-		settingULA:       []byte(c.ULA.String()),
+		settingCluster:      c.ID[:],
+		settingKey:          key[:],
+		settingGossip:       gossip,
+		settingWireGuard:    c.WireGuard[:],
+		cluster.SettingPool: []byte(c.Pool.String()),
+		settingULA:          []byte(c.ULA.String()),
 	}
 }
 
@@ -106,7 +105,7 @@ func LoadCluster(store *cluster.Store, self cluster.Node) (c Cluster, ok bool, e
 	}
 	read(settingCluster, fixed(c.ID[:]))
 	read(settingWireGuard, fixed(c.WireGuard[:]))
-	read(settingPool, prefix(&c.Pool))
+	read(cluster.SettingPool, prefix(&c.Pool))
 	read(settingULA, prefix(&c.ULA))
 	return c, ok && err == nil, err
 }

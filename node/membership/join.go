@@ -100,8 +100,12 @@ func (m *Manager) checkFlags(c Cluster) error {
 		return api.Hintf("leave --join out; to take this gateway to another cluster, run `gatemesh gateway reset` first",
 			"this gateway is in another cluster than that of the join token")
 	}
-	if p := m.cfg.Pool; p.IsValid() && p.Masked() != c.Pool {
-		return api.Hintf("leave --pool out; the pool is the cluster's and fixed when the cluster is created",
+	pool, err := m.store.Pool() // with the earlier prefixes: a unit file may still name the first
+	if err != nil {
+		return fmt.Errorf("read pool: %w", err)
+	}
+	if p := m.cfg.Pool; p.IsValid() && !slices.Contains(pool.Prefixes, p.Masked()) {
+		return api.Hintf("leave --pool out; `gatemesh cluster set pool PREFIX` changes the pool of a cluster",
 			"the pool of this cluster is %s, not %s", c.Pool, p)
 	}
 	return nil
@@ -119,8 +123,8 @@ func (m *Manager) createCluster(ctx context.Context) (Cluster, error) {
 	if m.cfg.Pool.IsValid() {
 		pool = m.cfg.Pool
 	}
-	if err := m.cfg.CheckPool(pool); err != nil { // now, because the pool cannot be changed later
-		return Cluster{}, err
+	if err := m.cfg.CheckPool(pool); err != nil {
+		return Cluster{}, api.Hintf("create the cluster with another --pool, or run with --dataplane userspace", "%w", err)
 	}
 	m.cluster = newCluster(pool)
 	err := m.admit(ctx, m.publicKey(), m.name, 0)

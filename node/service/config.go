@@ -64,15 +64,14 @@ func pskText(k cluster.Key) string {
 // ApplyConfig implements [api.Configs].
 func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (api.ConfigApplied, error) {
 	out := api.ConfigApplied{Changes: []api.ConfigChange{}}
-	r, err := s.started()
+	if _, err := s.started(); err != nil {
+		return out, err
+	}
+	settings, changes, err := s.changedSettings(ctx, a.Config.Settings)
 	if err != nil {
 		return out, err
 	}
-	settings, changes, err := s.changedSettings(a.Config.Settings)
-	if err != nil {
-		return out, err
-	}
-	edits, err := s.changedDevices(r, a.Config.Devices)
+	edits, err := s.changedDevices(a.Config.Devices, settings)
 	if err != nil {
 		return out, configError(err)
 	}
@@ -113,7 +112,7 @@ func nameFew(names []string) string {
 }
 
 // changedSettings returns the settings that differ from the cluster's, and how.
-func (s *Service) changedSettings(want map[string]string) (map[string][]byte, []api.ConfigChange, error) {
+func (s *Service) changedSettings(ctx context.Context, want map[string]string) (map[string][]byte, []api.ConfigChange, error) {
 	settings := map[string][]byte{}
 	var changes []api.ConfigChange
 	for _, name := range slices.Sorted(maps.Keys(want)) {
@@ -140,11 +139,14 @@ func (s *Service) changedSettings(want map[string]string) (map[string][]byte, []
 			})
 		}
 	}
+	if prefix, ok := settings[cluster.SettingPool]; ok {
+		return settings, changes, s.checkNewPool(ctx, string(prefix))
+	}
 	return settings, changes, nil
 }
 
-// changedDevices returns the edits that lead to the given devices.
-func (s *Service) changedDevices(r *Running, want []api.ConfigDevice) ([]cluster.DeviceEdit, error) {
+// changedDevices returns the edits that lead to the given devices, once the settings are changed.
+func (s *Service) changedDevices(want []api.ConfigDevice, settings map[string][]byte) ([]cluster.DeviceEdit, error) {
 	var have []cluster.Device
 	for d, err := range s.store.Devices() {
 		if err != nil {
@@ -160,7 +162,14 @@ func (s *Service) changedDevices(r *Running, want []api.ConfigDevice) ([]cluster
 		}
 		desired[i] = d
 	}
-	return cluster.PlanDevices(have, desired, r.Cluster.Pool, r.Cluster.ULA)
+	pool, err := s.store.Pool()
+	if err != nil {
+		return nil, err
+	}
+	if prefix, err := cluster.ParsePool(string(settings[cluster.SettingPool])); err == nil {
+		pool = pool.With(prefix)
+	}
+	return cluster.PlanDevices(have, desired, pool)
 }
 
 func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {

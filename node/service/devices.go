@@ -194,6 +194,7 @@ func deviceError(ref string, err error) error {
 	var ambiguous *cluster.AmbiguousError
 	var exists *cluster.ExistsError
 	var name *cluster.NameError
+	var pool *cluster.PoolError
 	switch {
 	case err == nil:
 		return nil
@@ -208,8 +209,10 @@ func deviceError(ref string, err error) error {
 		return api.Errorf(api.Invalid, "use letters, digits, '-', '_' and '.', 63 at most", "%v", err)
 	case errors.Is(err, cluster.ErrTooLarge):
 		return api.Errorf(api.Invalid, "make it smaller", "%v", err)
+	case errors.As(err, &pool):
+		return api.Errorf(api.Invalid, "choose another prefix", "%v", err)
 	case errors.Is(err, cluster.ErrPoolFull):
-		return api.Errorf(api.Unavailable, "remove devices that are gone; the pool's size is fixed when the cluster is created", "%v", err)
+		return api.Errorf(api.Unavailable, "add a prefix with `gatemesh cluster set pool PREFIX`, or remove devices that are gone", "%v", err)
 	}
 	return err
 }

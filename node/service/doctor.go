@@ -44,6 +44,7 @@ func (s *Service) standingChecks(r *Running) []api.Check {
 		})
 	}
 	all = append(all, s.membership.CheckAddress())
+	all = append(all, r.PoolState())
 	return all
 }
 

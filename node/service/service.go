@@ -5,6 +5,7 @@ package service
 import (
 	"context"
 	"log/slog"
+	"net/netip"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -53,6 +54,9 @@ type Running struct {
 	Engine      *vpn.Gateway
 	Mesh        *mesh.Mesh
 	Replication *replication.Monitor
+
+	CheckPool func(netip.Prefix) error // why this host cannot route a further prefix
+	PoolState func() api.Check         // how the pool fits this host
 }
 
 // Service implements [api.Service]. Until Start is called it refuses most requests with [api.Unavailable].
@@ -82,6 +86,7 @@ func New(cfg Config) *Service {
 func (s *Service) Start(r Running) {
 	s.running.Store(&r)
 	r.Mesh.Handle(kindReach, s.onReach)
+	r.Mesh.Handle(kindPool, s.onPool)
 }
 
 // SetWaiting has requests refused with what the start of the gateway waits for; nil ends that.

@@ -34,7 +34,7 @@ func (s *Service) ChangeSettings(ctx context.Context, want map[string]string) (a
 			want[name] = ""
 		}
 	}
-	settings, changes, err := s.changedSettings(want)
+	settings, changes, err := s.changedSettings(ctx, want)
 	if err != nil || len(settings) == 0 {
 		return out, err
 	}

@@ -23,7 +23,7 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 	out := api.Status{
 		Cluster: membership.ClusterName(r.Cluster.ID), Gateway: own.Name, ID: s.self.String(),
 		Gateways: 1, Devices: s.store.CountDevices(), Sessions: r.Engine.Count(), Dataplane: r.Dataplane,
-		PublicKey: cluster.KeyString(r.PublicKey), Pool: r.Cluster.Pool.String(), Version: s.cfg.Version,
+		PublicKey: cluster.KeyString(r.PublicKey), Version: s.cfg.Version,
 		AuthFailures: r.Engine.Stats().Forged, Disk: s.disk(), Duplicates: s.membership.Duplicates(),
 		Role: roleOf(own.Standby), Protocol: protocolText(), Format: cluster.Format, Older: []string{},
 		Problems: slices.DeleteFunc(s.standingChecks(r), func(c api.Check) bool { return c.Result == api.OK }),
@@ -34,6 +34,14 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 		reason = "restored from a backup; no other member of its cluster has admitted it yet"
 	}
 	out.State, out.Reason = string(state), reason
+	pool, err := s.store.PoolInUse()
+	if err != nil {
+		return api.Status{}, err
+	}
+	out.Pool, out.EarlierPools = pool.Prefixes[0].String(), []string{}
+	for _, p := range pool.Prefixes[1:] {
+		out.EarlierPools = append(out.EarlierPools, p.String())
+	}
 	older, err := s.store.WithoutFormat(cluster.Format)
 	if err != nil {
 		return api.Status{}, err

@@ -161,7 +161,10 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		chains, err := BlockingChains("gatemesh0", []netip.Prefix{o.Prefix})
 		return tunAnswer{Text: strings.Join(chains, ", ")}, err
 	case "overlap":
-		a.Routes, err = OverlappingRoutes(o.Prefix)
+		uses, err := OverlappingRoutes(o.Prefix, "")
+		for _, u := range uses {
+			a.Routes = append(a.Routes, u.Text)
+		}
 		return a, err
 	}
 	return a, fmt.Errorf("unknown order %q", o.Do)

@@ -90,9 +90,13 @@ func (n *nat) ensure(c Config) (changed bool, err error) {
 	if err := n.install(rules); err != nil {
 		return false, err
 	}
+	var devices untranslated // without the host's own peers: a stateful firewall needs their flows
+	for _, p := range c.Masquerade {
+		devices = append(devices, subtract(p.Masked(), c.Outside)...)
+	}
 	// NAT is decided at a flow's first packet, so one that began without the table would stay unanswered while it tries.
 	for _, family := range []netlink.InetFamily{netlink.FAMILY_V4, netlink.FAMILY_V6} {
-		if _, err := netlink.ConntrackDeleteFilters(netlink.ConntrackTable, family, untranslated(c.Masquerade)); err != nil {
+		if _, err := netlink.ConntrackDeleteFilters(netlink.ConntrackTable, family, devices); err != nil {
 			c.Log.Debug("flows without NAT not removed", "error", err)
 		}
 	}

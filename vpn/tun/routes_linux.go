@@ -5,31 +5,26 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
+	"slices"
 	"strconv"
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 )
 
-// OverlappingRoutes returns, as text, the host's routes and own addresses in any routing table that share an address
+// OverlappingRoutes returns the host's routes and own addresses in any routing table that share an address
 // with prefix. If devices got addresses from prefix, either they or those networks would be unreachable. It ignores
-// default routes and their two halves, which other VPNs set.
-func OverlappingRoutes(prefix netip.Prefix) ([]string, error) {
+// default routes and their two halves, which other VPNs set, and the interface with the name own, unless that is "".
+func OverlappingRoutes(prefix netip.Prefix, own string) ([]Use, error) {
 	family := netlink.FAMILY_V6
 	if prefix.Addr().Is4() {
 		family = netlink.FAMILY_V4
 	}
-	routes, err := dumpAll(func() ([]netlink.Route, error) {
-		return netlink.RouteListFiltered(family, &netlink.Route{Table: unix.RT_TABLE_UNSPEC}, netlink.RT_FILTER_TABLE)
-	})
-	if err != nil {
-		return nil, fmt.Errorf("list routes: %w", err)
-	}
-	names, err := linkNames()
+	routes, names, err := otherRoutes(family, own)
 	if err != nil {
 		return nil, err
 	}
-	var texts []string
+	var uses []Use
 	var found []netip.Prefix
 	for _, local := range []bool{false, true} { // an own address within a listed route adds nothing
 		for _, r := range routes {
@@ -38,10 +33,22 @@ func OverlappingRoutes(prefix netip.Prefix) ([]string, error) {
 				continue
 			}
 			found = append(found, dst)
-			texts = append(texts, routeText(r, dst, names))
+			uses = append(uses, Use{dst, routeText(r, dst, names)})
 		}
 	}
-	return texts, nil
+	return uses, nil
+}
+
+// otherRoutes returns the routes of all tables except those of the interface with the name own, and linkNames.
+func otherRoutes(family int, own string) ([]netlink.Route, map[int]string, error) {
+	routes, err := dumpAll(func() ([]netlink.Route, error) {
+		return netlink.RouteListFiltered(family, &netlink.Route{Table: unix.RT_TABLE_UNSPEC}, netlink.RT_FILTER_TABLE)
+	})
+	if err != nil {
+		return nil, nil, fmt.Errorf("list routes: %w", err)
+	}
+	names, err := linkNames()
+	return slices.DeleteFunc(routes, func(r netlink.Route) bool { return own != "" && names[r.LinkIndex] == own }), names, err
 }
 
 // routeOverlap returns r's destination and whether it counts as overlapping prefix.

@@ -5,4 +5,10 @@ package tun
 import "net/netip"
 
 // OverlappingRoutes returns nothing: only Linux is asked so far.
-func OverlappingRoutes(netip.Prefix) ([]string, error) { return nil, nil }
+func OverlappingRoutes(netip.Prefix, string) ([]Use, error) { return nil, nil }
+
+// NextHops returns nothing: only Linux has a kernel data plane.
+func NextHops(string) ([]Use, error) { return nil, nil }
+
+// Peers returns nothing: only Linux has a kernel data plane.
+func Peers(netip.Prefix) ([]Use, error) { return nil, nil }

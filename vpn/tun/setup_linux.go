@@ -14,13 +14,13 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// SetPrefixes replaces Config.Addresses and Config.Masquerade, and makes the host match them. Connections of prefixes
+// SetPrefixes replaces Addresses, Masquerade and Outside, and makes the host match them. Connections of prefixes
 // that stay go on. If the host refuses, they are wanted all the same. After Close the error wraps os.ErrClosed.
-func (t *Kernel) SetPrefixes(addresses, masquerade []netip.Prefix) error {
+func (t *Kernel) SetPrefixes(addresses, masquerade []netip.Prefix, outside ...netip.Prefix) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	c := t.want
-	c.Addresses, c.Masquerade = slices.Clone(addresses), slices.Clone(masquerade)
+	c.Addresses, c.Masquerade, c.Outside = slices.Clone(addresses), slices.Clone(masquerade), slices.Clone(outside)
 	c, err := c.withDefaults()
 	if err == nil {
 		t.want = c
@@ -112,7 +112,7 @@ func (t *Kernel) ensureAddresses(c Config) (changed bool, err error) {
 		if slices.ContainsFunc(have, func(a netlink.Addr) bool { return isPrefix(a.IPNet, p) }) {
 			continue
 		}
-		a := &netlink.Addr{IPNet: ipNet(p)}
+		a := &netlink.Addr{IPNet: ipNet(p), Flags: unix.IFA_F_NOPREFIXROUTE} // it would cover c.Outside
 		if p.Addr().Is6() {
 			a.Flags = unix.IFA_F_NODAD
 		}
@@ -124,30 +124,61 @@ func (t *Kernel) ensureAddresses(c Config) (changed bool, err error) {
 	return changed, nil
 }
 
-// ensureRoutes puts back the route that the kernel made for each address, in the same form, so that it goes with it.
+// ensureRoutes routes the pool of each address, without c.Outside. The routes have the form of those that the kernel
+// makes, so that they go with the address.
 func (t *Kernel) ensureRoutes(c Config) (changed bool, err error) {
 	have, err := dumpAll(func() ([]netlink.Route, error) { return netlink.RouteList(t.link, netlink.FAMILY_ALL) })
 	if err != nil {
 		return false, fmt.Errorf("list routes of %s: %w", c.Name, err)
 	}
+	want := c.routes()
+	var stale []netlink.Route
+	for _, r := range have {
+		isSource := func(p netip.Prefix) bool { return r.Src.Equal(p.Addr().AsSlice()) }
+		if dst, _ := prefixOf(r.Dst); want[dst].IsValid() {
+			delete(want, dst)
+		} else if r.Protocol == unix.RTPROT_KERNEL && slices.ContainsFunc(c.Addresses, isSource) {
+			stale = append(stale, r)
+		}
+	}
+	for dst, source := range want { // before the stale ones go, so that no packet finds neither
+		err = cmp.Or(err, t.addRoute(dst, source))
+	}
+	for _, r := range stale {
+		if failure := netlink.RouteDel(&r); failure != nil && !errors.Is(failure, unix.ESRCH) {
+			err = cmp.Or(err, fmt.Errorf("remove route %s from %s: %w", r.Dst, c.Name, failure))
+		}
+	}
+	return len(want) > 0, err
+}
+
+// routes maps the destinations that lead to the interface to the gateway's address there.
+func (c Config) routes() map[netip.Prefix]netip.Addr {
+	all := map[netip.Prefix]netip.Addr{}
 	for _, p := range c.Addresses {
-		if p.IsSingleIP() || slices.ContainsFunc(have, func(r netlink.Route) bool { return isPrefix(r.Dst, p.Masked()) }) {
+		if p.IsSingleIP() {
 			continue
 		}
-		r := &netlink.Route{LinkIndex: t.link.Attrs().Index, Dst: ipNet(p.Masked()), Protocol: unix.RTPROT_KERNEL}
-		if p.Addr().Is4() {
-			r.Scope, r.Src = netlink.SCOPE_LINK, p.Addr().AsSlice()
-		} else {
-			r.Priority = 256 // IP6_RT_PRIO_ADDRCONF
+		for _, dst := range subtract(p.Masked(), c.Outside) {
+			all[dst] = p.Addr()
 		}
-		if err := netlink.RouteAdd(r); errors.Is(err, unix.EEXIST) {
-			return false, fmt.Errorf("another route to %s has replaced that of %s", p.Masked(), c.Name)
-		} else if err != nil {
-			return false, fmt.Errorf("add route %s to %s: %w", p.Masked(), c.Name, err)
-		}
-		changed = true
 	}
-	return changed, nil
+	return all
+}
+
+func (t *Kernel) addRoute(dst netip.Prefix, source netip.Addr) error {
+	r := &netlink.Route{LinkIndex: t.link.Attrs().Index, Dst: ipNet(dst), Protocol: unix.RTPROT_KERNEL}
+	if source.Is4() {
+		r.Scope, r.Src = netlink.SCOPE_LINK, source.AsSlice()
+	} else {
+		r.Priority = 256 // IP6_RT_PRIO_ADDRCONF
+	}
+	if err := netlink.RouteAdd(r); errors.Is(err, unix.EEXIST) {
+		return fmt.Errorf("another route to %s has replaced that of %s", dst, t.want.Name)
+	} else if err != nil {
+		return fmt.Errorf("add route %s to %s: %w", dst, t.want.Name, err)
+	}
+	return nil
 }
 
 // ensureForwarding switches forwarding on, for the host and for the interface, which has its own switch for IPv4.

@@ -49,6 +49,10 @@ type Config struct {
 	// the LAN needs a route back.
 	Masquerade []netip.Prefix
 
+	// Outside are IPv4 ranges that the routes to the pools leave out, so that the host reaches them as it would without
+	// the interface, also after its own routes have changed.
+	Outside []netip.Prefix
+
 	// OpenFirewall permits rules in the host's own firewall, where it would drop packets from the interface or the
 	// replies to them. Close removes them.
 	OpenFirewall bool

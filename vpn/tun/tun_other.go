@@ -20,7 +20,7 @@ func Open(Config) (*Kernel, error) {
 }
 
 // SetPrefixes returns ErrUnsupported.
-func (*Kernel) SetPrefixes(_, _ []netip.Prefix) error { return ErrUnsupported }
+func (*Kernel) SetPrefixes(_, _ []netip.Prefix, _ ...netip.Prefix) error { return ErrUnsupported }
 
 // Watch returns at once.
 func (*Kernel) Watch(context.Context, func(Host)) {}

@@ -1,6 +1,7 @@
 package tun
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -62,7 +63,7 @@ type UserspaceConfig struct {
 // Write never blocks. Any goroutine may call Write, and one goroutine at a time Read.
 type Userspace struct {
 	mtu    int
-	own    []netip.Addr
+	own    atomic.Pointer[[]netip.Addr]
 	dial   func(ctx context.Context, network, address string) (net.Conn, error)
 	routed func(netip.Addr) bool
 	log    *slog.Logger
@@ -101,11 +102,6 @@ func NewUserspace(c UserspaceConfig) (*Userspace, error) {
 	if c.MTU < 1280 || c.MTU > 65535 {
 		return nil, fmt.Errorf("new userspace stack: MTU %d: want 1280 to 65535", c.MTU)
 	}
-	for _, a := range c.Addresses {
-		if !a.IsValid() || a.Is4In6() {
-			return nil, fmt.Errorf("new userspace stack: invalid address %s", a)
-		}
-	}
 	if c.Dial == nil {
 		c.Dial = new(net.Dialer).DialContext
 	}
@@ -114,7 +110,6 @@ func NewUserspace(c UserspaceConfig) (*Userspace, error) {
 	}
 	u := &Userspace{
 		mtu:      c.MTU,
-		own:      slices.Clone(c.Addresses),
 		dial:     c.Dial,
 		routed:   c.Routed,
 		log:      c.Log,
@@ -132,7 +127,8 @@ func NewUserspace(c UserspaceConfig) (*Userspace, error) {
 		},
 		TransportProtocols: []stack.TransportProtocolFactory{tcp.NewProtocol, udp.NewProtocol, icmp.NewProtocol4, icmp.NewProtocol6},
 	})
-	if err := u.configure(); err != nil {
+	u.own.Store(new([]netip.Addr))
+	if err := cmp.Or(u.configure(), u.SetAddresses(c.Addresses)); err != nil {
 		u.cancel()
 		u.stack.Destroy()
 		return nil, fmt.Errorf("new userspace stack: %w", err)
@@ -155,16 +151,6 @@ func (u *Userspace) configure() error {
 	if err := u.stack.CreateNIC(userspaceNIC, u.link); err != nil {
 		return fmt.Errorf("create interface: %s", err)
 	}
-	for _, a := range u.own {
-		protocol := header.IPv6ProtocolNumber
-		if a.Is4() {
-			protocol = header.IPv4ProtocolNumber
-		}
-		address := tcpip.ProtocolAddress{Protocol: protocol, AddressWithPrefix: tcpip.AddrFromSlice(a.AsSlice()).WithPrefix()}
-		if err := u.stack.AddProtocolAddress(userspaceNIC, address, stack.AddressProperties{}); err != nil {
-			return fmt.Errorf("add address %s: %s", a, err)
-		}
-	}
 	if err := u.stack.SetPromiscuousMode(userspaceNIC, true); err != nil {
 		return fmt.Errorf("take packets for any address: %s", err)
 	}
@@ -177,6 +163,37 @@ func (u *Userspace) configure() error {
 	})
 	forwarder := tcp.NewForwarder(u.stack, stackBuffer, u.limits.handshakes, u.handleSYN)
 	u.stack.SetTransportProtocolHandler(tcp.ProtocolNumber, forwarder.HandlePacket)
+	return nil
+}
+
+// SetAddresses replaces UserspaceConfig.Addresses. Connections go on. It returns os.ErrClosed after Close.
+func (u *Userspace) SetAddresses(addresses []netip.Addr) error {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if u.closed {
+		return os.ErrClosed
+	}
+	for i, a := range addresses {
+		if !a.IsValid() || a.Is4In6() || slices.Contains(addresses[:i], a) {
+			return fmt.Errorf("invalid or repeated address %s", a)
+		}
+		protocol := header.IPv6ProtocolNumber
+		if a.Is4() {
+			protocol = header.IPv4ProtocolNumber
+		}
+		address := tcpip.ProtocolAddress{Protocol: protocol, AddressWithPrefix: tcpip.AddrFromSlice(a.AsSlice()).WithPrefix()}
+		switch err := u.stack.AddProtocolAddress(userspaceNIC, address, stack.AddressProperties{}); err.(type) {
+		case nil, *tcpip.ErrDuplicateAddress:
+		default:
+			return fmt.Errorf("add address %s: %s", a, err)
+		}
+	}
+	addresses = slices.Clone(addresses)
+	for _, a := range *u.own.Swap(&addresses) {
+		if !slices.Contains(addresses, a) {
+			_ = u.stack.RemoveAddress(userspaceNIC, tcpip.AddrFromSlice(a.AsSlice())) // fails only if it is gone
+		}
+	}
 	return nil
 }
 
@@ -235,7 +252,7 @@ func (u *Userspace) protocol(packet []byte) (tcpip.NetworkProtocolNumber, bool) 
 		ip := header.IPv6(packet)
 		payload := packet[header.IPv6MinimumSize:]
 		echo := ip.TransportProtocol() == header.ICMPv6ProtocolNumber && len(payload) > 0 && header.ICMPv6Type(payload[0]) == header.ICMPv6EchoRequest
-		return header.IPv6ProtocolNumber, !echo || slices.Contains(u.own, netip.AddrFrom16(ip.DestinationAddress().As16()))
+		return header.IPv6ProtocolNumber, !echo || slices.Contains(*u.own.Load(), netip.AddrFrom16(ip.DestinationAddress().As16()))
 	}
 	return 0, false
 }
@@ -249,7 +266,7 @@ func (u *Userspace) Refuses(packet []byte) bool {
 		return false
 	}
 	dst := fromStack(ip.DestinationAddress())
-	return forwardable(dst, u.own) && !u.routed(dst)
+	return forwardable(dst, *u.own.Load()) && !u.routed(dst)
 }
 
 // HostRoutes reports whether this host has a route and a source address for a destination. It sends nothing.

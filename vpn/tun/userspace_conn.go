@@ -54,7 +54,7 @@ func (u *Userspace) handleSYN(r *tcp.ForwarderRequest) {
 	id := r.ID()
 	device := fromStack(id.RemoteAddress)
 	destination := netip.AddrPortFrom(fromStack(id.LocalAddress), id.LocalPort)
-	if !forwardable(destination.Addr(), u.own) || !u.reserve(device) {
+	if !forwardable(destination.Addr(), *u.own.Load()) || !u.reserve(device) {
 		u.refused.Add(1)
 		r.Complete(true)
 		return

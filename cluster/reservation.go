@@ -1,0 +1,61 @@
+package cluster
+
+import (
+	"context"
+	"net/netip"
+	"strings"
+)
+
+// fieldReserved in a gateway's entry lists what its host needs outside the tunnel, separated by spaces.
+const fieldReserved = "reserved"
+
+// MaxReserved is the number of prefixes that one gateway can reserve.
+const MaxReserved = 256
+
+// Reserve replaces the addresses that this gateway's host needs for itself. No gateway gives them to a device until
+// this one leaves or is evicted; a device that has one keeps it. Prefixes beyond MaxReserved are ignored.
+func (s *Store) Reserve(ctx context.Context, prefixes []netip.Prefix) error {
+	r, value := gatewayRef(s.node), []byte(joinPrefixes(prefixes[:min(len(prefixes), MaxReserved)], " "))
+	return s.update(ctx, func(t *tx) error {
+		if _, err := t.entity(r); err != nil || t.isUnchanged(r, fieldReserved, value) {
+			return err
+		}
+		return t.put(r, fieldReserved, value)
+	})
+}
+
+// reservations maps prefixes to the name of a gateway that has reserved them.
+type reservations map[netip.Prefix]string
+
+// holder returns the name of a gateway that has reserved an address, and whether there is one.
+func (all reservations) holder(a netip.Addr) (string, bool) {
+	for p, name := range all {
+		if p.Contains(a) {
+			return name, true
+		}
+	}
+	return "", false
+}
+
+// reservations returns those of all members, as committed.
+func (t *tx) reservations() (reservations, error) {
+	if t.ofHosts != nil {
+		return t.ofHosts, nil
+	}
+	t.ofHosts = reservations{}
+	return t.ofHosts, eachIn(t.read, kindGateway, func(id []byte, e *entity) error {
+		if len(e.value(fieldReserved)) == 0 {
+			return nil
+		}
+		admission, err := t.read.entity(refOf(kindAdmission, id))
+		if err != nil || admission.evicted() || admission.get(fieldLeft) != nil {
+			return err
+		}
+		for text := range strings.FieldsSeq(string(e.value(fieldReserved))) {
+			if p, err := netip.ParsePrefix(text); err == nil {
+				t.ofHosts[p] = string(e.value(fieldName))
+			}
+		}
+		return nil
+	})
+}

@@ -1,0 +1,285 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"os"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	wgtun "golang.zx2c4.com/wireguard/tun"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/vpn/tun"
+)
+
+const (
+	nameServerInterval = 3 * time.Second        // between looks at the name servers, which DHCP may bring late
+	hostRouteInterval  = time.Minute            // between looks at the routes, of which a host may have very many
+	poolPause          = 100 * time.Millisecond // between two updates, however many devices are being added
+	maxPeers           = 128                    // kept outside the tunnel; each costs up to 24 routes
+)
+
+// poolRouter has the data plane follow the cluster's pool, around the addresses that the host needs for itself. In
+// userspace nothing is routed, so the host needs none.
+type poolRouter struct {
+	store    *cluster.Store
+	log      *slog.Logger
+	changed  chan struct{}             // capacity 1
+	problem  atomic.Pointer[api.Check] // nil before the first update
+	reserved []netip.Prefix            // in the store; nil: unknown. Only update uses it.
+
+	mu      sync.Mutex   // guards the fields below
+	device  wgtun.Device // nil: none yet, or that of a test
+	name    string       // of the kernel's interface, while there is one
+	pool    cluster.Pool
+	host    hostUses
+	plan    poolPlan
+	applied bool // the device has the plan
+}
+
+// hostUses is what the host needs. Routes and peers are those within the pool.
+type hostUses struct {
+	servers, hops, routes, peers []tun.Use
+	read                         time.Time
+}
+
+func (h hostUses) all() []tun.Use { return slices.Concat(h.servers, h.hops, h.routes, h.peers) }
+
+func newPoolRouter(store *cluster.Store, log *slog.Logger) *poolRouter {
+	r := &poolRouter{store: store, log: log, changed: make(chan struct{}, 1)}
+	store.Subscribe(func(refs []cluster.Ref) {
+		matters := func(r cluster.Ref) bool { return r.Kind == "setting" || r.Kind == "device" || r.Kind == "gateway" }
+		if slices.ContainsFunc(refs, matters) {
+			select {
+			case r.changed <- struct{}{}:
+			default:
+			}
+		}
+	})
+	return r
+}
+
+// readHost finds what the host needs of some prefixes. Once an address is routed, whoever connects from it is a device.
+// So peers are looked for only before that, and then remembered.
+func (r *poolRouter) readHost(prefixes []netip.Prefix) (h hostUses, err error) {
+	routed := func(u tun.Use) bool { return slices.ContainsFunc(r.plan.routed, u.Prefix.Overlaps) }
+	h = hostUses{servers: tun.NameServers(), read: time.Now()}
+	h.peers = slices.DeleteFunc(slices.Clone(r.host.peers), func(u tun.Use) bool { return !routed(u) })
+	if h.hops, err = tun.NextHops(r.name); err != nil {
+		return h, err
+	}
+	for _, p := range prefixes {
+		routes, err := tun.OverlappingRoutes(p, r.name)
+		if err != nil {
+			return h, err
+		}
+		h.routes = append(h.routes, routes...)
+		if slices.Contains(r.plan.routed, p) {
+			continue
+		}
+		peers, err := tun.Peers(p)
+		if err != nil {
+			r.log.Warn("not all connections of this host could be checked against the pool", "err", err)
+		}
+		h.peers = append(h.peers, slices.DeleteFunc(peers, func(u tun.Use) bool {
+			_, err := r.store.DeviceIn(u.Prefix) // its connections outlive a restart of the gateway
+			return err == nil || routed(u)
+		})...)
+	}
+	if len(h.peers) > maxPeers {
+		r.log.Warn("too many peers of this host lie in the pool: some are cut off", "peers", nameUses(h.peers[maxPeers:]))
+		h.peers = h.peers[:maxPeers]
+	}
+	return h, nil
+}
+
+// members returns the addresses of the gateways, to which no connection is left after a restart.
+func (r *poolRouter) members(pool cluster.Pool) (all []tun.Use, err error) {
+	inner := poolPlan{routed: pool.Prefixes}.addresses(pool.ULA) // one that announces these must not stop all others
+	gateways, err := r.store.Gateways()
+	for _, g := range gateways {
+		for _, at := range g.Mesh {
+			if !slices.Contains(inner, at.Addr()) {
+				all = append(all, tun.UseOf("peer gateway", at.Addr()))
+			}
+		}
+	}
+	return all, err
+}
+
+// check returns why this host's kernel should not get a further prefix. It is stricter than planPool, because the
+// administrator can still choose another.
+func (r *poolRouter) check(prefix netip.Prefix) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if _, userspace := r.device.(*tun.Userspace); userspace || slices.Contains(r.plan.routed, prefix) {
+		return nil
+	}
+	h, err := r.readHost([]netip.Prefix{prefix})
+	if err != nil {
+		return err
+	}
+	if len(h.routes) > 0 {
+		return fmt.Errorf("the pool %s overlaps routes of this host: %s", prefix, nameUses(h.routes))
+	}
+	if plan := planPool([]netip.Prefix{prefix}, nil, h.all()); len(plan.collisions) > 0 {
+		return plan.collisions[0]
+	}
+	return nil
+}
+
+// replan brings r.plan up to date.
+func (r *poolRouter) replan(kernel bool) error {
+	pool, err := r.store.PoolInUse()
+	if err != nil {
+		return fmt.Errorf("read pool: %w", err)
+	}
+	var host hostUses
+	var members []tun.Use
+	if kernel {
+		if host = r.host; r.hostIsStale() || !slices.Equal(pool.Prefixes, r.pool.Prefixes) {
+			if host, err = r.readHost(pool.Prefixes); err != nil {
+				return err
+			}
+		}
+		if members, err = r.members(pool); err != nil {
+			return err
+		}
+	}
+	plan := planPool(pool.Prefixes, r.plan.routed, append(host.all(), members...))
+	r.applied = r.applied && slices.Equal(plan.routed, r.plan.routed) && slices.Equal(plan.outside, r.plan.outside)
+	r.pool, r.host, r.plan = pool, host, plan
+	return nil
+}
+
+func (r *poolRouter) hostIsStale() bool {
+	limit := hostRouteInterval
+	if len(r.plan.collisions) > 0 {
+		limit = time.Second // whoever mends it wants to see that soon
+	}
+	return time.Since(r.host.read) > limit || !slices.Equal(tun.NameServers(), r.host.servers)
+}
+
+// openTUN opens the kernel's interface with the pool's prefixes. It refuses if it can route none of them.
+func (r *poolRouter) openTUN(c tun.Config) (*tun.Kernel, error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.host.read = time.Time{}
+	if err := r.replan(true); err != nil {
+		return nil, err
+	}
+	if len(r.plan.routed) == 0 {
+		return nil, api.Hintf("run with --dataplane userspace; `gatemesh cluster set pool PREFIX` then moves the pool",
+			"%w", r.plan.collisions[0])
+	}
+	want := r.plan.tunConfig(r.pool.ULA)
+	c.Addresses, c.Masquerade, c.Outside = want.Addresses, want.Masquerade, want.Outside
+	dev, err := tun.Open(c)
+	if err != nil {
+		return nil, err
+	}
+	r.device = dev
+	r.name, _ = dev.Name() // fails only if the interface is gone, and then another is opened
+	return dev, nil
+}
+
+// openUserspace opens the userspace stack with the pool's addresses.
+func (r *poolRouter) openUserspace(c tun.UserspaceConfig) (*tun.Userspace, error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if err := r.replan(false); err != nil {
+		return nil, err
+	}
+	c.Addresses = r.plan.addresses(r.pool.ULA)
+	dev, err := tun.NewUserspace(c)
+	if err == nil {
+		r.device = dev
+	}
+	return dev, err
+}
+
+// run follows the store and the host until ctx ends.
+func (r *poolRouter) run(ctx context.Context) error {
+	var tick <-chan time.Time
+	r.mu.Lock()
+	if r.name != "" {
+		tick = time.Tick(nameServerInterval)
+	}
+	r.mu.Unlock()
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-tick:
+			r.mu.Lock()
+			due := r.hostIsStale() || !r.applied
+			r.mu.Unlock()
+			if !due {
+				continue
+			}
+		case <-r.changed:
+		}
+		r.update(ctx)
+		select {
+		case <-ctx.Done():
+		case <-time.After(poolPause):
+		}
+	}
+}
+
+// update makes the data plane, the reservations and the standing check match the pool and the host.
+func (r *poolRouter) update(ctx context.Context) {
+	r.mu.Lock()
+	err := r.replan(r.name != "")
+	if err == nil && !r.applied {
+		err = r.apply()
+	}
+	// Name servers and next hops wherever they lie: the first device of a new prefix may come together with it.
+	reserve := prefixesOf(slices.Concat(r.host.servers, r.plan.outside, r.host.hops))
+	c := r.diagnose(err)
+	r.mu.Unlock()
+
+	if r.reserved == nil || !slices.Equal(reserve, r.reserved) {
+		if r.store.Reserve(ctx, reserve) == nil { // else the store says why it is read-only, and the next update tries again
+			r.reserved = append([]netip.Prefix{}, reserve...)
+		}
+	}
+	switch was := r.problem.Swap(&c); {
+	case c.Result != api.OK && (was == nil || *was != c):
+		r.log.Warn("the pool does not work for all devices", "reason", c.Text, "hint", c.Hint)
+	case c.Result == api.OK && was != nil && was.Result != api.OK:
+		r.log.Info("the pool works for all devices again")
+	}
+}
+
+// apply gives the plan to the data plane.
+func (r *poolRouter) apply() (err error) {
+	switch dev := r.device.(type) {
+	case *tun.Kernel:
+		c := r.plan.tunConfig(r.pool.ULA)
+		err = dev.SetPrefixes(c.Addresses, c.Masquerade, c.Outside...)
+		if err == nil && len(c.Outside) > 0 {
+			r.log.Info("addresses of the pool stay outside the tunnel: this host needs them", "for", nameUses(r.plan.outside))
+		}
+	case *tun.Userspace:
+		err = dev.SetAddresses(r.plan.addresses(r.pool.ULA))
+		for _, p := range r.plan.routed {
+			if routes, err := tun.OverlappingRoutes(p, ""); err == nil && len(routes) > 0 {
+				r.log.Warn("the pool overlaps routes of this host: devices cannot reach what lies behind them",
+					"pool", p, "routes", nameUses(routes))
+			}
+		}
+	}
+	if errors.Is(err, os.ErrClosed) {
+		err = nil // the next device is opened with the plan
+	}
+	r.applied = err == nil
+	return err
+}

@@ -1,0 +1,63 @@
+package node
+
+import (
+	"fmt"
+	"slices"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/vpn/tun"
+)
+
+// standing returns the result of the last update. There must have been one.
+func (r *poolRouter) standing() api.Check { return *r.problem.Load() }
+
+// diagnose returns the gravest problem of the pool at this gateway. failure is that of the update, or nil.
+func (r *poolRouter) diagnose(failure error) api.Check {
+	problem := func(hint, format string, args ...any) api.Check {
+		return api.Check{Name: "pool", Result: api.Fail, Text: fmt.Sprintf(format, args...), Hint: hint}
+	}
+	if failure != nil {
+		return problem("the gateway tries again by itself", "%v", failure)
+	}
+	if len(r.plan.collisions) > 0 {
+		c, effect := r.plan.collisions[0], "its devices reach nothing through this gateway"
+		if slices.Contains(r.plan.routed, c.prefix) {
+			effect = "the host cannot reach those addresses, and will not route the prefix after a restart"
+		}
+		return problem("run `gatemesh cluster set pool OTHER` and add those devices anew, or run with --dataplane userspace",
+			"%v: %s", c, effect)
+	}
+	taken := slices.Clone(r.plan.outside)
+	for _, p := range r.plan.routed { // a device has these if it was added during a split, and the prefix on the other side
+		own := cluster.NotForDevices(p)
+		taken = append(taken, tun.UseOf("inner address", own[1]), tun.UseOf("broadcast address", own[2]))
+	}
+	for _, u := range taken {
+		if name, err := r.store.DeviceIn(u.Prefix); err == nil {
+			return problem("remove the device and add it again: it gets another address",
+				"device %q has no IPv4 through this gateway: its address collides with this host's %s", name, u)
+		}
+	}
+	if len(r.pool.Prefixes) > 1 {
+		if older := r.olderGateway(); older != "" {
+			return problem("update that gateway", "gateway %s is of an older version and routes only one prefix of the pool", older)
+		}
+	}
+	c := api.Check{Name: "pool", Result: api.OK, Text: "takes no address from this host"}
+	if len(r.plan.outside) > 0 {
+		c.Text = "kept outside the tunnel and given to no device: " + nameUses(r.plan.outside)
+	}
+	return c
+}
+
+// olderGateway returns the name of one that joined or was downgraded after the pool had grown, or "".
+func (r *poolRouter) olderGateway() string {
+	older, _ := r.store.WithoutPrefixes() // doctor's check of versions reports an error
+	for _, a := range older {
+		if g, err := r.store.Gateway(cluster.NodeOf(a.Key)); err == nil { // else it has not said its version yet
+			return g.Name
+		}
+	}
+	return ""
+}

@@ -1,0 +1,32 @@
+package node
+
+import (
+	"fmt"
+	"net/netip"
+	"testing"
+
+	"gatemesh/vpn/tun"
+)
+
+func TestPlanPool(t *testing.T) {
+	pool := []netip.Prefix{netip.MustParsePrefix("10.1.0.0/16")}
+	for _, x := range []struct {
+		use    string
+		routed []netip.Prefix
+		want   string // routed, outside, collisions
+	}{
+		{"10.2.0.53/32", nil, "[10.1.0.0/16] [] 0"},
+		{"10.1.7.0/24", nil, "[10.1.0.0/16] [10.1.7.0/24] 0"},
+		{"10.1.0.1/32", nil, "[] [] 1"},
+		{"10.1.255.255/32", nil, "[] [] 1"},
+		{"10.0.0.0/8", nil, "[] [] 1"},
+		{"10.0.0.0/8", pool, "[10.1.0.0/16] [] 1"}, // a route that comes later takes no device off the network
+		{"10.1.0.0/24", pool, "[10.1.0.0/16] [10.1.0.0/24] 1"},
+	} {
+		use := tun.Use{Prefix: netip.MustParsePrefix(x.use), Text: x.use}
+		plan := planPool(pool, x.routed, []tun.Use{use, use})
+		if got := fmt.Sprint(plan.routed, plan.outside, len(plan.collisions)); got != x.want {
+			t.Errorf("%s, with %v routed: %s, want %s", x.use, x.routed, got, x.want)
+		}
+	}
+}

@@ -1,0 +1,65 @@
+package service
+
+import (
+	"context"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+)
+
+// kindPool asks a peer whether its host can route the prefix in the request. The answer is why not; empty if it can.
+const kindPool = "pool"
+
+// poolWait is how long the answers may take.
+const poolWait = 2 * time.Second
+
+// checkNewPool refuses a prefix that the host of a gateway needs for itself. A gateway that does not answer finds a
+// collision when it learns of the prefix, and reports it then.
+func (s *Service) checkNewPool(ctx context.Context, prefix string) error {
+	r, err := s.started()
+	if err != nil {
+		return err
+	}
+	refusal := func(gateway string, answer []byte) error {
+		if len(answer) == 0 {
+			return nil
+		}
+		return api.Errorf(api.Invalid, "choose another prefix", "gateway %s refuses: %.400q", gateway, answer)
+	}
+	ctx, cancel := context.WithTimeout(ctx, poolWait)
+	defer cancel()
+	answer, err := s.onPool(ctx, mesh.ID(s.self), []byte(prefix))
+	if err != nil {
+		return err
+	}
+	if err := refusal(s.membership.Self().Name, answer); err != nil {
+		return err
+	}
+	var g errgroup.Group
+	for _, m := range r.Mesh.Members() {
+		g.Go(func() error {
+			answer, _ := r.Mesh.Call(ctx, m.ID, kindPool, []byte(prefix))
+			return refusal(m.Name, answer)
+		})
+	}
+	return g.Wait()
+}
+
+func (s *Service) onPool(_ context.Context, _ mesh.ID, payload []byte) ([]byte, error) {
+	r, err := s.started()
+	if err != nil {
+		return nil, err
+	}
+	prefix, err := cluster.ParsePool(string(payload))
+	if err != nil {
+		return nil, err
+	}
+	if reason := r.CheckPool(prefix); reason != nil {
+		return []byte(reason.Error()), nil
+	}
+	return nil, nil
+}

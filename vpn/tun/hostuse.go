@@ -1,0 +1,86 @@
+package tun
+
+import (
+	"io"
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+)
+
+// Use is a range of addresses that the host needs for itself, and would lose if they were routed into the tunnel.
+type Use struct {
+	Prefix netip.Prefix
+	Text   string // such as "name server 100.100.2.136"
+}
+
+// UseOf returns the Use of one address. what is its role, such as "name server".
+func UseOf(what string, a netip.Addr) Use {
+	return Use{netip.PrefixFrom(a, a.BitLen()), what + " " + a.String()}
+}
+
+func (u Use) String() string { return u.Text }
+
+// resolverFiles are in the format of resolv.conf(5). If the first names a stub on loopback, one of the others names the
+// servers behind it.
+var resolverFiles = []string{
+	"/etc/resolv.conf",
+	"/run/systemd/resolve/resolv.conf",
+	"/run/NetworkManager/no-stub-resolv.conf",
+	"/run/dnsmasq/resolv.conf",
+}
+
+// NameServers returns the host's IPv4 name servers, except those on loopback. It skips files that it cannot read.
+func NameServers() (all []Use) {
+	for _, path := range resolverFiles {
+		if f, err := os.Open(path); err == nil {
+			text, _ := io.ReadAll(io.LimitReader(f, 16<<10))
+			f.Close()
+			all = appendNameServers(all, string(text))
+		}
+	}
+	return all
+}
+
+func appendNameServers(all []Use, conf string) []Use {
+	for line := range strings.Lines(conf) {
+		words := strings.Fields(line)
+		if len(words) < 2 || words[0] != "nameserver" {
+			continue
+		}
+		if a, err := netip.ParseAddr(words[1]); err == nil {
+			all = appendUse(all, "name server", a.AsSlice())
+		}
+	}
+	return all
+}
+
+// appendUse appends the Use of an address if it is new and could be in a pool.
+func appendUse(all []Use, what string, ip []byte) []Use {
+	a, _ := netip.AddrFromSlice(ip)
+	if a = a.Unmap(); !a.Is4() || !a.IsGlobalUnicast() || slices.Contains(all, UseOf(what, a)) {
+		return all
+	}
+	return append(all, UseOf(what, a))
+}
+
+// subtract returns the fewest prefixes that cover p, which has no host bits, without the holes.
+func subtract(p netip.Prefix, holes []netip.Prefix) []netip.Prefix {
+	var within []netip.Prefix
+	for _, h := range holes {
+		if !h.Overlaps(p) {
+			continue
+		}
+		if h.Bits() <= p.Bits() {
+			return nil
+		}
+		within = append(within, h)
+	}
+	if len(within) == 0 {
+		return []netip.Prefix{p}
+	}
+	b := p.Addr().AsSlice()
+	b[p.Bits()/8] |= 0x80 >> (p.Bits() % 8)
+	upper, _ := netip.AddrFromSlice(b)
+	return append(subtract(netip.PrefixFrom(p.Addr(), p.Bits()+1), within), subtract(netip.PrefixFrom(upper, p.Bits()+1), within)...)
+}

@@ -1,0 +1,43 @@
+package tun
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+)
+
+// NextHops returns the IPv4 routers in all routing tables, except those behind the interface with the name own. One
+// that is "onlink" lies in none of the host's networks.
+func NextHops(own string) (all []Use, err error) {
+	routes, _, err := otherRoutes(netlink.FAMILY_V4, own)
+	for _, r := range routes {
+		all = appendUse(all, "next hop", r.Gw)
+		for _, hop := range r.MultiPath {
+			all = appendUse(all, "next hop", hop.Gw)
+		}
+	}
+	return all, err
+}
+
+// Peers returns the other hosts within an IPv4 prefix to which a TCP or UDP socket is connected. With an error it
+// returns those that it has found: a kernel may lack the module tcp_diag or udp_diag.
+func Peers(within netip.Prefix) (all []Use, err error) {
+	for _, list := range []func(uint8) ([]*netlink.Socket, error){netlink.SocketDiagTCP, netlink.SocketDiagUDP} {
+		for _, family := range []uint8{unix.AF_INET, unix.AF_INET6} { // IPv6 sockets carry IPv4, too
+			sockets, failure := dumpAll(func() ([]*netlink.Socket, error) { return list(family) })
+			if failure != nil {
+				err = cmp.Or(err, fmt.Errorf("list connections: %w", failure))
+			}
+			for _, s := range sockets {
+				peer := s.ID.Destination
+				if s.State == netlink.TCP_ESTABLISHED && ipNet(within).Contains(peer) && !peer.Equal(s.ID.Source) {
+					all = appendUse(all, "connected peer", peer)
+				}
+			}
+		}
+	}
+	return all, err
+}
