@@ -18,6 +18,7 @@ import (
 const (
 	fieldAdmission = "admission"
 	fieldEvicted   = "evicted/" // followed by the node that evicted it, the only one that writes this field
+	fieldRemoved   = "removed/" // likewise
 	fieldLeft      = "left"     // set once the gateway has left for good
 )
 
@@ -93,7 +94,7 @@ func (e *entity) evicted() bool {
 	return slices.ContainsFunc(e.cells, func(c cell) bool { return strings.HasPrefix(c.field, fieldEvicted) })
 }
 
-// Departed reports whether a gateway was a member and has left or was evicted.
+// Departed reports whether a gateway was a member and has left, or was removed or evicted.
 func (s *Store) Departed(n Node) (yes bool, err error) {
 	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) (err error) {
 		yes, err = v.departed(snapshot{txn}, n)

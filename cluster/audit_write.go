@@ -132,6 +132,9 @@ func auditRecordOf(r ref, was, is *entity) AuditRecord {
 		if was.get(fieldLeft) == nil && is.get(fieldLeft) != nil {
 			rec.Action = "leave"
 		}
+		if is.removed() && !was.removed() {
+			rec.Action = "remove"
+		}
 		if is.evicted() && !was.evicted() {
 			rec.Action = "evict"
 		}

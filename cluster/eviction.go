@@ -81,6 +81,9 @@ func (r *placedCell) isUnauthorized() bool {
 		return r.cell.generation > 0 || string(r.ref.id()) != string(by[:])
 	}
 	of, ok := strings.CutPrefix(r.cell.field, fieldEvicted)
+	if !ok {
+		of, ok = strings.CutPrefix(r.cell.field, fieldRemoved)
+	}
 	return r.cell.generation > 0 || ok && of != by.String()
 }
 

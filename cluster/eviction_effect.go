@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"maps"
 	"slices"
+	"time"
 
 	"github.com/dgraph-io/badger/v4"
 )
@@ -15,6 +16,8 @@ type evictionEffects struct {
 	evicted map[Node]Eviction
 	// Hashes of all evictions, even ignored ones, sorted. Only a gateway that received an eviction can know its hash.
 	hashes []uint64
+	// When gateways were removed that were not evicted.
+	removed map[Node]time.Time
 }
 
 // cachedEffects caches the effects for one version of the admissions.
@@ -64,11 +67,15 @@ func readEvictionEffects(s source) (evictionEffects, error) {
 	}
 	var all []written
 	var hashes []uint64
+	removals := map[Node][]cell{}
 	err := eachIn(s, kindAdmission, func(id []byte, e *entity) error {
-		if len(id) != len(Node{}) || !e.evicted() {
+		if len(id) != len(Node{}) || !e.evicted() && !e.removed() {
 			return nil
 		}
 		for i := range e.cells {
+			if e.cells[i].isRemoval() {
+				removals[Node(id)] = append(removals[Node(id)], e.cells[i])
+			}
 			x, ok := decodeEviction(Node(id), &e.cells[i])
 			if !ok {
 				continue
@@ -102,7 +109,8 @@ func readEvictionEffects(s source) (evictionEffects, error) {
 	}
 	slices.Sort(hashes)
 	v.hashes = hashes
-	return v, nil
+	err = v.addRemovals(s, removals)
+	return v, err
 }
 
 // with adds what another gateway that evicted the same one knew.
@@ -160,9 +168,10 @@ func (v *evictionEffects) ignored(s source, c *cell) (bool, error) {
 	return !valid, err
 }
 
-// departed reports whether a gateway was a member and has left or was evicted.
+// departed reports whether a gateway was a member and has left, or was removed or evicted.
 func (v *evictionEffects) departed(s source, n Node) (bool, error) {
-	if _, evicted := v.evicted[n]; evicted {
+	_, removed := v.removed[n]
+	if _, evicted := v.evicted[n]; evicted || removed {
 		return true, nil
 	}
 	e, err := s.entity(admissionRef(n))
@@ -170,7 +179,7 @@ func (v *evictionEffects) departed(s source, n Node) (bool, error) {
 }
 
 // memberAdmission returns the admission of a gateway and whether it is valid. It returns the zero Admission if the
-// gateway has left, was evicted, or was never admitted.
+// gateway has departed, or was never admitted.
 func (v *evictionEffects) memberAdmission(s source, n Node) (Admission, bool, error) {
 	if gone, err := v.departed(s, n); err != nil || gone {
 		return Admission{}, false, err
@@ -227,7 +236,7 @@ func (v *evictionEffects) selfAdmissionKnown(n Node, knew []uint64) bool {
 	return true
 }
 
-// each calls fn for every gateway that has not left and was not evicted, by node.
+// each calls fn for every gateway that has not departed, by node.
 func (v *evictionEffects) each(s source, fn func(a Admission, valid bool)) error {
 	for _, n := range admissionNodes(s) {
 		a, valid, err := v.memberAdmission(s, n)

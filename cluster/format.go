@@ -27,7 +27,7 @@ func (e *OldFormatError) Error() string {
 
 // Hint says what to do.
 func (e *OldFormatError) Hint() string {
-	return "update these gateways first, or evict those that are gone for good"
+	return "update these gateways first, or remove those that are gone for good"
 }
 
 // WithoutFormat returns the admitted gateways that do not understand a format, according to their entries.

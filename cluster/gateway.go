@@ -157,7 +157,7 @@ func (s *Store) Gateway(n Node) (g Gateway, err error) {
 	return g, err
 }
 
-// Gateways returns all gateways that were not evicted, by name, then node.
+// Gateways returns all gateways that were neither evicted nor removed, by name, then node.
 func (s *Store) Gateways() ([]Gateway, error) {
 	var gs []Gateway
 	err := s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
@@ -165,7 +165,8 @@ func (s *Store) Gateways() ([]Gateway, error) {
 			if len(id) != len(Node{}) {
 				return nil
 			}
-			if _, evicted := v.evicted[Node(id)]; !evicted {
+			_, removed := v.removed[Node(id)]
+			if _, evicted := v.evicted[Node(id)]; !evicted && !removed {
 				gs = append(gs, gatewayOf(Node(id), e))
 			}
 			return nil
@@ -177,9 +178,30 @@ func (s *Store) Gateways() ([]Gateway, error) {
 	return gs, err
 }
 
-// GatewayNames returns the names of all gateways, including evicted ones.
+// AdmittedGateways returns all gateways that were ever admitted and not evicted, by node. One that died before it wrote
+// its entry has the name of its admission.
+func (s *Store) AdmittedGateways() (all []Gateway, err error) {
+	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
+		return eachOf(txn, kindAdmission, func(id []byte, e *entity) error {
+			a, ok := decodeAdmission(id, e)
+			if !ok {
+				return nil
+			}
+			entry, err := readEntity(snapshot{txn}, gatewayRef(Node(id)))
+			if _, evicted := v.evicted[Node(id)]; err == nil && !evicted {
+				g := gatewayOf(Node(id), entry)
+				g.Name = cmp.Or(g.Name, a.Name)
+				all = append(all, g)
+			}
+			return err
+		})
+	})
+	return all, err
+}
+
+// GatewayNames returns the names of all gateways, including removed and evicted ones.
 func (s *Store) GatewayNames() (map[Node]string, error) {
-	gateways, err := s.Gateways()
+	gateways, err := s.AdmittedGateways()
 	if err != nil {
 		return nil, err
 	}
@@ -214,6 +236,11 @@ func (s *Store) FindGateway(nameOrID string) (Gateway, error) {
 	if err != nil {
 		return Gateway{}, err
 	}
+	return MatchGateway(all, nameOrID)
+}
+
+// MatchGateway is FindGateway among the given gateways.
+func MatchGateway(all []Gateway, nameOrID string) (Gateway, error) {
 	named := func(g Gateway) bool { return g.Name == nameOrID }
 	begins := func(g Gateway) bool { return strings.HasPrefix(g.Node.String(), nameOrID) }
 	found := filter(all, named)

@@ -21,7 +21,7 @@ type ack struct {
 	acknowledged vector // the member has every write up to here, or one that supersedes it
 	excluded     []exclusion
 	rolledBack   []exclusion // still awaited, but told to do a full sync
-	departed     bool        // left or evicted
+	departed     bool        // left, removed or evicted
 }
 
 // exclusion says that tombstones are purged without waiting for a member, because it departed or was absent for too

@@ -12,10 +12,11 @@ import (
 )
 
 // Config.Admit returns these for former members. ErrEvicted is final; after ErrSuspended the
-// gateway may be admitted again.
+// gateway may be admitted again. ErrRemoved is an ErrEvicted without blame.
 var (
+	ErrRemoved   = fmt.Errorf("%w: %s", ErrEvicted, refusedRemoved)
 	ErrEvicted   = errors.New("evicted")
-	ErrSuspended = errors.New("admitted by an evicted gateway")
+	ErrSuspended = errors.New("admitted by a former member")
 )
 
 // Block disconnects the given members and refuses them from now on. Each is told why, removed from
@@ -143,7 +144,9 @@ func (m *Mesh) onRefusal(peer ed25519.PublicKey, body []byte) error {
 	defer m.mu.Unlock()
 	if m.cfg.Events != nil && len(m.events) < maxEvents {
 		member := Member{ID: IDOf(peer), Key: peer}
-		m.events = append(m.events, Event{Kind: RefusedByPeer, Member: member, Evicted: no.code == refusedEvicted})
+		m.events = append(m.events, Event{
+			Kind: RefusedByPeer, Member: member, Evicted: no.code == refusedEvicted, Removed: no.Reason == ErrRemoved.Error(),
+		})
 		wake(m.eventsReady)
 	}
 	return err

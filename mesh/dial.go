@@ -177,6 +177,9 @@ func (m *Mesh) refuse(w *wire, theirs hello, code reason) error {
 		e.Reason += fmt.Sprintf(": it speaks %s of the protocol, we %s", versionRange(theirs.ProtoMin, theirs.ProtoMax),
 			versionRange(protoMin, protoMax))
 	}
+	if code == refusedRemoved {
+		code, text = refusedEvicted, code.String()
+	}
 	w.refuse(code, text)
 	return e
 }
@@ -195,6 +198,9 @@ func (m *Mesh) checkHello(w *wire, theirs hello) reason {
 	if m.cfg.Admit != nil {
 		if err := m.cfg.Admit(w.key, theirs.Voucher); err != nil {
 			m.limitedLog.Warn("peer not admitted", "peer", IDOf(w.key), "name", theirs.Name, "err", err)
+			if errors.Is(err, ErrRemoved) {
+				return refusedRemoved
+			}
 			if errors.Is(err, ErrEvicted) {
 				return refusedEvicted
 			}

@@ -75,6 +75,7 @@ const (
 	refusedLeaving   reason = 10
 	refusedEvicted   reason = 20 // the key was evicted for good
 	refusedSuspended reason = 21 // the key is suspended and may be admitted again
+	refusedRemoved   reason = 22 // sent as the text of refusedEvicted, at which earlier versions stop, too
 	refusedFailed    reason = 11 // authenticated, but an error occurred; the text says which
 )
 
@@ -102,6 +103,8 @@ func (r reason) String() string {
 		return "leaving"
 	case refusedEvicted:
 		return "evicted"
+	case refusedRemoved:
+		return "removed as gone"
 	case refusedSuspended:
 		return "admission suspended"
 	case refusedFailed:

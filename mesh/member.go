@@ -127,6 +127,7 @@ type Event struct {
 	Member  Member        // zero for Stalled; only ID and Key for RefusedByPeer
 	Gap     time.Duration // for Stalled: how long this process did not run
 	Evicted bool          // for RefusedByPeer: evicted for good
+	Removed bool          // with Evicted: see ErrRemoved
 }
 
 // maxEvents bounds the queue of events. When it is full, heartbeats are dropped: the next one

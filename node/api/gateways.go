@@ -18,6 +18,15 @@ type Administration interface {
 	ChangeGateway(ctx context.Context, ref string, c GatewayChange) (Gateway, error)
 	// SetRole makes a gateway active or standby.
 	SetRole(ctx context.Context, ref string, r RoleChange) (RoleChanged, error)
+	// RemoveGateway ends the membership of a gateway that is gone, for good. It refuses one that is alive, and replaces
+	// no key.
+	RemoveGateway(ctx context.Context, ref string) (RemovedGateway, error)
+}
+
+// RemovedGateway is a gateway that is a member no longer.
+type RemovedGateway struct {
+	Name string `json:"name"`
+	ID   string `json:"id"`
 }
 
 // GatewayChange changes the fields that are not nil.
@@ -49,11 +58,19 @@ func (c *Client) SetRole(ctx context.Context, ref string, r RoleChange) (RoleCha
 	return call[RoleChanged](ctx, c, http.MethodPost, gateway(ref)+"/role", r)
 }
 
+// RemoveGateway implements [Administration].
+func (c *Client) RemoveGateway(ctx context.Context, ref string) (RemovedGateway, error) {
+	return call[RemovedGateway](ctx, c, http.MethodDelete, gateway(ref), nil)
+}
+
 func gateway(ref string) string { return "/v1/gateways/" + url.PathEscape(ref) }
 
 func administrationRoutes(mux *http.ServeMux, s Administration, log *slog.Logger) {
 	route(mux, log, "PATCH /v1/gateways/{ref}", func(ctx context.Context, ref string, c GatewayChange) (Gateway, error) {
 		return s.ChangeGateway(ctx, ref, c)
+	})
+	route(mux, log, "DELETE /v1/gateways/{ref}", func(ctx context.Context, ref string, _ none) (RemovedGateway, error) {
+		return s.RemoveGateway(ctx, ref)
 	})
 	const role = "POST /v1/gateways/{ref}/role"
 	route(mux, log, role, func(ctx context.Context, ref string, r RoleChange) (RoleChanged, error) {

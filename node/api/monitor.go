@@ -22,6 +22,7 @@ type Monitors interface {
 const (
 	EventJoined        = "joined"      // a gateway was admitted to the cluster
 	EventEvicted       = "evicted"     // a gateway was evicted
+	EventRemoved       = "removed"     // a gateway that is gone was removed
 	EventReset         = "reset"       // a gateway left the cluster for good
 	EventRotated       = "rotated"     // this gateway uses a new key, or removed an old one
 	EventUp            = "up"          // a gateway is connected

@@ -12,22 +12,55 @@ import (
 	"gatemesh/node/api"
 )
 
-func evictCommand() *cli.Command {
+func gatewayRemoveCommand() *cli.Command {
 	return &cli.Command{
-		Name: "evict", Usage: "remove a gateway from the cluster for good", ArgsUsage: "NAME",
-		Description: "For a gateway that is lost or stolen. Its devices move to the other gateways, the cluster key and the gossip key\n" +
-			"are replaced, and its join tokens are revoked. Its recent changes stay and are listed for review, here and by\n" +
-			"`gatemesh gateway evicted`. To take a gateway out of service use `gatemesh gateway reset` there instead.",
+		Name: "remove", Aliases: []string{"rm", "delete"}, Usage: "remove a gateway that is dead for good", ArgsUsage: "NAME",
+		Description: "Nothing waits for it any more, and its name, its address and its place under max-instances are free. Its changes\n" +
+			"and the gateways that it admitted stay; its join tokens are revoked. No key is replaced: if somebody else may\n" +
+			"have its disk, use `gatemesh gateway evict`, now or later. If it starts again, it is refused and ends.",
 		Flags: []cli.Flag{yesFlag, jsonFlag},
 		Action: func(c *cli.Context) error {
-			name, err := oneArg(c)
+			name, err := confirmedArg(c, "Remove %s for good?")
 			if err != nil {
 				return err
 			}
-			if !c.Bool("yes") {
-				if err := confirm(c, fmt.Sprintf("Evict %s for good?", name), "--yes"); err != nil {
+			return ask(c, func(s api.Service) error {
+				g, err := s.RemoveGateway(c.Context, name)
+				if err != nil {
 					return err
 				}
+				if c.Bool("json") {
+					return printJSON(c.App.Writer, g)
+				}
+				_, err = fmt.Fprintf(c.App.Writer, "removed %s (%s)\n", dash(g.Name), g.ID)
+				fmt.Fprintf(c.App.ErrWriter, "No key was replaced. If somebody else may have its disk: `gatemesh gateway evict %s`\n", g.ID)
+				return err
+			})
+		},
+	}
+}
+
+// confirmedArg returns the only argument, after --yes or a yes to the question about it.
+func confirmedArg(c *cli.Context, question string) (string, error) {
+	arg, err := oneArg(c)
+	if err == nil && !c.Bool("yes") {
+		err = confirm(c, fmt.Sprintf(question, arg), "--yes")
+	}
+	return arg, err
+}
+
+func evictCommand() *cli.Command {
+	return &cli.Command{
+		Name: "evict", Usage: "shut out a gateway that is in the wrong hands, and replace the keys", ArgsUsage: "NAME",
+		Description: "For a gateway that is lost or stolen. Its devices move to the other gateways, the cluster key and the gossip key\n" +
+			"are replaced, and its join tokens are revoked. Its recent changes stay and are listed for review, here and by\n" +
+			"`gatemesh gateway evicted`. To take a gateway out of service use `gatemesh gateway reset` there instead, and\n" +
+			"for one that is dead `gatemesh gateway remove`.",
+		Flags: []cli.Flag{yesFlag, jsonFlag},
+		Action: func(c *cli.Context) error {
+			name, err := confirmedArg(c, "Evict %s for good?")
+			if err != nil {
+				return err
 			}
 			return ask(c, func(s api.Service) error {
 				e, err := s.EvictGateway(c.Context, name)
@@ -107,7 +140,7 @@ func printEviction(w io.Writer, e api.Eviction) error {
 
 func admitCommand() *cli.Command {
 	return &cli.Command{
-		Name: "admit", Usage: "admit a suspended gateway, which only an evicted one had admitted", ArgsUsage: "NAME",
+		Name: "admit", Usage: "admit a suspended gateway, which only a former member had admitted", ArgsUsage: "NAME",
 		Flags: []cli.Flag{jsonFlag},
 		Action: func(c *cli.Context) error {
 			name, err := oneArg(c)

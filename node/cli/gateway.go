@@ -43,7 +43,7 @@ func gatewayCommand() *cli.Command {
 					"gateway has room.",
 				Flags: []cli.Flag{forceRoleFlag, jsonFlag}, Action: gatewayRole(api.Standby),
 			},
-			gatewayAddCommand(), gatewayResetCommand(), evictCommand(), evictedCommand(), admitCommand(),
+			gatewayAddCommand(), gatewayResetCommand(), gatewayRemoveCommand(), evictCommand(), evictedCommand(), admitCommand(),
 		},
 	}
 }

@@ -128,7 +128,7 @@ func writeColumns(b *strings.Builder, rows [][2]string) {
 // meant maps commands that people try to the ones that do it here.
 var meant = map[string]string{
 	"start": "up", "run": "up", "join": "up", "init": "up", "login": "up", "stop": "drain", "leave": "reset",
-	"logs": "monitor", "events": "monitor", "create": "add", "new": "add", "delete": "evict", "remove": "evict", "rm": "evict",
+	"logs": "monitor", "events": "monitor", "create": "add", "new": "add", "forget": "remove",
 	"info": "show", "get": "show", "edit": "set", "import": "apply", "check": "doctor", "peers": "gateway", "nodes": "gateway",
 }
 

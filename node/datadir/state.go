@@ -44,6 +44,8 @@ type Join struct {
 type Eviction struct {
 	At time.Time `json:"at"`           // zero: not known
 	By []string  `json:"by,omitempty"` // names of members that said so; at most 64 are kept
+	// Removed says that it was taken for dead, not for hostile.
+	Removed bool `json:"removed,omitempty"`
 }
 
 // Reset says what the gateway becomes at its next start: one that joins Target, or is in no cluster if that is zero.

@@ -33,6 +33,10 @@ func (m *Manager) Admit(key ed25519.PublicKey, statement []byte) error {
 	if _, evicted, err := m.store.Evicted(cluster.NodeOf(key)); err != nil || evicted {
 		return cmp.Or(err, mesh.ErrEvicted)
 	}
+	removals, err := m.store.Removals()
+	if _, removed := removals[cluster.NodeOf(key)]; err != nil || removed {
+		return cmp.Or(err, mesh.ErrRemoved)
+	}
 	if left, err := m.store.Departed(cluster.NodeOf(key)); err != nil || left {
 		return cmp.Or(err, errors.New("it has left the cluster"))
 	}
@@ -45,7 +49,7 @@ func (m *Manager) Admit(key ed25519.PublicKey, statement []byte) error {
 	}
 	if _, evicted, err := m.store.Evicted(cluster.NodeOf(sponsor)); err != nil {
 		return err
-	} else if evicted {
+	} else if _, removed := removals[cluster.NodeOf(sponsor)]; evicted || removed {
 		m.pending.add(cluster.Admission{Key: newcomer, Sponsor: cluster.NodeOf(sponsor), At: at})
 		return mesh.ErrSuspended
 	}
@@ -71,7 +75,7 @@ func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
 		return err
 	}
 	if gone, err := m.store.Departed(id); err != nil || gone {
-		return errOrRefusal(err, "this gateway was evicted from the cluster, or has left it", rejoinHint)
+		return errOrRefusal(err, "this gateway was evicted from the cluster, was removed or has left it", rejoinHint)
 	}
 	limit, err := m.checkJoinRules(c)
 	if err != nil {
@@ -145,7 +149,7 @@ func (m *Manager) checkInstanceLimit(limit int) error {
 	}
 	return &mesh.RefusedError{
 		Reason: fmt.Sprintf("max-instances is reached: %d of %d", len(all), limit),
-		Hint:   "raise it with `gatemesh cluster set max-instances`, or remove a gateway that is gone",
+		Hint:   "raise it with `gatemesh cluster set max-instances`, or remove a gateway that is gone: `gatemesh gateway remove NAME`",
 	}
 }
 
@@ -231,7 +235,7 @@ func (m *Manager) tokenSecrets(payload []byte) ([][32]byte, error) {
 // maxPending bounds how many gateways are remembered that wait for approval.
 const maxPending = 64
 
-// pendingAdmissions are gateways that called here with the statement of an evicted member, and that the store does not
+// pendingAdmissions are gateways that called here with the statement of a former member, and that the store does not
 // know. The zero value is empty.
 type pendingAdmissions struct {
 	mu  sync.Mutex // guards all

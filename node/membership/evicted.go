@@ -19,6 +19,7 @@ import (
 // Nobody replicates to an evicted gateway, so its own store may not say that it was evicted. It finds out when members
 // refuse its connections. It believes them if more members refuse it than are connected to it: then a single member
 // that lies cannot stop a gateway, and a few members that were evicted together cannot keep each other going.
+// The same holds for a gateway that was removed as dead and runs again.
 
 const (
 	// evictionGrace is how long a gateway must be outvoted before it ends. It serves no devices meanwhile.
@@ -43,7 +44,8 @@ type evictionWatch struct {
 	changed  chan struct{} // capacity 1
 	silenced atomic.Bool
 
-	mu       sync.Mutex               // guards refusals
+	mu       sync.Mutex               // guards the fields below
+	removed  bool                     // a member has said that it was removed, not evicted
 	refusals map[cluster.Node]refusal // by members that have not connected since
 }
 
@@ -83,6 +85,7 @@ func (m *Manager) OnMeshEvent(e mesh.Event) {
 	case mesh.RefusedByPeer:
 		r, known := m.eviction.refusals[id]
 		m.eviction.refusals[id] = refusal{r.evicted || e.Evicted, time.Now()}
+		m.eviction.removed = m.eviction.removed || e.Removed
 		if !known {
 			m.log.Warn("a member refuses this gateway", "member", id, "evicted", e.Evicted)
 		}
@@ -116,7 +119,8 @@ func (m *Manager) evaluateEviction() (evicted bool) {
 	if a, valid, err := m.store.Admitted(m.self); err == nil && !valid && a.Key != nil {
 		silenced = true
 	}
-	if _, known, err := m.store.Evicted(m.self); err == nil && known {
+	if e, known, err := m.storedEviction(); err == nil && known {
+		m.eviction.removed = e.Removed
 		silenced, evicted = true, true
 	}
 	if silenced && evicted {
@@ -177,6 +181,7 @@ func (m *Manager) stopEvicted() error {
 		m.log.Error("read gateways", "err", err)
 	}
 	m.eviction.mu.Lock()
+	e.Removed = m.eviction.removed
 	for id := range m.eviction.refusals {
 		e.By = append(e.By, cmp.Or(names[id], id.String()))
 	}
@@ -188,14 +193,24 @@ func (m *Manager) stopEvicted() error {
 	return m.evictedError(e)
 }
 
+// storedEviction returns the eviction or removal of this gateway, and whether its own store has one.
+func (m *Manager) storedEviction() (datadir.Eviction, bool, error) {
+	if v, evicted, err := m.store.Evicted(m.self); err != nil || evicted {
+		return datadir.Eviction{At: v.At}, evicted, err
+	}
+	removals, err := m.store.Removals()
+	at, removed := removals[m.self]
+	return datadir.Eviction{At: at, Removed: removed}, removed, err
+}
+
 // checkEvicted returns an error if this gateway was evicted, according to its store or its data directory.
 func (m *Manager) checkEvicted() error {
-	v, evicted, err := m.store.Evicted(m.self)
+	stored, evicted, err := m.storedEviction()
 	if err != nil {
 		return fmt.Errorf("read own eviction: %w", err)
 	}
 	if evicted {
-		return m.evictedError(datadir.Eviction{At: v.At})
+		return m.evictedError(stored)
 	}
 	if e := m.cfg.Dir.State().Eviction; e != nil {
 		return m.evictedError(*e)
@@ -204,11 +219,14 @@ func (m *Manager) checkEvicted() error {
 }
 
 func (m *Manager) evictedError(e datadir.Eviction) error {
-	text := "this gateway was evicted from its cluster"
+	text, hint := "this gateway was evicted from its cluster", rejoinHint
+	if e.Removed {
+		text = "this gateway was removed from its cluster"
+		hint = "to have this machine back, start it with an empty --data directory and the cluster key or a token"
+	}
 	if !e.At.IsZero() {
 		text += " on " + e.At.Format(time.RFC3339)
 	}
-	hint := rejoinHint
 	if len(e.By) > 0 {
 		text += fmt.Sprintf(", say %v", e.By)
 		hint += "; if they are wrong, remove " + filepath.Join(m.cfg.Data, datadir.EvictedFile)

@@ -204,7 +204,7 @@ func (m *Manager) publishRotated(format string, kind cluster.KeyKind, id cluster
 	m.cfg.Publish(api.Event{Kind: api.EventRotated, GatewayID: m.self.String(), Text: fmt.Sprintf(format, kind, id)})
 }
 
-// blockEvicted disconnects the members that were evicted.
+// blockEvicted disconnects the members that were evicted or removed.
 func (m *Manager) blockEvicted() error {
 	evictions, err := m.store.Evictions()
 	if err != nil {
@@ -213,6 +213,13 @@ func (m *Manager) blockEvicted() error {
 	ids := make([]mesh.ID, len(evictions))
 	for i, v := range evictions {
 		ids[i] = mesh.ID(v.Node)
+	}
+	removals, err := m.store.Removals()
+	if err != nil {
+		return err
+	}
+	for n := range removals {
+		ids = append(ids, mesh.ID(n))
 	}
 	m.mesh.Block(ids...)
 	return nil

@@ -40,7 +40,7 @@ func (m *Manager) Reset(ctx context.Context) (saved string, err error) {
 		return "", err
 	}
 	if err := m.store.Leave(context.WithoutCancel(ctx)); err != nil && !errors.Is(err, cluster.ErrNotFound) {
-		m.log.Error("could not tell the others that this gateway leaves; evict it there", "err", err)
+		m.log.Error("could not tell the others that this gateway leaves; remove it there", "err", err)
 	}
 	return saved, nil
 }

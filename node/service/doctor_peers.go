@@ -62,7 +62,8 @@ func (s *Service) checkGateways(r *Running, seen []discovery.Gateway) (all []api
 	}
 	if len(missing) > 0 {
 		c.Result, c.Text = api.Warn, fmt.Sprintf("%d of %d are not connected: %s", len(missing), len(admitted), nameFew(missing))
-		c.Hint = "start them; if they run, check the network between, or restart this one with --join and a new address of theirs"
+		c.Hint = "start them; if they run, check the network between, or restart this one with --join and a new address of theirs; " +
+			"for one that is dead for good: `gatemesh gateway remove NAME`"
 	}
 	if len(heard) > 0 {
 		c.Hint = "running and heard on the LAN: " + nameFew(heard) + "; open that port, TCP and UDP, in the firewalls between"
@@ -76,6 +77,9 @@ func (s *Service) checkGateways(r *Running, seen []discovery.Gateway) (all []api
 		hint := "`gatemesh gateway list` there says which cluster it is in"
 		if refusal.ByUs {
 			who = "the caller from"
+		}
+		if refusal.ByUs && strings.Contains(refusal.Reason, "suspended") {
+			hint = "only a former member had admitted it; if it is yours: `gatemesh gateway admit " + cluster.Node(refusal.ID).String() + "`"
 		}
 		if strings.Contains(refusal.Reason, "version") {
 			hint = "update the older of the two"

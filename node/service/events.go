@@ -187,6 +187,10 @@ func (s *Service) completeEvent(e *api.Event) (ok bool) {
 			return err == nil
 		}
 		e.Kind = api.EventReset
+		if removed, err := s.store.Removals(); err == nil && !removed[id].IsZero() {
+			g, _ = s.store.Gateway(id) // without an entry it has no name
+			e.Kind, e.Gateway = api.EventRemoved, g.Name
+		}
 		if v, evicted, err := s.store.Evicted(id); err == nil && evicted {
 			e.Kind, e.Gateway = api.EventEvicted, cmp.Or(e.Gateway, v.Name)
 		}

@@ -21,7 +21,11 @@ func (s *Service) EvictGateway(ctx context.Context, ref string) (api.Eviction, e
 	if _, err := s.started(); err != nil {
 		return api.Eviction{}, err
 	}
-	g, err := s.store.FindGateway(ref)
+	all, err := s.store.AdmittedGateways() // also removed ones: their disks may turn up
+	if err != nil {
+		return api.Eviction{}, err
+	}
+	g, err := cluster.MatchGateway(all, ref)
 	if errors.Is(err, cluster.ErrNotFound) {
 		if v, ok := s.findEvicted(ref); ok {
 			return api.Eviction{}, api.Errorf(api.Exists, "`gatemesh gateway evicted` shows what to review",
@@ -39,16 +43,8 @@ func (s *Service) EvictGateway(ctx context.Context, ref string) (api.Eviction, e
 		return api.Eviction{}, gatewayError(ref, err)
 	}
 	s.log.Warn("gateway evicted", "gateway", g.Name, "id", g.Node)
-	tokens, err := s.store.Tokens()
-	if err != nil {
+	if err := s.revokeTokensOf(ctx, g.Node); err != nil {
 		return api.Eviction{}, err
-	}
-	for _, t := range tokens {
-		if t.Issuer == g.Node && !t.Revoked {
-			if err := s.store.RevokeToken(ctx, t.ID); err != nil && !errors.Is(err, cluster.ErrNotFound) {
-				return api.Eviction{}, err
-			}
-		}
 	}
 	v, _, err := s.store.Evicted(g.Node)
 	if err != nil {

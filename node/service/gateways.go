@@ -27,13 +27,13 @@ func (s *Service) ListGateways(context.Context) ([]api.Gateway, error) {
 	if err != nil {
 		return nil, err
 	}
-	admitted, names := map[cluster.Node]cluster.Admission{}, map[cluster.Node]string{}
-	for _, a := range admissions {
-		id := cluster.NodeOf(a.Key)
-		admitted[id], names[id] = a, a.Name
+	names, err := s.store.GatewayNames()
+	if err != nil {
+		return nil, err
 	}
-	for _, g := range known {
-		names[g.Node] = g.Name
+	admitted := map[cluster.Node]cluster.Admission{}
+	for _, a := range admissions {
+		admitted[cluster.NodeOf(a.Key)] = a
 	}
 	members := map[cluster.Node]mesh.Member{}
 	for _, m := range r.Mesh.Members() {

@@ -15,7 +15,7 @@ const (
 )
 
 // ResetGateway implements [api.Resets]. The reset is on disk before the others are told: if the process ends in between,
-// the gateway is a new one at its next start all the same, and the others miss the old one until they evict it.
+// the gateway is a new one at its next start all the same, and the others miss the old one until they remove it.
 func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetDone, err error) {
 	r, err := s.started()
 	if err != nil {

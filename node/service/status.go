@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"slices"
 
@@ -72,7 +71,7 @@ func (s *Service) failedMembers(peers []mesh.Member) ([]string, error) {
 		id := cluster.NodeOf(a.Key)
 		alive := func(m mesh.Member) bool { return cluster.Node(m.ID) == id && m.Status == mesh.Alive }
 		if id != s.self && !slices.ContainsFunc(peers, alive) {
-			failed = append(failed, cmp.Or(names[id], a.Name))
+			failed = append(failed, names[id])
 		}
 	}
 	return failed, err

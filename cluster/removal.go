@@ -1,0 +1,68 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/dgraph-io/badger/v4"
+)
+
+// A removal is a field of an admission, named after the gateway that removed. It is Leave on behalf of a gateway that is
+// gone. Unlike an eviction it casts no doubt on keys, passwords, or anything that the gateway wrote. Earlier versions
+// forward the field and go on counting the gateway as a member that is away.
+
+// isRemoval reports whether a cell of an admission is a removal.
+func (c *cell) isRemoval() bool {
+	by, ok := strings.CutPrefix(c.field, fieldRemoved)
+	return ok && by == c.stamp.replica.node().String()
+}
+
+// removed reports whether any gateway removed this one, even if that removal is ignored.
+func (e *entity) removed() bool {
+	return slices.ContainsFunc(e.cells, func(c cell) bool { return c.isRemoval() })
+}
+
+// addRemovals takes in the removals that count. All evictions must be known: an evicted gateway cannot remove in return.
+func (v *evictionEffects) addRemovals(s source, cells map[Node][]cell) error {
+	v.removed = map[Node]time.Time{}
+	for n, all := range cells {
+		for i := range all {
+			ignored, err := v.ignored(s, &all[i])
+			if err != nil {
+				return err
+			}
+			if _, evicted := v.evicted[n]; !evicted && !ignored {
+				v.removed[n] = all[i].stamp.wallTime()
+			}
+		}
+	}
+	return nil
+}
+
+// RemoveGateway ends the membership of another gateway for good, so that no member waits for it any more. It can still
+// be evicted. It returns an error that wraps ErrNotFound.
+func (s *Store) RemoveGateway(ctx context.Context, n Node) error {
+	return s.update(ctx, func(t *tx) error {
+		e, err := t.entity(admissionRef(n))
+		if err != nil {
+			return err
+		}
+		if _, ok := decodeAdmission(n[:], e); !ok || n == s.node {
+			return fmt.Errorf("gateway %s: %w", n, ErrNotFound)
+		}
+		return t.put(admissionRef(n), fieldRemoved+s.node.String(), nil)
+	})
+}
+
+// Removals returns when gateways were removed, without those that were also evicted. The caller owns the map.
+func (s *Store) Removals() (all map[Node]time.Time, err error) {
+	err = s.viewMembership(func(_ *badger.Txn, v *evictionEffects) error {
+		all = maps.Clone(v.removed)
+		return nil
+	})
+	return all, err
+}

@@ -1,0 +1,39 @@
+package cluster
+
+import (
+	"errors"
+	"testing"
+)
+
+// Those whom a removed gateway admitted stay members, also when another gateway is evicted, and then itself.
+func TestRemoveFounder(t *testing.T) {
+	c := newCrew(t, 4)
+	a, b := c.all[1], c.all[2]
+	for _, n := range []int{1, 9} {
+		if err := a.RemoveGateway(t.Context(), memberNode(n)); !errors.Is(err, ErrNotFound) {
+			t.Errorf("remove %d: %v", n, err)
+		}
+	}
+	check(t, a.RemoveGateway(t.Context(), memberNode(0)))
+	for _, n := range []int{3, 0} {
+		check(t, a.Evict(t.Context(), memberNode(n)))
+		converge(t, a, b)
+		admittedAt(t, map[int]bool{0: false, 1: true, 2: true, 3: false}, a, b)
+	}
+}
+
+// An evicted gateway can neither remove a member nor undo a removal.
+func TestRemovalByEvicted(t *testing.T) {
+	c := newCrew(t, 4)
+	a, b, e := c.all[0], c.all[1], c.all[2]
+	check(t, a.RemoveGateway(t.Context(), memberNode(3)))
+	converge(t, a, b, e)
+	check(t, a.Evict(t.Context(), memberNode(2)))
+	check(t, e.RemoveGateway(t.Context(), memberNode(0)))
+	check(t, e.update(t.Context(), func(t *tx) error {
+		return t.put(admissionRef(memberNode(3)), fieldRemoved+memberNode(0).String(), []byte{1})
+	}))
+	pull(t, storeState{b}, storeState{e})
+	converge(t, a, b)
+	admittedAt(t, map[int]bool{0: true, 1: true, 2: false, 3: false}, a, b)
+}

@@ -1,0 +1,67 @@
+package service
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/session"
+)
+
+// RemoveGateway implements [api.Administration].
+func (s *Service) RemoveGateway(ctx context.Context, ref string) (api.RemovedGateway, error) {
+	if _, err := s.started(); err != nil {
+		return api.RemovedGateway{}, err
+	}
+	if s.sessions.Has(session.Starting) {
+		return api.RemovedGateway{}, api.Errorf(api.Unavailable, "try again in a moment", "this gateway does not know yet which others are alive")
+	}
+	g, err := s.findGone(ref)
+	if err == nil {
+		err = s.store.RemoveGateway(ctx, g.Node)
+	}
+	if err != nil {
+		return api.RemovedGateway{}, gatewayError(ref, err)
+	}
+	s.log.Info("gateway removed", "gateway", g.Name, "id", g.Node)
+	return api.RemovedGateway{Name: g.Name, ID: g.Node.String()}, s.revokeTokensOf(ctx, g.Node)
+}
+
+// findGone finds a gateway that is not alive. Its replacement may run under the same name already.
+func (s *Service) findGone(ref string) (cluster.Gateway, error) {
+	all, err := s.store.AdmittedGateways()
+	if err != nil {
+		return cluster.Gateway{}, err
+	}
+	removed, err := s.store.Removals()
+	if err != nil {
+		return cluster.Gateway{}, err
+	}
+	all = slices.DeleteFunc(all, func(g cluster.Gateway) bool { _, ok := removed[g.Node]; return ok })
+	alive := s.membership.Alive()
+	gone := slices.DeleteFunc(slices.Clone(all), func(g cluster.Gateway) bool { return alive[g.Node] })
+	if g, err := cluster.MatchGateway(gone, ref); !errors.Is(err, cluster.ErrNotFound) {
+		return g, err
+	}
+	g, err := cluster.MatchGateway(all, ref)
+	if err != nil {
+		return g, err
+	}
+	return g, api.Errorf(api.Invalid, "take it out with `gatemesh gateway reset` there; if it is in the wrong hands, use `gatemesh gateway evict`",
+		"%s is alive", g.Name)
+}
+
+// revokeTokensOf revokes the join tokens that a gateway has issued.
+func (s *Service) revokeTokensOf(ctx context.Context, issuer cluster.Node) error {
+	tokens, err := s.store.Tokens()
+	for _, t := range tokens {
+		if t.Issuer == issuer && !t.Revoked {
+			if err := s.store.RevokeToken(ctx, t.ID); err != nil && !errors.Is(err, cluster.ErrNotFound) {
+				return err
+			}
+		}
+	}
+	return err
+}
