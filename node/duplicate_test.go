@@ -55,7 +55,10 @@ func TestDuplicatesAreReported(t *testing.T) {
 			t.Error("clusters with devices did not stay what they were")
 		}
 		c.Stop()
-		w.Wait("it is forgotten", 7*time.Minute, func() bool { return len(duplicates(a))+len(duplicates(b)) == 0 })
+		w.Wait("it is forgotten", 7*time.Minute, func() bool {
+			time.Sleep(time.Second) // a status every 10 ms for minutes takes long
+			return len(duplicates(a))+len(duplicates(b)) == 0
+		})
 	})
 }
 

@@ -51,16 +51,18 @@ table bridge cut {
 
 // between is the rule that drops what goes from a to b.
 func between(a, b []*Node) string {
-	ports := func(nodes []*Node) string {
-		var names []string
-		for _, n := range nodes {
-			for _, port := range []string{n.port, n.lanPort} {
-				if port != "" {
-					names = append(names, fmt.Sprintf("%q", port))
-				}
+	return fmt.Sprintf("iifname { %s } oifname { %s } drop; ", ports(a...), ports(b...))
+}
+
+// ports lists for nft where the nodes are plugged into the switch.
+func ports(nodes ...*Node) string {
+	var names []string
+	for _, n := range nodes {
+		for _, port := range []string{n.port, n.lanPort} {
+			if port != "" {
+				names = append(names, fmt.Sprintf("%q", port))
 			}
 		}
-		return strings.Join(names, ", ")
 	}
-	return fmt.Sprintf("iifname { %s } oifname { %s } drop; ", ports(a), ports(b))
+	return strings.Join(names, ", ")
 }

@@ -273,7 +273,7 @@ func (n *Node) Sysctl(name, value string) error {
 	})
 }
 
-// Loss drops so many percent of what the internet carries to the node and from
+// Loss drops so many percent of what both networks carry to the node and from
 // it. It happens in the switch: neither side is told. 100 and 100 cut the node
 // off; 0 and 0 end the loss.
 func (n *Node) Loss(to, from int) {
@@ -282,10 +282,10 @@ func (n *Node) Loss(to, from int) {
 table bridge %[1]s {}
 delete table bridge %[1]s
 table bridge %[1]s {
-	chain from { type filter hook prerouting priority 0; iifname %[1]q %[2]s; }
-	chain to   { type filter hook postrouting priority 0; oifname %[1]q %[3]s; }
+	chain from { type filter hook prerouting priority 0; iifname { %[4]s } %[2]s; }
+	chain to   { type filter hook postrouting priority 0; oifname { %[4]s } %[3]s; }
 }
-`, n.port, dropping(from), dropping(to))
+`, n.port, dropping(from), dropping(to), ports(n))
 	if _, err := n.lab.sw.Try(rules, "nft", "-f", "-"); err != nil {
 		n.lab.tb.Fatalf("%s: set loss: %v", n.Name, err)
 	}
