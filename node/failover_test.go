@@ -123,6 +123,7 @@ func TestKeysAreTakenOver(t *testing.T) {
 		c.Kill()
 		time.Sleep(900 * time.Millisecond) // before the paced rekey
 		handshakes := len(seen.take(1))
+		stopLater := steadily(devices) // stop waits for lost pings, and devices that pause are recalled
 		lost, gap := stop()
 		t.Logf("%d pings lost, longest gap %v, %d handshakes", lost, gap, handshakes)
 		if gap > 300*time.Millisecond || handshakes > 0 {
@@ -131,9 +132,8 @@ func TestKeysAreTakenOver(t *testing.T) {
 		if lost > 5 {
 			t.Errorf("%d pings lost", lost)
 		}
-		stop = steadily(devices)
 		time.Sleep(10 * time.Second)
-		if lost, _ := stop(); lost > 0 {
+		if lost, _ := stopLater(); lost > 0 {
 			t.Errorf("%d pings lost while keys were made anew", lost)
 		}
 		if n := len(seen.take(1)); n < 3 || n > 6 {

@@ -11,6 +11,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/cluster"
+	"gatemesh/mesh"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -46,6 +48,12 @@ func withFleet(t *testing.T, name string, gateways, devices int, test func(*flee
 }
 
 func (f *fleet) last() *nodetest.Gateway { return f.gateways[len(f.gateways)-1] }
+
+func meshID(g *nodetest.Gateway) mesh.ID {
+	s, _ := g.Status(context.Background())
+	id, _ := cluster.ParseNode(s.ID)
+	return mesh.ID(id)
+}
 
 // sides returns the addresses of some gateways, and those of the others.
 func (f *fleet) sides(some ...*nodetest.Gateway) (these, others []netip.Addr) {
@@ -132,6 +140,9 @@ func TestDeafGateway(t *testing.T) {
 				if !slices.ContainsFunc(s.Problems, func(c api.Check) bool { return c.Name == "network" }) {
 					f.t.Errorf("status does not say it: %+v", s.Problems)
 				}
+				if s.Ready {
+					f.t.Error("status says ready")
+				}
 				f.heal()
 				time.Sleep(7 * time.Second)
 			})
@@ -144,6 +155,40 @@ func TestDeafGateway(t *testing.T) {
 	withFleet(t, "firewall", 3, 6, deaf(time.Second, 70*time.Second), answersARP)
 	withFleet(t, "firewall, idle", 3, 4, deaf(time.Second, 10*time.Second), answersARP, asStandby)
 	withFleet(t, "firewall, of two", 2, 4, deaf(time.Second, 10*time.Second), answersARP)
+	withFleet(t, "firewall, clock ahead", 3, 2, deaf(time.Second, 5*time.Second), answersARP, asStandby, func(c *node.Config) {
+		c.Now = func() time.Time { return time.Now().Add(10 * time.Second) }
+	})
+}
+
+// A gateway behind its own firewall tries again after a minute. Then too the owners recall their devices.
+func TestDeafGatewayTriesAgain(t *testing.T) {
+	deaf := func(f *fleet, g *nodetest.Gateway) {
+		f.suffer(g, 2*time.Second, time.Second, func() {
+			f.deafen(g)
+			time.Sleep(70 * time.Second)
+		})
+	}
+	withFleet(t, "it seems to have exited", 3, 2, func(f *fleet) {
+		f.Net.Reject(f.last().Addr)
+		deaf(f, f.last())
+	}, answersARP, asStandby)
+	withFleet(t, "the owner has restarted", 3, 2, func(f *fleet) {
+		f.deafen(f.last())
+		for _, g := range f.gateways[:2] {
+			time.Sleep(5 * time.Second)
+			g.Stop()
+			g.Start(withoutKey)
+		}
+		deaf(f, f.last())
+	}, answersARP, asStandby)
+	withFleet(t, "the owner yields", 2, 0, func(f *fleet) {
+		g := slices.MinFunc(f.gateways, func(a, b *nodetest.Gateway) int { return meshID(a).Compare(meshID(b)) })
+		g.Stop()
+		g.Start(withoutKey, answersARP)
+		f.WaitReady(15*time.Second, f.gateways...)
+		f.devices = connected(f.t, f.World, 2, g)
+		deaf(f, g)
+	})
 }
 
 // The last gateway takes over when all others lose power, with or without devices of its own.
@@ -163,6 +208,11 @@ func TestLoneSurvivor(t *testing.T) {
 	withFleet(t, "of two, idle", 2, 4, survive(900*time.Millisecond), asStandby)
 	withFleet(t, "of three", 3, 6, survive(2*time.Second))
 	withFleet(t, "of three, idle", 3, 4, survive(2*time.Second), asStandby)
+	withFleet(t, "of three, idle of late", 3, 3, func(f *fleet) {
+		f.suffer(f.last(), unharmed, unharmed, func() {})
+		f.devices = slices.DeleteFunc(f.devices, func(d *nodetest.Device) bool { return d.At(f.t, f.last()) != nil })
+		survive(2 * time.Second)(f)
+	})
 }
 
 // A gateway dies while it is cut off from the others, which never learn what it has claimed.

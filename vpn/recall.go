@@ -24,8 +24,9 @@ func (g *Gateway) Silences() iter.Seq2[Key, time.Duration] {
 
 // Recall starts a handshake at a device's confirmed address, which brings the device back from any other gateway. Unlike
 // Initiate it leaves a paused device alone, and does not wait for RekeyTimeout: a device keeps one handshake only, so the
-// initiation of another gateway may have replaced ours. It never blocks.
-func (g *Gateway) Recall(k Key) {
+// initiation of another gateway may have replaced ours. lead is how far that gateway's clock may be ahead: the device
+// ignores an initiation that is dated before the last one. Recall never blocks.
+func (g *Gateway) Recall(k Key, lead time.Duration) {
 	p := g.peer(k)
 	if p == nil {
 		return
@@ -37,7 +38,7 @@ func (g *Gateway) Recall(k Key) {
 		return
 	}
 	p.sentHandshake.Store(0)
-	p.attempts = 0
+	p.attempts, p.sent = 0, later(p.sent, stamp(g.cfg.Now().Add(lead)))
 	g.queueInitiation(p, true)
 }
 

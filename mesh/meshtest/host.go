@@ -110,13 +110,18 @@ func (h *Host) Dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 		return nil, &net.OpError{Op: "dial", Net: "tcp", Addr: net.TCPAddrFromAddrPort(to), Err: err}
 	}
 	n, own := h.net, h.Addr()
+	n.mu.Lock()
+	refused := n.rejects[to.Addr()]
+	n.mu.Unlock()
+	if refused {
+		return fail(os.NewSyscallError("connect", syscall.ECONNREFUSED))
+	}
 	// The connection exists once the first segment has arrived.
 	if err := n.travel(ctx, own, to.Addr()); err != nil {
 		return fail(err)
 	}
 	n.mu.Lock()
 	var c *conn
-	refused := false
 	if other := n.hosts[to.Addr()]; h.dead || h.addr != own {
 		n.mu.Unlock()
 		return fail(net.ErrClosed)

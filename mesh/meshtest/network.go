@@ -19,6 +19,7 @@ type Network struct {
 	hosts   map[netip.Addr]*Host
 	cuts    map[direction]bool
 	gone    map[netip.Addr]bool // see Vanish
+	rejects map[netip.Addr]bool // see Reject
 	pipes   map[*pipe]bool
 	lan     lan
 	dials   int // that reached a listener
@@ -32,7 +33,7 @@ func NewNetwork(seed uint64) *Network {
 	return &Network{
 		rng: rand.New(rand.NewPCG(seed, 0)), latency: 500 * time.Microsecond,
 		hosts: map[netip.Addr]*Host{}, cuts: map[direction]bool{}, gone: map[netip.Addr]bool{},
-		pipes: map[*pipe]bool{}, lan: newLANState(),
+		pipes: map[*pipe]bool{}, rejects: map[netip.Addr]bool{}, lan: newLANState(),
 	}
 }
 
@@ -86,6 +87,13 @@ func (n *Network) CutOneWay(a, b []netip.Addr) {
 		}
 	}
 	n.wakeAll()
+}
+
+// Reject has a host refuse all new connections for good, even across a cut, as its firewall would.
+func (n *Network) Reject(addr netip.Addr) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.rejects[addr] = true
 }
 
 // Heal undoes Cut and CutOneWay in both directions.

@@ -106,7 +106,7 @@ func (s *Service) checkDataplane(r *Running) api.Check {
 	case s.sessions.Has(session.DataplaneDown):
 		c.Result, c.Text, c.Hint = api.Fail, "the data plane failed; no devices are served",
 			"the gateway's log says why; it retries by itself"
-	case s.sessions.Has(session.HostBroken): // the ports are open; CheckForwarding tells
+	case s.sessions.Has(session.HostBroken | session.Isolated): // the ports are open; other checks tell
 	case !s.sessions.Ready():
 		c.Result, c.Text, c.Hint = api.Warn, "the gateway is starting and serves no devices yet", "wait a moment"
 	case s.sessions.Has(session.Draining):

@@ -175,12 +175,12 @@ func (m *Manager) failoverLoop(ctx context.Context) error {
 		}
 		for _, device := range recall.due(p, m.engine.Silences(), now) {
 			if m.isActive(device) {
-				m.engine.Recall(device)
+				m.engine.Recall(device, m.peers.lead())
 			}
 		}
 		if m.expireClaims(now) || len(planned) > 0 && !p.muted || m.failover.hasPending() {
 			timer.Reset(failoverInterval)
-		} else if p.wantsRecalls(now) {
+		} else if recall.wanted(p, now) {
 			timer.Reset(recallInterval)
 		}
 	}

@@ -28,6 +28,7 @@ const (
 	tryTime     = 800 * time.Millisecond  // ends before the engine renews keys that were taken over
 	rejoinTime  = 3 * time.Second         // the mesh redials within that
 	firstRetry  = time.Minute             // of an isolated gateway whose network works; each next takes four times as long
+	maxRetries  = 3                       // the last is well before recallEnd
 	steadyGap   = 1200 * time.Millisecond // traffic is steady without a longer pause,
 	steadyCount = 5                       // once it was seen so many times
 )
@@ -73,7 +74,7 @@ func (i *isolation) observe(s signs, now time.Time) {
 	case next == connected:
 		i.retry, i.retries = time.Time{}, 0
 	case next == isolated && (i.reach == trying || i.networkWorks(s)):
-		i.retry, i.retries = now.Add(firstRetry<<(2*min(i.retries, 3))), i.retries+1
+		i.retry, i.retries = now.Add(firstRetry<<(2*min(i.retries, maxRetries))), i.retries+1
 	}
 	i.reach, i.since, i.called = next, now, false
 }
@@ -100,7 +101,7 @@ func (i *isolation) next(s signs, now time.Time) reach {
 			return isolated
 		}
 	case isolated:
-		if s.device || sure || i.networkWorks(s) && now.After(i.retry) {
+		if s.device || sure || i.networkWorks(s) && i.mayRetry(now) {
 			return rejoining
 		}
 	case rejoining:
@@ -114,7 +115,7 @@ func (i *isolation) next(s signs, now time.Time) reach {
 // afterListening uses the devices as witnesses. If the larger side lives, it takes those of this gateway at once. So
 // steady traffic that stops together with the heartbeats shows a split, and traffic that goes on shows a death.
 func (i *isolation) afterListening(s signs, age time.Duration) reach {
-	deserted := s.outnumbered && i.streak >= steadyCount && i.since.Sub(i.heard) < rejoinTime
+	deserted := s.outnumbered && i.streak >= steadyCount && i.since.Sub(i.heard) < listenTime
 	switch {
 	case s.outnumbered && age < leaveTime:
 		return listening
@@ -130,10 +131,14 @@ func (i *isolation) afterListening(s signs, age time.Duration) reach {
 
 func (i *isolation) networkWorks(s signs) bool { return s.hearsPeer || !s.network.Before(i.since) }
 
+func (i *isolation) mayRetry(now time.Time) bool {
+	return i.retries <= maxRetries && now.After(i.retry)
+}
+
 // mayClaim reports whether the devices of lost gateways may be taken over.
 func (i *isolation) mayClaim() bool { return i.reach == connected || i.reach == trying }
 
 // wantsProbe reports whether an answer of the network could change the reach.
 func (i *isolation) wantsProbe(now time.Time) bool {
-	return i.reach == listening || i.reach == isolated && now.After(i.retry)
+	return i.reach == listening || i.reach == isolated && i.mayRetry(now)
 }

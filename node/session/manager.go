@@ -84,6 +84,11 @@ func New(cfg Config) *Manager {
 		claims:      map[cluster.Key]time.Time{},
 		keepUntil:   map[cluster.Key]time.Time{},
 	}
+	gateways, err := cfg.Store.Gateways()
+	if err != nil {
+		m.log.Error("read gateways", "err", err)
+	}
+	m.partition.now = partition{started: time.Now(), peers: len(gateways) - 1}
 	m.conditions.set(Starting, true)
 	return m
 }

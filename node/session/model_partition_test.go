@@ -92,7 +92,7 @@ func (g *modelGateway) assess() {
 			g.transition(none, drop)
 		}
 	}
-	if w.wantsRecalls(now) && g.current != 0 && !g.paused {
+	if w.wanted(w.partition, now) && g.current != 0 && !g.paused {
 		for range w.due(w.partition, maps.All(map[cluster.Key]time.Duration{modelDevice: g.m.now - g.heard}), now) {
 			g.recall()
 		}

@@ -65,7 +65,11 @@ type partition struct {
 	sides
 	lost    []mesh.ID
 	changed time.Time // when lost did
+	failed  time.Time // when the last gateway did that is still away, lost or not; zero: none is
 	network time.Time // see signs
+
+	started time.Time // this process
+	peers   int       // that the store listed then
 }
 
 // observe takes the members of the mesh, whether a device was heard, and whether one was called since the last time.
@@ -77,6 +81,15 @@ func (p *partition) observe(self mesh.ID, members []mesh.Member, device, called 
 	s.lostFewer = slices.ContainsFunc(before, func(id mesh.ID) bool { return !slices.Contains(p.lost, id) })
 	if s.lostMore || s.lostFewer {
 		p.changed = now
+	}
+	p.failed = time.Time{}
+	if len(members) < p.peers { // the mesh does not know those that failed before the start
+		p.failed = p.started
+	}
+	for _, m := range members {
+		if m.Status == mesh.Failed && m.Since.After(p.failed) {
+			p.failed = m.Since
+		}
 	}
 	p.isolation.observe(s, now)
 }
@@ -115,7 +128,7 @@ func (m *Manager) assess() partition {
 	if w.now.wantsProbe(now) && w.now.network.Before(w.now.since) {
 		wake(w.probe)
 	}
-	if w.now.reach != before.reach || !w.now.changed.Equal(before.changed) {
+	if w.now.reach != before.reach || !w.now.changed.Equal(before.changed) || w.now.failed.After(before.failed) {
 		wake(m.failover.wakeup)
 	}
 	return w.now
@@ -168,7 +181,7 @@ func (m *Manager) onReach(was reach, p partition) {
 	switch {
 	case p.reach == trying: // stock clients answer handshakes only
 		for _, s := range sample(m.table.OwnedBy(m.self)) {
-			m.engine.Recall(s.Device)
+			m.engine.Recall(s.Device, m.peers.lead())
 		}
 	case p.reach == isolated:
 		m.log.Warn("no device and few or no gateways are heard; leaving the devices to the other gateways",

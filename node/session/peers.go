@@ -23,6 +23,7 @@ type peers struct {
 	lost      map[cluster.Node]bool // went down without leaving, and have not synced since
 	returning map[cluster.Node]bool // were down, are alive, and have not synced yet
 	synced    map[cluster.Node]bool
+	leads     map[cluster.Node]time.Duration // of their clocks, as last heard
 	fence     fence[cluster.Node]
 
 	suspended time.Duration // of the host since its boot, as of the last heartbeat
@@ -42,7 +43,7 @@ func newPeers(self cluster.Node) *peers {
 	return &peers{
 		self: self, suspended: total, loads: map[cluster.Node]*peerState{}, syncedChanged: make(chan struct{}),
 		alive: map[cluster.Node]bool{}, down: map[cluster.Node]bool{}, lost: map[cluster.Node]bool{},
-		returning: map[cluster.Node]bool{}, synced: map[cluster.Node]bool{},
+		returning: map[cluster.Node]bool{}, synced: map[cluster.Node]bool{}, leads: map[cluster.Node]time.Duration{},
 	}
 }
 
@@ -83,6 +84,7 @@ func (p *peers) onMeshEvent(e mesh.Event, now time.Time) {
 		l.loadReport = r
 		l.estimate.Report(now.Add(-e.Member.RTT/2), r.Sessions, r.steeredFrom(p.self))
 		l.clock.observe(r.Clock, now, e.Member.RTT)
+		p.leads[id], _ = l.clock.offset()
 	case mesh.Stalled: // the fence notices by itself, in onHeartbeat
 	}
 }
@@ -234,6 +236,19 @@ func (p *peers) clock(id cluster.Node) (time.Duration, bool) {
 		return l.clock.offset()
 	}
 	return 0, false
+}
+
+// maxLead keeps a clock that is plainly wrong from dating the initiations of all gateways.
+const maxLead = 10 * time.Minute
+
+// lead returns how far the foremost clock of all peers, alive or not, is ahead of ours.
+func (p *peers) lead() (lead time.Duration) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, d := range p.leads {
+		lead = max(lead, d)
+	}
+	return min(lead, maxLead)
 }
 
 // waitSynced returns when a peer has synced, or after maxWait.

@@ -11,6 +11,7 @@ import (
 
 // A lost gateway may have claimed devices of this one and died before anybody heard of it. A stock client would send
 // there for ever. So while a gateway is lost, and shortly after, an owner recalls its silent devices by a handshake.
+// It does so sparingly while a gateway seems to have exited, for a firewall that rejects looks the same.
 const (
 	recallAfter    = 600 * time.Millisecond // of silence
 	quickRecalls   = 3                      // the other gateway may call once more, and a device keeps its keys until the second handshake
@@ -19,17 +20,21 @@ const (
 	recallBatch    = 200              // handshakes in one interval
 	recallLinger   = 3 * time.Second  // after the last lost gateway has synced, exited or been evicted
 	recallReset    = 30 * time.Second // of steady traffic, after which a device's patience starts over
+	recallEnd      = time.Hour        // after the last failure: by then a deaf gateway has stopped trying
+	stayTime       = 15 * time.Second // into a split, by which the larger side has taken the devices that it reaches
 	claimTimeout   = 2 * time.Second  // for the answer to the first handshake under a claim
 )
 
 // patience returns the silence after which a device is recalled that was recalled so often before. It grows because most
 // silent devices are only idle. The side that yields waits long, or devices that reach both sides would never rest; but it
 // does call, because the other side may have died meanwhile.
-func patience(calls int, yields bool) time.Duration {
-	if yields {
+func patience(calls int, yields, urgent bool) time.Duration {
+	switch {
+	case yields:
 		return time.Minute << (2 * min(calls, 2))
-	}
-	if calls < quickRecalls {
+	case !urgent && calls > 0:
+		return time.Minute
+	case calls < quickRecalls:
 		return recallAfter
 	}
 	return [...]time.Duration{idleAfter, 10 * time.Second, time.Minute}[min(calls-quickRecalls, 2)]
@@ -39,6 +44,7 @@ func patience(calls int, yields bool) time.Duration {
 type recalls struct {
 	changed time.Time // of the partition that devices is about
 	last    time.Time // round
+	backlog bool      // it left devices that were never called
 	devices map[cluster.Key]recalled
 }
 
@@ -46,16 +52,23 @@ type recalled struct {
 	calls  int
 	at     time.Time // of the last call
 	silent time.Time // when it was last found silent
+	stayed bool      // it was heard after stayTime without a call, so it is not yielded
 }
 
-// wantsRecalls reports whether devices may be with a gateway that the session table does not show.
-func (p *partition) wantsRecalls(now time.Time) bool {
-	return p.anyLost || now.Sub(p.changed) < recallLinger
+// wanted reports whether devices may be with a gateway that the session table does not show.
+func (r *recalls) wanted(p partition, now time.Time) bool {
+	return r.urgent(p, now) || now.Sub(p.failed) < recallEnd
+}
+
+// urgent reports whether a lost gateway is the reason.
+func (r *recalls) urgent(p partition, now time.Time) bool {
+	age := now.Sub(p.changed)
+	return age < recallLinger || age < recallEnd && (p.anyLost || r.backlog)
 }
 
 // due returns the devices to recall now, given for how long each has been silent. Those that fell silent last come first.
 func (r *recalls) due(p partition, silences iter.Seq2[cluster.Key, time.Duration], now time.Time) (due []cluster.Key) {
-	if !p.wantsRecalls(now) {
+	if !r.wanted(p, now) {
 		r.devices = nil
 		return nil
 	}
@@ -65,28 +78,32 @@ func (r *recalls) due(p partition, silences iter.Seq2[cluster.Key, time.Duration
 	if r.last = now; r.devices == nil || !r.changed.Equal(p.changed) {
 		r.devices, r.changed = map[cluster.Key]recalled{}, p.changed
 	}
-	overdue := map[cluster.Key]time.Duration{}
+	overdue, urgent := map[cluster.Key]time.Duration{}, r.urgent(p, now)
 	for k, silence := range silences {
 		if silence < recallAfter {
 			continue
 		}
 		d := r.devices[k]
-		if now.Sub(d.silent) > recallReset && !p.yields {
+		d.stayed = d.stayed || d.at.IsZero() && now.Add(-silence).Sub(p.changed) > stayTime
+		yields := p.yields && !d.stayed
+		if now.Sub(d.silent) > recallReset && !yields {
 			d.calls = 0
 		}
-		if silence > idleAfter && !p.yields {
+		if silence > idleAfter && !yields {
 			d.calls = max(d.calls, quickRecalls-1)
 		}
 		d.silent = now
 		r.devices[k] = d
-		if min(silence, now.Sub(d.at)) >= patience(d.calls, p.yields) {
+		if min(silence, now.Sub(d.at)) >= patience(d.calls, yields, urgent) {
 			overdue[k], due = silence+time.Duration(d.calls)*time.Hour, append(due, k)
 		}
 	}
 	slices.SortFunc(due, func(a, b cluster.Key) int { return cmp.Compare(overdue[a], overdue[b]) })
-	due = due[:min(len(due), recallBatch)]
+	n := min(len(due), recallBatch)
+	r.backlog = urgent && slices.ContainsFunc(due[n:], func(k cluster.Key) bool { return r.devices[k].at.IsZero() })
+	due = due[:n]
 	for _, k := range due {
-		r.devices[k] = recalled{r.devices[k].calls + 1, now, now}
+		r.devices[k] = recalled{r.devices[k].calls + 1, now, now, r.devices[k].stayed}
 	}
 	return due
 }

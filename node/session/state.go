@@ -39,7 +39,7 @@ const (
 	StateStopping    State = "stopping"    // moves its devices to other gateways, then ends
 	StateSilenced    State = "silenced"    // sends nothing: more members refuse it than are connected to it
 	StateStarting    State = "starting"    // until it has synced with a peer, or found none
-	StateUnavailable State = "unavailable" // serves no devices, until its data plane works or max-instances allows it
+	StateUnavailable State = "unavailable" // serves no devices, for the reason that NotReady gives
 	StateDraining    State = "draining"    // until it is undrained
 	StateStandby     State = "standby"     // serves devices while no active gateway has room
 	StateActive      State = "active"
@@ -74,12 +74,16 @@ func (m *Manager) NotReady() string {
 		return "its host does not forward the packets of devices"
 	case m.Has(Surplus):
 		return "more gateways than max-instances allows, and this one was admitted last"
+	case m.Has(Isolated):
+		return "it has lost other gateways and hears no device"
 	}
 	return ""
 }
 
 // Ready reports whether this gateway takes devices, as long as it has room and does not drain.
-func (m *Manager) Ready() bool { return !m.Has(Starting | DataplaneDown | HostBroken | Surplus) }
+func (m *Manager) Ready() bool {
+	return !m.Has(Starting | DataplaneDown | HostBroken | Surplus | Isolated)
+}
 
 // Has reports whether any of the conditions holds.
 func (m *Manager) Has(c Condition) bool { return m.conditions.has(c) }
