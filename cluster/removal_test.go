@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"errors"
+	"net/netip"
 	"testing"
 )
 
@@ -36,4 +37,21 @@ func TestRemovalByEvicted(t *testing.T) {
 	pull(t, storeState{b}, storeState{e})
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{0: true, 1: true, 2: false, 3: false}, a, b)
+}
+
+// Reservations end with the membership: by a removal, and not by an eviction that is ignored.
+func TestReservationsOfMembersOnly(t *testing.T) {
+	c := newCrew(t, 4)
+	a, kept, removed, evicted := c.all[0], c.all[1], c.all[2], c.all[3]
+	check(t, kept.Reserve(t.Context(), []netip.Prefix{netip.MustParsePrefix("10.0.0.0/25")}))
+	check(t, removed.Reserve(t.Context(), []netip.Prefix{netip.MustParsePrefix("10.0.0.128/25")}))
+	converge(t, c.all...)
+	check(t, a.RemoveGateway(t.Context(), removed.node))
+	check(t, a.Evict(t.Context(), evicted.node))
+	pull(t, storeState{evicted}, storeState{a})
+	check(t, evicted.Evict(t.Context(), kept.node))
+	pull(t, storeState{a}, storeState{evicted})
+	if given := fillPool(t, a, 0); given["10.0.0.2"] || !given["10.0.0.130"] {
+		t.Errorf("given of the member: %v, of the removed gateway: %v", given["10.0.0.2"], given["10.0.0.130"])
+	}
 }

@@ -13,7 +13,7 @@ const fieldReserved = "reserved"
 const MaxReserved = 256
 
 // Reserve replaces the addresses that this gateway's host needs for itself. No gateway gives them to a device until
-// this one leaves or is evicted; a device that has one keeps it. Prefixes beyond MaxReserved are ignored.
+// this one has departed; a device that has one keeps it. Prefixes beyond MaxReserved are ignored.
 func (s *Store) Reserve(ctx context.Context, prefixes []netip.Prefix) error {
 	r, value := gatewayRef(s.node), []byte(joinPrefixes(prefixes[:min(len(prefixes), MaxReserved)], " "))
 	return s.update(ctx, func(t *tx) error {
@@ -42,13 +42,16 @@ func (t *tx) reservations() (reservations, error) {
 	if t.ofHosts != nil {
 		return t.ofHosts, nil
 	}
+	v, err := readEvictionEffects(t.read)
+	if err != nil {
+		return nil, err
+	}
 	t.ofHosts = reservations{}
 	return t.ofHosts, eachIn(t.read, kindGateway, func(id []byte, e *entity) error {
-		if len(e.value(fieldReserved)) == 0 {
+		if len(id) != len(Node{}) || len(e.value(fieldReserved)) == 0 {
 			return nil
 		}
-		admission, err := t.read.entity(refOf(kindAdmission, id))
-		if err != nil || admission.evicted() || admission.get(fieldLeft) != nil {
+		if gone, err := v.departed(t.read, Node(id)); err != nil || gone {
 			return err
 		}
 		for text := range strings.FieldsSeq(string(e.value(fieldReserved))) {
