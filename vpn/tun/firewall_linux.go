@@ -113,13 +113,15 @@ func openFirewall(name string, pools []netip.Prefix) (changed bool, err error) {
 // below are left alone, because input and prohibitions may lead there too.
 func (s *ruleset) openChain(c *nftables.Chain, p probe, pools []netip.Prefix) (opened bool, err error) {
 	rules, comment := s.rules(c.Table, c.Name), acceptComment(p.tunnel.name, p.reply)
-	end := len(rules)
-	var closed []probe
+	end, closedAt := 0, map[int][]probe{} // the rule accepts all pools, so it goes behind what any of them has to pass
 	for _, p.devices = range pools {
 		if all, at := s.drops(c, p, true); all {
-			closed, end = append(closed, p), min(end, at)
+			end, closedAt[at] = max(end, at), append(closedAt[at], p)
+		} else {
+			end = max(end, min(at+1, len(rules)))
 		}
 	}
+	closed := closedAt[end]
 	forbids := func(r *nftables.Rule) bool {
 		return slices.ContainsFunc(closed, func(p probe) bool { return s.mayDrop(r, p) })
 	}

@@ -112,3 +112,20 @@ func TestOpenFirewall(t *testing.T) {
 		t.Errorf("after a kill and a start without OpenFirewall:\n%s", got)
 	}
 }
+
+// A rule that closes one pool, here that of IPv6, is no reason to let another one pass its prohibitions.
+func TestOpenFirewallKeepsProhibitionsOfOtherPools(t *testing.T) {
+	n := newFirewallNet(t)
+	gw, o := startHelper(t, n.gw), gatewayOrder(t, 1)
+	o.Config.OpenFirewall = true
+	gw.must(o)
+	const forbidden = "meta nfproto ipv6 drop; tcp dport 8 drop"
+	for _, rules := range []string{
+		byHand("drop", forbidden), byHand("accept", forbidden), byHand("drop", "jump { "+forbidden+"; accept; }"),
+	} {
+		n.in("sh", "-ec", "nft flush ruleset; "+rules)
+		gw.must(tunOrder{Do: "prefixes", ID: "1", Config: o.Config})
+		gw.must(tunOrder{Do: "dial", ID: "1", To: lan4})
+		gw.blocked(rules, netip.AddrPortFrom(lan4.Addr(), echoPort))
+	}
+}

@@ -28,10 +28,11 @@ type trace struct {
 }
 
 // drops reports whether a base chain drops all packets of a probe, and the index of the rule that none gets past; the
-// policy follows the last. With general set, it asks about those packets for which no rule makes an exception.
+// policy follows the last, and -1 means a chain of the other family. With general set, it asks about those packets for
+// which no rule makes an exception.
 func (s *ruleset) drops(c *nftables.Chain, p probe, general bool) (all bool, at int) {
 	if f := c.Table.Family; f != nftables.TableFamilyINet && f != p.family() {
-		return false, 0
+		return false, -1
 	}
 	t := trace{p, s, c.Table, general, map[string]outcomes{}}
 	o, at := t.follow(c.Name)
