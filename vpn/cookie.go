@@ -16,6 +16,7 @@ import (
 // (whitepaper §5.4.7). All gateways of a cluster accept each other's cookies without exchanging anything: the secrets
 // follow from the cluster's private key and the current slot of two minutes. A gateway makes cookies under the secret
 // of the current slot and also accepts those of its neighbours, so clocks may differ by up to two minutes.
+// Slots follow the host's clock: Config.Now may stand still after that was set back.
 type cookies struct {
 	aead    cipher.AEAD // of cookie replies
 	key     [32]byte    // from which the secrets are derived
@@ -121,7 +122,7 @@ func (g *Gateway) sendCookies(ctx context.Context) error {
 }
 
 func (g *Gateway) sendCookie(d *handshakeMessage) {
-	m := g.cookies.reply(d, g.cfg.Now())
+	m := g.cookies.reply(d, time.Now())
 	if g.send([][]byte{m[:]}, newEndpoint(d.from)) {
 		g.count.cookiesSent.Add(1)
 	}

@@ -196,3 +196,19 @@ func TestFloodInTheNameOfADevice(t *testing.T) {
 		}
 	})
 }
+
+// Config.Now stands still after the host's clock was set back.
+func TestCookiesExpireWhileNowStandsStill(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g, stopped := idle(t), time.Now()
+		out := &recorder{Bind: g.cfg.Bind}
+		g.cfg.Bind, g.cfg.Now = out, func() time.Time { return stopped }
+		d := newScriptedDevice(t, g).initiation(t)
+		g.sendCookie(d)
+		first := g.cookies.secrets.Load().current
+		time.Sleep(cookieSlot * time.Second)
+		if g.sendCookie(d); g.cookies.secrets.Load().current == first {
+			t.Error("the secret was not replaced")
+		}
+	})
+}

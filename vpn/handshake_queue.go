@@ -93,7 +93,7 @@ func (g *Gateway) enqueue(m []byte, from conn.Endpoint, injected bool) {
 		queue = &g.handshakes.steered
 	case kind != typeInitiation || g.knownSources.hasPriority(d.addr, now):
 		queue = &g.handshakes.priority
-	case g.handshakes.underLoad(now) && !g.cookies.checkMAC2(m, d.addr, g.cfg.Now()):
+	case g.handshakes.underLoad(now) && !g.cookies.checkMAC2(m, d.addr, time.Now()):
 		if [macSize]byte(m[len(m)-macSize:]) != [macSize]byte{} {
 			g.count.badCookie.Add(1)
 		}
