@@ -139,3 +139,13 @@ func FuzzParseNodeName(f *testing.F) {
 		}
 	})
 }
+
+// Whoever repeats a beacon on the LAN is dialed, and doctor prints what it answers.
+func TestRefusalIsOnePrintableLine(t *testing.T) {
+	const text = "no\x1b[2J\nhint: é"
+	var no *RefusedError
+	err := parseRefusal(body(encode(kindRefuse, refusal{Code: refusedPolicy, Text: text, Hint: text})))
+	if want := "no?[2J?hint: é"; !errors.As(err, &no) || no.Reason != want || no.Hint != want {
+		t.Errorf("got %q, want %q", err, want)
+	}
+}

@@ -3,6 +3,8 @@ package mesh
 import (
 	"fmt"
 	"net/netip"
+	"strings"
+	"unicode"
 )
 
 // class is the purpose of a connection of a link.
@@ -148,6 +150,13 @@ func parseRefusal(body []byte) error {
 	if len(r.Text) > maxReason || len(r.Hint) > maxReason {
 		return fmt.Errorf("%w: refusal out of bounds", errFrame)
 	}
+	printable := func(c rune) rune { // the sender may be a stranger, and the reader a terminal
+		if !unicode.IsPrint(c) {
+			return '?'
+		}
+		return c
+	}
+	r.Text, r.Hint = strings.Map(printable, r.Text), strings.Map(printable, r.Hint)
 	e := &RefusedError{Reason: r.Code.String(), Hint: r.Hint, code: r.Code}
 	switch {
 	case r.Text != "" && r.Code == refusedPolicy:
