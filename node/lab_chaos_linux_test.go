@@ -114,6 +114,15 @@ func (c *chaos) sides(some ...*labtest.Gateway) (these, others []*labtest.Node) 
 	return these, others
 }
 
+// victim draws a gateway: half of the time that of a client, because faults leave many gateways idle.
+func (c *chaos) victim() *labtest.Gateway {
+	at, g := c.devices[c.rnd.IntN(len(c.devices))].Endpoint(), c.gws[c.rnd.IntN(len(c.gws))]
+	if i := slices.IndexFunc(c.gws, func(g *labtest.Gateway) bool { return g.Public() == at }); c.rnd.IntN(2) == 0 && i >= 0 {
+		return c.gws[i]
+	}
+	return g
+}
+
 func (c *chaos) another(g *labtest.Gateway) *labtest.Gateway {
 	return c.gws[(slices.Index(c.gws, g)+1+c.rnd.IntN(len(c.gws)-1))%len(c.gws)]
 }
@@ -274,7 +283,7 @@ func TestLabChaos(t *testing.T) {
 		if len(all)%len(faults) == 0 {
 			c.rnd.Shuffle(len(faults), func(i, j int) { faults[i], faults[j] = faults[j], faults[i] })
 		}
-		f, g := faults[len(all)%len(faults)], c.gws[c.rnd.IntN(len(c.gws))]
+		f, g := faults[len(all)%len(faults)], c.victim()
 		t.Logf("%s %s: %s", clock(), f.name, g.Name)
 		its, others := c.suffer(g, func() { f.run(g) })
 		t.Logf("%s   silence of its clients %v, of others %v", clock(), labtest.Round(its), labtest.Round(others))
