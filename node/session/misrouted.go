@@ -23,6 +23,7 @@ const (
 	misroutedQueueSize = 256                    // messages
 	misroutedInterval  = 5 * time.Second        // between two handshakes with one device because of misrouted messages
 	uncertainPause     = 100 * time.Millisecond // see mayInitiate
+	yieldPause         = 2 * recallAfter        // the same on the side of a split that yields: the other one recalls the device first
 	maxInitiated       = 4096                   // devices that are remembered for the interval
 )
 
@@ -52,15 +53,15 @@ func (q *misroutedQueue) put(index uint32, from netip.AddrPort, message []byte) 
 }
 
 // mayInitiate limits handshakes that misrouted messages cause to one per device in misroutedInterval. If another gateway
-// may still serve the device (uncertain), the first message is ignored and only one that comes at least uncertainPause
+// may still serve the device, pause is not 0: the first message is ignored and only one that comes at least so much
 // later counts: the first may have been in flight while the device made new keys elsewhere, and clients ignore
 // initiations within 50 ms of the last.
-func (q *misroutedQueue) mayInitiate(k cluster.Key, uncertain bool, now time.Time) bool {
+func (q *misroutedQueue) mayInitiate(k cluster.Key, pause time.Duration, now time.Time) bool {
 	last, ok := q.initiated[k]
 	if ok && now.Sub(last) < misroutedInterval {
 		return false
 	}
-	wait := uncertain && (!ok || now.Sub(last) >= 2*misroutedInterval)
+	wait := pause > 0 && (!ok || now.Sub(last) >= 2*misroutedInterval)
 	if len(q.initiated) >= maxInitiated {
 		for k, at := range q.initiated {
 			if now.Sub(at) >= misroutedInterval {
@@ -73,7 +74,7 @@ func (q *misroutedQueue) mayInitiate(k cluster.Key, uncertain bool, now time.Tim
 	}
 	q.initiated[k] = now
 	if wait {
-		q.initiated[k] = now.Add(uncertainPause - misroutedInterval)
+		q.initiated[k] = now.Add(pause - misroutedInterval)
 	}
 	return !wait
 }
@@ -123,7 +124,7 @@ func (m *Manager) routeMisrouted(p misroutedPacket, now time.Time) {
 	case !ok && p.message != nil:
 		m.rehandshakeAt(p.from, now)
 	case ok && owner.Owner == m.self:
-		if p.from == owner.Endpoint && m.misrouted.mayInitiate(owner.Device, false, now) {
+		if p.from == owner.Endpoint && m.misrouted.mayInitiate(owner.Device, 0, now) {
 			m.engine.Initiate(owner.Device, owner.Endpoint)
 		}
 	case !ok || p.message == nil: // passed on once: gateways that disagree must not send messages in circles
@@ -132,7 +133,7 @@ func (m *Manager) routeMisrouted(p misroutedPacket, now time.Time) {
 		if err == nil {
 			_ = m.mesh.Send(mesh.ID(owner.Owner), kindDatagram, b) // lost if the queue is full, as in a router
 		}
-	case m.engine.HasImport(owner.Device) && m.misrouted.mayInitiate(owner.Device, false, now):
+	case m.engine.HasImport(owner.Device) && m.misrouted.mayInitiate(owner.Device, 0, now):
 		m.takeOver([]placement.Session{owner}, false)
 		m.engine.InjectTransport(p.message, p.from)
 	}
@@ -148,7 +149,14 @@ func (m *Manager) rehandshakeAt(from netip.AddrPort, now time.Time) {
 	if !ok || !imported && !m.peers.partitionSuspected() {
 		return
 	}
-	if own, mine := m.table.Own(k); mine && !own.Released && own.Endpoint == from && m.misrouted.mayInitiate(k, !imported, now) {
+	var pause time.Duration
+	if !imported {
+		pause = uncertainPause
+		if m.yields() {
+			pause = yieldPause
+		}
+	}
+	if own, mine := m.table.Own(k); mine && !own.Released && own.Endpoint == from && m.misrouted.mayInitiate(k, pause, now) {
 		m.engine.Initiate(k, from)
 	}
 }

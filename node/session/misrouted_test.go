@@ -44,21 +44,21 @@ func TestEndpointIndex(t *testing.T) {
 
 func TestMisroutedIsBounded(t *testing.T) {
 	s, now := newMisroutedQueue(), time.Unix(1000, 0)
-	if !s.mayInitiate(cluster.Key{1}, false, now) || s.mayInitiate(cluster.Key{1}, false, now.Add(misroutedInterval-1)) || !s.mayInitiate(cluster.Key{1}, false, now.Add(misroutedInterval)) {
+	if !s.mayInitiate(cluster.Key{1}, 0, now) || s.mayInitiate(cluster.Key{1}, 0, now.Add(misroutedInterval-1)) || !s.mayInitiate(cluster.Key{1}, 0, now.Add(misroutedInterval)) {
 		t.Error("handshakes with a device start more often than every 5 s, or not at all")
 	}
 	for i := range 2 * maxInitiated {
-		s.mayInitiate(cluster.Key{2, byte(i), byte(i >> 8), byte(i >> 16)}, false, now)
+		s.mayInitiate(cluster.Key{2, byte(i), byte(i >> 8), byte(i >> 16)}, 0, now)
 	}
 	if len(s.initiated) > maxInitiated {
 		t.Errorf("%d devices are remembered", len(s.initiated))
 	}
 	doubtful := now.Add(3 * misroutedInterval)
-	if s := newMisroutedQueue(); s.mayInitiate(cluster.Key{4}, true, now) || s.mayInitiate(cluster.Key{4}, true, now.Add(uncertainPause-1)) ||
-		!s.mayInitiate(cluster.Key{4}, true, now.Add(uncertainPause)) || s.mayInitiate(cluster.Key{4}, true, doubtful) {
+	if s := newMisroutedQueue(); s.mayInitiate(cluster.Key{4}, uncertainPause, now) || s.mayInitiate(cluster.Key{4}, uncertainPause, now.Add(uncertainPause-1)) ||
+		!s.mayInitiate(cluster.Key{4}, uncertainPause, now.Add(uncertainPause)) || s.mayInitiate(cluster.Key{4}, uncertainPause, doubtful) {
 		t.Error("during a partition one misrouted message starts a handshake, or two do not")
 	}
-	if !s.mayInitiate(cluster.Key{3}, false, now.Add(2*misroutedInterval)) {
+	if !s.mayInitiate(cluster.Key{3}, 0, now.Add(2*misroutedInterval)) {
 		t.Error("full for ever")
 	}
 	for range 2 * misroutedQueueSize {

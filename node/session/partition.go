@@ -103,10 +103,10 @@ func (p *partition) holdsBack(owner cluster.Node) bool {
 type partitionWatch struct {
 	probe chan struct{} // capacity 1
 
-	mu             sync.Mutex // guards the fields below, and orders the engine's send deadlines
-	now            partition
-	received, sent uint64    // the engine's counters at the last observation
-	lease          time.Time // of the fence
+	mu                      sync.Mutex // guards the fields below, and orders the engine's send deadlines
+	now                     partition
+	received, unknown, sent uint64    // the engine's counters at the last observation
+	lease                   time.Time // of the fence
 }
 
 // assess observes the mesh and the engine, lets the engine send or not, and returns the result. It does not block.
@@ -115,9 +115,11 @@ func (m *Manager) assess() partition {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	now, before, c := time.Now(), w.now, m.engine.Stats()
-	received := c.RxPackets + c.InitiationsReceived + c.ResponsesReceived + c.UnknownIndex
-	w.now.observe(mesh.ID(m.self), m.mesh.Members(), received != w.received, c.InitiationsSent != w.sent, now)
-	w.received, w.sent = received, c.InitiationsSent
+	received := c.RxPackets + c.InitiationsReceived + c.ResponsesReceived
+	// A message under unknown keys shows that this gateway is not deaf, but not that the others are dead.
+	heard := received != w.received || c.UnknownIndex != w.unknown && before.reach != listening
+	w.now.observe(mesh.ID(m.self), m.mesh.Members(), heard, c.InitiationsSent != w.sent, now)
+	w.received, w.unknown, w.sent = received, c.UnknownIndex, c.InitiationsSent
 
 	m.engine.DeferRenewals(w.now.yields)
 	if m.conditions.set(Isolated, w.now.muted); w.now.muted {
@@ -140,6 +142,12 @@ func (m *Manager) renewLease(until time.Time) {
 	m.partition.lease = until
 	m.partition.mu.Unlock()
 	m.assess()
+}
+
+func (m *Manager) yields() bool {
+	m.partition.mu.Lock()
+	defer m.partition.mu.Unlock()
+	return m.partition.now.yields
 }
 
 // restartRecalls has silent devices recalled as if a lost gateway had just come back.
