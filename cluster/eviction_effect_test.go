@@ -493,7 +493,7 @@ func TestOnlyValidEvictionsFreeTombstones(t *testing.T) {
 	}))
 }
 
-// Those whom the founder admitted stay members when it has left and another gateway is evicted.
+// Gateways that the founder admitted stay members when it has left and another gateway is evicted.
 func TestEvictAfterFounderLeft(t *testing.T) {
 	c := newCrew(t, 4)
 	check(t, c.all[0].Leave(t.Context()))

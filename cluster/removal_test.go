@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// Those whom a removed gateway admitted stay members, also when another gateway is evicted, and then itself.
+// Gateways that a removed gateway admitted stay members, also when another gateway is evicted, and then itself.
 func TestRemoveFounder(t *testing.T) {
 	c := newCrew(t, 4)
 	a, b := c.all[1], c.all[2]

@@ -69,7 +69,7 @@ func (s *steadyAddr) propose(a netip.Addr) {
 	}
 }
 
-// hostFollower chooses a gateway's addresses anew when the host's have changed. It does not when
+// hostFollower chooses a gateway's addresses again when the host's have changed. It does not when
 // members move: two gateways could chase each other from network to network forever.
 type hostFollower struct {
 	network Network

@@ -65,12 +65,6 @@ func openPort(network Network, addr string, log *slog.Logger) (*port, error) {
 	}
 }
 
-// number returns the port's number.
-func (p *port) number() uint16 {
-	a, _ := p.tcp.Addr().(*net.TCPAddr)
-	return uint16(a.Port)
-}
-
 func (p *port) close() error {
 	return errors.Join(ignoreClosed(p.tcp.Close()), ignoreClosed(p.udp.Close()))
 }

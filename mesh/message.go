@@ -273,7 +273,7 @@ const (
 	kindAnswer       kind = 13 // control: answer to that
 	kindClosing      kind = 14 // control: this process stops
 	kindLeaving      kind = 15 // control: this gateway leaves the cluster
-	kindNeighbors    kind = 16 // control: to whom this gateway can relay
+	kindNeighbors    kind = 16 // control: the members to which this gateway can relay
 	kindCallBack     kind = 17 // control: dial a leg for me
 
 	kindRelayTo kind = 20 // leg: pass what follows on to this member

@@ -61,7 +61,7 @@ func (m *Mesh) tellNeighbors(now time.Time) {
 	}
 }
 
-// onNeighbors records to whom a peer can relay. Gossip does not tell of all of them: it gives up
+// onNeighbors records where a peer can relay to. Gossip does not tell of all of them: it gives up
 // members that its datagrams do not reach.
 func (m *Mesh) onNeighbors(l *link, body []byte) error {
 	var n neighbors

@@ -397,7 +397,12 @@ func history(t *testing.T, seed uint64) {
 			w.Net.Heal(addrs(g.Addr), addrs(o.Addr))
 		}
 	}
-	w.WaitReady(20*time.Second, all...)
+	w.Wait("one cluster of all gateways", 20*time.Second, func() bool {
+		return !slices.ContainsFunc(all, func(g *nodetest.Gateway) bool {
+			s, err := g.Status(context.Background())
+			return err != nil || s.Gateways != len(all) || !s.Ready && s.State != "draining"
+		})
+	})
 	time.Sleep(30 * time.Second)
 	lost, gap := stop()
 	t.Logf("%d pings lost, longest gap %v", lost, gap)

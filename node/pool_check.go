@@ -25,7 +25,7 @@ func (r *poolRouter) diagnose(failure error) api.Check {
 		if slices.Contains(r.plan.routed, c.prefix) {
 			effect = "the host cannot reach those addresses, and will not route the prefix after a restart"
 		}
-		return problem("run `gatemesh cluster set pool OTHER` and add those devices anew, or run with --dataplane userspace",
+		return problem("run `gatemesh cluster set pool OTHER` and add those devices again, or run with --dataplane userspace",
 			"%v: %s", c, effect)
 	}
 	taken := slices.Clone(r.plan.outside)

@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"runtime"
+	"slices"
 
 	"gatemesh/node/api"
 	"gatemesh/node/datadir"
@@ -31,11 +32,7 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 
 // standingChecks returns the checks that only read what the gateway knows already, so that Status can afford them.
 func (s *Service) standingChecks(r *Running) []api.Check {
-	all := []api.Check{}
-	all = append(all, s.checkRelays(r)...)
-	all = append(all, hostChecks(r.Host())...)
-	all = append(all, s.checkDevices()...)
-	all = append(all, s.checkClocks(r))
+	all := []api.Check{s.membership.CheckAddress(), r.PoolState(), s.checkClocks(r)}
 	if s.sessions.Has(session.Isolated) {
 		all = append(all, api.Check{
 			Name: "network", Result: api.Fail,
@@ -43,9 +40,7 @@ func (s *Service) standingChecks(r *Running) []api.Check {
 			Hint: "check what this host receives: cable, switch, firewall; it resumes by itself",
 		})
 	}
-	all = append(all, s.membership.CheckAddress())
-	all = append(all, r.PoolState())
-	return all
+	return slices.Concat(all, hostChecks(r.Host()), s.checkRelays(r), s.checkDevices())
 }
 
 // CheckDirectory checks that other users of the host cannot read the secrets in a data directory. It may be missing.

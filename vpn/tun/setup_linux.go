@@ -50,7 +50,7 @@ func (t *Kernel) reconcile() (changed []string, err error) {
 		{"forwarding", t.ensureForwarding},
 		{"firewall rules", t.ensureFirewall},
 	} {
-		did, failure := part.ensure(t.possible()) // anew for each: IPv6 comes back with the MTU
+		did, failure := part.ensure(t.possible()) // again for each: IPv6 comes back with the MTU
 		if did && failure == nil {
 			changed = append(changed, part.name)
 		}
@@ -77,7 +77,7 @@ func (t *Kernel) ensureLink(c Config) (changed bool, err error) {
 	if is := link.Attrs(); is.MTU == c.MTU && is.Flags&net.FlagUp != 0 {
 		return false, nil
 	}
-	if link.Attrs().MTU < 1280 { // the kernel has dropped IPv6, and would start it anew with a link-local address
+	if link.Attrs().MTU < 1280 { // the kernel has dropped IPv6, and would start it again with a link-local address
 		if err := t.setDown(); err != nil {
 			return false, err
 		}
