@@ -43,7 +43,7 @@ func (g *Gateway) Sessions() []Session {
 // Count is the number of devices with usable keys.
 func (g *Gateway) Count() int { return int(g.confirmed.Load()) }
 
-// HeardWithin reports whether a transport message of a device came in within the last d, which is below an hour.
+// HeardWithin reports whether a device was heard or taken over within the last d, which is below an hour.
 func (g *Gateway) HeardWithin(k Key, d time.Duration) bool {
 	p := g.peer(k)
 	return p != nil && g.now()-time.Duration(p.heard.Load()) <= d

@@ -53,8 +53,8 @@ func (q *misroutedQueue) put(index uint32, from netip.AddrPort, message []byte) 
 }
 
 // mayInitiate limits handshakes that misrouted messages cause to one per device in misroutedInterval. If another gateway
-// may still serve the device, pause is not 0: the first message is ignored and only one that comes at least so much
-// later counts: the first may have been in flight while the device made new keys elsewhere, and clients ignore
+// may still serve the device, the caller gives a pause. Then the first message is ignored, and only one after the pause
+// counts: the first may have been in flight while the device made new keys elsewhere, and clients ignore
 // initiations within 50 ms of the last.
 func (q *misroutedQueue) mayInitiate(k cluster.Key, pause time.Duration, now time.Time) bool {
 	last, ok := q.initiated[k]

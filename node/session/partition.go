@@ -64,8 +64,8 @@ type partition struct {
 	isolation
 	sides
 	lost    []mesh.ID
-	changed time.Time // when lost did
-	failed  time.Time // when the last gateway did that is still away, lost or not; zero: none is
+	changed time.Time // when a gateway last entered or left lost
+	failed  time.Time // latest failure of a gateway that is still away, lost or exited; zero: none is away
 	network time.Time // see signs
 
 	started time.Time // this process
