@@ -144,7 +144,6 @@ func (m *Mesh) changeAddr(to netip.AddrPort) error {
 	if err != nil {
 		return err
 	}
-	links := m.links()
 	m.mu.Lock()
 	m.addr, m.gossipBoot = to, boot
 	m.mu.Unlock()
@@ -152,7 +151,7 @@ func (m *Mesh) changeAddr(to netip.AddrPort) error {
 	case m.addrChanged <- struct{}{}:
 	default: // a restart is pending already and will use the new address
 	}
-	for _, l := range links {
+	for _, l := range m.links() {
 		l.close(errAddrChanged)
 	}
 	return nil

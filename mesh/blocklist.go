@@ -64,21 +64,26 @@ func (m *Mesh) Recheck() {
 	m.mu.Unlock()
 	wake(m.dialDue)
 	for _, l := range m.links() {
-		err := m.checkAdmitted(l)
-		if err == nil {
-			continue
-		}
-		m.mu.Lock()
-		if p := m.peers[l.id]; p != nil && p.link == l {
-			m.setGone(p, Down)
-		}
-		m.mu.Unlock()
-		code := refusedSuspended
-		if errors.Is(err, ErrEvicted) {
-			code = refusedEvicted
-		}
-		l.block(code)
+		m.recheckLink(l)
 	}
+}
+
+// recheckLink ends a link whose peer was evicted or suspended.
+func (m *Mesh) recheckLink(l *link) {
+	err := m.checkAdmitted(l)
+	if err == nil {
+		return
+	}
+	m.mu.Lock()
+	if p := m.peers[l.id]; p != nil && p.link == l {
+		m.setGone(p, Down)
+	}
+	m.mu.Unlock()
+	code := refusedSuspended
+	if errors.Is(err, ErrEvicted) {
+		code = refusedEvicted
+	}
+	l.block(code)
 }
 
 func (m *Mesh) isBlocked(id ID) bool {

@@ -74,7 +74,8 @@ func (m *Mesh) openLink(ctx context.Context, w *wire, a netip.AddrPort) (ID, err
 		w.close()
 		return id, fmt.Errorf("generate link ID: %w", err)
 	}
-	theirs, rtt, err := m.exchangeHellos(w, m.ownHello(classControl, nonce))
+	ours := m.ownHello(classControl, nonce)
+	theirs, rtt, err := m.exchangeHellos(w, ours)
 	var no *RefusedError
 	if errors.As(err, &no) && no.code == refusedDuplicate {
 		w.close()
@@ -86,7 +87,7 @@ func (m *Mesh) openLink(ctx context.Context, w *wire, a netip.AddrPort) (ID, err
 	}
 	l := newLink(m, w, theirs, m.self.id, a)
 	l.rtt = rtt
-	if !m.installLink(l) {
+	if !m.installLink(l, ours) {
 		w.refuse(refusedDuplicate, "")
 		return id, nil
 	}

@@ -188,7 +188,8 @@ func (m *Mesh) serveLink(ctx context.Context, w *wire, from netip.AddrPort, auth
 		m.recordRefusal(from, IDOf(w.key), err, true)
 		return err
 	}
-	if err := w.write(handshakeTimeout, encode(kindHello, m.ownHello(theirs.Class, [16]byte(theirs.Link)))); err != nil {
+	ours := m.ownHello(theirs.Class, [16]byte(theirs.Link))
+	if err := w.write(handshakeTimeout, encode(kindHello, ours)); err != nil {
 		return fmt.Errorf("send hello: %w", err)
 	}
 	switch k, body, err := w.read(helloLimit, handshakeTimeout); {
@@ -213,7 +214,7 @@ func (m *Mesh) serveLink(ctx context.Context, w *wire, from netip.AddrPort, auth
 		return l.acceptLeg(ctx, w, theirs.Class)
 	}
 	l := newLink(m, w, theirs, IDOf(w.key), from)
-	if !m.installLink(l) {
+	if !m.installLink(l, ours) {
 		w.refuse(refusedDuplicate, "")
 		return nil
 	}

@@ -141,9 +141,9 @@ func (m *Mesh) isPeerAddr(a netip.Addr) bool {
 	return false
 }
 
-// installLink makes l the link to its peer. It returns false if the caller must close l: the
-// existing link is better, or this gateway is leaving.
-func (m *Mesh) installLink(l *link) bool {
+// installLink makes l, on which this gateway sent the hello ours, the link to its peer. It returns
+// false if the caller must close l: the existing link is better, or this gateway is leaving.
+func (m *Mesh) installLink(l *link, ours hello) bool {
 	now := time.Now()
 	m.mu.Lock()
 	p := m.peer(l.id)
@@ -193,9 +193,19 @@ func (m *Mesh) installLink(l *link) bool {
 	if rerouted {
 		l.logRoute()
 	}
+	m.endIfOutdated(l, ours)
 	wake(m.dialDue)
 	wake(m.witnessed)
 	return true
+}
+
+// endIfOutdated ends a new link if the peer's membership or this gateway's address changed during
+// the handshake. Recheck and changeAddr miss such a link, because it was not installed yet.
+func (m *Mesh) endIfOutdated(l *link, ours hello) {
+	m.recheckLink(l)
+	if _, boot := m.currentAddr(); boot != ours.Gossip {
+		l.close(errAddrChanged)
+	}
 }
 
 // yieldsTo reports whether a link over w replaces l although l works. Both ends must choose the
