@@ -3,6 +3,7 @@ package cluster
 import (
 	"cmp"
 	"context"
+	"encoding/base64"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -29,6 +30,8 @@ type Gateway struct {
 	Standby  bool      // it serves devices only while no active gateway has room
 	Told     string    // settings at its last start, in its own encoding; only the gateway itself reads it
 	Format   int       // newest data format that it understands; 0: not reported, which means 1
+
+	WireGuard Key // public half of its gateway key, by which device files name it as a backup; zero: it has none
 }
 
 // gatewayFields converts each field of a Gateway from and to the stored text.
@@ -55,6 +58,10 @@ var gatewayFields = []struct {
 		"format", func(g *Gateway) string { return strconv.Itoa(g.Format) },
 		func(g *Gateway, v string) { g.Format, _ = strconv.Atoi(v) },
 	},
+	{
+		"wireguard", func(g *Gateway) string { return keyText(g.WireGuard) },
+		func(g *Gateway, v string) { g.WireGuard = keyOfText(v) },
+	},
 }
 
 const (
@@ -68,6 +75,21 @@ func roleText(standby bool) string {
 		return roleStandby
 	}
 	return roleActive
+}
+
+func keyText(k Key) string {
+	if k == (Key{}) {
+		return ""
+	}
+	return KeyString(k)
+}
+
+// keyOfText returns zero for malformed text. Unlike ParseKey it costs no X25519.
+func keyOfText(s string) Key {
+	if b, err := base64.StdEncoding.DecodeString(s); err == nil && len(b) == len(Key{}) {
+		return Key(b)
+	}
+	return Key{}
 }
 
 func joinAddrs(as []netip.AddrPort) string {

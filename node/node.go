@@ -274,8 +274,9 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		return err
 	}
 	port, _ := n.cfg.listenPort() // was validated
+	gatewayKey, _ := datadir.GatewayKey(n.key)
 	engine, err := vpn.New(vpn.Config{
-		PrivateKey: joined.WireGuard, Port: port, Bind: n.cfg.Bind, TUN: plane.device,
+		PrivateKey: joined.WireGuard, GatewayKey: gatewayKey, Port: port, Bind: n.cfg.Bind, TUN: plane.device,
 		Lookup: n.sessions.Lookup, Steer: n.sessions.Steer, Notify: n.sessions.OnEvent,
 		Forward: n.sessions.Forward, Unknown: n.sessions.OnUnknown, Stale: n.sessions.OnStale,
 		Now: n.store.Now, // never goes back, also across a restart: devices ignore older timestamps

@@ -42,6 +42,7 @@ type peer struct {
 	clockReset     uint64      // that received belongs to
 	unconfirmed    []Timestamp // answered since then, oldest first
 	nextTimestamp  Timestamp   // of the initiation that made next
+	response       []byte      // to that initiation, until the device confirms it
 	lastInitiation time.Duration
 	attempts       int
 	roamedEvent    *queuedEvent // not reported yet; nil: none
@@ -83,7 +84,7 @@ func (p *peer) install(kp *keypair) (retired [3]*keypair) {
 // previous keypair may be younger than the current one if it was taken over later. Called with mu held.
 func (p *peer) promote(kp *keypair) (retired *keypair) {
 	retired = p.previous
-	p.previous, p.next = p.current.Load(), nil
+	p.previous, p.next, p.response = p.current.Load(), nil, nil
 	p.current.Store(kp)
 	kp.confirmed.Store(true)
 	p.rekeyRequested.Store(false)

@@ -2,6 +2,7 @@ package vpn
 
 import (
 	"errors"
+	"net/netip"
 	"slices"
 	"time"
 )
@@ -149,6 +150,28 @@ func (g *Gateway) sendResponse(p *peer, m []byte, to *endpoint) {
 	p.timers.anySent()
 }
 
+// RepeatResponse sends the response to the device's last initiation once more, to addr, because a NAT may have dropped
+// the first. It reports whether there was one that the device has not confirmed and may still wait for.
+func (g *Gateway) RepeatResponse(k Key, addr netip.AddrPort) bool {
+	ep, err := g.parseEndpoint(addr)
+	return err == nil && g.repeatResponse(k, newEndpoint(ep))
+}
+
+func (g *Gateway) repeatResponse(k Key, to *endpoint) bool {
+	p := g.peer(k)
+	if p == nil {
+		return false
+	}
+	p.mu.Lock()
+	m := slices.Clone(p.response)
+	awaited := p.next != nil && g.now()-p.next.created < RekeyTimeout
+	p.mu.Unlock()
+	if awaited {
+		g.sendResponse(p, m, to)
+	}
+	return awaited
+}
+
 // recordTimestamp records the timestamp of an initiation, so that neither this one nor an older one is accepted again.
 func (g *Gateway) recordTimestamp(p *peer, ts Timestamp, d Device) (psk Key, err error) {
 	p.mu.Lock()
@@ -176,7 +199,7 @@ func (g *Gateway) installNext(p *peer, ts Timestamp, kp *keypair, m []byte, from
 	}
 	g.putMACs(p, m)
 	retired := p.install(kp)
-	p.nextTimestamp = ts
+	p.nextTimestamp, p.response = ts, slices.Clone(m)
 	g.indices.put(kp)
 	g.eraseKeypairs(retired[:]...)
 	p.sentHandshake.Store(int64(kp.created))

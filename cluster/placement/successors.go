@@ -63,6 +63,20 @@ func Successors(device cluster.Key, dead cluster.Node, alive []Candidate) []clus
 	return slices.Compact(nodes)
 }
 
+// Prefer moves the gateways that reach a device to the front of its successors, and keeps their order otherwise. It
+// changes ranked and returns it.
+func Prefer(ranked []cluster.Node, reaches func(cluster.Node) bool) []cluster.Node {
+	front := 0
+	for i, n := range ranked {
+		if reaches(n) {
+			copy(ranked[front+1:], ranked[front:i])
+			ranked[front] = n
+			front++
+		}
+	}
+	return ranked
+}
+
 // uniform hashes a device and a gateway to a number strictly between 0 and 1. All versions must agree on it.
 func uniform(device cluster.Key, n cluster.Node) float64 {
 	const label = "gatemesh heir v1"

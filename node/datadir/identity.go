@@ -1,8 +1,11 @@
 package datadir
 
 import (
+	"crypto/ecdh"
 	"crypto/ed25519"
+	"crypto/hkdf"
 	"crypto/rand"
+	"crypto/sha256"
 	"encoding/hex"
 	"errors"
 	"fmt"
@@ -59,4 +62,18 @@ func parseSeed(text string) ([]byte, error) {
 		return nil, errors.New("not a key")
 	}
 	return seed, nil
+}
+
+// GatewayKey derives the gateway's own WireGuard key from its identity (RFC 5869). Device files hold the public half, so
+// all versions must derive the same.
+func GatewayKey(identity ed25519.PrivateKey) (private, public [32]byte) {
+	secret, err := hkdf.Key(sha256.New, identity.Seed(), nil, "gatemesh gateway key v1", len(private))
+	if err != nil {
+		panic(err) // the length is right
+	}
+	k, err := ecdh.X25519().NewPrivateKey(secret)
+	if err != nil {
+		panic(err) // all strings of 32 bytes are keys
+	}
+	return [32]byte(secret), [32]byte(k.PublicKey().Bytes())
 }

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/node/datadir"
 )
 
 const roomCheckInterval = 5 * time.Second // between tries to write the own entry while the disk is full
@@ -76,6 +77,7 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 	if err != nil {
 		host = ""
 	}
+	_, gatewayKey := datadir.GatewayKey(m.cfg.Identity)
 	own := m.cfg.Flags
 	own.Name, own.Public = m.name, m.publicAddress()
 	err = m.store.EditGateway(ctx, m.self, func(g *cluster.Gateway) {
@@ -93,7 +95,7 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 			Node: m.self, Name: merged.Name, Public: merged.Public, Capacity: merged.Capacity, Standby: merged.Standby,
 			Told: string(text), Mesh: addrs, OS: runtime.GOOS, Arch: runtime.GOARCH,
 			Hostname: host, Version: m.cfg.Version, Format: cluster.Format,
-			Started: m.started.UTC().Truncate(time.Second),
+			Started: m.started.UTC().Truncate(time.Second), WireGuard: gatewayKey,
 		}
 	})
 	if err != nil {
