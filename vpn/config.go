@@ -24,6 +24,7 @@ type Config struct {
 	Steer      SteerFunc        // nil: every initiation is answered here
 	Stale      StaleFunc        // nil: none
 	Notify     func(Event)      // nil: none. Must not block, may call the Gateway but not Close; called from several goroutines
+	Pinhole    PinholeFunc      // nil: none
 	Forward    ForwardFunc      // nil: packets for transferred devices are dropped
 	Unknown    UnknownFunc      // nil: messages under unknown receiver indices are dropped
 	Now        func() time.Time // wall clock for TAI64N, events and sessions; nil: time.Now
@@ -66,3 +67,7 @@ type ForwardFunc func(k Key, packet []byte)
 // UnknownFunc receives a transport message under a receiver index that this gateway does not know, at a limited rate. It
 // is called on the packet path: it must not block, and must copy what it keeps.
 type UnknownFunc func(index uint32, from netip.AddrPort, message []byte)
+
+// PinholeFunc receives the events of pinholes in their order, from one goroutine. It must not block, and may call the
+// Gateway but not Close.
+type PinholeFunc func(PinholeEvent)

@@ -121,8 +121,16 @@ func (g *Gateway) sendCookies(ctx context.Context) error {
 	}
 }
 
+// cookiesFor returns the cookies of the key that an initiation is addressed to.
+func (g *Gateway) cookiesFor(d *handshakeMessage) *cookies {
+	if d.pinhole {
+		return g.pinholes.cookies
+	}
+	return g.cookies
+}
+
 func (g *Gateway) sendCookie(d *handshakeMessage) {
-	m := g.cookies.reply(d, time.Now())
+	m := g.cookiesFor(d).reply(d, time.Now())
 	if g.send([][]byte{m[:]}, newEndpoint(d.from)) {
 		g.count.cookiesSent.Add(1)
 	}

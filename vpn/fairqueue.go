@@ -20,8 +20,9 @@ type fairQueue struct {
 
 // sender identifies the messages of one type from one address and port.
 type sender struct {
-	addr netip.AddrPort
-	kind uint32
+	addr    netip.AddrPort
+	kind    uint32
+	pinhole bool // a device initiates to both keys at once
 }
 
 type source struct {

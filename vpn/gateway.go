@@ -53,6 +53,7 @@ type Gateway struct {
 	unknownIndices     *unknownIndexLimiter
 	handshakes         *handshakeQueue
 	cookies            *cookies
+	pinholes           *pinholeTable
 	knownSources       *knownSources
 	staticSecrets      staticSecretCache
 	sendDeadline       atomic.Int64 // on the engine's clock; see SetSendDeadline
@@ -108,6 +109,9 @@ func New(cfg Config) (*Gateway, error) {
 	if cfg.Notify == nil {
 		cfg.Notify = func(Event) {}
 	}
+	if cfg.Pinhole == nil {
+		cfg.Pinhole = func(PinholeEvent) {}
+	}
 	g := &Gateway{
 		cfg:            cfg,
 		start:          time.Now().Add(-time.Hour),
@@ -146,6 +150,10 @@ func (g *Gateway) open() (err error) {
 	}
 	clear(g.cfg.PrivateKey[:])
 	g.cookies = newCookies(g.identity)
+	if g.pinholes, err = newPinholeTable(g.cfg.GatewayKey); err != nil {
+		return err
+	}
+	clear(g.cfg.GatewayKey[:])
 	if g.receive, g.port, err = g.cfg.Bind.Open(g.cfg.Port); err != nil {
 		return &PortError{g.cfg.Port, err}
 	}
@@ -176,6 +184,7 @@ func (g *Gateway) Run(ctx context.Context) error {
 	group.Go(func() error { return g.runTimers(ctx) })
 	group.Go(func() error { return g.notify(ctx) })
 	group.Go(func() error { return g.watchTUN(ctx) })
+	group.Go(func() error { return g.watchPinholes(ctx) })
 	return group.Wait()
 }
 
@@ -252,6 +261,7 @@ func (g *Gateway) Close() error {
 	}
 	g.staticSecrets.erase()
 	g.imports.clear()
+	g.pinholes.drop(g.pinholes.devices()...)
 	return err
 }
 

@@ -22,6 +22,7 @@ type handshakeMessage struct {
 	from     conn.Endpoint
 	addr     netip.AddrPort // of from
 	injected bool           // passed here by another gateway: not to be steered again
+	pinhole  bool           // an initiation to the gateway key
 }
 
 func newHandshakeMessage(m []byte, from conn.Endpoint, injected bool) *handshakeMessage {
@@ -31,7 +32,9 @@ func newHandshakeMessage(m []byte, from conn.Endpoint, injected bool) *handshake
 }
 
 func (d *handshakeMessage) message() []byte { return d.bytes[:d.size] }
-func (d *handshakeMessage) sender() sender  { return sender{d.addr, messageType(d.message())} }
+func (d *handshakeMessage) sender() sender {
+	return sender{d.addr, messageType(d.message()), d.pinhole}
+}
 
 // handshakeQueue is where handshake messages wait for a worker. There are several queues, so that a flood of one kind
 // cannot displace the others:
@@ -78,22 +81,24 @@ func (g *Gateway) enqueue(m []byte, from conn.Endpoint, injected bool) {
 		g.count.badHandshake.Add(1)
 		return
 	}
-	if kind != typeCookie && !checkMAC1(&g.identity.mac1Key, m) {
+	pinhole := !injected && g.pinholes.addressed(m)
+	if kind != typeCookie && !pinhole && !checkMAC1(&g.identity.mac1Key, m) {
 		g.count.badMAC.Add(1)
 		return
 	}
-	if kind == typeInitiation {
+	if kind == typeInitiation && !pinhole {
 		g.count.initiationsReceived.Add(1)
 	}
 	now := g.now()
 	d := newHandshakeMessage(m, from, injected)
+	d.pinhole = pinhole
 	queue, full := &g.handshakes.regular, &g.count.queueFull
 	switch {
 	case injected:
 		queue = &g.handshakes.steered
 	case kind != typeInitiation || g.knownSources.hasPriority(d.addr, now):
 		queue = &g.handshakes.priority
-	case g.handshakes.underLoad(now) && !g.cookies.checkMAC2(m, d.addr, time.Now()):
+	case g.handshakes.underLoad(now) && !g.cookiesFor(d).checkMAC2(m, d.addr, time.Now()):
 		if [macSize]byte(m[len(m)-macSize:]) != [macSize]byte{} {
 			g.count.badCookie.Add(1)
 		}

@@ -191,7 +191,11 @@ func (g *Gateway) handleHandshake(d *handshakeMessage) {
 	m := d.message()
 	switch messageType(m) {
 	case typeInitiation:
-		g.handleInitiation(d)
+		if d.pinhole {
+			g.handlePinholeInitiation(d)
+		} else {
+			g.handleInitiation(d)
+		}
 	case typeResponse:
 		g.handleResponse(m, newEndpoint(d.from))
 	case typeCookie:

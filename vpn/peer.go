@@ -37,13 +37,10 @@ type peer struct {
 	candidate      *endpoint // unconfirmed address from which messages under imported keys came last
 	psk            Key
 	addresses      []netip.Prefix
-	routed         bool        // addresses are in allowedIPs
-	received, sent Timestamp   // latest known of the whole cluster
-	clockReset     uint64      // that received belongs to
-	unconfirmed    []Timestamp // answered since then, oldest first
-	nextTimestamp  Timestamp   // of the initiation that made next
-	response       []byte      // to that initiation, until the device confirms it
-	lastInitiation time.Duration
+	routed         bool      // addresses are in allowedIPs
+	sent           Timestamp // latest known of the whole cluster
+	nextTimestamp  Timestamp // of the initiation that made next
+	response       []byte    // to that initiation, until the device confirms it
 	attempts       int
 	roamedEvent    *queuedEvent // not reported yet; nil: none
 	established    bool         // was confirmed, or started by Initiate: Ended will be reported
@@ -54,6 +51,7 @@ type peer struct {
 	cookieAt       time.Duration // 0: no cookie
 	lastMAC1       [macSize]byte
 	hasLastMAC1    bool
+	initiationFilter
 	schedulePosition
 }
 

@@ -123,7 +123,9 @@ func (r *receiver) transport(buffer, m []byte, from conn.Endpoint, now time.Dura
 			g.count.unknownIndex.Add(1)
 			return
 		}
-		g.reportUnknownIndex(m, from, now)
+		if !g.pinholeMessage(m, from, now) {
+			g.reportUnknownIndex(m, from, now)
+		}
 		return
 	}
 	kp, plain, result := r.open(kp, m, now)

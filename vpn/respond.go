@@ -4,7 +4,6 @@ import (
 	"errors"
 	"net/netip"
 	"slices"
-	"time"
 )
 
 // Reasons to ignore an initiation.
@@ -99,19 +98,6 @@ func (g *Gateway) authenticate(in *incoming, d Device) (p *peer, err error) {
 		g.staticSecrets.put(p)
 	}
 	return p, err
-}
-
-// checkTimestamp refuses replays, and initiations that follow the last accepted one too soon (whitepaper §5.1). Called
-// with mu held.
-func (p *peer) checkTimestamp(ts Timestamp, d Device, now time.Duration) error {
-	p.mergeReceived(d.ClockReset, d.Received)
-	switch {
-	case !after(ts, p.received), slices.Contains(p.unconfirmed, ts):
-		return errStale
-	case now-p.lastInitiation <= initiationInterval:
-		return errTooFrequent
-	}
-	return nil
 }
 
 // acceptInitiation makes the keys and the response for an authenticated device.

@@ -167,6 +167,7 @@ func (g *Gateway) Refresh(keys ...Key) {
 			keys = append(keys, p.key)
 		}
 		keys = append(keys, g.imports.devices()...) // duplicates are harmless
+		keys = append(keys, g.pinholes.devices()...)
 		keys = append(keys, g.staticSecrets.devices()...)
 	}
 	g.refresh(keys...)
@@ -192,6 +193,7 @@ func (g *Gateway) refresh(keys ...Key) {
 		d, ok := g.cfg.Lookup(k)
 		if !ok {
 			g.imports.drop(k)
+			g.pinholes.drop(k)
 			g.staticSecrets.drop(k)
 		}
 		p := g.peer(k)

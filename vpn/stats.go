@@ -22,6 +22,9 @@ type Stats struct {
 	Confirmed           uint64 // handshakes confirmed, both roles
 	GivenUp             uint64 // handshakes given up
 
+	PinholeResponses  uint64 // to initiations to the gateway key, which the counters above leave out
+	PinholeKeepalives uint64 // authenticated and not replayed
+
 	Malformed           uint64 // datagrams of unknown type or wrong length, or that the bind could not parse
 	BadMAC              uint64 // handshake messages whose mac1 is wrong
 	BadCookie           uint64 // initiations under load whose mac2 was not made with a valid cookie; a cookie reply follows
@@ -64,6 +67,7 @@ type counters struct {
 	rxPackets, rxBytes, txPackets, txBytes                                                 atomic.Uint64
 	initiationsReceived, initiationsInjected, initiationsSteered, initiationsSent          atomic.Uint64
 	responsesSent, responsesReceived, cookiesReceived, cookiesSent, confirmed, givenUp     atomic.Uint64
+	pinholeResponses, pinholeKeepalives                                                    atomic.Uint64
 	badCookie, cookiesHeld, replaced                                                       atomic.Uint64
 	malformed, badMAC, queueFull, badHandshake, unknownDevice, staleTimestamp, tooFrequent atomic.Uint64
 	unknownIndex, expired, forged, replayed, badPacket, badSource                          atomic.Uint64
@@ -82,6 +86,7 @@ func (g *Gateway) Stats() Stats {
 		InitiationsSteered: c.initiationsSteered.Load(), InitiationsSent: c.initiationsSent.Load(),
 		ResponsesSent: c.responsesSent.Load(), ResponsesReceived: c.responsesReceived.Load(),
 		CookiesReceived: c.cookiesReceived.Load(), CookiesSent: c.cookiesSent.Load(), Confirmed: c.confirmed.Load(), GivenUp: c.givenUp.Load(),
+		PinholeResponses: c.pinholeResponses.Load(), PinholeKeepalives: c.pinholeKeepalives.Load(),
 		BadCookie: c.badCookie.Load(), CookiesHeld: c.cookiesHeld.Load(), Replaced: c.replaced.Load(), UnderLoad: g.handshakes.timeLoaded(g.now()),
 		Malformed: c.malformed.Load(), BadMAC: c.badMAC.Load(), QueueFull: c.queueFull.Load(), BadHandshake: c.badHandshake.Load(),
 		UnknownDevice: c.unknownDevice.Load(), StaleTimestamp: c.staleTimestamp.Load(), TooFrequent: c.tooFrequent.Load(),

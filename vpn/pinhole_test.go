@@ -1,0 +1,252 @@
+package vpn
+
+import (
+	"bytes"
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"golang.org/x/crypto/chacha20poly1305"
+	"golang.zx2c4.com/wireguard/conn"
+
+	"gatemesh/vpn/vpntest"
+)
+
+var (
+	router    = netip.MustParseAddrPort("203.0.113.1:1001")
+	rebooted  = netip.MustParseAddrPort("203.0.113.1:2002") // the router's port after it restarted
+	elsewhere = netip.MustParseAddrPort("198.51.100.66:666")
+	nowhere   netip.AddrPort
+)
+
+// sparePeer is a device's end of a pinhole to a gateway that is not running. It is also that gateway's bind.
+type sparePeer struct {
+	conn.Bind
+	tb       testing.TB
+	g        *Gateway
+	device   Device
+	removed  bool
+	id       *identity
+	to       *staticKey
+	secret   [32]byte
+	pending  *outgoing
+	keys     *keypair
+	received []byte // from the gateway, last
+}
+
+func newSparePeer(tb testing.TB) *sparePeer {
+	s := &sparePeer{tb: tb, g: idle(tb)}
+	private, public := vpntest.NewKey()
+	s.device = Device{Key: public, PresharedKey: Key{1}}
+	s.id, _ = newIdentity(private)
+	private, public = vpntest.NewKey()
+	s.g.pinholes, _ = newPinholeTable(private)
+	s.to, s.secret, _ = s.id.newRemote(public)
+	s.Bind, s.g.cfg.Bind = s.g.cfg.Bind, s
+	s.g.cfg.Lookup = func(k Key) (Device, bool) { return s.device, k == s.device.Key && !s.removed }
+	return s
+}
+
+func (s *sparePeer) Send(m [][]byte, _ conn.Endpoint) error {
+	s.received = bytes.Clone(m[0])
+	return nil
+}
+
+// deliver returns the gateway's answer to a datagram; nil: none.
+func (s *sparePeer) deliver(m []byte, from netip.AddrPort) []byte {
+	s.received = nil
+	s.wait(2 * initiationInterval)
+	r := &receiver{g: s.g}
+	r.datagram(bytes.Clone(m), len(m), &vpntest.Endpoint{AddrPort: from}, s.g.now())
+	if len(r.out) > 0 {
+		s.tb.Fatal("a packet of a pinhole went to the TUN")
+	}
+	if d := s.g.handshakes.take(); d != nil {
+		s.g.handleHandshake(d)
+	}
+	if d := s.g.handshakes.takeNeedCookie(); d != nil {
+		s.g.sendCookie(d)
+	}
+	return s.received
+}
+
+func (s *sparePeer) wait(d time.Duration) {
+	s.g.AdvanceClock(d)
+	s.g.pinholes.expire(s.g.now())
+}
+
+func atSecond(n int64) Timestamp { return stamp(time.Unix(1e9+n, 0)) }
+
+func (s *sparePeer) initiation(second int64) []byte {
+	m, out, _ := s.id.initiate(s.to, &s.secret, 7, atSecond(second))
+	putMAC1(&s.to.mac1Key, m[:])
+	s.pending = out
+	return m[:]
+}
+
+// handshake sends the initiation that was made last.
+func (s *sparePeer) handshake(initiation []byte) {
+	s.tb.Helper()
+	m := s.deliver(initiation, router)
+	if messageType(m) != typeResponse || !checkMAC1(&s.id.mac1Key, m) {
+		s.tb.Fatalf("the answer is %x, want a response: %+v", m, s.g.Stats())
+	}
+	k, err := s.id.finish(*s.pending, &s.device.PresharedKey, m)
+	if err != nil {
+		s.tb.Fatal(err)
+	}
+	s.keys = newKeypair(nil, &k, 0, true)
+}
+
+func (s *sparePeer) transport(size int) []byte {
+	m, _ := s.keys.sealer.seal(make([]byte, keepaliveSize+size), size)
+	return m
+}
+
+func (s *sparePeer) open(second int64) {
+	s.tb.Helper()
+	s.handshake(s.initiation(second))
+	s.deliver(s.transport(0), router)
+	s.leads("after a knock", router)
+}
+
+func (s *sparePeer) leads(when string, want netip.AddrPort) {
+	s.tb.Helper()
+	if got, open := s.g.Pinhole(s.device.Key); got != want || open != (len(s.g.Pinholes()) == 1) {
+		s.tb.Fatalf("%s the path leads to %v, want %v", when, got, want)
+	}
+}
+
+func (s *sparePeer) reported(at netip.AddrPort, knock bool) {
+	s.tb.Helper()
+	if got := s.g.pinholes.takeEvents(); !slices.Equal(got, []PinholeEvent{{s.device.Key, at, knock}}) {
+		s.tb.Fatalf("events are %v, want one at %v with Knock %v", got, at, knock)
+	}
+}
+
+func TestPinholeLife(t *testing.T) {
+	s := newSparePeer(t)
+	s.g.SetSendDeadline(time.Time{})
+	s.handshake(s.initiation(0))
+	s.leads("before the first keepalive", nowhere)
+	s.deliver(s.transport(0), router)
+	s.reported(router, true)
+	s.wait(50 * time.Second)
+	s.leads("after one lost keepalive", router)
+	s.deliver(s.transport(0), rebooted)
+	s.reported(rebooted, false)
+	s.deliver(s.transport(64), router)
+	s.leads("after payload", rebooted)
+	old := s.transport(0)
+	s.open(120)
+	s.reported(router, true)
+	s.deliver(old, rebooted)
+	s.leads("after a keepalive under former keys", router)
+	s.wait(pinholeTimeout)
+	s.reported(nowhere, false)
+	s.wait(RejectAfterTime - pinholeTimeout)
+	s.deliver(s.transport(0), router)
+	s.leads("after a keepalive under expired keys", nowhere)
+	s.wait(eraseAfter)
+	if n := len(s.g.pinholes.byDevice) + len(s.g.pinholes.byIndex) + len(s.g.allPeers()); n != 0 {
+		t.Errorf("%d entries are left", n)
+	}
+}
+
+func TestPinholeIgnoresReplays(t *testing.T) {
+	s := newSparePeer(t)
+	initiation := s.initiation(0)
+	s.handshake(initiation)
+	first, second := s.transport(0), s.transport(0)
+	s.deliver(first, elsewhere)
+	s.leads("after a copy that overtook the first keepalive", nowhere)
+	s.deliver(first, router)
+	s.deliver(second, elsewhere)
+	s.deliver(second, router)
+	s.leads("after a copy that overtook the second", router)
+	for _, m := range [][]byte{initiation, first, second} {
+		if s.deliver(m, elsewhere) != nil {
+			t.Error("a replay was answered")
+		}
+		s.leads("after a replay", router)
+	}
+	s.deliver(s.initiation(1), elsewhere)
+	s.leads("after an initiation that was held back", router)
+	s.wait(pinholeTimeout)
+	s.deliver(second, router)
+	s.leads("after a replay with a forged source", nowhere)
+}
+
+func TestPinholeTimestamps(t *testing.T) {
+	s := newSparePeer(t)
+	s.device.Received = atSecond(1000)
+	if s.deliver(s.initiation(900), elsewhere) != nil {
+		t.Error("a gateway that has just started answers an old recording")
+	}
+	s.open(1000) // at the same moment as to the cluster
+
+	s.device.Received, s.device.ClockReset = Timestamp{}, 1
+	s.deliver(s.initiation(1000), elsewhere) // looks new after the reset, and must not lock the device out
+	s.open(5)
+}
+
+func TestPinholeOfRemovedDevice(t *testing.T) {
+	s := newSparePeer(t)
+	s.open(0)
+	s.removed = true
+	s.g.Refresh()
+	s.reported(nowhere, false)
+	s.deliver(s.transport(0), router)
+	if s.deliver(s.initiation(1), router) != nil {
+		t.Error("it was answered")
+	}
+	s.leads("in the end", nowhere)
+}
+
+func TestPinholeUnderLoad(t *testing.T) {
+	s := newSparePeer(t)
+	s.g.handshakes.loadedUntil = s.g.now() + time.Hour
+	m := s.initiation(0)
+	reply := s.deliver(m, router)
+	if messageType(reply) != typeCookie {
+		t.Fatalf("the answer is %x, want a cookie reply", reply)
+	}
+	aead, _ := chacha20poly1305.NewX(s.to.cookieKey[:])
+	cookie, err := aead.Open(nil, reply[8:32], reply[32:], m[116:132])
+	if err != nil {
+		t.Fatal("the cookie is not sealed for the gateway key")
+	}
+	mac2 := mac(cookie, m[:132])
+	s.handshake(append(m[:132], mac2[:]...))
+
+	for _, pinhole := range []bool{false, true} {
+		d := newHandshakeMessage(m, &vpntest.Endpoint{AddrPort: router}, false)
+		d.pinhole = pinhole
+		if replaced, _ := s.g.handshakes.put(&s.g.handshakes.priority, d, s.g.now()); replaced {
+			t.Error("a device's initiations to two keys displace each other")
+		}
+	}
+}
+
+// FuzzPinhole sends datagrams with what an eavesdropper knows: the receiver index and the public gateway key.
+func FuzzPinhole(f *testing.F) {
+	f.Add(append([]byte{4, 0, 0, 0, 0, 0, 0, 0, 9}, make([]byte, keepaliveSize-9)...))
+	f.Add(append([]byte{1}, make([]byte, initiationSize-1)...))
+	f.Fuzz(func(t *testing.T, m []byte) {
+		s := newSparePeer(t)
+		s.open(0)
+		switch m = bytes.Clone(m); messageType(m) {
+		case typeTransport:
+			le.PutUint32(m[4:], s.keys.sealer.remote)
+		case typeInitiation:
+			putMAC1(&s.to.mac1Key, m)
+		}
+		if s.deliver(m, elsewhere) != nil {
+			t.Error("it was answered")
+		}
+		s.leads("after it", router)
+		s.deliver(s.transport(0), rebooted)
+		s.leads("after the device's next keepalive", rebooted)
+	})
+}
