@@ -34,7 +34,7 @@ var mayImport = map[string][]string{
 	"node/api":          {},
 	"node/datadir":      {},
 	"node/membership":   {"node/api", "node/datadir", "cluster", "mesh", "mesh/discovery"},
-	"node/nodetest":     {"node", "node/service", "node/api", "node/membership", "mesh/discovery", "mesh/meshtest", "vpn/vpntest"},
+	"node/nodetest":     {"node", "node/service", "node/api", "node/membership", "node/datadir", "mesh/discovery", "mesh/meshtest", "vpn/vpntest"},
 	"node/labtest":      {},
 	"cluster":           {"cluster/disk"},
 	"cluster/disk":      {},

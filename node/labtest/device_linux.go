@@ -76,12 +76,15 @@ func (d *Device) Down() { d.dev.Close() }
 // Roam gives the client another socket, at another port.
 func (d *Device) Roam() error { return d.dev.IpcSet("listen_port=0\n") }
 
-// Endpoint returns where the client sends to now.
+// Endpoint returns where the client sends to now for the cluster, its first peer.
 func (d *Device) Endpoint() netip.AddrPort {
 	text, err := d.dev.IpcGet()
 	if err != nil {
 		return netip.AddrPort{} // it is down
 	}
+	key, _ := base64.StdEncoding.DecodeString(d.Config.Peers[0].PublicKey) // Up has checked it
+	_, text, _ = strings.Cut(text, fmt.Sprintf("public_key=%x\n", key))
+	text, _, _ = strings.Cut(text, "public_key=")
 	for lines := bufio.NewScanner(strings.NewReader(text)); lines.Scan(); {
 		if value, ok := strings.CutPrefix(lines.Text(), "endpoint="); ok {
 			addr, _ := netip.ParseAddrPort(value) // zero: none

@@ -218,6 +218,8 @@ type Device struct {
 	Name, ID string
 	Addr     netip.Addr // on the Internet
 	Inner    netip.Addr
+	Router   *vpntest.Router // nil: none
+	w        *World
 }
 
 // Enrol adds a device at gateway at.
@@ -236,17 +238,17 @@ const spread = 100 * time.Millisecond
 
 // Device enrols device number i, from 1, at one gateway, lets the others know,
 // and starts its client, which sends its first handshake to another.
-func (w *World) Device(i int, name string, enrol, first *Gateway) *Device {
+func (w *World) Device(i int, name string, enrol, first *Gateway, options ...Option) *Device {
 	w.tb.Helper()
 	private, e := w.Enrol(enrol, name)
 	time.Sleep(spread)
-	return w.Connect(i, private, e, first)
+	return w.Connect(i, private, e, first, options...)
 }
 
 // Connect starts the client of device number i, which sends a handshake at once.
-func (w *World) Connect(i int, private [32]byte, e api.Enrolment, first *Gateway) *Device {
+func (w *World) Connect(i int, private [32]byte, e api.Enrolment, first *Gateway, options ...Option) *Device {
 	w.tb.Helper()
-	d := &Device{Name: e.Device.Name, ID: e.Device.ID, Addr: netip.AddrFrom4([4]byte{10, 1, byte(i >> 8), byte(i)})}
+	d := &Device{w: w, Name: e.Device.Name, ID: e.Device.ID, Addr: netip.AddrFrom4([4]byte{10, 1, byte(i >> 8), byte(i)})}
 	server, err := base64.StdEncoding.DecodeString(e.PublicKey)
 	if err != nil {
 		w.tb.Fatal(err)
@@ -256,10 +258,15 @@ func (w *World) Connect(i int, private [32]byte, e api.Enrolment, first *Gateway
 		inner = append(inner, netip.MustParseAddr(s))
 	}
 	d.Inner = inner[0]
-	d.Client = vpntest.NewClient(w.tb, vpntest.ClientConfig{
-		Bind: w.Internet.Bind(d.Addr), PrivateKey: private, PeerKey: [32]byte(server),
+	cfg := vpntest.ClientConfig{
+		PrivateKey: private, PeerKey: [32]byte(server),
 		Endpoint: netip.AddrPortFrom(first.Addr, DevicePort), Addresses: inner, Keepalive: e.Keepalive,
-	})
+	}
+	for _, option := range options {
+		option(d, &cfg)
+	}
+	cfg.Bind = w.Internet.Bind(d.Addr)
+	d.Client = vpntest.NewClient(w.tb, cfg)
 	return d
 }
 

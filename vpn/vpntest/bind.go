@@ -155,7 +155,7 @@ func (b *Bind) Send(bufs [][]byte, ep conn.Endpoint) error {
 		return net.ErrClosed
 	}
 	for _, buf := range bufs {
-		b.net.Send(local, to.AddrPort, buf)
+		b.net.Send(b.net.source(local, to.AddrPort), to.AddrPort, buf)
 	}
 	return nil
 }

@@ -31,7 +31,25 @@ type ClientConfig struct {
 	Keepalive    int            // seconds; 0: off
 	MTU          int            // 0: 1420
 	Log          *device.Logger // nil: silent
+	Spares       []Spare
+	Roaming      Roaming
 }
+
+// Spare is a spare peer. It has the client's preshared key, a keepalive of 25 s and no allowed IPs.
+type Spare struct {
+	Key      [32]byte // the gateway's own public key
+	Endpoint netip.AddrPort
+}
+
+// Roaming is what a client does with a message from another address than its configured endpoint.
+type Roaming int
+
+// Kinds of clients.
+const (
+	Follows         Roaming = iota // takes it and sends there from then on, as the protocol says
+	FixedEndpoint                  // takes it, but sends to the configured endpoint: Xray, Tailscale's fork
+	ConnectedSocket                // never sees it, and reaches no other address
+)
 
 // Client is the module's own device, the stock client that the gateway is measured by.
 type Client struct {
@@ -63,6 +81,9 @@ func NewClient(tb testing.TB, cfg ClientConfig) *Client {
 	if cfg.AllowedIPs == nil {
 		cfg.AllowedIPs = []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}
 	}
+	if cfg.Roaming == ConnectedSocket {
+		cfg.Bind = connected{cfg.Bind, cfg.Endpoint.String()}
+	}
 	c := &Client{TUN: NewTUN(cfg.MTU), cfg: cfg, waiting: make(map[uint16]chan struct{})}
 	c.TUN.Handle(c.handle)
 	c.Device = device.NewDevice(c.TUN, cfg.Bind, cfg.Log)
@@ -71,6 +92,12 @@ func NewClient(tb testing.TB, cfg ClientConfig) *Client {
 		tb.Fatalf("configure client: %v", err)
 	}
 	keepFinalizersOut(c.Device.LookupPeer(cfg.PeerKey))
+	for _, s := range cfg.Spares {
+		keepFinalizersOut(c.Device.LookupPeer(s.Key))
+	}
+	if cfg.Roaming == FixedEndpoint {
+		c.Device.DisableSomeRoamingForBrokenMobileSemantics()
+	}
 	if err := c.Device.Up(); err != nil {
 		tb.Fatalf("start client: %v", err)
 	}
@@ -90,6 +117,9 @@ func (cfg *ClientConfig) text() string {
 		fmt.Fprintf(&b, "allowed_ip=%v\n", p)
 	}
 	fmt.Fprintf(&b, "persistent_keepalive_interval=%d\n", cfg.Keepalive)
+	for _, s := range cfg.Spares {
+		fmt.Fprintf(&b, "public_key=%x\npreshared_key=%x\nendpoint=%v\npersistent_keepalive_interval=25\n", s.Key, cfg.PresharedKey, s.Endpoint)
+	}
 	return b.String()
 }
 
@@ -177,13 +207,21 @@ type PeerState struct {
 	RxBytes, TxBytes uint64
 }
 
-// Peer asks the device.
-func (c *Client) Peer(tb testing.TB) (s PeerState) {
+// Peer asks the device about the cluster's peer.
+func (c *Client) Peer(tb testing.TB) PeerState {
+	tb.Helper()
+	return c.PeerOf(tb, c.cfg.PeerKey)
+}
+
+// PeerOf asks the device about the peer with that public key, such as a spare one.
+func (c *Client) PeerOf(tb testing.TB, key [32]byte) (s PeerState) {
 	tb.Helper()
 	text, err := c.Device.IpcGet()
 	if err != nil {
 		tb.Fatalf("ask client: %v", err)
 	}
+	_, text, _ = strings.Cut(text, fmt.Sprintf("public_key=%x\n", key))
+	text, _, _ = strings.Cut(text, "public_key=")
 	var seconds, nanos int64
 	for lines := bufio.NewScanner(strings.NewReader(text)); lines.Scan(); {
 		key, value, _ := strings.Cut(lines.Text(), "=")

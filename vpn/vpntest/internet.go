@@ -12,11 +12,12 @@ const firstPort = 49152 // first one that Open(0) chooses
 
 // Internet delivers datagrams between the sockets opened on its hosts.
 //
-//	Bind.Send ─► tap ─► cut? ─► lost? ─► doubled? ─► delayed? ─► socket at the destination, or nowhere
+//	Bind.Send ─► router ─► tap ─► cut? ─► lost? ─► doubled? ─► delayed? ─► router ─► socket at the destination, or nowhere
 type Internet struct {
 	mu       sync.Mutex // guards the fields below
 	random   *rand.Rand
 	sockets  map[netip.AddrPort]*Bind
+	routers  map[netip.Addr]*Router
 	faults   Faults
 	cut      map[[2]netip.Addr]bool
 	down     map[netip.Addr]bool
@@ -53,6 +54,7 @@ func NewInternet(seed uint64) *Internet {
 	return &Internet{
 		random:   rand.New(rand.NewPCG(seed, 0)),
 		sockets:  make(map[netip.AddrPort]*Bind),
+		routers:  make(map[netip.Addr]*Router),
 		cut:      make(map[[2]netip.Addr]bool),
 		down:     make(map[netip.Addr]bool),
 		deaf:     make(map[netip.Addr]bool),
@@ -129,7 +131,7 @@ func (n *Internet) Send(from, to netip.AddrPort, payload []byte) {
 		}
 		if delay > 0 {
 			time.AfterFunc(delay, func() { n.deliver(d) })
-		} else if socket := n.sockets[to]; socket != nil {
+		} else if socket := n.receiver(d); socket != nil {
 			socket.put(d)
 		}
 	}
@@ -138,7 +140,7 @@ func (n *Internet) Send(from, to netip.AddrPort, payload []byte) {
 func (n *Internet) deliver(d Datagram) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if socket := n.sockets[d.To]; socket != nil && !n.down[d.To.Addr()] {
+	if socket := n.receiver(d); socket != nil && !n.down[d.To.Addr()] {
 		socket.put(d)
 	}
 }
