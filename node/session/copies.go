@@ -28,6 +28,7 @@ type sessionCopies struct {
 	due      map[cluster.Key]attempt
 	copied   map[cluster.Key]successor // who has the newest keys
 	inFlight map[cluster.Node]bool     // successors that have not answered yet
+	unsure   map[cluster.Key]bool      // devices that may have another successor now
 }
 
 // attempt is a copy that is to be made.
@@ -70,6 +71,26 @@ func (c *sessionCopies) ensureCopy(k cluster.Key, to successor) {
 	if _, waits := c.due[k]; !waits {
 		c.due[k] = attempt{}
 	}
+}
+
+// review has the copy of a session moved if other gateways reach its device now.
+func (c *sessionCopies) review(k cluster.Key) {
+	c.mu.Lock()
+	if c.unsure == nil {
+		c.unsure = map[cluster.Key]bool{}
+	}
+	c.unsure[k] = true
+	c.mu.Unlock()
+	wake(c.wakeup)
+}
+
+// takeUnsure removes and returns the devices given to review.
+func (c *sessionCopies) takeUnsure() map[cluster.Key]bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	unsure := c.unsure
+	c.unsure = nil
+	return unsure
 }
 
 // beginCall records that a successor is being called, until endCall.
@@ -158,20 +179,26 @@ func (m *Manager) copyLoop(ctx context.Context) error {
 		if !slices.Equal(candidates, known) {
 			known = candidates
 			for _, s := range m.table.OwnedBy(m.self) {
-				m.copies.ensureCopy(s.Device, successorOf(s.Device, m.self, candidates))
+				m.copies.ensureCopy(s.Device, m.successorOf(s.Device, candidates))
+			}
+		}
+		for k := range m.copies.takeUnsure() {
+			if m.isActive(k) {
+				m.copies.ensureCopy(k, m.successorOf(k, candidates))
 			}
 		}
 		m.copyDue(ctx, candidates, &calls)
 	}
 }
 
-// successorOf returns the first successor of a device of owner; zero: there is none.
-func successorOf(device cluster.Key, owner cluster.Node, candidates []successor) successor {
+// successorOf returns the first successor of a device of this gateway; zero: there is none.
+func (m *Manager) successorOf(device cluster.Key, candidates []successor) successor {
+	row, _ := m.table.Own(device)
 	weighted := make([]placement.Candidate, len(candidates))
 	for i, c := range candidates {
 		weighted[i] = c.Candidate
 	}
-	for _, first := range placement.Successors(device, owner, weighted) {
+	for _, first := range m.successors(row, weighted) {
 		for _, c := range candidates {
 			if c.Node == first {
 				return c
@@ -185,9 +212,9 @@ func successorOf(device cluster.Key, owner cluster.Node, candidates []successor)
 // call gets nothing new, and holds up no other.
 func (m *Manager) copyDue(ctx context.Context, candidates []successor, calls *errgroup.Group) {
 	due := map[successor][]cluster.Key{}
-	idle := func(k cluster.Key) bool { return !m.copies.callInFlight(successorOf(k, m.self, candidates).Node) }
+	idle := func(k cluster.Key) bool { return !m.copies.callInFlight(m.successorOf(k, candidates).Node) }
 	for _, k := range m.copies.takeDue(time.Now(), idle) {
-		if to := successorOf(k, m.self, candidates); !to.Node.IsZero() && m.isActive(k) {
+		if to := m.successorOf(k, candidates); !to.Node.IsZero() && m.isActive(k) {
 			due[to] = append(due[to], k)
 		}
 	}
@@ -224,6 +251,9 @@ func (m *Manager) copyTo(ctx context.Context, to successor, keys []cluster.Key) 
 		}
 		for i, k := range batch {
 			m.copies.copyAnswered(k, to, taken[i])
+			if taken[i] {
+				m.copies.review(k) // a path may have opened during the call
+			}
 		}
 	}
 }

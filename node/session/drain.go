@@ -174,7 +174,7 @@ func (m *Manager) drainLoop(ctx context.Context) error {
 func (m *Manager) drainRound(ctx context.Context, devices []cluster.Key, candidates []successor, room map[successor]int) {
 	chosen := map[successor][]cluster.Key{}
 	for _, k := range devices {
-		to := successorOf(k, m.self, candidates)
+		to := m.successorOf(k, candidates)
 		if !to.Node.IsZero() && (room == nil || len(chosen[to]) < room[to]) {
 			chosen[to] = append(chosen[to], k)
 		}

@@ -127,11 +127,13 @@ type plannedTakeover struct {
 }
 
 // planFailover returns when this gateway takes over each session that a dead gateway owned: at once if it is the first
-// successor of the device, otherwise later by its rank. alive includes this gateway.
-func planFailover(self, dead cluster.Node, sessions []placement.Session, alive []placement.Candidate, now time.Time) []plannedTakeover {
+// successor of the device, otherwise later by its rank.
+func planFailover(
+	self cluster.Node, sessions []placement.Session, successors func(placement.Session) []cluster.Node, now time.Time,
+) []plannedTakeover {
 	var out []plannedTakeover
 	for _, s := range sessions {
-		for rank, node := range placement.Successors(s.Device, dead, alive) {
+		for rank, node := range successors(s) {
 			if node == self {
 				delay := time.Duration(rank) * rankDelay
 				out = append(out, plannedTakeover{s, now.Add(delay), delay})
@@ -205,7 +207,7 @@ func (m *Manager) startFailover(dead cluster.Node, now time.Time) []plannedTakeo
 	if m.Has(evacuating) && len(alive) > 1 {
 		alive = alive[1:] // without this gateway, as the others see it
 	}
-	return planFailover(m.self, dead, sessions, alive, now)
+	return planFailover(m.self, sessions, func(s placement.Session) []cluster.Node { return m.successors(s, alive) }, now)
 }
 
 // rowOf returns the table row of a device's owner, or a new row if there is none.
@@ -266,6 +268,7 @@ func (m *Manager) takeOverBatch(sessions []placement.Session, transferred bool) 
 	claims := make([]placement.Session, 0, len(sessions))
 	var withoutKeys []placement.Session
 	for _, s := range sessions {
+		s.Endpoint = m.addressOf(s.Device, s.Endpoint)
 		if m.engine.HasImport(s.Device) {
 			claims = append(claims, s)
 		} else {
@@ -281,7 +284,7 @@ func (m *Manager) takeOverBatch(sessions []placement.Session, transferred bool) 
 		m.claims[s.Device] = time.Time{}
 		at := s.Endpoint
 		if transferred {
-			at = netip.AddrPort{}
+			at = m.addressOf(s.Device, netip.AddrPort{})
 		}
 		if err := m.engine.TakeOver(s.Device, at); err != nil {
 			m.log.Debug("session was not taken over; starting a handshake", "err", err)

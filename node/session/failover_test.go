@@ -21,7 +21,8 @@ func TestPlanFailover(t *testing.T) {
 	}
 	at := func(me cluster.Node) map[cluster.Key]time.Time {
 		out := map[cluster.Key]time.Time{}
-		for _, d := range planFailover(me, dead, sessions, alive, now) {
+		successors := func(s placement.Session) []cluster.Node { return placement.Successors(s.Device, dead, alive) }
+		for _, d := range planFailover(me, sessions, successors, now) {
 			out[d.session.Device] = d.at
 		}
 		return out

@@ -49,6 +49,7 @@ type Manager struct {
 	conditions  conditions
 	steering    *steering
 	peers       *peers
+	paths       pathTable
 	failover    *failoverQueue
 	partition   partitionWatch
 	copies      *sessionCopies

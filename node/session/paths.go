@@ -1,0 +1,55 @@
+package session
+
+import (
+	"net/netip"
+	"slices"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+)
+
+// reaches returns which gateways are known to reach the device of a row. They come first among its successors, in
+// failover, copies and drain, so all gateways must come to the same answer. The others may reach it, too: most devices
+// on a LAN need no open path. It does not take m.mu.
+func (m *Manager) reaches(row placement.Session) func(cluster.Node) bool {
+	open := m.paths.gateways(row.Device)
+	return func(n cluster.Node) bool { return slices.Contains(open, n) }
+}
+
+// successors returns the candidates in the order in which they take over the device of a row.
+func (m *Manager) successors(row placement.Session, candidates []placement.Candidate) []cluster.Node {
+	return placement.Prefer(placement.Successors(row.Device, row.Owner, candidates), m.reaches(row))
+}
+
+// Successor returns the gateway that would take over if the owner of a row died now, zero if there is none, and whether
+// it is known to reach the device.
+func (m *Manager) Successor(row placement.Session) (gateway cluster.Node, reaches bool) {
+	ranked := m.successors(row, m.servingCandidates())
+	if len(ranked) == 0 {
+		return cluster.Node{}, false
+	}
+	return ranked[0], m.reaches(row)(ranked[0])
+}
+
+// servingCandidates returns the gateways that take devices.
+func (m *Manager) servingCandidates() []placement.Candidate {
+	all := m.peers.failoverCandidates(m.ownCandidate())
+	if !m.Ready() || m.Has(Draining) {
+		return all[1:]
+	}
+	return all
+}
+
+// OpenPaths returns the living gateways to which a device holds a pinhole open, unsorted. The slice belongs to the caller.
+func (m *Manager) OpenPaths(device cluster.Key) []cluster.Node {
+	return slices.DeleteFunc(m.paths.gateways(device), func(n cluster.Node) bool { return n != m.self && !m.peers.isAlive(n) })
+}
+
+// addressOf returns where this gateway reaches a device that another one saw at an address: a symmetric NAT shows each
+// gateway another port.
+func (m *Manager) addressOf(device cluster.Key, seen netip.AddrPort) netip.AddrPort {
+	if own, open := m.paths.address(device, m.self); open {
+		return own
+	}
+	return seen
+}
