@@ -27,7 +27,7 @@ var mayImport = map[string][]string{
 	},
 	"node/service": {
 		"node/session", "node/membership", "node/replication", "node/datadir", "node/api",
-		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/tun",
+		"cluster", "cluster/placement", "mesh", "mesh/discovery", "vpn", "vpn/tun",
 	},
 	"node/session":      {"node/api", "cluster", "cluster/placement", "mesh", "vpn", "+vpn/vpntest"},
 	"node/replication":  {"node/api", "cluster", "mesh"},

@@ -194,7 +194,10 @@ func auditText(r ref, field string, c *cell) string {
 		if a, ok := netip.AddrFromSlice(c.value); ok && (field == fieldIPv4 || field == fieldIPv6) {
 			return a.String()
 		}
-		text = field == fieldName || field == fieldCreated || field == fieldClockReset
+		if field == fieldFile {
+			c = &cell{value: []byte(decodeDeviceFile(c.value).endpoints())}
+		}
+		text = field == fieldName || field == fieldFile || field == fieldCreated || field == fieldClockReset
 	case kindGateway:
 		text = true
 	case kindUser:

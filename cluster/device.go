@@ -46,7 +46,6 @@ type Device struct {
 	PresharedKey Key          // zero: none
 	Enabled      bool
 	Created      time.Time // to the millisecond
-	Backups      []Node    // the backup gateways that its last file names
 }
 
 func deviceRef(k Key) ref { return refOf(kindDevice, k[:]) }

@@ -28,6 +28,11 @@ func checkName(name string) error {
 // AddDevice adds an enabled device and allocates its addresses from the settings "pool" and "ula". Errors:
 // *ExistsError (name or key), *NameError, ErrInvalidKey, ErrPoolFull, ErrNoPool.
 func (s *Store) AddDevice(ctx context.Context, name string, key Key) (Device, error) {
+	return s.AddDeviceWithFile(ctx, name, key, DeviceFile{})
+}
+
+// AddDeviceWithFile is AddDevice and SetDeviceFile in one transaction.
+func (s *Store) AddDeviceWithFile(ctx context.Context, name string, key Key, f DeviceFile) (Device, error) {
 	if err := checkName(name); err != nil {
 		return Device{}, err
 	}
@@ -35,15 +40,17 @@ func (s *Store) AddDevice(ctx context.Context, name string, key Key) (Device, er
 		return Device{}, err
 	}
 	created := s.clock.now()
-	return s.updateDevice(ctx, func(t *tx) (Device, error) { return t.addDevice(name, key, created) })
+	return s.updateDevice(ctx, f, func(t *tx) (Device, error) { return t.addDevice(name, key, created) })
 }
 
-// updateDevice is update for transactions that return a device.
-func (s *Store) updateDevice(ctx context.Context, run func(*tx) (Device, error)) (Device, error) {
+// updateDevice is update for transactions that return a device. It records f as the file of that device.
+func (s *Store) updateDevice(ctx context.Context, f DeviceFile, run func(*tx) (Device, error)) (Device, error) {
 	var d Device
 	err := s.update(ctx, func(t *tx) (err error) {
-		d, err = run(t)
-		return err
+		if d, err = run(t); err != nil {
+			return err
+		}
+		return t.putDeviceFile(d.Key, f)
 	})
 	if err != nil {
 		return Device{}, err // if ctx ended, the committer may still write to d
@@ -293,10 +300,15 @@ func (s *Store) SetPresharedKey(ctx context.Context, key, psk Key) error {
 // RekeyDevice replaces a device's public key in one transaction. Name, addresses, preshared key, creation time and a
 // disabled state stay. It returns an error that wraps ErrNotFound, ErrInvalidKey, or an *ExistsError.
 func (s *Store) RekeyDevice(ctx context.Context, old, key Key) (Device, error) {
+	return s.RekeyDeviceWithFile(ctx, old, key, DeviceFile{})
+}
+
+// RekeyDeviceWithFile is RekeyDevice and SetDeviceFile in one transaction.
+func (s *Store) RekeyDeviceWithFile(ctx context.Context, old, key Key, f DeviceFile) (Device, error) {
 	if err := validKey(key); err != nil {
 		return Device{}, err
 	}
-	return s.updateDevice(ctx, func(t *tx) (Device, error) { return t.rekeyDevice(old, key) })
+	return s.updateDevice(ctx, f, func(t *tx) (Device, error) { return t.rekeyDevice(old, key) })
 }
 
 func (t *tx) rekeyDevice(old, key Key) (Device, error) {

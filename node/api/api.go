@@ -49,6 +49,8 @@ type Devices interface {
 	AddDevice(ctx context.Context, d NewDevice) (Enrolment, error)
 	ChangeDevice(ctx context.Context, ref string, c DeviceChange) (Device, error)
 	RekeyDevice(ctx context.Context, ref string, k NewKey) (Enrolment, error)
+	// RenewDeviceFile chooses the gateways of a device's file anew, and records them.
+	RenewDeviceFile(ctx context.Context, ref string, o FileOptions) (Enrolment, error)
 	RemoveDevice(ctx context.Context, ref string) error
 }
 
@@ -166,7 +168,7 @@ type Device struct {
 	RxBytes       uint64     `json:"rx_bytes"`       // received from the device
 	TxBytes       uint64     `json:"tx_bytes"`       // sent to the device
 	Enabled       bool       `json:"enabled"`
-	Problems      []string   `json:"problems"` // ClockWentBack, UsedTwice; Status says more
+	Problems      []string   `json:"problems"` // ClockWentBack, UsedTwice (Status says more), FileProblems
 }
 
 // Problems of a device.
@@ -177,13 +179,15 @@ const (
 
 // NewDevice describes a device to add.
 type NewDevice struct {
-	Name      string `json:"name"`
-	PublicKey string `json:"public_key"` // base64; the client makes the key pair and keeps the private key
+	Name      string      `json:"name"`
+	PublicKey string      `json:"public_key"` // base64; the client makes the key pair and keeps the private key
+	File      FileOptions `json:"file,omitzero"`
 }
 
 // NewKey replaces the key of a device.
 type NewKey struct {
-	PublicKey string `json:"public_key"`
+	PublicKey string      `json:"public_key"`
+	File      FileOptions `json:"file,omitzero"`
 }
 
 // DeviceChange changes the fields that are not nil.
@@ -192,13 +196,4 @@ type DeviceChange struct {
 	Enabled *bool   `json:"enabled,omitempty"`
 	// ResetClock makes all gateways forget the timestamps of the device's handshakes.
 	ResetClock bool `json:"reset_clock,omitempty"`
-}
-
-// Enrolment is what a device needs for its configuration beside its private key.
-type Enrolment struct {
-	Device    Device `json:"device"`
-	PublicKey string `json:"public_key"` // the cluster's key
-	Endpoint  string `json:"endpoint"`   // host:port of this gateway
-	Keepalive int    `json:"keepalive"`  // seconds
-	MTU       int    `json:"mtu"`        // inside the tunnel, in bytes; 0: the device chooses
 }

@@ -91,6 +91,11 @@ func (c *Client) RekeyDevice(ctx context.Context, ref string, k NewKey) (Enrolme
 	return call[Enrolment](ctx, c, http.MethodPost, device(ref)+"/rekey", k)
 }
 
+// RenewDeviceFile implements [Devices].
+func (c *Client) RenewDeviceFile(ctx context.Context, ref string, o FileOptions) (Enrolment, error) {
+	return call[Enrolment](ctx, c, http.MethodPost, device(ref)+"/file", o)
+}
+
 // RemoveDevice implements [Devices].
 func (c *Client) RemoveDevice(ctx context.Context, ref string) error {
 	_, err := call[none](ctx, c, http.MethodDelete, device(ref), nil)

@@ -48,6 +48,9 @@ func Handler(s Service, log *slog.Logger) http.Handler {
 	route(mux, log, "POST /v1/devices/{ref}/rekey", func(ctx context.Context, ref string, k NewKey) (Enrolment, error) {
 		return s.RekeyDevice(ctx, ref, k)
 	})
+	route(mux, log, "POST /v1/devices/{ref}/file", func(ctx context.Context, ref string, o FileOptions) (Enrolment, error) {
+		return s.RenewDeviceFile(ctx, ref, o)
+	})
 	routeConflicts(mux, log, s)
 	route(mux, log, "GET /v1/sync", func(ctx context.Context, _ string, _ none) (Sync, error) {
 		return s.SyncStatus(ctx)

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/jedib0t/go-pretty/v6/table"
-	"github.com/mdp/qrterminal/v3"
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
@@ -23,16 +22,17 @@ func deviceCommand() *cli.Command {
 		Subcommands: []*cli.Command{
 			{
 				Name: "add", Usage: "add a device and print its WireGuard configuration", ArgsUsage: ref,
-				Flags: wireGuardFlags(), Action: deviceAdd,
+				Flags: fileFlags(publicKeyFlag), Action: deviceAdd,
 			},
 			{Name: "list", Aliases: []string{"ls"}, Usage: "list devices", Flags: listFlags(), Action: deviceList},
 			{Name: "show", Usage: "show one device", ArgsUsage: ref, Flags: []cli.Flag{jsonFlag}, Action: deviceShow},
+			deviceFileCommand(),
 			{Name: "rename", Usage: "rename a device", ArgsUsage: "NAME NEWNAME", Action: deviceRename},
 			{Name: "disable", Usage: "disconnect a device and refuse it until it is enabled", ArgsUsage: ref, Action: deviceEnable(false)},
 			{Name: "enable", Usage: "let a disabled device connect again", ArgsUsage: ref, Action: deviceEnable(true)},
 			{
 				Name: "rekey", Usage: "replace a device's key and print its new configuration", ArgsUsage: ref,
-				Flags: wireGuardFlags(), Action: deviceRekey,
+				Flags: fileFlags(publicKeyFlag), Action: deviceRekey,
 			},
 			{
 				Name: "reset-clock", Usage: "let a device whose clock went back connect again", ArgsUsage: ref,
@@ -45,23 +45,13 @@ func deviceCommand() *cli.Command {
 
 var removeAliases = []string{"rm", "delete"}
 
-func wireGuardFlags() []cli.Flag {
-	return []cli.Flag{
-		&cli.StringFlag{Name: "public-key", Usage: "`KEY` public key of a device that keeps its private key; else a key pair is made"},
-		&cli.StringFlag{Name: "allowed-ips", Usage: "`PREFIXES` destinations routed through the tunnel", Value: "0.0.0.0/0, ::/0"},
-		&cli.IntFlag{Name: "mtu", Usage: "`BYTES` MTU inside the tunnel, such as 1280 for a narrow path; else the setting device-mtu"},
-		&cli.BoolFlag{Name: "ipv4-only", Usage: "leave IPv6 out, for a device that has it switched off"},
-		&cli.BoolFlag{Name: "qr", Usage: "print the configuration as a QR code"},
-	}
-}
-
 func deviceAdd(c *cli.Context) error {
 	name, err := oneArg(c)
 	if err != nil {
 		return err
 	}
-	return printConfiguration(c, func(s api.Service, public string) (api.Enrolment, error) {
-		return s.AddDevice(c.Context, api.NewDevice{Name: name, PublicKey: public})
+	return printWithNewKey(c, func(s api.Service, public string, o api.FileOptions) (api.Enrolment, error) {
+		return s.AddDevice(c.Context, api.NewDevice{Name: name, PublicKey: public, File: o})
 	})
 }
 
@@ -70,44 +60,8 @@ func deviceRekey(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return printConfiguration(c, func(s api.Service, public string) (api.Enrolment, error) {
-		return s.RekeyDevice(c.Context, ref, api.NewKey{PublicKey: public})
-	})
-}
-
-// printConfiguration makes a key pair unless the device keeps its own, gives the public key to f, and prints the
-// device's WireGuard configuration. The private key leaves this process on stdout only.
-func printConfiguration(c *cli.Context, f func(s api.Service, public string) (api.Enrolment, error)) error {
-	options, err := parseTunnelOptions(c)
-	if err != nil {
-		return err
-	}
-	public, private := c.String("public-key"), ""
-	if c.Bool("qr") && public != "" {
-		return usagef("--qr needs the private key; it cannot be used with --public-key")
-	}
-	if public == "" {
-		if private, public, err = newDeviceKey(); err != nil {
-			return err
-		}
-	}
-	return ask(c, func(s api.Service) error {
-		e, err := f(s, public)
-		if err != nil {
-			return err
-		}
-		text := wgQuick(e, private, options)
-		warnOfAddress(c, s)
-		if c.Bool("qr") {
-			qrterminal.GenerateHalfBlock(text, qrterminal.L, c.App.Writer)
-			return nil
-		}
-		if name := e.Device.Name; len(name) > maxInterfaceName {
-			fmt.Fprintf(c.App.ErrWriter, "wg-quick refuses a file called %s.conf: at most %d characters may precede .conf\nhint: call it %s.conf\n",
-				name, maxInterfaceName, strings.TrimRight(name[:maxInterfaceName], "-_."))
-		}
-		_, err = fmt.Fprint(c.App.Writer, text)
-		return err
+	return printWithNewKey(c, func(s api.Service, public string, o api.FileOptions) (api.Enrolment, error) {
+		return s.RekeyDevice(c.Context, ref, api.NewKey{PublicKey: public, File: o})
 	})
 }
 

@@ -2,97 +2,126 @@ package cli
 
 import (
 	"cmp"
-	"crypto/ecdh"
-	"crypto/rand"
-	"encoding/base64"
+	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
+	"strconv"
 	"strings"
-
-	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
 )
 
-// maxInterfaceName is Linux's limit, in bytes. wg-quick names the interface after the file.
-const maxInterfaceName = 15
-
-// Limits of the MTU inside the tunnel, in bytes.
+// Comments that wgQuick writes begin so. They are not taken over from an old file.
 const (
-	minMTU4 = 576  // RFC 791
-	minMTU6 = 1280 // RFC 8200
-	maxMTU  = 1420 // that of the gateways
+	titleComment  = "# gatemesh: "
+	keyComment    = "# PrivateKey = the private key of "
+	backupComment = "# backup gateway "
 )
 
-// tunnelOptions is what the command line adds to a device's configuration.
-type tunnelOptions struct {
-	allowed  []netip.Prefix
-	mtu      int // 0: the cluster's
-	ipv4Only bool
+// wgFile is a device's configuration as wg-quick(8) and the apps read it, without its backup gateways.
+type wgFile struct {
+	iface section // [Interface]
+	peer  section // the cluster's [Peer]
 }
 
-func parseTunnelOptions(c *cli.Context) (tunnelOptions, error) {
-	o := tunnelOptions{mtu: c.Int("mtu"), ipv4Only: c.Bool("ipv4-only")}
-	allowed, err := parsePrefixes(c.String("allowed-ips"))
-	if err != nil {
-		return o, err
-	}
-	o.allowed = o.usable(allowed)
-	switch {
-	case c.IsSet("allowed-ips") && len(o.allowed) < len(allowed):
-		return o, usagef("--allowed-ips has an IPv6 prefix; it cannot be used with --ipv4-only")
-	case c.IsSet("mtu") && (o.mtu > maxMTU || o.mtu < minMTU4 || o.mtu < minMTU6 && !o.ipv4Only):
-		return o, usagef("--mtu is %d; use %d to %d, or from %d with --ipv4-only", o.mtu, minMTU6, maxMTU, minMTU4)
-	}
-	return o, nil
+// section is the lines below a heading. Keys ignore case, and # begins a comment, as in wg(8).
+type section []string
+
+func splitLine(line string) (key, value string) {
+	line, _, _ = strings.Cut(line, "#")
+	key, value, _ = strings.Cut(line, "=")
+	return strings.TrimSpace(key), strings.TrimSpace(value)
 }
 
-// usable removes the prefixes of a family that the device lacks.
-func (o tunnelOptions) usable(all []netip.Prefix) []netip.Prefix {
-	return slices.DeleteFunc(all, func(p netip.Prefix) bool { return o.ipv4Only && p.Addr().Is6() })
-}
-
-// newDeviceKey makes a WireGuard key pair in base64.
-func newDeviceKey() (private, public string, err error) {
-	k, err := ecdh.X25519().GenerateKey(rand.Reader)
-	if err != nil {
-		return "", "", fmt.Errorf("make device key: %w", err)
-	}
-	text := base64.StdEncoding.EncodeToString
-	return text(k.Bytes()), text(k.PublicKey().Bytes()), nil
-}
-
-// parsePrefixes reads a list of prefixes as wg-quick takes it.
-func parsePrefixes(s string) ([]netip.Prefix, error) {
-	var out []netip.Prefix
-	for _, f := range strings.Split(s, ",") {
-		p, err := netip.ParsePrefix(strings.TrimSpace(f))
-		if err != nil {
-			return nil, usagef("--allowed-ips: %q is not a prefix", strings.TrimSpace(f))
+// get returns the values of a key, with commas between them.
+func (s section) get(key string) string {
+	var values []string
+	for _, line := range s {
+		if k, v := splitLine(line); strings.EqualFold(k, key) && v != "" {
+			values = append(values, v)
 		}
-		out = append(out, p)
 	}
-	return out, nil
+	return strings.Join(values, ", ")
 }
 
-// wgQuick writes the configuration of a device as wg-quick(8) and the apps
-// read it. Without a private key the user adds it on the device.
-func wgQuick(e api.Enrolment, private string, o tunnelOptions) string {
-	var b strings.Builder
-	fmt.Fprintf(&b, "# gatemesh: %s\n[Interface]\n", e.Device.Name)
-	if private == "" {
-		fmt.Fprintf(&b, "# PrivateKey = the private key of %s\n", e.Device.ID)
-	} else {
-		fmt.Fprintf(&b, "PrivateKey = %s\n", private)
+// with returns a copy in which a key has one line, or none if value is "".
+func (s section) with(key, value string) section {
+	matches := func(line string) bool {
+		k, _ := splitLine(line)
+		return strings.EqualFold(k, key)
 	}
-	fmt.Fprintf(&b, "Address = %s\n", join(o.usable(hostPrefixes(e.Device.Addresses))))
-	if mtu := cmp.Or(o.mtu, e.MTU); mtu != 0 {
-		fmt.Fprintf(&b, "MTU = %d\n", mtu)
+	at := slices.IndexFunc(s, matches)
+	if at < 0 {
+		at = len(s)
 	}
-	fmt.Fprintf(&b, "\n[Peer]\nPublicKey = %s\n", e.PublicKey)
-	fmt.Fprintf(&b, "AllowedIPs = %s\nEndpoint = %s\nPersistentKeepalive = %d\n", join(o.allowed), e.Endpoint, e.Keepalive)
-	return b.String()
+	if s = slices.DeleteFunc(slices.Clone(s), matches); value == "" {
+		return s
+	}
+	return slices.Insert(s, at, key+" = "+value)
+}
+
+// withDefault is with for a key that has no value yet.
+func (s section) withDefault(key, value string) section {
+	if s.get(key) != "" {
+		return s
+	}
+	return s.with(key, value)
+}
+
+func (s section) String() string { return strings.Join(s, "\n") + "\n" }
+
+// parseWGFile reads a device's file. Peers without allowed IPs count as backup gateways. Errors quote nothing, since
+// any line may hold a secret.
+func parseWGFile(text string) (f wgFile, err error) {
+	var peers []*section
+	current := &f.iface
+	for line := range strings.Lines(strings.TrimPrefix(text, "\ufeff")) {
+		line = strings.TrimSpace(line)
+		begins := func(comment string) bool { return strings.HasPrefix(line, comment) }
+		switch key, _ := splitLine(line); {
+		case line == "" || begins(titleComment) || begins(keyComment) || begins(backupComment):
+		case strings.EqualFold(key, "[Interface]"):
+			current = &f.iface
+		case strings.EqualFold(key, "[Peer]"):
+			current = &section{}
+			peers = append(peers, current)
+		default:
+			*current = append(*current, line)
+		}
+	}
+	switch peers = slices.DeleteFunc(peers, func(p *section) bool { return p.get("AllowedIPs") == "" }); len(peers) {
+	case 0:
+		return f, errors.New("it has no [Peer] with AllowedIPs")
+	case 1:
+		f.peer = *peers[0]
+		return f, nil
+	}
+	return f, errors.New("it has several peers with AllowedIPs, and only one can be the cluster's")
+}
+
+// wgQuick writes the configuration of a device. Addresses, the peers' keys and endpoints are those of e; whatever else
+// old has, stays. Without a private key the user adds it on the device.
+func wgQuick(e api.Enrolment, old wgFile) string {
+	iface := old.iface.with("Address", join(hostPrefixes(e.Device.Addresses), e.IPv4Only))
+	if iface.get("PrivateKey") == "" {
+		iface = slices.Insert(iface, 0, keyComment+e.Device.ID)
+	}
+	if e.MTU != 0 {
+		iface = iface.withDefault("MTU", strconv.Itoa(e.MTU))
+	}
+	everything := []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}
+	keepalive := strconv.Itoa(e.Keepalive)
+	peer := old.peer.with("PublicKey", e.PublicKey).with("PresharedKey", e.PresharedKey).
+		withDefault("AllowedIPs", cmp.Or(join(e.AllowedIPs, e.IPv4Only), join(everything, e.IPv4Only))).
+		with("Endpoint", e.Endpoint).withDefault("PersistentKeepalive", keepalive)
+	text := fmt.Sprintf("%s%s\n[Interface]\n%s\n[Peer]\n%s", titleComment, e.Device.Name, iface, peer)
+	for _, b := range e.Backups { // no AllowedIPs line: wg(8) refuses an empty one
+		peer = section{}.with("PublicKey", b.PublicKey).with("PresharedKey", e.PresharedKey).
+			with("Endpoint", b.Endpoint).with("PersistentKeepalive", keepalive)
+		text += fmt.Sprintf("\n%s%s\n[Peer]\n%s", backupComment, b.Name, peer)
+	}
+	return text
 }
 
 // hostPrefixes returns /32 and /128 prefixes.
@@ -106,10 +135,12 @@ func hostPrefixes(addresses []string) []netip.Prefix {
 	return out
 }
 
-func join(ps []netip.Prefix) string {
-	s := make([]string, len(ps))
-	for i, p := range ps {
-		s[i] = p.String()
+func join(prefixes []netip.Prefix, ipv4Only bool) string {
+	var all []string
+	for _, p := range prefixes {
+		if p.Addr().Is4() || !ipv4Only {
+			all = append(all, p.String())
+		}
 	}
-	return strings.Join(s, ", ")
+	return strings.Join(all, ", ")
 }

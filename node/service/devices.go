@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
@@ -13,9 +12,6 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/session"
 )
-
-// deviceKeepalive is the PersistentKeepalive in the configuration of a new device, in seconds. It keeps a NAT open.
-const deviceKeepalive = 25
 
 // ListDevices implements [api.Devices].
 func (s *Service) ListDevices(ctx context.Context) ([]api.Device, error) {
@@ -65,7 +61,11 @@ func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.Enrolment
 	if err != nil {
 		return api.Enrolment{}, err
 	}
-	added, err := s.store.AddDevice(once(ctx, 0), d.Name, key)
+	f, err := s.planFile(key, key, d.File)
+	if err != nil {
+		return api.Enrolment{}, err
+	}
+	added, err := s.store.AddDeviceWithFile(once(ctx, 0), d.Name, key, f)
 	if errors.Is(err, cluster.ErrRepeated) {
 		added, err = s.store.Device(key)
 	}
@@ -73,7 +73,7 @@ func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.Enrolment
 		return api.Enrolment{}, deviceError(d.Name, err)
 	}
 	s.log.Info("device added", "device", added.Name, "addresses", added.Addresses)
-	return s.enrolment(added)
+	return s.enrolment(ctx, added)
 }
 
 // ChangeDevice implements [api.Devices].
@@ -110,8 +110,12 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 		return api.Enrolment{}, err
 	}
 	d, err := s.findOnce(ctx, ref)
+	var f cluster.DeviceFile
 	if err == nil {
-		d, err = s.store.RekeyDevice(once(ctx, 0), d.Key, key)
+		f, err = s.planFile(d.Key, key, k.File)
+	}
+	if err == nil {
+		d, err = s.store.RekeyDeviceWithFile(once(ctx, 0), d.Key, key, f)
 	}
 	if errors.Is(err, cluster.ErrRepeated) {
 		d, err = s.store.Device(key)
@@ -119,7 +123,7 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 	if err != nil {
 		return api.Enrolment{}, deviceError(ref, err)
 	}
-	return s.enrolment(d)
+	return s.enrolment(ctx, d)
 }
 
 // RemoveDevice implements [api.Devices].
@@ -147,26 +151,6 @@ func parseDeviceKey(s string) (cluster.Key, error) {
 		return k, api.Errorf(api.Invalid, "give the 44 characters that `wg pubkey` prints", "%q is not a WireGuard public key", s)
 	}
 	return k, nil
-}
-
-// enrolment returns what a device needs to connect.
-func (s *Service) enrolment(d cluster.Device) (api.Enrolment, error) {
-	r, err := s.started()
-	if err != nil {
-		return api.Enrolment{}, err
-	}
-	setting, err := s.store.AdminSetting(cluster.SettingDeviceMTU)
-	if err != nil {
-		return api.Enrolment{}, err
-	}
-	mtu, _ := strconv.Atoi(setting) // 0 if empty
-	return api.Enrolment{
-		Device:    s.device(d, nil, session.Stats{}),
-		PublicKey: cluster.KeyString(r.PublicKey),
-		Endpoint:  s.membership.Self().Public,
-		Keepalive: deviceKeepalive,
-		MTU:       mtu,
-	}, nil
 }
 
 // device returns a device of the store together with its session.

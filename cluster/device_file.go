@@ -1,0 +1,99 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/dgraph-io/badger/v4"
+)
+
+// fieldFile is a DeviceFile in CBOR. It is one cell, so that two files written at once are not mixed. A handshake does
+// not need it, so it is no part of a wireDevice.
+const fieldFile = "file"
+
+// MaxBackups is how many backup gateways a device's file names at most.
+const MaxBackups = 3
+
+// DeviceFile is what the last WireGuard configuration written for a device says, without secrets. Whether the device
+// uses that file is not known. The zero value means that none was recorded.
+type DeviceFile struct {
+	ClusterKey Key             `cbor:"1,keyasint"`           // public half of the cluster's WireGuard key
+	Endpoint   string          `cbor:"2,keyasint"`           // host:port of the cluster's peer
+	Gateway    Node            `cbor:"3,keyasint"`           // whose address Endpoint was; zero: nobody's, such as a virtual one
+	Backups    []BackupGateway `cbor:"4,keyasint,omitempty"` // at most MaxBackups
+
+	// What the administrator chose.
+	AllowedIPs []netip.Prefix `cbor:"5,keyasint,omitempty"` // none: all destinations
+	MTU        int            `cbor:"6,keyasint,omitempty"` // in bytes; 0: the setting device-mtu
+	IPv4Only   bool           `cbor:"7,keyasint,omitempty"`
+	NoBackups  bool           `cbor:"8,keyasint,omitempty"`
+}
+
+// BackupGateway is a gateway that a device's file names as a spare peer.
+type BackupGateway struct {
+	Node     Node   `cbor:"1,keyasint"`
+	Endpoint string `cbor:"2,keyasint"` // host:port
+}
+
+// Names reports whether a gateway is one of the file's backup gateways.
+func (f DeviceFile) Names(n Node) bool {
+	return slices.ContainsFunc(f.Backups, func(b BackupGateway) bool { return b.Node == n })
+}
+
+// endpoints lists where the file leads, for the audit log.
+func (f DeviceFile) endpoints() string {
+	all := []string{f.Endpoint}
+	for _, b := range f.Backups {
+		all = append(all, "backup "+b.Endpoint)
+	}
+	return strings.Join(all, ", ")
+}
+
+// decodeDeviceFile returns the zero value for a missing or malformed one.
+func decodeDeviceFile(b []byte) (f DeviceFile) {
+	invalid := func(p netip.Prefix) bool { return !p.IsValid() }
+	if decoder.Unmarshal(b, &f) != nil || len(f.Backups) > MaxBackups || slices.ContainsFunc(f.AllowedIPs, invalid) {
+		return DeviceFile{}
+	}
+	return f
+}
+
+// DeviceFile returns what a device's last file says; the zero value also if there is no such device.
+func (s *Store) DeviceFile(key Key) (f DeviceFile, err error) {
+	err = s.view(func(txn *badger.Txn) error {
+		e, err := readShown(snapshot{txn}, deviceRef(key))
+		if err == nil && e.alive() {
+			f = decodeDeviceFile(e.value(fieldFile))
+		}
+		return err
+	})
+	return f, err
+}
+
+// SetDeviceFile records a device's new file. It returns an error that wraps ErrNotFound or ErrTooLarge.
+func (s *Store) SetDeviceFile(ctx context.Context, key Key, f DeviceFile) error {
+	return s.update(ctx, func(t *tx) error {
+		if _, err := t.aliveDevice(key); err != nil {
+			return err
+		}
+		return t.putDeviceFile(key, f)
+	})
+}
+
+// putDeviceFile writes nothing for the zero value. The transaction must have read the device.
+func (t *tx) putDeviceFile(key Key, f DeviceFile) error {
+	if f.Endpoint == "" {
+		return nil
+	}
+	b, err := encoder.Marshal(f)
+	if err != nil {
+		return fmt.Errorf("encode device file: %w", err)
+	}
+	if t.isUnchanged(deviceRef(key), fieldFile, b) {
+		return nil
+	}
+	return t.put(deviceRef(key), fieldFile, b)
+}

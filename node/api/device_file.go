@@ -1,0 +1,71 @@
+package api
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+)
+
+// maxAllowedIPs bounds what every gateway stores of a file.
+const maxAllowedIPs = 1024
+
+// Limits of the MTU inside the tunnel, in bytes.
+const (
+	minMTU4 = 576  // RFC 791
+	minMTU6 = 1280 // RFC 8200
+	maxMTU  = 1420 // that of the gateways
+)
+
+// FileOptions are the choices for a device's WireGuard configuration. Those that are nil stay as in its last one.
+type FileOptions struct {
+	Endpoint   *string        `json:"endpoint,omitempty"`    // host:port; "": that of the gateway that is asked
+	AllowedIPs []netip.Prefix `json:"allowed_ips,omitempty"` // at first: all destinations
+	MTU        *int           `json:"mtu,omitempty"`         // inside the tunnel, in bytes; 0: the setting device-mtu
+	IPv4Only   *bool          `json:"ipv4_only,omitempty"`
+	NoBackups  *bool          `json:"no_backup_gateways,omitempty"`
+}
+
+// Check returns an error if no device could use these destinations or this MTU.
+func (o FileOptions) Check() error {
+	ipv4Only := o.IPv4Only != nil && *o.IPv4Only
+	switch {
+	case len(o.AllowedIPs) > maxAllowedIPs || slices.Contains(o.AllowedIPs, netip.Prefix{}):
+		return fmt.Errorf("--allowed-ips takes up to %d prefixes; write further ones into the file", maxAllowedIPs)
+	case ipv4Only && slices.ContainsFunc(o.AllowedIPs, func(p netip.Prefix) bool { return p.Addr().Is6() }):
+		return errors.New("--allowed-ips has an IPv6 prefix; it cannot be used with --ipv4-only")
+	case o.MTU != nil && *o.MTU != 0 && (*o.MTU > maxMTU || *o.MTU < minMTU4 || *o.MTU < minMTU6 && !ipv4Only):
+		return fmt.Errorf("--mtu is %d; use %d to %d, or from %d with --ipv4-only", *o.MTU, minMTU6, maxMTU, minMTU4)
+	}
+	return nil
+}
+
+// Enrolment is what a device needs for its configuration beside its private key.
+type Enrolment struct {
+	Device       Device          `json:"device"`
+	PublicKey    string          `json:"public_key"`    // the cluster's key
+	PresharedKey string          `json:"preshared_key"` // a secret, for all peers; "": none
+	Endpoint     string          `json:"endpoint"`      // host:port
+	AllowedIPs   []netip.Prefix  `json:"allowed_ips"`   // none: all destinations
+	Keepalive    int             `json:"keepalive"`     // seconds, for all peers
+	MTU          int             `json:"mtu"`           // inside the tunnel, in bytes; 0: the device chooses
+	IPv4Only     bool            `json:"ipv4_only"`     // IPv6 addresses and destinations are to be left out
+	Backups      []BackupGateway `json:"backup_gateways"`
+}
+
+// BackupGateway is a further peer without allowed IPs. The device's keepalives to it hold a router open for that gateway.
+type BackupGateway struct {
+	Name      string `json:"name"`
+	PublicKey string `json:"public_key"` // the gateway's own key
+	Endpoint  string `json:"endpoint"`   // host:port
+}
+
+// Problems of a device that a new file ends.
+const (
+	FileNamesFormer  = "file names former gateway" // one that was evicted or removed, or has left
+	FileOldEndpoint  = "file has old endpoint"     // a gateway's public address has changed
+	FileLacksBackups = "file lacks backups"        // it names fewer than two living gateways, and a new one would name more
+)
+
+// FileProblems lists them.
+var FileProblems = []string{FileNamesFormer, FileOldEndpoint, FileLacksBackups}

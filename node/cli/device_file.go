@@ -1,0 +1,262 @@
+package cli
+
+import (
+	"cmp"
+	"crypto/ecdh"
+	"crypto/rand"
+	"encoding/base64"
+	"fmt"
+	"io"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/mdp/qrterminal/v3"
+	"github.com/urfave/cli/v2"
+
+	"gatemesh/node/api"
+	"gatemesh/node/datadir"
+)
+
+// Limits, in bytes.
+const (
+	maxInterfaceName = 15   // Linux's; wg-quick names the interface after the file
+	maxQR            = 2953 // ISO/IEC 18004, version 40 at level L
+	maxDeviceFile    = 1 << 20
+)
+
+var publicKeyFlag = &cli.StringFlag{
+	Name: "public-key", Usage: "`KEY` public key of a device that keeps its private key; else a key pair is made",
+}
+
+// fileFlags returns own and the flags of all commands that print a device's file.
+func fileFlags(own ...cli.Flag) []cli.Flag {
+	return append(own,
+		&cli.StringFlag{Name: "endpoint", Usage: "`HOST:PORT` to connect to, such as a virtual address; else a gateway's public address"},
+		&cli.StringFlag{Name: "allowed-ips", Usage: "`PREFIXES` destinations routed through the tunnel; else all"},
+		&cli.IntFlag{Name: "mtu", Usage: "`BYTES` MTU inside the tunnel, such as 1280 for a narrow path; else the setting device-mtu"},
+		&cli.BoolFlag{Name: "ipv4-only", Usage: "leave IPv6 out, for a device that has it switched off"},
+		&cli.BoolFlag{Name: "no-backup-gateways", Usage: "write one peer only, for a client that takes no more"},
+		&cli.BoolFlag{Name: "qr", Usage: "print the configuration as a QR code"},
+	)
+}
+
+func deviceFileCommand() *cli.Command {
+	return &cli.Command{
+		Name: "file", Usage: "renew a device's configuration after gateways have changed", ArgsUsage: "NAME",
+		Description: "The device keeps its key and stays connected. Options stay as they were last given.\n" +
+			"No gateway has the private key: --update and --from take it from the old file, along with your own lines.\n" +
+			"If that file is out of reach, `gatemesh device rekey` makes a complete one.",
+		Flags: fileFlags(
+			&cli.StringFlag{Name: "update", Usage: "`FILE` of the device, to be rewritten in place"},
+			&cli.StringFlag{Name: "from", Usage: "`FILE` of the device, to be read only; - is standard input"},
+		),
+		Action: deviceFile,
+	}
+}
+
+// ifSet returns the value of a flag, or nil if it was not given.
+func ifSet[T any](c *cli.Context, flag string, value func(string) T) *T {
+	if !c.IsSet(flag) {
+		return nil
+	}
+	v := value(flag)
+	return &v
+}
+
+func parseFileOptions(c *cli.Context) (api.FileOptions, error) {
+	o := api.FileOptions{
+		Endpoint: ifSet(c, "endpoint", c.String), MTU: ifSet(c, "mtu", c.Int),
+		IPv4Only: ifSet(c, "ipv4-only", c.Bool), NoBackups: ifSet(c, "no-backup-gateways", c.Bool),
+	}
+	if c.IsSet("allowed-ips") {
+		for f := range strings.SplitSeq(c.String("allowed-ips"), ",") {
+			p, err := netip.ParsePrefix(strings.TrimSpace(f))
+			if err != nil {
+				return o, usagef("--allowed-ips: %q is not a prefix", strings.TrimSpace(f))
+			}
+			o.AllowedIPs = append(o.AllowedIPs, p)
+		}
+	}
+	if err := o.Check(); err != nil {
+		return o, &usageError{err}
+	}
+	return o, nil
+}
+
+// printWithNewKey makes a key pair unless the device keeps its own, gives the public key to f, and prints the device's
+// file. The private key leaves this process on stdout only.
+func printWithNewKey(c *cli.Context, f func(s api.Service, public string, o api.FileOptions) (api.Enrolment, error)) error {
+	options, err := parseFileOptions(c)
+	if err != nil {
+		return err
+	}
+	var file wgFile
+	public := c.String("public-key")
+	if c.Bool("qr") && public != "" {
+		return usagef("--qr needs the private key; it cannot be used with --public-key")
+	}
+	if public == "" {
+		k, err := ecdh.X25519().GenerateKey(rand.Reader)
+		if err != nil {
+			return fmt.Errorf("make device key: %w", err)
+		}
+		text := base64.StdEncoding.EncodeToString
+		file.iface, public = file.iface.with("PrivateKey", text(k.Bytes())), text(k.PublicKey().Bytes())
+	}
+	return ask(c, func(s api.Service) error {
+		e, err := f(s, public, options)
+		if err != nil {
+			return err
+		}
+		warnOfAddress(c, s)
+		return printFile(c, e.Device.Name, wgQuick(e, file))
+	})
+}
+
+func printFile(c *cli.Context, name, text string) error {
+	switch {
+	case c.Bool("qr") && len(text) <= maxQR:
+		qrterminal.GenerateHalfBlock(text, qrterminal.L, c.App.Writer)
+		return nil
+	case c.Bool("qr"): // no error: text may be the only copy of the private key
+		fmt.Fprintf(c.App.ErrWriter, "warning: a QR code holds %d bytes, and this file has %d; here it is as text\n", maxQR, len(text))
+	case len(name) > maxInterfaceName:
+		fmt.Fprintf(c.App.ErrWriter, "wg-quick refuses a file called %s.conf: at most %d characters may precede .conf\nhint: call it %s.conf\n",
+			name, maxInterfaceName, strings.TrimRight(name[:maxInterfaceName], "-_."))
+	}
+	_, err := fmt.Fprint(c.App.Writer, text)
+	return err
+}
+
+func deviceFile(c *cli.Context) error {
+	ref, err := oneArg(c)
+	if err != nil {
+		return err
+	}
+	options, err := parseFileOptions(c)
+	if err != nil {
+		return err
+	}
+	old, err := readOldFile(c)
+	if err != nil {
+		return err
+	}
+	if c.Bool("qr") && old.iface.get("PrivateKey") == "" {
+		return usagef("--qr needs the private key: give --from FILE, or make a new key with `gatemesh device rekey %s --qr`", ref)
+	}
+	old, options = combine(old, options)
+	return ask(c, func(s api.Service) error {
+		if err := checkFileIsOf(c, s, ref, old); err != nil {
+			return err
+		}
+		e, err := s.RenewDeviceFile(c.Context, ref, options)
+		if err != nil {
+			return err
+		}
+		warnOfAddress(c, s)
+		switch was := old.peer.get("Endpoint"); {
+		case old.peer == nil:
+			fmt.Fprint(c.App.ErrWriter, "This file lacks the private key, which no gateway has.\n"+
+				"hint: copy the PrivateKey line from the old file, or give that file with --update\n")
+		case was != "" && was != e.Endpoint && options.Endpoint == nil:
+			fmt.Fprintf(c.App.ErrWriter, "The endpoint is now %s.\nhint: --endpoint %q brings the old one back\n", e.Endpoint, was)
+		}
+		if path := c.String("update"); path != "" {
+			return replaceFile(c, path, wgQuick(e, old))
+		}
+		return printFile(c, e.Device.Name, wgQuick(e, old))
+	})
+}
+
+// readOldFile reads the file of --from or --update. Without these it returns the zero value.
+func readOldFile(c *cli.Context) (wgFile, error) {
+	update := c.String("update")
+	path, r := cmp.Or(update, c.String("from")), c.App.Reader
+	switch {
+	case update == "-" || update != "" && (c.IsSet("from") || c.Bool("qr")):
+		return wgFile{}, usagef("--update rewrites a file; it cannot be used with standard input, --from or --qr")
+	case path == "":
+		return wgFile{}, nil
+	case path != "-":
+		f, err := os.Open(path) //nolint:gosec // the user names it
+		if err != nil {
+			return wgFile{}, err
+		}
+		defer f.Close()
+		r = f
+	}
+	b, err := io.ReadAll(io.LimitReader(r, maxDeviceFile+1))
+	if err != nil {
+		return wgFile{}, err
+	}
+	const hint = "give the file that `gatemesh device add` printed; if it is lost, `gatemesh device rekey` makes a new one"
+	if len(b) > maxDeviceFile {
+		return wgFile{}, api.Hintf(hint, "cannot use the old file: it is longer than %d bytes", maxDeviceFile)
+	}
+	old, err := parseWGFile(string(b))
+	if err != nil {
+		return wgFile{}, api.Hintf(hint, "cannot use the old file: %v", err)
+	}
+	return old, nil
+}
+
+// combine removes the lines of an old file that options replace. A file without an IPv6 address stays without one.
+func combine(old wgFile, o api.FileOptions) (wgFile, api.FileOptions) {
+	if o.MTU != nil {
+		old.iface = old.iface.with("MTU", "")
+	}
+	is6 := func(s string) bool { return strings.Contains(s, ":") }
+	if o.AllowedIPs != nil {
+		old.peer = old.peer.with("AllowedIPs", "")
+	} else if o.IPv4Only != nil && *o.IPv4Only {
+		allowed := slices.DeleteFunc(strings.Split(old.peer.get("AllowedIPs"), ","), is6)
+		old.peer = old.peer.with("AllowedIPs", strings.TrimSpace(strings.Join(allowed, ",")))
+	}
+	if addresses := old.iface.get("Address"); o.IPv4Only == nil && addresses != "" {
+		ipv4Only := !is6(addresses)
+		o.IPv4Only = &ipv4Only
+	}
+	return old, o
+}
+
+// checkFileIsOf refuses an old file whose private key is not that of the device ref. A file without one must have the
+// device's address.
+func checkFileIsOf(c *cli.Context, s api.Service, ref string, old wgFile) error {
+	if old.peer == nil {
+		return nil
+	}
+	d, err := s.ShowDevice(c.Context, ref)
+	if err != nil {
+		return err
+	}
+	hint := fmt.Sprintf("give its latest file; if that is lost, `gatemesh device rekey %s` makes a new one", d.Name)
+	private := old.iface.get("PrivateKey")
+	if private == "" {
+		if !strings.HasPrefix(old.iface.get("Address"), firstOf(d.Addresses)+"/") {
+			return api.Hintf(hint, "the old file has neither the private key nor the address of %s", d.Name)
+		}
+		return nil
+	}
+	b, malformed := base64.StdEncoding.DecodeString(private)
+	k, err := ecdh.X25519().NewPrivateKey(b)
+	if malformed != nil || err != nil || base64.StdEncoding.EncodeToString(k.PublicKey().Bytes()) != d.ID {
+		return api.Hintf(hint, "the private key in the old file is not that of %s", d.Name)
+	}
+	return nil
+}
+
+// replaceFile replaces a device's file atomically, for it may have the only copy of the private key.
+func replaceFile(c *cli.Context, path, text string) error {
+	target, err := filepath.EvalSymlinks(path)
+	if err != nil {
+		return err
+	}
+	if err := datadir.WriteFile(target, []byte(text)); err != nil {
+		return err
+	}
+	fmt.Fprintf(c.App.ErrWriter, "Updated %s. Load it on the device.\n", path)
+	return nil
+}

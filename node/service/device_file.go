@@ -1,0 +1,140 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"strconv"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/membership"
+	"gatemesh/node/session"
+)
+
+// deviceKeepalive is the PersistentKeepalive in a device's file, in seconds. It keeps a NAT open.
+const deviceKeepalive = 25
+
+// RenewDeviceFile implements [api.Devices].
+func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOptions) (api.Enrolment, error) {
+	if _, err := s.started(); err != nil {
+		return api.Enrolment{}, err
+	}
+	d, err := s.store.FindDevice(ref)
+	if err != nil {
+		return api.Enrolment{}, deviceError(ref, err)
+	}
+	f, err := s.planFile(d.Key, d.Key, o)
+	if err == nil {
+		err = s.store.SetDeviceFile(ctx, d.Key, f)
+	}
+	if err != nil {
+		return api.Enrolment{}, deviceError(ref, err)
+	}
+	return s.enrolment(ctx, d)
+}
+
+// planFile returns the next file of a device whose key was old, and will be key.
+func (s *Service) planFile(old, key cluster.Key, o api.FileOptions) (cluster.DeviceFile, error) {
+	r, err := s.started()
+	if err != nil {
+		return cluster.DeviceFile{}, err
+	}
+	f, err := s.store.DeviceFile(old)
+	if err != nil {
+		return f, err
+	}
+	if f, err = withOptions(f, o); err != nil {
+		return f, err
+	}
+	gateways, err := s.fileGateways()
+	if err != nil {
+		return f, err
+	}
+	f.ClusterKey = r.PublicKey
+	if f.Endpoint, f.Gateway = gateways.endpoint(f); f.Endpoint == "" {
+		f.Endpoint, f.Gateway = s.membership.Self().Public, s.self
+	}
+	f.Backups = gateways.backups(key, f)
+	return f, nil
+}
+
+// withOptions returns f with the options that are set, or an *api.Error if no device could use the result.
+func withOptions(f cluster.DeviceFile, o api.FileOptions) (cluster.DeviceFile, error) {
+	f.MTU, f.IPv4Only, f.NoBackups = *cmp.Or(o.MTU, &f.MTU), *cmp.Or(o.IPv4Only, &f.IPv4Only), *cmp.Or(o.NoBackups, &f.NoBackups)
+	if o.AllowedIPs != nil {
+		f.AllowedIPs = o.AllowedIPs
+	}
+	if o.Endpoint != nil {
+		f.Endpoint, f.Gateway = *o.Endpoint, cluster.Node{}
+		if _, ok := parseEndpoint(f.Endpoint); !ok && f.Endpoint != "" {
+			return f, api.Errorf(api.Invalid, "write it like vpn.example.org:51820", "--endpoint %.80q is not HOST:PORT", f.Endpoint)
+		}
+	}
+	if err := (api.FileOptions{AllowedIPs: f.AllowedIPs, MTU: &f.MTU, IPv4Only: &f.IPv4Only}).Check(); err != nil {
+		return f, api.Errorf(api.Invalid, "options of the device's last file stay until they are given again", "%v", err)
+	}
+	return f, nil
+}
+
+// enrolment returns what a device needs to connect, by its recorded file.
+func (s *Service) enrolment(ctx context.Context, d cluster.Device) (api.Enrolment, error) {
+	f, err := s.store.DeviceFile(d.Key)
+	if err != nil {
+		return api.Enrolment{}, err
+	}
+	if !writable(f) {
+		return api.Enrolment{}, api.Errorf(api.Unavailable, "see `gatemesh gateway list`, then `gatemesh device rekey` with --endpoint",
+			"device %s has no valid endpoint", d.Name)
+	}
+	setting, err := s.store.AdminSetting(cluster.SettingDeviceMTU)
+	if err != nil {
+		return api.Enrolment{}, err
+	}
+	mtu, _ := strconv.Atoi(setting) // 0 if empty
+	e := api.Enrolment{
+		Device: s.device(d, nil, session.Stats{}), PublicKey: cluster.KeyString(f.ClusterKey), Endpoint: f.Endpoint,
+		AllowedIPs: f.AllowedIPs, Keepalive: deviceKeepalive, MTU: cmp.Or(f.MTU, mtu), IPv4Only: f.IPv4Only,
+	}
+	if d.PresharedKey != (cluster.Key{}) {
+		s.audit(ctx, "show", "preshared key of device "+d.Name)
+		e.PresharedKey = cluster.KeyString(d.PresharedKey)
+	}
+	for _, b := range f.Backups {
+		g, err := s.store.Gateway(b.Node)
+		if err != nil {
+			return api.Enrolment{}, err
+		}
+		if membership.CheckName(g.Name) != nil { // see parseEndpoint
+			g.Name = g.Node.String()
+		}
+		e.Backups = append(e.Backups, api.BackupGateway{Name: g.Name, PublicKey: cluster.KeyString(g.WireGuard), Endpoint: b.Endpoint})
+	}
+	return e, nil
+}
+
+// writable reports whether the endpoints of a recorded file are one word each. Any gateway may have written them.
+func writable(f cluster.DeviceFile) bool {
+	all := f.Endpoint
+	for _, b := range f.Backups {
+		all += b.Endpoint
+	}
+	return f.Endpoint != "" && !strings.ContainsFunc(all, func(r rune) bool { return r <= ' ' })
+}
+
+// fileGateways returns the members of the cluster as they are now.
+func (s *Service) fileGateways() (fileGateways, error) {
+	known, err := s.store.Gateways()
+	if err != nil {
+		return nil, err
+	}
+	var members []cluster.Gateway
+	for _, g := range known {
+		if gone, err := s.store.Departed(g.Node); err != nil {
+			return nil, err
+		} else if !gone {
+			members = append(members, g)
+		}
+	}
+	return newFileGateways(members, func(n cluster.Node) bool { return n == s.self || s.sessions.Peer(n).Alive }), nil
+}

@@ -1,0 +1,137 @@
+package service
+
+import (
+	"net"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/node/api"
+	"gatemesh/node/membership"
+)
+
+// fileGateways are the members of the cluster. Its methods decide which of them a device's file names.
+type fileGateways []fileGateway
+
+type fileGateway struct {
+	cluster.Gateway
+	alive    bool
+	ip       netip.Addr // of Public; zero for a host name
+	distinct bool       // it has a gateway key and a valid endpoint, and shares that with no living gateway
+}
+
+func newFileGateways(members []cluster.Gateway, alive func(cluster.Node) bool) (all fileGateways) {
+	for _, g := range members {
+		ip, valid := parseEndpoint(g.Public)
+		shared := slices.ContainsFunc(members, func(o cluster.Gateway) bool {
+			return o.Node != g.Node && o.Public == g.Public && alive(o.Node)
+		})
+		all = append(all, fileGateway{g, alive(g.Node), ip, valid && !shared && g.WireGuard != cluster.Key{}})
+	}
+	return all
+}
+
+// parseEndpoint reports whether s is a HOST:PORT that a device can send to; ip is zero for a host name. It is strict
+// because other gateways supply s, and a line break in a file would let them run commands on the device (PostUp).
+func parseEndpoint(s string) (ip netip.Addr, ok bool) {
+	host, port, err := membership.SplitPort(s)
+	if err != nil || port == 0 || host == "" || !strings.HasPrefix(s, net.JoinHostPort(host, "")) {
+		return ip, false
+	}
+	if ip, err = netip.ParseAddr(host); err == nil {
+		return ip, ip.Zone() == "" && !ip.IsUnspecified() && !ip.IsMulticast()
+	}
+	return ip, len(host) <= 253 && !strings.ContainsFunc(host, membership.InvalidInName)
+}
+
+// byNode returns the zero value for a gateway that is no member.
+func (all fileGateways) byNode(n cluster.Node) fileGateway {
+	if i := slices.IndexFunc(all, func(g fileGateway) bool { return g.Node == n }); i >= 0 {
+		return all[i]
+	}
+	return fileGateway{}
+}
+
+// byEndpoint returns the member at an endpoint, a living one if possible; else the zero value.
+func (all fileGateways) byEndpoint(endpoint string) (found fileGateway) {
+	for _, g := range all {
+		if g.Public == endpoint && !found.alive {
+			found = g
+		}
+	}
+	return found
+}
+
+// endpoint returns where the cluster's peer leads in the file that follows f, and whose address that is. It stays with
+// its gateway while that lives; an address that was no gateway's stays for good. "" leaves the choice to the caller.
+func (all fileGateways) endpoint(f cluster.DeviceFile) (string, cluster.Node) {
+	switch g := all.byNode(f.Gateway); {
+	case f.Gateway.IsZero():
+		f.Gateway = all.byEndpoint(f.Endpoint).Node
+	case g.alive:
+		f.Endpoint = g.Public
+	default:
+		f.Endpoint = ""
+	}
+	if _, ok := parseEndpoint(f.Endpoint); !ok {
+		return "", cluster.Node{}
+	}
+	return f.Endpoint, f.Gateway
+}
+
+// candidates returns the gateways that a file like f can name as backups.
+func (all fileGateways) candidates(f cluster.DeviceFile) (some []placement.Candidate) {
+	first, _ := parseEndpoint(f.Endpoint)
+	for _, g := range all {
+		unreachable := g.ip.Is6() && f.IPv4Only || g.ip.IsLoopback() && !first.IsLoopback() && f.Endpoint != ""
+		if g.distinct && !unreachable && !f.NoBackups {
+			some = append(some, placement.Candidate{Node: g.Node, Capacity: g.Capacity, Standby: g.Standby})
+		}
+	}
+	return some
+}
+
+// backups chooses the backup gateways of a file. The gateway of its endpoint is the first: once the device is served
+// elsewhere, nothing else holds the path to it open. The device's successors follow, living ones first. A single
+// gateway is no backup for itself.
+func (all fileGateways) backups(device cluster.Key, f cluster.DeviceFile) (chosen []cluster.BackupGateway) {
+	ranked := placement.Successors(device, cluster.Node{}, all.candidates(f))
+	if len(all) == 1 || slices.Equal(ranked, []cluster.Node{f.Gateway}) {
+		return nil
+	}
+	placement.Prefer(ranked, func(n cluster.Node) bool { return all.byNode(n).alive })
+	placement.Prefer(ranked, func(n cluster.Node) bool { return n == f.Gateway })
+	for _, n := range ranked[:min(len(ranked), cluster.MaxBackups)] {
+		chosen = append(chosen, cluster.BackupGateway{Node: n, Endpoint: all.byNode(n).Public})
+	}
+	return chosen
+}
+
+// problem returns the gravest reason to replace a file, one of [api.FileProblems], or "".
+func (all fileGateways) problem(f cluster.DeviceFile) string {
+	named := f.Backups
+	if !f.Gateway.IsZero() && all.byEndpoint(f.Endpoint).Node.IsZero() { // any member there would do
+		named = append(slices.Clip(named), cluster.BackupGateway{Node: f.Gateway, Endpoint: f.Endpoint})
+	}
+	moved, living := false, 0
+	for _, b := range named {
+		switch g := all.byNode(b.Node); {
+		case g.Node.IsZero():
+			return api.FileNamesFormer
+		case g.Public != b.Endpoint:
+			moved = true
+		case g.alive:
+			living++
+		}
+	}
+	dead := func(c placement.Candidate) bool { return !all.byNode(c.Node).alive }
+	switch {
+	case moved:
+		return api.FileOldEndpoint
+	case living < 2 && len(slices.DeleteFunc(all.candidates(f), dead)) >= 2:
+		return api.FileLacksBackups
+	}
+	return ""
+}
