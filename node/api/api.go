@@ -169,6 +169,8 @@ type Device struct {
 	TxBytes       uint64     `json:"tx_bytes"`       // sent to the device
 	Enabled       bool       `json:"enabled"`
 	Problems      []string   `json:"problems"` // ClockWentBack, UsedTwice (Status says more), FileProblems
+
+	File *DeviceFile `json:"file"` // nil: none was recorded, as by earlier versions
 }
 
 // Problems of a device.

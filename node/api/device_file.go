@@ -60,6 +60,12 @@ type BackupGateway struct {
 	Endpoint  string `json:"endpoint"`   // host:port
 }
 
+// DeviceFile is the last configuration that was written for a device. The device may still use an earlier one.
+type DeviceFile struct {
+	Endpoint string   `json:"endpoint"`
+	Backups  []string `json:"backup_gateways"` // names
+}
+
 // Problems of a device that a new file ends.
 const (
 	FileNamesFormer  = "file names former gateway" // one that was evicted or removed, or has left

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"time"
 
@@ -83,8 +84,16 @@ func deviceList(c *cli.Context) error {
 				bytesText(d.RxBytes), bytesText(d.TxBytes), d.ID,
 			})
 		}
-		return printTable(w, table.Row{"name", "address", "gateway", "endpoint", "handshake", "received", "sent", "id"}, rows)
+		err := printTable(w, table.Row{"name", "address", "gateway", "endpoint", "handshake", "received", "sent", "id"}, rows)
+		if slices.ContainsFunc(devices, needsFile) && !c.IsSet(watchName) {
+			fmt.Fprintln(c.App.ErrWriter, "hint: renew marked files with `gatemesh device file NAME --update FILE`, and load them on the devices")
+		}
+		return err
 	})
+}
+
+func needsFile(d api.Device) bool {
+	return slices.ContainsFunc(d.Problems, func(p string) bool { return slices.Contains(api.FileProblems, p) })
 }
 
 // deviceMarks is what follows the gateway of a device that has problems.

@@ -38,7 +38,7 @@ func fileFlags(own ...cli.Flag) []cli.Flag {
 		&cli.StringFlag{Name: "allowed-ips", Usage: "`PREFIXES` destinations routed through the tunnel; else all"},
 		&cli.IntFlag{Name: "mtu", Usage: "`BYTES` MTU inside the tunnel, such as 1280 for a narrow path; else the setting device-mtu"},
 		&cli.BoolFlag{Name: "ipv4-only", Usage: "leave IPv6 out, for a device that has it switched off"},
-		&cli.BoolFlag{Name: "no-backup-gateways", Usage: "write one peer only, for a client that takes no more"},
+		&cli.BoolFlag{Name: "no-backup-gateways", Usage: "write one peer only, as some routers and Windows' kill switch need"},
 		&cli.BoolFlag{Name: "qr", Usage: "print the configuration as a QR code"},
 	)
 }

@@ -113,6 +113,20 @@ func (s *Service) enrolment(ctx context.Context, d cluster.Device) (api.Enrolmen
 	return e, nil
 }
 
+// withFile adds to a device what its last file says, and what is wrong with that.
+func withFile(d api.Device, f cluster.DeviceFile, gateways fileGateways, names map[cluster.Node]string) api.Device {
+	if problem := gateways.problem(f); problem != "" && d.Enabled {
+		d.Problems = append(d.Problems, problem)
+	}
+	if f.Endpoint != "" {
+		d.File = &api.DeviceFile{Endpoint: f.Endpoint, Backups: []string{}}
+		for _, b := range f.Backups {
+			d.File.Backups = append(d.File.Backups, gatewayName(b.Node, names))
+		}
+	}
+	return d
+}
+
 // writable reports whether the endpoints of a recorded file are one word each. Any gateway may have written them.
 func writable(f cluster.DeviceFile) bool {
 	all := f.Endpoint

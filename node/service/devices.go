@@ -22,13 +22,21 @@ func (s *Service) ListDevices(ctx context.Context) ([]api.Device, error) {
 	if err != nil {
 		return nil, err
 	}
+	gateways, err := s.fileGateways()
+	if err != nil {
+		return nil, err
+	}
 	stats := s.sessions.Stats(ctx)
 	out := make([]api.Device, 0, s.store.CountDevices())
 	for d, err := range s.store.Devices() {
 		if err != nil {
 			return nil, err
 		}
-		out = append(out, s.device(d, names, stats))
+		f, err := s.store.DeviceFile(d.Key)
+		if err != nil {
+			return nil, err
+		}
+		out = append(out, withFile(s.device(d, names, stats), f, gateways, names))
 	}
 	slices.SortFunc(out, func(a, b api.Device) int {
 		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
@@ -49,7 +57,15 @@ func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error
 	if err != nil {
 		return api.Device{}, err
 	}
-	return s.device(d, names, s.sessions.Stats(ctx)), nil
+	gateways, err := s.fileGateways()
+	if err != nil {
+		return api.Device{}, err
+	}
+	f, err := s.store.DeviceFile(d.Key)
+	if err != nil {
+		return api.Device{}, err
+	}
+	return withFile(s.device(d, names, s.sessions.Stats(ctx)), f, gateways, names), nil
 }
 
 // AddDevice implements [api.Devices].

@@ -1,0 +1,85 @@
+package cli
+
+import (
+	"strings"
+	"testing"
+
+	"gatemesh/node/api"
+)
+
+var testEnrolment = api.Enrolment{
+	Device:    api.Device{Name: "laptop", ID: "device=", Addresses: []string{"10.0.0.2"}},
+	PublicKey: "cluster=", PresharedKey: "shared=", Endpoint: "a:1", Keepalive: 25, MTU: 1400,
+	Backups: []api.BackupGateway{{Name: "b", PublicKey: "b=", Endpoint: "b:1"}},
+}
+
+const editedFile = `# gatemesh: former-name
+[interface]
+privatekey=secret=
+Address = 10.0.0.9/32
+# the office's resolver
+DNS = 10.1.1.1
+MTU = 1300
+
+# backup gateway gone
+[Peer]
+PublicKey = gone=
+
+[Peer] # office
+PublicKey = former=
+AllowedIPs = 10.1.0.0/16
+AllowedIPs = 10.2.0.0/16 # lab
+Endpoint = gone:1
+PersistentKeepalive = 10
+`
+
+const renewedFile = `# gatemesh: laptop
+[Interface]
+privatekey=secret=
+Address = 10.0.0.2/32
+# the office's resolver
+DNS = 10.1.1.1
+MTU = 1300
+
+[Peer]
+PublicKey = cluster=
+AllowedIPs = 10.1.0.0/16
+AllowedIPs = 10.2.0.0/16 # lab
+Endpoint = a:1
+PersistentKeepalive = 10
+PresharedKey = shared=
+
+# backup gateway b
+[Peer]
+PublicKey = b=
+PresharedKey = shared=
+Endpoint = b:1
+PersistentKeepalive = 25
+`
+
+func TestRenewEditedFile(t *testing.T) {
+	old, err := parseWGFile("\ufeff" + strings.ReplaceAll(editedFile, "\n", "\r\n")) // as Notepad saves it
+	if got := wgQuick(testEnrolment, old); err != nil || got != renewedFile {
+		t.Errorf("error %v, file:\n%s", err, got)
+	}
+	if _, err := parseWGFile(editedFile + "[Peer]\nAllowedIPs = 10.3.0.0/16"); err == nil {
+		t.Error("a foreign peer would be lost")
+	}
+}
+
+// Renewing keeps the private key, and renewing again changes nothing.
+func FuzzRenewFile(f *testing.F) {
+	f.Add(editedFile)
+	f.Add(wgQuick(testEnrolment, wgFile{}))
+	f.Fuzz(func(t *testing.T, text string) {
+		old, err := parseWGFile(text)
+		if err != nil {
+			return
+		}
+		once := wgQuick(testEnrolment, old)
+		next, err := parseWGFile(once)
+		if err != nil || next.iface.get("PrivateKey") != old.iface.get("PrivateKey") || wgQuick(testEnrolment, next) != once {
+			t.Errorf("error %v, file:\n%s", err, once)
+		}
+	})
+}
