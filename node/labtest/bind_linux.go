@@ -4,7 +4,9 @@ import (
 	"errors"
 	"net"
 	"net/netip"
+	"slices"
 	"sync"
+	"time"
 
 	"golang.zx2c4.com/wireguard/conn"
 )
@@ -12,10 +14,18 @@ import (
 // bind is the socket of a [Device]: one message at a time, for StdNetBind's
 // batches cost each device megabytes.
 type bind struct {
-	node *Node
+	node   *Node
+	delay  time.Duration  // of what is sent
+	remote netip.AddrPort // what the socket is connected to; zero: nothing
 
-	mu   sync.Mutex // guards conn
-	conn *net.UDPConn
+	mu      sync.Mutex // guards the fields below
+	conn    *net.UDPConn
+	delayed []datagram // oldest first
+}
+
+type datagram struct {
+	payload []byte
+	to      netip.AddrPort
 }
 
 var _ conn.Bind = (*bind)(nil)
@@ -28,7 +38,12 @@ func (b *bind) Open(port uint16) ([]conn.ReceiveFunc, uint16, error) {
 		return nil, 0, conn.ErrBindAlreadyOpen
 	}
 	err := b.node.inside(func() (err error) {
-		b.conn, err = net.ListenUDP("udp", &net.UDPAddr{Port: int(port)})
+		local := &net.UDPAddr{Port: int(port)}
+		if b.remote.IsValid() {
+			b.conn, err = net.DialUDP("udp", local, net.UDPAddrFromAddrPort(b.remote))
+		} else {
+			b.conn, err = net.ListenUDP("udp", local)
+		}
 		return err
 	})
 	if err != nil {
@@ -61,17 +76,38 @@ func (b *bind) Close() error {
 // Send implements conn.Bind.
 func (b *bind) Send(bufs [][]byte, ep conn.Endpoint) error {
 	b.mu.Lock()
-	c := b.conn
-	b.mu.Unlock()
-	if c == nil {
-		return net.ErrClosed
-	}
+	defer b.mu.Unlock()
+	to := netip.AddrPort(ep.(endpoint))
 	for _, buf := range bufs {
-		if _, err := c.WriteToUDPAddrPort(buf, netip.AddrPort(ep.(endpoint))); err != nil {
+		if b.delay > 0 {
+			b.delayed = append(b.delayed, datagram{slices.Clone(buf), to})
+			time.AfterFunc(b.delay, b.sendOldest)
+		} else if err := b.write(datagram{buf, to}); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// sendOldest keeps delayed datagrams in order, in whichever order their timers run.
+func (b *bind) sendOldest() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	_ = b.write(b.delayed[0]) // lost on the way
+	b.delayed = b.delayed[1:]
+}
+
+// write is called with mu held.
+func (b *bind) write(d datagram) (err error) {
+	switch {
+	case b.conn == nil:
+		err = net.ErrClosed
+	case d.to == b.remote:
+		_, err = b.conn.Write(d.payload)
+	default:
+		_, err = b.conn.WriteToUDPAddrPort(d.payload, d.to) // fails on a connected socket
+	}
+	return err
 }
 
 // ParseEndpoint implements conn.Bind.

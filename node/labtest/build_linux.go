@@ -18,8 +18,9 @@ type Stock string
 
 // Stock builds.
 const (
-	Module Stock = "module" // of the version in go.mod
-	Debian Stock = "debian" // of 2022, /usr/bin/wireguard-go
+	Module    Stock = "module"    // of the version in go.mod
+	Debian    Stock = "debian"    // of 2022, /usr/bin/wireguard-go
+	Tailscale Stock = "tailscale" // their fork, which does not follow; of the version in clients/go.mod
 )
 
 const debianPath = "/usr/bin/wireguard-go"
@@ -32,6 +33,8 @@ func (s Stock) Path() (string, error) {
 	switch s {
 	case Module:
 		return buildModule()
+	case Tailscale:
+		return buildTailscale()
 	case Debian:
 		if _, err := os.Stat(debianPath); err != nil {
 			return "", fmt.Errorf("%w: %w", ErrNoStock, err)
@@ -44,6 +47,15 @@ func (s Stock) Path() (string, error) {
 var buildModule = sync.OnceValues(func() (string, error) {
 	return build("wireguard-go", "golang.zx2c4.com/wireguard")
 })
+
+// clientsModule holds the clients that the main module should not depend on.
+const clientsModule = "node/labtest/clients"
+
+var buildTailscale = sync.OnceValues(func() (string, error) {
+	return buildIn(clientsModule, "wireguard-go-tailscale", "github.com/tailscale/wireguard-go")
+})
+
+var buildXray = sync.OnceValues(func() (string, error) { return buildIn(clientsModule, "xray", "./xray") })
 
 var buildGatemesh = sync.OnceValues(func() (string, error) {
 	if program := os.Getenv("GATEMESH_LAB_PROGRAM"); program != "" {
@@ -63,7 +75,10 @@ var buildNext = sync.OnceValues(func() (string, error) {
 
 // build builds a package of the module graph, once in a process, into the
 // user's cache, where the next run in this working tree finds it up to date.
-func build(name string, args ...string) (string, error) {
+func build(name string, args ...string) (string, error) { return buildIn(".", name, args...) }
+
+// buildIn is build for the module in a directory of the working tree.
+func buildIn(module, name string, args ...string) (string, error) {
 	mod, err := exec.Command("go", "env", "GOMOD").Output()
 	root := filepath.Dir(strings.TrimSpace(string(mod)))
 	if err != nil || root == "." || root == "/dev" {
@@ -85,7 +100,7 @@ func build(name string, args ...string) (string, error) {
 	defer unlock()
 	path := filepath.Join(dir, name)
 	cmd := exec.Command("go", append([]string{"build", "-o", path}, args...)...)
-	cmd.Dir = root
+	cmd.Dir = filepath.Join(root, module)
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return "", fmt.Errorf("build %s: %w\n%s", name, err, out)
 	}

@@ -48,12 +48,19 @@ func (l *Lab) Client(name string, conf Config) *Client {
 // ClientOf is Client with a given build of the stock client.
 func (l *Lab) ClientOf(build Stock, name string, conf Config) *Client {
 	l.tb.Helper()
+	node := l.clientNode(name)
+	return &Client{node, node.Stock(build, conf)}
+}
+
+// clientNode makes a node on the internet with the next address for clients.
+func (l *Lab) clientNode(name string) *Node {
+	l.tb.Helper()
 	if l.clients >= MaxClients {
 		l.tb.Fatalf("a lab has room for %d clients", MaxClients)
 	}
 	node := l.Node(name, Internet, clientBase+l.clients)
 	l.clients++
-	return &Client{node, node.Stock(build, conf)}
+	return node
 }
 
 // Stock starts a stock WireGuard on the node, down. It gets its configuration

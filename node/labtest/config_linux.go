@@ -184,6 +184,12 @@ func (c Config) Toward(endpoint netip.AddrPort) Config {
 	return c
 }
 
+// WithoutSpares returns the configuration with the cluster's peer only, as in an old file.
+func (c Config) WithoutSpares() Config {
+	c.Peers = c.Peers[:1]
+	return c
+}
+
 // Quiet returns the configuration without anything that makes a client send
 // by itself, so that its first packet is the test's: no keepalive, and no IPv6
 // inside, which talks whenever an interface comes up.

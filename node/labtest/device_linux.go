@@ -24,6 +24,12 @@ type Device struct {
 	*Node
 	Config Config
 
+	// Set these before Up.
+	Delay     time.Duration // holds back all that it sends, and so adds to each round trip
+	Connected bool          // its socket is connected to the first peer's endpoint, and reaches no other
+
+	Started time.Time // when Up last opened its socket
+
 	dev *device.Device
 	tun *memory
 
@@ -36,12 +42,7 @@ type Device struct {
 // nothing before [Device.Up].
 func (l *Lab) Device(name string, conf Config) *Device {
 	l.tb.Helper()
-	if l.clients >= MaxClients {
-		l.tb.Fatalf("a lab has room for %d clients", MaxClients)
-	}
-	node := l.Node(name, Internet, clientBase+l.clients)
-	l.clients++
-	return node.Device(conf)
+	return l.clientNode(name).Device(conf)
 }
 
 // Device puts a stock client on the node, beside others perhaps.
@@ -53,12 +54,17 @@ func (n *Node) Device(conf Config) *Device {
 // any goroutine.
 func (d *Device) Up() error {
 	d.tun = newMemory(d.arrived)
-	d.dev = device.NewDevice(d.tun, &bind{node: d.Node}, &device.Logger{Verbosef: device.DiscardLogf, Errorf: device.DiscardLogf})
+	socket := &bind{node: d.Node, delay: d.Delay}
+	if d.Connected {
+		socket.remote = netip.MustParseAddrPort(d.Config.Peers[0].Endpoint)
+	}
+	d.dev = device.NewDevice(d.tun, socket, &device.Logger{Verbosef: device.DiscardLogf, Errorf: device.DiscardLogf})
 	text, err := d.Config.uapi()
 	if err == nil {
 		err = d.dev.IpcSet(text)
 	}
 	if err == nil {
+		d.Started = time.Now()
 		err = d.dev.Up()
 	}
 	if err != nil {

@@ -12,11 +12,12 @@
 //	                             LAN host    iperf3, echo
 //
 // A [Client] is a process with a TUN; of a [Device], the same stock client in
-// the memory of the test, there can be hundreds.
+// the memory of the test, there can be hundreds. Either can live in a [Home],
+// behind a [Router].
 //
 // Both networks are bridges in a namespace of their own, with multicast and
 // without any rule. The LAN host has no route to the devices: gateways
-// masquerade. There is no delay; loss is made by [Node.Loss].
+// masquerade. There is no delay but [Device.Delay]; loss is made by [Node.Loss].
 //
 // The package knows the program by its command line, its log line "gateway
 // ready" and its JSON only, and the clients by wg(8) and ping(8). It imports

@@ -160,6 +160,12 @@ func (l *Lab) Eventually(limit time.Duration, what string, ok func() bool) time.
 	return took
 }
 
+// Within is Eventually for what may never happen: it reports whether ok said true within limit.
+func (l *Lab) Within(limit time.Duration, ok func() bool) bool {
+	_, done := poll(limit, ok)
+	return done
+}
+
 func poll(limit time.Duration, ok func() bool) (took time.Duration, done bool) {
 	begin := time.Now()
 	tick := time.NewTicker(pollEvery)

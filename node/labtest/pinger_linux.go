@@ -8,9 +8,10 @@ import (
 	"time"
 )
 
-// A Pinger sends echo requests through the tunnel of a [Device].
+// A Pinger sends echo requests through the tunnel of a [Device], or as [Node.PingUDP] says.
 type Pinger struct {
-	device   *Device
+	lab      *Lab
+	send     func(seq uint32)
 	target   netip.Addr
 	interval time.Duration
 	stop     chan struct{}
@@ -31,12 +32,16 @@ type probe struct {
 // until [Pinger.Stop] or the end of the test. A device has one pinger at a
 // time. It may be called from any goroutine.
 func (d *Device) Ping(target netip.Addr, interval time.Duration) *Pinger {
-	p := &Pinger{device: d, target: target, interval: interval, stop: make(chan struct{}), done: make(chan struct{})}
+	p := d.lab.newPinger(target, interval, func(seq uint32) { d.Send(echoRequest(d.Inner(), target, seq)) })
 	d.mu.Lock()
 	d.pinger = p
 	d.mu.Unlock()
 	go p.run()
 	return p
+}
+
+func (l *Lab) newPinger(target netip.Addr, interval time.Duration, send func(seq uint32)) *Pinger {
+	return &Pinger{lab: l, send: send, target: target, interval: interval, stop: make(chan struct{}), done: make(chan struct{})}
 }
 
 func (p *Pinger) run() {
@@ -48,12 +53,12 @@ func (p *Pinger) run() {
 		seq := uint32(len(p.sent))
 		p.sent = append(p.sent, probe{at: time.Now()})
 		p.mu.Unlock()
-		p.device.Send(echoRequest(p.device.Inner(), p.target, seq))
+		p.send(seq)
 		select {
 		case <-tick.C:
 		case <-p.stop:
 			return
-		case <-p.device.lab.tb.Context().Done():
+		case <-p.lab.tb.Context().Done():
 			return
 		}
 	}
@@ -65,7 +70,7 @@ func (p *Pinger) run() {
 func (p *Pinger) Stop() PingLog {
 	close(p.stop)
 	<-p.done
-	p.device.lab.Observe(pingGrace)
+	p.lab.Observe(pingGrace)
 	return p.Log()
 }
 
@@ -113,7 +118,11 @@ func (p *Pinger) arrived(packet []byte, now time.Time) {
 		netip.AddrFrom4([4]byte(packet[12:])) != p.target {
 		return
 	}
-	seq := int(binary.BigEndian.Uint32(packet[echoPayload:]))
+	p.note(int(binary.BigEndian.Uint32(packet[echoPayload:])), now)
+}
+
+// note records the answer to a request.
+func (p *Pinger) note(seq int, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch {

@@ -88,15 +88,15 @@ func NewClient(tb testing.TB, cfg ClientConfig) *Client {
 	c.TUN.Handle(c.handle)
 	c.Device = device.NewDevice(c.TUN, cfg.Bind, cfg.Log)
 	tb.Cleanup(c.Close)
+	if cfg.Roaming == FixedEndpoint {
+		c.Device.DisableSomeRoamingForBrokenMobileSemantics()
+	}
 	if err := c.Device.IpcSet(cfg.text()); err != nil {
 		tb.Fatalf("configure client: %v", err)
 	}
 	keepFinalizersOut(c.Device.LookupPeer(cfg.PeerKey))
 	for _, s := range cfg.Spares {
 		keepFinalizersOut(c.Device.LookupPeer(s.Key))
-	}
-	if cfg.Roaming == FixedEndpoint {
-		c.Device.DisableSomeRoamingForBrokenMobileSemantics()
 	}
 	if err := c.Device.Up(); err != nil {
 		tb.Fatalf("start client: %v", err)
