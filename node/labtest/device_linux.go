@@ -1,7 +1,6 @@
 package labtest
 
 import (
-	"bufio"
 	"encoding/base64"
 	"encoding/hex"
 	"errors"
@@ -84,20 +83,25 @@ func (d *Device) Roam() error { return d.dev.IpcSet("listen_port=0\n") }
 
 // Endpoint returns where the client sends to now for the cluster, its first peer.
 func (d *Device) Endpoint() netip.AddrPort {
-	text, err := d.dev.IpcGet()
-	if err != nil {
-		return netip.AddrPort{} // it is down
-	}
+	addr, _ := netip.ParseAddrPort(d.peerField("endpoint")) // zero: none
+	return addr
+}
+
+// LastHandshake returns when the client last made keys with the cluster, to the second; 1970: never.
+func (d *Device) LastHandshake() time.Time {
+	seconds, _ := strconv.ParseInt(d.peerField("last_handshake_time_sec"), 10, 64)
+	return time.Unix(seconds, 0)
+}
+
+// peerField returns a value of the first peer, or "".
+func (d *Device) peerField(name string) string {
+	text, _ := d.dev.IpcGet()                                              // nothing if it is down
 	key, _ := base64.StdEncoding.DecodeString(d.Config.Peers[0].PublicKey) // Up has checked it
 	_, text, _ = strings.Cut(text, fmt.Sprintf("public_key=%x\n", key))
 	text, _, _ = strings.Cut(text, "public_key=")
-	for lines := bufio.NewScanner(strings.NewReader(text)); lines.Scan(); {
-		if value, ok := strings.CutPrefix(lines.Text(), "endpoint="); ok {
-			addr, _ := netip.ParseAddrPort(value) // zero: none
-			return addr
-		}
-	}
-	return netip.AddrPort{}
+	_, text, _ = strings.Cut(text, name+"=")
+	text, _, _ = strings.Cut(text, "\n")
+	return text
 }
 
 // Received counts packets out of the tunnel by their inner source.

@@ -1,6 +1,7 @@
 package nodetest
 
 import (
+	"encoding/base64"
 	"net/netip"
 
 	"gatemesh/node/datadir"
@@ -29,6 +30,17 @@ func Roaming(r vpntest.Roaming) Option {
 // Toward gives the cluster's peer another endpoint than a gateway's own address.
 func Toward(addr netip.Addr) Option {
 	return func(_ *Device, c *vpntest.ClientConfig) { c.Endpoint = netip.AddrPortFrom(addr, DevicePort) }
+}
+
+// NewFile is the Option for the spare peers that the device's file names.
+func NewFile(d *Device, c *vpntest.ClientConfig) {
+	for _, b := range d.file.Backups {
+		key, err := base64.StdEncoding.DecodeString(b.PublicKey)
+		if err != nil {
+			d.w.tb.Fatalf("key of %s: %v", b.Name, err)
+		}
+		c.Spares = append(c.Spares, vpntest.Spare{Key: [32]byte(key), Endpoint: netip.MustParseAddrPort(b.Endpoint)})
+	}
 }
 
 // Spares gives the device spare peers for these gateways, whichever its file names.

@@ -219,6 +219,7 @@ type Device struct {
 	Addr     netip.Addr // on the Internet
 	Inner    netip.Addr
 	Router   *vpntest.Router // nil: none
+	file     api.Enrolment
 	w        *World
 }
 
@@ -248,7 +249,7 @@ func (w *World) Device(i int, name string, enrol, first *Gateway, options ...Opt
 // Connect starts the client of device number i, which sends a handshake at once.
 func (w *World) Connect(i int, private [32]byte, e api.Enrolment, first *Gateway, options ...Option) *Device {
 	w.tb.Helper()
-	d := &Device{w: w, Name: e.Device.Name, ID: e.Device.ID, Addr: netip.AddrFrom4([4]byte{10, 1, byte(i >> 8), byte(i)})}
+	d := &Device{w: w, file: e, Name: e.Device.Name, ID: e.Device.ID, Addr: netip.AddrFrom4([4]byte{10, 1, byte(i >> 8), byte(i)})}
 	server, err := base64.StdEncoding.DecodeString(e.PublicKey)
 	if err != nil {
 		w.tb.Fatal(err)
