@@ -278,7 +278,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	engine, err := vpn.New(vpn.Config{
 		PrivateKey: joined.WireGuard, GatewayKey: gatewayKey, Port: port, Bind: n.cfg.Bind, TUN: plane.device,
 		Lookup: n.sessions.Lookup, Steer: n.sessions.Steer, Notify: n.sessions.OnEvent,
-		Forward: n.sessions.Forward, Unknown: n.sessions.OnUnknown, Stale: n.sessions.OnStale,
+		Forward: n.sessions.Forward, Unknown: n.sessions.OnUnknown, Stale: n.sessions.OnStale, Pinhole: n.sessions.OnPinhole,
 		Now: n.store.Now, // never goes back, also across a restart: devices ignore older timestamps
 		Log: n.log.With("component", "vpn"),
 	})

@@ -18,8 +18,8 @@ import (
 const (
 	// pinholeTimeout is how long a path counts as open: one keepalive of those that come every 25 s may be lost.
 	pinholeTimeout = 55 * time.Second
-	// pinholeSweep is the resolution of pinholeTimeout, and how long the event of a plain keepalive may wait.
-	pinholeSweep = time.Second
+	// PinholeDelay is the resolution of pinholeTimeout, and how long the event of a plain keepalive may wait.
+	PinholeDelay = time.Second
 )
 
 // PinholeEvent is passed to Config.Pinhole when a device's keepalive came in or its path closed. Several may be reported
@@ -28,6 +28,9 @@ type PinholeEvent struct {
 	Device   Key
 	Endpoint netip.AddrPort // at which this gateway reaches the device; invalid: the path has closed
 	Knock    bool           // the device confirmed new keys: it has booted or rekeyed
+
+	Rekey     bool      // of a Knock: the keys were due, and in use until now at the same address, so it has not booted
+	Initiated time.Time // of a Knock: the timestamp of its initiation, by the device's clock
 }
 
 // pinhole is the state of one device's spare peer.
@@ -40,6 +43,7 @@ type pinhole struct {
 	heard         time.Duration  // on the engine's clock
 	nextTimestamp Timestamp      // of the initiation that made next
 	queued, knock bool           // an event waits; it is a knock
+	rekey         bool           // see PinholeEvent
 }
 
 // pinholeKey is the receiving half of a keypair.
@@ -102,7 +106,7 @@ func (g *Gateway) Pinholes() (open []Key) {
 
 // watchPinholes closes silent pinholes and passes events to Config.Pinhole, until ctx is done.
 func (g *Gateway) watchPinholes(ctx context.Context) error {
-	sweep := time.NewTicker(pinholeSweep)
+	sweep := time.NewTicker(PinholeDelay)
 	defer sweep.Stop()
 	for {
 		select {
@@ -124,6 +128,9 @@ func (t *pinholeTable) takeEvents() []PinholeEvent {
 	events := make([]PinholeEvent, len(t.changed))
 	for i, h := range t.changed {
 		events[i] = PinholeEvent{Device: h.device, Endpoint: h.addr, Knock: h.knock && h.addr.IsValid()}
+		if events[i].Knock {
+			events[i].Rekey, events[i].Initiated = h.rekey, TimeOf(h.nextTimestamp)
+		}
 		h.queued, h.knock = false, false
 	}
 	t.changed = nil

@@ -99,7 +99,7 @@ func (t *pinholeTable) secret(device *staticKey) ([32]byte, error) {
 // recordTimestamp refuses replays and floods, and otherwise returns the device's pinhole.
 func (t *pinholeTable) recordTimestamp(d Device, secret *[32]byte, ts Timestamp, now time.Duration) (*pinhole, error) {
 	if d.Received != (Timestamp{}) {
-		d.Received = stamp(timeOf(d.Received).Add(-pinholeLag))
+		d.Received = stamp(TimeOf(d.Received).Add(-pinholeLag))
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -155,8 +155,10 @@ func (g *Gateway) pinholeMessage(m []byte, from conn.Endpoint, now time.Duration
 		g.count.forged.Add(1)
 	default:
 		g.count.pinholeKeepalives.Add(1)
+		silence := now - h.heard
 		k.counter, h.heard = counter+1, now
 		if k == &h.next {
+			h.rekey = addr == h.addr && silence < RekeyTimeout && now-h.current.created >= RekeyAfterTime // a keepalive sets it off
 			t.eraseKey(&h.current)
 			h.current, h.next, h.knock = h.next, pinholeKey{}, true
 			h.confirmTimestamp(h.nextTimestamp)

@@ -2,6 +2,7 @@ package vpn
 
 import (
 	"iter"
+	"net/netip"
 	"time"
 )
 
@@ -40,6 +41,15 @@ func (g *Gateway) Recall(k Key, lead time.Duration) {
 	p.sentHandshake.Store(0)
 	p.attempts, p.sent = 0, later(p.sent, stamp(g.cfg.Now().Add(lead)))
 	g.queueInitiation(p, true)
+}
+
+// Call is Initiate for a device that has just shown itself at that address. It does not wait for RekeyTimeout: the last
+// initiation may have been sent while the device was off.
+func (g *Gateway) Call(k Key, addr netip.AddrPort) {
+	if p := g.peer(k); p != nil {
+		p.sentHandshake.Store(0)
+	}
+	g.Initiate(k, addr)
 }
 
 // DeferRenewals tells whether unreachable gateways have the better right to the devices. While they do, the keys of a

@@ -33,7 +33,7 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 		g.refreshIfChanged(in.device, generation)
 		g.countRefused(err)
 		if errors.Is(err, errStale) && g.cfg.Stale != nil {
-			g.cfg.Stale(device, timeOf(in.verified))
+			g.cfg.Stale(device, TimeOf(in.verified))
 		}
 		return
 	}

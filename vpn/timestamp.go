@@ -22,8 +22,8 @@ func stamp(t time.Time) (ts Timestamp) {
 	return ts
 }
 
-// timeOf is the wall clock time of a label.
-func timeOf(ts Timestamp) time.Time {
+// TimeOf is the wall clock time of a label.
+func TimeOf(ts Timestamp) time.Time {
 	return time.Unix(int64(be.Uint64(ts[:])-tai64Base), int64(be.Uint32(ts[8:])))
 }
 

@@ -136,6 +136,41 @@ func (m *Manager) mustKeep(k cluster.Key) bool {
 	return ok && !m.Has(Stopping) && time.Now().Before(until)
 }
 
+// transferFailed notes that its successor did not reach a device. The next one with an open path gets it; after the last
+// it is kept. m.mu is held.
+func (m *Manager) transferFailed(k cluster.Key) {
+	to, _ := m.forwarder.successor(k)
+	missed := append(m.missed[k], to)
+	row, _ := m.table.Own(k)
+	reaches := m.reaches(row)
+	next := func(s successor) bool { return reaches(s.Node) && !slices.Contains(missed, s.Node) }
+	if m.Has(evacuating) && slices.ContainsFunc(m.peers.successorCandidates(), next) {
+		m.missed[k] = missed
+		return
+	}
+	delete(m.missed, k)
+	m.keepUntil[k] = time.Now().Add(keepUnreachable)
+}
+
+// untried returns the candidates that have not just failed to reach a device; all, if each has.
+func (m *Manager) untried(k cluster.Key, candidates []successor) []successor {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	rest := slices.DeleteFunc(slices.Clone(candidates), func(s successor) bool { return slices.Contains(m.missed[k], s.Node) })
+	if len(rest) == 0 {
+		return candidates
+	}
+	return rest
+}
+
+// retryTransfer lets a device that no successor reached be transferred again, because a path to it has opened.
+func (m *Manager) retryTransfer(k cluster.Key) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	delete(m.keepUntil, k)
+	delete(m.missed, k)
+}
+
 func (m *Manager) isTransferred(k cluster.Key) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -174,7 +209,7 @@ func (m *Manager) drainLoop(ctx context.Context) error {
 func (m *Manager) drainRound(ctx context.Context, devices []cluster.Key, candidates []successor, room map[successor]int) {
 	chosen := map[successor][]cluster.Key{}
 	for _, k := range devices {
-		to := m.successorOf(k, candidates)
+		to := m.successorOf(k, m.untried(k, candidates))
 		if !to.Node.IsZero() && (room == nil || len(chosen[to]) < room[to]) {
 			chosen[to] = append(chosen[to], k)
 		}

@@ -315,6 +315,7 @@ func (m *Manager) takeOverBatch(sessions []placement.Session, transferred bool) 
 // OnPeer takes an event of the mesh. It does not block.
 func (m *Manager) OnPeer(e mesh.Event) {
 	m.peers.onMeshEvent(e, m.now())
+	m.reports.onMeshEvent(e, time.Now())
 	m.engine.SetPartitionSuspected(m.peers.partitionSuspected())
 	id := cluster.Node(e.Member.ID)
 	switch e.Kind {

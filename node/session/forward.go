@@ -156,7 +156,7 @@ func (m *Manager) onStillHeard(k cluster.Key) {
 	if do == askSuccessorToRetry {
 		_ = m.mesh.Send(mesh.ID(to), kindKeepaliveRequest, k[:]) // if it is lost, the device is heard again
 	} else if is == transferred && do == rehandshake {
-		m.keepUntil[k] = now.Add(keepUnreachable)
+		m.transferFailed(k)
 	}
 	m.transition(k, next, do)
 }

@@ -50,6 +50,9 @@ type Manager struct {
 	steering    *steering
 	peers       *peers
 	paths       pathTable
+	ownPaths    sync.Mutex // keeps a resumed path from replacing what the engine reports; taken before mu
+	reports     *pathReports
+	knocks      knockQueue
 	failover    *failoverQueue
 	partition   partitionWatch
 	copies      *sessionCopies
@@ -59,11 +62,12 @@ type Manager struct {
 	misrouted   *misroutedQueue
 	drainWakeup chan struct{} // capacity 1
 
-	mu        sync.Mutex                // makes reading and writing our table rows one step, and guards the fields below
-	ownership map[cluster.Key]ownership // of devices that are neither active nor none, which the table tells
-	endpoints *endpointIndex            // of active devices
-	keepUntil map[cluster.Key]time.Time // devices that no successor reached: not transferred before
-	claims    map[cluster.Key]time.Time // devices taken over that have not answered: when they are given back; zero: not called yet
+	mu        sync.Mutex                     // makes reading and writing our table rows one step, and guards the fields below
+	ownership map[cluster.Key]ownership      // of devices that are neither active nor none, which the table tells
+	endpoints *endpointIndex                 // of active devices
+	keepUntil map[cluster.Key]time.Time      // devices that no successor reached: not transferred before
+	missed    map[cluster.Key][]cluster.Node // successors that did not reach a device, while others with a path are left to try
+	claims    map[cluster.Key]time.Time      // devices taken over that have not answered: when they are given back; zero: not called yet
 }
 
 // New returns a Manager that is Starting and knows no sessions.
@@ -73,6 +77,8 @@ func New(cfg Config) *Manager {
 		table:       placement.NewTable(cfg.Self, cfg.Store.Stamp(), cfg.Log.With("component", "sessions")),
 		steering:    newSteering(cfg.Self, cfg.Store.Stamp()),
 		peers:       newPeers(cfg.Self),
+		reports:     newPathReports(cfg.Self, time.Now()),
+		knocks:      knockQueue{wakeup: make(chan struct{}, 1)},
 		failover:    newFailoverQueue(),
 		copies:      newSessionCopies(),
 		symptoms:    newSymptoms(),
@@ -83,6 +89,7 @@ func New(cfg Config) *Manager {
 		endpoints:   newEndpointIndex(),
 		partition:   partitionWatch{probe: make(chan struct{}, 1)},
 		claims:      map[cluster.Key]time.Time{},
+		missed:      map[cluster.Key][]cluster.Node{},
 		keepUntil:   map[cluster.Key]time.Time{},
 	}
 	gateways, err := cfg.Store.Gateways()
@@ -104,6 +111,8 @@ func (m *Manager) Attach(engine *vpn.Gateway, network *mesh.Mesh) {
 	network.Handle(kindInitiation, m.onInitiation)
 	network.Handle(kindTransfer, m.onTransfer)
 	network.Handle(kindMinCounters, m.onMinCounters)
+	network.Handle(kindPaths, m.onPathReport)
+	network.Handle(kindCall, m.onCall)
 	network.Handle(kindAlarm, alarmHandler(m.raiseAlarm))
 	network.Handle(kindLockout, alarmHandler(m.announceIfSilent))
 	network.Handle(kindPacket, m.onPacket)
@@ -118,6 +127,8 @@ func (m *Manager) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return m.failoverLoop(ctx) })
 	g.Go(func() error { return m.probeLoop(ctx) })
+	g.Go(func() error { return m.reportLoop(ctx) })
+	g.Go(func() error { return m.knockLoop(ctx) })
 	g.Go(func() error { return m.copyLoop(ctx) })
 	g.Go(func() error { return m.drainLoop(ctx) })
 	g.Go(func() error { return m.misroutedLoop(ctx) })

@@ -81,6 +81,9 @@ func (o ownership) confirmedBy(imported bool) bool {
 
 // OnEvent is the engine's callback for changes of its sessions: it writes them to the session table.
 func (m *Manager) OnEvent(e vpn.Event) {
+	if e.Kind == vpn.Answered {
+		m.answerAtPinhole(e.Device, e.Endpoint)
+	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	owner, owned := m.table.Owner(e.Device)
@@ -95,6 +98,9 @@ func (m *Manager) OnEvent(e vpn.Event) {
 		m.onConfirmed(row, e, owned && owner.Owner != m.self)
 	default:
 		m.table.Put(row)
+	}
+	if write && (e.Kind == vpn.Confirmed || e.Kind == vpn.Roamed) {
+		m.closeLeftPath(m.self, row)
 	}
 	if e.Kind == vpn.Initiating {
 		m.startClaimTimer(e.Device)
@@ -131,6 +137,7 @@ func (m *Manager) onConfirmed(row placement.Session, e vpn.Event, takenOver bool
 func (m *Manager) onSessionEnded(e vpn.Event, owned bool) {
 	delete(m.ownership, e.Device)
 	delete(m.keepUntil, e.Device)
+	delete(m.missed, e.Device)
 	delete(m.claims, e.Device)
 	m.forwarder.stop(e.Device)
 	m.copies.forget(e.Device)
@@ -190,6 +197,7 @@ func later(a, b vpn.Timestamp) vpn.Timestamp {
 func (m *Manager) onRemoteRow(row placement.Session) {
 	if !row.Released && !row.Claimed {
 		m.watchTurns(row.Owner, row)
+		m.closeLeftPath(row.Owner, row)
 	}
 	m.mu.Lock()
 	m.applyTableRow(row.Device)
@@ -205,7 +213,7 @@ func (m *Manager) applyTableRow(device cluster.Key) {
 	is := m.ownershipOf(device)
 	next, do := is.afterRow(m.self, row, known)
 	if is == transferred && do == rehandshake { // given back
-		m.keepUntil[device] = time.Now().Add(keepUnreachable)
+		m.transferFailed(device)
 	}
 	m.transition(device, next, do)
 }

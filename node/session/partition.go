@@ -11,6 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
+	"gatemesh/vpn"
 )
 
 const (
@@ -107,6 +108,7 @@ type partitionWatch struct {
 	now                     partition
 	received, unknown, sent uint64    // the engine's counters at the last observation
 	lease                   time.Time // of the fence
+	knocked                 bool      // since the last observation, see heardPinhole
 }
 
 // assess observes the mesh and the engine, lets the engine send or not, and returns the result. It does not block.
@@ -117,9 +119,9 @@ func (m *Manager) assess() partition {
 	now, before, c := time.Now(), w.now, m.engine.Stats()
 	received := c.RxPackets + c.InitiationsReceived + c.ResponsesReceived
 	// A message under unknown keys shows that this gateway is not deaf, but not that the others are dead.
-	heard := received != w.received || c.UnknownIndex != w.unknown && before.reach != listening
+	heard := w.knocked || received != w.received || c.UnknownIndex != w.unknown && before.reach != listening
 	w.now.observe(mesh.ID(m.self), m.mesh.Members(), heard, c.InitiationsSent != w.sent, now)
-	w.received, w.unknown, w.sent = received, c.UnknownIndex, c.InitiationsSent
+	w.received, w.unknown, w.sent, w.knocked = received, c.UnknownIndex, c.InitiationsSent, false
 
 	m.engine.DeferRenewals(w.now.yields)
 	if m.conditions.set(Isolated, w.now.muted); w.now.muted {
@@ -134,6 +136,18 @@ func (m *Manager) assess() partition {
 		wake(m.failover.wakeup)
 	}
 	return w.now
+}
+
+// heardPinhole notes a message of a spare peer. That of a device that has booted counts like its initiation. Keepalives
+// come whoever serves the device: they show that this gateway is not deaf, but not that the others are dead.
+func (m *Manager) heardPinhole(booted bool) {
+	w := &m.partition
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.knocked = w.knocked || booted
+	if sent := time.Now().Add(-vpn.PinholeDelay); sent.After(w.now.network) {
+		w.now.network = sent
+	}
 }
 
 // renewLease lets datagrams leave until a time, unless this gateway is isolated.

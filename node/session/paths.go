@@ -42,7 +42,7 @@ func (m *Manager) servingCandidates() []placement.Candidate {
 
 // OpenPaths returns the living gateways to which a device holds a pinhole open, unsorted. The slice belongs to the caller.
 func (m *Manager) OpenPaths(device cluster.Key) []cluster.Node {
-	return slices.DeleteFunc(m.paths.gateways(device), func(n cluster.Node) bool { return n != m.self && !m.peers.isAlive(n) })
+	return slices.DeleteFunc(m.paths.gateways(device), func(n cluster.Node) bool { return !m.lives(n) })
 }
 
 // addressOf returns where this gateway reaches a device that another one saw at an address: a symmetric NAT shows each

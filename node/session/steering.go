@@ -191,6 +191,14 @@ func (s *steering) acceptSteered(device cluster.Key, from cluster.Node, now time
 	s.pendingHandshakes[device] = pendingHandshake{from, now.Add(pendingTTL)}
 }
 
+// answering returns how many devices were answered or called here and have not confirmed.
+func (s *steering) answering(now time.Time) int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.expire(now)
+	return len(s.pendingHandshakes)
+}
+
 // confirmed ends the pending handshake of a device, and counts it if another gateway passed it on.
 func (s *steering) confirmed(device cluster.Key) {
 	s.mu.Lock()
@@ -263,7 +271,7 @@ func (m *Manager) Steer(device vpn.Key, from netip.AddrPort, initiation []byte) 
 	d := m.steering.decide(request, func(answering int, r *rand.Rand) (cluster.Node, bool) {
 		own := m.ownLoad()
 		own.Sessions += answering
-		return placement.Choose(own, m.peers.peerLoads(now), r)
+		return m.place(device, own, now, r)
 	})
 	if !d.remote {
 		return true

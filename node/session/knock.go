@@ -1,0 +1,198 @@
+package session
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/mesh"
+	"gatemesh/vpn"
+)
+
+// A device whose configured gateway is dead still reaches its spare peers. Then one gateway calls it, that is, starts a
+// handshake. It must be only one, for a client keeps one handshake. Gateways see the loads differently, so an arbiter
+// chooses: the device's owner if it lives, otherwise the first in rank with an open path.
+
+// kindCall carries the key of a device that the receiver is to call.
+const kindCall = "call-device"
+
+const (
+	knockWait    = 300 * time.Millisecond // for news of the device's ordinary handshake, and of its other paths
+	answeredWait = 2 * time.Second        // for the end of that handshake, if a gateway has answered it
+	knockLife    = 10 * time.Second       // for which a knock waits until this gateway may act
+	sameBoot     = 500 * time.Millisecond // all peers of a device initiate within this time
+	maxKnocks    = 1 << 16
+)
+
+// knock is a sign that a device is there and may not be served.
+type knock struct {
+	at time.Time
+	// boot is when a spare peer has started afresh, so that the device may have lost all its keys: by the device's clock,
+	// in milliseconds since 1970. 0: the knock was a keepalive or a rekey.
+	boot int64
+}
+
+// knockQueue holds the knocks that are not decided yet.
+type knockQueue struct {
+	wakeup chan struct{} // capacity 1
+
+	mu      sync.Mutex // guards the field below
+	waiting map[cluster.Key]knock
+}
+
+// put adds a knock. Those of one boot count as one.
+func (q *knockQueue) put(k cluster.Key, boot int64, at time.Time) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	old, waits := q.waiting[k]
+	if waits && (boot == 0 || old.boot != 0 && at.Sub(old.at) < knockWait) || len(q.waiting) >= maxKnocks {
+		return
+	}
+	if q.waiting == nil {
+		q.waiting = map[cluster.Key]knock{}
+	}
+	q.waiting[k] = knock{at, boot}
+	wake(q.wakeup)
+}
+
+// takeDue removes and returns the knocks that have waited for knockWait.
+func (q *knockQueue) takeDue(now time.Time) map[cluster.Key]knock {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	due := map[cluster.Key]knock{}
+	for k, n := range q.waiting {
+		if now.Sub(n.at) >= knockWait {
+			due[k] = n
+			delete(q.waiting, k)
+		}
+	}
+	if len(q.waiting) > 0 {
+		wake(q.wakeup)
+	} else {
+		q.waiting = nil // a map keeps the room that a crowd took
+	}
+	return due
+}
+
+// knockFacts is what the arbiter knows about a device that has knocked.
+type knockFacts struct {
+	age      time.Duration // of the knock
+	booted   bool
+	served   bool // here, under keys that the device still has
+	answered bool // a gateway has answered the initiation that it sent to the cluster when it booted
+	held     bool // this gateway may not take devices of its owner now
+	yields   bool // it may be with the other side of a split, which has the better right
+}
+
+// decide returns whether the device is called now, or the knock is to be looked at again.
+func (f knockFacts) decide() (call, again bool) {
+	switch {
+	case f.served, f.yields && !f.booted, f.age > knockLife:
+		return false, false
+	case f.held, f.answered && f.age < answeredWait:
+		return false, true
+	}
+	return true, false
+}
+
+// knockLoop has devices called that knocked and are not served.
+func (m *Manager) knockLoop(ctx context.Context) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-m.knocks.wakeup:
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(failoverInterval):
+		}
+		p := m.assess()
+		for k, n := range m.knocks.takeDue(time.Now()) {
+			row := m.rowOf(k)
+			if m.arbiter(row) != m.self {
+				continue
+			}
+			if call, again := m.factsOf(n, row, p).decide(); call {
+				m.haveCalled(row)
+			} else if again {
+				m.knocks.put(k, n.boot, n.at)
+			}
+		}
+	}
+}
+
+// arbiter returns the gateway that decides on a device's knocks; zero: none.
+func (m *Manager) arbiter(row placement.Session) cluster.Node {
+	if m.lives(row.Owner) {
+		return row.Owner
+	}
+	var open []placement.Candidate
+	for _, n := range m.OpenPaths(row.Device) {
+		open = append(open, placement.Candidate{Node: n, Capacity: 1})
+	}
+	if ranked := placement.Successors(row.Device, row.Owner, open); len(ranked) > 0 {
+		return ranked[0]
+	}
+	return cluster.Node{}
+}
+
+func (m *Manager) factsOf(n knock, row placement.Session, p partition) knockFacts {
+	f := knockFacts{
+		age: time.Since(n.at), booted: n.boot != 0, yields: p.yields,
+		held: p.holdsBack(row.Owner) || m.Has(Starting) || m.cfg.Silenced(),
+	}
+	if f.booted { // both timestamps are of the device's clock
+		received, _ := m.table.Timestamps(row.Device)
+		f.answered = vpn.TimeOf(received.Timestamp).After(time.UnixMilli(n.boot).Add(-sameBoot))
+	}
+	f.served = row.Owner == m.self && !row.Claimed &&
+		(!f.booted || m.engine.HeardWithin(row.Device, f.age) || f.answered && m.engine.KeyedWithin(row.Device, f.age+sameBoot))
+	return f
+}
+
+// haveCalled has a device called by a gateway with an open path: by its owner, or else by the least loaded one.
+func (m *Manager) haveCalled(row placement.Session) {
+	now, open, own := m.now(), m.OpenPaths(row.Device), m.ownLoad()
+	if row.Owner == m.self && slices.Contains(open, m.self) && !own.Draining {
+		m.call(row.Device, m.self)
+		return
+	}
+	own.Pending = m.steering.answering(now)
+	loads := slices.DeleteFunc(append(m.peers.peerLoads(now), own), func(l placement.Load) bool { return !slices.Contains(open, l.Node) })
+	switch caller, ok := placement.LeastLoaded(loads); {
+	case !ok:
+	case caller == m.self:
+		m.call(row.Device, m.self)
+	case m.mesh.Send(mesh.ID(caller), kindCall, row.Device[:]) == nil: // if not, the device knocks again
+		m.peers.countSteered(caller, now)
+	}
+}
+
+func (m *Manager) onCall(_ context.Context, from mesh.ID, payload []byte) ([]byte, error) {
+	if len(payload) != len(cluster.Key{}) {
+		return nil, errors.New("not a device")
+	}
+	m.call(cluster.Key(payload), cluster.Node(from))
+	return nil, nil
+}
+
+// call starts a handshake at a device's pinhole, on behalf of an arbiter. It claims nothing before that succeeds.
+func (m *Manager) call(k cluster.Key, arbiter cluster.Node) {
+	at, open := m.paths.address(k, m.self)
+	if !open || !m.Ready() || m.Has(Stopping) {
+		return
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.ownershipOf(k) != active {
+		m.ownership[k] = initiating
+		m.steering.acceptSteered(k, arbiter, m.now())
+	}
+	m.engine.Call(k, at)
+}

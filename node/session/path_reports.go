@@ -1,0 +1,265 @@
+package session
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/fxamacker/cbor/v2"
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/mesh"
+)
+
+// Each gateway tells the others of its own open paths: all of them over a new link, then the changes. Keepalives and
+// rekeys change nothing, so they cost no message.
+
+// kindPaths is a call with a pathReport. Its answer is one, too: the former paths of a caller that has Restarted.
+const kindPaths = "paths"
+
+const (
+	reportSize     = 512    // paths in one call
+	maxFormerPaths = 16_000 // in one answer: what fits into mesh.MaxAnswer
+	reportPause    = 20 * time.Millisecond
+	reportRetry    = time.Second
+	// formerPathLife is how long the paths of a gateway outlive its process. Devices go on sending keepalives, which hold
+	// their routers open, but which the next process cannot read before they rekey: after 120 s, with the next keepalive.
+	formerPathLife = 150 * time.Second
+)
+
+type pathReport struct {
+	Paths     []reportedPath `cbor:"1,keyasint,omitempty"`
+	First     bool           `cbor:"2,keyasint,omitempty"` // it replaces all that the sender has reported
+	Restarted bool           `cbor:"3,keyasint,omitempty"` // with First: the sender wants that back
+}
+
+type reportedPath struct {
+	Device   cluster.Key    `cbor:"1,keyasint"`
+	Endpoint netip.AddrPort `cbor:"2,keyasint"`           // invalid: closed
+	Boot     int64          `cbor:"3,keyasint,omitempty"` // see knock
+}
+
+func decodePathReport(b []byte) (r pathReport, err error) {
+	unusable := func(p reportedPath) bool { return p.Endpoint.IsValid() && p.Endpoint.Port() == 0 }
+	if cbor.Unmarshal(b, &r) != nil || len(r.Paths) > maxFormerPaths || slices.ContainsFunc(r.Paths, unusable) {
+		return pathReport{}, errors.New("not a path report")
+	}
+	return r, nil
+}
+
+// pathReports is what each peer has still to be told. It has no clock and does no I/O.
+type pathReports struct {
+	wakeup  chan struct{} // capacity 1
+	started time.Time     // this process
+
+	mu       sync.Mutex // guards the fields below
+	backlogs map[cluster.Node]pathBacklog
+	inFlight map[cluster.Node]bool      // one call at a time keeps the reports in order
+	gone     map[cluster.Node]time.Time // since when the process has ended whose paths are kept for a gateway
+}
+
+type pathBacklog struct {
+	all     bool
+	changed map[cluster.Key]int64 // with reportedPath.Boot
+}
+
+func newPathReports(self cluster.Node, now time.Time) *pathReports {
+	return &pathReports{
+		wakeup: make(chan struct{}, 1), started: now,
+		backlogs: map[cluster.Node]pathBacklog{}, inFlight: map[cluster.Node]bool{}, gone: map[cluster.Node]time.Time{self: now},
+	}
+}
+
+func (r *pathReports) onMeshEvent(e mesh.Event, now time.Time) {
+	id := cluster.Node(e.Member.ID)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	switch e.Kind {
+	case mesh.Up, mesh.Synced:
+		r.backlogs[id] = pathBacklog{all: true, changed: r.backlogs[id].changed}
+		delete(r.gone, id)
+		wake(r.wakeup)
+	case mesh.Down, mesh.Left:
+		delete(r.backlogs, id)
+		r.gone[id] = now
+	default:
+	}
+}
+
+// changed has all peers told of the path to a device. boot may be 0.
+func (r *pathReports) changed(k cluster.Key, boot int64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for id, b := range r.backlogs {
+		if b.changed == nil {
+			b.changed = map[cluster.Key]int64{}
+			r.backlogs[id] = b
+		}
+		if boot != 0 || b.changed[k] == 0 {
+			b.changed[k] = boot
+		}
+	}
+	wake(r.wakeup)
+}
+
+// take removes and returns the backlogs that can be sent now. done must follow for each.
+func (r *pathReports) take() map[cluster.Node]pathBacklog {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	due := map[cluster.Node]pathBacklog{}
+	for id, b := range r.backlogs {
+		if !r.inFlight[id] && (b.all || len(b.changed) > 0) {
+			due[id], r.backlogs[id], r.inFlight[id] = b, pathBacklog{}, true
+		}
+	}
+	return due
+}
+
+// done ends the call to a peer. If it failed, the peer is told everything again.
+func (r *pathReports) done(id cluster.Node, failed bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	delete(r.inFlight, id)
+	if b, alive := r.backlogs[id]; alive && failed {
+		r.backlogs[id] = pathBacklog{all: true, changed: b.changed}
+	}
+	wake(r.wakeup)
+}
+
+// expired returns, once, the gateways whose former paths have reached formerPathLife.
+func (r *pathReports) expired(now time.Time) (gateways []cluster.Node) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	maps.DeleteFunc(r.gone, func(id cluster.Node, since time.Time) bool {
+		over := now.Sub(since) >= formerPathLife
+		if over {
+			gateways = append(gateways, id)
+		}
+		return over
+	})
+	return gateways
+}
+
+// reportLoop tells the peers of this gateway's paths. One that does not answer holds up no other.
+func (m *Manager) reportLoop(ctx context.Context) error {
+	tick := time.NewTicker(formerPathLife / 10)
+	defer tick.Stop()
+	var calls errgroup.Group // no error is returned
+	defer func() { _ = calls.Wait() }()
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-m.reports.wakeup:
+		case <-tick.C:
+			m.expireFormerPaths()
+		}
+		for to, backlog := range m.reports.take() {
+			calls.Go(func() error {
+				pause := reportPause
+				err := m.reportPaths(ctx, to, backlog)
+				failed := err != nil && !errors.Is(err, mesh.ErrUnknownKind) // an older build
+				if failed {
+					m.log.Debug("open paths not reported", "to", to, "err", err)
+					pause = reportRetry
+				}
+				select {
+				case <-ctx.Done():
+				case <-time.After(pause):
+					m.reports.done(to, failed)
+				}
+				return nil
+			})
+		}
+	}
+}
+
+// reportPaths sends a backlog. Its calls need no timeout: they end with the link.
+func (m *Manager) reportPaths(ctx context.Context, to cluster.Node, b pathBacklog) error {
+	var paths []reportedPath
+	if b.all {
+		paths = m.paths.of(m.self)
+	}
+	for k, boot := range b.changed {
+		at, _ := m.paths.address(k, m.self)
+		paths = append(paths, reportedPath{k, at, boot})
+	}
+	for first := b.all; first || len(paths) > 0; first = false {
+		n := min(len(paths), reportSize)
+		r := pathReport{Paths: paths[:n], First: first, Restarted: first && time.Since(m.reports.started) < formerPathLife}
+		paths = paths[n:]
+		payload, err := cbor.Marshal(r)
+		if err != nil {
+			return err
+		}
+		answer, err := m.mesh.Call(ctx, mesh.ID(to), kindPaths, payload)
+		if err == nil && r.Restarted {
+			err = m.resumePaths(answer)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// onPathReport records the paths of another gateway.
+func (m *Manager) onPathReport(_ context.Context, from mesh.ID, payload []byte) ([]byte, error) {
+	r, err := decodePathReport(payload)
+	if err != nil {
+		return nil, err
+	}
+	gateway := cluster.Node(from)
+	var former []reportedPath
+	if r.First {
+		listed := make(map[cluster.Key]bool, len(r.Paths))
+		for _, p := range r.Paths {
+			listed[p.Device] = true
+		}
+		former = slices.DeleteFunc(m.paths.of(gateway), func(p reportedPath) bool { return listed[p.Device] })
+	}
+	for _, p := range former {
+		m.setPath(p.Device, gateway, netip.AddrPort{})
+	}
+	for _, p := range r.Paths {
+		m.setPath(p.Device, gateway, p.Endpoint)
+		if p.Boot != 0 {
+			m.knocks.put(p.Device, p.Boot, time.Now())
+		}
+	}
+	if !r.Restarted {
+		return nil, nil
+	}
+	return cbor.Marshal(pathReport{Paths: former[:min(len(former), maxFormerPaths)]})
+}
+
+// resumePaths takes back the paths of this gateway's last process, unless the engine knows better.
+func (m *Manager) resumePaths(answer []byte) error {
+	r, err := decodePathReport(answer)
+	m.ownPaths.Lock()
+	defer m.ownPaths.Unlock()
+	for _, p := range r.Paths {
+		if _, known := m.engine.Pinhole(p.Device); !known {
+			m.setPath(p.Device, m.self, p.Endpoint)
+		}
+	}
+	return err
+}
+
+// expireFormerPaths closes the paths of gateways that have stayed away, and the resumed ones that no device confirmed.
+func (m *Manager) expireFormerPaths() {
+	m.ownPaths.Lock()
+	defer m.ownPaths.Unlock()
+	for _, gateway := range m.reports.expired(time.Now()) {
+		for _, p := range m.paths.of(gateway) {
+			if _, confirmed := m.engine.Pinhole(p.Device); gateway != m.self || !confirmed {
+				m.setPath(p.Device, gateway, netip.AddrPort{})
+			}
+		}
+	}
+}

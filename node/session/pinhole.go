@@ -1,0 +1,100 @@
+package session
+
+import (
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/vpn"
+)
+
+// OnPinhole is the engine's callback for what spare peers send. It does not block.
+func (m *Manager) OnPinhole(e vpn.PinholeEvent) {
+	if e.Endpoint.Addr().Zone() != "" {
+		return // a path has no room for a zone, and a link-local device is behind no router
+	}
+	m.ownPaths.Lock()
+	changed := m.setPath(e.Device, m.self, e.Endpoint)
+	m.ownPaths.Unlock()
+	if !e.Endpoint.IsValid() {
+		return
+	}
+	booted := e.Knock && !e.Rekey
+	m.heardPinhole(booted)
+	if changed || booted { // the response may have gone to another port, or come before the router was open
+		m.engine.RepeatResponse(e.Device, e.Endpoint)
+	}
+	switch row, owned := m.table.Owner(e.Device); {
+	case booted:
+		m.reports.changed(e.Device, e.Initiated.UnixMilli())
+		m.knocks.put(e.Device, e.Initiated.UnixMilli(), time.Now())
+	case !owned, !m.lives(row.Owner), changed && row.Claimed:
+		m.knocks.put(e.Device, 0, time.Now())
+	}
+}
+
+// setPath records where a gateway sees a device, and reports whether that is news. An invalid address closes the path.
+func (m *Manager) setPath(k cluster.Key, gateway cluster.Node, at netip.AddrPort) (changed bool) {
+	if !m.paths.set(k, gateway, at, time.Now()) {
+		return false
+	}
+	if gateway == m.self {
+		m.reports.changed(k, 0)
+	}
+	row, owned := m.table.Owner(k)
+	if owned {
+		m.paths.begin(k, row.Owner, row.Endpoint)
+	}
+	if owned && row.Owner == m.self {
+		m.copies.review(k)
+		if at.IsValid() && gateway != m.self {
+			m.retryTransfer(k)
+		}
+	}
+	return true
+}
+
+// closeLeftPath closes this gateway's path to a device that has moved, as a row of its owner shows. The spare peer tells
+// the new address only with its next keepalive, and until then the owner's is the better guess.
+func (m *Manager) closeLeftPath(owner cluster.Node, row placement.Session) {
+	if m.paths.follow(row.Device, owner, row.Endpoint, m.self) {
+		m.reports.changed(row.Device, 0)
+	}
+}
+
+// answerAtPinhole sends a response to the device's pinhole, too, if it went elsewhere. Neither address is sure: the one
+// that another gateway saw is closed behind a symmetric NAT, and the pinhole is out of date after a reboot.
+func (m *Manager) answerAtPinhole(k cluster.Key, answered netip.AddrPort) {
+	if at := m.addressOf(k, answered); at != answered {
+		m.engine.RepeatResponse(k, at)
+	}
+}
+
+// place chooses the gateway for a new device, by load among those that it holds a path open to. At a first connect the
+// paths open only while the answer is under way, so its file has to tell which they will be.
+func (m *Manager) place(k cluster.Key, own placement.Load, now time.Time, r *rand.Rand) (target cluster.Node, here bool) {
+	open := m.OpenPaths(k)
+	if len(open) == 0 || !m.paths.settled(k, time.Now()) {
+		file, err := m.store.DeviceFile(k)
+		if err != nil {
+			m.log.Debug("read device file", "err", err)
+		}
+		if len(file.Backups) == 0 {
+			open = nil // the first few paths say nothing about the rest
+		}
+		for _, b := range file.Backups {
+			open = append(open, b.Node)
+		}
+	}
+	peers := m.peers.peerLoads(now)
+	if len(open) > 0 {
+		peers = placement.Reaching(own, peers, func(n cluster.Node) bool { return slices.Contains(open, n) })
+	}
+	return placement.Choose(own, peers, r)
+}
+
+// lives reports whether a gateway is this one or is alive.
+func (m *Manager) lives(n cluster.Node) bool { return n == m.self || m.peers.isAlive(n) }
