@@ -3,7 +3,6 @@ package vpn
 import (
 	"bytes"
 	"net/netip"
-	"slices"
 	"testing"
 	"time"
 
@@ -120,7 +119,7 @@ func (s *sparePeer) leads(when string, want netip.AddrPort) {
 
 func (s *sparePeer) reported(at netip.AddrPort, knock bool) {
 	s.tb.Helper()
-	if got := s.g.pinholes.takeEvents(); !slices.Equal(got, []PinholeEvent{{s.device.Key, at, knock}}) {
+	if got := s.g.pinholes.takeEvents(); len(got) != 1 || got[0].Device != s.device.Key || got[0].Endpoint != at || got[0].Knock != knock {
 		s.tb.Fatalf("events are %v, want one at %v with Knock %v", got, at, knock)
 	}
 }
@@ -151,6 +150,29 @@ func TestPinholeLife(t *testing.T) {
 	s.wait(eraseAfter)
 	if n := len(s.g.pinholes.byDevice) + len(s.g.pinholes.byIndex) + len(s.g.allPeers()); n != 0 {
 		t.Errorf("%d entries are left", n)
+	}
+}
+
+func TestPinholeTellsRekeyFromBoot(t *testing.T) {
+	for name, c := range map[string]struct {
+		age, silence time.Duration
+		from         netip.AddrPort
+		rekey        bool
+	}{
+		"rekey":             {RekeyAfterTime, 0, router, true},
+		"keys were not due": {time.Minute, 0, router, false},
+		"after a pause":     {RekeyAfterTime, 10 * time.Second, router, false},
+		"at another port":   {RekeyAfterTime, 0, rebooted, false},
+	} {
+		s := newSparePeer(t)
+		s.open(0)
+		s.wait(c.age)
+		s.deliver(s.transport(0), c.from)
+		s.wait(c.silence)
+		s.open(200)
+		if e := s.g.pinholes.takeEvents()[0]; e.Rekey != c.rekey || stamp(e.Initiated) != atSecond(200) {
+			t.Errorf("%s: %+v", name, e)
+		}
 	}
 }
 

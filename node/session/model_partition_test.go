@@ -23,6 +23,9 @@ func modelTime(d time.Duration) time.Time { return time.Unix(0, 0).Add(d) }
 
 // hears reports whether gateway i receives what the device sends.
 func (m *model) hears(i int) bool {
+	if m.router != nil {
+		m.router.sent[i] = m.now
+	}
 	ok := m.reach[i] && !m.deaf[i]
 	m.gws[i].watch.device = m.gws[i].watch.device || ok
 	return ok

@@ -39,6 +39,7 @@ type model struct {
 	linked  map[[2]int]bool
 	reach   []bool       // whether the device and gateway i reach each other
 	deaf    map[int]bool // gateways that receive nothing
+	router  *modelRouter // nil: none
 	naive   bool         // gateways do without partition.go and recall.go
 	loss    float64
 	used    map[[2]uint64]int // (key, counter) ► gateway
@@ -122,6 +123,7 @@ type modelGateway struct {
 	successor     [2]int // gateway + 1 and run that has the last copy
 	transferredTo int    // gateway + 1 that took the device over
 	transferredAt time.Duration
+	passedOn      uint64 // epoch of the owner that got the last initiation
 }
 
 type modelClient struct {
@@ -277,7 +279,7 @@ func (g *modelGateway) fall(o int) {
 	g.assess()
 	g.m.logf("%d marks %d as down", g.i, o)
 	if g.ownership == transferred && g.transferredTo == o+1 {
-		if successors := placement.Successors(modelDevice, g.node, g.weighted()); len(successors) > 0 {
+		if successors := g.successors(g.node); len(successors) > 0 {
 			g.transition(active, resume)
 			g.drain()
 		} else {
@@ -443,7 +445,7 @@ func (g *modelGateway) weighted() []placement.Candidate {
 
 // look copies the session to another successor, if there is one.
 func (g *modelGateway) look() {
-	successors := placement.Successors(modelDevice, g.node, g.weighted())
+	successors := g.successors(g.node)
 	if len(successors) > 0 && g.ownershipNow() == active {
 		if h := int(successors[0][0]); g.successor != [2]int{h, g.m.gws[h-1].boot} {
 			g.export()
@@ -452,7 +454,7 @@ func (g *modelGateway) look() {
 }
 
 func (g *modelGateway) export() {
-	successors := placement.Successors(modelDevice, g.node, g.weighted())
+	successors := g.successors(g.node)
 	if len(successors) == 0 || g.ownershipNow() != active {
 		return
 	}
@@ -470,7 +472,7 @@ func (g *modelGateway) export() {
 
 // drain transfers the device.
 func (g *modelGateway) drain() {
-	successors := placement.Successors(modelDevice, g.node, g.weighted())
+	successors := g.successors(g.node)
 	if len(successors) == 0 || g.ownershipNow() != active {
 		return
 	}
@@ -500,7 +502,7 @@ func (g *modelGateway) drain() {
 }
 
 func (g *modelGateway) ownerDown(dead int) {
-	for rank, h := range placement.Successors(modelDevice, g.m.gws[dead].node, g.weighted()) {
+	for rank, h := range g.successors(g.m.gws[dead].node) {
 		if h != g.node {
 			continue
 		}
@@ -716,7 +718,7 @@ func (g *modelGateway) answer(hops int) {
 		return
 	}
 	owner, owned := g.table.Owner(modelDevice)
-	if o := int(owner.Owner[0]) - 1; owned && o != g.i && g.alive[o] && hops == 0 {
+	if o := int(owner.Owner[0]) - 1; owned && o != g.i && g.alive[o] && hops == 0 && g.passesOn(owner) {
 		g.m.net(func() {
 			if g.linkedTo(o) {
 				g.m.gws[o].answer(1)
@@ -730,7 +732,7 @@ func (g *modelGateway) answer(hops int) {
 	g.m.born[id] = g.m.now
 	g.next = id
 	g.m.net(func() {
-		if g.m.reach[g.i] {
+		if g.m.letsIn(g.i) {
 			g.m.clientInitiated(g.i, boot, id)
 		}
 	})
@@ -821,7 +823,7 @@ func (c *modelClient) shaking(now time.Duration) bool {
 func (m *model) clientReceives(from int, id, counter, reply uint64) {
 	c := &m.client
 	seen := c.keys[id]
-	if !m.reach[from] || seen == nil || seen[counter] || counter+modelWindow < c.highest[id] {
+	if !m.letsIn(from) || seen == nil || seen[counter] || counter+modelWindow < c.highest[id] {
 		return
 	}
 	seen[counter] = true
@@ -857,7 +859,7 @@ func (m *model) trim() {
 // clientAnswers answers an initiation of a gateway, which its client follows.
 func (m *model) clientAnswers(from, boot int, id uint64) {
 	c := &m.client
-	if !m.reach[from] || id <= c.next || id <= c.current {
+	if !m.letsIn(from) || id <= c.next || id <= c.current {
 		return
 	}
 	c.endpoint, c.next = from, id
@@ -1066,9 +1068,12 @@ func (m *model) parted() string {
 }
 
 // history runs one history, drawn by rapid or from a seed.
-func history(seed uint64, tracing bool, draw func(label string, n int) int) (*model, string) {
+func history(seed uint64, routed, tracing bool, draw func(label string, n int) int) (*model, string) {
 	m := newModel(seed, 3+draw("gateways", 3))
 	m.tracing = tracing
+	if routed {
+		m.router = newModelRouter(int(seed / 3))
+	}
 	m.run(5 * time.Second)
 	m.loss = []float64{0, 0.05, 0.2}[draw("loss", 3)]
 	for range 1 + draw("events", 20) {
@@ -1087,9 +1092,9 @@ func TestClaimHistories(t *testing.T) {
 	for seed := range uint64(*histories) {
 		rnd := rand.New(rand.NewPCG(seed, 2))
 		draw := func(_ string, n int) int { return rnd.IntN(n) }
-		if _, wrong := history(seed, false, draw); wrong != "" {
+		if _, wrong := history(seed, seed%3 == 2, false, draw); wrong != "" {
 			rnd = rand.New(rand.NewPCG(seed, 2))
-			m, _ := history(seed, true, draw)
+			m, _ := history(seed, seed%3 == 2, true, draw)
 			for _, line := range m.trace[max(0, len(m.trace)-150):] {
 				t.Log(line)
 			}
@@ -1103,7 +1108,7 @@ func TestClaimLaws(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		seed := rapid.Uint64Range(0, 1000).Draw(t, "seed")
 		draw := func(label string, n int) int { return rapid.IntRange(0, n-1).Draw(t, label) }
-		if m, wrong := history(seed, true, draw); wrong != "" {
+		if m, wrong := history(seed, false, true, draw); wrong != "" {
 			for _, line := range m.trace[max(0, len(m.trace)-80):] {
 				t.Log(line)
 			}
