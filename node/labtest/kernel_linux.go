@@ -1,0 +1,38 @@
+package labtest
+
+import (
+	_ "embed"
+	"io"
+	"net/netip"
+	"path/filepath"
+	"strings"
+	"time"
+)
+
+//go:embed kernel.sh
+var kernelScript string
+
+// bootLimit ends the wait for an emulated machine.
+const bootLimit = 3 * time.Minute
+
+// Kernel boots an emulated machine in a home with a NAT. Its client is the WireGuard of the Linux kernel of that
+// release, from /boot and /lib/modules. It says nothing before up is called; then the home reaches the LAN through
+// it. It needs qemu-system-x86, busybox-static, kmod and xz-utils.
+func (h *Home) Kernel(release string, conf Config) (up func()) {
+	h.lab.tb.Helper()
+	env := []string{
+		"RELEASE=" + release, "DIR=" + filepath.Join(h.lab.dir, h.Name+"-kernel"), "CONF=" + conf.Setconf(),
+		"INNER=" + conf.Addresses[0].Addr().String(), "LAN=" + address(LAN, 0).String(),
+	}
+	p := h.Start("qemu", env, "sh", "-euc", kernelScript)
+	h.lab.Eventually(bootLimit, h.Name+": the kernel has booted", func() bool { return p.Ended() || strings.Contains(p.Log(), "kernel ready") })
+	return func() {
+		h.lab.tb.Helper()
+		conn, err := h.Dial(netip.MustParseAddrPort("192.168.1.3:1"), runLimit)
+		if err != nil {
+			h.lab.tb.Fatalf("%s: set the tunnel up: %v", h.Name, err)
+		}
+		defer conn.Close()
+		_, _ = io.Copy(io.Discard, conn) // ends when the tunnel is up
+	}
+}
