@@ -21,6 +21,8 @@ type simulation struct {
 	redirects int
 	arrivals  int
 	delay     func(*rand.Rand) time.Duration // of a report; nil: reports are never delivered
+	paths     func() []cluster.Node          // that a new device holds open; nil: every gateway reaches it
+	unreached int                            // devices sent to a gateway without a path
 }
 
 type simGateway struct {
@@ -114,12 +116,20 @@ func (s *simulation) arrive(at time.Duration, entry int) {
 				peers = append(peers, g.peerLoads[i].Load(p.node, p.capacity, false, s.wall()))
 			}
 		}
-		target, here := Choose(own, peers, s.rnd)
+		reaches := func(cluster.Node) bool { return true }
+		if s.paths != nil {
+			open := s.paths()
+			reaches = func(n cluster.Node) bool { return slices.Contains(open, n) }
+		}
+		target, here := Choose(own, Reaching(own, peers, reaches), s.rnd)
 		if here {
 			g.sessions++
 			return
 		}
 		s.redirects++
+		if !reaches(target) {
+			s.unreached++
+		}
 		i := slices.IndexFunc(s.gateways, func(p *simGateway) bool { return p.node == target })
 		g.peerLoads[i].Sent(s.wall())
 		if s.rnd.IntN(100) == 0 {

@@ -147,6 +147,9 @@ func (m *Manager) factsOf(n knock, row placement.Session, p partition) knockFact
 		age: time.Since(n.at), booted: n.boot != 0, yields: p.yields,
 		held: p.holdsBack(row.Owner) || m.Has(Starting) || m.cfg.Silenced(),
 	}
+	if p.reach == rejoining && row.Owner == m.self { // it may be about to learn that others have taken over
+		f.held = true
+	}
 	if f.booted { // both timestamps are of the device's clock
 		received, _ := m.table.Timestamps(row.Device)
 		f.answered = vpn.TimeOf(received.Timestamp).After(time.UnixMilli(n.boot).Add(-sameBoot))
