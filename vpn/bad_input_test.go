@@ -41,7 +41,7 @@ func newVictim(t *testing.T) *victim {
 	v.p, v.far = live(t, v.Gateway, innerOfVictim)
 	v.scriptedDevice, v.asked = *newScriptedDevice(t, v.Gateway), newScriptedDevice(t, v.Gateway)
 	enrolled = []Device{{Key: v.scriptedDevice.identity.public}, {Key: v.asked.identity.public}}
-	waiting, err := v.newPeer(Device{Key: v.asked.identity.public})
+	waiting, err := v.newPeer(Device{Key: v.asked.identity.public}, v.identities.current())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -87,7 +87,7 @@ func (v *victim) response() []byte {
 
 // macked completes a handshake message whose other bytes were tampered with.
 func (v *victim) macked(m []byte) []byte {
-	putMAC1(&v.Gateway.identity.mac1Key, m)
+	putMAC1(&v.Gateway.identities.current().mac1Key, m)
 	return m
 }
 

@@ -13,7 +13,7 @@ const defaultMTU = 1420
 
 // Config is what New needs. Bind and TUN belong to the Gateway from then on, also when New fails.
 type Config struct {
-	PrivateKey Key              // the cluster identity
+	PrivateKey Key              // the cluster's WireGuard key, until SetClusterKeys
 	GatewayKey Key              // this gateway's own private key, for pinholes; zero: none are answered
 	Port       uint16           // UDP; 0: any
 	Bind       conn.Bind        // nil: the fastest of this system

@@ -126,7 +126,7 @@ func (g *Gateway) cookiesFor(d *handshakeMessage) *cookies {
 	if d.pinhole {
 		return g.pinholes.cookies
 	}
-	return g.cookies
+	return g.identities.of(d.message()).cookies
 }
 
 func (g *Gateway) sendCookie(d *handshakeMessage) {

@@ -111,7 +111,7 @@ func TestDevicesAreAuthenticatedBeforeSteering(t *testing.T) {
 		t.Error("asked who answers what nobody has proven")
 		return true
 	}
-	forger := vpntest.NewForger(g.identity.public, [][32]byte{public})
+	forger := vpntest.NewForger(g.identities.current().public, [][32]byte{public})
 	for range 3 {
 		g.handleHandshake(newHandshakeMessage(forger.Next([16]byte{}), &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}, false))
 	}
@@ -119,7 +119,7 @@ func TestDevicesAreAuthenticatedBeforeSteering(t *testing.T) {
 		t.Errorf("%+v", s)
 	}
 	d, ok := g.staticSecrets.get(public)
-	if p, err := g.newPeer(Device{Key: public}); !ok || err != nil || p.staticKey != d.staticKey || p.secret != d.secret || p.secret == [32]byte{} {
+	if p, err := g.newPeer(Device{Key: public}, g.identities.current()); !ok || err != nil || p.staticKey != d.staticKey || p.secret != d.secret || p.secret == [32]byte{} {
 		t.Error("what was derived was not kept")
 	}
 }
@@ -176,7 +176,7 @@ func TestFloodInTheNameOfADevice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := idle(t)
 		live(t, g, netip.MustParseAddr("10.0.0.9"))
-		flood := vpntest.NewForger(g.identity.public, nil)
+		flood := vpntest.NewForger(g.identities.current().public, nil)
 		for range 20_000 {
 			g.enqueue(flood.Next([16]byte{}), &vpntest.Endpoint{AddrPort: deviceAddr}, false)
 		}
@@ -205,9 +205,9 @@ func TestCookiesExpireWhileNowStandsStill(t *testing.T) {
 		g.cfg.Bind, g.cfg.Now = out, func() time.Time { return stopped }
 		d := newScriptedDevice(t, g).initiation(t)
 		g.sendCookie(d)
-		first := g.cookies.secrets.Load().current
+		first := g.identities.current().cookies.secrets.Load().current
 		time.Sleep(cookieSlot * time.Second)
-		if g.sendCookie(d); g.cookies.secrets.Load().current == first {
+		if g.sendCookie(d); g.identities.current().cookies.secrets.Load().current == first {
 			t.Error("the secret was not replaced")
 		}
 	})

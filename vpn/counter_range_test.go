@@ -101,7 +101,7 @@ func (x *tree) begin(t *testing.T) {
 	local, _ := g.indices.reserve()
 	a, _ := vpntest.NewKey()
 	b, _ := vpntest.NewKey()
-	kp := newKeypair(p, &keys{send: a, receive: b, local: local, remote: 8}, g.now(), true)
+	kp := newKeypair(p, g.identities.current(), &keys{send: a, receive: b, local: local, remote: 8}, g.now(), true)
 	p.mu.Lock()
 	p.install(kp)
 	g.indices.put(kp)

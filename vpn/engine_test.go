@@ -42,7 +42,7 @@ func idle(tb testing.TB, devices ...Device) *Gateway {
 func live(tb testing.TB, g *Gateway, inner netip.Addr) (p *peer, far *keypair) {
 	tb.Helper()
 	_, public := vpntest.NewKey()
-	p, err := g.newPeer(Device{Key: public, Addresses: []netip.Prefix{netip.PrefixFrom(inner, inner.BitLen())}})
+	p, err := g.newPeer(Device{Key: public, Addresses: []netip.Prefix{netip.PrefixFrom(inner, inner.BitLen())}}, g.identities.current())
 	if err != nil {
 		tb.Fatal(err)
 	}
@@ -53,8 +53,8 @@ func live(tb testing.TB, g *Gateway, inner netip.Addr) (p *peer, far *keypair) {
 	}
 	a, _ := vpntest.NewKey()
 	b, _ := vpntest.NewKey()
-	far = newKeypair(nil, &keys{send: a, receive: b, local: 7, remote: local}, g.now(), true)
-	kp := newKeypair(p, &keys{send: b, receive: a, local: local, remote: 7}, g.now(), false)
+	far = newKeypair(nil, nil, &keys{send: a, receive: b, local: 7, remote: local}, g.now(), true)
+	kp := newKeypair(p, g.identities.current(), &keys{send: b, receive: a, local: local, remote: 7}, g.now(), false)
 	p.mu.Lock()
 	p.install(kp)
 	g.indices.put(kp)
@@ -307,7 +307,7 @@ func TestCookie(t *testing.T) {
 	private, public := vpntest.NewKey()
 	_ = private
 	g := idle(t, Device{Key: public})
-	p, err := g.newPeer(Device{Key: public})
+	p, err := g.newPeer(Device{Key: public}, g.identities.current())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -365,7 +365,7 @@ func TestInitiationsPerDeviceAreLimited(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		to, secret, err := far.newRemote(g.identity.public)
+		to, secret, err := far.newRemote(g.identities.current().public)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -58,6 +58,7 @@ type Event struct {
 	Sent       Timestamp      // latest TAI64N that any gateway is known to have sent to it
 	Initiator  bool           // the gateway started the handshake
 	Index      uint32         // receiver index of the current keys; 0: none
+	ClusterKey Key            // public; the cluster's key with which they were made
 	Imported   bool           // of Confirmed: the keys are those of a takeover
 	Dropped    bool           // of Ended: by Drop or Refresh; false: the keys expired or the handshake failed
 	At         time.Time      // wall clock

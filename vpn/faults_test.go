@@ -38,7 +38,7 @@ func newScriptedDevice(tb testing.TB, g *Gateway) *scriptedDevice {
 		tb.Fatal(err)
 	}
 	k := &scriptedDevice{identity: id, ts: stamp(time.Now())}
-	if k.to, k.secret, err = id.newRemote(g.identity.public); err != nil {
+	if k.to, k.secret, err = id.newRemote(g.identities.current().public); err != nil {
 		tb.Fatal(err)
 	}
 	return k
@@ -330,7 +330,7 @@ func TestResponseHeldBackCompletesNothing(t *testing.T) {
 			g := idle(t)
 			p, _ := live(t, g, netip.MustParseAddr("10.0.0.9"))
 			k := newScriptedDevice(t, g)
-			far, err := g.newPeer(Device{Key: k.public})
+			far, err := g.newPeer(Device{Key: k.public}, g.identities.current())
 			if err != nil {
 				t.Fatal(err)
 			}

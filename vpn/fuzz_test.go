@@ -38,7 +38,7 @@ func FuzzDatagram(f *testing.F) {
 	out := &recorder{Bind: g.cfg.Bind}
 	network := g.tun().(*vpntest.TUN)
 	g.cfg.Bind = out
-	waiting, err := g.newPeer(Device{Key: p.key})
+	waiting, err := g.newPeer(Device{Key: p.key}, g.identities.current())
 	if err != nil {
 		f.Fatal(err)
 	}
@@ -50,7 +50,7 @@ func FuzzDatagram(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
-	to, secret, err := id.newRemote(g.identity.public)
+	to, secret, err := id.newRemote(g.identities.current().public)
 	if err != nil {
 		f.Fatal(err)
 	}
@@ -64,7 +64,7 @@ func FuzzDatagram(f *testing.F) {
 	response := make([]byte, responseSize)
 	le.PutUint32(response, typeResponse)
 	le.PutUint32(response[8:], le.Uint32(mine[4:]))
-	putMAC1(&g.identity.mac1Key, response)
+	putMAC1(&g.identities.current().mac1Key, response)
 	f.Add(response)
 	cookie := make([]byte, cookieSize)
 	le.PutUint32(cookie, typeCookie)
@@ -91,7 +91,7 @@ func FuzzDatagram(f *testing.F) {
 		for _, macked := range []bool{false, true} { // the second gets behind mac1, which no fuzzer finds
 			size := copy(buffer, b)
 			if kind := messageType(buffer[:size]); macked && (kind == typeInitiation || kind == typeResponse) {
-				putMAC1(&g.identity.mac1Key, buffer[:size])
+				putMAC1(&g.identities.current().mac1Key, buffer[:size])
 			}
 			r.datagram(buffer, size, from, g.now())
 			r.flush(g.now())
@@ -103,7 +103,7 @@ func FuzzDatagram(f *testing.F) {
 		size := copy(buffer, b)
 		r.datagram(buffer, size, from, g.now())
 		if d := g.handshakes.takeNeedCookie(); d != nil {
-			if reply := g.cookies.reply(d, time.Now()); messageType(reply[:]) != typeCookie || messageType(b) != typeInitiation {
+			if reply := g.identities.current().cookies.reply(d, time.Now()); messageType(reply[:]) != typeCookie || messageType(b) != typeInitiation {
 				t.Errorf("%x is challenged with %x", b, reply)
 			}
 		}

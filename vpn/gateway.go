@@ -35,13 +35,12 @@ func (e *PortError) Unwrap() error { return e.Err }
 
 // Gateway is the WireGuard engine behind one UDP port. All methods may be called at any time from any goroutine.
 type Gateway struct {
-	cfg      Config
-	identity *identity
-	start    time.Time                    // zero point of the engine's clock; an hour before New, so that 0 can mean never
-	dev      atomic.Pointer[wgtun.Device] // written by New and Reopen
-	receive  []conn.ReceiveFunc
-	port     uint16
-	batch    int // of the bind
+	cfg     Config
+	start   time.Time                    // zero point of the engine's clock; an hour before New, so that 0 can mean never
+	dev     atomic.Pointer[wgtun.Device] // written by New and Reopen
+	receive []conn.ReceiveFunc
+	port    uint16
+	batch   int // of the bind
 
 	incarnation        uint64
 	allowed            allowedIPs
@@ -52,7 +51,7 @@ type Gateway struct {
 	imports            *importedSessions
 	unknownIndices     *unknownIndexLimiter
 	handshakes         *handshakeQueue
-	cookies            *cookies
+	identities         clusterIdentities
 	pinholes           *pinholeTable
 	knownSources       *knownSources
 	staticSecrets      staticSecretCache
@@ -145,11 +144,10 @@ func (g *Gateway) open() (err error) {
 	if g.cfg.MTU < 576 || g.cfg.MTU > 1<<16-1 {
 		return fmt.Errorf("MTU %d is not between 576 and 65535", g.cfg.MTU)
 	}
-	if g.identity, err = newIdentity(g.cfg.PrivateKey); err != nil {
+	if err := g.SetClusterKeys(ClusterKey{Private: g.cfg.PrivateKey, First: true}); err != nil {
 		return err
 	}
 	clear(g.cfg.PrivateKey[:])
-	g.cookies = newCookies(g.identity)
 	if g.pinholes, err = newPinholeTable(g.cfg.GatewayKey); err != nil {
 		return err
 	}

@@ -13,7 +13,7 @@ var (
 	errLowOrder  = errors.New("public key of low order")
 )
 
-// identity is the cluster's static key with the values derived from it.
+// identity is a static key of ours with the values derived from it.
 type identity struct {
 	private *ecdh.PrivateKey
 	public  Key
@@ -129,6 +129,8 @@ type outgoing struct {
 	ephemeral *ecdh.PrivateKey
 	local     uint32
 	created   time.Duration // since start
+	identity  *identity
+	other     *outgoing // the same under another of the cluster's keys; nil: none
 }
 
 // timedOut reports whether a response comes too late. Usually the next initiation has replaced this one by then, but
@@ -141,7 +143,7 @@ func (out *outgoing) timedOut(now time.Duration) bool {
 
 // initiate makes an initiation, without macs. It costs two X25519.
 func (id *identity) initiate(r *staticKey, secret *[32]byte, local uint32, ts Timestamp) (m [initiationSize]byte, out *outgoing, err error) {
-	out = &outgoing{symmetric: newSymmetric(r.key), ephemeral: newEphemeral(), local: local}
+	out = &outgoing{symmetric: newSymmetric(r.key), ephemeral: newEphemeral(), local: local, identity: id}
 	le.PutUint32(m[:], typeInitiation)
 	le.PutUint32(m[4:], local)
 	copy(m[8:40], out.ephemeral.PublicKey().Bytes())

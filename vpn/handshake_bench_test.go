@@ -66,7 +66,7 @@ func BenchmarkAnswer(b *testing.B) {
 	gateway := func(b *testing.B) (*Gateway, *initiations) {
 		g := idle(b)
 		g.cfg.Bind = discardBind{g.cfg.Bind}
-		k := newInitiations(b, g.identity.public)
+		k := newInitiations(b, g.identities.current().public)
 		g.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, true }
 		return g, k
 	}
@@ -154,7 +154,7 @@ func BenchmarkRefuse(b *testing.B) {
 		g.cfg.Bind = discardBind{g.cfg.Bind}
 		g.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, k == name }
 		b.ReportAllocs()
-		return g, vpntest.NewForger(g.identity.public, named)
+		return g, vpntest.NewForger(g.identities.current().public, named)
 	}
 	loaded := func(g *Gateway) {
 		g.handshakes.loadedUntil = g.now() + time.Hour
@@ -214,7 +214,7 @@ func BenchmarkCookieReply(b *testing.B) {
 	g := idle(b)
 	g.cfg.Bind = discardBind{g.cfg.Bind}
 	g.handshakes.loadedUntil = g.now() + time.Hour
-	m := vpntest.NewForger(g.identity.public, nil).Next([16]byte{})
+	m := vpntest.NewForger(g.identities.current().public, nil).Next([16]byte{})
 	from := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}
 	b.ReportAllocs()
 	for b.Loop() {

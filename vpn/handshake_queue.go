@@ -82,7 +82,7 @@ func (g *Gateway) enqueue(m []byte, from conn.Endpoint, injected bool) {
 		return
 	}
 	pinhole := !injected && g.pinholes.addressed(m)
-	if kind != typeCookie && !pinhole && !checkMAC1(&g.identity.mac1Key, m) {
+	if kind != typeCookie && !pinhole && !g.identities.addressed(m) {
 		g.count.badMAC.Add(1)
 		return
 	}

@@ -290,3 +290,12 @@ func (id *identity) newRemote(key Key) (r *staticKey, secret [32]byte, err error
 	secret, err = id.shared(r)
 	return r, secret, err
 }
+
+// ForgeInitiation makes an initiation in a device's name with the responder's private key instead of the device's.
+func ForgeInitiation(responder, device Key, at time.Time) []byte {
+	id, _ := newIdentity(responder)
+	_, secret, _ := id.newRemote(device)
+	m, _, _ := (&identity{public: device}).initiate(newStaticKey(id.public), &secret, 1, stamp(at))
+	putMAC1(&id.mac1Key, m[:])
+	return m[:]
+}

@@ -77,6 +77,7 @@ func (g *Gateway) initiate(q initiationRequest) {
 	g.count.initiationsSent.Add(1)
 	p.txBytes.Add(initiationSize)
 	p.timers.anySent()
+	g.initiateUnderOtherKeys(p, q, to)
 }
 
 // peerToInitiate returns the state of the device, which Initiate makes if there is none.
@@ -87,7 +88,7 @@ func (g *Gateway) peerToInitiate(q initiationRequest, d Device) (*peer, error) {
 	if p := g.peer(q.key); p != nil && !p.dead.Load() {
 		return p, nil
 	}
-	p, err := g.newPeer(d)
+	p, err := g.newPeer(d, g.identities.current())
 	if err != nil {
 		return nil, err
 	}
@@ -195,7 +196,8 @@ func (g *Gateway) makeInitiation(p *peer, to *endpoint) (m [initiationSize]byte,
 		g.indices.release(local)
 		return m, e, errDead
 	}
-	if err := g.ensureSecret(p); err != nil {
+	id := g.likelyIdentity(p)
+	if err := p.ensureSecret(id); err != nil {
 		p.mu.Unlock()
 		g.indices.release(local)
 		return m, e, err
@@ -204,7 +206,7 @@ func (g *Gateway) makeInitiation(p *peer, to *endpoint) (m [initiationSize]byte,
 	secret := p.secret
 	p.mu.Unlock()
 
-	m, out, err := g.identity.initiate(p.staticKey, &secret, local, ts)
+	m, out, err := id.initiate(p.staticKey, &secret, local, ts)
 	clear(secret[:])
 	if err != nil {
 		g.indices.release(local)
@@ -233,7 +235,7 @@ func (g *Gateway) cancelHandshake(p *peer) {
 	if p.pending != nil {
 		g.pending.remove(p.pending.local)
 		g.indices.release(p.pending.local)
-		p.pending.erase()
+		p.pending.eraseAll()
 		p.pending = nil
 	}
 }
@@ -245,17 +247,18 @@ func (g *Gateway) handleResponse(m []byte, from *endpoint) {
 		g.count.badHandshake.Add(1)
 		return
 	}
+	id := g.identities.of(m)
 	p.mu.Lock()
 	out := p.pending
-	if out == nil || out.local != le.Uint32(m[8:]) || out.timedOut(g.now()) {
+	if out.under(id) == nil || out.local != le.Uint32(m[8:]) || out.timedOut(g.now()) {
 		p.mu.Unlock()
 		g.count.badHandshake.Add(1)
 		return
 	}
-	state, psk := *out, p.psk
+	state, psk := *out.under(id), p.psk
 	p.mu.Unlock()
 
-	k, err := g.identity.finish(state, &psk, m)
+	k, err := id.finish(state, &psk, m)
 	state.erase()
 	clear(psk[:])
 	if err != nil {
@@ -263,20 +266,20 @@ func (g *Gateway) handleResponse(m []byte, from *endpoint) {
 		return
 	}
 	g.sendLastKeepalive(p, from)
-	g.complete(p, out, newKeypair(p, &k, g.now(), true), from)
+	g.complete(p, out, newKeypair(p, id, &k, g.now(), true), from)
 }
 
 // complete makes the keypair of our handshake the current one and sends at once, because the device may not send before
 // it has received a message under the new keys (whitepaper §5.4.5).
 func (g *Gateway) complete(p *peer, out *outgoing, kp *keypair, from *endpoint) {
 	p.mu.Lock()
-	if p.dead.Load() || p.pending != out {
+	if p.dead.Load() || p.pending != out || kp.identity.retired.Load() {
 		p.mu.Unlock()
-		kp.erase() // its index belongs to out and was released
+		kp.erase() // its index belongs to out
 		return
 	}
 	g.pending.remove(out.local)
-	out.erase()
+	out.eraseAll()
 	p.pending = nil
 	if p.current.Load() == nil {
 		g.confirmed.Add(1)

@@ -16,6 +16,7 @@ const maxUnconfirmed = 1024
 // initiationFilter tells a device's new initiations from replays. The lock of what embeds it guards it.
 type initiationFilter struct {
 	received       Timestamp     // the latest known
+	lastCounted    bool          // the last one accepted went into received, not into unconfirmed
 	clockReset     uint64        // that received belongs to
 	unconfirmed    []Timestamp   // answered since then, oldest first
 	lastInitiation time.Duration // when the last one was accepted, on the engine's clock
@@ -46,15 +47,21 @@ func (f *initiationFilter) mergeReceived(reset uint64, ts Timestamp) {
 // noteAnswered makes sure that an initiation is not answered again.
 func (f *initiationFilter) noteAnswered(ts Timestamp) {
 	if f.clockReset == 0 {
-		f.received = ts
+		f.received, f.lastCounted = ts, true
 		return
 	}
+	f.noteUnconfirmed(ts)
+}
+
+// noteUnconfirmed is noteAnswered for a timestamp that counts only when its handshake is confirmed.
+func (f *initiationFilter) noteUnconfirmed(ts Timestamp) {
+	f.lastCounted = false
 	f.unconfirmed = append(f.unconfirmed[max(0, len(f.unconfirmed)+1-maxUnconfirmed):], ts)
 }
 
 // lastAnswered returns the timestamp of the initiation that was accepted last.
 func (f *initiationFilter) lastAnswered() Timestamp {
-	if n := len(f.unconfirmed); n > 0 {
+	if n := len(f.unconfirmed); n > 0 && !f.lastCounted {
 		return f.unconfirmed[n-1]
 	}
 	return f.received

@@ -13,8 +13,9 @@ import (
 // keypair is the keys of one session for both directions. Plain fields are set before it is published.
 type keypair struct {
 	peer         *peer
-	local        uint32        // receiver index in messages to us
-	created      time.Duration // on the engine's clock; if imported, not later than the keys were made
+	identity     *clusterIdentity // our key in the handshake
+	local        uint32           // receiver index in messages to us
+	created      time.Duration    // on the engine's clock; if imported, not later than the keys were made
 	initiator    bool
 	foreignIndex bool                      // another gateway has chosen local
 	confirmed    atomic.Bool               // the device has proven to this gateway that it has the keys
@@ -26,8 +27,8 @@ type keypair struct {
 	opener       opener
 }
 
-func newKeypair(p *peer, k *keys, created time.Duration, initiator bool) *keypair {
-	kp := &keypair{peer: p, local: k.local, created: created, initiator: initiator}
+func newKeypair(p *peer, id *clusterIdentity, k *keys, created time.Duration, initiator bool) *keypair {
+	kp := &keypair{peer: p, identity: id, local: k.local, created: created, initiator: initiator}
 	kp.confirmed.Store(initiator)
 	kp.sealer.aead, kp.sealer.remote = newAEAD(&k.send), k.remote
 	kp.sealer.limit.Store(kp.sealer.counters.end())

@@ -18,8 +18,8 @@ func twoEnds(tb testing.TB) (device, gateway *keypair) {
 	tb.Helper()
 	a, _ := vpntest.NewKey()
 	b, _ := vpntest.NewKey()
-	device = newKeypair(nil, &keys{send: a, receive: b, local: 1, remote: 2}, 0, true)
-	gateway = newKeypair(nil, &keys{send: b, receive: a, local: 2, remote: 1}, 0, false)
+	device = newKeypair(nil, nil, &keys{send: a, receive: b, local: 1, remote: 2}, 0, true)
+	gateway = newKeypair(nil, nil, &keys{send: b, receive: a, local: 2, remote: 1}, 0, false)
 	return device, gateway
 }
 
@@ -350,7 +350,7 @@ func BenchmarkRespond(b *testing.B) {
 			b.Fatal(err)
 		}
 		putMAC1(&p.toDevice.mac1Key, r[:])
-		newKeypair(nil, &k, 0, false)
+		newKeypair(nil, nil, &k, 0, false)
 	}
 }
 

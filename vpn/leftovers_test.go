@@ -34,7 +34,7 @@ func TestRemovedDeviceLeavesNoSecret(t *testing.T) {
 	for _, named := range []bool{true, false} {
 		_, public := vpntest.NewKey()
 		g := idle(t, Device{Key: public})
-		forger := vpntest.NewForger(g.identity.public, [][32]byte{public})
+		forger := vpntest.NewForger(g.identities.current().public, [][32]byte{public})
 		d := newHandshakeMessage(forger.Next([16]byte{}), &vpntest.Endpoint{AddrPort: deviceAddr}, false)
 		g.handleHandshake(d)
 		kept := g.staticSecrets.young[public]

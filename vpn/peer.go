@@ -10,7 +10,8 @@ import (
 // peer is the state of one device that has a session here or is getting one.
 type peer struct {
 	*staticKey
-	secret [32]byte // X25519 of both static keys; guarded by mu; zero after the end or as long as no handshake needed it
+	secret   [32]byte         // X25519 of both static keys; guarded by mu; zero after the end or as long as no handshake needed it
+	secretOf *clusterIdentity // our key in secret; guarded by mu
 
 	// Read by the packet path without a lock; written under mu.
 	endpoint atomic.Pointer[endpoint] // confirmed address; nil: none yet

@@ -22,6 +22,7 @@ type staticSecretCache struct {
 type cachedSecret struct {
 	*staticKey
 	secret [32]byte
+	of     *clusterIdentity
 }
 
 func (r *staticSecretCache) get(k Key) (d cachedSecret, ok bool) {
@@ -47,8 +48,10 @@ func (r *staticSecretCache) put(p *peer) {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.young[p.key] == nil {
-		r.insert(p.key, &cachedSecret{p.staticKey, p.secret})
+	if d := r.young[p.key]; d != nil {
+		d.secret, d.of = p.secret, p.secretOf
+	} else {
+		r.insert(p.key, &cachedSecret{p.staticKey, p.secret, p.secretOf})
 	}
 }
 

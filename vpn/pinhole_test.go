@@ -95,7 +95,7 @@ func (s *sparePeer) handshake(initiation []byte) {
 	if err != nil {
 		s.tb.Fatal(err)
 	}
-	s.keys = newKeypair(nil, &k, 0, true)
+	s.keys = newKeypair(nil, nil, &k, 0, true)
 }
 
 func (s *sparePeer) transport(size int) []byte {

@@ -17,7 +17,8 @@ var (
 // opens it, at most one more authenticates the device, and only then follow Config.Steer and the three of the response.
 func (g *Gateway) handleInitiation(d *handshakeMessage) {
 	m := d.message()
-	in, err := g.identity.openInitiation(m)
+	id := g.identities.of(m)
+	in, err := id.openInitiation(m)
 	if err != nil {
 		g.count.badHandshake.Add(1)
 		return
@@ -28,7 +29,7 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 		g.count.unknownDevice.Add(1)
 		return
 	}
-	p, err := g.authenticate(in, device)
+	p, err := g.authenticate(id, in, device)
 	if err != nil {
 		g.refreshIfChanged(in.device, generation)
 		g.countRefused(err)
@@ -50,7 +51,7 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 		g.count.fenced.Add(1)
 		return
 	}
-	p, response, err := g.acceptInitiation(in, p, device, from)
+	p, response, err := g.acceptInitiation(id, in, p, device, from)
 	g.refreshIfChanged(in.device, generation)
 	if err != nil {
 		g.countRefused(err)
@@ -77,9 +78,9 @@ func (g *Gateway) countRefused(err error) {
 // authenticate verifies that the device which an initiation names has sent it, and refuses replays and floods. The
 // initiation leaves no trace in the device's state, which it returns; if there is none, it returns a new one that is
 // not published. That costs one X25519.
-func (g *Gateway) authenticate(in *incoming, d Device) (p *peer, err error) {
+func (g *Gateway) authenticate(id *clusterIdentity, in *incoming, d Device) (p *peer, err error) {
 	if p = g.peer(d.Key); p == nil {
-		if p, err = g.newPeer(d); err != nil {
+		if p, err = g.newPeer(d, id); err != nil {
 			return nil, err
 		}
 	}
@@ -88,7 +89,7 @@ func (g *Gateway) authenticate(in *incoming, d Device) (p *peer, err error) {
 	if p.dead.Load() {
 		return nil, errDead
 	}
-	if err = g.ensureSecret(p); err != nil {
+	if err = p.ensureSecret(id); err != nil {
 		return p, err
 	}
 	if in.verified, err = in.openTimestamp(&p.secret); err == nil {
@@ -101,12 +102,12 @@ func (g *Gateway) authenticate(in *incoming, d Device) (p *peer, err error) {
 }
 
 // acceptInitiation makes the keys and the response for an authenticated device.
-func (g *Gateway) acceptInitiation(in *incoming, p *peer, d Device, from *endpoint) (_ *peer, response []byte, err error) {
+func (g *Gateway) acceptInitiation(id *clusterIdentity, in *incoming, p *peer, d Device, from *endpoint) (_ *peer, response []byte, err error) {
 	live := g.addPeer(p)
 	if live != p { // another worker has answered another initiation of the device
 		return nil, nil, errTooFrequent
 	}
-	psk, err := g.recordTimestamp(p, in.verified, d)
+	psk, err := g.recordTimestamp(p, id, in.verified, d)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -120,7 +121,7 @@ func (g *Gateway) acceptInitiation(in *incoming, p *peer, d Device, from *endpoi
 		g.indices.release(local)
 		return nil, nil, err
 	}
-	if err := g.installNext(p, in.verified, newKeypair(p, &k, g.now(), false), m[:], from); err != nil {
+	if err := g.installNext(p, in.verified, newKeypair(p, id, &k, g.now(), false), m[:], from); err != nil {
 		return nil, nil, err
 	}
 	return p, m[:], nil
@@ -159,7 +160,7 @@ func (g *Gateway) repeatResponse(k Key, to *endpoint) bool {
 }
 
 // recordTimestamp records the timestamp of an initiation, so that neither this one nor an older one is accepted again.
-func (g *Gateway) recordTimestamp(p *peer, ts Timestamp, d Device) (psk Key, err error) {
+func (g *Gateway) recordTimestamp(p *peer, id *clusterIdentity, ts Timestamp, d Device) (psk Key, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.dead.Load() {
@@ -170,7 +171,11 @@ func (g *Gateway) recordTimestamp(p *peer, ts Timestamp, d Device) (psk Key, err
 	if err := p.checkTimestamp(ts, d, now); err != nil {
 		return psk, err
 	}
-	p.noteAnswered(ts)
+	if id == g.identities.current() {
+		p.noteAnswered(ts)
+	} else {
+		p.noteUnconfirmed(ts) // see SetClusterKeys
+	}
 	p.lastInitiation = now
 	return p.psk, nil
 }
@@ -179,7 +184,7 @@ func (g *Gateway) recordTimestamp(p *peer, ts Timestamp, d Device) (psk Key, err
 func (g *Gateway) installNext(p *peer, ts Timestamp, kp *keypair, m []byte, from *endpoint) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.dead.Load() || p.lastAnswered() != ts {
+	if p.dead.Load() || p.lastAnswered() != ts || kp.identity.retired.Load() {
 		g.eraseKeypairs(kp)
 		return errDead
 	}

@@ -58,7 +58,7 @@ func (c *crowd) shake() {
 		p := c.peer(d.Key)
 		if p == nil {
 			var err error
-			if p, err = c.newPeer(d); err != nil {
+			if p, err = c.newPeer(d, c.identities.current()); err != nil {
 				c.t.Fatal(err)
 			}
 			p = c.addPeer(p)
@@ -70,7 +70,7 @@ func (c *crowd) shake() {
 		k := keys{local: local, remote: uint32(i)}
 		rand.Read(k.send[:])
 		rand.Read(k.receive[:])
-		kp := newKeypair(p, &k, c.now(), false)
+		kp := newKeypair(p, c.identities.current(), &k, c.now(), false)
 		from := newEndpoint(&vpntest.Endpoint{AddrPort: netip.AddrPortFrom(netip.AddrFrom4([4]byte{203, 0, byte(i >> 8), byte(i)}), 9)})
 		if err := c.installNext(p, p.received, kp, make([]byte, responseSize), from); err != nil {
 			c.t.Fatal(err)

@@ -90,7 +90,7 @@ func (g *Gateway) exportSession(p *peer, to uint64, final bool, now time.Duratio
 	if final && (p.handshakePending(now) || current.unreported.Load()) { // a confirmation that is reported later would undo the transfer
 		return s, ErrBusy
 	}
-	s = exportedSession{to: to, from: g.incarnation, device: p.key, received: p.received, sent: p.sent}
+	s = exportedSession{to: to, from: g.incarnation, device: p.key, clusterKey: current.identity.name, received: p.received, sent: p.sent}
 	if ep := p.endpoint.Load(); ep != nil {
 		s.address = ep.addr
 	}
@@ -98,7 +98,7 @@ func (g *Gateway) exportSession(p *peer, to uint64, final bool, now time.Duratio
 		if kp == nil || kp.expired(now) || !kp.confirmed.Load() && !kp.imported.Load() {
 			continue
 		}
-		if kp.created > current.created { // an export begins with the youngest keys
+		if kp.created > current.created || kp.identity != current.identity { // an export begins with the youngest keys, and has one identity
 			continue
 		}
 		if pair, ok := g.exportKeypair(kp, to, final, now); ok {
@@ -170,8 +170,13 @@ func (g *Gateway) parseImport(export []byte) (*importedSession, error) {
 		s.erase()
 		return nil, errNotEnrolled
 	}
+	id := g.identities.find(func(id *clusterIdentity) bool { return id.name == s.clusterKey })
+	if id == nil {
+		s.erase()
+		return nil, errClusterKey
+	}
 	now := g.now()
-	h := &importedSession{exportedSession: s}
+	h := &importedSession{exportedSession: s, identity: id}
 	s.erase()
 	for i := range h.pairs[:h.n] {
 		h.created[i] = now - h.pairs[i].age
@@ -195,6 +200,7 @@ var (
 	errIncarnation = errors.New("made for another incarnation")
 	errTooOld      = errors.New("keys are too old")
 	errNotEnrolled = errors.New("device is not enrolled")
+	errClusterKey  = errors.New("made with an unknown or retired key of the cluster")
 	errOverlap     = errors.New("counters overlap with those of an earlier import")
 	errReplaced    = errors.New("a newer export was imported")
 	errFull        = errors.New("too many imported sessions")
@@ -206,6 +212,8 @@ var (
 //	        1          1     8    8        8       32         12     12        1        16      2   = 101
 //	keypair   send │ receive │ local │ remote │ age ms │ initiator │ depth │ first counter │ minimum
 //	            32        32       4        4        4           1       1               8       8   = 94
+//
+// The cluster's public key follows, 32 bytes, unless the session was made with its first one.
 const (
 	exportVersion     = 1
 	exportHeaderSize  = 101
@@ -215,14 +223,15 @@ const (
 
 // exportedSession is the content of an export.
 type exportedSession struct {
-	to, from uint64 // incarnations
-	number   uint64 // of the export, counted by from
-	device   Key
-	received Timestamp
-	sent     Timestamp
-	address  netip.AddrPort // invalid: none
-	n        int            // keypairs
-	pairs    [maxExportedPairs]exportedKeypair
+	to, from   uint64 // incarnations
+	number     uint64 // of the export, counted by from
+	device     Key
+	clusterKey Key // public; zero: the first
+	received   Timestamp
+	sent       Timestamp
+	address    netip.AddrPort // invalid: none
+	n          int            // keypairs
+	pairs      [maxExportedPairs]exportedKeypair
 }
 
 // exportedKeypair is a keypair of an export; the first one is the current one. It must be erased after use.
@@ -257,7 +266,7 @@ func (s *exportedSession) erase() {
 
 // encode returns the export. It rounds ages up, so that the successor does not take keys for younger than they are.
 func (s *exportedSession) encode() []byte {
-	b := make([]byte, 0, exportHeaderSize+s.n*exportKeypairSize)
+	b := make([]byte, 0, exportHeaderSize+s.n*exportKeypairSize+len(s.clusterKey))
 	b = append(b, exportVersion, byte(s.n))
 	b = le.AppendUint64(b, s.to)
 	b = le.AppendUint64(b, s.from)
@@ -291,6 +300,9 @@ func (s *exportedSession) encode() []byte {
 		b = le.AppendUint64(b, p.counters.first)
 		b = le.AppendUint64(b, p.minCounter)
 	}
+	if s.clusterKey != (Key{}) {
+		b = append(b, s.clusterKey[:]...)
+	}
 	return b
 }
 
@@ -300,7 +312,11 @@ func decode(b []byte) (s exportedSession, err error) {
 		return s, errMalformed
 	}
 	s.n = int(b[1])
-	if s.n < 1 || s.n > maxExportedPairs || len(b) != exportHeaderSize+s.n*exportKeypairSize {
+	size := exportHeaderSize + s.n*exportKeypairSize
+	if len(b) == size+len(s.clusterKey) && Key(b[size:]) != (Key{}) {
+		b, s.clusterKey = b[:size], Key(b[size:])
+	}
+	if s.n < 1 || s.n > maxExportedPairs || len(b) != size {
 		return s, errMalformed
 	}
 	s.to, s.from, s.number = le.Uint64(b[2:]), le.Uint64(b[10:]), le.Uint64(b[18:])

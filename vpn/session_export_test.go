@@ -211,7 +211,7 @@ func TestExportIsWhole(t *testing.T) {
 		old := p.current.Load()
 		local, _ := a.indices.reserve()
 		time.Sleep(10*time.Second + time.Microsecond)
-		kp := newKeypair(p, &keys{send: Key{1}, receive: Key{2}, local: local, remote: 77}, a.now(), true)
+		kp := newKeypair(p, a.identities.current(), &keys{send: Key{1}, receive: Key{2}, local: local, remote: 77}, a.now(), true)
 		p.mu.Lock()
 		p.install(kp)
 		a.indices.put(kp)
@@ -311,7 +311,7 @@ func TestCloseErasesImports(t *testing.T) {
 func TestImportsAreBounded(t *testing.T) {
 	v := newImportedSessions()
 	for i := range maxImportedSessions + 2 {
-		h := &importedSession{exportedSession: exportedSession{n: 1}, deadline: deadline{at: time.Duration(i)}}
+		h := &importedSession{identity: new(clusterIdentity), exportedSession: exportedSession{n: 1}, deadline: deadline{at: time.Duration(i)}}
 		h.device = Key{byte(i), byte(i >> 8), byte(i >> 16)}
 		h.pairs[0].id = keyID(h.device[:])
 		h.pairs[0].counters = counterRange{1 << 55, 1}
@@ -319,7 +319,7 @@ func TestImportsAreBounded(t *testing.T) {
 			t.Fatalf("%d: %v", i, err)
 		}
 	}
-	h := &importedSession{exportedSession: exportedSession{n: 1, number: 1}, deadline: deadline{at: 5}} // a newer one of the same device
+	h := &importedSession{identity: new(clusterIdentity), exportedSession: exportedSession{n: 1, number: 1}, deadline: deadline{at: 5}} // a newer one of the same device
 	h.pairs[0].counters = counterRange{1 << 55, 1}
 	h.pairs[0].id[15] = 1
 	if _, err := v.put(h); err != nil || len(v.byDevice) != maxImportedSessions {
@@ -513,8 +513,8 @@ func takenOver(t *testing.T) (b *Gateway, p *peer, far *keypair, sent *[]sentMes
 	local, _ := a.indices.reserve()
 	x, _ := vpntest.NewKey()
 	y, _ := vpntest.NewKey()
-	far = newKeypair(nil, &keys{send: y, receive: x, local: 8, remote: local}, a.now(), true)
-	kp := newKeypair(pa, &keys{send: x, receive: y, local: local, remote: 8}, a.now(), true)
+	far = newKeypair(nil, nil, &keys{send: y, receive: x, local: 8, remote: local}, a.now(), true)
+	kp := newKeypair(pa, a.identities.current(), &keys{send: x, receive: y, local: local, remote: 8}, a.now(), true)
 	pa.mu.Lock()
 	pa.install(kp)
 	a.indices.put(kp)
@@ -588,8 +588,8 @@ func TestLastKeepaliveUnderOldKeys(t *testing.T) {
 		local, _ := b.indices.reserve()
 		x, _ := vpntest.NewKey()
 		y, _ := vpntest.NewKey()
-		far := newKeypair(nil, &keys{send: y, receive: x, local: 9, remote: local}, b.now(), true)
-		kp := newKeypair(p, &keys{send: x, receive: y, local: local, remote: 9}, b.now(), false)
+		far := newKeypair(nil, nil, &keys{send: y, receive: x, local: 9, remote: local}, b.now(), true)
+		kp := newKeypair(p, b.identities.current(), &keys{send: x, receive: y, local: local, remote: 9}, b.now(), false)
 		p.mu.Lock()
 		p.install(kp)
 		b.indices.put(kp)

@@ -58,7 +58,7 @@ func (g *Gateway) useImport(p *peer, d Device, h *importedSession, addr netip.Ad
 	now := g.now()
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.dead.Load() {
+	if p.dead.Load() || h.identity.retired.Load() {
 		return false
 	}
 	g.applyDevice(p, d)
@@ -67,7 +67,7 @@ func (g *Gateway) useImport(p *peer, d Device, h *importedSession, addr netip.Ad
 	had := p.current.Load() != nil
 	usable := false
 	for i := range h.pairs[:h.n] {
-		usable = g.useImportedKeypair(p, &h.pairs[i], h.created[i], now) || usable
+		usable = g.useImportedKeypair(p, h.identity, &h.pairs[i], h.created[i], now) || usable
 	}
 	current := p.current.Load()
 	if !had && current != nil {
@@ -93,14 +93,14 @@ func (g *Gateway) useImport(p *peer, d Device, h *importedSession, addr netip.Ad
 
 // useImportedKeypair adds an imported keypair to p, or continues in the new counter range if p has the keypair already.
 // It reports whether p uses it. Called with p.mu held.
-func (g *Gateway) useImportedKeypair(p *peer, from *exportedKeypair, created, now time.Duration) bool {
+func (g *Gateway) useImportedKeypair(p *peer, id *clusterIdentity, from *exportedKeypair, created, now time.Duration) bool {
 	if now-created >= RejectAfterTime {
 		return false
 	}
 	start := from.counters.first + rand.Uint64N(maxStartOffset)
 	kp := p.keypairByID(from.id)
 	if kp == nil {
-		kp = newImportedKeypair(p, from, created, start)
+		kp = newImportedKeypair(p, id, from, created, start)
 		retired := p.addKeypair(kp)
 		g.eraseKeypairs(retired)
 		if retired == kp { // p has two younger ones
@@ -121,8 +121,8 @@ func (g *Gateway) useImportedKeypair(p *peer, from *exportedKeypair, created, no
 }
 
 // newImportedKeypair makes a keypair from an import, which the caller must publish.
-func newImportedKeypair(p *peer, from *exportedKeypair, created time.Duration, start uint64) *keypair {
-	kp := newKeypair(p, &keys{send: from.send, receive: from.receive, local: from.local, remote: from.remote}, created, from.initiator)
+func newImportedKeypair(p *peer, id *clusterIdentity, from *exportedKeypair, created time.Duration, start uint64) *keypair {
+	kp := newKeypair(p, id, &keys{send: from.send, receive: from.receive, local: from.local, remote: from.remote}, created, from.initiator)
 	kp.foreignIndex = true
 	kp.imported.Store(true)
 	kp.confirmed.Store(false)

@@ -33,7 +33,8 @@ type importedSessions struct {
 // importedSession is an import that was not taken over yet. Its keys are erased when it is removed.
 type importedSession struct {
 	exportedSession
-	created [maxExportedPairs]time.Duration // since start
+	identity *clusterIdentity
+	created  [maxExportedPairs]time.Duration // since start
 	deadline
 }
 
@@ -84,6 +85,9 @@ func newImportedSessions() *importedSessions {
 func (m *importedSessions) put(h *importedSession) (next time.Duration, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	if h.identity.retired.Load() {
+		return 0, errClusterKey
+	}
 	old := m.byDevice[h.device]
 	if old != nil && old.supersedes(h) {
 		return 0, errReplaced

@@ -20,8 +20,8 @@ func fresh(tb testing.TB, g *Gateway, p *peer, age time.Duration, initiator bool
 	}
 	x, _ := vpntest.NewKey()
 	y, _ := vpntest.NewKey()
-	far = newKeypair(nil, &keys{send: y, receive: x, local: 9, remote: local}, g.now()-age, !initiator)
-	kp = newKeypair(p, &keys{send: x, receive: y, local: local, remote: 9}, g.now()-age, initiator)
+	far = newKeypair(nil, nil, &keys{send: y, receive: x, local: 9, remote: local}, g.now()-age, !initiator)
+	kp = newKeypair(p, g.identities.current(), &keys{send: x, receive: y, local: local, remote: 9}, g.now()-age, initiator)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.install(kp)

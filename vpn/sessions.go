@@ -76,13 +76,13 @@ func (g *Gateway) peer(k Key) *peer {
 }
 
 // newPeer makes the state of a device. It costs one X25519 unless the secret is cached.
-func (g *Gateway) newPeer(d Device) (*peer, error) {
+func (g *Gateway) newPeer(d Device, id *clusterIdentity) (*peer, error) {
 	p := &peer{}
 	if lately, ok := g.staticSecrets.get(d.Key); ok {
-		p.staticKey, p.secret = lately.staticKey, lately.secret
+		p.staticKey, p.secret, p.secretOf = lately.staticKey, lately.secret, lately.of
 	} else {
 		p.staticKey = newStaticKey(d.Key)
-		if err := g.ensureSecret(p); err != nil {
+		if err := p.ensureSecret(id); err != nil {
 			return nil, err
 		}
 	}
@@ -92,9 +92,10 @@ func (g *Gateway) newPeer(d Device) (*peer, error) {
 
 // ensureSecret computes the static shared secret, with one X25519, unless p has it. Called with p.mu held, or before p
 // is published.
-func (g *Gateway) ensureSecret(p *peer) (err error) {
-	if p.secret == ([32]byte{}) {
-		p.secret, err = g.identity.shared(p.staticKey)
+func (p *peer) ensureSecret(id *clusterIdentity) (err error) {
+	if p.secret == ([32]byte{}) || p.secretOf != id {
+		p.secretOf = id
+		p.secret, err = id.shared(p.staticKey)
 	}
 	return err
 }
@@ -288,7 +289,7 @@ func (p *peer) event(kind EventKind, at time.Time) Event {
 		e.Endpoint = ep.addr
 	}
 	if kp := p.current.Load(); kp != nil {
-		e.Initiator, e.Index = kp.initiator, kp.local
+		e.Initiator, e.Index, e.ClusterKey = kp.initiator, kp.local, kp.identity.public
 	}
 	return e
 }

@@ -1,0 +1,198 @@
+package vpn
+
+import (
+	"slices"
+	"sync"
+	"sync/atomic"
+)
+
+// ClusterKey is one of the cluster's WireGuard keys. There are several while devices get new files.
+type ClusterKey struct {
+	Private Key
+	First   bool // the cluster was created with it. Exports do not name this key, so older builds can read them
+}
+
+// clusterIdentity is a ClusterKey with the values derived from it.
+type clusterIdentity struct {
+	*identity
+	cookies *cookies
+	name    Key         // in exports: the public key, or zero for the first key
+	retired atomic.Bool // set before its keypairs are erased; whoever adds one checks it under the peer's lock
+}
+
+// clusterIdentities are the keys under which devices are answered.
+type clusterIdentities struct {
+	list atomic.Pointer[[]*clusterIdentity] // the current one first; never empty
+	mu   sync.Mutex                         // held by SetClusterKeys
+}
+
+func (c *clusterIdentities) all() []*clusterIdentity   { return *c.list.Load() }
+func (c *clusterIdentities) current() *clusterIdentity { return c.all()[0] }
+
+// find returns nil if none matches.
+func (c *clusterIdentities) find(match func(*clusterIdentity) bool) *clusterIdentity {
+	all := c.all()
+	if i := slices.IndexFunc(all, match); i >= 0 {
+		return all[i]
+	}
+	return nil
+}
+
+// addressed reports whether mac1 of an initiation or a response is that of one of the keys.
+func (c *clusterIdentities) addressed(m []byte) bool {
+	return c.find(func(id *clusterIdentity) bool { return checkMAC1(&id.mac1Key, m) }) != nil
+}
+
+// of returns the key of a message that addressed has accepted. If that key was retired since, it returns one that does
+// not open the message.
+func (c *clusterIdentities) of(m []byte) *clusterIdentity {
+	all := c.all()
+	for _, id := range all[1:] {
+		if checkMAC1(&id.mac1Key, m) {
+			return id
+		}
+	}
+	return all[0]
+}
+
+// SetClusterKeys replaces the keys under which devices are answered; at first that is Config.PrivateKey. keys[0] is the
+// current one. Sessions and imports under a key that is not among them end before it returns. After an error nothing
+// has changed.
+//
+// Whoever has one of the private keys can forge any device's initiation to it, though not finish the handshake, and a
+// timestamp from the future would lock the device out. Old keys may have leaked, so under them a timestamp counts only
+// when its handshake is confirmed.
+func (g *Gateway) SetClusterKeys(keys ...ClusterKey) error {
+	g.identities.mu.Lock()
+	defer g.identities.mu.Unlock()
+	if len(keys) == 0 {
+		keys = []ClusterKey{{Private: Key(newEphemeral().Bytes())}} // that no device knows
+	}
+	var before, after []*clusterIdentity
+	if list := g.identities.list.Load(); list != nil {
+		before = *list
+	}
+	for _, k := range keys {
+		id, err := newClusterIdentity(k)
+		if err != nil {
+			return err
+		}
+		same := func(o *clusterIdentity) bool { return o.public == id.public && o.name == id.name }
+		if i := slices.IndexFunc(before, same); i >= 0 {
+			id = before[i]
+		}
+		after = append(after, id)
+	}
+	g.identities.list.Store(&after)
+	for _, id := range before {
+		if !slices.Contains(after, id) {
+			g.retire(id)
+		}
+	}
+	return nil
+}
+
+func newClusterIdentity(k ClusterKey) (*clusterIdentity, error) {
+	static, err := newIdentity(k.Private)
+	if err != nil {
+		return nil, err
+	}
+	id := &clusterIdentity{identity: static, cookies: newCookies(static)}
+	if !k.First {
+		id.name = id.public
+	}
+	return id, nil
+}
+
+// retire erases all that was made with a key. The key itself is left to the garbage collector: crypto/ecdh cannot erase.
+func (g *Gateway) retire(id *clusterIdentity) {
+	id.retired.Store(true)
+	g.imports.dropUnder(id)
+	for _, p := range g.allPeers() {
+		if inUse := g.eraseUnder(p, id); inUse {
+			g.endSession(p, false)
+		}
+	}
+	g.staticSecrets.erase()
+}
+
+// eraseUnder erases what p has made with a key, except the current keypair, and reports whether that is under the key.
+func (g *Gateway) eraseUnder(p *peer, id *clusterIdentity) (inUse bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, kp := range [...]**keypair{&p.previous, &p.next} {
+		if *kp != nil && (*kp).identity == id {
+			g.eraseKeypairs(*kp)
+			*kp = nil
+		}
+	}
+	if p.secretOf == id {
+		p.secret, p.secretOf = [32]byte{}, nil
+	}
+	current := p.current.Load()
+	return current != nil && current.identity == id
+}
+
+// dropUnder erases the imports that were made with a key.
+func (m *importedSessions) dropUnder(id *clusterIdentity) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, h := range m.byDevice {
+		if h.identity == id {
+			m.erase(h)
+		}
+	}
+}
+
+// likelyIdentity returns the key of p's session, or the current key if there is none.
+func (g *Gateway) likelyIdentity(p *peer) *clusterIdentity {
+	if kp := p.current.Load(); kp != nil {
+		return kp.identity
+	}
+	return g.identities.current()
+}
+
+// initiateUnderOtherKeys repeats the initiation that was just sent under each of the cluster's other keys, because
+// nobody knows which file a silent device has by now. It ignores all but one. A plain rekey needs none of this.
+func (g *Gateway) initiateUnderOtherKeys(p *peer, q initiationRequest, to *endpoint) {
+	if kp := p.current.Load(); kp != nil && kp.confirmed.Load() && !q.retry && q.target == nil {
+		return
+	}
+	for _, id := range g.identities.all() {
+		if m := g.addInitiation(p, id); m != nil && g.send([][]byte{m}, to) {
+			g.count.initiationsSent.Add(1)
+			p.txBytes.Add(initiationSize)
+		}
+	}
+}
+
+// addInitiation adds an initiation under a key to p's pending handshake. It returns nil if none is needed.
+func (g *Gateway) addInitiation(p *peer, id *clusterIdentity) []byte {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.pending == nil || p.paused.Load() || p.pending.under(id) != nil || p.ensureSecret(id) != nil {
+		return nil
+	}
+	m, out, err := id.initiate(p.staticKey, &p.secret, p.pending.local, p.sent)
+	if err != nil {
+		return nil
+	}
+	out.other, p.pending.other = p.pending.other, out
+	g.putMACs(p, m[:])
+	return m[:]
+}
+
+// under returns the initiation of a handshake that was made under a key; nil: there is none. out may be nil.
+func (out *outgoing) under(id *clusterIdentity) *outgoing {
+	for out != nil && out.identity != id.identity {
+		out = out.other
+	}
+	return out
+}
+
+// eraseAll erases the initiations of a handshake under all keys.
+func (out *outgoing) eraseAll() {
+	for ; out != nil; out = out.other {
+		out.erase()
+	}
+}

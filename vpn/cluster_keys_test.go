@@ -1,0 +1,133 @@
+package vpn_test
+
+import (
+	"net/netip"
+	"testing"
+	"time"
+
+	"gatemesh/vpn"
+	"gatemesh/vpn/vpntest"
+)
+
+// rotation is two gateways that have the world's key as the old one.
+type rotation struct {
+	*world
+	a, b       *gateway
+	old, fresh vpn.ClusterKey
+	newPublic  vpn.Key
+}
+
+func rotating(t *testing.T, test func(t *testing.T, r *rotation)) {
+	bubble(t, func(t *testing.T, w *world) {
+		r := &rotation{world: w, a: w.gateway("192.0.2.1"), b: w.gateway("192.0.2.2"), old: vpn.ClusterKey{Private: w.private, First: true}}
+		r.fresh.Private, r.newPublic = vpntest.NewKey()
+		r.setKeys(r.fresh, r.old)
+		test(t, r)
+	})
+}
+
+func (r *rotation) setKeys(keys ...vpn.ClusterKey) {
+	for _, g := range []*gateway{r.a, r.b} {
+		if err := g.SetClusterKeys(keys...); err != nil {
+			r.t.Fatal(err)
+		}
+	}
+}
+
+func (r *rotation) newFile(c *vpntest.ClientConfig, _ *vpn.Device) { c.PeerKey = r.newPublic }
+
+// changeFile connects a device to a under the old key, and restarts it with the new key and that endpoint.
+func (r *rotation) changeFile(to netip.AddrPort) *client {
+	var file vpntest.ClientConfig
+	c := r.client(1, r.a.addr, func(c *vpntest.ClientConfig, _ *vpn.Device) { file = *c })
+	c.ping(r.t)
+	c.Close()
+	time.Sleep(time.Second)
+	file.Bind, file.PeerKey, file.Endpoint = r.net.Bind(c.addr.Addr()), r.newPublic, to
+	c.Client = vpntest.NewClient(r.t, file)
+	return c
+}
+
+// The successor renews each session with one initiation, under the key that the export names.
+func TestClusterKeysSideBySide(t *testing.T) {
+	rotating(t, func(t *testing.T, r *rotation) {
+		for key, c := range map[vpn.Key]*client{r.public: r.client(1, r.a.addr), r.newPublic: r.client(2, r.a.addr, r.newFile)} {
+			c.ping(t)
+			if size := len(r.a.export(t, c, r.b, false)); key == r.public && size != 101+94 {
+				t.Errorf("older builds cannot read an export of %d bytes", size)
+			}
+			r.a.give(t, c, r.b)
+			r.a.Drop(c.key)
+			r.b.take(t, c)
+			lost, confirmed := c.pings(4), r.b.happened(vpn.Confirmed)
+			if e := confirmed[len(confirmed)-1]; lost > 0 || e.Imported || e.ClusterKey != key {
+				t.Errorf("%d pings lost; last confirmed: %+v", lost, e)
+			}
+		}
+		if n := r.count(r.b.addr.Addr(), 1); n != 2 {
+			t.Errorf("%d initiations for two devices", n)
+		}
+		r.b.nothingRefused(t)
+	})
+}
+
+func TestClusterKeysCallFindsTheFile(t *testing.T) {
+	rotating(t, func(t *testing.T, r *rotation) {
+		var nowhere netip.AddrPort
+		changed := r.changeFile(nowhere)
+		r.a.Recall(changed.key, 0)
+		time.Sleep(10 * time.Millisecond)
+		changed.ping(t)
+		for _, c := range []*client{r.client(2, nowhere), r.client(3, nowhere, r.newFile)} {
+			r.a.takeover(c)
+			c.ping(t)
+		}
+	})
+}
+
+func TestClusterKeysRetire(t *testing.T) {
+	rotating(t, func(t *testing.T, r *rotation) {
+		changed, stays := r.changeFile(r.a.addr), r.client(2, r.a.addr)
+		for _, c := range []*client{changed, stays} {
+			c.ping(t)
+			r.a.give(t, c, r.b)
+		}
+		late := r.a.export(t, stays, r.b, false)
+		r.setKeys(r.fresh)
+		if _, err := r.b.Import(late); err == nil || r.b.HasImport(stays.key) || !r.b.HasImport(changed.key) {
+			t.Errorf("late import: %v; copies: %x", err, r.b.ImportedDevices())
+		}
+		changed.ping(t)
+		if lost := stays.pings(25); lost != 25 || r.a.Count() != 1 {
+			t.Errorf("%d replies under the retired key, %d sessions", 25-lost, r.a.Count())
+		}
+		r.setKeys()
+		if changed.Ping(inner4, time.Second) {
+			t.Error("a reply without any key")
+		}
+	})
+}
+
+// An initiation to the old key whose handshake is never finished may be forged. It is answered once, and its timestamp
+// does not lock the device out.
+func TestClusterKeysTimestampUnderOldKey(t *testing.T) {
+	rotating(t, func(t *testing.T, r *rotation) {
+		c := r.client(1, r.a.addr, r.newFile)
+		forged := vpn.ForgeInitiation(r.private, c.key, time.Now().AddDate(100, 0, 0))
+		for range 2 {
+			r.a.Inject(forged, netip.MustParseAddrPort("198.51.100.66:666"))
+			time.Sleep(time.Second)
+			c.ping(t)
+			time.Sleep(time.Second)
+		}
+		if s := r.a.Stats(); s.ResponsesSent != 2 || s.StaleTimestamp != 1 {
+			t.Errorf("%d responses, %d replays", s.ResponsesSent, s.StaleTimestamp)
+		}
+
+		honest := r.client(2, r.a.addr)
+		honest.ping(t)
+		if e := r.a.happened(vpn.Confirmed)[1]; e.Received == (vpn.Timestamp{}) {
+			t.Error("the timestamp of a confirmed handshake does not count")
+		}
+	})
+}
