@@ -159,7 +159,7 @@ func (g *Gateway) initiateUnderOtherKeys(p *peer, q initiationRequest, to *endpo
 		return
 	}
 	for _, id := range g.identities.all() {
-		if m := g.addInitiation(p, id); m != nil && g.send([][]byte{m}, to) {
+		if m := g.addInitiation(p, id); m != nil && g.sendHandshake(p, m, to) {
 			g.count.initiationsSent.Add(1)
 			p.txBytes.Add(initiationSize)
 		}

@@ -22,7 +22,7 @@ func TestTakeover(t *testing.T) {
 		if c.Ping(inner4, time.Second) {
 			t.Fatal("a dead gateway answers")
 		}
-		b.Initiate(c.key, session.Endpoint)
+		b.Initiate(c.key, vpn.Route{Addr: session.Endpoint})
 		time.Sleep(10 * time.Millisecond)
 		c.ping(t)
 		if s := c.Peer(t); s.Endpoint != b.addr {
@@ -66,9 +66,9 @@ func TestInitiateRetransmitsAndGivesUp(t *testing.T) {
 		c := w.client(1, netip.AddrPort{})
 		w.net.Down(c.addr.Addr(), true)
 		begin := time.Now()
-		g.Initiate(c.key, c.addr)
+		g.Initiate(c.key, vpn.Route{Addr: c.addr})
 		time.Sleep(10 * time.Millisecond)
-		g.Initiate(c.key, c.addr) // changes nothing
+		g.Initiate(c.key, vpn.Route{Addr: c.addr}) // changes nothing
 		time.Sleep(2 * time.Minute)
 		if n := w.count(g.addr.Addr(), 1); n != 19 { // one and 18 retransmissions
 			t.Errorf("%d initiations", n)
@@ -90,7 +90,7 @@ func TestInitiateRetransmitsAndGivesUp(t *testing.T) {
 			t.Errorf("%+v", s)
 		}
 		w.net.Down(c.addr.Addr(), false)
-		g.Initiate(c.key, c.addr)
+		g.Initiate(c.key, vpn.Route{Addr: c.addr})
 		c.ping(t)
 	})
 }
@@ -99,10 +99,10 @@ func TestInitiateToUnknownDevice(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
 		_, unknown := vpntest.NewKey()
-		g.Initiate(unknown, netip.MustParseAddrPort("203.0.113.1:1"))
+		g.Initiate(unknown, vpn.Route{Addr: netip.MustParseAddrPort("203.0.113.1:1")})
 		w.enrol(vpn.Device{}) // the zero point is of low order
-		g.Initiate(vpn.Key{}, netip.MustParseAddrPort("203.0.113.1:1"))
-		g.Initiate(unknown, netip.AddrPort{})
+		g.Initiate(vpn.Key{}, vpn.Route{Addr: netip.MustParseAddrPort("203.0.113.1:1")})
+		g.Initiate(unknown, vpn.Route{})
 		time.Sleep(10 * time.Millisecond)
 		if s := g.Stats(); s.UnknownDevice != 1 || s.InitiationsSent != 0 || s.RequestsDropped != 1 || len(g.Sessions()) != 0 {
 			t.Errorf("%+v", s)
@@ -121,7 +121,7 @@ func TestClockBehindDelaysNothing(t *testing.T) {
 		a.kill()
 
 		time.Sleep(time.Second)
-		b.Initiate(c.key, c.addr) // unaware of what a has sent: the device refuses it as a replay
+		b.Initiate(c.key, vpn.Route{Addr: c.addr}) // unaware of what a has sent: the device refuses it as a replay
 		time.Sleep(time.Second)
 		if s, _ := b.session(c.key); s.Confirmed {
 			t.Fatal("the device accepted an old timestamp")
@@ -142,16 +142,16 @@ func TestClockBehindDelaysNothing(t *testing.T) {
 func TestSteering(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		b := w.gateway("192.0.2.2", func(cfg *vpn.Config) {
-			cfg.Steer = func(vpn.Key, netip.AddrPort, []byte) bool {
+			cfg.Steer = func(vpn.Key, vpn.Route, []byte) bool {
 				t.Error("an injected initiation was steered again")
 				return true
 			}
 		})
 		asked := make(chan netip.AddrPort, 10)
 		a := w.gateway("192.0.2.1", func(cfg *vpn.Config) {
-			cfg.Steer = func(_ vpn.Key, from netip.AddrPort, initiation []byte) bool {
-				asked <- from
-				b.Inject(initiation, from)
+			cfg.Steer = func(k vpn.Key, from vpn.Route, initiation []byte) bool {
+				asked <- from.Addr
+				b.Inject(k, initiation, from)
 				clear(initiation) // Inject has copied it
 				return false
 			}
@@ -184,7 +184,7 @@ func TestSteering(t *testing.T) {
 func TestUnknownDevicesAreNotSteered(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1", func(cfg *vpn.Config) {
-			cfg.Steer = func(vpn.Key, netip.AddrPort, []byte) bool {
+			cfg.Steer = func(vpn.Key, vpn.Route, []byte) bool {
 				t.Error("steered an initiation of an unknown device")
 				return true
 			}
@@ -274,7 +274,7 @@ func TestCandidateWithoutSessionLeavesNothing(t *testing.T) {
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
 		c := w.client(1, a.addr)
 		c.ping(t)
-		b.Inject(w.messages(c.addr.Addr(), 1)[0].Payload, netip.MustParseAddrPort("198.51.100.66:666"))
+		b.Inject(c.key, w.messages(c.addr.Addr(), 1)[0].Payload, vpn.Route{Addr: netip.MustParseAddrPort("198.51.100.66:666")})
 		time.Sleep(10 * time.Millisecond)
 		b.tun.Inject(vpntest.EchoRequest(inner4, c.ip4, 1, 1, nil))
 		time.Sleep(10 * time.Millisecond)
@@ -307,7 +307,7 @@ func TestFence(t *testing.T) {
 		if s := g.Stats(); s.Fenced == 0 || s.StaleTimestamp != 0 || len(g.Sessions()) != 0 {
 			t.Errorf("%+v", s)
 		}
-		g.Initiate(i.key, i.addr)
+		g.Initiate(i.key, vpn.Route{Addr: i.addr})
 		time.Sleep(2 * time.Second)
 		if left() != 0 {
 			t.Fatalf("%d messages left before the fence was opened", left())
@@ -326,7 +326,7 @@ func TestFence(t *testing.T) {
 		if c.Ping(inner4, time.Second) || g.reach(i, time.Second) || left() != before {
 			t.Errorf("%d messages left after the deadline", left()-before)
 		}
-		g.Initiate(c.key, c.addr)
+		g.Initiate(c.key, vpn.Route{Addr: c.addr})
 		time.Sleep(2 * time.Minute)
 		if left() != before || g.Stats().GivenUp != 0 {
 			t.Errorf("%d messages left after the deadline", left()-before)
@@ -348,7 +348,7 @@ func TestSendDeadlineBetweenResponseAndFirstPacket(t *testing.T) {
 		g := w.gateway("192.0.2.1")
 		c := w.client(1, netip.AddrPort{})
 		w.net.SetFaults(vpntest.Faults{Latency: 50 * time.Millisecond})
-		g.Initiate(c.key, c.addr)
+		g.Initiate(c.key, vpn.Route{Addr: c.addr})
 		time.Sleep(75 * time.Millisecond)
 		g.SetSendDeadline(time.Time{})
 		time.Sleep(3 * time.Second)

@@ -49,12 +49,12 @@ type Device struct {
 // be changed afterwards.
 type LookupFunc func(Key) (Device, bool)
 
-// SteerFunc decides which gateway answers an initiation of device k that came from that address. True: this one. False:
+// SteerFunc decides which gateway answers an initiation of device k that came by that route. True: this one. False:
 // the function has passed the initiation to another gateway, and nothing is answered here. The device is authenticated
 // and its timestamp is later than any that this gateway knows, but the address may be forged and other gateways may
 // have received the same initiation. The 148 bytes are valid during the call. A handshake worker calls it, and other
 // handshakes wait meanwhile.
-type SteerFunc func(k Key, from netip.AddrPort, initiation []byte) bool
+type SteerFunc func(k Key, from Route, initiation []byte) bool
 
 // StaleFunc is told of an authentic initiation that was refused for its timestamp, which is clock: a replay, or the
 // device's clock went back. A handshake worker calls it, and other handshakes wait meanwhile.
@@ -66,7 +66,7 @@ type ForwardFunc func(k Key, packet []byte)
 
 // UnknownFunc receives a transport message under a receiver index that this gateway does not know, at a limited rate. It
 // is called on the packet path: it must not block, and must copy what it keeps.
-type UnknownFunc func(index uint32, from netip.AddrPort, message []byte)
+type UnknownFunc func(index uint32, from Route, message []byte)
 
 // PinholeFunc receives the events of pinholes in their order, from one goroutine. It must not block, and may call the
 // Gateway but not Close.

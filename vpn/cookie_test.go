@@ -107,7 +107,7 @@ func TestTokenBucket(t *testing.T) {
 func TestDevicesAreAuthenticatedBeforeSteering(t *testing.T) {
 	_, public := vpntest.NewKey()
 	g := idle(t, Device{Key: public})
-	g.cfg.Steer = func(Key, netip.AddrPort, []byte) bool {
+	g.cfg.Steer = func(Key, Route, []byte) bool {
 		t.Error("asked who answers what nobody has proven")
 		return true
 	}
@@ -132,7 +132,7 @@ func TestReplaysAreNotSteered(t *testing.T) {
 	k := newScriptedDevice(t, g)
 	device, asked := Device{Key: k.public}, 0
 	g.cfg.Lookup = func(Key) (Device, bool) { return device, true }
-	g.cfg.Steer = func(Key, netip.AddrPort, []byte) bool { asked++; return true }
+	g.cfg.Steer = func(Key, Route, []byte) bool { asked++; return true }
 	d := k.initiation(t)
 	g.handleHandshake(d)
 	if len(out.sent) != 1 || asked != 1 || len(g.allPeers()) != 1 {

@@ -175,7 +175,7 @@ func (x *tree) takeOver(i int) {
 			x.hold(i, q.remote, q.counters.first, e.parent[q.remote])
 		}
 	}
-	if err := g.TakeOver(x.device.Key, netip.AddrPort{}); err != nil {
+	if err := g.TakeOver(x.device.Key, Route{}); err != nil {
 		x.at[i] = old
 		return
 	}

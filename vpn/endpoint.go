@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"sync/atomic"
 	"syscall"
+	"time"
 
 	"golang.zx2c4.com/wireguard/conn"
 )
@@ -17,9 +18,19 @@ type endpoint struct {
 	src    netip.Addr                    // our address that the device sends to; invalid: not known
 	single atomic.Bool                   // send one message at a time, because the kernel refused a batch; the next handshake makes a new endpoint
 	bare   atomic.Pointer[conn.Endpoint] // without src, because the kernel refused it; nil: it did not
+
+	via      *channel      // through which messages go; then addr and src are as the proxy sees them. nil: none
+	direct   *endpoint     // see Route.Direct; nil: no trial
+	trialEnd time.Duration // on the engine's clock
 }
 
+// SrcIP implements conn.Endpoint: an endpoint stands for the sender of messages that no socket received from the device.
+func (e *endpoint) SrcIP() netip.Addr { return e.src }
+
 func newEndpoint(ep conn.Endpoint) *endpoint {
+	if e, ok := ep.(*endpoint); ok {
+		return e
+	}
 	return &endpoint{Endpoint: ep, addr: addrPort(ep), src: ep.SrcIP()}
 }
 
@@ -60,6 +71,9 @@ func sourceRefused(err error) bool {
 // addrPort is the destination of an endpoint, with IPv4-mapped addresses as IPv4. It does not allocate for endpoints
 // that are based on netip.AddrPort, like those of conn.StdNetBind.
 func addrPort(ep conn.Endpoint) netip.AddrPort {
+	if e, ok := ep.(*endpoint); ok {
+		return e.addr
+	}
 	if e, ok := ep.(interface {
 		Addr() netip.Addr
 		Port() uint16

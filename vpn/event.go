@@ -17,7 +17,7 @@ const (
 	// message under them; as initiator, it received the response. With Imported: the first message under the keys of a
 	// takeover came in; reported once per takeover.
 	Confirmed
-	// Roamed: the confirmed address changed without new keys. Several changes may be reported as one.
+	// Roamed: the confirmed route changed without new keys. Several changes may be reported as one.
 	Roamed
 	// Initiating: the gateway is about to send an initiation with the timestamp Event.Sent. It leaves after Notify has
 	// returned.
@@ -53,6 +53,8 @@ type Event struct {
 	Kind       EventKind
 	Device     Key
 	Endpoint   netip.AddrPort // confirmed address, or invalid; for Answered and Initiating the destination of the message
+	Local      netip.Addr     // of the Route to Endpoint
+	Proxy      PartnerID      // of that Route
 	Received   Timestamp      // latest TAI64N that any gateway is known to have received from the device
 	ClockReset uint64         // the Device.ClockReset that Received belongs to
 	Sent       Timestamp      // latest TAI64N that any gateway is known to have sent to it
@@ -62,6 +64,11 @@ type Event struct {
 	Imported   bool           // of Confirmed: the keys are those of a takeover
 	Dropped    bool           // of Ended: by Drop or Refresh; false: the keys expired or the handshake failed
 	At         time.Time      // wall clock
+}
+
+func (e *Event) setRoute(to *endpoint) {
+	r := to.route()
+	e.Endpoint, e.Local, e.Proxy = r.Addr, r.Local, r.Proxy
 }
 
 // eventQueue keeps events until notify passes them on, so that neither the packet path nor a lock waits for
@@ -107,7 +114,7 @@ func (n *queuedEvent) current() Event {
 	defer p.mu.Unlock()
 	if p.roamedEvent == n { // else a handshake was confirmed since; its event follows
 		p.roamedEvent = nil
-		n.Endpoint = p.endpoint.Load().addr
+		n.setRoute(p.endpoint.Load())
 	}
 	return n.Event
 }

@@ -281,7 +281,7 @@ func TestDropCancelsInitiate(t *testing.T) {
 			t.Errorf("dropped %s: %d messages, %d sessions, %d calls", when, len(out.sent), len(g.allPeers()), len(g.initiations.calls))
 		}
 	}
-	g.Initiate(k.public, at)
+	g.Initiate(k.public, Route{Addr: at})
 	g.Drop(k.public)
 	work()
 	nothing("in the queue")
@@ -293,15 +293,15 @@ func TestDropCancelsInitiate(t *testing.T) {
 				g.Drop(k.public)
 			}
 		}
-		g.Initiate(k.public, at)
+		g.Initiate(k.public, Route{Addr: at})
 		work()
 		nothing(when)
 	}
 
 	during = func() {} // called again with another address
-	g.Initiate(k.public, at)
+	g.Initiate(k.public, Route{Addr: at})
 	g.Drop(k.public)
-	g.Initiate(k.public, at)
+	g.Initiate(k.public, Route{Addr: at})
 	work()
 	if len(out.sent) != 1 || len(g.allPeers()) != 1 || len(g.initiations.calls) != 0 {
 		t.Errorf("%d messages, %d sessions", len(out.sent), len(g.allPeers()))

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net/netip"
 	"runtime"
 	"sync"
 	"sync/atomic"
@@ -53,6 +52,7 @@ type Gateway struct {
 	handshakes         *handshakeQueue
 	identities         clusterIdentities
 	pinholes           *pinholeTable
+	channels           *channelTable
 	knownSources       *knownSources
 	staticSecrets      staticSecretCache
 	sendDeadline       atomic.Int64 // on the engine's clock; see SetSendDeadline
@@ -103,7 +103,7 @@ func New(cfg Config) (*Gateway, error) {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
 	if cfg.Steer == nil {
-		cfg.Steer = func(Key, netip.AddrPort, []byte) bool { return true }
+		cfg.Steer = func(Key, Route, []byte) bool { return true }
 	}
 	if cfg.Notify == nil {
 		cfg.Notify = func(Event) {}
@@ -120,6 +120,7 @@ func New(cfg Config) (*Gateway, error) {
 		imports:        newImportedSessions(),
 		unknownIndices: newUnknownIndexLimiter(),
 		handshakes:     newHandshakeQueue(),
+		channels:       newChannelTable(),
 		knownSources:   newKnownSources(),
 		peers:          make(map[Key]*peer),
 	}
@@ -299,6 +300,9 @@ func (g *Gateway) AdvanceClock(d time.Duration) {
 // send sends sealed messages unless the send deadline has passed, and reports whether it did. It compares the deadline
 // after sealing, once per batch, so that a process that was stopped sends nothing when it continues.
 func (g *Gateway) send(messages [][]byte, to *endpoint) bool {
+	if to.via != nil {
+		return (to.direct == nil || g.send(messages, to.direct)) && g.sendThrough(to.via, messages)
+	}
 	if g.fenced() {
 		g.count.fenced.Add(uint64(len(messages)))
 		return false

@@ -96,7 +96,7 @@ func (g *Gateway) enqueue(m []byte, from conn.Endpoint, injected bool) {
 	switch {
 	case injected:
 		queue = &g.handshakes.steered
-	case kind != typeInitiation || g.knownSources.hasPriority(d.addr, now):
+	case kind != typeInitiation || g.hasPriority(d.addr, now):
 		queue = &g.handshakes.priority
 	case g.handshakes.underLoad(now) && !g.cookiesFor(d).checkMAC2(m, d.addr, time.Now()):
 		if [macSize]byte(m[len(m)-macSize:]) != [macSize]byte{} {

@@ -10,15 +10,14 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 )
 
-// Inject answers an initiation that another gateway has received from that address and passed here: from this gateway's
-// own port, and without calling Config.Steer. It copies the message, never blocks, and drops it if too many are
-// waiting.
-func (g *Gateway) Inject(initiation []byte, from netip.AddrPort) {
+// Inject answers an initiation of device k that another gateway has received and passed here: by that route, and without
+// calling Config.Steer. It copies the message, never blocks, and drops it if too many are waiting.
+func (g *Gateway) Inject(k Key, initiation []byte, from Route) {
 	if messageType(initiation) != typeInitiation {
 		g.count.malformed.Add(1)
 		return
 	}
-	ep, err := g.parseEndpoint(from)
+	ep, err := g.endpointOf(k, from)
 	if err != nil {
 		g.count.malformed.Add(1)
 		return
@@ -35,13 +34,13 @@ func (g *Gateway) parseEndpoint(addr netip.AddrPort) (conn.Endpoint, error) {
 	return g.cfg.Bind.ParseEndpoint(netip.AddrPortFrom(addr.Addr().Unmap(), addr.Port()).String())
 }
 
-// Initiate starts a handshake with a device at that address now, whatever was tried before, and retransmits by
+// Initiate starts a handshake with a device by that route now, whatever was tried before, and retransmits by
 // WireGuard's rules for RekeyAttemptTime. It never blocks. It leaves a handshake alone that was started with the same
-// address within RekeyTimeout.
-func (g *Gateway) Initiate(k Key, addr netip.AddrPort) {
+// route within RekeyTimeout.
+func (g *Gateway) Initiate(k Key, to Route) {
 	g.Unpause(k)
-	ep, err := g.parseEndpoint(addr)
-	if err != nil || !g.initiations.put(initiationRequest{key: k, target: newEndpoint(ep)}) {
+	ep, err := g.endpointOf(k, to)
+	if err != nil || !g.initiations.put(initiationRequest{key: k, target: ep}) {
 		g.count.requestsDropped.Add(1)
 	}
 }

@@ -31,7 +31,7 @@ type cluster struct {
 func (cl *cluster) start(i int) {
 	cl.alive[i] = true
 	g := cl.w.gateway(fmt.Sprintf("192.0.2.%d", i+1), func(cfg *vpn.Config) {
-		cfg.Steer = func(k vpn.Key, from netip.AddrPort, initiation []byte) bool {
+		cfg.Steer = func(k vpn.Key, from vpn.Route, initiation []byte) bool {
 			cl.mu.Lock()
 			j, owned := cl.at[k]
 			if !owned || cl.gateways[j] == nil {
@@ -42,7 +42,7 @@ func (cl *cluster) start(i int) {
 			if j == i || g == nil {
 				return true
 			}
-			g.Inject(initiation, from)
+			g.Inject(k, initiation, from)
 			return false
 		}
 		cfg.Notify = func(e vpn.Event) { cl.notify(i, e) }
@@ -95,7 +95,7 @@ func (cl *cluster) kill(i int) {
 	defer cl.mu.Unlock()
 	for k, e := range cl.owner {
 		if cl.at[k] == i {
-			successor.Initiate(k, e.Endpoint)
+			successor.Initiate(k, vpn.Route{Addr: e.Endpoint})
 		}
 	}
 }
@@ -198,7 +198,7 @@ func (cl *cluster) step(clients []*client) {
 		}
 	case 2:
 		if g := cl.gateways[i]; g != nil {
-			g.Initiate(c.key, c.bind.Local())
+			g.Initiate(c.key, vpn.Route{Addr: c.bind.Local()})
 		}
 	case 3:
 		if g := cl.gateways[i]; g != nil {

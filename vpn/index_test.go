@@ -1,7 +1,6 @@
 package vpn
 
 import (
-	"net/netip"
 	"testing"
 	"time"
 )
@@ -21,7 +20,7 @@ func TestImportedKeysAreFoundLast(t *testing.T) {
 		return there(k)
 	}
 	done := make(chan error)
-	go func() { done <- b.TakeOver(p.key, netip.AddrPort{}) }()
+	go func() { done <- b.TakeOver(p.key, Route{}) }()
 	var kp *keypair
 	for kp == nil {
 		time.Sleep(time.Millisecond)

@@ -70,7 +70,7 @@ func (g *Gateway) initiate(q initiationRequest) {
 	if p.dead.Load() { // dropped meanwhile
 		return
 	}
-	if !g.send([][]byte{m[:]}, to) {
+	if !g.sendHandshake(p, m[:], to) {
 		g.retrySoon(p)
 		return
 	}
@@ -123,7 +123,7 @@ func (g *Gateway) beginInitiation(p *peer, q initiationRequest, d Device) (to *e
 	g.applyDevice(p, d)
 	sent := time.Duration(p.sentHandshake.Load())
 	recent := sent != 0 && now-sent < RekeyTimeout
-	if recent && (q.target == nil || p.target != nil && p.target.addr == q.target.addr) {
+	if recent && (q.target == nil || p.target != nil && p.target.route() == q.target.route()) {
 		g.retryAfterTimeout(p, q, sent)
 		return nil, false
 	}
@@ -226,7 +226,8 @@ func (g *Gateway) makeInitiation(p *peer, to *endpoint) (m [initiationSize]byte,
 	g.pending.put(local, p)
 	g.putMACs(p, m[:])
 	e = p.event(Initiating, g.cfg.Now())
-	e.Endpoint, e.Initiator = to.addr, true
+	e.setRoute(to)
+	e.Initiator = true
 	return m, e, nil
 }
 

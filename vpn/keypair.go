@@ -174,6 +174,18 @@ func (o *opener) open(m []byte) ([]byte, openResult) {
 	return plain, opened
 }
 
+// authentic reports whether a transport message was sealed under this key. It destroys the message.
+func (o *opener) authentic(m []byte) bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.aead == nil {
+		return false
+	}
+	copy(o.nonce[4:], m[8:headerSize])
+	_, err := o.aead.Open(m[headerSize:headerSize], o.nonce[:], m[headerSize:], nil)
+	return err == nil
+}
+
 // minForSuccessor is the lowest counter that another holder of the keys must accept.
 func (o *opener) minForSuccessor() uint64 {
 	o.mu.Lock()

@@ -38,8 +38,10 @@ func (s *knownSources) has(addr netip.AddrPort) bool {
 }
 
 // hasPriority reports whether an initiation from that address is handled before others.
-func (s *knownSources) hasPriority(addr netip.AddrPort, now time.Duration) bool {
-	if !s.has(addr) {
+// Devices whose proxy this gateway is count as known.
+func (g *Gateway) hasPriority(addr netip.AddrPort, now time.Duration) bool {
+	s := g.knownSources
+	if !s.has(addr) && g.channels.uplinksOf(addr).inUse == nil {
 		return false
 	}
 	slot := maphash.Comparable(s.seed, addr) % prioritySlots

@@ -188,7 +188,7 @@ func TestSlowSteeringDoesNotStopData(t *testing.T) {
 		var stuck atomic.Bool
 		release := make(chan struct{})
 		g := w.gateway("192.0.2.1", func(cfg *vpn.Config) {
-			cfg.Steer = func(vpn.Key, netip.AddrPort, []byte) bool {
+			cfg.Steer = func(vpn.Key, vpn.Route, []byte) bool {
 				if stuck.Load() {
 					<-release
 				}
@@ -204,7 +204,7 @@ func TestSlowSteeringDoesNotStopData(t *testing.T) {
 		}
 		time.Sleep(time.Second)
 		for range 5000 { // overfill the queue
-			g.Inject(w.messages(c.addr.Addr(), 1)[0].Payload, c.addr)
+			g.Inject(c.key, w.messages(c.addr.Addr(), 1)[0].Payload, vpn.Route{Addr: c.addr})
 		}
 		if lost := c.pings(20); lost != 0 {
 			t.Errorf("%d pings lost", lost)
@@ -256,8 +256,8 @@ func TestMalformedDatagrams(t *testing.T) {
 		w.net.Send(from, g.addr, append([]byte{2}, make([]byte, 91)...))
 		w.net.Send(from, g.addr, append([]byte{3}, make([]byte, 63)...))
 		w.net.Send(from, g.addr, append([]byte{4, 0, 0, 0, 1, 2, 3, 4}, make([]byte, 24)...))
-		g.Inject(make([]byte, 148), c.addr)
-		g.Inject(append([]byte{1}, make([]byte, 147)...), netip.AddrPort{})
+		g.Inject(c.key, make([]byte, 148), vpn.Route{Addr: c.addr})
+		g.Inject(c.key, append([]byte{1}, make([]byte, 147)...), vpn.Route{Addr: netip.AddrPort{}})
 		time.Sleep(10 * time.Millisecond)
 		s := g.Stats()
 		if s.Malformed != uint64(len(datagrams)-1+2) || s.BadMAC != 1 || s.BadHandshake != 2 || s.UnknownIndex != 1 { // an empty datagram is not passed on
@@ -299,7 +299,7 @@ func TestRealSockets(t *testing.T) {
 		}
 		// A takeover on real addresses: the device has no other way to learn of the gateway.
 		g.Drop(key)
-		g.Initiate(key, sessions[0].Endpoint)
+		g.Initiate(key, vpn.Route{Addr: sessions[0].Endpoint})
 		deadline := time.Now().Add(10 * time.Second)
 		for !c.Ping(inner4, 100*time.Millisecond) {
 			if time.Now().After(deadline) {

@@ -95,7 +95,7 @@ func (o *oracle) connect(i int, outside netip.Addr) {
 	})
 	c.bind = o.configs[i].Bind.(*vpntest.Bind)
 	o.clients = append(o.clients, c)
-	o.g.Initiate(c.key, c.bind.Local())
+	o.g.Initiate(c.key, vpn.Route{Addr: c.bind.Local()})
 	time.Sleep(10 * time.Millisecond)
 }
 
@@ -147,8 +147,8 @@ func (o *oracle) step() string {
 		o.rekeyPSK(i)
 		return "another preshared key"
 	case 9:
-		o.g.Initiate(c.key, c.bind.Local())
-		o.g.Initiate(c.key, c.bind.Local())
+		o.g.Initiate(c.key, vpn.Route{Addr: c.bind.Local()})
+		o.g.Initiate(c.key, vpn.Route{Addr: c.bind.Local()})
 		return "a takeover"
 	}
 	o.g.AdvanceClock(long) // and the device did not: its keys are older here than there
@@ -179,7 +179,7 @@ func (o *oracle) settle(t *testing.T, after string) {
 	t.Helper()
 	for i, c := range o.clients {
 		if _, known := o.g.session(c.key); i == 1 && !known {
-			o.g.Initiate(c.key, c.bind.Local()) // as its cluster would
+			o.g.Initiate(c.key, vpn.Route{Addr: c.bind.Local()}) // as its cluster would
 		} else if i == 1 { // it may know nobody: somebody asks for it
 			o.g.tun.Inject(vpntest.Packet(inner4, c.ip4, 17, make([]byte, 20)))
 		}

@@ -2,7 +2,6 @@ package vpn_test
 
 import (
 	"errors"
-	"net/netip"
 	"testing"
 	"time"
 
@@ -18,7 +17,7 @@ func TestPauseEndsHandshakes(t *testing.T) {
 		c.ping(t)
 		time.Sleep(10 * time.Second)
 		w.net.SetFaults(vpntest.Faults{Loss: 1})
-		a.Initiate(c.key, c.addr)
+		a.Initiate(c.key, vpn.Route{Addr: c.addr})
 		time.Sleep(time.Second)
 		a.Pause(c.key)
 		sent := w.count(a.addr.Addr(), 1)
@@ -31,7 +30,7 @@ func TestPauseEndsHandshakes(t *testing.T) {
 		if n := len(a.happened(vpn.Confirmed)); n != 1 {
 			t.Errorf("confirmed %d times", n)
 		}
-		a.Initiate(c.key, c.addr)
+		a.Initiate(c.key, vpn.Route{Addr: c.addr})
 		c.ping(t)
 	})
 }
@@ -49,7 +48,7 @@ func TestResponseComesTooLate(t *testing.T) {
 				if final {
 					w.net.SetFaults(vpntest.Faults{Latency: 1200 * time.Millisecond})
 				}
-				a.Initiate(c.key, c.addr)
+				a.Initiate(c.key, vpn.Route{Addr: c.addr})
 				time.Sleep(time.Millisecond)
 				if final { // it is waited for, but not for long
 					w.net.SetFaults(vpntest.Faults{Latency: 20 * time.Millisecond})
@@ -119,7 +118,7 @@ func TestTakeoverOfDistantDevice(t *testing.T) {
 		_, done := c.stream(300, 10*time.Millisecond)
 		defer done.Wait()
 		time.Sleep(time.Second)
-		if err := b.TakeOver(c.key, netip.AddrPort{}); err != nil {
+		if err := b.TakeOver(c.key, vpn.Route{}); err != nil {
 			t.Fatal(err)
 		}
 		a.Pause(c.key)

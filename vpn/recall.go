@@ -2,7 +2,6 @@ package vpn
 
 import (
 	"iter"
-	"net/netip"
 	"time"
 )
 
@@ -43,13 +42,13 @@ func (g *Gateway) Recall(k Key, lead time.Duration) {
 	g.queueInitiation(p, true)
 }
 
-// Call is Initiate for a device that has just shown itself at that address. It does not wait for RekeyTimeout: the last
+// Call is Initiate for a device that has just shown itself on that route. It does not wait for RekeyTimeout: the last
 // initiation may have been sent while the device was off.
-func (g *Gateway) Call(k Key, addr netip.AddrPort) {
+func (g *Gateway) Call(k Key, to Route) {
 	if p := g.peer(k); p != nil {
 		p.sentHandshake.Store(0)
 	}
-	g.Initiate(k, addr)
+	g.Initiate(k, to)
 }
 
 // DeferRenewals tells whether unreachable gateways have the better right to the devices. While they do, the keys of a

@@ -24,8 +24,10 @@ type receiver struct {
 	out   [][]byte         // packets of this batch for the TUN, at offset headerSize
 	super *tun.BatchWriter // writes them; nil: the TUN's Write does
 
-	injected bool   // messages were passed here by another gateway
-	spare    []byte // copy of a message to try it under several keys
+	injected bool            // messages were passed here by another gateway
+	spare    []byte          // copy of a message to try it under several keys
+	reroute  func(Key) Route // see InjectTransport
+	proxy    proxying
 
 	// the current run of messages under one keypair
 	run   *keypair
@@ -95,13 +97,16 @@ func makeBuffers(n int) [][]byte {
 func (r *receiver) datagram(buffer []byte, size int, from conn.Endpoint, now time.Duration) {
 	g := r.g
 	m := buffer[:size]
-	switch messageType(m) {
-	case typeTransport:
+	switch kind := messageType(m); {
+	case kind == 0:
+		if !r.fromPartner(buffer, m, from, now) {
+			g.count.malformed.Add(1)
+		}
+	case kind != typeInitiation && r.passToOwner(m, from, now):
+	case kind == typeTransport:
 		r.transport(buffer, m, from, now)
-	case typeInitiation, typeResponse, typeCookie:
-		g.enqueue(m, unmapEndpoint(from), false)
 	default:
-		g.count.malformed.Add(1)
+		g.enqueue(m, unmapEndpoint(from), false)
 	}
 }
 
@@ -144,6 +149,11 @@ func (r *receiver) transport(buffer, m []byte, from conn.Endpoint, now time.Dura
 	if kp != r.run {
 		r.finishRun(now)
 		r.run = kp
+	}
+	if r.reroute != nil {
+		if to, err := g.endpointOf(kp.peer.key, r.reroute(kp.peer.key)); err == nil {
+			from, r.injected = to, false
+		}
 	}
 	r.from = from
 	r.count++
@@ -199,7 +209,7 @@ func (r *receiver) finishRun(now time.Duration) {
 	g.count.rxPackets.Add(r.count)
 	g.count.rxBytes.Add(r.bytes)
 	p.rxBytes.Add(r.bytes)
-	if at := p.endpoint.Load(); at == nil || at.addr != addrPort(r.from) || at.src != r.from.SrcIP() || at.bare.Load() != nil {
+	if at := p.endpoint.Load(); at == nil || !at.answers(r.from, now) {
 		g.endpointChanged(kp, newEndpoint(unmapEndpoint(r.from)), r.injected)
 	}
 	p.heard.Store(int64(now))
@@ -220,6 +230,8 @@ func (r *receiver) finishRun(now time.Duration) {
 // flush ends a batch.
 func (r *receiver) flush(now time.Duration) {
 	r.finishRun(now)
+	r.sendPassed()
+	r.proxy = proxying{passed: r.proxy.passed}
 	if len(r.out) == 0 {
 		return
 	}

@@ -25,7 +25,7 @@ func TestInjectWhileReopening(t *testing.T) {
 	start := make(chan struct{})
 	both.Go(func() {
 		<-start
-		g.InjectTransport(m, deviceAddr)
+		g.InjectTransport(m, deviceAddr, nil)
 	})
 	both.Go(func() {
 		<-start

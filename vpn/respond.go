@@ -39,7 +39,7 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 		return
 	}
 	from := newEndpoint(d.from)
-	if !d.injected && !g.cfg.Steer(in.device, from.addr, m) {
+	if !d.injected && !g.cfg.Steer(in.device, from.route(), m) {
 		g.count.initiationsSteered.Add(1)
 		p.mu.Lock()
 		g.staticSecrets.put(p)
@@ -129,7 +129,7 @@ func (g *Gateway) acceptInitiation(id *clusterIdentity, in *incoming, p *peer, d
 
 // sendResponse sends a response unless the session was dropped meanwhile.
 func (g *Gateway) sendResponse(p *peer, m []byte, to *endpoint) {
-	if p.dead.Load() || !g.send([][]byte{m}, to) {
+	if p.dead.Load() || !g.sendHandshake(p, m, to) {
 		return
 	}
 	g.count.responsesSent.Add(1)
@@ -141,12 +141,8 @@ func (g *Gateway) sendResponse(p *peer, m []byte, to *endpoint) {
 // the first. It reports whether there was one that the device has not confirmed and may still wait for.
 func (g *Gateway) RepeatResponse(k Key, addr netip.AddrPort) bool {
 	ep, err := g.parseEndpoint(addr)
-	return err == nil && g.repeatResponse(k, newEndpoint(ep))
-}
-
-func (g *Gateway) repeatResponse(k Key, to *endpoint) bool {
 	p := g.peer(k)
-	if p == nil {
+	if err != nil || p == nil {
 		return false
 	}
 	p.mu.Lock()
@@ -154,7 +150,7 @@ func (g *Gateway) repeatResponse(k Key, to *endpoint) bool {
 	awaited := p.next != nil && g.now()-p.next.created < RekeyTimeout
 	p.mu.Unlock()
 	if awaited {
-		g.sendResponse(p, m, to)
+		g.sendResponse(p, m, newEndpoint(ep))
 	}
 	return awaited
 }
@@ -199,7 +195,8 @@ func (g *Gateway) installNext(p *peer, ts Timestamp, kp *keypair, m []byte, from
 	p.timers.erase.Store(int64(erase))
 	g.schedule.at(p, kp.created+RejectAfterTime)
 	e := p.event(Answered, g.cfg.Now())
-	e.Endpoint, e.Initiator = from.addr, false
+	e.setRoute(from)
+	e.Initiator = false
 	g.events.put(&queuedEvent{Event: e})
 	return nil
 }
@@ -273,15 +270,7 @@ func (g *Gateway) endpointChanged(kp *keypair, from *endpoint, injected bool) {
 func (g *Gateway) roam(p *peer, from *endpoint) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	old := p.endpoint.Load()
-	if p.dead.Load() {
-		return
-	}
-	g.setEndpoint(p, from)
-	if old != nil && old.addr != from.addr && p.roamedEvent == nil {
-		p.roamedEvent = &queuedEvent{Event: p.event(Roamed, g.cfg.Now()), roamer: p}
-		g.events.put(p.roamedEvent)
-	}
+	g.moveEndpoint(p, from)
 }
 
 // noteCandidate is roam for imported keys. The message may be a replay of one that the device sent to its former
@@ -292,8 +281,8 @@ func (g *Gateway) noteCandidate(p *peer, from *endpoint) {
 	old, current := p.endpoint.Load(), p.current.Load()
 	switch {
 	case p.dead.Load():
-	case old == nil || old.addr == from.addr:
-		g.setEndpoint(p, from)
+	case old == nil || old.leadsTo(from.addr):
+		g.moveEndpoint(p, from)
 	case current == nil || !current.imported.Load(): // a message under older keys is late, or a replay
 	case p.candidate == nil || p.candidate.addr != from.addr:
 		p.candidate = from

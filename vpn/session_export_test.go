@@ -174,7 +174,7 @@ func TestImportRefusals(t *testing.T) {
 	if len(b.ImportedDevices()) != 0 || h.pairs[0].send != (Key{}) || h.pairs[0].receive != (Key{}) {
 		t.Error("the import of a disabled device is kept")
 	}
-	if err := b.TakeOver(p.key, netip.AddrPort{}); !errors.Is(err, ErrNoSession) {
+	if err := b.TakeOver(p.key, Route{}); !errors.Is(err, ErrNoSession) {
 		t.Error(err)
 	}
 }
@@ -231,7 +231,7 @@ func TestExportIsWhole(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)
-		if err := b.TakeOver(p.key, netip.MustParseAddrPort("[2001:db8::1]:5")); err != nil {
+		if err := b.TakeOver(p.key, Route{Addr: netip.MustParseAddrPort("[2001:db8::1]:5")}); err != nil {
 			t.Fatal(err)
 		}
 		q := b.peer(p.key)
@@ -287,7 +287,7 @@ func TestImportedKeysExpire(t *testing.T) {
 		if known(b) != 0 || known(a) != 0 {
 			t.Error("remembered for too long")
 		}
-		if err := b.TakeOver(p.key, netip.AddrPort{}); !errors.Is(err, ErrNoSession) {
+		if err := b.TakeOver(p.key, Route{}); !errors.Is(err, ErrNoSession) {
 			t.Error(err)
 		}
 	})
@@ -426,7 +426,7 @@ func TestMinCounters(t *testing.T) {
 	if n := floors(); n != 0 {
 		t.Errorf("%d floors without anything received", n)
 	}
-	if err := b.TakeOver(p.key, netip.AddrPort{}); err != nil {
+	if err := b.TakeOver(p.key, Route{}); err != nil {
 		t.Fatal(err)
 	}
 	for i, m := range recorded {
@@ -465,7 +465,7 @@ func TestMinCounters(t *testing.T) {
 	if _, err := b.Import(mustExport(t, a, b, p.key)); err != nil {
 		t.Fatal(err)
 	}
-	if err := b.TakeOver(p.key, netip.AddrPort{}); err != nil {
+	if err := b.TakeOver(p.key, Route{}); err != nil {
 		t.Fatal(err)
 	}
 	far.sealer.next.Store(29)
@@ -524,7 +524,7 @@ func takenOver(t *testing.T) (b *Gateway, p *peer, far *keypair, sent *[]sentMes
 	}
 	sent = new([]sentMessage)
 	b.cfg.Bind = captureBind{b.cfg.Bind, sent}
-	if err := b.TakeOver(pa.key, netip.AddrPort{}); err != nil {
+	if err := b.TakeOver(pa.key, Route{}); err != nil {
 		t.Fatal(err)
 	}
 	return b, b.peer(pa.key), far, sent
@@ -563,7 +563,7 @@ func TestSendDeadlineDelaysTheAnnouncement(t *testing.T) {
 		sent := new([]sentMessage)
 		b.cfg.Bind = captureBind{b.cfg.Bind, sent}
 		b.SetSendDeadline(time.Time{})
-		if err := b.TakeOver(pa.key, netip.AddrPort{}); err != nil || len(*sent) != 0 {
+		if err := b.TakeOver(pa.key, Route{}); err != nil || len(*sent) != 0 {
 			t.Fatal(err, *sent)
 		}
 		b.SetSendDeadline(time.Now().Add(time.Hour))
@@ -666,7 +666,7 @@ func TestRenewalsArePaced(t *testing.T) {
 			if _, err := b.Import(mustExport(t, a, b, p.key)); err != nil {
 				t.Fatal(err)
 			}
-			if err := b.TakeOver(p.key, netip.AddrPort{}); err != nil {
+			if err := b.TakeOver(p.key, Route{}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -711,7 +711,7 @@ func FuzzImport(f *testing.F) {
 		}
 		b.imports = newImportedSessions()
 		if k, err := b.Import(m); err == nil {
-			b.TakeOver(k, netip.AddrPort{})
+			b.TakeOver(k, Route{})
 			b.Drop(k)
 		}
 	})
@@ -793,7 +793,7 @@ func BenchmarkTakeOver(b *testing.B) {
 		}
 		b.StartTimer()
 		for _, k := range keys {
-			if err := successor.TakeOver(k, netip.AddrPort{}); err != nil {
+			if err := successor.TakeOver(k, Route{}); err != nil {
 				b.Fatal(err)
 			}
 		}

@@ -2,7 +2,6 @@ package vpn
 
 import (
 	"math/rand/v2"
-	"net/netip"
 	"time"
 )
 
@@ -17,11 +16,11 @@ const (
 // after the cluster has recorded this gateway as the device's owner. The device receives an empty message under each of
 // the keys, which makes it send its packets here. New keys follow within seconds.
 //
-// addr is where the device is; if it is invalid, the address in the export is used. If there is a session already, the
+// to leads to the device; if it has no address, that of the export is used. If there is a session already, the
 // younger keys of both are used for sending. TakeOver calls Lookup but does not block otherwise. It returns
 // ErrNoSession if there is no usable import or the device is not enrolled any more; then only Initiate is left. The
 // first message from the device is reported as Confirmed with Imported set.
-func (g *Gateway) TakeOver(k Key, addr netip.AddrPort) error {
+func (g *Gateway) TakeOver(k Key, to Route) error {
 	h := g.imports.take(k)
 	if h == nil {
 		return ErrNoSession
@@ -36,7 +35,7 @@ func (g *Gateway) TakeOver(k Key, addr netip.AddrPort) error {
 	if p == nil {
 		p = g.addPeer(g.newTakenOverPeer(d))
 	}
-	if !g.useImport(p, d, h, addr) {
+	if !g.useImport(p, d, h, to) {
 		return ErrNoSession
 	}
 	g.count.takenOver.Add(1)
@@ -54,7 +53,7 @@ func (g *Gateway) newTakenOverPeer(d Device) *peer {
 }
 
 // useImport adds the keys of an import to p and reports whether one of them can be used now.
-func (g *Gateway) useImport(p *peer, d Device, h *importedSession, addr netip.AddrPort) bool {
+func (g *Gateway) useImport(p *peer, d Device, h *importedSession, to Route) bool {
 	now := g.now()
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -77,7 +76,7 @@ func (g *Gateway) useImport(p *peer, d Device, h *importedSession, addr netip.Ad
 		g.schedule.at(p, now) // p may have been made for this takeover only
 		return false
 	}
-	g.setTakenOverEndpoint(p, h, addr)
+	g.setTakenOverEndpoint(p, h, to)
 	g.unpausePeer(p)
 	p.established = true
 	p.heard.Store(int64(now))
@@ -171,15 +170,15 @@ func (p *peer) addKeypair(kp *keypair) (retired *keypair) {
 // setTakenOverEndpoint sets the address of a device after a takeover and ends retransmissions of an earlier Initiate; a
 // response that is on its way is still accepted. It keeps an address that was confirmed here under newer keys. Called
 // with p.mu held.
-func (g *Gateway) setTakenOverEndpoint(p *peer, h *importedSession, addr netip.AddrPort) {
+func (g *Gateway) setTakenOverEndpoint(p *peer, h *importedSession, to Route) {
 	if p.endpoint.Load() != nil && !p.current.Load().imported.Load() {
 		return
 	}
-	if !addr.IsValid() {
-		addr = h.address
+	if !to.Addr.IsValid() {
+		to.Addr = h.address
 	}
-	if ep, err := g.parseEndpoint(addr); err == nil {
-		g.setEndpoint(p, newEndpoint(ep))
+	if ep, err := g.endpointOf(p.key, to); err == nil {
+		g.setEndpoint(p, ep)
 	}
 	p.target, p.candidate = nil, nil
 	p.timers.retransmit.Store(0)
@@ -274,7 +273,7 @@ func (g *Gateway) sendLastKeepalive(p *peer, to *endpoint) {
 // received within the last second. Called with p.mu held.
 func (g *Gateway) confirmTakeover(p *peer, kp *keypair, from *endpoint) {
 	current := p.current.Load()
-	if at := p.endpoint.Load(); at != nil && at.addr != from.addr {
+	if at := p.endpoint.Load(); at != nil && !at.leadsTo(from.addr) {
 		return
 	}
 	if kp != current && kp != p.previous || kp.confirmed.Swap(true) || !current.imported.Load() {
@@ -285,9 +284,7 @@ func (g *Gateway) confirmTakeover(p *peer, kp *keypair, from *endpoint) {
 			kp.confirmed.Store(true)
 		}
 	}
-	if p.endpoint.Load() == nil {
-		g.setEndpoint(p, from)
-	}
+	g.setEndpoint(p, from)
 	at := g.cfg.Now()
 	if p.since.IsZero() {
 		p.since = at

@@ -16,7 +16,7 @@ func promoted(t *testing.T, age time.Duration) (a, b *Gateway, q *peer, far *key
 	q = b.addPeer(b.newTakenOverPeer(Device{Key: p.key, Addresses: p.addresses}))
 	next, _ := fresh(t, b, q, age, false)
 	mustImport(t, b, mustExport(t, a, b, p.key))
-	if err := b.TakeOver(p.key, deviceAddr); err != nil {
+	if err := b.TakeOver(p.key, Route{Addr: deviceAddr}); err != nil {
 		t.Fatal(err)
 	}
 	b.confirmKeypair(next, newEndpoint(&vpntest.Endpoint{AddrPort: deviceAddr}))
@@ -53,7 +53,7 @@ func TestPreviousKeysOutliveTheCurrentOnes(t *testing.T) {
 		t.Error("a message under them was not accepted")
 	}
 	mustImport(t, b, mustExport(t, a, b, q.key))
-	if err := b.TakeOver(q.key, netip.AddrPort{}); err != nil {
+	if err := b.TakeOver(q.key, Route{}); err != nil {
 		t.Error(err)
 	}
 	if b.fireTimers(q, b.now()+RejectAfterTime); q.current.Load() != nil || b.Count() != 0 {
@@ -69,7 +69,7 @@ func TestTakeOverRestartsTheSession(t *testing.T) {
 	q.timers.retransmit.Store(int64(b.now() + time.Second))
 	q.target = newEndpoint(&vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("198.51.100.1:1")})
 	mustImport(t, b, mustExport(t, a, b, p.key))
-	if err := b.TakeOver(p.key, deviceAddr); err != nil {
+	if err := b.TakeOver(p.key, Route{Addr: deviceAddr}); err != nil {
 		t.Fatal(err)
 	}
 	if left := time.Duration(q.timers.erase.Load()) - b.now(); left < eraseAfter-time.Minute {
@@ -88,13 +88,13 @@ func TestTakeOverRestartsTheSession(t *testing.T) {
 func TestPauseEndsInitiate(t *testing.T) {
 	g := idle(t)
 	p, _ := live(t, g, netip.MustParseAddr("10.0.0.9"))
-	g.Initiate(p.key, netip.MustParseAddrPort("198.51.100.1:1"))
+	g.Initiate(p.key, Route{Addr: netip.MustParseAddrPort("198.51.100.1:1")})
 	g.Pause(p.key)
 	q, ok := g.initiations.take()
 	if _, begun := g.beginInitiation(p, q, Device{Key: p.key}); !ok || begun || p.timers.retransmit.Load() != 0 {
 		t.Errorf("a takeover that waited: taken %v, begun %v", ok, begun)
 	}
-	g.Initiate(p.key, netip.MustParseAddrPort("198.51.100.1:1"))
+	g.Initiate(p.key, Route{Addr: netip.MustParseAddrPort("198.51.100.1:1")})
 	q, _ = g.initiations.take()
 	if _, begun := g.beginInitiation(p, q, Device{Key: p.key}); !begun || p.target == nil {
 		t.Fatal("not begun")

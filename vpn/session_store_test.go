@@ -51,7 +51,7 @@ func TestNewKeysAreImportedWithoutTheOldOnes(t *testing.T) {
 	a, b, c, p := trio(t)
 	mustImport(t, b, mustExport(t, a, b, p.key)) // subrange 1
 	mustImport(t, c, mustExport(t, a, c, p.key)) // subrange 2 of the same keys
-	if err := b.TakeOver(p.key, deviceAddr); err != nil {
+	if err := b.TakeOver(p.key, Route{Addr: deviceAddr}); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := c.Import(mustExport(t, b, c, p.key)); !errors.Is(err, errOverlap) {

@@ -56,7 +56,7 @@ func TestHalfAnHourLosesNothing(t *testing.T) {
 			g := w.gateway("192.0.2.1")
 			c := w.client(1, netip.AddrPort{})
 			if initiator {
-				g.Initiate(c.key, c.addr)
+				g.Initiate(c.key, vpn.Route{Addr: c.addr})
 			} else {
 				c.SetEndpoint(t, g.addr)
 			}
@@ -86,7 +86,7 @@ func TestOneWayTrafficLosesNothing(t *testing.T) {
 				c.ping(t)
 				if initiator {
 					time.Sleep(6 * time.Second)
-					g.Initiate(c.key, c.addr)
+					g.Initiate(c.key, vpn.Route{Addr: c.addr})
 				}
 				before := c.Received()
 				var up atomic.Int64
@@ -221,14 +221,14 @@ func TestPresharedKey(t *testing.T) {
 		c := w.client(1, g.addr, func(cfg *vpntest.ClientConfig, d *vpn.Device) { cfg.PresharedKey, d.PresharedKey = psk, psk })
 		c.ping(t)
 		i := w.client(2, netip.AddrPort{}, func(cfg *vpntest.ClientConfig, d *vpn.Device) { cfg.PresharedKey, d.PresharedKey = psk, psk })
-		g.Initiate(i.key, i.addr)
+		g.Initiate(i.key, vpn.Route{Addr: i.addr})
 		i.ping(t)
 		wrong := w.client(3, g.addr, func(cfg *vpntest.ClientConfig, d *vpn.Device) { cfg.PresharedKey = psk })
 		if wrong.Ping(inner4, 20*time.Second) {
 			t.Error("answered with the wrong preshared key")
 		}
 		reverse := w.client(4, netip.AddrPort{}, func(cfg *vpntest.ClientConfig, d *vpn.Device) { d.PresharedKey = psk })
-		g.Initiate(reverse.key, reverse.addr)
+		g.Initiate(reverse.key, vpn.Route{Addr: reverse.addr})
 		time.Sleep(20 * time.Second)
 		if s, _ := g.session(reverse.key); s.Confirmed || g.Stats().BadHandshake == 0 {
 			t.Errorf("session: %+v", s)

@@ -286,7 +286,7 @@ func (g *Gateway) eraseKeypairs(keypairs ...*keypair) {
 func (p *peer) event(kind EventKind, at time.Time) Event {
 	e := Event{Kind: kind, Device: p.key, Received: p.received, ClockReset: p.clockReset, Sent: p.sent, At: at}
 	if ep := p.endpoint.Load(); ep != nil {
-		e.Endpoint = ep.addr
+		e.setRoute(ep)
 	}
 	if kp := p.current.Load(); kp != nil {
 		e.Initiator, e.Index, e.ClusterKey = kp.initiator, kp.local, kp.identity.public

@@ -17,6 +17,7 @@ import (
 //	retransmit  initiation sent                   response or confirmation          initiation, 18 times
 //	erase       keys made                         newer keys made                   session ends
 //	renew       takeover                          newer keys made                   initiation
+//	held        handshake message sent in a trial                                   its copy for the proxy
 type timers struct {
 	keepalive        atomic.Int64
 	anotherKeepalive atomic.Bool // data was received while keepalive was running
@@ -24,6 +25,7 @@ type timers struct {
 	retransmit       atomic.Int64
 	erase            atomic.Int64
 	renew            atomic.Int64
+	held             atomic.Int64
 }
 
 // dataSent is called after a packet was sent that is no keepalive. It returns a deadline to schedule, or 0.
@@ -74,7 +76,7 @@ func due(t *atomic.Int64, now time.Duration) bool {
 
 // next is the earliest deadline; 0: no timer runs.
 func (t *timers) next() (at time.Duration) {
-	for _, timer := range [...]*atomic.Int64{&t.keepalive, &t.handshake, &t.retransmit, &t.erase, &t.renew} {
+	for _, timer := range [...]*atomic.Int64{&t.keepalive, &t.handshake, &t.retransmit, &t.erase, &t.renew, &t.held} {
 		at = earliest(at, time.Duration(timer.Load()))
 	}
 	return at
@@ -197,6 +199,9 @@ func (g *Gateway) fireTimers(p *peer, now time.Duration) {
 			p.timers.keepalive.Store(int64(now + KeepaliveTimeout))
 		}
 	}
+	if due(&p.timers.held, now) {
+		g.sendHeld(p)
+	}
 	if due(&p.timers.renew, now) {
 		g.renew(p, now)
 	}
@@ -257,7 +262,7 @@ func (g *Gateway) expire(p *peer, now time.Duration) (forget bool) {
 // Called with p.mu held.
 func (g *Gateway) clearSource(p *peer) {
 	old := p.endpoint.Load()
-	if old == nil || !old.src.IsValid() {
+	if old == nil || !old.src.IsValid() || old.via != nil {
 		return
 	}
 	if ep, err := g.parseEndpoint(old.addr); err == nil {

@@ -203,7 +203,7 @@ func TestSimultaneousHandshakes(t *testing.T) {
 			c := w.client(i+1, g.addr)
 			go c.Ping(inner4, time.Second)
 			time.Sleep(time.Duration(i) * 3 * time.Millisecond)
-			g.Initiate(c.key, c.addr)
+			g.Initiate(c.key, vpn.Route{Addr: c.addr})
 			time.Sleep(20 * time.Second)
 			if lost := c.pings(150); lost != 0 {
 				t.Errorf("%d: %d pings lost", i, lost)

@@ -34,7 +34,7 @@ func (g *gateway) give(t *testing.T, c *client, to *gateway) {
 
 func (g *gateway) take(t *testing.T, c *client) {
 	t.Helper()
-	if err := g.TakeOver(c.key, netip.AddrPort{}); err != nil {
+	if err := g.TakeOver(c.key, vpn.Route{}); err != nil {
 		t.Fatalf("take over: %v", err)
 	}
 	time.Sleep(5 * time.Millisecond)
@@ -87,7 +87,7 @@ func TestTakeoverWithoutHandshake(t *testing.T) {
 		if s, _ := b.session(c.key); !s.Confirmed || b.Count() != 1 || len(b.ImportedDevices()) != 0 {
 			t.Errorf("after: %+v, held %d", s, len(b.ImportedDevices()))
 		}
-		if err := b.TakeOver(c.key, netip.AddrPort{}); !errors.Is(err, vpn.ErrNoSession) {
+		if err := b.TakeOver(c.key, vpn.Route{}); !errors.Is(err, vpn.ErrNoSession) {
 			t.Errorf("taken over twice: %v", err)
 		}
 		// New keys are made soon, and nothing is lost by it.
@@ -245,7 +245,7 @@ func TestOwnerReturnsAfterWrongTakeover(t *testing.T) {
 			t.Errorf("exported while another has it: %v", err)
 		}
 		b.give(t, c, a) // the second successor is the first owner, whose session still exists
-		if err := a.TakeOver(c.key, netip.AddrPort{}); err != nil {
+		if err := a.TakeOver(c.key, vpn.Route{}); err != nil {
 			t.Fatal(err)
 		}
 		b.Drop(c.key)
@@ -338,7 +338,7 @@ func TestTransferLosesNothing(t *testing.T) {
 		if _, err := b.Import(blob); err != nil {
 			t.Fatal(err)
 		}
-		if err := b.TakeOver(c.key, netip.AddrPort{}); err != nil {
+		if err := b.TakeOver(c.key, vpn.Route{}); err != nil {
 			t.Fatal(err)
 		}
 		go l.run(0)
@@ -441,7 +441,7 @@ func TestPause(t *testing.T) {
 		a.Unpause(c.key)
 		c.ping(t)
 		a.Pause(c.key)
-		a.Initiate(c.key, c.addr)
+		a.Initiate(c.key, vpn.Route{Addr: c.addr})
 		time.Sleep(10 * time.Millisecond)
 		if n := w.count(a.addr.Addr(), 1); n != 1 {
 			t.Errorf("%d initiations", n)
@@ -510,12 +510,12 @@ func TestUnknownIndicesAreReported(t *testing.T) {
 		a := w.gateway("192.0.2.1")
 		var told atomic.Int64
 		b := w.gateway("192.0.2.2", func(c *vpn.Config) {
-			c.Unknown = func(index uint32, from netip.AddrPort, message []byte) {
+			c.Unknown = func(index uint32, from vpn.Route, message []byte) {
 				if index != binary.LittleEndian.Uint32(message[4:]) {
 					t.Errorf("index %08x", index)
 				}
 				told.Add(1)
-				a.InjectTransport(message, from)
+				a.InjectTransport(message, from.Addr, nil)
 			}
 		})
 		c := w.client(1, a.addr)
@@ -527,8 +527,8 @@ func TestUnknownIndicesAreReported(t *testing.T) {
 		if s, _ := a.session(c.key); s.Endpoint != c.addr {
 			t.Errorf("session: %+v", s)
 		}
-		b.InjectTransport(make([]byte, 31), c.addr)
-		b.InjectTransport([]byte{4, 0, 0, 0, 1, 31: 0}, c.addr)
+		b.InjectTransport(make([]byte, 31), c.addr, nil)
+		b.InjectTransport([]byte{4, 0, 0, 0, 1, 31: 0}, c.addr, nil)
 		if told.Load() != 1 || b.Stats().Malformed != 1 {
 			t.Errorf("told %d, %+v", told.Load(), b.Stats())
 		}

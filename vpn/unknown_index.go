@@ -54,12 +54,15 @@ func (g *Gateway) reportUnknownIndex(m []byte, from conn.Endpoint, now time.Dura
 		g.count.unknownIndexDropped.Add(1)
 		return
 	}
-	g.cfg.Unknown(le.Uint32(m[4:]), addr, m)
+	g.cfg.Unknown(le.Uint32(m[4:]), Route{Addr: addr, Local: from.SrcIP()}, m)
 }
 
 // InjectTransport opens a transport message that another gateway has received from addr but does not know. It copies
 // the message. If its receiver index is unknown here, too, the message is dropped.
-func (g *Gateway) InjectTransport(m []byte, addr netip.AddrPort) {
+//
+// If the message is authentic and new, reroute is asked for a route to its device, and the message counts as having come
+// that way. With a nil function or the zero Route the device's route stays.
+func (g *Gateway) InjectTransport(m []byte, addr netip.AddrPort, reroute func(Key) Route) {
 	ep, err := g.parseEndpoint(addr)
 	if err != nil || messageType(m) != typeTransport || len(m) > bufferSize {
 		g.count.malformed.Add(1)
@@ -67,7 +70,7 @@ func (g *Gateway) InjectTransport(m []byte, addr netip.AddrPort) {
 	}
 	g.count.transportInjected.Add(1)
 	now := g.now()
-	r := &receiver{g: g, injected: true}
+	r := &receiver{g: g, injected: true, reroute: reroute}
 	m = bytes.Clone(m)
 	r.transport(m, m, ep, now)
 	r.flush(now)

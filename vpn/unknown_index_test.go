@@ -14,11 +14,11 @@ func TestInjectedMessageKeepsTheAddress(t *testing.T) {
 	p, far := live(t, g, netip.MustParseAddr("10.0.0.9"))
 	sent := new([]sentMessage)
 	g.cfg.Bind = captureBind{g.cfg.Bind, sent}
-	g.InjectTransport(sealed(t, far, ""), deviceAddr)
+	g.InjectTransport(sealed(t, far, ""), deviceAddr, nil)
 	if at := p.endpoint.Load(); at.addr != deviceAddr || len(*sent) != 0 {
 		t.Errorf("at %v, sent %v", at.addr, *sent)
 	}
-	g.InjectTransport(sealed(t, far, ""), elsewhere)
+	g.InjectTransport(sealed(t, far, ""), elsewhere, nil)
 	back := []sentMessage{{deviceAddr, 7, typeTransport}}
 	if at := p.endpoint.Load(); at.addr != deviceAddr || !slices.Equal(*sent, back) {
 		t.Errorf("at %v, sent %v", at.addr, *sent)
@@ -40,7 +40,7 @@ func TestTakeoverIsConfirmedFromTheKnownAddress(t *testing.T) {
 		for _, relayed := range []bool{false, true} {
 			b, p, far, _ := takenOver(t)
 			if relayed {
-				b.InjectTransport(sealed(t, far, ""), elsewhere)
+				b.InjectTransport(sealed(t, far, ""), elsewhere, nil)
 			} else {
 				b.receiveOne(sealed(t, far, ""), elsewhere)
 			}

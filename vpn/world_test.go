@@ -197,7 +197,7 @@ func (g *gateway) notify(e vpn.Event) {
 
 // takeover initiates and waits until the device has answered, if it does.
 func (g *gateway) takeover(c *client) {
-	g.Initiate(c.key, c.addr)
+	g.Initiate(c.key, vpn.Route{Addr: c.addr})
 	time.Sleep(10 * time.Millisecond)
 }
 

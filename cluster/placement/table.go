@@ -21,12 +21,15 @@ type Session struct {
 	Released  bool           // the owner stopped serving: keys expired, device removed or transferred
 	Index     uint32         // receiver index of the owner's current keys; 0: none
 	Previous  uint32         // receiver index of the previous keys, which late messages may use; 0: none
-	Endpoint  netip.AddrPort // confirmed address of the device
-	Since     time.Time      // to the millisecond, like Handshake
-	Handshake time.Time      // last one; old sessions expire by it
-	Received  [12]byte       // greatest TAI64N received from the device that the owner knows
-	Reset     uint64         // of the device's clock, that Received belongs to
-	Sent      [12]byte       // greatest TAI64N sent to the device
+	Endpoint  netip.AddrPort // confirmed address of the device, as Front sees it
+	Proxy     cluster.Node   // that the device sends to, and that passes its datagrams on; zero: it sends to the owner
+	Local     netip.Addr     // of Front, that the device sends to; invalid: not known
+	Roaming   Roaming
+	Since     time.Time // to the millisecond, like Handshake
+	Handshake time.Time // last one; old sessions expire by it
+	Received  [12]byte  // greatest TAI64N received from the device that the owner knows
+	Reset     uint64    // of the device's clock, that Received belongs to
+	Sent      [12]byte  // greatest TAI64N sent to the device
 }
 
 func (s *Session) received() cluster.Received {

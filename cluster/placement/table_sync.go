@@ -52,19 +52,22 @@ type wireWriter struct {
 
 // wireRow is a row in CBOR. Times are Unix milliseconds, 0 for none.
 type wireRow struct {
-	Seq       uint64 `cbor:"1,keyasint"`
-	Device    []byte `cbor:"2,keyasint"`
-	Epoch     uint64 `cbor:"3,keyasint"`
-	Released  bool   `cbor:"4,keyasint,omitempty"`
-	Endpoint  []byte `cbor:"5,keyasint,omitempty"`
-	Since     int64  `cbor:"6,keyasint,omitempty"`
-	Handshake int64  `cbor:"7,keyasint,omitempty"`
-	Received  []byte `cbor:"8,keyasint,omitempty"`
-	Sent      []byte `cbor:"9,keyasint,omitempty"`
-	Claimed   bool   `cbor:"10,keyasint,omitempty"`
-	Index     uint32 `cbor:"11,keyasint,omitempty"`
-	Previous  uint32 `cbor:"12,keyasint,omitempty"`
-	Reset     uint64 `cbor:"13,keyasint,omitempty"`
+	Seq       uint64  `cbor:"1,keyasint"`
+	Device    []byte  `cbor:"2,keyasint"`
+	Epoch     uint64  `cbor:"3,keyasint"`
+	Released  bool    `cbor:"4,keyasint,omitempty"`
+	Endpoint  []byte  `cbor:"5,keyasint,omitempty"`
+	Since     int64   `cbor:"6,keyasint,omitempty"`
+	Handshake int64   `cbor:"7,keyasint,omitempty"`
+	Received  []byte  `cbor:"8,keyasint,omitempty"`
+	Sent      []byte  `cbor:"9,keyasint,omitempty"`
+	Claimed   bool    `cbor:"10,keyasint,omitempty"`
+	Index     uint32  `cbor:"11,keyasint,omitempty"`
+	Previous  uint32  `cbor:"12,keyasint,omitempty"`
+	Reset     uint64  `cbor:"13,keyasint,omitempty"`
+	Proxy     []byte  `cbor:"14,keyasint,omitempty"`
+	Local     []byte  `cbor:"15,keyasint,omitempty"`
+	Roaming   Roaming `cbor:"16,keyasint,omitempty"`
 }
 
 func (w wireWriter) writer() (writer, error) {
@@ -189,6 +192,10 @@ func wireOf(r *row) wireRow {
 		Seq: r.seq, Device: r.Device[:], Epoch: r.Epoch, Released: r.Released,
 		Since: millis(r.Since), Handshake: millis(r.Handshake),
 		Claimed: r.Claimed, Index: r.Index, Previous: r.Previous, Reset: r.Reset,
+		Local: r.Local.AsSlice(), Roaming: r.Roaming,
+	}
+	if !r.Proxy.IsZero() {
+		w.Proxy = slices.Clone(r.Proxy[:])
 	}
 	if r.Endpoint.IsValid() {
 		w.Endpoint, _ = r.Endpoint.MarshalBinary() // never fails, netip
@@ -222,14 +229,17 @@ func (w wireRow) session(owner cluster.Node) (Session, error) {
 	s := Session{
 		Owner: owner, Epoch: w.Epoch, Released: w.Released,
 		Since: fromMillis(w.Since), Handshake: fromMillis(w.Handshake),
-		Claimed: w.Claimed, Index: w.Index, Previous: w.Previous, Reset: w.Reset,
+		Claimed: w.Claimed, Index: w.Index, Previous: w.Previous, Reset: w.Reset, Roaming: w.Roaming,
 	}
+	s.Local, _ = netip.AddrFromSlice(w.Local)
 	if len(w.Device) != len(s.Device) || len(w.Endpoint) > 64 || max(w.Seq, w.Epoch, w.Reset) >= maxNumber ||
+		len(w.Proxy) != 0 && len(w.Proxy) != len(s.Proxy) || len(w.Local) != 0 && !s.Local.IsValid() ||
 		len(w.Received) != 0 && len(w.Received) != 12 || len(w.Sent) != 0 && len(w.Sent) != 12 {
 		return Session{}, fmt.Errorf("%w: session out of bounds", cluster.ErrInvalidPart)
 	}
 	s.Device = cluster.Key(w.Device)
 	copy(s.Received[:], w.Received)
+	copy(s.Proxy[:], w.Proxy)
 	copy(s.Sent[:], w.Sent)
 	if len(w.Endpoint) > 0 {
 		if err := s.Endpoint.UnmarshalBinary(w.Endpoint); err != nil {

@@ -12,6 +12,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/vpn"
 )
 
 const (
@@ -286,10 +287,10 @@ func (m *Manager) takeOverBatch(sessions []placement.Session, transferred bool) 
 		if transferred {
 			at = m.addressOf(s.Device, netip.AddrPort{})
 		}
-		if err := m.engine.TakeOver(s.Device, at); err != nil {
+		if err := m.engine.TakeOver(s.Device, vpn.Route{Addr: at}); err != nil {
 			m.log.Debug("session was not taken over; starting a handshake", "err", err)
 			delete(m.ownership, s.Device) // active, by the claim
-			m.engine.Initiate(s.Device, s.Endpoint)
+			m.engine.Initiate(s.Device, vpn.Route{Addr: s.Endpoint})
 			continue
 		}
 		taken = append(taken, s.Device)
@@ -301,7 +302,7 @@ func (m *Manager) takeOverBatch(sessions []placement.Session, transferred bool) 
 		if m.ownershipOf(s.Device) != active { // Initiate ends every other state
 			m.ownership[s.Device] = initiating
 		}
-		m.engine.Initiate(s.Device, s.Endpoint)
+		m.engine.Initiate(s.Device, vpn.Route{Addr: s.Endpoint})
 	}
 	if len(taken) > 0 {
 		m.failover.retryKeepalives(begin, taken...)

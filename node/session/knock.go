@@ -197,5 +197,5 @@ func (m *Manager) call(k cluster.Key, arbiter cluster.Node) {
 		m.ownership[k] = initiating
 		m.steering.acceptSteered(k, arbiter, m.now())
 	}
-	m.engine.Call(k, at)
+	m.engine.Call(k, vpn.Route{Addr: at})
 }

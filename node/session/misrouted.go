@@ -96,8 +96,8 @@ func decodeDatagram(b []byte) (d datagram, err error) {
 }
 
 // OnUnknown is the engine's [vpn.UnknownFunc]: it takes transport messages with an unknown receiver index.
-func (m *Manager) OnUnknown(index uint32, from netip.AddrPort, message []byte) {
-	m.misrouted.put(index, from, message)
+func (m *Manager) OnUnknown(index uint32, from vpn.Route, message []byte) {
+	m.misrouted.put(index, from.Addr, message)
 }
 
 func (m *Manager) misroutedLoop(ctx context.Context) error {
@@ -125,7 +125,7 @@ func (m *Manager) routeMisrouted(p misroutedPacket, now time.Time) {
 		m.rehandshakeAt(p.from, now)
 	case ok && owner.Owner == m.self:
 		if p.from == owner.Endpoint && m.misrouted.mayInitiate(owner.Device, 0, now) {
-			m.engine.Initiate(owner.Device, owner.Endpoint)
+			m.engine.Initiate(owner.Device, vpn.Route{Addr: owner.Endpoint})
 		}
 	case !ok || p.message == nil: // passed on once: gateways that disagree must not send messages in circles
 	case m.peers.isAlive(owner.Owner) || m.isLinked(owner.Owner):
@@ -135,7 +135,7 @@ func (m *Manager) routeMisrouted(p misroutedPacket, now time.Time) {
 		}
 	case m.engine.HasImport(owner.Device) && m.misrouted.mayInitiate(owner.Device, 0, now):
 		m.takeOver([]placement.Session{owner}, false)
-		m.engine.InjectTransport(p.message, p.from)
+		m.engine.InjectTransport(p.message, p.from, nil)
 	}
 }
 
@@ -157,7 +157,7 @@ func (m *Manager) rehandshakeAt(from netip.AddrPort, now time.Time) {
 		}
 	}
 	if own, mine := m.table.Own(k); mine && !own.Released && own.Endpoint == from && m.misrouted.mayInitiate(k, pause, now) {
-		m.engine.Initiate(k, from)
+		m.engine.Initiate(k, vpn.Route{Addr: from})
 	}
 }
 
@@ -167,7 +167,7 @@ func (m *Manager) onDatagram(_ context.Context, _ mesh.ID, payload []byte) ([]by
 	if err != nil {
 		return nil, err
 	}
-	m.engine.InjectTransport(d.Message, d.From)
+	m.engine.InjectTransport(d.Message, d.From, nil)
 	index := binary.LittleEndian.Uint32(d.Message[4:])
 	if own, ok := m.table.ByIndex(index); ok && own.Owner == m.self && index != own.Index && index != own.Previous {
 		// The sender gave way to this gateway, but the device made its keys with another one.

@@ -162,6 +162,7 @@ func rowAfter(self cluster.Node, own, owner placement.Session, owned bool, e vpn
 	switch e.Kind {
 	case vpn.Confirmed:
 		row.Released, row.Endpoint, row.Handshake = false, e.Endpoint, e.At
+		row.Proxy, row.Local = e.Proxy, e.Local
 		if e.Index != row.Index {
 			row.Index, row.Previous = e.Index, row.Index
 		}
@@ -172,7 +173,7 @@ func rowAfter(self cluster.Node, own, owner placement.Session, owned bool, e vpn
 		if !ours {
 			return row, false
 		}
-		row.Endpoint = e.Endpoint
+		row.Endpoint, row.Proxy, row.Local = e.Endpoint, e.Proxy, e.Local
 	case vpn.Ended:
 		row.Released = true
 	case vpn.HeardWhilePaused:
@@ -262,6 +263,6 @@ func (m *Manager) transition(device cluster.Key, next ownership, do action) {
 			wake(m.drainWakeup)
 			return
 		}
-		m.engine.Initiate(device, own.Endpoint)
+		m.engine.Initiate(device, vpn.Route{Addr: own.Endpoint})
 	}
 }

@@ -257,11 +257,11 @@ func (i *steeredInitiation) valid() bool {
 
 // Steer is the engine's [vpn.SteerFunc]: it returns whether this gateway answers an initiation, and otherwise passes it
 // on.
-func (m *Manager) Steer(device vpn.Key, from netip.AddrPort, initiation []byte) bool {
+func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool {
 	if m.Has(Isolated) {
 		m.assess() // this initiation ends it
 	}
-	now := m.now()
+	now, from := m.now(), route.Addr
 	owner, owned := m.table.Owner(device)
 	to, _ := m.forwarder.successor(device)
 	request := handshakeRequest{
@@ -313,7 +313,7 @@ func (m *Manager) onInitiation(_ context.Context, from mesh.ID, payload []byte) 
 	} else {
 		m.steering.acceptSteered(i.Device, cluster.Node(from), m.now())
 	}
-	m.engine.Inject(i.Initiation, i.From)
+	m.engine.Inject(i.Device, i.Initiation, vpn.Route{Addr: i.From})
 	return nil, nil
 }
 

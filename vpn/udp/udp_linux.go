@@ -243,6 +243,11 @@ type Endpoint struct {
 	iface int32      // where the datagrams came in; 0: not known
 }
 
+// WithSource returns the endpoint with another local address, which must be of its family.
+func (e *Endpoint) WithSource(src netip.Addr) conn.Endpoint {
+	return &Endpoint{AddrPort: e.AddrPort, src: src}
+}
+
 // ClearSrc implements conn.Endpoint and does nothing: an endpoint of ParseEndpoint has no source.
 func (e *Endpoint) ClearSrc() {}
 

@@ -1,0 +1,218 @@
+package vpn
+
+import (
+	"crypto/rand"
+	"errors"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	maxChannelNumber  = 1<<24 - 1
+	maxChannels       = 1 << 17
+	channelsPerDevice = 8
+	channelLinger     = RekeyTimeout // a device that has not used a channel by then sends another initiation
+)
+
+// Channel is this gateway's end of the way on which a proxy passes the datagrams of one device to its owner and back,
+// without keys. No datagram opens or changes one.
+type Channel struct {
+	Device  Key
+	Addr    netip.AddrPort // of the device, as the proxy sees it
+	Local   netip.Addr     // of the proxy, that the device sends to; invalid: not known
+	Partner PartnerID      // the gateway at the other end
+	AtProxy bool           // this gateway is the proxy; false: the owner
+}
+
+// channel is an open Channel. Only needed changes.
+type channel struct {
+	Channel
+	number  uint32
+	partner *partner
+	device  *endpoint     // at the owner it leads through this channel
+	needed  time.Duration // last, on the engine's clock; guarded by channelTable.mu
+}
+
+// channelID is what a datagram between gateways tells of its channel.
+type channelID struct {
+	partner *partner
+	number  uint32
+	atProxy bool
+}
+
+func (c *channel) id() channelID { return channelID{c.partner, c.number, c.AtProxy} }
+
+// uplinks are the channels into which a proxy passes what comes from one address; nil: none. The source of an initiation
+// may be forged, so a new channel gets a copy, and replaces that of a session only when a session uses it.
+type uplinks struct{ inUse, newest *channel }
+
+// channelTable has the open channels and their partners.
+type channelTable struct {
+	proxying atomic.Bool // byAddr is not empty
+
+	mu         sync.RWMutex // guards the fields below
+	partners   map[PartnerID]*partner
+	partnersAt map[netip.AddrPort]*partner
+	byID       map[channelID]*channel
+	byDevice   map[Key][]*channel
+	byAddr     map[netip.AddrPort]uplinks
+}
+
+func newChannelTable() *channelTable {
+	return &channelTable{
+		partners: map[PartnerID]*partner{}, partnersAt: map[netip.AddrPort]*partner{},
+		byID: map[channelID]*channel{}, byDevice: map[Key][]*channel{}, byAddr: map[netip.AddrPort]uplinks{},
+	}
+}
+
+// Reasons not to open a channel.
+var (
+	errNoPartner     = errors.New("the other gateway's WireGuard port is not known")
+	errChannelNumber = errors.New("channel number is out of range or in use")
+	errChannels      = errors.New("too many channels")
+)
+
+// OpenChannel opens this end of a channel with a gateway that was given to Probe, and returns its number. The first end is
+// opened with number 0 and draws one, or keeps the one that it has; the other end needs the same. See ReviewChannels
+// for how long it stays open.
+func (g *Gateway) OpenChannel(c Channel, number uint32) (uint32, error) {
+	device, err := g.directEndpoint(c.Addr, c.Local)
+	if err != nil {
+		return 0, err
+	}
+	opened := &channel{Channel: c, number: number, partner: g.channels.partner(c.Partner), device: device, needed: g.now()}
+	if opened.partner == nil {
+		return 0, errNoPartner
+	}
+	if !c.AtProxy {
+		device.src, device.via = c.Local, opened
+	}
+	return g.channels.open(opened)
+}
+
+func (t *channelTable) open(c *channel) (uint32, error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	old := t.findLocked(c.Channel)
+	switch {
+	case old != nil && (c.number == 0 || c.number == old.number):
+		old.needed = c.needed
+		t.link(old, func(u *uplinks) { u.newest = old })
+		return old.number, nil
+	case c.number > maxChannelNumber || t.byID[c.id()] != nil:
+		return 0, errChannelNumber
+	case old != nil: // the partner has restarted
+		t.close(old)
+	case len(t.byID) >= maxChannels || len(t.byDevice[c.Device]) >= channelsPerDevice:
+		return 0, errChannels
+	}
+	for c.number == 0 || t.byID[c.id()] != nil {
+		var random [4]byte
+		rand.Read(random[:])
+		c.number = le.Uint32(random[:]) & maxChannelNumber
+	}
+	t.byID[c.id()], t.byDevice[c.Device] = c, append(t.byDevice[c.Device], c)
+	t.link(c, func(u *uplinks) { u.newest = c })
+	return c.number, nil
+}
+
+// link changes the uplinks at the address of c, if this gateway is its proxy. Called with mu held.
+func (t *channelTable) link(c *channel, change func(*uplinks)) {
+	if !c.AtProxy {
+		return
+	}
+	u := t.byAddr[c.Addr]
+	change(&u)
+	if t.byAddr[c.Addr] = u; u == (uplinks{}) {
+		delete(t.byAddr, c.Addr)
+	}
+	t.proxying.Store(len(t.byAddr) > 0)
+}
+
+// close is called with mu held.
+func (t *channelTable) close(c *channel) {
+	delete(t.byID, c.id())
+	rest := slices.DeleteFunc(t.byDevice[c.Device], func(o *channel) bool { return o == c })
+	if t.byDevice[c.Device] = rest; len(rest) == 0 {
+		delete(t.byDevice, c.Device)
+	}
+	t.link(c, func(u *uplinks) {
+		if u.inUse == c {
+			u.inUse = nil
+		}
+		if u.newest == c {
+			u.newest = nil
+		}
+	})
+}
+
+// ReviewChannels asks which channels a session uses: those of the given devices, or all if none is given. It closes those
+// that were neither used nor opened within RekeyTimeout. Call it about once a second. No lock is held during inUse.
+func (g *Gateway) ReviewChannels(inUse func(Channel) bool, devices ...Key) {
+	t := g.channels
+	for _, c := range t.list(devices) {
+		used, now := inUse(c.Channel), g.now()
+		t.mu.Lock()
+		switch {
+		case t.byID[c.id()] != c:
+		case used:
+			c.needed = now
+			t.link(c, func(u *uplinks) { u.inUse = c })
+		case now-c.needed >= channelLinger:
+			t.close(c)
+		}
+		t.mu.Unlock()
+	}
+}
+
+// Channels returns the open channels in no particular order.
+func (g *Gateway) Channels() (open []Channel) {
+	for _, c := range g.channels.list(nil) {
+		open = append(open, c.Channel)
+	}
+	return open
+}
+
+func (t *channelTable) list(devices []Key) (channels []*channel) {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	if len(devices) == 0 {
+		return slices.Collect(maps.Values(t.byID))
+	}
+	for _, k := range devices {
+		channels = append(channels, t.byDevice[k]...)
+	}
+	return channels
+}
+
+func (t *channelTable) find(c Channel) *channel {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	return t.findLocked(c)
+}
+
+func (t *channelTable) findLocked(c Channel) *channel {
+	for _, open := range t.byDevice[c.Device] {
+		if open.Channel == c {
+			return open
+		}
+	}
+	return nil
+}
+
+// numbered returns the channel that the gateway at an address means, or nil.
+func (t *channelTable) numbered(from netip.AddrPort, number uint32, atProxy bool) *channel {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	return t.byID[channelID{t.partnersAt[from], number, atProxy}]
+}
+
+func (t *channelTable) uplinksOf(from netip.AddrPort) uplinks {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	return t.byAddr[from]
+}
