@@ -38,11 +38,11 @@ type peer struct {
 	candidate      *endpoint // unconfirmed address from which messages under imported keys came last
 	psk            Key
 	addresses      []netip.Prefix
-	routed         bool           // addresses are in allowedIPs
-	sent           Timestamp      // latest known of the whole cluster
-	nextTimestamp  Timestamp      // of the initiation that made next
-	response       []byte         // to that initiation, until the device confirms it
-	held           *heldHandshake // nil: none
+	routed         bool                 // addresses are in allowedIPs
+	sent           Timestamp            // latest known of the whole cluster
+	nextTimestamp  Timestamp            // of the initiation that made next
+	response       *unconfirmedResponse // to that initiation, until the device confirms it
+	held           *heldHandshake       // nil: none
 	attempts       int
 	roamedEvent    *queuedEvent // not reported yet; nil: none
 	established    bool         // was confirmed, or started by Initiate: Ended will be reported

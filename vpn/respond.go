@@ -59,6 +59,11 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 	}
 	p.rxBytes.Add(uint64(len(m)))
 	g.sendResponse(p, response, from)
+	var guessed netip.AddrPort
+	if d.injected && (from.via == nil || from.direct != nil) {
+		guessed = from.addr
+	}
+	g.responded(p, guessed)
 }
 
 // countRefused counts an initiation that is not answered.
@@ -137,24 +142,6 @@ func (g *Gateway) sendResponse(p *peer, m []byte, to *endpoint) {
 	p.timers.anySent()
 }
 
-// RepeatResponse sends the response to the device's last initiation once more, to addr, because a NAT may have dropped
-// the first. It reports whether there was one that the device has not confirmed and may still wait for.
-func (g *Gateway) RepeatResponse(k Key, addr netip.AddrPort) bool {
-	ep, err := g.parseEndpoint(addr)
-	p := g.peer(k)
-	if err != nil || p == nil {
-		return false
-	}
-	p.mu.Lock()
-	m := slices.Clone(p.response)
-	awaited := p.next != nil && g.now()-p.next.created < RekeyTimeout
-	p.mu.Unlock()
-	if awaited {
-		g.sendResponse(p, m, newEndpoint(ep))
-	}
-	return awaited
-}
-
 // recordTimestamp records the timestamp of an initiation, so that neither this one nor an older one is accepted again.
 func (g *Gateway) recordTimestamp(p *peer, id *clusterIdentity, ts Timestamp, d Device) (psk Key, err error) {
 	p.mu.Lock()
@@ -186,7 +173,8 @@ func (g *Gateway) installNext(p *peer, ts Timestamp, kp *keypair, m []byte, from
 	}
 	g.putMACs(p, m)
 	retired := p.install(kp)
-	p.nextTimestamp, p.response = ts, slices.Clone(m)
+	p.nextTimestamp, p.response = ts, &unconfirmedResponse{message: slices.Clone(m)}
+	p.timers.repeat.Store(0)
 	g.indices.put(kp)
 	g.eraseKeypairs(retired[:]...)
 	p.sentHandshake.Store(int64(kp.created))

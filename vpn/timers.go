@@ -3,6 +3,7 @@ package vpn
 import (
 	"context"
 	"math/rand/v2"
+	"net/netip"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -18,6 +19,7 @@ import (
 //	erase       keys made                         newer keys made                   session ends
 //	renew       takeover                          newer keys made                   initiation
 //	held        handshake message sent in a trial                                   its copy for the proxy
+//	repeat      RepeatResponse                    next initiation                   a copy of the response
 type timers struct {
 	keepalive        atomic.Int64
 	anotherKeepalive atomic.Bool // data was received while keepalive was running
@@ -26,6 +28,7 @@ type timers struct {
 	erase            atomic.Int64
 	renew            atomic.Int64
 	held             atomic.Int64
+	repeat           atomic.Int64
 }
 
 // dataSent is called after a packet was sent that is no keepalive. It returns a deadline to schedule, or 0.
@@ -76,7 +79,7 @@ func due(t *atomic.Int64, now time.Duration) bool {
 
 // next is the earliest deadline; 0: no timer runs.
 func (t *timers) next() (at time.Duration) {
-	for _, timer := range [...]*atomic.Int64{&t.keepalive, &t.handshake, &t.retransmit, &t.erase, &t.renew, &t.held} {
+	for _, timer := range [...]*atomic.Int64{&t.keepalive, &t.handshake, &t.retransmit, &t.erase, &t.renew, &t.held, &t.repeat} {
 		at = earliest(at, time.Duration(timer.Load()))
 	}
 	return at
@@ -199,8 +202,12 @@ func (g *Gateway) fireTimers(p *peer, now time.Duration) {
 			p.timers.keepalive.Store(int64(now + KeepaliveTimeout))
 		}
 	}
+	if due(&p.timers.repeat, now) {
+		g.sendRepeat(p, now)
+	}
 	if due(&p.timers.held, now) {
 		g.sendHeld(p)
+		g.responded(p, netip.AddrPort{})
 	}
 	if due(&p.timers.renew, now) {
 		g.renew(p, now)
