@@ -41,6 +41,8 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 		select {
 		case <-timer.C:
 		case <-m.witnessed:
+		case <-m.beatNow:
+			due = time.Time{}
 		case <-ctx.Done():
 			return ctx.Err()
 		}
@@ -63,6 +65,14 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 		wait := min(m.checkPeers(now), due.Sub(now))
 		m.checkUnlinked(ctx, now)
 		timer.Reset(max(wait, time.Millisecond))
+	}
+}
+
+// HeartbeatNow sends the next heartbeat early, because its payload has news. It does not block.
+func (m *Mesh) HeartbeatNow() {
+	select {
+	case m.beatNow <- struct{}{}:
+	default:
 	}
 }
 

@@ -159,6 +159,7 @@ type Mesh struct {
 	merged      chan struct{}         // buffered 1: data from a peer was merged
 	eventsReady chan struct{}         // buffered 1: events are queued
 	witnessed   chan struct{}         // buffered 1: a witness answered, or a link came or went here or at a peer
+	beatNow     chan struct{}         // buffered 1: send a heartbeat early
 	addrChanged chan struct{}         // buffered 1: restart serf with the new address
 
 	spawn func(func())  // starts a goroutine that Run waits for; set by Run
@@ -218,6 +219,7 @@ func New(cfg Config) (*Mesh, error) {
 		connects: make(chan []netip.AddrPort, 16), dialDue: make(chan struct{}, 1),
 		gossipJoins: make(chan netip.AddrPort, 64), merged: make(chan struct{}, 1), eventsReady: make(chan struct{}, 1),
 		witnessed: make(chan struct{}, 1), addrChanged: make(chan struct{}, 1),
+		beatNow:   make(chan struct{}, 1),
 		sightings: make(chan netip.AddrPort, maxDials), done: make(chan struct{}),
 		peers: map[ID]*peer{}, gossipNodes: map[string]gossipNode{},
 		idAt: map[netip.AddrPort]ID{}, dialing: map[netip.AddrPort]int{},

@@ -16,6 +16,7 @@ import (
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
+	"gatemesh/node/vip"
 )
 
 // Defaults of a [Config].
@@ -60,6 +61,10 @@ type Config struct {
 	OpenFirewall bool
 	// MeshPublic is the host:port at which other gateways reach Mesh through a port forward; "": there is none.
 	MeshPublic string
+	// Virtual are the addresses that this gateway holds in turn with others, each with the length of its network's prefix.
+	Virtual []netip.Prefix
+	// VirtualHook is a program with arguments, see vip.Config.Hook; nil: none.
+	VirtualHook []string
 
 	// Tests replace the machine with these. Zero fields mean the machine.
 	Network mesh.Network
@@ -69,6 +74,7 @@ type Config struct {
 	OpenTUN func() (tun.Device, error)                          // opens another device when TUN has failed; nil: fails
 	Control net.Listener                                        // instead of the control socket
 	Probe   func(ctx context.Context, toward []netip.Addr) bool // see session.Config
+	Link    vip.OpenFunc
 	Now     func() time.Time
 }
 
@@ -146,7 +152,7 @@ func (c *Config) Validate() error {
 			return api.Hintf("the default is "+DefaultPool, "pool %s: %w", c.Pool, err)
 		}
 	}
-	return nil
+	return c.validateVirtual()
 }
 
 // listenPort returns the UDP port for devices. The socket is bound to all addresses.

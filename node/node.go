@@ -23,6 +23,7 @@ import (
 	"gatemesh/node/replication"
 	"gatemesh/node/service"
 	"gatemesh/node/session"
+	"gatemesh/node/vip"
 	"gatemesh/vpn"
 )
 
@@ -41,6 +42,7 @@ type Node struct {
 	sessions   *session.Manager
 	service    *service.Service
 	pool       *poolRouter
+	virtual    *vip.Keeper
 
 	runCtx    context.Context    // ends when Run is to end
 	endRun    context.CancelFunc // ends runCtx
@@ -56,6 +58,9 @@ type closer struct {
 func New(cfg Config) (*Node, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
+	}
+	if len(cfg.Virtual) > 0 {
+		cfg.Network = withoutVirtual{cmp.Or(cfg.Network, mesh.System), cfg.Virtual}
 	}
 	n := &Node{cfg: cfg, log: cfg.Log, events: service.NewEvents(cfg.Now)}
 	n.runCtx, n.endRun = context.WithCancel(context.Background())
@@ -75,8 +80,14 @@ func New(cfg Config) (*Node, error) {
 		SilencedChanged: func() { n.sessions.SilencedChanged() },
 		Publish:         n.events.Publish, Stop: n.endRun,
 	})
+	n.virtual = vip.New(vip.Config{
+		Self: n.self, Addresses: cfg.Virtual, Hook: cfg.VirtualHook, Open: cfg.Link, Log: n.log,
+		Standing:      func() vip.Standing { return n.sessions.Standing() },
+		ClaimsChanged: func() { n.sessions.OnOwnClaims() },
+		StatusChanged: func() { n.sessions.OnHolders() },
+	})
 	n.sessions = session.New(session.Config{
-		Self: n.self, Store: n.store, Now: cfg.Now, Log: n.log,
+		Self: n.self, Store: n.store, Virtual: n.virtual, Now: cfg.Now, Log: n.log,
 		Offer: func() (capacity int, standby bool) {
 			own := n.membership.Self()
 			return own.Capacity, own.Standby
@@ -84,7 +95,7 @@ func New(cfg Config) (*Node, error) {
 		Silenced: n.membership.Silenced, Publish: n.events.Publish, EventsWanted: n.events.Wanted, Probe: cfg.Probe,
 	})
 	n.service = service.New(service.Config{
-		Self: n.self, Store: n.store, Membership: n.membership, Sessions: n.sessions, Events: n.events,
+		Self: n.self, Store: n.store, Membership: n.membership, Sessions: n.sessions, Events: n.events, Virtual: n.virtual,
 		Data: cfg.Data, Listen: cfg.Listen, Mesh: cfg.Mesh, Capacity: cfg.Capacity, Dataplane: cfg.Dataplane,
 		Version: cfg.Version, Started: cfg.Now(), Now: cfg.Now, Log: n.log, Stop: n.endRun,
 		Network: cfg.Network, NoUDP: cfg.Bind != nil,
@@ -243,6 +254,9 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 			return err
 		}
 	}
+	if err := n.virtual.Prepare(ctx); err != nil {
+		return err
+	}
 	joined, err := n.membership.Join(ctx)
 	if err != nil {
 		return err
@@ -317,6 +331,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	g.Go(func() error { return n.pool.run(ctx) })
 	g.Go(func() error { return follow.run(ctx) })
 	g.Go(func() error { return n.sessions.Run(ctx) })
+	g.Go(func() error { return n.virtual.Run(ctx) })
 	g.Go(func() error { return n.membership.Run(ctx) })
 	g.Go(func() error { return replicas.Run(ctx) })
 	g.Go(func() error { return n.service.Run(ctx) })

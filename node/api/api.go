@@ -81,6 +81,8 @@ type Status struct {
 	Role      string `json:"role"`     // Active or Standby
 	Protocol  string `json:"protocol"` // protocol versions that it speaks: "1", "1-2"
 	Format    int    `json:"format"`   // newest data format that it understands
+	// Virtual lists the virtual addresses of the living gateways.
+	Virtual []VirtualAddress `json:"virtual_addresses"`
 	// Failed names the members that are not alive.
 	Failed []string `json:"failed"`
 	// Older names the gateways that do not understand that format yet. Until they are updated it is not used.
@@ -135,6 +137,7 @@ type Gateway struct {
 	Role     string    `json:"role"` // Active or Standby
 
 	Addresses  []string   `json:"addresses"`   // where other gateways may reach it
+	Holds      []string   `json:"holds"`       // virtual addresses
 	AdmittedBy string     `json:"admitted_by"` // name of a gateway; "" if this one is not a member
 	Admitted   *time.Time `json:"admitted"`
 	// Since is when this gateway saw it enter its state; for this gateway itself, when it started.

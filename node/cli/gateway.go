@@ -65,7 +65,7 @@ func gatewayTable(w io.Writer, gateways []api.Gateway) error {
 	rows := make([]table.Row, 0, len(gateways))
 	for _, g := range gateways {
 		rows = append(rows, table.Row{
-			g.Name, state(g) + via(g), fmt.Sprintf("%d/%d", g.Sessions, g.Capacity), g.Role, dash(g.Public), dash(g.Mesh),
+			g.Name, state(g) + via(g), fmt.Sprintf("%d/%d", g.Sessions, g.Capacity), g.Role, dash(g.Public) + holding(g), dash(g.Mesh),
 			g.OS + "/" + g.Arch, dash(g.Version), g.ID,
 		})
 	}
@@ -86,7 +86,7 @@ func gatewayDetails(w io.Writer, gateways []api.Gateway) error {
 		_, err := fmt.Fprintf(w, "name         %s\nid           %s\nstate        %s\nrole         %s\nsessions     %d of %d\npublic       %s\n"+
 			"mesh         %s\nhost         %s\nsystem       %s, %s\nversion      %s (protocol %s, data format %d)\n"+
 			"admitted     %s\nstarted      %s\nround trip   %s\nclock        %s\n",
-			g.Name, g.ID, stateSince(g, now), g.Role, g.Sessions, g.Capacity, dash(g.Public),
+			g.Name, g.ID, stateSince(g, now), g.Role, g.Sessions, g.Capacity, dash(g.Public)+holding(g),
 			dash(strings.Join(g.Addresses, ", ")), dash(g.Hostname), g.OS, g.Arch, dash(g.Version), protocol(g), g.Format,
 			admitted, ago(started(g), now), milliseconds(g.RoundTrip, ""),
 			milliseconds(g.ClockOffset, "ahead of this gateway's"))

@@ -42,6 +42,9 @@ func statusText(st api.Status) string {
 	row("role", "%s", st.Role)
 	row("state", "%s", stateText(st))
 	row("gateways", "%s", gatewaysText(st))
+	for _, v := range st.Virtual {
+		row("virtual", "%s", virtualText(v))
+	}
 	row("devices", "%d", st.Devices)
 	row("sessions", "%d", st.Sessions)
 	if len(st.EarlierPools) > 0 {

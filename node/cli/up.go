@@ -40,6 +40,14 @@ func upCommand() *cli.Command {
 			&cli.StringFlag{Name: "public", Usage: "`HOST:PORT` address that devices connect to", DefaultText: "follows the host", EnvVars: env("PUBLIC")},
 			&cli.StringFlag{Name: "mesh", Usage: "`[ADDR]:PORT` TCP and UDP address for other gateways", Value: node.DefaultMesh, EnvVars: env("MESH")},
 			&cli.StringFlag{Name: "mesh-public", Usage: "`HOST:PORT` address that is forwarded to --mesh, TCP and UDP", Value: "none", EnvVars: env("MESH_PUBLIC")},
+			&cli.StringSliceFlag{
+				Name: "virtual-address", Usage: "`ADDR/BITS` address that one gateway of this network holds at a time; repeatable",
+				DefaultText: "none", EnvVars: env("VIRTUAL_ADDRESS"),
+			},
+			&cli.StringFlag{
+				Name: "virtual-address-hook", Usage: "`COMMAND` has a cloud lead a virtual address here; gets address and interface",
+				Value: "none", EnvVars: env("VIRTUAL_ADDRESS_HOOK"),
+			},
 			&cli.StringFlag{Name: "capacity", Usage: "`N` devices to serve at most", Value: strconv.Itoa(node.DefaultCapacity), EnvVars: env("CAPACITY")},
 			&cli.BoolFlag{
 				Name: "standby", Usage: "serve devices only while no active gateway has room",
@@ -137,6 +145,9 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 	}
 	if s := given.value("mesh-public", "none"); s != "none" {
 		cfg.MeshPublic = s
+	}
+	if err := readVirtual(given, &cfg); err != nil {
+		return cfg, err
 	}
 	capacity := given.value("capacity", strconv.Itoa(node.DefaultCapacity))
 	if cfg.Capacity, err = strconv.Atoi(capacity); err != nil {

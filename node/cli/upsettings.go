@@ -100,7 +100,11 @@ func (s upSettings) forThisStart(flag string) string {
 // value returns a setting, or def. It is saved for the next start if the command line or the environment gives it; a
 // file is read again then.
 func (s upSettings) value(flag, def string) string {
-	if v := s.c.String(flag); s.c.IsSet(flag) && v != "" {
+	v := s.c.String(flag)
+	if list, ok := s.c.Value(flag).(cli.StringSlice); ok {
+		v = strings.Join(list.Value(), ",")
+	}
+	if s.c.IsSet(flag) && v != "" {
 		s.saved[flag] = v
 		return v
 	}

@@ -13,6 +13,7 @@ import (
 	"runtime"
 	"strconv"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/vishvananda/netlink"
@@ -166,6 +167,12 @@ func (n *Node) AddAddress(iface string, addr netip.Prefix) error {
 		return fmt.Errorf("add address %v: %w", addr, err)
 	}
 	return nil
+}
+
+// HasAddress reports whether the node's kernel takes an address for its own. It may be called from any goroutine.
+func (n *Node) HasAddress(a netip.Addr) bool {
+	routes, err := n.nl.RouteGet(a.AsSlice())
+	return err == nil && len(routes) > 0 && routes[0].Type == syscall.RTN_LOCAL
 }
 
 const ifaNoDAD = 0x02 // IFA_F_NODAD: no duplicate address detection

@@ -53,7 +53,7 @@ func (s *Service) planFile(old, key cluster.Key, o api.FileOptions) (cluster.Dev
 	}
 	f.ClusterKey = r.PublicKey
 	if f.Endpoint, f.Gateway = gateways.endpoint(f); f.Endpoint == "" {
-		f.Endpoint, f.Gateway = s.membership.Self().Public, s.self
+		f.Endpoint, f.Gateway = s.defaultEndpoint(r)
 	}
 	f.Backups = gateways.backups(key, f)
 	return f, nil

@@ -66,7 +66,7 @@ func (s *Service) gateway(r *Running, g cluster.Gateway, members map[cluster.Nod
 	out := api.Gateway{
 		Name: g.Name, ID: g.Node.String(), State: api.Failed, Capacity: g.Capacity, Public: g.Public,
 		Version: g.Version, OS: g.OS, Arch: g.Arch, Hostname: g.Hostname, Started: g.Started,
-		Role: roleOf(g.Standby), Addresses: []string{}, Format: max(1, g.Format),
+		Role: roleOf(g.Standby), Addresses: []string{}, Format: max(1, g.Format), Holds: s.heldBy(g.Node),
 	}
 	for _, a := range g.Mesh {
 		out.Addresses = append(out.Addresses, a.String())

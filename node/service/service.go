@@ -17,6 +17,7 @@ import (
 	"gatemesh/node/membership"
 	"gatemesh/node/replication"
 	"gatemesh/node/session"
+	"gatemesh/node/vip"
 	"gatemesh/vpn"
 	"gatemesh/vpn/tun"
 )
@@ -28,6 +29,7 @@ type Config struct {
 	Membership *membership.Manager
 	Sessions   *session.Manager
 	Events     *Events
+	Virtual    *vip.Keeper
 
 	Data      string // the data directory
 	Listen    string // address for devices, as configured

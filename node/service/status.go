@@ -55,6 +55,9 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 			out.Sessions += s.sessions.Peer(cluster.Node(m.ID)).Sessions
 		}
 	}
+	if out.Virtual, err = s.virtualAddresses(); err != nil {
+		return api.Status{}, err
+	}
 	out.Failed, err = s.failedMembers(peers)
 	return out, err
 }

@@ -85,6 +85,7 @@ func (m *Manager) drain(ctx context.Context, stall time.Duration) (left int) {
 	m.conditions.set(Draining, true)
 	m.cfg.Publish(api.Event{Kind: api.EventDraining, GatewayID: m.self.String()})
 	wake(m.drainWakeup)
+	m.waitRelieved(ctx)
 	tick := time.NewTicker(drainPoll)
 	defer tick.Stop()
 	for fewest, since := -1, time.Now(); ; {

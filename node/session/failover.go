@@ -319,6 +319,8 @@ func (m *Manager) OnPeer(e mesh.Event) {
 	m.reports.onMeshEvent(e, time.Now())
 	m.engine.SetPartitionSuspected(m.peers.partitionSuspected())
 	id := cluster.Node(e.Member.ID)
+	report, _ := m.peers.report(id)
+	m.cfg.Virtual.SetClaims(id, report.Virtual)
 	switch e.Kind {
 	case mesh.Down, mesh.Left:
 		if e.Member.HeartbeatAge > heardWithin { // it may have been cut off before it exited

@@ -7,6 +7,7 @@ import (
 	"github.com/fxamacker/cbor/v2"
 
 	"gatemesh/cluster"
+	"gatemesh/node/vip"
 )
 
 // loadReport is the payload of a heartbeat: what other gateways need to know to send devices to this one.
@@ -21,6 +22,8 @@ type loadReport struct {
 	Standby     bool           `cbor:"8,keyasint,omitempty"`  // takes devices only while no active gateway has room
 	Full        bool           `cbor:"9,keyasint,omitempty"`  // see isFull
 	Clock       int64          `cbor:"10,keyasint,omitempty"` // its wall clock in microseconds since 1970; 0: unknown
+
+	Virtual []vip.Claim `cbor:"15,keyasint,omitempty"`
 }
 
 // steeredCount is how many devices that From passed on were confirmed by the reporting gateway since its process began.
@@ -47,6 +50,9 @@ func decodeReport(b []byte) (r loadReport, err error) {
 		return loadReport{}, err
 	}
 	if r.Sessions < 0 || r.Sessions > 1<<30 || r.Capacity < 0 || r.Capacity > 1<<30 || len(r.Steered) > maxSteeredCounts {
+		return loadReport{}, errReport
+	}
+	if !vip.ValidClaims(r.Virtual) {
 		return loadReport{}, errReport
 	}
 	return r, nil
@@ -78,6 +84,7 @@ func (m *Manager) Heartbeat() []byte {
 		Sessions: sessions, Capacity: capacity, Serving: m.Ready(), Draining: m.Has(Draining),
 		Steered: m.steering.steeredCounts(), Incarnation: m.engine.Incarnation(), ReadOnly: m.store.Room().ReadOnly,
 		Standby: standby, Full: m.Has(full), Clock: m.now().UnixMicro(),
+		Virtual: m.cfg.Virtual.Heartbeat(),
 	}.encode()
 }
 

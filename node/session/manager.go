@@ -14,6 +14,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/vip"
 	"gatemesh/vpn"
 )
 
@@ -23,6 +24,8 @@ type Config struct {
 	Store *cluster.Store
 	Now   func() time.Time // the wall clock
 	Log   *slog.Logger
+
+	Virtual *vip.Keeper // its claims travel in the heartbeats
 
 	Offer        func() (capacity int, standby bool) // how many sessions this gateway takes, and its role
 	Silenced     func() bool                         // whether it must send nothing to devices and take none over

@@ -3,6 +3,7 @@ package tun
 import (
 	"cmp"
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -26,7 +27,7 @@ const (
 )
 
 // subscribe has the kernel signal t.changed when interfaces, addresses, routes, forwarding or nftables change. The
-// messages are not decoded, so one that is lost to an overflow does no harm.
+// messages only wake it, so one that is lost to an overflow does no harm.
 func (t *Kernel) subscribe() error {
 	for protocol, groups := range map[int][]int{
 		unix.NETLINK_NETFILTER: {unix.NFNLGRP_NFTABLES},
@@ -53,15 +54,24 @@ func (t *Kernel) subscribe() error {
 }
 
 func (t *Kernel) listen(socket *os.File) {
-	var start [unix.NLMSG_HDRLEN]byte
+	var start [unix.NLMSG_HDRLEN + unix.SizeofIfAddrmsg]byte
 	for {
 		if _, err := socket.Read(start[:]); errors.Is(err, os.ErrClosed) {
 			return
 		} else if err != nil { // an overflow
 			time.Sleep(settleTime)
+		} else if isRenewal(start[:]) {
+			continue
 		}
 		t.wake()
 	}
+}
+
+// isRenewal reports whether a message is about a deprecated address that was set, as a virtual address is several times
+// a second. If the address is new, its route causes another message.
+func isRenewal(message []byte) bool {
+	const kind, flags = 4, unix.NLMSG_HDRLEN + 2 // offsets of nlmsg_type and ifa_flags
+	return binary.NativeEndian.Uint16(message[kind:]) == unix.RTM_NEWADDR && message[flags]&unix.IFA_F_DEPRECATED != 0
 }
 
 func (t *Kernel) wake() {

@@ -1,0 +1,44 @@
+package session
+
+import (
+	"context"
+	"time"
+
+	"gatemesh/node/vip"
+)
+
+// reliefTimeout bounds how long a drain waits for other gateways to take the virtual addresses.
+const reliefTimeout = time.Second
+
+// Standing is [vip.Config.Standing].
+func (m *Manager) Standing() vip.Standing {
+	p := m.assess()
+	s := vip.Standing{Priority: vip.Active, Yields: p.yields, Unsure: p.outnumbered || !p.mayClaim(), Isolated: p.muted}
+	switch {
+	case m.Has(Starting) || m.cfg.Silenced():
+		s.Priority = vip.Unfit
+	case m.Has(evacuating):
+		s.Priority = vip.Leaving
+	case m.isStandby():
+		s.Priority = vip.Standby
+	}
+	return s
+}
+
+// OnOwnClaims is [vip.Config.ClaimsChanged].
+func (m *Manager) OnOwnClaims() { m.mesh.HeartbeatNow() }
+
+// OnHolders is [vip.Config.StatusChanged].
+func (m *Manager) OnHolders() { wake(m.copies.wakeup) }
+
+// waitRelieved returns when other gateways have taken the virtual addresses of this one, as far as they can.
+func (m *Manager) waitRelieved(ctx context.Context) {
+	m.cfg.Virtual.Wake()
+	for end := time.Now().Add(reliefTimeout); m.cfg.Virtual.Relievable() && time.Now().Before(end); {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(drainPoll):
+		}
+	}
+}

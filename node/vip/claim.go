@@ -1,0 +1,74 @@
+package vip
+
+import (
+	"bytes"
+	"cmp"
+	"net/netip"
+	"slices"
+
+	"gatemesh/cluster"
+)
+
+// MaxAddresses bounds the virtual addresses of one gateway.
+const MaxAddresses = 8
+
+// Priority orders the gateways that can hold an address. A higher one takes it only from a holder that is Leaving.
+type Priority uint8
+
+const (
+	Unfit   Priority = iota // never holds it
+	Leaving                 // holds it only while no other gateway can
+	Standby
+	Active
+)
+
+// Claim is what a gateway says in its heartbeats about one of its virtual addresses.
+type Claim struct {
+	Addr     netip.Addr `cbor:"1,keyasint"`
+	Priority Priority   `cbor:"2,keyasint,omitempty"`
+	Holds    bool       `cbor:"3,keyasint,omitempty"`
+	Term     uint32     `cbor:"4,keyasint,omitempty"` // how often the address was taken, as far as the gateway knows
+}
+
+// ValidClaims reports whether the claims of a heartbeat are within bounds.
+func ValidClaims(claims []Claim) bool {
+	return len(claims) <= MaxAddresses && !slices.ContainsFunc(claims, func(c Claim) bool { return !Usable(c.Addr) })
+}
+
+// Usable reports whether an address can be a virtual one.
+func Usable(a netip.Addr) bool { return a.IsGlobalUnicast() && !a.Is4In6() && a.Zone() == "" }
+
+// Status says who holds an address, and who will.
+type Status struct {
+	Addr   netip.Addr
+	Holder cluster.Node   // zero: nobody
+	Next   []cluster.Node // the other living gateways that can hold it, in the order in which they would; read only
+}
+
+func (s Status) equal(o Status) bool {
+	return s.Addr == o.Addr && s.Holder == o.Holder && slices.Equal(s.Next, o.Next)
+}
+
+// claims are those of the living gateways to one address.
+type claims map[cluster.Node]Claim
+
+// status elects. Of two holders the later one counts, for the segment has heard it last. The order does not depend on
+// the address, so addresses that the same gateways share move together.
+func (all claims) status(addr netip.Addr) Status {
+	s := Status{Addr: addr}
+	for n, c := range all {
+		later := cmp.Or(cmp.Compare(c.Term, all[s.Holder].Term), bytes.Compare(s.Holder[:], n[:])) > 0
+		if c.Holds && (s.Holder.IsZero() || later) {
+			s.Holder = n
+		}
+	}
+	for n, c := range all {
+		if n != s.Holder && c.Priority > Unfit {
+			s.Next = append(s.Next, n)
+		}
+	}
+	slices.SortFunc(s.Next, func(a, b cluster.Node) int {
+		return cmp.Or(cmp.Compare(all[b].Priority, all[a].Priority), bytes.Compare(a[:], b[:]))
+	})
+	return s
+}

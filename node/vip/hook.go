@@ -1,0 +1,73 @@
+package vip
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"slices"
+	"strings"
+	"time"
+)
+
+const (
+	hookTimeout  = 30 * time.Second // of one run, and the longest pause between two
+	hookTries    = 3                // after so many failures in a row another gateway may try
+	hookDisgrace = 2 * time.Minute  // for so long a failure is remembered
+	hookOutput   = 200              // bytes of the end of its output that are shown
+)
+
+// hookFailure is the last of some failures in a row.
+type hookFailure struct {
+	err   error
+	count int
+	at    time.Time
+}
+
+// callHook runs the hook until it succeeds or ctx ends.
+func (k *Keeper) callHook(ctx context.Context, a *address) {
+	for count, pause := 1, time.Second; ; count, pause = count+1, min(2*pause, hookTimeout) {
+		err := runCommand(ctx, hookTimeout, append(slices.Clip(k.cfg.Hook), a.addr.String(), a.link.Interface))
+		if err == nil {
+			a.hookFailure.Store(nil)
+		}
+		if err == nil || ctx.Err() != nil {
+			return
+		}
+		a.hookFailure.Store(&hookFailure{err, count, time.Now()})
+		if !sleep(ctx, pause) {
+			return
+		}
+	}
+}
+
+// runCommand runs a program without the gateway's own variables, which may hold the cluster key.
+func runCommand(ctx context.Context, limit time.Duration, words []string) error {
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	var output tail
+	cmd := exec.CommandContext(ctx, words[0], words[1:]...)
+	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "GATEMESH_") })
+	cmd.Stderr, cmd.WaitDelay = &output, time.Second
+	killWithChildren(cmd)
+	switch err := cmd.Run(); {
+	case err == nil, errors.Is(err, exec.ErrWaitDelay):
+		return nil
+	case ctx.Err() != nil:
+		return fmt.Errorf("it did not end within %v", limit)
+	case len(output) > 0:
+		return fmt.Errorf("%w: %q", err, strings.TrimSpace(string(output)))
+	default:
+		return err
+	}
+}
+
+// tail keeps the last hookOutput bytes.
+type tail []byte
+
+func (t *tail) Write(b []byte) (int, error) {
+	*t = append(*t, b...)
+	*t = (*t)[max(0, len(*t)-hookOutput):]
+	return len(b), nil
+}

@@ -1,0 +1,210 @@
+package vip
+
+import (
+	"context"
+	"log/slog"
+	"maps"
+	"net/netip"
+	"os/exec"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+// Config is what a Keeper needs. Its functions must not block.
+type Config struct {
+	Self      cluster.Node
+	Addresses []netip.Prefix // that this gateway can hold; none: it only follows who holds those of others
+	Hook      []string       // a program that leads an address here; its arguments are followed by address and interface
+	Open      OpenFunc       // nil: this machine's
+	Log       *slog.Logger
+
+	Standing      func() Standing
+	ClaimsChanged func() // the next heartbeat should leave now
+	StatusChanged func() // All has another answer
+}
+
+// Keeper holds this gateway's virtual addresses when it is its turn, and knows the holders of all in the cluster.
+type Keeper struct {
+	cfg       Config
+	addresses []*address
+	status    atomic.Pointer[[]Status]
+
+	mu        sync.Mutex // guards the fields below
+	claims    map[netip.Addr]claims
+	heartbeat time.Time
+}
+
+// New returns a Keeper. Call Prepare, then Run.
+func New(cfg Config) *Keeper {
+	if cfg.Open == nil {
+		cfg.Open = openSystem
+	}
+	k := &Keeper{cfg: cfg, claims: map[netip.Addr]claims{}}
+	k.status.Store(new([]Status))
+	for _, p := range cfg.Addresses {
+		k.addresses = append(k.addresses, &address{addr: p.Addr(), wakeup: make(chan struct{}, 1), frames: make(chan Frame, frameQueue)})
+	}
+	return k
+}
+
+// Prepare returns an error, with a hint, if this host cannot hold one of its addresses or a foreign host has it. That
+// takes up to 3 s.
+func (k *Keeper) Prepare(ctx context.Context) error {
+	if k.routed() {
+		if _, err := exec.LookPath(k.cfg.Hook[0]); err != nil {
+			return api.Hintf("give the full path of an executable file", "--virtual-address-hook: %w", err)
+		}
+	}
+	g, ctx := errgroup.WithContext(ctx)
+	for i, a := range k.addresses {
+		g.Go(func() (err error) {
+			if a.link, err = k.cfg.Open(k.cfg.Addresses[i], k.routed()); err != nil || k.routed() {
+				return err
+			}
+			return checkFree(ctx, a.addr, a.link)
+		})
+	}
+	return g.Wait()
+}
+
+// routed reports whether a cloud moves the addresses. Its router answers for all of them, which means nothing.
+func (k *Keeper) routed() bool { return len(k.cfg.Hook) > 0 }
+
+// Run works until ctx ends. Then it removes the addresses from the host and returns nil.
+func (k *Keeper) Run(ctx context.Context) error {
+	var g errgroup.Group
+	for _, a := range k.addresses {
+		g.Go(func() error { k.listen(ctx, a); return nil })
+		g.Go(func() error { k.keep(ctx, a, &g); return nil })
+	}
+	return g.Wait()
+}
+
+// Heartbeat returns the claims for a heartbeat. Addresses are renewed only while it is called, every 200 ms.
+func (k *Keeper) Heartbeat() (own []Claim) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.heartbeat = time.Now()
+	for _, a := range k.addresses {
+		if c, ok := k.claims[a.addr][k.cfg.Self]; ok {
+			own = append(own, c)
+		}
+	}
+	k.Wake()
+	return own
+}
+
+// Wake has Config.Standing asked now rather than at the next heartbeat. It does not block.
+func (k *Keeper) Wake() {
+	for _, a := range k.addresses {
+		offer(a.wakeup, struct{}{})
+	}
+}
+
+// SetClaims takes the valid claims of another gateway's heartbeat; none if it is down. It does not block.
+func (k *Keeper) SetClaims(from cluster.Node, list []Claim) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	changed := false
+	for addr, all := range k.claims {
+		if _, had := all[from]; had && !slices.ContainsFunc(list, func(c Claim) bool { return c.Addr == addr }) {
+			delete(all, from)
+			changed = true
+		}
+	}
+	for _, c := range list {
+		changed = k.put(from, c) || changed
+	}
+	if changed {
+		k.publish()
+		k.Wake()
+	}
+}
+
+func (k *Keeper) setOwn(c Claim) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if k.put(k.cfg.Self, c) {
+		k.publish()
+		k.cfg.ClaimsChanged()
+	}
+}
+
+// put reports whether the claim is new. k.mu is held.
+func (k *Keeper) put(from cluster.Node, c Claim) bool {
+	if k.claims[c.Addr] == nil {
+		k.claims[c.Addr] = claims{}
+	}
+	was := k.claims[c.Addr][from]
+	k.claims[c.Addr][from] = c
+	return c != was
+}
+
+// publish renews the answer of All. k.mu is held.
+func (k *Keeper) publish() {
+	maps.DeleteFunc(k.claims, func(_ netip.Addr, all claims) bool { return len(all) == 0 })
+	var status []Status
+	for _, addr := range slices.SortedFunc(maps.Keys(k.claims), netip.Addr.Compare) {
+		status = append(status, k.claims[addr].status(addr))
+	}
+	if was := k.status.Swap(&status); !slices.EqualFunc(*was, status, Status.equal) {
+		k.cfg.StatusChanged()
+	}
+}
+
+func (k *Keeper) view(addr netip.Addr) view {
+	k.mu.Lock()
+	v := view{peers: maps.Clone(k.claims[addr]), heartbeat: k.heartbeat}
+	k.mu.Unlock()
+	delete(v.peers, k.cfg.Self)
+	v.Standing = k.cfg.Standing() // afterwards, so that it knows of each gateway that is missing
+	return v
+}
+
+// All returns the virtual addresses of the living gateways in ascending order, read only. It takes no lock. A nil Keeper
+// has none.
+func (k *Keeper) All() []Status {
+	if k == nil {
+		return nil
+	}
+	return *k.status.Load()
+}
+
+// Lookup returns the entry of All for an address, and whether it is a virtual one.
+func (k *Keeper) Lookup(addr netip.Addr) (Status, bool) {
+	for _, s := range k.All() {
+		if s.Addr == addr {
+			return s, true
+		}
+	}
+	return Status{}, false
+}
+
+// Own returns Config.Addresses, read only.
+func (k *Keeper) Own() []netip.Prefix { return k.cfg.Addresses }
+
+// Problem returns what keeps an address from working at this gateway, or nil.
+func (k *Keeper) Problem(addr netip.Addr) *api.Error {
+	for _, a := range k.addresses {
+		if a.addr == addr {
+			return a.problem.Load()
+		}
+	}
+	return nil
+}
+
+// Relievable reports whether this gateway holds an address that another one takes when this one is Leaving.
+func (k *Keeper) Relievable() bool {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return slices.ContainsFunc(k.All(), func(s Status) bool {
+		return s.Holder == k.cfg.Self && len(s.Next) > 0 && k.claims[s.Addr][s.Next[0]].Priority > Leaving
+	})
+}

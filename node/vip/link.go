@@ -1,0 +1,86 @@
+package vip
+
+import (
+	"context"
+	"net/netip"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/node/api"
+)
+
+// Link is where this host can have one virtual address. It holds nothing that must be closed.
+type Link struct {
+	Interface string
+	MAC       MAC
+	Host
+	Segment
+}
+
+// Host gives an interface the address.
+type Host interface {
+	// Carrier returns an error while the interface is missing, down or unplugged.
+	Carrier() error
+	// Renew has the host keep the address for a Lifetime from now.
+	Renew() error
+	// Remove takes it away, if it is there.
+	Remove() error
+}
+
+// Segment carries frames about the address.
+type Segment interface {
+	// Listen calls hear for the frames of other hosts until ctx ends or the interface fails.
+	Listen(ctx context.Context, hear func(Frame)) error
+	// Send sends a Probe or an Announcement. It may fail unless Listen runs.
+	Send(Kind) error
+}
+
+// OpenFunc returns the Link of an address. If routed, a cloud leads the address to the host, so it need not be in the
+// prefix of an interface.
+type OpenFunc func(address netip.Prefix, routed bool) (Link, error)
+
+// checkFree returns an error if a host has the address that is no gateway. That takes as long as the leftover of a dead
+// gateway may last; otherwise three probes at most.
+func checkFree(ctx context.Context, addr netip.Addr, segment Segment) error {
+	const interval = 2 * probeWait
+	ctx, stop := context.WithCancel(ctx)
+	g, ctx := errgroup.WithContext(ctx)
+	defer func() { stop(); _ = g.Wait() }()
+	frames := make(chan Frame, frameQueue)
+	g.Go(func() error { return segment.Listen(ctx, func(f Frame) { offer(frames, f) }) })
+	tick := time.NewTicker(interval)
+	defer tick.Stop()
+	for begin, unanswered := time.Now(), 0; unanswered <= 3; {
+		select {
+		case <-ctx.Done():
+			return nil // the election deals with an interface that is down, and probes again
+		case <-tick.C:
+			_ = segment.Send(Probe) // the same
+			unanswered++
+		case f := <-frames:
+			switch {
+			case f.Kind == Announcement:
+				return nil
+			case f.Kind == Answer && time.Since(begin) > leftover:
+				return foreignError(addr, f.From)
+			case f.Kind == Answer:
+				unanswered = 0
+			}
+		}
+	}
+	return nil
+}
+
+func foreignError(addr netip.Addr, at MAC) *api.Error {
+	return api.Hintf("choose a free address outside the range of DHCP, or take it from that host",
+		"virtual address %s is in use by the host with MAC %s", addr, at)
+}
+
+// offer sends unless the channel is full.
+func offer[T any](c chan<- T, v T) {
+	select {
+	case c <- v:
+	default:
+	}
+}
