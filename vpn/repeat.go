@@ -2,6 +2,7 @@ package vpn
 
 import (
 	"net/netip"
+	"slices"
 	"time"
 )
 
@@ -9,19 +10,21 @@ import (
 // same keys twice, and use its first counters twice. So a copy keeps its distance from the last one, and is not sent if
 // the device confirms meanwhile.
 const (
-	// repeatGap applies if the last copy went to the port that another gateway saw and this one goes to another. Behind a
-	// symmetric NAT only this one arrives, and the device waits for it.
+	// repeatGap applies if another gateway got the initiation and the copy is the first to its port. Behind a symmetric
+	// NAT only this one arrives, and the device waits for it.
 	repeatGap = 5 * time.Millisecond
-	// repeatWait applies otherwise, when the last copy has most likely arrived.
+	// repeatWait applies otherwise, when an earlier copy has most likely arrived.
 	repeatWait = 40 * time.Millisecond
+	maxCopies  = 4
 )
 
 // unconfirmedResponse is the response that made a peer's next keypair.
 type unconfirmedResponse struct {
 	message []byte
-	sent    time.Duration  // the last copy, on the engine's clock; 0: the first is about to leave
-	guessed netip.AddrPort // where that went, unless the initiation came here from there
-	repeat  *endpoint      // where the next copy goes; nil: there is none
+	sent    time.Duration // the last copy, on the engine's clock; 0: the first is about to leave
+	ports   []uint16      // that copies went to
+	arrived bool          // most likely, for a copy went back the way that the initiation came
+	repeat  *endpoint     // where the next copy goes; nil: there is none
 }
 
 // RepeatResponse sends the response to the device's last initiation once more, to addr, because a NAT may have dropped
@@ -34,18 +37,18 @@ func (g *Gateway) RepeatResponse(k Key, addr netip.AddrPort) {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.response != nil {
+	if p.response != nil && len(p.response.ports) < maxCopies {
 		p.response.repeat = newEndpoint(ep)
 		g.scheduleRepeat(p)
 	}
 }
 
-// responded notes that a copy of p's response has left. guessed may be invalid, see unconfirmedResponse.
-func (g *Gateway) responded(p *peer, guessed netip.AddrPort) {
+// responded notes that a copy of p's response has left for a port; 0: back the way that the initiation came.
+func (g *Gateway) responded(p *peer, port uint16) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.response != nil {
-		p.response.sent, p.response.guessed = g.now(), guessed
+	if r := p.response; r != nil {
+		r.sent, r.ports, r.arrived = g.now(), append(r.ports, port), r.arrived || port == 0
 		g.scheduleRepeat(p)
 	}
 }
@@ -57,7 +60,7 @@ func (g *Gateway) scheduleRepeat(p *peer) {
 		return
 	}
 	at := g.now() + repeatWait
-	if r.guessed.IsValid() && r.guessed.Port() != r.repeat.addr.Port() {
+	if !r.arrived && !slices.Contains(r.ports, r.repeat.addr.Port()) {
 		at = r.sent + repeatGap
 	}
 	p.timers.repeat.Store(int64(at))
@@ -79,5 +82,5 @@ func (g *Gateway) sendRepeat(p *peer, now time.Duration) {
 	}
 	p.mu.Unlock()
 	g.sendResponse(p, r.message, to)
-	g.responded(p, to.addr)
+	g.responded(p, to.addr.Port())
 }

@@ -32,6 +32,11 @@ func TestCopiesOfResponseKeepApart(t *testing.T) {
 			if sent != [...]uint64{1, 2, 2} {
 				t.Errorf("%s: %v responses just before %v, then, and later", name, sent, c.after)
 			}
+			v.RepeatResponse(k, intruder.AddrPort)
+			time.Sleep(repeatWait - 1)
+			if v.fireTimers(v.peer(k), v.now()); v.Stats().ResponsesSent != 2 {
+				t.Errorf("%s: a third copy to the first address did not wait", name)
+			}
 		})
 	}
 }

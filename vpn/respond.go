@@ -2,7 +2,6 @@ package vpn
 
 import (
 	"errors"
-	"net/netip"
 	"slices"
 )
 
@@ -59,11 +58,11 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 	}
 	p.rxBytes.Add(uint64(len(m)))
 	g.sendResponse(p, response, from)
-	var guessed netip.AddrPort
+	var port uint16
 	if d.injected && (from.via == nil || from.direct != nil) {
-		guessed = from.addr
+		port = from.addr.Port()
 	}
-	g.responded(p, guessed)
+	g.responded(p, port)
 }
 
 // countRefused counts an initiation that is not answered.

@@ -3,7 +3,6 @@ package vpn
 import (
 	"context"
 	"math/rand/v2"
-	"net/netip"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -207,7 +206,7 @@ func (g *Gateway) fireTimers(p *peer, now time.Duration) {
 	}
 	if due(&p.timers.held, now) {
 		g.sendHeld(p)
-		g.responded(p, netip.AddrPort{})
+		g.responded(p, 0)
 	}
 	if due(&p.timers.renew, now) {
 		g.renew(p, now)
