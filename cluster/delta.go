@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"slices"
 
 	"github.com/dgraph-io/badger/v4"
 	"github.com/fxamacker/cbor/v2"
@@ -95,6 +96,7 @@ type packer struct {
 
 	part, transaction         []wirePlacedCell // finished, and of the current transaction
 	partSize, transactionSize int
+	withKeys                  []wirePlacedCell // of the transactions that wait for addKeys
 
 	entityRef ref // last entity read
 	entity    *entity
@@ -127,8 +129,27 @@ func (p *packer) addMissing(txn *badger.Txn, from vector) error {
 		}
 		it.Next()
 	}
-	return p.endTransaction()
+	if err := p.endTransaction(); err != nil {
+		return err
+	}
+	return p.addKeys()
 }
+
+// addKeys adds the transactions that have keys, as one if they fit and with the keys last. So nobody gets a key before the
+// evictions that its creator knew: it would pass the key on to the evicted gateway.
+func (p *packer) addKeys() error {
+	keys := filter(p.withKeys, wirePlacedCell.isKey)
+	for _, c := range append(slices.DeleteFunc(p.withKeys, wirePlacedCell.isKey), keys...) {
+		if full := p.addCell(c); full {
+			if err := p.pack(); err != nil {
+				return err
+			}
+		}
+	}
+	return p.pack()
+}
+
+func (c wirePlacedCell) isKey() bool { return c.Kind == kindKey }
 
 func (p *packer) add(r reader, at ref, field string) error {
 	if p.entity == nil || p.entityRef != at {
@@ -142,16 +163,33 @@ func (p *packer) add(r reader, at ref, field string) error {
 	if c == nil {
 		return fmt.Errorf("index lists a missing cell of %s", at.kind())
 	}
-	p.transaction = append(p.transaction, wirePlacedCell{Kind: at.kind(), ID: at.id(), Cell: c.raw})
-	p.transactionSize += len(at) + len(c.raw) + cellOverhead
-	if p.transactionSize > maxTransaction || len(p.transaction) == maxPartCells/2 {
+	if full := p.addCell(wirePlacedCell{Kind: at.kind(), ID: at.id(), Cell: c.raw}); full {
 		return p.endTransaction() // written by another version, with other limits
 	}
 	return nil
 }
 
-// endTransaction adds the current transaction to the part, or starts a new part with it.
+// addCell adds a cell to the current transaction.
+func (p *packer) addCell(c wirePlacedCell) (full bool) {
+	p.transaction = append(p.transaction, c)
+	p.transactionSize += 2 + len(c.Kind) + len(c.ID) + len(c.Cell) + cellOverhead // a ref has two lengths
+	return p.transactionSize > maxTransaction || len(p.transaction) == maxPartCells/2
+}
+
+// endTransaction packs the current transaction, or keeps it for addKeys.
 func (p *packer) endTransaction() error {
+	if slices.ContainsFunc(p.transaction, wirePlacedCell.isKey) {
+		p.withKeys = append(p.withKeys, p.transaction...)
+		p.transaction, p.transactionSize = nil, 0
+	}
+	return p.pack()
+}
+
+// pack adds the current transaction to the part, or starts a new part with it.
+func (p *packer) pack() error {
+	if len(p.transaction) == 0 {
+		return nil
+	}
 	if len(p.part) > 0 && (p.partSize+p.transactionSize > p.limit || len(p.part)+len(p.transaction) > maxPartCells) {
 		if err := p.send(wirePart{}); err != nil {
 			return err
