@@ -197,7 +197,7 @@ func auditText(r ref, field string, c *cell) string {
 		if field == fieldFile {
 			c = &cell{value: []byte(decodeDeviceFile(c.value).endpoints())}
 		}
-		text = field == fieldName || field == fieldFile || field == fieldCreated || field == fieldClockReset
+		text = field == fieldName || field == fieldFile || field == fieldKeyInUse || field == fieldCreated || field == fieldClockReset
 	case kindGateway:
 		text = true
 	case kindUser:

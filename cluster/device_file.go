@@ -30,6 +30,10 @@ type DeviceFile struct {
 	MTU        int            `cbor:"6,keyasint,omitempty"` // in bytes; 0: the setting device-mtu
 	IPv4Only   bool           `cbor:"7,keyasint,omitempty"`
 	NoBackups  bool           `cbor:"8,keyasint,omitempty"`
+
+	// KeyInUse is the cluster's public key in the device's last handshake, or else in its first file; zero: the cluster's
+	// first key. It is written by SetKeysInUse, not with the file.
+	KeyInUse Key `cbor:"-"`
 }
 
 // BackupGateway is a gateway that a device's file names as a spare peer.
@@ -66,7 +70,7 @@ func (s *Store) DeviceFile(key Key) (f DeviceFile, err error) {
 	err = s.view(func(txn *badger.Txn) error {
 		e, err := readShown(snapshot{txn}, deviceRef(key))
 		if err == nil && e.alive() {
-			f = decodeDeviceFile(e.value(fieldFile))
+			f = fileOf(e)
 		}
 		return err
 	})
@@ -77,6 +81,9 @@ func (s *Store) DeviceFile(key Key) (f DeviceFile, err error) {
 func (s *Store) SetDeviceFile(ctx context.Context, key Key, f DeviceFile) error {
 	return s.update(ctx, func(t *tx) error {
 		if _, err := t.aliveDevice(key); err != nil {
+			return err
+		}
+		if err := t.keepKeyInUse(key, f.ClusterKey); err != nil {
 			return err
 		}
 		return t.putDeviceFile(key, f)

@@ -18,6 +18,7 @@ func TestDeviceFile(t *testing.T) {
 	ctx, s := t.Context(), withPool(t, openReplica(t, 0), "10.0.0.0/16")
 	has := func(s *Store, k Key, want DeviceFile) {
 		t.Helper()
+		want.KeyInUse = want.ClusterKey
 		if got, err := s.DeviceFile(k); err != nil || !reflect.DeepEqual(got, want) {
 			t.Errorf("file %+v, %v; want %+v", got, err, want)
 		}

@@ -2,5 +2,6 @@
 
 package cluster
 
-// Format is the newest data format that this version understands. Format 2 gave the pool several prefixes.
-const Format = 2
+// Format is the newest data format that this version understands. Format 2 gave the pool several prefixes, format 3
+// the cluster several WireGuard keys.
+const Format = 3

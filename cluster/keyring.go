@@ -16,7 +16,7 @@ const (
 	JoinKey   KeyKind = "cluster" // proves that a new gateway may join
 )
 
-// KeyKinds lists all kinds.
+// KeyKinds lists the kinds whose rotation the members finish by themselves. [WireGuardKey] is not one of them.
 var KeyKinds = []KeyKind{GossipKey, JoinKey}
 
 // SharedKey is a valid key that all gateways share.
@@ -34,12 +34,16 @@ type SharedKey struct {
 	Safe bool
 
 	knownEvictions []byte // hash of the evictions that its creator knew
+	suspect        bool   // an evicted or suspended gateway has made it
 }
 
 // newer orders the keys of one kind. Safe keys come first. Of two keys made during a partition, the ID decides.
 func (k *SharedKey) newer(o *SharedKey) bool {
 	if k.Safe != o.Safe {
 		return k.Safe
+	}
+	if k.suspect != o.suspect {
+		return o.suspect
 	}
 	return cmp.Or(cmp.Compare(k.Generation, o.Generation), bytes.Compare(k.ID[:], o.ID[:])) > 0
 }

@@ -34,7 +34,7 @@ const (
 )
 
 // firstKeys names the settings that hold a cluster's first keys.
-var firstKeys = map[KeyKind]string{GossipKey: "gossip", JoinKey: "key"}
+var firstKeys = map[KeyKind]string{GossipKey: "gossip", JoinKey: "key", WireGuardKey: "wireguard"}
 
 // KeyID identifies a shared key. It is not secret.
 type KeyID [16]byte
@@ -142,6 +142,9 @@ func readKeyring(s source, v *evictionEffects) (Keyring, error) {
 		switch {
 		case gone:
 			r.Former[k.ID] = k.Kind
+		case ignored && k.Kind == WireGuardKey: // files may have it, and it lets nobody in
+			k.suspect = true
+			r.Keys = append(r.Keys, k)
 		case ignored:
 			r.retire(k)
 		default:
@@ -153,8 +156,8 @@ func readKeyring(s source, v *evictionEffects) (Keyring, error) {
 	if err != nil {
 		return r, err
 	}
-	for _, kind := range KeyKinds {
-		b, ok, err := readSetting(s, firstKeys[kind])
+	for kind, name := range firstKeys {
+		b, ok, err := readSetting(s, name)
 		if err != nil {
 			return r, err
 		}

@@ -12,7 +12,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/crypto/curve25519"
 	wgtun "golang.zx2c4.com/wireguard/tun"
 
 	"gatemesh/cluster"
@@ -259,13 +258,4 @@ func portInUse(network, addr, flag string, err error) error {
 		err = errors.Unwrap(err)
 	}
 	return api.Hintf("free it, or choose another with "+flag, "%s port %s is not free: %w", network, addr, err)
-}
-
-// publicKey returns the public key of a WireGuard private key.
-func publicKey(private [32]byte) (public cluster.Key, err error) {
-	b, err := curve25519.X25519(private[:], curve25519.Basepoint)
-	if err != nil {
-		return public, fmt.Errorf("the cluster's WireGuard key: %w", err)
-	}
-	return cluster.Key(b), nil
 }

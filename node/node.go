@@ -283,6 +283,12 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	}
 	n.onClose("mesh", peers.Close)
 
+	tracker := newKeyTracker(n.store, n.log)
+	n.store.Subscribe(tracker.onChange)
+	keys, err := tracker.read()
+	if err != nil {
+		return err
+	}
 	plane, err := openDataplane(&n.cfg, n.self, n.pool)
 	if err != nil {
 		return err
@@ -290,8 +296,8 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	port, _ := n.cfg.listenPort() // was validated
 	gatewayKey, _ := datadir.GatewayKey(n.key)
 	engine, err := vpn.New(vpn.Config{
-		PrivateKey: joined.WireGuard, GatewayKey: gatewayKey, Port: port, Bind: n.cfg.Bind, TUN: plane.device,
-		Lookup: n.sessions.Lookup, Steer: n.sessions.Steer, Notify: n.sessions.OnEvent,
+		ClusterKeys: keys, GatewayKey: gatewayKey, Port: port, Bind: n.cfg.Bind, TUN: plane.device,
+		Lookup: n.sessions.Lookup, Steer: n.sessions.Steer, Notify: func(e vpn.Event) { n.sessions.OnEvent(e); tracker.onEvent(e) },
 		Forward: n.sessions.Forward, Unknown: n.sessions.OnUnknown, Stale: n.sessions.OnStale, Pinhole: n.sessions.OnPinhole,
 		Now: n.store.Now, // never goes back, also across a restart: devices ignore older timestamps
 		Log: n.log.With("component", "vpn"),
@@ -300,10 +306,6 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		return explainPort(err)
 	}
 	n.onClose("vpn", engine.Close)
-	public, err := publicKey(joined.WireGuard)
-	if err != nil {
-		return err
-	}
 
 	replicas := replication.New(replication.Config{
 		Self: n.self, Store: n.store, Mesh: peers, Horizon: n.cfg.Horizon, Publish: n.events.Publish, Log: n.log,
@@ -319,7 +321,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	follow := newReconciler(n, engine)
 	n.store.Subscribe(follow.onChange)
 	n.service.Start(service.Running{
-		Cluster: joined, PublicKey: public, Dataplane: plane.kind, Host: plane.host,
+		Cluster: joined, Dataplane: plane.kind, Host: plane.host,
 		Engine: engine, Mesh: peers, Replication: replicas,
 		CheckPool: n.checkPool, PoolState: n.pool.standing,
 	})
@@ -329,6 +331,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	g.Go(func() error { return peers.Run(ctx) })
 	g.Go(func() error { return plane.run(ctx, engine, n.sessions, n.events) })
 	g.Go(func() error { return n.pool.run(ctx) })
+	g.Go(func() error { return tracker.run(ctx, engine) })
 	g.Go(func() error { return follow.run(ctx) })
 	g.Go(func() error { return n.sessions.Run(ctx) })
 	g.Go(func() error { return n.virtual.Run(ctx) })

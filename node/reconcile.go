@@ -56,10 +56,7 @@ func (r *reconciler) onChange(refs []cluster.Ref) {
 			r.instances = true
 		}
 	}
-	select {
-	case r.wakeup <- struct{}{}:
-	default:
-	}
+	wake(r.wakeup)
 }
 
 // take returns what changed since the last call.

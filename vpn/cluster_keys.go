@@ -55,7 +55,7 @@ func (c *clusterIdentities) of(m []byte) *clusterIdentity {
 	return all[0]
 }
 
-// SetClusterKeys replaces the keys under which devices are answered; at first that is Config.PrivateKey. keys[0] is the
+// SetClusterKeys replaces the keys under which devices are answered, at first those of Config. keys[0] is the
 // current one. Sessions and imports under a key that is not among them end before it returns. After an error nothing
 // has changed.
 //

@@ -13,22 +13,23 @@ const defaultMTU = 1420
 
 // Config is what New needs. Bind and TUN belong to the Gateway from then on, also when New fails.
 type Config struct {
-	PrivateKey Key              // the cluster's WireGuard key, until SetClusterKeys
-	GatewayKey Key              // this gateway's own private key, for pinholes; zero: none are answered
-	Port       uint16           // UDP; 0: any
-	Bind       conn.Bind        // nil: the fastest of this system
-	TUN        wgtun.Device     // where the packets of devices go, and packets for devices come from
-	MTU        int              // inside the tunnel, in bytes; 0: 1420
-	Portable   bool             // use no batching of Linux, for comparison
-	Lookup     LookupFunc       // required
-	Steer      SteerFunc        // nil: every initiation is answered here
-	Stale      StaleFunc        // nil: none
-	Notify     func(Event)      // nil: none. Must not block, may call the Gateway but not Close; called from several goroutines
-	Pinhole    PinholeFunc      // nil: none
-	Forward    ForwardFunc      // nil: packets for transferred devices are dropped
-	Unknown    UnknownFunc      // nil: messages under unknown receiver indices are dropped
-	Now        func() time.Time // wall clock for TAI64N, events and sessions; nil: time.Now
-	Log        *slog.Logger     // nil: discarded
+	PrivateKey  Key              // the cluster's first WireGuard key
+	ClusterKeys []ClusterKey     // unless nil, these instead; see SetClusterKeys
+	GatewayKey  Key              // this gateway's own private key, for pinholes; zero: none are answered
+	Port        uint16           // UDP; 0: any
+	Bind        conn.Bind        // nil: the fastest of this system
+	TUN         wgtun.Device     // where the packets of devices go, and packets for devices come from
+	MTU         int              // inside the tunnel, in bytes; 0: 1420
+	Portable    bool             // use no batching of Linux, for comparison
+	Lookup      LookupFunc       // required
+	Steer       SteerFunc        // nil: every initiation is answered here
+	Stale       StaleFunc        // nil: none
+	Notify      func(Event)      // nil: none. Must not block, may call the Gateway but not Close; called from several goroutines
+	Pinhole     PinholeFunc      // nil: none
+	Forward     ForwardFunc      // nil: packets for transferred devices are dropped
+	Unknown     UnknownFunc      // nil: messages under unknown receiver indices are dropped
+	Now         func() time.Time // wall clock for TAI64N, events and sessions; nil: time.Now
+	Log         *slog.Logger     // nil: discarded
 }
 
 // Key is an X25519 key, or a preshared key.

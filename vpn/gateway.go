@@ -145,10 +145,15 @@ func (g *Gateway) open() (err error) {
 	if g.cfg.MTU < 576 || g.cfg.MTU > 1<<16-1 {
 		return fmt.Errorf("MTU %d is not between 576 and 65535", g.cfg.MTU)
 	}
-	if err := g.SetClusterKeys(ClusterKey{Private: g.cfg.PrivateKey, First: true}); err != nil {
+	keys := g.cfg.ClusterKeys
+	if keys == nil {
+		keys = []ClusterKey{{Private: g.cfg.PrivateKey, First: true}}
+	}
+	if err := g.SetClusterKeys(keys...); err != nil {
 		return err
 	}
 	clear(g.cfg.PrivateKey[:])
+	g.cfg.ClusterKeys = nil
 	if g.pinholes, err = newPinholeTable(g.cfg.GatewayKey); err != nil {
 		return err
 	}

@@ -71,7 +71,9 @@ const (
 	FileNamesFormer  = "file names former gateway" // one that was evicted or removed, or has left
 	FileOldEndpoint  = "file has old endpoint"     // a gateway's public address has changed
 	FileLacksBackups = "file lacks backups"        // it names fewer than two living gateways, and a new one would name more
+	FileOldKey       = "uses old key"              // not the cluster's current WireGuard key, by its last handshake
+	FileRetiredKey   = "uses retired key"          // so it is not answered
 )
 
 // FileProblems lists them.
-var FileProblems = []string{FileNamesFormer, FileOldEndpoint, FileLacksBackups}
+var FileProblems = []string{FileNamesFormer, FileOldEndpoint, FileLacksBackups, FileOldKey, FileRetiredKey}

@@ -32,6 +32,8 @@ type Eviction struct {
 	// Passwords names users who need a new password: theirs is older than an eviction, or an evicted gateway set it. Until
 	// then they cannot log in to add gateways.
 	Passwords []string `json:"passwords"`
+	// Files names the devices whose file has an old WireGuard key that is still valid and that an evicted gateway knows.
+	Files []string `json:"files"`
 }
 
 // Written is a record that an evicted gateway changed last.

@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"net/http"
 	"net/url"
+	"slices"
 	"time"
 )
 
@@ -12,14 +13,17 @@ import (
 type Keys interface {
 	// KeyRing returns the valid keys and the progress of their rotation.
 	KeyRing(ctx context.Context) (KeyRing, error)
-	// RotateKey replaces the keys of a kind, KeyGossip or KeyCluster.
+	// RotateKey replaces the keys of a kind.
 	RotateKey(ctx context.Context, kind string, r Rotation) (KeyRing, error)
+	// RetireKey ends the old WireGuard key with that ID, or all old ones for KeyWireGuard, and returns them.
+	RetireKey(ctx context.Context, key string, r Retirement) ([]Key, error)
 }
 
 // Kinds of keys.
 const (
-	KeyGossip  = "gossip"  // encrypts gossip
-	KeyCluster = "cluster" // proven by gateways that join
+	KeyGossip    = "gossip"    // encrypts gossip
+	KeyCluster   = "cluster"   // proven by gateways that join
+	KeyWireGuard = "wireguard" // answers devices, which have its public half in their files
 )
 
 // States of a key.
@@ -29,11 +33,14 @@ const (
 	KeyOld   = "old"    // still accepted
 )
 
-// KeyRing is all valid keys of both kinds, newest first.
+// KeyRing is all valid keys, newest first.
 type KeyRing struct {
 	Gateway string      `json:"gateway"` // name of the gateway that answers
 	Keys    []Key       `json:"keys"`
-	Status  []KeyStatus `json:"status"` // one per kind
+	Status  []KeyStatus `json:"status"` // one per kind in Keys
+
+	// WireGuard keys are apart: their rotation waits for devices, not for gateways.
+	WireGuard []Key `json:"wireguard"`
 }
 
 // Key is one key without its secret.
@@ -48,6 +55,21 @@ type Key struct {
 	Of      int        `json:"of"`    // number of members
 	Urgent  bool       `json:"urgent"`
 	Skipped []string   `json:"behind"` // names of gateways that the rotation does not wait for
+
+	// Of WireGuard keys only, for which Held, Used and Of are 0.
+	PublicKey string   `json:"public_key,omitempty"`
+	Exposed   bool     `json:"exposed,omitempty"` // an evicted gateway may know it
+	Devices   []string `json:"devices,omitempty"` // of an old key: names of those that use it, or may yet load a file with it
+}
+
+// DevicesOf returns the names of the devices that need any of the keys, sorted.
+func DevicesOf(keys []Key) []string {
+	names := []string{}
+	for _, k := range keys {
+		names = append(names, k.Devices...)
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
 }
 
 // KeyStatus is the progress of the rotation of one kind.
@@ -71,12 +93,20 @@ type Rotation struct {
 	Skip []string `json:"behind,omitempty"`
 }
 
+// Retirement are the options of RetireKey.
+type Retirement struct {
+	Force bool `json:"force,omitempty"` // even if devices need the key or gateways are offline
+}
+
 func keyRoutes(mux *http.ServeMux, s Service, log *slog.Logger) {
 	route(mux, log, "GET /v1/keys", func(ctx context.Context, _ string, _ none) (KeyRing, error) {
 		return s.KeyRing(ctx)
 	})
 	route(mux, log, "POST /v1/keys/{ref}/rotate", func(ctx context.Context, ref string, r Rotation) (KeyRing, error) {
 		return s.RotateKey(ctx, ref, r)
+	})
+	route(mux, log, "POST /v1/keys/{ref}/retire", func(ctx context.Context, ref string, r Retirement) ([]Key, error) {
+		return s.RetireKey(ctx, ref, r)
 	})
 }
 
@@ -88,4 +118,9 @@ func (c *Client) KeyRing(ctx context.Context) (KeyRing, error) {
 // RotateKey implements [Keys].
 func (c *Client) RotateKey(ctx context.Context, kind string, r Rotation) (KeyRing, error) {
 	return call[KeyRing](ctx, c, http.MethodPost, "/v1/keys/"+url.PathEscape(kind)+"/rotate", r)
+}
+
+// RetireKey implements [Keys].
+func (c *Client) RetireKey(ctx context.Context, key string, r Retirement) ([]Key, error) {
+	return call[[]Key](ctx, c, http.MethodPost, "/v1/keys/"+url.PathEscape(key)+"/retire", r)
 }

@@ -55,7 +55,8 @@ func evictCommand() *cli.Command {
 		Description: "For a gateway that is lost or stolen. Its devices move to the other gateways, the cluster key and the gossip key\n" +
 			"are replaced, and its join tokens are revoked. Its recent changes stay and are listed for review, here and by\n" +
 			"`gatemesh gateway evicted`. To take a gateway out of service use `gatemesh gateway reset` there instead, and\n" +
-			"for one that is dead `gatemesh gateway remove`.",
+			"for one that is dead `gatemesh gateway remove`.\n\n" +
+			"The cluster also gets a new WireGuard key. Every device needs a new file; then `gatemesh key retire wireguard`.",
 		Flags: []cli.Flag{yesFlag, jsonFlag},
 		Action: func(c *cli.Context) error {
 			name, err := confirmedArg(c, "Evict %s for good?")
@@ -112,6 +113,9 @@ func printEviction(w io.Writer, e api.Eviction) error {
 	fmt.Fprintf(w, "\nIt may have read:\n")
 	for _, x := range e.Exposed {
 		fmt.Fprintf(w, "  %s: %s\n", x.What, x.Remedy)
+	}
+	if err := printFilesToRenew(w, "It can still pose as the cluster to these devices, and read what they then send.", e.Files); err != nil {
+		return err
 	}
 	if len(e.Passwords) > 0 {
 		fmt.Fprintf(w, "\nThese users need a new password (`gatemesh user password NAME`); until then they cannot add gateways:\n"+

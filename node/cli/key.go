@@ -18,20 +18,23 @@ func keyCommand() *cli.Command {
 			{Name: "show", Usage: "print the cluster key, with which gateways join", Action: keyShow},
 			{
 				Name: "list", Aliases: []string{"ls"}, Usage: "list the valid keys, without their secrets",
-				Description: "INSTALLED is how many gateways have a key, USED how many of them use it.",
+				Description: "INSTALLED is how many gateways have a key, USED how many of them use it, or how many devices need an old\nWireGuard key.",
 				Flags:       []cli.Flag{jsonFlag}, Action: keyList,
 			},
 			{Name: "status", Usage: "show the progress of a key rotation", Flags: []cli.Flag{jsonFlag}, Action: keyStatus},
 			{
-				Name: "rotate", Usage: "replace the gossip key or the cluster key", ArgsUsage: "gossip|cluster",
+				Name: "rotate", Usage: "replace the gossip key, the cluster key or the WireGuard key", ArgsUsage: "gossip|cluster|wireguard",
 				Description: "All gateways get the new key, then use it, then drop the old one. The rotation waits for gateways that are\n" +
 					"offline, unless --force names them; those get the new key when they are back. Join tokens made under the old\n" +
-					"cluster key become void.",
+					"cluster key become void.\n\n" +
+					"The WireGuard key is in every device's file. New files get the new key, and the old one is answered beside it\n" +
+					"until `gatemesh key retire wireguard`. `gatemesh device list` marks the devices that still use it.",
 				Flags: []cli.Flag{
 					&cli.StringSliceFlag{Name: "force", Usage: "`GATEWAY` do not wait for this gateway; may be repeated"}, jsonFlag,
 				},
 				Action: keyRotate,
 			},
+			keyRetireCommand(),
 		},
 	}
 }
@@ -59,6 +62,7 @@ func keyList(c *cli.Context) error {
 		if err != nil {
 			return err
 		}
+		r.Keys = append(r.Keys, r.WireGuard...)
 		if c.Bool("json") {
 			return printJSON(c.App.Writer, r.Keys)
 		}
@@ -73,9 +77,13 @@ func printKeys(c *cli.Context, r api.KeyRing) error {
 		if k.Made != nil {
 			made = ago(k.Made, time.Now()) + " at " + k.By
 		}
-		rows = append(rows, table.Row{
-			k.Kind, k.ID[:12], k.State, made, fmt.Sprintf("%d/%d", k.Held, k.Of), fmt.Sprintf("%d/%d", k.Used, k.Of),
-		})
+		installed, used := "-", "-"
+		if k.Kind != api.KeyWireGuard {
+			installed, used = fmt.Sprintf("%d/%d", k.Held, k.Of), fmt.Sprintf("%d/%d", k.Used, k.Of)
+		} else if k.State == api.KeyOld {
+			used = count(len(k.Devices), "device")
+		}
+		rows = append(rows, table.Row{k.Kind, k.ID[:12], k.State, made, installed, used})
 	}
 	return printTable(c.App.Writer, table.Row{"kind", "id", "state", "made", "installed", "used"}, rows)
 }
@@ -98,11 +106,11 @@ func printStatus(c *cli.Context, r api.KeyRing) error {
 		return printJSON(c.App.Writer, r)
 	}
 	for _, s := range r.Status {
-		if _, err := fmt.Fprintf(c.App.Writer, "%-8s %s\n", s.Kind, rotationText(s)); err != nil {
+		if _, err := fmt.Fprintf(c.App.Writer, "%-10s %s\n", s.Kind, rotationText(s)); err != nil {
 			return err
 		}
 	}
-	return nil
+	return printWireGuardStatus(c.App.Writer, r.WireGuard)
 }
 
 // rotationText describes the progress of a rotation.
@@ -137,8 +145,8 @@ func keyRotate(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	if kind != api.KeyGossip && kind != api.KeyCluster {
-		return usagef("unknown kind of key %q; use gossip or cluster", kind)
+	if kind != api.KeyGossip && kind != api.KeyCluster && kind != api.KeyWireGuard {
+		return usagef("unknown kind of key %q; use gossip, cluster or wireguard", kind)
 	}
 	return ask(c, func(s api.Service) error {
 		r, err := s.RotateKey(c.Context, kind, api.Rotation{Skip: c.StringSlice("force")})

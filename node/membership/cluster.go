@@ -12,10 +12,9 @@ import (
 // Cluster is what makes a cluster this cluster. It is fixed when the cluster is created, replicated like any setting,
 // and known to members only. The keys that can be rotated are not in it, see keyrotation.go.
 type Cluster struct {
-	ID        [16]byte
-	WireGuard [32]byte     // the private key with which all gateways answer devices
-	Pool      netip.Prefix // for new devices, at this start; it alone can change, see [cluster.Store.Pool]
-	ULA       netip.Prefix // inner IPv6 addresses of devices
+	ID   [16]byte
+	Pool netip.Prefix // for new devices, at this start; it alone can change, see [cluster.Store.Pool]
+	ULA  netip.Prefix // inner IPv6 addresses of devices
 
 	Created, Joined bool // at this start
 }
@@ -32,11 +31,10 @@ const (
 // ClusterName is how people see a cluster's ID: its first half.
 func ClusterName(id [16]byte) string { return hex.EncodeToString(id[:8]) }
 
-// newCluster returns a cluster with random keys. None of them is derived from the cluster key, which may be replaced.
+// newCluster returns a cluster with a random ID.
 func newCluster(pool netip.Prefix) Cluster {
 	c := Cluster{Pool: pool.Masked(), Created: true}
-	rand.Read(c.ID[:])        //nolint:errcheck // crypto/rand.Read never fails
-	rand.Read(c.WireGuard[:]) //nolint:errcheck // crypto/rand.Read never fails
+	rand.Read(c.ID[:]) //nolint:errcheck // crypto/rand.Read never fails
 	// RFC 4193, section 3.2.2: fd, 40 random bits, a 16-bit subnet (0).
 	ula := [16]byte{0: 0xfd}
 	copy(ula[1:6], c.ID[:5])
@@ -44,15 +42,16 @@ func newCluster(pool netip.Prefix) Cluster {
 	return c
 }
 
-// settings returns the first settings of a new cluster, with a random gossip key.
+// settings returns the first settings of a new cluster, with a random gossip key and WireGuard key.
 func (c *Cluster) settings(key ClusterKey) map[string][]byte {
-	gossip := make([]byte, 32)
-	rand.Read(gossip) //nolint:errcheck // crypto/rand.Read never fails
+	gossip, wireGuard := make([]byte, 32), make([]byte, 32)
+	rand.Read(wireGuard) //nolint:errcheck // crypto/rand.Read never fails
+	rand.Read(gossip)    //nolint:errcheck // crypto/rand.Read never fails
 	return map[string][]byte{
 		settingCluster:      c.ID[:],
 		settingKey:          key[:],
 		settingGossip:       gossip,
-		settingWireGuard:    c.WireGuard[:],
+		settingWireGuard:    wireGuard,
 		cluster.SettingPool: []byte(c.Pool.String()),
 		settingULA:          []byte(c.ULA.String()),
 	}
@@ -104,7 +103,7 @@ func LoadCluster(store *cluster.Store, self cluster.Node) (c Cluster, ok bool, e
 		}
 	}
 	read(settingCluster, fixed(c.ID[:]))
-	read(settingWireGuard, fixed(c.WireGuard[:]))
+	read(settingWireGuard, func([]byte) error { return nil }) // empty once the first key is retired
 	read(cluster.SettingPool, prefix(&c.Pool))
 	read(settingULA, prefix(&c.ULA))
 	return c, ok && err == nil, err

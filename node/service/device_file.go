@@ -40,6 +40,10 @@ func (s *Service) planFile(old, key cluster.Key, o api.FileOptions) (cluster.Dev
 	if err != nil {
 		return cluster.DeviceFile{}, err
 	}
+	current, err := s.currentKey()
+	if err != nil {
+		return cluster.DeviceFile{}, err
+	}
 	f, err := s.store.DeviceFile(old)
 	if err != nil {
 		return f, err
@@ -51,7 +55,7 @@ func (s *Service) planFile(old, key cluster.Key, o api.FileOptions) (cluster.Dev
 	if err != nil {
 		return f, err
 	}
-	f.ClusterKey = r.PublicKey
+	f.ClusterKey = current
 	if f.Endpoint, f.Gateway = gateways.endpoint(f); f.Endpoint == "" {
 		f.Endpoint, f.Gateway = s.defaultEndpoint(r)
 	}

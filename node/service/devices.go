@@ -26,6 +26,10 @@ func (s *Service) ListDevices(ctx context.Context) ([]api.Device, error) {
 	if err != nil {
 		return nil, err
 	}
+	keys, err := s.store.WireGuardKeys()
+	if err != nil {
+		return nil, err
+	}
 	stats := s.sessions.Stats(ctx)
 	out := make([]api.Device, 0, s.store.CountDevices())
 	for d, err := range s.store.Devices() {
@@ -36,7 +40,7 @@ func (s *Service) ListDevices(ctx context.Context) ([]api.Device, error) {
 		if err != nil {
 			return nil, err
 		}
-		out = append(out, withFile(s.device(d, names, stats), f, gateways, names))
+		out = append(out, withFile(withKey(s.device(d, names, stats), f, keys), f, gateways, names))
 	}
 	slices.SortFunc(out, func(a, b api.Device) int {
 		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
@@ -65,7 +69,11 @@ func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error
 	if err != nil {
 		return api.Device{}, err
 	}
-	return withFile(s.device(d, names, s.sessions.Stats(ctx)), f, gateways, names), nil
+	keys, err := s.store.WireGuardKeys()
+	if err != nil {
+		return api.Device{}, err
+	}
+	return withFile(withKey(s.device(d, names, s.sessions.Stats(ctx)), f, keys), f, gateways, names), nil
 }
 
 // AddDevice implements [api.Devices].

@@ -105,9 +105,14 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 	if err != nil {
 		return api.Eviction{}, err
 	}
+	wireGuard, files, err := s.wireGuardExposure()
+	if err != nil {
+		return api.Eviction{}, err
+	}
 	e := api.Eviction{
 		Name: v.Name, ID: v.Node.String(), At: v.At.Truncate(time.Second), By: cmp.Or(names[v.By], v.By.String()),
-		Written: []api.Written{}, Suspended: []api.SuspendedGateway{}, Exposed: exposedSecrets(), Passwords: []string{},
+		Written: []api.Written{}, Suspended: []api.SuspendedGateway{}, Exposed: exposedSecrets(wireGuard), Passwords: []string{},
+		Files: files,
 	}
 	for _, u := range users {
 		if u.Stale || u.Suspended {
@@ -137,17 +142,13 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 }
 
 // exposedSecrets returns what every gateway knows, and so an evicted one, too.
-func exposedSecrets() []api.Exposure {
+func exposedSecrets(wireGuard api.Exposure) []api.Exposure {
 	return []api.Exposure{
 		{What: "cluster key, and with it all join tokens", Remedy: "replaced; make new tokens", Done: true},
 		{What: "gossip key", Remedy: "replaced", Done: true},
-		{
-			What: "WireGuard private key of the cluster",
-			Remedy: "the gateway can still answer devices that reach it: take its address away; " +
-				"this key only changes with a new cluster",
-		},
+		wireGuard,
 		{What: "hashes of the administrators' passwords", Remedy: "`gatemesh user password NAME` for each"},
-		{What: "preshared keys of the devices", Remedy: "`gatemesh device rekey`, the most important first"},
+		{What: "preshared keys of the devices", Remedy: "set new ones with `gatemesh config apply` before you renew the files"},
 		{What: "names, addresses and settings", Remedy: "cannot be undone"},
 	}
 }

@@ -48,7 +48,8 @@ func (s *Service) KeyRing(context.Context) (api.KeyRing, error) {
 			}
 		}
 	}
-	return out, nil
+	out.WireGuard, err = s.wireGuardKeys()
+	return out, err
 }
 
 func showKey(k cluster.SharedKey, state string, r *cluster.Keyring, members []cluster.Node, names map[cluster.Node]string) api.Key {
@@ -80,8 +81,11 @@ func (s *Service) RotateKey(ctx context.Context, kind string, q api.Rotation) (a
 		return api.KeyRing{}, err
 	}
 	k := cluster.KeyKind(kind)
+	if k == cluster.WireGuardKey {
+		return s.rotateWireGuardKey(ctx, q)
+	}
 	if !slices.Contains(cluster.KeyKinds, k) {
-		return api.KeyRing{}, api.Errorf(api.Invalid, "name gossip or cluster", "there are no keys of kind %q", kind)
+		return api.KeyRing{}, api.Errorf(api.Invalid, "name gossip, cluster or wireguard", "there are no keys of kind %q", kind)
 	}
 	members, err := s.membership.Members()
 	if err != nil {

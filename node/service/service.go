@@ -50,7 +50,6 @@ type Config struct {
 // Running is what exists only once the gateway is in a cluster.
 type Running struct {
 	Cluster     membership.Cluster
-	PublicKey   cluster.Key             // with which devices know the cluster
 	Dataplane   string                  // the one that is used
 	Host        func() (tun.Host, bool) // false: the data plane is not the kernel's
 	Engine      *vpn.Gateway

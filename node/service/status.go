@@ -18,11 +18,12 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 	if err != nil {
 		return api.Status{}, err
 	}
+	public, _ := s.currentKey() // checkWireGuardKeys reports the error
 	own := s.membership.Self()
 	out := api.Status{
 		Cluster: membership.ClusterName(r.Cluster.ID), Gateway: own.Name, ID: s.self.String(),
 		Gateways: 1, Devices: s.store.CountDevices(), Sessions: r.Engine.Count(), Dataplane: r.Dataplane,
-		PublicKey: cluster.KeyString(r.PublicKey), Version: s.cfg.Version,
+		PublicKey: cluster.KeyString(public), Version: s.cfg.Version,
 		AuthFailures: r.Engine.Stats().Forged, Disk: s.disk(), Duplicates: s.membership.Duplicates(),
 		Role: roleOf(own.Standby), Protocol: protocolText(), Format: cluster.Format, Older: []string{},
 		Problems: slices.DeleteFunc(s.standingChecks(r), func(c api.Check) bool { return c.Result == api.OK }),

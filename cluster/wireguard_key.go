@@ -1,0 +1,139 @@
+package cluster
+
+import (
+	"context"
+	"crypto/ecdh"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+)
+
+// WireGuardKey is the kind of the key with which all gateways answer devices. Devices have its public half in their
+// files, so no gateway ever removes one by itself: it stays valid until an administrator retires it.
+const WireGuardKey KeyKind = "wireguard"
+
+const (
+	// WireGuardFormat is the data format from which on gateways know more than the first WireGuard key.
+	WireGuardFormat = 3
+
+	// maxWireGuardKeys limits how many are read. Only evictions and healed partitions lead beyond MaxKeys.
+	maxWireGuardKeys = 4 * MaxKeys
+
+	// fieldKeyInUse is DeviceFile.KeyInUse as text. While a device lacks it, that is the key of its file.
+	fieldKeyInUse = "wireguard-key"
+)
+
+// ErrCurrentKey says that the key which new files get cannot be retired.
+var ErrCurrentKey = errors.New("is the current key")
+
+// KeyPair is a WireGuard key of the cluster.
+type KeyPair struct {
+	SharedKey
+	Public Key
+}
+
+// WireGuardKeys are the valid WireGuard keys of the cluster. The first is the current one, which new files get.
+type WireGuardKeys []KeyPair
+
+// Index returns the position of a public key, or -1 if it is retired. Zero stands for the cluster's first key.
+func (keys WireGuardKeys) Index(public Key) int {
+	return slices.IndexFunc(keys, func(k KeyPair) bool { return k.Public == public || public == Key{} && k.Generation == 0 })
+}
+
+// Rotated reports whether the cluster has ever had more than its first key.
+func (keys WireGuardKeys) Rotated() bool { return len(keys) != 1 || keys[0].Generation > 0 }
+
+// WireGuardKeys returns the valid keys. There are none before a join, and for a moment if the sides of a partition have
+// retired each other's.
+func (s *Store) WireGuardKeys() (keys WireGuardKeys, err error) {
+	r, err := s.Keyring()
+	if err != nil {
+		return nil, fmt.Errorf("read WireGuard keys: %w", err)
+	}
+	all := filter(r.Of(WireGuardKey), func(k SharedKey) bool { return k.Secret != Key{} }) // the engine refuses zero
+	for _, k := range all[:min(len(all), maxWireGuardKeys)] {
+		private := must(ecdh.X25519().NewPrivateKey(k.Secret[:])) // any 32 bytes are a key
+		keys = append(keys, KeyPair{k, Key(private.PublicKey().Bytes())})
+	}
+	return keys, nil
+}
+
+// RetireWireGuardKeys ends keys for good and deletes their secrets. It skips those that are not valid. Errors:
+// ErrCurrentKey, *OldFormatError.
+func (s *Store) RetireWireGuardKeys(ctx context.Context, ids ...KeyID) error {
+	return s.update(ctx, func(t *tx) error {
+		if err := t.needFormat("retiring a WireGuard key", WireGuardFormat); err != nil {
+			return err
+		}
+		_, r, err := t.keyring()
+		if err != nil {
+			return err
+		}
+		keys := r.Of(WireGuardKey)
+		if len(keys) > 0 && slices.Contains(ids, keys[0].ID) {
+			return fmt.Errorf("%s %w", keys[0].ID, ErrCurrentKey)
+		}
+		return t.removeKeys(filter(keys, func(k SharedKey) bool { return slices.Contains(ids, k.ID) }))
+	})
+}
+
+// KindsToReplace returns the kinds without a safe key. The WireGuard key is among them only once all members, other than
+// those that are being evicted, could answer under a new one.
+func (s *Store) KindsToReplace(r *Keyring, evicted ...Node) ([]KeyKind, error) {
+	kinds := r.UnsafeKinds()
+	exists := len(r.Of(WireGuardKey)) > 0 || slices.Contains(slices.Collect(maps.Values(r.Former)), WireGuardKey)
+	if !exists || r.HasSafeKey(WireGuardKey) {
+		return kinds, nil
+	}
+	older, err := s.WithoutFormat(WireGuardFormat)
+	if err != nil || slices.ContainsFunc(older, func(a Admission) bool { return !slices.Contains(evicted, NodeOf(a.Key)) }) {
+		return kinds, err
+	}
+	return append(kinds, WireGuardKey), nil
+}
+
+// SetKeysInUse records with which public key of the cluster each device has made a handshake. It skips devices that are
+// gone.
+func (s *Store) SetKeysInUse(ctx context.Context, byDevice map[Key]Key) error {
+	const perTransaction = 100
+	for some := range slices.Chunk(slices.Collect(maps.Keys(byDevice)), perTransaction) {
+		err := s.update(ctx, func(t *tx) error {
+			for _, device := range some {
+				_, err := t.aliveDevice(device)
+				if err == nil {
+					err = t.put(deviceRef(device), fieldKeyInUse, []byte(keyText(byDevice[device])))
+				}
+				if err != nil && !errors.Is(err, ErrNotFound) {
+					return err
+				}
+			}
+			return nil
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// keepKeyInUse is called before a device's file is replaced by one with the key next. The device goes on with its old
+// file until a handshake shows otherwise.
+func (t *tx) keepKeyInUse(device, next Key) error {
+	e := t.shown(deviceRef(device))
+	inUse := fileOf(e).KeyInUse
+	if e.get(fieldKeyInUse) != nil || inUse == next {
+		return nil
+	}
+	return t.put(deviceRef(device), fieldKeyInUse, []byte(keyText(inUse)))
+}
+
+// fileOf returns the file of a device, with KeyInUse.
+func fileOf(e *entity) DeviceFile {
+	f := decodeDeviceFile(e.value(fieldFile))
+	f.KeyInUse = f.ClusterKey
+	if c := e.get(fieldKeyInUse); c != nil {
+		f.KeyInUse = keyOfText(string(c.value))
+	}
+	return f
+}

@@ -1,0 +1,134 @@
+package cluster
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"testing"
+)
+
+// wireGuardCrew returns members with all first keys, which understand these data formats.
+func wireGuardCrew(t *testing.T, formats ...int) []*Store {
+	c := newCrew(t, len(formats))
+	check(t, c.all[0].SetSettings(t.Context(), map[string][]byte{"wireguard": slices.Repeat([]byte{3}, 32)}))
+	for i, s := range c.all {
+		check(t, s.PutGateway(t.Context(), Gateway{Node: s.node, Format: formats[i]}))
+	}
+	c.keyed()
+	return c.all
+}
+
+func wireGuardKeys(t *testing.T, s *Store) WireGuardKeys {
+	t.Helper()
+	keys, err := s.WireGuardKeys()
+	check(t, err)
+	return keys
+}
+
+// However rotations, retirements, merges and restores interleave, all members end with the keys that were made and not
+// retired, in the same order, and with no secret of another.
+func TestWireGuardKeysConverge(t *testing.T) {
+	all, rnd := wireGuardCrew(t, Format, Format, Format), rand.New(rand.NewPCG(1, 2))
+	var backup bytes.Buffer
+	_, err := all[0].Backup(&backup, Backup{})
+	check(t, err)
+	valid, retired := map[Key]bool{wireGuardKeys(t, all[0])[0].Secret: true}, []Key{}
+	for range 100 {
+		s := all[rnd.IntN(len(all))]
+		keys := wireGuardKeys(t, s)
+		switch i := rnd.IntN(len(keys)); rnd.IntN(3) {
+		case 0:
+			k, err := s.RotateKey(t.Context(), WireGuardKey, false)
+			if (err != nil) != (len(keys) >= MaxKeys) {
+				t.Fatalf("rotate with %d keys: %v", len(keys), err)
+			} else if err == nil {
+				valid[k.Secret] = true
+			}
+		case 1:
+			if err := s.RetireWireGuardKeys(t.Context(), keys[i].ID); errors.Is(err, ErrCurrentKey) != (i == 0) {
+				t.Fatalf("retire key %d: %v", i, err)
+			} else if err == nil {
+				delete(valid, keys[i].Secret)
+				retired = append(retired, keys[i].Secret)
+			}
+		default:
+			pull(t, storeState{s}, storeState{all[rnd.IntN(len(all))]})
+		}
+	}
+	_, err = all[1].Restore(t.Context(), &backup)
+	check(t, err)
+	converge(t, all...)
+	for _, s := range all {
+		keys, got := wireGuardKeys(t, s), map[Key]bool{}
+		for _, k := range keys {
+			got[k.Secret] = true
+		}
+		if !maps.Equal(got, valid) || keys[0].ID != wireGuardKeys(t, all[0])[0].ID {
+			t.Errorf("%d keys, want %d; the current one is %s", len(got), len(valid), keys[0].ID)
+		}
+		stored := slices.Concat(parts(t, storeState{s}, nil)...)
+		if slices.ContainsFunc(retired, func(k Key) bool { return bytes.Contains(stored, k[:]) }) {
+			t.Error("the secret of a retired key is still replicated")
+		}
+	}
+}
+
+// Each side of a partition evicts a gateway of the other, and an evicted one makes keys. All stay valid, none is safe.
+func TestWireGuardKeysAfterConcurrentEvictions(t *testing.T) {
+	all := wireGuardCrew(t, Format, Format, Format, Format)
+	check(t, all[0].EvictAndRotateKeys(t.Context(), memberNode(3)))
+	check(t, all[1].EvictAndRotateKeys(t.Context(), memberNode(2)))
+	for range 2 {
+		_, err := all[3].RotateKey(t.Context(), WireGuardKey, false)
+		check(t, err)
+	}
+	converge(t, all...)
+	if keys := wireGuardKeys(t, all[0]); len(keys) != 5 || keys[0].Safe || keys[0].By == memberNode(3) {
+		t.Fatalf("%d keys; the current one is by %s, safe: %v", len(keys), keys[0].By, keys[0].Safe)
+	}
+	_, err := all[0].ReplaceUnsafeKeys(t.Context())
+	check(t, err)
+	if keys := wireGuardKeys(t, all[0]); len(keys) != 6 || !keys[0].Safe || keys[1].Safe {
+		t.Errorf("%d keys; the current one is safe: %v", len(keys), keys[0].Safe)
+	}
+}
+
+func TestWireGuardKeyWaitsForOlderGateways(t *testing.T) {
+	s := wireGuardCrew(t, Format, 2, 2)[0]
+	var older *OldFormatError
+	if _, err := s.RotateKey(t.Context(), WireGuardKey, false); !errors.As(err, &older) {
+		t.Errorf("rotate: %v", err)
+	}
+	for i := 1; i <= 2; i++ {
+		check(t, s.EvictAndRotateKeys(t.Context(), memberNode(i)))
+		if n := len(wireGuardKeys(t, s)); n != i || !ring(t, s).HasSafeKey(JoinKey) {
+			t.Errorf("%d keys after %d of 2 older gateways were evicted", n, i)
+		}
+	}
+}
+
+// A member that catches up is still linked to the evicted gateway, and passes on each part. So it must not get a new key
+// before the eviction, whichever of their writers comes first in a delta.
+func TestKeysArriveAfterEvictions(t *testing.T) {
+	for first := range 2 {
+		all := wireGuardCrew(t, Format, Format, Format, Format)
+		evicts, rotates, behind := all[first], all[1-first], all[2]
+		check(t, evicts.EvictAndRotateKeys(t.Context(), memberNode(3)))
+		converge(t, evicts, rotates)
+		_, err := rotates.RotateKey(t.Context(), WireGuardKey, false)
+		check(t, err)
+		for i := range maxPart/MaxValue + 1 {
+			check(t, rotates.SetSettings(t.Context(), map[string][]byte{fmt.Sprint("filler", i): make([]byte, MaxValue)}))
+		}
+		for i, p := range parts(t, storeState{rotates}, behind.Digest()) {
+			_, err := behind.Merge(p)
+			check(t, err)
+			if _, evicted, _ := behind.Evicted(memberNode(3)); evicted != wireGuardKeys(t, behind).Rotated() {
+				t.Errorf("after part %d: %d keys, eviction known: %v", i, len(wireGuardKeys(t, behind)), evicted)
+			}
+		}
+	}
+}

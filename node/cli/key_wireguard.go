@@ -1,0 +1,74 @@
+package cli
+
+import (
+	"fmt"
+	"io"
+	"strings"
+
+	"github.com/jedib0t/go-pretty/v6/text"
+	"github.com/urfave/cli/v2"
+
+	"gatemesh/node/api"
+)
+
+func keyRetireCommand() *cli.Command {
+	return &cli.Command{
+		Name: "retire", Usage: "end the old WireGuard keys, or one of them", ArgsUsage: "wireguard|ID",
+		Description: "Devices whose file has such a key are disconnected, and are not answered until they have a new file. This cannot\n" +
+			"be undone, so it is refused while a device needs the key or a gateway is offline.",
+		Flags:  []cli.Flag{&cli.BoolFlag{Name: "force", Usage: "retire it even if that locks devices out"}, jsonFlag},
+		Action: keyRetire,
+	}
+}
+
+func keyRetire(c *cli.Context) error {
+	ref, err := oneArg(c)
+	if err != nil {
+		return err
+	}
+	return ask(c, func(s api.Service) error {
+		keys, err := s.RetireKey(c.Context, ref, api.Retirement{Force: c.Bool("force")})
+		if err != nil {
+			return err
+		}
+		if c.Bool("json") {
+			return printJSON(c.App.Writer, keys)
+		}
+		for _, k := range keys {
+			fmt.Fprintf(c.App.Writer, "retired WireGuard key %.12s\n", k.ID)
+		}
+		return printFilesToRenew(c.App.Writer, "These devices had a file with a retired key.", api.DevicesOf(keys))
+	})
+}
+
+// printWireGuardStatus describes the progress of a rotation of the WireGuard key.
+func printWireGuardStatus(w io.Writer, keys []api.Key) error {
+	if len(keys) == 0 { // a gateway of an earlier version answers
+		return nil
+	}
+	state, devices := "one key", api.DevicesOf(keys)
+	if old := count(len(keys)-1, "old key"); len(devices) > 0 {
+		state = fmt.Sprintf("%s, needed by %s; when none is left, `gatemesh key retire wireguard`", old, count(len(devices), "device"))
+	} else if len(keys) > 1 {
+		state = old + ", needed by no device; finish with `gatemesh key retire wireguard`"
+	}
+	if _, err := fmt.Fprintf(w, "%-10s %s\n", api.KeyWireGuard, state); err != nil {
+		return err
+	}
+	return printFilesToRenew(w, "These devices have not connected with the new key yet.", devices)
+}
+
+// printFilesToRenew prints nothing if there are no devices.
+func printFilesToRenew(w io.Writer, why string, devices []string) error {
+	const most = 100
+	if len(devices) == 0 {
+		return nil
+	}
+	names := strings.Join(devices[:min(len(devices), most)], ", ")
+	if len(devices) > most {
+		names += fmt.Sprintf(" and %d more, which `gatemesh device list` marks", len(devices)-most)
+	}
+	_, err := fmt.Fprintf(w, "\n%s\nRenew each file with `gatemesh device file NAME --update FILE`, and load it on the device:\n  %s\n",
+		why, strings.ReplaceAll(text.WrapSoft(names, 100), "\n", "\n  "))
+	return err
+}

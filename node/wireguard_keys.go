@@ -1,0 +1,116 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/vpn"
+)
+
+// keyTracker gives the cluster's WireGuard keys to the engine, and records in the store which of them each device uses.
+type keyTracker struct {
+	store     *cluster.Store
+	log       *slog.Logger
+	changed   chan struct{}         // capacity 1: the keys may have changed
+	confirmed chan struct{}         // capacity 1: inUse has entries
+	keys      cluster.WireGuardKeys // those of the engine
+
+	mu    sync.Mutex                  // guards the field below
+	inUse map[cluster.Key]cluster.Key // by device; not compared with the store yet
+}
+
+// recordDelay is how long handshakes are collected for one write.
+const recordDelay = 200 * time.Millisecond
+
+func newKeyTracker(store *cluster.Store, log *slog.Logger) *keyTracker {
+	return &keyTracker{
+		store: store, log: log, changed: make(chan struct{}, 1), confirmed: make(chan struct{}, 1),
+		inUse: map[cluster.Key]cluster.Key{},
+	}
+}
+
+// onChange is called by the store after each commit. It does not block.
+func (t *keyTracker) onChange(refs []cluster.Ref) {
+	if slices.ContainsFunc(refs, func(r cluster.Ref) bool { return r.Kind == "key" || r.Kind == "admission" }) {
+		wake(t.changed)
+	}
+}
+
+// onEvent notes the key of a confirmed handshake. It does not block.
+func (t *keyTracker) onEvent(e vpn.Event) {
+	if e.Kind != vpn.Confirmed {
+		return
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.inUse[e.Device] = e.ClusterKey
+	wake(t.confirmed)
+}
+
+// run fails if the keys cannot be read: the engine might go on under a retired one.
+func (t *keyTracker) run(ctx context.Context, engine *vpn.Gateway) error {
+	var due <-chan time.Time
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-t.changed:
+			keys, err := t.read()
+			if err == nil {
+				err = engine.SetClusterKeys(keys...)
+			}
+			if err != nil && ctx.Err() == nil {
+				return err
+			}
+		case <-t.confirmed:
+			if due == nil {
+				due = time.After(recordDelay)
+			}
+		case <-due:
+			due = nil
+			if err := t.record(ctx); err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
+				t.log.Warn("cannot record which WireGuard key devices use; their next handshakes try again", "err", err)
+			}
+		}
+	}
+}
+
+// read returns the keys for the engine.
+func (t *keyTracker) read() (keys []vpn.ClusterKey, err error) {
+	t.keys, err = t.store.WireGuardKeys()
+	keys = make([]vpn.ClusterKey, len(t.keys))
+	for i, k := range t.keys {
+		keys[i] = vpn.ClusterKey{Private: k.Secret, First: k.Generation == 0}
+	}
+	return keys, err
+}
+
+// record writes down the devices that have changed to another key.
+func (t *keyTracker) record(ctx context.Context) error {
+	t.mu.Lock()
+	inUse := t.inUse
+	t.inUse = map[cluster.Key]cluster.Key{}
+	t.mu.Unlock()
+	if !t.keys.Rotated() {
+		return nil
+	}
+	maps.DeleteFunc(inUse, func(device, key cluster.Key) bool {
+		f, err := t.store.DeviceFile(device)
+		return err == nil && t.keys.Index(f.KeyInUse) == t.keys.Index(key)
+	})
+	return t.store.SetKeysInUse(ctx, inUse)
+}
+
+// wake signals a channel of capacity 1. It does not block.
+func wake(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}

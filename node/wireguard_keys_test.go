@@ -1,0 +1,153 @@
+package node_test
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+	"gatemesh/vpn/vpntest"
+)
+
+func awaitReplies(w *nodetest.World, what string, devices ...*nodetest.Device) {
+	for _, d := range devices {
+		w.Wait(d.Name+" gets a reply "+what, 2*time.Second, func() bool { return d.Ping(nodetest.Inner, 100*time.Millisecond) })
+	}
+}
+
+// needOldKeys fails unless exactly these devices need an old WireGuard key, once the gateway has had time to learn it.
+func needOldKeys(t *testing.T, g *nodetest.Gateway, want ...string) {
+	t.Helper()
+	time.Sleep(time.Second)
+	if got := api.DevicesOf(ringAt(t, g).WireGuard); !slices.Equal(got, want) {
+		t.Errorf("%s: %q need an old key, want %q", g.Name, got, want)
+	}
+}
+
+func renewedFile(t *testing.T, g *nodetest.Gateway, name string) api.Enrolment {
+	t.Helper()
+	e, err := g.RenewDeviceFile(t.Context(), name, api.FileOptions{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return e
+}
+
+// Devices of both keys are drained and failed over. One changes its file while its configured gateway is dead.
+func TestWireGuardKeyRotation(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 31)
+		a, b, c := three(t, w)
+		private, file := w.Enrol(a, "moves")
+		stays := w.Device(1, "stays", a, a)
+		moves := w.Connect(2, private, file, a)
+		if _, err := b.RotateKey(t.Context(), api.KeyWireGuard, api.Rotation{}); err != nil {
+			t.Fatal(err)
+		}
+		fresh := w.Device(3, "fresh", b, a)
+		awaitReplies(w, "at first", stays, moves, fresh)
+		file = renewedFile(t, a, "moves")
+		needOldKeys(t, c, "moves", "stays") // a file that is not loaded changes nothing
+
+		a.Stop()
+		b.Stop()
+		awaitReplies(w, "after a drain", stays, moves, fresh)
+		b.Start()
+		w.WaitReady(10*time.Second, b, c)
+		c.Kill()
+		awaitReplies(w, "after a failover", stays, moves, fresh)
+
+		time.Sleep(5 * time.Second)
+		moves.Close()
+		time.Sleep(time.Second)
+		moves = w.Connect(2, private, file, a, nodetest.NewFile)
+		awaitReplies(w, "with its new file", moves)
+		needOldKeys(t, b, "stays")
+
+		if _, err := b.RetireKey(t.Context(), api.KeyWireGuard, api.Retirement{}); err == nil || !strings.HasSuffix(err.Error(), ": stays") {
+			t.Errorf("retire a key in use: %v", err)
+		}
+		if _, err := b.RetireKey(t.Context(), ringAt(t, b).WireGuard[1].ID[:12], api.Retirement{Force: true}); err != nil {
+			t.Fatal(err)
+		}
+		c.Start() // with the old key on its disk
+		w.WaitReady(10*time.Second, b, c)
+		if d, err := c.ShowDevice(t.Context(), "stays"); err != nil || d.Gateway != "" || !slices.Contains(d.Problems, api.FileRetiredKey) {
+			t.Errorf("%+v, %v", d, err)
+		}
+		b.Kill()
+		awaitReplies(w, "under the only key", moves, fresh)
+		if stays.Ping(nodetest.Inner, time.Second) {
+			t.Error("a reply under the retired key")
+		}
+	})
+}
+
+// A stolen gateway runs on without hearing of its eviction.
+// It serves a device with an old file, but not one with a new file, although it knows the device.
+func TestWireGuardKeyAfterEviction(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 32)
+		a, b, stolen := three(t, w)
+		private, file := w.Enrol(a, "laptop")
+		time.Sleep(time.Second)
+		w.Net.Cut(addrs(stolen.Addr), addrs(a.Addr, b.Addr))
+		if e, err := a.EvictGateway(t.Context(), stolen.Name); err != nil || !slices.Equal(e.Files, []string{"laptop"}) {
+			t.Fatalf("files to replace: %q, %v", e.Files, err)
+		}
+		time.Sleep(5 * time.Second)
+		renewed := renewedFile(t, b, "laptop")
+		for i, c := range []struct {
+			file      api.Enrolment
+			first, by *nodetest.Gateway
+			spares    []*nodetest.Gateway
+		}{{file, stolen, stolen, nil}, {renewed, stolen, nil, nil}, {renewed, a, a, []*nodetest.Gateway{stolen}}} {
+			d := w.Connect(i+1, private, c.file, c.first, nodetest.Behind(vpntest.PortKept), nodetest.Spares(c.spares...))
+			time.Sleep(6 * time.Second)
+			if replied := d.Ping(nodetest.Inner, time.Second); replied != (c.by != nil) || replied && d.At(t, c.by) == nil {
+				t.Errorf("case %d: reply %v, from %v", i, replied, d.Peer(t).Endpoint)
+			}
+			d.Close()
+		}
+		warns := func() bool {
+			s, _ := b.Status(t.Context())
+			return slices.ContainsFunc(s.Problems, func(c api.Check) bool { return c.Name == "keys" })
+		}
+		before := warns()
+		if _, err := b.RetireKey(t.Context(), api.KeyWireGuard, api.Retirement{}); err != nil || !before || warns() {
+			t.Errorf("retire: %v; warning before: %v, after: %v", err, before, warns())
+		}
+
+		late := w.Gateway(4, "late")
+		w.Key = clusterKey(t, a)
+		late.Start()
+		w.WaitReady(10*time.Second, a, b, late)
+		awaitReplies(w, "through a gateway that never had the first key", w.Connect(9, private, renewed, late))
+	})
+}
+
+// The file of a device behind a router has a spare peer for a gateway that is evicted and ends.
+func TestWireGuardKeyOldFileNamesEvicted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 33)
+		a, b, c := three(t, w)
+		private, file := w.Enrol(c, "laptop")
+		time.Sleep(time.Second)
+		if _, err := a.EvictGateway(t.Context(), c.Name); err != nil {
+			t.Fatal(err)
+		}
+		c.Failure(20 * time.Second)
+		d := w.Connect(1, private, file, c, nodetest.Behind(vpntest.Symmetric), nodetest.NewFile)
+		awaitReplies(w, "from a backup gateway", d)
+		time.Sleep(2 * time.Second)
+		shown, err := b.ShowDevice(t.Context(), d.Name)
+		if err != nil || !slices.Contains(shown.Problems, api.FileOldKey) || !slices.Contains(shown.Problems, api.FileNamesFormer) {
+			t.Errorf("problems %q, %v", shown.Problems, err)
+		}
+		d.At(t, a, b).Kill()
+		awaitReplies(w, "after a failover", d)
+	})
+}
