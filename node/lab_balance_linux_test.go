@@ -16,6 +16,9 @@ func TestLabBalance(t *testing.T) {
 	lab := newLab(t)
 	gws := threeGateways(t, lab)
 	clients := addClients(t, lab, gws[0], n)
+	for _, c := range clients {
+		c.Configure(c.Config.WithoutSpares()) // they would talk to gateway 1, too
+	}
 	capture := gws[0].Capture(labtest.WireGuardPort)
 	begin := time.Now()
 	connect(t, lab, clients)

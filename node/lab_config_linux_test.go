@@ -3,6 +3,7 @@ package node_test
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -128,7 +129,8 @@ func (p *probe) tryRevoked() {
 	_, pingErr := p.PingOnce(inner, 500*time.Millisecond)
 	peers, err := p.TryPeers()
 	p.err = errors.Join(p.err, err)
-	if pingErr != nil && len(peers) == 1 && peers[0].LastHandshake.IsZero() {
+	answered := slices.ContainsFunc(peers, func(p labtest.PeerState) bool { return !p.LastHandshake.IsZero() })
+	if pingErr != nil && len(peers) > 0 && !answered {
 		p.refused++
 	}
 }

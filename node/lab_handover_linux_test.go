@@ -22,7 +22,7 @@ func TestLabCrowdKill(t *testing.T) {
 	var all labtest.Durations
 	affected, early := 0, 0
 	for kill := range size(1, 5) {
-		lab.Observe(size(3*time.Second, 5*time.Second)) // sessions come to rest
+		lab.Observe(5500 * time.Millisecond) // a peer whose response came at once makes another handshake after 5 s
 		owner, counts := c.owners(t, gws)
 		victim := largest(counts)
 		before, dropped := w.handshakes(victim), labtest.Dropped()
