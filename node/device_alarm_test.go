@@ -37,11 +37,14 @@ func newScripted(t *testing.T, w *nodetest.World, private [32]byte, e api.Enrolm
 	if err != nil {
 		t.Fatal(err)
 	}
+	var last []byte
 	w.Internet.Tap(func(d vpntest.Datagram) {
 		if d.To == scriptedAddr && d.Type() == 2 {
 			s.mu.Lock()
 			defer s.mu.Unlock()
-			s.response = d
+			if !bytes.Equal(d.Payload, last) { // else it is the copy that goes through the proxy
+				s.response, last = d, d.Payload
+			}
 		}
 	})
 	time.Sleep(100 * time.Millisecond) // until all gateways know the device

@@ -90,7 +90,8 @@ func TestDrainAsksSuccessorsToRetry(t *testing.T) {
 	})
 }
 
-// If only the draining gateway can reach its devices, it keeps them, reports that, and tries again later.
+// If only the draining gateway can reach its devices, and cannot be their proxy, it keeps them, reports that, and tries
+// again later.
 func TestDrainKeepsUnreachable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 802)
@@ -103,6 +104,9 @@ func TestDrainKeepsUnreachable(t *testing.T) {
 			}
 		}
 		cut(true)
+		w.Internet.Cut(c.Addr, a.Addr, true)
+		w.Internet.Cut(c.Addr, b.Addr, true)
+		time.Sleep(probesFail)
 		stop := steadily(own)
 		out, err := c.Drain(context.Background(), api.Drain{})
 		if err != nil || out.Moved != 0 || out.Left != len(own) {

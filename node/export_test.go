@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
 )
@@ -15,6 +16,12 @@ func Invite(ctx context.Context, n *Node, key ed25519.PublicKey) (*membership.Jo
 	id := cluster.NodeOf(key)
 	made, err := n.membership.IssueToken(ctx, api.NewToken{TTL: 600, Uses: 1, Label: "test"}, &id)
 	return &made.Secret, err
+}
+
+// Row returns the latest row of a device in a gateway's session table.
+func Row(n *Node, device cluster.Key) placement.Session {
+	row, _ := n.sessions.Table().Latest(device)
+	return row
 }
 
 // CheapPasswords makes hashing passwords fast until the test ends.

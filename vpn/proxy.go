@@ -69,7 +69,7 @@ func (r *receiver) fromPartner(buffer, m []byte, from conn.Endpoint, now time.Du
 	case kind == typeInitiation:
 		return false
 	case !r.g.awaitsFrom(c.Device, m):
-		r.g.count.unknownIndex.Add(1)
+		r.g.count.passedInVain.Add(1)
 	case kind == typeTransport:
 		r.transport(buffer, m, c.device, now)
 	default:

@@ -27,6 +27,7 @@ type Stats struct {
 
 	PassedToOwners  uint64 // messages that this gateway passed on as a proxy
 	PassedToDevices uint64
+	PassedInVain    uint64 // messages that a proxy passed here under a receiver index that their device does not have here
 
 	Malformed           uint64 // datagrams of unknown type or wrong length, or that the bind could not parse
 	BadMAC              uint64 // handshake messages whose mac1 is wrong
@@ -71,7 +72,7 @@ type counters struct {
 	initiationsReceived, initiationsInjected, initiationsSteered, initiationsSent          atomic.Uint64
 	responsesSent, responsesReceived, cookiesReceived, cookiesSent, confirmed, givenUp     atomic.Uint64
 	pinholeResponses, pinholeKeepalives                                                    atomic.Uint64
-	passedToOwners, passedToDevices                                                        atomic.Uint64
+	passedToOwners, passedToDevices, passedInVain                                          atomic.Uint64
 	badCookie, cookiesHeld, replaced                                                       atomic.Uint64
 	malformed, badMAC, queueFull, badHandshake, unknownDevice, staleTimestamp, tooFrequent atomic.Uint64
 	unknownIndex, expired, forged, replayed, badPacket, badSource                          atomic.Uint64
@@ -91,7 +92,7 @@ func (g *Gateway) Stats() Stats {
 		ResponsesSent: c.responsesSent.Load(), ResponsesReceived: c.responsesReceived.Load(),
 		CookiesReceived: c.cookiesReceived.Load(), CookiesSent: c.cookiesSent.Load(), Confirmed: c.confirmed.Load(), GivenUp: c.givenUp.Load(),
 		PinholeResponses: c.pinholeResponses.Load(), PinholeKeepalives: c.pinholeKeepalives.Load(),
-		PassedToOwners: c.passedToOwners.Load(), PassedToDevices: c.passedToDevices.Load(),
+		PassedToOwners: c.passedToOwners.Load(), PassedToDevices: c.passedToDevices.Load(), PassedInVain: c.passedInVain.Load(),
 		BadCookie: c.badCookie.Load(), CookiesHeld: c.cookiesHeld.Load(), Replaced: c.replaced.Load(), UnderLoad: g.handshakes.timeLoaded(g.now()),
 		Malformed: c.malformed.Load(), BadMAC: c.badMAC.Load(), QueueFull: c.queueFull.Load(), BadHandshake: c.badHandshake.Load(),
 		UnknownDevice: c.unknownDevice.Load(), StaleTimestamp: c.staleTimestamp.Load(), TooFrequent: c.tooFrequent.Load(),

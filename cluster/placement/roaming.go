@@ -1,6 +1,10 @@
 package placement
 
-import "gatemesh/cluster"
+import (
+	"net/netip"
+
+	"gatemesh/cluster"
+)
 
 // Roaming is what a device did when another gateway than the one that it sends to last wrote to it.
 type Roaming uint8
@@ -26,6 +30,14 @@ func (r Roaming) After(followed, pinhole bool) Roaming {
 		return Fixed
 	}
 	return Filtered
+}
+
+// RoamingAt returns what is still known of the device when it is at that address: another network has another router.
+func (s Session) RoamingAt(at netip.AddrPort) Roaming {
+	if s.Roaming != Fixed && at.Addr() != s.Endpoint.Addr() {
+		return RoamingUnknown
+	}
+	return s.Roaming
 }
 
 // Front returns the gateway that the device sends to.

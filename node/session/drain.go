@@ -40,7 +40,7 @@ func (m *Manager) Drain(ctx context.Context) (api.Drained, error) {
 	left := m.drain(ctx, drainStall)
 	moved := 0
 	for _, k := range had {
-		if s, owned := m.table.Owner(k); owned && s.Owner != m.self && !m.isTransferred(k) {
+		if s, owned := m.table.Owner(k); owned && s.Owner != m.self && s.Proxy != m.self && !m.isTransferred(k) {
 			moved++
 		}
 	}
@@ -108,12 +108,20 @@ func (m *Manager) drain(ctx context.Context, stall time.Duration) (left int) {
 	return left
 }
 
-// remainingDevices returns the devices to which this gateway sends, and those that it transferred and whose new gateway
-// has not heard them yet. kept is how many of them only this gateway reaches.
+// remainingDevices returns the devices to which this gateway sends, those whose proxy it is, and those that it transferred
+// and whose new gateway has not heard them yet. kept is how many of them only this gateway reaches.
 func (m *Manager) remainingDevices() (devices []cluster.Key, kept int) {
-	owned := m.table.OwnedBy(m.self)
-	m.mu.Lock()
+	m.mu.Lock() // first: a transferred device must not slip through while it becomes a proxied one
 	defer m.mu.Unlock()
+	owned := m.table.OwnedBy(m.self)
+	for _, s := range m.Proxied() {
+		if m.ownershipOf(s.Device) != transferred {
+			devices = append(devices, s.Device)
+			if !s.Claimed && m.frontOf(s) == m.self && !m.hasOtherPath(s) {
+				kept++
+			}
+		}
+	}
 	for _, s := range owned {
 		if m.ownershipOf(s.Device) == active {
 			devices = append(devices, s.Device)
@@ -179,7 +187,7 @@ func (m *Manager) isTransferred(k cluster.Key) bool {
 }
 
 // mayTransferAny reports whether this gateway may transfer devices at all.
-func (m *Manager) mayTransferAny() bool { return m.Has(evacuating) || m.isStandby() }
+func (m *Manager) mayTransferAny() bool { return m.Has(evacuating|leavingProxies) || m.isStandby() }
 
 // drainLoop transfers devices while this gateway evacuates, or is a standby gateway. Each device is paused, exported,
 // taken over by its successor at once, and dropped when the successor has heard it; meanwhile packets for it are
@@ -197,6 +205,8 @@ func (m *Manager) drainLoop(ctx context.Context) error {
 		switch {
 		case m.Has(evacuating):
 			m.drainRound(ctx, m.activeDevices(nil), m.linkedSuccessors(), nil)
+		case m.Has(leavingProxies):
+			m.leaveProxies(ctx)
 		case m.isStandby():
 			m.returnToActive(ctx)
 		default:
@@ -211,7 +221,7 @@ func (m *Manager) drainRound(ctx context.Context, devices []cluster.Key, candida
 	chosen := map[successor][]cluster.Key{}
 	for _, k := range devices {
 		to := m.successorOf(k, m.untried(k, candidates))
-		if !to.Node.IsZero() && (room == nil || len(chosen[to]) < room[to]) {
+		if !to.Node.IsZero() && !m.keepPinned(k, to.Node) && (room == nil || len(chosen[to]) < room[to]) {
 			chosen[to] = append(chosen[to], k)
 		}
 	}
@@ -293,6 +303,7 @@ func (m *Manager) pauseAndExport(to successor, keys []cluster.Key) (paused []clu
 		own, _ := m.table.Own(k)
 		paused = append(paused, k)
 		request.Exports, request.Epochs = append(request.Exports, b), append(request.Epochs, own.Epoch)
+		request.Routes = append(request.Routes, rowRoute{own.Endpoint, own.Local, own.Proxy})
 	}
 	return paused, request
 }

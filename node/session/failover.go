@@ -169,6 +169,7 @@ func (m *Manager) failoverLoop(ctx context.Context) error {
 		for _, dead := range m.failover.dueOwners(now) {
 			planned = slices.DeleteFunc(planned, func(t plannedTakeover) bool { return t.session.Owner == dead && m.stillOwns(t.session) })
 			planned = append(planned, m.startFailover(dead, now)...)
+			m.onProxyDown(dead)
 		}
 		p := m.assess() // after dueOwners, so that it knows of those
 		planned = m.takeOverDue(planned, p, now)
@@ -268,29 +269,35 @@ func (m *Manager) takeOverBatch(sessions []placement.Session, transferred bool) 
 	begin := time.Now()
 	claims := make([]placement.Session, 0, len(sessions))
 	var withoutKeys []placement.Session
+	routes := make(map[cluster.Key]vpn.Route, len(sessions))
 	for _, s := range sessions {
-		s.Endpoint = m.addressOf(s.Device, s.Endpoint)
+		r := m.routeTo(s, transferred)
+		routes[s.Device], s.Endpoint, s.Proxy = r, r.Addr, r.Proxy
 		if m.engine.HasImport(s.Device) {
 			claims = append(claims, s)
 		} else {
 			withoutKeys = append(withoutKeys, s)
 		}
 	}
+	m.announceChannels()
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	for _, s := range sessions {
+		m.invited[s.Device] = m.frontOf(s) != m.self
+	}
 	m.table.Claim(claims, m.store.Stamp())
 	taken := make([]cluster.Key, 0, len(claims))
 	for _, s := range claims {
 		m.steering.confirmed(s.Device)
 		m.claims[s.Device] = time.Time{}
-		at := s.Endpoint
-		if transferred {
-			at = m.addressOf(s.Device, netip.AddrPort{})
+		to := routes[s.Device]
+		if transferred && m.invited[s.Device] && s.Proxy.IsZero() {
+			to.Addr = m.addressOf(s.Device, netip.AddrPort{})
 		}
-		if err := m.engine.TakeOver(s.Device, vpn.Route{Addr: at}); err != nil {
+		if err := m.engine.TakeOver(s.Device, to); err != nil {
 			m.log.Debug("session was not taken over; starting a handshake", "err", err)
 			delete(m.ownership, s.Device) // active, by the claim
-			m.engine.Initiate(s.Device, vpn.Route{Addr: s.Endpoint})
+			m.engine.Initiate(s.Device, routes[s.Device])
 			continue
 		}
 		taken = append(taken, s.Device)
@@ -302,7 +309,7 @@ func (m *Manager) takeOverBatch(sessions []placement.Session, transferred bool) 
 		if m.ownershipOf(s.Device) != active { // Initiate ends every other state
 			m.ownership[s.Device] = initiating
 		}
-		m.engine.Initiate(s.Device, vpn.Route{Addr: s.Endpoint})
+		m.engine.Initiate(s.Device, routes[s.Device])
 	}
 	if len(taken) > 0 {
 		m.failover.retryKeepalives(begin, taken...)
@@ -327,6 +334,8 @@ func (m *Manager) OnPeer(e mesh.Event) {
 			m.restartRecalls()
 		}
 		m.onGatewayDown(id)
+	case mesh.Heartbeat:
+		m.probePartner(e.Member)
 	case mesh.Synced:
 		m.cancelFailover(id)
 		if m.peers.hasReturned(id) {

@@ -152,7 +152,7 @@ func (m *Manager) onStillHeard(k cluster.Key) {
 	if is == transferred && to.IsZero() {
 		return // its successor has not answered yet
 	}
-	next, do := is.afterHeard(now.Sub(since), m.Has(Stopping))
+	next, do := is.afterHeard(now.Sub(since), m.Has(Stopping) || is == transferred && m.becomesProxy(k, to))
 	if do == askSuccessorToRetry {
 		_ = m.mesh.Send(mesh.ID(to), kindKeepaliveRequest, k[:]) // if it is lost, the device is heard again
 	} else if is == transferred && do == rehandshake {

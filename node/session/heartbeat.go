@@ -22,6 +22,7 @@ type loadReport struct {
 	Standby     bool           `cbor:"8,keyasint,omitempty"`  // takes devices only while no active gateway has room
 	Full        bool           `cbor:"9,keyasint,omitempty"`  // see isFull
 	Clock       int64          `cbor:"10,keyasint,omitempty"` // its wall clock in microseconds since 1970; 0: unknown
+	Port        uint16         `cbor:"13,keyasint,omitempty"` // of WireGuard; 0: an older build, which has no channels
 
 	Virtual []vip.Claim `cbor:"15,keyasint,omitempty"`
 }
@@ -83,7 +84,7 @@ func (m *Manager) Heartbeat() []byte {
 	return loadReport{
 		Sessions: sessions, Capacity: capacity, Serving: m.Ready(), Draining: m.Has(Draining),
 		Steered: m.steering.steeredCounts(), Incarnation: m.engine.Incarnation(), ReadOnly: m.store.Room().ReadOnly,
-		Standby: standby, Full: m.Has(full), Clock: m.now().UnixMicro(),
+		Standby: standby, Full: m.Has(full), Clock: m.now().UnixMicro(), Port: m.engine.Port(),
 		Virtual: m.cfg.Virtual.Heartbeat(),
 	}.encode()
 }

@@ -65,11 +65,14 @@ type Manager struct {
 	misrouted   *misroutedQueue
 	drainWakeup chan struct{} // capacity 1
 
+	channelRequests channelRequests
+
 	mu        sync.Mutex                     // makes reading and writing our table rows one step, and guards the fields below
 	ownership map[cluster.Key]ownership      // of devices that are neither active nor none, which the table tells
 	endpoints *endpointIndex                 // of active devices
 	keepUntil map[cluster.Key]time.Time      // devices that no successor reached: not transferred before
 	missed    map[cluster.Key][]cluster.Node // successors that did not reach a device, while others with a path are left to try
+	invited   map[cluster.Key]bool           // devices taken over that sent to another gateway and have not been heard since
 	claims    map[cluster.Key]time.Time      // devices taken over that have not answered: when they are given back; zero: not called yet
 }
 
@@ -91,6 +94,7 @@ func New(cfg Config) *Manager {
 		ownership:   map[cluster.Key]ownership{},
 		endpoints:   newEndpointIndex(),
 		partition:   partitionWatch{probe: make(chan struct{}, 1)},
+		invited:     map[cluster.Key]bool{},
 		claims:      map[cluster.Key]time.Time{},
 		missed:      map[cluster.Key][]cluster.Node{},
 		keepUntil:   map[cluster.Key]time.Time{},
@@ -120,6 +124,7 @@ func (m *Manager) Attach(engine *vpn.Gateway, network *mesh.Mesh) {
 	network.Handle(kindLockout, alarmHandler(m.announceIfSilent))
 	network.Handle(kindPacket, m.onPacket)
 	network.Handle(kindKeepaliveRequest, m.onKeepaliveRequest)
+	network.Handle(kindChannels, m.onChannels)
 	network.Handle(kindDatagram, m.onDatagram)
 	network.Handle(kindSessionStats, m.onStatsRequest)
 	m.table.Subscribe(m.onRemoteRow)
@@ -134,6 +139,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	g.Go(func() error { return m.knockLoop(ctx) })
 	g.Go(func() error { return m.copyLoop(ctx) })
 	g.Go(func() error { return m.drainLoop(ctx) })
+	g.Go(func() error { return m.channelLoop(ctx) })
 	g.Go(func() error { return m.misroutedLoop(ctx) })
 	g.Go(func() error { return m.timestampLoop(ctx) })
 	return g.Wait()

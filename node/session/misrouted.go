@@ -31,6 +31,7 @@ const (
 type misroutedPacket struct {
 	index   uint32
 	from    netip.AddrPort
+	local   netip.Addr
 	message []byte // nil if another gateway passed it on
 }
 
@@ -45,9 +46,9 @@ func newMisroutedQueue() *misroutedQueue {
 }
 
 // put copies the message and does not block.
-func (q *misroutedQueue) put(index uint32, from netip.AddrPort, message []byte) {
+func (q *misroutedQueue) put(index uint32, from vpn.Route, message []byte) {
 	select {
-	case q.queue <- misroutedPacket{index, from, slices.Clone(message)}:
+	case q.queue <- misroutedPacket{index, from.Addr, from.Local, slices.Clone(message)}:
 	default:
 	}
 }
@@ -83,6 +84,7 @@ func (q *misroutedQueue) mayInitiate(k cluster.Key, pause time.Duration, now tim
 type datagram struct {
 	From    netip.AddrPort `cbor:"1,keyasint"`
 	Message []byte         `cbor:"2,keyasint"`
+	Local   netip.Addr     `cbor:"3,keyasint"` // that the device sent it to
 }
 
 func decodeDatagram(b []byte) (d datagram, err error) {
@@ -97,7 +99,7 @@ func decodeDatagram(b []byte) (d datagram, err error) {
 
 // OnUnknown is the engine's [vpn.UnknownFunc]: it takes transport messages with an unknown receiver index.
 func (m *Manager) OnUnknown(index uint32, from vpn.Route, message []byte) {
-	m.misrouted.put(index, from.Addr, message)
+	m.misrouted.put(index, from, message)
 }
 
 func (m *Manager) misroutedLoop(ctx context.Context) error {
@@ -125,17 +127,17 @@ func (m *Manager) routeMisrouted(p misroutedPacket, now time.Time) {
 		m.rehandshakeAt(p.from, now)
 	case ok && owner.Owner == m.self:
 		if p.from == owner.Endpoint && m.misrouted.mayInitiate(owner.Device, 0, now) {
-			m.engine.Initiate(owner.Device, vpn.Route{Addr: owner.Endpoint})
+			m.initiate(owner)
 		}
 	case !ok || p.message == nil: // passed on once: gateways that disagree must not send messages in circles
 	case m.peers.isAlive(owner.Owner) || m.isLinked(owner.Owner):
-		b, err := cbor.Marshal(datagram{p.from, p.message})
+		b, err := cbor.Marshal(datagram{p.from, p.message, p.local})
 		if err == nil {
 			_ = m.mesh.Send(mesh.ID(owner.Owner), kindDatagram, b) // lost if the queue is full, as in a router
 		}
 	case m.engine.HasImport(owner.Device) && m.misrouted.mayInitiate(owner.Device, 0, now):
 		m.takeOver([]placement.Session{owner}, false)
-		m.engine.InjectTransport(p.message, p.from, nil)
+		m.engine.InjectTransport(p.message, p.from, func(vpn.Key) vpn.Route { return vpn.Route{Addr: p.from, Local: p.local} })
 	}
 }
 
@@ -157,21 +159,21 @@ func (m *Manager) rehandshakeAt(from netip.AddrPort, now time.Time) {
 		}
 	}
 	if own, mine := m.table.Own(k); mine && !own.Released && own.Endpoint == from && m.misrouted.mayInitiate(k, pause, now) {
-		m.engine.Initiate(k, vpn.Route{Addr: from})
+		m.initiate(own)
 	}
 }
 
 // onDatagram opens a transport message that a device sent to another gateway.
-func (m *Manager) onDatagram(_ context.Context, _ mesh.ID, payload []byte) ([]byte, error) {
+func (m *Manager) onDatagram(_ context.Context, from mesh.ID, payload []byte) ([]byte, error) {
 	d, err := decodeDatagram(payload)
 	if err != nil {
 		return nil, err
 	}
-	m.engine.InjectTransport(d.Message, d.From, nil)
+	m.engine.InjectTransport(d.Message, d.From, func(k vpn.Key) vpn.Route { return m.routeThrough(cluster.Node(from), k, d) })
 	index := binary.LittleEndian.Uint32(d.Message[4:])
 	if own, ok := m.table.ByIndex(index); ok && own.Owner == m.self && index != own.Index && index != own.Previous {
 		// The sender gave way to this gateway, but the device made its keys with another one.
-		m.misrouted.put(index, d.From, nil)
+		m.misrouted.put(index, vpn.Route{Addr: d.From}, nil)
 	}
 	return nil, nil
 }

@@ -62,7 +62,7 @@ func TestMisroutedIsBounded(t *testing.T) {
 		t.Error("full for ever")
 	}
 	for range 2 * misroutedQueueSize {
-		s.put(1, netip.AddrPort{}, []byte{4})
+		s.put(1, vpn.Route{}, []byte{4})
 	}
 	if len(s.queue) != misroutedQueueSize {
 		t.Errorf("%d messages wait", len(s.queue))

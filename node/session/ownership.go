@@ -61,12 +61,12 @@ func (o ownership) afterRow(self cluster.Node, row placement.Session, known bool
 
 // afterHeard returns what follows when a device still sends to this gateway although another one claimed it, or got it
 // the given time ago. Behind a filtering NAT only the previous gateway may reach the device, so it takes the device
-// back, unless it is stopping.
-func (o ownership) afterHeard(since time.Duration, stopping bool) (ownership, action) {
+// back, unless it lets go: because it is stopping, or stays as the proxy.
+func (o ownership) afterHeard(since time.Duration, letsGo bool) (ownership, action) {
 	switch {
-	case o == transferred && (stopping || since < successorGrace):
+	case o == transferred && (letsGo || since < successorGrace):
 		return transferred, askSuccessorToRetry
-	case o == transferred, o == passive && !stopping:
+	case o == transferred, o == passive && !letsGo:
 		return active, rehandshake
 	}
 	return o, noAction
@@ -95,12 +95,18 @@ func (m *Manager) OnEvent(e vpn.Event) {
 		m.onStillHeard(e.Device)
 	case !write || e.Kind == vpn.Confirmed && !m.ownershipOf(e.Device).confirmedBy(e.Imported):
 	case e.Kind == vpn.Confirmed:
+		row.Roaming = m.learnRoute(e)
 		m.onConfirmed(row, e, owned && owner.Owner != m.self)
+	case e.Kind == vpn.Roamed:
+		row.Roaming = m.learnRoute(e)
+		m.table.Put(row)
+		m.copies.review(e.Device)
 	default:
 		m.table.Put(row)
 	}
 	if write && (e.Kind == vpn.Confirmed || e.Kind == vpn.Roamed) {
-		m.closeLeftPath(m.self, row)
+		row.Owner = m.self
+		m.closeLeftPath(row.Front(), row)
 	}
 	if e.Kind == vpn.Initiating {
 		m.startClaimTimer(e.Device)
@@ -137,6 +143,7 @@ func (m *Manager) onConfirmed(row placement.Session, e vpn.Event, takenOver bool
 func (m *Manager) onSessionEnded(e vpn.Event, owned bool) {
 	delete(m.ownership, e.Device)
 	delete(m.keepUntil, e.Device)
+	delete(m.invited, e.Device)
 	delete(m.missed, e.Device)
 	delete(m.claims, e.Device)
 	m.forwarder.stop(e.Device)
@@ -198,7 +205,10 @@ func later(a, b vpn.Timestamp) vpn.Timestamp {
 func (m *Manager) onRemoteRow(row placement.Session) {
 	if !row.Released && !row.Claimed {
 		m.watchTurns(row.Owner, row)
-		m.closeLeftPath(row.Owner, row)
+		m.closeLeftPath(row.Front(), row)
+	}
+	if row.Proxy == m.self {
+		m.engine.ReviewChannels(m.channelInUse, row.Device)
 	}
 	m.mu.Lock()
 	m.applyTableRow(row.Device)
@@ -263,6 +273,6 @@ func (m *Manager) transition(device cluster.Key, next ownership, do action) {
 			wake(m.drainWakeup)
 			return
 		}
-		m.engine.Initiate(device, vpn.Route{Addr: own.Endpoint})
+		m.initiate(own)
 	}
 }

@@ -119,9 +119,10 @@ func (m *Manager) assess() partition {
 	now, before, c := time.Now(), w.now, m.engine.Stats()
 	received := c.RxPackets + c.InitiationsReceived + c.ResponsesReceived
 	// A message under unknown keys shows that this gateway is not deaf, but not that the others are dead.
-	heard := w.knocked || received != w.received || c.UnknownIndex != w.unknown && before.reach != listening
+	unknown := c.UnknownIndex + c.PassedToOwners
+	heard := w.knocked || received != w.received || unknown != w.unknown && before.reach != listening
 	w.now.observe(mesh.ID(m.self), m.mesh.Members(), heard, c.InitiationsSent != w.sent, now)
-	w.received, w.unknown, w.sent, w.knocked = received, c.UnknownIndex, c.InitiationsSent, false
+	w.received, w.unknown, w.sent, w.knocked = received, unknown, c.InitiationsSent, false
 
 	m.engine.DeferRenewals(w.now.yields)
 	if m.conditions.set(Isolated, w.now.muted); w.now.muted {

@@ -13,12 +13,20 @@ import (
 // on a LAN need no open path. It does not take m.mu.
 func (m *Manager) reaches(row placement.Session) func(cluster.Node) bool {
 	open := m.paths.gateways(row.Device)
-	return func(n cluster.Node) bool { return slices.Contains(open, n) }
+	front := m.frontOf(row)
+	return func(n cluster.Node) bool {
+		return n == front || row.Roaming != placement.Fixed && slices.Contains(open, n)
+	}
 }
 
 // successors returns the candidates in the order in which they take over the device of a row.
 func (m *Manager) successors(row placement.Session, candidates []placement.Candidate) []cluster.Node {
-	return placement.Prefer(placement.Successors(row.Device, row.Owner, candidates), m.reaches(row))
+	ranked, front := placement.Successors(row.Device, row.Owner, candidates), m.frontOf(row)
+	if row.Roaming == placement.Fixed { // it may have another client by now
+		open := m.paths.gateways(row.Device)
+		placement.Prefer(ranked, func(n cluster.Node) bool { return slices.Contains(open, n) })
+	}
+	return placement.Prefer(placement.Prefer(ranked, m.reaches(row)), func(n cluster.Node) bool { return n == front })
 }
 
 // Successor returns the gateway that would take over if the owner of a row died now, zero if there is none, and whether

@@ -26,6 +26,7 @@ func (m *Manager) OnPinhole(e vpn.PinholeEvent) {
 	m.heardPinhole(booted)
 	if changed || booted { // the response may have gone to another port, or come before the router was open
 		m.engine.RepeatResponse(e.Device, e.Endpoint)
+		m.engine.TryDirect(e.Device, e.Endpoint, vpn.DirectTrial)
 	}
 	switch row, owned := m.table.Owner(e.Device); {
 	case booted:
@@ -46,7 +47,7 @@ func (m *Manager) setPath(k cluster.Key, gateway cluster.Node, at netip.AddrPort
 	}
 	row, owned := m.table.Owner(k)
 	if owned {
-		m.paths.begin(k, row.Owner, row.Endpoint)
+		m.paths.begin(k, row.Front(), row.Endpoint)
 	}
 	if owned && row.Owner == m.self {
 		m.copies.review(k)

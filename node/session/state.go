@@ -16,8 +16,9 @@ const (
 	Stopping                            // the process ends: it takes back no device
 	Isolated                            // it has lost other gateways and hears no device: it sends nothing until it does
 
-	demoted // it became a standby gateway, and moves all its devices to active ones
-	full    // see isFull
+	demoted        // it became a standby gateway, and moves all its devices to active ones
+	full           // see isFull
+	leavingProxies // it has devices that must leave their proxy
 
 	evacuating = DataplaneLost | HostBroken | Surplus | Draining // all devices move to other gateways
 )

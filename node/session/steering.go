@@ -169,7 +169,7 @@ func (s *steering) unconfirmed(
 			continue
 		}
 		if row := rowOf(device); row.Epoch <= d.epoch {
-			row.Owner, row.Endpoint = down, d.from
+			row.Owner, row.Endpoint, row.Proxy = down, d.from, s.self // it knocked here
 			out[device] = row
 		}
 	}
@@ -197,6 +197,14 @@ func (s *steering) answering(now time.Time) int {
 	defer s.mu.Unlock()
 	s.expire(now)
 	return len(s.pendingHandshakes)
+}
+
+// wasSteered reports whether another gateway passed on the pending handshake of a device.
+func (s *steering) wasSteered(device cluster.Key) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	a, ok := s.pendingHandshakes[device]
+	return ok && a.from != s.self
 }
 
 // confirmed ends the pending handshake of a device, and counts it if another gateway passed it on.
@@ -246,6 +254,8 @@ type steeredInitiation struct {
 	Initiation []byte         `cbor:"2,keyasint"`
 	Device     [32]byte       `cbor:"3,keyasint"`
 	Returned   bool           `cbor:"4,keyasint,omitempty"`
+	Local      netip.Addr     `cbor:"5,keyasint"`           // that the device sent it to
+	Channel    uint32         `cbor:"6,keyasint,omitempty"` // through which it may be answered; 0: none
 }
 
 // initiationSize is the length of a handshake initiation (WireGuard whitepaper, section 5.4.2).
@@ -264,19 +274,24 @@ func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool
 	now, from := m.now(), route.Addr
 	owner, owned := m.table.Owner(device)
 	to, _ := m.forwarder.successor(device)
+	last, _ := m.table.Latest(device)
+	last.Device = device
+	accepts := func(n cluster.Node) bool { return m.peers.accepts(n) && (m.CanProxy(n) || !m.Pinned(last)) }
 	request := handshakeRequest{
-		device: device, from: from, now: now, owner: owner, owned: owned, successor: to, accepts: m.peers.accepts,
+		device: device, from: from, now: now, owner: owner, owned: owned, successor: to, accepts: accepts,
 		moveToActive: owned && m.shouldMoveToActive(owner.Owner, now),
 	}
 	d := m.steering.decide(request, func(answering int, r *rand.Rand) (cluster.Node, bool) {
 		own := m.ownLoad()
 		own.Sessions += answering
-		return m.place(device, own, now, r)
+		return m.placeReachably(last, from, own, now, r)
 	})
 	if !d.remote {
 		return true
 	}
-	err := m.sendInitiation(mesh.ID(d.gateway), steeredInitiation{From: from, Initiation: initiation, Device: device})
+	err := m.sendInitiation(mesh.ID(d.gateway), steeredInitiation{
+		From: from, Initiation: initiation, Device: device, Local: route.Local, Channel: m.offerChannel(device, route, d.gateway),
+	})
 	if err != nil {
 		m.log.Debug("cannot forward the initiation; answering it here", "to", d.gateway, "err", err)
 		m.steering.answerHere(device, owner.Epoch, from, now)
@@ -313,7 +328,7 @@ func (m *Manager) onInitiation(_ context.Context, from mesh.ID, payload []byte) 
 	} else {
 		m.steering.acceptSteered(i.Device, cluster.Node(from), m.now())
 	}
-	m.engine.Inject(i.Device, i.Initiation, vpn.Route{Addr: i.From})
+	m.engine.Inject(i.Device, i.Initiation, m.answerRoute(i, cluster.Node(from)))
 	return nil, nil
 }
 

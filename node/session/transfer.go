@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"math"
+	"net/netip"
 	"slices"
 	"time"
 
@@ -27,9 +28,17 @@ const (
 
 // transferRequest carries sessions for the receiver to keep, or to continue now.
 type transferRequest struct {
-	Final   bool     `cbor:"1,keyasint,omitempty"` // the sender has stopped sending to the devices: take them over now
-	Exports [][]byte `cbor:"2,keyasint"`           // made by vpn.Gateway.Export
-	Epochs  []uint64 `cbor:"3,keyasint,omitempty"` // of the sender's table rows, which may arrive later; for each export if Final
+	Final   bool       `cbor:"1,keyasint,omitempty"` // the sender has stopped sending to the devices: take them over now
+	Exports [][]byte   `cbor:"2,keyasint"`           // made by vpn.Gateway.Export
+	Epochs  []uint64   `cbor:"3,keyasint,omitempty"` // of the sender's table rows, which may arrive later; for each export if Final
+	Routes  []rowRoute `cbor:"4,keyasint,omitempty"` // of the same rows; older builds send none
+}
+
+// rowRoute is the route in a table row.
+type rowRoute struct {
+	Endpoint netip.AddrPort `cbor:"1,keyasint"`
+	Local    netip.Addr     `cbor:"2,keyasint"`
+	Proxy    cluster.Node   `cbor:"3,keyasint"`
 }
 
 var errTransfer = errors.New("session transfer is out of bounds")
@@ -38,7 +47,7 @@ func decodeTransfer(b []byte) (r transferRequest, err error) {
 	if err := cbor.Unmarshal(b, &r); err != nil {
 		return transferRequest{}, err
 	}
-	if len(r.Exports) == 0 || len(r.Exports) > maxTransferSessions {
+	if len(r.Exports) == 0 || len(r.Exports) > maxTransferSessions || len(r.Routes) > len(r.Exports) {
 		return transferRequest{}, errTransfer
 	}
 	if r.Final && len(r.Epochs) != len(r.Exports) || slices.Contains(r.Epochs, math.MaxUint64) {
@@ -81,8 +90,7 @@ func (m *Manager) onTransfer(_ context.Context, from mesh.ID, payload []byte) ([
 		return nil, errors.New("does not accept devices now")
 	}
 	taken := make([]bool, len(r.Exports))
-	var devices []cluster.Key
-	var epochs []uint64
+	var sessions []placement.Session
 	for i, e := range r.Exports {
 		k, err := m.engine.Import(e)
 		clear(e)
@@ -95,13 +103,12 @@ func (m *Manager) onTransfer(_ context.Context, from mesh.ID, payload []byte) ([
 			continue
 		}
 		taken[i] = true
-		devices = append(devices, k)
 		if r.Final {
-			epochs = append(epochs, r.Epochs[i])
+			sessions = append(sessions, r.row(i, cluster.Node(from), m.rowOf(k)))
 		}
 	}
 	if r.Final {
-		m.takeOverTransferred(devices, epochs)
+		m.takeOver(sessions, true)
 	}
 	return cbor.Marshal(taken)
 }
@@ -112,17 +119,11 @@ func (m *Manager) mayTransfer(from cluster.Node, k cluster.Key) bool {
 	return !owned || s.Owner == from || s.Owner != m.self && !m.peers.isAlive(s.Owner)
 }
 
-// takeOverTransferred takes over devices to which their gateway has stopped sending. epochs are those of its table rows.
-func (m *Manager) takeOverTransferred(devices []cluster.Key, epochs []uint64) {
-	now := m.store.Now()
-	sessions := make([]placement.Session, 0, len(devices))
-	for i, k := range devices {
-		s, ok := m.table.Owner(k)
-		if !ok { // confirmed so recently that its row has not arrived
-			s = placement.Session{Device: k, Since: now, Handshake: now}
-		}
-		s.Epoch = max(s.Epoch, epochs[i])
-		sessions = append(sessions, s)
+// row returns the sender's row for export i of a final request. The one that is known here may be older.
+func (r transferRequest) row(i int, from cluster.Node, known placement.Session) placement.Session {
+	known.Owner, known.Epoch = from, max(known.Epoch, r.Epochs[i])
+	if i < len(r.Routes) && zoneless(r.Routes[i].Endpoint, r.Routes[i].Local) {
+		known.Endpoint, known.Local, known.Proxy = r.Routes[i].Endpoint, r.Routes[i].Local, r.Routes[i].Proxy
 	}
-	m.takeOver(sessions, true)
+	return known
 }

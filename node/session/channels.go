@@ -1,0 +1,234 @@
+package session
+
+import (
+	"context"
+	"errors"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/fxamacker/cbor/v2"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/mesh"
+	"gatemesh/vpn"
+)
+
+// A proxy opens a channel with each initiation that it passes on. An owner opens one when it takes a device over, or
+// hears it through another gateway. Both ends keep it for as long as the session's row names it.
+
+// kindChannels carries a list of channelRequest from an owner to a proxy.
+const kindChannels = "channels"
+
+const (
+	channelReview      = time.Second
+	maxChannelRequests = 256 // in one message
+)
+
+// channelRequest asks a proxy to open its end of a channel.
+type channelRequest struct {
+	Device cluster.Key    `cbor:"1,keyasint"`
+	Addr   netip.AddrPort `cbor:"2,keyasint"`
+	Local  netip.Addr     `cbor:"3,keyasint"`
+	Number uint32         `cbor:"4,keyasint"`
+}
+
+func decodeChannelRequests(b []byte) (requests []channelRequest, err error) {
+	if err := cbor.Unmarshal(b, &requests); err != nil {
+		return nil, err
+	}
+	bad := func(r channelRequest) bool { return r.Number == 0 || !r.Addr.IsValid() || !zoneless(r.Addr, r.Local) }
+	if len(requests) > maxChannelRequests || slices.ContainsFunc(requests, bad) {
+		return nil, errors.New("channel requests are out of bounds")
+	}
+	return requests, nil
+}
+
+// zoneless reports whether the addresses of a route mean the same at every gateway, and fit into a row.
+func zoneless(addr netip.AddrPort, local netip.Addr) bool {
+	return addr.Addr().Zone() == "" && local.Zone() == ""
+}
+
+// channelRequests collects requests, so that thousands of takeovers need few messages.
+type channelRequests struct {
+	mu      sync.Mutex // guards the field below
+	waiting map[cluster.Node][]channelRequest
+}
+
+// CanProxy reports whether this gateway and another one reach each other's WireGuard port at their mesh addresses, so that
+// either can be the other's proxy. Older builds cannot.
+func (m *Manager) CanProxy(id cluster.Node) bool {
+	r, _ := m.peers.report(id)
+	return r.Port != 0 && m.engine.Reaches(id)
+}
+
+// probePartner is called with each heartbeat of another gateway.
+func (m *Manager) probePartner(member mesh.Member) {
+	if r, _ := m.peers.report(cluster.Node(member.ID)); r.Port != 0 {
+		m.engine.Probe(member.ID, netip.AddrPortFrom(member.Addr.Addr().Unmap(), r.Port), m.mesh.Addr().Addr().Unmap())
+	}
+}
+
+// openChannel is the engine's OpenChannel. It returns 0 if that fails.
+func (m *Manager) openChannel(c vpn.Channel, number uint32) uint32 {
+	if !zoneless(c.Addr, c.Local) {
+		return 0
+	}
+	number, err := m.engine.OpenChannel(c, number)
+	if err != nil {
+		m.log.Debug("channel not opened", "gateway", cluster.Node(c.Partner), "err", err)
+	}
+	return number
+}
+
+// offerChannel opens the channel through which the target of an initiation may answer, and returns its number; 0: none.
+func (m *Manager) offerChannel(k cluster.Key, from vpn.Route, target cluster.Node) uint32 {
+	if !m.CanProxy(target) {
+		return 0
+	}
+	return m.openChannel(vpn.Channel{Device: k, Addr: from.Addr, Local: from.Local, Partner: target, AtProxy: true}, 0)
+}
+
+// answerRoute returns the route by which to answer an initiation that another gateway has passed on or returned.
+func (m *Manager) answerRoute(i steeredInitiation, from cluster.Node) vpn.Route {
+	if i.Returned {
+		return vpn.Route{Addr: i.From, Local: i.Local}
+	}
+	if i.Channel == 0 || m.openChannel(vpn.Channel{Device: i.Device, Addr: i.From, Local: i.Local, Partner: from}, i.Channel) == 0 {
+		return vpn.Route{Addr: i.From}
+	}
+	r := vpn.Route{Addr: i.From, Local: i.Local, Proxy: from}
+	if last, _ := m.table.Latest(i.Device); !m.Pinned(last) {
+		r.Direct = i.From
+	}
+	return r
+}
+
+// openRoute opens the owner's end of the channel of a route, and reports whether it could. announceChannels must follow.
+func (m *Manager) openRoute(k cluster.Key, r vpn.Route) bool {
+	number := m.openChannel(vpn.Channel{Device: k, Addr: r.Addr, Local: r.Local, Partner: r.Proxy}, 0)
+	if number == 0 {
+		return false
+	}
+	q := &m.channelRequests
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.waiting == nil {
+		q.waiting = map[cluster.Node][]channelRequest{}
+	}
+	q.waiting[r.Proxy] = append(q.waiting[r.Proxy], channelRequest{k, r.Addr, r.Local, number})
+	return true
+}
+
+// announceChannels asks the proxies to open their ends. It does not block.
+func (m *Manager) announceChannels() {
+	q := &m.channelRequests
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for proxy, requests := range q.waiting {
+		for batch := range slices.Chunk(requests, maxChannelRequests) {
+			if b, err := cbor.Marshal(batch); err == nil {
+				_ = m.mesh.Send(mesh.ID(proxy), kindChannels, b) // if it is lost, the device's next message comes over the mesh
+			}
+		}
+	}
+	q.waiting = nil
+}
+
+func (m *Manager) onChannels(_ context.Context, from mesh.ID, payload []byte) ([]byte, error) {
+	requests, err := decodeChannelRequests(payload)
+	for _, r := range requests {
+		m.openChannel(vpn.Channel{Device: r.Device, Addr: r.Addr, Local: r.Local, Partner: from, AtProxy: true}, r.Number)
+	}
+	return nil, err
+}
+
+// channelOf returns this gateway's end of the channel that a row names; zero: it has none.
+func (m *Manager) channelOf(row placement.Session) vpn.Channel {
+	c := vpn.Channel{Device: row.Device, Addr: row.Endpoint, Local: row.Local, Partner: row.Proxy}
+	if row.Proxy == m.self {
+		c.Partner, c.AtProxy = row.Owner, true
+	} else if row.Owner != m.self || row.Proxy.IsZero() {
+		return vpn.Channel{}
+	}
+	return c
+}
+
+// channelInUse reports whether a session uses a channel.
+func (m *Manager) channelInUse(c vpn.Channel) bool {
+	if c.AtProxy {
+		row, owned := m.table.Owner(c.Device)
+		return owned && c == m.channelOf(row) && m.lives(row.Owner)
+	}
+	own, _ := m.table.Own(c.Device)
+	return c == m.channelOf(own) && (!own.Released || m.isInitiating(c.Device))
+}
+
+func (m *Manager) isInitiating(k cluster.Key) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.ownershipOf(k) == initiating
+}
+
+// channelLoop closes unused channels, and looks after the devices whose proxy has come back or is leaving.
+func (m *Manager) channelLoop(ctx context.Context) error {
+	tick := time.NewTicker(channelReview)
+	defer tick.Stop()
+	var known []successor
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-tick.C:
+		}
+		serving := slices.DeleteFunc(m.peers.successorCandidates(), func(s successor) bool { return !m.CanProxy(s.Node) })
+		fresh := map[cluster.Node]bool{}
+		for _, s := range serving {
+			fresh[s.Node] = !slices.Contains(known, s)
+		}
+		known = serving
+		m.engine.ReviewChannels(func(c vpn.Channel) bool {
+			used := m.channelInUse(c)
+			if used && !c.AtProxy {
+				m.reviewProxied(c.Device, fresh[c.Partner])
+			}
+			return used
+		})
+		m.announceChannels()
+	}
+}
+
+// reviewProxied looks after a proxied device of this gateway. fresh means that its proxy may have forgotten the channel.
+func (m *Manager) reviewProxied(k cluster.Key, fresh bool) {
+	switch own, _ := m.table.Own(k); {
+	case own.Proxy.IsZero():
+	case fresh && (own.Released || own.Claimed):
+		m.callAgain(own)
+	case fresh:
+		m.openRoute(k, vpn.Route{Addr: own.Endpoint, Local: own.Local, Proxy: own.Proxy})
+	case m.mustLeaveProxy(own):
+		m.conditions.set(leavingProxies, true)
+		wake(m.drainWakeup)
+	}
+}
+
+// callAgain calls a device that could not answer a takeover while its proxy was away.
+func (m *Manager) callAgain(own placement.Session) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if is := m.ownershipOf(own.Device); is == initiating || is == active {
+		m.engine.Call(own.Device, m.routeTo(own, false))
+	}
+}
+
+// onProxyDown tries to reach the devices of a dead proxy directly. The trials last until the devices are heard.
+func (m *Manager) onProxyDown(id cluster.Node) {
+	for _, c := range m.engine.Channels() {
+		if own, _ := m.table.Own(c.Device); own.Proxy == id && !own.Released && c == m.channelOf(own) {
+			m.engine.TryDirect(c.Device, m.addressOf(c.Device, c.Addr), vpn.DirectTrial)
+			m.reviewProxied(c.Device, false)
+		}
+	}
+}

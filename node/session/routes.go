@@ -1,0 +1,174 @@
+package session
+
+import (
+	"context"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/vpn"
+)
+
+// strayTime is for how long after a device has come here its messages may still be on the way to another gateway.
+const strayTime = time.Second
+
+// frontOf returns the gateway that has the address to which the device of a row sends. It does not take m.mu.
+func (m *Manager) frontOf(row placement.Session) cluster.Node { return row.Front() }
+
+// Pinned reports whether the device of a row is known to answer only to the address that it knocked at. One behind a NAT
+// ceases to be as soon as a new file opens a pinhole.
+func (m *Manager) Pinned(row placement.Session) bool {
+	return row.Roaming == placement.Fixed || row.Roaming == placement.Filtered && len(m.paths.gateways(row.Device)) == 0
+}
+
+// Proxied returns the sessions of other gateways whose datagrams this one passes on, unsorted.
+func (m *Manager) Proxied() (rows []placement.Session) {
+	for _, c := range m.engine.Channels() {
+		if row, owned := m.table.Owner(c.Device); owned && c == m.channelOf(row) && c.AtProxy {
+			rows = append(rows, row)
+		}
+	}
+	return rows
+}
+
+// routeTo returns the route by which this gateway takes over or calls the device of a row. If another gateway may have to
+// pass its datagrams on, the route tries both ways; announceChannels must follow. transferred means that the row's owner
+// is alive and gives the device away.
+func (m *Manager) routeTo(row placement.Session, transferred bool) vpn.Route {
+	front := m.frontOf(row)
+	if front == m.self {
+		return vpn.Route{Addr: row.Endpoint, Local: row.Local}
+	}
+	direct := m.addressOf(row.Device, row.Endpoint)
+	wanted := transferred || front != row.Owner || m.Pinned(row)
+	if wanted && (m.CanProxy(front) || !m.lives(front)) { // a dead one may come back
+		if r := (vpn.Route{Addr: row.Endpoint, Local: row.Local, Proxy: front, Direct: direct}); m.openRoute(row.Device, r) {
+			return r
+		}
+	}
+	return vpn.Route{Addr: direct}
+}
+
+// initiate starts a handshake with the device of a row.
+func (m *Manager) initiate(row placement.Session) {
+	route := m.routeTo(row, false)
+	m.announceChannels()
+	m.engine.Initiate(row.Device, route)
+}
+
+// routeThrough returns the new route to a device whose authentic message another gateway has passed here over the mesh: a
+// router has given it another port, or its proxy has restarted. The zero Route leaves the device where it is.
+func (m *Manager) routeThrough(front cluster.Node, k cluster.Key, d datagram) vpn.Route {
+	m.mu.Lock()
+	is := m.ownershipOf(k)
+	m.mu.Unlock()
+	own, _ := m.table.Own(k)
+	stray := m.frontOf(own) == m.self && !own.Claimed && !own.Released && m.store.Now().Sub(own.Handshake) < strayTime
+	r := vpn.Route{Addr: d.From, Local: d.Local, Proxy: front}
+	if own.Proxy.IsZero() {
+		r.Direct = own.Endpoint
+	}
+	if is != active && is != initiating || stray || !m.CanProxy(front) || !m.openRoute(k, r) {
+		return vpn.Route{}
+	}
+	m.announceChannels()
+	return r
+}
+
+// hasPinhole reports whether a device holds a path open to a gateway, or is about to by its file.
+func (m *Manager) hasPinhole(k cluster.Key, gateway cluster.Node) bool {
+	if _, open := m.paths.address(k, gateway); open {
+		return true
+	}
+	file, err := m.store.DeviceFile(k)
+	return err == nil && file.Names(gateway)
+}
+
+// placeReachably is place, but keeps a device here that might not hear the target, or is not worth passing on. last is its
+// latest row, from the source of its initiation.
+func (m *Manager) placeReachably(
+	last placement.Session, from netip.AddrPort, own placement.Load, now time.Time, r *rand.Rand,
+) (target cluster.Node, here bool) {
+	target, here = m.place(last.Device, own, now, r)
+	switch {
+	case here:
+	case m.Pinned(last) && m.Ready():
+		worth := func(l placement.Load) bool { return l.Node == target && placement.WorthProxying(own, l) }
+		here = !m.CanProxy(target) || !slices.ContainsFunc(m.peers.peerLoads(now), worth)
+	case !m.CanProxy(target) && placement.ActiveHasRoom(own, nil):
+		here = last.RoamingAt(from) != placement.Follows && !m.hasPinhole(last.Device, target)
+	}
+	return target, here
+}
+
+// learnRoute follows a Confirmed or Roamed event before its row is written, and returns what is known of the device now.
+// m.mu is held.
+func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
+	last, _ := m.table.Latest(e.Device)
+	known, proxy := last.RoamingAt(e.Endpoint), cluster.Node(e.Proxy)
+	served := last.Owner == m.self && !last.Released
+	invited := m.invited[e.Device] || served && !last.Proxy.IsZero()
+	if e.Kind == vpn.Confirmed && !e.Initiator && !e.Imported {
+		invited = m.steering.wasSteered(e.Device)
+	}
+	delete(m.invited, e.Device)
+	if proxy.IsZero() {
+		if invited && !(e.Local.IsValid() && e.Local == last.Local) { // else the address came here, not the device
+			return known.After(true, m.hasPinhole(e.Device, m.self))
+		}
+		return known
+	}
+	// It may be proxied only because one datagram was lost. If nothing has changed since the last trial, one keepalive will do.
+	_, open := m.paths.address(e.Device, m.self)
+	at, trial := e.Endpoint, vpn.DirectTrial
+	if served && last.Proxy.IsZero() {
+		at = last.Endpoint
+	} else if served && !last.Claimed && last.Endpoint == e.Endpoint && !open {
+		trial = 0
+	}
+	m.engine.TryDirect(e.Device, m.addressOf(e.Device, at), trial)
+	return known.After(false, open)
+}
+
+// hasOtherPath reports whether a proxied device can do without its proxy, at another owner that takes devices.
+func (m *Manager) hasOtherPath(row placement.Session) bool {
+	return !m.Pinned(row) && slices.ContainsFunc(m.paths.gateways(row.Device), func(n cluster.Node) bool {
+		return n != row.Owner && n != row.Proxy && m.peers.accepts(n)
+	})
+}
+
+// mustLeaveProxy reports whether a device should be transferred because its proxy drains or is dead.
+func (m *Manager) mustLeaveProxy(row placement.Session) bool {
+	return !row.Proxy.IsZero() && !row.Claimed && m.frontOf(row) == row.Proxy && !m.peers.accepts(row.Proxy) && m.hasOtherPath(row)
+}
+
+// leaveProxies transfers the devices that must leave their proxy.
+func (m *Manager) leaveProxies(ctx context.Context) {
+	m.drainRound(ctx, m.activeDevices(m.mustLeaveProxy), m.linkedSuccessors(), nil)
+	m.conditions.set(leavingProxies, false)
+}
+
+// keepPinned keeps a pinned device here, and reports so, if a successor cannot reach it even through this gateway.
+func (m *Manager) keepPinned(k cluster.Key, successor cluster.Node) bool {
+	row, _ := m.table.Own(k)
+	if !m.Pinned(row) || m.frontOf(row) != m.self || m.CanProxy(successor) || m.reaches(row)(successor) || m.Has(Stopping) {
+		return false
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.keepUntil[k] = time.Now().Add(keepUnreachable)
+	return true
+}
+
+// becomesProxy reports whether a transferred device that still sends here is left to its successor, whose next handshake
+// goes through this gateway. It is not while another successor has a path to try. m.mu is held.
+func (m *Manager) becomesProxy(k cluster.Key, successor cluster.Node) bool {
+	row, _ := m.table.Owner(k)
+	untried := func(n cluster.Node) bool {
+		return n != successor && m.peers.accepts(n) && !slices.Contains(m.missed[k], n)
+	}
+	return row.Proxy == m.self && (m.Pinned(row) || !slices.ContainsFunc(m.paths.gateways(k), untried))
+}
