@@ -3,9 +3,9 @@ package cli
 import (
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
-	"github.com/jedib0t/go-pretty/v6/text"
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
@@ -60,15 +60,19 @@ func printWireGuardStatus(w io.Writer, keys []api.Key) error {
 
 // printFilesToRenew prints nothing if there are no devices.
 func printFilesToRenew(w io.Writer, why string, devices []string) error {
-	const most = 100
+	const most, perLine = 100, 6
 	if len(devices) == 0 {
 		return nil
 	}
-	names := strings.Join(devices[:min(len(devices), most)], ", ")
+	var lines []string
+	for some := range slices.Chunk(devices[:min(len(devices), most)], perLine) {
+		lines = append(lines, strings.Join(some, ", "))
+	}
+	names := strings.Join(lines, ",\n  ")
 	if len(devices) > most {
 		names += fmt.Sprintf(" and %d more, which `gatemesh device list` marks", len(devices)-most)
 	}
 	_, err := fmt.Fprintf(w, "\n%s\nRenew each file with `gatemesh device file NAME --update FILE`, and load it on the device:\n  %s\n",
-		why, strings.ReplaceAll(text.WrapSoft(names, 100), "\n", "\n  "))
+		why, names)
 	return err
 }
