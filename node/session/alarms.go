@@ -107,14 +107,13 @@ func (m *Manager) announceIfSilent(a Alarm) {
 
 // watchTurns takes the confirmed rows of all gateways. The one with the third turn tells the others, which may have
 // missed a row.
-func (m *Manager) watchTurns(owner cluster.Node, row placement.Session) {
-	row.Owner = owner
+func (m *Manager) watchTurns(row placement.Session) {
 	m.symptoms.mu.Lock()
 	t := m.symptoms.turns[row.Device]
 	twice := t.observe(row, time.Now())
 	m.symptoms.turns[row.Device] = t
 	m.symptoms.mu.Unlock()
-	if twice && owner == m.self {
+	if twice && row.Owner == m.self {
 		a := Alarm{Device: row.Device, Problem: api.UsedTwice, Addresses: [...]netip.AddrPort{t.last, t.other}}
 		slices.SortFunc(a.Addresses[:], netip.AddrPort.Compare)
 		m.announceAlarm(a)

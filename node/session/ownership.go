@@ -89,6 +89,7 @@ func (m *Manager) OnEvent(e vpn.Event) {
 	owner, owned := m.table.Owner(e.Device)
 	own, _ := m.table.Own(e.Device)
 	row, write := rowAfter(m.self, own, owner, owned, e)
+	row.Owner = m.self
 	m.endpoints.onEvent(e)
 	switch {
 	case e.Kind == vpn.HeardWhilePaused:
@@ -105,7 +106,6 @@ func (m *Manager) OnEvent(e vpn.Event) {
 		m.table.Put(row)
 	}
 	if write && (e.Kind == vpn.Confirmed || e.Kind == vpn.Roamed) {
-		row.Owner = m.self
 		m.closeLeftPath(row.Front(), row)
 	}
 	if e.Kind == vpn.Initiating {
@@ -124,7 +124,7 @@ func (m *Manager) onConfirmed(row placement.Session, e vpn.Event, takenOver bool
 		m.failover.retryKeepalives(time.Now(), e.Device)
 	}
 	m.table.Confirm(row, m.store.Stamp())
-	m.watchTurns(m.self, row)
+	m.watchTurns(row)
 	if m.cfg.EventsWanted() {
 		m.cfg.Publish(api.Event{Kind: api.EventConnected, GatewayID: m.self.String(), DeviceID: cluster.KeyString(e.Device)})
 	}
@@ -204,7 +204,7 @@ func later(a, b vpn.Timestamp) vpn.Timestamp {
 // onRemoteRow follows a row that another gateway wrote.
 func (m *Manager) onRemoteRow(row placement.Session) {
 	if !row.Released && !row.Claimed {
-		m.watchTurns(row.Owner, row)
+		m.watchTurns(row)
 		m.closeLeftPath(row.Front(), row)
 	}
 	if row.Proxy == m.self {

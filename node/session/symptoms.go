@@ -52,8 +52,8 @@ func (t *turns) observe(row placement.Session, now time.Time) bool {
 	if row.Index == t.index {
 		return false
 	}
-	moved := row.Owner != t.owner
-	t.owner, t.index, t.at = row.Owner, row.Index, now
+	moved := row.Front() != t.owner
+	t.owner, t.index, t.at = row.Front(), row.Index, now
 	switch {
 	case row.Endpoint == t.last:
 		return false

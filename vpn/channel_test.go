@@ -1,0 +1,168 @@
+package vpn
+
+import (
+	"bytes"
+	"errors"
+	"net/netip"
+	"slices"
+	"testing"
+
+	"golang.zx2c4.com/wireguard/conn"
+
+	"gatemesh/vpn/vpntest"
+)
+
+var (
+	partnerAddr = &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("192.0.2.2:51820")}
+	proxiedAddr = &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.7:7")}
+	testChannel = Channel{Device: Key{7}, Addr: proxiedAddr.AddrPort, Partner: PartnerID{2}, AtProxy: true}
+)
+
+const testNumber = 0xabcdef
+
+// idleProxy is an idle gateway with testChannel in use. It is its own bind, and keeps what would leave.
+type idleProxy struct {
+	conn.Bind
+	g    *Gateway
+	sent []vpntest.Datagram
+}
+
+func newIdleProxy(tb testing.TB) *idleProxy {
+	g := idle(tb)
+	g.Probe(testChannel.Partner, partnerAddr.AddrPort, netip.Addr{})
+	p := &idleProxy{Bind: g.cfg.Bind, g: g}
+	g.cfg.Bind = p
+	p.open(tb, testChannel, testNumber)
+	g.ReviewChannels(func(Channel) bool { return true })
+	return p
+}
+
+func (p *idleProxy) open(tb testing.TB, c Channel, number uint32) {
+	tb.Helper()
+	if _, err := p.g.OpenChannel(c, number); err != nil {
+		tb.Fatal(err)
+	}
+}
+
+func (p *idleProxy) Send(messages [][]byte, to conn.Endpoint) error {
+	for _, m := range messages {
+		p.sent = append(p.sent, vpntest.Datagram{To: addrPort(to), Payload: bytes.Clone(m)})
+	}
+	return nil
+}
+
+// hear returns what leaves because of a datagram.
+func (p *idleProxy) hear(m []byte, from conn.Endpoint) []vpntest.Datagram {
+	p.sent = nil
+	r := &receiver{g: p.g}
+	r.datagram(bytes.Clone(m), len(m), from, p.g.now())
+	r.flush(p.g.now())
+	return p.sent
+}
+
+// passes reports whether a message of the device reaches the owner intact.
+func (p *idleProxy) passes(m []byte) bool {
+	return slices.ContainsFunc(p.hear(m, proxiedAddr), func(d vpntest.Datagram) bool {
+		return d.To == partnerAddr.AddrPort && le.Uint32(d.Payload) == testNumber<<8|toOwner|uint32(m[0]) && bytes.Equal(d.Payload[4:], m[4:])
+	})
+}
+
+func TestProxyPassesWhatIsNotItsOwn(t *testing.T) {
+	p := newIdleProxy(t)
+	_, far := live(t, p.g, innerOfVictim)
+	own, _ := far.sealer.seal(make([]byte, 64), 32)
+	if p.passes(own) || p.g.Stats().RxPackets != 1 {
+		t.Error("a message under the proxy's own keys was not opened there")
+	}
+	if !p.passes(flip(own, 20)) {
+		t.Error("a message was lost because the proxy has its receiver index, too")
+	}
+	if !p.passes(message(typeCookie, cookieSize)) || p.passes(message(typeInitiation, initiationSize)) {
+		t.Error("cookie replies are for the owner, initiations are not")
+	}
+	if !p.g.hasPriority(proxiedAddr.AddrPort, p.g.now()) {
+		t.Error("under load a rekey of the device would need a cookie")
+	}
+}
+
+// Another device initiates under the forged address of a proxied one, and is passed to another gateway.
+func TestNewChannelDivertsNothing(t *testing.T) {
+	p := newIdleProxy(t)
+	p.g.Probe(PartnerID{3}, netip.MustParseAddrPort("192.0.2.3:51820"), netip.Addr{})
+	p.open(t, Channel{Device: Key{8}, Addr: proxiedAddr.AddrPort, Partner: PartnerID{3}, AtProxy: true}, 0)
+	if !p.passes(message(typeTransport, 64)) {
+		t.Errorf("sent: %v", p.sent)
+	}
+}
+
+func TestChannelCarriesOneDevice(t *testing.T) {
+	p := newIdleProxy(t)
+	device, far := live(t, p.g, innerOfVictim)
+	for i, k := range []Key{{8}, device.key} {
+		number := uint32(i + 1)
+		p.open(t, Channel{Device: k, Addr: proxiedAddr.AddrPort, Partner: testChannel.Partner}, number)
+		m, _ := far.sealer.seal(make([]byte, keepaliveSize), 0)
+		le.PutUint32(m, number<<8|toOwner|typeTransport)
+		p.hear(m, partnerAddr)
+		if moved := device.endpoint.Load().via != nil; moved != (k == device.key) {
+			t.Errorf("channel %d moved the device: %v", number, moved)
+		}
+	}
+}
+
+func TestChannelBounds(t *testing.T) {
+	p, c := newIdleProxy(t), testChannel
+	for port := range uint16(channelsPerDevice - 1) {
+		c.Addr = netip.AddrPortFrom(c.Addr.Addr(), 100+port)
+		p.open(t, c, 0)
+	}
+	c.Addr = intruder.AddrPort
+	for number, want := range map[uint32]error{0: errChannels, testNumber: errChannelNumber, 1 << 24: errChannelNumber} {
+		if _, err := p.g.OpenChannel(c, number); !errors.Is(err, want) {
+			t.Errorf("number %#x: %v, want %v", number, err, want)
+		}
+	}
+	if number, err := p.g.OpenChannel(testChannel, 0); number != testNumber {
+		t.Errorf("opened again: %#x, %v", number, err)
+	}
+}
+
+func TestProxyDoesNotAllocate(t *testing.T) {
+	g := newIdleProxy(t).g
+	discardEdges(g)
+	r, up, down := &receiver{g: g}, message(typeTransport, 1000), make([]byte, 1000)
+	n := testing.AllocsPerRun(100, func() {
+		le.PutUint32(down, testNumber<<8|toProxy|typeTransport)
+		r.datagram(up, len(up), proxiedAddr, g.now())
+		r.datagram(down, len(down), partnerAddr, g.now())
+		r.flush(g.now())
+	})
+	if s := g.Stats(); n != 0 || s.PassedToOwners < 100 || s.PassedToDevices < 100 {
+		t.Errorf("%v allocations, %+v", n, s)
+	}
+}
+
+// FuzzProxy checks that a proxy is no reflector: a stranger makes it send nothing, and nobody more than it got.
+func FuzzProxy(f *testing.F) {
+	p := newIdleProxy(f)
+	p.hear(message(typeProbe, keepaliveSize), partnerAddr) // the first one is also returned
+	for _, header := range []uint32{typeProbe, typeProbeAnswer, typeTransport, testNumber<<8 | toProxy | typeTransport, 1<<8 | toProxy | typeTransport} {
+		f.Add(message(header, keepaliveSize))
+	}
+	f.Fuzz(func(t *testing.T, m []byte) {
+		if sent := p.hear(m, intruder); len(sent) > 0 {
+			t.Errorf("for a stranger: %v", sent)
+		}
+		for _, from := range []conn.Endpoint{partnerAddr, proxiedAddr} {
+			for i, d := range p.hear(m, from) {
+				down := d.To == proxiedAddr.AddrPort && from == partnerAddr && le.Uint32(m)>>8 == testNumber && messageType(d.Payload) != 0
+				if i > 0 || len(d.Payload) != len(m) || !down && d.To != partnerAddr.AddrPort {
+					t.Errorf("for %v: %v", from, d)
+				}
+			}
+		}
+		if p.g.Reaches(testChannel.Partner) {
+			t.Error("an answer without the token counts")
+		}
+	})
+}

@@ -1,0 +1,89 @@
+package vpn_test
+
+import (
+	"net/netip"
+	"testing"
+	"time"
+
+	"gatemesh/vpn"
+	"gatemesh/vpn/vpntest"
+)
+
+var proxyID, ownerID = vpn.PartnerID{1}, vpn.PartnerID{2}
+
+// proxyAndOwner starts two gateways, of which the first passes every initiation to the second, with a channel.
+func (w *world) proxyAndOwner() (proxy, owner *gateway) {
+	owner = w.gateway("192.0.2.2")
+	proxy = w.gateway("192.0.2.1", func(cfg *vpn.Config) {
+		cfg.Steer = func(k vpn.Key, from vpn.Route, initiation []byte) bool {
+			number, err := proxy.OpenChannel(vpn.Channel{Device: k, Addr: from.Addr, Partner: ownerID, AtProxy: true}, 0)
+			if err == nil {
+				_, err = owner.OpenChannel(vpn.Channel{Device: k, Addr: from.Addr, Partner: proxyID}, number)
+			}
+			if err != nil {
+				w.t.Error(err)
+			}
+			owner.Inject(k, initiation, vpn.Route{Addr: from.Addr, Proxy: proxyID, Direct: from.Addr})
+			return false
+		}
+	})
+	proxy.Probe(ownerID, owner.addr, netip.Addr{})
+	time.Sleep(10 * time.Millisecond)
+	if proxy.Reaches(ownerID) {
+		w.t.Error("the probe of a stranger was answered")
+	}
+	owner.Probe(proxyID, proxy.addr, netip.Addr{})
+	time.Sleep(10 * time.Millisecond)
+	if !proxy.Reaches(ownerID) || !owner.Reaches(proxyID) {
+		w.t.Error("the gateways do not reach each other")
+	}
+	return proxy, owner
+}
+
+func TestProxy(t *testing.T) {
+	bubble(t, func(t *testing.T, w *world) {
+		proxy, owner := w.proxyAndOwner()
+		for i, kind := range []struct {
+			name   string
+			client vpntest.ClientConfig
+			within time.Duration
+			via    vpn.PartnerID
+		}{
+			{"follows", vpntest.ClientConfig{}, 10 * time.Millisecond, vpn.PartnerID{}},
+			{"fixed endpoint", vpntest.ClientConfig{Roaming: vpntest.FixedEndpoint}, 10 * time.Millisecond, proxyID},
+			{"connected socket", vpntest.ClientConfig{Roaming: vpntest.ConnectedSocket}, 110 * time.Millisecond, proxyID},
+		} {
+			c := w.client(i+1, proxy.addr, func(cfg *vpntest.ClientConfig, _ *vpn.Device) { cfg.Roaming = kind.client.Roaming })
+			if !c.Ping(inner4, kind.within) {
+				t.Fatalf("%s: no reply within %v", kind.name, kind.within)
+			}
+			time.Sleep(time.Second)
+			owner.Initiate(c.key, vpn.Route{Addr: c.addr, Proxy: proxyID, Direct: c.addr})
+			time.Sleep(time.Second)
+			c.ping(t)
+			confirmed := owner.happened(vpn.Confirmed)[2*i:]
+			if len(confirmed) != 2 || confirmed[0].Proxy != kind.via || confirmed[1].Proxy != kind.via || confirmed[1].Endpoint != c.addr {
+				t.Fatalf("%s: %+v", kind.name, confirmed)
+			}
+			if s := proxy.Stats(); i == 0 && s.PassedToDevices+s.PassedToOwners > 0 {
+				t.Errorf("%s: the proxy was used: %+v", kind.name, s)
+			}
+		}
+		proxy.nothingRefused(t)
+	})
+}
+
+func TestChannelEndsWhenUnused(t *testing.T) {
+	bubble(t, func(t *testing.T, w *world) {
+		proxy, _ := w.proxyAndOwner()
+		c := w.client(1, proxy.addr, func(cfg *vpntest.ClientConfig, _ *vpn.Device) { cfg.Roaming = vpntest.FixedEndpoint })
+		for _, used := range []bool{true, true, false, false} {
+			c.ping(t)
+			time.Sleep(3 * time.Second)
+			proxy.ReviewChannels(func(vpn.Channel) bool { return used })
+		}
+		if c.Ping(inner4, time.Second) || len(proxy.Channels()) > 0 {
+			t.Errorf("still open: %v", proxy.Channels())
+		}
+	})
+}
