@@ -83,6 +83,7 @@ type knockFacts struct {
 	age      time.Duration // of the knock
 	booted   bool
 	served   bool // here, under keys that the device still has
+	fixed    bool // its client follows nobody, and the gateway that it sends to lives
 	answered bool // a gateway has answered the initiation that it sent to the cluster when it booted
 	held     bool // this gateway may not take devices of its owner now
 	yields   bool // it may be with the other side of a split, which has the better right
@@ -91,7 +92,7 @@ type knockFacts struct {
 // decide returns whether the device is called now, or the knock is to be looked at again.
 func (f knockFacts) decide() (call, again bool) {
 	switch {
-	case f.served, f.yields && !f.booted, f.age > knockLife:
+	case f.served, f.fixed, f.yields && !f.booted, f.age > knockLife:
 		return false, false
 	case f.held, f.answered && f.age < answeredWait:
 		return false, true
@@ -145,7 +146,8 @@ func (m *Manager) arbiter(row placement.Session) cluster.Node {
 func (m *Manager) factsOf(n knock, row placement.Session, p partition) knockFacts {
 	f := knockFacts{
 		age: time.Since(n.at), booted: n.boot != 0, yields: p.yields,
-		held: p.holdsBack(row.Owner) || m.Has(Starting) || m.cfg.Silenced(),
+		fixed: row.Roaming == placement.Fixed && m.lives(row.Owner) && m.lives(m.frontOf(row)),
+		held:  p.holdsBack(row.Owner) || m.Has(Starting) || m.cfg.Silenced(),
 	}
 	if p.reach == rejoining && row.Owner == m.self { // it may be about to learn that others have taken over
 		f.held = true

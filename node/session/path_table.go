@@ -35,7 +35,7 @@ func (p path) addr() netip.AddrPort {
 // devicePaths is the open paths of one device.
 type devicePaths struct {
 	open    []path // not empty
-	session path   // its owner and endpoint; zero: not known
+	session path   // its front (see Session.Front) and endpoint; zero: not known
 	since   int64  // when the first path opened, in milliseconds since 1970
 }
 
@@ -76,25 +76,25 @@ func (t *pathTable) set(k cluster.Key, gateway cluster.Node, at netip.AddrPort, 
 	return true
 }
 
-// begin records where its owner sees a device, unless follow has done so.
-func (t *pathTable) begin(k cluster.Key, owner cluster.Node, at netip.AddrPort) {
+// begin records where its front sees a device, unless follow has done so.
+func (t *pathTable) begin(k cluster.Key, front cluster.Node, at netip.AddrPort) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if d := t.devices[k]; d != nil && d.session == (path{}) {
-		d.session = newPath(owner, at)
+		d.session = newPath(front, at)
 	}
 }
 
-// follow records where its owner sees a device. If the device has thereby left the place at which the gateway self sees
-// it, follow closes that path and reports so. What two owners see cannot be compared.
-func (t *pathTable) follow(k cluster.Key, owner cluster.Node, at netip.AddrPort, self cluster.Node) (left bool) {
+// follow records where its front sees a device. If the device has thereby left the place at which the gateway self sees
+// it, follow closes that path and reports so. What two fronts see cannot be compared.
+func (t *pathTable) follow(k cluster.Key, front cluster.Node, at netip.AddrPort, self cluster.Node) (left bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	d := t.devices[k]
 	if d == nil || !at.IsValid() {
 		return false
 	}
-	was, is := d.session, newPath(owner, at)
+	was, is := d.session, newPath(front, at)
 	d.session = is
 	i := d.index(self)
 	if i < 0 || was == is || was.gateway != is.gateway {

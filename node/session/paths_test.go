@@ -103,6 +103,7 @@ func TestKnockDecision(t *testing.T) {
 		call, again bool
 	}{
 		"nobody serves it":                  {knockFacts{}, true, false},
+		"it would not follow":               {knockFacts{booted: true, fixed: true}, false, false},
 		"served":                            {knockFacts{booted: true, served: true}, false, false},
 		"its handshake is under way":        {knockFacts{booted: true, answered: true}, false, true},
 		"the response was lost":             {knockFacts{booted: true, answered: true, age: answeredWait}, true, false},
