@@ -158,6 +158,8 @@ type Drain struct {
 type Drained struct {
 	Moved int `json:"moved"` // devices that other gateways have contact to
 	Left  int `json:"left"`  // devices that have not moved yet
+
+	LeftBehind []LeftBehind `json:"left_behind,omitempty"` // who they are
 }
 
 // Device is a device and where it is connected.
@@ -173,7 +175,8 @@ type Device struct {
 	Enabled       bool       `json:"enabled"`
 	Problems      []string   `json:"problems"` // ClockWentBack, UsedTwice (Status says more), FileProblems
 
-	File *DeviceFile `json:"file"` // nil: none was recorded, as by earlier versions
+	File  *DeviceFile `json:"file"`  // nil: none was recorded, as by earlier versions
+	Reach *Reach      `json:"reach"` // nil: not connected
 }
 
 // Problems of a device.

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"io"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/jedib0t/go-pretty/v6/table"
@@ -26,7 +25,7 @@ func deviceCommand() *cli.Command {
 				Flags: fileFlags(publicKeyFlag), Action: deviceAdd,
 			},
 			{Name: "list", Aliases: []string{"ls"}, Usage: "list devices", Flags: listFlags(), Action: deviceList},
-			{Name: "show", Usage: "show one device", ArgsUsage: ref, Flags: []cli.Flag{jsonFlag}, Action: deviceShow},
+			{Name: "show", Usage: "show a device, how it is reached, and what a failure would do to it", ArgsUsage: ref, Flags: []cli.Flag{jsonFlag}, Action: deviceShow},
 			deviceFileCommand(),
 			{Name: "rename", Usage: "rename a device", ArgsUsage: "NAME NEWNAME", Action: deviceRename},
 			{Name: "disable", Usage: "disconnect a device and refuse it until it is enabled", ArgsUsage: ref, Action: deviceEnable(false)},
@@ -96,40 +95,11 @@ func needsFile(d api.Device) bool {
 	return slices.ContainsFunc(d.Problems, func(p string) bool { return slices.Contains(api.FileProblems, p) })
 }
 
-// deviceMarks is what follows the gateway of a device that has problems.
-func deviceMarks(d api.Device) string {
-	if len(d.Problems) == 0 {
-		return ""
-	}
-	return " (" + strings.Join(d.Problems, ", ") + ")"
-}
-
 func firstOf(s []string) string {
 	if len(s) == 0 {
 		return ""
 	}
 	return s[0]
-}
-
-func deviceShow(c *cli.Context) error {
-	ref, err := oneArg(c)
-	if err != nil {
-		return err
-	}
-	return ask(c, func(s api.Service) error {
-		d, err := s.ShowDevice(c.Context, ref)
-		if err != nil {
-			return err
-		}
-		if c.Bool("json") {
-			return printJSON(c.App.Writer, d)
-		}
-		_, err = fmt.Fprintf(c.App.Writer,
-			"name       %s\nid         %s\naddresses  %s\nenabled    %v\ngateway    %s\nendpoint   %s\nhandshake  %s\nreceived   %s\nsent       %s\n",
-			d.Name, d.ID, strings.Join(d.Addresses, ", "), d.Enabled, dash(d.Gateway)+deviceMarks(d), dash(d.Endpoint),
-			ago(d.LastHandshake, time.Now()), bytesText(d.RxBytes), bytesText(d.TxBytes))
-		return err
-	})
 }
 
 func deviceRemove(c *cli.Context) error {

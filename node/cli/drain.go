@@ -2,6 +2,7 @@ package cli
 
 import (
 	"fmt"
+	"strings"
 
 	"github.com/urfave/cli/v2"
 
@@ -31,14 +32,28 @@ func drainCommand() *cli.Command {
 					_, err = fmt.Fprintln(c.App.Writer, "this gateway serves devices again")
 				default:
 					_, err = fmt.Fprintf(c.App.Writer, "moved %d\nleft  %d\n", d.Moved, d.Left)
+					fmt.Fprint(c.App.Writer, leftBehindText(d.LeftBehind))
 					fmt.Fprintf(c.App.ErrWriter, "This gateway takes no devices until a restart or `gatemesh drain --undo`.\n")
 				}
 				if err != nil || d.Left == 0 || c.Bool("undo") {
 					return err
 				}
-				return api.Hintf("they are retried; a device that is offline, or that only this gateway reaches, stays until its keys expire",
-					"%d devices have not moved yet", d.Left)
+				return api.Hintf("they work while this gateway runs; stopping it may cut them off", "%s left behind", count(d.Left, "device"))
 			})
 		},
 	}
+}
+
+// maxNames is how many devices are named for one reason.
+const maxNames = 20
+
+func leftBehindText(all []api.LeftBehind) (text string) {
+	for _, l := range all {
+		names := strings.Join(l.Devices[:min(len(l.Devices), maxNames)], ", ")
+		if more := len(l.Devices) - maxNames; more > 0 {
+			names += fmt.Sprintf(" and %d more (--json names all)", more)
+		}
+		text += fmt.Sprintf("      %s: %s\n      hint: %s\n", names, l.Reason, l.Hint)
+	}
+	return text
 }

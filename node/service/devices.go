@@ -186,6 +186,7 @@ func (s *Service) device(d cluster.Device, names map[cluster.Node]string, stats 
 	v := s.sessions.Device(d.Key, stats)
 	if v.Connected {
 		out.Gateway, out.Endpoint = names[v.Gateway], v.Endpoint.String()
+		out.Reach = s.sessions.Reach(d.Key, func(n cluster.Node) string { return gatewayName(n, names) })
 	}
 	out.RxBytes, out.TxBytes = v.RxBytes, v.TxBytes
 	out.Problems = append([]string{}, v.Problems...)

@@ -40,7 +40,7 @@ func (s *Service) standingChecks(r *Running) []api.Check {
 			Hint: "check what this host receives: cable, switch, firewall; it resumes by itself",
 		})
 	}
-	return slices.Concat(all, hostChecks(r.Host()), s.checkRelays(r), s.checkVirtual(), s.checkWireGuardKeys(), s.checkDevices())
+	return slices.Concat(all, hostChecks(r.Host()), s.checkRelays(r), s.checkVirtual(), s.checkWireGuardKeys(), s.checkDevices(), s.checkDependents())
 }
 
 // CheckDirectory checks that other users of the host cannot read the secrets in a data directory. It may be missing.

@@ -72,6 +72,8 @@ type Service struct {
 	running   atomic.Pointer[Running]   // nil until Start
 	waiting   atomic.Pointer[api.Error] // see SetWaiting
 	resetting sync.Mutex                // held while this gateway leaves its cluster, and until it stops
+
+	dependents atomic.Pointer[dependents] // the last count; nil: none yet
 }
 
 var _ api.Service = (*Service)(nil)

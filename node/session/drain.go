@@ -37,14 +37,15 @@ func (m *Manager) Drain(ctx context.Context) (api.Drained, error) {
 			"start another gateway first, or see in `gatemesh gateway list` why it is not connected",
 			"no other gateway can take the devices")
 	}
-	left := m.drain(ctx, drainStall)
+	m.drain(ctx, drainStall)
+	left, _ := m.remainingDevices()
 	moved := 0
 	for _, k := range had {
 		if s, owned := m.table.Owner(k); owned && s.Owner != m.self && s.Proxy != m.self && !m.isTransferred(k) {
 			moved++
 		}
 	}
-	return api.Drained{Moved: moved, Left: left}, nil
+	return api.Drained{Moved: moved, Left: len(left), LeftBehind: m.leftBehind(left)}, nil
 }
 
 // Evacuate is Drain that also succeeds if no gateway can take the devices. It returns how many have moved, and how many
@@ -73,6 +74,7 @@ func (m *Manager) Shutdown(ctx context.Context) {
 		case <-time.After(stopLinger):
 		}
 	}
+	m.logLeftBehind()
 	if err := m.saveTimestamps(ctx); err != nil {
 		m.log.Warn("cannot save the devices' timestamps", "err", err)
 	}

@@ -1,0 +1,105 @@
+package cli
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/urfave/cli/v2"
+
+	"gatemesh/node/api"
+)
+
+func deviceShow(c *cli.Context) error {
+	ref, err := oneArg(c)
+	if err != nil {
+		return err
+	}
+	return ask(c, func(s api.Service) error {
+		d, err := s.ShowDevice(c.Context, ref)
+		if err != nil {
+			return err
+		}
+		if c.Bool("json") {
+			return printJSON(c.App.Writer, d)
+		}
+		_, err = io.WriteString(c.App.Writer, deviceText(d, time.Now()))
+		return err
+	})
+}
+
+func deviceText(d api.Device, now time.Time) string {
+	var b strings.Builder
+	row := func(name, text string) { fmt.Fprintf(&b, "%-10s %s\n", name, text) }
+	row("name", d.Name)
+	row("id", d.ID)
+	row("addresses", strings.Join(d.Addresses, ", "))
+	row("enabled", strconv.FormatBool(d.Enabled))
+	row("gateway", dash(d.Gateway)+deviceMarks(d))
+	row("endpoint", dash(d.Endpoint))
+	row("handshake", ago(d.LastHandshake, now))
+	row("received", bytesText(d.RxBytes))
+	row("sent", bytesText(d.TxBytes))
+	if f := d.File; f != nil {
+		row("last file", fmt.Sprintf("endpoint %s; backup gateways: %s", f.Endpoint, cmp.Or(strings.Join(f.Backups, ", "), "none")))
+	} else {
+		row("last file", "not recorded")
+	}
+	if needsFile(d) {
+		row("", fmt.Sprintf("hint: renew it with `gatemesh device file %s --update FILE`", d.Name))
+	}
+	if r := d.Reach; r != nil {
+		row("reached", reachText(r))
+		row("open paths", dash(strings.Join(r.OpenPaths, ", ")))
+		for _, f := range r.Failures {
+			row("failover", failureText(f, d.Gateway))
+			if f.Hint != "" {
+				row("", "hint: "+strings.ReplaceAll(f.Hint, "NAME", d.Name))
+			}
+		}
+	}
+	return b.String()
+}
+
+func reachText(r *api.Reach) string {
+	text := "directly"
+	if r.Proxy != "" {
+		text = fmt.Sprintf("through %s, which passes its packets on", r.Proxy)
+	}
+	if r.Virtual != "" {
+		text += "; it sends to the virtual address " + r.Virtual
+	}
+	return text
+}
+
+func failureText(f api.Failure, owner string) string {
+	then := f.Successor + " takes over"
+	switch {
+	case f.Outcome == api.CutOff:
+		then = "it is cut off"
+	case f.Outcome == api.Uncertain:
+		then = "it may be cut off"
+	case f.Successor == owner:
+		then = owner + " keeps it"
+	}
+	return fmt.Sprintf("if %s dies, %s: %s", f.Gateway, then, f.Reason)
+}
+
+// deviceMarks is what follows the gateway of a device that has problems.
+func deviceMarks(d api.Device) string {
+	var marks []string
+	if r := d.Reach; r != nil && r.Dependent {
+		if f := r.Failures[len(r.Failures)-1]; f.Outcome == api.CutOff {
+			marks = append(marks, "depends on "+f.Gateway)
+		} else {
+			marks = append(marks, "may depend on "+f.Gateway)
+		}
+	}
+	if marks = append(marks, d.Problems...); len(marks) == 0 {
+		return ""
+	}
+	return " (" + strings.Join(marks, ", ") + ")"
+}

@@ -1,0 +1,48 @@
+package service
+
+import (
+	"fmt"
+	"time"
+
+	"gatemesh/node/api"
+)
+
+// dependents is a count of the devices that depend on one gateway.
+type dependents struct {
+	certain, uncertain int
+	expires            time.Time
+}
+
+// checkDependents warns of devices that the death of one gateway would cut off. Counting reads every session, and each
+// `device add` asks for the status; so a count is kept for twenty times as long as it took.
+func (s *Service) checkDependents() []api.Check {
+	d := s.dependents.Load()
+	if begin := time.Now(); d == nil || !begin.Before(d.expires) {
+		certain, uncertain := s.sessions.Dependents()
+		d = &dependents{certain, uncertain, begin.Add(20 * time.Since(begin))}
+		s.dependents.Store(d)
+	}
+	if d.certain+d.uncertain == 0 {
+		return nil
+	}
+	return []api.Check{{
+		Name: "failover", Result: api.Warn, Text: d.String(),
+		Hint: "`gatemesh device list` marks them; most need a new file, and `gatemesh device show NAME` says which kind",
+	}}
+}
+
+func (d dependents) String() string {
+	text := fmt.Sprintf("%d devices depend on one gateway", d.certain)
+	switch {
+	case d.certain == 0 && d.uncertain == 1:
+		return "1 device may depend on one gateway"
+	case d.certain == 0:
+		return fmt.Sprintf("%d devices may depend on one gateway", d.uncertain)
+	case d.certain == 1:
+		text = "1 device depends on one gateway"
+	}
+	if d.uncertain > 0 {
+		text += fmt.Sprintf(", and %d more may", d.uncertain)
+	}
+	return text
+}

@@ -1,0 +1,174 @@
+package session
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/node/api"
+)
+
+// keyLife is REJECT_AFTER_TIME: a device whose last handshake is older is owned, but not connected.
+const keyLife = 180 * time.Second
+
+// prospect is what becomes of a device without one gateway, in words for the administrator.
+type prospect struct{ outcome, reason, hint string }
+
+const newFileHint = "load a file with backup gateways on the device (`gatemesh device file NAME`), and let it reach their UDP ports"
+
+var (
+	byProxy   = prospect{api.Survives, "the device goes on sending to the same gateway", ""}
+	byVirtual = prospect{api.Survives, "another gateway takes the virtual address", ""}
+	byRoaming = prospect{api.Survives, "the device has followed another gateway before", ""}
+	byPath    = prospect{api.Likely, "a path is open, and nearly all clients follow", ""}
+	untried   = prospect{api.Uncertain, "no other path is open, and behind a router the device would need one", newFileHint}
+	noPath    = prospect{api.CutOff, "the device hears no other gateway, as is usual behind a router", newFileHint}
+	noGateway = prospect{api.CutOff, "no other gateway takes devices", "start one, or see `gatemesh gateway list`"}
+	noRoaming = prospect{
+		api.CutOff, "the device's client sends only to the endpoint in its file",
+		"start two gateways with --virtual-address, and name that address in the file (`gatemesh device file NAME --endpoint`)",
+	}
+
+	// Only a drain finds this out.
+	noAnswer = prospect{api.Uncertain, "the device has not answered another gateway", "it may be offline; it is retried until its keys expire"}
+)
+
+// footing is what a device has besides the gateway that it sends to.
+type footing struct {
+	gateway bool // another one can serve it
+	path    bool // it holds a path open to such a gateway
+	virtual bool // it sends to a virtual address that another gateway can hold
+	roaming placement.Roaming
+}
+
+// prospect returns what becomes of the device if the gateway that it sends to dies.
+func (f footing) prospect() prospect {
+	switch {
+	case !f.gateway:
+		return noGateway
+	case f.virtual:
+		return byVirtual
+	case f.roaming == placement.Fixed:
+		return noRoaming
+	case f.roaming == placement.Follows:
+		return byRoaming
+	case f.path:
+		return byPath
+	case f.roaming == placement.Filtered:
+		return noPath
+	}
+	return untried
+}
+
+// footingOf reads only what all gateways know, so they come to the same answer.
+func (m *Manager) footingOf(row placement.Session, candidates []placement.Candidate) footing {
+	virtual, _ := m.cfg.Virtual.Lookup(row.Local)
+	f := footing{gateway: !row.Proxy.IsZero(), virtual: len(virtual.Next) > 0, roaming: row.Roaming}
+	open := m.paths.gateways(row.Device)
+	for _, c := range candidates {
+		if c.Node != row.Front() {
+			f.gateway, f.path = true, f.path || slices.Contains(open, c.Node)
+		}
+	}
+	return f
+}
+
+// isDependent reports whether a prospect is worth a warning. The lack of gateways has its own. A device that has no open
+// path although its file names backup gateways has most likely just been switched off.
+func (m *Manager) isDependent(k cluster.Key, p prospect) bool {
+	if p == untried {
+		f, err := m.store.DeviceFile(k)
+		return err != nil || !slices.ContainsFunc(f.Backups, func(b cluster.BackupGateway) bool {
+			return b.Node != f.Gateway && m.lives(b.Node)
+		})
+	}
+	return p == noPath || p == noRoaming
+}
+
+// Reach describes the session of a device; nil if nobody owns it. name returns what a gateway is called.
+func (m *Manager) Reach(k cluster.Key, name func(cluster.Node) string) *api.Reach {
+	row, owned := m.table.Owner(k)
+	if !owned {
+		return nil
+	}
+	p := m.footingOf(row, m.servingCandidates()).prospect()
+	r := &api.Reach{OpenPaths: []string{}, Dependent: m.isDependent(k, p)}
+	open := m.OpenPaths(k)
+	for _, n := range open {
+		r.OpenPaths = append(r.OpenPaths, name(n))
+	}
+	slices.Sort(r.OpenPaths)
+	if _, ok := m.cfg.Virtual.Lookup(row.Local); ok {
+		r.Virtual = row.Local.String()
+	}
+	failure := func(dead, next cluster.Node, p prospect) api.Failure {
+		if next.IsZero() {
+			p = noGateway
+		}
+		f := api.Failure{Gateway: name(dead), Outcome: p.outcome, Reason: p.reason, Hint: p.hint}
+		if p.outcome != api.CutOff {
+			f.Successor = name(next)
+		}
+		return f
+	}
+	successor, _ := m.Successor(row)
+	if row.Proxy.IsZero() {
+		r.Failures = []api.Failure{failure(row.Owner, successor, p)}
+		return r
+	}
+	withoutProxy := row.Owner
+	if p == byPath && !slices.Contains(open, row.Owner) { // see mustLeaveProxy
+		direct := row
+		direct.Proxy = cluster.Node{}
+		others := slices.DeleteFunc(m.successors(direct, m.servingCandidates()), func(n cluster.Node) bool { return n == row.Proxy })
+		withoutProxy = cmp.Or(others...)
+	}
+	r.Proxy, r.Failures = name(row.Proxy), []api.Failure{failure(row.Owner, successor, byProxy), failure(row.Proxy, withoutProxy, p)}
+	return r
+}
+
+// Dependents counts the connected devices that the death of one gateway would cut off, and those that it might.
+func (m *Manager) Dependents() (certain, uncertain int) {
+	candidates, now := m.servingCandidates(), m.store.Now()
+	for row := range m.table.Owned() {
+		switch p := m.footingOf(row, candidates).prospect(); {
+		case now.Sub(row.Handshake) > keyLife || !m.isDependent(row.Device, p):
+		case p.outcome == api.CutOff:
+			certain++
+		default:
+			uncertain++
+		}
+	}
+	return certain, uncertain
+}
+
+// leftBehind sorts the devices that a drain has not moved by the reason.
+func (m *Manager) leftBehind(devices []cluster.Key) (all []api.LeftBehind) {
+	names, candidates := map[prospect][]string{}, m.servingCandidates()
+	for _, k := range devices {
+		row, _ := m.table.Latest(k)
+		p := m.footingOf(row, candidates).prospect()
+		if p.outcome != api.CutOff || p == noGateway && len(candidates) > 0 { // the latter: its only successor is trying
+			p = noAnswer
+		}
+		d, _ := m.store.Device(k) // it may just have been removed
+		names[p] = append(names[p], cmp.Or(d.Name, cluster.KeyString(k)))
+	}
+	for _, p := range slices.SortedFunc(maps.Keys(names), func(a, b prospect) int { return cmp.Compare(a.reason, b.reason) }) {
+		slices.Sort(names[p])
+		all = append(all, api.LeftBehind{Devices: names[p], Reason: p.reason, Hint: p.hint})
+	}
+	return all
+}
+
+// logLeftBehind names the devices that lose this gateway as it stops.
+func (m *Manager) logLeftBehind() {
+	const maxNames = 20
+	devices, _ := m.remainingDevices()
+	for _, l := range m.leftBehind(devices) {
+		m.log.Warn("devices left behind", "count", len(l.Devices), "devices", l.Devices[:min(len(l.Devices), maxNames)], "reason", l.Reason)
+	}
+}

@@ -1,0 +1,24 @@
+package session
+
+import (
+	"testing"
+
+	"gatemesh/cluster/placement"
+)
+
+func TestProspect(t *testing.T) {
+	roaming := [...]placement.Roaming{placement.RoamingUnknown, placement.Follows, placement.Filtered, placement.Fixed}
+	for f, want := range map[footing][len(roaming)]prospect{
+		{}:                             {noGateway, noGateway, noGateway, noGateway},
+		{virtual: true}:                {noGateway, noGateway, noGateway, noGateway},
+		{gateway: true}:                {untried, byRoaming, noPath, noRoaming},
+		{gateway: true, path: true}:    {byPath, byRoaming, byPath, noRoaming},
+		{gateway: true, virtual: true}: {byVirtual, byVirtual, byVirtual, byVirtual},
+	} {
+		for i := range roaming {
+			if f.roaming = roaming[i]; f.prospect() != want[i] {
+				t.Errorf("%+v: %v, want %v", f, f.prospect(), want[i])
+			}
+		}
+	}
+}
