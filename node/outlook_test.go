@@ -134,6 +134,19 @@ func TestOutlookComesTrue(t *testing.T) {
 	})
 }
 
+func TestDoctorOnProxies(t *testing.T) {
+	withFleet(t, "UDP is blocked", 2, 0, func(f *fleet) {
+		for _, blocked := range []bool{false, true} {
+			f.Internet.Cut(f.gateways[0].Addr, f.last().Addr, blocked)
+			f.Wait(fmt.Sprint("doctor warns: ", blocked), time.Minute, func() bool {
+				time.Sleep(time.Second)
+				checks, _ := f.last().Doctor(f.t.Context())
+				return blocked == slices.ContainsFunc(checks, func(c api.Check) bool { return c.Name == "proxies" })
+			})
+		}
+	})
+}
+
 func TestCapacityIsWeight(t *testing.T) {
 	withFleet(t, "behind routers", 3, 0, func(f *fleet) {
 		f.homes(20, f.gateways...)

@@ -62,8 +62,9 @@ type BackupGateway struct {
 
 // DeviceFile is the last configuration that was written for a device. The device may still use an earlier one.
 type DeviceFile struct {
-	Endpoint string   `json:"endpoint"`
-	Backups  []string `json:"backup_gateways"` // names
+	Endpoint  string   `json:"endpoint"`
+	Backups   []string `json:"backup_gateways"`    // names
+	NoBackups bool     `json:"no_backup_gateways"` // they were left out on purpose, and will be again
 }
 
 // Problems of a device that a new file ends.

@@ -43,11 +43,7 @@ func deviceText(d api.Device, now time.Time) string {
 	row("handshake", ago(d.LastHandshake, now))
 	row("received", bytesText(d.RxBytes))
 	row("sent", bytesText(d.TxBytes))
-	if f := d.File; f != nil {
-		row("last file", fmt.Sprintf("endpoint %s; backup gateways: %s", f.Endpoint, cmp.Or(strings.Join(f.Backups, ", "), "none")))
-	} else {
-		row("last file", "not recorded")
-	}
+	row("last file", fileText(d.File))
 	if needsFile(d) {
 		row("", fmt.Sprintf("hint: renew it with `gatemesh device file %s --update FILE`", d.Name))
 	}
@@ -55,13 +51,23 @@ func deviceText(d api.Device, now time.Time) string {
 		row("reached", reachText(r))
 		row("open paths", dash(strings.Join(r.OpenPaths, ", ")))
 		for _, f := range r.Failures {
-			row("failover", failureText(f, d.Gateway))
+			row("failover", failureText(f, d))
 			if f.Hint != "" {
 				row("", "hint: "+strings.ReplaceAll(f.Hint, "NAME", d.Name))
 			}
 		}
 	}
 	return b.String()
+}
+
+func fileText(f *api.DeviceFile) string {
+	switch {
+	case f == nil:
+		return "not recorded"
+	case f.NoBackups:
+		return fmt.Sprintf("endpoint %s; backup gateways: none until you give --no-backup-gateways=false", f.Endpoint)
+	}
+	return fmt.Sprintf("endpoint %s; backup gateways: %s", f.Endpoint, cmp.Or(strings.Join(f.Backups, ", "), "none"))
 }
 
 func reachText(r *api.Reach) string {
@@ -75,15 +81,15 @@ func reachText(r *api.Reach) string {
 	return text
 }
 
-func failureText(f api.Failure, owner string) string {
+func failureText(f api.Failure, d api.Device) string {
 	then := f.Successor + " takes over"
 	switch {
 	case f.Outcome == api.CutOff:
-		then = "it is cut off"
+		then = d.Name + " is cut off"
 	case f.Outcome == api.Uncertain:
-		then = "it may be cut off"
-	case f.Successor == owner:
-		then = owner + " keeps it"
+		then = d.Name + " may be cut off"
+	case f.Successor == d.Gateway:
+		then = d.Gateway + " keeps " + d.Name
 	}
 	return fmt.Sprintf("if %s dies, %s: %s", f.Gateway, then, f.Reason)
 }

@@ -123,7 +123,7 @@ func withFile(d api.Device, f cluster.DeviceFile, gateways fileGateways, names m
 		d.Problems = append(d.Problems, problem)
 	}
 	if f.Endpoint != "" {
-		d.File = &api.DeviceFile{Endpoint: f.Endpoint, Backups: []string{}}
+		d.File = &api.DeviceFile{Endpoint: f.Endpoint, Backups: []string{}, NoBackups: f.NoBackups}
 		for _, b := range f.Backups {
 			d.File.Backups = append(d.File.Backups, gatewayName(b.Node, names))
 		}

@@ -25,6 +25,7 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 	seen, lan := s.checkLAN(ctx)
 	all = append(all, s.checkGateways(r, seen)...)
 	all = append(all, s.checkReach(ctx, r)...)
+	all = append(all, s.checkProxies()...)
 	all = append(all, s.checkVersions(), s.checkReplicas(r))
 	all = append(all, lan...)
 	return append(all, checkMTU(r.Mesh.Addrs().Local.Addr())), nil
@@ -40,7 +41,8 @@ func (s *Service) standingChecks(r *Running) []api.Check {
 			Hint: "check what this host receives: cable, switch, firewall; it resumes by itself",
 		})
 	}
-	return slices.Concat(all, hostChecks(r.Host()), s.checkRelays(r), s.checkVirtual(), s.checkWireGuardKeys(), s.checkDevices(), s.checkDependents())
+	return slices.Concat(all, hostChecks(r.Host()), s.checkRelays(r), s.checkVirtual(), s.checkWireGuardKeys(),
+		s.checkDevices(), s.checkDependents())
 }
 
 // CheckDirectory checks that other users of the host cannot read the secrets in a data directory. It may be missing.

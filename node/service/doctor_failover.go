@@ -2,8 +2,10 @@ package service
 
 import (
 	"fmt"
+	"strings"
 	"time"
 
+	"gatemesh/cluster"
 	"gatemesh/node/api"
 )
 
@@ -45,4 +47,28 @@ func (d dependents) String() string {
 		text += fmt.Sprintf(", and %d more may", d.uncertain)
 	}
 	return text
+}
+
+// checkProxies warns of gateways for which this one cannot pass packets on. Those without a gateway key are of a version
+// that has no proxies.
+func (s *Service) checkProxies() []api.Check {
+	gateways, err := s.store.Gateways()
+	if err != nil {
+		return []api.Check{{Name: "proxies", Result: api.Fail, Text: err.Error()}}
+	}
+	var names []string
+	for _, g := range gateways {
+		p := s.sessions.Peer(g.Node)
+		if g.Node != s.self && p.Alive && p.Serving && g.WireGuard != (cluster.Key{}) && !s.sessions.CanProxy(g.Node) {
+			names = append(names, g.Name)
+		}
+	}
+	if len(names) == 0 {
+		return nil
+	}
+	return []api.Check{{
+		Name: "proxies", Result: api.Warn,
+		Text: fmt.Sprintf("no answer from the WireGuard port of %s: devices without backup gateways are not sent there", strings.Join(names, ", ")),
+		Hint: "let UDP pass between the gateways' mesh addresses, at the ports of --listen",
+	}}
 }
