@@ -33,6 +33,7 @@ type World struct {
 	Internet *vpntest.Internet
 	Key      membership.ClusterKey // of every gateway's --key
 	tb       testing.TB
+	segment  sync.Map // see port
 
 	logs  sync.Mutex // guards lines
 	lines []string
@@ -88,7 +89,7 @@ func (g *Gateway) Start(change ...func(*node.Config)) {
 		Data: g.dir, Name: g.Name, Key: &key, Version: "test",
 		Network: g.w.Net.Host(g.Addr), LAN: g.w.Net.LAN(g.Addr),
 		Bind: g.w.Internet.Bind(g.Addr), TUN: vpntest.NewEchoTUN(0),
-		Dataplane: node.DataplaneUserspace, Control: newNoListener(),
+		Dataplane: node.DataplaneUserspace, Control: newNoListener(), Link: g.openLink,
 		Probe: func(context.Context, []netip.Addr) bool { return g.w.Internet.Receives(g.Addr) },
 		Now:   func() time.Time { return time.Now().Add(g.skew) },
 		Log:   slog.New(slog.NewTextHandler(testWriter{g.w, g.Name}, nil)),

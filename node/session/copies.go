@@ -11,6 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
+	"gatemesh/node/vip"
 )
 
 const (
@@ -167,6 +168,7 @@ func (m *Manager) copyLoop(ctx context.Context) error {
 	var calls errgroup.Group // no error is returned
 	defer func() { _ = calls.Wait() }()
 	var known []successor
+	var holders []vip.Status
 	for {
 		select {
 		case <-ctx.Done():
@@ -176,8 +178,8 @@ func (m *Manager) copyLoop(ctx context.Context) error {
 			m.sendMinCounters()
 		}
 		candidates := m.peers.successorCandidates()
-		if !slices.Equal(candidates, known) {
-			known = candidates
+		if now := m.cfg.Virtual.All(); !slices.Equal(candidates, known) || !slices.EqualFunc(now, holders, vip.Status.Equal) {
+			known, holders = candidates, now
 			for _, s := range m.table.OwnedBy(m.self) {
 				m.copies.ensureCopy(s.Device, m.successorOf(s.Device, candidates))
 			}

@@ -206,6 +206,7 @@ func (m *Manager) drainLoop(ctx context.Context) error {
 		}
 		switch {
 		case m.Has(evacuating):
+			m.waitRelieved(ctx)
 			m.drainRound(ctx, m.activeDevices(nil), m.linkedSuccessors(), nil)
 		case m.Has(leavingProxies):
 			m.leaveProxies(ctx)

@@ -263,6 +263,9 @@ func (m *Manager) takeOver(sessions []placement.Session, transferred bool) {
 	for batch := range slices.Chunk(sessions, takeOverBatchSize) { // table changes are applied in between
 		m.takeOverBatch(batch, transferred)
 	}
+	if !transferred {
+		wake(m.holderWakeup) // an address may have moved meanwhile
+	}
 }
 
 func (m *Manager) takeOverBatch(sessions []placement.Session, transferred bool) {

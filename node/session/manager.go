@@ -49,21 +49,22 @@ type Manager struct {
 	engine *vpn.Gateway
 	mesh   *mesh.Mesh
 
-	conditions  conditions
-	steering    *steering
-	peers       *peers
-	paths       pathTable
-	ownPaths    sync.Mutex // keeps a resumed path from replacing what the engine reports; taken before mu
-	reports     *pathReports
-	knocks      knockQueue
-	failover    *failoverQueue
-	partition   partitionWatch
-	copies      *sessionCopies
-	symptoms    *symptoms
-	alarms      alarms
-	forwarder   *forwarder
-	misrouted   *misroutedQueue
-	drainWakeup chan struct{} // capacity 1
+	conditions   conditions
+	steering     *steering
+	peers        *peers
+	paths        pathTable
+	ownPaths     sync.Mutex // keeps a resumed path from replacing what the engine reports; taken before mu
+	reports      *pathReports
+	knocks       knockQueue
+	failover     *failoverQueue
+	partition    partitionWatch
+	copies       *sessionCopies
+	symptoms     *symptoms
+	alarms       alarms
+	forwarder    *forwarder
+	misrouted    *misroutedQueue
+	holderWakeup chan struct{} // capacity 1
+	drainWakeup  chan struct{} // capacity 1
 
 	channelRequests channelRequests
 
@@ -80,24 +81,25 @@ type Manager struct {
 func New(cfg Config) *Manager {
 	m := &Manager{
 		cfg: cfg, self: cfg.Self, store: cfg.Store, now: cfg.Now, log: cfg.Log,
-		table:       placement.NewTable(cfg.Self, cfg.Store.Stamp(), cfg.Log.With("component", "sessions")),
-		steering:    newSteering(cfg.Self, cfg.Store.Stamp()),
-		peers:       newPeers(cfg.Self),
-		reports:     newPathReports(cfg.Self, time.Now()),
-		knocks:      knockQueue{wakeup: make(chan struct{}, 1)},
-		failover:    newFailoverQueue(),
-		copies:      newSessionCopies(),
-		symptoms:    newSymptoms(),
-		forwarder:   newForwarder(),
-		misrouted:   newMisroutedQueue(),
-		drainWakeup: make(chan struct{}, 1),
-		ownership:   map[cluster.Key]ownership{},
-		endpoints:   newEndpointIndex(),
-		partition:   partitionWatch{probe: make(chan struct{}, 1)},
-		invited:     map[cluster.Key]bool{},
-		claims:      map[cluster.Key]time.Time{},
-		missed:      map[cluster.Key][]cluster.Node{},
-		keepUntil:   map[cluster.Key]time.Time{},
+		table:        placement.NewTable(cfg.Self, cfg.Store.Stamp(), cfg.Log.With("component", "sessions")),
+		steering:     newSteering(cfg.Self, cfg.Store.Stamp()),
+		peers:        newPeers(cfg.Self),
+		reports:      newPathReports(cfg.Self, time.Now()),
+		knocks:       knockQueue{wakeup: make(chan struct{}, 1)},
+		failover:     newFailoverQueue(),
+		copies:       newSessionCopies(),
+		symptoms:     newSymptoms(),
+		forwarder:    newForwarder(),
+		misrouted:    newMisroutedQueue(),
+		holderWakeup: make(chan struct{}, 1),
+		drainWakeup:  make(chan struct{}, 1),
+		ownership:    map[cluster.Key]ownership{},
+		endpoints:    newEndpointIndex(),
+		partition:    partitionWatch{probe: make(chan struct{}, 1)},
+		invited:      map[cluster.Key]bool{},
+		claims:       map[cluster.Key]time.Time{},
+		missed:       map[cluster.Key][]cluster.Node{},
+		keepUntil:    map[cluster.Key]time.Time{},
 	}
 	gateways, err := cfg.Store.Gateways()
 	if err != nil {
@@ -138,6 +140,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	g.Go(func() error { return m.reportLoop(ctx) })
 	g.Go(func() error { return m.knockLoop(ctx) })
 	g.Go(func() error { return m.copyLoop(ctx) })
+	g.Go(func() error { return m.holderLoop(ctx) })
 	g.Go(func() error { return m.drainLoop(ctx) })
 	g.Go(func() error { return m.channelLoop(ctx) })
 	g.Go(func() error { return m.misroutedLoop(ctx) })

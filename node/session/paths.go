@@ -13,7 +13,7 @@ import (
 // on a LAN need no open path. It does not take m.mu.
 func (m *Manager) reaches(row placement.Session) func(cluster.Node) bool {
 	open := m.paths.gateways(row.Device)
-	front := m.frontOf(row)
+	front := m.firstSuccessor(row)
 	return func(n cluster.Node) bool {
 		return n == front || row.Roaming != placement.Fixed && slices.Contains(open, n)
 	}
@@ -21,7 +21,7 @@ func (m *Manager) reaches(row placement.Session) func(cluster.Node) bool {
 
 // successors returns the candidates in the order in which they take over the device of a row.
 func (m *Manager) successors(row placement.Session, candidates []placement.Candidate) []cluster.Node {
-	ranked, front := placement.Successors(row.Device, row.Owner, candidates), m.frontOf(row)
+	ranked, front := placement.Successors(row.Device, row.Owner, candidates), m.firstSuccessor(row)
 	if row.Roaming == placement.Fixed { // it may have another client by now
 		open := m.paths.gateways(row.Device)
 		placement.Prefer(ranked, func(n cluster.Node) bool { return slices.Contains(open, n) })

@@ -1,6 +1,7 @@
 package session
 
 import (
+	"cmp"
 	"context"
 	"math/rand/v2"
 	"net/netip"
@@ -16,7 +17,9 @@ import (
 const strayTime = time.Second
 
 // frontOf returns the gateway that has the address to which the device of a row sends. It does not take m.mu.
-func (m *Manager) frontOf(row placement.Session) cluster.Node { return row.Front() }
+func (m *Manager) frontOf(row placement.Session) cluster.Node {
+	return cmp.Or(m.holderOf(row), row.Front())
+}
 
 // Pinned reports whether the device of a row is known to answer only to the address that it knocked at. One behind a NAT
 // ceases to be as soon as a new file opens a pinhole.
@@ -43,7 +46,8 @@ func (m *Manager) routeTo(row placement.Session, transferred bool) vpn.Route {
 		return vpn.Route{Addr: row.Endpoint, Local: row.Local}
 	}
 	direct := m.addressOf(row.Device, row.Endpoint)
-	wanted := transferred || front != row.Owner || m.Pinned(row)
+	_, virtual := m.cfg.Virtual.Lookup(row.Local)
+	wanted := transferred || virtual || front != row.Owner || m.Pinned(row)
 	if wanted && (m.CanProxy(front) || !m.lives(front)) { // a dead one may come back
 		if r := (vpn.Route{Addr: row.Endpoint, Local: row.Local, Proxy: front, Direct: direct}); m.openRoute(row.Device, r) {
 			return r
@@ -71,7 +75,7 @@ func (m *Manager) routeThrough(front cluster.Node, k cluster.Key, d datagram) vp
 	if own.Proxy.IsZero() {
 		r.Direct = own.Endpoint
 	}
-	if is != active && is != initiating || stray || !m.CanProxy(front) || !m.openRoute(k, r) {
+	if is != active && is != initiating || stray || m.awaitsHolderLoop(own, front, d) || !m.CanProxy(front) || !m.openRoute(k, r) {
 		return vpn.Route{}
 	}
 	m.announceChannels()
@@ -147,7 +151,8 @@ func (m *Manager) mustLeaveProxy(row placement.Session) bool {
 
 // leaveProxies transfers the devices that must leave their proxy.
 func (m *Manager) leaveProxies(ctx context.Context) {
-	m.drainRound(ctx, m.activeDevices(m.mustLeaveProxy), m.linkedSuccessors(), nil)
+	must := func(row placement.Session) bool { return m.mustLeaveProxy(row) || m.mustJoinHolder(row) }
+	m.drainRound(ctx, m.activeDevices(must), m.linkedSuccessors(), nil)
 	m.conditions.set(leavingProxies, false)
 }
 

@@ -7,8 +7,10 @@ import (
 	"gatemesh/node/vip"
 )
 
-// reliefTimeout bounds how long a drain waits for other gateways to take the virtual addresses.
-const reliefTimeout = time.Second
+const (
+	reliefTimeout = time.Second          // for which a drain waits until other gateways have taken the virtual addresses
+	reliefPoll    = 2 * time.Millisecond // short: from then until the transfer, datagrams take the slow way over the mesh
+)
 
 // Standing is [vip.Config.Standing].
 func (m *Manager) Standing() vip.Standing {
@@ -29,7 +31,10 @@ func (m *Manager) Standing() vip.Standing {
 func (m *Manager) OnOwnClaims() { m.mesh.HeartbeatNow() }
 
 // OnHolders is [vip.Config.StatusChanged].
-func (m *Manager) OnHolders() { wake(m.copies.wakeup) }
+func (m *Manager) OnHolders() {
+	wake(m.copies.wakeup)
+	wake(m.holderWakeup)
+}
 
 // waitRelieved returns when other gateways have taken the virtual addresses of this one, as far as they can.
 func (m *Manager) waitRelieved(ctx context.Context) {
@@ -38,7 +43,7 @@ func (m *Manager) waitRelieved(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(drainPoll):
+		case <-time.After(reliefPoll):
 		}
 	}
 }

@@ -45,7 +45,8 @@ type Status struct {
 	Next   []cluster.Node // the other living gateways that can hold it, in the order in which they would; read only
 }
 
-func (s Status) equal(o Status) bool {
+// Equal reports whether both say the same.
+func (s Status) Equal(o Status) bool {
 	return s.Addr == o.Addr && s.Holder == o.Holder && slices.Equal(s.Next, o.Next)
 }
 

@@ -191,11 +191,12 @@ func (e *election) withChores(do actions, s Standing, now time.Time) actions {
 		return do
 	}
 	relieved := e.own.Priority == Leaving && now.Sub(e.rival.first) < meshFirst // the claim of the next holder is under way
+	quiet := s.Unsure && !e.rival.within(objectionTime, now)                    // it may be deaf
 	do.renew = due(&e.renewed, repeatInterval)
 	do.probe = due(&e.probed, patrolInterval)
 	do.announce = e.defend && due(&e.announced, defenceGap) ||
-		now.Before(e.insist) && !relieved && due(&e.announced, repeatInterval) ||
-		!s.Yields && due(&e.announced, remindInterval)
+		now.Before(e.insist) && !relieved && !quiet && due(&e.announced, repeatInterval) ||
+		!s.Yields && !quiet && due(&e.announced, remindInterval)
 	e.defend = e.defend && !do.announce
 	return do
 }

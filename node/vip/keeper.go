@@ -154,7 +154,7 @@ func (k *Keeper) publish() {
 	for _, addr := range slices.SortedFunc(maps.Keys(k.claims), netip.Addr.Compare) {
 		status = append(status, k.claims[addr].status(addr))
 	}
-	if was := k.status.Swap(&status); !slices.EqualFunc(*was, status, Status.equal) {
+	if was := k.status.Swap(&status); !slices.EqualFunc(*was, status, Status.Equal) {
 		k.cfg.StatusChanged()
 	}
 }

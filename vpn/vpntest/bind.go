@@ -86,7 +86,7 @@ func receive(queue chan Datagram, closed chan struct{}, bufs [][]byte, sizes []i
 	}
 	for i := 0; ; i++ {
 		sizes[i] = copy(bufs[i], d.Payload)
-		eps[i] = &Endpoint{d.From}
+		eps[i] = &Endpoint{AddrPort: d.From, src: d.lent}
 		if i+1 == len(bufs) {
 			return i + 1, nil
 		}
@@ -100,6 +100,9 @@ func receive(queue chan Datagram, closed chan struct{}, bufs [][]byte, sizes []i
 
 // put is called by the Internet under its lock.
 func (b *Bind) put(d Datagram) {
+	if b.net.has(d.To.Addr(), b.host) {
+		d.lent = d.To.Addr()
+	}
 	select {
 	case b.queue <- d:
 	default:
@@ -154,8 +157,12 @@ func (b *Bind) Send(bufs [][]byte, ep conn.Endpoint) error {
 	if !open {
 		return net.ErrClosed
 	}
+	if to.src.IsValid() && !b.net.Has(to.src, local.Addr()) {
+		return syscall.EINVAL
+	}
+	from := netip.AddrPortFrom(cmp.Or(to.src, local.Addr()), local.Port())
 	for _, buf := range bufs {
-		b.net.Send(b.net.source(local, to.AddrPort), to.AddrPort, buf)
+		b.net.send(local.Addr(), b.net.source(from, to.AddrPort), to.AddrPort, buf)
 	}
 	return nil
 }
@@ -166,7 +173,7 @@ func (b *Bind) ParseEndpoint(s string) (conn.Endpoint, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Endpoint{a}, nil
+	return &Endpoint{AddrPort: a}, nil
 }
 
 // BatchSize implements conn.Bind.
@@ -176,7 +183,10 @@ func (b *Bind) BatchSize() int { return max(b.Batch, 1) }
 func (b *Bind) SetMark(uint32) error { return nil }
 
 // Endpoint is a remote address.
-type Endpoint struct{ netip.AddrPort }
+type Endpoint struct {
+	netip.AddrPort
+	src netip.Addr
+}
 
 // ClearSrc implements conn.Endpoint and does nothing.
 func (e *Endpoint) ClearSrc() {}
@@ -196,5 +206,5 @@ func (e *Endpoint) DstToBytes() []byte {
 // DstIP implements conn.Endpoint.
 func (e *Endpoint) DstIP() netip.Addr { return e.Addr() }
 
-// SrcIP implements conn.Endpoint; it is not known.
-func (e *Endpoint) SrcIP() netip.Addr { return netip.Addr{} }
+// SrcIP implements conn.Endpoint; it is known only if it is a lent address.
+func (e *Endpoint) SrcIP() netip.Addr { return e.src }

@@ -29,7 +29,7 @@ func TestInitiator(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer bind.Close()
-		to := &Endpoint{netip.MustParseAddrPort("192.0.2.1:51820")}
+		to := &Endpoint{AddrPort: netip.MustParseAddrPort("192.0.2.1:51820")}
 		i, err := NewInitiator(private, server)
 		if err != nil {
 			t.Fatal(err)

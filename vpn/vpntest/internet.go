@@ -14,16 +14,18 @@ const firstPort = 49152 // first one that Open(0) chooses
 //
 //	Bind.Send ─► router ─► tap ─► cut? ─► lost? ─► doubled? ─► delayed? ─► router ─► socket at the destination, or nowhere
 type Internet struct {
-	mu       sync.Mutex // guards the fields below
-	random   *rand.Rand
-	sockets  map[netip.AddrPort]*Bind
-	routers  map[netip.Addr]*Router
-	faults   Faults
-	cut      map[[2]netip.Addr]bool
-	down     map[netip.Addr]bool
-	deaf     map[netip.Addr]bool
-	taps     []func(Datagram)
-	nextPort uint16
+	mu        sync.Mutex // guards the fields below
+	random    *rand.Rand
+	sockets   map[netip.AddrPort]*Bind
+	routers   map[netip.Addr]*Router
+	faults    Faults
+	cut       map[[2]netip.Addr]bool
+	down      map[netip.Addr]bool
+	deaf      map[netip.Addr]bool
+	lent      map[[2]netip.Addr]time.Time // until when, by address and host
+	announced map[netip.Addr]netip.Addr   // hosts, by lent address
+	taps      []func(Datagram)
+	nextPort  uint16
 }
 
 // Faults is what happens to datagrams on an Internet. The zero value delivers each at once.
@@ -39,6 +41,8 @@ type Faults struct {
 type Datagram struct {
 	From, To netip.AddrPort
 	Payload  []byte
+
+	lent netip.Addr // To, once it has arrived at a lent address
 }
 
 // Type is the WireGuard message type: 1 initiation, 2 response, 3 cookie reply, 4 transport.
@@ -52,13 +56,15 @@ func (d Datagram) Type() int {
 // NewInternet returns an Internet whose random faults depend on that seed.
 func NewInternet(seed uint64) *Internet {
 	return &Internet{
-		random:   rand.New(rand.NewPCG(seed, 0)),
-		sockets:  make(map[netip.AddrPort]*Bind),
-		routers:  make(map[netip.Addr]*Router),
-		cut:      make(map[[2]netip.Addr]bool),
-		down:     make(map[netip.Addr]bool),
-		deaf:     make(map[netip.Addr]bool),
-		nextPort: firstPort,
+		random:    rand.New(rand.NewPCG(seed, 0)),
+		sockets:   make(map[netip.AddrPort]*Bind),
+		routers:   make(map[netip.Addr]*Router),
+		cut:       make(map[[2]netip.Addr]bool),
+		down:      make(map[netip.Addr]bool),
+		deaf:      make(map[netip.Addr]bool),
+		lent:      make(map[[2]netip.Addr]time.Time),
+		announced: make(map[netip.Addr]netip.Addr),
+		nextPort:  firstPort,
 	}
 }
 
@@ -108,13 +114,16 @@ func (n *Internet) Tap(fn func(Datagram)) {
 
 // Send sends a datagram from any address, also a forged one.
 func (n *Internet) Send(from, to netip.AddrPort, payload []byte) {
+	n.send(from.Addr(), from, to, payload)
+}
+
+func (n *Internet) send(host netip.Addr, from, to netip.AddrPort, payload []byte) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for _, tap := range n.taps {
-		tap(Datagram{from, to, slices.Clone(payload)})
+		tap(Datagram{From: from, To: to, Payload: slices.Clone(payload)})
 	}
-	if n.cut[[2]netip.Addr{from.Addr(), to.Addr()}] || n.down[from.Addr()] || n.down[to.Addr()] ||
-		n.deaf[to.Addr()] || n.chance(n.faults.Loss) {
+	if at := n.hostOf(to.Addr()); n.cut[[2]netip.Addr{host, at}] || n.down[host] || n.down[at] || n.deaf[at] || n.chance(n.faults.Loss) {
 		return
 	}
 	copies := 1
@@ -122,7 +131,7 @@ func (n *Internet) Send(from, to netip.AddrPort, payload []byte) {
 		copies = 2
 	}
 	for i := range copies {
-		d := Datagram{from, to, slices.Clone(payload)}
+		d := Datagram{From: from, To: to, Payload: slices.Clone(payload)}
 		// The stock device makes one session twice if two of its workers handle the same response at the same time, so a
 		// duplicate arrives a little later.
 		delay := n.faults.Latency + time.Duration(i)*time.Millisecond
@@ -140,7 +149,7 @@ func (n *Internet) Send(from, to netip.AddrPort, payload []byte) {
 func (n *Internet) deliver(d Datagram) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if socket := n.receiver(d); socket != nil && !n.down[d.To.Addr()] {
+	if socket := n.receiver(d); socket != nil && !n.down[n.hostOf(d.To.Addr())] {
 		socket.put(d)
 	}
 }

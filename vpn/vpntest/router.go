@@ -96,7 +96,7 @@ func (n *Internet) source(local, to netip.AddrPort) netip.AddrPort {
 func (n *Internet) receiver(d Datagram) *Bind {
 	r := n.routers[d.To.Addr()]
 	if r == nil {
-		return n.sockets[d.To]
+		return n.sockets[netip.AddrPortFrom(n.hostOf(d.To.Addr()), d.To.Port())]
 	}
 	for f, m := range r.mappings {
 		if m.port == d.To.Port() && f == r.flow(f.port, d.From) && time.Now().Before(m.expires) {

@@ -17,7 +17,7 @@ func TestRouter(t *testing.T) {
 				var outside netip.AddrPort
 				n.Tap(func(d Datagram) { outside = d.From })
 				seenBy := func(to netip.AddrPort) netip.AddrPort {
-					if err := device.Send([][]byte{{1}}, &Endpoint{to}); err != nil {
+					if err := device.Send([][]byte{{1}}, &Endpoint{AddrPort: to}); err != nil {
 						t.Fatal(err)
 					}
 					return outside

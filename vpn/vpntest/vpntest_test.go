@@ -38,7 +38,7 @@ func socket(t *testing.T, n *Internet, at netip.AddrPort) (*Bind, func() []Datag
 				t.Fatal(err)
 			}
 			for i := range n {
-				got = append(got, Datagram{eps[i].(*Endpoint).AddrPort, b.Local(), bytes.Clone(bufs[i][:sizes[i]])})
+				got = append(got, Datagram{From: eps[i].(*Endpoint).AddrPort, To: b.Local(), Payload: bytes.Clone(bufs[i][:sizes[i]])})
 			}
 		}
 		return got
@@ -65,7 +65,7 @@ func TestInternet(t *testing.T) {
 			time.Sleep(time.Hour)
 			return len(fromA())
 		}
-		ep := &Endpoint{b.Local()}
+		ep := &Endpoint{AddrPort: b.Local()}
 		if err := a.Send([][]byte{{1, 2}, {3}}, ep); err != nil {
 			t.Fatal(err)
 		}
@@ -120,7 +120,7 @@ func TestReorder(t *testing.T) {
 		b, fromA := socket(t, n, netip.AddrPortFrom(hostB, 1))
 		n.SetFaults(Faults{Reorder: 0.5, Latency: time.Millisecond, Jitter: time.Second})
 		for i := range 100 {
-			if err := a.Send([][]byte{{byte(i)}}, &Endpoint{b.Local()}); err != nil {
+			if err := a.Send([][]byte{{byte(i)}}, &Endpoint{AddrPort: b.Local()}); err != nil {
 				t.Fatal(err)
 			}
 			time.Sleep(10 * time.Millisecond)

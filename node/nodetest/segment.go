@@ -1,0 +1,56 @@
+package nodetest
+
+import (
+	"context"
+	"net/netip"
+	"sync"
+
+	"gatemesh/node"
+	"gatemesh/node/vip"
+	"gatemesh/vpn/vpntest"
+)
+
+// Virtual is the address that [WithVirtual] gives a gateway.
+var Virtual = netip.MustParseAddr("10.0.0.250")
+
+// WithVirtual lets a gateway hold the address Virtual. All gateways share a segment, whatever happens to the mesh.
+func WithVirtual(c *node.Config) { c.Virtual = []netip.Prefix{netip.PrefixFrom(Virtual, 24)} }
+
+// HasVirtual reports whether the gateway's host has the address Virtual.
+func (g *Gateway) HasVirtual() bool { return g.w.Internet.Has(Virtual, g.Addr) }
+
+// port is a gateway's place on the segment.
+type port struct {
+	internet *vpntest.Internet
+	segment  *sync.Map // from *port to what it hears with
+	host     netip.Addr
+	mac      vip.MAC
+}
+
+func (g *Gateway) openLink(netip.Prefix, bool) (vip.Link, error) {
+	p := &port{g.w.Internet, &g.w.segment, g.Addr, vip.MAC{2, 5: g.Addr.As4()[3]}}
+	return vip.Link{Interface: "eth0", MAC: p.mac, Host: p, Segment: p}, nil
+}
+
+func (p *port) Carrier() error { return nil }
+func (p *port) Renew() error   { p.internet.Lend(Virtual, p.host, vip.Lifetime); return nil }
+func (p *port) Remove() error  { p.internet.Lend(Virtual, p.host, 0); return nil }
+
+func (p *port) Listen(ctx context.Context, hear func(vip.Frame)) error {
+	p.segment.Store(p, hear)
+	defer p.segment.Delete(p)
+	<-ctx.Done()
+	return nil
+}
+
+func (p *port) Send(kind vip.Kind) error {
+	if kind == vip.Announcement && !p.internet.Announce(Virtual, p.host) {
+		return nil
+	}
+	for other, hear := range p.segment.Range {
+		if other != p && p.internet.Receives(other.(*port).host) {
+			hear.(func(vip.Frame))(vip.Frame{Kind: kind, From: p.mac})
+		}
+	}
+	return nil
+}
