@@ -23,7 +23,7 @@ var mayImport = map[string][]string{
 	"node/cli": {"node", "node/api", "node/membership", "node/datadir"},
 	"node": {
 		"node/service", "node/session", "node/vip", "node/membership", "node/replication", "node/datadir", "node/api",
-		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/tun", "+node/nodetest", "+node/labtest", "+vpn/vpntest",
+		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/tun", "+cluster/placement", "+node/nodetest", "+node/labtest", "+vpn/vpntest",
 	},
 	"node/service": {
 		"node/session", "node/membership", "node/vip", "node/replication", "node/datadir", "node/api",
