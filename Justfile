@@ -26,6 +26,18 @@ lab:
 soak:
     go test -count=1 -timeout 50m -v -run TestLabSoak ./node -lab.soak=30m
 
+# devices behind routers, and clients that do not follow (root); add -lab.last PROGRAM to compare with another build
+nat *flags:
+    go test -count=1 -timeout 60m -v -run 'TestLab(NAT|Clients)' ./node -lab.full {{flags}}
+
+# 42 devices behind routers, with churn (root)
+nat-churn time="30m":
+    go test -count=1 -timeout 0 -v -run TestLabNATChurn ./node -lab.all -lab.churn {{time}}
+
+# the Linux kernel's client in emulated machines (root, qemu-system-x86, busybox-static); release as in /lib/modules
+kernel-client release:
+    go test -count=1 -timeout 30m -v -run TestLabKernelClient ./node -lab.kernel {{release}}
+
 # random faults in five gateways, under 15 stock clients and writes (root)
 chaos seed="1" time="15m":
     go test -count=1 -timeout 0 -v -run TestLabChaos ./node -lab.all -lab.seed {{seed}} -lab.chaos {{time}}

@@ -9,7 +9,7 @@ import (
 	"gatemesh/node/labtest"
 )
 
-var lastRelease = flag.String("lab.last", "", "program of the last release, for TestLabLastRelease")
+var lastRelease = flag.String("lab.last", "", "program of the last release, for TestLabLastRelease and to compare with")
 
 // A gateway of the last release and one of this build form a cluster. Both replicate to each other and serve stock
 // clients, sessions move both ways, and each build opens the data directory of the other.
