@@ -158,7 +158,7 @@ func (g *Gateway) pinholeMessage(m []byte, from conn.Endpoint, now time.Duration
 		silence := now - h.heard
 		k.counter, h.heard = counter+1, now
 		if k == &h.next {
-			h.rekey = addr == h.addr && silence < RekeyTimeout && now-h.current.created >= RekeyAfterTime // a keepalive sets it off
+			h.rekey = addr == h.addr && dueForRekey(h.next.created-h.current.created, silence)
 			t.eraseKey(&h.current)
 			h.current, h.next, h.knock = h.next, pinholeKey{}, true
 			h.confirmTimestamp(h.nextTimestamp)
@@ -166,6 +166,14 @@ func (g *Gateway) pinholeMessage(m []byte, from conn.Endpoint, now time.Duration
 		t.report(h, addr)
 	}
 	return true
+}
+
+// dueForRekey reports whether a running client replaces keys of that age, after that silence. A keepalive sets the rekey
+// off, whose first initiation may be lost. And if a response comes very fast, wireguard-go starts its retransmission timer
+// afterwards, and shakes hands once more.
+func dueForRekey(age, silence time.Duration) bool {
+	const slack = 2 * rekeyTimeoutJitter
+	return age >= RekeyAfterTime && silence < RekeyTimeout+slack || (age-RekeyTimeout).Abs() < slack
 }
 
 // fresh reports whether a keepalive from that address counts, while the path leads to open. An eavesdropper can make a

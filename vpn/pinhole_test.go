@@ -160,6 +160,8 @@ func TestPinholeTellsRekeyFromBoot(t *testing.T) {
 		rekey        bool
 	}{
 		"rekey":             {RekeyAfterTime, 0, router, true},
+		"a retry":           {RekeyAfterTime, RekeyTimeout, router, true},
+		"a needless retry":  {0, RekeyTimeout, router, true},
 		"keys were not due": {time.Minute, 0, router, false},
 		"after a pause":     {RekeyAfterTime, 10 * time.Second, router, false},
 		"at another port":   {RekeyAfterTime, 0, rebooted, false},
