@@ -1,12 +1,14 @@
 package node_test
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"math"
 	"testing"
 	"time"
 
+	"gatemesh/node/api"
 	"gatemesh/node/labtest"
 )
 
@@ -103,6 +105,40 @@ func drainAsFarAsPossible(t *testing.T, g *labtest.Gateway) {
 	t.Logf("drained %s: %+v", g.Name, result)
 }
 
+// forecasts returns what `device show` at g says would happen to each device if victim died; "" if it does not use it.
+func forecasts(g, victim *labtest.Gateway) map[string]string {
+	var devices []api.Device
+	g.JSON(&devices, "device", "list")
+	outcome := make(map[string]string)
+	for _, d := range devices {
+		if d.Reach == nil {
+			continue
+		}
+		for _, f := range d.Reach.Failures {
+			if f.Gateway == victim.Name {
+				outcome[d.Name] = f.Outcome
+			}
+		}
+	}
+	return outcome
+}
+
+// verdicts counts devices by what was forecast and what happened.
+type verdicts map[string]int
+
+func (v verdicts) add(forecast string, back bool) {
+	happened := "cut off"
+	if back {
+		happened = "back"
+	}
+	v[cmp.Or(forecast, "unaffected")+" → "+happened]++
+}
+
+func (v verdicts) require(lab *labtest.Lab) {
+	wrong := v["unaffected → cut off"] + v[api.Survives+" → cut off"] + v[api.CutOff+" → back"]
+	lab.Require(wrong == 0, "device show said beforehand what would happen: %v", v)
+}
+
 // A resident is a stock client in a home. It pings from its start.
 type resident struct {
 	*labtest.Device
@@ -144,13 +180,16 @@ const noReply = time.Duration(math.MaxInt64)
 
 // outages are what the same event did to several devices.
 type outages struct {
-	took labtest.Durations // until the first reply to a ping that was sent after the event
+	took labtest.Durations // until the first reply after the event and all that it lost
 	lost int               // pings, by the device that lost most
 }
 
 func (o outages) with(p *labtest.Pinger, event time.Time) outages {
-	log, took := p.Log(), noReply
-	if at, ok := log.FirstAfter(event); ok {
+	log, took, since := p.Log(), noReply, event
+	if log.LostSince(event) > 0 { // a ping may slip through before a signal or a command takes effect
+		since = log.Lost[len(log.Lost)-1]
+	}
+	if at, ok := log.FirstAfter(since); ok {
 		took = at.Sub(event)
 	}
 	return outages{append(o.took, took), max(o.lost, log.LostSince(event.Add(-pingEvery)))}

@@ -3,8 +3,8 @@ package node_test
 import (
 	"bytes"
 	"fmt"
-	"testing"
 	"sync"
+	"testing"
 
 	"gatemesh/node/labtest"
 )

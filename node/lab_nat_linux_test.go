@@ -133,6 +133,7 @@ func (n *natRun) note(r *resident, at time.Time, direct, steered string) {
 func (n *natRun) kill() {
 	victim := n.gws[1]
 	late := n.enrol("late", victim)
+	said, happened := forecasts(n.gws[0], victim), make(verdicts)
 	at := victim.Kill()
 	dead := time.Now()
 	for _, r := range n.served {
@@ -150,6 +151,10 @@ func (n *natRun) kill() {
 	n.lab.Observe(1500 * time.Millisecond)
 	for _, r := range n.served {
 		n.note(r, at, natEntryKilled, natOwnerKilled)
+		happened.add(said[r.name], r.ping.Answered(dead) > 0)
+	}
+	if n.files[0] != fileLast {
+		happened.require(n.lab)
 	}
 	for _, r := range late {
 		n.note(r, r.Started, natBooted, natBooted)
@@ -196,7 +201,7 @@ func (results natResults) table(delay time.Duration) *labtest.Table {
 	return &table
 }
 
-// require states the bars, each over all routers.
+// require states the bars.
 func (results natResults) require(lab *labtest.Lab, delay time.Duration) {
 	of := func(f fileKind, events ...string) (sum outages) {
 		for cell, o := range results {
@@ -206,8 +211,13 @@ func (results natResults) require(lab *labtest.Lab, delay time.Duration) {
 		}
 		return sum
 	}
-	steered, direct := of(fileNew, natSteered).took, of(fileNew, natUnsteered).took
-	lab.Require(steered.P(.5) <= direct.P(.5)*3/2, "new file: steered connect (%v) within 1.5 times the unsteered (%v)", steered, direct)
+	for _, router := range labtest.Routers {
+		median := func(event string) float64 {
+			return results[natCell{delay, router, fileNew, event}].took.P(.5).Seconds()
+		}
+		ratio := median(natSteered) / median(natUnsteered)
+		lab.Require(ratio > 0 && ratio <= 1.5, "new file, %s: a steered connect takes at most 1.5 times as long: %.2f", router, ratio)
+	}
 	killed := of(fileNew, natEntryKilled, natOwnerKilled).took
 	lab.Require(killed.P(.99) <= 300*time.Millisecond, "new file: back within 300 ms of a kill: %v", killed)
 	drained := of(fileNew, natEntryDrained, natOwnerDrained)
