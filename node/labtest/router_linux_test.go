@@ -26,9 +26,9 @@ func TestLabRouters(t *testing.T) {
 		t.Run(string(kind), func(t *testing.T) {
 			lab := New(t)
 			home, server := lab.Home("home", kind), lab.Node("server", Internet, 1)
-			device := home.listenUDP(netip.AddrPortFrom(netip.IPv4Unspecified(), 4000))
+			device := home.ListenUDP(netip.AddrPortFrom(netip.IPv4Unspecified(), 4000))
 			anyPort := netip.AddrPortFrom(server.Addr, 0)
-			first, second, stranger := server.listenUDP(anyPort), server.listenUDP(anyPort), server.listenUDP(anyPort)
+			first, second, stranger := server.ListenUDP(anyPort), server.ListenUDP(anyPort), server.ListenUDP(anyPort)
 			seenBy := func(c *net.UDPConn) netip.AddrPort {
 				return pass(t, "a question", device, c, c.LocalAddr().(*net.UDPAddr).AddrPort(), true)
 			}

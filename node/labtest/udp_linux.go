@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// listenUDP opens an IPv4 socket on the node until the test ends.
-func (n *Node) listenUDP(addr netip.AddrPort) (conn *net.UDPConn) {
+// ListenUDP opens an IPv4 socket on the node until the test ends.
+func (n *Node) ListenUDP(addr netip.AddrPort) (conn *net.UDPConn) {
 	n.lab.tb.Helper()
 	err := n.inside(func() (err error) {
 		conn, err = net.ListenUDP("udp4", net.UDPAddrFromAddrPort(addr))
@@ -45,7 +45,7 @@ func (l *Lab) serveUDP(conn *net.UDPConn, handle func(datagram []byte, from neti
 func (h *Host) EchoUDP() netip.AddrPort {
 	h.lab.tb.Helper()
 	addr := netip.AddrPortFrom(h.LAN, EchoPort)
-	conn := h.listenUDP(addr)
+	conn := h.ListenUDP(addr)
 	h.lab.serveUDP(conn, func(datagram []byte, from netip.AddrPort) {
 		_, _ = conn.WriteToUDPAddrPort(datagram, from) // the sender counts it as lost
 	})
@@ -55,7 +55,7 @@ func (h *Host) EchoUDP() netip.AddrPort {
 // PingUDP sends a datagram to an echo now and every interval. It works with clients that carry no ICMP, too.
 func (n *Node) PingUDP(echo netip.AddrPort, interval time.Duration) *Pinger {
 	n.lab.tb.Helper()
-	conn := n.listenUDP(netip.AddrPortFrom(netip.IPv4Unspecified(), 0))
+	conn := n.ListenUDP(netip.AddrPortFrom(netip.IPv4Unspecified(), 0))
 	p := n.lab.newPinger(echo.Addr(), interval, func(seq uint32) {
 		_, _ = conn.WriteToUDPAddrPort(binary.BigEndian.AppendUint32(nil, seq), echo) // counts as lost
 	})

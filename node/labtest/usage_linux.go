@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"os"
+	"regexp"
 	"strconv"
 	"strings"
 	"sync"
@@ -133,4 +134,21 @@ func Dropped() (n uint64) {
 		}
 	}
 	return n
+}
+
+// TraceHeap makes [Gateway.LiveHeap] work from the next start on.
+func (g *Gateway) TraceHeap() { g.wrapper = append(g.wrapper, "env", "GODEBUG=gctrace=1") }
+
+var heapInTrace = regexp.MustCompile(`\d+->\d+->(\d+) MB`)
+
+// LiveHeap returns the bytes that the last garbage collection found in use, in whole MiB. There is one at least every
+// two minutes.
+func (g *Gateway) LiveHeap() int {
+	g.lab.tb.Helper()
+	found := heapInTrace.FindAllStringSubmatch(g.Process.Log(), -1)
+	if found == nil {
+		g.lab.tb.Fatalf("%s has logged no garbage collection", g.Name)
+	}
+	n, _ := strconv.Atoi(found[len(found)-1][1])
+	return n << 20
 }
