@@ -126,6 +126,9 @@ func (g *Gateway) eraseUnder(p *peer, id *clusterIdentity) (inUse bool) {
 			*kp = nil
 		}
 	}
+	if len(p.twins) > 0 && p.twins[0].identity == id {
+		g.eraseTwins(p)
+	}
 	if p.secretOf == id {
 		p.secret, p.secretOf = [32]byte{}, nil
 	}

@@ -33,19 +33,18 @@ type peer struct {
 
 	mu             sync.Mutex // guards the fields below
 	previous, next *keypair
-	pending        *outgoing // our initiation that has no response yet
-	target         *endpoint // where Initiate sends to; nil: the confirmed address
-	candidate      *endpoint // unconfirmed address from which messages under imported keys came last
+	twins          []*keypair // of the last keypair that a response made; see RepeatResponse
+	pending        *outgoing  // our initiation that has no response yet
+	target         *endpoint  // where Initiate sends to; nil: the confirmed address
+	candidate      *endpoint  // unconfirmed address from which messages under imported keys came last
 	psk            Key
 	addresses      []netip.Prefix
-	routed         bool                 // addresses are in allowedIPs
 	sent           Timestamp            // latest known of the whole cluster
 	nextTimestamp  Timestamp            // of the initiation that made next
 	response       *unconfirmedResponse // to that initiation, until the device confirms it
 	held           *heldHandshake       // nil: none
 	attempts       int
 	roamedEvent    *queuedEvent // not reported yet; nil: none
-	established    bool         // was confirmed, or started by Initiate: Ended will be reported
 	handshake      time.Time
 	since          time.Time
 	staged         [][]byte // packets that wait for keys, oldest first, each with room for header, padding and tag
@@ -53,6 +52,8 @@ type peer struct {
 	cookieAt       time.Duration // 0: no cookie
 	lastMAC1       [macSize]byte
 	hasLastMAC1    bool
+	routed         bool // addresses are in allowedIPs
+	established    bool // was confirmed, or started by Initiate: Ended will be reported
 	initiationFilter
 	schedulePosition
 }

@@ -6,9 +6,9 @@ import (
 	"time"
 )
 
-// Two copies of a response must not reach a device together. wireguard-go would consume both, in two workers, derive the
-// same keys twice, and use its first counters twice. So a copy keeps its distance from the last one, and is not sent if
-// the device confirms meanwhile.
+// A NAT may drop a response, so the gateway repeats it by other routes until the device confirms. No two copies are alike:
+// each has its own ephemeral key and so its own keypair, a twin of the first. A client that takes two of them then
+// cannot use a counter twice under one key. Copies keep their distance, because each costs three X25519.
 const (
 	// repeatGap applies if another gateway got the initiation and the copy is the first to its port. Behind a symmetric
 	// NAT only this one arrives, and the device waits for it.
@@ -20,11 +20,11 @@ const (
 
 // unconfirmedResponse is the response that made a peer's next keypair.
 type unconfirmedResponse struct {
-	message []byte
-	sent    time.Duration // the last copy, on the engine's clock; 0: the first is about to leave
-	ports   []uint16      // that copies went to
-	arrived bool          // most likely, for a copy went back the way that the initiation came
-	repeat  *endpoint     // where the next copy goes; nil: there is none
+	initiation incoming      // authenticated, as it was before the first copy
+	sent       time.Duration // the last copy, on the engine's clock; 0: the first is about to leave
+	ports      []uint16      // that copies went to
+	arrived    bool          // most likely, for a copy went back the way that the initiation came
+	repeat     *endpoint     // where the next copy goes; nil: there is none
 }
 
 // RepeatResponse sends the response to the device's last initiation once more, to addr, because a NAT may have dropped
@@ -81,6 +81,55 @@ func (g *Gateway) sendRepeat(p *peer, now time.Duration) {
 		p.timers.held.Store(max(held, int64(now+repeatWait)))
 	}
 	p.mu.Unlock()
-	g.sendResponse(p, r.message, to)
+	g.respondAgain(p, to)
 	g.responded(p, to.addr.Port())
+}
+
+// respondAgain sends a copy of the response that p has not confirmed.
+func (g *Gateway) respondAgain(p *peer, to *endpoint) {
+	if m := g.makeTwin(p); m != nil {
+		g.sendResponse(p, m, to)
+	}
+}
+
+// makeTwin adds a twin of p's next keypair and returns its response; nil: there is no need, or no index.
+func (g *Gateway) makeTwin(p *peer) []byte {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.response == nil || p.next == nil {
+		return nil
+	}
+	local, err := g.indices.reserve()
+	if err != nil {
+		return nil
+	}
+	in := p.response.initiation
+	m, k, err := in.respond(p.public, &p.psk, local)
+	if err != nil {
+		g.indices.release(local)
+		return nil
+	}
+	twin := newKeypair(p, p.next.identity, &k, p.next.created, false)
+	p.twins = append(p.twins, twin)
+	g.indices.put(twin)
+	g.putMACs(p, m[:])
+	return m[:]
+}
+
+// chooseTwin makes kp the next keypair if it is a twin and no newer handshake has ended. A client that has taken two
+// copies stays with the second. Called with mu held.
+func (p *peer) chooseTwin(kp *keypair) {
+	switch i, current := slices.Index(p.twins, kp), p.current.Load(); {
+	case i < 0:
+	case p.next != nil:
+		p.next, p.twins[i] = kp, p.next
+	case current != nil && !current.initiator && current.created == kp.created:
+		p.next, p.twins = kp, slices.Delete(p.twins, i, i+1)
+	}
+}
+
+// eraseTwins is called with p.mu held.
+func (g *Gateway) eraseTwins(p *peer) {
+	g.eraseKeypairs(p.twins...)
+	p.twins = nil
 }

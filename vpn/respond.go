@@ -2,7 +2,6 @@ package vpn
 
 import (
 	"errors"
-	"slices"
 )
 
 // Reasons to ignore an initiation.
@@ -119,13 +118,14 @@ func (g *Gateway) acceptInitiation(id *clusterIdentity, in *incoming, p *peer, d
 	if err != nil {
 		return nil, nil, err
 	}
+	unanswered := *in
 	m, k, err := in.respond(p.public, &psk, local)
 	clear(psk[:])
 	if err != nil {
 		g.indices.release(local)
 		return nil, nil, err
 	}
-	if err := g.installNext(p, in.verified, newKeypair(p, id, &k, g.now(), false), m[:], from); err != nil {
+	if err := g.installNext(p, unanswered, newKeypair(p, id, &k, g.now(), false), m[:], from); err != nil {
 		return nil, nil, err
 	}
 	return p, m[:], nil
@@ -163,16 +163,17 @@ func (g *Gateway) recordTimestamp(p *peer, id *clusterIdentity, ts Timestamp, d 
 }
 
 // installNext makes kp the next keypair and completes the response m with its macs.
-func (g *Gateway) installNext(p *peer, ts Timestamp, kp *keypair, m []byte, from *endpoint) error {
+func (g *Gateway) installNext(p *peer, in incoming, kp *keypair, m []byte, from *endpoint) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.dead.Load() || p.lastAnswered() != ts || kp.identity.retired.Load() {
+	if p.dead.Load() || p.lastAnswered() != in.verified || kp.identity.retired.Load() {
 		g.eraseKeypairs(kp)
 		return errDead
 	}
 	g.putMACs(p, m)
 	retired := p.install(kp)
-	p.nextTimestamp, p.response = ts, &unconfirmedResponse{message: slices.Clone(m)}
+	p.nextTimestamp, p.response = in.verified, &unconfirmedResponse{initiation: in}
+	g.eraseTwins(p)
 	p.timers.repeat.Store(0)
 	g.indices.put(kp)
 	g.eraseKeypairs(retired[:]...)
@@ -198,6 +199,7 @@ func (g *Gateway) confirmKeypair(kp *keypair, from *endpoint) {
 	if !p.dead.Load() && kp.imported.Load() {
 		g.confirmTakeover(p, kp, from)
 	}
+	p.chooseTwin(kp)
 	if p.dead.Load() || p.next != kp {
 		p.mu.Unlock()
 		return

@@ -11,7 +11,7 @@ import (
 
 const (
 	// headStart is how long a handshake message that was sent directly may go unanswered before the proxy gets it, too. The
-	// device follows the copy that comes first, and wireguard-go makes two sessions of two that come at once.
+	// device follows the copy that comes first.
 	headStart = 100 * time.Millisecond
 	// DirectTrial is for how long Route.Direct is tried at least.
 	DirectTrial = time.Second
@@ -167,7 +167,11 @@ func (g *Gateway) sendHeld(p *peer) {
 	p.held = nil
 	awaited := h != nil && (p.next != nil && p.next.local == h.index || p.pending != nil && p.pending.local == h.index)
 	p.mu.Unlock()
-	if awaited {
+	switch {
+	case !awaited:
+	case messageType(h.messages[0]) == typeResponse:
+		g.respondAgain(p, h.via.device)
+	default:
 		g.sendThrough(h.via, h.messages)
 	}
 }

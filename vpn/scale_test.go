@@ -72,7 +72,7 @@ func (c *crowd) shake() {
 		rand.Read(k.receive[:])
 		kp := newKeypair(p, c.identities.current(), &k, c.now(), false)
 		from := newEndpoint(&vpntest.Endpoint{AddrPort: netip.AddrPortFrom(netip.AddrFrom4([4]byte{203, 0, byte(i >> 8), byte(i)}), 9)})
-		if err := c.installNext(p, p.received, kp, make([]byte, responseSize), from); err != nil {
+		if err := c.installNext(p, incoming{verified: p.received}, kp, make([]byte, responseSize), from); err != nil {
 			c.t.Fatal(err)
 		}
 		c.confirmKeypair(kp, from)

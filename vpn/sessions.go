@@ -249,6 +249,7 @@ func (g *Gateway) endSession(p *peer, dropped bool) {
 	}
 	g.eraseKeypairs(current, p.previous, p.next)
 	p.previous, p.next = nil, nil
+	g.eraseTwins(p)
 	g.cancelHandshake(p)
 	g.dropStaged(p)
 	if p.routed {

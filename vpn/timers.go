@@ -239,6 +239,9 @@ func (g *Gateway) expire(p *peer, now time.Duration) (forget bool) {
 		g.confirmed.Add(-1)
 	}
 	g.eraseKeypairs(retired[:]...)
+	if len(p.twins) > 0 && p.twins[0].expired(now) {
+		g.eraseTwins(p)
+	}
 	if p.paused.Load() && p.hasNoKeys() {
 		return true
 	}
