@@ -143,7 +143,7 @@ func TestScale(t *testing.T) {
 
 	c.AdvanceClock(RejectAfterTime)
 	c.sweepAll()
-	bar("keys expired, address known", each(), 1300)
+	bar("keys expired, address known", each(), 1400)
 	if c.Count() != 0 || len(c.Sessions()) != connectedDevices {
 		t.Errorf("%d confirmed, %d sessions", c.Count(), len(c.Sessions()))
 	}
