@@ -106,6 +106,13 @@ func TestOutlookComesTrue(t *testing.T) {
 			f.t.Errorf("foretold: %v", n)
 		}
 	})
+	withVirtual(t, "the holder of the virtual address dies", 3, func(f *fleet, holder *nodetest.Gateway) {
+		time.Sleep(2 * time.Second)
+		warning, virtual := failoverWarning(f.t, holder), f.shown(holder, f.devices[0]).Reach.Virtual
+		if n := f.killAsForetold(holder); n[api.Survives] != len(f.devices) || warning != "" || virtual != nodetest.Virtual.String() {
+			f.t.Errorf("foretold: %v; warning %q; virtual address %q", n, warning, virtual)
+		}
+	})
 	withFleet(t, "a drain names who is left", 3, 0, func(f *fleet) {
 		f.everyKind()
 		drained, err := f.gateways[0].Drain(f.t.Context(), api.Drain{})

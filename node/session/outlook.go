@@ -29,7 +29,7 @@ var (
 	noGateway = prospect{api.CutOff, "no other gateway takes devices", "start one, or see `gatemesh gateway list`"}
 	noRoaming = prospect{
 		api.CutOff, "the device's client sends only to the endpoint in its file",
-		"start two gateways with --virtual-address, and name that address in the file (`gatemesh device file NAME --endpoint`)",
+		"give two gateways a --virtual-address, and name it in the file (`gatemesh device file NAME --endpoint HOST:PORT`)",
 	}
 
 	// Only a drain finds this out.
