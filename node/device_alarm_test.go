@@ -37,13 +37,12 @@ func newScripted(t *testing.T, w *nodetest.World, private [32]byte, e api.Enrolm
 	if err != nil {
 		t.Fatal(err)
 	}
-	var last []byte
 	w.Internet.Tap(func(d vpntest.Datagram) {
 		if d.To == scriptedAddr && d.Type() == 2 {
 			s.mu.Lock()
 			defer s.mu.Unlock()
-			if !bytes.Equal(d.Payload, last) { // else it is the copy that goes through the proxy
-				s.response, last = d, d.Payload
+			if s.response.Payload == nil { // else it is the copy that goes through the proxy
+				s.response = d
 			}
 		}
 	})
@@ -54,7 +53,7 @@ func newScripted(t *testing.T, w *nodetest.World, private [32]byte, e api.Enrolm
 // send returns the response to an initiation; it has no payload if there is none.
 func (s *scripted) send(g *nodetest.Gateway, initiation []byte) (response vpntest.Datagram) {
 	s.w.Internet.Send(scriptedAddr, netip.AddrPortFrom(g.Addr, nodetest.DevicePort), initiation)
-	time.Sleep(100 * time.Millisecond)
+	time.Sleep(150 * time.Millisecond)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	response, s.response = s.response, response
