@@ -119,8 +119,7 @@ func printWithNewKey(c *cli.Context, f func(s api.Service, public string, o api.
 func printFile(c *cli.Context, name, text string) error {
 	switch {
 	case c.Bool("qr") && len(text) <= maxQR:
-		qrterminal.GenerateHalfBlock(text, qrterminal.L, c.App.Writer)
-		return nil
+		return printQR(c.App.Writer, c.App.ErrWriter, text)
 	case c.Bool("qr"): // no error: text may be the only copy of the private key
 		fmt.Fprintf(c.App.ErrWriter, "warning: a QR code holds %d bytes, and this file has %d; here it is as text\n", maxQR, len(text))
 	case len(name) > maxInterfaceName:
@@ -128,6 +127,19 @@ func printFile(c *cli.Context, name, text string) error {
 			name, maxInterfaceName, strings.TrimRight(name[:maxInterfaceName], "-_."))
 	}
 	_, err := fmt.Fprint(c.App.Writer, text)
+	return err
+}
+
+// printQR prints a file as a QR code. Comments are left out, because backup gateways make the code wide enough.
+func printQR(out, warn io.Writer, text string) error {
+	lines := slices.DeleteFunc(strings.Split(text, "\n"), func(l string) bool { return l == "" || l[0] == '#' })
+	var code strings.Builder
+	qrterminal.GenerateHalfBlock(strings.Join(lines, "\n")+"\n", qrterminal.L, &code)
+	_, err := io.WriteString(out, code.String())
+	first, _, _ := strings.Cut(code.String(), "\n")
+	if need, has := len([]rune(first)), terminalWidth(out); has > 0 && has < need {
+		fmt.Fprintf(warn, "warning: this code needs %d columns, and the terminal has %d\nhint: widen the window, or make the font smaller\n", need, has)
+	}
 	return err
 }
 
