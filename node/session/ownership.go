@@ -259,6 +259,9 @@ func (m *Manager) transition(device cluster.Key, next ownership, do action) {
 	case pause:
 		m.engine.Pause(device)
 	case drop:
+		if row, owned := m.table.Owner(device); owned { // a successor's row can overtake its answer, for which packets wait
+			m.forwarder.start(device, row.Owner, time.Now(), m.sendPacket)
+		}
 		m.forwarder.stop(device)
 		m.engine.Drop(device)
 	case rehandshake, resume:
