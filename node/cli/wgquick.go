@@ -114,14 +114,21 @@ func wgQuick(e api.Enrolment, old wgFile) string {
 	keepalive := strconv.Itoa(e.Keepalive)
 	peer := old.peer.with("PublicKey", e.PublicKey).with("PresharedKey", e.PresharedKey).
 		withDefault("AllowedIPs", cmp.Or(join(e.AllowedIPs, e.IPv4Only), join(everything, e.IPv4Only))).
-		with("Endpoint", e.Endpoint).withDefault("PersistentKeepalive", keepalive)
-	text := fmt.Sprintf("%s%s\n[Interface]\n%s\n[Peer]\n%s", titleComment, e.Device.Name, iface, peer)
+		with("Endpoint", oneLine(e.Endpoint)).withDefault("PersistentKeepalive", keepalive)
+	text := fmt.Sprintf("%s%s\n[Interface]\n%s\n[Peer]\n%s", titleComment, oneLine(e.Device.Name), iface, peer)
 	for _, b := range e.Backups { // no AllowedIPs line: wg(8) refuses an empty one
 		peer = section{}.with("PublicKey", b.PublicKey).with("PresharedKey", e.PresharedKey).
-			with("Endpoint", b.Endpoint).with("PersistentKeepalive", keepalive)
-		text += fmt.Sprintf("\n%s%s\n[Peer]\n%s", backupComment, b.Name, peer)
+			with("Endpoint", oneLine(b.Endpoint)).with("PersistentKeepalive", keepalive)
+		text += fmt.Sprintf("\n%s%s\n[Peer]\n%s", backupComment, oneLine(b.Name), peer)
 	}
 	return text
+}
+
+// oneLine escapes what is not printable. Names and endpoints are replicated unchecked, so an evicted gateway may have left
+// a line break in one, and wg-quick runs a PostUp line as root.
+func oneLine(s string) string {
+	quoted := strconv.Quote(s)
+	return quoted[1 : len(quoted)-1]
 }
 
 // hostPrefixes returns /32 and /128 prefixes.

@@ -83,3 +83,14 @@ func FuzzRenewFile(f *testing.F) {
 		}
 	})
 }
+
+// Any gateway may have written names and endpoints, also one that was evicted since.
+func TestReplicatedTextAddsNoLine(t *testing.T) {
+	for _, lineBreak := range []string{"\n", "\r", "\u0085", "\u2028"} {
+		e, text := testEnrolment, "x"+lineBreak+"[Interface]"+lineBreak+"PostUp=true"
+		e.Device.Name, e.Endpoint, e.Backups = text, text, []api.BackupGateway{{Name: text, Endpoint: text}}
+		if file := wgQuick(e, wgFile{}); strings.Contains(file, lineBreak+"PostUp") {
+			t.Errorf("%q", file)
+		}
+	}
+}

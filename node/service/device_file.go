@@ -4,11 +4,9 @@ import (
 	"cmp"
 	"context"
 	"strconv"
-	"strings"
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/membership"
 	"gatemesh/node/session"
 )
 
@@ -87,7 +85,7 @@ func (s *Service) enrolment(ctx context.Context, d cluster.Device) (api.Enrolmen
 	if err != nil {
 		return api.Enrolment{}, err
 	}
-	if !writable(f) {
+	if f.Endpoint == "" {
 		return api.Enrolment{}, api.Errorf(api.Unavailable, "see `gatemesh gateway list`, then `gatemesh device rekey` with --endpoint",
 			"device %s has no valid endpoint", d.Name)
 	}
@@ -109,9 +107,6 @@ func (s *Service) enrolment(ctx context.Context, d cluster.Device) (api.Enrolmen
 		if err != nil {
 			return api.Enrolment{}, err
 		}
-		if membership.CheckName(g.Name) != nil { // see parseEndpoint
-			g.Name = g.Node.String()
-		}
 		e.Backups = append(e.Backups, api.BackupGateway{Name: g.Name, PublicKey: cluster.KeyString(g.WireGuard), Endpoint: b.Endpoint})
 	}
 	return e, nil
@@ -129,15 +124,6 @@ func withFile(d api.Device, f cluster.DeviceFile, gateways fileGateways, names m
 		}
 	}
 	return d
-}
-
-// writable reports whether the endpoints of a recorded file are one word each. Any gateway may have written them.
-func writable(f cluster.DeviceFile) bool {
-	all := f.Endpoint
-	for _, b := range f.Backups {
-		all += b.Endpoint
-	}
-	return f.Endpoint != "" && !strings.ContainsFunc(all, func(r rune) bool { return r <= ' ' })
 }
 
 // fileGateways returns the members of the cluster as they are now.

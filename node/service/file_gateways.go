@@ -33,8 +33,7 @@ func newFileGateways(members []cluster.Gateway, alive func(cluster.Node) bool) (
 	return all
 }
 
-// parseEndpoint reports whether s is a HOST:PORT that a device can send to; ip is zero for a host name. It is strict
-// because other gateways supply s, and a line break in a file would let them run commands on the device (PostUp).
+// parseEndpoint reports whether s is a HOST:PORT that a device can send to; ip is zero for a host name.
 func parseEndpoint(s string) (ip netip.Addr, ok bool) {
 	host, port, err := membership.SplitPort(s)
 	if err != nil || port == 0 || host == "" || !strings.HasPrefix(s, net.JoinHostPort(host, "")) {
