@@ -47,8 +47,17 @@ type channelID struct {
 func (c *channel) id() channelID { return channelID{c.partner, c.number, c.AtProxy} }
 
 // uplinks are the channels into which a proxy passes what comes from one address; nil: none. The source of an initiation
-// may be forged, so a new channel gets a copy, and replaces that of a session only when a session uses it.
+// may be forged, so a new channel only gets a copy until a session uses it.
 type uplinks struct{ inUse, newest *channel }
+
+// use notes that a session uses c. It displaces no other device, for a device can roam to a forged address.
+func (u *uplinks) use(c *channel) {
+	if u.inUse == nil || u.inUse.Device == c.Device {
+		u.inUse = c
+	} else if u.newest == nil {
+		u.newest = c
+	}
+}
 
 // channelTable has the open channels and their partners.
 type channelTable struct {
@@ -161,7 +170,7 @@ func (g *Gateway) ReviewChannels(inUse func(Channel) bool, devices ...Key) {
 		case t.byID[c.id()] != c:
 		case used:
 			c.needed = now
-			t.link(c, func(u *uplinks) { u.inUse = c })
+			t.link(c, func(u *uplinks) { u.use(c) })
 		case now-c.needed >= channelLinger:
 			t.close(c)
 		}

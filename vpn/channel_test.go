@@ -93,6 +93,10 @@ func TestNewChannelDivertsNothing(t *testing.T) {
 	if !p.passes(message(typeTransport, 64)) {
 		t.Errorf("sent: %v", p.sent)
 	}
+	p.g.ReviewChannels(func(Channel) bool { return true }, Key{8})
+	if !p.passes(message(typeTransport, 64)) {
+		t.Errorf("sent once the other device's session has moved there: %v", p.sent)
+	}
 }
 
 func TestChannelCarriesOneDevice(t *testing.T) {
