@@ -37,6 +37,7 @@ type JoinConfig struct {
 	Credential Credential
 	Name       string
 	Version    string
+	Format     int              // the newest data format that this gateway understands, for Config.Accept
 	Now        func() time.Time // this gateway's clock, which the member compares with its own; nil means time.Now
 	Network    Network          // nil means System
 	// Accepted receives the result of the member's Config.Accept before any part of the state
@@ -56,6 +57,7 @@ type joinHello struct {
 	Kind     string `cbor:"6,keyasint,omitempty"` // of the credential; "" means CredentialKey
 	ID       []byte `cbor:"7,keyasint,omitempty"` // of the credential
 	Time     int64  `cbor:"8,keyasint,omitempty"` // the newcomer's clock in Unix milliseconds; 0 if not sent
+	Format   int    `cbor:"9,keyasint,omitempty"`
 }
 
 // joinProof is the body of kindProof that the member sends.
@@ -177,7 +179,7 @@ func (cfg JoinConfig) authenticate(w *wire, self identity) error {
 	}
 	ours := joinHello{
 		ProtoMin: protoMin, ProtoMax: protoMax, Name: clip(cfg.Name), Version: clip(cfg.Version), Proof: proof,
-		ID: c.ID, Time: cfg.Now().UnixMilli(),
+		ID: c.ID, Time: cfg.Now().UnixMilli(), Format: cfg.Format,
 	}
 	if c.Kind != CredentialKey {
 		ours.Kind = c.Kind

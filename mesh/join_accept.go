@@ -53,7 +53,7 @@ func (m *Mesh) serveJoin(ctx context.Context, s *unauthenticatedConn, w *wire) e
 	}
 	s.authenticated()
 	n := Newcomer{
-		Key: w.key, Name: theirs.Name, Version: theirs.Version, Addr: s.from, Kind: c.Kind, ID: c.ID,
+		Key: w.key, Name: theirs.Name, Version: theirs.Version, Addr: s.from, Kind: c.Kind, ID: c.ID, Format: theirs.Format,
 	}
 	if theirs.Time != 0 {
 		n.Time = time.UnixMilli(theirs.Time).UTC()

@@ -95,6 +95,7 @@ type Newcomer struct {
 	Kind          string         // of the credential
 	ID            []byte         // of the credential
 	Time          time.Time      // its clock when it asked; zero if it did not say
+	Format        int            // see JoinConfig; 0 if it did not say
 }
 
 func (c Config) withDefaults() (Config, error) {

@@ -77,6 +77,9 @@ func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
 	if gone, err := m.store.Departed(id); err != nil || gone {
 		return errOrRefusal(err, "this gateway was evicted from the cluster, was removed or has left it", rejoinHint)
 	}
+	if keys, err := m.store.WireGuardKeys(); err != nil || keys.Rotated() && c.Format < cluster.WireGuardFormat {
+		return errOrRefusal(err, "the joining gateway is too old for a cluster whose WireGuard key was replaced", "update it first")
+	}
 	limit, err := m.checkJoinRules(c)
 	if err != nil {
 		return err

@@ -232,7 +232,7 @@ func (m *Manager) joinAny(ctx context.Context, targets []joinTarget) ([]netip.Ad
 			defer timeout.Stop()
 			_, _, results[i] = mesh.Join(limited, mesh.JoinConfig{
 				Key: m.cfg.Identity, Credential: m.credential(target), Name: m.name, Version: m.cfg.Version, Now: m.cfg.Now,
-				Network: m.cfg.Network, State: state, Log: m.log.With("component", "mesh"),
+				Format: cluster.Format, Network: m.cfg.Network, State: state, Log: m.log.With("component", "mesh"),
 				Accepted: func(clusterID []byte) error {
 					if err := m.checkSameCluster(partial, clusterID); err != nil {
 						return err

@@ -92,7 +92,7 @@ func (m *Manager) rejoinAt(ctx context.Context, a netip.AddrPort) error {
 	}
 	_, _, err = mesh.Join(ctx, mesh.JoinConfig{
 		Key: m.cfg.Identity, Credential: mesh.Credential{Secret: key}, Name: m.name, Version: m.cfg.Version,
-		Network: m.cfg.Network, State: m.store, Log: m.log.With("component", "mesh"),
+		Format: cluster.Format, Network: m.cfg.Network, State: m.store, Log: m.log.With("component", "mesh"),
 		Accepted: m.cluster.checkSame,
 	}, a)
 	return err
