@@ -20,18 +20,25 @@ type keyTracker struct {
 	changed   chan struct{}         // capacity 1: the keys may have changed
 	confirmed chan struct{}         // capacity 1: inUse has entries
 	keys      cluster.WireGuardKeys // those of the engine
+	changes   map[cluster.Key]int   // recorded in this changePeriod, by device
 
 	mu    sync.Mutex                  // guards the field below
 	inUse map[cluster.Key]cluster.Key // by device; not compared with the store yet
 }
 
-// recordDelay is how long handshakes are collected for one write.
-const recordDelay = 200 * time.Millisecond
+const (
+	recordDelay = 200 * time.Millisecond // for which handshakes are collected for one write
+
+	// Each change of a device's key in use leaves an audit record at every gateway. Beyond maxChanges in a changePeriod
+	// only those to an older key are recorded: they keep that key from being retired.
+	maxChanges   = 4
+	changePeriod = time.Hour
+)
 
 func newKeyTracker(store *cluster.Store, log *slog.Logger) *keyTracker {
 	return &keyTracker{
 		store: store, log: log, changed: make(chan struct{}, 1), confirmed: make(chan struct{}, 1),
-		inUse: map[cluster.Key]cluster.Key{},
+		changes: map[cluster.Key]int{}, inUse: map[cluster.Key]cluster.Key{},
 	}
 }
 
@@ -55,6 +62,8 @@ func (t *keyTracker) onEvent(e vpn.Event) {
 
 // run fails if the keys cannot be read: the engine might go on under a retired one.
 func (t *keyTracker) run(ctx context.Context, engine *vpn.Gateway) error {
+	period := time.NewTicker(changePeriod)
+	defer period.Stop()
 	var due <-chan time.Time
 	for {
 		select {
@@ -68,6 +77,8 @@ func (t *keyTracker) run(ctx context.Context, engine *vpn.Gateway) error {
 			if err != nil && ctx.Err() == nil {
 				return err
 			}
+		case <-period.C:
+			clear(t.changes)
 		case <-t.confirmed:
 			if due == nil {
 				due = time.After(recordDelay)
@@ -102,9 +113,16 @@ func (t *keyTracker) record(ctx context.Context) error {
 	}
 	maps.DeleteFunc(inUse, func(device, key cluster.Key) bool {
 		f, err := t.store.DeviceFile(device)
-		return err == nil && t.keys.Index(f.KeyInUse) == t.keys.Index(key)
+		was, is := t.keys.Index(f.KeyInUse), t.keys.Index(key)
+		return err == nil && (is == was || is < was && t.changes[device] >= maxChanges)
 	})
-	return t.store.SetKeysInUse(ctx, inUse)
+	if err := t.store.SetKeysInUse(ctx, inUse); err != nil {
+		return err
+	}
+	for device := range inUse {
+		t.changes[device]++
+	}
+	return nil
 }
 
 // wake signals a channel of capacity 1. It does not block.

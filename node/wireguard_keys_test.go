@@ -1,6 +1,7 @@
 package node_test
 
 import (
+	"crypto/ed25519"
 	"slices"
 	"strings"
 	"testing"
@@ -150,4 +151,47 @@ func TestWireGuardKeyOldFileNamesEvicted(t *testing.T) {
 		d.At(t, a, b).Kill()
 		awaitReplies(w, "after a failover", d)
 	})
+}
+
+func TestWireGuardKeyRefusesOlderBuild(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 34)
+		a := rotatedGateway(t, w, func(*nodetest.Gateway) {})
+		older := newcomer{ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)), w.Net.Host(w.Gateway(2, "").Addr)}
+		if err := older.join(mintToken(t, a, api.NewToken{}), a, idOf(t, a)); err == nil || !strings.Contains(err.Error(), "too old") {
+			t.Errorf("a gateway that names no data format: %v", err)
+		}
+	})
+}
+
+// Each change of the key in use is an audit record at every gateway, and a device must not fill their disks.
+func TestWireGuardKeyChangesAreLimited(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 35)
+		var private [32]byte
+		var files [2]api.Enrolment
+		a := rotatedGateway(t, w, func(a *nodetest.Gateway) { private, files[1] = w.Enrol(a, "fickle") })
+		files[0] = renewedFile(t, a, "fickle")
+		for i, recordedAsOld := range []bool{false, true, false, true, true, true} {
+			d := w.Connect(1, private, files[i%2], a)
+			awaitReplies(w, "with either file", d)
+			d.Close()
+			time.Sleep(time.Second)
+			if old := len(api.DevicesOf(ringAt(t, a).WireGuard)) > 0; old != recordedAsOld {
+				t.Errorf("change %d: needs the old key: %v", i+1, old)
+			}
+		}
+	})
+}
+
+// rotatedGateway starts a cluster of one gateway, calls before, and rotates the WireGuard key.
+func rotatedGateway(t *testing.T, w *nodetest.World, before func(*nodetest.Gateway)) *nodetest.Gateway {
+	a := w.Gateway(1, "a")
+	a.Start()
+	w.WaitReady(6*time.Second, a)
+	before(a)
+	if _, err := a.RotateKey(t.Context(), api.KeyWireGuard, api.Rotation{}); err != nil {
+		t.Fatal(err)
+	}
+	return a
 }
