@@ -135,8 +135,8 @@ func (p *packer) addMissing(txn *badger.Txn, from vector) error {
 	return p.addKeys()
 }
 
-// addKeys adds the transactions that have keys, as one if they fit and with the keys last. So nobody gets a key before the
-// evictions that its creator knew: it would pass the key on to the evicted gateway.
+// addKeys ends the delta with the transactions that have keys, and these with the keys. A gateway that got a key before
+// the eviction that caused it would pass it on to the evicted gateway.
 func (p *packer) addKeys() error {
 	keys := filter(p.withKeys, wirePlacedCell.isKey)
 	for _, c := range append(slices.DeleteFunc(p.withKeys, wirePlacedCell.isKey), keys...) {

@@ -91,19 +91,6 @@ func (g *Gateway) Pinhole(k Key) (addr netip.AddrPort, open bool) {
 	return addr, addr.IsValid()
 }
 
-// Pinholes returns the devices whose pinhole is open, in no order.
-func (g *Gateway) Pinholes() (open []Key) {
-	t := g.pinholes
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	for k, h := range t.byDevice {
-		if h.addr.IsValid() {
-			open = append(open, k)
-		}
-	}
-	return open
-}
-
 // watchPinholes closes silent pinholes and passes events to Config.Pinhole, until ctx is done.
 func (g *Gateway) watchPinholes(ctx context.Context) error {
 	sweep := time.NewTicker(PinholeDelay)

@@ -112,7 +112,7 @@ func (s *sparePeer) open(second int64) {
 
 func (s *sparePeer) leads(when string, want netip.AddrPort) {
 	s.tb.Helper()
-	if got, open := s.g.Pinhole(s.device.Key); got != want || open != (len(s.g.Pinholes()) == 1) {
+	if got, open := s.g.Pinhole(s.device.Key); got != want || open != want.IsValid() {
 		s.tb.Fatalf("%s the path leads to %v, want %v", when, got, want)
 	}
 }

@@ -10,8 +10,8 @@ import (
 // each has its own ephemeral key and so its own keypair, a twin of the first. A client that takes two of them then
 // cannot use a counter twice under one key. Copies keep their distance, because each costs three X25519.
 const (
-	// repeatGap applies if another gateway got the initiation and the copy is the first to its port. Behind a symmetric
-	// NAT only this one arrives, and the device waits for it.
+	// repeatGap applies to the first copy to a port, if the device knocked at another gateway. Behind a symmetric
+	// NAT only this copy arrives, and the device waits for it.
 	repeatGap = 5 * time.Millisecond
 	// repeatWait applies otherwise, when an earlier copy has most likely arrived.
 	repeatWait = 40 * time.Millisecond

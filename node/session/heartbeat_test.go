@@ -1,13 +1,20 @@
 package session
 
-import "testing"
+import (
+	"net/netip"
+	"testing"
+
+	"gatemesh/node/vip"
+)
 
 func FuzzDecodeReport(f *testing.F) {
 	f.Add(loadReport{Sessions: 7, Capacity: 1024, Serving: true}.encode())
+	f.Add(loadReport{Port: 1, Virtual: []vip.Claim{{Addr: netip.MustParseAddr("192.0.2.100"), Holds: true}}}.encode())
+	f.Add(loadReport{Virtual: make([]vip.Claim, 1)}.encode())
 	f.Add([]byte{0xbf})
 	f.Fuzz(func(t *testing.T, b []byte) {
 		r, err := decodeReport(b)
-		if err == nil && (r.Sessions < 0 || r.Capacity < 0 || len(r.Steered) > maxSteeredCounts) {
+		if err == nil && (r.Sessions < 0 || r.Capacity < 0 || len(r.Steered) > maxSteeredCounts || !vip.ValidClaims(r.Virtual)) {
 			t.Fatalf("%+v", r)
 		}
 	})

@@ -4,15 +4,12 @@ import (
 	"cmp"
 	"maps"
 	"slices"
-	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/node/api"
+	"gatemesh/vpn"
 )
-
-// keyLife is REJECT_AFTER_TIME: a device whose last handshake is older is owned, but not connected.
-const keyLife = 180 * time.Second
 
 // prospect is what becomes of a device without one gateway, in words for the administrator.
 type prospect struct{ outcome, reason, hint string }
@@ -94,7 +91,8 @@ func (m *Manager) Reach(k cluster.Key, name func(cluster.Node) string) *api.Reac
 	if !owned {
 		return nil
 	}
-	p := m.footingOf(row, m.servingCandidates()).prospect()
+	candidates := m.servingCandidates()
+	p := m.footingOf(row, candidates).prospect()
 	r := &api.Reach{OpenPaths: []string{}, Dependent: m.isDependent(k, p)}
 	open := m.OpenPaths(k)
 	for _, n := range open {
@@ -114,7 +112,7 @@ func (m *Manager) Reach(k cluster.Key, name func(cluster.Node) string) *api.Reac
 		}
 		return f
 	}
-	successor, _ := m.Successor(row)
+	successor := cmp.Or(m.successors(row, candidates)...)
 	if row.Proxy.IsZero() {
 		r.Failures = []api.Failure{failure(row.Owner, successor, p)}
 		return r
@@ -123,7 +121,7 @@ func (m *Manager) Reach(k cluster.Key, name func(cluster.Node) string) *api.Reac
 	if p == byPath && !slices.Contains(open, row.Owner) { // see mustLeaveProxy
 		direct := row
 		direct.Proxy = cluster.Node{}
-		others := slices.DeleteFunc(m.successors(direct, m.servingCandidates()), func(n cluster.Node) bool { return n == row.Proxy })
+		others := slices.DeleteFunc(m.successors(direct, candidates), func(n cluster.Node) bool { return n == row.Proxy })
 		withoutProxy = cmp.Or(others...)
 	}
 	r.Proxy, r.Failures = name(row.Proxy), []api.Failure{failure(row.Owner, successor, byProxy), failure(row.Proxy, withoutProxy, p)}
@@ -135,7 +133,7 @@ func (m *Manager) Dependents() (certain, uncertain int) {
 	candidates, now := m.servingCandidates(), m.store.Now()
 	for row := range m.table.Owned() {
 		switch p := m.footingOf(row, candidates).prospect(); {
-		case now.Sub(row.Handshake) > keyLife || !m.isDependent(row.Device, p):
+		case now.Sub(row.Handshake) > vpn.RejectAfterTime || !m.isDependent(row.Device, p):
 		case p.outcome == api.CutOff:
 			certain++
 		default:

@@ -106,7 +106,7 @@ func (m *Manager) OnEvent(e vpn.Event) {
 		m.table.Put(row)
 	}
 	if write && (e.Kind == vpn.Confirmed || e.Kind == vpn.Roamed) {
-		m.closeLeftPath(row.Front(), row)
+		m.closeLeftPath(row)
 	}
 	if e.Kind == vpn.Initiating {
 		m.startClaimTimer(e.Device)
@@ -205,7 +205,7 @@ func later(a, b vpn.Timestamp) vpn.Timestamp {
 func (m *Manager) onRemoteRow(row placement.Session) {
 	if !row.Released && !row.Claimed {
 		m.watchTurns(row)
-		m.closeLeftPath(row.Front(), row)
+		m.closeLeftPath(row)
 	}
 	if row.Proxy == m.self {
 		m.engine.ReviewChannels(m.channelInUse, row.Device)

@@ -60,7 +60,7 @@ type pathReports struct {
 	mu       sync.Mutex // guards the fields below
 	backlogs map[cluster.Node]pathBacklog
 	inFlight map[cluster.Node]bool      // one call at a time keeps the reports in order
-	gone     map[cluster.Node]time.Time // since when the process has ended whose paths are kept for a gateway
+	gone     map[cluster.Node]time.Time // when a gateway's last process ended, while its paths are kept
 }
 
 type pathBacklog struct {

@@ -85,8 +85,8 @@ func (t *pathTable) begin(k cluster.Key, front cluster.Node, at netip.AddrPort) 
 	}
 }
 
-// follow records where its front sees a device. If the device has thereby left the place at which the gateway self sees
-// it, follow closes that path and reports so. What two fronts see cannot be compared.
+// follow records where its front sees a device. If that shows that the device has moved away from the path of self, it
+// closes the path and returns true. What two fronts see cannot be compared.
 func (t *pathTable) follow(k cluster.Key, front cluster.Node, at netip.AddrPort, self cluster.Node) (left bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -29,16 +29,6 @@ func (m *Manager) successors(row placement.Session, candidates []placement.Candi
 	return placement.Prefer(placement.Prefer(ranked, m.reaches(row)), func(n cluster.Node) bool { return n == front })
 }
 
-// Successor returns the gateway that would take over if the owner of a row died now, zero if there is none, and whether
-// it is known to reach the device.
-func (m *Manager) Successor(row placement.Session) (gateway cluster.Node, reaches bool) {
-	ranked := m.successors(row, m.servingCandidates())
-	if len(ranked) == 0 {
-		return cluster.Node{}, false
-	}
-	return ranked[0], m.reaches(row)(ranked[0])
-}
-
 // servingCandidates returns the gateways that take devices.
 func (m *Manager) servingCandidates() []placement.Candidate {
 	all := m.peers.failoverCandidates(m.ownCandidate())

@@ -60,8 +60,8 @@ func (m *Manager) setPath(k cluster.Key, gateway cluster.Node, at netip.AddrPort
 
 // closeLeftPath closes this gateway's path to a device that has moved, as a row of its owner shows. The spare peer tells
 // the new address only with its next keepalive, and until then the owner's is the better guess.
-func (m *Manager) closeLeftPath(front cluster.Node, row placement.Session) {
-	if m.paths.follow(row.Device, front, row.Endpoint, m.self) {
+func (m *Manager) closeLeftPath(row placement.Session) {
+	if m.paths.follow(row.Device, row.Front(), row.Endpoint, m.self) {
 		m.reports.changed(row.Device, 0)
 	}
 }

@@ -13,7 +13,7 @@ import (
 	"gatemesh/vpn"
 )
 
-// strayTime is for how long after a device has come here its messages may still be on the way to another gateway.
+// strayTime is how long a device's messages may still arrive at its former gateway.
 const strayTime = time.Second
 
 // frontOf returns the gateway that has the address to which the device of a row sends. It does not take m.mu.
@@ -63,8 +63,8 @@ func (m *Manager) initiate(row placement.Session) {
 	m.engine.Initiate(row.Device, route)
 }
 
-// routeThrough returns the new route to a device whose authentic message another gateway has passed here over the mesh: a
-// router has given it another port, or its proxy has restarted. The zero Route leaves the device where it is.
+// routeThrough returns the route through front, which has passed an authentic message of a device here over the mesh. That
+// happens when the device has a new port, or its proxy has restarted. The zero Route leaves the device where it is.
 func (m *Manager) routeThrough(front cluster.Node, k cluster.Key, d datagram) vpn.Route {
 	m.mu.Lock()
 	is := m.ownershipOf(k)
@@ -168,8 +168,8 @@ func (m *Manager) keepPinned(k cluster.Key, successor cluster.Node) bool {
 	return true
 }
 
-// becomesProxy reports whether a transferred device that still sends here is left to its successor, whose next handshake
-// goes through this gateway. It is not while another successor has a path to try. m.mu is held.
+// becomesProxy reports whether this gateway becomes the proxy of a transferred device that still sends here, instead of
+// taking it back. Other successors with an open path are tried first. m.mu is held.
 func (m *Manager) becomesProxy(k cluster.Key, successor cluster.Node) bool {
 	row, _ := m.table.Owner(k)
 	untried := func(n cluster.Node) bool {

@@ -40,7 +40,7 @@ const turnWindow = time.Minute
 
 // turns follows the addresses at which a device confirms new keys.
 type turns struct {
-	owner       cluster.Node
+	front       cluster.Node
 	index       uint32
 	at          time.Time // of the last keys
 	last, other netip.AddrPort
@@ -52,8 +52,8 @@ func (t *turns) observe(row placement.Session, now time.Time) bool {
 	if row.Index == t.index {
 		return false
 	}
-	moved := row.Front() != t.owner
-	t.owner, t.index, t.at = row.Front(), row.Index, now
+	moved := row.Front() != t.front
+	t.front, t.index, t.at = row.Front(), row.Index, now
 	switch {
 	case row.Endpoint == t.last:
 		return false

@@ -15,7 +15,7 @@ import (
 
 const (
 	channelTime  = 400 * time.Millisecond // for a new holder to open its channels, and for a drain to move most devices
-	holderReview = 2 * time.Second        // between looks for routes that a late datagram has led back
+	holderReview = 2 * time.Second        // between checks: a late datagram can lead a route back to a former holder
 )
 
 // holderOf returns who holds the virtual address to which the device of a row sends; zero: nobody, or it is none.
@@ -25,8 +25,8 @@ func (m *Manager) holderOf(row placement.Session) cluster.Node {
 }
 
 // firstSuccessor returns the gateway to which the device of a row sends once its owner is gone. The answer is the same
-// before and after a virtual address moves. It is the owner itself if there is none, and for those of a holder's devices
-// that have other paths: they spread over all gateways.
+// before and after a virtual address moves. It returns the owner if no gateway comes first. That includes a holder's
+// devices with other open paths, which spread over all gateways.
 func (m *Manager) firstSuccessor(row placement.Session) cluster.Node {
 	v, virtual := m.cfg.Virtual.Lookup(row.Local)
 	other := func(n cluster.Node) bool { return !n.IsZero() && n != row.Owner }
