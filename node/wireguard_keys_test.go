@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/vpntest"
@@ -194,4 +195,30 @@ func rotatedGateway(t *testing.T, w *nodetest.World, before func(*nodetest.Gatew
 		t.Fatal(err)
 	}
 	return a
+}
+
+// A spare peer would tell a gateway that only an evicted one has admitted where the device is, and open its router.
+func TestFileNamesNoSuspendedGateway(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 36)
+		a, b, stolen := three(t, w)
+		x := w.Gateway(4, "x")
+		w.Net.Cut(addrs(a.Addr), addrs(b.Addr, stolen.Addr, x.Addr))
+		x.Start(func(cfg *node.Config) { cfg.Join = stolen.Addr.String() })
+		w.WaitReady(10*time.Second, b, stolen, x)
+		time.Sleep(time.Second)
+		stolen.Kill()
+		x.Kill()
+		if _, err := a.EvictGateway(t.Context(), stolen.Name); err != nil {
+			t.Fatal(err)
+		}
+		w.Net.Heal(addrs(a.Addr), addrs(b.Addr))
+		w.Wait("b knows of the eviction", time.Minute, func() bool {
+			all, _ := b.ListEvictions(t.Context())
+			return len(all) == 1 && len(all[0].Suspended) == 1
+		})
+		if _, file := w.Enrol(b, "laptop"); len(file.Backups) != 2 {
+			t.Errorf("backup gateways: %v", file.Backups)
+		}
+	})
 }

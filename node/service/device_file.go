@@ -126,7 +126,7 @@ func withFile(d api.Device, f cluster.DeviceFile, gateways fileGateways, names m
 	return d
 }
 
-// fileGateways returns the members of the cluster as they are now.
+// fileGateways returns the members of the cluster as they are now. Suspended gateways are none.
 func (s *Service) fileGateways() (fileGateways, error) {
 	known, err := s.store.Gateways()
 	if err != nil {
@@ -134,9 +134,9 @@ func (s *Service) fileGateways() (fileGateways, error) {
 	}
 	var members []cluster.Gateway
 	for _, g := range known {
-		if gone, err := s.store.Departed(g.Node); err != nil {
+		if _, admitted, err := s.store.Admitted(g.Node); err != nil {
 			return nil, err
-		} else if !gone {
+		} else if admitted {
 			members = append(members, g)
 		}
 	}
