@@ -34,6 +34,9 @@ type Gateway struct {
 	WireGuard Key // public half of its gateway key, by which device files name it as a backup; zero: it has none
 }
 
+// HasGatewayKey reports whether the gateway answers under its own key. A downgraded one leaves the key in its entry.
+func (g Gateway) HasGatewayKey() bool { return g.WireGuard != Key{} && g.Format >= WireGuardFormat }
+
 // gatewayFields converts each field of a Gateway from and to the stored text.
 var gatewayFields = []struct {
 	name string

@@ -5,7 +5,6 @@ import (
 	"strings"
 	"time"
 
-	"gatemesh/cluster"
 	"gatemesh/node/api"
 )
 
@@ -59,7 +58,7 @@ func (s *Service) checkProxies() []api.Check {
 	var names []string
 	for _, g := range gateways {
 		p := s.sessions.Peer(g.Node)
-		if g.Node != s.self && p.Alive && p.Serving && g.WireGuard != (cluster.Key{}) && !s.sessions.CanProxy(g.Node) {
+		if g.Node != s.self && p.Alive && p.Serving && g.HasGatewayKey() && !s.sessions.CanProxy(g.Node) {
 			names = append(names, g.Name)
 		}
 	}

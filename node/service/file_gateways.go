@@ -28,7 +28,7 @@ func newFileGateways(members []cluster.Gateway, alive func(cluster.Node) bool) (
 		shared := slices.ContainsFunc(members, func(o cluster.Gateway) bool {
 			return o.Node != g.Node && o.Public == g.Public && alive(o.Node)
 		})
-		all = append(all, fileGateway{g, alive(g.Node), ip, valid && !shared && g.WireGuard != cluster.Key{}})
+		all = append(all, fileGateway{g, alive(g.Node), ip, valid && !shared && g.HasGatewayKey()})
 	}
 	return all
 }
@@ -121,7 +121,7 @@ func (all fileGateways) problem(f cluster.DeviceFile) string {
 			return api.FileNamesFormer
 		case g.Public != b.Endpoint:
 			moved = true
-		case g.alive:
+		case g.alive && g.HasGatewayKey():
 			living++
 		}
 	}

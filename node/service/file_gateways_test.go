@@ -13,13 +13,15 @@ import (
 func gatewaysOf(words string) fileGateways {
 	var members []cluster.Gateway
 	for w := range strings.SplitSeq(words, " ") {
-		g := cluster.Gateway{Node: cluster.Node{w[0]}, Public: w[:1] + ":1", Capacity: 100, WireGuard: cluster.Key{w[0]}}
+		g := cluster.Gateway{Node: cluster.Node{w[0]}, Public: w[:1] + ":1", Capacity: 100, WireGuard: cluster.Key{w[0]}, Format: cluster.Format}
 		if _, public, ok := strings.Cut(w, "="); ok {
 			g.Public = public
 		}
 		switch w[1:] {
 		case "-old":
 			g.WireGuard = cluster.Key{}
+		case "-downgraded":
+			g.Format = cluster.WireGuardFormat - 1
 		case "-standby":
 			g.Standby = true
 		case "-triple":
@@ -45,6 +47,7 @@ func TestBackupGateways(t *testing.T) {
 		{"a b", virtual, "ab"},
 		{"a b", cluster.DeviceFile{NoBackups: true}, ""},
 		{"a b-old", fileAtA, ""},
+		{"a b-downgraded", fileAtA, ""},
 		{"a b-dead", fileAtA, "ab"},
 		{"a b-dead c d", fileAtA, "acd"},
 		{"a-standby b-standby c d", fileAtA, "acd"},
