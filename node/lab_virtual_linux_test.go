@@ -89,9 +89,9 @@ func (v *virtualRun) faults() []virtualFault {
 		{"frozen", 1500 * time.Millisecond, func(g *labtest.Gateway) func() { g.Freeze(); return func() { g.Resume() } }},
 		{"drained", 0, func(g *labtest.Gateway) func() { g.CLI("drain"); return func() { g.CLI("drain", "--undo") } }},
 		{"split, mesh only", 3 * time.Second, func(g *labtest.Gateway) func() {
-			g.Run("nft", "table ip split { chain input { type filter hook input priority 0; ip saddr 192.0.2.1-192.0.2.3 drop; }; "+
-				"chain output { type filter hook output priority 0; ip daddr 192.0.2.1-192.0.2.3 drop; }; }")
-			return func() { g.Run("nft", "delete table ip split") }
+			g.Run("nft", "table inet split { chain input { type filter hook input priority 0; ip saddr 192.0.2.1-192.0.2.3 drop; "+
+				"th dport 7946 drop; th sport 7946 drop; }; }")
+			return func() { g.Run("nft", "delete table inet split") }
 		}},
 		{"split, segment too", 3 * time.Second, func(g *labtest.Gateway) func() {
 			i := slices.Index(v.gws, g)

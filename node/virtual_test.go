@@ -69,8 +69,8 @@ func TestVirtualAddress(t *testing.T) {
 		}
 	})
 	withVirtual(t, "stopped", 3, func(f *fleet, holder *nodetest.Gateway) {
-		f.Net.Latency(15*time.Millisecond, 0) // datagrams between gateways overtake the mesh
-		stop := steadily(f.devices)
+		f.Net.Latency(15*time.Millisecond, 0)                                    // datagrams between gateways overtake the mesh
+		stop := steadily(append(slices.Repeat(f.devices[:1], 15), f.devices...)) // one is busier than unknown senders may be
 		time.Sleep(200 * time.Millisecond)
 		holder.Stop()
 		time.Sleep(500 * time.Millisecond)
@@ -88,6 +88,9 @@ func TestVirtualAddress(t *testing.T) {
 	})
 	withVirtual(t, "another is deaf", 2, func(f *fleet, holder *nodetest.Gateway) {
 		f.outlast(2500*time.Millisecond, func() { f.deafen(f.last()) })
+	})
+	withVirtual(t, "channels cut", 2, func(f *fleet, holder *nodetest.Gateway) {
+		f.outlast(9*time.Second, func() { f.Internet.Cut(holder.Addr, f.last().Addr, true); time.Sleep(7 * time.Second) })
 	})
 	withVirtual(t, "mesh cut", 3, func(f *fleet, holder *nodetest.Gateway) {
 		if f.outlast(1500*time.Millisecond, func() { f.Net.Cut(f.sides(holder)) }) != holder || f.outlast(time.Second, f.heal) != holder {

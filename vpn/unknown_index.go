@@ -22,7 +22,8 @@ const (
 type unknownIndexLimiter struct {
 	seed maphash.Seed
 
-	mu      sync.Mutex // guards the fields below
+	mu      sync.Mutex    // guards the fields below
+	lifted  time.Duration // until when there is no limit
 	total   tokenBucket
 	sources [unknownSlots]tokenBucket
 }
@@ -40,7 +41,14 @@ func (s *unknownIndexLimiter) allow(source netip.Addr, now time.Duration) bool {
 	slot := maphash.Comparable(s.seed, source) % unknownSlots
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.sources[slot].take(sourceRate, sourceBurst, now) && s.total.take(unknownRate, unknownRate/10, now)
+	return now < s.lifted || s.sources[slot].take(sourceRate, sourceBurst, now) && s.total.take(unknownRate, unknownRate/10, now)
+}
+
+// ExpectUnknown lifts the limits on messages for Config.Unknown for a time, in which that has to bound its own work.
+func (g *Gateway) ExpectUnknown(d time.Duration) {
+	g.unknownIndices.mu.Lock()
+	defer g.unknownIndices.mu.Unlock()
+	g.unknownIndices.lifted = g.now() + d
 }
 
 // reportUnknownIndex passes a transport message to Config.Unknown whose receiver index nobody has here.

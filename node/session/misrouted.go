@@ -126,6 +126,9 @@ func (m *Manager) routeMisrouted(p misroutedPacket, now time.Time) {
 	case !ok && p.message != nil:
 		m.rehandshakeAt(p.from, now)
 	case ok && owner.Owner == m.self:
+		if p.message != nil { // the session may have come here while the message waited
+			m.engine.InjectTransport(p.message, p.from, nil)
+		}
 		if p.from == owner.Endpoint && m.misrouted.mayInitiate(owner.Device, 0, now) {
 			m.initiate(owner)
 		}

@@ -28,7 +28,10 @@ func (m *Manager) Standing() vip.Standing {
 }
 
 // OnOwnClaims is [vip.Config.ClaimsChanged].
-func (m *Manager) OnOwnClaims() { m.mesh.HeartbeatNow() }
+func (m *Manager) OnOwnClaims() {
+	m.engine.ExpectUnknown(reliefTimeout) // if it has taken an address, all its traffic comes here before channels are open
+	m.mesh.HeartbeatNow()
+}
 
 // OnHolders is [vip.Config.StatusChanged].
 func (m *Manager) OnHolders() {

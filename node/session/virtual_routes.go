@@ -15,7 +15,7 @@ import (
 
 const (
 	channelTime  = 400 * time.Millisecond // for a new holder to open its channels, and for a drain to move most devices
-	holderReview = 2 * time.Second        // between checks: a late datagram can lead a route back to a former holder
+	holderReview = time.Second            // between checks: a late datagram can lead a route back to a former holder
 )
 
 // holderOf returns who holds the virtual address to which the device of a row sends; zero: nobody, or it is none.
@@ -44,10 +44,10 @@ func (m *Manager) firstSuccessor(row placement.Session) cluster.Node {
 // leftByAddress reports whether the route of a row leads through a former holder.
 func (m *Manager) leftByAddress(row placement.Session) bool { return m.frontOf(row) != row.Front() }
 
-// mustJoinHolder reports whether a device of this gateway has to be transferred, because the new holder cannot be its proxy.
+// mustJoinHolder reports whether a device of this gateway has to be transferred, because the holder cannot be its proxy.
 func (m *Manager) mustJoinHolder(row placement.Session) bool {
 	holder := m.holderOf(row)
-	return m.leftByAddress(row) && m.peers.accepts(holder) && !m.CanProxy(holder)
+	return m.peers.accepts(holder) && !m.CanProxy(holder)
 }
 
 // awaitsHolderLoop reports whether a datagram came to another gateway only because a virtual address has moved there,
@@ -84,12 +84,12 @@ func (m *Manager) followHolders(early bool) {
 	routes := map[cluster.Key]vpn.Route{}
 	for _, row := range m.table.OwnedBy(m.self) {
 		switch {
-		case !m.leftByAddress(row) || !m.isActive(row.Device):
+		case m.holderOf(row).IsZero() || !m.isActive(row.Device):
 		case early && row.Proxy.IsZero() && m.Has(evacuating): // it is being transferred
 		case m.mustJoinHolder(row):
 			m.conditions.set(leavingProxies, true)
 			wake(m.drainWakeup)
-		default:
+		case m.leftByAddress(row):
 			if r := m.routeTo(row, false); !early || m.frontOf(row) == m.self || !m.lives(row.Front()) {
 				routes[row.Device] = r
 			}
