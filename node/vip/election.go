@@ -124,11 +124,11 @@ func (e *election) step(v view, now time.Time) (do actions) {
 	if e.own.Priority = v.Priority; v.Isolated {
 		e.own.Priority = Unfit
 	}
-	all, term, contested := claims{e.self: e.own}, e.own.Term, false
+	all, term, claimed, contested := claims{e.self: e.own}, e.own.Term, false, false
 	for n, c := range v.peers {
 		all[n], term = c, max(term, c.Term)
 		if c.Holds {
-			e.held, contested = now, contested || c.Priority != Leaving
+			e.held, claimed, contested = now, true, contested || c.Priority != Leaving
 		}
 	}
 	switch s := all.status(e.own.Addr); {
@@ -137,7 +137,7 @@ func (e *election) step(v view, now time.Time) (do actions) {
 		do.taken = e.mayTake(s, v, now)
 	case s.Holder != e.self && e.own.Priority == Leaving:
 		e.own.Holds, e.linger = false, now.Add(lingerTime)
-	case s.Holder != e.self, e.own.Priority == Unfit, now.Sub(e.renewed) > Lifetime, e.outranked(contested, now):
+	case s.Holder != e.self, e.own.Priority == Unfit, now.Sub(e.renewed) > Lifetime, e.outranked(claimed, now):
 		e.own.Holds, e.linger = false, now
 	case now.Before(e.doubt):
 	default: // if another one has had it meanwhile, the segment may still send there
@@ -146,6 +146,7 @@ func (e *election) step(v view, now time.Time) (do actions) {
 	e.contested = contested
 	if do.taken {
 		e.own.Holds, e.own.Term = true, min(term, math.MaxUint32-1)+1
+		e.senior = sighting{} // the former holder
 		e.insist, e.probing, e.linger = now.Add(leftover), time.Time{}, time.Time{}
 		e.renewed, e.announced, e.probed = time.Time{}, time.Time{}, now
 	}
@@ -166,12 +167,12 @@ func (e *election) mayTake(s Status, v view, now time.Time) bool {
 	return !v.Unsure && now.Sub(e.probing) >= probeWait && !objects(e.rival) && !objects(e.foreign)
 }
 
-// outranked reports whether the segment shows a holder to which this one gives way.
-func (e *election) outranked(contested bool, now time.Time) bool {
+// outranked reports whether the segment shows a holder to which this one gives way. claimed: heartbeats show one.
+func (e *election) outranked(claimed bool, now time.Time) bool {
 	if now.Before(e.doubt) {
 		return e.rival.within(doubtTime, now)
 	}
-	return !contested && e.senior.within(repeatInterval, now) && e.senior.span() >= meshFirst
+	return !claimed && e.senior.within(repeatInterval, now) && e.senior.span() >= meshFirst
 }
 
 // withChores adds what is due.

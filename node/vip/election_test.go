@@ -204,6 +204,17 @@ func TestElectionMovesOnce(t *testing.T) {
 	}
 }
 
+// The announcements of a holder that has just left make it no rival.
+func TestFreshHolderDrains(t *testing.T) {
+	m := newSegmentModel(1, 2)
+	m.run(time.Second)
+	term := m.gateways[0].own.Term
+	m.gateways[0].Priority = Leaving
+	if m.run(time.Second); m.gateways[1].own.Term != term+1 {
+		t.Errorf("the address was taken %d times", m.gateways[1].own.Term-term)
+	}
+}
+
 func TestElectionWaitsForForeignHost(t *testing.T) {
 	m := newSegmentModel(1, 2)
 	m.foreign = true
