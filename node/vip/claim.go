@@ -27,7 +27,7 @@ type Claim struct {
 	Addr     netip.Addr `cbor:"1,keyasint"`
 	Priority Priority   `cbor:"2,keyasint,omitempty"`
 	Holds    bool       `cbor:"3,keyasint,omitempty"`
-	Term     uint32     `cbor:"4,keyasint,omitempty"` // how often the address was taken, as far as the gateway knows
+	Term     uint32     `cbor:"4,keyasint,omitempty"` // in which it held the address last; each taking begins a greater one
 }
 
 // ValidClaims reports whether the claims of a heartbeat are within bounds.

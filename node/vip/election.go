@@ -51,9 +51,10 @@ type actions struct {
 
 // election decides whether this gateway holds one address. It has no clock and does no I/O.
 type election struct {
-	self cluster.Node
-	mac  MAC
-	own  Claim
+	self   cluster.Node
+	mac    MAC
+	own    Claim
+	latest uint32 // the greatest term that it has seen
 
 	stepped, renewed, announced, probed time.Time // last
 
@@ -131,9 +132,9 @@ func (e *election) step(v view, now time.Time) (do actions) {
 			e.held, claimed, contested = now, true, contested || c.Priority != Leaving
 		}
 	}
+	e.latest = max(e.latest, term)
 	switch s := all.status(e.own.Addr); {
 	case !e.own.Holds:
-		e.own.Term = term
 		do.taken = e.mayTake(s, v, now)
 	case s.Holder != e.self && e.own.Priority == Leaving:
 		e.own.Holds, e.linger = false, now.Add(lingerTime)
@@ -145,7 +146,7 @@ func (e *election) step(v view, now time.Time) (do actions) {
 	}
 	e.contested = contested
 	if do.taken {
-		e.own.Holds, e.own.Term = true, min(term, math.MaxUint32-1)+1
+		e.own.Holds, e.own.Term = true, min(e.latest, math.MaxUint32-1)+1
 		e.senior = sighting{} // the former holder
 		e.insist, e.probing, e.linger = now.Add(leftover), time.Time{}, time.Time{}
 		e.renewed, e.announced, e.probed = time.Time{}, time.Time{}, now

@@ -215,6 +215,22 @@ func TestFreshHolderDrains(t *testing.T) {
 	}
 }
 
+// The heartbeat of a third gateway that knows of the next holder overtakes that holder's own.
+func TestNewsByThirdGateway(t *testing.T) {
+	m := newSegmentModel(1, 2, 3)
+	m.run(5 * time.Second)
+	old, next, third := m.gateways[0], m.gateways[1], m.gateways[2]
+	old.Priority, old.woken = Leaving, true
+	m.turn(old)
+	stale := next.own
+	m.turn(next)
+	m.turn(third)
+	old.peers[next.self] = stale
+	if m.turn(old); m.router != next {
+		t.Error("the holder that leaves took the address back")
+	}
+}
+
 func TestElectionWaitsForForeignHost(t *testing.T) {
 	m := newSegmentModel(1, 2)
 	m.foreign = true
