@@ -39,10 +39,13 @@ func TestLabPinholeCost(t *testing.T) {
 	ctx, stop := context.WithCancel(t.Context())
 	var running errgroup.Group
 	var answered atomic.Int64
-	host, start := lab.Node("fleet", labtest.Internet, 200), time.Now()
+	host, sockets := lab.Node("fleet", labtest.Internet, 200), make([]*net.UDPConn, devices)
+	for i := range sockets {
+		sockets[i] = host.ListenUDP(netip.AddrPortFrom(host.Addr, 0))
+	}
+	start := time.Now()
 	for i, d := range fleet {
-		socket := host.ListenUDP(netip.AddrPortFrom(host.Addr, 0))
-		running.Go(func() error { return d.run(ctx, socket, start.Add(idleRekey*time.Duration(i)/devices), &answered) })
+		running.Go(func() error { return d.run(ctx, sockets[i], start.Add(idleRekey*time.Duration(i)/devices), &answered) })
 	}
 	lab.Observe(idleRekey + idleKeepalive)
 	cpuWithout, _ := meanUsage(without)
