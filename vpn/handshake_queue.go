@@ -22,7 +22,7 @@ type handshakeMessage struct {
 	from     conn.Endpoint
 	addr     netip.AddrPort // of from
 	injected bool           // passed here by another gateway: not to be steered again
-	pinhole  bool           // an initiation to the gateway key
+	pinhole  bool           // addressed to the gateway key
 }
 
 func newHandshakeMessage(m []byte, from conn.Endpoint, injected bool) *handshakeMessage {
@@ -77,11 +77,11 @@ func newHandshakeQueue() *handshakeQueue {
 // nothing or have a wrong mac1 are dropped before they take a place.
 func (g *Gateway) enqueue(m []byte, from conn.Endpoint, injected bool) {
 	kind := messageType(m)
-	if kind != typeInitiation && g.awaitingPeer(m) == nil {
+	pinhole := !injected && g.pinholes.addressed(m)
+	if kind != typeInitiation && !pinhole && g.awaitingPeer(m) == nil {
 		g.count.badHandshake.Add(1)
 		return
 	}
-	pinhole := !injected && g.pinholes.addressed(m)
 	if kind != typeCookie && !pinhole && !g.identities.addressed(m) {
 		g.count.badMAC.Add(1)
 		return

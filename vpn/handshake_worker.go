@@ -188,16 +188,16 @@ func (g *Gateway) handshakeWorker(ctx context.Context) error {
 // handleHandshake handles a received handshake message.
 func (g *Gateway) handleHandshake(d *handshakeMessage) {
 	m := d.message()
-	switch messageType(m) {
-	case typeInitiation:
-		if d.pinhole {
-			g.handlePinholeInitiation(d)
-		} else {
-			g.handleInitiation(d)
-		}
-	case typeResponse:
+	switch kind := messageType(m); {
+	case kind == typeInitiation && d.pinhole:
+		g.handlePinholeInitiation(d)
+	case kind == typeResponse && d.pinhole:
+		g.handlePinholeResponse(d)
+	case kind == typeInitiation:
+		g.handleInitiation(d)
+	case kind == typeResponse:
 		g.handleResponse(m, newEndpoint(d.from))
-	case typeCookie:
+	case kind == typeCookie:
 		g.handleCookie(m)
 	}
 }

@@ -13,7 +13,7 @@ import (
 // keepalive. A client uses one socket for all peers, so these keepalives hold the device's NAT open for messages under
 // the cluster's key, too, and show the address that leads there.
 //
-// The gateway only responds and listens. It keeps no sending key, and no packet of a pinhole reaches the TUN.
+// The gateway only listens. It keeps no sending key, and no packet of a pinhole reaches the TUN.
 
 const (
 	// pinholeTimeout is how long a path counts as open: one keepalive of those that come every 25 s may be lost.
@@ -64,12 +64,17 @@ type pinholeTable struct {
 	mu       sync.Mutex // guards the fields below and what they point to
 	byDevice map[Key]*pinhole
 	byIndex  map[uint32]*pinhole
-	changed  []*pinhole // those that are queued
+	changed  []*pinhole             // those that are queued
+	former   map[Key]netip.AddrPort // that wait to be resumed
+	resuming map[uint32]*resumption // by our index
 }
 
 // newPinholeTable returns a table that stays empty if the key is zero.
 func newPinholeTable(private Key) (t *pinholeTable, err error) {
-	t = &pinholeTable{wake: make(chan struct{}, 1), byDevice: map[Key]*pinhole{}, byIndex: map[uint32]*pinhole{}}
+	t = &pinholeTable{
+		wake: make(chan struct{}, 1), byDevice: map[Key]*pinhole{}, byIndex: map[uint32]*pinhole{},
+		resuming: map[uint32]*resumption{},
+	}
 	if private == (Key{}) {
 		return t, nil
 	}
@@ -91,7 +96,7 @@ func (g *Gateway) Pinhole(k Key) (addr netip.AddrPort, open bool) {
 	return addr, addr.IsValid()
 }
 
-// watchPinholes closes silent pinholes and passes events to Config.Pinhole, until ctx is done.
+// watchPinholes closes silent pinholes, resumes former ones, and passes events to Config.Pinhole, until ctx is done.
 func (g *Gateway) watchPinholes(ctx context.Context) error {
 	sweep := time.NewTicker(PinholeDelay)
 	defer sweep.Stop()
@@ -101,6 +106,11 @@ func (g *Gateway) watchPinholes(ctx context.Context) error {
 			return nil
 		case <-sweep.C:
 			g.pinholes.expire(g.now())
+			for k, addr := range g.pinholes.nextFormer(g.now()) {
+				if err := g.initiatePinhole(k, addr); err != nil {
+					g.cfg.Log.Debug("resume pinhole", "to", addr, "error", err)
+				}
+			}
 		case <-g.pinholes.wake:
 		}
 		for _, e := range g.pinholes.takeEvents() {

@@ -18,9 +18,10 @@ const pinholeLag = 2 * RekeyTimeout
 // with less than half a million keypairs uses.
 const pinholeBit = 1 << (slotBits - 1)
 
-// addressed reports whether a handshake message is an initiation to the gateway key.
+// addressed reports whether a handshake message is an initiation to the gateway key, or a response that it awaits.
 func (t *pinholeTable) addressed(m []byte) bool {
-	return t.identity != nil && messageType(m) == typeInitiation && checkMAC1(&t.identity.mac1Key, m)
+	r, _ := t.resumed(m)
+	return t.identity != nil && (r != nil || messageType(m) == typeInitiation) && checkMAC1(&t.identity.mac1Key, m)
 }
 
 // handlePinholeInitiation responds to an initiation to the gateway key. That opens no path yet: it may be a replay.
@@ -121,7 +122,7 @@ func (t *pinholeTable) freeIndex() uint32 {
 	for {
 		var random [4]byte
 		rand.Read(random[:])
-		if index := le.Uint32(random[:]) | pinholeBit; t.byIndex[index] == nil {
+		if index := le.Uint32(random[:]) | pinholeBit; t.byIndex[index] == nil && t.resuming[index] == nil {
 			return index
 		}
 	}
@@ -149,7 +150,7 @@ func (g *Gateway) pinholeMessage(m []byte, from conn.Endpoint, now time.Duration
 		g.count.badSource.Add(1) // a spare peer has no allowed IPs
 	case now-k.created >= RejectAfterTime:
 		g.count.expired.Add(1)
-	case !k.fresh(counter, addr, h.addr):
+	case !k.fresh(counter, addr, h.addr, k == &h.next):
 		g.count.replayed.Add(1)
 	case !k.authentic(m):
 		g.count.forged.Add(1)
@@ -170,18 +171,18 @@ func (g *Gateway) pinholeMessage(m []byte, from conn.Endpoint, now time.Duration
 
 // dueForRekey reports whether a running client replaces keys of that age, after that silence. A keepalive sets the rekey
 // off, whose first initiation may be lost. And if a response comes very fast, wireguard-go starts its retransmission timer
-// afterwards, and shakes hands once more.
+// afterwards, and shakes hands once more. The keys of a resumption are replaced when they have expired.
 func dueForRekey(age, silence time.Duration) bool {
 	const slack = 2 * rekeyTimeoutJitter
-	return age >= RekeyAfterTime && silence < RekeyTimeout+slack || (age-RekeyTimeout).Abs() < slack
+	return age >= RekeyAfterTime && silence < RekeyTimeout+slack || (age-RekeyTimeout).Abs() < slack || age >= RejectAfterTime
 }
 
 // fresh reports whether a keepalive from that address counts, while the path leads to open. An eavesdropper can make a
-// copy arrive before the original, so the address of the handshake is privileged: the first keepalive must come from
-// there, and a later one from there undoes the move that its copy has caused.
-func (k *pinholeKey) fresh(counter uint64, from, open netip.AddrPort) bool {
+// copy arrive before the original, so the address of the handshake is privileged: the keepalive that confirms it must come
+// from there, and a later one from there undoes the move that its copy has caused.
+func (k *pinholeKey) fresh(counter uint64, from, open netip.AddrPort, confirms bool) bool {
 	switch {
-	case counter >= RejectAfterMessages, counter == 0 && from != k.from:
+	case counter >= RejectAfterMessages, confirms && counter == 0 && from != k.from:
 		return false
 	case counter+1 == k.counter:
 		return from == k.from && open.IsValid() && open != from

@@ -104,6 +104,8 @@ func (r *receiver) passToOwner(m []byte, from conn.Endpoint, now time.Duration) 
 	switch {
 	case x.uplinks == uplinks{}:
 		return false
+	case m[0] == typeResponse && g.pinholes.addressed(m):
+		return false
 	case m[0] != typeTransport:
 		r.pass(m, way{owners: x.uplinks}) // only a worker can tell whose it is
 		return g.awaitingPeer(m) == nil

@@ -246,6 +246,7 @@ func (m *Manager) resumePaths(answer []byte) error {
 	for _, p := range r.Paths {
 		if _, known := m.engine.Pinhole(p.Device); !known {
 			m.setPath(p.Device, m.self, p.Endpoint)
+			m.engine.ResumePinhole(p.Device, p.Endpoint)
 		}
 	}
 	return err
