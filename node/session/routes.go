@@ -125,6 +125,9 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 		}
 		return known
 	}
+	if m.Has(evacuating) && m.holderOf(last) == proxy { // its virtual address has gone ahead, which says nothing about it
+		return known
+	}
 	// It may be proxied only because one datagram was lost. If nothing has changed since the last trial, one keepalive will do.
 	_, open := m.paths.address(e.Device, m.self)
 	at, trial := e.Endpoint, vpn.DirectTrial

@@ -8,8 +8,10 @@ import (
 )
 
 const (
-	reliefTimeout = time.Second          // for which a drain waits until other gateways have taken the virtual addresses
-	reliefPoll    = 2 * time.Millisecond // short: from then until the transfer, datagrams take the slow way over the mesh
+	reliefTimeout = time.Second // for which a drain waits until other gateways have taken the virtual addresses
+	// reliefPoll lets the new holder open its channels before the devices are transferred. Until then their datagrams come
+	// over the mesh, and could arrive after their sessions have ended here.
+	reliefPoll = 150 * time.Millisecond
 )
 
 // Standing is [vip.Config.Standing].

@@ -85,7 +85,6 @@ func (m *Manager) followHolders(early bool) {
 	for _, row := range m.table.OwnedBy(m.self) {
 		switch {
 		case m.holderOf(row).IsZero() || !m.isActive(row.Device):
-		case early && row.Proxy.IsZero() && m.Has(evacuating): // it is being transferred
 		case m.mustJoinHolder(row):
 			m.conditions.set(leavingProxies, true)
 			wake(m.drainWakeup)
