@@ -220,6 +220,7 @@ type Device struct {
 	Addr     netip.Addr // on the Internet
 	Inner    netip.Addr
 	Router   *vpntest.Router // nil: none
+	bind     *vpntest.Bind
 	file     api.Enrolment
 	w        *World
 }
@@ -267,9 +268,18 @@ func (w *World) Connect(i int, private [32]byte, e api.Enrolment, first *Gateway
 	for _, option := range options {
 		option(d, &cfg)
 	}
-	cfg.Bind = w.Internet.Bind(d.Addr)
+	d.bind = w.Internet.Bind(d.Addr)
+	cfg.Bind = d.bind
 	d.Client = vpntest.NewClient(w.tb, cfg)
 	return d
+}
+
+// Move takes the device to another network, behind a router of that kind; "": none.
+func (d *Device) Move(to netip.Addr, router vpntest.NAT) {
+	if d.Addr, d.Router = to, nil; router != "" {
+		d.Router = d.w.Internet.Router(to, router)
+	}
+	d.bind.Move(netip.AddrPortFrom(to, d.bind.Local().Port()))
 }
 
 // At returns which of the gateways the device's client talks to, or nil.

@@ -35,6 +35,7 @@ type Faults struct {
 	Reorder   float64       // share delayed by up to Jitter, so that later ones overtake them
 	Latency   time.Duration // of all
 	Jitter    time.Duration // of the reordered
+	Site      netip.Prefix  // between its addresses Latency is 1 ms; zero: none
 }
 
 // Datagram is one UDP datagram on its way.
@@ -135,6 +136,9 @@ func (n *Internet) send(host netip.Addr, from, to netip.AddrPort, payload []byte
 		// The stock device makes one session twice if two of its workers handle the same response at the same time, so a
 		// duplicate arrives a little later.
 		delay := n.faults.Latency + time.Duration(i)*time.Millisecond
+		if n.faults.Site.Contains(host) && n.faults.Site.Contains(to.Addr()) {
+			delay += time.Millisecond - n.faults.Latency
+		}
 		if n.faults.Jitter > 0 && n.chance(n.faults.Reorder) {
 			delay += time.Duration(n.random.Int64N(int64(n.faults.Jitter)))
 		}
