@@ -41,10 +41,9 @@ type tenant struct {
 type natHistory struct {
 	*fleet
 	*rand.Rand
-	virtual   bool
-	trip      time.Duration // between a device and a gateway, and back
-	restarted time.Time     // the last gateway
-	tenants   []*tenant
+	virtual bool
+	trip    time.Duration // between a device and a gateway, and back
+	tenants []*tenant
 }
 
 func TestNATHistories(t *testing.T) {
@@ -198,7 +197,6 @@ func (h *natHistory) watch(what string, after time.Duration, allowed allowance, 
 
 func (h *natHistory) start(g *nodetest.Gateway) {
 	h.watch("start "+g.Name, time.Second, h.without(g, 0), func() {
-		h.restarted = time.Now()
 		g.Start(h.configure)
 		h.WaitReady(20*time.Second, h.gateways...)
 	})
@@ -269,10 +267,8 @@ func (h *natHistory) firewall(g *nodetest.Gateway) {
 	h.watch("no firewall", 2*time.Second, within(0), func() { cut(false) })
 }
 
-// awaitPaths waits for the spare peers' next keepalives, and for their rekeys at a gateway that has restarted.
-func (h *natHistory) awaitPaths() {
-	time.Sleep(max(27*time.Second, 150*time.Second-time.Since(h.restarted)))
-}
+// reopen is the time in which spare peers open their paths again.
+const reopen = 27 * time.Second
 
 func (h *natHistory) restartRouters(*nodetest.Gateway) {
 	h.watch("routers restart", 2*time.Second, within(2*pingPause), func() {
@@ -282,7 +278,7 @@ func (h *natHistory) restartRouters(*nodetest.Gateway) {
 			}
 		}
 	})
-	h.awaitPaths()
+	time.Sleep(reopen)
 }
 
 func (h *natHistory) move(*nodetest.Gateway) {
@@ -291,7 +287,7 @@ func (h *natHistory) move(*nodetest.Gateway) {
 			r.Move(h.address(r), r.nat)
 		}
 	})
-	h.awaitPaths()
+	time.Sleep(reopen)
 }
 
 func (h *natHistory) reboot(*nodetest.Gateway) {

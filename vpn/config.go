@@ -30,6 +30,13 @@ type Config struct {
 	Unknown     UnknownFunc      // nil: messages under unknown receiver indices are dropped
 	Now         func() time.Time // wall clock for TAI64N, events and sessions; nil: time.Now
 	Log         *slog.Logger     // nil: discarded
+
+	// StrayResponse receives the source of a response to no initiation of this gateway, at a limited rate. It may be
+	// forged. The function must not block; nil: none.
+	StrayResponse func(from netip.AddrPort)
+	// Virtual reports whether an address of this host is one that the kernel never chooses as a source. Messages go on
+	// leaving from it when a device is silent. It must not block; nil: there is none.
+	Virtual func(netip.Addr) bool
 }
 
 // Key is an X25519 key, or a preshared key.

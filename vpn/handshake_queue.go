@@ -80,6 +80,7 @@ func (g *Gateway) enqueue(m []byte, from conn.Endpoint, injected bool) {
 	pinhole := !injected && g.pinholes.addressed(m)
 	if kind != typeInitiation && !pinhole && g.awaitingPeer(m) == nil {
 		g.count.badHandshake.Add(1)
+		g.reportStrayResponse(m, from)
 		return
 	}
 	if kind != typeCookie && !pinhole && !g.identities.addressed(m) {

@@ -271,7 +271,7 @@ func (g *Gateway) expire(p *peer, now time.Duration) (forget bool) {
 // Called with p.mu held.
 func (g *Gateway) clearSource(p *peer) {
 	old := p.endpoint.Load()
-	if old == nil || !old.src.IsValid() || old.via != nil {
+	if old == nil || !old.src.IsValid() || old.via != nil || g.cfg.Virtual != nil && g.cfg.Virtual(old.src) {
 		return
 	}
 	if ep, err := g.parseEndpoint(old.addr); err == nil {

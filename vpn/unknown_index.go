@@ -65,6 +65,16 @@ func (g *Gateway) reportUnknownIndex(m []byte, from conn.Endpoint, now time.Dura
 	g.cfg.Unknown(le.Uint32(m[4:]), Route{Addr: addr, Local: from.SrcIP()}, m)
 }
 
+// reportStrayResponse passes the source of a handshake message that nobody awaits to Config.StrayResponse, if it is one.
+func (g *Gateway) reportStrayResponse(m []byte, from conn.Endpoint) {
+	if g.cfg.StrayResponse == nil || messageType(m) != typeResponse {
+		return
+	}
+	if addr := addrPort(from); g.identities.addressed(m) && g.unknownIndices.allow(addr.Addr(), g.now()) {
+		g.cfg.StrayResponse(addr)
+	}
+}
+
 // InjectTransport opens a transport message that another gateway has received from addr but does not know. It copies
 // the message. If its receiver index is unknown here, too, the message is dropped.
 //

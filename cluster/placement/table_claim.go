@@ -122,3 +122,15 @@ func (t *Table) KeepRisen(clocks map[cluster.Key]cluster.Received) {
 		t.risen[k] = struct{}{}
 	}
 }
+
+// ClaimWithdrawn reports whether another gateway has withdrawn a claim under the keys of a session. It may have used them.
+func (t *Table) ClaimWithdrawn(s Session) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, r := range t.devices[s.Device] {
+		if r.Released && r.Epoch == 0 && r.Index == s.Index {
+			return true
+		}
+	}
+	return false
+}

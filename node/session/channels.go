@@ -186,7 +186,9 @@ func (m *Manager) channelLoop(ctx context.Context) error {
 		serving := slices.DeleteFunc(m.peers.successorCandidates(), func(s successor) bool { return !m.CanProxy(s.Node) })
 		fresh := map[cluster.Node]bool{}
 		for _, s := range serving {
-			fresh[s.Node] = !slices.Contains(known, s)
+			if fresh[s.Node] = !slices.Contains(known, s); fresh[s.Node] {
+				m.callThrough(s.Node)
+			}
 		}
 		known = serving
 		m.engine.ReviewChannels(func(c vpn.Channel) bool {
@@ -208,7 +210,7 @@ func (m *Manager) reviewProxied(k cluster.Key, fresh bool) {
 		m.callAgain(own)
 	case fresh:
 		m.openRoute(k, vpn.Route{Addr: own.Endpoint, Local: own.Local, Proxy: own.Proxy})
-	case m.mustLeaveProxy(own):
+	case m.mustLeaveProxy(own), m.mustJoinFront(own):
 		m.conditions.set(leavingProxies, true)
 		wake(m.drainWakeup)
 	}
@@ -220,6 +222,22 @@ func (m *Manager) callAgain(own placement.Session) {
 	defer m.mu.Unlock()
 	if is := m.ownershipOf(own.Device); is == initiating || is == active {
 		m.engine.Call(own.Device, m.routeTo(own, false))
+	}
+}
+
+// callThrough calls the devices of a gateway that has restarted through it, if they have not followed this one meanwhile.
+// Nobody knew that they are pinned.
+func (m *Manager) callThrough(front cluster.Node) {
+	var rows []placement.Session
+	m.mu.Lock()
+	for k, was := range m.invited {
+		if own, _ := m.table.Own(k); was.Proxy == front && own.Proxy.IsZero() && own.Roaming != placement.Follows {
+			rows = append(rows, placement.Session{Device: k, Endpoint: was.Endpoint, Local: was.Local, Proxy: front})
+		}
+	}
+	m.mu.Unlock()
+	for _, row := range rows {
+		m.callAgain(row)
 	}
 }
 

@@ -40,6 +40,7 @@ type failoverQueue struct {
 	down    []cluster.Node             // gateways whose devices are to be taken over
 	recheck map[cluster.Node]time.Time // gateways that are down here, but not for others: when to take over after all
 	retries []keepaliveRetry
+	recalls map[cluster.Key]time.Time // when
 }
 
 // keepaliveRetry is a further keepalive to devices.
@@ -49,7 +50,7 @@ type keepaliveRetry struct {
 }
 
 func newFailoverQueue() *failoverQueue {
-	return &failoverQueue{wakeup: make(chan struct{}, 1), recheck: map[cluster.Node]time.Time{}}
+	return &failoverQueue{wakeup: make(chan struct{}, 1), recheck: map[cluster.Node]time.Time{}, recalls: map[cluster.Key]time.Time{}}
 }
 
 // ownerDown has the devices of a gateway taken over.
@@ -75,7 +76,7 @@ func (q *failoverQueue) retryLater(id cluster.Node, now time.Time) {
 func (q *failoverQueue) hasPending() bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return len(q.retries)+len(q.recheck) > 0
+	return len(q.retries)+len(q.recheck)+len(q.recalls) > 0
 }
 
 // retryKeepalives schedules further keepalives to devices. It keeps the slice.
@@ -86,6 +87,27 @@ func (q *failoverQueue) retryKeepalives(now time.Time, devices ...cluster.Key) {
 	}
 	q.mu.Unlock()
 	wake(q.wakeup)
+}
+
+// recallAt has a device recalled, silent or not, if recalls are wanted then. It replaces an earlier time.
+func (q *failoverQueue) recallAt(k cluster.Key, at time.Time) {
+	q.mu.Lock()
+	q.recalls[k] = at
+	q.mu.Unlock()
+	wake(q.wakeup)
+}
+
+// dueRecalls removes and returns the devices of recallAt whose time has come.
+func (q *failoverQueue) dueRecalls(now time.Time) (devices []cluster.Key) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for k, at := range q.recalls {
+		if !now.Before(at) {
+			delete(q.recalls, k)
+			devices = append(devices, k)
+		}
+	}
+	return devices
 }
 
 // dueOwners removes and returns the gateways whose devices are to be taken over now.
@@ -177,8 +199,8 @@ func (m *Manager) failoverLoop(ctx context.Context) error {
 			m.onReach(was, p)
 			was = p.reach
 		}
-		for _, device := range recall.due(p, m.engine.Silences(), now) {
-			if m.isActive(device) {
+		for _, device := range append(recall.due(p, m.engine.Silences(), now), m.failover.dueRecalls(now)...) {
+			if m.isActive(device) && recall.wanted(p, now) {
 				m.engine.Recall(device, m.peers.lead())
 			}
 		}
@@ -286,7 +308,10 @@ func (m *Manager) takeOverBatch(sessions []placement.Session, transferred bool) 
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, s := range sessions {
-		m.invited[s.Device] = m.frontOf(s) != m.self
+		delete(m.invited, s.Device)
+		if front := m.frontOf(s); front != m.self {
+			m.invited[s.Device] = rowRoute{s.Endpoint, s.Local, front}
+		}
 	}
 	m.table.Claim(claims, m.store.Stamp())
 	taken := make([]cluster.Key, 0, len(claims))
@@ -294,7 +319,7 @@ func (m *Manager) takeOverBatch(sessions []placement.Session, transferred bool) 
 		m.steering.confirmed(s.Device)
 		m.claims[s.Device] = time.Time{}
 		to := routes[s.Device]
-		if transferred && m.invited[s.Device] && s.Proxy.IsZero() {
+		if _, invited := m.invited[s.Device]; transferred && invited && s.Proxy.IsZero() {
 			to.Addr = m.addressOf(s.Device, netip.AddrPort{})
 		}
 		if err := m.engine.TakeOver(s.Device, to); err != nil {
@@ -343,6 +368,7 @@ func (m *Manager) OnPeer(e mesh.Event) {
 		m.cancelFailover(id)
 		if m.peers.hasReturned(id) {
 			m.keepaliveAll()
+			m.recallWithdrawn()
 		}
 	default:
 	}

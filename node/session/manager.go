@@ -73,7 +73,7 @@ type Manager struct {
 	endpoints *endpointIndex                 // of active devices
 	keepUntil map[cluster.Key]time.Time      // devices that no successor reached: not transferred before
 	missed    map[cluster.Key][]cluster.Node // successors that did not reach a device, while others with a path are left to try
-	invited   map[cluster.Key]bool           // devices taken over that sent to another gateway and have not been heard since
+	invited   map[cluster.Key]rowRoute       // devices taken over and not heard since, with the other gateway that they sent to
 	claims    map[cluster.Key]time.Time      // devices taken over that have not answered: when they are given back; zero: not called yet
 }
 
@@ -96,7 +96,7 @@ func New(cfg Config) *Manager {
 		ownership:    map[cluster.Key]ownership{},
 		endpoints:    newEndpointIndex(),
 		partition:    partitionWatch{probe: make(chan struct{}, 1)},
-		invited:      map[cluster.Key]bool{},
+		invited:      map[cluster.Key]rowRoute{},
 		claims:       map[cluster.Key]time.Time{},
 		missed:       map[cluster.Key][]cluster.Node{},
 		keepUntil:    map[cluster.Key]time.Time{},

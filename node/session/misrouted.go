@@ -38,11 +38,15 @@ type misroutedPacket struct {
 // misroutedQueue holds misrouted messages until the loop routes them. New ones are dropped while it is full.
 type misroutedQueue struct {
 	queue     chan misroutedPacket
+	responses chan netip.AddrPort       // sources of stray ones
 	initiated map[cluster.Key]time.Time // last handshakes because of misrouted messages; only the loop uses it
 }
 
 func newMisroutedQueue() *misroutedQueue {
-	return &misroutedQueue{queue: make(chan misroutedPacket, misroutedQueueSize), initiated: map[cluster.Key]time.Time{}}
+	return &misroutedQueue{
+		queue: make(chan misroutedPacket, misroutedQueueSize), responses: make(chan netip.AddrPort, misroutedQueueSize),
+		initiated: map[cluster.Key]time.Time{},
+	}
 }
 
 // put copies the message and does not block.
@@ -109,6 +113,8 @@ func (m *Manager) misroutedLoop(ctx context.Context) error {
 			return nil
 		case p := <-m.misrouted.queue:
 			m.routeMisrouted(p, time.Now())
+		case from := <-m.misrouted.responses:
+			m.afterStrayResponse(from, time.Now())
 		}
 	}
 }

@@ -114,7 +114,8 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 	last, _ := m.table.Latest(e.Device)
 	known, proxy := last.RoamingAt(e.Endpoint), cluster.Node(e.Proxy)
 	served := last.Owner == m.self && !last.Released
-	invited := m.invited[e.Device] || served && !last.Proxy.IsZero()
+	_, invited := m.invited[e.Device]
+	invited = invited || served && !last.Proxy.IsZero()
 	if e.Kind == vpn.Confirmed && !e.Initiator && !e.Imported {
 		invited = m.steering.wasSteered(e.Device)
 	}
@@ -137,6 +138,9 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 		trial = 0
 	}
 	m.engine.TryDirect(e.Device, m.addressOf(e.Device, at), trial)
+	if trial > 0 { // an answer that is on its way through the proxy leads the device back there
+		m.failover.retryKeepalives(time.Now(), e.Device)
+	}
 	return known.After(false, open)
 }
 
@@ -152,9 +156,16 @@ func (m *Manager) mustLeaveProxy(row placement.Session) bool {
 	return !row.Proxy.IsZero() && !row.Claimed && m.frontOf(row) == row.Proxy && !m.peers.accepts(row.Proxy) && m.hasOtherPath(row)
 }
 
+// mustJoinFront reports whether a device should be transferred to the gateway that it sends to, because that one cannot
+// be its proxy.
+func (m *Manager) mustJoinFront(row placement.Session) bool {
+	front := m.frontOf(row)
+	return front != m.self && m.peers.accepts(front) && !m.CanProxy(front)
+}
+
 // leaveProxies transfers the devices that must leave their proxy.
 func (m *Manager) leaveProxies(ctx context.Context) {
-	must := func(row placement.Session) bool { return m.mustLeaveProxy(row) || m.mustJoinHolder(row) }
+	must := func(row placement.Session) bool { return m.mustLeaveProxy(row) || m.mustJoinFront(row) }
 	m.drainRound(ctx, m.activeDevices(must), m.linkedSuccessors(), nil)
 	m.conditions.set(leavingProxies, false)
 }

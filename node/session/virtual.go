@@ -2,6 +2,7 @@ package session
 
 import (
 	"context"
+	"net/netip"
 	"time"
 
 	"gatemesh/node/vip"
@@ -51,4 +52,10 @@ func (m *Manager) waitRelieved(ctx context.Context) {
 		case <-time.After(reliefPoll):
 		}
 	}
+}
+
+// IsVirtual reports whether an address is a virtual one. It does not block.
+func (m *Manager) IsVirtual(addr netip.Addr) bool {
+	_, is := m.cfg.Virtual.Lookup(addr)
+	return is
 }

@@ -44,12 +44,6 @@ func (m *Manager) firstSuccessor(row placement.Session) cluster.Node {
 // leftByAddress reports whether the route of a row leads through a former holder.
 func (m *Manager) leftByAddress(row placement.Session) bool { return m.frontOf(row) != row.Front() }
 
-// mustJoinHolder reports whether a device of this gateway has to be transferred, because the holder cannot be its proxy.
-func (m *Manager) mustJoinHolder(row placement.Session) bool {
-	holder := m.holderOf(row)
-	return m.peers.accepts(holder) && !m.CanProxy(holder)
-}
-
 // awaitsHolderLoop reports whether a datagram came to another gateway only because a virtual address has moved there,
 // while the old route still works. Answers by the new one would arrive before its channel is open.
 func (m *Manager) awaitsHolderLoop(own placement.Session, front cluster.Node, d datagram) bool {
@@ -85,7 +79,7 @@ func (m *Manager) followHolders(early bool) {
 	for _, row := range m.table.OwnedBy(m.self) {
 		switch {
 		case m.holderOf(row).IsZero() || !m.isActive(row.Device):
-		case m.mustJoinHolder(row):
+		case m.mustJoinFront(row):
 			m.conditions.set(leavingProxies, true)
 			wake(m.drainWakeup)
 		case m.leftByAddress(row):
