@@ -11,6 +11,7 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"strings"
 )
 
 // maxAnswer bounds what a client reads of an answer, in bytes.
@@ -158,6 +159,8 @@ func (c *Client) ask(ctx context.Context, method, path, key string, body io.Read
 	return c.http.Do(req)
 }
 
+const olderGateway = "it may run an older version than this program: restart it"
+
 // accept turns a failed or refused request into an error. Otherwise the caller closes the body.
 func (c *Client) accept(resp *http.Response, err error) (*http.Response, error) {
 	if err != nil {
@@ -172,7 +175,13 @@ func (c *Client) accept(resp *http.Response, err error) (*http.Response, error) 
 	defer resp.Body.Close()
 	e := &Error{}
 	if err := json.NewDecoder(io.LimitReader(resp.Body, maxAnswer)).Decode(e); err != nil || e.Message == "" {
+		if resp.StatusCode == http.StatusNotFound {
+			return nil, Hintf(olderGateway, "the gateway at %s does not know this command", c.socket)
+		}
 		return nil, fmt.Errorf("the gateway at %s answered %s", c.socket, resp.Status)
+	}
+	if e.Hint == "" && strings.Contains(e.Message, "json: unknown field") {
+		e.Hint = olderGateway
 	}
 	return nil, e
 }
