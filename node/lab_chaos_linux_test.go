@@ -254,7 +254,7 @@ func (c *chaos) evict(g *labtest.Gateway) {
 	})
 }
 
-// complaints returns what doctor finds at any gateway.
+// complaints returns what doctor finds at any gateway, except that the clients keep their files after an eviction.
 func (c *chaos) complaints() (all []string) {
 	for _, g := range c.gws {
 		var checks []api.Check
@@ -263,7 +263,7 @@ func (c *chaos) complaints() (all []string) {
 			all = append(all, fmt.Sprint(g.Name, ": ", err, "\n", out))
 		}
 		for _, check := range checks {
-			if check.Result != api.OK {
+			if check.Result != api.OK && !strings.HasPrefix(check.Text, "an old WireGuard key is still valid") {
 				all = append(all, g.Name+": "+check.Text)
 			}
 		}
