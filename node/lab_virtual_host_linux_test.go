@@ -127,6 +127,18 @@ func TestLabVirtualHost(t *testing.T) {
 	}
 }
 
+// TestLabVirtualDeaf: a deaf gateway takes no address, although it has no devices that would tell it of its deafness.
+func TestLabVirtualDeaf(t *testing.T) {
+	patient(t)
+	lab := newLab(t)
+	gws := virtualGateways(lab, 2, "--virtual-address", virtual4.String())
+	deaf := gws[1-slices.Index(gws, soleHolder(lab, gws, virtual4))]
+	deaf.Loss(100, 0)
+	lab.Eventually(recoverLimit, "its isolation", func() bool {
+		return strings.Contains(deaf.Process.Log(), "leaving the devices to the other gateways") && !deaf.HasAddress(virtual4.Addr())
+	})
+}
+
 // TestLabVirtualHook: a hook that fails is shown, and run until it succeeds.
 func TestLabVirtualHook(t *testing.T) {
 	patient(t)

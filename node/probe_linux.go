@@ -14,8 +14,12 @@ const probeTimeout = 500 * time.Millisecond
 
 // probeNetwork reports whether this host receives anything on the interfaces that lead to some addresses. So that there
 // is something to receive, the kernel asks the next hops by ARP or neighbour solicitation. Where it cannot be made to ask,
-// for lack of privileges or on a link without neighbours, the answer is true.
+// for lack of privileges or on a link without neighbours, the answer is true. Without addresses it asks
+// the default IPv4 router, if there is one: a deaf gateway without devices must not take a virtual address.
 func probeNetwork(ctx context.Context, toward []netip.Addr) bool {
+	if len(toward) == 0 {
+		toward = defaultRouters()
+	}
 	received := map[int]uint64{} // packets so far, by interface
 	for _, a := range toward {
 		routes, err := netlink.RouteGet(a.AsSlice())
@@ -47,6 +51,16 @@ func probeNetwork(ctx context.Context, toward []netip.Addr) bool {
 		}
 	}
 	return len(toward) == 0
+}
+
+func defaultRouters() (routers []netip.Addr) {
+	routes, _ := netlink.RouteListFiltered(netlink.FAMILY_V4, &netlink.Route{}, netlink.RT_FILTER_DST)
+	for _, r := range routes {
+		if a, ok := netip.AddrFromSlice(r.Gw); ok {
+			routers = append(routers, a.Unmap())
+		}
+	}
+	return routers
 }
 
 func packetsReceived(link netlink.Link) uint64 {
