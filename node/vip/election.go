@@ -15,6 +15,7 @@ const (
 	leftover       = Lifetime + time.Second // after which the kernel of a former holder is surely silent
 	repeatInterval = 150 * time.Millisecond // least time between renewals, probes or announcements: one for each heartbeat
 	probeWait      = 50 * time.Millisecond  // for an objection to the first probe
+	splitWait      = 150 * time.Millisecond // the same if the holder may be alive, and busy
 	objectionTime  = 700 * time.Millisecond // for which an objection counts: three more probes
 	defenceGap     = 20 * time.Millisecond  // least time between two answers to probes
 	patrolInterval = time.Second            // between the probes by which a holder finds another one
@@ -30,6 +31,7 @@ const (
 // for the address in vain: then this gateway is not deaf, and no other one holds it.
 type Standing struct {
 	Priority Priority
+	Split    bool // a gateway has fallen silent and may still run
 	Yields   bool // if the cluster is split, the other side comes first: it does not remind the segment
 	Unsure   bool // the gateways that it has lost may be well: it takes no address
 	Isolated bool // it hears no device either: it keeps none
@@ -63,6 +65,7 @@ type election struct {
 	insist    time.Time // until when announcements are repeated
 	linger    time.Time // when to remove the address; zero: it is held, or removed
 	defend    bool      // a probe waits for its answer
+	overslept bool      // it has lost the address in a stall, and no heartbeat has named a holder since
 	contested bool      // another gateway held it at the last step, and was not leaving
 	held      time.Time // when another gateway was last known to hold it
 	needed    time.Time // when a host last asked for it in vain
@@ -139,12 +142,12 @@ func (e *election) step(v view, now time.Time) (do actions) {
 	case s.Holder != e.self && e.own.Priority == Leaving:
 		e.own.Holds, e.linger = false, now.Add(lingerTime)
 	case s.Holder != e.self, e.own.Priority == Unfit, now.Sub(e.renewed) > Lifetime, e.outranked(claimed, now):
-		e.own.Holds, e.linger = false, now
+		e.own.Holds, e.linger, e.overslept = false, now, now.Before(e.doubt)
 	case now.Before(e.doubt):
 	default: // if another one has had it meanwhile, the segment may still send there
 		do.taken = !contested && (e.contested || term > e.own.Term)
 	}
-	e.contested = contested
+	e.contested, e.overslept = contested, e.overslept && !claimed && !do.taken
 	if do.taken {
 		e.own.Holds, e.own.Term = true, min(e.latest, math.MaxUint32-1)+1
 		e.senior = sighting{} // the former holder
@@ -164,8 +167,14 @@ func (e *election) mayTake(s Status, v view, now time.Time) bool {
 	if e.probing.IsZero() {
 		e.probing, e.probed = now, time.Time{}
 	}
+	wait := probeWait
+	if e.overslept {
+		wait = objectionTime
+	} else if v.Split {
+		wait = splitWait
+	}
 	objects := func(s sighting) bool { return s.within(objectionTime, now) && !s.last.Before(e.probing) }
-	return !v.Unsure && now.Sub(e.probing) >= probeWait && !objects(e.rival) && !objects(e.foreign)
+	return !v.Unsure && now.Sub(e.probing) >= wait && !objects(e.rival) && !objects(e.foreign)
 }
 
 // outranked reports whether the segment shows a holder to which this one gives way. claimed: heartbeats show one.

@@ -231,6 +231,27 @@ func TestNewsByThirdGateway(t *testing.T) {
 	}
 }
 
+// A holder that is slow to answer a probe keeps the address, when a former one thaws and when the mesh is cut.
+func TestBusyHolder(t *testing.T) {
+	m := newSegmentModel(1, 2)
+	former, holder := m.gateways[0], m.gateways[1]
+	busy := func(when string, d time.Duration) {
+		holder.frozen = true
+		if m.run(d); former.own.Holds {
+			t.Fatal("the address was taken after", when)
+		}
+		holder.frozen = false
+		m.run(time.Second)
+	}
+	m.run(time.Second)
+	former.frozen = true
+	m.run(4 * time.Second)
+	former.frozen = false
+	busy("a thaw", 300*time.Millisecond)
+	former.side, former.Split, former.peers, former.woken = 1, true, claims{}, true
+	busy("a cut", 100*time.Millisecond)
+}
+
 func TestElectionWaitsForForeignHost(t *testing.T) {
 	m := newSegmentModel(1, 2)
 	m.foreign = true

@@ -18,7 +18,10 @@ import (
 	"gatemesh/node/api"
 )
 
-const lifetimeSeconds = int(Lifetime / time.Second)
+const (
+	lifetimeSeconds = int(Lifetime / time.Second)
+	routeWait       = 50 * time.Millisecond // at most, see Renew
+)
 
 // openSystem is the OpenFunc of this machine. It removes what an earlier process has left of the address.
 func openSystem(address netip.Prefix, routed bool) (Link, error) {
@@ -91,7 +94,19 @@ func (h systemHost) Carrier() error {
 	return err
 }
 
-func (h systemHost) Renew() error { return h.change(netlink.AddrReplace) }
+// Renew returns when the host receives at the address. Under IPv6 a kernel thread adds the local route afterwards, even
+// without duplicate address detection.
+func (h systemHost) Renew() error {
+	if err := h.change(netlink.AddrReplace); err != nil || h.addr.Is4() {
+		return err
+	}
+	for end := time.Now().Add(routeWait); time.Now().Before(end); time.Sleep(time.Millisecond) {
+		if routes, _ := netlink.RouteGet(h.addr.AsSlice()); len(routes) > 0 && routes[0].Type == unix.RTN_LOCAL {
+			break
+		}
+	}
+	return nil
+}
 
 func (h systemHost) Remove() error {
 	if err := h.change(netlink.AddrDel); !errors.Is(err, unix.EADDRNOTAVAIL) {
