@@ -89,6 +89,19 @@ func TestVirtualAddress(t *testing.T) {
 	withVirtual(t, "another is deaf", 2, func(f *fleet, holder *nodetest.Gateway) {
 		f.outlast(2500*time.Millisecond, func() { f.deafen(f.last()) })
 	})
+	withVirtual(t, "stopped while the mesh overtakes datagrams", 2, func(f *fleet, holder *nodetest.Gateway) {
+		f.Internet.SetFaults(vpntest.Faults{Latency: 30 * time.Millisecond})
+		stop := steadily(f.devices)
+		time.Sleep(200 * time.Millisecond)
+		holder.Stop()
+		if lost, _ := stop(); lost > 0 {
+			f.t.Errorf("%d pings lost", lost)
+		}
+	})
+	withVirtual(t, "mesh cut briefly", 3, func(f *fleet, holder *nodetest.Gateway) {
+		f.devices = slices.DeleteFunc(f.devices, func(d *nodetest.Device) bool { return !f.row(d).Proxy.IsZero() })
+		f.outlast(unnoticed, func() { f.Net.Cut(f.sides(holder)); time.Sleep(time.Second); f.heal() })
+	})
 	withVirtual(t, "channels cut", 2, func(f *fleet, holder *nodetest.Gateway) {
 		f.outlast(9*time.Second, func() { f.Internet.Cut(holder.Addr, f.last().Addr, true); time.Sleep(7 * time.Second) })
 	})

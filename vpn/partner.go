@@ -12,6 +12,7 @@ const (
 	probeInterval = 3 * time.Second        // while a partner answers
 	probeRetry    = 900 * time.Millisecond // while it does not
 	probeTimeout  = 2 * probeInterval      // after its last answer
+	flushTimeout  = 100 * time.Millisecond
 )
 
 // A probe has the size of a keepalive: typeProbe or typeProbeAnswer, then a random token that the answer repeats.
@@ -51,6 +52,18 @@ func (g *Gateway) Probe(id PartnerID, addr netip.AddrPort, local netip.Addr) {
 func (g *Gateway) Reaches(id PartnerID) bool {
 	p := g.channels.partner(id)
 	return p != nil && g.now()-time.Duration(p.answered.Load()) < probeTimeout
+}
+
+// Flush waits, for 100 ms at most, until a proxy has passed on what was sent to it: a probe queues behind that.
+func (g *Gateway) Flush(proxy PartnerID) {
+	if !g.Reaches(proxy) {
+		return
+	}
+	p, begin := g.channels.partner(proxy), g.now()
+	g.sendProbe(p, typeProbe, p.token[:])
+	for time.Duration(p.answered.Load()) < begin && g.now()-begin < flushTimeout {
+		time.Sleep(time.Millisecond)
+	}
 }
 
 // sendProbe ignores the fence, which protects devices.

@@ -54,6 +54,7 @@ func (r *receiver) fromPartner(buffer, m []byte, from conn.Endpoint, now time.Du
 	}
 	header, x := le.Uint32(m), &r.proxy
 	if header == typeProbe || header == typeProbeAnswer {
+		r.sendPassed() // see Flush
 		return len(m) == keepaliveSize && r.g.handleProbe(m, addrPort(from), now)
 	}
 	if from != x.sender || header != x.header {

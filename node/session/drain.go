@@ -207,7 +207,7 @@ func (m *Manager) drainLoop(ctx context.Context) error {
 		switch {
 		case m.Has(evacuating):
 			m.waitRelieved(ctx)
-			m.drainRound(ctx, m.activeDevices(nil), m.linkedSuccessors(), nil)
+			m.drainAll(ctx)
 		case m.Has(leavingProxies):
 			m.leaveProxies(ctx)
 		case m.isStandby():
@@ -270,6 +270,7 @@ func (m *Manager) transferTo(ctx context.Context, to successor, keys []cluster.K
 		if len(paused) == 0 {
 			continue
 		}
+		m.flushProxies(request.Routes)
 		taken, err := m.requestTransfer(ctx, to.Node, request)
 		for i, k := range paused {
 			if err == nil && taken[i] {

@@ -255,7 +255,7 @@ func (m *Manager) takeOverDue(planned []plannedTakeover, p partition, now time.T
 	rest := planned[:0]
 	var sessions []placement.Session
 	for _, t := range planned {
-		held := p.holdsBack(t.session.Owner)
+		held := p.holdsBack(t.session.Owner) || m.awaitsHolder(t.session, p)
 		if held {
 			t.at = now.Add(t.delay)
 		}

@@ -74,6 +74,7 @@ type Manager struct {
 	keepUntil map[cluster.Key]time.Time      // devices that no successor reached: not transferred before
 	missed    map[cluster.Key][]cluster.Node // successors that did not reach a device, while others with a path are left to try
 	invited   map[cluster.Key]rowRoute       // devices taken over and not heard since, with the other gateway that they sent to
+	lingering map[cluster.Key]bool           // devices whose sessions outlast their transfer, see drainAll
 	claims    map[cluster.Key]time.Time      // devices taken over that have not answered: when they are given back; zero: not called yet
 }
 
@@ -97,6 +98,7 @@ func New(cfg Config) *Manager {
 		endpoints:    newEndpointIndex(),
 		partition:    partitionWatch{probe: make(chan struct{}, 1)},
 		invited:      map[cluster.Key]rowRoute{},
+		lingering:    map[cluster.Key]bool{},
 		claims:       map[cluster.Key]time.Time{},
 		missed:       map[cluster.Key][]cluster.Node{},
 		keepUntil:    map[cluster.Key]time.Time{},

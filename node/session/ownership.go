@@ -223,6 +223,9 @@ func (m *Manager) applyTableRow(device cluster.Key) {
 	row, known := m.table.Latest(device)
 	is := m.ownershipOf(device)
 	next, do := is.afterRow(m.self, row, known)
+	if is == transferred && do == drop && m.lingering[device] {
+		return
+	}
 	if is == transferred && do == rehandshake { // given back
 		m.transferFailed(device)
 	}

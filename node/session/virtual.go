@@ -18,7 +18,7 @@ const (
 // Standing is [vip.Config.Standing].
 func (m *Manager) Standing() vip.Standing {
 	p := m.assess()
-	s := vip.Standing{Priority: vip.Active, Yields: p.yields, Unsure: p.outnumbered || !p.mayClaim(), Isolated: p.muted}
+	s := vip.Standing{Priority: vip.Active, Split: p.anyLost, Yields: p.yields, Unsure: p.outnumbered || !p.mayClaim(), Isolated: p.muted}
 	switch {
 	case m.Has(Starting) || m.cfg.Silenced():
 		s.Priority = vip.Unfit
@@ -40,6 +40,7 @@ func (m *Manager) OnOwnClaims() {
 func (m *Manager) OnHolders() {
 	wake(m.copies.wakeup)
 	wake(m.holderWakeup)
+	wake(m.failover.wakeup)
 }
 
 // waitRelieved returns when other gateways have taken the virtual addresses of this one, as far as they can.

@@ -7,6 +7,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
+	"gatemesh/mesh"
 	"gatemesh/vpn"
 )
 
@@ -41,13 +42,23 @@ func (m *Manager) firstSuccessor(row placement.Session) cluster.Node {
 	return row.Front()
 }
 
+// awaitsHolder reports whether the takeover of a lost gateway's device waits until its virtual address has moved. If only
+// the mesh is cut it never does, and a claim would interrupt a working session when the cut heals.
+func (m *Manager) awaitsHolder(row placement.Session, p partition) bool {
+	v, _ := m.cfg.Virtual.Lookup(row.Local)
+	if !v.Holder.IsZero() || len(v.Next) == 0 || p.outnumbered || !slices.Contains(p.lost, mesh.ID(row.Owner)) {
+		return false
+	}
+	return row.Roaming == placement.Fixed || !slices.ContainsFunc(m.OpenPaths(row.Device), m.lives)
+}
+
 // leftByAddress reports whether the route of a row leads through a former holder.
 func (m *Manager) leftByAddress(row placement.Session) bool { return m.frontOf(row) != row.Front() }
 
 // awaitsHolderLoop reports whether a datagram came to another gateway only because a virtual address has moved there,
 // while the old route still works. Answers by the new one would arrive before its channel is open.
 func (m *Manager) awaitsHolderLoop(own placement.Session, front cluster.Node, d datagram) bool {
-	return !m.holderOf(own).IsZero() && d.Local == own.Local && d.From == own.Endpoint && front != own.Front() && m.lives(own.Front())
+	return m.IsVirtual(own.Local) && d.Local == own.Local && d.From == own.Endpoint && front != own.Front() && m.lives(own.Front())
 }
 
 // holderLoop has the routes of this gateway's devices follow the virtual addresses.
