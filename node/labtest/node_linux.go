@@ -139,6 +139,8 @@ func (l *Lab) plug(n *Node, network int, name string, addr netip.Prefix) error {
 	if err := l.sw.nl.LinkAdd(veth); err != nil {
 		return fmt.Errorf("make veth: %w", err)
 	}
+	// What a port itself sends would pass by Loss. A kernel without IPv6 lacks the setting.
+	_ = l.sw.Sysctl("net/ipv6/conf/"+veth.Name+"/disable_ipv6", "1")
 	if err := l.sw.nl.LinkSetUp(veth); err != nil {
 		return fmt.Errorf("set up port: %w", err)
 	}
