@@ -9,8 +9,7 @@ import (
 	"gatemesh/node/labtest"
 )
 
-// TestLabNATCounters boots devices again and again and watches their counters. If two copies of a response reach
-// wireguard-go together, two of its workers derive the same keys, and both sessions count from zero.
+// TestLabNATCounters boots devices again and again and watches their counters, because gateways repeat responses.
 func TestLabNATCounters(t *testing.T) {
 	if !labtest.Full() {
 		t.Skip("runs with -lab.full: it takes a hundred boots to happen once")

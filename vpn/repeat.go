@@ -116,15 +116,17 @@ func (g *Gateway) makeTwin(p *peer) []byte {
 	return m[:]
 }
 
-// chooseTwin makes kp the next keypair if it is a twin and no newer handshake has ended. A client that has taken two
-// copies stays with the second. Called with mu held.
-func (p *peer) chooseTwin(kp *keypair) {
-	switch i, current := slices.Index(p.twins, kp), p.current.Load(); {
+// chooseTwin handles the first packet under kp if that is a twin: it becomes the next keypair. If the device has confirmed
+// other keys already, it has taken two copies and may receive under either, so a handshake settles it. Called with p.mu
+// held.
+func (g *Gateway) chooseTwin(p *peer, kp *keypair) {
+	switch i := slices.Index(p.twins, kp); {
 	case i < 0:
 	case p.next != nil:
 		p.next, p.twins[i] = kp, p.next
-	case current != nil && !current.initiator && current.created == kp.created:
-		p.next, p.twins = kp, slices.Delete(p.twins, i, i+1)
+	case !kp.confirmed.Swap(true):
+		p.sentHandshake.Store(0)
+		g.requestHandshake(p, g.now())
 	}
 }
 

@@ -41,7 +41,7 @@ func TestCopiesOfResponseKeepApart(t *testing.T) {
 	}
 }
 
-// Whichever copies a client takes, each gives it other keys, and the gateway ends on those that the client used last.
+// Whichever copies a client takes, each gives it other keys. The gateway uses the first, and shakes hands if more follow.
 func TestCopiesOfResponseHaveOwnKeys(t *testing.T) {
 	for _, taken := range [][]int{{0}, {1}, {2}, {0, 1}, {2, 0}} {
 		s := newSparePeer(t)
@@ -63,8 +63,14 @@ func TestCopiesOfResponseHaveOwnKeys(t *testing.T) {
 			used[k.send] = true
 			s.keys = newKeypair(nil, nil, &k, 0, true)
 			s.deliver(s.transport(0), router)
-			if kp := p.current.Load(); kp == nil || kp.local != k.remote {
-				t.Fatalf("%v: the gateway does not use the keys of copy %d", taken, i)
+			if kp := p.current.Load(); kp == nil || kp.local != le.Uint32(copies[taken[0]][4:]) {
+				t.Fatalf("%v: after copy %d the gateway does not use the first keys", taken, i)
+			}
+			if q, ok := s.g.initiations.take(); ok {
+				s.g.initiate(q)
+			}
+			if sent := int(s.g.Stats().InitiationsSent); sent != len(used)-1 {
+				t.Fatalf("%v: %d initiations after copy %d", taken, sent, i)
 			}
 		}
 		s.g.Drop(s.device.Key)

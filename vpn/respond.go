@@ -199,7 +199,7 @@ func (g *Gateway) confirmKeypair(kp *keypair, from *endpoint) {
 	if !p.dead.Load() && kp.imported.Load() {
 		g.confirmTakeover(p, kp, from)
 	}
-	p.chooseTwin(kp)
+	g.chooseTwin(p, kp)
 	if p.dead.Load() || p.next != kp {
 		p.mu.Unlock()
 		return
