@@ -59,6 +59,7 @@ type pinholeKey struct {
 type pinholeTable struct {
 	identity *identity // of the gateway key; nil: there is none
 	cookies  *cookies
+	started  time.Time
 	wake     chan struct{} // capacity 1: an event must not wait
 
 	mu       sync.Mutex // guards the fields below and what they point to
@@ -73,7 +74,7 @@ type pinholeTable struct {
 func newPinholeTable(private Key) (t *pinholeTable, err error) {
 	t = &pinholeTable{
 		wake: make(chan struct{}, 1), byDevice: map[Key]*pinhole{}, byIndex: map[uint32]*pinhole{},
-		resuming: map[uint32]*resumption{},
+		resuming: map[uint32]*resumption{}, started: time.Now(),
 	}
 	if private == (Key{}) {
 		return t, nil

@@ -14,6 +14,10 @@ import (
 // this gateway, and so limits which recorded initiations get a response then.
 const pinholeLag = 2 * RekeyTimeout
 
+// pinholeDoubt is the time before this process's start from which no timestamp is accepted, for the last process may have
+// answered it. It is bounded because a device whose clock is behind by less goes without this pinhole for as long.
+const pinholeDoubt = 5 * time.Minute
+
 // pinholeBit is set in the receiver index of a pinhole. It points into the upper half of the index table, which no gateway
 // with less than half a million keypairs uses.
 const pinholeBit = 1 << (slotBits - 1)
@@ -99,6 +103,9 @@ func (t *pinholeTable) secret(device *staticKey) ([32]byte, error) {
 
 // recordTimestamp refuses replays and floods, and otherwise returns the device's pinhole.
 func (t *pinholeTable) recordTimestamp(d Device, secret *[32]byte, ts Timestamp, now time.Duration) (*pinhole, error) {
+	if after(stamp(t.started), ts) && after(ts, stamp(t.started.Add(-pinholeDoubt))) {
+		return nil, errStale
+	}
 	if d.Received != (Timestamp{}) {
 		d.Received = stamp(TimeOf(d.Received).Add(-pinholeLag))
 	}

@@ -208,6 +208,10 @@ func TestPinholeTimestamps(t *testing.T) {
 	if s.deliver(s.initiation(900), elsewhere) != nil {
 		t.Error("a gateway that has just started answers an old recording")
 	}
+	s.g.pinholes.started = TimeOf(atSecond(1000))
+	if s.deliver(s.initiation(999), elsewhere) != nil {
+		t.Error("it answers one from just before its start")
+	}
 	s.open(1000) // at the same moment as to the cluster
 
 	s.device.Received, s.device.ClockReset = Timestamp{}, 1
