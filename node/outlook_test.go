@@ -99,6 +99,11 @@ func TestOutlookComesTrue(t *testing.T) {
 		if want := fmt.Sprintf("%d devices depend on one gateway, and %d more may", n[api.CutOff], n[api.Uncertain]); warning != want {
 			f.t.Errorf("status warned %q, want %q", warning, want)
 		}
+		for _, d := range f.devices {
+			if r := f.shown(f.last(), d).Reach; r != nil && r.Proxy == f.gateways[0].Name && !r.Failures[0].Down {
+				f.t.Errorf("%s is not told that its proxy is down: %+v", d.Name, r)
+			}
+		}
 	})
 	withFleet(t, "another gateway dies", 3, 0, func(f *fleet) {
 		f.everyKind()

@@ -5,7 +5,7 @@ type Reach struct {
 	Proxy     string    `json:"proxy"`           // passes its packets on; "": it talks to its gateway directly
 	Virtual   string    `json:"virtual_address"` // that it sends to; "": none
 	OpenPaths []string  `json:"open_paths"`      // living gateways for which it holds its router open
-	Failures  []Failure `json:"failures"`        // of its gateway, then of its proxy
+	Failures  []Failure `json:"failures"`        // of its gateway, then of its proxy; only the latter if that is down
 	// Dependent means that Status counts it among the devices that depend, or may depend, on one gateway: that of the
 	// last of Failures.
 	Dependent bool `json:"dependent"`
@@ -14,6 +14,7 @@ type Reach struct {
 // Failure is what would happen to a device if a gateway died now.
 type Failure struct {
 	Gateway   string `json:"gateway"`
+	Down      bool   `json:"down"`      // it has failed already
 	Outcome   string `json:"outcome"`   // Survives, Likely, CutOff or Uncertain
 	Successor string `json:"successor"` // would serve it, or try to; "" if it is cut off
 	Reason    string `json:"reason"`

@@ -91,6 +91,9 @@ func failureText(f api.Failure, d api.Device) string {
 	case f.Successor == d.Gateway:
 		then = d.Gateway + " keeps " + d.Name
 	}
+	if f.Down {
+		return fmt.Sprintf("%s is down, so %s: %s", f.Gateway, then, f.Reason)
+	}
 	return fmt.Sprintf("if %s dies, %s: %s", f.Gateway, then, f.Reason)
 }
 

@@ -14,7 +14,8 @@ import (
 // prospect is what becomes of a device without one gateway, in words for the administrator.
 type prospect struct{ outcome, reason, hint string }
 
-const newFileHint = "load a file with backup gateways on the device (`gatemesh device file NAME`), and let it reach their UDP ports"
+const newFileHint = "load a file with backup gateways on the device (`gatemesh device file NAME`), and let it reach their UDP ports;" +
+	" with one peer it needs a --virtual-address"
 
 var (
 	byProxy   = prospect{api.Survives, "the device goes on sending to the same gateway", ""}
@@ -106,7 +107,7 @@ func (m *Manager) Reach(k cluster.Key, name func(cluster.Node) string) *api.Reac
 		if next.IsZero() {
 			p = noGateway
 		}
-		f := api.Failure{Gateway: name(dead), Outcome: p.outcome, Reason: p.reason, Hint: p.hint}
+		f := api.Failure{Gateway: name(dead), Down: !m.lives(dead), Outcome: p.outcome, Reason: p.reason, Hint: p.hint}
 		if p.outcome != api.CutOff {
 			f.Successor = name(next)
 		}
@@ -125,6 +126,9 @@ func (m *Manager) Reach(k cluster.Key, name func(cluster.Node) string) *api.Reac
 		withoutProxy = cmp.Or(others...)
 	}
 	r.Proxy, r.Failures = name(row.Proxy), []api.Failure{failure(row.Owner, successor, byProxy), failure(row.Proxy, withoutProxy, p)}
+	if r.Failures[1].Down { // then the owner's death changes nothing
+		r.Failures = r.Failures[1:]
+	}
 	return r
 }
 
