@@ -83,6 +83,18 @@ func TestLabVirtualRefused(t *testing.T) {
 	}
 }
 
+func TestLabVirtualBeforeLease(t *testing.T) {
+	patient(t)
+	lab := newLab(t)
+	g := unplugged(lab, "a", 1)
+	g.Start("--virtual-address", virtual4.String())
+	lab.Eventually(recoverLimit, "it waits", func() bool { return strings.Contains(g.Process.Log(), "waiting for the network") })
+	g.Run("ip", "link", "set", "eth0", "up")
+	lease(g, 1)
+	g.WaitReady()
+	soleHolder(lab, []*labtest.Gateway{g}, virtual4)
+}
+
 // TestLabVirtualHost: what the addresses mean to the host of their holder, and to the LAN.
 func TestLabVirtualHost(t *testing.T) {
 	patient(t)

@@ -254,7 +254,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 			return err
 		}
 	}
-	if err := n.virtual.Prepare(ctx); err != nil {
+	if err := n.prepareVirtual(ctx); err != nil {
 		return err
 	}
 	joined, err := n.membership.Join(ctx)

@@ -1,8 +1,11 @@
 package node
 
 import (
+	"context"
+	"errors"
 	"net/netip"
 	"slices"
+	"time"
 
 	"gatemesh/mesh"
 	"gatemesh/node/api"
@@ -34,6 +37,26 @@ func (c *Config) validateVirtual() error {
 		}
 	}
 	return nil
+}
+
+// prepareVirtual checks the virtual addresses as soon as the host has a network. At boot a gateway may be faster than DHCP.
+func (n *Node) prepareVirtual(ctx context.Context) error {
+	const hint = "bring the host's network up, or start with --virtual-address none"
+	err := n.virtual.Prepare(ctx)
+	if errors.Is(err, vip.ErrNoNetwork) {
+		n.log.Warn("waiting for the network of a virtual address", "err", err, "hint", hint)
+		n.service.SetWaiting(api.Errorf(api.Unavailable, hint, "the gateway waits for the network of %v", err))
+		defer n.service.SetWaiting(nil)
+	}
+	for errors.Is(err, vip.ErrNoNetwork) {
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(500 * time.Millisecond):
+			err = n.virtual.Prepare(ctx)
+		}
+	}
+	return err
 }
 
 func hasAddr(list []netip.Prefix, a netip.Addr) bool {

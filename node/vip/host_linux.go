@@ -61,7 +61,7 @@ func findInterface(address netip.Prefix, routed bool) (card *net.Interface, sour
 				"virtual address %s is this host's own address", own.Addr())
 		case own.Masked() == address.Masked() && index == 0:
 			index, source = a.LinkIndex, own.Addr()
-		case Usable(own.Addr()):
+		case Usable(own.Addr()) && own.Addr().Is4() == address.Addr().Is4():
 			prefixes = append(prefixes, own.Masked().String())
 		}
 	}
@@ -72,8 +72,11 @@ func findInterface(address netip.Prefix, routed bool) (card *net.Interface, sour
 			source, _ = netip.AddrFromSlice(routes[0].Src)
 		}
 	}
+	if index == 0 && len(prefixes) == 0 {
+		return nil, source, fmt.Errorf("virtual address %s: %w", address, ErrNoNetwork)
+	}
 	if index == 0 {
-		return nil, source, api.Hintf("choose a free address in a prefix of this host: "+cmp.Or(strings.Join(prefixes, ", "), "it has none yet"),
+		return nil, source, api.Hintf("choose a free address in a prefix of this host: "+strings.Join(prefixes, ", "),
 			"virtual address %s is outside the prefixes of this host's interfaces", address)
 	}
 	card, err = net.InterfaceByIndex(index)

@@ -2,6 +2,7 @@ package vip
 
 import (
 	"context"
+	"errors"
 	"net/netip"
 	"time"
 
@@ -9,6 +10,9 @@ import (
 
 	"gatemesh/node/api"
 )
+
+// ErrNoNetwork is wrapped by the error of [Keeper.Prepare] if that may succeed once the host's network is up.
+var ErrNoNetwork = errors.New("this host has no address of that IP version yet")
 
 // Link is where this host can have one virtual address. It holds nothing that must be closed.
 type Link struct {
