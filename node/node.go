@@ -299,7 +299,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		ClusterKeys: keys, GatewayKey: gatewayKey, Port: port, Bind: n.cfg.Bind, TUN: plane.device,
 		Lookup: n.sessions.Lookup, Steer: n.sessions.Steer, Notify: func(e vpn.Event) { n.sessions.OnEvent(e); tracker.onEvent(e) },
 		Forward: n.sessions.Forward, Unknown: n.sessions.OnUnknown, Stale: n.sessions.OnStale, Pinhole: n.sessions.OnPinhole,
-		StrayResponse: n.sessions.OnStrayResponse, Virtual: n.sessions.IsVirtual,
+		StrayResponse: n.sessions.OnStrayResponse, StrayPinholes: n.sessions.OnStrayPinholes, Virtual: n.sessions.IsVirtual,
 		Now: n.store.Now, // never goes back, also across a restart: devices ignore older timestamps
 		Log: n.log.With("component", "vpn"),
 	})

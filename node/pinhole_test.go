@@ -129,6 +129,17 @@ func TestPinholeFailover(t *testing.T) {
 		time.Sleep(26 * time.Second)
 		f.killUnnoticed(a)
 	})
+	withFleet(t, "the router forgets while the successor restarts", 2, 0, func(f *fleet) {
+		a, b := f.gateways[0], f.gateways[1]
+		f.homes(1, a, b)
+		b.Kill()
+		f.devices[0].Router.Restart()
+		time.Sleep(time.Second)
+		b.Start()
+		f.WaitReady(15*time.Second, f.gateways...)
+		time.Sleep(26 * time.Second)
+		f.killUnnoticed(a)
+	})
 	withFleet(t, "a drain tries every path", 4, 0, func(f *fleet) {
 		f.homes(1, f.gateways...)
 		for _, g := range f.gateways[1:3] {

@@ -13,23 +13,24 @@ const defaultMTU = 1420
 
 // Config is what New needs. Bind and TUN belong to the Gateway from then on, also when New fails.
 type Config struct {
-	PrivateKey  Key              // the cluster's first WireGuard key
-	ClusterKeys []ClusterKey     // unless nil, these instead; see SetClusterKeys
-	GatewayKey  Key              // this gateway's own private key, for pinholes; zero: none are answered
-	Port        uint16           // UDP; 0: any
-	Bind        conn.Bind        // nil: the fastest of this system
-	TUN         wgtun.Device     // where the packets of devices go, and packets for devices come from
-	MTU         int              // inside the tunnel, in bytes; 0: 1420
-	Portable    bool             // use no batching of Linux, for comparison
-	Lookup      LookupFunc       // required
-	Steer       SteerFunc        // nil: every initiation is answered here
-	Stale       StaleFunc        // nil: none
-	Notify      func(Event)      // nil: none. Must not block, may call the Gateway but not Close; called from several goroutines
-	Pinhole     PinholeFunc      // nil: none
-	Forward     ForwardFunc      // nil: packets for transferred devices are dropped
-	Unknown     UnknownFunc      // nil: messages under unknown receiver indices are dropped
-	Now         func() time.Time // wall clock for TAI64N, events and sessions; nil: time.Now
-	Log         *slog.Logger     // nil: discarded
+	PrivateKey    Key               // the cluster's first WireGuard key
+	ClusterKeys   []ClusterKey      // unless nil, these instead; see SetClusterKeys
+	GatewayKey    Key               // this gateway's own private key, for pinholes; zero: none are answered
+	Port          uint16            // UDP; 0: any
+	Bind          conn.Bind         // nil: the fastest of this system
+	TUN           wgtun.Device      // where the packets of devices go, and packets for devices come from
+	MTU           int               // inside the tunnel, in bytes; 0: 1420
+	Portable      bool              // use no batching of Linux, for comparison
+	Lookup        LookupFunc        // required
+	Steer         SteerFunc         // nil: every initiation is answered here
+	Stale         StaleFunc         // nil: none
+	Notify        func(Event)       // nil: none. Must not block, may call the Gateway but not Close; called from several goroutines
+	Pinhole       PinholeFunc       // nil: none
+	StrayPinholes StrayPinholesFunc // nil: none
+	Forward       ForwardFunc       // nil: packets for transferred devices are dropped
+	Unknown       UnknownFunc       // nil: messages under unknown receiver indices are dropped
+	Now           func() time.Time  // wall clock for TAI64N, events and sessions; nil: time.Now
+	Log           *slog.Logger      // nil: discarded
 
 	// StrayResponse receives the source of a response to no initiation of this gateway, at a limited rate. It may be
 	// forged. The function must not block; nil: none.
@@ -79,3 +80,7 @@ type UnknownFunc func(index uint32, from Route, message []byte)
 // PinholeFunc receives the events of pinholes in their order, from one goroutine. It must not block, and may call the
 // Gateway but not Close.
 type PinholeFunc func(PinholeEvent)
+
+// StrayPinholesFunc receives the sources of keepalives that spare peers seem to send to an earlier process, at most once a
+// second and only in the first three minutes. They may be forged. It may call ResumePinhole.
+type StrayPinholesFunc func(from []netip.AddrPort)

@@ -68,6 +68,7 @@ type pinholeTable struct {
 	changed  []*pinhole             // those that are queued
 	former   map[Key]netip.AddrPort // that wait to be resumed
 	resuming map[uint32]*resumption // by our index
+	strays   []netip.AddrPort       // see StrayPinholesFunc
 }
 
 // newPinholeTable returns a table that stays empty if the key is zero.
@@ -97,6 +98,16 @@ func (g *Gateway) Pinhole(k Key) (addr netip.AddrPort, open bool) {
 	return addr, addr.IsValid()
 }
 
+// ClosePinhole closes the path to a device that has left addr, if it still leads there. The next keepalive opens it.
+func (g *Gateway) ClosePinhole(k Key, addr netip.AddrPort) {
+	t := g.pinholes
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if h := t.byDevice[k]; h != nil && h.addr == addr {
+		t.report(h, netip.AddrPort{})
+	}
+}
+
 // watchPinholes closes silent pinholes, resumes former ones, and passes events to Config.Pinhole, until ctx is done.
 func (g *Gateway) watchPinholes(ctx context.Context) error {
 	sweep := time.NewTicker(PinholeDelay)
@@ -107,6 +118,9 @@ func (g *Gateway) watchPinholes(ctx context.Context) error {
 			return nil
 		case <-sweep.C:
 			g.pinholes.expire(g.now())
+			if strays := g.pinholes.takeStrays(); len(strays) > 0 && g.cfg.StrayPinholes != nil {
+				g.cfg.StrayPinholes(strays)
+			}
 			for k, addr := range g.pinholes.nextFormer(g.now()) {
 				if err := g.initiatePinhole(k, addr); err != nil {
 					g.cfg.Log.Debug("resume pinhole", "to", addr, "error", err)

@@ -145,6 +145,7 @@ func (g *Gateway) pinholeMessage(m []byte, from conn.Endpoint, now time.Duration
 	defer t.mu.Unlock()
 	h := t.byIndex[index]
 	if h == nil {
+		t.noteStray(addrPort(from))
 		return false
 	}
 	k := &h.current

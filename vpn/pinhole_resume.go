@@ -19,7 +19,7 @@ type resumption struct {
 	addr   netip.AddrPort
 }
 
-// ResumePinhole starts a handshake with a device's spare peer, at the address that an earlier process saw, unless the
+// ResumePinhole starts a handshake with a device's spare peer, at an address where it may be, unless the
 // pinhole opens before its turn. A response from there opens it. ResumePinhole does not block.
 func (g *Gateway) ResumePinhole(k Key, addr netip.AddrPort) {
 	t := g.pinholes
@@ -31,6 +31,21 @@ func (g *Gateway) ResumePinhole(k Key, addr netip.AddrPort) {
 	if t.identity != nil && len(t.former) < maxRequests {
 		t.former[k] = addr
 	}
+}
+
+// noteStray notes the source of a message that may be under the keys of an earlier process, once the known addresses have
+// been tried. Called with mu held.
+func (t *pinholeTable) noteStray(from netip.AddrPort) {
+	if len(t.former) == 0 && len(t.strays) < resumeBatch && time.Since(t.started) < RejectAfterTime {
+		t.strays = append(t.strays, from)
+	}
+}
+
+func (t *pinholeTable) takeStrays() (strays []netip.AddrPort) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	strays, t.strays = t.strays, nil
+	return strays
 }
 
 // nextFormer gives up the resumptions that got no response, and returns the pinholes whose turn it is.

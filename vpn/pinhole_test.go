@@ -178,6 +178,18 @@ func TestPinholeTellsRekeyFromBoot(t *testing.T) {
 	}
 }
 
+func TestClosePinholeVoidsLateEvent(t *testing.T) {
+	s := newSparePeer(t)
+	s.open(0)
+	s.g.ClosePinhole(s.device.Key, rebooted)
+	s.reported(router, true)
+	s.deliver(s.transport(0), router)
+	s.g.ClosePinhole(s.device.Key, router)
+	s.reported(nowhere, false)
+	s.deliver(s.transport(0), rebooted)
+	s.reported(rebooted, false)
+}
+
 func TestPinholeIgnoresReplays(t *testing.T) {
 	s := newSparePeer(t)
 	initiation := s.initiation(0)

@@ -37,6 +37,32 @@ func (m *Manager) OnPinhole(e vpn.PinholeEvent) {
 	}
 }
 
+// maxGuesses bounds the initiations that one stray keepalive causes.
+const maxGuesses = 4
+
+// OnStrayPinholes is the engine's [vpn.StrayPinholesFunc]. It finds devices that moved while this gateway restarted: those
+// whose owner sees them at the same IP address, and whose pinhole is missing. Only the right one can respond.
+func (m *Manager) OnStrayPinholes(from []netip.AddrPort) {
+	byHost, guesses := map[netip.Addr][]netip.AddrPort{}, map[netip.AddrPort]int{}
+	for _, at := range from {
+		byHost[at.Addr()] = append(byHost[at.Addr()], at)
+	}
+	var rows []placement.Session
+	for row := range m.table.Owned() {
+		if byHost[row.Endpoint.Addr()] != nil {
+			rows = append(rows, row)
+		}
+	}
+	for _, row := range rows {
+		near := byHost[row.Endpoint.Addr()]
+		at := near[max(0, slices.Index(near, row.Endpoint))]
+		if _, open := m.engine.Pinhole(row.Device); !open && guesses[at] < maxGuesses && m.hasPinhole(row.Device, m.self) {
+			guesses[at]++
+			m.engine.ResumePinhole(row.Device, at)
+		}
+	}
+}
+
 // setPath records where a gateway sees a device, and reports whether that is news. An invalid address closes the path.
 func (m *Manager) setPath(k cluster.Key, gateway cluster.Node, at netip.AddrPort) (changed bool) {
 	if !m.paths.set(k, gateway, at, time.Now()) {
@@ -61,7 +87,9 @@ func (m *Manager) setPath(k cluster.Key, gateway cluster.Node, at netip.AddrPort
 // closeLeftPath closes this gateway's path to a device that has moved, as a row of its owner shows. The spare peer tells
 // the new address only with its next keepalive, and until then the owner's is the better guess.
 func (m *Manager) closeLeftPath(row placement.Session) {
+	was, _ := m.paths.address(row.Device, m.self)
 	if m.paths.follow(row.Device, row.Front(), row.Endpoint, m.self) {
+		m.engine.ClosePinhole(row.Device, was) // or the late event of its last keepalive would open it again
 		m.reports.changed(row.Device, 0)
 	}
 }
