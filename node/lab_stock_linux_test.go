@@ -62,8 +62,8 @@ func stockLife(t *testing.T, lab *labtest.Lab, build labtest.Stock) {
 	moved, _ := ping.Log().Gap(killed, time.Now())
 	log := ping.Stop()
 
-	// The client has no IPv4 address: wireguard-go sends to a wrong address when it changes the family.
-	conf := gws[(owner[c]+1)%len(gws)].AddDevice("six")
+	// The file has no IPv4 endpoint: wireguard-go sends to a wrong address when it changes the family.
+	conf := gws[(owner[c]+1)%len(gws)].AddDevice("six", "--no-backup-gateways")
 	for i, g := range gws {
 		if !g.Process.Ended() {
 			addIPv6(t, g, i+1)
