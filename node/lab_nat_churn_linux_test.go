@@ -97,8 +97,8 @@ func (c *homeChurn) anyOwner() *labtest.Gateway {
 
 // round does everything once: to the gateways that victim chooses in three turns, and to devices drawn at random.
 func (c *homeChurn) round(pause time.Duration, victim func(turn int) *labtest.Gateway) {
-	step := func(what string, whom any, do func()) {
-		c.t.Logf("%s %s %v", time.Now().Format(time.StampMilli), what, whom)
+	step := func(what string, target any, do func()) {
+		c.t.Logf("%s %s %v", time.Now().Format(time.StampMilli), what, target)
 		c.events++
 		do()
 		done := time.Now()

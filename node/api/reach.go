@@ -35,3 +35,10 @@ type LeftBehind struct {
 	Reason  string   `json:"reason"`  // said of one device
 	Hint    string   `json:"hint"`
 }
+
+// VirtualAddress is an address that one gateway at a time holds.
+type VirtualAddress struct {
+	Address string   `json:"address"`
+	Holder  string   `json:"holder"` // name of a gateway; "": none that is connected
+	Next    []string `json:"next"`   // the gateways that would take it, in that order
+}
