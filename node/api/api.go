@@ -49,7 +49,7 @@ type Devices interface {
 	AddDevice(ctx context.Context, d NewDevice) (Enrolment, error)
 	ChangeDevice(ctx context.Context, ref string, c DeviceChange) (Device, error)
 	RekeyDevice(ctx context.Context, ref string, k NewKey) (Enrolment, error)
-	// RenewDeviceFile chooses the gateways of a device's file anew, and records them.
+	// RenewDeviceFile chooses the gateways of a device's file again, and records them.
 	RenewDeviceFile(ctx context.Context, ref string, o FileOptions) (Enrolment, error)
 	RemoveDevice(ctx context.Context, ref string) error
 }

@@ -80,12 +80,17 @@ func (all fileGateways) endpoint(f cluster.DeviceFile) (string, cluster.Node) {
 	return f.Endpoint, f.Gateway
 }
 
-// candidates returns the gateways that a file like f can name as backups.
+// candidates returns the gateways that a file like f can name as backups. Their addresses have the IP version of its
+// endpoint, because wireguard-go mixes up IPv6 addresses when it also sends over IPv4.
 func (all fileGateways) candidates(f cluster.DeviceFile) (some []placement.Candidate) {
 	first, _ := parseEndpoint(f.Endpoint)
+	ipv4 := first.Is4() || !first.IsValid() && slices.ContainsFunc(all, func(g fileGateway) bool {
+		return g.distinct && g.ip.Is4() && !g.ip.IsLoopback()
+	})
 	for _, g := range all {
+		mixed := g.ip.Is6() && ipv4 || g.ip.Is4() && first.Is6()
 		unreachable := g.ip.Is6() && f.IPv4Only || g.ip.IsLoopback() && !first.IsLoopback() && f.Endpoint != ""
-		if g.distinct && !unreachable && !f.NoBackups {
+		if g.distinct && !unreachable && !mixed && !f.NoBackups {
 			some = append(some, placement.Candidate{Node: g.Node, Capacity: g.Capacity, Standby: g.Standby})
 		}
 	}

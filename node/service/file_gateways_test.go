@@ -57,6 +57,9 @@ func TestBackupGateways(t *testing.T) {
 		{"a b c=c\nPostUp=reboot#:1", fileAtA, "ab"},
 		{"a b c=[2001:db8::1]:1", fileAtA, "abc"},
 		{"a b c=[2001:db8::1]:1", cluster.DeviceFile{IPv4Only: true}, "ab"},
+		{"a b=192.0.2.2:1 c=[2001:db8::1]:1", fileAtA, "ab"},
+		{"a b c=[2001:db8::1]:1", virtual, "ab"},
+		{"a b=192.0.2.2:1 c=[2001:db8::1]:1", cluster.DeviceFile{Endpoint: "[2001:db8::100]:1"}, "ac"},
 	} {
 		for device := range byte(20) {
 			var got []byte
