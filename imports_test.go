@@ -20,7 +20,7 @@ import (
 // our packages may know. "+" before a name: in its tests only.
 var mayImport = map[string][]string{
 	".":        {"node/cli"},
-	"node/cli": {"node", "node/api", "node/membership", "node/datadir"},
+	"node/cli": {"node", "node/api", "node/importer", "node/membership", "node/datadir"},
 	"node": {
 		"node/service", "node/session", "node/vip", "node/membership", "node/replication", "node/datadir", "node/api",
 		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/tun", "+cluster/placement", "+node/nodetest", "+node/labtest", "+vpn/vpntest",
@@ -33,6 +33,7 @@ var mayImport = map[string][]string{
 	"node/replication":  {"node/api", "cluster", "mesh"},
 	"node/vip":          {"node/api", "cluster"},
 	"node/api":          {},
+	"node/importer":     {"node/api"},
 	"node/datadir":      {},
 	"node/membership":   {"node/api", "node/datadir", "cluster", "mesh", "mesh/discovery"},
 	"node/nodetest":     {"node", "node/service", "node/vip", "node/api", "node/membership", "node/datadir", "mesh/discovery", "mesh/meshtest", "vpn/vpntest"},

@@ -1,0 +1,182 @@
+package importer
+
+import (
+	"cmp"
+	"net/netip"
+	"slices"
+)
+
+// holders says which peer has an allowed IP. Its prefixes have no host bits.
+type holders map[netip.Prefix]*peer
+
+func (h holders) release(p *peer) {
+	for _, prefix := range h.of(p) {
+		delete(h, prefix.Masked())
+	}
+}
+
+// of returns the allowed IPs that p has not lost, each once and as written.
+func (h holders) of(p *peer) (held []netip.Prefix) {
+	seen := map[netip.Prefix]bool{}
+	for _, prefix := range p.allowed {
+		if masked := prefix.Masked(); h[masked] == p && !seen[masked] {
+			held, seen[masked] = append(held, prefix), true
+		}
+	}
+	return held
+}
+
+// claim gives p its allowed IPs; if it is disabled, only those that nobody has.
+func (b *builder) claim(p *peer) {
+	for _, prefix := range p.allowed {
+		prefix = prefix.Masked()
+		switch holder := b.holders[prefix]; {
+		case holder == nil || holder == p:
+		case p.Disabled:
+			b.warnf(p.where, "%s is disabled and loses %s, which %s has", p, prefix, holder)
+			continue
+		default:
+			b.warnf(p.where, "%s loses %s to %s: of two peers the last one has it", holder, prefix, p)
+		}
+		b.holders[prefix] = p
+	}
+}
+
+func single(a netip.Addr) netip.Prefix { return netip.PrefixFrom(a, a.BitLen()) }
+
+func ipv4First(a, b netip.Addr) int { return cmp.Compare(a.BitLen(), b.BitLen()) }
+
+// usable reports whether a host in the tunnel can have the address.
+func usable(a netip.Addr) bool { return a.IsGlobalUnicast() && !a.Is4In6() }
+
+func contains(networks []netip.Prefix, a netip.Addr) bool {
+	return slices.ContainsFunc(networks, func(n netip.Prefix) bool { return n.Contains(a) })
+}
+
+// assignAddresses settles the server's networks, and divides the allowed IPs into addresses and networks.
+func (b *builder) assignAddresses() {
+	for _, p := range b.peers {
+		if p.Disabled {
+			b.claim(p)
+		}
+	}
+	if len(b.opts.Addresses) > 0 {
+		b.Server.Addresses = b.opts.Addresses
+	}
+	b.Server.Addresses = b.serverAddresses()
+	for _, own := range b.Server.Addresses {
+		if p := b.holders[single(own.Addr())]; p != nil {
+			b.warnf(p.where, "%s loses %s, which is the server's own address", p, own.Addr())
+		}
+		b.holders[single(own.Addr())] = &peer{}
+	}
+	for _, disabled := range []bool{false, true} {
+		for _, p := range b.peers {
+			if p.Disabled == disabled {
+				b.claimHostBits(p)
+				p.Addresses, p.Networks = divide(b.holders.of(p), b.Server.Addresses)
+			}
+		}
+	}
+}
+
+// claimHostBits gives 10.8.0.2 to a peer that has 10.8.0.2/24. That mistake is common, since it works for one peer.
+func (b *builder) claimHostBits(p *peer) {
+	for _, prefix := range b.holders.of(p) {
+		addr := single(prefix.Addr())
+		holder := b.holders[addr]
+		if prefix != prefix.Masked() && contains(b.Server.Addresses, prefix.Addr()) && (holder == nil || holder.Disabled && !p.Disabled) {
+			p.allowed = append(p.allowed, addr)
+			b.holders[addr] = p
+		}
+	}
+}
+
+// divide tells a peer's addresses from what lies behind it. A single address outside of the server's networks is the
+// peer's own if it has no other of that IP version.
+func divide(allowed, server []netip.Prefix) (addrs []netip.Addr, networks []netip.Prefix) {
+	inside := func(p netip.Prefix) bool { return p.IsSingleIP() && usable(p.Addr()) && contains(server, p.Addr()) }
+	has := map[int]bool{} // by length of the address
+	for _, p := range allowed {
+		has[p.Addr().BitLen()] = has[p.Addr().BitLen()] || inside(p)
+	}
+	for _, p := range allowed {
+		if a := p.Addr(); inside(p) || p.IsSingleIP() && usable(a) && !has[a.BitLen()] {
+			addrs, has[a.BitLen()] = append(addrs, a), true
+		} else {
+			networks = append(networks, p.Masked())
+		}
+	}
+	slices.SortStableFunc(addrs, ipv4First)
+	return addrs, networks
+}
+
+// serverAddresses returns the server's addresses with their networks, and guesses what the files do not say.
+func (b *builder) serverAddresses() (own []netip.Prefix) {
+	const remedy = "if that is wrong, give --address"
+	var clients []netip.Addr
+	for _, p := range b.peers {
+		addrs, _ := divide(b.holders.of(p), b.Server.Addresses)
+		clients = append(clients, addrs...)
+	}
+	for _, p := range b.Server.Addresses {
+		if !usable(p.Addr()) {
+			b.warnf(b.path, "the server's address %s is left out: it cannot be routed", p)
+			continue
+		}
+		covers := func(n netip.Prefix) bool { return !n.IsSingleIP() && n.Contains(p.Addr()) }
+		if p.IsSingleIP() && !slices.ContainsFunc(b.Server.Addresses, covers) {
+			wide := enclose(p.Addr(), clients)
+			if len(b.Server.Addresses) == 1 || len(clients) == 0 || slices.ContainsFunc(clients, wide.Contains) {
+				p = wide
+				b.warnf(b.path, "the server's address has no network: taking %s; %s", p, remedy)
+			}
+		}
+		if !slices.Contains(own, p) {
+			own = append(own, p)
+		}
+	}
+	if len(own) == 0 {
+		own = b.guessAddresses(clients)
+		for _, p := range own {
+			b.warnf(b.path, "the server's address is not named: taking %s; %s", p, remedy)
+		}
+	}
+	slices.SortStableFunc(own, func(a, b netip.Prefix) int { return ipv4First(a.Addr(), b.Addr()) })
+	return own
+}
+
+// guessAddresses returns for each IP version the first free address of the network that most clients are in.
+func (b *builder) guessAddresses(clients []netip.Addr) (own []netip.Prefix) {
+	for _, other := range []func(netip.Addr) bool{netip.Addr.Is6, netip.Addr.Is4} {
+		addrs := slices.DeleteFunc(slices.Clone(clients), other)
+		if len(addrs) == 0 {
+			continue
+		}
+		slices.SortFunc(addrs, netip.Addr.Compare)
+		network := enclose(addrs[(len(addrs)-1)/2], addrs).Masked()
+		free := network.Addr().Next()
+		for b.holders[single(free)] != nil {
+			free = free.Next()
+		}
+		if network.Contains(free.Next()) {
+			own = append(own, netip.PrefixFrom(free, network.Bits()))
+		}
+	}
+	return own
+}
+
+// enclose returns a with a /64, or with a /24 that is widened up to a /16 to hold the clients. Any wider, and one
+// stray client would draw networks into the tunnel that the old server never routed there.
+func enclose(a netip.Addr, clients []netip.Addr) netip.Prefix {
+	if a.Is6() {
+		return netip.PrefixFrom(a, 64)
+	}
+	bits := 24
+	for _, c := range clients {
+		for netip.PrefixFrom(a, 16).Contains(c) && !netip.PrefixFrom(a, bits).Contains(c) {
+			bits--
+		}
+	}
+	return netip.PrefixFrom(a, bits)
+}

@@ -1,0 +1,265 @@
+package importer
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+
+	"gatemesh/node/api"
+)
+
+const (
+	maxFile     = 32 << 20 // bytes; wg-portal, the wordiest, takes 30 MB for a full /16
+	maxWarnings = 1000
+)
+
+// builder collects a server. Readers fill in the Result, except for the private key and the peers.
+type builder struct {
+	Result
+	opts     Options
+	path     string            // for messages about the server as a whole
+	peers    []*peer           // in the order of the files
+	byKey    map[string]*peer  // by public key
+	holders  holders           // of the enabled peers' allowed IPs
+	contents map[string][]byte // by path, since a pipe can be read only once
+}
+
+// peer is a peer as its server has it. Name and Note are any text; Addresses and Networks follow from allowed.
+type peer struct {
+	api.WireGuardPeer
+	where        string         // FILE:LINE, or a file and its record
+	allowed      []netip.Prefix // with host bits as written
+	lacksPSK     string         // why its preshared key is unknown, "is in FILE, which …"; "": it is known or none
+	keepaliveOff bool           // Keepalive is 0 because the file says so
+}
+
+func newBuilder(path string, opts Options) *builder {
+	return &builder{opts: opts, path: fileName(path), byKey: map[string]*peer{}, holders: holders{}, contents: map[string][]byte{}}
+}
+
+// refusef returns the error for input that cannot be imported.
+func refusef(where, hint, format string, args ...any) *api.Error {
+	return api.Errorf(api.Invalid, printable(hint), "%s: %s", printable(where), harmless(fmt.Sprintf(format, args...)))
+}
+
+func (b *builder) warnf(where, format string, args ...any) {
+	switch {
+	case len(b.Warnings) < maxWarnings:
+		b.Warnings = append(b.Warnings, Warning{printable(where), harmless(fmt.Sprintf(format, args...))})
+	case len(b.Warnings) == maxWarnings:
+		b.Warnings = append(b.Warnings, Warning{printable(b.path), "further warnings are left out"})
+	}
+}
+
+// miss notes that a secret is missing. Of each kind the first counts.
+func (b *builder) miss(secret Secret, err *api.Error) {
+	if !b.misses(secret) {
+		b.Missing = append(b.Missing, Missing{secret, err})
+	}
+}
+
+func (b *builder) misses(secret Secret) bool {
+	return slices.ContainsFunc(b.Missing, func(m Missing) bool { return m.Secret == secret })
+}
+
+func fileName(path string) string {
+	if path == "-" {
+		return "stdin"
+	}
+	return path
+}
+
+// readFile returns what a file or pipe holds, and lists it in the result. Errors wrap those of package fs.
+func (b *builder) readFile(path string) ([]byte, error) {
+	data, known := b.contents[path]
+	if known {
+		return data, nil
+	}
+	r, name := b.opts.Stdin, printable(fileName(path))
+	if path != "-" || r == nil {
+		f, err := os.Open(path)
+		if err != nil {
+			return nil, unreadable(name, err)
+		}
+		defer f.Close()
+		r = f
+	}
+	data, err := io.ReadAll(io.LimitReader(r, maxFile+1))
+	if err != nil {
+		return nil, unreadable(name, err)
+	}
+	if len(data) > maxFile {
+		return nil, refusef(name, hintServerFile, "larger than %d MiB, which no server's configuration is", maxFile>>20)
+	}
+	b.contents[path], b.Files = data, append(b.Files, name)
+	return data, nil
+}
+
+const hintServerFile = "name the server's file or its directory, such as /etc/wireguard/wg0.conf"
+
+func unreadable(path string, err error) error {
+	hint := hintServerFile
+	if errors.Is(err, fs.ErrPermission) {
+		hint = "as a rule only root may read a server's files: use sudo"
+	}
+	return api.Hintf(hint, "reading %s: %w", printable(path), cmp.Or(errors.Unwrap(err), err))
+}
+
+// choose returns the index of the interface to read, and notes its name.
+func (b *builder) choose(where string, names []string) (int, error) {
+	const hint = "choose one with --interface NAME"
+	i, all := slices.Index(names, b.opts.Interface), strings.Join(names, ", ")
+	switch {
+	case len(names) == 0:
+		return 0, refusef(where, hintServerFile, "no WireGuard server found")
+	case b.opts.Interface == "" && len(names) > 1:
+		return 0, refusef(where, hint, "there are several interfaces: %s", all)
+	case b.opts.Interface == "":
+		i = 0
+	case i < 0:
+		return 0, refusef(where, hint, "there is no interface %s, only %s", b.opts.Interface, all)
+	}
+	b.Interface = names[i]
+	return i, nil
+}
+
+// setPrivateKey sets both keys of the server. A key of zeros is none, as for wg.
+func (b *builder) setPrivateKey(where, text string) error {
+	key, err := parseKey(where, "the private key", text)
+	if err != nil {
+		return err
+	}
+	b.Server.PrivateKey, b.Server.PublicKey = "", ""
+	if text != zeroKey {
+		b.Server.PrivateKey, b.Server.PublicKey = text, publicKey(key)
+	}
+	return nil
+}
+
+// add checks the keys and the endpoint of a peer, and adds it as wg does: a known key changes that peer, and an
+// allowed IP is taken from whoever had it. A disabled peer takes nothing from an enabled one.
+func (b *builder) add(p peer) error {
+	key, err := parseKey(p.where, "the public key", p.PublicKey)
+	if err == nil && p.PresharedKey != "" {
+		_, err = parseKey(p.where, "the preshared key", p.PresharedKey)
+	}
+	if err == nil && p.Endpoint != "" {
+		p.Endpoint, err = parseEndpoint(p.where, p.Endpoint)
+	}
+	if err != nil {
+		return err
+	}
+	known := b.byKey[p.PublicKey]
+	switch {
+	case p.PublicKey == b.Server.PublicKey:
+		b.warnf(p.where, warnOwnKey, &p)
+		return nil
+	case hasLowOrder(key):
+		b.warnf(p.where, "%s is left out: no client can have that public key", &p)
+		return nil
+	case known == nil:
+		known = &p
+		b.peers, b.byKey[p.PublicKey] = append(b.peers, known), known
+	case p.Disabled:
+		b.warnf(p.where, warnDisabledKey, &p, known)
+		return nil
+	case known.Disabled:
+		b.warnf(known.where, warnDisabledKey, known, &p)
+		*known = p
+	default:
+		b.warnf(p.where, "%s has the key of %s (%s): they are one peer, with the allowed IPs of the last", &p, known, known.where)
+		b.holders.release(known)
+		known.merge(p)
+	}
+	if known.PresharedKey == zeroKey {
+		known.PresharedKey = ""
+	}
+	if !known.Disabled {
+		b.claim(known)
+	}
+	return nil
+}
+
+const (
+	warnOwnKey      = "%s is left out: it has the server's own key"
+	warnDisabledKey = "%s is left out: it is disabled, and %s has the same key"
+)
+
+// merge applies a later section with the same key. What that does not name stays, except for the allowed IPs.
+func (p *peer) merge(later peer) {
+	p.allowed = later.allowed
+	p.Name, p.Note = cmp.Or(p.Name, later.Name), cmp.Or(p.Note, later.Note)
+	p.Endpoint = cmp.Or(later.Endpoint, p.Endpoint)
+	if later.PresharedKey != "" || later.lacksPSK != "" {
+		p.PresharedKey, p.lacksPSK = later.PresharedKey, later.lacksPSK
+	}
+	if later.Keepalive != 0 || later.keepaliveOff {
+		p.Keepalive = later.Keepalive
+	}
+}
+
+// finish applies the options and returns the server.
+func (b *builder) finish() (Result, error) {
+	if err := b.finishSecrets(); err != nil {
+		return Result{}, err
+	}
+	s := &b.Server
+	if own := b.byKey[s.PublicKey]; own != nil { // the server's key came after the peers
+		b.warnf(own.where, warnOwnKey, own)
+		b.remove(own)
+	}
+	if s.Port = cmp.Or(b.opts.Port, s.Port); s.Port == 0 {
+		b.warnf(b.path, "no port is named: give the one that the clients send to with --port")
+	}
+	b.assignAddresses()
+	assignNames(b.peers)
+	for _, p := range b.peers {
+		if len(p.Addresses) == 0 && !p.Disabled {
+			b.warnf(p.where, "%s has no address of its own among its allowed IPs", p)
+		}
+		s.Peers = append(s.Peers, p.WireGuardPeer)
+	}
+	b.Interface, s.Public = printable(b.Interface), printable(s.Public)
+	b.Masquerades = b.Masquerades || slices.ContainsFunc(b.Hooks, func(h Hook) bool { return h.Effect == Masquerades })
+	return b.Result, nil
+}
+
+func (b *builder) remove(p *peer) {
+	b.holders.release(p)
+	delete(b.byKey, p.PublicKey)
+	b.peers = slices.DeleteFunc(b.peers, func(q *peer) bool { return q == p })
+}
+
+// finishSecrets takes the private key from the options, and notes what is still missing.
+func (b *builder) finishSecrets() error {
+	if given := strings.TrimSpace(b.opts.PrivateKey); given != "" {
+		public := b.Server.PublicKey
+		if err := b.setPrivateKey("--private-key-file", given); err != nil {
+			return err
+		}
+		if public != "" && public != b.Server.PublicKey {
+			return refusef(b.path, "`wg show INTERFACE private-key` prints the right one", "the given private key is not this server's")
+		}
+	}
+	if b.Server.PrivateKey != "" {
+		b.Missing = slices.DeleteFunc(b.Missing, func(m Missing) bool { return m.Secret == PrivateKey })
+	} else if !b.misses(Passphrase) {
+		b.miss(PrivateKey, refusef(b.path, hintPrivateKey, "the server's private key is missing"))
+	}
+	if i := slices.IndexFunc(b.peers, func(p *peer) bool { return p.lacksPSK != "" }); i >= 0 && !b.misses(Passphrase) {
+		p := b.peers[i]
+		b.miss(PresharedKey, refusef(p.where, hintRunning, "the preshared key of %s %s", p, p.lacksPSK))
+	}
+	return nil
+}
+
+const (
+	hintPrivateKey = "give it with --private-key-file FILE; `wg show INTERFACE private-key` prints it while the server runs"
+	hintRunning    = "save what `wg showconf INTERFACE` prints while the server runs, and add --running FILE"
+)

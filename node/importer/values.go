@@ -1,0 +1,151 @@
+package importer
+
+import (
+	"encoding/base64"
+	"net"
+	"net/netip"
+	"regexp"
+	"strconv"
+	"strings"
+	"unicode"
+
+	"golang.org/x/crypto/curve25519"
+)
+
+const zeroKey = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA="
+
+// parseKey decodes a key as strictly as wg, so that equal keys have equal text. what begins the error.
+func parseKey(where, what, text string) ([]byte, error) {
+	key, err := base64.StdEncoding.Strict().DecodeString(text)
+	if err != nil || len(key) != 32 || len(text) != len(zeroKey) {
+		return nil, refusef(where, "a key is 44 characters of base64, the last of them =", "%s is not a key", what)
+	}
+	return key, nil
+}
+
+func publicKey(private []byte) string {
+	public, _ := curve25519.X25519(private, curve25519.Basepoint) // fails only for a point of low order
+	return base64.StdEncoding.EncodeToString(public)
+}
+
+// hasLowOrder reports whether no handshake can succeed with a public key, as with a placeholder of zeros.
+func hasLowOrder(public []byte) bool {
+	if last := public[31] & 0x7f; last != 0 && last != 0x57 && last != 0x7f { // all such keys end so
+		return false
+	}
+	_, err := curve25519.X25519(public, public)
+	return err != nil
+}
+
+// parsePrefix reads ADDRESS or ADDRESS/BITS, and keeps host bits.
+func parsePrefix(where, text string) (netip.Prefix, error) {
+	host, mask, masked := strings.Cut(text, "/")
+	addr, err := netip.ParseAddr(host)
+	bits := uint64(addr.BitLen())
+	if err == nil && masked {
+		bits, err = strconv.ParseUint(mask, 10, 8)
+	}
+	if err != nil || addr.Zone() != "" || int(bits) > addr.BitLen() {
+		return netip.Prefix{}, refusef(where, "write it like 10.8.0.2/32 or fd00::2/128", "%s is not an address or network", quote(text))
+	}
+	return netip.PrefixFrom(addr, int(bits)), nil
+}
+
+// withoutNetmask turns /255.255.255.0 into /24. ip(8) takes both for an interface, wg only the latter for a peer.
+func withoutNetmask(text string) string {
+	host, mask, _ := strings.Cut(text, "/")
+	if ones, bits := net.IPMask(net.ParseIP(mask).To4()).Size(); bits != 0 {
+		return host + "/" + strconv.Itoa(ones)
+	}
+	return text
+}
+
+// allowedIPs reads lists of addresses and networks, and warns of host bits.
+func (b *builder) allowedIPs(where string, lists ...string) (allowed []netip.Prefix, err error) {
+	for _, text := range splitList(strings.Join(lists, ",")) {
+		p, err := parsePrefix(where, text)
+		if err != nil {
+			return nil, err
+		}
+		if p != p.Masked() {
+			b.warnf(where, "%s has host bits and means %s", p, p.Masked())
+		}
+		allowed = append(allowed, p)
+	}
+	return allowed, nil
+}
+
+// splitList splits at commas and blanks.
+func splitList(text string) []string {
+	return strings.FieldsFunc(text, func(r rune) bool { return r == ',' || isBlank(r) })
+}
+
+// isBlank is isspace(3), to which a no-break space is none.
+func isBlank(r rune) bool { return r == ' ' || '\t' <= r && r <= '\r' }
+
+func parsePort(where, text string) (uint16, error) {
+	port, err := strconv.ParseUint(strings.TrimPrefix(text, "+"), 10, 16)
+	if err != nil {
+		return 0, refusef(where, "write a number up to 65535; `wg show` prints the one in use", "%s is not a port", quote(text))
+	}
+	return uint16(port), nil
+}
+
+var hostName = regexp.MustCompile(`^\w[\w.-]*$`)
+
+// parseEndpoint returns HOST:PORT in its usual form, or "" for port 0. Like wg it takes IPv6 without brackets.
+func parseEndpoint(where, text string) (string, error) {
+	colon := strings.LastIndexByte(text, ':')
+	host := text[:max(colon, 0)]
+	if strings.HasPrefix(host, "[") && strings.HasSuffix(host, "]") {
+		host = host[1 : len(host)-1]
+	}
+	addr, err := netip.ParseAddr(host)
+	if len(host) > 254 || err != nil && !hostName.MatchString(host) || addr.Zone() != "" && !hostName.MatchString(addr.Zone()) {
+		return "", refusef(where, "write it like 192.0.2.1:51820 or [2001:db8::1]:51820", "the endpoint %s is not HOST:PORT", quote(text))
+	}
+	port, err := parsePort(where, text[colon+1:])
+	return hostPort(host, port), err
+}
+
+// hostPort returns HOST:PORT, or "" if either is unknown. The host may stand in brackets.
+func hostPort(host string, port uint16) string {
+	if host == "" || port == 0 {
+		return ""
+	}
+	return net.JoinHostPort(strings.Trim(host, "[]"), strconv.Itoa(int(port)))
+}
+
+var (
+	wholeKey  = regexp.MustCompile(`[A-Za-z0-9+/]{42,}=|[[:xdigit:]]{64}`)
+	partOfKey = regexp.MustCompile(`[A-Za-z0-9+/]{22,}`) // longer than any word of a .conf file
+)
+
+// printable replaces what a terminal would not show as it is.
+func printable(text string) string {
+	return strings.Map(func(r rune) rune {
+		switch {
+		case unicode.IsSpace(r):
+			return ' '
+		case !unicode.IsPrint(r):
+			return '?'
+		}
+		return r
+	}, text)
+}
+
+// harmless returns text printable and without keys.
+func harmless(text string) string { return printable(wholeKey.ReplaceAllString(text, "(hidden)")) }
+
+// quote returns the beginning of a faulty value for an error, without what may be a damaged key.
+func quote(text string) string {
+	return strconv.Quote(shorten(partOfKey.ReplaceAllString(shorten(text, 200), "…"), 60))
+}
+
+// shorten cuts text to at most n bytes.
+func shorten(text string, n int) string {
+	if len(text) <= n {
+		return text
+	}
+	return strings.ToValidUTF8(text[:n-len("…")], "") + "…"
+}
