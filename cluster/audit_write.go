@@ -107,8 +107,8 @@ func auditRecordOf(r ref, was, is *entity) AuditRecord {
 		}
 		rec.Action, rec.Changes = "resolve", nil
 	case kindDevice:
-		renamed := func(c FieldChange) bool { return c.Field == fieldName }
-		if rec.Action == "change" && !slices.ContainsFunc(rec.Changes, func(c FieldChange) bool { return !renamed(c) }) {
+		affectsAccess := func(c FieldChange) bool { return c.Field != fieldName && c.Field != DetailNote }
+		if rec.Action == "change" && !slices.ContainsFunc(rec.Changes, affectsAccess) {
 			rec.Level = AuditAll
 		}
 	case kindGateway:
@@ -193,6 +193,9 @@ func auditText(r ref, field string, c *cell) string {
 	case kindDevice:
 		if a, ok := netip.AddrFromSlice(c.value); ok && (field == fieldIPv4 || field == fieldIPv6) {
 			return a.String()
+		}
+		if isDetail(field) {
+			return detailText(c)
 		}
 		if field == fieldFile {
 			c = &cell{value: []byte(decodeDeviceFile(c.value).endpoints())}

@@ -130,6 +130,8 @@ func sideOf(r ref, c *cell) ConflictSide {
 		}
 	case strings.HasPrefix(c.field, fieldOff):
 		s.Text = fmt.Sprint(c.rank%2 == 0)
+	case r.kind() == kindDevice && isDetail(c.field):
+		s.Text = detailText(c)
 	case r.kind() == kindDevice && c.field == fieldPSK, r.kind() == kindUser && c.field == fieldPassword:
 		s.Text, s.Secret = "", true
 	case c.field == fieldIPv4, c.field == fieldIPv6:

@@ -46,6 +46,7 @@ type Device struct {
 	PresharedKey Key          // zero: none
 	Enabled      bool
 	Created      time.Time // to the millisecond
+	Details
 }
 
 func deviceRef(k Key) ref { return refOf(kindDevice, k[:]) }
@@ -73,6 +74,7 @@ func addressField(a netip.Addr) string {
 // deviceOf builds a Device from its entity.
 func deviceOf(r reader, key Key, e *entity) (Device, error) {
 	d := Device{Key: key, Name: string(e.value(fieldName)), Created: parseTime(string(e.value(fieldCreated))), Enabled: enabled(e)}
+	d.Details = detailsOf(e)
 	if psk := e.value(fieldPSK); len(psk) == len(Key{}) {
 		d.PresharedKey = Key(psk)
 	}
@@ -126,7 +128,7 @@ func ownerOfAddress(r reader, a netip.Addr) (Key, error) {
 	return keeper, nil
 }
 
-// Device returns a device, or an error that wraps ErrNotFound. It is one point read, mostly from memory: it runs for
+// Device returns a device, or an error that wraps ErrNotFound. It is three point reads, mostly from memory: it runs for
 // every handshake.
 func (s *Store) Device(key Key) (d Device, err error) {
 	err = s.view(func(txn *badger.Txn) error {

@@ -28,7 +28,9 @@ type DesiredDevice struct {
 	Key          Key
 	Addresses    []netip.Addr // at most one of each family; a missing one is kept or allocated
 	Enabled      bool
-	PresharedKey *Key // nil: unchanged; zero: none
+	PresharedKey *Key              // nil: unchanged; zero: none
+	Details      map[string]string // as of Details.Texts or NormalDetails; missing: unchanged; "": none
+	File         DeviceFile        // recorded when the device is added; zero: none
 }
 
 // DeviceEdit is one change of a device.
@@ -39,7 +41,7 @@ type DeviceEdit struct {
 
 // PlanDevices returns the edits that turn the devices in have into those in want, removals first, the others in the
 // order of want. A device is matched by key, then by name, in which case it gets a new key. Errors: *NameError,
-// ErrInvalidKey, *ExistsError for duplicates in want, *AddressError.
+// ErrInvalidKey, *ExistsError for duplicates in want, *AddressError, *DetailError.
 func PlanDevices(have []Device, want []DesiredDevice, pool Pool) ([]DeviceEdit, error) {
 	if err := checkDesired(want, pool); err != nil {
 		return nil, err
@@ -95,6 +97,12 @@ func (w *DesiredDevice) keeps(old *Device) []netip.Addr {
 }
 
 func (w *DesiredDevice) differs(d *Device) bool {
+	has := d.Texts()
+	for name, text := range w.Details {
+		if text != has[name] {
+			return true
+		}
+	}
 	return w.Key != d.Key || w.Name != d.Name || w.Enabled != d.Enabled ||
 		w.PresharedKey != nil && *w.PresharedKey != d.PresharedKey ||
 		slices.ContainsFunc(w.Addresses, func(a netip.Addr) bool { return !slices.Contains(d.Addresses, a) })
@@ -108,6 +116,9 @@ func checkDesired(want []DesiredDevice, pool Pool) error {
 			return err
 		}
 		if err := validKey(w.Key); err != nil {
+			return fmt.Errorf("device %q: %w", w.Name, err)
+		}
+		if _, err := NormalDetails(w.Details); err != nil {
 			return fmt.Errorf("device %q: %w", w.Name, err)
 		}
 		if other, ok := names[w.Name]; ok {
@@ -250,6 +261,9 @@ func (t *tx) applyDesired(old *Device, w DesiredDevice, created string) error {
 		if _, err := t.createDevice(w.Key, fields); err != nil {
 			return err
 		}
+		if err := t.putDeviceFile(w.Key, w.File); err != nil {
+			return err
+		}
 	case old.Key != w.Key:
 		if _, err := t.rekeyDevice(old.Key, w.Key); err != nil {
 			return err
@@ -270,6 +284,9 @@ func (t *tx) applyDesired(old *Device, w DesiredDevice, created string) error {
 		if err := t.put(deviceRef(w.Key), f, v); err != nil {
 			return err
 		}
+	}
+	if err := t.putDetails(w.Key, w.Details); err != nil {
+		return err
 	}
 	switch {
 	case t.held[deviceRef(w.Key)] == nil && enabled(e) == w.Enabled:

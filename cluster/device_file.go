@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net/netip"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -26,10 +27,11 @@ type DeviceFile struct {
 	Backups    []BackupGateway `cbor:"4,keyasint,omitempty"` // at most MaxBackups
 
 	// What the administrator chose.
-	AllowedIPs []netip.Prefix `cbor:"5,keyasint,omitempty"` // none: all destinations
+	AllowedIPs []netip.Prefix `cbor:"5,keyasint,omitempty"` // none: the setting device-allowed-ips
 	MTU        int            `cbor:"6,keyasint,omitempty"` // in bytes; 0: the setting device-mtu
 	IPv4Only   bool           `cbor:"7,keyasint,omitempty"`
 	NoBackups  bool           `cbor:"8,keyasint,omitempty"`
+	DNS        string         `cbor:"9,keyasint,omitempty"` // for ParseDNS; "": the setting device-dns
 
 	// KeyInUse is the cluster's public key in the device's last handshake, or else in its first file; zero: the cluster's
 	// first key. It is written by SetKeysInUse, not with the file.
@@ -104,3 +106,30 @@ func (t *tx) putDeviceFile(key Key, f DeviceFile) error {
 	}
 	return t.put(deviceRef(key), fieldFile, b)
 }
+
+// maxDNS limits the entries of a file's DNS line.
+const maxDNS = 16
+
+// searchDomain ends in a label that begins with a letter, so that a mistyped address is none.
+var searchDomain = regexp.MustCompile(`^~?(\w[\w-]*\.)*[a-zA-Z][\w-]*\.?$`)
+
+// ParseDNS reads at most 16 addresses of resolvers and search domains, separated by commas or spaces. "none" is the
+// empty list.
+func ParseDNS(s string) ([]string, error) {
+	if s == "none" {
+		return nil, nil
+	}
+	all := splitList(s)
+	if len(all) > maxDNS {
+		return nil, fmt.Errorf("%d resolvers and search domains are more than %d", len(all), maxDNS)
+	}
+	for _, f := range all {
+		if a, err := netip.ParseAddr(f); (err != nil || a.Zone() != "") && (len(f) > 253 || !searchDomain.MatchString(f)) {
+			return nil, fmt.Errorf("%.80q is neither an address nor a search domain", f)
+		}
+	}
+	return all, nil
+}
+
+// ParseAllowedIPs reads the setting device-allowed-ips: at most 1024 prefixes, written as for ParseHosts.
+func ParseAllowedIPs(s string) ([]netip.Prefix, error) { return parsePrefixes(s, 1024) }

@@ -160,8 +160,8 @@ func (t *tx) removeFromIndex(at []byte, key Key) (keyList, error) {
 	return l, nil
 }
 
-// wireDevice is a Device in CBOR. It is stored besides the cells that it follows from, so that a handshake needs only
-// one point read.
+// wireDevice is a Device in CBOR. It is stored besides the cells that it follows from, so that a handshake need not
+// ask who owns an address. It has no Details: earlier versions read and write it, too.
 type wireDevice struct {
 	_         struct{} `cbor:",toarray"`
 	Name      string
@@ -225,6 +225,11 @@ func readDevice(r snapshot, key Key) (Device, error) {
 		return Device{}, fmt.Errorf("decode device: %w", err)
 	}
 	d := Device{Key: key, Name: w.Name, Created: parseTime(w.Created), Enabled: w.Enabled}
+	e, err := readShown(r, deviceRef(key))
+	if err != nil {
+		return Device{}, err
+	}
+	d.Details = detailsOf(e)
 	if len(w.PSK) == len(Key{}) {
 		d.PresharedKey = Key(w.PSK)
 	}

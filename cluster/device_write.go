@@ -84,7 +84,7 @@ func (t *tx) createDevice(key Key, fields map[string][]byte) (Device, error) {
 	if err := t.write(r, cell{generation: nextGeneration(e.generation(), t.time)}); err != nil {
 		return Device{}, err
 	}
-	for _, f := range []string{fieldName, fieldCreated, fieldIPv4, fieldIPv6, fieldPSK} {
+	for _, f := range append([]string{fieldName, fieldCreated, fieldIPv4, fieldIPv6, fieldPSK}, detailNames...) {
 		if v, ok := fields[f]; ok {
 			if err := t.put(r, f, v); err != nil {
 				return Device{}, err
@@ -297,8 +297,8 @@ func (s *Store) SetPresharedKey(ctx context.Context, key, psk Key) error {
 	})
 }
 
-// RekeyDevice replaces a device's public key in one transaction. Name, addresses, preshared key, creation time and a
-// disabled state stay. It returns an error that wraps ErrNotFound, ErrInvalidKey, or an *ExistsError.
+// RekeyDevice replaces a device's public key in one transaction. Name, addresses, preshared key, creation time,
+// details and a disabled state stay. It returns an error that wraps ErrNotFound, ErrInvalidKey, or an *ExistsError.
 func (s *Store) RekeyDevice(ctx context.Context, old, key Key) (Device, error) {
 	return s.RekeyDeviceWithFile(ctx, old, key, DeviceFile{})
 }
@@ -324,7 +324,7 @@ func (t *tx) rekeyDevice(old, key Key) (Device, error) {
 		return Device{}, err
 	}
 	fields := map[string][]byte{}
-	for _, f := range []string{fieldName, fieldCreated, fieldPSK} {
+	for _, f := range append([]string{fieldName, fieldCreated, fieldPSK}, detailNames...) {
 		if c := e.get(f); c != nil {
 			fields[f] = c.value
 		}

@@ -62,10 +62,14 @@ func (s *Store) WithoutFormat(format int) ([]Admission, error) {
 
 // needFormat returns an *OldFormatError if what a format introduced may not be written yet.
 func (t *tx) needFormat(what string, format int) error {
-	if t.mayWrite == nil {
+	if t.mayWrite == nil || format <= t.understood {
 		return nil
 	}
-	return t.mayWrite(what, format)
+	if err := t.mayWrite(what, format); err != nil {
+		return err
+	}
+	t.understood = format
+	return nil
 }
 
 func (s *Store) mayWrite(what string, format int) error {

@@ -20,8 +20,12 @@ const (
 	SettingJoinHosts = "join-hosts" // prefixes, separated by commas; empty: anywhere
 )
 
-// SettingDeviceMTU is the MTU in the configuration of new devices, in bytes; empty: the device chooses.
-const SettingDeviceMTU = "device-mtu"
+// Settings for the files of devices that have no value of their own.
+const (
+	SettingDeviceAllowedIPs = "device-allowed-ips" // for ParseAllowedIPs; empty: all destinations
+	SettingDeviceDNS        = "device-dns"         // for ParseDNS; empty: the device keeps its resolver
+	SettingDeviceMTU        = "device-mtu"         // in bytes; empty: the device chooses
+)
 
 // Settings with the prefixes of device addresses.
 const (
@@ -46,8 +50,10 @@ var AdminSettings = []AdminSetting{
 		SettingAuditLevel, AuditAll, "", "changes that the audit log records: all, security or off",
 		oneOf(AuditAll, AuditSecurity, AuditOff),
 	},
+	{SettingDeviceAllowedIPs, "", "all", "destinations that new devices route through the tunnel", parses(ParseAllowedIPs)},
+	{SettingDeviceDNS, "", "none", "resolvers and search domains of new devices", parses(ParseDNS)},
 	{SettingDeviceMTU, "", "auto", "MTU in the configuration of new devices", orNone(between(1280, 1420))},
-	{SettingJoinHosts, "", "any", "prefixes from which gateways may join", checkHosts},
+	{SettingJoinHosts, "", "any", "prefixes from which gateways may join", parses(ParseHosts)},
 	{SettingJoins, "on", "", "whether new gateways may join: on or off", oneOf("on", "off")},
 	{SettingMaxInstances, "", "none", "maximum number of gateways that serve devices", orNone(between(1, MaxInstances))},
 	{SettingPool, "", "", "prefix from which new devices get addresses; the others keep theirs", checkPool},
@@ -90,27 +96,35 @@ func orNone(check func(string) error) func(string) error {
 	}
 }
 
-func checkHosts(s string) error {
-	if _, err := ParseHosts(s); err != nil {
-		return fmt.Errorf("is %q; %w", s, err)
+func parses[T any](parse func(string) (T, error)) func(string) error {
+	return func(s string) error {
+		if _, err := parse(s); err != nil {
+			return fmt.Errorf("is %q; %w", s, err)
+		}
+		return nil
 	}
-	return nil
 }
 
 // maxJoinHosts limits the prefixes of SettingJoinHosts.
 const maxJoinHosts = 64
 
 // ParseHosts reads at most 64 prefixes and addresses, separated by white space or commas.
-func ParseHosts(s string) (out []netip.Prefix, err error) {
-	for _, f := range strings.FieldsFunc(s, func(r rune) bool { return r == ',' || r == ' ' || r == '\t' }) {
+func ParseHosts(s string) ([]netip.Prefix, error) { return parsePrefixes(s, maxJoinHosts) }
+
+func splitList(s string) []string {
+	return strings.FieldsFunc(s, func(r rune) bool { return r == ',' || r == ' ' || r == '\t' })
+}
+
+func parsePrefixes(s string, limit int) (out []netip.Prefix, err error) {
+	for _, f := range splitList(s) {
 		p, err := ParseHost(f)
 		if err != nil {
 			return nil, fmt.Errorf("%q is not a prefix such as 192.0.2.0/24", f)
 		}
 		out = append(out, p)
 	}
-	if len(out) > maxJoinHosts {
-		return nil, fmt.Errorf("%d prefixes are more than %d", len(out), maxJoinHosts)
+	if len(out) > limit {
+		return nil, fmt.Errorf("%d prefixes are more than %d", len(out), limit)
 	}
 	return out, nil
 }

@@ -31,6 +31,8 @@ type ConfigDevice struct {
 	Addresses    []string `json:"addresses,omitempty"` // none: keep them, or allocate new ones
 	Enabled      bool     `json:"enabled"`
 	PresharedKey *string  `json:"preshared_key,omitempty"` // nil: keep it; "": none
+	// Details are its further fields as text, such as "note" and "expires". One that is missing is kept; "": none.
+	Details map[string]string `json:"details,omitempty"`
 }
 
 // ConfigApply is a wanted configuration.

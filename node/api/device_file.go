@@ -20,7 +20,8 @@ const (
 // FileOptions are the choices for a device's WireGuard configuration. Those that are nil stay as in its last one.
 type FileOptions struct {
 	Endpoint   *string        `json:"endpoint,omitempty"`    // host:port; "": that of the gateway that is asked
-	AllowedIPs []netip.Prefix `json:"allowed_ips,omitempty"` // at first: all destinations
+	AllowedIPs []netip.Prefix `json:"allowed_ips,omitempty"` // at first: the setting device-allowed-ips
+	DNS        *string        `json:"dns,omitempty"`         // resolvers and search domains with commas, or "none"; "": the setting device-dns
 	MTU        *int           `json:"mtu,omitempty"`         // inside the tunnel, in bytes; 0: the setting device-mtu
 	IPv4Only   *bool          `json:"ipv4_only,omitempty"`
 	NoBackups  *bool          `json:"no_backup_gateways,omitempty"`
@@ -47,6 +48,7 @@ type Enrolment struct {
 	PresharedKey string          `json:"preshared_key"` // a secret, for all peers; "": none
 	Endpoint     string          `json:"endpoint"`      // host:port
 	AllowedIPs   []netip.Prefix  `json:"allowed_ips"`   // none: all destinations
+	DNS          []string        `json:"dns"`           // resolvers and search domains
 	Keepalive    int             `json:"keepalive"`     // seconds, for all peers
 	MTU          int             `json:"mtu"`           // inside the tunnel, in bytes; 0: the device chooses
 	IPv4Only     bool            `json:"ipv4_only"`     // IPv6 addresses and destinations are to be left out

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/pelletier/go-toml/v2"
 	"github.com/urfave/cli/v2"
@@ -64,9 +65,20 @@ type deviceTable struct {
 	Addresses    []string `toml:"addresses,omitempty"`
 	Enabled      *bool    `toml:"enabled"` // nil: true
 	PresharedKey *string  `toml:"preshared-key,omitempty"`
+	Note         any      `toml:"note,omitempty"`
+	Expires      any      `toml:"expires,omitempty"`
 }
 
-var configKeys = []string{"format", "settings", "device", "name", "key", "addresses", "enabled", "preshared-key"}
+// details returns the fields that hold [api.ConfigDevice.Details]. They take text, and TOML's numbers and dates.
+func (t *deviceTable) details() map[string]*any {
+	return map[string]*any{
+		"note":    &t.Note,
+		"expires": &t.Expires,
+	}
+}
+
+var configKeys = slices.Concat(slices.Sorted(maps.Keys(new(deviceTable).details())),
+	[]string{"format", "settings", "device", "name", "key", "addresses", "enabled", "preshared-key"})
 
 func configExport(c *cli.Context) error {
 	if err := noArgs(c); err != nil {
@@ -108,6 +120,11 @@ func toFile(cfg api.Config) configFile {
 		if d.PresharedKey != nil && *d.PresharedKey != "" {
 			t.PresharedKey = d.PresharedKey
 		}
+		for name, field := range t.details() {
+			if text, ok := d.Details[name]; ok {
+				*field = text
+			}
+		}
 		f.Devices = append(f.Devices, t)
 	}
 	return f
@@ -136,9 +153,29 @@ func fromFile(b []byte, where string, settings []string) (cfg api.Config, err er
 	}
 	for _, t := range f.Devices {
 		d := api.ConfigDevice{Name: t.Name, Key: t.Key, Addresses: t.Addresses, Enabled: t.Enabled == nil || *t.Enabled, PresharedKey: t.PresharedKey}
+		if d.Details, err = t.detailTexts(); err != nil {
+			return cfg, fmt.Errorf("%s: device %q: %w", where, t.Name, err)
+		}
 		cfg.Devices = append(cfg.Devices, d)
 	}
 	return cfg, nil
+}
+
+// detailTexts returns the details that a file gives for a device.
+func (t *deviceTable) detailTexts() (map[string]string, error) {
+	texts := map[string]string{}
+	for name, field := range t.details() {
+		switch v := (*field).(type) {
+		case nil:
+		case time.Time:
+			texts[name] = v.Format(time.RFC3339)
+		case string, int64, fmt.Stringer:
+			texts[name] = fmt.Sprint(v)
+		default:
+			return nil, fmt.Errorf("%s must be text in quotes", name)
+		}
+	}
+	return texts, nil
 }
 
 // applyFile has the gateway apply the file that is the command's argument.

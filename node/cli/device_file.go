@@ -35,7 +35,8 @@ var publicKeyFlag = &cli.StringFlag{
 func fileFlags(own ...cli.Flag) []cli.Flag {
 	return append(own,
 		&cli.StringFlag{Name: "endpoint", Usage: "`HOST:PORT` to connect to, such as a virtual address; else a gateway's public address"},
-		&cli.StringFlag{Name: "allowed-ips", Usage: "`PREFIXES` destinations routed through the tunnel; else all"},
+		&cli.StringFlag{Name: "allowed-ips", Usage: "`PREFIXES` destinations routed through the tunnel; else the setting device-allowed-ips"},
+		&cli.StringFlag{Name: "dns", Usage: "`LIST` resolvers and search domains, or none; else the setting device-dns"},
 		&cli.IntFlag{Name: "mtu", Usage: "`BYTES` MTU inside the tunnel, such as 1280 for a narrow path; else the setting device-mtu"},
 		&cli.BoolFlag{Name: "ipv4-only", Usage: "leave IPv6 out, for a device that has it switched off"},
 		&cli.BoolFlag{Name: "no-backup-gateways", Usage: "write one peer only, as some routers and Windows' kill switch need"},
@@ -68,7 +69,7 @@ func ifSet[T any](c *cli.Context, flag string, value func(string) T) *T {
 
 func parseFileOptions(c *cli.Context) (api.FileOptions, error) {
 	o := api.FileOptions{
-		Endpoint: ifSet(c, "endpoint", c.String), MTU: ifSet(c, "mtu", c.Int),
+		Endpoint: ifSet(c, "endpoint", c.String), DNS: ifSet(c, "dns", c.String), MTU: ifSet(c, "mtu", c.Int),
 		IPv4Only: ifSet(c, "ipv4-only", c.Bool), NoBackups: ifSet(c, "no-backup-gateways", c.Bool),
 	}
 	if c.IsSet("allowed-ips") {
@@ -217,6 +218,9 @@ func readOldFile(c *cli.Context) (wgFile, error) {
 
 // combine removes the lines of an old file that options replace. A file without an IPv6 address stays without one.
 func combine(old wgFile, o api.FileOptions) (wgFile, api.FileOptions) {
+	if o.DNS != nil {
+		old.iface = old.iface.with("DNS", "")
+	}
 	if o.MTU != nil {
 		old.iface = old.iface.with("MTU", "")
 	}

@@ -107,6 +107,8 @@ func wgQuick(e api.Enrolment, old wgFile) string {
 	if iface.get("PrivateKey") == "" {
 		iface = slices.Insert(iface, 0, keyComment+e.Device.ID)
 	}
+	dns := slices.DeleteFunc(slices.Clone(e.DNS), func(s string) bool { return e.IPv4Only && strings.Contains(s, ":") })
+	iface = iface.withDefault("DNS", oneLine(strings.Join(dns, ", ")))
 	if e.MTU != 0 {
 		iface = iface.withDefault("MTU", strconv.Itoa(e.MTU))
 	}

@@ -38,7 +38,7 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 		if err != nil {
 			return out, err
 		}
-		c := api.ConfigDevice{Name: d.Name, Key: cluster.KeyString(d.Key), Enabled: d.Enabled}
+		c := api.ConfigDevice{Name: d.Name, Key: cluster.KeyString(d.Key), Enabled: d.Enabled, Details: d.Texts()}
 		for _, a := range d.Addresses {
 			c.Addresses = append(c.Addresses, a.String())
 		}
@@ -178,6 +178,9 @@ func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
 		return d, api.Errorf(api.Invalid, "give the 44 characters that `wg pubkey` prints",
 			"device %q: %q is not a WireGuard public key", w.Name, w.Key)
 	}
+	if d.Details, err = cluster.NormalDetails(w.Details); err != nil {
+		return d, fmt.Errorf("device %q: %w", w.Name, err)
+	}
 	for _, s := range w.Addresses {
 		a, err := netip.ParseAddr(s)
 		if err != nil {
@@ -217,6 +220,11 @@ func describeEdit(e cluster.DeviceEdit) api.ConfigChange {
 	missing := slices.ContainsFunc(e.New.Addresses, func(a netip.Addr) bool { return !slices.Contains(e.Old.Addresses, a) })
 	field("addresses", missing, e.Old.Addresses, e.New.Addresses)
 	field("enabled", e.Old.Enabled != e.New.Enabled, e.Old.Enabled, e.New.Enabled)
+	had := e.Old.Texts()
+	for _, name := range slices.Sorted(maps.Keys(e.New.Details)) {
+		was, is := had[name], e.New.Details[name]
+		field(name, was != is, cmp.Or(was, "none"), cmp.Or(is, "none"))
+	}
 	if k := e.New.PresharedKey; k != nil && !bytes.Equal(k[:], e.Old.PresharedKey[:]) {
 		c.Fields = append(c.Fields, "preshared key")
 	}

@@ -67,6 +67,10 @@ func withOptions(f cluster.DeviceFile, o api.FileOptions) (cluster.DeviceFile, e
 	if o.AllowedIPs != nil {
 		f.AllowedIPs = o.AllowedIPs
 	}
+	f.DNS = *cmp.Or(o.DNS, &f.DNS)
+	if _, err := cluster.ParseDNS(f.DNS); err != nil {
+		return f, api.Errorf(api.Invalid, "write it like 10.0.0.53,example.org", "--dns: %v", err)
+	}
 	if o.Endpoint != nil {
 		f.Endpoint, f.Gateway = *o.Endpoint, cluster.Node{}
 		if _, ok := parseEndpoint(f.Endpoint); !ok && f.Endpoint != "" {
@@ -79,6 +83,21 @@ func withOptions(f cluster.DeviceFile, o api.FileOptions) (cluster.DeviceFile, e
 	return f, nil
 }
 
+// withDefaults returns f with the cluster's settings where the administrator chose nothing.
+func (s *Service) withDefaults(f cluster.DeviceFile) (cluster.DeviceFile, error) {
+	allowed, err1 := s.store.AdminSetting(cluster.SettingDeviceAllowedIPs)
+	dns, err2 := s.store.AdminSetting(cluster.SettingDeviceDNS)
+	mtu, err3 := s.store.AdminSetting(cluster.SettingDeviceMTU)
+	if len(f.AllowedIPs) == 0 {
+		f.AllowedIPs, _ = cluster.ParseAllowedIPs(allowed) // checked when it was set
+	}
+	if f.MTU == 0 {
+		f.MTU, _ = strconv.Atoi(mtu) // 0 if empty
+	}
+	f.DNS = cmp.Or(f.DNS, dns)
+	return f, cmp.Or(err1, err2, err3)
+}
+
 // enrolment returns what a device needs to connect, by its recorded file.
 func (s *Service) enrolment(ctx context.Context, d cluster.Device) (api.Enrolment, error) {
 	f, err := s.store.DeviceFile(d.Key)
@@ -89,14 +108,13 @@ func (s *Service) enrolment(ctx context.Context, d cluster.Device) (api.Enrolmen
 		return api.Enrolment{}, api.Errorf(api.Unavailable, "see `gatemesh gateway list`, then `gatemesh device rekey` with --endpoint",
 			"device %s has no valid endpoint", d.Name)
 	}
-	setting, err := s.store.AdminSetting(cluster.SettingDeviceMTU)
-	if err != nil {
+	if f, err = s.withDefaults(f); err != nil {
 		return api.Enrolment{}, err
 	}
-	mtu, _ := strconv.Atoi(setting) // 0 if empty
+	dns, _ := cluster.ParseDNS(f.DNS) // replicated unchecked: what is invalid stays out of the file
 	e := api.Enrolment{
 		Device: s.device(d, nil, session.Stats{}), PublicKey: cluster.KeyString(f.ClusterKey), Endpoint: f.Endpoint,
-		AllowedIPs: f.AllowedIPs, Keepalive: deviceKeepalive, MTU: cmp.Or(f.MTU, mtu), IPv4Only: f.IPv4Only,
+		AllowedIPs: f.AllowedIPs, Keepalive: deviceKeepalive, DNS: dns, MTU: f.MTU, IPv4Only: f.IPv4Only,
 	}
 	if d.PresharedKey != (cluster.Key{}) {
 		s.audit(ctx, "show", "preshared key of device "+d.Name)

@@ -203,6 +203,7 @@ func deviceError(ref string, err error) error {
 	var ambiguous *cluster.AmbiguousError
 	var exists *cluster.ExistsError
 	var name *cluster.NameError
+	var detail *cluster.DetailError
 	var pool *cluster.PoolError
 	switch {
 	case err == nil:
@@ -216,6 +217,8 @@ func deviceError(ref string, err error) error {
 		return api.Errorf(api.Exists, "choose another, or remove the old device first", "%v", err)
 	case errors.As(err, &name):
 		return api.Errorf(api.Invalid, "use letters, digits, '-', '_' and '.', 63 at most", "%v", err)
+	case errors.As(err, &detail):
+		return api.Errorf(api.Invalid, "", "%v", err)
 	case errors.Is(err, cluster.ErrTooLarge):
 		return api.Errorf(api.Invalid, "make it smaller", "%v", err)
 	case errors.As(err, &pool):

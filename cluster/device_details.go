@@ -1,0 +1,155 @@
+package cluster
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+	"unicode"
+	"unicode/utf8"
+)
+
+// DetailsFormat is the data format that gave devices their Details.
+const DetailsFormat = 4
+
+// Names of the details, in cells, the audit log and conflicts.
+const (
+	DetailNote    = "note"
+	DetailExpires = "expires" // RFC 3339
+)
+
+// MaxNote is the maximum length of a note in bytes.
+const MaxNote = 1024
+
+// Details are the fields that a device may lack. Each is one cell, whose text people can read.
+type Details struct {
+	Note    string    // one printable line
+	Expires time.Time // from then on the device is refused; to the second; zero: never
+}
+
+// detail converts one of the Details. The empty text stands for the zero value, and parse never gets it.
+type detail struct {
+	text  func(Details) string
+	parse func(*Details, string) error
+}
+
+// details has all of them. One that is added here is read with the device, is written by ApplyDevices, survives a new
+// key, and appears in the audit log and in conflicts.
+var details = map[string]detail{
+	DetailNote:    {func(d Details) string { return d.Note }, (*Details).parseNote},
+	DetailExpires: {Details.expiresText, (*Details).parseExpires},
+}
+
+var detailNames = slices.Sorted(maps.Keys(details))
+
+func isDetail(field string) bool { return slices.Contains(detailNames, field) }
+
+func (d *Details) parseNote(s string) error {
+	const joiners = "\u200c\u200d" // part of Persian words and of emoji
+	odd := func(r rune) bool { return !unicode.IsGraphic(r) && !strings.ContainsRune(joiners, r) }
+	if len(s) > MaxNote || !utf8.ValidString(s) || strings.ContainsFunc(s, odd) {
+		return fmt.Errorf("want one line of at most %d bytes, without control characters", MaxNote)
+	}
+	d.Note = s
+	return nil
+}
+
+func (d Details) expiresText() string {
+	if d.Expires.IsZero() {
+		return ""
+	}
+	return d.Expires.UTC().Format(time.RFC3339)
+}
+
+func (d *Details) parseExpires(s string) error {
+	t, err := time.Parse(time.RFC3339, s)
+	if t = t.UTC(); err != nil || t.Year() < 1970 || t.Year() > 9999 {
+		d.Expires = time.Unix(0, 0).UTC() // an expiry that cannot be read must not mean never
+		return errors.New("want a time such as 2030-12-31T18:00:00Z")
+	}
+	d.Expires = t.Truncate(time.Second)
+	return nil
+}
+
+// Texts returns the details that are set, by name.
+func (d Details) Texts() map[string]string {
+	texts := map[string]string{}
+	for name, x := range details {
+		if text := x.text(d); text != "" {
+			texts[name] = text
+		}
+	}
+	return texts
+}
+
+// detailsOf returns the details of a device. Cells are replicated unchecked, so it skips invalid ones.
+func detailsOf(e *entity) (d Details) {
+	for name, x := range details {
+		if v := e.value(name); len(v) > 0 {
+			_ = x.parse(&d, string(v))
+		}
+	}
+	return d
+}
+
+// detailText returns the value of a detail's cell, safe to print.
+func detailText(c *cell) string {
+	if len(c.value) > 0 && details[c.field].parse(&Details{}, string(c.value)) != nil {
+		return "invalid"
+	}
+	return string(c.value)
+}
+
+// DetailError says why a text is not valid for a detail.
+type DetailError struct {
+	Detail string
+	Err    error
+}
+
+func (e *DetailError) Error() string { return fmt.Sprintf("invalid %q: %v", e.Detail, e.Err) }
+
+// NormalDetails returns texts of details as [Details.Texts] writes them, or a *DetailError. Empty ones stay.
+func NormalDetails(texts map[string]string) (map[string]string, error) {
+	normal := maps.Clone(texts)
+	for name, text := range texts {
+		var d Details
+		x, ok := details[name]
+		if !ok {
+			return nil, &DetailError{name, errors.New("devices have no such field")}
+		}
+		if text == "" {
+			continue
+		}
+		if err := x.parse(&d, text); err != nil {
+			return nil, &DetailError{name, err}
+		}
+		normal[name] = x.text(d)
+	}
+	return normal, nil
+}
+
+// putDetails writes those texts that differ. The transaction must have read the device.
+func (t *tx) putDetails(key Key, texts map[string]string) error {
+	texts, err := NormalDetails(texts)
+	if err != nil {
+		return err
+	}
+	for _, name := range detailNames {
+		text, ok := texts[name]
+		if !ok || t.isUnchanged(deviceRef(key), name, []byte(text)) {
+			continue
+		}
+		// An older gateway ignores details and drops them with a new key. Changing one that exists makes nothing worse.
+		if text != "" && len(t.entities[deviceRef(key)].value(name)) == 0 {
+			if err := t.needFormat(fmt.Sprintf("%q of a device", name), DetailsFormat); err != nil {
+				return err
+			}
+		}
+		if err := t.put(deviceRef(key), name, []byte(text)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
