@@ -4,7 +4,10 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"net"
+	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 	"unicode"
@@ -16,8 +19,10 @@ const DetailsFormat = 4
 
 // Names of the details, in cells, the audit log and conflicts.
 const (
-	DetailNote    = "note"
-	DetailExpires = "expires" // RFC 3339
+	DetailNote      = "note"
+	DetailExpires   = "expires" // RFC 3339
+	DetailEndpoint  = "call-at" // for people, "endpoint" is the line in the device's file
+	DetailKeepalive = "keepalive"
 )
 
 // MaxNote is the maximum length of a note in bytes.
@@ -25,8 +30,10 @@ const MaxNote = 1024
 
 // Details are the fields that a device may lack. Each is one cell, whose text people can read.
 type Details struct {
-	Note    string    // one printable line
-	Expires time.Time // from then on the device is refused; to the second; zero: never
+	Note      string    // one printable line
+	Expires   time.Time // from then on the device is refused; to the second; zero: never
+	Endpoint  string    // host:port at which it is called while nobody serves it
+	Keepalive uint16    // seconds of silence after which its owner sends it a keepalive; 0: never
 }
 
 // detail converts one of the Details. The empty text stands for the zero value, and parse never gets it.
@@ -38,8 +45,10 @@ type detail struct {
 // details has all of them. One that is added here is read with the device, is written by ApplyDevices, survives a new
 // key, and appears in the audit log and in conflicts.
 var details = map[string]detail{
-	DetailNote:    {func(d Details) string { return d.Note }, (*Details).parseNote},
-	DetailExpires: {Details.expiresText, (*Details).parseExpires},
+	DetailNote:      {func(d Details) string { return d.Note }, (*Details).parseNote},
+	DetailExpires:   {Details.expiresText, (*Details).parseExpires},
+	DetailEndpoint:  {func(d Details) string { return d.Endpoint }, (*Details).parseEndpoint},
+	DetailKeepalive: {Details.keepaliveText, (*Details).parseKeepalive},
 }
 
 var detailNames = slices.Sorted(maps.Keys(details))
@@ -70,6 +79,34 @@ func (d *Details) parseExpires(s string) error {
 		return errors.New("want a time such as 2030-12-31T18:00:00Z")
 	}
 	d.Expires = t.Truncate(time.Second)
+	return nil
+}
+
+// hostText matches host names and IP addresses, also with a zone.
+var hostText = regexp.MustCompile(`^[\w.:%-]+$`)
+
+func (d *Details) parseEndpoint(s string) error {
+	host, port, _ := net.SplitHostPort(s) // both are empty after an error
+	if n, err := strconv.ParseUint(port, 10, 16); err != nil || n == 0 || len(s) > 260 || !hostText.MatchString(host) {
+		return errors.New("want HOST:PORT, such as branch.example.org:51820")
+	}
+	d.Endpoint = s
+	return nil
+}
+
+func (d Details) keepaliveText() string {
+	if d.Keepalive == 0 {
+		return ""
+	}
+	return strconv.Itoa(int(d.Keepalive))
+}
+
+func (d *Details) parseKeepalive(s string) error {
+	n, err := strconv.ParseUint(s, 10, 16)
+	if err != nil {
+		return errors.New("want a number of seconds, 65535 at most")
+	}
+	d.Keepalive = uint16(n)
 	return nil
 }
 

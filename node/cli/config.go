@@ -67,13 +67,17 @@ type deviceTable struct {
 	PresharedKey *string  `toml:"preshared-key,omitempty"`
 	Note         any      `toml:"note,omitempty"`
 	Expires      any      `toml:"expires,omitempty"`
+	CallAt       any      `toml:"call-at,omitempty"`
+	Keepalive    any      `toml:"keepalive,omitempty"`
 }
 
 // details returns the fields that hold [api.ConfigDevice.Details]. They take text, and TOML's numbers and dates.
 func (t *deviceTable) details() map[string]*any {
 	return map[string]*any{
-		"note":    &t.Note,
-		"expires": &t.Expires,
+		"note":      &t.Note,
+		"expires":   &t.Expires,
+		"call-at":   &t.CallAt,
+		"keepalive": &t.Keepalive,
 	}
 }
 
