@@ -28,6 +28,7 @@ type builder struct {
 	byKey    map[string]*peer  // by public key
 	holders  holders           // of the enabled peers' allowed IPs
 	contents map[string][]byte // by path, since a pipe can be read only once
+	scripted bool              // a hook changes keys or peers in a way that only the running server can tell
 }
 
 // peer is a peer as its server has it. Name and Note are any text; Addresses and Networks follow from allowed.
@@ -226,7 +227,7 @@ func (b *builder) finish() (Result, error) {
 		s.Peers = append(s.Peers, p.WireGuardPeer)
 	}
 	b.Interface, s.Public = printable(b.Interface), printable(s.Public)
-	b.Masquerades = b.Masquerades || slices.ContainsFunc(b.Hooks, func(h Hook) bool { return h.Effect == Masquerades })
+	b.explainHooks()
 	return b.Result, nil
 }
 

@@ -69,9 +69,15 @@ func (b *builder) applyRunning(path string) error {
 	if err != nil {
 		return err
 	}
+	if b.scripted {
+		b.Server.PrivateKey, b.Server.PublicKey, b.Server.Port = "", "", 0
+	}
 	shared := slices.ContainsFunc(running.peers, func(q *peer) bool { return b.byKey[q.PublicKey] != nil })
 	if differ(b.Server.PublicKey, running.Server.PublicKey) || b.Server.PublicKey == "" && len(b.peers) > 0 && !shared {
 		return refusef(running.path, "give `wg showconf` the interface that is imported", "this is another server than that of %s", b.path)
+	}
+	if b.scripted {
+		b.yieldTo(running)
 	}
 	b.Server.Port = cmp.Or(b.Server.Port, running.Server.Port)
 	for _, q := range running.peers {
@@ -93,4 +99,20 @@ func (b *builder) applyRunning(path string) error {
 	}
 	b.compare(running)
 	return nil
+}
+
+// yieldTo keeps little more than the names of the peers, and disables those that the running server lacks.
+func (b *builder) yieldTo(running *builder) {
+	clear(b.holders)
+	for _, p := range b.peers {
+		if q := running.byKey[p.PublicKey]; q != nil {
+			p.allowed, p.PresharedKey, p.Keepalive = q.allowed, q.PresharedKey, q.Keepalive
+		} else if !p.Disabled {
+			b.warnf(p.where, "%s is imported as disabled: the running server lacks it, perhaps because of a hook", p)
+			p.Disabled = true
+		}
+		if !p.Disabled {
+			b.claim(p)
+		}
+	}
 }

@@ -1,5 +1,13 @@
 package importer
 
+import (
+	"net/netip"
+	"path"
+	"regexp"
+	"slices"
+	"strings"
+)
+
 // Hook is a command that the server ran when it started or stopped, or a setting that changed its host.
 type Hook struct {
 	Where   string `json:"where"`   // FILE:LINE, or a file and its record
@@ -7,6 +15,8 @@ type Hook struct {
 	Command string `json:"command"` // one command of the line, or the setting's value; without what may be secret
 	Effect  Effect `json:"effect"`
 	Here    string `json:"here"` // what does the same with gatemesh, or that nothing does
+
+	words []string // of a command that is yet to be explained
 }
 
 // Effect is what a [Hook] does.
@@ -26,7 +36,169 @@ func (h Hook) Urgent() bool { return h.Effect == Restricts || h.Effect == Unknow
 
 // hook lists the commands of a line such as PostUp, or one of the settings Table, FwMark, DNS and SaveConfig.
 func (b *builder) hook(where, key, value string) {
-	if value != "" {
-		b.Hooks = append(b.Hooks, Hook{printable(where), key, harmless(value), Unknown, "gatemesh does not run it"})
+	h := Hook{Where: printable(where), Key: key, Command: shorten(harmless(value), maxCommand), Effect: Manual}
+	switch setting := key + "=" + lower(value); {
+	case value == "" || slices.Contains([]string{"Table=auto", "Table=main", "FwMark=off", "FwMark=0", "SaveConfig=false"}, setting):
+		return
+	case key == "Table":
+		h.Here = "gatemesh routes the devices' addresses in the main table, and in no other"
+	case key == "FwMark":
+		h.Here = "gatemesh does not mark its packets: rules that look for the mark must look for its UDP port"
+	case key == "DNS":
+		h.Here = "this set the resolver of the server itself, which gatemesh leaves alone"
+	case key == "SaveConfig":
+		h.Here = "gatemesh saves every change at once; this file lacks those since the server's start, unless it is stopped or --running is given"
+	default:
+		for _, h.words = range shellCommands(value) {
+			b.Hooks = append(b.Hooks, h)
+		}
+		return
 	}
+	b.Hooks = append(b.Hooks, h)
+}
+
+const maxCommand = 300 // bytes that are shown
+
+// explainHooks says of each command what does the same here. The server's interface and addresses must be known.
+func (b *builder) explainHooks() {
+	for i := range b.Hooks {
+		h := &b.Hooks[i]
+		if h.words != nil {
+			h.explain(explanation(h.Key, b.normalForm(h.words)))
+		}
+		b.Masquerades = b.Masquerades || h.Effect == Masquerades
+	}
+}
+
+// noSecrets finds the commands whose arguments can be shown. Those of others may be passwords and tokens.
+var noSecrets = regexp.MustCompile(`^(\S*/)?((ip6?tables\S*|nft|ufw|firewall-cmd|sysctl|systemctl|tc|wg|ip( -[46])? [alnr]\w*) |echo \d > /proc/|(ba)?sh /\S+$)`)
+
+func (h *Hook) explain(effect Effect, here string) {
+	command := strings.Join(h.words, " ")
+	if program, _, hasArgs := strings.Cut(command, " "); hasArgs && !noSecrets.MatchString(command) {
+		command = program + " …"
+	}
+	h.Command, h.Effect, h.Here, h.words = shorten(harmless(command), maxCommand), effect, here, nil
+}
+
+var shortForms = map[string]string{
+	"ip6tables": "iptables", "iptables-nft": "iptables", "ip6tables-nft": "iptables", "iptables-legacy": "iptables", "ip6tables-legacy": "iptables",
+	"--append": "-A", "--insert": "-A", "-I": "-A", "--delete": "-D", "--table": "-t", "--jump": "-j", "--match": "-m", "--protocol": "-p",
+	"--source": "-s", "--destination": "-d", "--in-interface": "-i", "--out-interface": "-o", "iif": "iifname", "oif": "oifname",
+}
+
+var idleOptions = regexp.MustCompile(` (-t (nat|filter)|-w( \d+)?|--wait( \d+)?|-m comment|counter)\b`)
+
+// normalForm spells a command in one way: short options, %i for the interface, POOL for all of a server's network.
+func (b *builder) normalForm(words []string) string {
+	words = append([]string{path.Base(words[0])}, words[1:]...)
+	if i := slices.Index(words, "--comment"); i > 0 && i+1 < len(words) {
+		words = slices.Delete(words, i, i+2)
+	}
+	words = strings.Fields(strings.NewReplacer(`"`, "", "address=", "address= ").Replace(strings.Join(words, " ")))
+	for i, word := range words {
+		network, _ := netip.ParsePrefix(word)
+		within := func(own netip.Prefix) bool { return network.Bits() <= own.Bits() && network.Contains(own.Addr()) }
+		switch {
+		case shortForms[word] != "":
+			words[i] = shortForms[word]
+		case b.isInterface(word):
+			words[i] = "%i"
+		case slices.ContainsFunc(b.Server.Addresses, within):
+			words[i] = "POOL"
+		}
+	}
+	return idleOptions.ReplaceAllString(strings.Join(words, " "), "")
+}
+
+// isInterface reports whether a hook means the server's interface by name.
+func (b *builder) isInterface(name string) bool {
+	return name == "%i" || name == b.Interface || b.Interface == "" && strings.HasPrefix(name, "wg") && name != "wg"
+}
+
+// Parts of patterns, for iptables, nft and ufw alike.
+const (
+	firewall   = `^(iptables|nft|ufw|firewall-cmd) `
+	nftRule    = `nft (add|insert) rule (\S+ ){1,2}`
+	inForward  = `^(iptables -A FORWARD( \d+)?|` + nftRule + `(?i:forward)|ufw route allow)`
+	inNAT      = `^(iptables -A POSTROUTING( \d+)?|` + nftRule + `\S+)`
+	fromTunnel = ` ((-i|iifname|in on) %i|(-s|ip6? saddr|from) POOL)`
+	toTunnel   = ` ((-o|oifname|out on) %i|(-d|ip6? daddr|to) POOL)`
+	fromOther  = ` (-i|iifname|in on) [^%\s]\S*`
+	toOther    = ` ((-o|oifname|out on) [^%\s]\S*|! -o %i|! -d POOL|oifname != %i)`
+	replies    = ` (-m \w+ --(ct)?state|ct state) (?i:related,established|established,related)`
+	accept     = `( -j ACCEPT| accept)?$`
+)
+
+const (
+	hereRestricts = "gatemesh does not run it, so clients may reach more than before: put it into each gateway's firewall, for gatemesh0"
+	hereFirewall  = "if the host's firewall blocks forwarding, `gatemesh up --open-firewall` lets through all that devices send, and the replies"
+	hereNAT       = "gatemesh masquerades by itself, on all interfaces"
+)
+
+// explanations are tried in order on the normal form of a command. Those that reassure match all of it, since any
+// further condition may be a restriction.
+var explanations = []struct {
+	pattern *regexp.Regexp
+	effect  Effect
+	here    string
+}{
+	{regexp.MustCompile(firewall + `.*\b(?i:drop|reject|deny|limit)\b`), Restricts, hereRestricts},
+	{
+		regexp.MustCompile(`^ip .*\b(blackhole|prohibit|unreachable)\b|^tc |^ip( -[46])? rule `), Restricts,
+		"gatemesh does not run it, so the clients' packets are no longer confined by it: set it up on each gateway, for gatemesh0",
+	},
+	{regexp.MustCompile(`^(true|:|exit( \d+)?|sleep \S+|(echo|logger) [^>$]*)$`), Covered, "not needed"},
+	{
+		regexp.MustCompile(`^sysctl( -[qw]+)*( net.ipv[46].(ip_forward|conf.\S+.forwarding)=1)+$|^echo 1 > /proc/sys/net/\S+forward(ing)?$`), Covered,
+		"gatemesh switches forwarding on by itself",
+	},
+	{regexp.MustCompile(inNAT + `(` + fromTunnel + `|` + toOther + `)* (-j MASQUERADE|masquerade)$`), Masquerades, hereNAT},
+	{regexp.MustCompile(`^firewall-cmd (--zone[= ]\S+ )?(--add-masquerade|--add-rich-rule=rule family=ipv[46] source address= POOL masquerade)$`), Masquerades, hereNAT},
+	{
+		regexp.MustCompile(inNAT + `(` + fromTunnel + `|` + toOther + `)* (-j SNAT --to\S*|snat to) \S+$`), Masquerades,
+		"gatemesh masquerades by itself, but to the address of the outgoing interface",
+	},
+	{
+		regexp.MustCompile(inNAT + `.* (-o|oifname) %i (-j MASQUERADE|masquerade)$|` + firewall + `.*\b(?i:dnat|redirect)\b`), Manual,
+		"gatemesh neither forwards ports nor translates what goes to devices: put it into the host's firewall, for gatemesh0",
+	},
+	{
+		regexp.MustCompile(firewall + `.*\b(?i:masquerade|snat)\b`), Restricts,
+		"this translates only some packets; gatemesh masquerades all that devices send, so they may reach more than before",
+	},
+	{regexp.MustCompile(`^iptables .* -j TCPMSS --clamp-mss-to-pmtu$`), Covered, "gatemesh fits the segment size of TCP to the tunnel by itself"},
+	{regexp.MustCompile(inForward + fromTunnel + toTunnel + accept), Manual, "traffic between clients is not carried yet"},
+	{regexp.MustCompile(inForward + `(` + toOther + `)?(` + fromTunnel + `)+(` + toOther + `)?` + accept), Manual, hereFirewall},
+	{regexp.MustCompile(inForward + `( -[io] \S+|` + fromOther + `|` + toTunnel + `)*` + replies + accept), Manual, hereFirewall},
+	{
+		regexp.MustCompile(inForward + `(` + fromOther + `)?(` + toTunnel + `)+` + accept), Manual,
+		"if the host's firewall blocks forwarding, `gatemesh up --open-firewall` lets replies through; connections to devices need this rule for gatemesh0",
+	},
+	{
+		regexp.MustCompile(inForward + `.* (-j ACCEPT|accept)$|^ufw route allow `), Restricts,
+		"this lets only some packets through, --open-firewall all: put it into each gateway's firewall instead, for gatemesh0",
+	},
+	{
+		regexp.MustCompile(`^(iptables -A (IN|OUT)PUT|` + nftRule + `(?i:input)) .*(-j ACCEPT|accept)$|^ufw allow |^firewall-cmd (--zone[= ]\S+ )?--add-port[= ]\S+$`), Manual,
+		"gatemesh opens no ports, not even with --open-firewall: if the host's firewall needs this rule, make it permanent there",
+	},
+	{regexp.MustCompile(`^firewall-cmd .*--(add|change)-interface`), Restricts, "the zone says what clients may reach: give it to gatemesh0 on each gateway"},
+	{regexp.MustCompile(`^nft add table (\w+ )?[\w%-]+$|^nft add chain `), Manual, "needed only for those of its rules that you keep"},
+	{regexp.MustCompile(`^ip( -[46])? route (add|replace) POOL dev %i$`), Covered, "gatemesh routes the devices' addresses by itself"},
+	{regexp.MustCompile(`^ip( -[46])? route (add|replace) \S+( via \S+)? dev %i$`), Manual, "networks behind a client are not carried yet"},
+}
+
+var undoes = regexp.MustCompile(`^(iptables (-t \w+ )?-[DFX]|(nft|ufw( route)?|ip( -[46])? \w+|tc \w+) (del|delete|flush)|firewall-cmd .*--remove|sysctl .*forward\w*=0|echo 0 > /proc/sys/net)\b`)
+
+func explanation(key, command string) (Effect, string) {
+	if strings.HasSuffix(key, "Down") && undoes.MatchString(command) {
+		return Covered, "not needed: it cleans up after the old server"
+	}
+	for _, e := range explanations {
+		if e.pattern.MatchString(command) {
+			return e.effect, e.here
+		}
+	}
+	return Unknown, "gatemesh does not run it, and cannot tell what it does: see whether it restricts or adds clients"
 }

@@ -13,7 +13,7 @@ import (
 // The store's limits, in bytes.
 const (
 	maxName = 63
-	maxNote = 255
+	maxNote = 1024
 )
 
 var (
@@ -29,7 +29,7 @@ func deviceName(text string) string {
 			return -1
 		}
 		return r
-	}, norm.NFKD.String(wholeKey.ReplaceAllString(shorten(text, 4*maxNote), "")))
+	}, norm.NFKD.String(wholeKey.ReplaceAllString(shorten(text, 2*maxNote), "")))
 	return cutName(notInName.ReplaceAllString(plainLetters.Replace(text), "-"), maxName)
 }
 
@@ -89,7 +89,7 @@ var (
 func nameInComments(lines []string) (name, note string) {
 	var remarks []string
 	for _, line := range lines {
-		line = shorten(strings.TrimSpace(line), 4*maxNote)
+		line = shorten(strings.TrimSpace(line), 2*maxNote)
 		if m := labelledName.FindStringSubmatch(line); m != nil {
 			name = cmp.Or(name, strings.Join(m[1:], ""))
 		} else if !noName.MatchString(strings.Trim(line, "#; \t")) {

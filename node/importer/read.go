@@ -69,6 +69,9 @@ func Read(path string, opts Options) (Result, error) {
 	if err := b.read(path); err != nil {
 		return Result{}, err
 	}
+	if err := b.followHooks(); err != nil {
+		return Result{}, err
+	}
 	if opts.Running != "" {
 		if err := b.applyRunning(opts.Running); err != nil {
 			return Result{}, err

@@ -1,10 +1,95 @@
 package importer
 
+import (
+	"net/netip"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+// readWGQuick reads a server that is a .conf file, with what its installer has left beside it.
 func (b *builder) readWGQuick(path string) error {
+	if info, err := os.Stat(path); err == nil && info.IsDir() {
+		if path, err = b.findConf(path); err != nil {
+			return err
+		}
+		b.path = path
+	}
 	data, err := b.readFile(path)
 	if err != nil {
 		return err
 	}
-	b.Server.Kind = "wg-quick"
-	return b.addConf(b.path, string(data))
+	b.Interface = b.opts.Interface
+	if name, ok := strings.CutSuffix(filepath.Base(path), ".conf"); ok {
+		if _, err := b.choose(path, []string{name}); err != nil {
+			return err
+		}
+	}
+	text := string(data)
+	if err := b.addConf(b.path, text); err != nil {
+		return err
+	}
+	if server := b.serverOfClient(); server != nil && len(b.opts.Addresses) == 0 {
+		return refusef(server.where, "import the file of that server; if this is the server after all, give its --address",
+			"this is a client's file: its peer is the server at %s", server.Endpoint)
+	}
+	b.readInstaller(text)
+	return nil
+}
+
+// serverOfClient returns the peer that is the server if b holds a client's file, or else nil. A client knows where
+// all its peers are. It has no fixed port, or else one peer that has the network which the client is a part of.
+func (b *builder) serverOfClient() *peer {
+	routed := slices.DeleteFunc(slices.Clone(b.peers), func(p *peer) bool { return p.Disabled || len(p.allowed) == 0 })
+	if len(routed) == 0 || slices.ContainsFunc(routed, func(p *peer) bool { return p.Endpoint == "" }) {
+		return nil
+	}
+	server := routed[0]
+	everything := slices.ContainsFunc(server.allowed, func(p netip.Prefix) bool { return p.Bits() <= 1 })
+	part := slices.ContainsFunc(b.Server.Addresses, func(own netip.Prefix) bool {
+		return contains(server.allowed, own.Addr()) && own.Addr() != own.Masked().Addr().Next()
+	})
+	if b.Server.Port == 0 || len(routed) == 1 && (everything || part) {
+		return server
+	}
+	return nil
+}
+
+var interfaceHeading = regexp.MustCompile(`(?i)\[\s*interface\s*\]`)
+
+// findConf returns the server's file in a directory. A faulty file counts as a server's, so that another one is not
+// imported in its place.
+func (b *builder) findConf(dir string) (string, error) {
+	if info, err := os.Stat(filepath.Join(dir, "wg_confs")); err == nil && info.IsDir() { // linuxserver
+		dir = filepath.Join(dir, "wg_confs")
+	}
+	entries, err := os.ReadDir(dir)
+	if err != nil {
+		return "", unreadable(dir, err)
+	}
+	var servers, clients []string
+	for _, entry := range entries {
+		name, ok := strings.CutSuffix(entry.Name(), ".conf")
+		path := filepath.Join(dir, entry.Name())
+		if !ok || strings.HasPrefix(name, ".") || !isRegular(path) {
+			continue
+		}
+		trial := newBuilder(path, Options{})
+		switch text, ok := trial.readIfThere(path); {
+		case ok && checkText(path, text) == nil && !interfaceHeading.MatchString(text):
+		case name != b.opts.Interface && trial.addConf(path, text) == nil && trial.serverOfClient() != nil:
+			clients = append(clients, name)
+		default:
+			servers = append(servers, name)
+		}
+	}
+	if len(servers) == 0 && len(clients) > 0 {
+		return "", refusef(dir, hintServerFile, "there are only files of clients, such as %s.conf", clients[0])
+	}
+	if _, err := b.choose(dir, servers); err != nil {
+		return "", err
+	}
+	return filepath.Join(dir, b.Interface+".conf"), nil
 }

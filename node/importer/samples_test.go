@@ -1,0 +1,136 @@
+package importer
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	gocmp "github.com/google/go-cmp/cmp"
+
+	"gatemesh/node/api"
+)
+
+// TestSamples compares what is read with each want.txt; testdata/README.md has their form.
+func TestSamples(t *testing.T) {
+	wants, err := filepath.Glob("testdata/*/want.txt")
+	if err != nil || len(wants) < 14 {
+		t.Fatalf("%d samples, %v", len(wants), err)
+	}
+	for _, file := range wants {
+		text, err := os.ReadFile(file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		dir := filepath.Dir(file)
+		for _, block := range strings.Split("\n"+string(text), "\nread ")[1:] {
+			paths, want, _ := strings.Cut(block, "\n")
+			for path := range strings.FieldsSeq(paths) {
+				t.Run(filepath.Base(dir)+"/"+path, func(t *testing.T) { expect(t, filepath.Join(dir, path), Options{}, want) })
+			}
+		}
+	}
+}
+
+// expect reads a server and compares it with lines in the form of want.txt.
+func expect(t *testing.T, path string, opts Options, want string) Result {
+	t.Helper()
+	r, err := Read(path, opts)
+	var lines []string
+	for line := range strings.Lines(want) {
+		switch words := strings.Fields(line); {
+		case len(words) == 0:
+		case words[0] == "refused":
+			var e *api.Error
+			if !errors.As(err, &e) || e.Hint == "" || !hasWords(e.Message+" "+e.Hint, words[1:]) {
+				t.Errorf("got %v, want %q and a hint", err, words)
+			}
+			return r
+		case words[0] != "warning":
+			lines = append(lines, strings.Join(words, " "))
+		case !slices.ContainsFunc(r.Warnings, func(w Warning) bool { return hasWords(w.String(), words[1:]) }):
+			t.Errorf("no %q among %q", words, r.Warnings)
+		}
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	slices.Sort(lines)
+	if diff := gocmp.Diff(lines, wantLines(r.Server)); diff != "" {
+		t.Errorf("-want +got:\n%s", diff)
+	}
+	checkPromises(t, r)
+	return r
+}
+
+func hasWords(text string, words []string) bool {
+	return !slices.ContainsFunc(words, func(word string) bool { return !strings.Contains(text, word) })
+}
+
+// wantLines returns a server in the form of want.txt, sorted.
+func wantLines(s api.WireGuardServer) (lines []string) {
+	add := func(words ...string) {
+		lines = append(lines, strings.Join(strings.Fields(strings.Join(words, " ")), " "))
+	}
+	list := func(v any) string { return strings.TrimSuffix(strings.TrimPrefix(fmt.Sprint(v), "["), "]") }
+	short := func(key string) string { return key[:min(6, len(key))] }
+	field := func(name string, v any) string {
+		if v == "" || fmt.Sprint(v) == "0" {
+			return ""
+		}
+		return " " + name + "=" + strings.ReplaceAll(fmt.Sprint(v), " ", ",")
+	}
+	add("server", cmp.Or(short(s.PrivateKey), "-"), fmt.Sprint(s.Port), list(s.Addresses), field("public", s.Public), field("mtu", s.MTU))
+	if d := field("dns", list(s.Defaults.DNS)) + field("mtu", s.Defaults.MTU) + field("routes", list(s.Defaults.AllowedIPs)); d != "" {
+		add("defaults", d)
+	}
+	for _, p := range s.Peers {
+		rest := field("psk", short(p.PresharedKey)) + field("behind", list(p.Networks)) + field("endpoint", p.Endpoint) + field("keepalive", p.Keepalive)
+		if !p.Expires.IsZero() {
+			rest += field("expires", p.Expires.UTC().Format(time.RFC3339))
+		}
+		if p.Disabled {
+			rest += " disabled"
+		}
+		add("peer", p.Name, short(p.PublicKey), list(p.Addresses), rest)
+	}
+	slices.Sort(lines)
+	return lines
+}
+
+// checkPromises checks what holds for every result: nothing is shared, names are valid, and texts can be shown.
+func checkPromises(t *testing.T, r Result) {
+	t.Helper()
+	shown := fmt.Sprint(r.Warnings, r.Hooks, r.Interface, r.Server.Public, r.Server.Defaults)
+	taken := map[string]bool{r.Server.PublicKey: true}
+	for _, own := range r.Server.Addresses {
+		taken[own.Addr().String()] = true
+	}
+	for _, p := range r.Server.Peers {
+		shown += " " + p.Note + " " + p.Endpoint
+		if !validName.MatchString(p.Name) || len(p.Note) > maxNote {
+			t.Errorf("name %q, note %q", p.Name, p.Note)
+		}
+		own := strings.FieldsFunc(fmt.Sprint(p.Addresses, p.Networks), func(r rune) bool { return strings.ContainsRune("[ ]", r) })
+		for _, thing := range append(own, "name "+strings.ToLower(p.Name), p.PublicKey) {
+			if taken[thing] {
+				t.Errorf("%s shares %s", p.Name, thing)
+			}
+			taken[thing] = true
+		}
+	}
+	if unfitToShow.MatchString(shown) {
+		t.Errorf("a key or a control character in %q", shown)
+	}
+}
+
+var (
+	validName   = regexp.MustCompile(`^[[:alnum:]]([\w.-]{0,61}[[:alnum:]])?$`)
+	unfitToShow = regexp.MustCompile(`[[:alnum:]+/]{43}=|\p{Cc}|\p{Cf}`)
+)
