@@ -121,21 +121,20 @@ func (t *tx) reassignLoser(conflict []byte, all bool) (done bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	field := addressField(a)
 	for _, k := range decodeKeys(b) {
 		e, err := t.entity(deviceRef(k))
 		if err != nil {
 			return false, err
 		}
 		shown := t.shown(deviceRef(k))
-		c := shown.get(field)
+		c := claimOf(shown, a)
 		if k == keeper || c == nil || shown.generation() != e.generation() || !all && c.stamp.replica.node() != t.replica.node() {
 			continue
 		}
 		if err := t.listConflict(placedCell{deviceRef(k), *c}); err != nil { // the device needs a new configuration
 			return false, err
 		}
-		return true, t.assignNew(k, field)
+		return true, t.assignNew(k, c.field)
 	}
 	return false, nil
 }
@@ -161,7 +160,7 @@ func (t *tx) assignMissing(device []byte) (done bool, err error) {
 	}
 	shown := t.shown(r)
 	for _, field := range families {
-		if shown.generation() != e.generation() || addressOf(shown, field).IsValid() {
+		if shown.generation() != e.generation() || !misses(shown, field) {
 			continue
 		}
 		return true, t.assignNew(Key(device), field)
@@ -224,7 +223,7 @@ func claimsOn(r snapshot, a netip.Addr) (all []AddressClaim, err error) {
 		if err != nil {
 			return nil, err
 		}
-		if c := e.get(addressField(a)); c != nil {
+		if c := claimOf(e, a); c != nil {
 			all = append(all, AddressClaim{a, k, string(e.value(fieldName)), k == keeper, c.stamp.replica.node(), c.stamp.wallTime()})
 		}
 	}

@@ -36,14 +36,14 @@ func ValidatePool(pool netip.Prefix) error {
 	return &PoolError{Pool: pool.String(), Reason: reason}
 }
 
-// GatewayAddress returns the address that every gateway has in a prefix of the pool: the first host.
+// GatewayAddress returns the address that every gateway has in a prefix that was not imported: the first host.
 func GatewayAddress(prefix netip.Prefix) netip.Addr { return prefix.Masked().Addr().Next() }
 
-// NotForDevices returns the network address, the gateways' address and the broadcast address of an IPv4 prefix.
-func NotForDevices(prefix netip.Prefix) []netip.Addr {
+// broadcast returns the last address of an IPv4 prefix.
+func broadcast(prefix netip.Prefix) netip.Addr {
 	last := prefix.Addr().As4()
 	binary.BigEndian.PutUint32(last[:], binary.BigEndian.Uint32(last[:])|^uint32(0)>>prefix.Bits())
-	return []netip.Addr{prefix.Masked().Addr(), GatewayAddress(prefix), netip.AddrFrom4(last)}
+	return netip.AddrFrom4(last)
 }
 
 // Allocate returns an IPv4 address for a device: the first free one, beginning at a hash of its key. It never returns
@@ -66,15 +66,30 @@ func Allocate(pool netip.Prefix, key Key, taken func(netip.Addr) bool) (netip.Ad
 	return netip.Addr{}, ErrPoolFull
 }
 
-// Address6 returns the IPv6 address of a device: the /64 and a hash of the key, but never the gateways' own.
+// Address6 returns the IPv6 address of a device: the prefix and a hash of the key, but neither of the first two.
 func Address6(ula netip.Prefix, key Key) netip.Addr {
 	b := ula.Addr().As16()
-	host := hashKey("gatemesh device IPv6 v1", key)[0]
+	host := hashKey("gatemesh device IPv6 v1", key)[0] & (^uint64(0) >> max(ula.Bits()-64, 0))
 	if host < 2 {
 		host += 2 // 0 is the network address, 1 the gateways'
 	}
-	binary.BigEndian.PutUint64(b[8:], host)
+	binary.BigEndian.PutUint64(b[8:], binary.BigEndian.Uint64(b[8:])|host)
 	return netip.AddrFrom16(b)
+}
+
+// allocate6 returns the first free address from Address6 on, or the zero address. Even in a /64 that may be taken: a
+// device keeps its address when it gets a new key.
+func allocate6(prefix netip.Prefix, key Key, taken func(netip.Addr) bool) netip.Addr {
+	a := Address6(prefix, key)
+	for range 1 << min(128-prefix.Bits(), 16) {
+		if a != prefix.Addr() && !taken(a) {
+			return a
+		}
+		if a = a.Next(); !prefix.Contains(a) {
+			a = prefix.Addr()
+		}
+	}
+	return netip.Addr{}
 }
 
 // hashKey returns the SHA-256 of a label and parts as four numbers. All versions must agree on it.

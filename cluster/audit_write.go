@@ -191,11 +191,14 @@ func auditText(r ref, field string, c *cell) string {
 	text := false
 	switch r.kind() {
 	case kindDevice:
-		if a, ok := netip.AddrFromSlice(c.value); ok && (field == fieldIPv4 || field == fieldIPv6) {
+		if a, ok := netip.AddrFromSlice(c.value); ok && isAddressField(field) {
 			return a.String()
 		}
 		if isDetail(field) {
 			return detailText(c)
+		}
+		if field == fieldNetworks {
+			return joinPrefixes(splitPrefixes(c.value), " ")
 		}
 		if field == fieldFile {
 			c = &cell{value: []byte(decodeDeviceFile(c.value).endpoints())}

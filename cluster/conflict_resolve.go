@@ -99,7 +99,7 @@ func (l *lostWrite) conflict(id string, e *entity) (c Conflict, shown bool) {
 		if c.Name == "" && l.cell.field == fieldName {
 			c.Name = string(l.cell.value)
 		}
-	case l.cell.field == fieldIPv4, l.cell.field == fieldIPv6:
+	case isAddressField(l.cell.field):
 		c.Reason = Readdressed
 	case by != nil && !l.omitted && sameValue(by, &l.cell):
 		return c, false
@@ -114,7 +114,7 @@ func publicField(field string) string {
 	switch {
 	case strings.HasPrefix(field, fieldOff):
 		return "enabled"
-	case field == fieldIPv4, field == fieldIPv6:
+	case isAddressField(field):
 		return "address"
 	}
 	return field
@@ -134,7 +134,7 @@ func sideOf(r ref, c *cell) ConflictSide {
 		s.Text = detailText(c)
 	case r.kind() == kindDevice && c.field == fieldPSK, r.kind() == kindUser && c.field == fieldPassword:
 		s.Text, s.Secret = "", true
-	case c.field == fieldIPv4, c.field == fieldIPv6:
+	case isAddressField(c.field) && len(c.value) > 0:
 		a, _ := netip.AddrFromSlice(c.value)
 		s.Text = a.String()
 	}

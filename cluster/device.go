@@ -18,8 +18,6 @@ import (
 const (
 	fieldName    = "name"
 	fieldCreated = "created" // Unix milliseconds, decimal
-	fieldIPv4    = "ip4"     // 4 bytes
-	fieldIPv6    = "ip6"     // 16 bytes
 	fieldPSK     = "psk"     // 32 bytes or none
 	// fieldClockReset is the time of the last ResetDeviceClock, like fieldCreated. The cell's rank names the reset.
 	fieldClockReset = "clock-reset"
@@ -28,9 +26,6 @@ const (
 	// that was made elsewhere at the same time.
 	fieldOff = "off/"
 )
-
-// families are the fields of a device's addresses.
-var families = [...]string{fieldIPv4, fieldIPv6}
 
 // MaxName is the maximum length of a name in bytes.
 const MaxName = 63
@@ -42,34 +37,16 @@ const minPrefix = 6
 type Device struct {
 	Key          Key
 	Name         string
-	Addresses    []netip.Addr // IPv4, IPv6; without one that an older device keeps, see AddressConflicts
-	PresharedKey Key          // zero: none
+	Addresses    []netip.Addr   // IPv4 first; without one that an older device keeps, see AddressConflicts
+	Exact        bool           // it is meant to have other than one address of each family
+	Networks     []netip.Prefix // behind it; not routed yet
+	PresharedKey Key            // zero: none
 	Enabled      bool
 	Created      time.Time // to the millisecond
 	Details
 }
 
 func deviceRef(k Key) ref { return refOf(kindDevice, k[:]) }
-
-// addressOf returns the address field of a device, invalid if it is deleted or has none.
-func addressOf(e *entity, field string) netip.Addr {
-	if !e.alive() {
-		return netip.Addr{}
-	}
-	a, ok := netip.AddrFromSlice(e.value(field))
-	if !ok || a.Is4() != (field == fieldIPv4) {
-		return netip.Addr{}
-	}
-	return a
-}
-
-// addressField returns the field that holds an address.
-func addressField(a netip.Addr) string {
-	if a.Is4() {
-		return fieldIPv4
-	}
-	return fieldIPv6
-}
 
 // deviceOf builds a Device from its entity.
 func deviceOf(r reader, key Key, e *entity) (Device, error) {
@@ -78,11 +55,8 @@ func deviceOf(r reader, key Key, e *entity) (Device, error) {
 	if psk := e.value(fieldPSK); len(psk) == len(Key{}) {
 		d.PresharedKey = Key(psk)
 	}
-	for _, field := range families {
-		a := addressOf(e, field)
-		if !a.IsValid() {
-			continue
-		}
+	d.Exact, d.Networks = isExact(e), splitPrefixes(e.value(fieldNetworks))
+	for _, a := range addressesOf(e) {
 		keeper, err := ownerOfAddress(r, a)
 		if err != nil {
 			return Device{}, err
@@ -120,7 +94,7 @@ func ownerOfAddress(r reader, a netip.Addr) (Key, error) {
 		if err != nil {
 			return Key{}, err
 		}
-		c := e.get(addressField(a))
+		c := claimOf(e, a)
 		if c != nil && (i == 0 || c.stamp.compare(oldest) < 0) {
 			keeper, oldest = k, c.stamp
 		}

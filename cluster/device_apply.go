@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 )
@@ -26,7 +27,9 @@ func (e *AddressError) Error() string {
 type DesiredDevice struct {
 	Name         string
 	Key          Key
-	Addresses    []netip.Addr // at most one of each family; a missing one is kept or allocated
+	Addresses    []netip.Addr   // at most one of each family; a missing one is kept or allocated
+	Exact        bool           // it has Addresses and no others, however many of a family they are
+	Networks     []netip.Prefix // behind it, at most MaxNetworks; nil: unchanged
 	Enabled      bool
 	PresharedKey *Key              // nil: unchanged; zero: none
 	Details      map[string]string // as of Details.Texts or NormalDetails; missing: unchanged; "": none
@@ -37,6 +40,10 @@ type DesiredDevice struct {
 type DeviceEdit struct {
 	Old *Device        // nil: add
 	New *DesiredDevice // nil: remove
+}
+
+func (e DeviceEdit) needsLayout() bool {
+	return e.New != nil && (e.New.Exact || len(e.New.Networks) > 0)
 }
 
 // PlanDevices returns the edits that turn the devices in have into those in want, removals first, the others in the
@@ -88,7 +95,7 @@ func PlanDevices(have []Device, want []DesiredDevice, pool Pool) ([]DeviceEdit, 
 
 // keeps returns the addresses that a device keeps because no others are wanted.
 func (w *DesiredDevice) keeps(old *Device) []netip.Addr {
-	if old == nil {
+	if old == nil || w.Exact {
 		return nil
 	}
 	return filter(old.Addresses, func(a netip.Addr) bool {
@@ -105,7 +112,7 @@ func (w *DesiredDevice) differs(d *Device) bool {
 	}
 	return w.Key != d.Key || w.Name != d.Name || w.Enabled != d.Enabled ||
 		w.PresharedKey != nil && *w.PresharedKey != d.PresharedKey ||
-		slices.ContainsFunc(w.Addresses, func(a netip.Addr) bool { return !slices.Contains(d.Addresses, a) })
+		w.ChangesAddresses(d) || w.ChangesNetworks(d)
 }
 
 // checkDesired rejects invalid and duplicate names, keys and addresses.
@@ -129,18 +136,21 @@ func checkDesired(want []DesiredDevice, pool Pool) error {
 		}
 		names[w.Name], keys[w.Key] = w.Key, true
 		families := map[string]bool{}
-		for _, a := range w.Addresses {
+		for i, a := range w.Addresses {
 			reason := pool.checkAddress(a)
 			if other, ok := addresses[a]; ok {
 				reason = "is that of " + other
 			}
-			if families[addressField(a)] {
+			if i == maxAddresses {
+				reason = tooManyAddresses
+			}
+			if families[familyOf(a)] && !w.Exact {
 				reason = "is the second of its family"
 			}
 			if reason != "" {
 				return &AddressError{w.Name, a, reason}
 			}
-			addresses[a], families[addressField(a)] = w.Name, true
+			addresses[a], families[familyOf(a)] = w.Name, true
 		}
 	}
 	return nil
@@ -170,6 +180,11 @@ func (s *Store) ApplyDevices(ctx context.Context, edits []DeviceEdit, settings m
 		created := s.clock.now()
 		err := s.update(ctx, func(t *tx) error {
 			t.reserved = reserved
+			if slices.ContainsFunc(some, DeviceEdit.needsLayout) {
+				if err := t.needFormat("a device with exact addresses or networks", layoutFormat); err != nil {
+					return err
+				}
+			}
 			if err := t.setSettings(settings); err != nil {
 				return err
 			}
@@ -246,9 +261,7 @@ func (t *tx) checkPlanned(w DesiredDevice, planned map[Key]bool) error {
 // applyDesired adds or changes a device.
 func (t *tx) applyDesired(old *Device, w DesiredDevice, created string) error {
 	fields := map[string][]byte{fieldName: []byte(w.Name)}
-	for _, a := range w.Addresses {
-		fields[addressField(a)] = a.AsSlice()
-	}
+	maps.Copy(fields, w.addressCells(nil))
 	if w.PresharedKey != nil && *w.PresharedKey != (Key{}) {
 		fields[fieldPSK] = w.PresharedKey[:]
 	}
@@ -276,14 +289,9 @@ func (t *tx) applyDesired(old *Device, w DesiredDevice, created string) error {
 	if w.PresharedKey != nil && fields[fieldPSK] == nil {
 		fields[fieldPSK] = []byte{}
 	}
-	for _, f := range []string{fieldName, fieldIPv4, fieldIPv6, fieldPSK} {
-		v, ok := fields[f]
-		if !ok || t.isUnchanged(deviceRef(w.Key), f, v) {
-			continue
-		}
-		if err := t.put(deviceRef(w.Key), f, v); err != nil {
-			return err
-		}
+	maps.Copy(fields, w.addressCells(e))
+	if err := t.putChanged(deviceRef(w.Key), fields); err != nil {
+		return err
 	}
 	if err := t.putDetails(w.Key, w.Details); err != nil {
 		return err

@@ -42,7 +42,7 @@ func missingAddressKey(k Key) []byte { return append([]byte{atMissingAddress}, k
 
 // missesAddress reports whether a device lacks an address of a family.
 func missesAddress(e *entity) bool {
-	return e.alive() && slices.ContainsFunc(families[:], func(f string) bool { return !addressOf(e, f).IsValid() })
+	return e.alive() && slices.ContainsFunc(families[:], func(f string) bool { return misses(e, f) })
 }
 
 // reindex updates the index entries and the number of devices after a device changed.
@@ -65,10 +65,8 @@ func (t *tx) reindex(r ref) error {
 	if err := t.reindexName(key, was, is); err != nil {
 		return err
 	}
-	for _, field := range families {
-		if err := t.reindexAddress(key, addressOf(was, field), addressOf(is, field)); err != nil {
-			return err
-		}
+	if err := t.reindexAddresses(key, addressesOf(was), addressesOf(is)); err != nil {
+		return err
 	}
 	switch missing := missesAddress(is); {
 	case missing == missesAddress(was):
@@ -97,25 +95,22 @@ func (t *tx) reindexName(key Key, was, is *entity) error {
 	return nil
 }
 
-// reindexAddress updates the devices of an address and the list of address conflicts. Devices that share the address
+// reindexAddresses updates the devices of each address and the list of address conflicts. Devices that share an address
 // count as changed, since another one may own it now.
-func (t *tx) reindexAddress(key Key, was, is netip.Addr) error {
-	if was == is {
+func (t *tx) reindexAddresses(key Key, was, is []netip.Addr) error {
+	if slices.Equal(was, is) {
 		return nil
 	}
-	if was.IsValid() {
-		left, err := t.removeFromIndex(addressKey(was), key)
+	for _, a := range slices.Concat(was, is) {
+		update := t.addToIndex
+		if !slices.Contains(is, a) {
+			update = t.removeFromIndex
+		}
+		claims, err := update(addressKey(a), key)
 		if err != nil {
 			return err
 		}
-		t.indexAddressConflict(was, left)
-	}
-	if is.IsValid() {
-		all, err := t.addToIndex(addressKey(is), key)
-		if err != nil {
-			return err
-		}
-		t.indexAddressConflict(is, all)
+		t.indexAddressConflict(a, claims)
 	}
 	return nil
 }
@@ -230,6 +225,7 @@ func readDevice(r snapshot, key Key) (Device, error) {
 		return Device{}, err
 	}
 	d.Details = detailsOf(e)
+	d.Exact, d.Networks = isExact(e), splitPrefixes(e.value(fieldNetworks))
 	if len(w.PSK) == len(Key{}) {
 		d.PresharedKey = Key(w.PSK)
 	}

@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/netip"
+	"slices"
 	"strings"
 	"time"
 )
@@ -84,11 +86,9 @@ func (t *tx) createDevice(key Key, fields map[string][]byte) (Device, error) {
 	if err := t.write(r, cell{generation: nextGeneration(e.generation(), t.time)}); err != nil {
 		return Device{}, err
 	}
-	for _, f := range append([]string{fieldName, fieldCreated, fieldIPv4, fieldIPv6, fieldPSK}, detailNames...) {
-		if v, ok := fields[f]; ok {
-			if err := t.put(r, f, v); err != nil {
-				return Device{}, err
-			}
+	for _, f := range slices.Sorted(maps.Keys(fields)) {
+		if err := t.put(r, f, fields[f]); err != nil {
+			return Device{}, err
 		}
 	}
 	return deviceOf(allocating{t, key}, key, e)
@@ -97,7 +97,7 @@ func (t *tx) createDevice(key Key, fields map[string][]byte) (Device, error) {
 // allocateMissing adds newly allocated addresses to fields.
 func (t *tx) allocateMissing(key Key, fields map[string][]byte) error {
 	for _, f := range families {
-		if fields[f] != nil {
+		if _, given := fields[f]; given {
 			continue
 		}
 		a, err := t.allocate(key, f)
@@ -150,7 +150,8 @@ func (t *tx) checkKeyFree(key Key) error {
 	return nil
 }
 
-// allocate returns a free address of a family.
+// allocate returns a free address for a field. If an imported IPv6 prefix is full, which cannot grow, it returns the
+// zero address: the device goes without.
 func (t *tx) allocate(key Key, field string) (a netip.Addr, err error) {
 	pool, err := t.pool()
 	if err != nil {
@@ -178,17 +179,15 @@ func (t *tx) allocate(key Key, field string) (a netip.Addr, err error) {
 		}
 		t.allocated[a] = struct{}{}
 	}()
-	if field == fieldIPv6 {
-		// The hash of another key may be taken: a device keeps its address when it gets a new key.
-		for a = Address6(pool.ULA, key); taken(a) && err == nil; {
-			a = a.Next()
-		}
-		return a, err
-	}
-	a, full := Allocate(pool.Prefixes[0], key, func(a netip.Addr) bool {
+	unfit := func(a netip.Addr) bool {
 		_, needed := hosts.holder(a)
 		return needed || pool.checkAddress(a) != "" || taken(a)
-	})
+	}
+	if strings.HasPrefix(field, fieldIPv6) {
+		a = allocate6(pool.ULA, key, unfit)
+		return a, err
+	}
+	a, full := Allocate(pool.Prefixes[0], key, unfit)
 	return a, errors.Join(err, full)
 }
 
@@ -207,6 +206,19 @@ func (t *tx) aliveDevice(key Key) (*entity, error) {
 // isUnchanged reports whether writing a value would have no effect, now or when held cells are released.
 func (t *tx) isUnchanged(r ref, field string, value []byte) bool {
 	return t.held[r] == nil && string(t.entities[r].value(field)) == string(value)
+}
+
+// putChanged writes those fields of an entity that differ. The transaction must have read it.
+func (t *tx) putChanged(r ref, fields map[string][]byte) error {
+	for _, f := range slices.Sorted(maps.Keys(fields)) {
+		if t.isUnchanged(r, f, fields[f]) {
+			continue
+		}
+		if err := t.put(r, f, fields[f]); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // RemoveDevice deletes a device. It returns an error that wraps ErrNotFound.
@@ -329,8 +341,13 @@ func (t *tx) rekeyDevice(old, key Key) (Device, error) {
 			fields[f] = c.value
 		}
 	}
-	for _, a := range was.Addresses {
-		fields[addressField(a)] = a.AsSlice()
+	for _, f := range addressFields(e) {
+		if goesWithout(e, f) || slices.Contains(was.Addresses, addressOf(e, f)) {
+			fields[f] = e.value(f)
+		}
+	}
+	if len(was.Networks) > 0 {
+		fields[fieldNetworks] = e.value(fieldNetworks)
 	}
 	if err := t.removeDevice(old); err != nil {
 		return Device{}, err

@@ -11,7 +11,7 @@ import (
 )
 
 // The value of the setting "pool" is the prefix for new devices. A change also writes the old and the new prefix to
-// fields of their own, which are never deleted. So of two concurrent changes one wins the value, as in any setting,
+// fields of their own, which only an import empties. So of two concurrent changes one wins the value, as in any setting,
 // and both prefixes stay in the pool.
 const (
 	fieldPrefix = "prefix " // followed by the prefix
@@ -21,32 +21,73 @@ const (
 
 // Pool is where the addresses of devices come from.
 type Pool struct {
-	Prefixes []netip.Prefix // IPv4, at least one; new devices get addresses from the first. They may overlap.
-	ULA      netip.Prefix   // IPv6
+	Prefixes []netip.Prefix // at least one; new devices get IPv4 addresses from the first. They may overlap.
+	ULA      netip.Prefix   // new devices get IPv6 addresses from it; unique local unless it was imported
+
+	Imported []netip.Prefix // those of the above that came with a WireGuard server: of any family and length
+	Own      []netip.Prefix // that server's addresses, now the gateways', as on its interface: 10.8.0.254/24
 }
 
 // With returns the pool in which new devices get addresses from prefix.
 func (p Pool) With(prefix netip.Prefix) Pool {
 	others := filter(p.Prefixes, func(q netip.Prefix) bool { return q != prefix })
-	return Pool{append([]netip.Prefix{prefix}, others...), p.ULA}
+	p.Prefixes = append([]netip.Prefix{prefix}, others...)
+	return p
+}
+
+// All returns Prefixes and, unless it is zero, ULA.
+func (p Pool) All() []netip.Prefix {
+	return filter(append(slices.Clone(p.Prefixes), p.ULA), netip.Prefix.IsValid)
+}
+
+// Gateway returns the addresses that every gateway has in a prefix, in the form of Own: those of an imported server,
+// or else the first host. In an imported prefix there may be none.
+func (p Pool) Gateway(prefix netip.Prefix) []netip.Prefix {
+	own := filter(p.Own, func(q netip.Prefix) bool { return prefix.Contains(q.Addr()) })
+	if len(own) > 0 || slices.Contains(p.Imported, prefix) {
+		return own
+	}
+	return []netip.Prefix{netip.PrefixFrom(GatewayAddress(prefix), prefix.Bits())}
+}
+
+// Local returns the addresses that a gateway's host takes for itself with a prefix: those of [Pool.Gateway], and the
+// broadcast addresses of their networks.
+func (p Pool) Local(prefix netip.Prefix) (own, broadcasts []netip.Addr) {
+	for _, q := range p.Gateway(prefix) {
+		own = append(own, q.Addr())
+		if q.Addr().Is4() && q.Bits() < 31 { // RFC 3021
+			broadcasts = append(broadcasts, broadcast(q))
+		}
+	}
+	return own, broadcasts
+}
+
+// notForDevices returns the addresses of [Pool.Local], and the network address unless an imported peer may have it.
+func (p Pool) notForDevices(prefix netip.Prefix) []netip.Addr {
+	all := slices.Concat(p.Local(prefix))
+	if !anyContains(p.Imported, prefix.Addr()) {
+		all = append(all, prefix.Addr())
+	}
+	return all
+}
+
+func (p Pool) isOwn(a netip.Addr) bool {
+	return slices.ContainsFunc(p.Own, func(q netip.Prefix) bool { return q.Addr() == a })
 }
 
 // checkAddress returns why a device cannot have an address, "" if it can.
 func (p Pool) checkAddress(a netip.Addr) string {
-	prefixes := p.Prefixes
-	if !a.Is4() {
-		prefixes = []netip.Prefix{p.ULA}
-	}
+	prefixes := filter(p.All(), func(q netip.Prefix) bool { return q.Addr().Is4() == a.Is4() })
 	within := filter(prefixes, func(q netip.Prefix) bool { return q.Contains(a) })
 	if len(within) == 0 {
 		return "is not in " + joinPrefixes(prefixes, " or ")
 	}
 	for _, q := range within {
-		switch {
-		case a == q.Addr(), a == GatewayAddress(q):
-			return "is not for devices"
-		case a.Is4() && !q.Contains(a.Next()):
+		switch _, broadcasts := p.Local(q); {
+		case slices.Contains(broadcasts, a):
 			return "is the broadcast address"
+		case slices.Contains(p.notForDevices(q), a):
+			return "is not for devices"
 		}
 	}
 	return ""
@@ -95,28 +136,37 @@ func (s *Store) PoolInUse() (Pool, error) {
 	if err != nil {
 		return p, err
 	}
-	used := []netip.Prefix{p.Prefixes[0]}
-	for _, prefix := range p.Prefixes[1:] {
+	var used []netip.Prefix
+	for _, prefix := range p.Prefixes {
 		if _, err := s.DeviceIn(prefix); err == nil {
 			used = append(used, prefix)
 		} else if !errors.Is(err, ErrNotFound) {
 			return p, err
 		}
 	}
-	return Pool{used, p.ULA}, nil
+	// Imported devices may use any address of their server, also one in a prefix without devices.
+	imported := func(q netip.Prefix) bool { return slices.Contains(p.Imported, q) }
+	serverInUse := slices.ContainsFunc(used, imported)
+	p.Prefixes = filter(p.Prefixes, func(q netip.Prefix) bool {
+		return q == p.Prefixes[0] || slices.Contains(used, q) || (serverInUse || q.Addr().Is6()) && imported(q) && len(p.Gateway(q)) > 0
+	})
+	return p, nil
 }
 
-// DeviceIn returns the name of the device with the lowest address in an IPv4 prefix, or ErrNotFound.
+// DeviceIn returns the name of the device with the lowest address in a prefix, or ErrNotFound.
 func (s *Store) DeviceIn(prefix netip.Prefix) (name string, err error) {
 	err = s.view(func(txn *badger.Txn) error {
 		first := addressKey(prefix.Masked().Addr())
 		it := txn.NewIterator(keysOnly(first[:1+prefix.Bits()/8]))
 		defer it.Close()
-		if it.Seek(first); it.Valid() {
-			// IPv6 addresses begin with fd, so they follow those of any pool.
-			if a, _ := netip.AddrFromSlice(it.Item().Key()[1:]); prefix.Contains(a) {
+		for it.Seek(first); it.Valid(); it.Next() {
+			a, _ := netip.AddrFromSlice(it.Item().Key()[1:])
+			if prefix.Contains(a) {
 				name, err = nameAt(snapshot{txn}, a)
 				return err
+			}
+			if a.Is4() == prefix.Addr().Is4() { // the index mixes the families
+				break
 			}
 		}
 		return ErrNotFound
@@ -159,18 +209,19 @@ func poolOf(r reader, e *entity) (p Pool, err error) {
 		return p, err
 	}
 	ula, err := netip.ParsePrefix(string(text))
-	if err != nil || ula.Bits() != 64 {
+	if err != nil || !ula.Addr().Is6() || ula.Bits() != 64 && e.get(fieldImported) == nil {
 		return p, fmt.Errorf("setting %q is not an IPv6 /64: %w", settingULA, ErrNoPool)
 	}
 	p.ULA = ula.Masked()
 	for i := range e.cells {
-		if text, ok := strings.CutPrefix(e.cells[i].field, fieldPrefix); ok {
+		if text, ok := strings.CutPrefix(e.cells[i].field, fieldPrefix); ok && len(e.cells[i].value) > 0 {
 			if prefix, err := ParsePool(text); err == nil {
 				p.Prefixes = append(p.Prefixes, prefix)
 			}
 		}
 	}
-	return p.With(current), nil
+	p.Imported, p.Own = splitPrefixes(e.value(fieldImported)), splitPrefixes(e.value(fieldOwn))
+	return p.withImported().With(current), nil
 }
 
 // growPool keeps the prefixes before the setting "pool" gets a new value. Errors: *PoolError, *OldFormatError.
@@ -189,7 +240,7 @@ func (t *tx) growPool(value string) error {
 	if len(was.Prefixes) >= maxPrefixes && !slices.Contains(was.Prefixes, prefix) {
 		return &PoolError{value, fmt.Sprintf("is one more than the %d prefixes that a cluster can have", maxPrefixes)}
 	}
-	for _, a := range NotForDevices(prefix) {
+	for _, a := range was.notForDevices(prefix) {
 		if name, err := nameAt(t, a); err == nil {
 			return &PoolError{value, fmt.Sprintf("needs %s for itself, the address of device %q", a, name)}
 		} else if !errors.Is(err, ErrNotFound) {

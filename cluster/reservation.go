@@ -3,7 +3,6 @@ package cluster
 import (
 	"context"
 	"net/netip"
-	"strings"
 )
 
 // fieldReserved in a gateway's entry lists what its host needs outside the tunnel, separated by spaces.
@@ -54,10 +53,8 @@ func (t *tx) reservations() (reservations, error) {
 		if gone, err := v.departed(t.read, Node(id)); err != nil || gone {
 			return err
 		}
-		for text := range strings.FieldsSeq(string(e.value(fieldReserved))) {
-			if p, err := netip.ParsePrefix(text); err == nil {
-				t.ofHosts[p] = string(e.value(fieldName))
-			}
+		for _, p := range splitPrefixes(e.value(fieldReserved)) {
+			t.ofHosts[p] = string(e.value(fieldName))
 		}
 		return nil
 	})

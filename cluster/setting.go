@@ -27,6 +27,11 @@ const (
 	SettingDeviceMTU        = "device-mtu"         // in bytes; empty: the device chooses
 )
 
+// SettingGatewayMTU is the size of the largest packet that gateways send into the tunnel, in bytes.
+const SettingGatewayMTU = "gateway-mtu"
+
+const minGatewayMTU, maxGatewayMTU = 1280, 1420
+
 // Settings with the prefixes of device addresses.
 const (
 	SettingPool = "pool"

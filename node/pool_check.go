@@ -30,8 +30,8 @@ func (r *poolRouter) diagnose(failure error) api.Check {
 	}
 	taken := slices.Clone(r.plan.outside)
 	for _, p := range r.plan.routed { // a device has these if it was added during a split, and the prefix on the other side
-		own := cluster.NotForDevices(p)
-		taken = append(taken, tun.UseOf("inner address", own[1]), tun.UseOf("broadcast address", own[2]))
+		own := slices.Concat(cluster.Pool{}.Local(p))
+		taken = append(taken, tun.UseOf("inner address", own[0]), tun.UseOf("broadcast address", own[1]))
 	}
 	for _, u := range taken {
 		if name, err := r.store.DeviceIn(u.Prefix); err == nil {

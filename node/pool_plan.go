@@ -31,7 +31,7 @@ func (c collision) Error() string {
 // interface itself would take, the prefix is left out, unless it is routed already: its devices work, and go on.
 func planPool(prefixes, routed []netip.Prefix, uses []tun.Use) (plan poolPlan) {
 	for _, p := range prefixes {
-		c, own := collision{prefix: p}, cluster.NotForDevices(p)[1:] // to Linux the network address is like any other
+		c, own := collision{prefix: p}, slices.Concat(cluster.Pool{}.Local(p)) // to Linux the network address is like any other
 		for _, u := range uses {
 			if slices.ContainsFunc(own, u.Prefix.Contains) {
 				c.uses = append(c.uses, u)
