@@ -38,6 +38,9 @@ type Config struct {
 	// Virtual reports whether an address of this host is one that the kernel never chooses as a source. Messages go on
 	// leaving from it when a device is silent. It must not block; nil: there is none.
 	Virtual func(netip.Addr) bool
+	// Wanted receives the destination of a packet that is dropped for lack of a session, and reports whether the device is
+	// about to be called: then the sender gets no error. The packet path calls it, so it must not block; nil: none is.
+	Wanted func(netip.Addr) bool
 }
 
 // Key is an X25519 key, or a preshared key.
@@ -51,6 +54,7 @@ type Device struct {
 	Received     Timestamp      // latest TAI64N received from it by any gateway
 	Sent         Timestamp      // latest TAI64N sent to it by any gateway
 	ClockReset   uint64         // grows with each reset of its clock, which voids what was received before; 0: none
+	Keepalive    time.Duration  // of silence, after which it is sent a persistent keepalive; 0: never
 }
 
 // LookupFunc finds an enrolled, enabled device. Handshake workers call it concurrently, Refresh calls it in the caller's

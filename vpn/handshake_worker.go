@@ -37,10 +37,15 @@ func (g *Gateway) parseEndpoint(addr netip.AddrPort) (conn.Endpoint, error) {
 // Initiate starts a handshake with a device by that route now, whatever was tried before, and retransmits by
 // WireGuard's rules for RekeyAttemptTime. It never blocks. It leaves a handshake alone that was started with the same
 // route within RekeyTimeout.
-func (g *Gateway) Initiate(k Key, to Route) {
+func (g *Gateway) Initiate(k Key, to Route) { g.requestInitiate(k, to, false) }
+
+// InitiateOnce is Initiate without retransmissions, for an address at which the device may not be.
+func (g *Gateway) InitiateOnce(k Key, to Route) { g.requestInitiate(k, to, true) }
+
+func (g *Gateway) requestInitiate(k Key, to Route, once bool) {
 	g.Unpause(k)
 	ep, err := g.endpointOf(k, to)
-	if err != nil || !g.initiations.put(initiationRequest{key: k, target: ep}) {
+	if err != nil || !g.initiations.put(initiationRequest{key: k, target: ep, once: once}) {
 		g.count.requestsDropped.Add(1)
 	}
 }
@@ -77,11 +82,13 @@ type initiationRequest struct {
 	target *endpoint     // of Initiate
 	call   *initiateCall // of Initiate, once it is queued
 	retry  bool          // a retransmission
+	once   bool          // of InitiateOnce
 }
 
 // initiateCall is a call of Initiate that waits for a worker, or whose worker has not started the handshake yet.
 type initiateCall struct {
 	target *endpoint // of the latest call
+	once   bool      // the same
 	queued bool
 }
 
@@ -106,7 +113,7 @@ func (r *initiationQueue) put(q initiationRequest) bool {
 	if q.peer == nil {
 		q.call = r.calls[q.key]
 		if q.call != nil && q.call.queued {
-			q.call.target = q.target
+			q.call.target, q.call.once = q.target, q.once
 			return true
 		}
 	}
@@ -118,7 +125,7 @@ func (r *initiationQueue) put(q initiationRequest) bool {
 			q.call = new(initiateCall)
 			r.calls[q.key] = q.call
 		}
-		q.call.target, q.call.queued = q.target, true
+		*q.call = initiateCall{target: q.target, once: q.once, queued: true}
 	}
 	r.queue = append(r.queue, q)
 	wake(r.wake)
@@ -141,7 +148,7 @@ func (r *initiationQueue) take() (q initiationRequest, ok bool) {
 		r.queue = nil
 	}
 	if ok && q.call != nil {
-		q.target, q.call.queued = q.call.target, false
+		q.target, q.once, q.call.queued = q.call.target, q.call.once, false
 	}
 	return q, ok
 }

@@ -31,6 +31,12 @@ func (u *unreachables) add(packet []byte, now time.Duration) {
 	}
 }
 
+// wanted asks Config.Wanted about the destination of a packet.
+func (g *Gateway) wanted(packet []byte) bool {
+	_, _, dst, ok := tun.ParseIP(packet)
+	return ok && g.cfg.Wanted != nil && g.cfg.Wanted(dst)
+}
+
 // writeUnreachables writes the errors to the TUN.
 func (t *transmitter) writeUnreachables() {
 	u, g := &t.unreachables, t.g

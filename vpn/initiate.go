@@ -131,9 +131,7 @@ func (g *Gateway) beginInitiation(p *peer, q initiationRequest, d Device) (to *e
 		p.target, p.established = q.target, true
 		g.route(p)
 	}
-	if !q.retry {
-		p.attempts = 0
-	}
+	q.resetAttempts(p)
 	if to = p.target; to == nil {
 		to = p.endpoint.Load()
 		if kp := p.current.Load(); kp != nil && kp.imported.Load() && p.candidate != nil && p.attempts%2 == 0 {
@@ -150,15 +148,22 @@ func (g *Gateway) beginInitiation(p *peer, q initiationRequest, d Device) (to *e
 	return to, true
 }
 
+// resetAttempts gives a new handshake its retransmissions. Called with p.mu held.
+func (q initiationRequest) resetAttempts(p *peer) {
+	if q.once {
+		p.attempts = maxAttempts
+	} else if !q.retry {
+		p.attempts = 0
+	}
+}
+
 // retryAfterTimeout schedules a retransmission for RekeyTimeout after the last handshake message, which may have been
 // our response, if something waits for a handshake and none is scheduled. Called with p.mu held.
 func (g *Gateway) retryAfterTimeout(p *peer, q initiationRequest, sent time.Duration) {
 	if p.timers.retransmit.Load() != 0 || !q.retry && q.target == nil && len(p.staged) == 0 {
 		return
 	}
-	if !q.retry {
-		p.attempts = 0
-	}
+	q.resetAttempts(p)
 	at := sent + RekeyTimeout + jitter()
 	p.timers.retransmit.Store(int64(at))
 	g.schedule.at(p, at)

@@ -39,6 +39,7 @@ type peer struct {
 	candidate      *endpoint  // unconfirmed address from which messages under imported keys came last
 	psk            Key
 	addresses      []netip.Prefix
+	keepalive      time.Duration        // see Device
 	sent           Timestamp            // latest known of the whole cluster
 	nextTimestamp  Timestamp            // of the initiation that made next
 	response       *unconfirmedResponse // to that initiation, until the device confirms it

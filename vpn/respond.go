@@ -223,6 +223,7 @@ func (g *Gateway) markConfirmed(p *peer, from *endpoint) {
 	p.attempts, p.target, p.candidate = 0, nil, nil
 	g.unpausePeer(p)
 	p.timers.renew.Store(0)
+	g.schedulePersistent(p, g.now())
 	p.established = true
 	p.handshake = g.cfg.Now()
 	if p.since.IsZero() {

@@ -80,6 +80,7 @@ func (g *Gateway) useImport(p *peer, d Device, h *importedSession, to Route) boo
 	g.unpausePeer(p)
 	p.established = true
 	p.heard.Store(int64(now))
+	g.schedulePersistent(p, now)
 	p.timers.erase.Store(max(p.timers.erase.Load(), int64(current.created+eraseAfter)))
 	g.route(p)
 	if current.imported.Load() {

@@ -117,7 +117,7 @@ func (g *Gateway) addPeer(p *peer) *peer {
 
 // setDevice takes over what the cluster knows. Called with p.mu held, or before p is published.
 func (p *peer) setDevice(d Device) {
-	p.psk = d.PresharedKey
+	p.psk, p.keepalive = d.PresharedKey, d.Keepalive
 	p.mergeReceived(d.ClockReset, d.Received)
 	p.sent = later(p.sent, d.Sent)
 	p.addresses = canonical(d.Addresses)
@@ -128,8 +128,11 @@ func (g *Gateway) applyDevice(p *peer, d Device) { g.assignAddresses(p, g.releas
 
 // releaseAddresses is the first half of applyDevice: it removes the addresses that p has lost. Called with p.mu held.
 func (g *Gateway) releaseAddresses(p *peer, d Device) (changed bool) {
-	before := p.addresses
+	before, keepalive := p.addresses, p.keepalive
 	p.setDevice(d)
+	if p.keepalive != keepalive {
+		g.schedulePersistent(p, time.Duration(p.heard.Load()))
+	}
 	changed = !slices.Equal(before, p.addresses)
 	if changed && p.routed {
 		lost := slices.DeleteFunc(slices.Clone(before), func(a netip.Prefix) bool { return slices.Contains(p.addresses, a) })

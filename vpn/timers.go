@@ -19,6 +19,7 @@ import (
 //	renew       takeover                          newer keys made                   initiation
 //	held        handshake message sent in a trial                                   its copy for the proxy
 //	repeat      RepeatResponse                    next initiation                   a copy of the response
+//	persistent  keys made, takeover               (put off by anything received)    keepalive; without keys, initiation
 type timers struct {
 	keepalive        atomic.Int64
 	anotherKeepalive atomic.Bool // data was received while keepalive was running
@@ -28,6 +29,7 @@ type timers struct {
 	renew            atomic.Int64
 	held             atomic.Int64
 	repeat           atomic.Int64
+	persistent       atomic.Int64
 }
 
 // dataSent is called after a packet was sent that is no keepalive. It returns a deadline to schedule, or 0.
@@ -78,7 +80,7 @@ func due(t *atomic.Int64, now time.Duration) bool {
 
 // next is the earliest deadline; 0: no timer runs.
 func (t *timers) next() (at time.Duration) {
-	for _, timer := range [...]*atomic.Int64{&t.keepalive, &t.handshake, &t.retransmit, &t.erase, &t.renew, &t.held, &t.repeat} {
+	for _, timer := range [...]*atomic.Int64{&t.keepalive, &t.handshake, &t.retransmit, &t.erase, &t.renew, &t.held, &t.repeat, &t.persistent} {
 		at = earliest(at, time.Duration(timer.Load()))
 	}
 	return at
@@ -201,6 +203,9 @@ func (g *Gateway) fireTimers(p *peer, now time.Duration) {
 			p.timers.keepalive.Store(int64(now + KeepaliveTimeout))
 		}
 	}
+	if due(&p.timers.persistent, now) {
+		g.sendPersistent(p, now)
+	}
 	if due(&p.timers.repeat, now) {
 		g.sendRepeat(p, now)
 	}
@@ -226,6 +231,36 @@ func (g *Gateway) fireTimers(p *peer, now time.Duration) {
 	p.mu.Unlock()
 	if at != 0 {
 		g.schedule.at(p, at)
+	}
+}
+
+// schedulePersistent sets p's next persistent keepalive to one interval after since, or to none. Called with p.mu held.
+func (g *Gateway) schedulePersistent(p *peer, since time.Duration) {
+	if p.keepalive == 0 {
+		p.timers.persistent.Store(0)
+		return
+	}
+	p.timers.persistent.Store(int64(since + p.keepalive))
+	g.schedule.at(p, since+p.keepalive)
+}
+
+// sendPersistent sends a persistent keepalive unless p was heard within the interval. Checking that here spares the
+// packet path a timer. Pause and send deadline stop it like any other message.
+func (g *Gateway) sendPersistent(p *peer, now time.Duration) {
+	p.mu.Lock()
+	since := time.Duration(p.heard.Load())
+	silent := now-since >= p.keepalive
+	if silent {
+		since = now
+	}
+	g.schedulePersistent(p, since)
+	p.mu.Unlock()
+	switch {
+	case !silent:
+	case p.current.Load().usable(now):
+		g.sendKeepalive(p)
+	case p.timers.retransmit.Load() == 0:
+		g.requestHandshake(p, now)
 	}
 }
 

@@ -46,6 +46,41 @@ func (r *sentAt) count() int {
 	return len(r.data)
 }
 
+func TestPersistentKeepalive(t *testing.T) {
+	bubble(t, func(t *testing.T, w *world) {
+		g := w.gateway("192.0.2.1")
+		c := w.client(1, g.addr, func(_ *vpntest.ClientConfig, d *vpn.Device) { d.Keepalive = 3 * time.Second })
+		c.ping(t)
+		time.Sleep(30 * time.Second)
+		for _, step := range []struct {
+			name string
+			do   func()
+			want int
+		}{
+			{"silent", func() {}, 3},
+			{"paused", func() { g.Pause(c.key) }, 0},
+			{"unpaused", func() { g.Unpause(c.key) }, 3},
+			{"fenced", func() { g.SetSendDeadline(time.Time{}) }, 0},
+		} {
+			sent := w.record(g.addr.Addr())
+			step.do()
+			if time.Sleep(9 * time.Second); len(sent.kept()) != step.want {
+				t.Errorf("%s: keepalives at %v, want %d", step.name, sent.kept(), step.want)
+			}
+		}
+	})
+}
+
+func TestPersistentKeepaliveMakesKeys(t *testing.T) {
+	bubble(t, func(t *testing.T, w *world) {
+		g := w.gateway("192.0.2.1")
+		w.client(1, g.addr, func(_ *vpntest.ClientConfig, d *vpn.Device) { d.Keepalive = 200 * time.Second }).ping(t)
+		if time.Sleep(time.Hour); len(g.happened(vpn.Ended)) != 0 {
+			t.Error("the session has ended")
+		}
+	})
+}
+
 func TestPassiveKeepalive(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")

@@ -98,7 +98,9 @@ func (t *transmitter) sendRun(p *peer, buffers [][]byte, sizes []int, now time.D
 		for i, b := range buffers {
 			if n := sizes[i]; n > 0 {
 				g.count.noSession.Add(1)
-				t.add(b[headerSize:headerSize+n], now)
+				if packet := b[headerSize : headerSize+n]; !g.wanted(packet) {
+					t.add(packet, now)
+				}
 			}
 		}
 		return
