@@ -1,6 +1,7 @@
 package placement
 
 import (
+	"math"
 	"math/rand/v2"
 	"slices"
 	"time"
@@ -92,6 +93,32 @@ func ActiveHasRoom(own Load, peers []Load) bool {
 		return true
 	}
 	return slices.ContainsFunc(peers, func(l Load) bool { return l.Node != own.Node && !l.Standby && l.hasRoom() })
+}
+
+// Owed returns how many of its sessions this gateway should give to a peer, so that all active gateways end up with the
+// same load for their capacity. Those above that load fill the peer in proportion to their excess, so they need not agree
+// on anything. A move ends a device's connections: an excess below two sessions or a sixteenth is not worth that.
+func Owed(own Load, peers []Load, to cluster.Node) int {
+	active := slices.DeleteFunc(append(slices.Clone(peers), own), func(l Load) bool {
+		return l.Standby || l.Draining || l.Capacity <= 0 || l.Age >= MaxLoadAge
+	})
+	var sessions, capacity, excess, lack float64
+	for _, l := range active {
+		sessions, capacity = sessions+float64(l.Sessions), capacity+float64(l.Capacity)
+	}
+	above := func(l Load) float64 {
+		return float64(l.Sessions) - min(sessions, capacity)*float64(l.Capacity)/capacity
+	}
+	for _, l := range active {
+		excess += max(above(l), 0)
+		if l.Node == to {
+			lack = -above(l)
+		}
+	}
+	if !slices.Contains(active, own) || lack <= 0 || above(own) < max(2, float64(own.Sessions)/16) {
+		return 0
+	}
+	return int(math.Round(lack * above(own) / excess))
 }
 
 // share returns the expected load relative to the capacity.

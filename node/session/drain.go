@@ -189,14 +189,17 @@ func (m *Manager) isTransferred(k cluster.Key) bool {
 }
 
 // mayTransferAny reports whether this gateway may transfer devices at all.
-func (m *Manager) mayTransferAny() bool { return m.Has(evacuating|leavingProxies) || m.isStandby() }
+func (m *Manager) mayTransferAny() bool {
+	return m.Has(evacuating|leavingProxies|spreading) || m.isStandby()
+}
 
-// drainLoop transfers devices while this gateway evacuates, or is a standby gateway. Each device is paused, exported,
+// drainLoop transfers devices while this gateway evacuates, spreads, or is a standby. Each device is paused, exported,
 // taken over by its successor at once, and dropped when the successor has heard it; meanwhile packets for it are
 // forwarded. The next round has the devices that were not taken, came back, or made new keys.
 func (m *Manager) drainLoop(ctx context.Context) error {
 	timer := time.NewTimer(drainPause)
 	defer timer.Stop()
+	var spread time.Time // last round
 	for {
 		select {
 		case <-ctx.Done():
@@ -207,11 +210,16 @@ func (m *Manager) drainLoop(ctx context.Context) error {
 		switch {
 		case m.Has(evacuating):
 			m.waitRelieved(ctx)
-			m.drainAll(ctx)
+			m.drainLingering(ctx, m.activeDevices(nil), m.linkedSuccessors())
 		case m.Has(leavingProxies):
 			m.leaveProxies(ctx)
 		case m.isStandby():
 			m.returnToActive(ctx)
+		case m.Has(spreading):
+			if time.Since(spread) >= spreadInterval {
+				m.spread(ctx)
+				spread = time.Now()
+			}
 		default:
 			continue
 		}

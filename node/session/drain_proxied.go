@@ -25,16 +25,16 @@ func (m *Manager) flushProxies(routes []rowRoute) {
 	}
 }
 
-// drainAll is a drainRound with all devices. A proxy that takes one over hears it at once, while what it has passed on is
-// still under way. So those sessions end only after transferLinger.
-func (m *Manager) drainAll(ctx context.Context) {
+// drainLingering is a drainRound that may have proxied devices. A proxy that takes one over hears it at once, while what
+// it has passed on is still under way. So those sessions end only after transferLinger.
+func (m *Manager) drainLingering(ctx context.Context, devices []cluster.Key, candidates []successor) {
 	proxied := m.activeDevices(func(row placement.Session) bool { return m.frontOf(row) != m.self })
 	m.mu.Lock()
 	for _, k := range proxied {
 		m.lingering[k] = true
 	}
 	m.mu.Unlock()
-	m.drainRound(ctx, m.activeDevices(nil), m.linkedSuccessors(), nil)
+	m.drainRound(ctx, devices, candidates, nil)
 	if len(proxied) == 0 {
 		return
 	}

@@ -366,6 +366,8 @@ func (m *Manager) OnPeer(e mesh.Event) {
 		m.probePartner(e.Member)
 	case mesh.Synced:
 		m.cancelFailover(id)
+		m.conditions.set(spreading, true)
+		wake(m.drainWakeup)
 		if m.peers.hasReturned(id) {
 			m.keepaliveAll()
 			m.recallWithdrawn()

@@ -19,6 +19,7 @@ const (
 	demoted        // it became a standby gateway, and moves all its devices to active ones
 	full           // see isFull
 	leavingProxies // it has devices that must leave their proxy
+	spreading      // a gateway may have joined that is to get some of its devices
 
 	evacuating = DataplaneLost | HostBroken | Surplus | Draining // all devices move to other gateways
 )
