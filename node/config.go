@@ -74,6 +74,7 @@ type Config struct {
 	OpenTUN func() (tun.Device, error)                          // opens another device when TUN has failed; nil: fails
 	Control net.Listener                                        // instead of the control socket
 	Probe   func(ctx context.Context, toward []netip.Addr) bool // see session.Config
+	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
 	Link    vip.OpenFunc
 	Now     func() time.Time
 }
@@ -105,6 +106,9 @@ func (c *Config) Validate() error {
 	}
 	if c.Log == nil {
 		c.Log = slog.New(slog.DiscardHandler)
+	}
+	if c.Resolve == nil {
+		c.Resolve = net.DefaultResolver.LookupNetIP
 	}
 	if c.Probe == nil {
 		c.Probe = probeNetwork

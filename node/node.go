@@ -92,7 +92,8 @@ func New(cfg Config) (*Node, error) {
 			own := n.membership.Self()
 			return own.Capacity, own.Standby
 		},
-		Silenced: n.membership.Silenced, Publish: n.events.Publish, EventsWanted: n.events.Wanted, Probe: cfg.Probe,
+		Silenced: n.membership.Silenced, Publish: n.events.Publish, EventsWanted: n.events.Wanted,
+		Probe: cfg.Probe, Resolve: cfg.Resolve,
 	})
 	n.service = service.New(service.Config{
 		Self: n.self, Store: n.store, Membership: n.membership, Sessions: n.sessions, Events: n.events, Virtual: n.virtual,
@@ -300,8 +301,9 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		Lookup: n.sessions.Lookup, Steer: n.sessions.Steer, Notify: func(e vpn.Event) { n.sessions.OnEvent(e); tracker.onEvent(e) },
 		Forward: n.sessions.Forward, Unknown: n.sessions.OnUnknown, Stale: n.sessions.OnStale, Pinhole: n.sessions.OnPinhole,
 		StrayResponse: n.sessions.OnStrayResponse, StrayPinholes: n.sessions.OnStrayPinholes, Virtual: n.sessions.IsVirtual,
-		Now: n.store.Now, // never goes back, also across a restart: devices ignore older timestamps
-		Log: n.log.With("component", "vpn"),
+		Wanted: n.sessions.OnWanted,
+		Now:    n.store.Now, // never goes back, also across a restart: devices ignore older timestamps
+		Log:    n.log.With("component", "vpn"),
 	})
 	if err != nil {
 		return explainPort(err)

@@ -85,6 +85,7 @@ func (r *reconciler) run(ctx context.Context) error {
 			devices, instances := r.take()
 			if len(devices) > 0 {
 				r.engine.Refresh(devices...)
+				r.sessions.DevicesChanged(devices)
 			}
 			if instances {
 				r.countInstances()

@@ -32,6 +32,7 @@ type World struct {
 	Net      *meshtest.Network
 	Internet *vpntest.Internet
 	Key      membership.ClusterKey // of every gateway's --key
+	Names    sync.Map              // host name to netip.Addr, for the endpoints of devices
 	tb       testing.TB
 	segment  sync.Map // see port
 
@@ -52,6 +53,15 @@ func New(tb testing.TB, seed uint64) *World {
 	// when its test has ended, and memberlist has probes under way till then.
 	tb.Cleanup(func() { time.Sleep(5 * time.Second) })
 	return w
+}
+
+// resolve looks a host up in Names. For any other it gets no answer.
+func (w *World) resolve(ctx context.Context, _, host string) ([]netip.Addr, error) {
+	if a, ok := w.Names.Load(host); ok {
+		return []netip.Addr{a.(netip.Addr)}, nil
+	}
+	<-ctx.Done()
+	return nil, ctx.Err()
 }
 
 // Gateway is one gateway and its data directory, which outlives its processes.
@@ -90,9 +100,10 @@ func (g *Gateway) Start(change ...func(*node.Config)) {
 		Network: g.w.Net.Host(g.Addr), LAN: g.w.Net.LAN(g.Addr),
 		Bind: g.w.Internet.Bind(g.Addr), TUN: vpntest.NewEchoTUN(0),
 		Dataplane: node.DataplaneUserspace, Control: newNoListener(), Link: g.openLink,
-		Probe: func(context.Context, []netip.Addr) bool { return g.w.Internet.Receives(g.Addr) },
-		Now:   func() time.Time { return time.Now().Add(g.skew) },
-		Log:   slog.New(slog.NewTextHandler(testWriter{g.w, g.Name}, nil)),
+		Probe:   func(context.Context, []netip.Addr) bool { return g.w.Internet.Receives(g.Addr) },
+		Resolve: g.w.resolve,
+		Now:     func() time.Time { return time.Now().Add(g.skew) },
+		Log:     slog.New(slog.NewTextHandler(testWriter{g.w, g.Name}, nil)),
 	}
 	for _, f := range change {
 		f(&cfg)

@@ -34,6 +34,8 @@ type Config struct {
 
 	// Probe reports whether this host receives from the network towards some devices; true if it cannot tell.
 	Probe func(ctx context.Context, toward []netip.Addr) bool
+	// Resolve is [net.Resolver.LookupNetIP], for the endpoints of devices.
+	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
 }
 
 // Manager steers handshakes, copies sessions to successors, takes over those of dead gateways, and drains this one.
@@ -56,6 +58,7 @@ type Manager struct {
 	ownPaths     sync.Mutex // keeps a resumed path from replacing what the engine reports; taken before mu
 	reports      *pathReports
 	knocks       knockQueue
+	callees      callees
 	failover     *failoverQueue
 	partition    partitionWatch
 	copies       *sessionCopies
@@ -74,7 +77,7 @@ type Manager struct {
 	keepUntil map[cluster.Key]time.Time      // devices that no successor reached: not transferred before
 	missed    map[cluster.Key][]cluster.Node // successors that did not reach a device, while others with a path are left to try
 	invited   map[cluster.Key]rowRoute       // devices taken over and not heard since, with the other gateway that they sent to
-	lingering map[cluster.Key]bool           // devices whose sessions outlast their transfer, see drainAll
+	lingering map[cluster.Key]bool           // devices whose sessions outlast their transfer, see drainLingering
 	claims    map[cluster.Key]time.Time      // devices taken over that have not answered: when they are given back; zero: not called yet
 }
 
@@ -87,6 +90,7 @@ func New(cfg Config) *Manager {
 		peers:        newPeers(cfg.Self),
 		reports:      newPathReports(cfg.Self, time.Now()),
 		knocks:       knockQueue{wakeup: make(chan struct{}, 1)},
+		callees:      callees{wakeup: make(chan struct{}, 1), byKey: map[cluster.Key]*callee{}},
 		failover:     newFailoverQueue(),
 		copies:       newSessionCopies(),
 		symptoms:     newSymptoms(),
@@ -141,6 +145,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	g.Go(func() error { return m.probeLoop(ctx) })
 	g.Go(func() error { return m.reportLoop(ctx) })
 	g.Go(func() error { return m.knockLoop(ctx) })
+	g.Go(func() error { return m.callLoop(ctx) })
 	g.Go(func() error { return m.copyLoop(ctx) })
 	g.Go(func() error { return m.holderLoop(ctx) })
 	g.Go(func() error { return m.drainLoop(ctx) })
@@ -162,7 +167,7 @@ func (m *Manager) Lookup(k vpn.Key) (vpn.Device, bool) {
 	if !d.Enabled {
 		return vpn.Device{}, false
 	}
-	out := vpn.Device{Key: k, PresharedKey: d.PresharedKey}
+	out := vpn.Device{Key: k, PresharedKey: d.PresharedKey, Keepalive: time.Duration(d.Keepalive) * time.Second}
 	for _, a := range d.Addresses {
 		out.Addresses = append(out.Addresses, netip.PrefixFrom(a, a.BitLen()))
 	}

@@ -199,6 +199,14 @@ func (s *steering) answering(now time.Time) int {
 	return len(s.pendingHandshakes)
 }
 
+// underWay reports whether a device's own initiation has just come here. A call would replace that handshake.
+func (s *steering) underWay(device cluster.Key, now time.Time) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	d, ok := s.decisions[device]
+	return ok && now.Sub(d.at).Abs() < retryGap
+}
+
 // wasSteered reports whether another gateway passed on the pending handshake of a device.
 func (s *steering) wasSteered(device cluster.Key) bool {
 	s.mu.Lock()

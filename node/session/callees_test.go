@@ -1,0 +1,45 @@
+package session
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/vip"
+)
+
+func TestCallSchedule(t *testing.T) {
+	for _, test := range []struct {
+		name                      string
+		persistent, owned, served bool
+		want                      []int64 // seconds
+	}{
+		{name: "last seen there", want: []int64{0, 6, 12}},
+		{name: "with a keepalive", persistent: true, want: []int64{0, 6, 12, 42, 72, 102}},
+		{name: "its owner is dead", persistent: true, owned: true, want: []int64{108, 114, 120}},
+		{name: "served", persistent: true, owned: true, served: true},
+	} {
+		c := callee{persistent: test.persistent, owed: quickCalls}
+		var got []int64
+		for s := range int64(130) {
+			now := time.Unix(s, 0)
+			if at, ok := c.due(); ok && !now.Before(at) && c.check(test.owned, test.served, now) {
+				got = append(got, s)
+			}
+		}
+		if !slices.Equal(got, test.want) {
+			t.Errorf("%s: calls at %v, want %v", test.name, got, test.want)
+		}
+	}
+}
+
+func TestChooseCaller(t *testing.T) {
+	oldest, holder, configured := cluster.Node{1}, cluster.Node{2}, cluster.Node{3}
+	all := []cluster.Node{oldest, holder, configured}
+	for n, want := range []cluster.Node{{}, oldest, holder, configured} {
+		if got := chooseCaller(all[:n], []vip.Status{{Holder: holder}}, configured); got != want {
+			t.Errorf("of %d gateways %v calls, want %v", n, got, want)
+		}
+	}
+}

@@ -1,0 +1,177 @@
+package session
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"net"
+	"net/netip"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/node/vip"
+	"gatemesh/vpn"
+)
+
+// A device with an endpoint is called there while nobody serves it: it may not know where the gateways are. All gateways
+// keep the same schedule and choose the same caller, without a message.
+const (
+	callInterval   = 100 * time.Millisecond // between two rounds, at least
+	callBatch      = 50                     // calls in a round
+	resolveTimeout = 4 * time.Second        // with callBatch, this bounds the lookups in progress
+)
+
+// callLoop calls the devices that have an endpoint. Without any it sleeps.
+func (m *Manager) callLoop(ctx context.Context) error {
+	var lookups errgroup.Group
+	for d, err := range m.store.Devices() {
+		if ctx.Err() != nil {
+			return nil
+		}
+		m.updateCallee(d.Key, d, err)
+	}
+	for {
+		for k := range m.callees.changed.Range {
+			m.callees.changed.Delete(k)
+			d, err := m.store.Device(k.(cluster.Key))
+			m.updateCallee(k.(cluster.Key), d, err)
+		}
+		var due <-chan time.Time
+		if next := m.callRound(ctx, &lookups, time.Now()); !next.IsZero() {
+			due = time.After(time.Until(next))
+		}
+		select {
+		case <-ctx.Done():
+		case <-time.After(callInterval):
+		}
+		select {
+		case <-ctx.Done():
+			return lookups.Wait()
+		case <-m.callees.wakeup:
+		case <-due:
+		}
+	}
+}
+
+// updateCallee takes the result of reading a device.
+func (m *Manager) updateCallee(k cluster.Key, d cluster.Device, err error) {
+	var c *callee
+	if err == nil && d.Enabled && d.Endpoint != "" {
+		var f cluster.DeviceFile
+		f, err = m.store.DeviceFile(k)
+		c = &callee{endpoint: d.Endpoint, persistent: d.Keepalive > 0, addresses: d.Addresses, configured: f.Gateway, owed: quickCalls}
+	}
+	if err != nil && !errors.Is(err, cluster.ErrNotFound) {
+		m.log.Error("read device", "err", err)
+	}
+	m.callees.put(k, c)
+}
+
+// callRound checks the devices that are due, and returns when the next one is; zero: none will be.
+func (m *Manager) callRound(ctx context.Context, lookups *errgroup.Group, now time.Time) (next time.Time) {
+	if len(m.callees.byKey) == 0 {
+		return next
+	}
+	virtual := m.cfg.Virtual.All()
+	electing := slices.ContainsFunc(virtual, func(v vip.Status) bool { return v.Holder.IsZero() && len(v.Next) > 0 })
+	if !m.Ready() || m.cfg.Silenced() || electing {
+		return now
+	}
+	candidates, left := m.callers(), callBatch
+	for k, c := range m.callees.byKey {
+		if at, ok := c.due(); ok && left > 0 && !now.Before(at) {
+			row, owned := m.table.Owner(k)
+			served := owned && m.lives(row.Owner)
+			c.ours.Store(chooseCaller(candidates, virtual, c.configured) == m.self && (!served || row.Owner == m.self))
+			if c.check(owned, served, now) && c.ours.Load() {
+				left--
+				endpoint, attempt := c.endpoint, c.calls-1
+				lookups.Go(func() error { m.callEndpoint(ctx, k, endpoint, attempt); return nil })
+			}
+		}
+		if at, ok := c.due(); ok && (next.IsZero() || at.Before(next)) {
+			next = at
+		}
+	}
+	return next
+}
+
+// callers returns the gateways that take devices and know of endpoints, the oldest member first.
+func (m *Manager) callers() (nodes []cluster.Node) {
+	members, err := m.store.Admissions()
+	older, err2 := m.store.WithoutFormat(cluster.DetailsFormat)
+	if err = cmp.Or(err, err2); err != nil {
+		m.log.Error("read admissions", "err", err)
+	}
+	slices.SortStableFunc(members, func(a, b cluster.Admission) int { return a.At.Compare(b.At) })
+	serving := m.servingCandidates()
+	for _, a := range members {
+		n := cluster.NodeOf(a.Key)
+		if slices.ContainsFunc(serving, func(c placement.Candidate) bool { return c.Node == n }) &&
+			!slices.ContainsFunc(older, func(o cluster.Admission) bool { return o.Key.Equal(a.Key) }) {
+			nodes = append(nodes, n)
+		}
+	}
+	return nodes
+}
+
+// chooseCaller returns the candidate that a device's router is most likely to let in: the one in its file, the holder of
+// a virtual address, or else the first, which has usually replaced the old server. Zero: there is none.
+func chooseCaller(candidates []cluster.Node, virtual []vip.Status, configured cluster.Node) cluster.Node {
+	if slices.Contains(candidates, configured) {
+		return configured
+	}
+	for _, v := range virtual {
+		if slices.Contains(candidates, v.Holder) {
+			return v.Holder
+		}
+	}
+	return cmp.Or(candidates...)
+}
+
+// callEndpoint sends one initiation to a device that nobody serves. It claims nothing before the device answers.
+func (m *Manager) callEndpoint(ctx context.Context, k cluster.Key, endpoint string, attempt int) {
+	if _, ok := m.Lookup(k); !ok { // it has expired
+		return
+	}
+	at, err := m.resolve(ctx, endpoint, attempt)
+	if err != nil {
+		if attempt == 0 && ctx.Err() == nil {
+			m.log.Warn("cannot resolve the endpoint of a device", "endpoint", endpoint, "err", err)
+		}
+		return
+	}
+	route := vpn.Route{Addr: at}
+	for _, v := range m.cfg.Virtual.All() {
+		// Every third call leaves from the host's own address, for the virtual one may belong to another network.
+		if v.Holder == m.self && v.Addr.Is4() == at.Addr().Is4() && attempt%3 != 2 {
+			route.Local = cmp.Or(route.Local, v.Addr)
+		}
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if row, owned := m.table.Owner(k); owned && m.lives(row.Owner) || m.steering.underWay(k, m.now()) {
+		return
+	}
+	m.ownership[k] = initiating
+	m.engine.InitiateOnce(k, route)
+}
+
+// resolve returns an address of host:port. Those of a name take turns.
+func (m *Manager) resolve(ctx context.Context, endpoint string, attempt int) (netip.AddrPort, error) {
+	if at, err := netip.ParseAddrPort(endpoint); err == nil {
+		return at, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
+	defer cancel()
+	host, port, _ := net.SplitHostPort(endpoint) // the store has checked it
+	addrs, err := m.cfg.Resolve(ctx, "ip", host)
+	if len(addrs) == 0 {
+		return netip.AddrPort{}, cmp.Or(err, errors.New("no address"))
+	}
+	return netip.ParseAddrPort(net.JoinHostPort(addrs[attempt%len(addrs)].Unmap().String(), port))
+}
