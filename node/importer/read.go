@@ -60,7 +60,9 @@ type Missing struct {
 
 // managers read the servers that are more than a .conf file. Each reports whether path, a file or a directory, is of
 // its kind.
-var managers []func(b *builder, path string) (found bool, err error)
+var managers = []func(b *builder, path string) (found bool, err error){
+	readManagerConfig, readManager, readNetworkd, readNetworkManager, readNetplan,
+}
 
 // Read reads the server at path: one of its files, their directory, a pipe, or "-". Errors name the line or record,
 // and quote no secret.

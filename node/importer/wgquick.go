@@ -10,8 +10,8 @@ import (
 )
 
 // readWGQuick reads a server that is a .conf file, with what its installer has left beside it.
-func (b *builder) readWGQuick(path string) error {
-	if info, err := os.Stat(path); err == nil && info.IsDir() {
+func (b *builder) readWGQuick(path string) (err error) {
+	if isDir(path) {
 		if path, err = b.findConf(path); err != nil {
 			return err
 		}
@@ -31,11 +31,18 @@ func (b *builder) readWGQuick(path string) error {
 	if err := b.addConf(b.path, text); err != nil {
 		return err
 	}
+	if err := b.refuseClient(); err != nil {
+		return err
+	}
+	b.readInstaller(text)
+	return nil
+}
+
+func (b *builder) refuseClient() error {
 	if server := b.serverOfClient(); server != nil && len(b.opts.Addresses) == 0 {
 		return refusef(server.where, "import the file of that server; if this is the server after all, give its --address",
 			"this is a client's file: its peer is the server at %s", server.Endpoint)
 	}
-	b.readInstaller(text)
 	return nil
 }
 
@@ -62,7 +69,7 @@ var interfaceHeading = regexp.MustCompile(`(?i)\[\s*interface\s*\]`)
 // findConf returns the server's file in a directory. A faulty file counts as a server's, so that another one is not
 // imported in its place.
 func (b *builder) findConf(dir string) (string, error) {
-	if info, err := os.Stat(filepath.Join(dir, "wg_confs")); err == nil && info.IsDir() { // linuxserver
+	if isDir(filepath.Join(dir, "wg_confs")) { // linuxserver
 		dir = filepath.Join(dir, "wg_confs")
 	}
 	entries, err := os.ReadDir(dir)

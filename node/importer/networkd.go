@@ -1,0 +1,214 @@
+package importer
+
+import (
+	"cmp"
+	"net/netip"
+	"path/filepath"
+	"slices"
+	"strings"
+)
+
+var networkdDirs = []string{
+	"/etc/systemd/network", "/run/systemd/network", "/usr/local/lib/systemd/network", "/usr/lib/systemd/network", "/lib/systemd/network",
+}
+
+// readNetworkd reads an interface of systemd-networkd, given its .netdev file, or a .network file or directory that
+// leaves no doubt.
+func readNetworkd(b *builder, path string) (found bool, err error) {
+	dir, named := dirAndFile(path)
+	if unit := strings.TrimSuffix(filepath.Clean(dir), ".d"); filepath.Ext(unit) == ".netdev" { // a drop-in
+		dir, named = filepath.Dir(unit), filepath.Base(unit)
+	}
+	ext := filepath.Ext(named)
+	if named != "" && ext != ".netdev" && ext != ".network" {
+		return false, nil
+	}
+	tree := newConfigTree(dir, networkdDirs)
+	files, err := filesIn(tree.dirs, ".netdev")
+	var names, paths []string
+	for _, file := range files {
+		if ext == ".netdev" && filepath.Base(file) != named {
+			continue
+		}
+		unit, err := newBuilder(file, b.opts).readUnit(tree, file)
+		if err != nil {
+			return true, err
+		}
+		if name := unit.last("NetDev", "Name").value; unit.last("NetDev", "Kind").value == "wireguard" && !slices.Contains(names, name) {
+			names, paths = append(names, name), append(paths, file)
+		}
+	}
+	if err != nil || len(names) == 0 && named == "" {
+		return false, err
+	}
+	i, err := b.choose(path, names)
+	if err != nil {
+		return true, err
+	}
+	b.Server.Kind = "systemd-networkd"
+	return true, cmp.Or(b.addNetdev(tree, paths[i]), b.addNetwork(tree), b.refuseClient())
+}
+
+// readUnit reads a file and its drop-ins.
+func (b *builder) readUnit(tree configTree, path string) (unit ini, err error) {
+	var dirs []string
+	for _, dir := range tree.dirs {
+		dirs = append(dirs, filepath.Join(dir, filepath.Base(path)+".d"))
+	}
+	dropIns, err := filesIn(dirs, ".conf")
+	for _, file := range append([]string{path}, dropIns...) {
+		sections, err := b.readINI(file)
+		if err != nil {
+			return nil, err
+		}
+		unit = append(unit, sections...)
+	}
+	return unit, err
+}
+
+func (b *builder) addNetdev(tree configTree, path string) error {
+	unit, err := b.readUnit(tree, path)
+	r := b.record(path)
+	r.check(err)
+	r.setPrivateKey(r.networkdKey(tree, unit, "WireGuard", "PrivateKey"))
+	b.Server.Port = r.networkdPort(r.at(unit.last("WireGuard", "ListenPort")))
+	b.Server.MTU = r.mtu(r.at(unit.last("NetDev", "MTUBytes")))
+	if mark := unit.last("WireGuard", "FirewallMark"); mark.value != "" {
+		b.hook(mark.where, "FwMark", mark.value)
+	}
+	for _, s := range unit {
+		switch {
+		case r.err != nil:
+			return r.err
+		case s.disabled:
+			if err := b.addNetworkdPeer(tree, s); err != nil {
+				b.warnf(s.where(), "the [WireGuardPeer] that is commented out is left out (%v)", err)
+			}
+		case s.name == "WireGuardPeer":
+			r.check(b.addNetworkdPeer(tree, s))
+		case s.name != "Match" && s.name != "NetDev" && s.name != "WireGuard":
+			b.warnf(s.where(), "the section %s is ignored, as networkd does", quote(s.name))
+		}
+	}
+	return r.err
+}
+
+func (r *record) networkdPort(text string) uint16 {
+	if text == "auto" {
+		return 0
+	}
+	return r.number("the port", text)
+}
+
+// networkdKey returns a key from its file, its credential or its line, or why it is unknown.
+func (r *record) networkdKey(tree configTree, unit ini, section, name string) (key, lacks string) {
+	if file := r.at(unit.last(section, name+"File")); file != "" {
+		return r.b.keyFile(tree, file)
+	}
+	key = r.at(unit.last(section, name))
+	if credential, ok := strings.CutPrefix(key, "@"); ok {
+		return r.b.keyFile(tree, "/etc/credstore/"+credential)
+	}
+	return key, ""
+}
+
+func (b *builder) addNetworkdPeer(tree configTree, s iniSection) error {
+	r, p, unit := b.record(s.where()), peer{where: s.where()}, ini{s}
+	for setting := range s.settings {
+		if setting.key == "AllowedIPs" {
+			p.allowed = append(p.allowed, r.allowed(r.at(setting))...)
+		} else if !networkdPeerSetting.MatchString(setting.key + "=") {
+			b.warnf(setting.where, "the unknown setting %s is ignored, as networkd does", quote(setting.key))
+		}
+	}
+	key, lacks := r.networkdKey(tree, unit, s.name, "PublicKey")
+	if lacks != "" {
+		r.refusef("the public key %s", lacks)
+	}
+	p.PublicKey, p.Disabled, p.Endpoint = key, s.disabled, unit.last(s.name, "Endpoint").value
+	p.Name, p.Note = nameInComments(s.comments)
+	if p.PresharedKey, p.lacksPSK = r.networkdKey(tree, unit, s.name, "PresharedKey"); p.Disabled && p.lacksPSK != "" {
+		r.refusef("the preshared key %s", p.lacksPSK) // the running server could not supply it
+	}
+	if p.Keepalive = r.keepalive(r.at(unit.last(s.name, "PersistentKeepalive"))); r.err != nil {
+		return r.err
+	}
+	return b.addAsNetworkd(p)
+}
+
+// addAsNetworkd adds a peer. networkd hands peers to the kernel last to first, so that, unlike with wg, the first one
+// keeps a key or an allowed IP.
+func (b *builder) addAsNetworkd(p peer) error {
+	if p.Disabled {
+		return b.add(p)
+	}
+	if first := b.byKey[p.PublicKey]; first != nil && !first.Disabled {
+		b.warnf(p.where, "this peer is left out: it has the key of %s (%s), and for networkd the first one counts", first, first.where)
+		return nil
+	}
+	p.allowed = slices.DeleteFunc(slices.Clone(p.allowed), func(prefix netip.Prefix) bool {
+		first := b.holders[prefix.Masked()]
+		if first != nil {
+			b.warnf(p.where, "%s loses %s to %s: for networkd the first of two peers has it", &p, prefix.Masked(), first)
+		}
+		return first != nil
+	})
+	return b.add(p)
+}
+
+// addNetwork applies the first .network file that matches the interface.
+func (b *builder) addNetwork(tree configTree) error {
+	files, err := filesIn(tree.dirs, ".network")
+	for _, file := range files {
+		other := newBuilder(file, b.opts)
+		unit, err := other.readUnit(tree, file)
+		if err != nil {
+			b.warnf(file, "not searched for the server's addresses (%v)", err)
+		}
+		if !unitMatches(unit, b.Interface) {
+			continue
+		}
+		b.Files = append(b.Files, other.Files...)
+		r := b.record(file)
+		for _, s := range append(sinceReset(unit.all("Network", "Address")), unit.all("Address", "Address")...) {
+			r.addAddresses(r.at(s))
+		}
+		b.Server.MTU = cmp.Or(r.mtu(r.at(unit.last("Link", "MTUBytes"))), b.Server.MTU)
+		b.Masquerades = !slices.Contains([]string{"", "no", "false", "off", "0"}, unit.last("Network", "IPMasquerade").value)
+		return r.err
+	}
+	return err
+}
+
+// sinceReset returns the settings after the last empty one, which clears a list.
+func sinceReset(list []iniSetting) []iniSetting {
+	for i, s := range slices.Backward(list) {
+		if s.value == "" {
+			return list[i+1:]
+		}
+	}
+	return list
+}
+
+// unitMatches reports whether [Match] selects a WireGuard interface. Conditions on the host are taken as met.
+func unitMatches(unit ini, name string) (matches bool) {
+	properties := map[string]string{"Name": name, "Type": "wireguard", "Kind": "wireguard", "Driver": "wireguard", "MACAddress": "", "Path": ""}
+	for key, value := range properties {
+		wanted, found := false, false
+		for _, s := range sinceReset(unit.all("Match", key)) {
+			patterns, inverted := strings.CutPrefix(s.value, "!")
+			hit := slices.ContainsFunc(strings.Fields(patterns), func(pattern string) bool {
+				ok, _ := filepath.Match(strings.Trim(pattern, `"'`), value) // a faulty pattern matches nothing
+				return ok
+			})
+			if hit && inverted {
+				return false
+			}
+			matches, wanted, found = true, wanted || !inverted, found || hit
+		}
+		if wanted && !found {
+			return false
+		}
+	}
+	return matches
+}

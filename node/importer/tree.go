@@ -1,0 +1,142 @@
+package importer
+
+import (
+	"cmp"
+	"errors"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+func isDir(path string) bool {
+	info, err := os.Stat(path)
+	return err == nil && info.IsDir()
+}
+
+// firstFile returns the path of the first of the files that dir has, or "".
+func firstFile(dir string, names ...string) string {
+	for _, name := range names {
+		if path := filepath.Join(dir, name); isRegular(path) {
+			return path
+		}
+	}
+	return ""
+}
+
+// dirAndFile splits a path. The file is "" for a directory.
+func dirAndFile(path string) (dir, file string) {
+	if isDir(path) {
+		return path, ""
+	}
+	return filepath.Dir(path), filepath.Base(path)
+}
+
+// filesIn returns the files with a suffix, ordered by name. A name in one directory hides the same in later ones, even
+// as a link to /dev/null.
+func filesIn(dirs []string, suffix string) (files []string, err error) {
+	paths := map[string]string{}
+	for _, dir := range slices.Backward(dirs) {
+		entries, err := os.ReadDir(dir)
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return nil, unreadable(dir, err)
+		}
+		for _, e := range entries {
+			if strings.HasSuffix(e.Name(), suffix) && !strings.HasPrefix(e.Name(), ".") {
+				paths[e.Name()] = filepath.Join(dir, e.Name())
+			}
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(paths)) {
+		if info, err := os.Stat(paths[name]); errors.Is(err, fs.ErrPermission) || err == nil && info.Mode().IsRegular() {
+			files = append(files, paths[name])
+		}
+	}
+	return files, nil
+}
+
+// filesWith returns the files whose content matches. It lists none in the result.
+func filesWith(files []string, content *regexp.Regexp) (matching []string, err error) {
+	for _, file := range files {
+		data, err := peek(file)
+		if err != nil {
+			return nil, err
+		}
+		if content.Match(data) {
+			matching = append(matching, file)
+		}
+	}
+	return matching, nil
+}
+
+// peek reads a file anew, without listing it in the result.
+func peek(path string) ([]byte, error) { return newBuilder(path, Options{}).readFile(path) }
+
+// readText is readFile for what must be plain text.
+func (b *builder) readText(path string) (string, error) {
+	data, err := b.readFile(path)
+	text := string(data)
+	return text, cmp.Or(err, checkText(fileName(path), text))
+}
+
+// configTree is where networkd or netplan look for files: on this host, below a mounted disk, or in one copied directory.
+type configTree struct {
+	root string   // "": a copied directory
+	dirs []string // the first has precedence
+}
+
+// newConfigTree returns the tree that dir is part of, given the program's usual directories.
+func newConfigTree(dir string, usual []string) configTree {
+	abs, _ := filepath.Abs(dir) // "" matches none
+	for _, suffix := range usual {
+		if root, ok := strings.CutSuffix(filepath.ToSlash(abs), suffix); ok {
+			tree := configTree{root: root + "/"}
+			for _, dir := range usual {
+				tree.dirs = append(tree.dirs, filepath.Join(tree.root, dir))
+			}
+			return tree
+		}
+	}
+	return configTree{dirs: []string{dir}}
+}
+
+// keyFile returns the key in a file, or why it is unknown. A copy never gets a key of this host, which may be another
+// server: its key files are looked for in the copy, by the longest end of their path.
+func (b *builder) keyFile(tree configTree, path string) (key, lacks string) {
+	path = filepath.ToSlash(filepath.Clean("/" + shorten(path, 4096)))
+	file, problem := filepath.Join(tree.root, path), "cannot be read"
+	if tree.root == "" {
+		file, problem = "", "was not copied into "+tree.dirs[0]
+		for rest := path; rest != "" && file == ""; _, rest, _ = strings.Cut(rest, "/") {
+			file = firstFile(tree.dirs[0], rest)
+		}
+	}
+	if isRegular(file) {
+		if data, err := b.readFile(file); err == nil {
+			if key = strings.TrimSpace(string(data[:min(len(data), 100)])); key != "" {
+				return key, ""
+			}
+			problem = "is empty"
+		}
+	}
+	if onlyBase64.MatchString(path) {
+		path = "a file"
+	}
+	return "", "is in " + path + ", which " + problem
+}
+
+// onlyBase64 finds a damaged key that is taken for a path.
+var onlyBase64 = regexp.MustCompile(`^[A-Za-z0-9+/=]{36,}$`)
+
+// setPrivateKey takes the server's key, or notes why it is unknown. Given neither, it does nothing.
+func (r *record) setPrivateKey(key, lacks string) {
+	if key != "" {
+		r.check(r.b.setPrivateKey(r.where, key))
+	} else if lacks != "" {
+		r.b.Server.PrivateKey, r.b.Server.PublicKey = "", ""
+		r.b.miss(PrivateKey, refusef(r.where, hintPrivateKey, "the server's private key %s", lacks))
+	}
+}
