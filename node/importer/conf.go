@@ -67,7 +67,7 @@ func (b *builder) addConf(file, text string) error {
 			continue
 		}
 		for _, l := range s.lines {
-			if err := b.interfaceLine(lineOf(file, l.number), l); err != nil {
+			if err := b.interfaceLine(lineOf(file, l.number), s, l); err != nil {
 				return err
 			}
 		}
@@ -79,7 +79,7 @@ func (b *builder) addConf(file, text string) error {
 		if err := b.addSection(file, s); err != nil && !s.disabled {
 			return err
 		} else if err != nil {
-			b.warnf(lineOf(file, s.number), "the [Peer] that is commented out is left out (%v)", err)
+			b.warnf(lineOf(file, s.heading.number), "the [Peer] that is commented out is left out (%v)", err)
 		}
 	}
 	return nil
@@ -87,10 +87,11 @@ func (b *builder) addConf(file, text string) error {
 
 var quickKeys = []string{"Address", "MTU", "DNS", "Table", "PreUp", "PostUp", "PreDown", "PostDown", "SaveConfig"}
 
-func (b *builder) interfaceLine(where string, l confLine) (err error) {
+func (b *builder) interfaceLine(where string, s *section, l confLine) (err error) {
 	name, rest, _ := strings.Cut(l.code, "=")
 	name = lower(strings.TrimFunc(name, isBlank))
-	if i := slices.IndexFunc(quickKeys, func(key string) bool { return lower(key) == name }); i >= 0 && strings.Contains(l.code, "=") {
+	i := slices.IndexFunc(quickKeys, func(key string) bool { return lower(key) == name })
+	if i >= 0 && lower(s.heading.code) == "[interface]" { // unlike wg, wg-quick minds blanks
 		return b.quickSetting(where, quickKeys[i], strings.TrimFunc(rest, isBlank))
 	}
 	switch key, value := l.setting(); key {
@@ -141,7 +142,7 @@ func (b *builder) quickSetting(where, key, value string) error {
 }
 
 func (b *builder) addSection(file string, s *section) error {
-	p := peer{where: lineOf(file, s.number)}
+	p := peer{where: lineOf(file, s.heading.number)}
 	p.Name, p.Note = nameInComments(s.comments)
 	p.Disabled = s.disabled
 	for _, l := range s.lines {

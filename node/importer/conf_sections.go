@@ -10,16 +10,15 @@ const maxLines = 1 << 20 // that are not empty
 
 // section is an [Interface] or a [Peer] of a .conf file.
 type section struct {
-	number   int // of its first line
+	heading  confLine
 	isPeer   bool
 	disabled bool       // it is commented out
 	lines    []confLine // its settings
 	comments []string   // those that are about it, the likeliest name first
 	// Comment lines by their place.
-	above    []confLine // between the last setting and the heading
-	touching bool       // no empty line is above the heading
-	below    []string   // between the heading and the first setting
-	beside   []string   // at and between the settings
+	above  []confLine // between the last setting and the heading
+	below  []string   // between the heading and the first setting
+	beside []string   // at and between the settings
 }
 
 // checkText refuses what is not plain text.
@@ -85,7 +84,7 @@ func splitSections(file, text string) (sections []*section, err error) {
 		}
 		switch key, _ := l.setting(); {
 		case key == "[peer]" || key == "[interface]" && !disabled:
-			last = &section{number: l.number, isPeer: key == "[peer]", disabled: disabled, comments: []string{l.comment}, above: comments, touching: !l.spaced}
+			last = &section{heading: l, isPeer: key == "[peer]", disabled: disabled, above: comments}
 			if sections = append(sections, last); !disabled {
 				live = last
 			}
@@ -127,7 +126,10 @@ func commentsOf(lines []confLine) (comments []string) {
 	return comments
 }
 
-var opensPeer = regexp.MustCompile(`^(### begin|# BEGIN_PEER|### Client) `)
+var (
+	opensPeer = regexp.MustCompile(`^(### begin|# BEGIN_PEER|### Client) `)
+	endsPeer  = regexp.MustCompile(`^(### end |# END_PEER |[#\s]*(?i:AllowedIPs)\s*=)`)
+)
 
 // assignComments decides which section the comments between two are about: the one that they touch. If they touch
 // both, it is the next one, unless the file's first peer has no name above it and its last has one at its end.
@@ -138,17 +140,17 @@ func assignComments(sections []*section, end []confLine) {
 	namesTrail := first >= 0 && named(commentsOf(end)) && !named(commentsOf(sections[first].above))
 	for _, s := range slices.Backward(sections) {
 		previous := firstParagraph(s.above)
-		if len(previous) == len(s.above) && s.touching && !namesTrail {
+		if len(previous) == len(s.above) && !s.heading.spaced && !namesTrail {
 			previous = nil
 		}
 		if i := slices.IndexFunc(previous, func(l confLine) bool { return opensPeer.MatchString(l.comment) }); i >= 0 {
 			previous = previous[:i]
 		}
 		above := commentsOf(lastParagraph(s.above[len(previous):]))
-		if !s.touching && named(s.below) { // a heading for several peers
+		if s.heading.spaced && named(s.below) { // a heading for several peers
 			above = nil
 		}
-		s.comments = slices.Concat(s.comments, s.below, above, s.beside, commentsOf(end))
+		s.comments = slices.Concat([]string{s.heading.comment}, s.below, above, s.beside, commentsOf(end))
 		end = previous
 	}
 }
@@ -164,6 +166,9 @@ func firstParagraph(lines []confLine) []confLine {
 // lastParagraph returns the lines from the last empty one or installer's mark. Those above are about a peer that is gone.
 func lastParagraph(lines []confLine) []confLine {
 	for i, l := range slices.Backward(lines) {
+		if endsPeer.MatchString(l.comment) {
+			return lines[i+1:]
+		}
 		if l.spaced || opensPeer.MatchString(l.comment) {
 			return lines[i:]
 		}

@@ -132,7 +132,7 @@ const (
 
 const (
 	hereRestricts = "gatemesh does not run it, so clients may reach more than before: put it into each gateway's firewall, for gatemesh0"
-	hereFirewall  = "if the host's firewall blocks forwarding, `gatemesh up --open-firewall` lets through all that devices send, and the replies"
+	hereFirewall  = "if the host's firewall blocks forwarding, `gatemesh up --open-firewall` lets through all that devices send, to every interface, and the replies"
 	hereNAT       = "gatemesh masquerades by itself, on all interfaces"
 )
 
@@ -170,7 +170,7 @@ var explanations = []struct {
 	{regexp.MustCompile(`^iptables .* -j TCPMSS --clamp-mss-to-pmtu$`), Covered, "gatemesh fits the segment size of TCP to the tunnel by itself"},
 	{regexp.MustCompile(inForward + fromTunnel + toTunnel + accept), Manual, "traffic between clients is not carried yet"},
 	{regexp.MustCompile(inForward + `(` + toOther + `)?(` + fromTunnel + `)+(` + toOther + `)?` + accept), Manual, hereFirewall},
-	{regexp.MustCompile(inForward + `( -[io] \S+|` + fromOther + `|` + toTunnel + `)*` + replies + accept), Manual, hereFirewall},
+	{regexp.MustCompile(inForward + `(` + fromOther + `|` + toTunnel + `)*` + replies + accept), Manual, hereFirewall},
 	{
 		regexp.MustCompile(inForward + `(` + fromOther + `)?(` + toTunnel + `)+` + accept), Manual,
 		"if the host's firewall blocks forwarding, `gatemesh up --open-firewall` lets replies through; connections to devices need this rule for gatemesh0",

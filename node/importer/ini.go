@@ -15,7 +15,7 @@ type iniSection struct {
 // iniSetting is a line of an [iniSection].
 type iniSetting struct{ where, key, value string }
 
-func (s iniSection) where() string { return lineOf(s.file, s.number) }
+func (s iniSection) where() string { return lineOf(s.file, s.heading.number) }
 
 func (s iniSection) settings(yield func(iniSetting) bool) {
 	for _, l := range s.lines {
@@ -77,7 +77,7 @@ func (b *builder) readINI(path string) (f ini, err error) {
 		case isPeer || !disabled && l.code[0] == '[' && strings.HasSuffix(l.code, "]"):
 			name := l.code[1 : len(l.code)-1]
 			isPeer = isPeer || strings.HasPrefix(name, nmPeerPrefix)
-			last = &section{number: l.number, isPeer: isPeer, disabled: disabled, above: comments, touching: !l.spaced}
+			last = &section{heading: confLine{number: l.number, spaced: l.spaced}, isPeer: isPeer, disabled: disabled, above: comments}
 			if sections, f = append(sections, last), append(f, iniSection{last, fileName(path), name}); !disabled {
 				live = last
 			}

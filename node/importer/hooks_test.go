@@ -1,0 +1,78 @@
+package importer
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+)
+
+func TestHooksExplained(t *testing.T) {
+	for _, c := range []struct{ line, effects, says string }{
+		{"PostUp=iptables -A FORWARD -i %i -j ACCEPT && sudo /sbin/ip6tables -w -t nat -I POSTROUTING -o eth+ -j MASQUERADE;", "manual masquerades", "--open-firewall"},
+		{"PostUp=iptables -t nat -A POSTROUTING -s 10.0.0.0/24 -o $(ip r | cut -f5) -m comment --comment 'a; drop' -j MASQUERADE", "masquerades", "by itself"},
+		{"PostUp=iptables -t nat -A POSTROUTING -s 10.0.0.0/25 -j MASQUERADE", "restricts", "only some"},
+		{"PostUp=iptables -t nat -A POSTROUTING -o wg0 -j MASQUERADE", "manual", "to devices"},
+		{"PostUp=iptables -t nat -A POSTROUTING -s 10.0.0.0/24 ! -d 10.0.0.0/24 -j SNAT --to 192.0.2.1", "masquerades", "outgoing"},
+		{"PostUp=iptables -t nat -A PREROUTING -p tcp --dport 80 -j DNAT --to 10.0.0.2", "manual", "ports"},
+		{"PostUp=iptables -I FORWARD -i wg0 -d 192.168.0.0/16 -j REJECT || true", "restricts covered", "192.168.0.0/16"},
+		{"PostUp=iptables -A FORWARD -i wg0 -p tcp --dport 22 -j ACCEPT", "restricts", "only some"},
+		{"PostUp=iptables -A FORWARD -i wg0 -m state --state RELATED,ESTABLISHED -j ACCEPT", "restricts", "only some"},
+		{"PostUp=iptables -A FORWARD -i eth0 -o wg0 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT", "manual", "replies"},
+		{"PostUp=iptables -A FORWARD -i wg0 -j GUESTS", "unknown", "GUESTS"},
+		{"PostUp=iptables -A FORWARD -i wg0 -o wg0 -j ACCEPT", "manual", "between clients"},
+		{"PostUp=iptables -I FORWARD -i eth0 -o wg0 -j ACCEPT", "manual", "connections to devices"},
+		{"PostUp=iptables -I INPUT -p udp --dport 51820 -j ACCEPT", "manual", "opens no ports"},
+		{"PostUp=ufw route allow in on wg0 out on eth0", "manual", "every interface"},
+		{"PostUp=firewall-cmd --add-port 51820/udp && firewall-cmd --add-rich-rule='rule family=ipv4 source address=10.0.0.0/24 masquerade'", "manual masquerades", ""},
+		{`PostUp=nft add rule ip nat post 'oifname "eth0"' counter masquerade; nft add chain ip t c { policy drop\; }; nft -f /a`, "masquerades restricts unknown", ""},
+		{"PreUp=sysctl -w net.ipv4.ip_forward=1 >/dev/null 2>&1; echo 1 >/proc/sys/net/ipv4/ip_forward", "covered covered", "forwarding"},
+		{"PostUp=for i in 2 3; do ip rule add from 10.0.0.$i table 7; done", "restricts", ""},
+		{"PostUp=TOKEN=hunter2 curl -u a:hunter2 example.org; echo hunter2 >/a; /etc/wireguard/up.sh", "unknown unknown unknown", "/etc/wireguard/up.sh"},
+		{"PostUp=echo 'hunter2", "unknown", ""},
+		{"PostDown=iptables -t nat -D POSTROUTING -j MASQUERADE; iptables -D FORWARD -j DROP; /down.sh", "covered covered unknown", ""},
+		{"Table=off¶FwMark=7¶DNS=9.9.9.9¶SaveConfig=true", "manual manual manual manual", "--running"},
+		{"Table=auto¶FwMark=off¶PreUp=¶SaveConfig=false", "", ""},
+	} {
+		r, err := Read("-", piped("[Interface]¶"+c.line+"¶"+confHead))
+		var effects []string
+		for _, h := range r.Hooks {
+			effects = append(effects, string(h.Effect))
+		}
+		shown := fmt.Sprint(r.Hooks)
+		if err != nil || strings.Join(effects, " ") != c.effects || !strings.Contains(shown, c.says) || strings.Contains(shown, "hunter2") ||
+			r.Masquerades != slices.Contains(effects, "masquerades") {
+			t.Errorf("%s:\n%s, %v", c.line, shown, err)
+		}
+	}
+}
+
+func TestHooksThatChangeTheServer(t *testing.T) {
+	const keys = "[Interface]¶ListenPort=51820¶PrivateKey=<q>¶PostUp=ip addr add 10.0.0.1/24 dev %i¶" +
+		"PostUp=wg set %i private-key /etc/wireguard/%i.key peer <a> preshared-key <(cat /etc/wireguard/a.psk)¶#a¶" + peerA
+	const script = confHead + "PostUp=find /peers -exec wg addconf %i {} +¶#a¶" + peerA + "PresharedKey=<q>¶#b¶" + peerB
+	const addconf = confHead + "PostUp=wg addconf wg0 /etc/wireguard/peers.conf"
+	const running, want = bareHead + peerA + "PresharedKey=<p>", wantHead + "peer a aaaaaa psk=pppppp¶"
+	for name, c := range map[string]struct {
+		files   []string
+		opts    Options
+		want    string
+		missing int
+	}{
+		"keys in files":       {[]string{keys, "wg0.key", "<s>¶", "a.psk", "<p>¶"}, Options{}, want, 0},
+		"no key in the file":  {[]string{keys, "a.psk", "x"}, Options{}, "refused a.psk key", 0},
+		"keys not there":      {[]string{keys}, Options{}, "server - 51820 10.0.0.1/24¶peer a aaaaaa", 2},
+		"keys from running":   {[]string{keys}, whileRunning(running), want, 0},
+		"peers in a file":     {[]string{addconf, "peers.conf", "#a¶" + peerA + "PresharedKey=<p>"}, Options{}, want, 0},
+		"peers not there":     {[]string{addconf}, Options{}, "refused wg0.conf:5 addconf --running", 0},
+		"peer removed":        {[]string{confHead + "PostUp=wg set %i peer <a> remove¶" + peerA}, Options{}, "refused --running", 0},
+		"script":              {[]string{script}, Options{}, "refused --running", 0},
+		"script, and running": {[]string{script}, whileRunning(running), want + "peer b bbbbbb disabled", 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			if r := expect(t, folder(t, append([]string{"wg0.conf"}, c.files...)...), c.opts, expand(c.want)); len(r.Missing) != c.missing {
+				t.Errorf("missing: %v", r.Missing)
+			}
+		})
+	}
+}
