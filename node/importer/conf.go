@@ -123,9 +123,10 @@ func (b *builder) quickSetting(where, key, value string) error {
 			if err != nil {
 				return err
 			}
-			if b.Server.Addresses = append(b.Server.Addresses, p); len(b.Server.Addresses) > maxAddresses {
+			if len(b.Server.Addresses) >= maxAddresses {
 				return refusef(where, "import a copy with those that the clients use", "the server has more than %d addresses", maxAddresses)
 			}
+			b.Server.Addresses = append(b.Server.Addresses, p)
 		}
 	case key == "MTU":
 		mtu, err := strconv.ParseUint(cmp.Or(value, "0"), 0, 16)

@@ -6,7 +6,10 @@ import (
 	"strings"
 )
 
-const maxLines = 1 << 20 // that are not empty
+const (
+	maxLines = 1 << 20 // that are not empty
+	maxLine  = 1 << 20 // bytes
+)
 
 // section is an [Interface] or a [Peer] of a .conf file.
 type section struct {
@@ -47,8 +50,8 @@ func splitLines(file, text string) (lines []confLine, err error) {
 		if l.spaced, spaced = spaced, l.code == "" && l.comment == ""; spaced {
 			continue
 		}
-		if len(lines) == maxLines {
-			return nil, refusef(lineOf(file, number), hintServerFile, "more lines than any server's configuration has")
+		if len(lines) == maxLines || len(raw) > maxLine {
+			return nil, refusef(lineOf(file, number), hintServerFile, "more or longer lines than any server's configuration has")
 		}
 		lines = append(lines, l)
 	}

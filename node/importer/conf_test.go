@@ -76,6 +76,8 @@ func TestConfRefused(t *testing.T) {
 			t.Errorf("%q shows too much", err)
 		}
 	}
+	expect(t, "-", piped(confHead+strings.Repeat("Table=7¶", maxHooks+1)), "refused hooks")
+	expect(t, "-", piped(confHead+strings.Repeat("Address=::1¶", maxAddresses)), "refused addresses")
 	huge := filepath.Join(folder(t, "wg0.conf", confHead), "wg0.conf")
 	if err := os.Truncate(huge, 50e6); err != nil {
 		t.Fatal(err)
@@ -242,7 +244,7 @@ func BenchmarkConf(b *testing.B) {
 	for _, n := range []int{5000, 50000} {
 		text := []byte(expand(bareHead))
 		for i := range n {
-			text = fmt.Appendf(text, "\n# Büro Süd\n[Peer]\nPublicKey = %042dA=\nPresharedKey = %s\nAllowedIPs = 10.0.%d.%d/32, fd00::%x/128, 192.168.0.0/24\n",
+			text = fmt.Appendf(text, "\n# Büro Süd\n[Peer]\nPublicKey = %041dxA=\nPresharedKey = %s\nAllowedIPs = 10.0.%d.%d/32, fd00::%x/128, 192.168.0.0/24\n",
 				i, keyOf("p"), i/250, 2+i%250, 2+i)
 		}
 		b.Run(fmt.Sprint(n), func(b *testing.B) {

@@ -38,7 +38,7 @@ func (h Hook) Urgent() bool { return h.Effect == Restricts || h.Effect == Unknow
 func (b *builder) hook(where, key, value string) {
 	h := Hook{Where: printable(where), Key: key, Command: shorten(harmless(value), maxCommand), Effect: Manual}
 	switch setting := key + "=" + lower(value); {
-	case value == "" || slices.Contains([]string{"Table=auto", "Table=main", "FwMark=off", "FwMark=0", "SaveConfig=false"}, setting):
+	case value == "" || len(b.Hooks) > maxHooks || slices.Contains([]string{"Table=auto", "Table=main", "FwMark=off", "FwMark=0", "SaveConfig=false"}, setting):
 		return
 	case key == "Table":
 		h.Here = "gatemesh routes the devices' addresses in the main table, and in no other"
@@ -57,7 +57,10 @@ func (b *builder) hook(where, key, value string) {
 	b.Hooks = append(b.Hooks, h)
 }
 
-const maxCommand = 300 // bytes that are shown
+const (
+	maxHooks   = 50000 // a server with more is refused
+	maxCommand = 300   // bytes that are shown
+)
 
 // explainHooks says of each command what does the same here. The server's interface and addresses must be known.
 func (b *builder) explainHooks() {

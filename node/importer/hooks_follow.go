@@ -42,6 +42,9 @@ func (b *builder) followHooks() error {
 			b.Hooks[i].explain(Manual, "keys and peers are imported as the running server has them; gatemesh does not run it")
 		}
 	}
+	if len(b.Hooks) > maxHooks {
+		return refusef(b.path, "import a copy without them", "its hooks have more than %d commands", maxHooks)
+	}
 	return nil
 }
 
