@@ -16,6 +16,7 @@ import (
 
 const (
 	maxFile     = 32 << 20 // bytes; wg-portal, the wordiest, takes 30 MB for a full /16
+	maxAllowed  = 1 << 19  // allowed IPs of all peers
 	maxWarnings = 1000
 )
 
@@ -28,6 +29,7 @@ type builder struct {
 	byKey    map[string]*peer  // by public key
 	holders  holders           // of the enabled peers' allowed IPs
 	contents map[string][]byte // by path, since a pipe can be read only once
+	nAllowed int               // allowed IPs read so far
 	scripted bool              // a hook changes keys or peers in a way that only the running server can tell
 }
 

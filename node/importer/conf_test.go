@@ -78,6 +78,9 @@ func TestConfRefused(t *testing.T) {
 	}
 	expect(t, "-", piped(confHead+strings.Repeat("Table=7¶", maxHooks+1)), "refused hooks")
 	expect(t, "-", piped(confHead+strings.Repeat("Address=::1¶", maxAddresses)), "refused addresses")
+	if _, err := newBuilder("", Options{}).allowedIPs("", strings.Repeat("::,", maxAllowed+1)); err == nil {
+		t.Error("any number of allowed IPs is taken")
+	}
 	huge := filepath.Join(folder(t, "wg0.conf", confHead), "wg0.conf")
 	if err := os.Truncate(huge, 50e6); err != nil {
 		t.Fatal(err)

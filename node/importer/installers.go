@@ -18,8 +18,8 @@ var writers = []struct {
 }{
 	{"wg-portal", regexp.MustCompile(`# -WGP- `), "data/sqlite.db"},
 	{"wireguard-ui", regexp.MustCompile(`# Address updated at:`), "directory db"},
-	{"wg-easy 15", regexp.MustCompile(`# Client: .{0,255} \(\d+\)\r?\n`), "wg-easy.db"},
-	{"wg-easy 14", regexp.MustCompile(`# Client: .{0,255} \([[:xdigit:]-]{36}\)`), "wg0.json"},
+	{"wg-easy 15", regexp.MustCompile(`# Client: .* \(\d+\)\r?\n`), "wg-easy.db"},
+	{"wg-easy 14", regexp.MustCompile(`# Client: .* \([[:xdigit:]-]{36}\)`), "wg0.json"},
 	{"PiVPN", regexp.MustCompile(`### begin \S+ ###`), ""},
 	{"angristan", regexp.MustCompile(`### Client `), ""},
 	{"Nyr", nyrEndpoint, ""},
@@ -31,7 +31,7 @@ var nyrEndpoint = regexp.MustCompile(`# ENDPOINT (\S+)`)
 // readInstaller finds out which program wrote the text of a .conf file, and reads what else that program knows.
 func (b *builder) readInstaller(text string) {
 	b.Server.Kind = "wg-quick"
-	if len(b.Server.Addresses) == 0 {
+	if len(b.Server.Addresses) == 0 && !strings.Contains(text, "PostUp") {
 		b.Server.Kind = "wg showconf"
 	}
 	for _, w := range writers {

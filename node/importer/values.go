@@ -62,7 +62,11 @@ func withoutNetmask(text string) string {
 
 // allowedIPs reads lists of addresses and networks, and warns of host bits.
 func (b *builder) allowedIPs(where string, lists ...string) (allowed []netip.Prefix, err error) {
-	for _, text := range splitList(strings.Join(lists, ",")) {
+	texts := splitList(strings.Join(lists, ","))
+	if b.nAllowed += len(texts); b.nAllowed > maxAllowed {
+		return nil, refusef(where, "import a copy without the long lists", "there are more than %d allowed IPs", maxAllowed)
+	}
+	for _, text := range texts {
 		p, err := parsePrefix(where, text)
 		if err != nil {
 			return nil, err
