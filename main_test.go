@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -137,4 +138,33 @@ func saved(ts *testscript.TestScript, neg bool, args []string) {
 		ts.Fatalf("%s has nothing like %s", args[0], args[1])
 	}
 	ts.Setenv("SAVED", match)
+}
+
+// BenchmarkDeviceAddFile times `gatemesh device add --file` with 2,000 names as its user sees it: keys, files and store,
+// all on the disk.
+func BenchmarkDeviceAddFile(b *testing.B) {
+	b.Chdir(b.TempDir())
+	const socket = "data/gatemesh.sock"
+	port, err := freePort()
+	meshPort, err2 := freePort()
+	up := exec.Command("gatemesh", "up", "--data", "data", "--dataplane", "userspace", "--listen", ":"+port, "--mesh", "127.0.0.1:"+meshPort)
+	if err := errors.Join(err, err2, up.Start()); err != nil {
+		b.Fatal(err)
+	}
+	defer up.Wait()
+	defer up.Process.Kill()
+	for i := 0; i < 1000 && status(socket, io.Discard, io.Discard) != 0; i++ {
+		time.Sleep(20 * time.Millisecond)
+	}
+	for round := 0; b.Loop(); round++ {
+		var names bytes.Buffer
+		for i := range 2000 {
+			fmt.Fprintf(&names, "d%d-%d\n", round, i)
+		}
+		add := exec.Command("gatemesh", "--socket", socket, "device", "add", "--file", "-", "--expires", "90d")
+		add.Stdin = &names
+		if out, err := add.CombinedOutput(); err != nil {
+			b.Fatalf("%v: %s", err, out)
+		}
+	}
 }

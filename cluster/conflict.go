@@ -41,7 +41,7 @@ type wireLostWrite struct {
 func isListed(r ref, field string) bool {
 	switch r.kind() {
 	case kindDevice:
-		return r.isDevice() && (field == fieldName || field == fieldPSK || isDetail(field) || strings.HasPrefix(field, fieldOff))
+		return r.isDevice() && (field == fieldName || field == fieldPSK || isDetail(field) || isOff(field))
 	case kindSetting:
 		return field == fieldValue
 	case kindUser:

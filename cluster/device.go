@@ -44,6 +44,8 @@ type Device struct {
 	Enabled      bool
 	Created      time.Time // to the millisecond
 	Details
+
+	expiryMark string // see fieldExpired
 }
 
 func deviceRef(k Key) ref { return refOf(kindDevice, k[:]) }
@@ -51,7 +53,7 @@ func deviceRef(k Key) ref { return refOf(kindDevice, k[:]) }
 // deviceOf builds a Device from its entity.
 func deviceOf(r reader, key Key, e *entity) (Device, error) {
 	d := Device{Key: key, Name: string(e.value(fieldName)), Created: parseTime(string(e.value(fieldCreated))), Enabled: enabled(e)}
-	d.Details = detailsOf(e)
+	d.Details, d.expiryMark = detailsOf(e), expiryMark(e)
 	if psk := e.value(fieldPSK); len(psk) == len(Key{}) {
 		d.PresharedKey = Key(psk)
 	}
@@ -68,9 +70,12 @@ func deviceOf(r reader, key Key, e *entity) (Device, error) {
 	return d, nil
 }
 
+// isOff reports whether a field is one by which an administrator disables a device.
+func isOff(field string) bool { return strings.HasPrefix(field, fieldOff) && field != fieldExpired }
+
 func enabled(e *entity) bool {
 	for i := range e.cells {
-		if strings.HasPrefix(e.cells[i].field, fieldOff) && e.cells[i].rank%2 == 1 {
+		if isOff(e.cells[i].field) && e.cells[i].rank%2 == 1 {
 			return false
 		}
 	}

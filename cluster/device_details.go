@@ -178,9 +178,8 @@ func (t *tx) putDetails(key Key, texts map[string]string) error {
 		if !ok || t.isUnchanged(deviceRef(key), name, []byte(text)) {
 			continue
 		}
-		// An older gateway ignores details and drops them with a new key. Changing one that exists makes nothing worse.
-		if text != "" && len(t.entities[deviceRef(key)].value(name)) == 0 {
-			if err := t.needFormat(fmt.Sprintf("%q of a device", name), DetailsFormat); err != nil {
+		if len(t.entities[deviceRef(key)].value(name)) == 0 { // a renewal need not wait for an update
+			if err := t.mayHaveDetail(name, text); err != nil {
 				return err
 			}
 		}
@@ -189,4 +188,12 @@ func (t *tx) putDetails(key Key, texts map[string]string) error {
 		}
 	}
 	return nil
+}
+
+// mayHaveDetail returns an *OldFormatError while a member would ignore a detail, and drop it with a new key.
+func (t *tx) mayHaveDetail(name, text string) error {
+	if text == "" {
+		return nil
+	}
+	return t.needFormat(fmt.Sprintf("%q of a device", name), DetailsFormat)
 }

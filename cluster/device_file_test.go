@@ -24,10 +24,10 @@ func TestDeviceFile(t *testing.T) {
 		}
 	}
 	huge := DeviceFile{Endpoint: strings.Repeat("x", MaxValue)}
-	if _, err := s.AddDeviceWithFile(ctx, "laptop", testKey(0), huge); !errors.Is(err, ErrTooLarge) || s.CountDevices() != 0 {
+	if _, err := s.AddDeviceWithFile(ctx, "laptop", testKey(0), huge, nil); !errors.Is(err, ErrTooLarge) || s.CountDevices() != 0 {
 		t.Fatalf("a file that cannot be stored: %v, %d devices", err, s.CountDevices())
 	}
-	check(t, second(s.AddDeviceWithFile(ctx, "laptop", testKey(0), testFile)))
+	check(t, second(s.AddDeviceWithFile(ctx, "laptop", testKey(0), testFile, nil)))
 	before := s.Digest()
 	check(t, s.SetDeviceFile(ctx, testKey(0), testFile))
 	if !bytes.Equal(before, s.Digest()) {

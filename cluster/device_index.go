@@ -161,7 +161,7 @@ type wireDevice struct {
 	_         struct{} `cbor:",toarray"`
 	Name      string
 	Created   string
-	Enabled   bool
+	Enabled   bool // read by earlier versions only
 	PSK       []byte
 	Addresses [][]byte
 }
@@ -192,7 +192,7 @@ func (t *tx) updateView(r ref) error {
 }
 
 func (d Device) encode() ([]byte, error) {
-	w := wireDevice{Name: d.Name, Created: formatTime(d.Created), Enabled: d.Enabled}
+	w := wireDevice{Name: d.Name, Created: formatTime(d.Created), Enabled: d.Enabled && d.expiryMark == ""}
 	if d.PresharedKey != (Key{}) {
 		w.PSK = d.PresharedKey[:]
 	}
@@ -219,12 +219,12 @@ func readDevice(r snapshot, key Key) (Device, error) {
 	if err := decoder.Unmarshal(b, &w); err != nil {
 		return Device{}, fmt.Errorf("decode device: %w", err)
 	}
-	d := Device{Key: key, Name: w.Name, Created: parseTime(w.Created), Enabled: w.Enabled}
+	d := Device{Key: key, Name: w.Name, Created: parseTime(w.Created)}
 	e, err := readShown(r, deviceRef(key))
 	if err != nil {
 		return Device{}, err
 	}
-	d.Details = detailsOf(e)
+	d.Enabled, d.Details, d.expiryMark = enabled(e), detailsOf(e), expiryMark(e)
 	d.Exact, d.Networks = isExact(e), splitPrefixes(e.value(fieldNetworks))
 	if len(w.PSK) == len(Key{}) {
 		d.PresharedKey = Key(w.PSK)

@@ -30,11 +30,11 @@ func checkName(name string) error {
 // AddDevice adds an enabled device and allocates its addresses from the settings "pool" and "ula". Errors:
 // *ExistsError (name or key), *NameError, ErrInvalidKey, ErrPoolFull, ErrNoPool.
 func (s *Store) AddDevice(ctx context.Context, name string, key Key) (Device, error) {
-	return s.AddDeviceWithFile(ctx, name, key, DeviceFile{})
+	return s.AddDeviceWithFile(ctx, name, key, DeviceFile{}, nil)
 }
 
-// AddDeviceWithFile is AddDevice and SetDeviceFile in one transaction.
-func (s *Store) AddDeviceWithFile(ctx context.Context, name string, key Key, f DeviceFile) (Device, error) {
+// AddDeviceWithFile is AddDevice, SetDeviceFile and SetDetails in one transaction.
+func (s *Store) AddDeviceWithFile(ctx context.Context, name string, key Key, f DeviceFile, details map[string]string) (Device, error) {
 	if err := checkName(name); err != nil {
 		return Device{}, err
 	}
@@ -42,7 +42,15 @@ func (s *Store) AddDeviceWithFile(ctx context.Context, name string, key Key, f D
 		return Device{}, err
 	}
 	created := s.clock.now()
-	return s.updateDevice(ctx, f, func(t *tx) (Device, error) { return t.addDevice(name, key, created) })
+	return s.updateDevice(ctx, f, func(t *tx) (Device, error) {
+		d, err := t.addDevice(name, key, created)
+		if err != nil {
+			return d, err
+		}
+		err = t.putDetails(key, details)
+		d.Details = detailsOf(t.entities[deviceRef(key)])
+		return d, err
+	})
 }
 
 // updateDevice is update for transactions that return a device. It records f as the file of that device.
@@ -162,13 +170,16 @@ func (t *tx) allocate(key Key, field string) (a netip.Addr, err error) {
 		return netip.Addr{}, err
 	}
 	taken := func(a netip.Addr) bool {
+		_, given := t.allocated[a]
+		_, reserved := t.reserved[a]
+		if given || reserved {
+			return true
+		}
 		b, e := t.get(addressKey(a))
 		if e != nil {
 			err = e
 		}
-		_, given := t.allocated[a]
-		_, reserved := t.reserved[a]
-		return given || reserved || b != nil
+		return b != nil
 	}
 	defer func() {
 		if err != nil {
@@ -282,7 +293,7 @@ func (t *tx) disable(key Key, e *entity) error {
 // enable raises every odd rank to an even one.
 func (t *tx) enable(key Key, e *entity) error {
 	for _, c := range e.clone().cells {
-		if !strings.HasPrefix(c.field, fieldOff) || c.rank%2 == 0 {
+		if !isOff(c.field) || c.rank%2 == 0 {
 			continue
 		}
 		if err := t.write(deviceRef(key), cell{field: c.field, rank: c.rank + 1}); err != nil {

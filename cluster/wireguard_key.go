@@ -96,25 +96,14 @@ func (s *Store) KindsToReplace(r *Keyring, evicted ...Node) ([]KeyKind, error) {
 // SetKeysInUse records with which public key of the cluster each device has made a handshake. It skips devices that are
 // gone.
 func (s *Store) SetKeysInUse(ctx context.Context, byDevice map[Key]Key) error {
-	const perTransaction = 100
-	for some := range slices.Chunk(slices.Collect(maps.Keys(byDevice)), perTransaction) {
-		err := s.update(ctx, func(t *tx) error {
-			for _, device := range some {
-				_, err := t.aliveDevice(device)
-				if err == nil {
-					err = t.put(deviceRef(device), fieldKeyInUse, []byte(keyText(byDevice[device])))
-				}
-				if err != nil && !errors.Is(err, ErrNotFound) {
-					return err
-				}
-			}
+	return s.updateEach(ctx, slices.Collect(maps.Keys(byDevice)), func(t *tx, device Key) error {
+		if _, err := t.aliveDevice(device); errors.Is(err, ErrNotFound) {
 			return nil
-		})
-		if err != nil {
+		} else if err != nil {
 			return err
 		}
-	}
-	return nil
+		return t.put(deviceRef(device), fieldKeyInUse, []byte(keyText(byDevice[device])))
+	})
 }
 
 // keepKeyInUse is called before a device's file is replaced by one with the key next. The device goes on with its old

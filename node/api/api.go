@@ -13,6 +13,7 @@ type Service interface {
 	Monitors
 	Doctors
 	Devices
+	DeviceBatches
 	Conflicts
 	Addresses
 	Replication
@@ -173,7 +174,11 @@ type Device struct {
 	RxBytes       uint64     `json:"rx_bytes"`       // received from the device
 	TxBytes       uint64     `json:"tx_bytes"`       // sent to the device
 	Enabled       bool       `json:"enabled"`
-	Problems      []string   `json:"problems"` // ClockWentBack, UsedTwice (Status says more), FileProblems
+	Problems      []string   `json:"problems"` // ClockWentBack, UsedTwice (Status says more), ExpiresSoon, FileProblems
+
+	Note    string     `json:"note"`
+	Expires *time.Time `json:"expires"` // nil: never
+	Expired bool       `json:"expired"` // it is refused, even if it is enabled
 
 	File  *DeviceFile `json:"file"`  // nil: none was recorded, as by earlier versions
 	Reach *Reach      `json:"reach"` // nil: not connected
@@ -183,13 +188,21 @@ type Device struct {
 const (
 	ClockWentBack = "clock went back" // its handshakes are refused as replays
 	UsedTwice     = "used twice"      // two machines have its key
+	ExpiresSoon   = "expires soon"    // within ExpiryWarning
 )
+
+// ExpiryWarning is how long before a device expires the gateways warn of it.
+const ExpiryWarning = 14 * 24 * time.Hour
+
+// ExpiryText returns an expiry as people read it, in the local time zone.
+func ExpiryText(at time.Time) string { return at.Local().Format("2006-01-02 15:04 MST") }
 
 // NewDevice describes a device to add.
 type NewDevice struct {
-	Name      string      `json:"name"`
-	PublicKey string      `json:"public_key"` // base64; the client makes the key pair and keeps the private key
-	File      FileOptions `json:"file,omitzero"`
+	Name      string            `json:"name"`
+	PublicKey string            `json:"public_key"`        // base64; the client makes the key pair and keeps the private key
+	Details   map[string]string `json:"details,omitempty"` // as in a ConfigDevice
+	File      FileOptions       `json:"file,omitzero"`
 }
 
 // NewKey replaces the key of a device.

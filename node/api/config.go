@@ -28,8 +28,8 @@ type Config struct {
 type ConfigDevice struct {
 	Name         string   `json:"name"`
 	Key          string   `json:"key"`
-	Addresses    []string `json:"addresses,omitempty"` // none: keep them, or allocate new ones
-	Enabled      bool     `json:"enabled"`
+	Addresses    []string `json:"addresses,omitempty"`     // none: keep them, or allocate new ones
+	Enabled      *bool    `json:"enabled"`                 // nil: true; with ConfigApply.Merge: keep it
 	PresharedKey *string  `json:"preshared_key,omitempty"` // nil: keep it; "": none
 	// Details are its further fields as text, such as "note" and "expires". One that is missing is kept; "": none.
 	Details map[string]string `json:"details,omitempty"`
@@ -40,6 +40,8 @@ type ConfigApply struct {
 	Config Config `json:"config"` // settings that it omits stay as they are
 	DryRun bool   `json:"dry_run"`
 	Remove bool   `json:"remove"` // remove devices that are not in Config; without it such a document is refused, unless DryRun is set
+	// Merge keeps the devices that are not in Config, and the key of one that Config names without a key.
+	Merge bool `json:"merge,omitempty"`
 }
 
 // ConfigApplied lists what was changed, or with DryRun what would be.
@@ -99,18 +101,8 @@ func configRoutes(mux *http.ServeMux, s Configs, log *slog.Logger) {
 		}
 		reply(w, http.StatusOK, out)
 	})
-	mux.HandleFunc("POST /v1/config", func(w http.ResponseWriter, r *http.Request) {
-		var in ConfigApply
-		if err := decode(http.MaxBytesReader(w, r.Body, maxConfig), &in); err != nil {
-			reply(w, http.StatusBadRequest, Errorf(Invalid, "", "request: %v", err))
-			return
-		}
-		out, err := s.ApplyConfig(r.Context(), in)
-		if err != nil {
-			refuse(w, log, r.Pattern, err)
-			return
-		}
-		reply(w, http.StatusOK, out)
+	routeUpTo(maxConfig, mux, log, "POST /v1/config", func(ctx context.Context, _ string, a ConfigApply) (ConfigApplied, error) {
+		return s.ApplyConfig(ctx, a)
 	})
 	mux.HandleFunc("GET /v1/pool", func(w http.ResponseWriter, r *http.Request) {
 		out, err := s.PoolConfig(r.Context(), r.URL.Query().Get("secrets") == "true")

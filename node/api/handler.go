@@ -62,6 +62,7 @@ func Handler(s Service, log *slog.Logger) http.Handler {
 	monitorRoutes(mux, s, log)
 	doctorRoutes(mux, s, log)
 	backupRoutes(mux, s, log)
+	batchRoutes(mux, s, log)
 	configRoutes(mux, s, log)
 	auditRoutes(mux, s, log)
 	keyRoutes(mux, s, log)
@@ -86,10 +87,15 @@ type none struct{}
 
 // route registers a function that gets the pattern's {ref} and the decoded body.
 func route[In, Out any](mux *http.ServeMux, log *slog.Logger, pattern string, f func(context.Context, string, In) (Out, error)) {
+	routeUpTo(maxBody, mux, log, pattern, f)
+}
+
+// routeUpTo is route for a body of at most limit bytes.
+func routeUpTo[In, Out any](limit int64, mux *http.ServeMux, log *slog.Logger, pattern string, f func(context.Context, string, In) (Out, error)) {
 	mux.HandleFunc(pattern, func(w http.ResponseWriter, r *http.Request) {
 		var in In
 		if _, empty := any(in).(none); !empty {
-			if err := decode(http.MaxBytesReader(w, r.Body, maxBody), &in); err != nil {
+			if err := decode(http.MaxBytesReader(w, r.Body, limit), &in); err != nil {
 				var large *http.MaxBytesError
 				if errors.As(err, &large) {
 					err = fmt.Errorf("it is longer than %d bytes", large.Limit)

@@ -33,12 +33,13 @@ const (
 	EventUnready       = "unready"     // this gateway's data plane failed
 	EventSteered       = "steered"     // a device's handshake was passed on to the gateway
 	EventConnected     = "connected"   // a device made new keys with this gateway
+	EventExpired       = "expired"     // devices have expired
 	EventTakenOver     = "taken over"  // this gateway took over devices of the gateway
 	EventDraining      = "draining"    // this gateway moves its devices to others
 	EventDrained       = "drained"     // this gateway has moved its devices
 	EventConflict      = "conflict"    // two gateways made conflicting changes
 	EventResolved      = "resolved"    // a conflict was resolved
-	EventAlert         = "alarm"       // replication to a gateway has a problem
+	EventAlert         = "alarm"       // replication to a gateway has a problem, or devices expire soon
 	EventAlertResolved = "alarm ended" // the problem is over
 	EventMissed        = "missed"      // events were dropped: the client reads too slowly
 )

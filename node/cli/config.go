@@ -17,6 +17,8 @@ import (
 	"gatemesh/node/datadir"
 )
 
+var mergeFlag = &cli.BoolFlag{Name: "merge", Usage: "add and change only; keep all that the file omits"}
+
 func configCommand() *cli.Command {
 	return &cli.Command{
 		Name: "config", Usage: "keep devices and settings in a TOML file",
@@ -32,14 +34,16 @@ func configCommand() *cli.Command {
 			{
 				Name: "diff", Usage: "show what apply would change", ArgsUsage: "FILE|-",
 				Description: "The exit status is 0 without differences, 1 with differences, 2 after an error.",
-				Flags:       []cli.Flag{jsonFlag}, Action: configDiff,
+				Flags:       []cli.Flag{mergeFlag, jsonFlag}, Action: configDiff,
 			},
 			{
 				Name: "apply", Usage: "change devices and settings to match a file", ArgsUsage: "FILE|-",
-				Description: "Devices are matched by key, else by name. Settings, addresses and preshared keys that the file omits stay as\n" +
-					"they are. Devices that are not in the file are removed only with --remove.",
+				Description: "Devices are matched by key, else by name. Settings and fields that the file omits stay as they are,\n" +
+					"but without --merge a device needs its key, and is enabled unless the file says otherwise.\n" +
+					"If the file omits devices, --merge keeps them and --remove removes them.",
 				Flags: []cli.Flag{
 					&cli.BoolFlag{Name: "dry-run", Usage: "show the changes without making them"},
+					mergeFlag,
 					&cli.BoolFlag{Name: "remove", Usage: "remove devices that are not in the file"},
 					jsonFlag,
 				},
@@ -63,7 +67,7 @@ type deviceTable struct {
 	Name         string   `toml:"name"`
 	Key          string   `toml:"key"`
 	Addresses    []string `toml:"addresses,omitempty"`
-	Enabled      *bool    `toml:"enabled"` // nil: true
+	Enabled      *bool    `toml:"enabled"` // nil: true, or with --merge unchanged
 	PresharedKey *string  `toml:"preshared-key,omitempty"`
 	Note         any      `toml:"note,omitempty"`
 	Expires      any      `toml:"expires,omitempty"`
@@ -120,7 +124,7 @@ func toFile(cfg api.Config) configFile {
 		}
 	}
 	for _, d := range cfg.Devices {
-		t := deviceTable{Name: d.Name, Key: d.Key, Addresses: d.Addresses, Enabled: &d.Enabled}
+		t := deviceTable{Name: d.Name, Key: d.Key, Addresses: d.Addresses, Enabled: d.Enabled}
 		if d.PresharedKey != nil && *d.PresharedKey != "" {
 			t.PresharedKey = d.PresharedKey
 		}
@@ -156,7 +160,7 @@ func fromFile(b []byte, where string, settings []string) (cfg api.Config, err er
 		}
 	}
 	for _, t := range f.Devices {
-		d := api.ConfigDevice{Name: t.Name, Key: t.Key, Addresses: t.Addresses, Enabled: t.Enabled == nil || *t.Enabled, PresharedKey: t.PresharedKey}
+		d := api.ConfigDevice{Name: t.Name, Key: t.Key, Addresses: t.Addresses, Enabled: t.Enabled, PresharedKey: t.PresharedKey}
 		if d.Details, err = t.detailTexts(); err != nil {
 			return cfg, fmt.Errorf("%s: device %q: %w", where, t.Name, err)
 		}
@@ -179,6 +183,9 @@ func (t *deviceTable) detailTexts() (map[string]string, error) {
 			return nil, fmt.Errorf("%s must be text in quotes", name)
 		}
 	}
+	if text, ok := texts["expires"]; ok {
+		texts["expires"] = fixedExpiry(text, time.Local)
+	}
 	return texts, nil
 }
 
@@ -187,6 +194,10 @@ func applyFile(c *cli.Context, dryRun bool) (out api.ConfigApplied, err error) {
 	path, err := oneArg(c)
 	if err != nil {
 		return out, err
+	}
+	merge := c.Bool("merge")
+	if merge && c.Bool("remove") {
+		return out, usagef("--merge removes nothing; it cannot be used with --remove")
 	}
 	b, err := readTOML(path, c.App.Reader)
 	if err != nil {
@@ -201,7 +212,12 @@ func applyFile(c *cli.Context, dryRun bool) (out api.ConfigApplied, err error) {
 		if err != nil {
 			return err
 		}
-		out, err = s.ApplyConfig(c.Context, api.ConfigApply{Config: cfg, DryRun: dryRun, Remove: c.Bool("remove")})
+		for i, d := range cfg.Devices {
+			if yes := true; d.Enabled == nil && !merge { // an earlier version takes nil for false
+				cfg.Devices[i].Enabled = &yes
+			}
+		}
+		out, err = s.ApplyConfig(c.Context, api.ConfigApply{Config: cfg, DryRun: dryRun, Remove: c.Bool("remove"), Merge: merge})
 		return err
 	})
 	return out, err

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/jedib0t/go-pretty/v6/table"
+	"github.com/jedib0t/go-pretty/v6/text"
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
@@ -20,12 +21,10 @@ func deviceCommand() *cli.Command {
 		Usage:       "add devices, and see where they are connected",
 		Description: "NAME may also be a device's public key, or the beginning of one.",
 		Subcommands: []*cli.Command{
-			{
-				Name: "add", Usage: "add a device and print its WireGuard configuration", ArgsUsage: ref,
-				Flags: fileFlags(publicKeyFlag), Action: deviceAdd,
-			},
+			deviceAddCommand(),
 			{Name: "list", Aliases: []string{"ls"}, Usage: "list devices", Flags: listFlags(), Action: deviceList},
 			{Name: "show", Usage: "show a device, how it is reached, and what a failure would do to it", ArgsUsage: ref, Flags: []cli.Flag{jsonFlag}, Action: deviceShow},
+			deviceSetCommand(),
 			deviceFileCommand(),
 			{Name: "rename", Usage: "rename a device", ArgsUsage: "NAME NEWNAME", Action: deviceRename},
 			{Name: "disable", Usage: "disconnect a device and refuse it until it is enabled", ArgsUsage: ref, Action: deviceEnable(false)},
@@ -45,23 +44,29 @@ func deviceCommand() *cli.Command {
 
 var removeAliases = []string{"rm", "delete"}
 
-func deviceAdd(c *cli.Context) error {
-	name, err := oneArg(c)
-	if err != nil {
-		return err
-	}
-	return printWithNewKey(c, func(s api.Service, public string, o api.FileOptions) (api.Enrolment, error) {
-		return s.AddDevice(c.Context, api.NewDevice{Name: name, PublicKey: public, File: o})
-	})
-}
-
 func deviceRekey(c *cli.Context) error {
 	ref, err := oneArg(c)
 	if err != nil {
 		return err
 	}
-	return printWithNewKey(c, func(s api.Service, public string, o api.FileOptions) (api.Enrolment, error) {
-		return s.RekeyDevice(c.Context, ref, api.NewKey{PublicKey: public, File: o})
+	options, err := parseFileOptions(c)
+	if err != nil {
+		return err
+	}
+	file, public, err := keyOfDevice(c)
+	if err != nil {
+		return err
+	}
+	return ask(c, func(s api.Service) error {
+		e, err := s.RekeyDevice(c.Context, ref, api.NewKey{PublicKey: public, File: options})
+		if err != nil {
+			return err
+		}
+		warnOfAddress(c, s)
+		if err := printFile(c, e.Device.Name, wgQuick(e, file)); err != nil {
+			return api.Hintf("the old key is replaced and the new file is lost: repeat the command", "%w", err)
+		}
+		return nil
 	})
 }
 
@@ -71,24 +76,43 @@ func deviceList(c *cli.Context) error {
 	}
 	get := func(ctx context.Context, s api.Service) ([]api.Device, error) { return s.ListDevices(ctx) }
 	return list(c, get, func(w io.Writer, devices []api.Device) error {
-		now := time.Now()
-		rows := make([]table.Row, 0, len(devices))
-		for _, d := range devices {
-			state := dash(d.Gateway)
-			if !d.Enabled {
-				state = "disabled"
-			}
-			rows = append(rows, table.Row{
-				d.Name, dash(firstOf(d.Addresses)), state + deviceMarks(d), dash(d.Endpoint), ago(d.LastHandshake, now),
-				bytesText(d.RxBytes), bytesText(d.TxBytes), d.ID,
-			})
-		}
-		err := printTable(w, table.Row{"name", "address", "gateway", "endpoint", "handshake", "received", "sent", "id"}, rows)
+		err := printDevices(w, devices, time.Now())
 		if slices.ContainsFunc(devices, needsFile) && !c.IsSet(watchName) {
 			fmt.Fprintln(c.App.ErrWriter, "hint: renew marked files with `gatemesh device file NAME --update FILE`, and load them on the devices")
 		}
 		return err
 	})
+}
+
+// printDevices has columns for expiry and note only if some device has one.
+func printDevices(w io.Writer, devices []api.Device, now time.Time) error {
+	const maxNote = 32 // columns
+	expiries := slices.ContainsFunc(devices, func(d api.Device) bool { return d.Expires != nil })
+	notes := slices.ContainsFunc(devices, func(d api.Device) bool { return d.Note != "" })
+	row := func(r table.Row, expires, note, id string) table.Row {
+		if expiries {
+			r = append(r, expires)
+		}
+		if notes {
+			r = append(r, note)
+		}
+		return append(r, id)
+	}
+	rows := make([]table.Row, 0, len(devices))
+	for _, d := range devices {
+		state := dash(d.Gateway)
+		if !d.Enabled {
+			state = "disabled"
+		} else if d.Expired {
+			state = "expired"
+		}
+		rows = append(rows, row(table.Row{
+			d.Name, dash(firstOf(d.Addresses)), state + deviceMarks(d), dash(d.Endpoint), ago(d.LastHandshake, now),
+			bytesText(d.RxBytes), bytesText(d.TxBytes),
+		}, expiryText(d), dash(text.Snip(d.Note, maxNote, "…")), d.ID))
+	}
+	header := table.Row{"name", "address", "gateway", "endpoint", "handshake", "received", "sent"}
+	return printTable(w, row(header, "expires", "note", "id"), rows)
 }
 
 func needsFile(d api.Device) bool {

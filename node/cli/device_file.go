@@ -87,34 +87,37 @@ func parseFileOptions(c *cli.Context) (api.FileOptions, error) {
 	return o, nil
 }
 
-// printWithNewKey makes a key pair unless the device keeps its own, gives the public key to f, and prints the device's
-// file. The private key leaves this process on stdout only.
-func printWithNewKey(c *cli.Context, f func(s api.Service, public string, o api.FileOptions) (api.Enrolment, error)) error {
-	options, err := parseFileOptions(c)
+// keyOfDevice is newKey, unless the device keeps its own.
+func keyOfDevice(c *cli.Context) (file wgFile, public string, err error) {
+	if public = c.String("public-key"); public == "" {
+		return newKey()
+	}
+	if c.Bool("qr") {
+		err = usagef("--qr needs the private key; it cannot be used with --public-key")
+	}
+	return file, public, err
+}
+
+// newKey returns a file that has only a new private key, which no gateway ever gets.
+func newKey() (file wgFile, public string, err error) {
+	k, err := ecdh.X25519().GenerateKey(rand.Reader)
 	if err != nil {
-		return err
+		return file, "", fmt.Errorf("make device key: %w", err)
 	}
-	var file wgFile
-	public := c.String("public-key")
-	if c.Bool("qr") && public != "" {
-		return usagef("--qr needs the private key; it cannot be used with --public-key")
-	}
-	if public == "" {
-		k, err := ecdh.X25519().GenerateKey(rand.Reader)
-		if err != nil {
-			return fmt.Errorf("make device key: %w", err)
-		}
-		text := base64.StdEncoding.EncodeToString
-		file.iface, public = file.iface.with("PrivateKey", text(k.Bytes())), text(k.PublicKey().Bytes())
-	}
-	return ask(c, func(s api.Service) error {
-		e, err := f(s, public, options)
-		if err != nil {
-			return err
-		}
-		warnOfAddress(c, s)
-		return printFile(c, e.Device.Name, wgQuick(e, file))
-	})
+	text := base64.StdEncoding.EncodeToString
+	return wgFile{iface: section{}.with("PrivateKey", text(k.Bytes()))}, text(k.PublicKey().Bytes()), nil
+}
+
+// hasKeyOf reports whether the file has the private key of a public one.
+func (f wgFile) hasKeyOf(public string) bool {
+	b, malformed := base64.StdEncoding.DecodeString(f.iface.get("PrivateKey"))
+	k, err := ecdh.X25519().NewPrivateKey(b)
+	return malformed == nil && err == nil && base64.StdEncoding.EncodeToString(k.PublicKey().Bytes()) == public
+}
+
+func warnOfFileName(c *cli.Context, name string) {
+	fmt.Fprintf(c.App.ErrWriter, "wg-quick refuses a file called %s.conf: at most %d characters may precede .conf\nhint: call it %s.conf\n",
+		name, maxInterfaceName, strings.TrimRight(name[:maxInterfaceName], "-_."))
 }
 
 func printFile(c *cli.Context, name, text string) error {
@@ -124,8 +127,7 @@ func printFile(c *cli.Context, name, text string) error {
 	case c.Bool("qr"): // no error: text may be the only copy of the private key
 		fmt.Fprintf(c.App.ErrWriter, "warning: a QR code holds %d bytes, and this file has %d; here it is as text\n", maxQR, len(text))
 	case len(name) > maxInterfaceName:
-		fmt.Fprintf(c.App.ErrWriter, "wg-quick refuses a file called %s.conf: at most %d characters may precede .conf\nhint: call it %s.conf\n",
-			name, maxInterfaceName, strings.TrimRight(name[:maxInterfaceName], "-_."))
+		warnOfFileName(c, name)
 	}
 	_, err := fmt.Fprint(c.App.Writer, text)
 	return err
@@ -249,16 +251,13 @@ func checkFileIsOf(c *cli.Context, s api.Service, ref string, old wgFile) error 
 		return err
 	}
 	hint := fmt.Sprintf("give its latest file; if that is lost, `gatemesh device rekey %s` makes a new one", d.Name)
-	private := old.iface.get("PrivateKey")
-	if private == "" {
+	if old.iface.get("PrivateKey") == "" {
 		if !strings.HasPrefix(old.iface.get("Address"), firstOf(d.Addresses)+"/") {
 			return api.Hintf(hint, "the old file has neither the private key nor the address of %s", d.Name)
 		}
 		return nil
 	}
-	b, malformed := base64.StdEncoding.DecodeString(private)
-	k, err := ecdh.X25519().NewPrivateKey(b)
-	if malformed != nil || err != nil || base64.StdEncoding.EncodeToString(k.PublicKey().Bytes()) != d.ID {
+	if !old.hasKeyOf(d.ID) {
 		return api.Hintf(hint, "the private key in the old file is not that of %s", d.Name)
 	}
 	return nil

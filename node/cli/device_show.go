@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"io"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -35,9 +36,20 @@ func deviceText(d api.Device, now time.Time) string {
 	var b strings.Builder
 	row := func(name, text string) { fmt.Fprintf(&b, "%-10s %s\n", name, text) }
 	row("name", d.Name)
+	if d.Note != "" {
+		row("note", d.Note)
+	}
 	row("id", d.ID)
 	row("addresses", strings.Join(d.Addresses, ", "))
 	row("enabled", strconv.FormatBool(d.Enabled))
+	if d.Expired {
+		row("expired", expiryText(d))
+	} else if d.Expires != nil {
+		row("expires", expiryText(d))
+	}
+	if d.Expired || slices.Contains(d.Problems, api.ExpiresSoon) {
+		row("", fmt.Sprintf("hint: renew it with `gatemesh device set %s --expires 90d`", d.Name))
+	}
 	row("gateway", dash(d.Gateway)+deviceMarks(d))
 	row("endpoint", dash(d.Endpoint))
 	row("handshake", ago(d.LastHandshake, now))

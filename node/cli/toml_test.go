@@ -2,6 +2,7 @@ package cli
 
 import (
 	"errors"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -77,5 +78,6 @@ func sameDevice(a, b api.ConfigDevice) bool {
 		}
 		return *d.PresharedKey
 	}
-	return a.Name == b.Name && a.Key == b.Key && slices.Equal(a.Addresses, b.Addresses) && a.Enabled == b.Enabled && psk(a) == psk(b)
+	return a.Name == b.Name && a.Key == b.Key && slices.Equal(a.Addresses, b.Addresses) &&
+		reflect.DeepEqual(a.Enabled, b.Enabled) && reflect.DeepEqual(a.Details, b.Details) && psk(a) == psk(b)
 }

@@ -2,12 +2,15 @@ package datadir
 
 import (
 	"bufio"
+	"context"
 	"errors"
 	"fmt"
 	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
+
+	"golang.org/x/sync/errgroup"
 )
 
 // WriteFile replaces path by b such that a crash leaves the old or the new content, never a part. Only the owner may
@@ -47,6 +50,54 @@ func place(path string, write func(io.Writer) error, move func(from, to string) 
 		return fmt.Errorf("write file: %w", err)
 	}
 	return syncDir(filepath.Dir(path))
+}
+
+// File is one of those that CreateFiles creates.
+type File struct {
+	Name    string
+	Content []byte
+}
+
+// CreateFiles creates files durably, and dir if it is missing. Only the owner may read them. It fails if one exists, and
+// after any error removes those that it has made.
+func CreateFiles(ctx context.Context, dir string, files []File) (err error) {
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return err
+	}
+	var made []string
+	defer func() {
+		for i := 0; err != nil && i < len(made); i++ {
+			_ = os.Remove(made[i]) // err says more
+		}
+	}()
+	for _, file := range files {
+		f, err := os.OpenFile(filepath.Join(dir, file.Name), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+		if err != nil {
+			return err
+		}
+		made = append(made, f.Name())
+		_, err = f.Write(file.Content)
+		if err := errors.Join(err, f.Close(), context.Cause(ctx)); err != nil {
+			return err
+		}
+	}
+	return syncFiles(dir, made)
+}
+
+// syncFiles makes new files in dir durable.
+func syncFiles(dir string, paths []string) error {
+	var g errgroup.Group
+	g.SetLimit(64) // those that wait together share one flush of the disk
+	for _, path := range paths {
+		g.Go(func() error {
+			f, err := os.OpenFile(path, os.O_WRONLY, 0)
+			if err != nil {
+				return err
+			}
+			return errors.Join(f.Sync(), f.Close())
+		})
+	}
+	return errors.Join(g.Wait(), syncDir(dir))
 }
 
 // maxFile bounds the small files that are read here, in bytes.

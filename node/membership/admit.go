@@ -80,6 +80,11 @@ func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
 	if keys, err := m.store.WireGuardKeys(); err != nil || keys.Rotated() && c.Format < cluster.WireGuardFormat {
 		return errOrRefusal(err, "the joining gateway is too old for a cluster whose WireGuard key was replaced", "update it first")
 	}
+	if c.Format < cluster.DetailsFormat {
+		if keys, err := m.store.DevicesWith(cluster.DetailExpires); err != nil || len(keys) > 0 {
+			return errOrRefusal(err, "the joining gateway is too old for a cluster whose devices expire", "update it first")
+		}
+	}
 	limit, err := m.checkJoinRules(c)
 	if err != nil {
 		return err

@@ -38,7 +38,7 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 		if err != nil {
 			return out, err
 		}
-		c := api.ConfigDevice{Name: d.Name, Key: cluster.KeyString(d.Key), Enabled: d.Enabled, Details: d.Texts()}
+		c := api.ConfigDevice{Name: d.Name, Key: cluster.KeyString(d.Key), Enabled: &d.Enabled, Details: d.Texts()}
 		for _, a := range d.Addresses {
 			c.Addresses = append(c.Addresses, a.String())
 		}
@@ -71,7 +71,7 @@ func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (api.Confi
 	if err != nil {
 		return out, err
 	}
-	edits, err := s.changedDevices(a.Config.Devices, settings)
+	edits, err := s.changedDevices(a, settings)
 	if err != nil {
 		return out, configError(err)
 	}
@@ -87,7 +87,7 @@ func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (api.Confi
 		return out, nil
 	}
 	if len(removed) > 0 && !a.Remove {
-		return out, api.Errorf(api.Invalid, "add --remove to remove them, or export the configuration again",
+		return out, api.Errorf(api.Invalid, "add --merge to keep them, or --remove to remove them",
 			"%d devices are not in the file: %s", len(removed), nameFew(removed))
 	}
 	done, err := s.store.ApplyDevices(ctx, edits, settings)
@@ -146,13 +146,20 @@ func (s *Service) changedSettings(ctx context.Context, want map[string]string) (
 }
 
 // changedDevices returns the edits that lead to the given devices, once the settings are changed.
-func (s *Service) changedDevices(want []api.ConfigDevice, settings map[string][]byte) ([]cluster.DeviceEdit, error) {
+func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte) ([]cluster.DeviceEdit, error) {
 	var have []cluster.Device
 	for d, err := range s.store.Devices() {
 		if err != nil {
 			return nil, err
 		}
 		have = append(have, d)
+	}
+	want := a.Config.Devices
+	if a.Merge {
+		var err error
+		if want, err = withOmitted(want, have); err != nil {
+			return nil, err
+		}
 	}
 	desired := make([]cluster.DesiredDevice, len(want))
 	for i, w := range want {
@@ -169,11 +176,15 @@ func (s *Service) changedDevices(want []api.ConfigDevice, settings map[string][]
 	if prefix, err := cluster.ParsePool(string(settings[cluster.SettingPool])); err == nil {
 		pool = pool.With(prefix)
 	}
-	return cluster.PlanDevices(have, desired, pool)
+	edits, err := cluster.PlanDevices(have, desired, pool)
+	if err != nil || !a.Merge {
+		return edits, err
+	}
+	return withoutRemovals(edits)
 }
 
 func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
-	d = cluster.DesiredDevice{Name: w.Name, Enabled: w.Enabled}
+	d = cluster.DesiredDevice{Name: w.Name, Enabled: w.Enabled == nil || *w.Enabled}
 	if d.Key, err = cluster.ParseKey(w.Key); err != nil {
 		return d, api.Errorf(api.Invalid, "give the 44 characters that `wg pubkey` prints",
 			"device %q: %q is not a WireGuard public key", w.Name, w.Key)

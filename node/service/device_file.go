@@ -34,31 +34,37 @@ func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOpt
 
 // planFile returns the next file of a device whose key was old, and will be key.
 func (s *Service) planFile(old, key cluster.Key, o api.FileOptions) (cluster.DeviceFile, error) {
+	f, gateways, err := s.planCommonFile(old, o)
+	f.Backups = gateways.backups(key, f)
+	return f, err
+}
+
+// planCommonFile is planFile but for the choice of backups among the gateways, which differs between devices.
+func (s *Service) planCommonFile(old cluster.Key, o api.FileOptions) (cluster.DeviceFile, fileGateways, error) {
 	r, err := s.started()
 	if err != nil {
-		return cluster.DeviceFile{}, err
+		return cluster.DeviceFile{}, nil, err
 	}
 	current, err := s.currentKey()
 	if err != nil {
-		return cluster.DeviceFile{}, err
+		return cluster.DeviceFile{}, nil, err
 	}
 	f, err := s.store.DeviceFile(old)
 	if err != nil {
-		return f, err
+		return f, nil, err
 	}
 	if f, err = withOptions(f, o); err != nil {
-		return f, err
+		return f, nil, err
 	}
 	gateways, err := s.fileGateways()
 	if err != nil {
-		return f, err
+		return f, nil, err
 	}
 	f.ClusterKey = current
 	if f.Endpoint, f.Gateway = gateways.endpoint(f); f.Endpoint == "" {
 		f.Endpoint, f.Gateway = s.defaultEndpoint(r)
 	}
-	f.Backups = gateways.backups(key, f)
-	return f, nil
+	return f, gateways, nil
 }
 
 // withOptions returns f with the options that are set, or an *api.Error if no device could use the result.
@@ -108,31 +114,43 @@ func (s *Service) enrolment(ctx context.Context, d cluster.Device) (api.Enrolmen
 		return api.Enrolment{}, api.Errorf(api.Unavailable, "see `gatemesh gateway list`, then `gatemesh device rekey` with --endpoint",
 			"device %s has no valid endpoint", d.Name)
 	}
-	if f, err = s.withDefaults(f); err != nil {
-		return api.Enrolment{}, err
-	}
-	dns, _ := cluster.ParseDNS(f.DNS) // replicated unchecked: what is invalid stays out of the file
-	e := api.Enrolment{
-		Device: s.device(d, nil, session.Stats{}), PublicKey: cluster.KeyString(f.ClusterKey), Endpoint: f.Endpoint,
-		AllowedIPs: f.AllowedIPs, Keepalive: deviceKeepalive, DNS: dns, MTU: f.MTU, IPv4Only: f.IPv4Only,
+	e, err := s.commonEnrolment(f)
+	if err != nil {
+		return e, err
 	}
 	if d.PresharedKey != (cluster.Key{}) {
 		s.audit(ctx, "show", "preshared key of device "+d.Name)
 		e.PresharedKey = cluster.KeyString(d.PresharedKey)
 	}
+	gateways, err := s.store.Gateways()
+	e.Device, e.Backups = s.device(d, nil, session.Stats{}), backupsOf(f, gateways)
+	return e, err
+}
+
+// commonEnrolment returns what all devices with the same options have in their files.
+func (s *Service) commonEnrolment(f cluster.DeviceFile) (api.Enrolment, error) {
+	f, err := s.withDefaults(f)
+	dns, _ := cluster.ParseDNS(f.DNS) // replicated unchecked: what is invalid stays out of the file
+	return api.Enrolment{
+		PublicKey: cluster.KeyString(f.ClusterKey), Endpoint: f.Endpoint,
+		AllowedIPs: f.AllowedIPs, Keepalive: deviceKeepalive, DNS: dns, MTU: f.MTU, IPv4Only: f.IPv4Only,
+	}, err
+}
+
+func backupsOf(f cluster.DeviceFile, gateways []cluster.Gateway) (all []api.BackupGateway) {
 	for _, b := range f.Backups {
-		g, err := s.store.Gateway(b.Node)
-		if err != nil {
-			return api.Enrolment{}, err
+		for _, g := range gateways {
+			if g.Node == b.Node {
+				all = append(all, api.BackupGateway{Name: g.Name, PublicKey: cluster.KeyString(g.WireGuard), Endpoint: b.Endpoint})
+			}
 		}
-		e.Backups = append(e.Backups, api.BackupGateway{Name: g.Name, PublicKey: cluster.KeyString(g.WireGuard), Endpoint: b.Endpoint})
 	}
-	return e, nil
+	return all
 }
 
 // withFile adds to a device what its last file says, and what is wrong with that.
 func withFile(d api.Device, f cluster.DeviceFile, gateways fileGateways, names map[cluster.Node]string) api.Device {
-	if problem := gateways.problem(f); problem != "" && d.Enabled {
+	if problem := gateways.problem(f); problem != "" && d.Enabled && !d.Expired {
 		d.Problems = append(d.Problems, problem)
 	}
 	if f.Endpoint != "" {

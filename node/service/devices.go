@@ -89,7 +89,7 @@ func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.Enrolment
 	if err != nil {
 		return api.Enrolment{}, err
 	}
-	added, err := s.store.AddDeviceWithFile(once(ctx, 0), d.Name, key, f)
+	added, err := s.store.AddDeviceWithFile(once(ctx, 0), d.Name, key, f, d.Details)
 	if errors.Is(err, cluster.ErrRepeated) {
 		added, err = s.store.Device(key)
 	}
@@ -190,6 +190,13 @@ func (s *Service) device(d cluster.Device, names map[cluster.Node]string, stats 
 	}
 	out.RxBytes, out.TxBytes = v.RxBytes, v.TxBytes
 	out.Problems = append([]string{}, v.Problems...)
+	out.Note, out.Expired = d.Note, s.sessions.Expired(d)
+	if !d.Expires.IsZero() {
+		out.Expires = &d.Expires
+	}
+	if d.Enabled && !out.Expired && d.ExpiredAt(s.cfg.Now().Add(api.ExpiryWarning)) {
+		out.Problems = append(out.Problems, api.ExpiresSoon)
+	}
 	if !v.Handshake.IsZero() {
 		handshake := v.Handshake.UTC().Truncate(time.Second)
 		out.LastHandshake = &handshake

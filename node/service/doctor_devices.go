@@ -11,6 +11,12 @@ const maxDeviceChecks = 5
 
 // checkDevices reports the alarms of devices.
 func (s *Service) checkDevices() (all []api.Check) {
+	if text := s.sessions.Expiring(); text != "" {
+		all = append(all, api.Check{
+			Name: "expiry", Result: api.Warn, Text: text,
+			Hint: "see `gatemesh device list`, and renew with `gatemesh device set NAME --expires 90d`",
+		})
+	}
 	alarms := s.sessions.Alarms()
 	for i, a := range alarms {
 		c := api.Check{Name: "devices", Result: api.Warn}

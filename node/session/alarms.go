@@ -172,7 +172,7 @@ func (m *Manager) raiseAlarm(a Alarm) {
 // refreshAlarm sets the device's name and reports whether the alarm still stands.
 func (m *Manager) refreshAlarm(a *Alarm) bool {
 	d, err := m.store.Device(a.Device)
-	if err != nil || !d.Enabled || time.Now().After(a.until) {
+	if err != nil || !m.allowed(d) || time.Now().After(a.until) {
 		return false
 	}
 	a.Name = d.Name

@@ -64,6 +64,7 @@ type Manager struct {
 	copies       *sessionCopies
 	symptoms     *symptoms
 	alarms       alarms
+	expiries     *expiries
 	forwarder    *forwarder
 	misrouted    *misroutedQueue
 	holderWakeup chan struct{} // capacity 1
@@ -94,6 +95,7 @@ func New(cfg Config) *Manager {
 		failover:     newFailoverQueue(),
 		copies:       newSessionCopies(),
 		symptoms:     newSymptoms(),
+		expiries:     newExpiries(),
 		forwarder:    newForwarder(),
 		misrouted:    newMisroutedQueue(),
 		holderWakeup: make(chan struct{}, 1),
@@ -146,6 +148,8 @@ func (m *Manager) Run(ctx context.Context) error {
 	g.Go(func() error { return m.reportLoop(ctx) })
 	g.Go(func() error { return m.knockLoop(ctx) })
 	g.Go(func() error { return m.callLoop(ctx) })
+	g.Go(func() error { return m.expiryLoop(ctx) })
+	g.Go(func() error { return m.expiryNewsLoop(ctx) })
 	g.Go(func() error { return m.copyLoop(ctx) })
 	g.Go(func() error { return m.holderLoop(ctx) })
 	g.Go(func() error { return m.drainLoop(ctx) })
@@ -155,7 +159,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// Lookup is the engine's [vpn.LookupFunc]: it returns an enabled device, with the timestamps that reveal replays.
+// Lookup is the engine's [vpn.LookupFunc]: it returns a device that may connect, with the timestamps that reveal replays.
 func (m *Manager) Lookup(k vpn.Key) (vpn.Device, bool) {
 	d, err := m.store.Device(k)
 	if err != nil {
@@ -164,7 +168,7 @@ func (m *Manager) Lookup(k vpn.Key) (vpn.Device, bool) {
 		}
 		return vpn.Device{}, false
 	}
-	if !d.Enabled {
+	if !m.allowed(d) {
 		return vpn.Device{}, false
 	}
 	out := vpn.Device{Key: k, PresharedKey: d.PresharedKey, Keepalive: time.Duration(d.Keepalive) * time.Second}

@@ -151,7 +151,7 @@ func (m *Manager) onSessionEnded(e vpn.Event, owned bool) {
 	if !owned || !e.Dropped || !e.Endpoint.IsValid() {
 		return
 	}
-	if d, err := m.store.Device(e.Device); err == nil && d.Enabled {
+	if d, err := m.store.Device(e.Device); err == nil && m.allowed(d) {
 		m.transition(e.Device, active, rehandshake)
 	}
 }

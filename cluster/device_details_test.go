@@ -1,0 +1,92 @@
+package cluster
+
+import (
+	"errors"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+)
+
+func setDetail(t *testing.T, s *Store, name, text string) error {
+	return s.SetDetails(t.Context(), []Key{testKey(0)}, map[string]string{name: text})
+}
+
+// An earlier version sees an expired device as disabled, and this one does not.
+func TestExpiryMark(t *testing.T) {
+	s, key := withPool(t, openReplica(t, 0), "10.0.0.0/24"), testKey(0)
+	add(t, s, "guest", key)
+	for _, expires := range []string{"2001-01-01T00:00:00Z", "2002-01-01T00:00:00Z", "2999-01-01T00:00:00Z", "2001-01-01T00:00:00Z", ""} {
+		check(t, setDetail(t, s, DetailExpires, expires))
+		check(t, s.MarkExpired(t.Context(), []Key{key, testKey(1)}))
+		d, stored := must(s.Device(key)), contents(t, s)
+		var view wireDevice
+		check(t, decoder.Unmarshal(stored[string(viewKey(key))], &view))
+		off := slices.ContainsFunc(must(decodeEntity(stored[string(entityKey(deviceRef(key)))])).cells, func(c cell) bool {
+			return strings.HasPrefix(c.field, fieldOff) && c.rank%2 == 1
+		})
+		if want := strings.HasPrefix(expires, "200"); off != want || view.Enabled == want || !d.Enabled || d.NeedsExpiryMark(time.Now()) {
+			t.Errorf("expiry %q: off %v, view %+v, device %+v", expires, off, view, d)
+		}
+		if found := must(s.DevicesWith(DetailExpires)); slices.Contains(found, key) != (expires != "") {
+			t.Errorf("expiry %q: found %v", expires, found)
+		}
+	}
+	sound(t, s)
+}
+
+func TestDetailsWaitForOlderGateways(t *testing.T) {
+	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
+	add(t, s, "guest", testKey(0))
+	check(t, setDetail(t, s, DetailExpires, "2030-01-01T00:00:00Z"))
+	check(t, s.Admit(t.Context(), memberAdmission(1)))
+	check(t, setDetail(t, s, DetailExpires, "2031-01-01T00:00:00Z"))
+	check(t, setDetail(t, s, DetailExpires, ""))
+	var older *OldFormatError
+	if err := setDetail(t, s, DetailExpires, "2030-01-01T00:00:00Z"); !errors.As(err, &older) {
+		t.Errorf("a new expiry beside an older gateway: %v", err)
+	}
+}
+
+// Another gateway can write anything.
+func TestInvalidDetailsInConflict(t *testing.T) {
+	a, b := withPool(t, openReplica(t, 0), "10.0.0.0/24"), openReplica(t, 1)
+	add(t, a, "guest", testKey(0))
+	converge(t, a, b)
+	check(t, setDetail(t, a, DetailNote, "Büro Süd"))
+	check(t, b.update(t.Context(), func(t *tx) error {
+		return errors.Join(t.put(deviceRef(testKey(0)), DetailNote, []byte("\x1b[2J")), t.put(deviceRef(testKey(0)), DetailExpires, []byte("soon")))
+	}))
+	if d := must(b.Device(testKey(0))); d.Note != "" || !d.ExpiredAt(time.Now()) {
+		t.Errorf("read as %+v", d.Details)
+	}
+	converge(t, a, b)
+	all := must(a.Conflicts())
+	if len(all) != 1 || all[0].Field != "note" || min(all[0].Stands.Text, all[0].Other.Text) != "Büro Süd" ||
+		max(all[0].Stands.Text, all[0].Other.Text) != "invalid" {
+		t.Errorf("conflicts: %+v", all)
+	}
+}
+
+func TestAddDevicesAddsTheRest(t *testing.T) {
+	s := withPool(t, openReplica(t, 0), "10.0.0.0/29")
+	want := []DesiredDevice{{Name: "a", Key: testKey(0)}, {Name: "b", Key: testKey(1)}}
+	check(t, s.ChooseAddresses(want))
+	check(t, s.AddDevices(t.Context(), want[:1]))
+	check(t, s.AddDevices(t.Context(), want))
+	if d := must(s.FindDevice("b")); !slices.Equal(d.Addresses, want[1].Addresses) {
+		t.Errorf("b has %v, its file %v", d.Addresses, want[1].Addresses)
+	}
+}
+
+// wg-quick runs as root, and expands the words of a DNS line in a shell.
+func FuzzParseDNS(f *testing.F) {
+	for _, s := range []string{"10.0.0.1, fd00::1 lan", "lan\nPostUp=id", "fe80::1%$(id)", "lan\n", "*"} {
+		f.Add(s)
+	}
+	f.Fuzz(func(t *testing.T, s string) {
+		if all, _ := ParseDNS(s); strings.Trim(strings.ToLower(strings.Join(all, "")), "abcdefghijklmnopqrstuvwxyz0123456789.:-_~") != "" {
+			t.Errorf("accepted %q", all)
+		}
+	})
+}

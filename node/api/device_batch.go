@@ -1,0 +1,88 @@
+package api
+
+import (
+	"context"
+	"log/slog"
+	"net/http"
+)
+
+// DeviceBatches adds and changes many devices in one request. Adding has two steps, so that the caller can put the
+// complete files on its disk before any of the devices exists.
+type DeviceBatches interface {
+	// PlanDevices checks a batch and chooses its addresses. It changes nothing.
+	PlanDevices(ctx context.Context, b DeviceBatch) (DevicePlan, error)
+	// AddDevices adds the batch of a plan, in order. After a failure it may be repeated, and adds the rest; the codes
+	// Invalid and Exists say that this is of no use.
+	AddDevices(ctx context.Context, b DeviceBatch) error
+	// SetDetails changes devices. If one of them is not found, it changes none.
+	SetDetails(ctx context.Context, c DetailChange) error
+}
+
+// MaxBatch is the number of devices in one batch.
+const MaxBatch = 50_000
+
+// DeviceBatch is devices to add, and what they have in common.
+type DeviceBatch struct {
+	Devices []BatchDevice     `json:"devices"`
+	Details map[string]string `json:"details,omitempty"` // as in a ConfigDevice
+	File    FileOptions       `json:"file,omitzero"`
+	// Gateways is set by PlanDevices: a hash of the gateways and the cluster's key that the files name.
+	Gateways []byte `json:"gateways,omitempty"`
+}
+
+// BatchDevice is a device in a [DeviceBatch].
+type BatchDevice struct {
+	Where     string   `json:"where"` // stands before an error about it: "names.txt:7"
+	Name      string   `json:"name"`
+	PublicKey string   `json:"public_key"`
+	Addresses []string `json:"addresses,omitempty"` // set by PlanDevices
+}
+
+// DevicePlan is a batch that is ready to be added, and its files.
+type DevicePlan struct {
+	Batch   DeviceBatch       `json:"batch"`
+	Common  Enrolment         `json:"common"`          // without Device and Backups
+	Backups [][]BackupGateway `json:"backup_gateways"` // of each device
+}
+
+// Enrolment returns that of the batch's device number i, counted from 0.
+func (p DevicePlan) Enrolment(i int) Enrolment {
+	e, d := p.Common, p.Batch.Devices[i]
+	e.Device, e.Backups = Device{Name: d.Name, ID: d.PublicKey, Addresses: d.Addresses}, p.Backups[i]
+	return e
+}
+
+// DetailChange gives several devices the same details.
+type DetailChange struct {
+	Devices []string          `json:"devices"` // refs, see Devices
+	Details map[string]string `json:"details"` // as in a ConfigDevice
+}
+
+// PlanDevices implements [DeviceBatches].
+func (c *Client) PlanDevices(ctx context.Context, b DeviceBatch) (DevicePlan, error) {
+	return callUntimed[DevicePlan](ctx, c, http.MethodPost, "/v1/batch/plan", b)
+}
+
+// AddDevices implements [DeviceBatches].
+func (c *Client) AddDevices(ctx context.Context, b DeviceBatch) error {
+	_, err := callUntimed[none](ctx, c, http.MethodPost, "/v1/batch", b)
+	return err
+}
+
+// SetDetails implements [DeviceBatches].
+func (c *Client) SetDetails(ctx context.Context, ch DetailChange) error {
+	_, err := callUntimed[none](ctx, c, http.MethodPatch, "/v1/batch", ch)
+	return err
+}
+
+func batchRoutes(mux *http.ServeMux, s DeviceBatches, log *slog.Logger) {
+	routeUpTo(maxConfig, mux, log, "POST /v1/batch/plan", func(ctx context.Context, _ string, b DeviceBatch) (DevicePlan, error) {
+		return s.PlanDevices(ctx, b)
+	})
+	routeUpTo(maxConfig, mux, log, "POST /v1/batch", func(ctx context.Context, _ string, b DeviceBatch) (none, error) {
+		return none{}, s.AddDevices(ctx, b)
+	})
+	routeUpTo(maxConfig, mux, log, "PATCH /v1/batch", func(ctx context.Context, _ string, c DetailChange) (none, error) {
+		return none{}, s.SetDetails(ctx, c)
+	})
+}

@@ -1,0 +1,133 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+	_ "time/tzdata"
+
+	"gatemesh/node/api"
+)
+
+func TestParseExpiry(t *testing.T) {
+	zone, err := time.LoadLocation("America/Santiago")
+	if err != nil {
+		t.Fatal(err)
+	}
+	now := time.Date(2024, 6, 1, 12, 0, 0, 0, zone)
+	for text, want := range map[string]string{
+		"never": "", "90d": "2024-08-30T16:00:00Z", "1h30m": "2024-06-01T17:30:00Z",
+		"2024-06-01": "2024-06-02T04:00:00Z", "2024-09-07": "2024-09-08T04:00:00Z", // the second has no midnight
+		"2025-01-01T00:00:00+01:00": "2024-12-31T23:00:00Z",
+	} {
+		if got, err := parseExpiry(text, now); got != want || err != nil {
+			t.Errorf("%s: %q, %v; want %q", text, got, err, want)
+		}
+	}
+	for _, text := range []string{"", "90", "0d", "-1h", "6m", "999999d", "2024-05-31", "2025-02-30", "1/2/2030"} {
+		if got, err := parseExpiry(text, now); err == nil {
+			t.Errorf("%q is taken for %q", text, got)
+		}
+	}
+}
+
+func TestReadNames(t *testing.T) {
+	for _, text := range []string{"\ufeffa\r\n# x=y\r\n  b # z", "\xff\xfea\x00\n\x00\n\x00b\x00"} {
+		if got, err := readNames(strings.NewReader(text), "f"); err != nil || fmt.Sprint(got) != "[{f:1 a  []} {f:3 b  []}]" {
+			t.Errorf("%q: %v, %v", text, got, err)
+		}
+	}
+	for _, text := range []string{"# none", "secret=", strings.Repeat("a", 1<<17), strings.Repeat("a\n", api.MaxBatch+1)} {
+		if _, err := readNames(strings.NewReader(text), "f"); err == nil || strings.Contains(err.Error(), "secret") {
+			t.Errorf("%.20q: %v", text, err)
+		}
+	}
+}
+
+// failingGateway adds the first device of a batch, and then fails with each of its errors in turn. With
+// http.ErrAbortHandler the answer is lost.
+type failingGateway struct {
+	api.Service
+	mu     sync.Mutex
+	errors []error
+	added  []api.BatchDevice
+}
+
+func (g *failingGateway) Status(context.Context) (api.Status, error) { return api.Status{}, nil }
+
+func (g *failingGateway) PlanDevices(_ context.Context, b api.DeviceBatch) (api.DevicePlan, error) {
+	return api.DevicePlan{Batch: b, Backups: make([][]api.BackupGateway, len(b.Devices))}, nil
+}
+
+func (g *failingGateway) AddDevices(_ context.Context, b api.DeviceBatch) (err error) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.added = b.Devices; len(g.errors) > 0 {
+		g.added, err, g.errors = b.Devices[:1], g.errors[0], g.errors[1:]
+	}
+	if err == http.ErrAbortHandler {
+		panic(err)
+	}
+	return err
+}
+
+func (g *failingGateway) ListDevices(context.Context) (all []api.Device, _ error) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	for _, d := range g.added {
+		all = append(all, api.Device{Name: d.Name, ID: d.PublicKey})
+	}
+	return all, nil
+}
+
+// However a batch fails, there are in the end the files of exactly those devices that exist.
+func TestBatchKeepsPrivateKeys(t *testing.T) {
+	for name, c := range map[string]struct {
+		errors []error
+		resume bool
+	}{
+		"lost answer": {[]error{http.ErrAbortHandler, http.ErrAbortHandler}, true},
+		"disk full":   {[]error{api.Errorf(api.Unavailable, "", "full")}, true},
+		"name taken":  {[]error{api.Errorf(api.Exists, "", "taken")}, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Chdir(t.TempDir())
+			l, err := net.Listen("unix", "socket")
+			if err != nil {
+				t.Fatal(err)
+			}
+			g := &failingGateway{errors: c.errors}
+			server := http.Server{Handler: api.Handler(g, slog.New(slog.DiscardHandler))}
+			server.SetKeepAlivesEnabled(false) // or package http repeats the request once more
+			go server.Serve(l)
+			defer server.Close()
+			var said strings.Builder
+			add := func(args ...string) bool {
+				return Main(slices.Concat([]string{"gatemesh", "--socket", "socket", "device", "add"}, args), io.Discard, &said) == exitOK
+			}
+			if add("a", "b") || c.resume && add("c", "d") || add("--resume") != c.resume {
+				t.Fatal(said.String())
+			}
+			devices, _ := g.ListDevices(t.Context())
+			if files, _ := filepath.Glob("devices/*"); len(files) != len(devices) || c.resume != (len(files) == 2) {
+				t.Errorf("%d devices have the files %v", len(devices), files)
+			}
+			for _, d := range devices {
+				text, _ := os.ReadFile("devices/" + d.Name + ".conf")
+				if f, _ := parseWGFile(string(text)); !f.hasKeyOf(d.ID) {
+					t.Errorf("the private key of %s is lost", d.Name)
+				}
+			}
+		})
+	}
+}

@@ -1,0 +1,154 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+
+	"github.com/urfave/cli/v2"
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/node/api"
+	"gatemesh/node/datadir"
+)
+
+// batchDir is the directory for the files of a batch. They have the only copies of the private keys, so they are on the
+// disk before a device is added, and are deleted only if their devices certainly do not exist.
+type batchDir string
+
+func (dir batchDir) file(d api.BatchDevice) string { return filepath.Join(string(dir), d.Name+".conf") }
+
+// journal holds the batch from when its files are complete until the gateway has answered. It has no secrets.
+func (dir batchDir) journal() string { return filepath.Join(string(dir), "gatemesh-unfinished.json") }
+
+func (dir batchDir) resumeHint() string {
+	return fmt.Sprintf("`gatemesh device add --resume --out %s` adds the devices that are missing; keep the files there", dir)
+}
+
+// write creates the files of a plan and its journal durably, or none of them. keys are in the order of the plan.
+func (dir batchDir) write(ctx context.Context, plan api.DevicePlan, keys []wgFile) error {
+	journal, err := json.Marshal(plan.Batch)
+	if err != nil {
+		return err
+	}
+	var files []datadir.File
+	for i, d := range plan.Batch.Devices {
+		files = append(files, datadir.File{Name: filepath.Base(dir.file(d)), Content: []byte(wgQuick(plan.Enrolment(i), keys[i]))})
+	}
+	if err := datadir.CreateFiles(ctx, string(dir), files); err != nil {
+		return err
+	}
+	err = datadir.CreateFiles(ctx, string(dir), []datadir.File{{Name: filepath.Base(dir.journal()), Content: journal}})
+	if err != nil {
+		dir.remove(plan.Batch.Devices)
+	}
+	return err
+}
+
+func (dir batchDir) remove(devices []api.BatchDevice) {
+	for _, d := range devices {
+		_ = os.Remove(dir.file(d)) // a file without a device opens nothing
+	}
+}
+
+// addBatch makes keys and files for the devices of b, and then adds them.
+func addBatch(c *cli.Context, s api.Service, b api.DeviceBatch, dir batchDir) error {
+	if _, err := os.Lstat(dir.journal()); err == nil {
+		return api.Hintf(dir.resumeHint(), "an earlier `device add` into %s has not finished", dir)
+	}
+	keys := make([]wgFile, len(b.Devices))
+	var g errgroup.Group
+	g.SetLimit(64)
+	for i := range keys {
+		g.Go(func() (err error) {
+			keys[i], b.Devices[i].PublicKey, err = newKey()
+			return err
+		})
+	}
+	if err := g.Wait(); err != nil {
+		return err
+	}
+	plan, err := s.PlanDevices(c.Context, b)
+	if err != nil {
+		return err
+	}
+	if err := dir.write(c.Context, plan, keys); err != nil {
+		return api.Hintf("no device was added, and no file changed; --out names another directory", "%w", err)
+	}
+	return finishBatch(c, s, plan.Batch, dir)
+}
+
+func resumeBatch(c *cli.Context, dir batchDir) error {
+	other := func(flag string) bool { return flag != "resume" && flag != "out" && flag != "json" }
+	if c.NArg() > 0 || slices.ContainsFunc(c.LocalFlagNames(), other) {
+		return usagef("--resume knows the names and options; give only --out")
+	}
+	text, err := os.ReadFile(dir.journal())
+	if errors.Is(err, fs.ErrNotExist) {
+		return api.Hintf("--out names the directory of the command that was interrupted", "nothing is unfinished in %s", dir)
+	}
+	var b api.DeviceBatch
+	if err := cmp.Or(err, json.Unmarshal(text, &b)); err != nil {
+		return api.Hintf("delete it, and compare the files with `gatemesh device list`", "read %s: %w", dir.journal(), err)
+	}
+	for _, d := range b.Devices {
+		text, _ := os.ReadFile(dir.file(d))
+		if f, err := parseWGFile(string(text)); err != nil || !f.hasKeyOf(d.PublicKey) {
+			return api.Hintf("put it back, or delete "+dir.journal()+" to give up", "%q is missing or has another key", dir.file(d))
+		}
+	}
+	return ask(c, func(s api.Service) error { return finishBatch(c, s, b, dir) })
+}
+
+// finishBatch adds devices whose files are written.
+func finishBatch(c *cli.Context, s api.Service, b api.DeviceBatch, dir batchDir) error {
+	if err := s.AddDevices(c.Context, b); isFinal(err) {
+		return abandonBatch(c.Context, s, b, dir, err)
+	} else if err != nil {
+		return api.Hintf(dir.resumeHint(), "%w", err)
+	}
+	if err := os.Remove(dir.journal()); err != nil {
+		return err
+	}
+	warnOfAddress(c, s)
+	if i := slices.IndexFunc(b.Devices, func(d api.BatchDevice) bool { return len(d.Name) > maxInterfaceName }); i >= 0 {
+		warnOfFileName(c, b.Devices[i].Name)
+	}
+	var added []addedDevice
+	for _, d := range b.Devices {
+		added = append(added, addedDevice{Name: d.Name, ID: d.PublicKey, Addresses: d.Addresses, File: dir.file(d)})
+	}
+	if c.Bool("json") {
+		return printJSON(c.App.Writer, added)
+	}
+	text := fmt.Sprintf("Added %d devices. The files in %s%c have the only copies of their private keys.",
+		len(added), filepath.Clean(string(dir)), filepath.Separator)
+	if len(added) == 1 {
+		text = fmt.Sprintf("Added %s. %s has the only copy of its private key.", added[0].Name, added[0].File)
+	}
+	_, err := fmt.Fprintln(c.App.Writer, text)
+	return err
+}
+
+// abandonBatch deletes the files of the devices that were not added, and returns the refusal with what is left to do.
+func abandonBatch(ctx context.Context, s api.Service, b api.DeviceBatch, dir batchDir, refusal error) error {
+	all, err := s.ListDevices(ctx)
+	if err != nil {
+		return api.Hintf(dir.resumeHint(), "%w", refusal)
+	}
+	exists := map[string]bool{}
+	for _, d := range all {
+		exists[d.ID] = true
+	}
+	missing := slices.DeleteFunc(slices.Clone(b.Devices), func(d api.BatchDevice) bool { return exists[d.PublicKey] })
+	dir.remove(missing)
+	_ = os.Remove(dir.journal()) // or the next command tells of it
+	return api.Hintf(fmt.Sprintf("%d of %d devices were added, and only they have files in %s; add the others again",
+		len(b.Devices)-len(missing), len(b.Devices), dir), "%w", refusal)
+}

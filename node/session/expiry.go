@@ -1,0 +1,263 @@
+package session
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+// Each gateway ends a device's access by its own wall clock. Lookup refuses the device from then on, and expiryLoop has
+// the engine look it up again, which erases its session, standby copy and pinhole.
+
+const (
+	clockCheck = time.Second     // timers notice neither a step of the wall clock nor a host that slept
+	newsDelay  = 2 * time.Second // devices that reach a stage within it are reported together
+)
+
+// stage is how near a device is to its expiry.
+type stage int
+
+const (
+	valid stage = iota
+	expiring
+	expired
+)
+
+// expiry is that of one device.
+type expiry struct {
+	name    string
+	enabled bool
+	at      time.Time
+	stage   stage // never goes back while at stays, so that a clock that is set back lets nobody in again
+}
+
+// due returns when the next stage begins.
+func (e expiry) due() time.Time {
+	if e.stage == valid {
+		return e.at.Add(-api.ExpiryWarning)
+	}
+	return e.at
+}
+
+// expiryGroup sums up some devices.
+type expiryGroup struct {
+	count int
+	first expiry
+}
+
+func (g *expiryGroup) add(e expiry) {
+	if g.count++; g.count == 1 || cmp.Or(e.at.Compare(g.first.at), cmp.Compare(e.name, g.first.name)) < 0 {
+		g.first = e
+	}
+}
+
+func (g expiryGroup) String() string {
+	name, at := g.first.name, api.ExpiryText(g.first.at)
+	switch {
+	case g.count == 0:
+		return ""
+	case g.first.stage == expired && g.count == 1:
+		return fmt.Sprintf("device %s has expired", name)
+	case g.first.stage == expired:
+		return fmt.Sprintf("%d devices have expired, first %s", g.count, name)
+	case g.count == 1:
+		return fmt.Sprintf("device %s expires at %s", name, at)
+	}
+	return fmt.Sprintf("%d devices expire within %.0f days, first %s at %s", g.count, api.ExpiryWarning.Hours()/24, name, at)
+}
+
+// expiries holds the devices that have an expiry.
+type expiries struct {
+	wakeup     chan struct{} // capacity 1
+	newsWakeup chan struct{} // capacity 1
+
+	mu      sync.Mutex // guards the fields below
+	all     map[cluster.Key]expiry
+	next    time.Time                // before it advance has nothing to do
+	soon    expiryGroup              // enabled devices that are expiring
+	news    [expired + 1]expiryGroup // enabled devices that have reached a stage since the last report
+	changed map[cluster.Key]bool     // to be read from the store
+	toMark  []cluster.Key            // for [cluster.Store.MarkExpired]
+}
+
+func newExpiries() *expiries {
+	return &expiries{
+		wakeup: make(chan struct{}, 1), newsWakeup: make(chan struct{}, 1),
+		all: map[cluster.Key]expiry{}, changed: map[cluster.Key]bool{},
+	}
+}
+
+// onChange is called by the store after each commit.
+func (x *expiries) onChange(refs []cluster.Ref) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	for _, ref := range refs {
+		if k, err := cluster.ParseKey(ref.ID); err == nil && ref.Kind == "device" {
+			x.changed[k] = true
+			wake(x.wakeup)
+		}
+	}
+}
+
+func (x *expiries) takeChanged() []cluster.Key {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	keys := slices.Collect(maps.Keys(x.changed))
+	x.changed = map[cluster.Key]bool{}
+	return keys
+}
+
+// set records a device as the store has it; the zero value if it is gone.
+func (x *expiries) set(k cluster.Key, d cluster.Device, now time.Time) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if d.NeedsExpiryMark(now) {
+		x.toMark = append(x.toMark, k)
+		wake(x.newsWakeup)
+	}
+	old, known := x.all[k]
+	e := expiry{name: d.Name, enabled: d.Enabled, at: d.Expires}
+	if e.at.Equal(old.at) {
+		e.stage = old.stage
+	}
+	if !e.at.IsZero() && e != old {
+		x.all[k], x.next = e, time.Time{}
+	} else if e.at.IsZero() && known {
+		delete(x.all, k)
+		x.next = time.Time{}
+	}
+}
+
+// advance returns the devices that have expired since the last call, and how long to wait before the next. Expiries
+// before started are no news.
+func (x *expiries) advance(now, started time.Time) (ended []cluster.Key, wait time.Duration) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if now.Before(x.next) {
+		return nil, x.next.Sub(now)
+	}
+	x.next, x.soon = now.AddDate(100, 0, 0), expiryGroup{}
+	for k, e := range x.all {
+		was := e.stage
+		for e.stage < expired && !now.Before(e.due()) {
+			e.stage++
+			x.all[k] = e
+		}
+		if e.stage > was && e.stage == expired {
+			ended = append(ended, k)
+		}
+		if e.stage > was && e.enabled && e.at.After(started) {
+			x.news[e.stage].add(e)
+		}
+		if e.stage == expiring && e.enabled {
+			x.soon.add(e)
+		}
+		if e.stage < expired && e.due().Before(x.next) {
+			x.next = e.due()
+		}
+	}
+	x.toMark = append(x.toMark, ended...)
+	wake(x.newsWakeup)
+	return ended, x.next.Sub(now)
+}
+
+// Expired reports whether this gateway refuses a device because of its expiry.
+func (m *Manager) Expired(d cluster.Device) bool {
+	if d.Expires.IsZero() {
+		return false
+	}
+	m.expiries.mu.Lock()
+	e := m.expiries.all[d.Key]
+	m.expiries.mu.Unlock()
+	return d.ExpiredAt(m.now()) || e.stage == expired && e.at.Equal(d.Expires)
+}
+
+// allowed reports whether a device may connect now.
+func (m *Manager) allowed(d cluster.Device) bool { return d.Enabled && !m.Expired(d) }
+
+// Expiring says in one line which enabled devices expire within [api.ExpiryWarning]; "": none. It reads nothing.
+func (m *Manager) Expiring() string {
+	m.expiries.mu.Lock()
+	defer m.expiries.mu.Unlock()
+	return m.expiries.soon.String()
+}
+
+// expiryLoop disconnects devices when they expire. It fails if the store cannot be read.
+func (m *Manager) expiryLoop(ctx context.Context) error {
+	x, started := m.expiries, m.now()
+	m.store.Subscribe(x.onChange)
+	keys, err := m.store.DevicesWith(cluster.DetailExpires)
+	if err != nil {
+		return fmt.Errorf("read expiries: %w", err)
+	}
+	for ; ; keys = x.takeChanged() {
+		for _, k := range keys {
+			d, err := m.store.Device(k)
+			if err != nil && !errors.Is(err, cluster.ErrNotFound) {
+				return fmt.Errorf("read expiries: %w", err)
+			}
+			x.set(k, d, m.now())
+		}
+		ended, wait := x.advance(m.now(), started)
+		if len(ended) > 0 {
+			m.engine.Refresh(ended...)
+			continue
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-x.wakeup:
+		case <-time.After(min(wait, clockCheck)):
+		}
+	}
+}
+
+// expiryNewsLoop tells people and earlier versions of expiries. Unlike expiryLoop it may wait for the disk.
+func (m *Manager) expiryNewsLoop(ctx context.Context) error {
+	x, alarm := m.expiries, false
+	var toMark []cluster.Key
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-x.newsWakeup:
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(newsDelay):
+		}
+		x.mu.Lock()
+		news, soon := x.news, x.soon
+		toMark, x.toMark = append(toMark, x.toMark...), nil
+		clear(x.news[:])
+		x.mu.Unlock()
+		if g := news[expiring]; g.count > 0 {
+			alarm = true
+			m.log.Warn("devices expire soon", "count", g.count, "first", g.first.name, "at", g.first.at)
+			m.cfg.Publish(api.Event{Kind: api.EventAlert, Text: g.String()})
+		}
+		if g := news[expired]; g.count > 0 {
+			m.log.Info("devices expired", "count", g.count, "first", g.first.name)
+			m.cfg.Publish(api.Event{Kind: api.EventExpired, Text: g.String()})
+		}
+		if alarm && soon.count == 0 {
+			alarm = false
+			m.cfg.Publish(api.Event{Kind: api.EventAlertResolved, Text: "no device is about to expire"})
+		}
+		// A gateway that starts may not have heard of a renewal yet. If a write fails, the store has logged why.
+		if !m.Has(Starting) && m.store.MarkExpired(ctx, toMark) == nil {
+			toMark = nil
+		} else {
+			wake(x.newsWakeup)
+		}
+	}
+}
