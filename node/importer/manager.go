@@ -5,8 +5,10 @@ import (
 	"cmp"
 	"encoding/json"
 	"errors"
+	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 
 	"gatemesh/node/importer/sqlite"
@@ -51,7 +53,26 @@ func readManager(b *builder, path string) (found bool, err error) {
 	if err = cmp.Or(confErr, err); err != nil {
 		return true, err
 	}
-	return true, m.crossCheck()
+	if err = m.crossCheck(); err == nil && isDir(path) {
+		err = m.refuseNeighbours(path)
+	}
+	return true, err
+}
+
+// refuseNeighbours refuses a directory in which a .conf file describes another server than the database.
+func (m *manager) refuseNeighbours(dir string) error {
+	if m.conf != nil && !m.ownConf() {
+		return refusef(dir, "name the one that is in use", "%s and %s have different keys for %s", m.database, m.conf.path, m.Interface)
+	}
+	names, _, err := m.confsIn(dir)
+	if err == nil && m.opts.Interface == "" {
+		names = slices.DeleteFunc(names, func(name string) bool {
+			conf, _ := newBuilder(dir, m.opts).parseConf(filepath.Join(dir, name+".conf"))
+			return name == m.Interface || conf != nil && conf.Server.PublicKey == m.Server.PublicKey
+		})
+		_, err = m.choose(dir, append([]string{m.Interface}, names...))
+	}
+	return err
 }
 
 // findDatabase returns the database in a manager's directory, or "". An upgraded wg-easy leaves its wg0.json behind.
@@ -67,13 +88,18 @@ func (m *manager) readDatabase() error {
 	if isDir(m.database) {
 		return m.readWireGuardUI()
 	}
+	ext := filepath.Ext(m.database)
+	namedSQLite := ext == ".db" || strings.HasPrefix(ext, ".sqlite")
+	if info, err := os.Stat(m.database); err == nil && namedSQLite && info.Size() > maxFile {
+		return refusef(m.database, "import a copy without the tables of logs, after VACUUM; or "+hintShowconf, "larger than %d MiB", maxFile>>20)
+	}
 	data, err := m.readFile(m.database)
 	switch {
 	case err != nil:
 		return err
-	case filepath.Ext(m.database) == ".json" || bytes.HasPrefix(data, []byte("{")):
+	case ext == ".json" || bytes.HasPrefix(data, []byte("{")):
 		return m.readWGEasy14()
-	case sqlite.Is(data) || strings.HasPrefix(filepath.Ext(m.database), ".sqlite") || filepath.Ext(m.database) == ".db":
+	case namedSQLite || sqlite.Is(data):
 		return m.readSQLite()
 	}
 	return errOtherServer

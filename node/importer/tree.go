@@ -84,8 +84,9 @@ func (b *builder) readText(path string) (string, error) {
 
 // configTree is where networkd or netplan look for files: on this host, below a mounted disk, or in one copied directory.
 type configTree struct {
-	root string   // "": a copied directory
-	dirs []string // the first has precedence
+	root   string            // "": a copied directory
+	dirs   []string          // the first has precedence
+	copies map[string]string // which path each copied key file stands for
 }
 
 // newConfigTree returns the tree that dir is part of, given the program's usual directories.
@@ -100,19 +101,27 @@ func newConfigTree(dir string, usual []string) configTree {
 			return tree
 		}
 	}
-	return configTree{dirs: []string{dir}}
+	return configTree{dirs: []string{dir}, copies: map[string]string{}}
+}
+
+// findCopy returns the file in a copied directory that has the longest end of a path and stands for no other, or "".
+func (t configTree) findCopy(path string) string {
+	for rest := path; rest != ""; _, rest, _ = strings.Cut(rest, "/") {
+		if file := firstFile(t.dirs[0], rest); file != "" && !differ(t.copies[file], path) {
+			t.copies[file] = path
+			return file
+		}
+	}
+	return ""
 }
 
 // keyFile returns the key in a file, or why it is unknown. A copy never gets a key of this host, which may be another
-// server: its key files are looked for in the copy, by the longest end of their path.
+// server.
 func (b *builder) keyFile(tree configTree, path string) (key, lacks string) {
 	path = filepath.ToSlash(filepath.Clean("/" + shorten(path, 4096)))
 	file, problem := filepath.Join(tree.root, path), "cannot be read"
 	if tree.root == "" {
-		file, problem = "", "was not copied into "+tree.dirs[0]
-		for rest := path; rest != "" && file == ""; _, rest, _ = strings.Cut(rest, "/") {
-			file = firstFile(tree.dirs[0], rest)
-		}
+		file, problem = tree.findCopy(path), "was not copied with this file"
 	}
 	if isRegular(file) {
 		if data, err := b.readFile(file); err == nil {

@@ -66,17 +66,31 @@ func (b *builder) serverOfClient() *peer {
 
 var interfaceHeading = regexp.MustCompile(`(?i)\[\s*interface\s*\]`)
 
-// findConf returns the server's file in a directory. A faulty file counts as a server's, so that another one is not
-// imported in its place.
+// findConf returns the server's file in a directory.
 func (b *builder) findConf(dir string) (string, error) {
 	if isDir(filepath.Join(dir, "wg_confs")) { // linuxserver
 		dir = filepath.Join(dir, "wg_confs")
 	}
+	servers, clients, err := b.confsIn(dir)
+	if err != nil {
+		return "", err
+	}
+	if len(servers) == 0 && len(clients) > 0 {
+		return "", refusef(dir, hintServerFile, "there are only files of clients, such as %s.conf", clients[0])
+	}
+	if _, err := b.choose(dir, servers); err != nil {
+		return "", err
+	}
+	return filepath.Join(dir, b.Interface+".conf"), nil
+}
+
+// confsIn returns the names of the interfaces in a directory. A faulty file counts as a server's, so that another one
+// is not imported in its place.
+func (b *builder) confsIn(dir string) (servers, clients []string, err error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
-		return "", unreadable(dir, err)
+		return nil, nil, unreadable(dir, err)
 	}
-	var servers, clients []string
 	for _, entry := range entries {
 		name, ok := strings.CutSuffix(entry.Name(), ".conf")
 		path := filepath.Join(dir, entry.Name())
@@ -92,11 +106,5 @@ func (b *builder) findConf(dir string) (string, error) {
 			servers = append(servers, name)
 		}
 	}
-	if len(servers) == 0 && len(clients) > 0 {
-		return "", refusef(dir, hintServerFile, "there are only files of clients, such as %s.conf", clients[0])
-	}
-	if _, err := b.choose(dir, servers); err != nil {
-		return "", err
-	}
-	return filepath.Join(dir, b.Interface+".conf"), nil
+	return servers, clients, nil
 }

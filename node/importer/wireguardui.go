@@ -46,7 +46,11 @@ func (m *manager) readWireGuardUI() error {
 		return r
 	}
 	keys, iface, global := read("keypair.json"), read("interfaces.json"), read("global_settings.json")
-	clients, err := filesIn([]string{filepath.Join(m.database, "clients")}, ".json")
+	dir := filepath.Join(m.database, "clients")
+	if !isDir(dir) {
+		return refusef(dir, "copy the whole directory db", "the directory of the clients is missing")
+	}
+	clients, err := filesIn([]string{dir}, ".json")
 	if err := cmp.Or(keys.err, iface.err, global.err, err); err != nil {
 		return err
 	}
