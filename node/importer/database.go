@@ -49,7 +49,7 @@ func (m *manager) openSQLite() (*sqlite.DB, error) {
 	if err != nil {
 		return nil, refusef(fileName(m.database), hintShowconf, "%v", err)
 	}
-	m.lacksLog = db.LacksLog()
+	m.lacksLog = db.LacksLog
 	return db, nil
 }
 
@@ -93,7 +93,7 @@ func (r *record) rows(db *sqlite.DB, table string, required ...string) []sqlite.
 }
 
 func (m *manager) rowRecord(table string, row sqlite.Row) *record {
-	return m.record(fmt.Sprintf("%s, %s row %d", fileName(m.database), table, row.ID))
+	return m.record(fmt.Sprintf("%s, %s row %s", fileName(m.database), table, row.Get("rowid")))
 }
 
 func column(rows []sqlite.Row, name string) (values []string) {

@@ -1,28 +1,49 @@
-// Package sqlite reads whole tables from the bytes of an SQLite database and its write-ahead log, as
-// https://sqlite.org/fileformat2.html describes them. It runs no SQL, and its time and memory grow only with its input.
-//
-// The ports of SQLite to Go would add 4 to 5 MB to every gateway, and a minute to every build.
+// Package sqlite reads whole tables from the bytes of an SQLite database and its write-ahead log. It touches no file,
+// and bounds the time and memory that a database can take.
 package sqlite
 
 import (
 	"bytes"
-	"encoding/binary"
+	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
-	"math/bits"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/ncruces/go-sqlite3"
+	"github.com/ncruces/go-sqlite3/util/vfsutil"
+	"github.com/ncruces/go-sqlite3/vfs"
 )
 
-var be = binary.BigEndian
-
-const headerSize = 100
+// Limits for reading one table.
+const (
+	maxRows  = 1 << 17
+	maxValue = 1 << 20  // bytes
+	maxBytes = 64 << 20 // in SQLite, and again in the rows
+	maxTime  = time.Minute
+)
 
 // DB is a database as its last commit left it.
 type DB struct {
-	file     []byte
-	logged   map[uint32][]byte // by number, the pages that the log replaces
-	pageSize int
-	usable   int // bytes of a page that are not reserved for extensions
-	schema   []Row
+	// LacksLog is true if the database is in WAL mode and no commit was found in a log. Either it was closed cleanly,
+	// or it was copied without its last changes: the file does not say which.
+	LacksLog bool
+
+	files  files
+	schema []Row
+}
+
+// Row is a row of a table.
+type Row struct{ columns, values []string }
+
+// Get returns a value as text; "" for NULL and for an unknown column. name is in lower case, or "rowid".
+func (r Row) Get(name string) string {
+	if i := slices.Index(r.columns, name); i >= 0 {
+		return r.values[i]
+	}
+	return ""
 }
 
 // Is reports whether a file begins like a database.
@@ -33,87 +54,128 @@ func Unfinished(journal []byte) bool {
 	return bytes.HasPrefix(journal, []byte("\xd9\xd5\x05\xf9\x20\xa1\x63\xd7"))
 }
 
+var errDamaged = errors.New("a page of the database is damaged or missing")
+
 // Open reads the list of tables. log is the file NAME-wal, or nil. Errors of this package quote nothing from either.
 func Open(file, log []byte) (*DB, error) {
-	if !Is(file) || len(file) < headerSize {
+	if !Is(file) || len(file) < 100 {
 		return nil, errors.New("not an SQLite database")
 	}
-	db := &DB{file: file, logged: map[uint32][]byte{}, pageSize: int(file[16])<<8 | int(file[17])<<16}
-	db.usable = db.pageSize - int(file[20])
-	if bits.OnesCount(uint(db.pageSize)) != 1 || db.pageSize > 1<<16 || db.usable < 480 || file[19] > 2 {
-		return nil, damaged(1)
+	if pageSize := int(file[16])<<8 | int(file[17])<<16; pageSize == 0 || len(file)%pageSize != 0 {
+		return nil, errDamaged // SQLite would fill the last page with zeros
 	}
-	db.replay(log)
-	if first := db.page(1); first != nil && be.Uint32(first[56:]) > 1 {
-		return nil, errors.New("the database is not in UTF-8")
+	db := &DB{files: files{"db": file, "db-wal": log}}
+	return db, db.connect(func(c *sqlite3.Conn) (err error) {
+		if db.schema, err = query(c, "SELECT lower(name) AS name, rootpage FROM sqlite_schema WHERE type IN ('table', 'view')"); err != nil {
+			return err
+		}
+		committed, _, err := c.WALCheckpoint("main", sqlite3.CHECKPOINT_PASSIVE) // -1 unless in WAL mode
+		db.LacksLog = committed == 0
+		return err
+	})
+}
+
+// Has reports whether there is a table or view of that name, which is in lower case.
+func (db *DB) Has(table string) bool { return db.find(table) >= 0 }
+
+func (db *DB) find(table string) int {
+	return slices.IndexFunc(db.schema, func(r Row) bool { return r.Get("name") == table })
+}
+
+// Rows returns all rows of a table, ordered by rowid. It fails for a view, and if a required column is missing.
+func (db *DB) Rows(table string, required ...string) (rows []Row, err error) {
+	if i := db.find(table); i < 0 {
+		return nil, fmt.Errorf("there is no table %s", table)
+	} else if db.schema[i].Get("rootpage") == "0" {
+		return nil, fmt.Errorf("%s is not a plain table", table)
 	}
-	var err error
-	if db.schema, err = db.scan(1, schemaColumns); err != nil {
+	err = db.connect(func(c *sqlite3.Conn) error {
+		rows, err = query(c, "SELECT rowid AS rowid, * FROM "+sqlite3.QuoteIdentifier(table)+" ORDER BY 1", required...)
+		return err
+	})
+	if err != nil {
+		return nil, fmt.Errorf("table %s: %w", table, err)
+	}
+	return rows, nil
+}
+
+// connect calls f with a connection that is set up as https://sqlite.org/security.html advises.
+func (db *DB) connect(f func(*sqlite3.Conn) error) (err error) {
+	defer func() {
+		if p := recover(); p != nil { // how the library reports that its memory is used up
+			err = fmt.Errorf("reading the database: %v", p)
+		} else if errors.Is(err, sqlite3.CORRUPT) {
+			err = errDamaged
+		} else if e, ok := errors.AsType[*sqlite3.Error](err); ok {
+			err = e.Code() // its message may quote the database
+		}
+	}()
+	name := rand.Text()
+	vfs.Register(name, db.files)
+	defer vfs.Unregister(name)
+	ctx, cancel := context.WithTimeout(sqlite3.WithMaxMemory(context.Background(), maxBytes), maxTime)
+	defer cancel()
+	c, err := sqlite3.OpenContext(ctx, "file:db?vfs="+name)
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	c.SetInterrupt(ctx)
+	c.Limit(sqlite3.LIMIT_LENGTH, maxValue)
+	// With an exclusive lock, SQLite reads a log without shared memory.
+	if err := c.Exec("PRAGMA locking_mode=EXCLUSIVE; PRAGMA trusted_schema=OFF; PRAGMA cell_size_check=ON"); err != nil {
+		return err
+	}
+	return f(c)
+}
+
+func query(c *sqlite3.Conn, sql string, required ...string) (rows []Row, err error) {
+	stmt, _, err := c.Prepare(sql)
+	if err != nil {
 		return nil, err
 	}
-	return db, nil
-}
-
-func damaged(page uint32) error {
-	return fmt.Errorf("page %d of the database is damaged or missing", page)
-}
-
-// LacksLog reports whether the database is in WAL mode and no commit was found in a log. Either it was closed
-// cleanly, or it was copied without its last changes: the file does not say which.
-func (db *DB) LacksLog() bool { return db.file[19] == 2 && len(db.logged) == 0 }
-
-// page returns the usable bytes of a page, or nil. The first has number 1.
-func (db *DB) page(number uint32) []byte {
-	if page, ok := db.logged[number]; ok {
-		return page[:db.usable]
+	defer stmt.Close()
+	columns := make([]string, stmt.ColumnCount())
+	for i := range columns {
+		columns[i] = strings.ToLower(stmt.ColumnName(i))
 	}
-	if number == 0 || number > uint32(len(db.file)/db.pageSize) {
-		return nil
-	}
-	return db.file[int(number-1)*db.pageSize:][:db.usable]
-}
-
-// replay takes the committed pages from the log. As for SQLite, the log ends at the first frame with a wrong salt or
-// checksum: what follows is half written, or left from before the log was last reused.
-func (db *DB) replay(log []byte) {
-	const magic, logHeader, frameHeader = 0x377f0682, 32, 24
-	if len(log) < logHeader || be.Uint32(log)&^1 != magic || be.Uint32(log[8:]) != uint32(db.pageSize) {
-		return
-	}
-	sum := checksum{order: binary.LittleEndian}
-	if log[3]&1 == 1 {
-		sum.order = be
-	}
-	if sum.add(log[:24]) != be.Uint64(log[24:]) {
-		return
-	}
-	var pending [][]byte
-	for rest, size := log[logHeader:], frameHeader+db.pageSize; len(rest) >= size; rest = rest[size:] {
-		frame := rest[:size]
-		sum.add(frame[:8])
-		if !bytes.Equal(frame[8:16], log[16:24]) || sum.add(frame[frameHeader:]) != be.Uint64(frame[16:]) {
-			return
-		}
-		pending = append(pending, frame)
-		if commits := be.Uint32(frame[4:]) != 0; commits {
-			for _, frame := range pending {
-				db.logged[be.Uint32(frame)] = frame[frameHeader:]
-			}
-			pending = nil
+	for _, name := range required {
+		if !slices.Contains(columns, name) {
+			return nil, fmt.Errorf("there is no column %s", name)
 		}
 	}
-}
-
-// checksum runs through a whole log.
-type checksum struct {
-	order  binary.ByteOrder
-	s0, s1 uint32
-}
-
-func (c *checksum) add(data []byte) uint64 {
-	for ; len(data) > 0; data = data[8:] {
-		c.s0 += c.order.Uint32(data) + c.s1
-		c.s1 += c.order.Uint32(data[4:]) + c.s0
+	const stringHeader = 16
+	for size := 0; stmt.Step(); {
+		values := make([]string, len(columns))
+		for i := range values {
+			values[i] = stmt.ColumnText(i)
+			size += stringHeader + len(values[i])
+		}
+		if rows = append(rows, Row{columns, values}); len(rows) > maxRows || size > maxBytes {
+			return nil, fmt.Errorf("more than %d rows or %d MiB", maxRows, maxBytes>>20)
+		}
 	}
-	return uint64(c.s0)<<32 | uint64(c.s1)
+	return rows, stmt.Err()
 }
+
+// files is all of the file system that SQLite sees.
+type files map[string]vfsutil.SliceFile
+
+func (f files) Open(name string, flags vfs.OpenFlag) (vfs.File, vfs.OpenFlag, error) {
+	data, ok := f[name]
+	if !ok {
+		return nil, flags, sqlite3.CANTOPEN
+	}
+	return frozen{&data}, flags, nil
+}
+
+func (f files) Access(name string, _ vfs.AccessFlag) (bool, error) { return len(f[name]) > 0, nil }
+func (files) Delete(string, bool) error                            { return nil }
+func (files) FullPathname(name string) (string, error)             { return name, nil }
+
+// frozen is a file that drops what is written, so that every connection finds the same.
+type frozen struct{ vfs.File }
+
+func (frozen) WriteAt(data []byte, _ int64) (int, error) { return len(data), nil }
+func (frozen) Lock(vfs.LockLevel) error                  { return nil }
+func (frozen) Unlock(vfs.LockLevel) error                { return nil }

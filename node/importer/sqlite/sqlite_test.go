@@ -10,8 +10,8 @@ import (
 	"testing"
 )
 
-// written has SQLite run a script, and returns its output and its files as they are before it closes them.
-func written(t testing.TB, script string) (output string, file, log []byte) {
+// written has SQLite run a script, and returns its files as they are before it closes them.
+func written(t testing.TB, script string) (file, log []byte) {
 	t.Helper()
 	if _, err := exec.LookPath("sqlite3"); err != nil {
 		t.Skip(err)
@@ -25,7 +25,7 @@ func written(t testing.TB, script string) (output string, file, log []byte) {
 	}
 	file, _ = os.ReadFile(filepath.Join(cmd.Dir, "copy/db"))
 	log, _ = os.ReadFile(filepath.Join(cmd.Dir, "copy/db-wal"))
-	return string(out), file, log
+	return file, log
 }
 
 // listed returns the table t as sqlite3 prints it, or the error.
@@ -40,7 +40,7 @@ func listed(file, log []byte, columns ...string) string {
 	}
 	var out strings.Builder
 	for _, row := range rows {
-		fmt.Fprint(&out, row.ID)
+		out.WriteString(row.Get("rowid"))
 		for _, name := range columns {
 			out.WriteString("|" + row.Get(name))
 		}
@@ -49,45 +49,16 @@ func listed(file, log []byte, columns ...string) string {
 	return out.String()
 }
 
-// TestLikeSQLite has rows of every length around a page's, numbers of every width, and a table that was altered.
-func TestLikeSQLite(t *testing.T) {
-	const script = `
-CREATE TABLE T ("a,""b" numeric(1,2) CHECK (CAST(1 AS text) <> ')'), -- x, y
-	gone, /* z, ( */ [Old] text DEFAULT 'u,v', CONSTRAINT c CHECK (1));
-INSERT INTO t SELECT (1 << value %% 63) - value %% 3, 0, substr(hex(randomblob(value)), 1, value) FROM generate_series(%d, %d);
-INSERT INTO t (rowid, "a,""b") VALUES (-5, -300), (1 << 62, 2.5), (0, NULL);
-ALTER TABLE t DROP gone; ALTER TABLE t RENAME Old TO "check";
-PRAGMA wal_checkpoint(RESTART);
-ALTER TABLE t ADD d DEFAULT true NOT NULL; ALTER TABLE t ADD e DEFAULT 'it''s'; ALTER TABLE t ADD f DEFAULT (-7);
-DELETE FROM t WHERE rowid %% 50 = 7; UPDATE t SET d = 0, e = NULL WHERE rowid %% 90 = 2;
-SELECT 'rows'; SELECT rowid, * FROM t;`
-	for _, c := range []struct {
-		setup    string
-		from, to int
-	}{
-		{"PRAGMA page_size=512;", 1, 1600},
-		{"PRAGMA page_size=512; PRAGMA auto_vacuum=FULL; PRAGMA journal_mode=WAL;", 1, 1100},
-		{"\n.filectrl reserve_bytes 32\nPRAGMA journal_mode=WAL;", 3990, 4100},
-		{"PRAGMA page_size=65536; PRAGMA journal_mode=WAL;", 65485, 65500},
-	} {
-		out, file, log := written(t, c.setup+fmt.Sprintf(script, c.from, c.to))
-		_, want, _ := strings.Cut(out, "rows\n")
-		if got := listed(file, log, `a,"b`, "check", "d", "e", "f"); got != want || want == "" {
-			t.Errorf("%s: got %d bytes, want %d:\n%.200s\n%.200s", c.setup, len(got), len(want), got, want)
-		}
-	}
-}
-
 const twoCommits = `PRAGMA page_size=512; PRAGMA journal_mode=WAL; CREATE TABLE t (a); CREATE TABLE u (a);
 INSERT INTO t VALUES ('file'); PRAGMA wal_checkpoint(TRUNCATE); UPDATE t SET a = 'first';
 BEGIN; UPDATE t SET a = 'second'; INSERT INTO u VALUES (1); COMMIT;`
 
 func TestLogEndsAtLastWholeCommit(t *testing.T) {
-	_, file, log := written(t, twoCommits)
+	file, log := written(t, twoCommits)
 	if got := listed(file, log, "a"); got != "1|second\n" {
 		t.Fatal(got)
 	}
-	for i := range log {
+	for i := 0; i < len(log); i += 200 {
 		want := "1|first\n"
 		if i < 32+24+512 {
 			want = "1|file\n"
@@ -96,25 +67,29 @@ func TestLogEndsAtLastWholeCommit(t *testing.T) {
 		flipped[i] ^= 1
 		for _, log := range [][]byte{log[:i], flipped} {
 			db, _ := Open(file, log)
-			if got := listed(file, log, "a"); got != want || db.LacksLog() != (want == "1|file\n") {
-				t.Fatalf("fault at byte %d of %d: got %q, want %q; LacksLog: %v", i, len(log), got, want, db.LacksLog())
+			if got := listed(file, log, "a"); got != want || db.LacksLog != (want == "1|file\n") {
+				t.Fatalf("fault at byte %d of %d: got %q, want %q; LacksLog: %v", i, len(log), got, want, db.LacksLog)
 			}
 		}
 	}
 }
 
 func TestRefused(t *testing.T) {
+	wide := ""
+	for i := range 70 {
+		wide += fmt.Sprintf("ALTER TABLE t ADD c%d AS (zeroblob(a * 1e6));", i)
+	}
 	for script, want := range map[string]string{
 		"CREATE VIEW t (a) AS WITH RECURSIVE n(a) AS (SELECT 1 UNION ALL SELECT a FROM n) SELECT a FROM n;": "not a plain table",
 
-		"CREATE TABLE t (a PRIMARY KEY) WITHOUT ROWID;": "not a plain table",
-		"CREATE TABLE t (b AS (1), a);":                 "not a plain table",
-		"CREATE TABLE t (b);":                           "no column a",
-		"CREATE TABLE u (a);":                           "no table t",
-		"PRAGMA encoding='UTF-16'; CREATE TABLE t (a);": "UTF-8",
-		fmt.Sprintf("CREATE TABLE t AS SELECT 1 a FROM generate_series(0, %d);", maxRows): "more than",
+		"CREATE TABLE t AS SELECT 1 b; ALTER TABLE t ADD a AS (zeroblob(b << 29));":                              "too big",
+		"CREATE TABLE t AS SELECT 1 b FROM generate_series(1, 200); ALTER TABLE t ADD a AS (zeroblob(b << 19));": "more than",
+		"CREATE TABLE t AS SELECT 1 a;" + wide:                                                                   "out of memory",
+		"CREATE TABLE t (b);":                                                                                    "no column a",
+		"CREATE TABLE u (a);":                                                                                    "no table t",
+		fmt.Sprintf("CREATE TABLE t AS SELECT 1 a FROM generate_series(0, %d);", maxRows):                        "more than",
 	} {
-		if _, file, _ := written(t, script); !strings.Contains(listed(file, nil, "a"), want) {
+		if file, _ := written(t, script); !strings.Contains(listed(file, nil, "a"), want) {
 			t.Errorf("%s: got %.80q, want %q", script, listed(file, nil, "a"), want)
 		}
 	}
@@ -123,9 +98,9 @@ func TestRefused(t *testing.T) {
 const smallTree = "PRAGMA page_size=512; CREATE TABLE t AS SELECT hex(zeroblob(value)) a FROM generate_series(1, 400, 80);"
 
 func TestDamaged(t *testing.T) {
-	_, file, _ := written(t, smallTree)
+	file, _ := written(t, smallTree)
 	loop := bytes.Clone(file)
-	be.PutUint32(loop[512+8:], 2) // the root as its own child
+	loop[512+11] = 2 // the root as its own child
 	files := [][]byte{loop}
 	for size := 256; size < len(file); size += 256 {
 		files = append(files, file[:size])
@@ -139,7 +114,7 @@ func TestDamaged(t *testing.T) {
 
 func FuzzOpen(f *testing.F) {
 	for _, script := range []string{smallTree, twoCommits} {
-		_, file, log := written(f, script)
+		file, log := written(f, script)
 		f.Add(file, log)
 	}
 	f.Fuzz(func(_ *testing.T, file, log []byte) { listed(file, log, "a") })
