@@ -101,7 +101,7 @@ func TestCalls(t *testing.T) {
 		f.last().Start()
 		f.WaitReady(10*time.Second, f.last())
 		f.repliesWithin(20*time.Millisecond, d)
-		f.changeDevices(func(all []api.ConfigDevice) []api.ConfigDevice { all[0].Enabled = false; return all })
+		f.changeDevices(func(all []api.ConfigDevice) []api.ConfigDevice { all[0].Enabled = new(bool); return all })
 		f.wantSent(tap(f.World), time.Minute, 0, 0, f.last())
 	})
 	withFleet(t, "a crowd is called in batches", 1, 0, func(f *fleet) {
@@ -111,7 +111,7 @@ func TestCalls(t *testing.T) {
 			for i := range crowd {
 				_, key := vpntest.NewKey()
 				all = append(all, api.ConfigDevice{
-					Name: fmt.Sprint("d", i), Key: cluster.KeyString(key), Enabled: true,
+					Name: fmt.Sprint("d", i), Key: cluster.KeyString(key),
 					Details: map[string]string{"call-at": fmt.Sprint("10.1.0.1:", i+1)},
 				})
 			}
