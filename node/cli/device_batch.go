@@ -113,7 +113,7 @@ func finishBatch(c *cli.Context, s api.Service, b api.DeviceBatch, dir batchDir)
 	} else if err != nil {
 		return api.Hintf(dir.resumeHint(), "%w", err)
 	}
-	if err := os.Remove(dir.journal()); err != nil {
+	if err := os.Remove(dir.journal()); err != nil && !errors.Is(err, fs.ErrNotExist) { // --resume may run beside it
 		return err
 	}
 	warnOfAddress(c, s)

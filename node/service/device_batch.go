@@ -40,6 +40,13 @@ func (s *Service) PlanDevices(_ context.Context, b api.DeviceBatch) (plan api.De
 
 // AddDevices implements [api.DeviceBatches].
 func (s *Service) AddDevices(ctx context.Context, b api.DeviceBatch) error {
+	// One at a time: a batch that is refused because it is still being added would lose the files of the rest.
+	select {
+	case s.adding <- struct{}{}:
+		defer func() { <-s.adding }()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
 	want, err := s.parseBatch(b)
 	if err != nil {
 		return err

@@ -72,6 +72,7 @@ type Service struct {
 	running   atomic.Pointer[Running]   // nil until Start
 	waiting   atomic.Pointer[api.Error] // see SetWaiting
 	resetting sync.Mutex                // held while this gateway leaves its cluster, and until it stops
+	adding    chan struct{}             // capacity 1; full during AddDevices
 
 	dependents atomic.Pointer[dependents] // the last count; nil: none yet
 }
@@ -82,6 +83,7 @@ var _ api.Service = (*Service)(nil)
 func New(cfg Config) *Service {
 	return &Service{
 		cfg: cfg, self: cfg.Self, store: cfg.Store, membership: cfg.Membership, sessions: cfg.Sessions, log: cfg.Log,
+		adding: make(chan struct{}, 1),
 	}
 }
 
