@@ -90,6 +90,32 @@ func (g *failingGateway) ListDevices(context.Context) (all []api.Device, _ error
 	return all, nil
 }
 
+// serveInTempDir has s answer at "socket" in a new working directory.
+func serveInTempDir(t *testing.T, s api.Service) {
+	t.Chdir(t.TempDir())
+	l, err := net.Listen("unix", "socket")
+	if err != nil {
+		t.Fatal(err)
+	}
+	server := &http.Server{Handler: api.Handler(s, slog.New(slog.DiscardHandler))}
+	server.SetKeepAlivesEnabled(false) // or package http repeats the request once more
+	go server.Serve(l)
+	t.Cleanup(func() { server.Close() })
+}
+
+// The gateway that was interrupted may have added more devices than the one that is asked now knows of.
+func TestRefusedResumeKeepsPrivateKeys(t *testing.T) {
+	serveInTempDir(t, &failingGateway{errors: []error{api.Errorf(api.Unavailable, "", "dying"), api.Errorf(api.Invalid, "", "other gateways")}})
+	var said strings.Builder
+	for _, args := range []string{"a b", "--resume"} {
+		Main(strings.Fields("gatemesh --socket socket device add "+args), io.Discard, &said)
+	}
+	kept, _ := filepath.Glob("devices/*/b.conf")
+	if left, _ := filepath.Glob("devices/*.*"); len(kept) != 1 || len(left) != 1 || !strings.Contains(said.String(), filepath.Dir(kept[0])) {
+		t.Errorf("kept %v, left %v\n%s", kept, left, &said)
+	}
+}
+
 // However a batch fails, there are in the end the files of exactly those devices that exist.
 func TestBatchKeepsPrivateKeys(t *testing.T) {
 	for name, c := range map[string]struct {
@@ -101,16 +127,8 @@ func TestBatchKeepsPrivateKeys(t *testing.T) {
 		"name taken":  {[]error{api.Errorf(api.Exists, "", "taken")}, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			t.Chdir(t.TempDir())
-			l, err := net.Listen("unix", "socket")
-			if err != nil {
-				t.Fatal(err)
-			}
 			g := &failingGateway{errors: c.errors}
-			server := http.Server{Handler: api.Handler(g, slog.New(slog.DiscardHandler))}
-			server.SetKeepAlivesEnabled(false) // or package http repeats the request once more
-			go server.Serve(l)
-			defer server.Close()
+			serveInTempDir(t, g)
 			var said strings.Builder
 			add := func(args ...string) bool {
 				return Main(slices.Concat([]string{"gatemesh", "--socket", "socket", "device", "add"}, args), io.Discard, &said) == exitOK

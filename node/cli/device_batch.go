@@ -57,6 +57,15 @@ func (dir batchDir) remove(devices []api.BatchDevice) {
 	}
 }
 
+// setAside moves the files of devices into a new directory, and returns that.
+func (dir batchDir) setAside(devices []api.BatchDevice) (string, error) {
+	aside, err := os.MkdirTemp(string(dir), "not-added-")
+	for i := 0; err == nil && i < len(devices); i++ {
+		err = os.Rename(dir.file(devices[i]), batchDir(aside).file(devices[i]))
+	}
+	return aside, err
+}
+
 // addBatch makes keys and files for the devices of b, and then adds them.
 func addBatch(c *cli.Context, s api.Service, b api.DeviceBatch, dir batchDir) error {
 	if _, err := os.Lstat(dir.journal()); err == nil {
@@ -109,7 +118,7 @@ func resumeBatch(c *cli.Context, dir batchDir) error {
 // finishBatch adds devices whose files are written.
 func finishBatch(c *cli.Context, s api.Service, b api.DeviceBatch, dir batchDir) error {
 	if err := s.AddDevices(c.Context, b); isFinal(err) {
-		return abandonBatch(c.Context, s, b, dir, err)
+		return abandonBatch(c, s, b, dir, err)
 	} else if err != nil {
 		return api.Hintf(dir.resumeHint(), "%w", err)
 	}
@@ -136,9 +145,9 @@ func finishBatch(c *cli.Context, s api.Service, b api.DeviceBatch, dir batchDir)
 	return err
 }
 
-// abandonBatch deletes the files of the devices that were not added, and returns the refusal with what is left to do.
-func abandonBatch(ctx context.Context, s api.Service, b api.DeviceBatch, dir batchDir, refusal error) error {
-	all, err := s.ListDevices(ctx)
+// abandonBatch takes away the files of the devices that were not added, and returns the refusal with what is left to do.
+func abandonBatch(c *cli.Context, s api.Service, b api.DeviceBatch, dir batchDir, refusal error) error {
+	all, err := s.ListDevices(c.Context)
 	if err != nil {
 		return api.Hintf(dir.resumeHint(), "%w", refusal)
 	}
@@ -147,8 +156,17 @@ func abandonBatch(ctx context.Context, s api.Service, b api.DeviceBatch, dir bat
 		exists[d.ID] = true
 	}
 	missing := slices.DeleteFunc(slices.Clone(b.Devices), func(d api.BatchDevice) bool { return exists[d.PublicKey] })
-	dir.remove(missing)
+	hint := fmt.Sprintf("%d of %d devices were added, and only they have files in %s; add the others again",
+		len(b.Devices)-len(missing), len(b.Devices), dir)
+	if c.Bool("resume") { // perhaps at another gateway, which has not heard of all that the first one added
+		aside, err := dir.setAside(missing)
+		if err != nil {
+			return errors.Join(refusal, err)
+		}
+		hint += fmt.Sprintf(". Their old files are in %s, in case a gateway that is away has added some", aside)
+	} else {
+		dir.remove(missing)
+	}
 	_ = os.Remove(dir.journal()) // or the next command tells of it
-	return api.Hintf(fmt.Sprintf("%d of %d devices were added, and only they have files in %s; add the others again",
-		len(b.Devices)-len(missing), len(b.Devices), dir), "%w", refusal)
+	return api.Hintf(hint, "%w", refusal)
 }
