@@ -13,7 +13,7 @@ type commandLine struct {
 	unknown string         // a word in the place of a command; "" if there is none
 	help    bool           // the help of the command is wanted
 	args    []string       // as package cli expects them: flags before other arguments
-	err     error          // a flag of the program that has no value, or an unknown one before any command
+	err     error          // a flag that has no value, or an unknown one before any command
 }
 
 // parse finds the command that args call. It accepts flags before and after other arguments, "--socket" anywhere, and
@@ -45,7 +45,7 @@ func parse(app *cli.App, args []string) commandLine {
 			switch needsValue := !hasValue && takesValue(f); {
 			case needsValue && len(rest) > 1:
 				n = 2
-			case needsValue && to == &global:
+			case needsValue:
 				l.err = usagef("--%s needs a value", name)
 			case f == nil && len(commands) > 0:
 				l.err = usagef("unknown flag %s", word)
