@@ -180,6 +180,9 @@ type Device struct {
 	Expires *time.Time `json:"expires"` // nil: never
 	Expired bool       `json:"expired"` // it is refused, even if it is enabled
 
+	CallAt    string `json:"call_at"`   // host:port at which it is called while it is not connected; "": nowhere
+	Keepalive int    `json:"keepalive"` // seconds of silence after which it is sent one; 0: never
+
 	File  *DeviceFile `json:"file"`  // nil: none was recorded, as by earlier versions
 	Reach *Reach      `json:"reach"` // nil: not connected
 }

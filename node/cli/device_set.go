@@ -3,6 +3,7 @@ package cli
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -23,12 +24,18 @@ var detailFlags = []cli.Flag{
 	&cli.StringFlag{Name: "note", Usage: "`TEXT` one line for administrators, such as the owner"},
 }
 
+// callFlags are the details that only `device set` takes: beside `device add` they would pass for lines of the file.
+var callFlags = []cli.Flag{
+	&cli.StringFlag{Name: "keepalive", Usage: "`SECONDS` of silence after which its gateway sends the device a keepalive; 0: never"},
+	&cli.StringFlag{Name: "call-at", Usage: "`HOST:PORT` at which the device is called while it is not connected; '': nowhere"},
+}
+
 func deviceSetCommand() *cli.Command {
 	return &cli.Command{
 		Name: "set", Usage: "change the expiry, note or other details of devices", ArgsUsage: "NAME...",
 		Description: expiresHelp + "\nAn expired device that is renewed connects again with the file that it has.\n" +
 			"What is in that file, such as DNS and MTU, is changed by `gatemesh device file`.",
-		Flags: append([]cli.Flag{namesFlag}, detailFlags...), Action: deviceSet,
+		Flags: slices.Concat([]cli.Flag{namesFlag}, detailFlags, callFlags), Action: deviceSet,
 	}
 }
 
@@ -54,10 +61,10 @@ func deviceSet(c *cli.Context) error {
 	return nil
 }
 
-// parseDetails returns those of detailFlags that were given.
+// parseDetails returns those of detailFlags and callFlags that were given.
 func parseDetails(c *cli.Context) (map[string]string, error) {
 	details := map[string]string{}
-	for _, f := range detailFlags {
+	for _, f := range slices.Concat(detailFlags, callFlags) {
 		if name := f.Names()[0]; c.IsSet(name) {
 			details[name] = c.String(name)
 		}

@@ -50,6 +50,12 @@ func deviceText(d api.Device, now time.Time) string {
 	if d.Expired || slices.Contains(d.Problems, api.ExpiresSoon) {
 		row("", fmt.Sprintf("hint: renew it with `gatemesh device set %s --expires 90d`", d.Name))
 	}
+	if d.CallAt != "" {
+		row("call at", d.CallAt)
+	}
+	if d.Keepalive > 0 {
+		row("keepalive", fmt.Sprintf("%d s", d.Keepalive))
+	}
 	row("gateway", dash(d.Gateway)+deviceMarks(d))
 	row("endpoint", dash(d.Endpoint))
 	row("handshake", ago(d.LastHandshake, now))

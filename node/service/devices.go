@@ -191,6 +191,7 @@ func (s *Service) device(d cluster.Device, names map[cluster.Node]string, stats 
 	out.RxBytes, out.TxBytes = v.RxBytes, v.TxBytes
 	out.Problems = append([]string{}, v.Problems...)
 	out.Note, out.Expired = d.Note, s.sessions.Expired(d)
+	out.CallAt, out.Keepalive = d.Endpoint, int(d.Keepalive)
 	if !d.Expires.IsZero() {
 		out.Expires = &d.Expires
 	}
