@@ -143,7 +143,10 @@ func deviceChange(change api.DeviceChange) cli.ActionFunc {
 			return err
 		}
 		return ask(c, func(s api.Service) error {
-			_, err := s.ChangeDevice(c.Context, ref, change)
+			d, err := s.ChangeDevice(c.Context, ref, change)
+			if err == nil && d.Enabled && d.Expired {
+				fmt.Fprintf(c.App.ErrWriter, "warning: %s has expired, and is still refused\n%s\n", d.Name, renewalHint(d))
+			}
 			return err
 		})
 	}

@@ -129,3 +129,7 @@ func expiryText(d api.Device) string {
 	}
 	return api.ExpiryText(*d.Expires)
 }
+
+func renewalHint(d api.Device) string {
+	return fmt.Sprintf("hint: renew it with `gatemesh device set %s --expires 90d`", d.Name)
+}

@@ -48,7 +48,7 @@ func deviceText(d api.Device, now time.Time) string {
 		row("expires", expiryText(d))
 	}
 	if d.Expired || slices.Contains(d.Problems, api.ExpiresSoon) {
-		row("", fmt.Sprintf("hint: renew it with `gatemesh device set %s --expires 90d`", d.Name))
+		row("", renewalHint(d))
 	}
 	if d.CallAt != "" {
 		row("call at", d.CallAt)
