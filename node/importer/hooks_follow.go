@@ -19,8 +19,8 @@ var (
 // they name. If that is not enough to know the outcome, it demands the running server's word.
 func (b *builder) followHooks() error {
 	for i, h := range b.Hooks {
-		if h.Key != "PostUp" {
-			continue
+		if h.Key != "PostUp" && (h.Key != "PreUp" || len(h.words) == 5 && h.words[3] == "private-key") {
+			continue // a private key is missed anyway if the file has none
 		}
 		command := strings.Join(h.words, " ")
 		if m := addsAddress.FindStringSubmatch(command); m != nil && b.isInterface(m[2]) && b.quickSetting(h.Where, "Address", m[1]) == nil {
@@ -36,7 +36,7 @@ func (b *builder) followHooks() error {
 		case followed:
 			b.Hooks[i].explain(Covered, "what it sets is part of the import")
 		case b.opts.Running == "":
-			return refusef(h.Where, hintRunning, "PostUp runs `wg %s`, and the files here do not tell with what outcome", m[1])
+			return refusef(h.Where, hintRunning, "%s runs `wg %s`, and the files here do not tell with what outcome", h.Key, m[1])
 		default:
 			b.scripted = true
 			b.Hooks[i].explain(Manual, "keys and peers are imported as the running server has them; gatemesh does not run it")
@@ -48,11 +48,11 @@ func (b *builder) followHooks() error {
 	return nil
 }
 
-// followWG applies `wg addconf`, and `wg set` of keys.
+// followWG applies `wg addconf`, and `wg set` of keys. What becomes of those in PreUp depends on wg-quick's version.
 func (b *builder) followWG(h Hook) (followed bool, err error) {
 	w := h.words
 	switch {
-	case len(w) < 4 || path.Base(w[0]) != "wg" || !b.isInterface(w[2]):
+	case h.Key != "PostUp" || len(w) < 4 || path.Base(w[0]) != "wg" || !b.isInterface(w[2]):
 		return false, nil
 	case w[1] == "set" && len(w)%2 == 1:
 		return b.followSet(h.Where, w[3:])

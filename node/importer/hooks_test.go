@@ -52,6 +52,7 @@ func TestHooksThatChangeTheServer(t *testing.T) {
 		"PostUp=wg set %i private-key /etc/wireguard/%i.key peer <a> preshared-key <(cat /etc/wireguard/a.psk)¶#a¶" + peerA
 	const script = confHead + "PostUp=find /peers -exec wg addconf %i {} +¶#a¶" + peerA + "PresharedKey=<q>¶#b¶" + peerB
 	const addconf = confHead + "PostUp=wg addconf wg0 /etc/wireguard/peers.conf"
+	const early = confHead + "PreUp=wg set %i peer <a> preshared-key /a.psk¶#a¶" + peerA
 	const running, want = bareHead + peerA + "PresharedKey=<p>", wantHead + "peer a aaaaaa psk=pppppp¶"
 	for name, c := range map[string]struct {
 		files   []string
@@ -65,6 +66,9 @@ func TestHooksThatChangeTheServer(t *testing.T) {
 		"keys from running":   {[]string{keys}, whileRunning(running), want, 0},
 		"peers in a file":     {[]string{addconf, "peers.conf", "#a¶" + peerA + "PresharedKey=<p>"}, Options{}, want, 0},
 		"peers not there":     {[]string{addconf}, Options{}, "refused wg0.conf:5 addconf --running", 0},
+		"PreUp":               {[]string{early}, Options{}, "refused wg0.conf:5 PreUp --running", 0},
+		"PreUp, and running":  {[]string{early}, whileRunning(running), want, 0},
+		"PreUp, private key":  {[]string{"[Interface]¶ListenPort=51820¶Address=10.0.0.1/24¶PreUp=wg set %i private-key <(pass wg)"}, Options{PrivateKey: keyOf("s")}, wantHead, 0},
 		"peer removed":        {[]string{confHead + "PostUp=wg set %i peer <a> remove¶" + peerA}, Options{}, "refused --running", 0},
 		"script":              {[]string{script}, Options{}, "refused --running", 0},
 		"script, and running": {[]string{script}, whileRunning(running), want + "peer b bbbbbb disabled", 0},
