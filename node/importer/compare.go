@@ -76,7 +76,8 @@ func (b *builder) applyRunning(path string) error {
 	if differ(b.Server.PublicKey, running.Server.PublicKey) || b.Server.PublicKey == "" && len(b.peers) > 0 && !shared {
 		return refusef(running.path, "give `wg showconf` the interface that is imported", "this is another server than that of %s", b.path)
 	}
-	if b.scripted {
+	saves := slices.ContainsFunc(b.Hooks, func(h Hook) bool { return h.Key == "SaveConfig" }) // listed only if true
+	if b.scripted || saves {
 		b.yieldTo(running)
 	}
 	b.Server.Port = cmp.Or(b.Server.Port, running.Server.Port)
@@ -108,7 +109,7 @@ func (b *builder) yieldTo(running *builder) {
 		if q := running.byKey[p.PublicKey]; q != nil {
 			p.allowed, p.PresharedKey, p.Keepalive = q.allowed, q.PresharedKey, q.Keepalive
 		} else if !p.Disabled {
-			b.warnf(p.where, "%s is imported as disabled: the running server lacks it, perhaps because of a hook", p)
+			b.warnf(p.where, "%s is imported as disabled: the running server lacks it, perhaps because of a hook or `wg set`", p)
 			p.Disabled = true
 		}
 		if !p.Disabled {
