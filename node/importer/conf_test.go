@@ -70,6 +70,10 @@ func TestConfRefused(t *testing.T) {
 		ofClient:                                "stdin:4 client's vpn.example.org",
 		ofClient + "[Interface]¶ListenPort=1":   "client's",
 		ofClient + peerB + "Endpoint=[::1]:1":   "client's",
+
+		// With a port, as `wg showconf` prints for every client.
+		bareHead + peerA + "Endpoint=[::1]:1¶AllowedIPs=10.0.0.0/24":                                   "stdin:4 client's",
+		bareHead + "Address=10.0.0.2¶" + peerA + "Endpoint=[::1]:1¶AllowedIPs=10.0.0.1,192.168.0.0/24": "stdin:5 client's",
 	} {
 		expect(t, "-", piped(text), "refused "+want)
 		if _, err := Read("-", piped(text)); strings.Contains(fmt.Sprint(err), "pppp") || unfitToShow.MatchString(fmt.Sprint(err)) {

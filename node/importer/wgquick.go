@@ -47,7 +47,8 @@ func (b *builder) refuseClient() error {
 }
 
 // serverOfClient returns the peer that is the server if b holds a client's file, or else nil. A client knows where
-// all its peers are. It has no fixed port, or else one peer that has the network which the client is a part of.
+// all its peers are. It has no fixed port, or else one peer that has the network which the client is a part of, or that
+// network's first address, or, if the file has no Address, nothing but networks.
 func (b *builder) serverOfClient() *peer {
 	routed := slices.DeleteFunc(slices.Clone(b.peers), func(p *peer) bool { return p.Disabled || len(p.allowed) == 0 })
 	if len(routed) == 0 || slices.ContainsFunc(routed, func(p *peer) bool { return p.Endpoint == "" }) {
@@ -56,9 +57,12 @@ func (b *builder) serverOfClient() *peer {
 	server := routed[0]
 	everything := slices.ContainsFunc(server.allowed, func(p netip.Prefix) bool { return p.Bits() <= 1 })
 	part := slices.ContainsFunc(b.Server.Addresses, func(own netip.Prefix) bool {
-		return contains(server.allowed, own.Addr()) && own.Addr() != own.Masked().Addr().Next()
+		first := enclose(own.Addr(), nil).Masked().Addr().Next()
+		return contains(server.allowed, own.Addr()) && own.Addr() != own.Masked().Addr().Next() ||
+			slices.Contains(server.allowed, single(first)) && own.Addr() != first
 	})
-	if b.Server.Port == 0 || len(routed) == 1 && (everything || part) {
+	networks := len(b.Server.Addresses) == 0 && !slices.ContainsFunc(server.allowed, netip.Prefix.IsSingleIP)
+	if b.Server.Port == 0 || len(routed) == 1 && (everything || part || networks) {
 		return server
 	}
 	return nil
