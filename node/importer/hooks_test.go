@@ -29,6 +29,7 @@ func TestHooksExplained(t *testing.T) {
 		{"PreUp=sysctl -w net.ipv4.ip_forward=1 >/dev/null 2>&1; echo 1 >/proc/sys/net/ipv4/ip_forward", "covered covered", "forwarding"},
 		{"PostUp=for i in 2 3; do ip rule add from 10.0.0.$i table 7; done", "restricts", ""},
 		{"PostUp=TOKEN=hunter2 curl -u a:hunter2 example.org; echo hunter2 >/a; /etc/wireguard/up.sh", "unknown unknown unknown", "/etc/wireguard/up.sh"},
+		{"PostUp=sudo TOKEN=hunter2 /up.sh", "unknown", ""},
 		{"PostUp=echo 'hunter2", "unknown", ""},
 		{"PostDown=iptables -t nat -D POSTROUTING -j MASQUERADE; iptables -D FORWARD -j DROP; /down.sh", "covered covered unknown", ""},
 		{"Table=off¶FwMark=7¶DNS=9.9.9.9¶SaveConfig=true", "manual manual manual manual", "--running"},

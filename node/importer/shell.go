@@ -59,7 +59,7 @@ func commandWords(stmt *syntax.Stmt) (words []string) {
 			words = append(words, ">", file)
 		}
 	}
-	if len(words) > 1 && words[0] == "sudo" {
+	if len(words) > 1 && words[0] == "sudo" && !strings.Contains(words[1], "=") { // a variable is no program, and may be secret
 		return words[1:]
 	}
 	return words
