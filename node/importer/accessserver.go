@@ -39,7 +39,9 @@ func readManagerConfig(b *builder, path string) (found bool, err error) {
 	engine, file := accessStorage(config)
 	if isPortal {
 		engine, file = config.get("database.type").text(), config.get("database.dsn").text()
-		b.opts.Passphrase = cmp.Or(b.opts.Passphrase, config.get("database.encryption_passphrase").text())
+		if text := config.get("database.encryption_passphrase").text(); !strings.Contains(text, "${") { // a variable
+			b.opts.Passphrase = cmp.Or(b.opts.Passphrase, text)
+		}
 	}
 	if err := checkEngine(path, engine); err != nil {
 		return true, err

@@ -140,6 +140,10 @@ func TestWGPortal(t *testing.T) {
 		"long passphrase":  {edits: []edit{long, alone}, opts: Options{Passphrase: "a passphrase that is longer than thirty-two bytes"}},
 		"wrong passphrase": {edits: []edit{encrypted}, opts: Options{Passphrase: "pppppp"}, want: "refused interfaces row passphrase decrypt"},
 		"no passphrase":    {edits: []edit{encrypted, alone}, differs: []string{"WJM1aZ", "-", "psk=RlYCch", ""}, missing: "passphrase encrypted"},
+		"passphrase in a variable": {
+			edits:   []edit{encrypted, alone, written("config.yaml", "core:¶database:¶ encryption_passphrase: ${SECRET}")},
+			differs: []string{"WJM1aZ", "-", "psk=RlYCch", ""}, missing: "passphrase encrypted",
+		},
 		"as installed": {edits: []edit{
 			encrypted, alone, moved(db, "data/portal.db"),
 			written("config/config.yaml", "core:¶database: {dsn: data/portal.db, encryption_passphrase: tired admin}"),
