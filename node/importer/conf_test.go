@@ -253,6 +253,11 @@ func FuzzConf(f *testing.F) {
 	})
 }
 
+func FuzzPortalDecrypt(f *testing.F) {
+	f.Add("r7QAnW5pDWnZh8ziYUlUAg7zP5GFvLsBiebg0A/wBOuMl2c1GxlVVK8C1Hyo+dRk", "tired admin")
+	f.Fuzz(func(_ *testing.T, sealed, passphrase string) { portalDecrypt(sealed, passphrase) })
+}
+
 // All peers have the same name and claim the same network, which would show anything quadratic.
 func BenchmarkConf(b *testing.B) {
 	for _, n := range []int{5000, 50000} {

@@ -143,6 +143,7 @@ func FuzzManagers(f *testing.F) {
 		uiSample + "/" + uiLaptop, uiSample + "/db/server/global_settings.json", easy14Sample + "/wg0.json",
 		easy15Sample + "/wg-easy.db", portalSample + "/sqlite.db", accessSample + "/db.sqlite3", accessSample + "/config.yaml",
 		networkdSample + "/99-wg0.netdev", networkdSample + "/99-wg0.network", nmSample + "/wg0.nmconnection", netplanSample + "/60-wireguard.yaml",
+		"angristan-2025-12/params", "pivpn-4.11.1/configs/clients.txt",
 	}
 	var dirs []string
 	for i, file := range files {
