@@ -28,12 +28,11 @@ const (
 // callLoop calls the devices that have an endpoint. Without any it sleeps.
 func (m *Manager) callLoop(ctx context.Context) error {
 	var lookups errgroup.Group
-	for d, err := range m.store.Devices() {
-		if ctx.Err() != nil {
-			return nil
-		}
-		m.updateCallee(d.Key, d, err)
+	known, err := m.store.DevicesWith(cluster.DetailEndpoint)
+	if err != nil {
+		m.log.Error("read devices", "err", err)
 	}
+	m.DevicesChanged(known)
 	for {
 		for k := range m.callees.changed.Range {
 			m.callees.changed.Delete(k)
