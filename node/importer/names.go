@@ -29,7 +29,7 @@ func deviceName(text string) string {
 			return -1
 		}
 		return r
-	}, norm.NFKD.String(wholeKey.ReplaceAllString(shorten(text, 2*maxNote), "")))
+	}, norm.NFKD.String(replaceKeys(shorten(text, 2*maxNote), "")))
 	return cutName(notInName.ReplaceAllString(plainLetters.Replace(text), "-"), maxName)
 }
 
@@ -93,7 +93,7 @@ func nameInComments(lines []string) (name, note string) {
 		if m := labelledName.FindStringSubmatch(line); m != nil {
 			name = cmp.Or(name, strings.Join(m[1:], ""))
 		} else if !noName.MatchString(strings.Trim(line, "#; \t")) {
-			text := strings.Trim(wholeKey.ReplaceAllString(line, ""), "#;-=* \t")
+			text := strings.Trim(replaceKeys(line, ""), "#;-=* \t")
 			if wordy.MatchString(text) && !noName.MatchString(text) {
 				remarks = append(remarks, text)
 			}

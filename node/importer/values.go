@@ -139,7 +139,15 @@ func printable(text string) string {
 }
 
 // harmless returns text printable and without keys.
-func harmless(text string) string { return printable(wholeKey.ReplaceAllString(text, "(hidden)")) }
+func harmless(text string) string { return printable(replaceKeys(text, "(hidden)")) }
+
+// replaceKeys replaces the keys in a text. wholeKey is slow, and most texts are too short or have no "=".
+func replaceKeys(text, with string) string {
+	if len(text) < 43 || len(text) < 64 && !strings.Contains(text, "=") {
+		return text
+	}
+	return wholeKey.ReplaceAllString(text, with)
+}
 
 // quote returns the beginning of a faulty value for an error, without what may be a damaged key.
 func quote(text string) string {
