@@ -86,6 +86,9 @@ func CreateFiles(ctx context.Context, dir string, files []File) (err error) {
 
 // syncFiles makes new files in dir durable.
 func syncFiles(dir string, paths []string) error {
+	if len(paths) > 256 {
+		flushVolume(dir)
+	}
 	var g errgroup.Group
 	g.SetLimit(64) // those that wait together share one flush of the disk
 	for _, path := range paths {
