@@ -124,8 +124,8 @@ func (t *Kernel) ensureAddresses(c Config) (changed bool, err error) {
 	return changed, nil
 }
 
-// ensureRoutes routes the pool of each address, without c.Outside. The routes have the form of those that the kernel
-// makes, so that they go with the address.
+// ensureRoutes routes the pool of each address and c.Masquerade, without c.Outside. The routes have the form of those
+// that the kernel makes, so that they go with the address.
 func (t *Kernel) ensureRoutes(c Config) (changed bool, err error) {
 	have, err := dumpAll(func() ([]netlink.Route, error) { return netlink.RouteList(t.link, netlink.FAMILY_ALL) })
 	if err != nil {
@@ -135,12 +135,14 @@ func (t *Kernel) ensureRoutes(c Config) (changed bool, err error) {
 	var stale []netlink.Route
 	for _, r := range have {
 		isSource := func(p netip.Prefix) bool { return r.Src.Equal(p.Addr().AsSlice()) }
-		if dst, _ := prefixOf(r.Dst); want[dst].IsValid() {
+		dst, _ := prefixOf(r.Dst)
+		if _, ok := want[dst]; ok {
 			delete(want, dst)
-		} else if r.Protocol == unix.RTPROT_KERNEL && slices.ContainsFunc(c.Addresses, isSource) {
+		} else if _, was := t.routes[dst]; was || r.Protocol == unix.RTPROT_KERNEL && slices.ContainsFunc(c.Addresses, isSource) {
 			stale = append(stale, r)
 		}
 	}
+	t.routes = c.routes()
 	for dst, source := range want { // before the stale ones go, so that no packet finds neither
 		err = cmp.Or(err, t.addRoute(dst, source))
 	}
@@ -152,9 +154,18 @@ func (t *Kernel) ensureRoutes(c Config) (changed bool, err error) {
 	return len(want) > 0, err
 }
 
-// routes maps the destinations that lead to the interface to the gateway's address there.
+// routes maps the destinations that lead to the interface to the gateway's address there; zero: it has none.
 func (c Config) routes() map[netip.Prefix]netip.Addr {
 	all := map[netip.Prefix]netip.Addr{}
+	for _, p := range c.Masquerade {
+		var source netip.Addr // the host's own would not be among the allowed IPs of a device
+		if i := slices.IndexFunc(c.Addresses, func(a netip.Prefix) bool { return a.Addr().Is4() == p.Addr().Is4() }); i >= 0 {
+			source = c.Addresses[i].Addr()
+		}
+		for _, dst := range subtract(p.Masked(), c.Outside) {
+			all[dst] = source
+		}
+	}
 	for _, p := range c.Addresses {
 		if p.IsSingleIP() {
 			continue
@@ -168,7 +179,7 @@ func (c Config) routes() map[netip.Prefix]netip.Addr {
 
 func (t *Kernel) addRoute(dst netip.Prefix, source netip.Addr) error {
 	r := &netlink.Route{LinkIndex: t.link.Attrs().Index, Dst: ipNet(dst), Protocol: unix.RTPROT_KERNEL}
-	if source.Is4() {
+	if dst.Addr().Is4() {
 		r.Scope, r.Src = netlink.SCOPE_LINK, source.AsSlice()
 	} else {
 		r.Priority = 256 // IP6_RT_PRIO_ADDRCONF

@@ -46,7 +46,7 @@ type Config struct {
 	Addresses []netip.Prefix
 
 	// Masquerade are the sources whose packets leave other interfaces with the host's own address (NAT). Empty: none;
-	// the LAN needs a route back.
+	// the LAN needs a route back. They are routed to the interface, also if it has no address in them.
 	Masquerade []netip.Prefix
 
 	// Outside are IPv4 ranges that the routes to the pools leave out, so that the host reaches them as it would without

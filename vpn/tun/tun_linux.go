@@ -35,14 +35,15 @@ type Kernel struct {
 	lockWait time.Duration // how long Close waits for the lock of the namespace
 	link     netlink.Link
 
-	mu        sync.Mutex     // guards the fields below
-	closed    bool           // nothing is set up any more
-	want      Config         // with the name that the interface got
-	addresses []netip.Prefix // that the interface was given
-	announced bool           // the record and the aliases were written
-	changes   []sysctlChange // to be reverted
-	nat       *nat           // nil: there is no table
-	notOpened error          // why Config.OpenFirewall failed
+	mu        sync.Mutex                  // guards the fields below
+	closed    bool                        // nothing is set up any more
+	want      Config                      // with the name that the interface got
+	addresses []netip.Prefix              // that the interface was given
+	routes    map[netip.Prefix]netip.Addr // likewise
+	announced bool                        // the record and the aliases were written
+	changes   []sysctlChange              // to be reverted
+	nat       *nat                        // nil: there is no table
+	notOpened error                       // why Config.OpenFirewall failed
 
 	host    atomic.Pointer[Host]
 	routes6 atomic.Pointer[bart.Lite] // see routes6
@@ -248,6 +249,15 @@ func (t *Kernel) closeDevice() error {
 	}
 	_ = t.g.Wait() // no error is returned
 	close(t.events)
+	return err
+}
+
+// Available returns why Open would fail with ErrNoPermission or ErrUnsupported, as far as that shows without a change.
+func Available() error {
+	if err := checkPermission(); err != nil {
+		return err
+	}
+	_, err := newNAT(fmt.Sprintf(DefaultName, 0))
 	return err
 }
 

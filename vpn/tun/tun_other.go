@@ -19,6 +19,9 @@ func Open(Config) (*Kernel, error) {
 	return nil, fmt.Errorf("open TUN on %s: %w", runtime.GOOS, ErrUnsupported)
 }
 
+// Available returns ErrUnsupported.
+func Available() error { return ErrUnsupported }
+
 // SetPrefixes returns ErrUnsupported.
 func (*Kernel) SetPrefixes(_, _ []netip.Prefix, _ ...netip.Prefix) error { return ErrUnsupported }
 
