@@ -16,6 +16,7 @@ const (
 	// maxEntries and maxBytes limit one Badger transaction, below Badger's own limits of 15 % of a memory table.
 	maxEntries = 10_000
 	maxBytes   = 1 << 20
+	largeGroup = maxBytes / 8 // bytes from which on writing a group takes longer than flushing it
 )
 
 // request is one transaction for the committer.

@@ -1,12 +1,14 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"maps"
 	"net/netip"
 	"slices"
+	"time"
 )
 
 // ErrDevicesChanged says that a device was changed between PlanDevices and ApplyDevices.
@@ -34,12 +36,15 @@ type DesiredDevice struct {
 	PresharedKey *Key              // nil: unchanged; zero: none
 	Details      map[string]string // as of Details.Texts or NormalDetails; missing: unchanged; "": none
 	File         DeviceFile        // recorded when the device is added; zero: none
+	Created      time.Time         // likewise; zero: now
 }
 
 // DeviceEdit is one change of a device.
 type DeviceEdit struct {
 	Old *Device        // nil: add
 	New *DesiredDevice // nil: remove
+
+	imported bool // the device keeps its addresses, even if a gateway's host needs one
 }
 
 func (e DeviceEdit) needsLayout() bool {
@@ -82,7 +87,7 @@ func PlanDevices(have []Device, want []DesiredDevice, pool Pool) ([]DeviceEdit, 
 			}
 		}
 		if old == nil || w.differs(old) {
-			edits = append(edits, DeviceEdit{old, w})
+			edits = append(edits, DeviceEdit{Old: old, New: w})
 		}
 	}
 	for i := range have {
@@ -181,7 +186,7 @@ func (s *Store) ApplyDevices(ctx context.Context, edits []DeviceEdit, settings m
 		err := s.update(ctx, func(t *tx) error {
 			t.reserved = reserved
 			if slices.ContainsFunc(some, DeviceEdit.needsLayout) {
-				if err := t.needFormat("a device with exact addresses or networks", layoutFormat); err != nil {
+				if err := t.needFormat("a device with exact addresses or networks", ImportFormat); err != nil {
 					return err
 				}
 			}
@@ -189,7 +194,7 @@ func (s *Store) ApplyDevices(ctx context.Context, edits []DeviceEdit, settings m
 				return err
 			}
 			for _, e := range some {
-				if err := t.edit(e, planned, formatTime(created)); err != nil {
+				if err := t.edit(e, planned, created); err != nil {
 					return err
 				}
 			}
@@ -208,7 +213,7 @@ func (s *Store) ApplyDevices(ctx context.Context, edits []DeviceEdit, settings m
 }
 
 // edit applies one edit. It returns ErrDevicesChanged if the device differs from the plan.
-func (t *tx) edit(e DeviceEdit, planned map[Key]bool, created string) error {
+func (t *tx) edit(e DeviceEdit, planned map[Key]bool, created time.Time) error {
 	if e.Old != nil {
 		_, err := t.aliveDevice(e.Old.Key)
 		if errors.Is(err, ErrNotFound) {
@@ -233,7 +238,7 @@ func (t *tx) edit(e DeviceEdit, planned map[Key]bool, created string) error {
 		return err
 	}
 	for _, a := range e.New.Addresses {
-		if gateway, ok := hosts.holder(a); ok && (e.Old == nil || !slices.Contains(e.Old.Addresses, a)) {
+		if gateway, ok := hosts.holder(a); ok && !e.imported && (e.Old == nil || !slices.Contains(e.Old.Addresses, a)) {
 			return &AddressError{e.New.Name, a, "is needed by the host of gateway " + gateway}
 		}
 	}
@@ -259,7 +264,7 @@ func (t *tx) checkPlanned(w DesiredDevice, planned map[Key]bool) error {
 }
 
 // applyDesired adds or changes a device.
-func (t *tx) applyDesired(old *Device, w DesiredDevice, created string) error {
+func (t *tx) applyDesired(old *Device, w DesiredDevice, created time.Time) error {
 	fields := map[string][]byte{fieldName: []byte(w.Name)}
 	maps.Copy(fields, w.addressCells(nil))
 	if w.PresharedKey != nil && *w.PresharedKey != (Key{}) {
@@ -270,7 +275,7 @@ func (t *tx) applyDesired(old *Device, w DesiredDevice, created string) error {
 		if err := t.checkKeyFree(w.Key); err != nil {
 			return fmt.Errorf("%w: %w", ErrDevicesChanged, err)
 		}
-		fields[fieldCreated] = []byte(created)
+		fields[fieldCreated] = []byte(formatTime(cmp.Or(w.Created, created)))
 		if _, err := t.createDevice(w.Key, fields); err != nil {
 			return err
 		}

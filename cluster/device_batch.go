@@ -6,8 +6,10 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"sync/atomic"
 
 	"github.com/dgraph-io/badger/v4"
+	"golang.org/x/sync/errgroup"
 )
 
 // BatchError says which of several new devices is refused.
@@ -55,7 +57,9 @@ func (t *tx) chooseAddresses(w *DesiredDevice) error {
 		if err != nil {
 			return err
 		}
-		w.Addresses = append(w.Addresses, a)
+		if a.IsValid() { // else an imported IPv6 prefix is full
+			w.Addresses = append(w.Addresses, a)
+		}
 	}
 	return nil
 }
@@ -78,7 +82,29 @@ func (s *Store) AddDevices(ctx context.Context, want []DesiredDevice) error {
 			return err
 		}
 	}
-	_, err = s.ApplyDevices(ctx, edits, nil)
+	return s.applyIndependent(ctx, edits)
+}
+
+// applyIndependent is ApplyDevices for edits whose order does not matter, so that one transaction is prepared while
+// another goes to the disk. The last edit is applied only after all others. When it fails, no write is under way.
+func (s *Store) applyIndependent(ctx context.Context, edits []DeviceEdit) error {
+	var g errgroup.Group
+	var failed atomic.Bool // a cancelled write might still be committed
+	g.SetLimit(2)
+	last := max(len(edits)-1, 0)
+	for some := range slices.Chunk(edits[:last], editsPerWrite) {
+		g.Go(func() (err error) {
+			if !failed.Load() {
+				_, err = s.ApplyDevices(ctx, some, nil)
+				failed.CompareAndSwap(false, err != nil)
+			}
+			return err
+		})
+	}
+	if err := g.Wait(); err != nil {
+		return err
+	}
+	_, err := s.ApplyDevices(ctx, edits[last:], nil)
 	return err
 }
 

@@ -151,7 +151,6 @@ func (e *DetailError) Error() string { return fmt.Sprintf("invalid %q: %v", e.De
 func NormalDetails(texts map[string]string) (map[string]string, error) {
 	normal := maps.Clone(texts)
 	for name, text := range texts {
-		var d Details
 		x, ok := details[name]
 		if !ok {
 			return nil, &DetailError{name, errors.New("devices have no such field")}
@@ -159,6 +158,7 @@ func NormalDetails(texts map[string]string) (map[string]string, error) {
 		if text == "" {
 			continue
 		}
+		var d Details
 		if err := x.parse(&d, text); err != nil {
 			return nil, &DetailError{name, err}
 		}

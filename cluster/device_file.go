@@ -22,7 +22,7 @@ const MaxBackups = 3
 // uses that file is not known. The zero value means that none was recorded.
 type DeviceFile struct {
 	ClusterKey Key             `cbor:"1,keyasint"`           // public half of the cluster's WireGuard key
-	Endpoint   string          `cbor:"2,keyasint"`           // host:port of the cluster's peer
+	Endpoint   string          `cbor:"2,keyasint"`           // host:port of the cluster's peer; "": unknown, as after an import
 	Gateway    Node            `cbor:"3,keyasint"`           // whose address Endpoint was; zero: nobody's, such as a virtual one
 	Backups    []BackupGateway `cbor:"4,keyasint,omitempty"` // at most MaxBackups
 
@@ -92,9 +92,10 @@ func (s *Store) SetDeviceFile(ctx context.Context, key Key, f DeviceFile) error 
 	})
 }
 
-// putDeviceFile writes nothing for the zero value. The transaction must have read the device.
+// putDeviceFile writes nothing for the zero value, and never replaces a file by one without an endpoint. The
+// transaction must have read the device.
 func (t *tx) putDeviceFile(key Key, f DeviceFile) error {
-	if f.Endpoint == "" {
+	if f.Endpoint == "" && (f.ClusterKey == Key{} || t.entities[deviceRef(key)].get(fieldFile) != nil) {
 		return nil
 	}
 	b, err := encoder.Marshal(f)

@@ -161,10 +161,14 @@ func (t *tx) checkKeyFree(key Key) error {
 // allocate returns a free address for a field. If an imported IPv6 prefix is full, which cannot grow, it returns the
 // zero address: the device goes without.
 func (t *tx) allocate(key Key, field string) (a netip.Addr, err error) {
-	pool, err := t.pool()
-	if err != nil {
-		return netip.Addr{}, err
+	if t.allocatesIn == nil {
+		pool, err := t.pool()
+		if err != nil {
+			return netip.Addr{}, err
+		}
+		t.allocatesIn = &pool
 	}
+	pool := t.allocatesIn
 	hosts, err := t.reservations()
 	if err != nil {
 		return netip.Addr{}, err

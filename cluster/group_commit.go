@@ -53,9 +53,10 @@ func (p *pipeline) inlet() <-chan *request {
 }
 
 // gather applies waiting requests. Writers that were answered together tend to write again together. So if the group
-// is smaller than the last one, it yields to them first.
+// is smaller than the last one, it yields to them first. A large group does not wait for more: the next one can be
+// prepared while it is written.
 func (p *pipeline) gather() {
-	for n := 0; ; {
+	for n := 0; p.committing != nil || p.next.bytes < largeGroup; {
 		select {
 		case r := <-p.inlet():
 			p.apply(r)

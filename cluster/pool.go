@@ -77,16 +77,18 @@ func (p Pool) isOwn(a netip.Addr) bool {
 
 // checkAddress returns why a device cannot have an address, "" if it can.
 func (p Pool) checkAddress(a netip.Addr) string {
-	prefixes := filter(p.All(), func(q netip.Prefix) bool { return q.Addr().Is4() == a.Is4() })
-	within := filter(prefixes, func(q netip.Prefix) bool { return q.Contains(a) })
-	if len(within) == 0 {
-		return "is not in " + joinPrefixes(prefixes, " or ")
+	prefixes := append(slices.Clip(p.Prefixes), p.ULA)
+	if !anyContains(prefixes, a) {
+		return "is not in " + joinPrefixes(filter(p.All(), func(q netip.Prefix) bool { return q.Addr().Is4() == a.Is4() }), " or ")
 	}
-	for _, q := range within {
-		switch _, broadcasts := p.Local(q); {
+	for _, q := range prefixes {
+		if !q.Contains(a) {
+			continue
+		}
+		switch own, broadcasts := p.Local(q); {
 		case slices.Contains(broadcasts, a):
 			return "is the broadcast address"
-		case slices.Contains(p.notForDevices(q), a):
+		case slices.Contains(own, a) || a == q.Addr() && !anyContains(p.Imported, a):
 			return "is not for devices"
 		}
 	}

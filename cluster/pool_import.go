@@ -14,10 +14,6 @@ const (
 	fieldOwn      = "own"
 )
 
-// layoutFormat brought imported pools and exact addresses. An earlier gateway would take the first address of a prefix,
-// which may be a device's, and give every device an address of both families.
-const layoutFormat = 4
-
 // maxPoolBits6 is the length of the smallest IPv6 prefix from which new devices get addresses.
 const maxPoolBits6 = 120
 
@@ -184,7 +180,7 @@ func FitMTU(mtu int) (value, note string) {
 
 // installPool makes the result of [Pool.Fit] the pool of a cluster without devices. Errors: *OldFormatError, ErrNoPool.
 func (t *tx) installPool(p Pool) error {
-	if err := t.needFormat("an imported pool", layoutFormat); err != nil {
+	if err := t.needFormat("an imported pool", ImportFormat); err != nil {
 		return err
 	}
 	was, err := t.pool()

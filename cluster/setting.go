@@ -27,8 +27,11 @@ const (
 	SettingDeviceMTU        = "device-mtu"         // in bytes; empty: the device chooses
 )
 
-// SettingGatewayMTU is the size of the largest packet that gateways send into the tunnel, in bytes.
-const SettingGatewayMTU = "gateway-mtu"
+// Settings that a gateway reads when it starts.
+const (
+	SettingGatewayMTU  = "gateway-mtu"  // bytes of the largest packet that it sends into the tunnel; empty: 1420
+	SettingGatewayPort = "gateway-port" // UDP port for devices, unless it was given one; empty: 51820
+)
 
 const minGatewayMTU, maxGatewayMTU = 1280, 1420
 
@@ -58,6 +61,8 @@ var AdminSettings = []AdminSetting{
 	{SettingDeviceAllowedIPs, "", "all", "destinations that new devices route through the tunnel", parses(ParseAllowedIPs)},
 	{SettingDeviceDNS, "", "none", "resolvers and search domains of new devices", parses(ParseDNS)},
 	{SettingDeviceMTU, "", "auto", "MTU in the configuration of new devices", orNone(between(1280, 1420))},
+	{SettingGatewayMTU, "", "default", "MTU of the gateways, from their next start", orNone(between(minGatewayMTU, maxGatewayMTU))},
+	{SettingGatewayPort, "", "default", "UDP port of gateways without --listen, from their next start", orNone(between(1, 65535))},
 	{SettingJoinHosts, "", "any", "prefixes from which gateways may join", parses(ParseHosts)},
 	{SettingJoins, "on", "", "whether new gateways may join: on or off", oneOf("on", "off")},
 	{SettingMaxInstances, "", "none", "maximum number of gateways that serve devices", orNone(between(1, MaxInstances))},

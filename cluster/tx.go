@@ -32,6 +32,7 @@ type tx struct {
 	allocated   map[netip.Addr]struct{} // addresses allocated so far; may be nil
 	reserved    map[netip.Addr]struct{} // addresses that must not be allocated; read-only
 	ofHosts     reservations            // nil: not read yet
+	allocatesIn *Pool                   // as it was at the first allocation; nil: there was none
 }
 
 func newTx(read source, group overlay, a replicaID) *tx {

@@ -33,6 +33,11 @@ type KeyPair struct {
 	Public Key
 }
 
+// PublicKeyOf returns the public half of a WireGuard private key.
+func PublicKeyOf(private Key) Key {
+	return Key(must(ecdh.X25519().NewPrivateKey(private[:])).PublicKey().Bytes()) // any 32 bytes are a key
+}
+
 // WireGuardKeys are the valid WireGuard keys of the cluster. The first is the current one, which new files get.
 type WireGuardKeys []KeyPair
 
@@ -53,8 +58,7 @@ func (s *Store) WireGuardKeys() (keys WireGuardKeys, err error) {
 	}
 	all := filter(r.Of(WireGuardKey), func(k SharedKey) bool { return k.Secret != Key{} }) // the engine refuses zero
 	for _, k := range all[:min(len(all), maxWireGuardKeys)] {
-		private := must(ecdh.X25519().NewPrivateKey(k.Secret[:])) // any 32 bytes are a key
-		keys = append(keys, KeyPair{k, Key(private.PublicKey().Bytes())})
+		keys = append(keys, KeyPair{k, PublicKeyOf(k.Secret)})
 	}
 	return keys, nil
 }

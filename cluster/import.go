@@ -1,0 +1,175 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+)
+
+// SettingImport records an import: importBegun or importDone, a space, and the server's public key.
+const SettingImport = "import"
+
+const importBegun, importDone = "begun", "done"
+
+// ImportFormat is the data format that brought imported pools and exact addresses. An earlier gateway would take the
+// first address of a prefix, which may be a device's, and give every device an address of both families.
+const ImportFormat = 4
+
+// ErrRetiredKey says that a server's key was this cluster's before, and has ended for good.
+var ErrRetiredKey = errors.New("this cluster has retired the server's key")
+
+// Import is a WireGuard server as the store takes it.
+type Import struct {
+	PublicKey  Key
+	PrivateKey Key  // zero: unknown, which only CheckImport accepts
+	Pool       Pool // of [Pool.Fit]
+	Settings   map[string][]byte
+	Devices    []DesiredDevice
+}
+
+// ImportState is the cluster's last import. The zero value: there was none.
+type ImportState struct {
+	PublicKey Key  // of the server
+	Done      bool // false: it runs, or was interrupted
+}
+
+// HasDevicesError says that a cluster has devices, which an import would lock out by replacing its key.
+type HasDevicesError struct {
+	Device string // name of one of them; "": unknown
+}
+
+func (e *HasDevicesError) Error() string {
+	const text = "this cluster has devices, which would lose their key"
+	if e.Device == "" {
+		return text
+	}
+	return fmt.Sprintf("%s: %q is one", text, e.Device)
+}
+
+// ImportState returns the cluster's last import.
+func (s *Store) ImportState() (ImportState, error) {
+	value, _, err := s.Setting(SettingImport)
+	phase, key, _ := strings.Cut(string(value), " ")
+	return ImportState{keyOfText(key), phase == importDone}, err
+}
+
+// Check returns why no cluster could take the devices. Errors: those of PlanDevices.
+func (im *Import) Check() error { return checkDesired(im.Devices, im.Pool) }
+
+// CheckImport returns why Import would refuse. It writes nothing.
+func (s *Store) CheckImport(im *Import) error {
+	_, err := s.planImport(im)
+	return err
+}
+
+// planImport returns the edits of an import. Only an interrupted one of the same server may find devices.
+func (s *Store) planImport(im *Import) ([]DeviceEdit, error) {
+	state, err := s.ImportState()
+	if err != nil {
+		return nil, err
+	}
+	r, err := s.Keyring()
+	if err != nil {
+		return nil, err
+	}
+	if _, retired := r.Former[KeyIDOf(WireGuardKey, im.PrivateKey)]; retired {
+		return nil, ErrRetiredKey
+	}
+	servers := map[Key]bool{}
+	for _, d := range im.Devices {
+		servers[d.Key] = true
+	}
+	var have []Device
+	for d, err := range s.Devices() {
+		if err != nil {
+			return nil, err
+		}
+		if state != (ImportState{PublicKey: im.PublicKey}) || !servers[d.Key] {
+			return nil, &HasDevicesError{d.Name}
+		}
+		have = append(have, d)
+	}
+	edits, err := PlanDevices(have, im.Devices, im.Pool)
+	for i := range edits {
+		edits[i].imported = true
+	}
+	return edits, errors.Join(err, s.mayWrite("an import", ImportFormat))
+}
+
+// Import makes a server this cluster, which must have no devices. That takes several transactions; after a failure
+// the same call finishes it. The key comes first, so that a device which is added meanwhile gets it. The pool comes last,
+// so that no gateway takes the address of a client whose device is not there yet for one that its host needs.
+//
+// Errors: *HasDevicesError, ErrRetiredKey, *OldFormatError, and those of PlanDevices and ApplyDevices.
+func (s *Store) Import(ctx context.Context, im *Import) error {
+	if im.PrivateKey == (Key{}) || PublicKeyOf(im.PrivateKey) != im.PublicKey {
+		return fmt.Errorf("%w: the private key is not that of the public one", ErrInvalidKey)
+	}
+	edits, err := s.planImport(im)
+	if err != nil {
+		return err
+	}
+	mark := func(phase string) map[string][]byte {
+		return map[string][]byte{SettingImport: []byte(phase + " " + keyText(im.PublicKey))}
+	}
+	err = s.update(ctx, func(t *tx) error {
+		was, _, err := readSetting(t, SettingImport)
+		n, err2 := readNumber(t, metaDevices)
+		if err := errors.Join(err, err2); err != nil {
+			return err
+		}
+		if n > 0 && !slices.Equal(was, mark(importBegun)[SettingImport]) { // one was added since the plan
+			return &HasDevicesError{}
+		}
+		if err := s.installKey(t, im.PrivateKey); err != nil {
+			return err
+		}
+		return t.setSettings(mark(importBegun))
+	})
+	if err != nil {
+		return err
+	}
+	if slices.ContainsFunc(edits, func(e DeviceEdit) bool { return e.Old != nil }) { // one may free an address for another
+		_, err = s.ApplyDevices(ctx, edits, nil)
+	} else {
+		err = s.applyIndependent(ctx, edits)
+	}
+	if err != nil {
+		return err
+	}
+	settings := mark(importDone)
+	maps.Copy(settings, im.Settings)
+	return s.update(ctx, func(t *tx) error {
+		if err := t.installPool(im.Pool); err != nil {
+			return err
+		}
+		return t.setSettings(settings)
+	})
+}
+
+// installKey makes a private key the cluster's only WireGuard key.
+func (s *Store) installKey(t *tx, secret Key) error {
+	v, r, err := t.keyring()
+	if err != nil {
+		return err
+	}
+	k, err := s.newKey(&v, &r, WireGuardKey, false)
+	if err != nil {
+		return err
+	}
+	k.Secret, k.ID = secret, KeyIDOf(WireGuardKey, secret)
+	if _, retired := r.Former[k.ID]; retired {
+		return ErrRetiredKey
+	}
+	valid := r.Of(WireGuardKey)
+	others := filter(valid, func(o SharedKey) bool { return o.ID != k.ID })
+	if len(others) == len(valid) {
+		if err := t.addKey(&k); err != nil {
+			return err
+		}
+	}
+	return t.removeKeys(others)
+}
