@@ -38,6 +38,10 @@ nat-churn time="30m":
 kernel-client release:
     go test -count=1 -timeout 30m -v -run TestLabKernelClient ./node -lab.kernel {{release}}
 
+# a stock server under 50 pinging clients is imported (root); add -lab.kernel RELEASE for the kernel's client
+import-server *flags:
+    go test -count=1 -timeout 30m -v -run TestLabImport ./node -lab.full {{flags}}
+
 # random faults in five gateways, under 15 stock clients and writes (root)
 chaos seed="1" time="15m":
     go test -count=1 -timeout 0 -v -run TestLabChaos ./node -lab.all -lab.seed {{seed}} -lab.chaos {{time}}

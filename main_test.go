@@ -1,7 +1,10 @@
 package main
 
 import (
+	"bufio"
 	"bytes"
+	"crypto/rand"
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"io"
@@ -11,6 +14,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"runtime"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -166,5 +170,53 @@ func BenchmarkDeviceAddFile(b *testing.B) {
 		if out, err := add.CombinedOutput(); err != nil {
 			b.Fatalf("%v: %s", err, out)
 		}
+	}
+}
+
+// BenchmarkUpImport times `gatemesh up --import` with 5,000 peers, from the start of the program until it serves them. On
+// Linux it reports the most memory that the process had until then.
+func BenchmarkUpImport(b *testing.B) {
+	b.Chdir(b.TempDir())
+	key := func() string {
+		k := make([]byte, 32)
+		rand.Read(k)
+		return base64.StdEncoding.EncodeToString(k)
+	}
+	port, err := freePort()
+	meshPort, err2 := freePort()
+	var conf bytes.Buffer
+	fmt.Fprintf(&conf, "[Interface]\nAddress = 10.8.0.1/16, fd08::1/64\nListenPort = %s\nPrivateKey = %s\n", port, key())
+	for i := 2; i < 5002; i++ {
+		fmt.Fprintf(&conf, "\n# client %d\n[Peer]\nPublicKey = %s\nPresharedKey = %s\nAllowedIPs = 10.8.%d.%d/32, fd08::%[1]x/128\n", i, key(), key(), i/256, i%256)
+	}
+	if err := errors.Join(err, err2, os.WriteFile("wg0.conf", conf.Bytes(), 0o600)); err != nil {
+		b.Fatal(err)
+	}
+	for round := 0; b.Loop(); round++ {
+		up := exec.Command("gatemesh", "up", "--import", "wg0.conf", "--yes", "--data", fmt.Sprint(round), "--mesh", "127.0.0.1:"+meshPort)
+		log, err := up.StderrPipe()
+		if err := errors.Join(err, up.Start()); err != nil {
+			b.Fatal(err)
+		}
+		var said string
+		for lines := bufio.NewScanner(log); !strings.Contains(said, "gateway ready") && lines.Scan(); {
+			said += lines.Text() + "\n"
+		}
+		b.StopTimer()
+		list, _ := exec.Command("gatemesh", "--socket", fmt.Sprint(round, "/gatemesh.sock"), "gateway", "list").Output()
+		status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", up.Process.Pid))
+		if _, peak, ok := strings.Cut(string(status), "VmHWM:"); ok {
+			kib, _ := strconv.ParseFloat(strings.Fields(peak)[0], 64)
+			b.ReportMetric(kib/1024, "peak-MiB")
+		}
+		if up.Process.Signal(os.Interrupt) != nil {
+			_ = up.Process.Kill() // Windows has no such signal
+		}
+		_, _ = io.Copy(io.Discard, log)
+		_ = up.Wait()
+		if !strings.Contains(said, "gateway ready") || !strings.Contains(said, "devices=5000") || !bytes.Contains(list, []byte(" 0/5120 ")) {
+			b.Fatal(said, string(list))
+		}
+		b.StartTimer()
 	}
 }

@@ -21,9 +21,9 @@ import (
 
 // Defaults of a [Config].
 const (
-	DefaultListen    = ":51820"
+	DefaultPort      = 51820
 	DefaultMesh      = mesh.DefaultListen
-	DefaultCapacity  = 1024
+	DefaultCapacity  = membership.DefaultCapacity
 	DefaultPool      = membership.DefaultPool
 	DefaultDataplane = DataplaneAuto
 )
@@ -39,7 +39,7 @@ const (
 type Config struct {
 	Data      string                 // data directory; required
 	Name      string                 // of this gateway; "": the host's name, made unique
-	Listen    string                 // UDP port for devices; "": DefaultListen
+	Listen    string                 // :PORT, UDP, for devices; "": the cluster's, or else DefaultPort
 	Public    string                 // host:port at which devices reach it; "": the host of MeshPublic or Mesh, or this one
 	Mesh      string                 // [host]:port for other gateways, TCP and UDP; "": DefaultMesh
 	Key       *membership.ClusterKey // joins a cluster on the LAN that has this key, or creates one; nil: creates one
@@ -57,6 +57,8 @@ type Config struct {
 	Started   func(Started)          // is called once, when the cluster is known; nil: nothing
 	Ready     func()                 // is called once, when the gateway serves devices; nil: nothing
 
+	// Import is a server that the cluster becomes before any device is answered, unless it has before; nil: none.
+	Import *api.WireGuardServer
 	// OpenFirewall permits rules in the host's firewall that let the packets of devices be forwarded.
 	OpenFirewall bool
 	// MeshPublic is the host:port at which other gateways reach Mesh through a port forward; "": there is none.
@@ -81,11 +83,12 @@ type Config struct {
 
 // Started tells how a gateway came to its cluster.
 type Started struct {
-	Created bool                  // it created the cluster just now
-	Joined  bool                  // it was admitted just now
-	Key     membership.ClusterKey // the current one; zero: none is valid
-	Mesh    netip.AddrPort        // address for other gateways
-	Public  string                // host:port for devices
+	Created  bool                  // it created the cluster just now
+	Joined   bool                  // it was admitted just now
+	Imported bool                  // it carried out Config.Import just now
+	Key      membership.ClusterKey // the current one; zero: none is valid
+	Mesh     netip.AddrPort        // address for other gateways
+	Public   string                // host:port for devices
 }
 
 // Validate sets defaults, and returns an error for values with which no gateway can run.
@@ -95,7 +98,6 @@ func (c *Config) Validate() error {
 			*s = def
 		}
 	}
-	set(&c.Listen, DefaultListen)
 	set(&c.Mesh, DefaultMesh)
 	set(&c.Dataplane, DefaultDataplane)
 	if c.Horizon < time.Second {
@@ -135,7 +137,7 @@ func (c *Config) Validate() error {
 	default:
 		return api.Hintf("use auto, tun or userspace", "there is no data plane %q", c.Dataplane)
 	}
-	if _, err := c.listenPort(); err != nil {
+	if _, err := c.listenPort(DefaultPort); err != nil {
 		return err
 	}
 	if _, _, err := membership.SplitPort(c.Mesh); err != nil {
@@ -159,8 +161,11 @@ func (c *Config) Validate() error {
 	return c.validateVirtual()
 }
 
-// listenPort returns the UDP port for devices. The socket is bound to all addresses.
-func (c *Config) listenPort() (uint16, error) {
+// listenPort returns the UDP port for devices, or fallback if none was given. The socket is bound to all addresses.
+func (c *Config) listenPort(fallback uint16) (uint16, error) {
+	if c.Listen == "" {
+		return fallback, nil
+	}
 	host, port, err := membership.SplitPort(c.Listen)
 	if err != nil || host != "" {
 		return 0, api.Hintf("use --listen :51820; it listens on every address", "listen address %q is not :PORT", c.Listen)
@@ -171,6 +176,6 @@ func (c *Config) listenPort() (uint16, error) {
 // Reset returns the configuration with which a gateway starts again after [membership.ErrReset]. What it was told about
 // the cluster that it has left is removed.
 func (c Config) Reset() Config {
-	c.Key, c.Join, c.Token, c.Login, c.Pool = nil, "", nil, nil, netip.Prefix{}
+	c.Key, c.Join, c.Token, c.Login, c.Pool, c.Import = nil, "", nil, nil, netip.Prefix{}, nil
 	return c
 }

@@ -28,6 +28,7 @@ type dataplane struct {
 	cfg    *Config
 	self   cluster.Node
 	pool   *poolRouter
+	mtu    int          // bytes
 	kind   string       // DataplaneTUN or DataplaneUserspace
 	device wgtun.Device // the first one
 
@@ -36,8 +37,8 @@ type dataplane struct {
 }
 
 // openDataplane opens a TUN device where that is configured and permitted, or else the user space.
-func openDataplane(cfg *Config, self cluster.Node, pool *poolRouter) (*dataplane, error) {
-	d := &dataplane{cfg: cfg, self: self, pool: pool, kind: cfg.Dataplane, device: cfg.TUN}
+func openDataplane(cfg *Config, self cluster.Node, pool *poolRouter, mtu int) (*dataplane, error) {
+	d := &dataplane{cfg: cfg, self: self, pool: pool, mtu: mtu, kind: cfg.Dataplane, device: cfg.TUN}
 	if cfg.TUN != nil {
 		return d, nil
 	}
@@ -61,7 +62,7 @@ func openDataplane(cfg *Config, self cluster.Node, pool *poolRouter) (*dataplane
 func (d *dataplane) openUserspace() (wgtun.Device, error) {
 	dialer := &net.Dialer{Timeout: 10 * time.Second}
 	dev, err := d.pool.openUserspace(tun.UserspaceConfig{
-		MTU: tun.DefaultMTU, Dial: dialer.DialContext, Routed: tun.HostRoutes,
+		MTU: d.mtu, Dial: dialer.DialContext, Routed: tun.HostRoutes,
 		Log: d.cfg.Log.With("component", "userspace"),
 	})
 	if err != nil {
@@ -72,7 +73,7 @@ func (d *dataplane) openUserspace() (wgtun.Device, error) {
 
 func (d *dataplane) openTUN() (wgtun.Device, error) {
 	k, err := d.pool.openTUN(tun.Config{
-		MTU:          tun.DefaultMTU,
+		MTU:          d.mtu,
 		OpenFirewall: d.cfg.OpenFirewall,
 		StateDir:     d.cfg.Data,
 		Log:          d.cfg.Log.With("component", "tun"),
@@ -205,20 +206,14 @@ func explainTUN(err error) error {
 }
 
 // probePorts returns an error if a port is taken. It runs before a cluster is joined.
-func probePorts(cfg *Config) error {
-	if cfg.Bind == nil {
-		port, err := cfg.listenPort()
-		if err != nil {
-			return err
-		}
-		c, err := net.ListenPacket("udp", fmt.Sprintf(":%d", port))
-		if err != nil {
-			return portInUse("UDP", fmt.Sprintf(":%d", port), "--listen", err)
-		}
-		if err := c.Close(); err != nil {
-			return fmt.Errorf("close probe: %w", err)
-		}
+func probePorts(cfg *Config, devices uint16) error {
+	if err := probeDevicePort(cfg, devices); err != nil {
+		return err
 	}
+	return probeMeshPort(cfg)
+}
+
+func probeMeshPort(cfg *Config) error {
 	network := cfg.Network
 	if network == nil {
 		network = mesh.System
@@ -236,6 +231,17 @@ func probePorts(cfg *Config) error {
 	c, err := network.ListenPacket(cfg.Mesh)
 	if err != nil {
 		return portInUse("UDP", cfg.Mesh, "--mesh", err)
+	}
+	return c.Close()
+}
+
+func probeDevicePort(cfg *Config, port uint16) error {
+	if cfg.Bind != nil {
+		return nil
+	}
+	c, err := net.ListenPacket("udp", fmt.Sprintf(":%d", port))
+	if err != nil {
+		return portInUse("UDP", fmt.Sprintf(":%d", port), "--listen", err)
 	}
 	return c.Close()
 }

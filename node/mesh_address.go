@@ -33,7 +33,7 @@ func (n *Node) waitForMeshAddress(ctx context.Context) error {
 			return ctx.Err()
 		case <-time.After(500 * time.Millisecond):
 		}
-		if err := probePorts(&n.cfg); !errors.Is(err, errNoMeshAddress) {
+		if err := probeMeshPort(&n.cfg); !errors.Is(err, errNoMeshAddress) {
 			return err
 		}
 	}

@@ -47,6 +47,7 @@ type Node struct {
 	runCtx    context.Context    // ends when Run is to end
 	endRun    context.CancelFunc // ends runCtx
 	connected atomic.Bool        // run has connected the parts
+	restarts  atomic.Bool        // Run ends with ErrRestart
 }
 
 type closer struct {
@@ -74,7 +75,7 @@ func New(cfg Config) (*Node, error) {
 		Network: cfg.Network, LAN: cfg.LAN, MeshPublic: cfg.MeshPublic, Now: cfg.Now, Log: n.log,
 		Key: cfg.Key, Join: cfg.Join, Token: cfg.Token, Login: cfg.Login, Pool: cfg.Pool,
 		Flags:     membership.Advertised{Name: cfg.Name, Public: cfg.Public, Capacity: cfg.Capacity, Standby: cfg.Standby},
-		CheckPool: n.checkPool,
+		CheckPool: n.checkFirstPool,
 		// Not called before Run.
 		RoleChanged:     func(standby bool) { n.sessions.RoleChanged(standby) },
 		SilencedChanged: func() { n.sessions.SilencedChanged() },
@@ -99,7 +100,7 @@ func New(cfg Config) (*Node, error) {
 		Self: n.self, Store: n.store, Membership: n.membership, Sessions: n.sessions, Events: n.events, Virtual: n.virtual,
 		Data: cfg.Data, Listen: cfg.Listen, Mesh: cfg.Mesh, Capacity: cfg.Capacity, Dataplane: cfg.Dataplane,
 		Version: cfg.Version, Started: cfg.Now(), Now: cfg.Now, Log: n.log, Stop: n.endRun,
-		Network: cfg.Network, NoUDP: cfg.Bind != nil,
+		Network: cfg.Network, NoUDP: cfg.Bind != nil, KnowsPublic: cfg.Public != "" || len(cfg.Virtual) > 0,
 	})
 	return n, nil
 }
@@ -204,8 +205,8 @@ func (n *Node) Close() error {
 func (n *Node) Service() *service.Service { return n.service }
 
 // Run joins or creates a cluster and serves devices. When ctx ends it moves them to other gateways and returns nil. It
-// returns an error if a part fails, [membership.ErrReset] if the gateway is to start again in another cluster, and
-// [membership.ErrLeft] if it has left its cluster for good.
+// returns an error if a part fails, [ErrRestart] if the gateway is to start again, [membership.ErrReset] if it is to do so
+// in another cluster, and [membership.ErrLeft] if it has left its cluster for good.
 func (n *Node) Run(ctx context.Context) error {
 	// The parts outlive ctx: moving the devices needs them.
 	inner, stop := context.WithCancel(cluster.WithActor(context.WithoutCancel(ctx), service.Actor))
@@ -233,12 +234,19 @@ func (n *Node) Run(ctx context.Context) error {
 	if ctx.Err() != nil {
 		return nil
 	}
+	if n.restarts.Load() {
+		err = ErrRestart
+	}
 	return cmp.Or(n.membership.Outcome(), err)
 }
 
 // run connects the parts and starts them.
 func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
-	err := probePorts(&n.cfg)
+	setup, err := n.prepareImport()
+	if err != nil {
+		return err
+	}
+	err = probePorts(&n.cfg, setup.port)
 	early := errors.Is(err, errNoMeshAddress)
 	if err != nil && !early {
 		return err
@@ -260,6 +268,13 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	}
 	joined, err := n.membership.Join(ctx)
 	if err != nil {
+		return err
+	}
+	imported, err := n.importAtStart(ctx)
+	if err != nil {
+		return err
+	}
+	if setup, err = n.readSetup(); err != nil { // the cluster is known now
 		return err
 	}
 	admission, _, err := n.store.Admitted(n.self)
@@ -290,14 +305,13 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	if err != nil {
 		return err
 	}
-	plane, err := openDataplane(&n.cfg, n.self, n.pool)
+	plane, err := openDataplane(&n.cfg, n.self, n.pool, setup.mtu)
 	if err != nil {
 		return err
 	}
-	port, _ := n.cfg.listenPort() // was validated
 	gatewayKey, _ := datadir.GatewayKey(n.key)
 	engine, err := vpn.New(vpn.Config{
-		ClusterKeys: keys, GatewayKey: gatewayKey, Port: port, Bind: n.cfg.Bind, TUN: plane.device,
+		ClusterKeys: keys, GatewayKey: gatewayKey, Port: setup.port, MTU: setup.mtu, Bind: n.cfg.Bind, TUN: plane.device,
 		Lookup: n.sessions.Lookup, Steer: n.sessions.Steer, Notify: func(e vpn.Event) { n.sessions.OnEvent(e); tracker.onEvent(e) },
 		Forward: n.sessions.Forward, Unknown: n.sessions.OnUnknown, Stale: n.sessions.OnStale, Pinhole: n.sessions.OnPinhole,
 		StrayResponse: n.sessions.OnStrayResponse, StrayPinholes: n.sessions.OnStrayPinholes, Virtual: n.sessions.IsVirtual,
@@ -326,10 +340,13 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	n.service.Start(service.Running{
 		Cluster: joined, Dataplane: plane.kind, Host: plane.host,
 		Engine: engine, Mesh: peers, Replication: replicas,
-		CheckPool: n.checkPool, PoolState: n.pool.standing,
+		CheckPool: n.checkPool, PoolState: n.pool.standing, MTU: setup.mtu,
+		CheckImport:  func(port uint16, pool cluster.Pool) error { return n.checkImport(port, pool, engine.Port()) },
+		CheckRestart: func() []api.Check { return n.checkRestart(setup) },
 	})
+	imports := n.watchImports()
 	n.connected.Store(true)
-	n.reportStart(joined, plane.kind, engine, peers)
+	n.reportStart(joined, imported, plane.kind, engine, peers)
 
 	g.Go(func() error { return peers.Run(ctx) })
 	g.Go(func() error { return plane.run(ctx, engine, n.sessions, n.events) })
@@ -341,16 +358,17 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	g.Go(func() error { return n.membership.Run(ctx) })
 	g.Go(func() error { return replicas.Run(ctx) })
 	g.Go(func() error { return n.service.Run(ctx) })
+	g.Go(func() error { return n.restartAfterImport(ctx, imports, setup) })
 	g.Go(func() error { return n.runNext(ctx) })
 	g.Go(func() error { return n.becomeReady(ctx, joined, follow) })
 	return nil
 }
 
 // reportStart tells the caller and the log how the gateway started.
-func (n *Node) reportStart(joined membership.Cluster, dataplane string, engine *vpn.Gateway, peers *mesh.Mesh) {
+func (n *Node) reportStart(joined membership.Cluster, imported bool, dataplane string, engine *vpn.Gateway, peers *mesh.Mesh) {
 	own := n.membership.Self()
 	if n.cfg.Started != nil {
-		s := Started{Created: joined.Created, Joined: joined.Joined, Mesh: peers.Addr(), Public: own.Public}
+		s := Started{Created: joined.Created, Joined: joined.Joined, Imported: imported, Mesh: peers.Addr(), Public: own.Public}
 		if key, err := n.membership.ClusterKey(); err == nil {
 			s.Key = key
 		}

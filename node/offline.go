@@ -31,11 +31,12 @@ func CheckOffline(cfg Config) ([]api.Check, error) {
 		}
 		all = append(all, c)
 	}
+	port, _ := cfg.listenPort(DefaultPort) // was validated
 	c := api.Check{
 		Name: "ports", Result: api.OK,
-		Text: fmt.Sprintf("%s (UDP, devices) and %s (TCP and UDP, gateways) are free", cfg.Listen, cfg.Mesh),
+		Text: fmt.Sprintf(":%d (UDP, devices) and %s (TCP and UDP, gateways) are free", port, cfg.Mesh),
 	}
-	if err := probePorts(&cfg); err != nil {
+	if err := probePorts(&cfg, port); err != nil {
 		c.Result, c.Text = api.Fail, err.Error()
 		var known *api.Error
 		if errors.As(err, &known) {

@@ -102,11 +102,11 @@ func (r *poolRouter) readHost(prefixes []netip.Prefix) (h hostUses, err error) {
 
 // members returns the addresses of the gateways, to which no connection is left after a restart.
 func (r *poolRouter) members(pool cluster.Pool) (all []tun.Use, err error) {
-	inner := poolPlan{routed: pool.Prefixes}.addresses(pool.ULA) // one that announces these must not stop all others
+	inner := innerAddresses(pool) // one that announces these must not stop all others
 	gateways, err := r.store.Gateways()
 	for _, g := range gateways {
 		for _, at := range g.Mesh {
-			if !slices.Contains(inner, at.Addr()) {
+			if !hasAddr(inner, at.Addr()) {
 				all = append(all, tun.UseOf("peer gateway", at.Addr()))
 			}
 		}
@@ -129,7 +129,25 @@ func (r *poolRouter) check(prefix netip.Prefix) error {
 	if len(h.routes) > 0 {
 		return fmt.Errorf("the pool %s overlaps routes of this host: %s", prefix, nameUses(h.routes))
 	}
-	if plan := planPool([]netip.Prefix{prefix}, nil, h.all()); len(plan.collisions) > 0 {
+	if plan := planPool(cluster.Pool{}.With(prefix), nil, h.all()); len(plan.collisions) > 0 {
+		return plan.collisions[0]
+	}
+	return nil
+}
+
+// checkImported returns why this host's kernel cannot take the pool of a server. Its clients keep their addresses, so
+// only what planPool refuses counts. Their connections may outlast the server, and do not.
+func (r *poolRouter) checkImported(pool cluster.Pool) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if _, userspace := r.device.(*tun.Userspace); userspace {
+		return nil
+	}
+	h, err := r.readHost(pool.Prefixes)
+	if err != nil {
+		return err
+	}
+	if plan := planPool(pool, nil, slices.Concat(h.servers, h.hops, h.routes)); len(plan.collisions) > 0 {
 		return plan.collisions[0]
 	}
 	return nil
@@ -153,8 +171,8 @@ func (r *poolRouter) replan(kernel bool) error {
 			return err
 		}
 	}
-	plan := planPool(pool.Prefixes, r.plan.routed, append(host.all(), members...))
-	r.applied = r.applied && slices.Equal(plan.routed, r.plan.routed) && slices.Equal(plan.outside, r.plan.outside)
+	plan := planPool(pool, r.plan.routed, append(host.all(), members...))
+	r.applied = r.applied && plan.sameSetUp(r.plan)
 	r.pool, r.host, r.plan = pool, host, plan
 	return nil
 }
@@ -179,8 +197,7 @@ func (r *poolRouter) openTUN(c tun.Config) (*tun.Kernel, error) {
 		return nil, api.Hintf("run with --dataplane userspace; `gatemesh cluster set pool PREFIX` then moves the pool",
 			"%w", r.plan.collisions[0])
 	}
-	want := r.plan.tunConfig(r.pool.ULA)
-	c.Addresses, c.Masquerade, c.Outside = want.Addresses, want.Masquerade, want.Outside
+	c.Addresses, c.Masquerade, c.Outside = r.plan.own, r.plan.masquerade, prefixesOf(r.plan.outside)
 	dev, err := tun.Open(c)
 	if err != nil {
 		return nil, err
@@ -197,7 +214,7 @@ func (r *poolRouter) openUserspace(c tun.UserspaceConfig) (*tun.Userspace, error
 	if err := r.replan(false); err != nil {
 		return nil, err
 	}
-	c.Addresses = r.plan.addresses(r.pool.ULA)
+	c.Addresses = r.plan.addresses()
 	dev, err := tun.NewUserspace(c)
 	if err == nil {
 		r.device = dev
@@ -263,13 +280,12 @@ func (r *poolRouter) update(ctx context.Context) {
 func (r *poolRouter) apply() (err error) {
 	switch dev := r.device.(type) {
 	case *tun.Kernel:
-		c := r.plan.tunConfig(r.pool.ULA)
-		err = dev.SetPrefixes(c.Addresses, c.Masquerade, c.Outside...)
-		if err == nil && len(c.Outside) > 0 {
+		err = dev.SetPrefixes(r.plan.own, r.plan.masquerade, prefixesOf(r.plan.outside)...)
+		if err == nil && len(r.plan.outside) > 0 {
 			r.log.Info("addresses of the pool stay outside the tunnel: this host needs them", "for", nameUses(r.plan.outside))
 		}
 	case *tun.Userspace:
-		err = dev.SetAddresses(r.plan.addresses(r.pool.ULA))
+		err = dev.SetAddresses(r.plan.addresses())
 		for _, p := range r.plan.routed {
 			if routes, err := tun.OverlappingRoutes(p, ""); err == nil && len(routes) > 0 {
 				r.log.Warn("the pool overlaps routes of this host: devices cannot reach what lies behind them",

@@ -30,8 +30,13 @@ func (r *poolRouter) diagnose(failure error) api.Check {
 	}
 	taken := slices.Clone(r.plan.outside)
 	for _, p := range r.plan.routed { // a device has these if it was added during a split, and the prefix on the other side
-		own := slices.Concat(cluster.Pool{}.Local(p))
-		taken = append(taken, tun.UseOf("inner address", own[0]), tun.UseOf("broadcast address", own[1]))
+		own, broadcasts := r.pool.Local(p)
+		for _, a := range own {
+			taken = append(taken, tun.UseOf("inner address", a))
+		}
+		for _, a := range broadcasts {
+			taken = append(taken, tun.UseOf("broadcast address", a))
+		}
 	}
 	for _, u := range taken {
 		if name, err := r.store.DeviceIn(u.Prefix); err == nil {

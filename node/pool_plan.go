@@ -12,8 +12,10 @@ import (
 
 // poolPlan is how the pool and what the host needs for itself fit together.
 type poolPlan struct {
-	routed     []netip.Prefix // IPv4 prefixes that lead into the tunnel
+	routed     []netip.Prefix // those of the pool's Prefixes that lead into the tunnel
 	outside    []tun.Use      // except for these
+	masquerade []netip.Prefix // routed, and the pool's ULA
+	own        []netip.Prefix // the gateway's addresses in them
 	collisions []collision
 }
 
@@ -27,13 +29,17 @@ func (c collision) Error() string {
 	return fmt.Sprintf("the pool %s collides with this host's %s", c.prefix, nameUses(c.uses))
 }
 
-// planPool decides what leads into the tunnel. The host keeps what it uses. Where that includes an address which the
-// interface itself would take, the prefix is left out, unless it is routed already: its devices work, and go on.
-func planPool(prefixes, routed []netip.Prefix, uses []tun.Use) (plan poolPlan) {
-	for _, p := range prefixes {
-		c, own := collision{prefix: p}, slices.Concat(cluster.Pool{}.Local(p)) // to Linux the network address is like any other
+// planPool decides what leads into the tunnel. The host keeps what it uses. Where that includes all of a prefix, or an
+// address which the interface itself would take, the prefix is left out, unless it is routed already: its devices work,
+// and go on.
+func planPool(pool cluster.Pool, routed []netip.Prefix, uses []tun.Use) (plan poolPlan) {
+	for _, p := range pool.Prefixes {
+		c, own := collision{prefix: p}, slices.Concat(pool.Local(p)) // to Linux the network address is like any other
 		for _, u := range uses {
-			if slices.ContainsFunc(own, u.Prefix.Contains) {
+			if u.Prefix.Bits() < p.Bits() && slices.Contains(pool.Imported, p) {
+				continue // the server's more specific route won against it, too
+			}
+			if u.Prefix == p || slices.ContainsFunc(own, u.Prefix.Contains) {
 				c.uses = append(c.uses, u)
 			}
 		}
@@ -51,21 +57,31 @@ func planPool(prefixes, routed []netip.Prefix, uses []tun.Use) (plan poolPlan) {
 			plan.outside, seen[u.Prefix] = append(plan.outside, u), true
 		}
 	}
+	pool.Prefixes = plan.routed
+	plan.masquerade, plan.own = pool.All(), innerAddresses(pool)
 	return plan
 }
 
-// tunConfig returns the Addresses, Masquerade and Outside of the plan.
-func (p poolPlan) tunConfig(ula netip.Prefix) tun.Config {
-	c := tun.Config{Masquerade: append(slices.Clone(p.routed), ula), Outside: prefixesOf(p.outside)}
-	for _, q := range c.Masquerade {
-		c.Addresses = append(c.Addresses, netip.PrefixFrom(cluster.GatewayAddress(q), q.Bits()))
+// innerAddresses returns those of every gateway inside the tunnel, each with the length of its network.
+func innerAddresses(pool cluster.Pool) (all []netip.Prefix) {
+	for _, p := range pool.All() {
+		for _, own := range pool.Gateway(p) {
+			if !slices.Contains(all, own) {
+				all = append(all, own)
+			}
+		}
 	}
-	return c
+	return all
+}
+
+// sameSetUp reports whether two plans ask the same of the data plane.
+func (p poolPlan) sameSetUp(q poolPlan) bool {
+	return slices.Equal(p.own, q.own) && slices.Equal(p.masquerade, q.masquerade) && slices.Equal(p.outside, q.outside)
 }
 
 // addresses returns those of the gateway inside the tunnel.
-func (p poolPlan) addresses(ula netip.Prefix) (all []netip.Addr) {
-	for _, q := range p.tunConfig(ula).Addresses {
+func (p poolPlan) addresses() (all []netip.Addr) {
+	for _, q := range p.own {
 		if !slices.Contains(all, q.Addr()) { // prefixes may overlap
 			all = append(all, q.Addr())
 		}

@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"testing"
 
+	"gatemesh/cluster"
 	"gatemesh/vpn/tun"
 )
 
@@ -24,9 +25,25 @@ func TestPlanPool(t *testing.T) {
 		{"10.1.0.0/24", pool, "[10.1.0.0/16] [10.1.0.0/24] 1"},
 	} {
 		use := tun.Use{Prefix: netip.MustParsePrefix(x.use), Text: x.use}
-		plan := planPool(pool, x.routed, []tun.Use{use, use})
+		plan := planPool(cluster.Pool{Prefixes: pool}, x.routed, []tun.Use{use, use})
 		if got := fmt.Sprint(plan.routed, plan.outside, len(plan.collisions)); got != x.want {
 			t.Errorf("%s, with %v routed: %s, want %s", x.use, x.routed, got, x.want)
+		}
+	}
+}
+
+func TestPlanImportedPool(t *testing.T) {
+	pool, _ := defaultPool().Fit([]netip.Prefix{netip.MustParsePrefix("10.1.0.254/24")}, []netip.Addr{netip.MustParseAddr("10.2.0.7")})
+	for use, want := range map[string]string{
+		"10.0.0.0/8":    "[10.1.0.254/24] [10.1.0.0/24 10.2.0.7/32] 0", // as in many clouds
+		"10.1.0.1/32":   "[10.1.0.254/24] [10.1.0.0/24 10.2.0.7/32] 0",
+		"10.1.0.0/24":   "[] [10.2.0.7/32] 1", // the server still runs
+		"10.2.0.7/32":   "[10.1.0.254/24] [10.1.0.0/24] 1",
+		"10.1.0.254/32": "[] [10.2.0.7/32] 1",
+	} {
+		plan := planPool(pool, nil, []tun.Use{{Prefix: netip.MustParsePrefix(use)}})
+		if got := fmt.Sprint(plan.own, plan.masquerade, len(plan.collisions)); got != want {
+			t.Errorf("%s: %s, want %s", use, got, want)
 		}
 	}
 }

@@ -2,6 +2,7 @@ package api
 
 import (
 	"context"
+	"net/netip"
 	"time"
 )
 
@@ -14,6 +15,7 @@ type Service interface {
 	Doctors
 	Devices
 	DeviceBatches
+	Imports
 	Conflicts
 	Addresses
 	Replication
@@ -165,16 +167,17 @@ type Drained struct {
 
 // Device is a device and where it is connected.
 type Device struct {
-	Name          string     `json:"name"`
-	ID            string     `json:"id"` // public key
-	Addresses     []string   `json:"addresses"`
-	Gateway       string     `json:"gateway"`        // name of its gateway; "" if not connected
-	Endpoint      string     `json:"endpoint"`       // "" if not connected
-	LastHandshake *time.Time `json:"last_handshake"` // nil: unknown to all running gateways
-	RxBytes       uint64     `json:"rx_bytes"`       // received from the device
-	TxBytes       uint64     `json:"tx_bytes"`       // sent to the device
-	Enabled       bool       `json:"enabled"`
-	Problems      []string   `json:"problems"` // ClockWentBack, UsedTwice (Status says more), ExpiresSoon, FileProblems
+	Name          string         `json:"name"`
+	ID            string         `json:"id"` // public key
+	Addresses     []string       `json:"addresses"`
+	Networks      []netip.Prefix `json:"networks,omitempty"` // behind it; not carried yet
+	Gateway       string         `json:"gateway"`            // name of its gateway; "" if not connected
+	Endpoint      string         `json:"endpoint"`           // "" if not connected
+	LastHandshake *time.Time     `json:"last_handshake"`     // nil: unknown to all running gateways
+	RxBytes       uint64         `json:"rx_bytes"`           // received from the device
+	TxBytes       uint64         `json:"tx_bytes"`           // sent to the device
+	Enabled       bool           `json:"enabled"`
+	Problems      []string       `json:"problems"` // ClockWentBack, UsedTwice (Status says more), ExpiresSoon, FileProblems
 
 	Note    string     `json:"note"`
 	Expires *time.Time `json:"expires"` // nil: never

@@ -4,6 +4,7 @@ import (
 	"context"
 	"log/slog"
 	"net/http"
+	"net/netip"
 	"strconv"
 )
 
@@ -31,6 +32,9 @@ type ConfigDevice struct {
 	Addresses    []string `json:"addresses,omitempty"`     // none: keep them, or allocate new ones
 	Enabled      *bool    `json:"enabled"`                 // nil: true; with ConfigApply.Merge: keep it
 	PresharedKey *string  `json:"preshared_key,omitempty"` // nil: keep it; "": none
+	// Exact says that it has Addresses and no others, however many of each IP version they are.
+	Exact    bool           `json:"exact_addresses,omitempty"`
+	Networks []netip.Prefix `json:"networks,omitzero"` // behind it; nil: keep them
 	// Details are its further fields as text, such as "note" and "expires". One that is missing is kept; "": none.
 	Details map[string]string `json:"details,omitempty"`
 }

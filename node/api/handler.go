@@ -63,6 +63,7 @@ func Handler(s Service, log *slog.Logger) http.Handler {
 	doctorRoutes(mux, s, log)
 	backupRoutes(mux, s, log)
 	batchRoutes(mux, s, log)
+	importRoutes(mux, s, log)
 	configRoutes(mux, s, log)
 	auditRoutes(mux, s, log)
 	keyRoutes(mux, s, log)

@@ -1,9 +1,39 @@
 package api
 
 import (
+	"context"
+	"log/slog"
+	"net/http"
 	"net/netip"
+	"slices"
 	"time"
 )
+
+// Imports makes a WireGuard server the cluster.
+type Imports interface {
+	// Import gives a cluster without devices the server's key, port, networks and peers. After a failure the same request
+	// finishes it. Gateways whose port or MTU changes restart a second later.
+	Import(ctx context.Context, q Import) (ImportPlan, error)
+}
+
+// Import asks for an import.
+type Import struct {
+	Server WireGuardServer `json:"server"`
+	DryRun bool            `json:"dry_run"` // change nothing, and ignore the server's secrets
+}
+
+// ImportPlan is what an import makes of a server, besides its key and its peers.
+type ImportPlan struct {
+	Pool      []netip.Prefix    `json:"pool"`               // from which new devices get their addresses
+	Settings  map[string]string `json:"settings"`           // of the cluster
+	Capacity  int               `json:"capacity"`           // that a gateway needs to serve all clients; 0: the default will do
+	Warnings  []string          `json:"warnings"`           // what gateways cannot do as the server did
+	Userspace string            `json:"userspace"`          // why this gateway forwards only TCP; "": it forwards all
+	Obstacle  *Error            `json:"obstacle,omitempty"` // of a dry run: why the import would be refused now
+}
+
+// RestartCheck names the [Check] of a gateway that runs with another port or MTU than the cluster's.
+const RestartCheck = "restart"
 
 // WireGuardServer is a server that is to become the cluster, as its own software runs it.
 type WireGuardServer struct {
@@ -18,6 +48,21 @@ type WireGuardServer struct {
 	// Defaults is what its software writes into the files of new clients.
 	Defaults ClientSettings  `json:"defaults"`
 	Peers    []WireGuardPeer `json:"peers"`
+}
+
+// WithoutSecrets returns a copy in which each secret key is the word "set".
+func (s WireGuardServer) WithoutSecrets() WireGuardServer {
+	hide := func(key *string) {
+		if *key != "" {
+			*key = "set"
+		}
+	}
+	hide(&s.PrivateKey)
+	s.Peers = slices.Clone(s.Peers)
+	for i := range s.Peers {
+		hide(&s.Peers[i].PresharedKey)
+	}
+	return s
 }
 
 // WireGuardPeer is a client of a [WireGuardServer]. No two share a name, a key or an address.
@@ -41,4 +86,15 @@ type ClientSettings struct {
 	DNS        []string       `json:"dns,omitempty"`         // addresses and search domains
 	MTU        int            `json:"mtu,omitempty"`         // bytes
 	AllowedIPs []netip.Prefix `json:"allowed_ips,omitempty"` // what the client routes into the tunnel
+}
+
+// Import implements [Imports].
+func (c *Client) Import(ctx context.Context, q Import) (ImportPlan, error) {
+	return callUntimed[ImportPlan](ctx, c, http.MethodPost, "/v1/import", q)
+}
+
+func importRoutes(mux *http.ServeMux, s Imports, log *slog.Logger) {
+	routeUpTo(maxConfig, mux, log, "POST /v1/import", func(ctx context.Context, _ string, q Import) (ImportPlan, error) {
+		return s.Import(ctx, q)
+	})
 }

@@ -140,7 +140,7 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 		{"This gateway", []*cli.Command{
 			upCommand(), statusCommand(), doctorCommand(), monitorCommand(), drainCommand(), adoptionCodeCommand(),
 		}},
-		{"Devices", []*cli.Command{deviceCommand(), addressCommand()}},
+		{"Devices", []*cli.Command{deviceCommand(), addressCommand(), importCommand()}},
 		{"Gateways", []*cli.Command{gatewayCommand(), tokenCommand(), keyCommand(), poolCommand()}},
 		{"Cluster", []*cli.Command{
 			clusterCommand(), configCommand(), userCommand(), auditCommand(), conflictsCommand(), syncCommand(),

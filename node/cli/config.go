@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"net/netip"
 	"slices"
 	"strconv"
 	"strings"
@@ -64,15 +65,17 @@ type configFile struct {
 }
 
 type deviceTable struct {
-	Name         string   `toml:"name"`
-	Key          string   `toml:"key"`
-	Addresses    []string `toml:"addresses,omitempty"`
-	Enabled      *bool    `toml:"enabled"` // nil: true, or with --merge unchanged
-	PresharedKey *string  `toml:"preshared-key,omitempty"`
-	Note         any      `toml:"note,omitempty"`
-	Expires      any      `toml:"expires,omitempty"`
-	CallAt       any      `toml:"call-at,omitempty"`
-	Keepalive    any      `toml:"keepalive,omitempty"`
+	Name         string          `toml:"name"`
+	Key          string          `toml:"key"`
+	Addresses    []string        `toml:"addresses,omitempty"`
+	Exact        bool            `toml:"exact-addresses,omitempty"`
+	Networks     *[]netip.Prefix `toml:"networks,omitempty"` // nil: unchanged
+	Enabled      *bool           `toml:"enabled"`            // nil: true, or with --merge unchanged
+	PresharedKey *string         `toml:"preshared-key,omitempty"`
+	Note         any             `toml:"note,omitempty"`
+	Expires      any             `toml:"expires,omitempty"`
+	CallAt       any             `toml:"call-at,omitempty"`
+	Keepalive    any             `toml:"keepalive,omitempty"`
 }
 
 // details returns the fields that hold [api.ConfigDevice.Details]. They take text, and TOML's numbers and dates.
@@ -86,7 +89,7 @@ func (t *deviceTable) details() map[string]*any {
 }
 
 var configKeys = slices.Concat(slices.Sorted(maps.Keys(new(deviceTable).details())),
-	[]string{"format", "settings", "device", "name", "key", "addresses", "enabled", "preshared-key"})
+	[]string{"format", "settings", "device", "name", "key", "addresses", "exact-addresses", "networks", "enabled", "preshared-key"})
 
 func configExport(c *cli.Context) error {
 	if err := noArgs(c); err != nil {
@@ -124,7 +127,10 @@ func toFile(cfg api.Config) configFile {
 		}
 	}
 	for _, d := range cfg.Devices {
-		t := deviceTable{Name: d.Name, Key: d.Key, Addresses: d.Addresses, Enabled: d.Enabled}
+		t := deviceTable{Name: d.Name, Key: d.Key, Addresses: d.Addresses, Exact: d.Exact, Enabled: d.Enabled}
+		if len(d.Networks) > 0 {
+			t.Networks = &d.Networks
+		}
 		if d.PresharedKey != nil && *d.PresharedKey != "" {
 			t.PresharedKey = d.PresharedKey
 		}
@@ -144,6 +150,9 @@ func fromFile(b []byte, where string, settings []string) (cfg api.Config, err er
 	if err := decodeTOML(b, where, &f, configKeys); err != nil {
 		return cfg, err
 	}
+	if f.Format == 0 {
+		return cfg, api.Hintf(fmt.Sprintf("begin it with the line format = %d", configFormat), "%s names no format", where)
+	}
 	if f.Format != configFormat {
 		return cfg, fmt.Errorf("%s: unknown format %d, this version reads format = %d", where, f.Format, configFormat)
 	}
@@ -160,7 +169,10 @@ func fromFile(b []byte, where string, settings []string) (cfg api.Config, err er
 		}
 	}
 	for _, t := range f.Devices {
-		d := api.ConfigDevice{Name: t.Name, Key: t.Key, Addresses: t.Addresses, Enabled: t.Enabled, PresharedKey: t.PresharedKey}
+		d := api.ConfigDevice{Name: t.Name, Key: t.Key, Addresses: t.Addresses, Exact: t.Exact, Enabled: t.Enabled, PresharedKey: t.PresharedKey}
+		if t.Networks != nil {
+			d.Networks = append([]netip.Prefix{}, *t.Networks...)
+		}
 		if d.Details, err = t.detailTexts(); err != nil {
 			return cfg, fmt.Errorf("%s: device %q: %w", where, t.Name, err)
 		}

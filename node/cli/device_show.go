@@ -40,7 +40,10 @@ func deviceText(d api.Device, now time.Time) string {
 		row("note", d.Note)
 	}
 	row("id", d.ID)
-	row("addresses", strings.Join(d.Addresses, ", "))
+	row("addresses", dash(strings.Join(d.Addresses, ", ")))
+	if len(d.Networks) > 0 {
+		row("networks", join(d.Networks, false)+" (not carried yet)")
+	}
 	row("enabled", strconv.FormatBool(d.Enabled))
 	if d.Expired {
 		row("expired", expiryText(d))

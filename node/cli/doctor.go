@@ -81,7 +81,7 @@ func checkOffline(c *cli.Context) ([]api.Check, error) {
 	open, _ := strconv.ParseBool(value("open-firewall", "false")) // `up` refuses anything else
 	checks, err := node.CheckOffline(node.Config{
 		OpenFirewall: open,
-		Data:         data, Listen: value("listen", node.DefaultListen), Mesh: value("mesh", node.DefaultMesh),
+		Data:         data, Listen: value("listen", ""), Mesh: value("mesh", node.DefaultMesh),
 		Dataplane: value("dataplane", node.DefaultDataplane), Log: slog.New(slog.DiscardHandler),
 	})
 	if err != nil {

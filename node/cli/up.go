@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -27,7 +28,7 @@ func upCommand() *cli.Command {
 		Description: "Without flags it creates a cluster, or returns to the one that it is a member of. With --key it joins the cluster\n" +
 			"with that key, at --join or on the LAN. With a join token (`gatemesh token create`) it needs no key. Flags are\n" +
 			"saved in the data directory: a restart needs none but --data.",
-		Flags: append([]cli.Flag{
+		Flags: slices.Concat([]cli.Flag{
 			configFlag,
 			&cli.StringFlag{Name: "key", Usage: "`KEY` cluster key, gmk1-… or file:PATH", EnvVars: env("KEY")},
 			&cli.StringFlag{
@@ -36,7 +37,10 @@ func upCommand() *cli.Command {
 			},
 			&cli.StringFlag{Name: "name", Usage: "`NAME` name of this gateway", DefaultText: "the host's", EnvVars: env("NAME")},
 			&cli.StringFlag{Name: "data", Usage: "`DIR` data directory", DefaultText: "/var/lib/gatemesh for root, else in the user's home", EnvVars: env("DATA")},
-			&cli.StringFlag{Name: "listen", Usage: "`:PORT` UDP port for devices", Value: node.DefaultListen, EnvVars: env("LISTEN")},
+			&cli.StringFlag{
+				Name: "listen", Usage: "`:PORT` UDP port for devices", EnvVars: env("LISTEN"),
+				DefaultText: fmt.Sprintf("the cluster's gateway-port, or :%d", node.DefaultPort),
+			},
 			&cli.StringFlag{Name: "public", Usage: "`HOST:PORT` address that devices connect to", DefaultText: "follows the host", EnvVars: env("PUBLIC")},
 			&cli.StringFlag{Name: "mesh", Usage: "`[ADDR]:PORT` TCP and UDP address for other gateways", Value: node.DefaultMesh, EnvVars: env("MESH")},
 			&cli.StringFlag{Name: "mesh-public", Usage: "`HOST:PORT` address that is forwarded to --mesh, TCP and UDP", Value: "none", EnvVars: env("MESH_PUBLIC")},
@@ -61,7 +65,9 @@ func upCommand() *cli.Command {
 			},
 			&cli.StringFlag{Name: "log", Usage: "`FORMAT` text or json", Value: "text", EnvVars: env("LOG")},
 			&cli.BoolFlag{Name: "debug", Usage: "log debug messages", EnvVars: env("DEBUG")},
-		}, loginFlags()...),
+		}, loginFlags(), []cli.Flag{
+			&cli.StringFlag{Name: importName, Usage: "`PATH` take the place of the WireGuard server in this file or directory", EnvVars: env("IMPORT")},
+		}, importFlags("with --import: ")),
 		Action: up,
 	}
 }
@@ -88,6 +94,9 @@ func up(c *cli.Context) error {
 	if cfg.Login, err = login(given); err != nil {
 		return err
 	}
+	if start, err := importAtStart(given, &cfg); err != nil || !start {
+		return err
+	}
 	g := greeting{out: c.App.Writer, cfg: &cfg, named: named, terminal: isTerminal(c.App.Writer)}
 	cfg.Started = g.print
 	cfg.Ready = func() {
@@ -107,7 +116,7 @@ func up(c *cli.Context) error {
 	return err
 }
 
-// run runs a gateway, and again after a reset.
+// run runs a gateway, and again after a reset or an import.
 func run(ctx context.Context, cfg *node.Config) error {
 	for {
 		n, err := node.New(*cfg)
@@ -120,6 +129,10 @@ func run(ctx context.Context, cfg *node.Config) error {
 		case errors.Is(err, membership.ErrLeft):
 			cfg.Log.Info("gateway stops", "reason", err)
 			return closed
+		case closed == nil && errors.Is(err, node.ErrRestart):
+			cfg.Log.Info("gateway restarts", "reason", err)
+			cfg.Import = nil
+			continue
 		case closed != nil || !errors.Is(err, membership.ErrReset):
 			return errors.Join(err, closed)
 		}
@@ -133,7 +146,7 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 	cfg = node.Config{
 		Data:      data,
 		Name:      given.value("name", ""),
-		Listen:    given.value("listen", node.DefaultListen),
+		Listen:    given.value("listen", ""),
 		Public:    given.value("public", ""),
 		Mesh:      given.value("mesh", node.DefaultMesh),
 		Dataplane: given.value("dataplane", node.DefaultDataplane),
@@ -235,6 +248,10 @@ func (g greeting) print(s node.Started) {
 		fmt.Fprintf(&b, "Joined the cluster.\n\n")
 	default:
 		fmt.Fprintf(&b, "Back in the cluster.\n\n")
+	}
+	if s.Imported {
+		fmt.Fprintf(&b, "  imported      %s; clients that send are back within 15 s\n                (to watch them: %s device list)\n",
+			count(len(g.cfg.Import.Peers), "device"), ask)
 	}
 	fmt.Fprintf(&b, "  data          %s\n  for devices   %s (UDP)\n  for gateways  %s (TCP and UDP)\n\n", g.cfg.Data, s.Public, s.Mesh)
 	if s.Created {

@@ -85,6 +85,9 @@ func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
 			return errOrRefusal(err, "the joining gateway is too old for a cluster whose devices expire", "update it first")
 		}
 	}
+	if last, err := m.store.ImportState(); err != nil || last != (cluster.ImportState{}) && c.Format < cluster.ImportFormat {
+		return errOrRefusal(err, "the joining gateway is too old for a cluster that has imported a server", "update it first")
+	}
 	limit, err := m.checkJoinRules(c)
 	if err != nil {
 		return err

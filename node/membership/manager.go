@@ -62,6 +62,9 @@ type Config struct {
 // DefaultPool is the pool of inner IPv4 addresses of a new cluster.
 const DefaultPool = "100.64.0.0/10"
 
+// DefaultCapacity is how many devices a gateway serves at most unless it is told otherwise.
+const DefaultCapacity = 1024
+
 // Manager is the membership of one gateway. Call Join, then Start, then Run.
 type Manager struct {
 	cfg     Config // Key, Join and Token change while joining

@@ -39,6 +39,7 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 			return out, err
 		}
 		c := api.ConfigDevice{Name: d.Name, Key: cluster.KeyString(d.Key), Enabled: &d.Enabled, Details: d.Texts()}
+		c.Exact, c.Networks = d.Exact, d.Networks
 		for _, a := range d.Addresses {
 			c.Addresses = append(c.Addresses, a.String())
 		}
@@ -184,7 +185,13 @@ func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte) 
 }
 
 func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
-	d = cluster.DesiredDevice{Name: w.Name, Enabled: w.Enabled == nil || *w.Enabled}
+	d = cluster.DesiredDevice{Name: w.Name, Enabled: w.Enabled == nil || *w.Enabled, Exact: w.Exact, Networks: w.Networks}
+	if len(d.Networks) > cluster.MaxNetworks || slices.Contains(d.Networks, netip.Prefix{}) {
+		return d, api.Errorf(api.Invalid, "", "device %q: want at most %d networks, such as 192.168.7.0/24", w.Name, cluster.MaxNetworks)
+	}
+	if w.Key == "" {
+		return d, api.Errorf(api.Invalid, "add --merge to change a device by its name alone", "device %q has no key", w.Name)
+	}
 	if d.Key, err = cluster.ParseKey(w.Key); err != nil {
 		return d, api.Errorf(api.Invalid, "give the 44 characters that `wg pubkey` prints",
 			"device %q: %q is not a WireGuard public key", w.Name, w.Key)
@@ -206,7 +213,7 @@ func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
 	if *w.PresharedKey == "" {
 		return d, nil
 	}
-	if *d.PresharedKey, err = parsePSK(*w.PresharedKey); err != nil { // the text is a secret
+	if *d.PresharedKey, err = parseSecretKey(*w.PresharedKey); err != nil { // the text is a secret
 		return d, api.Errorf(api.Invalid, "give the 44 characters that `wg genpsk` prints", "device %q: the preshared key is not valid", w.Name)
 	}
 	return d, nil
@@ -228,8 +235,8 @@ func describeEdit(e cluster.DeviceEdit) api.ConfigChange {
 	}
 	field("name", e.Old.Name != e.New.Name, e.Old.Name, e.New.Name)
 	field("key", e.Old.Key != e.New.Key, cluster.KeyString(e.Old.Key), cluster.KeyString(e.New.Key))
-	missing := slices.ContainsFunc(e.New.Addresses, func(a netip.Addr) bool { return !slices.Contains(e.Old.Addresses, a) })
-	field("addresses", missing, e.Old.Addresses, e.New.Addresses)
+	field("addresses", e.New.ChangesAddresses(e.Old), e.Old.Addresses, e.New.Addresses)
+	field("networks", e.New.ChangesNetworks(e.Old), e.Old.Networks, e.New.Networks)
 	field("enabled", e.Old.Enabled != e.New.Enabled, e.Old.Enabled, e.New.Enabled)
 	had := e.Old.Texts()
 	for _, name := range slices.Sorted(maps.Keys(e.New.Details)) {
@@ -277,12 +284,13 @@ func (s *Service) PoolConfig(ctx context.Context, secrets bool) (api.PoolConfig,
 		return api.PoolConfig{}, err
 	}
 	return api.PoolConfig{
-		Key: key, Join: r.Mesh.Addr().String(), Listen: s.cfg.Listen, Mesh: ":" + strconv.Itoa(int(port)),
+		Key: key, Join: r.Mesh.Addr().String(), Mesh: ":" + strconv.Itoa(int(port)),
+		Listen:   cmp.Or(s.cfg.Listen, ":"+strconv.Itoa(int(r.Engine.Port()))),
 		Capacity: s.cfg.Capacity, Dataplane: s.cfg.Dataplane, Cluster: membership.ClusterName(r.Cluster.ID),
 	}, nil
 }
 
-func parsePSK(s string) (k cluster.Key, err error) {
+func parseSecretKey(s string) (k cluster.Key, err error) {
 	b, err := base64.StdEncoding.Strict().DecodeString(s)
 	if err == nil && len(b) != len(k) {
 		err = fmt.Errorf("%d bytes", len(b))

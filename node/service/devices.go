@@ -179,7 +179,7 @@ func parseDeviceKey(s string) (cluster.Key, error) {
 
 // device returns a device of the store together with its session.
 func (s *Service) device(d cluster.Device, names map[cluster.Node]string, stats session.Stats) api.Device {
-	out := api.Device{Name: d.Name, ID: cluster.KeyString(d.Key), Enabled: d.Enabled, Addresses: []string{}}
+	out := api.Device{Name: d.Name, ID: cluster.KeyString(d.Key), Enabled: d.Enabled, Addresses: []string{}, Networks: d.Networks}
 	for _, a := range d.Addresses {
 		out.Addresses = append(out.Addresses, a.String())
 	}

@@ -28,7 +28,7 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 	all = append(all, s.checkProxies()...)
 	all = append(all, s.checkVersions(), s.checkReplicas(r))
 	all = append(all, lan...)
-	return append(all, checkMTU(r.Mesh.Addrs().Local.Addr())), nil
+	return append(all, checkMTU(r.Mesh.Addrs().Local.Addr(), r.MTU)), nil
 }
 
 // standingChecks returns the checks that only read what the gateway knows already, so that Status can afford them.
@@ -42,7 +42,7 @@ func (s *Service) standingChecks(r *Running) []api.Check {
 		})
 	}
 	return slices.Concat(all, hostChecks(r.Host()), s.checkRelays(r), s.checkVirtual(), s.checkWireGuardKeys(),
-		s.checkDevices(), s.checkDependents())
+		s.checkImported(), r.CheckRestart(), s.checkDevices(), s.checkDependents())
 }
 
 // CheckDirectory checks that other users of the host cannot read the secrets in a data directory. It may be missing.

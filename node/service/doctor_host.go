@@ -10,8 +10,8 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// fullMTU is what a network must carry for packets of tun.DefaultMTU bytes in the tunnel.
-const fullMTU = 1500
+// tunnelOverhead is what IPv6, UDP and WireGuard add to a packet, in bytes.
+const tunnelOverhead = 80
 
 // multicastInterfaces returns the interfaces on which gateways find each other.
 func multicastInterfaces() (up []net.Interface) {
@@ -43,7 +43,7 @@ func interfaceNames() string {
 // CheckHost checks whether the host of a gateway that does not run would carry the packets of devices. kernel says that
 // they would go through a TUN device, openFirewall that the gateway may add rules to the firewall.
 func CheckHost(kernel, openFirewall bool) []api.Check {
-	all := []api.Check{checkMTU(netip.Addr{})}
+	all := []api.Check{checkMTU(netip.Addr{}, tun.DefaultMTU)}
 	if !kernel {
 		return append(all, hostChecks(tun.Host{}, false)...)
 	}
@@ -108,9 +108,9 @@ func CheckFirewall(h tun.Host) api.Check {
 	return c
 }
 
-// checkMTU checks the interface with an address, or all if it is zero.
-func checkMTU(at netip.Addr) api.Check {
-	c := api.Check{Name: "MTU", Result: api.OK, Text: fmt.Sprintf("the tunnel's packets of %d bytes fit", tun.DefaultMTU)}
+// checkMTU checks the interface with an address, or all if it is zero. mtu is the tunnel's.
+func checkMTU(at netip.Addr, mtu int) api.Check {
+	c := api.Check{Name: "MTU", Result: api.OK, Text: fmt.Sprintf("the tunnel's packets of %d bytes fit", mtu)}
 	for _, i := range multicastInterfaces() {
 		addrs, _ := i.Addrs() // none: not this one
 		mine := !at.IsValid()
@@ -118,11 +118,11 @@ func checkMTU(at netip.Addr) api.Check {
 			p, err := netip.ParsePrefix(a.String())
 			mine = mine || err == nil && p.Addr() == at
 		}
-		if mine && i.MTU < fullMTU {
+		if mine && i.MTU < mtu+tunnelOverhead {
 			c.Result, c.Text = api.Warn, fmt.Sprintf("%s carries %d bytes; the tunnel's packets of %d need %d", i.Name, i.MTU,
-				tun.DefaultMTU, fullMTU)
+				mtu, mtu+tunnelOverhead)
 			c.Hint = fmt.Sprintf("give devices `MTU = %d` in their configuration, or raise that of %s",
-				i.MTU-(fullMTU-tun.DefaultMTU), i.Name)
+				i.MTU-tunnelOverhead, i.Name)
 		}
 	}
 	return c

@@ -32,7 +32,7 @@ type Config struct {
 	Virtual    *vip.Keeper
 
 	Data      string // the data directory
-	Listen    string // address for devices, as configured
+	Listen    string // address for devices, as configured; "": the cluster's port
 	Mesh      string // address for other gateways, as configured
 	Capacity  int    // as configured
 	Dataplane string // as configured
@@ -42,6 +42,9 @@ type Config struct {
 	Log       *slog.Logger
 	Stop      func()       // ends this gateway
 	Network   mesh.Network // nil: the machine's
+
+	// KnowsPublic says that the gateway was told where devices reach it, by a public or a virtual address.
+	KnowsPublic bool
 
 	// NoUDP says that devices do not reach this gateway over the machine's network, as in tests.
 	NoUDP bool
@@ -58,6 +61,10 @@ type Running struct {
 
 	CheckPool func(netip.Prefix) error // why this host cannot route a further prefix
 	PoolState func() api.Check         // how the pool fits this host
+
+	MTU          int                                        // of the data plane, in bytes
+	CheckImport  func(port uint16, pool cluster.Pool) error // why this host cannot take a server's port or networks
+	CheckRestart func() []api.Check                         // warns while port or MTU are not the cluster's
 }
 
 // Service implements [api.Service]. Until Start is called it refuses most requests with [api.Unavailable].
@@ -72,7 +79,7 @@ type Service struct {
 	running   atomic.Pointer[Running]   // nil until Start
 	waiting   atomic.Pointer[api.Error] // see SetWaiting
 	resetting sync.Mutex                // held while this gateway leaves its cluster, and until it stops
-	adding    chan struct{}             // capacity 1; full during AddDevices
+	adding    chan struct{}             // capacity 1; full during AddDevices and Import
 
 	dependents atomic.Pointer[dependents] // the last count; nil: none yet
 }

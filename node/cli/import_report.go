@@ -1,0 +1,219 @@
+package cli
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"maps"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/jedib0t/go-pretty/v6/table"
+	"github.com/jedib0t/go-pretty/v6/text"
+
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/importer"
+)
+
+// importReport is all that an administrator should know before an import. It holds no secret.
+type importReport struct {
+	Files     []string            `json:"files"`
+	Interface string              `json:"interface"`
+	Server    api.WireGuardServer `json:"server"`
+	Plan      api.ImportPlan      `json:"plan"`
+	Warnings  []importer.Warning  `json:"warnings"`
+	Hooks     []importer.Hook     `json:"hooks"`
+	Changes   []importChange      `json:"changes"`
+	Obstacles []*api.Error        `json:"obstacles"` // why the import would be refused now
+}
+
+// importChange is something that clients lose or must do without.
+type importChange struct {
+	Text    string   `json:"text"`
+	Devices []string `json:"devices,omitempty"` // whom it concerns; none: possibly all
+}
+
+func newImportReport(r importer.Result, plan api.ImportPlan) importReport {
+	report := importReport{
+		Files: r.Files, Interface: r.Interface, Server: r.Server.WithoutSecrets(), Plan: plan, Changes: importChanges(r, plan),
+		Warnings: append([]importer.Warning{}, r.Warnings...), Hooks: append([]importer.Hook{}, r.Hooks...), Obstacles: []*api.Error{},
+	}
+	for _, m := range r.Missing {
+		report.Obstacles = append(report.Obstacles, m.Err)
+	}
+	if plan.Obstacle != nil {
+		report.Obstacles, report.Plan.Obstacle = append(report.Obstacles, plan.Obstacle), nil
+	}
+	return report
+}
+
+// importChanges says who loses what, the gravest first.
+func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) {
+	add := func(devices []string, format string, args ...any) {
+		all = append(all, importChange{fmt.Sprintf(format, args...), devices})
+	}
+	isServer := func(dns string) bool {
+		return slices.ContainsFunc(r.Server.Addresses, func(own netip.Prefix) bool { return own.Addr().String() == dns })
+	}
+	var routers, askServer []string
+	for _, p := range r.Server.Peers {
+		if len(p.Networks) > 0 {
+			routers = append(routers, p.Name)
+		}
+		if slices.ContainsFunc(p.Client.DNS, isServer) || len(p.Client.DNS) == 0 && slices.ContainsFunc(r.Server.Defaults.DNS, isServer) {
+			askServer = append(askServer, p.Name)
+		}
+	}
+	if plan.Userspace != "" {
+		add(nil, "This gateway forwards only TCP, so all clients lose DNS, ping and other UDP, and cannot reach each other: %s.", plan.Userspace)
+	}
+	if slices.ContainsFunc(r.Hooks, importer.Hook.Urgent) {
+		add(nil, "Clients may reach more than before, because the hooks marked with ! are not run.")
+	}
+	if len(routers) > 0 {
+		add(routers, "Networks behind clients are kept, but not carried yet. These clients lose them for now, and keep their own addresses:")
+	}
+	if plan.Capacity > 0 {
+		add(nil, "A gateway serves only %d devices unless it has a --capacity. If this one has none, it gets %d; give that to every other one.",
+			node.DefaultCapacity, plan.Capacity)
+	}
+	if !r.Masquerades {
+		add(nil, "Gateways masquerade (NAT), which the server's files do not: other hosts will see a gateway's address in place of a client's.")
+	}
+	add(nil, "From the second gateway on, traffic between clients works only if one gateway serves both, and other hosts reach "+
+		"a client only through the gateway that serves it. That may hit any client.")
+	if len(askServer) > 0 {
+		add(askServer, "What runs at the server's address inside the tunnel must run on every gateway. These clients have their DNS resolver there:")
+	} else if len(r.Server.Addresses) > 0 {
+		add(nil, "What clients use at the server's address inside the tunnel, %s, must run on every gateway.", r.Server.Addresses[0].Addr())
+	}
+	add(nil, "Clients behind a router depend on the gateway at the address in their files. To let them survive its death, "+
+		"make that address a --virtual-address of the gateways, or renew their files with `gatemesh device file`.")
+	return all
+}
+
+// print writes the report for people. full adds a line for each device, and names all that a change concerns.
+func (r *importReport) print(w io.Writer, full bool) error {
+	var b strings.Builder
+	r.writeServer(&b)
+	if full && len(r.Server.Peers) > 0 {
+		if err := r.writeDevices(&b); err != nil {
+			return err
+		}
+	}
+	var warnings, changes, obstacles []string
+	for _, x := range r.Warnings {
+		warnings = append(warnings, x.String())
+	}
+	for _, x := range r.Changes {
+		const few = 10
+		if n := len(x.Devices); n > few && !full {
+			x.Devices = append(x.Devices[:few:few], fmt.Sprintf("and %d more", n-few))
+		}
+		changes = append(changes, x.Text+" "+strings.Join(x.Devices, ", "))
+	}
+	for _, x := range r.Obstacles {
+		obstacles = append(obstacles, x.Message+"; hint: "+x.Hint)
+	}
+	writeList(&b, "Warnings", append(warnings, r.Plan.Warnings...))
+	r.writeHooks(&b)
+	writeList(&b, "What changes for the clients", changes)
+	writeList(&b, "Before the import can be done", obstacles)
+	_, err := io.WriteString(w, b.String())
+	return err
+}
+
+func (r *importReport) writeServer(b *strings.Builder) {
+	s, files := &r.Server, r.Files
+	if len(files) > 3 {
+		files = []string{files[0], fmt.Sprintf("and %d more files", len(files)-1)}
+	}
+	fmt.Fprintf(b, "Server %s, read from %s\n\n", strings.TrimSpace(r.Interface+" ("+s.Kind+")"), strings.Join(files, ", "))
+	row := func(name, value string) { fmt.Fprintf(b, "  %-15s %s\n", name, cmp.Or(value, "unknown")) }
+	row("public key", s.PublicKey)
+	row("public address", s.Public)
+	row("in the tunnel", join(s.Addresses, false))
+	disabled := len(slices.DeleteFunc(slices.Clone(s.Peers), func(p api.WireGuardPeer) bool { return !p.Disabled }))
+	row("devices", fmt.Sprintf("%d, of them %d disabled; new ones get addresses from %s", len(s.Peers), disabled, join(r.Plan.Pool, false)))
+	label := "settings"
+	for _, name := range slices.Sorted(maps.Keys(r.Plan.Settings)) {
+		row(label, name+" "+r.Plan.Settings[name])
+		label = ""
+	}
+	b.WriteByte('\n')
+}
+
+func (r *importReport) writeDevices(b *strings.Builder) error {
+	const keyLength = 8 // enough to name a device
+	rows := make([]table.Row, 0, len(r.Server.Peers))
+	for _, p := range r.Server.Peers {
+		var addresses, also []string
+		for _, a := range p.Addresses {
+			addresses = append(addresses, a.String())
+		}
+		note := func(is bool, format string, args ...any) {
+			if is {
+				also = append(also, fmt.Sprintf(format, args...))
+			}
+		}
+		note(p.Disabled, "disabled")
+		note(!p.Expires.IsZero(), "expires %s", api.ExpiryText(p.Expires))
+		note(p.PresharedKey != "", "preshared key")
+		note(p.Keepalive > 0, "keepalive %d s", p.Keepalive)
+		note(p.Endpoint != "", "called at %s", p.Endpoint)
+		note(len(p.Networks) > 0, "not carried yet: %s", join(p.Networks, false))
+		note(p.Note != "", "note %q", p.Note)
+		rows = append(rows, table.Row{p.Name, p.PublicKey[:keyLength], dash(strings.Join(addresses, " ")), strings.Join(also, "; ")})
+	}
+	err := printTable(b, table.Row{"name", "key", "addresses", "also"}, rows)
+	b.WriteByte('\n')
+	return err
+}
+
+// writeHooks lists the hooks. Those in a row that have the same answer share it.
+func (r *importReport) writeHooks(b *strings.Builder) {
+	if len(r.Hooks) == 0 {
+		return
+	}
+	b.WriteString("Hooks and settings of the host, which gatemesh does not run:\n")
+	for i, h := range r.Hooks {
+		mark := " "
+		if h.Urgent() {
+			mark = "!"
+		}
+		fmt.Fprintf(b, "  %s %s = %s\n", mark, h.Key, h.Command)
+		if i+1 == len(r.Hooks) || r.Hooks[i+1].Here != h.Here {
+			writeWrapped(b, "      → ", h.Here)
+		}
+	}
+	b.WriteByte('\n')
+}
+
+func writeList(b *strings.Builder, title string, items []string) {
+	if len(items) == 0 {
+		return
+	}
+	fmt.Fprintf(b, "%s:\n", title)
+	for _, item := range items {
+		writeWrapped(b, "  * ", item)
+	}
+	b.WriteByte('\n')
+}
+
+// writeWrapped writes a paragraph with a hanging indent. It breaks no word, so that paths can be copied.
+func writeWrapped(b *strings.Builder, bullet, paragraph string) {
+	const width = 100
+	indent := text.StringWidth(bullet)
+	column, separator := indent, bullet
+	for word := range strings.FieldsSeq(paragraph) {
+		n := text.StringWidth(word)
+		if column > indent && column+n > width {
+			column, separator = indent, "\n"+strings.Repeat(" ", indent)
+		}
+		b.WriteString(separator + word)
+		column, separator = column+n+1, " "
+	}
+	b.WriteByte('\n')
+}

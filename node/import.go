@@ -1,0 +1,182 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strconv"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/service"
+	"gatemesh/vpn/tun"
+)
+
+// ErrRestart is returned by [Node.Run] if an import has changed the gateway's port or MTU.
+var ErrRestart = errors.New("an import has changed the port or the MTU")
+
+const hintStopServer = "stop the old server first, for example with `wg-quick down wg0`"
+
+// setup is what a gateway cannot change while it runs.
+type setup struct {
+	port uint16 // UDP, for devices; 0: any
+	mtu  int    // bytes
+}
+
+// readSetup returns what the gateway would start with now. Settings are replicated unchecked, so it ignores invalid ones.
+func (n *Node) readSetup() (s setup, err error) {
+	number := func(name string, fallback int) int {
+		text, failure := n.store.AdminSetting(name)
+		err = cmp.Or(err, failure)
+		if known, _ := cluster.FindAdminSetting(name); text != "" && known.Check(text) == nil {
+			fallback, _ = strconv.Atoi(text)
+		}
+		return fallback
+	}
+	s.mtu = number(cluster.SettingGatewayMTU, tun.DefaultMTU)
+	s.port, _ = n.cfg.listenPort(uint16(number(cluster.SettingGatewayPort, DefaultPort))) //nolint:gosec // both were checked
+	return s, err
+}
+
+// PlanImport returns what a gateway with this configuration would make of a server. It changes nothing.
+func PlanImport(cfg Config, server api.WireGuardServer) (api.ImportPlan, error) {
+	if err := cfg.Validate(); err != nil {
+		return api.ImportPlan{}, err
+	}
+	_, plan, err := service.PlanImport(api.Import{Server: server, DryRun: true}, defaultPool())
+	if !cfg.triesTUN() {
+		plan.Userspace = service.UserspaceReason(cfg.Dataplane)
+	} else if why := tun.Available(); why != nil {
+		plan.Userspace = why.Error()
+	}
+	return plan, err
+}
+
+func defaultPool() cluster.Pool { return cluster.Pool{}.With(netip.MustParsePrefix(DefaultPool)) }
+
+// importIsDue reports whether Config.Import is yet to be carried out. A unit file names it at every start, and must not
+// bring back the devices that were removed since.
+func (n *Node) importIsDue() (bool, error) {
+	if n.cfg.Import == nil || n.dir.State().Adopted != "" {
+		return false, nil
+	}
+	last, err := n.store.ImportState()
+	return !last.Done || cluster.KeyString(last.PublicKey) != n.cfg.Import.PublicKey, err
+}
+
+// prepareImport returns the setup as far as it is known before a join. It refuses an import that this host cannot take,
+// before any cluster is created.
+func (n *Node) prepareImport() (setup, error) {
+	s, err := n.readSetup()
+	due, err2 := n.importIsDue()
+	if err = cmp.Or(err, err2); err != nil || !due {
+		return s, err
+	}
+	pool, _ := service.FitPool(n.cfg.Import, defaultPool())
+	s.port = cmp.Or(n.cfg.Import.Port, s.port)
+	return s, n.checkImport(n.cfg.Import.Port, pool, 0)
+}
+
+// checkImport returns why this host cannot take a server's port or networks. bound is the port that the gateway has
+// open already; 0: none.
+func (n *Node) checkImport(port uint16, pool cluster.Pool, bound uint16) error {
+	if own, _ := n.cfg.listenPort(port); port != 0 && own != port {
+		hint := fmt.Sprintf("start it with --listen :%d; or, if that port is forwarded to %d, import with --port %[2]d", port, own)
+		return api.Errorf(api.Invalid, hint, "the server listens on port %d, but this gateway has --listen %s", port, n.cfg.Listen)
+	}
+	if port != bound {
+		if err := probeDevicePort(&n.cfg, port); err != nil {
+			return api.Errorf(api.Unavailable, hintStopServer, "%v", err)
+		}
+	}
+	if !n.cfg.triesTUN() {
+		return nil
+	}
+	if err := n.pool.checkImported(pool); err != nil {
+		return api.Errorf(api.Unavailable, hintStopServer+"; else take that address or route away", "%v", err)
+	}
+	return nil
+}
+
+// checkFirstPool is checkPool for a cluster that is being created. An import replaces that pool before it is routed.
+func (n *Node) checkFirstPool(prefix netip.Prefix) error {
+	if n.cfg.Import != nil {
+		return nil
+	}
+	return n.checkPool(prefix)
+}
+
+// importAtStart carries out Config.Import. The mesh does not run yet, so other gateways cannot say whether they have devices.
+func (n *Node) importAtStart(ctx context.Context) (imported bool, err error) {
+	if due, err := n.importIsDue(); err != nil || !due {
+		if err == nil && n.cfg.Import != nil {
+			n.log.Info("ignoring --import: it is for the first start only")
+		}
+		return false, err
+	}
+	members, err := n.store.Admissions()
+	last, err2 := n.store.ImportState()
+	if err = cmp.Or(err, err2); err != nil {
+		return false, err
+	}
+	if len(members) > 1 && cluster.KeyString(last.PublicKey) != n.cfg.Import.PublicKey {
+		return false, api.Hintf("start without --import, then run `gatemesh import`", "this gateway's cluster has other gateways")
+	}
+	return true, n.service.ImportAtStart(ctx, *n.cfg.Import)
+}
+
+// checkRestart warns while a gateway would start with another setup than it runs with.
+func (n *Node) checkRestart(running setup) []api.Check {
+	wanted, err := n.readSetup()
+	if err != nil || wanted == running {
+		return nil
+	}
+	return []api.Check{{
+		Name: api.RestartCheck, Result: api.Warn, Hint: fmt.Sprintf("see that port %d is free, and restart this gateway", wanted.port),
+		Text: fmt.Sprintf("this gateway runs with port %d and MTU %d; the cluster's settings ask for port %d and MTU %d",
+			running.port, running.mtu, wanted.port, wanted.mtu),
+	}}
+}
+
+// watchImports returns a channel that gets a value when an import begins or ends, at whichever gateway.
+func (n *Node) watchImports() <-chan struct{} {
+	changed := make(chan struct{}, 1)
+	n.store.Subscribe(func(refs []cluster.Ref) {
+		if slices.Contains(refs, cluster.Ref{Kind: "setting", ID: cluster.SettingImport}) {
+			wake(changed)
+		}
+	})
+	return changed
+}
+
+// restartPause lets the import be answered and replicated, and separates the tries for a port that the old server holds.
+const restartPause = time.Second
+
+// restartAfterImport ends the gateway with ErrRestart when an import has changed its setup. The cluster had no devices,
+// so all gateways may restart at once. An administrator's later change waits for the next start instead.
+func (n *Node) restartAfterImport(ctx context.Context, imported <-chan struct{}, running setup) error {
+	var due <-chan time.Time
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-imported:
+			due = time.After(restartPause)
+		case <-due:
+			wanted, err := n.readSetup()
+			switch {
+			case err != nil || wanted == running:
+			case wanted.port != running.port && probeDevicePort(&n.cfg, wanted.port) != nil:
+				due = time.After(restartPause)
+			default:
+				n.restarts.Store(n.runCtx.Err() == nil) // not if it was stopped for another reason
+				n.endRun()
+				return nil
+			}
+		}
+	}
+}

@@ -1,0 +1,146 @@
+package service
+
+import (
+	"context"
+	"errors"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/membership"
+)
+
+// Import implements [api.Imports].
+func (s *Service) Import(ctx context.Context, q api.Import) (api.ImportPlan, error) {
+	r, err := s.started()
+	if err != nil {
+		return api.ImportPlan{}, err
+	}
+	select {
+	case s.adding <- struct{}{}:
+		defer func() { <-s.adding }()
+	case <-ctx.Done():
+		return api.ImportPlan{}, ctx.Err()
+	}
+	im, plan, err := s.planImport(q)
+	if err != nil {
+		return plan, err
+	}
+	if _, kernel := r.Host(); !kernel {
+		plan.Userspace = UserspaceReason(s.cfg.Dataplane)
+	}
+	switch err = s.checkImport(r, &im, q.Server.Port); {
+	case q.DryRun && errors.As(err, &plan.Obstacle):
+		return plan, nil
+	case q.DryRun || err != nil:
+		return plan, err
+	}
+	ctx = context.WithoutCancel(ctx) // half an import serves nobody
+	if plan.Capacity > 0 && s.membership.Self().Capacity == membership.DefaultCapacity {
+		if err := s.store.EditGateway(ctx, s.self, func(g *cluster.Gateway) { g.Capacity = plan.Capacity }); err != nil {
+			return plan, err
+		}
+	}
+	return plan, s.install(ctx, &im, q.Server.Public)
+}
+
+// ImportAtStart is Import for a gateway that does not run yet. The caller has checked the host.
+func (s *Service) ImportAtStart(ctx context.Context, server api.WireGuardServer) error {
+	im, _, err := s.planImport(api.Import{Server: server})
+	if err == nil { // the rest of its entry is written when the mesh runs
+		err = s.store.EditGateway(ctx, s.self, func(g *cluster.Gateway) { g.Format = cluster.Format })
+	}
+	if err == nil {
+		err = importError(s.store.CheckImport(&im))
+	}
+	if err != nil {
+		return err
+	}
+	return s.install(ctx, &im, server.Public)
+}
+
+// UserspaceReason says why a gateway that was configured with a data plane uses the one in userspace.
+func UserspaceReason(configured string) string {
+	if configured == "userspace" {
+		return "it has --dataplane userspace"
+	}
+	return "for more it needs Linux, root and the program nft"
+}
+
+func (s *Service) planImport(q api.Import) (cluster.Import, api.ImportPlan, error) {
+	pool, err := s.store.Pool()
+	if err != nil {
+		return cluster.Import{}, api.ImportPlan{}, err
+	}
+	return PlanImport(q, pool)
+}
+
+// checkImport returns why the running cluster cannot take a server now.
+func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16) error {
+	last, err := s.store.ImportState()
+	if err != nil {
+		return err
+	}
+	if last == (cluster.ImportState{PublicKey: im.PublicKey, Done: true}) && s.store.CountDevices() > 0 {
+		return api.Errorf(api.Exists, "`gatemesh device list` shows its clients, and `gatemesh device add` adds further ones",
+			"this server has been imported already")
+	}
+	if err := s.store.CheckImport(im); err != nil {
+		return importError(err)
+	}
+	offline, err := s.failedMembers(r.Mesh.Members())
+	if err != nil {
+		return err
+	}
+	if len(offline) > 0 {
+		return api.Errorf(api.Unavailable, "wait for them, or run `gatemesh gateway remove NAME`",
+			"gateways that are offline may have devices: %s", nameFew(offline))
+	}
+	return r.CheckImport(port, im.Pool)
+}
+
+// install writes an import. This gateway takes the server's place, so it gets its public address, unless it has one.
+func (s *Service) install(ctx context.Context, im *cluster.Import, public string) error {
+	if _, valid := parseEndpoint(public); valid && !s.cfg.KnowsPublic {
+		if err := s.store.EditGateway(ctx, s.self, func(g *cluster.Gateway) { g.Public = public }); err != nil {
+			return err
+		}
+	}
+	if err := s.store.Import(ctx, im); err != nil {
+		return importError(err)
+	}
+	s.log.Info("server imported", "devices", len(im.Devices), "pool", im.Pool.All())
+	return nil
+}
+
+// importError turns an error of the store into one for the administrator.
+func importError(err error) error {
+	const newCluster = "import into a new cluster: `gatemesh up --import PATH --data DIR`, with an empty DIR"
+	var devices *cluster.HasDevicesError
+	var old *cluster.OldFormatError
+	switch {
+	case errors.As(err, &devices):
+		return api.Errorf(api.Exists, "remove them first, or "+newCluster, "%v", err)
+	case errors.Is(err, cluster.ErrRetiredKey):
+		return api.Errorf(api.Invalid, newCluster, "%v", err)
+	case errors.As(err, &old):
+		return api.Errorf(api.Unavailable, old.Hint(), "%v", err)
+	case errors.Is(err, cluster.ErrDevicesChanged):
+		return api.Errorf(api.Unavailable, "remove the devices that were added during the import, and repeat it", "%v", err)
+	}
+	return err
+}
+
+// checkImported warns of an import that has not ended.
+func (s *Service) checkImported() []api.Check {
+	last, err := s.store.ImportState()
+	switch {
+	case err != nil:
+		return []api.Check{{Name: "import", Result: api.Fail, Text: err.Error()}}
+	case last.Done || last == cluster.ImportState{}:
+		return nil
+	}
+	return []api.Check{{
+		Name: "import", Result: api.Fail, Text: "the import of a server has not ended, so its clients reach nothing",
+		Hint: "if it was interrupted, run `gatemesh import` with the same server again",
+	}}
+}
