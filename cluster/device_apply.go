@@ -168,23 +168,38 @@ const editsPerWrite = 128
 // many are several. It returns how many edits were applied. Errors: ErrDevicesChanged, ErrPoolFull, ErrNoPool,
 // *AddressError, and those of SetSettings.
 func (s *Store) ApplyDevices(ctx context.Context, edits []DeviceEdit, settings map[string][]byte) (done int, err error) {
-	planned, reserved := map[Key]bool{}, map[netip.Addr]struct{}{}
+	return s.applyEdits(ctx, scopeOf(edits), edits, settings)
+}
+
+// editScope is what all edits of a plan name, whichever transaction they are in.
+type editScope struct {
+	devices   map[Key]bool
+	addresses map[netip.Addr]struct{}
+}
+
+func scopeOf(edits []DeviceEdit) editScope {
+	scope := editScope{map[Key]bool{}, map[netip.Addr]struct{}{}}
 	for _, e := range edits {
 		if e.Old != nil {
-			planned[e.Old.Key] = true
+			scope.devices[e.Old.Key] = true
 		}
 		if e.New != nil {
-			planned[e.New.Key] = true
+			scope.devices[e.New.Key] = true
 			for _, a := range e.New.Addresses {
-				reserved[a] = struct{}{}
+				scope.addresses[a] = struct{}{}
 			}
 		}
 	}
+	return scope
+}
+
+// applyEdits is ApplyDevices for some edits of a plan.
+func (s *Store) applyEdits(ctx context.Context, scope editScope, edits []DeviceEdit, settings map[string][]byte) (done int, err error) {
 	for n := editsPerWrite; done < len(edits) || len(settings) > 0; {
 		some := edits[done:min(done+n, len(edits))]
 		created := s.clock.now()
 		err := s.update(ctx, func(t *tx) error {
-			t.reserved = reserved
+			t.reserved = scope.addresses
 			if slices.ContainsFunc(some, DeviceEdit.needsLayout) {
 				if err := t.needFormat("a device with exact addresses or networks", ImportFormat); err != nil {
 					return err
@@ -194,7 +209,7 @@ func (s *Store) ApplyDevices(ctx context.Context, edits []DeviceEdit, settings m
 				return err
 			}
 			for _, e := range some {
-				if err := t.edit(e, planned, created); err != nil {
+				if err := t.edit(e, scope.devices, created); err != nil {
 					return err
 				}
 			}

@@ -91,11 +91,11 @@ func (s *Store) applyIndependent(ctx context.Context, edits []DeviceEdit) error 
 	var g errgroup.Group
 	var failed atomic.Bool // a cancelled write might still be committed
 	g.SetLimit(2)
-	last := max(len(edits)-1, 0)
+	scope, last := scopeOf(edits), max(len(edits)-1, 0)
 	for some := range slices.Chunk(edits[:last], editsPerWrite) {
 		g.Go(func() (err error) {
 			if !failed.Load() {
-				_, err = s.ApplyDevices(ctx, some, nil)
+				_, err = s.applyEdits(ctx, scope, some, nil)
 				failed.CompareAndSwap(false, err != nil)
 			}
 			return err
@@ -104,7 +104,7 @@ func (s *Store) applyIndependent(ctx context.Context, edits []DeviceEdit) error 
 	if err := g.Wait(); err != nil {
 		return err
 	}
-	_, err := s.ApplyDevices(ctx, edits[last:], nil)
+	_, err := s.applyEdits(ctx, scope, edits[last:], nil)
 	return err
 }
 
