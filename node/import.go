@@ -19,7 +19,7 @@ import (
 // ErrRestart is returned by [Node.Run] if an import has changed the gateway's port or MTU.
 var ErrRestart = errors.New("an import has changed the port or the MTU")
 
-const hintStopServer = "stop the old server first, for example with `wg-quick down wg0`"
+const hintStopServer = "nothing was imported; first stop the old server for good, as with `systemctl disable --now wg-quick@INTERFACE`"
 
 // setup is what a gateway cannot change while it runs.
 type setup struct {
@@ -53,6 +53,7 @@ func PlanImport(cfg Config, server api.WireGuardServer) (api.ImportPlan, error) 
 	} else if why := tun.Available(); why != nil {
 		plan.Userspace = why.Error()
 	}
+	plan.Obstacle = checkServerPort(&cfg, server.Port, 0)
 	return plan, err
 }
 
@@ -84,20 +85,27 @@ func (n *Node) prepareImport() (setup, error) {
 // checkImport returns why this host cannot take a server's port or networks. bound is the port that the gateway has
 // open already; 0: none.
 func (n *Node) checkImport(port uint16, pool cluster.Pool, bound uint16) error {
-	if own, _ := n.cfg.listenPort(port); port != 0 && own != port {
-		hint := fmt.Sprintf("start it with --listen :%d; or, if that port is forwarded to %d, import with --port %[2]d", port, own)
-		return api.Errorf(api.Invalid, hint, "the server listens on port %d, but this gateway has --listen %s", port, n.cfg.Listen)
-	}
-	if port != bound {
-		if err := probeDevicePort(&n.cfg, port); err != nil {
-			return api.Errorf(api.Unavailable, hintStopServer, "%v", err)
-		}
+	if err := checkServerPort(&n.cfg, port, bound); err != nil {
+		return err
 	}
 	if !n.cfg.triesTUN() {
 		return nil
 	}
 	if err := n.pool.checkImported(pool); err != nil {
 		return api.Errorf(api.Unavailable, hintStopServer+"; else take that address or route away", "%v", err)
+	}
+	return nil
+}
+
+func checkServerPort(cfg *Config, port, bound uint16) *api.Error {
+	if own, _ := cfg.listenPort(port); port != 0 && own != port {
+		hint := fmt.Sprintf("start it with --listen :%d; or, if that port is forwarded to %d, import with --port %[2]d", port, own)
+		return api.Errorf(api.Invalid, hint, "the server listens on port %d, but this gateway has --listen %s", port, cfg.Listen)
+	}
+	if port != bound {
+		if err := probeDevicePort(cfg, port); err != nil {
+			return api.Errorf(api.Unavailable, hintStopServer, "%v", err)
+		}
 	}
 	return nil
 }

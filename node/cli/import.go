@@ -108,8 +108,11 @@ func importOptions(given upSettings) (opts importer.Options, err error) {
 	return opts, nil
 }
 
-// present shows what an import will do, and asks whether it may.
+// present shows what an import will do, and asks whether it may. A server that still runs can be stopped before the answer.
 func (q *importRequest) present(c *cli.Context, plan api.ImportPlan) error {
+	if o := plan.Obstacle; o != nil && !q.dryRun && (q.yes || o.Code != api.Unavailable) {
+		return o
+	}
 	report := newImportReport(q.Result, plan)
 	var err error
 	if c.Bool(jsonFlag.Name) {
@@ -142,8 +145,6 @@ func importRunning(c *cli.Context) error {
 			return api.Hintf("`"+self()+" up --import "+quote(path)+"` starts one and imports", "%w", api.ErrNotRunning)
 		case err != nil:
 			return err
-		case plan.Obstacle != nil && !q.dryRun && (q.yes || plan.Obstacle.Code != api.Unavailable):
-			return plan.Obstacle
 		}
 		if err := q.present(c, plan); err != nil {
 			return err
@@ -209,16 +210,16 @@ func importAtStart(given upSettings, cfg *node.Config) (start bool, err error) {
 	if err != nil {
 		return false, err
 	}
+	if given.forThisStart("listen") == "" { // a saved one may be from a trial beside the server
+		delete(given.saved, "listen")
+		cfg.Listen = ""
+	}
 	if q.dryRun {
 		return false, q.dryRunAlone(given.c, *cfg, path)
 	}
 	plan, err := node.PlanImport(*cfg, q.Server)
 	if err != nil {
 		return false, err
-	}
-	if given.forThisStart("listen") == "" { // a saved one may be from a trial beside the server
-		delete(given.saved, "listen")
-		cfg.Listen = ""
 	}
 	if plan.Capacity > 0 && cfg.Capacity == node.DefaultCapacity {
 		cfg.Capacity, given.saved["capacity"] = plan.Capacity, strconv.Itoa(plan.Capacity)

@@ -85,12 +85,12 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 	add(nil, "From the second gateway on, traffic between clients works only if one gateway serves both, and other hosts reach "+
 		"a client only through the gateway that serves it. That may hit any client.")
 	if len(askServer) > 0 {
-		add(askServer, "What runs at the server's address inside the tunnel must run on every gateway. These clients have their DNS resolver there:")
+		add(askServer, "Every gateway has the server's address inside the tunnel, so run its services on each. These clients ask a DNS resolver there:")
 	} else if len(r.Server.Addresses) > 0 {
-		add(nil, "What clients use at the server's address inside the tunnel, %s, must run on every gateway.", r.Server.Addresses[0].Addr())
+		add(nil, "Every gateway has the address %s. If clients use a service there, such as DNS, run it on every gateway.", r.Server.Addresses[0].Addr())
 	}
-	add(nil, "Clients behind a router depend on the gateway at the address in their files. To let them survive its death, "+
-		"make that address a --virtual-address of the gateways, or renew their files with `gatemesh device file`.")
+	add(nil, "While the gateway at the address in their files is dead, clients cannot connect anew, and those behind a router "+
+		"are cut off. To prevent that, make that address a --virtual-address of the gateways, or renew their files with `gatemesh device file`.")
 	return all
 }
 
@@ -133,7 +133,7 @@ func (r *importReport) writeServer(b *strings.Builder) {
 	fmt.Fprintf(b, "Server %s, read from %s\n\n", strings.TrimSpace(r.Interface+" ("+s.Kind+")"), strings.Join(files, ", "))
 	row := func(name, value string) { fmt.Fprintf(b, "  %-15s %s\n", name, cmp.Or(value, "unknown")) }
 	row("public key", s.PublicKey)
-	row("public address", s.Public)
+	row("public address", cmp.Or(s.Public, "not in its files; new devices are told this host's, or that of `gatemesh up --public`"))
 	row("in the tunnel", join(s.Addresses, false))
 	disabled := len(slices.DeleteFunc(slices.Clone(s.Peers), func(p api.WireGuardPeer) bool { return !p.Disabled }))
 	row("devices", fmt.Sprintf("%d, of them %d disabled; new ones get addresses from %s", len(s.Peers), disabled, join(r.Plan.Pool, false)))
