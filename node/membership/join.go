@@ -104,7 +104,9 @@ func (m *Manager) checkFlags(c Cluster) error {
 	if err != nil {
 		return fmt.Errorf("read pool: %w", err)
 	}
-	if p := m.cfg.Pool; p.IsValid() && !slices.Contains(pool.Prefixes, p.Masked()) {
+	p := m.cfg.Pool
+	replaced := slices.ContainsFunc(pool.Imported, p.Overlaps) // an import drops the earlier prefixes that it overlaps
+	if p.IsValid() && !replaced && !slices.Contains(pool.Prefixes, p.Masked()) {
 		return api.Hintf("leave --pool out; `gatemesh cluster set pool PREFIX` changes the pool of a cluster",
 			"the pool of this cluster is %s, not %s", c.Pool, p)
 	}
