@@ -105,6 +105,19 @@ func (s *Store) planImport(im *Import) ([]DeviceEdit, error) {
 //
 // Errors: *HasDevicesError, ErrRetiredKey, *OldFormatError, and those of PlanDevices and ApplyDevices.
 func (s *Store) Import(ctx context.Context, im *Import) error {
+	if err := s.beginImport(ctx, im); err != nil {
+		return err
+	}
+	return s.endImport(ctx, im)
+}
+
+// mark returns the setting that records a phase of the import.
+func (im *Import) mark(phase string) map[string][]byte {
+	return map[string][]byte{SettingImport: []byte(phase + " " + keyText(im.PublicKey))}
+}
+
+// beginImport writes the key and the devices.
+func (s *Store) beginImport(ctx context.Context, im *Import) error {
 	if im.PrivateKey == (Key{}) || PublicKeyOf(im.PrivateKey) != im.PublicKey {
 		return fmt.Errorf("%w: the private key is not that of the public one", ErrInvalidKey)
 	}
@@ -112,22 +125,19 @@ func (s *Store) Import(ctx context.Context, im *Import) error {
 	if err != nil {
 		return err
 	}
-	mark := func(phase string) map[string][]byte {
-		return map[string][]byte{SettingImport: []byte(phase + " " + keyText(im.PublicKey))}
-	}
 	err = s.update(ctx, func(t *tx) error {
 		was, _, err := readSetting(t, SettingImport)
 		n, err2 := readNumber(t, metaDevices)
 		if err := errors.Join(err, err2); err != nil {
 			return err
 		}
-		if n > 0 && !slices.Equal(was, mark(importBegun)[SettingImport]) { // one was added since the plan
+		if n > 0 && !slices.Equal(was, im.mark(importBegun)[SettingImport]) { // one was added since the plan
 			return &HasDevicesError{}
 		}
 		if err := s.installKey(t, im.PrivateKey); err != nil {
 			return err
 		}
-		return t.setSettings(mark(importBegun))
+		return t.setSettings(im.mark(importBegun))
 	})
 	if err != nil {
 		return err
@@ -137,10 +147,26 @@ func (s *Store) Import(ctx context.Context, im *Import) error {
 	} else {
 		err = s.applyIndependent(ctx, edits)
 	}
+	return err
+}
+
+// endImport writes the pool and the settings, unless what another gateway wrote meanwhile has locked clients out.
+func (s *Store) endImport(ctx context.Context, im *Import) error {
+	state, err := s.ImportState()
 	if err != nil {
 		return err
 	}
-	settings := mark(importDone)
+	if state.PublicKey != im.PublicKey {
+		return fmt.Errorf("%w: another gateway imports another server", ErrDevicesChanged)
+	}
+	if s.CountDevices() > len(im.Devices) {
+		for _, w := range im.Devices {
+			if d, err := s.Device(w.Key); err == nil && w.ChangesAddresses(&d) {
+				return fmt.Errorf("%w: %q has lost its address to another device", ErrDevicesChanged, w.Name)
+			}
+		}
+	}
+	settings := im.mark(importDone)
 	maps.Copy(settings, im.Settings)
 	return s.update(ctx, func(t *tx) error {
 		if err := t.installPool(im.Pool); err != nil {

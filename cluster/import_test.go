@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 )
 
 func addrsOf(text string) (all []netip.Addr) {
@@ -154,6 +155,30 @@ func TestImportInterrupted(t *testing.T) {
 		check(t, s.Import(t.Context(), im))
 		if must(s.Device(testKey(0))).Enabled || s.CountDevices() != peers || !must(s.ImportState()).Done {
 			t.Errorf("after %d commits: finished with %d devices", commits, s.CountDevices())
+		}
+	}
+}
+
+// Two gateways import different servers at once. One that has lost its key or an address must not report success.
+func TestImportOvertaken(t *testing.T) {
+	for name, otherIsLater := range map[string]bool{"the key": true, "an address": false} {
+		a, b := withPool(t, openReplica(t, 0), "10.0.0.0/24"), openReplica(t, 1)
+		converge(t, a, b)
+		im, other := testImport(a, 1), testImport(b, 1)
+		other.PrivateKey, other.Devices[0].Name, other.Devices[0].Key = Key{1: 8}, "other", testKey(9)
+		other.PublicKey = PublicKeyOf(other.PrivateKey)
+		if !otherIsLater {
+			check(t, b.Import(t.Context(), other))
+			time.Sleep(10 * time.Millisecond)
+		}
+		check(t, a.beginImport(t.Context(), im))
+		if otherIsLater {
+			time.Sleep(10 * time.Millisecond)
+			check(t, b.Import(t.Context(), other))
+		}
+		converge(t, a, b)
+		if err := a.endImport(t.Context(), im); !errors.Is(err, ErrDevicesChanged) {
+			t.Errorf("lost %s: %v", name, err)
 		}
 	}
 }
