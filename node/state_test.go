@@ -100,6 +100,7 @@ func TestContradictingMarkers(t *testing.T) {
 		w.WaitReady(10*time.Second, a, b)
 		id := status(t, b).ID
 		b.Stop()
+		_ = os.Remove(filepath.Join(b.Dir(), "store", "BALLAST")) // or each copy writes its 256 MB
 		for i, rules := range markers {
 			for _, member := range []bool{true, false} {
 				what := fmt.Sprintf("%s, member %v", rules.name, member)
