@@ -3,6 +3,7 @@ package main
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"crypto/rand"
 	"encoding/base64"
 	"errors"
@@ -14,22 +15,26 @@ import (
 	"path/filepath"
 	"regexp"
 	"runtime"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
+	"github.com/pelletier/go-toml/v2"
 	"github.com/rogpeppe/go-internal/testscript"
 
 	"gatemesh/node/cli"
 )
 
+// inside is set in the environment of the tests' own network namespace.
+const inside = "GATEMESH_TEST_NETNS"
+
 // TestMain lets the scripts run the program as a command. As root on Linux all
 // of it moves into a network namespace of its own first: what a gateway says
 // on the LAN is nobody else's business.
 func TestMain(m *testing.M) {
-	const inside = "GATEMESH_TEST_NETNS"
 	if runtime.GOOS == "linux" && os.Geteuid() == 0 && os.Getenv(inside) == "" && filepath.Base(os.Args[0]) != "gatemesh" {
 		if unshare, err := exec.LookPath("unshare"); err == nil {
 			args := append([]string{"-n", "--", "sh", "-c", `ip link set lo up; ip addr add 10.99.0.1/24 dev lo; exec "$0" "$@"`}, os.Args...)
@@ -142,6 +147,71 @@ func saved(ts *testscript.TestScript, neg bool, args []string) {
 		ts.Fatalf("%s has nothing like %s", args[0], args[1])
 	}
 	ts.Setenv("SAVED", match)
+}
+
+// TestImportSamples has the program import every sample, and compares the devices that the cluster has then with the
+// lines that were written by hand; node/importer/testdata/README.md has their form.
+func TestImportSamples(t *testing.T) {
+	if os.Getenv(inside) == "" {
+		t.Skip("the gateways call the samples' endpoints, so this needs a network namespace")
+	}
+	wants, err := filepath.Glob("node/importer/testdata/*/want.txt")
+	if err != nil || len(wants) < 14 {
+		t.Fatalf("%d samples, %v", len(wants), err)
+	}
+	for _, file := range wants {
+		text, err := os.ReadFile(file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, block := range strings.Split("\n"+string(text), "\nread ")[1:] {
+			if strings.Contains(block, "\nrefused ") || strings.Contains(block, "\nserver - ") {
+				continue
+			}
+			path := filepath.Join(filepath.Dir(file), strings.Fields(block)[0])
+			want := regexp.MustCompile(`(?m)^peer .*`).FindAllString(block, -1)
+			slices.Sort(want)
+			if got := importedPeers(t, path); !slices.Equal(got, want) {
+				t.Errorf("%s:\n%s\nwant:\n%s", path, strings.Join(got, "\n"), strings.Join(want, "\n"))
+			}
+		}
+	}
+}
+
+// importedPeers starts a gateway that imports a server, and returns its devices in the form of want.txt, sorted.
+func importedPeers(t *testing.T, path string) (lines []string) {
+	data := t.TempDir()
+	socket := filepath.Join(data, "s")
+	up := exec.Command("gatemesh", "up", "--import", path, "--yes", "--data", data, "--socket", socket, "--dataplane", "userspace")
+	if err := up.Start(); err != nil {
+		t.Fatal(err)
+	}
+	defer up.Wait()
+	defer up.Process.Kill()
+	for i := 0; i < 1500 && status(socket, io.Discard, io.Discard) != 0; i++ {
+		time.Sleep(20 * time.Millisecond)
+	}
+	var config struct{ Device []map[string]any }
+	out, err := exec.Command("gatemesh", "--socket", socket, "config", "export", "--secrets").Output()
+	if err := cmp.Or(err, toml.Unmarshal(out, &config)); err != nil {
+		t.Fatalf("%s: %v", path, err)
+	}
+	for _, d := range config.Device {
+		line := fmt.Sprintf("peer %s %.6s %s", d["name"], d["key"], d["addresses"])
+		for _, f := range [][2]string{
+			{"preshared-key", " psk=%.6s"}, {"networks", " behind=%s"}, {"call-at", " endpoint=%s"}, {"keepalive", " keepalive=%s"}, {"expires", " expires=%s"},
+		} {
+			if v, ok := d[f[0]]; ok {
+				line += fmt.Sprintf(f[1], strings.ReplaceAll(fmt.Sprint(v), " ", ","))
+			}
+		}
+		if d["enabled"] == false {
+			line += " disabled"
+		}
+		lines = append(lines, strings.NewReplacer("[", "", "]", "").Replace(line))
+	}
+	slices.Sort(lines)
+	return lines
 }
 
 // BenchmarkDeviceAddFile times `gatemesh device add --file` with 2,000 names as its user sees it: keys, files and store,

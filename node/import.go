@@ -97,6 +97,7 @@ func (n *Node) checkImport(port uint16, pool cluster.Pool, bound uint16) error {
 	return nil
 }
 
+// checkServerPort is the part of checkImport that needs no store.
 func checkServerPort(cfg *Config, port, bound uint16) *api.Error {
 	if own, _ := cfg.listenPort(port); port != 0 && own != port {
 		hint := fmt.Sprintf("start it with --listen :%d; or, if that port is forwarded to %d, import with --port %[2]d", port, own)

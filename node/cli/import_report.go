@@ -32,7 +32,7 @@ type importReport struct {
 // importChange is something that clients lose or must do without.
 type importChange struct {
 	Text    string   `json:"text"`
-	Devices []string `json:"devices,omitempty"` // whom it concerns; none: possibly all
+	Devices []string `json:"devices,omitempty"` // those affected; none: possibly all
 }
 
 func newImportReport(r importer.Result, plan api.ImportPlan) importReport {
@@ -89,7 +89,7 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 	} else if len(r.Server.Addresses) > 0 {
 		add(nil, "Every gateway has the address %s. If clients use a service there, such as DNS, run it on every gateway.", r.Server.Addresses[0].Addr())
 	}
-	add(nil, "While the gateway at the address in their files is dead, clients cannot connect anew, and those behind a router "+
+	add(nil, "While the gateway at the address in their files is dead, clients that start cannot connect, and those behind a router "+
 		"are cut off. To prevent that, make that address a --virtual-address of the gateways, or renew their files with `gatemesh device file`.")
 	return all
 }
