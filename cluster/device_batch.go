@@ -92,7 +92,7 @@ func (s *Store) applyIndependent(ctx context.Context, edits []DeviceEdit) error 
 	var failed atomic.Bool // a cancelled write might still be committed
 	g.SetLimit(2)
 	scope, last := scopeOf(edits), max(len(edits)-1, 0)
-	for some := range slices.Chunk(edits[:last], editsPerWrite) {
+	for some := range slices.Chunk(edits[:last], editsPerWrite/2) { // these fit with notes and endpoints, too
 		g.Go(func() (err error) {
 			if !failed.Load() {
 				_, err = s.applyEdits(ctx, scope, some, nil)
