@@ -37,7 +37,7 @@ func (s *Service) Import(ctx context.Context, q api.Import) (api.ImportPlan, err
 	ctx = context.WithoutCancel(ctx) // half an import serves nobody
 	if plan.Capacity > 0 && s.membership.Self().Capacity == membership.DefaultCapacity {
 		if err := s.store.EditGateway(ctx, s.self, func(g *cluster.Gateway) { g.Capacity = plan.Capacity }); err != nil {
-			return plan, err
+			return plan, importError(err)
 		}
 	}
 	return plan, s.install(ctx, &im, q.Server.Public)
@@ -50,10 +50,10 @@ func (s *Service) ImportAtStart(ctx context.Context, server api.WireGuardServer)
 		err = s.store.EditGateway(ctx, s.self, func(g *cluster.Gateway) { g.Format = cluster.Format })
 	}
 	if err == nil {
-		err = importError(s.store.CheckImport(&im))
+		err = s.store.CheckImport(&im)
 	}
 	if err != nil {
-		return err
+		return importError(err)
 	}
 	return s.install(ctx, &im, server.Public)
 }
@@ -102,7 +102,7 @@ func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16) error
 func (s *Service) install(ctx context.Context, im *cluster.Import, public string) error {
 	if _, valid := parseEndpoint(public); valid && !s.cfg.KnowsPublic {
 		if err := s.store.EditGateway(ctx, s.self, func(g *cluster.Gateway) { g.Public = public }); err != nil {
-			return err
+			return importError(err)
 		}
 	}
 	if err := s.store.Import(ctx, im); err != nil {
@@ -117,7 +117,10 @@ func importError(err error) error {
 	const newCluster = "import into a new cluster: `gatemesh up --import PATH --data DIR`, with an empty DIR"
 	var devices *cluster.HasDevicesError
 	var old *cluster.OldFormatError
+	var full *cluster.ReadOnlyError
 	switch {
+	case errors.As(err, &full): // its own hint says that writing resumes by itself
+		return api.Errorf(api.Unavailable, "free space on the volume of the data directory, then repeat the import", "%v", err)
 	case errors.As(err, &devices):
 		return api.Errorf(api.Exists, "remove them first, or "+newCluster, "%v", err)
 	case errors.Is(err, cluster.ErrRetiredKey):
