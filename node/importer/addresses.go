@@ -167,7 +167,7 @@ func (b *builder) guessAddresses(clients []netip.Addr) (own []netip.Prefix) {
 }
 
 // enclose returns a with a /64, or with a /24 that is widened up to a /16 to hold the clients. Any wider, and one
-// stray client would draw networks into the tunnel that the old server never routed there.
+// distant client would draw networks into the tunnel that the old server never routed there.
 func enclose(a netip.Addr, clients []netip.Addr) netip.Prefix {
 	if a.Is6() {
 		return netip.PrefixFrom(a, 64)

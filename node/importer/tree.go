@@ -72,7 +72,7 @@ func filesWith(files []string, content *regexp.Regexp) (matching []string, err e
 	return matching, nil
 }
 
-// peek reads a file anew, without listing it in the result.
+// peek reads a file again, without listing it in the result.
 func peek(path string) ([]byte, error) { return newBuilder(path, Options{}).readFile(path) }
 
 // readText is readFile for what must be plain text.
