@@ -23,6 +23,7 @@ var mayImport = map[string][]string{
 	"node/cli": {"node", "node/api", "node/importer", "node/membership", "node/datadir"},
 	"node": {
 		"node/service", "node/session", "node/vip", "node/membership", "node/replication", "node/datadir", "node/api",
+		"node/admin",
 		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/tun", "+cluster/placement", "+node/nodetest", "+node/labtest", "+vpn/vpntest",
 	},
 	"node/service": {
@@ -33,6 +34,7 @@ var mayImport = map[string][]string{
 	"node/replication":     {"node/api", "cluster", "mesh"},
 	"node/vip":             {"node/api", "cluster"},
 	"node/api":             {},
+	"node/admin":           {"node/api"},
 	"node/importer":        {"node/api", "node/importer/sqlite"},
 	"node/importer/sqlite": {},
 	"node/datadir":         {},

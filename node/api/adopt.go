@@ -2,7 +2,6 @@ package api
 
 import (
 	"context"
-	"log/slog"
 	"net/http"
 )
 
@@ -58,14 +57,14 @@ type AddedGateway struct {
 	Joined bool   `json:"joined"` // it is a member by now
 }
 
-func adoptionRoutes(mux *http.ServeMux, s Service, log *slog.Logger) {
-	route(mux, log, "POST /v1/claim-code", func(ctx context.Context, _ string, q AdoptionCodeQuery) (AdoptionCode, error) {
+func adoptionRoutes(mux *router, s Service) {
+	route(mux, "POST /v1/claim-code", func(ctx context.Context, _ string, q AdoptionCodeQuery) (AdoptionCode, error) {
 		return s.AdoptionCode(ctx, q)
 	})
-	route(mux, log, "POST /v1/candidates", func(ctx context.Context, _ string, a GatewayAt) (Candidate, error) {
+	route(mux, "POST /v1/candidates", func(ctx context.Context, _ string, a GatewayAt) (Candidate, error) {
 		return s.InspectGateway(ctx, a)
 	})
-	route(mux, log, "POST /v1/gateways", func(ctx context.Context, _ string, a GatewayAt) (AddedGateway, error) {
+	route(mux, "POST /v1/gateways", func(ctx context.Context, _ string, a GatewayAt) (AddedGateway, error) {
 		return s.AddGateway(ctx, a)
 	})
 }

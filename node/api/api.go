@@ -29,6 +29,25 @@ type Service interface {
 	Resets
 	Users
 	Adoptions
+	Accounts
+	APITokens
+	Directories
+	Invitations
+	Setups
+	Overviews
+}
+
+// WebService is what a gateway offers over HTTPS: the Service, and what only a browser needs.
+type WebService interface {
+	Service
+	Authenticator
+	Logins
+	OpenIDLogins
+	OwnAccounts
+	OwnDevices
+	EncryptedBackups
+	Watches
+	Authorities
 }
 
 // Clusters describes the cluster as a whole.
@@ -41,13 +60,15 @@ type Clusters interface {
 // Gateways lists and drains gateways.
 type Gateways interface {
 	ListGateways(ctx context.Context) ([]Gateway, error)
-	// Drain moves the devices of this gateway to others, or ends that. It returns when all are moved that can be.
+	// Drain moves the devices of a gateway to others, or ends that. It returns when all are moved that can be.
 	Drain(ctx context.Context, d Drain) (Drained, error)
 }
 
 // Devices manages devices. A ref is a name, a public key, or the unambiguous beginning of a public key.
 type Devices interface {
 	ListDevices(ctx context.Context) ([]Device, error)
+	// SearchDevices returns a page of the devices that match, and how many match in all.
+	SearchDevices(ctx context.Context, q DeviceQuery) (page []Device, total int, err error)
 	ShowDevice(ctx context.Context, ref string) (Device, error)
 	AddDevice(ctx context.Context, d NewDevice) (Enrolment, error)
 	ChangeDevice(ctx context.Context, ref string, c DeviceChange) (Device, error)
@@ -55,6 +76,19 @@ type Devices interface {
 	// RenewDeviceFile chooses the gateways of a device's file again, and records them.
 	RenewDeviceFile(ctx context.Context, ref string, o FileOptions) (Enrolment, error)
 	RemoveDevice(ctx context.Context, ref string) error
+	// RestoreDevice undoes a RemoveDevice of the last UndoTime at this gateway. The device's file works again.
+	RestoreDevice(ctx context.Context, ref string) (Device, error)
+}
+
+// UndoTime is how long a removed device can be restored.
+const UndoTime = 10 * time.Minute
+
+// DeviceQuery selects devices. Page.Search looks at name, note, owner, addresses and the beginning of the key. Page.Sort
+// is one of name (the default), address, gateway, last_handshake, traffic and expires.
+type DeviceQuery struct {
+	Page
+	State   string `query:"state"`   // connected, offline, disabled, expired or problems; "": any
+	Gateway string `query:"gateway"` // name of the one that serves it; "": any
 }
 
 // DuplicateCluster is another cluster on this gateway's LAN that was created separately with the same key.
@@ -97,6 +131,7 @@ type Status struct {
 	// Problems lists what is wrong now, as far as the gateway knows without probing. Doctor reports them, too.
 	Problems []Check `json:"problems"`
 
+	Admin *AdminPort `json:"admin"` // nil: it is off
 	// EarlierPools are the prefixes besides Pool in which devices still have addresses.
 	EarlierPools []string `json:"earlier_pools"`
 }
@@ -122,22 +157,24 @@ const (
 
 // Gateway is one gateway of the cluster.
 type Gateway struct {
-	Name     string    `json:"name"`
-	ID       string    `json:"id"`
-	State    string    `json:"state"` // Alive, Failed or Left
-	Serving  bool      `json:"serving"`
-	Draining bool      `json:"draining"`
-	ReadOnly bool      `json:"read_only"` // its disk is nearly full: it refuses changes
-	Sessions int       `json:"sessions"`
-	Capacity int       `json:"capacity"`
-	Public   string    `json:"public"` // host:port for devices
-	Mesh     string    `json:"mesh"`   // host:port for gateways
-	Version  string    `json:"version"`
-	OS       string    `json:"os"`
-	Arch     string    `json:"arch"`
-	Hostname string    `json:"hostname"`
-	Started  time.Time `json:"started"`
-	Role     string    `json:"role"` // Active or Standby
+	Name      string    `json:"name"`
+	ID        string    `json:"id"`
+	State     string    `json:"state"` // Alive, Failed or Left
+	Serving   bool      `json:"serving"`
+	Draining  bool      `json:"draining"`
+	ReadOnly  bool      `json:"read_only"` // its disk is nearly full: it refuses changes
+	Sessions  int       `json:"sessions"`
+	Capacity  int       `json:"capacity"`
+	Public    string    `json:"public"`    // host:port for devices
+	Mesh      string    `json:"mesh"`      // host:port for gateways
+	Admin     string    `json:"admin"`     // URL of its web page; "": it has none
+	Dataplane string    `json:"dataplane"` // "tun" or "userspace"; "": unknown
+	Version   string    `json:"version"`
+	OS        string    `json:"os"`
+	Arch      string    `json:"arch"`
+	Hostname  string    `json:"hostname"`
+	Started   time.Time `json:"started"`
+	Role      string    `json:"role"` // Active or Standby
 
 	Addresses  []string   `json:"addresses"`   // where other gateways may reach it
 	Holds      []string   `json:"holds"`       // virtual addresses
@@ -154,7 +191,8 @@ type Gateway struct {
 
 // Drain starts or ends a drain.
 type Drain struct {
-	Undo bool `json:"undo"` // serve devices again
+	Undo    bool   `json:"undo"`              // serve devices again
+	Gateway string `json:"gateway,omitempty"` // name or ID; "": the one that is asked
 }
 
 // Drained is the result of a drain.
@@ -174,11 +212,15 @@ type Device struct {
 	Gateway       string         `json:"gateway"`            // name of its gateway; "" if not connected
 	Endpoint      string         `json:"endpoint"`           // "" if not connected
 	LastHandshake *time.Time     `json:"last_handshake"`     // nil: unknown to all running gateways
+	Since         *time.Time     `json:"since"`              // from when its gateway has served it; nil: not connected, or unknown
 	RxBytes       uint64         `json:"rx_bytes"`           // received from the device
 	TxBytes       uint64         `json:"tx_bytes"`           // sent to the device
 	Enabled       bool           `json:"enabled"`
 	Problems      []string       `json:"problems"` // ClockWentBack, UsedTwice (Status says more), ExpiresSoon, FileProblems
 
+	Conflicts []string `json:"conflicts,omitempty"` // IDs of those about it
+
+	Owner   string     `json:"owner"` // name of the person who added it as their own; "": nobody
 	Note    string     `json:"note"`
 	Expires *time.Time `json:"expires"` // nil: never
 	Expired bool       `json:"expired"` // it is refused, even if it is enabled
@@ -219,8 +261,9 @@ type NewKey struct {
 
 // DeviceChange changes the fields that are not nil.
 type DeviceChange struct {
-	Name    *string `json:"name,omitempty"`
-	Enabled *bool   `json:"enabled,omitempty"`
+	Name    *string           `json:"name,omitempty"`
+	Enabled *bool             `json:"enabled,omitempty"`
+	Details map[string]string `json:"details,omitempty"` // as in a ConfigDevice
 	// ResetClock makes all gateways forget the timestamps of the device's handshakes.
 	ResetClock bool `json:"reset_clock,omitempty"`
 }

@@ -2,7 +2,6 @@ package api
 
 import (
 	"context"
-	"log/slog"
 	"net/http"
 	"net/url"
 	"strconv"
@@ -19,9 +18,9 @@ type Audits interface {
 
 // AuditQuery selects records. Its zero value selects all.
 type AuditQuery struct {
-	Since time.Time
-	Level string // "security": only those; else all
-	Last  int    // number of newest records; 0: all
+	Since time.Time `query:"since"`
+	Level string    `query:"level"` // "security": only those; else all
+	Last  int       `query:"last"`  // number of newest records; 0: all
 }
 
 // AuditRecord is one change at one gateway. The records of a gateway's run form a chain of hashes.
@@ -77,37 +76,22 @@ func (c *Client) VerifyAudit(ctx context.Context) (AuditReport, error) {
 	return callUntimed[AuditReport](ctx, c, http.MethodGet, "/v1/audit/verify", nil)
 }
 
-func auditRoutes(mux *http.ServeMux, s Audits, log *slog.Logger) {
-	mux.HandleFunc("GET /v1/audit", func(w http.ResponseWriter, r *http.Request) {
-		q, err := parseAuditQuery(r.URL.Query())
-		var out []AuditRecord
-		if err == nil {
-			out, err = s.ListAudit(r.Context(), q)
+func auditRoutes(mux *router, s Audits) {
+	routePage(mux, "GET /v1/audit", func(ctx context.Context, q struct {
+		AuditQuery
+		Page
+	},
+	) ([]AuditRecord, int, error) {
+		if q.Level != "" && q.Level != "all" && q.Level != "security" {
+			return nil, 0, Errorf(Invalid, "use all or security", "there is no level %q", q.Level)
 		}
+		all, err := s.ListAudit(ctx, q.AuditQuery)
 		if err != nil {
-			refuse(w, log, r.Pattern, err)
-			return
+			return nil, 0, err
 		}
-		reply(w, http.StatusOK, out)
+		return selectPage(all, q.Page)
 	})
-	route(mux, log, "GET /v1/audit/verify", func(ctx context.Context, _ string, _ none) (AuditReport, error) {
+	route(mux, "GET /v1/audit/verify", func(ctx context.Context, _ string, _ none) (AuditReport, error) {
 		return s.VerifyAudit(ctx)
 	})
-}
-
-func parseAuditQuery(v url.Values) (q AuditQuery, err error) {
-	if q.Level = v.Get("level"); q.Level != "" && q.Level != "all" && q.Level != "security" {
-		return q, Errorf(Invalid, "use all or security", "there is no level %q", q.Level)
-	}
-	if s := v.Get("since"); s != "" {
-		if q.Since, err = time.Parse(time.RFC3339, s); err != nil {
-			return q, Errorf(Invalid, "use RFC 3339: 2006-01-02T15:04:05Z", "%q is not a time", s)
-		}
-	}
-	if s := v.Get("last"); s != "" {
-		if q.Last, err = strconv.Atoi(s); err != nil || q.Last < 0 {
-			return q, Errorf(Invalid, "", "%q is not a number of records", s)
-		}
-	}
-	return q, nil
 }

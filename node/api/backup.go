@@ -3,8 +3,8 @@ package api
 import (
 	"context"
 	"io"
-	"log/slog"
 	"net/http"
+	"reflect"
 	"time"
 )
 
@@ -49,26 +49,54 @@ func (c *Client) Restore(ctx context.Context, r io.Reader) (Restored, error) {
 	return answer[Restored](resp)
 }
 
-func backupRoutes(mux *http.ServeMux, s Backups, log *slog.Logger) {
-	mux.HandleFunc("GET /v1/backup", func(w http.ResponseWriter, r *http.Request) {
+// EncryptedBackups is [Backups] for browsers, which cannot encrypt. The files are those of `gatemesh backup`.
+type EncryptedBackups interface {
+	EncryptedBackup(ctx context.Context, p Passphrase, w io.Writer) error
+	// RestoreEncrypted is Restore. With DryRun it only checks the backup and says what is in it.
+	RestoreEncrypted(ctx context.Context, r EncryptedRestore) (Restored, error)
+}
+
+// Passphrase encrypts a backup.
+type Passphrase struct {
+	Passphrase string `json:"passphrase"`
+}
+
+// EncryptedRestore is a backup that was encrypted with a passphrase.
+type EncryptedRestore struct {
+	File       []byte `json:"file"`
+	Passphrase string `json:"passphrase"`
+	DryRun     bool   `json:"dry_run"`
+}
+
+func backupRoutes(mux *router, s Backups) {
+	routeDownload(mux, "GET /v1/backup", func(ctx context.Context, _ none, w io.Writer) error { return s.Backup(ctx, w) })
+	mux.add("POST /v1/restore", Operation{In: rawBytes, Out: reflect.TypeFor[Restored]()}, func(w http.ResponseWriter, r *http.Request) error {
+		out, err := s.Restore(r.Context(), r.Body)
+		return replyWith(w, out, err)
+	})
+}
+
+func encryptedBackupRoutes(mux *router, s EncryptedBackups) {
+	routeDownload(mux, "POST /v1/backup/encrypted", s.EncryptedBackup)
+	routeUpTo(maxConfig, mux, "POST /v1/restore/encrypted", func(ctx context.Context, _ string, r EncryptedRestore) (Restored, error) {
+		return s.RestoreEncrypted(ctx, r)
+	})
+}
+
+// routeDownload registers a function that writes its answer as it goes.
+func routeDownload[In any](mux *router, pattern string, f func(context.Context, In, io.Writer) error) {
+	mux.add(pattern, Operation{In: typeOf[In](), Out: rawBytes}, func(w http.ResponseWriter, r *http.Request) error {
+		in, err := readBody[In](w, r, maxBody)
+		if err != nil {
+			return err
+		}
+		w.Header().Set("Content-Type", "application/octet-stream")
 		out := &startedWriter{w: w}
-		err := s.Backup(r.Context(), out)
-		switch {
-		case err == nil:
-		case !out.started:
-			refuse(w, log, r.Pattern, err)
-		default: // cut the answer off, or the client would take it as complete
-			log.Error("request", "route", r.Pattern, "err", err)
+		if err = f(r.Context(), in, out); err != nil && out.started { // cut the answer off, or the client would take it as complete
+			mux.log.Error("request", "route", pattern, "err", err)
 			panic(http.ErrAbortHandler)
 		}
-	})
-	mux.HandleFunc("POST /v1/restore", func(w http.ResponseWriter, r *http.Request) {
-		out, err := s.Restore(r.Context(), r.Body)
-		if err != nil {
-			refuse(w, log, r.Pattern, err)
-			return
-		}
-		reply(w, http.StatusOK, out)
+		return err
 	})
 }
 

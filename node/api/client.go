@@ -11,6 +11,7 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"strconv"
 	"strings"
 )
 
@@ -70,6 +71,22 @@ func (c *Client) Drain(ctx context.Context, d Drain) (Drained, error) {
 // ListDevices implements [Devices].
 func (c *Client) ListDevices(ctx context.Context) ([]Device, error) {
 	return call[[]Device](ctx, c, http.MethodGet, "/v1/devices", nil)
+}
+
+// SearchDevices implements [Devices].
+func (c *Client) SearchDevices(ctx context.Context, q DeviceQuery) ([]Device, int, error) {
+	resp, err := c.send(ctx, http.MethodGet, "/v1/devices?"+encodeQuery(q), nil)
+	if err != nil {
+		return nil, 0, err
+	}
+	total, _ := strconv.Atoi(resp.Header.Get(TotalHeader))
+	page, err := answer[[]Device](resp)
+	return page, total, err
+}
+
+// RestoreDevice implements [Devices].
+func (c *Client) RestoreDevice(ctx context.Context, ref string) (Device, error) {
+	return call[Device](ctx, c, http.MethodPost, device(ref)+"/restore", nil)
 }
 
 // ShowDevice implements [Devices].

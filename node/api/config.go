@@ -2,7 +2,6 @@ package api
 
 import (
 	"context"
-	"log/slog"
 	"net/http"
 	"net/netip"
 	"strconv"
@@ -96,24 +95,15 @@ func (c *Client) PoolConfig(ctx context.Context, secrets bool) (PoolConfig, erro
 // maxConfig bounds a configuration, in bytes: some 400,000 devices.
 const maxConfig = 128 << 20
 
-func configRoutes(mux *http.ServeMux, s Configs, log *slog.Logger) {
-	mux.HandleFunc("GET /v1/config", func(w http.ResponseWriter, r *http.Request) {
-		out, err := s.Config(r.Context(), r.URL.Query().Get("secrets") == "true")
-		if err != nil {
-			refuse(w, log, r.Pattern, err)
-			return
-		}
-		reply(w, http.StatusOK, out)
-	})
-	routeUpTo(maxConfig, mux, log, "POST /v1/config", func(ctx context.Context, _ string, a ConfigApply) (ConfigApplied, error) {
+// secretsQuery asks for an answer with its secrets.
+type secretsQuery struct {
+	Secrets bool `query:"secrets"`
+}
+
+func configRoutes(mux *router, s Configs) {
+	routeQuery(mux, "GET /v1/config", func(ctx context.Context, q secretsQuery) (Config, error) { return s.Config(ctx, q.Secrets) })
+	routeUpTo(maxConfig, mux, "POST /v1/config", func(ctx context.Context, _ string, a ConfigApply) (ConfigApplied, error) {
 		return s.ApplyConfig(ctx, a)
 	})
-	mux.HandleFunc("GET /v1/pool", func(w http.ResponseWriter, r *http.Request) {
-		out, err := s.PoolConfig(r.Context(), r.URL.Query().Get("secrets") == "true")
-		if err != nil {
-			refuse(w, log, r.Pattern, err)
-			return
-		}
-		reply(w, http.StatusOK, out)
-	})
+	routeQuery(mux, "GET /v1/pool", func(ctx context.Context, q secretsQuery) (PoolConfig, error) { return s.PoolConfig(ctx, q.Secrets) })
 }

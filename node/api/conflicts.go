@@ -2,7 +2,6 @@ package api
 
 import (
 	"context"
-	"log/slog"
 	"net/http"
 	"net/url"
 	"time"
@@ -79,14 +78,10 @@ func (c *Client) ListAddresses(ctx context.Context) ([]Address, error) {
 	return call[[]Address](ctx, c, http.MethodGet, "/v1/addresses", nil)
 }
 
-func routeConflicts(mux *http.ServeMux, log *slog.Logger, s Service) {
-	route(mux, log, "GET /v1/conflicts", func(ctx context.Context, _ string, _ none) ([]Conflict, error) {
-		return s.ListConflicts(ctx)
-	})
-	route(mux, log, "POST /v1/conflicts/{ref}/resolve", func(ctx context.Context, ref string, r Resolution) (Conflict, error) {
+func conflictRoutes(mux *router, s Service) {
+	routeList(mux, "GET /v1/conflicts", s.ListConflicts)
+	route(mux, "POST /v1/conflicts/{ref}/resolve", func(ctx context.Context, ref string, r Resolution) (Conflict, error) {
 		return s.ResolveConflict(ctx, ref, r)
 	})
-	route(mux, log, "GET /v1/addresses", func(ctx context.Context, _ string, _ none) ([]Address, error) {
-		return s.ListAddresses(ctx)
-	})
+	routeList(mux, "GET /v1/addresses", s.ListAddresses)
 }

@@ -2,7 +2,6 @@ package api
 
 import (
 	"context"
-	"log/slog"
 	"net/http"
 )
 
@@ -26,6 +25,7 @@ type DeviceBatch struct {
 	Devices []BatchDevice     `json:"devices"`
 	Details map[string]string `json:"details,omitempty"` // as in a ConfigDevice
 	File    FileOptions       `json:"file,omitzero"`
+	Texts   bool              `json:"texts,omitempty"` // the plan is to have the files as text
 	// Gateways is set by PlanDevices: a hash of the gateways and the cluster's key that the files name.
 	Gateways []byte `json:"gateways,omitempty"`
 }
@@ -43,6 +43,7 @@ type DevicePlan struct {
 	Batch   DeviceBatch       `json:"batch"`
 	Common  Enrolment         `json:"common"`          // without Device and Backups
 	Backups [][]BackupGateway `json:"backup_gateways"` // of each device
+	Texts   []string          `json:"texts,omitempty"` // of each device, as Enrolment.Text, if the batch asks for them
 }
 
 // Enrolment returns that of the batch's device number i, counted from 0.
@@ -75,14 +76,14 @@ func (c *Client) SetDetails(ctx context.Context, ch DetailChange) error {
 	return err
 }
 
-func batchRoutes(mux *http.ServeMux, s DeviceBatches, log *slog.Logger) {
-	routeUpTo(maxConfig, mux, log, "POST /v1/batch/plan", func(ctx context.Context, _ string, b DeviceBatch) (DevicePlan, error) {
+func batchRoutes(mux *router, s DeviceBatches) {
+	routeUpTo(maxConfig, mux, "POST /v1/batch/plan", func(ctx context.Context, _ string, b DeviceBatch) (DevicePlan, error) {
 		return s.PlanDevices(ctx, b)
 	})
-	routeUpTo(maxConfig, mux, log, "POST /v1/batch", func(ctx context.Context, _ string, b DeviceBatch) (none, error) {
+	routeUpTo(maxConfig, mux, "POST /v1/batch", func(ctx context.Context, _ string, b DeviceBatch) (none, error) {
 		return none{}, s.AddDevices(ctx, b)
 	})
-	routeUpTo(maxConfig, mux, log, "PATCH /v1/batch", func(ctx context.Context, _ string, c DetailChange) (none, error) {
+	routeUpTo(maxConfig, mux, "PATCH /v1/batch", func(ctx context.Context, _ string, c DetailChange) (none, error) {
 		return none{}, s.SetDetails(ctx, c)
 	})
 }

@@ -53,7 +53,12 @@ type Enrolment struct {
 	MTU          int             `json:"mtu"`           // inside the tunnel, in bytes; 0: the device chooses
 	IPv4Only     bool            `json:"ipv4_only"`     // IPv6 addresses and destinations are to be left out
 	Backups      []BackupGateway `json:"backup_gateways"`
+	// Text is all of it as a file for wg-quick and the apps, with KeyPlaceholder for the private key.
+	Text string `json:"text,omitempty"`
 }
+
+// KeyPlaceholder stands for the private key in a device's file. No gateway ever sees that key.
+const KeyPlaceholder = "<private key>"
 
 // BackupGateway is a further peer without allowed IPs. The device's keepalives to it hold a router open for that gateway.
 type BackupGateway struct {

@@ -2,7 +2,6 @@ package api
 
 import (
 	"context"
-	"log/slog"
 	"net/http"
 )
 
@@ -32,8 +31,8 @@ func (c *Client) Doctor(ctx context.Context) ([]Check, error) {
 	return call[[]Check](ctx, c, http.MethodGet, "/v1/doctor", nil)
 }
 
-func doctorRoutes(mux *http.ServeMux, s Doctors, log *slog.Logger) {
-	route(mux, log, "GET /v1/doctor", func(ctx context.Context, _ string, _ none) ([]Check, error) {
+func doctorRoutes(mux *router, s Doctors) {
+	route(mux, "GET /v1/doctor", func(ctx context.Context, _ string, _ none) ([]Check, error) {
 		return s.Doctor(ctx)
 	})
 }

@@ -1,9 +1,11 @@
 package api
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
+	"regexp"
 )
 
 // Code is the kind of an [Error].
@@ -11,19 +13,25 @@ type Code string
 
 // Codes of an [Error].
 const (
-	Invalid     Code = "invalid"     // the request is wrong as it is
-	NotFound    Code = "not_found"   // nothing has that name
-	Ambiguous   Code = "ambiguous"   // several things have it
-	Exists      Code = "exists"      // the name or key is taken
-	Unavailable Code = "unavailable" // not possible now
-	Internal    Code = "internal"    // a fault of the gateway
+	Invalid         Code = "invalid"         // the request is wrong as it is
+	NotFound        Code = "not_found"       // nothing has that name
+	Ambiguous       Code = "ambiguous"       // several things have it
+	Exists          Code = "exists"          // the name or key is taken
+	Stale           Code = "stale"           // somebody else has changed it meanwhile, see Error.Fields
+	Unauthenticated Code = "unauthenticated" // no valid login or token, or a wrong password
+	NeedsCode       Code = "needs_code"      // the password is right; the one-time code is missing or wrong
+	Forbidden       Code = "forbidden"       // the role is too low
+	TooMany         Code = "too_many"        // locked or busy; try later
+	Unavailable     Code = "unavailable"     // not possible now
+	Internal        Code = "internal"        // a fault of the gateway
 )
 
 // Error says in one line what went wrong, and in another what to do.
 type Error struct {
-	Code    Code   `json:"code"` // "": not known, sent as Internal
-	Message string `json:"message"`
-	Hint    string `json:"hint,omitempty"` // one line, no period
+	Code    Code         `json:"code"` // "": not known, sent as Internal
+	Message string       `json:"message"`
+	Hint    string       `json:"hint,omitempty"`   // one line, no period
+	Fields  []StaleField `json:"fields,omitempty"` // of Stale
 
 	cause error // what Unwrap returns; nil: none
 }
@@ -43,12 +51,50 @@ func Hintf(hint, format string, args ...any) *Error {
 }
 
 var statusOf = map[Code]int{
-	Invalid:     http.StatusBadRequest,
-	NotFound:    http.StatusNotFound,
-	Ambiguous:   http.StatusConflict,
-	Exists:      http.StatusConflict,
-	Unavailable: http.StatusServiceUnavailable,
-	Internal:    http.StatusInternalServerError,
+	Invalid:         http.StatusBadRequest,
+	NotFound:        http.StatusNotFound,
+	Ambiguous:       http.StatusConflict,
+	Exists:          http.StatusConflict,
+	Stale:           http.StatusConflict,
+	Unauthenticated: http.StatusUnauthorized,
+	NeedsCode:       http.StatusUnauthorized,
+	Forbidden:       http.StatusForbidden,
+	TooMany:         http.StatusTooManyRequests,
+	Unavailable:     http.StatusServiceUnavailable,
+	Internal:        http.StatusInternalServerError,
+}
+
+// Problem is an [Error] as it is sent over HTTPS: RFC 9457, with code, hint and fields as extensions.
+type Problem struct {
+	Title  string       `json:"title"`
+	Status int          `json:"status"`
+	Detail string       `json:"detail"`
+	Code   Code         `json:"code"`
+	Hint   string       `json:"hint,omitempty"`
+	Fields []StaleField `json:"fields,omitempty"`
+}
+
+// secretInText matches the secrets that gatemesh makes: cluster keys, and join, API, login and other tokens.
+var secretInText = regexp.MustCompile(`(gm[a-z]1-)[\w-]{8,}`)
+
+// HideSecrets shortens such secrets in the text of an error. Errors quote input, which may be a secret in the wrong place.
+func HideSecrets(text string) string { return secretInText.ReplaceAllString(text, "$1…") }
+
+// Refuse sends an error: as a [Problem] over HTTPS, and as an [Error] on the control socket, which older programs read.
+func Refuse(w http.ResponseWriter, r *http.Request, err error) {
+	e := *asError(err)
+	e.Message = HideSecrets(e.Message)
+	status := statusOf[e.Code]
+	if r.TLS == nil {
+		reply(w, status, e)
+		return
+	}
+	if status == http.StatusUnauthorized {
+		w.Header().Set("WWW-Authenticate", "Bearer")
+	}
+	w.Header().Set("Content-Type", "application/problem+json")
+	w.WriteHeader(status)
+	_ = json.NewEncoder(w).Encode(Problem{http.StatusText(status), status, e.Message, e.Code, e.Hint, e.Fields}) // the client went away
 }
 
 // asError returns err as one that can be sent. An error with a Hint method describes a state that passes.

@@ -2,7 +2,6 @@ package api
 
 import (
 	"context"
-	"log/slog"
 	"net/http"
 	"net/url"
 	"time"
@@ -65,14 +64,12 @@ type Readmitted struct {
 	ID   string `json:"id"`
 }
 
-func evictionRoutes(mux *http.ServeMux, s Service, log *slog.Logger) {
-	route(mux, log, "GET /v1/evictions", func(ctx context.Context, _ string, _ none) ([]Eviction, error) {
-		return s.ListEvictions(ctx)
-	})
-	route(mux, log, "POST /v1/gateways/{ref}/evict", func(ctx context.Context, ref string, _ none) (Eviction, error) {
+func evictionRoutes(mux *router, s Service) {
+	routeList(mux, "GET /v1/evictions", s.ListEvictions)
+	route(mux, "POST /v1/gateways/{ref}/evict", func(ctx context.Context, ref string, _ none) (Eviction, error) {
 		return s.EvictGateway(ctx, ref)
 	})
-	route(mux, log, "POST /v1/gateways/{ref}/admit", func(ctx context.Context, ref string, _ none) (Readmitted, error) {
+	route(mux, "POST /v1/gateways/{ref}/admit", func(ctx context.Context, ref string, _ none) (Readmitted, error) {
 		return s.ReadmitGateway(ctx, ref)
 	})
 }

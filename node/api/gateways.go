@@ -2,7 +2,6 @@ package api
 
 import (
 	"context"
-	"log/slog"
 	"net/http"
 	"net/url"
 )
@@ -65,15 +64,17 @@ func (c *Client) RemoveGateway(ctx context.Context, ref string) (RemovedGateway,
 
 func gateway(ref string) string { return "/v1/gateways/" + url.PathEscape(ref) }
 
-func administrationRoutes(mux *http.ServeMux, s Administration, log *slog.Logger) {
-	route(mux, log, "PATCH /v1/gateways/{ref}", func(ctx context.Context, ref string, c GatewayChange) (Gateway, error) {
-		return s.ChangeGateway(ctx, ref, c)
+func gatewayRoutes(mux *router, s Service) {
+	routeList(mux, "GET /v1/gateways", s.ListGateways)
+	route(mux, "POST /v1/drain", func(ctx context.Context, _ string, d Drain) (Drained, error) { return s.Drain(ctx, d) })
+	routeEdit(mux, "PATCH /v1/gateways/{ref}", s.ChangeGateway, func(ctx context.Context, ref string) (Gateway, error) {
+		return s.ChangeGateway(ctx, ref, GatewayChange{})
 	})
-	route(mux, log, "DELETE /v1/gateways/{ref}", func(ctx context.Context, ref string, _ none) (RemovedGateway, error) {
+	route(mux, "DELETE /v1/gateways/{ref}", func(ctx context.Context, ref string, _ none) (RemovedGateway, error) {
 		return s.RemoveGateway(ctx, ref)
 	})
 	const role = "POST /v1/gateways/{ref}/role"
-	route(mux, log, role, func(ctx context.Context, ref string, r RoleChange) (RoleChanged, error) {
+	route(mux, role, func(ctx context.Context, ref string, r RoleChange) (RoleChanged, error) {
 		return s.SetRole(ctx, ref, r)
 	})
 }

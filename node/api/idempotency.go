@@ -46,15 +46,15 @@ func idempotent(next http.Handler, m AnswerCache, log *slog.Logger) http.Handler
 			return
 		}
 		if len(key) > maxIdempotencyKey {
-			reply(w, http.StatusBadRequest, Errorf(Invalid, "", "%s of %d bytes: it may have %d", IdempotencyHeader, len(key), maxIdempotencyKey))
+			Refuse(w, r, Errorf(Invalid, "", "%s of %d bytes: it may have %d", IdempotencyHeader, len(key), maxIdempotencyKey))
 			return
 		}
 		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBody))
 		if err != nil {
-			reply(w, http.StatusBadRequest, Errorf(Invalid, "", "request: %v", err))
+			Refuse(w, r, Errorf(Invalid, "", "request: %v", err))
 			return
 		}
-		id := requestID(key, r.Method, r.URL.Path, body)
+		id := requestID(CallerOf(r.Context()).ID+" "+key, r.Method, r.URL.Path, body)
 		if answer, err := m.Recall(r.Context(), id); err != nil {
 			log.Error("recall an answer", "err", err)
 		} else if answer != nil {

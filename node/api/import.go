@@ -2,7 +2,6 @@ package api
 
 import (
 	"context"
-	"log/slog"
 	"net/http"
 	"net/netip"
 	"slices"
@@ -93,8 +92,8 @@ func (c *Client) Import(ctx context.Context, q Import) (ImportPlan, error) {
 	return callUntimed[ImportPlan](ctx, c, http.MethodPost, "/v1/import", q)
 }
 
-func importRoutes(mux *http.ServeMux, s Imports, log *slog.Logger) {
-	routeUpTo(maxConfig, mux, log, "POST /v1/import", func(ctx context.Context, _ string, q Import) (ImportPlan, error) {
+func importRoutes(mux *router, s Imports) {
+	routeUpTo(maxConfig, mux, "POST /v1/import", func(ctx context.Context, _ string, q Import) (ImportPlan, error) {
 		return s.Import(ctx, q)
 	})
 }

@@ -2,7 +2,6 @@ package api
 
 import (
 	"context"
-	"log/slog"
 	"net/http"
 	"net/url"
 	"slices"
@@ -98,14 +97,14 @@ type Retirement struct {
 	Force bool `json:"force,omitempty"` // even if devices need the key or gateways are offline
 }
 
-func keyRoutes(mux *http.ServeMux, s Service, log *slog.Logger) {
-	route(mux, log, "GET /v1/keys", func(ctx context.Context, _ string, _ none) (KeyRing, error) {
+func keyRoutes(mux *router, s Service) {
+	route(mux, "GET /v1/keys", func(ctx context.Context, _ string, _ none) (KeyRing, error) {
 		return s.KeyRing(ctx)
 	})
-	route(mux, log, "POST /v1/keys/{ref}/rotate", func(ctx context.Context, ref string, r Rotation) (KeyRing, error) {
+	route(mux, "POST /v1/keys/{ref}/rotate", func(ctx context.Context, ref string, r Rotation) (KeyRing, error) {
 		return s.RotateKey(ctx, ref, r)
 	})
-	route(mux, log, "POST /v1/keys/{ref}/retire", func(ctx context.Context, ref string, r Retirement) ([]Key, error) {
+	route(mux, "POST /v1/keys/{ref}/retire", func(ctx context.Context, ref string, r Retirement) ([]Key, error) {
 		return s.RetireKey(ctx, ref, r)
 	})
 }

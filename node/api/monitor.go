@@ -6,8 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"log/slog"
 	"net/http"
+	"reflect"
+	"strings"
 	"time"
 )
 
@@ -83,24 +84,51 @@ func (c *Client) Monitor(ctx context.Context, f func(Event) error) error {
 	}
 }
 
-// monitorRoutes serves events as JSON, one per line.
-func monitorRoutes(mux *http.ServeMux, s Monitors, log *slog.Logger) {
-	mux.HandleFunc("GET /v1/events", func(w http.ResponseWriter, r *http.Request) {
-		rc := http.NewResponseController(w)
-		w.Header().Set("Content-Type", "application/x-ndjson")
-		e := json.NewEncoder(w)
-		if err := rc.Flush(); err != nil { // the client waits for the header
-			refuse(w, log, r.Pattern, err)
-			return
+// Watches tells a page what to read again.
+type Watches interface {
+	// Watch calls f at once, after changes (at most four times a second), and at least every two seconds. It returns as
+	// Monitor does.
+	Watch(ctx context.Context, f func(Change) error) error
+}
+
+// Topics of a [Change].
+const (
+	TopicDevices  = "devices"  // a device was added, changed or removed
+	TopicSessions = "sessions" // a device has connected, moved or gone
+	TopicGateways = "gateways"
+	TopicOther    = "other" // settings, users, tokens, keys, conflicts
+)
+
+// Change says what has changed since the last one. Without topics only time has passed.
+type Change struct {
+	Topics []string `json:"topics"`
+}
+
+// routeStream serves values as JSON: as server-sent events to a client that accepts them, else one per line.
+func routeStream[T any](mux *router, pattern string, stream func(context.Context, func(T) error) error) {
+	mux.add(pattern, Operation{Out: reflect.TypeFor[T](), Stream: true}, func(w http.ResponseWriter, r *http.Request) error {
+		contentType, format := "application/x-ndjson", "%s\n"
+		if strings.Contains(r.Header.Get("Accept"), "text/event-stream") {
+			contentType, format = "text/event-stream", "data: %s\n\n"
 		}
-		err := s.Monitor(r.Context(), func(event Event) error {
-			if err := e.Encode(event); err != nil {
+		w.Header().Set("Content-Type", contentType)
+		rc := http.NewResponseController(w)
+		if err := rc.Flush(); err != nil { // the client waits for the header
+			return err
+		}
+		err := stream(r.Context(), func(v T) error {
+			b, err := json.Marshal(v)
+			if err != nil {
+				return err
+			}
+			if _, err := fmt.Fprintf(w, format, b); err != nil {
 				return err
 			}
 			return rc.Flush()
 		})
 		if err != nil && r.Context().Err() == nil {
-			log.Debug("request", "route", r.Pattern, "err", err) // the client went away
+			mux.log.Debug("request", "route", pattern, "err", err) // the client went away
 		}
+		return nil
 	})
 }

@@ -2,7 +2,6 @@ package api
 
 import (
 	"context"
-	"log/slog"
 	"net/http"
 )
 
@@ -32,8 +31,8 @@ func (c *Client) ResetGateway(ctx context.Context, r Reset) (ResetDone, error) {
 	return callUntimed[ResetDone](ctx, c, http.MethodPost, "/v1/reset", r)
 }
 
-func resetRoutes(mux *http.ServeMux, s Resets, log *slog.Logger) {
-	route(mux, log, "POST /v1/reset", func(ctx context.Context, _ string, r Reset) (ResetDone, error) {
+func resetRoutes(mux *router, s Resets) {
+	route(mux, "POST /v1/reset", func(ctx context.Context, _ string, r Reset) (ResetDone, error) {
 		return s.ResetGateway(ctx, r)
 	})
 }

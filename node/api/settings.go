@@ -2,7 +2,6 @@ package api
 
 import (
 	"context"
-	"log/slog"
 	"net/http"
 )
 
@@ -33,12 +32,17 @@ func (c *Client) ChangeSettings(ctx context.Context, values map[string]string) (
 	return call[ConfigApplied](ctx, c, http.MethodPatch, "/v1/settings", values)
 }
 
-func settingRoutes(mux *http.ServeMux, s Settings, log *slog.Logger) {
-	route(mux, log, "GET /v1/settings", func(ctx context.Context, _ string, _ none) ([]Setting, error) {
-		return s.ListSettings(ctx)
-	})
+func settingRoutes(mux *router, s Settings) {
+	routeList(mux, "GET /v1/settings", s.ListSettings)
 	change := func(ctx context.Context, _ string, values map[string]string) (ConfigApplied, error) {
 		return s.ChangeSettings(ctx, values)
 	}
-	route(mux, log, "PATCH /v1/settings", change)
+	routeEdit(mux, "PATCH /v1/settings", change, func(ctx context.Context, _ string) (map[string]string, error) {
+		all, err := s.ListSettings(ctx)
+		values := map[string]string{}
+		for _, x := range all {
+			values[x.Name] = x.Value
+		}
+		return values, err
+	})
 }

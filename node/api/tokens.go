@@ -2,7 +2,6 @@ package api
 
 import (
 	"context"
-	"log/slog"
 	"net/http"
 	"net/url"
 	"time"
@@ -77,14 +76,12 @@ func (c *Client) RevokeToken(ctx context.Context, ref string) (Token, error) {
 	return call[Token](ctx, c, http.MethodDelete, "/v1/tokens/"+url.PathEscape(ref), nil)
 }
 
-func tokenRoutes(mux *http.ServeMux, s Tokens, log *slog.Logger) {
-	route(mux, log, "POST /v1/tokens", func(ctx context.Context, _ string, t NewToken) (MintedToken, error) {
+func tokenRoutes(mux *router, s Tokens) {
+	route(mux, "POST /v1/tokens", func(ctx context.Context, _ string, t NewToken) (MintedToken, error) {
 		return s.CreateToken(ctx, t)
 	})
-	route(mux, log, "GET /v1/tokens", func(ctx context.Context, _ string, _ none) ([]Token, error) {
-		return s.ListTokens(ctx)
-	})
-	route(mux, log, "DELETE /v1/tokens/{ref}", func(ctx context.Context, ref string, _ none) (Token, error) {
+	routeList(mux, "GET /v1/tokens", s.ListTokens)
+	route(mux, "DELETE /v1/tokens/{ref}", func(ctx context.Context, ref string, _ none) (Token, error) {
 		return s.RevokeToken(ctx, ref)
 	})
 }

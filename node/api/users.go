@@ -2,13 +2,12 @@ package api
 
 import (
 	"context"
-	"log/slog"
 	"net/http"
 	"net/url"
 	"time"
 )
 
-// Users manages administrators.
+// Users manages the people whose passwords the cluster keeps.
 type Users interface {
 	ListUsers(ctx context.Context) ([]User, error)
 	AddUser(ctx context.Context, u NewUser) (User, error)
@@ -16,16 +15,18 @@ type Users interface {
 	RemoveUser(ctx context.Context, name string) error
 }
 
-// User is an administrator.
+// User is a person with a password in the cluster.
 type User struct {
 	Name    string    `json:"name"`
 	Role    string    `json:"role"`
 	Created time.Time `json:"created"`
+	TOTP    bool      `json:"totp"` // a login needs a one-time code, too
 }
 
-// NewUser describes an administrator to add.
+// NewUser describes a user to add.
 type NewUser struct {
 	Name     string `json:"name"`
+	Role     string `json:"role,omitempty"` // "": RoleAdmin
 	Password string `json:"password"`
 }
 
@@ -34,13 +35,13 @@ type Password struct {
 	Password string `json:"password"`
 }
 
-func userRoutes(mux *http.ServeMux, s Service, log *slog.Logger) {
-	route(mux, log, "GET /v1/users", func(ctx context.Context, _ string, _ none) ([]User, error) { return s.ListUsers(ctx) })
-	route(mux, log, "POST /v1/users", func(ctx context.Context, _ string, u NewUser) (User, error) { return s.AddUser(ctx, u) })
-	route(mux, log, "PUT /v1/users/{ref}/password", func(ctx context.Context, ref string, p Password) (none, error) {
+func userRoutes(mux *router, s Service) {
+	routeList(mux, "GET /v1/users", s.ListUsers)
+	route(mux, "POST /v1/users", func(ctx context.Context, _ string, u NewUser) (User, error) { return s.AddUser(ctx, u) })
+	route(mux, "PUT /v1/users/{ref}/password", func(ctx context.Context, ref string, p Password) (none, error) {
 		return none{}, s.SetPassword(ctx, ref, p)
 	})
-	route(mux, log, "DELETE /v1/users/{ref}", func(ctx context.Context, ref string, _ none) (none, error) {
+	route(mux, "DELETE /v1/users/{ref}", func(ctx context.Context, ref string, _ none) (none, error) {
 		return none{}, s.RemoveUser(ctx, ref)
 	})
 }

@@ -69,12 +69,13 @@ type Running struct {
 
 // Service implements [api.Service]. Until Start is called it refuses most requests with [api.Unavailable].
 type Service struct {
-	cfg        Config
-	self       cluster.Node
-	store      *cluster.Store
-	membership *membership.Manager
-	sessions   *session.Manager
-	log        *slog.Logger
+	api.WebService // PENDING: stands in for the methods that are not written yet
+	cfg            Config
+	self           cluster.Node
+	store          *cluster.Store
+	membership     *membership.Manager
+	sessions       *session.Manager
+	log            *slog.Logger
 
 	running   atomic.Pointer[Running]   // nil until Start
 	waiting   atomic.Pointer[api.Error] // see SetWaiting
@@ -84,7 +85,7 @@ type Service struct {
 	dependents atomic.Pointer[dependents] // the last count; nil: none yet
 }
 
-var _ api.Service = (*Service)(nil)
+var _ api.WebService = (*Service)(nil)
 
 // New returns a Service. Requests can come at once.
 func New(cfg Config) *Service {

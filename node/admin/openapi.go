@@ -1,0 +1,126 @@
+package admin
+
+import (
+	"encoding/json"
+	"maps"
+	"net/netip"
+	"reflect"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/danielgtaylor/huma/v2"
+
+	"gatemesh/node/api"
+)
+
+// describe returns the OpenAPI 3.1 document of the operations. Its schemas come from their Go types. Each operation has
+// the extension x-roles: who may call it, with "anybody" for callers without a login.
+func describe(operations []api.Operation, version string) ([]byte, error) {
+	schemas := huma.NewMapRegistry("#/components/schemas/", huma.DefaultSchemaNamer)
+	schemas.RegisterTypeAlias(reflect.TypeFor[netip.Addr](), reflect.TypeFor[string]()) // of either IP version
+	doc := &huma.OpenAPI{
+		OpenAPI: "3.1.0",
+		Info:    &huma.Info{Title: "gatemesh", Version: version},
+		Servers: []*huma.Server{{URL: "/api"}},
+		Components: &huma.Components{Schemas: schemas, SecuritySchemes: map[string]*huma.SecurityScheme{
+			"token": {Type: "http", Scheme: "bearer", Description: "made by `gatemesh api-token create`"},
+			"login": {Type: "apiKey", In: "cookie", Name: api.LoginCookie},
+		}},
+	}
+	for _, op := range operations {
+		doc.AddOperation(describeOperation(op, schemas))
+	}
+	for _, s := range schemas.Map() {
+		allowZeroValues(s)
+	}
+	return json.Marshal(doc)
+}
+
+var notInID = regexp.MustCompile(`[^a-z0-9]+`)
+
+func describeOperation(op api.Operation, schemas huma.Registry) *huma.Operation {
+	id := strings.Trim(notInID.ReplaceAllString(strings.ToLower(op.Method)+strings.TrimPrefix(op.Path, "/v1"), "-"), "-")
+	roles := slices.DeleteFunc(slices.Clone(api.Roles), func(r string) bool { return !op.Audience.Has(r) })
+	out := &huma.Operation{
+		OperationID: id, Method: op.Method, Path: op.Path, Summary: op.Summary, Tags: []string{strings.Split(op.Path, "/")[2]},
+		Parameters: parameters(op, schemas),
+		Security:   []map[string][]string{{"token": {}}, {"login": {}}},
+		Responses: map[string]*huma.Response{"default": {Description: "refused: RFC 9457", Content: map[string]*huma.MediaType{
+			"application/problem+json": {Schema: schemas.Schema(reflect.TypeFor[api.Problem](), true, "")},
+		}}},
+	}
+	if op.Audience == api.Anybody {
+		roles, out.Security = append(roles, "anybody"), []map[string][]string{{}}
+	}
+	out.Extensions = map[string]any{"x-roles": roles}
+	if op.In != nil {
+		out.RequestBody = &huma.RequestBody{Required: true, Content: content(op.In, schemas)}
+	}
+	if op.Out == nil {
+		out.Responses["303"] = &huma.Response{Description: "the next page"}
+		return out
+	}
+	done := &huma.Response{Description: "done", Content: content(op.Out, schemas)}
+	if item := done.Content["application/json"]; op.Stream {
+		done.Description = "one after another: as the data of server-sent events, or one per line"
+		done.Content = map[string]*huma.MediaType{"text/event-stream": item, "application/x-ndjson": item}
+	}
+	if op.Paged {
+		done.Headers = map[string]*huma.Param{api.TotalHeader: {Description: "matches on all pages", Schema: &huma.Schema{Type: huma.TypeInteger}}}
+	}
+	out.Responses["200"] = done
+	return out
+}
+
+// meanings describes the parameters that many operations have.
+var meanings = map[string]string{
+	"q":      "words that an item must all contain",
+	"sort":   `name of a field, with "-" before it for descending order`,
+	"offset": "items to skip",
+	"limit":  "items to return at most; without it all",
+	"expect": "JSON object with the fields to be changed, as they were read; if they differ now, the answer is 409 with both values",
+}
+
+func parameters(op api.Operation, schemas huma.Registry) (all []*huma.Param) {
+	text := &huma.Schema{Type: huma.TypeString}
+	if strings.Contains(op.Path, "{ref}") {
+		all = append(all, &huma.Param{Name: "ref", In: "path", Required: true, Description: "name or ID", Schema: text})
+	}
+	if op.Idempotent() {
+		all = append(all, &huma.Param{
+			Name: api.IdempotencyHeader, In: "header", Schema: text,
+			Description: "up to 64 bytes; a repetition at the same gateway within a day gets the first answer and changes nothing",
+		})
+	}
+	if op.Query == nil {
+		return all
+	}
+	for _, f := range reflect.VisibleFields(op.Query) {
+		if name := f.Tag.Get("query"); name != "" {
+			all = append(all, &huma.Param{Name: name, In: "query", Description: meanings[name], Schema: schemas.Schema(f.Type, true, "")})
+		}
+	}
+	return all
+}
+
+func content(t reflect.Type, schemas huma.Registry) map[string]*huma.MediaType {
+	switch {
+	case t == reflect.TypeFor[[]byte]():
+		return map[string]*huma.MediaType{"application/octet-stream": {}}
+	case t.Kind() == reflect.Struct && t.NumField() == 0:
+		return map[string]*huma.MediaType{"application/json": {Schema: &huma.Schema{Type: huma.TypeObject}}}
+	}
+	return map[string]*huma.MediaType{"application/json": {Schema: schemas.Schema(t, true, "")}}
+}
+
+// allowZeroValues makes an object's schema say what encoding/json does: any field may be missing, and one that is a map
+// or refers to another object may be null. Later versions may add fields.
+func allowZeroValues(s *huma.Schema) {
+	s.Required, s.AdditionalProperties = nil, nil
+	for _, name := range slices.Collect(maps.Keys(s.Properties)) {
+		if p := s.Properties[name]; p.Ref != "" || p.Type == huma.TypeObject {
+			s.Properties[name] = &huma.Schema{AnyOf: []*huma.Schema{p, {Type: "null"}}}
+		}
+	}
+}

@@ -1,0 +1,116 @@
+// Package admin serves the API and the web page over HTTPS.
+//
+//	/api/v1/…              the operations of node/api, each to those who may call it
+//	/api/v1/openapi.json   their description, to anybody with a login or token
+//	/healthz               whether the gateway answers
+//	/                      the page: web/src, bundled into web/dist by `go generate`
+//
+// The page uses nothing but the API.
+package admin
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"sync"
+	"time"
+
+	"gatemesh/node/api"
+)
+
+// Config is what a Server needs. All fields are required.
+type Config struct {
+	Service  api.WebService
+	TLS      *tls.Config
+	Identify func(context.Context, api.Caller) context.Context // see api.RemoteHandler
+	Version  string                                            // of this program
+	Log      *slog.Logger
+}
+
+// Limits for callers, who may be anybody.
+const (
+	headerTimeout = 10 * time.Second // includes the TLS handshake
+	bodyTimeout   = 10 * time.Second // for a caller without a login
+	maxHeader     = 32 << 10         // bytes
+)
+
+// Serve answers requests on l until ctx ends, and closes l.
+func Serve(ctx context.Context, l net.Listener, cfg Config) error {
+	stopping, stop := context.WithCancel(context.WithoutCancel(ctx))
+	defer stop()
+	srv := &http.Server{
+		Handler: Handler(cfg), TLSConfig: cfg.TLS,
+		ReadHeaderTimeout: headerTimeout, IdleTimeout: time.Minute, MaxHeaderBytes: maxHeader,
+		HTTP2:       &http.HTTP2Config{MaxConcurrentStreams: 32, SendPingTimeout: 30 * time.Second, WriteByteTimeout: 30 * time.Second},
+		BaseContext: func(net.Listener) context.Context { return stopping },
+		ErrorLog:    slog.NewLogLogger(cfg.Log.Handler(), slog.LevelDebug), // mostly browsers that distrust the certificate
+	}
+	served := make(chan error, 1)
+	go func() { served <- srv.ServeTLS(limitConnections(l), "", "") }()
+	select {
+	case err := <-served:
+		return fmt.Errorf("admin port: %w", err)
+	case <-ctx.Done():
+	}
+	grace, cancel := context.WithTimeout(stopping, time.Second) // for the answer to a request that has caused the stop
+	defer cancel()
+	if srv.Shutdown(grace) != nil {
+		_ = srv.Close()
+	}
+	if err := <-served; !errors.Is(err, http.ErrServerClosed) {
+		return fmt.Errorf("admin port: %w", err)
+	}
+	return nil
+}
+
+// contentSecurityPolicy lets the page load its own files and call its own gateway, and nothing else.
+const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
+	"base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+
+// Handler is what Serve serves.
+func Handler(cfg Config) http.Handler {
+	operations, all := api.RemoteHandler(cfg.Service, cfg.Identify, cfg.Log)
+	document := sync.OnceValues(func() ([]byte, error) { return describe(all, cfg.Version) })
+	mux := http.NewServeMux()
+	mux.Handle("/api/", http.StripPrefix("/api", operations))
+	mux.HandleFunc("GET /api/v1/openapi.json", func(w http.ResponseWriter, r *http.Request) {
+		var b []byte
+		_, err := cfg.Service.Authenticate(r.Context(), api.TokenOf(r))
+		if err == nil {
+			b, err = document()
+		}
+		if err != nil {
+			api.Refuse(w, r, err)
+			return
+		}
+		w.Header().Set("Content-Type", "application/openapi+json")
+		_, _ = w.Write(b) // the client went away
+	})
+	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "ok") })
+	mux.HandleFunc("/", servePage)
+
+	sameOrigin := http.NewCrossOriginProtection()
+	sameOrigin.SetDenyHandler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		api.Refuse(w, r, api.Errorf(api.Forbidden, "use the gateway's own page", "the request comes from another site"))
+	}))
+	next := sameOrigin.Handler(mux)
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		h := w.Header()
+		h.Set("Content-Security-Policy", contentSecurityPolicy)
+		h.Set("X-Content-Type-Options", "nosniff")
+		h.Set("Referrer-Policy", "no-referrer")
+		h.Set("Cross-Origin-Opener-Policy", "same-origin")
+		h.Set("Cross-Origin-Resource-Policy", "same-origin")
+		h.Set("Cache-Control", "no-store")
+		if r.ContentLength != 0 {
+			if _, err := cfg.Service.Authenticate(r.Context(), api.TokenOf(r)); err != nil {
+				_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(bodyTimeout)) // fails only in tests
+			}
+		}
+		next.ServeHTTP(w, r)
+	})
+}

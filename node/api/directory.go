@@ -1,0 +1,77 @@
+package api
+
+import (
+	"context"
+	"net/http"
+)
+
+// Directories connects the cluster to where a company keeps its people.
+type Directories interface {
+	// Directory returns the settings, without their secrets.
+	Directory(ctx context.Context) (Directory, error)
+	// SetDirectory replaces them. An empty secret stays as it is, unless its server changes.
+	SetDirectory(ctx context.Context, d Directory) (Directory, error)
+	// TestDirectory tries settings from this gateway, and stores nothing.
+	TestDirectory(ctx context.Context, t DirectoryTest) ([]Check, error)
+}
+
+// Directory is the servers that know people.
+type Directory struct {
+	LDAP *LDAP `json:"ldap"` // nil: none
+	OIDC *OIDC `json:"oidc"` // nil: none
+}
+
+// LDAP is an LDAP server or an Active Directory controller.
+type LDAP struct {
+	URL          string `json:"url"`          // ldaps://HOST[:PORT], or ldap://HOST[:PORT] with StartTLS
+	CA           string `json:"ca,omitempty"` // PEM; "": those that the host trusts
+	BindDN       string `json:"bind_dn"`      // of the service account that searches
+	BindPassword string `json:"bind_password,omitempty"`
+	BaseDN       string `json:"base_dn"`
+	// Filter finds a person by what they type, which stands for {name}; "": by uid, sAMAccountName or userPrincipalName.
+	Filter string            `json:"filter,omitempty"`
+	Groups map[string]string `json:"groups"` // DN of a group, or EveryGroup → one of Roles
+}
+
+// OIDC is an OpenID Connect provider.
+type OIDC struct {
+	Name         string            `json:"name"` // on the login page
+	Issuer       string            `json:"issuer"`
+	CA           string            `json:"ca,omitempty"` // PEM; "": those that the host trusts
+	ClientID     string            `json:"client_id"`
+	ClientSecret string            `json:"client_secret,omitempty"`
+	GroupsClaim  string            `json:"groups_claim,omitempty"` // "": groups
+	Groups       map[string]string `json:"groups"`                 // name of a group, or EveryGroup → one of Roles
+}
+
+// EveryGroup gives a role to everybody whom a directory knows.
+const EveryGroup = "*"
+
+// DirectoryTest is settings to try.
+type DirectoryTest struct {
+	Directory Directory `json:"directory"`
+	Person    string    `json:"person,omitempty"` // name to look up by LDAP, to show groups and role
+}
+
+func directoryRoutes(mux *router, s Directories) {
+	routeGet(mux, "GET /v1/directory", s.Directory)
+	routeEdit(mux, "PUT /v1/directory",
+		func(ctx context.Context, _ string, d Directory) (Directory, error) { return s.SetDirectory(ctx, d) },
+		func(ctx context.Context, _ string) (Directory, error) { return s.Directory(ctx) })
+	routeBody(mux, "POST /v1/directory/test", s.TestDirectory)
+}
+
+// Directory implements [Directories].
+func (c *Client) Directory(ctx context.Context) (Directory, error) {
+	return call[Directory](ctx, c, http.MethodGet, "/v1/directory", nil)
+}
+
+// SetDirectory implements [Directories].
+func (c *Client) SetDirectory(ctx context.Context, d Directory) (Directory, error) {
+	return call[Directory](ctx, c, http.MethodPut, "/v1/directory", d)
+}
+
+// TestDirectory implements [Directories].
+func (c *Client) TestDirectory(ctx context.Context, t DirectoryTest) ([]Check, error) {
+	return call[[]Check](ctx, c, http.MethodPost, "/v1/directory/test", t)
+}

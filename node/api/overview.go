@@ -1,0 +1,79 @@
+package api
+
+import (
+	"context"
+	"net/http"
+	"time"
+)
+
+// Overviews answers "is all well, and what if one gateway dies?".
+type Overviews interface {
+	// Overview may be a second old.
+	Overview(ctx context.Context) (Overview, error)
+	// Load returns the cluster's load of the last day, oldest first, as far as this gateway has run.
+	Load(ctx context.Context) ([]LoadSample, error)
+}
+
+// Overview is the cluster at a glance.
+type Overview struct {
+	Status   Status    `json:"status"`
+	Gateways []Gateway `json:"gateways"`
+	// CanLoseOne says that every connected device stays connected whichever gateway dies now.
+	CanLoseOne bool   `json:"can_lose_one"`
+	Because    string `json:"because"` // why, or why not: ends "You can(not) lose any one gateway, because …"
+	Hint       string `json:"hint"`    // what would make it true
+	Losses     []Loss `json:"losses"`  // one for each living gateway
+	Moves      []Move `json:"moves"`   // the last ones that this gateway has seen, the newest first
+	// Alarms are the Problems of all living gateways, failed gateways, and open alerts of replication.
+	Alarms    []Alarm    `json:"alarms"`
+	Conflicts int        `json:"conflicts"`
+	Now       LoadSample `json:"now"`
+}
+
+// Loss is what would happen if one gateway died now.
+type Loss struct {
+	Gateway string `json:"gateway"`
+	Safe    bool   `json:"safe"`
+	Devices int    `json:"devices"` // that would move
+	CutOff  int    `json:"cut_off"` // that would, or might, lose their connection
+	Reason  string `json:"reason"`  // if it is not safe
+}
+
+// Move is devices that changed their gateway for one cause.
+type Move struct {
+	Time    time.Time `json:"time"`
+	Cause   string    `json:"cause"` // "failover", "drain" or "spread"
+	From    string    `json:"from"`
+	To      []string  `json:"to"`
+	Devices int       `json:"devices"`
+	Gap     *float64  `json:"gap_ms"` // for which nobody served them; nil: unknown
+}
+
+// Alarm is a problem, and the gateway that has it.
+type Alarm struct {
+	Check
+	Gateway string `json:"gateway"` // "": the whole cluster
+}
+
+// LoadSample is the load of the whole cluster at one time.
+type LoadSample struct {
+	Time     time.Time `json:"time"`
+	Sessions int       `json:"sessions"`
+	Rx       uint64    `json:"rx"` // bytes per second from devices
+	Tx       uint64    `json:"tx"` // bytes per second to devices
+}
+
+func overviewRoutes(mux *router, s Overviews) {
+	routeGet(mux, "GET /v1/overview", s.Overview)
+	routeList(mux, "GET /v1/overview/load", s.Load)
+}
+
+// Overview implements [Overviews].
+func (c *Client) Overview(ctx context.Context) (Overview, error) {
+	return call[Overview](ctx, c, http.MethodGet, "/v1/overview", nil)
+}
+
+// Load implements [Overviews].
+func (c *Client) Load(ctx context.Context) ([]LoadSample, error) {
+	return call[[]LoadSample](ctx, c, http.MethodGet, "/v1/overview/load", nil)
+}

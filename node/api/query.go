@@ -1,0 +1,257 @@
+package api
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"net/http"
+	"net/url"
+	"reflect"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+)
+
+// TotalHeader says how many items match, of which an answer has one page.
+const TotalHeader = "Gatemesh-Total"
+
+// Page selects a part of a list. Its zero value selects all, in the list's own order.
+type Page struct {
+	Search string `query:"q"`      // words that an item must all contain, in any case
+	Sort   string `query:"sort"`   // name of a field, with "-" before it for descending order
+	Offset int    `query:"offset"` // items to skip
+	Limit  int    `query:"limit"`  // items to return at most; 0: all
+}
+
+// Bounds returns the part of a list of n items that Offset and Limit select.
+func (p Page) Bounds(n int) (from, to int) {
+	from = min(p.Offset, n)
+	if p.Limit == 0 {
+		return from, n
+	}
+	return from, from + min(p.Limit, n-from)
+}
+
+// routeQuery registers a function that gets the URL's query.
+func routeQuery[Q, Out any](mux *router, pattern string, f func(context.Context, Q) (Out, error)) {
+	mux.add(pattern, Operation{Query: typeOf[Q](), Out: typeOf[Out]()}, func(w http.ResponseWriter, r *http.Request) error {
+		q, err := decodeQuery[Q](r.URL.Query())
+		if err != nil {
+			return err
+		}
+		out, err := f(r.Context(), q)
+		return replyWith(w, out, err)
+	})
+}
+
+// routePage is routeQuery for a function that returns a page and the number of all matches.
+func routePage[Q, T any](mux *router, pattern string, f func(context.Context, Q) ([]T, int, error)) {
+	mux.add(pattern, Operation{Query: typeOf[Q](), Out: typeOf[[]T](), Paged: true}, func(w http.ResponseWriter, r *http.Request) error {
+		q, err := decodeQuery[Q](r.URL.Query())
+		if err != nil {
+			return err
+		}
+		page, total, err := f(r.Context(), q)
+		if err != nil {
+			return err
+		}
+		if page == nil {
+			page = []T{}
+		}
+		w.Header().Set(TotalHeader, strconv.Itoa(total))
+		return replyWith(w, page, nil)
+	})
+}
+
+// routeList is routePage for a function that returns a whole list.
+func routeList[T any](mux *router, pattern string, list func(context.Context) ([]T, error)) {
+	routePage(mux, pattern, func(ctx context.Context, p Page) ([]T, int, error) {
+		all, err := list(ctx)
+		if err != nil {
+			return nil, 0, err
+		}
+		return selectPage(all, p)
+	})
+}
+
+// selectPage searches the text fields of structs and sorts them by the JSON name of a field. It reorders all.
+func selectPage[T any](all []T, p Page) (page []T, total int, err error) {
+	fields := reflect.VisibleFields(reflect.TypeFor[T]())
+	if words := strings.Fields(strings.ToLower(p.Search)); len(words) > 0 {
+		all = slices.DeleteFunc(all, func(item T) bool {
+			text := searchText(reflect.ValueOf(item), fields)
+			return slices.ContainsFunc(words, func(w string) bool { return !strings.Contains(text, w) })
+		})
+	}
+	if name, descending := strings.CutPrefix(p.Sort, "-"); name != "" {
+		var names []string
+		sortable := slices.DeleteFunc(fields, func(f reflect.StructField) bool { return comparer(f.Type) == nil })
+		for _, f := range sortable {
+			n, _, _ := strings.Cut(f.Tag.Get("json"), ",")
+			names = append(names, n)
+		}
+		i := slices.Index(names, name)
+		if i < 0 {
+			return nil, 0, Errorf(Invalid, "sort by one of "+strings.Join(names, ", "), "this list cannot be sorted by %.40q", name)
+		}
+		at, compare := sortable[i].Index, comparer(sortable[i].Type)
+		slices.SortStableFunc(all, func(a, b T) int {
+			return compare(reflect.ValueOf(a).FieldByIndex(at), reflect.ValueOf(b).FieldByIndex(at))
+		})
+		if descending {
+			slices.Reverse(all)
+		}
+	}
+	from, to := p.Bounds(len(all))
+	return all[from:to], len(all), nil
+}
+
+func searchText(item reflect.Value, fields []reflect.StructField) string {
+	var text strings.Builder
+	for _, f := range fields {
+		if f.Type.Kind() == reflect.String {
+			text.WriteString(item.FieldByIndex(f.Index).String() + "\n")
+		}
+	}
+	return strings.ToLower(text.String())
+}
+
+// comparer returns how values of a type are ordered; nil: not at all.
+func comparer(t reflect.Type) func(a, b reflect.Value) int {
+	switch reflect.Zero(t).Interface().(type) {
+	case string:
+		return func(a, b reflect.Value) int { return cmp.Compare(a.String(), b.String()) }
+	case int:
+		return func(a, b reflect.Value) int { return cmp.Compare(a.Int(), b.Int()) }
+	case time.Time:
+		return func(a, b reflect.Value) int { return a.Interface().(time.Time).Compare(b.Interface().(time.Time)) }
+	}
+	return nil
+}
+
+// maxParameter bounds a value in a query, in bytes.
+const maxParameter = 8 << 10
+
+// decodeQuery fills the fields of a struct that have the tag "query": strings, booleans, times and counts.
+func decodeQuery[Q any](values url.Values) (q Q, err error) {
+	v := reflect.ValueOf(&q).Elem()
+	for _, f := range reflect.VisibleFields(v.Type()) {
+		name := f.Tag.Get("query")
+		text, want := values.Get(name), ""
+		if name == "" || text == "" {
+			continue
+		}
+		switch p := v.FieldByIndex(f.Index).Addr().Interface().(type) {
+		case *string:
+			if *p = text; len(text) > maxParameter {
+				want = fmt.Sprintf("at most %d bytes", maxParameter)
+			}
+		case *bool:
+			if *p, err = strconv.ParseBool(text); err != nil {
+				want = "true or false"
+			}
+		case *int:
+			if *p, err = strconv.Atoi(text); err != nil || *p < 0 {
+				want = "a number from 0"
+			}
+		case *time.Time:
+			if *p, err = time.Parse(time.RFC3339, text); err != nil {
+				want = "a time such as 2006-01-02T15:04:05Z"
+			}
+		}
+		if want != "" {
+			return q, Errorf(Invalid, "give "+want, "the parameter %s is malformed", name)
+		}
+	}
+	return q, nil
+}
+
+// encodeQuery is the reverse of decodeQuery.
+func encodeQuery(q any) string {
+	values, v := url.Values{}, reflect.ValueOf(q)
+	for _, f := range reflect.VisibleFields(v.Type()) {
+		name, field := f.Tag.Get("query"), v.FieldByIndex(f.Index)
+		if name == "" || field.IsZero() {
+			continue
+		}
+		values.Set(name, fmt.Sprint(field))
+		if t, ok := field.Interface().(time.Time); ok {
+			values.Set(name, t.Format(time.RFC3339Nano))
+		}
+	}
+	return values.Encode()
+}
+
+// expectQuery makes an edit conditional, so that nobody overwrites a change that they have not seen.
+type expectQuery struct {
+	// Expect is a JSON object with the fields to be changed, as the caller has read them.
+	Expect string `query:"expect"`
+}
+
+// StaleField is a field that somebody else has changed. Its values are as in JSON.
+type StaleField struct {
+	Field    string `json:"field"`
+	Expected any    `json:"expected"`
+	Current  any    `json:"current"`
+}
+
+// routeEdit is route for a change that may have an expectQuery. read returns the thing as it is now. Edits at different
+// gateways that cross each other on the way become a [Conflict] instead.
+func routeEdit[In, Out, Thing any](mux *router, pattern string, edit func(context.Context, string, In) (Out, error),
+	read func(context.Context, string) (Thing, error),
+) {
+	var conditional sync.Mutex // held from the comparison to the end of the edit
+	op := Operation{Query: typeOf[expectQuery](), In: typeOf[In](), Out: typeOf[Out]()}
+	mux.add(pattern, op, func(w http.ResponseWriter, r *http.Request) error {
+		in, err := readBody[In](w, r, maxBody)
+		if err != nil {
+			return err
+		}
+		if expect := r.URL.Query().Get("expect"); expect != "" {
+			conditional.Lock()
+			defer conditional.Unlock()
+			now, err := read(r.Context(), r.PathValue("ref"))
+			if err != nil {
+				return err
+			}
+			if err := compareFields(expect, now); err != nil {
+				return err
+			}
+		}
+		out, err := edit(r.Context(), r.PathValue("ref"), in)
+		return replyWith(w, out, err)
+	})
+}
+
+// compareFields returns an error with the code Stale if thing does not have the values of a JSON object.
+func compareFields(expect string, thing any) error {
+	var want, have map[string]any
+	if len(expect) > maxParameter || json.Unmarshal([]byte(expect), &want) != nil {
+		return Errorf(Invalid, `give a JSON object such as {"name":"laptop"}`, "the parameter expect is malformed")
+	}
+	b, err := json.Marshal(thing)
+	if err != nil {
+		return err
+	}
+	if err := json.Unmarshal(b, &have); err != nil {
+		return err
+	}
+	stale := Errorf(Stale, "look at the new value, then repeat your change if it is still right", "somebody else has changed it meanwhile")
+	for _, field := range slices.Sorted(maps.Keys(want)) {
+		current, known := have[field]
+		if !known {
+			return Errorf(Invalid, "", "the parameter expect has an unknown field")
+		}
+		if !reflect.DeepEqual(want[field], current) {
+			stale.Fields = append(stale.Fields, StaleField{field, want[field], current})
+		}
+	}
+	if len(stale.Fields) > 0 {
+		return stale
+	}
+	return nil
+}

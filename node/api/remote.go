@@ -1,0 +1,150 @@
+package api
+
+import (
+	"context"
+	"log/slog"
+	"net/http"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+)
+
+// Authenticator finds out who has sent a request over HTTPS.
+type Authenticator interface {
+	// Authenticate returns the holder of a login's token or an API token, or an error with the code Unauthenticated. It
+	// is called for every request, and every recheckInterval while one lasts.
+	Authenticate(ctx context.Context, token string) (Caller, error)
+}
+
+// How a [Caller] was authenticated.
+const (
+	ByPassword   = "password"
+	ByLDAP       = "ldap"
+	ByOIDC       = "oidc"
+	ByAPIToken   = "api token"
+	BySetupLink  = "setup link"
+	ByInvitation = "invitation"
+)
+
+// Caller is who has sent a request.
+type Caller struct {
+	ID      string    `json:"id"` // of the person or API token; another person with the same name has another one
+	Name    string    `json:"name"`
+	Role    string    `json:"role"`   // one of Roles; "": not logged in
+	Method  string    `json:"method"` // ByPassword, …
+	Login   string    `json:"login"`  // ID of the login or API token
+	Expires time.Time `json:"expires"`
+	TOTP    bool      `json:"totp"` // the user has switched one-time codes on
+
+	Address netip.Addr `json:"-"` // that the request came from
+	Origin  string     `json:"-"` // that it was sent to: https://HOST[:PORT]
+}
+
+type callerKey struct{}
+
+// WithCaller returns the context of a request by c.
+func WithCaller(ctx context.Context, c Caller) context.Context {
+	return context.WithValue(ctx, callerKey{}, c)
+}
+
+// CallerOf returns who has sent a request over HTTPS. On the control socket it is the zero value.
+func CallerOf(ctx context.Context) Caller {
+	c, _ := ctx.Value(callerKey{}).(Caller)
+	return c
+}
+
+// Cookies. Their prefix makes browsers keep them for one host and for HTTPS only.
+const (
+	LoginCookie   = "__Host-gatemesh"         // the token of a login
+	browserCookie = "__Host-gatemesh-browser" // Credentials.Browser
+	openIDCookie  = "__Host-gatemesh-oidc"    // OpenIDStart.Secret
+)
+
+// recheckInterval is how often a long request is authenticated again, so that a revocation ends it.
+const recheckInterval = 500 * time.Millisecond
+
+// RemoteHandler is [Handler] for HTTPS: it serves each operation to its [Audience] only, and lists them. identify adds
+// to the context of a request whatever else must know its caller.
+func RemoteHandler(s WebService, identify func(context.Context, Caller) context.Context, log *slog.Logger) (http.Handler, []Operation) {
+	mux := &router{service: s, log: log, guard: func(op Operation, h http.Handler) http.Handler { return authorize(op, h, s, identify) }}
+	serviceRoutes(mux, s)
+	loginRoutes(mux, s)
+	openIDRoutes(mux, s)
+	ownRoutes(mux, s)
+	encryptedBackupRoutes(mux, s)
+	routeStream(mux, "GET /v1/changes", s.Watch)
+	routeGet(mux, "GET /v1/authority", s.Authority)
+	mux.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
+		Refuse(w, r, Errorf(NotFound, "/api/v1/openapi.json lists them; "+olderGateway, "the gateway has no such operation"))
+	})
+	return &mux.mux, slices.DeleteFunc(mux.operations, func(op Operation) bool { return op.Audience == socketOnly })
+}
+
+// TokenOf returns the API token or the token of the login with which a request was sent; "": none.
+func TokenOf(r *http.Request) string {
+	if scheme, token, ok := strings.Cut(r.Header.Get("Authorization"), " "); ok && strings.EqualFold(scheme, "Bearer") {
+		return token
+	}
+	return cookie(r, LoginCookie)
+}
+
+func cookie(r *http.Request, name string) string {
+	if c, err := r.Cookie(name); err == nil {
+		return c.Value
+	}
+	return ""
+}
+
+// authorize passes a request on if its caller belongs to the operation's audience, and cancels it when that ends.
+func authorize(op Operation, next http.Handler, a Authenticator, identify func(context.Context, Caller) context.Context) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		check := func() (Caller, error) {
+			if op.Audience == Anybody {
+				return Caller{}, nil
+			}
+			c, err := a.Authenticate(r.Context(), TokenOf(r))
+			if err == nil && !op.Audience.Has(c.Role) {
+				err = op.forbidden(c.Role)
+			}
+			return c, err
+		}
+		c, err := check()
+		if err != nil {
+			Refuse(w, r, err)
+			return
+		}
+		from, _ := netip.ParseAddrPort(r.RemoteAddr) // always an address, over TCP
+		c.Address, c.Origin = from.Addr().Unmap(), "https://"+r.Host
+		ctx, cancel := context.WithCancel(identify(WithCaller(r.Context(), c), c))
+		defer cancel()
+		if op.Stream {
+			go cancelWhen(ctx, cancel, func() bool { _, err := check(); return err != nil })
+		}
+		next.ServeHTTP(w, r.WithContext(ctx))
+	})
+}
+
+// cancelWhen asks every recheckInterval, until ctx ends.
+func cancelWhen(ctx context.Context, cancel func(), revoked func() bool) {
+	tick := time.NewTicker(recheckInterval)
+	defer tick.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick.C:
+			if revoked() {
+				cancel()
+			}
+		}
+	}
+}
+
+func (op Operation) forbidden(role string) error {
+	may := slices.DeleteFunc(slices.Clone(Roles), func(r string) bool { return !op.Audience.Has(r) })
+	if len(may) == 0 {
+		return Errorf(Forbidden, "run the command on the gateway's machine", "this cannot be done over the network")
+	}
+	return Errorf(Forbidden, "it needs the role "+strings.Join(may, " or "), "the role %s may not do this", role)
+}

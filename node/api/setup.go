@@ -1,0 +1,83 @@
+package api
+
+import (
+	"context"
+	"net/http"
+	"time"
+)
+
+// Setups is the first start in a browser.
+type Setups interface {
+	// SetupLink returns a link that makes its first visitor an administrator of this gateway, for SetupTime or until the
+	// cluster has one. It replaces the last link.
+	SetupLink(ctx context.Context) (Link, error)
+	// JoinCluster has this gateway, which must be alone and without devices, leave its cluster for another one. It
+	// returns when that cluster has accepted the secret. The gateway then starts again, as a member.
+	JoinCluster(ctx context.Context, j Join) (Joining, error)
+}
+
+// SetupTime is how long a setup link is valid.
+const SetupTime = 15 * time.Minute
+
+// Join names a cluster by one of: Token; Key, with Address or on the LAN; Address, User and Password.
+type Join struct {
+	Token    string `json:"token,omitempty"`
+	Key      string `json:"key,omitempty"`
+	Address  string `json:"address,omitempty"` // host[:port] of a member's mesh
+	User     string `json:"user,omitempty"`
+	Password string `json:"password,omitempty"`
+	Code     string `json:"code,omitempty"` // the user's one-time code
+	// Fingerprint is the ID of the member that may get the password. Without it nothing is sent, and the answer has it.
+	Fingerprint string `json:"fingerprint,omitempty"`
+	Standby     bool   `json:"standby,omitempty"`
+}
+
+// Joining is the answer to a [Join].
+type Joining struct {
+	Accepted    bool   `json:"accepted"`    // false: Fingerprint is to be confirmed first
+	Fingerprint string `json:"fingerprint"` // ID of the member
+}
+
+// Authorities hands out what browsers must trust.
+type Authorities interface {
+	Authority(ctx context.Context) (Authority, error)
+}
+
+// Authority is the cluster's certificate authority.
+type Authority struct {
+	Certificate string    `json:"certificate"` // PEM
+	Fingerprint string    `json:"fingerprint"` // SHA-256 of it, hex
+	Names       []string  `json:"names"`       // the only names and addresses for which it can sign
+	Expires     time.Time `json:"expires"`
+}
+
+// Issuers of the certificate of an [AdminPort].
+const (
+	IssuerCluster = "cluster"
+	IssuerFile    = "file"
+	IssuerACME    = "acme"
+)
+
+// AdminPort is where a gateway serves the API and the web page.
+type AdminPort struct {
+	URL         string    `json:"url"`         // https://HOST:PORT
+	Issuer      string    `json:"issuer"`      // IssuerCluster, IssuerFile or IssuerACME
+	Fingerprint string    `json:"fingerprint"` // SHA-256 of the gateway's certificate, hex, as browsers show it
+	Authority   string    `json:"authority"`   // the same of the cluster's authority; "": another one has signed it
+	Expires     time.Time `json:"expires"`
+}
+
+func setupRoutes(mux *router, s Setups) {
+	routeGet(mux, "POST /v1/setup-link", s.SetupLink)
+	routeBody(mux, "POST /v1/join", s.JoinCluster)
+}
+
+// SetupLink implements [Setups].
+func (c *Client) SetupLink(ctx context.Context) (Link, error) {
+	return call[Link](ctx, c, http.MethodPost, "/v1/setup-link", nil)
+}
+
+// JoinCluster implements [Setups].
+func (c *Client) JoinCluster(ctx context.Context, j Join) (Joining, error) {
+	return callUntimed[Joining](ctx, c, http.MethodPost, "/v1/join", j)
+}
