@@ -3,8 +3,6 @@ package api
 import (
 	"context"
 	"net/http"
-	"net/url"
-	"strconv"
 	"time"
 )
 
@@ -64,11 +62,7 @@ type AuditFault struct {
 
 // ListAudit implements [Audits].
 func (c *Client) ListAudit(ctx context.Context, q AuditQuery) ([]AuditRecord, error) {
-	v := url.Values{"level": {q.Level}, "last": {strconv.Itoa(q.Last)}}
-	if !q.Since.IsZero() {
-		v.Set("since", q.Since.Format(time.RFC3339Nano))
-	}
-	return callUntimed[[]AuditRecord](ctx, c, http.MethodGet, "/v1/audit?"+v.Encode(), nil)
+	return callUntimed[[]AuditRecord](ctx, c, http.MethodGet, "/v1/audit?"+encodeQuery(q), nil)
 }
 
 // VerifyAudit implements [Audits].

@@ -2,6 +2,7 @@ package api
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -24,10 +25,12 @@ var ErrNotRunning = errors.New("no gateway is running here")
 // ErrNotAllowed is returned by a [Client] whose user may not use the socket.
 var ErrNotAllowed = errors.New("the gateway's socket belongs to another user")
 
-// Client is a [Service] at the other end of a unix socket.
+// Client is a [Service] at the other end of a unix socket, or of HTTPS.
 type Client struct {
-	socket string
-	http   http.Client
+	where string // the socket's path or the server's URL, for errors
+	base  string // stands before /v1/ in URLs
+	token string // API token; "": the gateway is on this machine
+	http  http.Client
 	// OnStored, if not nil, is called after each change with the number of gateways that have stored it. Set it before the
 	// first request.
 	OnStored func(Stored)
@@ -42,7 +45,7 @@ func NewClient(path string) *Client {
 		var d net.Dialer
 		return d.DialContext(ctx, "unix", path)
 	}
-	return &Client{socket: path, http: http.Client{Transport: &http.Transport{DialContext: dial}}}
+	return &Client{where: path, base: "http://gatemesh", http: http.Client{Transport: &http.Transport{DialContext: dial}}}
 }
 
 // Close drops idle connections.
@@ -165,12 +168,15 @@ func (c *Client) send(ctx context.Context, method, path string, body io.Reader) 
 
 // ask sends a request, with its idempotency key if it has one.
 func (c *Client) ask(ctx context.Context, method, path, key string, body io.Reader) (*http.Response, error) {
-	req, err := http.NewRequestWithContext(ctx, method, "http://gatemesh"+path, body)
+	req, err := http.NewRequestWithContext(ctx, method, c.base+path, body)
 	if err != nil {
 		return nil, fmt.Errorf("build request: %w", err)
 	}
 	if key != "" && method != http.MethodGet {
 		req.Header.Set(IdempotencyHeader, key)
+	}
+	if c.token != "" {
+		req.Header.Set("Authorization", "Bearer "+c.token)
 	}
 	setDeadline(req)
 	return c.http.Do(req)
@@ -190,12 +196,17 @@ func (c *Client) accept(resp *http.Response, err error) (*http.Response, error) 
 		return resp, nil
 	}
 	defer resp.Body.Close()
-	e := &Error{}
-	if err := json.NewDecoder(io.LimitReader(resp.Body, maxAnswer)).Decode(e); err != nil || e.Message == "" {
+	var refusal struct {
+		Error
+		Detail string `json:"detail"` // of a Problem
+	}
+	err = json.NewDecoder(io.LimitReader(resp.Body, maxAnswer)).Decode(&refusal)
+	e := &refusal.Error
+	if e.Message = cmp.Or(e.Message, refusal.Detail); err != nil || e.Message == "" {
 		if resp.StatusCode == http.StatusNotFound {
-			return nil, Hintf(olderGateway, "the gateway at %s does not know this command", c.socket)
+			return nil, Hintf(olderGateway, "the gateway at %s does not know this command", c.where)
 		}
-		return nil, fmt.Errorf("the gateway at %s answered %s", c.socket, resp.Status)
+		return nil, fmt.Errorf("the gateway at %s answered %s", c.where, resp.Status)
 	}
 	if e.Hint == "" && strings.Contains(e.Message, "json: unknown field") {
 		e.Hint = olderGateway
@@ -222,11 +233,14 @@ func dialing(err error) error {
 }
 
 func (c *Client) explain(err error) error {
+	if c.token != "" {
+		return c.explainRemote(err)
+	}
 	if errors.Is(err, fs.ErrPermission) {
-		return fmt.Errorf("%w: %s", ErrNotAllowed, c.socket)
+		return fmt.Errorf("%w: %s", ErrNotAllowed, c.where)
 	}
 	if op := dialing(err); op != nil {
 		return fmt.Errorf("%w: %w", ErrNotRunning, op)
 	}
-	return fmt.Errorf("ask the gateway at %s: %w", c.socket, err)
+	return fmt.Errorf("ask the gateway at %s: %w", c.where, err)
 }

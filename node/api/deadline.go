@@ -88,5 +88,5 @@ func (c *Client) unanswered(ctx context.Context, method string) error {
 	if method != http.MethodGet {
 		hint = "it will not begin this change any more, but may have made it already: check before you repeat it"
 	}
-	return Hintf(hint, "no answer from the gateway at %s: %w", c.socket, context.Cause(ctx))
+	return Hintf(hint, "no answer from the gateway at %s: %w", c.where, context.Cause(ctx))
 }

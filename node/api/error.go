@@ -75,7 +75,7 @@ type Problem struct {
 }
 
 // secretInText matches the secrets that gatemesh makes: cluster keys, and join, API, login and other tokens.
-var secretInText = regexp.MustCompile(`(gm[a-z]1-)[\w-]{8,}`)
+var secretInText = regexp.MustCompile(`(gm[a-z]1-)[\w-]+`)
 
 // HideSecrets shortens such secrets in the text of an error. Errors quote input, which may be a secret in the wrong place.
 func HideSecrets(text string) string { return secretInText.ReplaceAllString(text, "$1…") }

@@ -16,8 +16,8 @@ type commandLine struct {
 	err     error          // a flag that has no value, or an unknown one before any command
 }
 
-// parse finds the command that args call. It accepts flags before and after other arguments, "--socket" anywhere, and
-// help as a flag or as a command at any level. After "--" nothing is a flag.
+// parse finds the command that args call. It accepts flags before and after other arguments, those of the program
+// itself anywhere, and help as a flag or as a command at any level. After "--" nothing is a flag.
 func parse(app *cli.App, args []string) commandLine {
 	var l commandLine
 	var global, local, words []string

@@ -146,6 +146,10 @@ func restore(c *cli.Context) error {
 
 // restoreTo restores into the running gateway; if none runs, into a data directory, which it returns.
 func restoreTo(c *cli.Context, r io.Reader) (out api.Restored, dir string, err error) {
+	if isRemote(c) {
+		err = ask(c, func(s api.Service) (err error) { out, err = s.Restore(c.Context, r); return err })
+		return out, "", err
+	}
 	if dir, _, err = dataDir(cmp.Or(c.String("data"), os.Getenv("GATEMESH_DATA"))); err != nil {
 		return out, "", err
 	}

@@ -7,7 +7,6 @@ import (
 	"io"
 	"os"
 	"os/signal"
-	"regexp"
 	"strings"
 	"syscall"
 
@@ -84,13 +83,10 @@ type statusError struct {
 func (e *statusError) Error() string { return e.err.Error() }
 func (e *statusError) Unwrap() error { return e.err }
 
-// secretInText matches a cluster key or a join token. Errors quote arguments, and one may be a secret in the wrong place.
-var secretInText = regexp.MustCompile(`(gm[kt]1-)[\w-]+`)
-
 // report writes the error of the command at path as people read it and returns the exit status.
 func report(stderr io.Writer, err error, path []*cli.Command) int {
 	if !errors.Is(err, errDiffers) { // what differs was printed
-		fmt.Fprintf(stderr, "gatemesh: %s\n", secretInText.ReplaceAllString(err.Error(), "$1…"))
+		fmt.Fprintf(stderr, "gatemesh: %s\n", api.HideSecrets(err.Error()))
 	}
 	hint, status := "", exitError
 	var refused *api.Error
@@ -122,12 +118,12 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 	app := &cli.App{
 		Name:           programName,
 		Usage:          "a peer-to-peer mesh of WireGuard gateways",
-		Description:    "`gatemesh up` starts a gateway. The other commands ask the gateway that runs on this machine.",
+		Description:    "`gatemesh up` starts a gateway. The other commands ask the gateway that runs on this machine,\nor the one at --server.",
 		HideHelp:       true, // Main shows it
 		HideVersion:    true,
 		Writer:         stdout,
 		ErrWriter:      stderr,
-		Flags:          []cli.Flag{socketFlag},
+		Flags:          []cli.Flag{socketFlag, serverFlag, tokenFlag, trustFlag},
 		OnUsageError:   flagError,
 		ExitErrHandler: func(*cli.Context, error) {}, // Main reports
 

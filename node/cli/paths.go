@@ -69,11 +69,10 @@ func socketPath(c *cli.Context) (string, error) {
 
 // ask calls f with a client of the gateway that the command is for.
 func ask(c *cli.Context, f func(api.Service) error) error {
-	path, err := socketPath(c)
+	client, err := newClient(c)
 	if err != nil {
 		return err
 	}
-	client := api.NewClient(path)
 	defer client.Close()
 	client.OnStored = func(s api.Stored) {
 		if s.Of > 1 {

@@ -1,0 +1,119 @@
+package api
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"log/slog"
+	"net/http"
+	"net/http/httptest"
+	"net/url"
+	"strings"
+	"testing"
+	"time"
+)
+
+// threeUsers is a Service with only a list of users, whose roles can be changed.
+type threeUsers struct {
+	Service
+	all []User
+}
+
+func newThreeUsers() *threeUsers {
+	return &threeUsers{all: []User{
+		{Name: "anna", Role: RoleViewer, Created: time.Unix(3, 0)},
+		{Name: "Bernd", Role: RoleAdmin, Created: time.Unix(1, 0)},
+		{Name: "carla", Role: RoleAdmin, Created: time.Unix(2, 0)},
+	}}
+}
+
+func (s *threeUsers) ListUsers(context.Context) ([]User, error) {
+	return append([]User{}, s.all...), nil
+}
+
+func (s *threeUsers) ChangeUser(_ context.Context, _ string, c UserChange) (User, error) {
+	s.all[0].Role = *c.Role
+	return s.all[0], nil
+}
+
+func serve(s Service, method, target, body string) *httptest.ResponseRecorder {
+	w := httptest.NewRecorder()
+	Handler(s, slog.New(slog.DiscardHandler)).ServeHTTP(w, httptest.NewRequest(method, target, strings.NewReader(body)))
+	return w
+}
+
+func TestListsArePaged(t *testing.T) {
+	for query, want := range map[string]string{
+		"":                                   "3: anna Bernd carla",
+		"limit=2":                            "3: anna Bernd",
+		"offset=2&limit=9223372036854775807": "3: carla",
+		"offset=9":                           "3:",
+		"q=ADMIN":                            "2: Bernd carla",
+		"q=admin+bern":                       "1: Bernd",
+		"sort=created":                       "3: Bernd carla anna",
+		"sort=-created&q=admin&limit=1":      "2: carla",
+		"sort=colour":                        "400",
+		"limit=-1":                           "400",
+		"offset=first":                       "400",
+	} {
+		w := serve(newThreeUsers(), http.MethodGet, "/v1/users?"+query, "")
+		got := w.Result().Status[:3]
+		var page []User
+		if json.Unmarshal(w.Body.Bytes(), &page) == nil {
+			got = w.Header().Get(TotalHeader) + ":"
+			for _, u := range page {
+				got += " " + u.Name
+			}
+		}
+		if got != want {
+			t.Errorf("?%s: %q, want %q", query, got, want)
+		}
+	}
+}
+
+func TestSecondEditorSeesBothValues(t *testing.T) {
+	s := newThreeUsers()
+	target := "/v1/users/anna?expect=" + url.QueryEscape(`{"role":"viewer"}`)
+	if w := serve(s, http.MethodPatch, target, `{"role":"operator"}`); w.Code != http.StatusOK {
+		t.Fatalf("first edit: %s", w.Body)
+	}
+	_, err := NewClient("").accept(serve(s, http.MethodPatch, target, `{"role":"admin"}`).Result(), nil)
+	e, ok := errors.AsType[*Error](err)
+	if !ok || e.Code != Stale || len(e.Fields) != 1 || e.Fields[0] != (StaleField{"role", RoleViewer, RoleOperator}) {
+		t.Errorf("second edit: %+v", e)
+	}
+	if s.all[0].Role != RoleOperator {
+		t.Errorf("the second edit has made the role %s", s.all[0].Role)
+	}
+}
+
+func TestMalformedBodyIsNotQuoted(t *testing.T) {
+	for _, body := range []string{
+		`{"name":31337e999}`, `{"file":{"mtu":313373133731337313373133731337}}`, `{"file":{"allowed_ips":["31337"]}}`, `31337`,
+		`{"gma1-31337":1}`,
+	} {
+		w := serve(newThreeUsers(), http.MethodPost, "/v1/devices", body)
+		if w.Code != http.StatusBadRequest || strings.Contains(w.Body.String(), "31337") {
+			t.Errorf("%s: %d %s", body, w.Code, w.Body)
+		}
+	}
+}
+
+func FuzzQuery(f *testing.F) {
+	f.Add("q=a+b&sort=-name&offset=1&limit=2&state=offline", `{"name":"anna"}`)
+	f.Fuzz(func(t *testing.T, query, expect string) {
+		_ = compareFields(expect, User{})
+		values, _ := url.ParseQuery(query)
+		q, err := decodeQuery[DeviceQuery](values)
+		if err != nil {
+			return
+		}
+		values, _ = url.ParseQuery(encodeQuery(q))
+		if again, err := decodeQuery[DeviceQuery](values); err != nil || again != q {
+			t.Errorf("%+v came back as %+v, %v", q, again, err)
+		}
+		if page, total, err := selectPage(newThreeUsers().all, q.Page); err == nil && (len(page) > total || total > 3) {
+			t.Errorf("%d of %d", len(page), total)
+		}
+	})
+}
