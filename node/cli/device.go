@@ -12,6 +12,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
+	"gatemesh/node/wgquick"
 )
 
 func deviceCommand() *cli.Command {
@@ -63,7 +64,7 @@ func deviceRekey(c *cli.Context) error {
 			return err
 		}
 		warnOfAddress(c, s)
-		if err := printFile(c, e.Device.Name, wgQuick(e, file)); err != nil {
+		if err := printFile(c, e.Device.Name, wgquick.Text(e, file)); err != nil {
 			return api.Hintf("the old key is replaced and the new file is lost: repeat the command", "%w", err)
 		}
 		return nil

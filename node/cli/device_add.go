@@ -18,6 +18,7 @@ import (
 	"golang.org/x/text/transform"
 
 	"gatemesh/node/api"
+	"gatemesh/node/wgquick"
 )
 
 // maxNamesFile bounds a list of names, in bytes.
@@ -94,10 +95,10 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 		e, err := s.AddDevice(c.Context, d)
 		added := err == nil
 		if added && c.Bool("json") {
-			err = printJSON(c.App.Writer, []addedDevice{{Name: d.Name, ID: public, Addresses: e.Device.Addresses, Config: wgQuick(e, file)}})
+			err = printJSON(c.App.Writer, []addedDevice{{Name: d.Name, ID: public, Addresses: e.Device.Addresses, Config: wgquick.Text(e, file)}})
 		} else if added {
 			warnOfAddress(c, s)
-			err = printFile(c, d.Name, wgQuick(e, file))
+			err = printFile(c, d.Name, wgquick.Text(e, file))
 		}
 		if err == nil || isFinal(err) || c.IsSet("public-key") {
 			return err

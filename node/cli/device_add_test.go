@@ -17,6 +17,7 @@ import (
 	_ "time/tzdata"
 
 	"gatemesh/node/api"
+	"gatemesh/node/wgquick"
 )
 
 func TestParseExpiry(t *testing.T) {
@@ -142,7 +143,7 @@ func TestBatchKeepsPrivateKeys(t *testing.T) {
 			}
 			for _, d := range devices {
 				text, _ := os.ReadFile("devices/" + d.Name + ".conf")
-				if f, _ := parseWGFile(string(text)); !f.hasKeyOf(d.ID) {
+				if f, _ := wgquick.Parse(string(text)); !f.HasKeyOf(d.ID) {
 					t.Errorf("the private key of %s is lost", d.Name)
 				}
 			}

@@ -16,6 +16,7 @@ import (
 
 	"gatemesh/node/api"
 	"gatemesh/node/datadir"
+	"gatemesh/node/wgquick"
 )
 
 // batchDir is the directory for the files of a batch. They have the only copies of the private keys, so they are on the
@@ -32,14 +33,14 @@ func (dir batchDir) resumeHint() string {
 }
 
 // write creates the files of a plan and its journal durably, or none of them. keys are in the order of the plan.
-func (dir batchDir) write(ctx context.Context, plan api.DevicePlan, keys []wgFile) error {
+func (dir batchDir) write(ctx context.Context, plan api.DevicePlan, keys []wgquick.File) error {
 	journal, err := json.Marshal(plan.Batch)
 	if err != nil {
 		return err
 	}
 	var files []datadir.File
 	for i, d := range plan.Batch.Devices {
-		files = append(files, datadir.File{Name: filepath.Base(dir.file(d)), Content: []byte(wgQuick(plan.Enrolment(i), keys[i]))})
+		files = append(files, datadir.File{Name: filepath.Base(dir.file(d)), Content: []byte(wgquick.Text(plan.Enrolment(i), keys[i]))})
 	}
 	if err := datadir.CreateFiles(ctx, string(dir), files); err != nil {
 		return err
@@ -71,7 +72,7 @@ func addBatch(c *cli.Context, s api.Service, b api.DeviceBatch, dir batchDir) er
 	if _, err := os.Lstat(dir.journal()); err == nil {
 		return api.Hintf(dir.resumeHint(), "an earlier `device add` into %s has not finished", dir)
 	}
-	keys := make([]wgFile, len(b.Devices))
+	keys := make([]wgquick.File, len(b.Devices))
 	var g errgroup.Group
 	g.SetLimit(64)
 	for i := range keys {
@@ -108,7 +109,7 @@ func resumeBatch(c *cli.Context, dir batchDir) error {
 	}
 	for _, d := range b.Devices {
 		text, _ := os.ReadFile(dir.file(d))
-		if f, err := parseWGFile(string(text)); err != nil || !f.hasKeyOf(d.PublicKey) {
+		if f, err := wgquick.Parse(string(text)); err != nil || !f.HasKeyOf(d.PublicKey) {
 			return api.Hintf("put it back, or delete "+dir.journal()+" to give up", "%q is missing or has another key", dir.file(d))
 		}
 	}

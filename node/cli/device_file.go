@@ -18,6 +18,7 @@ import (
 
 	"gatemesh/node/api"
 	"gatemesh/node/datadir"
+	"gatemesh/node/wgquick"
 )
 
 // Limits, in bytes.
@@ -88,7 +89,7 @@ func parseFileOptions(c *cli.Context) (api.FileOptions, error) {
 }
 
 // keyOfDevice is newKey, unless the device keeps its own.
-func keyOfDevice(c *cli.Context) (file wgFile, public string, err error) {
+func keyOfDevice(c *cli.Context) (file wgquick.File, public string, err error) {
 	if public = c.String("public-key"); public == "" {
 		return newKey()
 	}
@@ -99,20 +100,13 @@ func keyOfDevice(c *cli.Context) (file wgFile, public string, err error) {
 }
 
 // newKey returns a file that has only a new private key, which no gateway ever gets.
-func newKey() (file wgFile, public string, err error) {
+func newKey() (file wgquick.File, public string, err error) {
 	k, err := ecdh.X25519().GenerateKey(rand.Reader)
 	if err != nil {
 		return file, "", fmt.Errorf("make device key: %w", err)
 	}
 	text := base64.StdEncoding.EncodeToString
-	return wgFile{iface: section{}.with("PrivateKey", text(k.Bytes()))}, text(k.PublicKey().Bytes()), nil
-}
-
-// hasKeyOf reports whether the file has the private key of a public one.
-func (f wgFile) hasKeyOf(public string) bool {
-	b, malformed := base64.StdEncoding.DecodeString(f.iface.get("PrivateKey"))
-	k, err := ecdh.X25519().NewPrivateKey(b)
-	return malformed == nil && err == nil && base64.StdEncoding.EncodeToString(k.PublicKey().Bytes()) == public
+	return wgquick.WithKey(text(k.Bytes())), text(k.PublicKey().Bytes()), nil
 }
 
 func warnOfFileName(c *cli.Context, name string) {
@@ -159,7 +153,7 @@ func deviceFile(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	if c.Bool("qr") && old.iface.get("PrivateKey") == "" {
+	if c.Bool("qr") && old.Interface.Get("PrivateKey") == "" {
 		return usagef("--qr needs the private key: give --from FILE, or make a new key with `gatemesh device rekey %s --qr`", ref)
 	}
 	old, options = combine(old, options)
@@ -172,68 +166,68 @@ func deviceFile(c *cli.Context) error {
 			return err
 		}
 		warnOfAddress(c, s)
-		switch was := old.peer.get("Endpoint"); {
-		case old.peer == nil:
+		switch was := old.Peer.Get("Endpoint"); {
+		case old.Peer == nil:
 			fmt.Fprint(c.App.ErrWriter, "This file lacks the private key, which no gateway has.\n"+
 				"hint: copy the PrivateKey line from the old file, or give that file with --update\n")
 		case was != "" && was != e.Endpoint && options.Endpoint == nil:
 			fmt.Fprintf(c.App.ErrWriter, "The endpoint is now %s.\nhint: --endpoint %q brings the old one back\n", e.Endpoint, was)
 		}
 		if path := c.String("update"); path != "" {
-			return replaceFile(c, path, wgQuick(e, old))
+			return replaceFile(c, path, wgquick.Text(e, old))
 		}
-		return printFile(c, e.Device.Name, wgQuick(e, old))
+		return printFile(c, e.Device.Name, wgquick.Text(e, old))
 	})
 }
 
 // readOldFile reads the file of --from or --update. Without these it returns the zero value.
-func readOldFile(c *cli.Context) (wgFile, error) {
+func readOldFile(c *cli.Context) (wgquick.File, error) {
 	update := c.String("update")
 	path, r := cmp.Or(update, c.String("from")), c.App.Reader
 	switch {
 	case update == "-" || update != "" && (c.IsSet("from") || c.Bool("qr")):
-		return wgFile{}, usagef("--update rewrites a file; it cannot be used with standard input, --from or --qr")
+		return wgquick.File{}, usagef("--update rewrites a file; it cannot be used with standard input, --from or --qr")
 	case path == "":
-		return wgFile{}, nil
+		return wgquick.File{}, nil
 	case path != "-":
 		f, err := os.Open(path) //nolint:gosec // the user names it
 		if err != nil {
-			return wgFile{}, err
+			return wgquick.File{}, err
 		}
 		defer f.Close()
 		r = f
 	}
 	b, err := io.ReadAll(io.LimitReader(r, maxDeviceFile+1))
 	if err != nil {
-		return wgFile{}, err
+		return wgquick.File{}, err
 	}
 	const hint = "give the file that `gatemesh device add` printed; if it is lost, `gatemesh device rekey` makes a new one"
 	if len(b) > maxDeviceFile {
-		return wgFile{}, api.Hintf(hint, "cannot use the old file: it is longer than %d bytes", maxDeviceFile)
+		return wgquick.File{}, api.Hintf(hint, "cannot use the old file: it is longer than %d bytes", maxDeviceFile)
 	}
-	old, err := parseWGFile(string(b))
+	old, err := wgquick.Parse(string(b))
 	if err != nil {
-		return wgFile{}, api.Hintf(hint, "cannot use the old file: %v", err)
+		return wgquick.File{}, api.Hintf(hint, "cannot use the old file: %v", err)
 	}
 	return old, nil
 }
 
 // combine removes the lines of an old file that options replace. A file without an IPv6 address stays without one.
-func combine(old wgFile, o api.FileOptions) (wgFile, api.FileOptions) {
+func combine(old wgquick.File, o api.FileOptions) (wgquick.File, api.FileOptions) {
 	if o.DNS != nil {
-		old.iface = old.iface.with("DNS", "")
+		old.Interface = old.Interface.With("DNS", "")
 	}
 	if o.MTU != nil {
-		old.iface = old.iface.with("MTU", "")
+		old.Interface = old.Interface.With("MTU", "")
 	}
 	is6 := func(s string) bool { return strings.Contains(s, ":") }
 	if o.AllowedIPs != nil {
-		old.peer = old.peer.with("AllowedIPs", "")
+		old.Peer = old.Peer.With("AllowedIPs", "")
 	} else if o.IPv4Only != nil && *o.IPv4Only {
-		allowed := slices.DeleteFunc(strings.Split(old.peer.get("AllowedIPs"), ","), is6)
-		old.peer = old.peer.with("AllowedIPs", strings.TrimSpace(strings.Join(allowed, ",")))
+		allowed := slices.DeleteFunc(strings.Split(old.Peer.Get("AllowedIPs"), ","), is6)
+		old.Peer = old.Peer.With("AllowedIPs", strings.TrimSpace(strings.Join(allowed, ",")))
 	}
-	if addresses := old.iface.get("Address"); o.IPv4Only == nil && addresses != "" {
+	if addresses := old.Interface.Get("Address"); o.IPv4Only == nil && addresses != "" {
 		ipv4Only := !is6(addresses)
 		o.IPv4Only = &ipv4Only
 	}
@@ -242,8 +236,8 @@ func combine(old wgFile, o api.FileOptions) (wgFile, api.FileOptions) {
 
 // checkFileIsOf refuses an old file whose private key is not that of the device ref. A file without one must have the
 // device's address.
-func checkFileIsOf(c *cli.Context, s api.Service, ref string, old wgFile) error {
-	if old.peer == nil {
+func checkFileIsOf(c *cli.Context, s api.Service, ref string, old wgquick.File) error {
+	if old.Peer == nil {
 		return nil
 	}
 	d, err := s.ShowDevice(c.Context, ref)
@@ -251,13 +245,13 @@ func checkFileIsOf(c *cli.Context, s api.Service, ref string, old wgFile) error 
 		return err
 	}
 	hint := fmt.Sprintf("give its latest file; if that is lost, `gatemesh device rekey %s` makes a new one", d.Name)
-	if old.iface.get("PrivateKey") == "" {
-		if !strings.HasPrefix(old.iface.get("Address"), firstOf(d.Addresses)+"/") {
+	if old.Interface.Get("PrivateKey") == "" {
+		if !strings.HasPrefix(old.Interface.Get("Address"), firstOf(d.Addresses)+"/") {
 			return api.Hintf(hint, "the old file has neither the private key nor the address of %s", d.Name)
 		}
 		return nil
 	}
-	if !old.hasKeyOf(d.ID) {
+	if !old.HasKeyOf(d.ID) {
 		return api.Hintf(hint, "the private key in the old file is not that of %s", d.Name)
 	}
 	return nil

@@ -12,6 +12,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
+	"gatemesh/node/wgquick"
 )
 
 func deviceShow(c *cli.Context) error {
@@ -42,7 +43,7 @@ func deviceText(d api.Device, now time.Time) string {
 	row("id", d.ID)
 	row("addresses", dash(strings.Join(d.Addresses, ", ")))
 	if len(d.Networks) > 0 {
-		row("networks", join(d.Networks, false)+" (not carried yet)")
+		row("networks", wgquick.Join(d.Networks, false)+" (not carried yet)")
 	}
 	row("enabled", strconv.FormatBool(d.Enabled))
 	if d.Expired {

@@ -15,6 +15,7 @@ import (
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/importer"
+	"gatemesh/node/wgquick"
 )
 
 // importReport is all that an administrator should know before an import. It holds no secret.
@@ -134,9 +135,9 @@ func (r *importReport) writeServer(b *strings.Builder) {
 	row := func(name, value string) { fmt.Fprintf(b, "  %-15s %s\n", name, cmp.Or(value, "unknown")) }
 	row("public key", s.PublicKey)
 	row("public address", cmp.Or(s.Public, "not in its files; new devices are told this host's, or that of `gatemesh up --public`"))
-	row("in the tunnel", join(s.Addresses, false))
+	row("in the tunnel", wgquick.Join(s.Addresses, false))
 	disabled := len(slices.DeleteFunc(slices.Clone(s.Peers), func(p api.WireGuardPeer) bool { return !p.Disabled }))
-	row("devices", fmt.Sprintf("%d, of them %d disabled; new ones get addresses from %s", len(s.Peers), disabled, join(r.Plan.Pool, false)))
+	row("devices", fmt.Sprintf("%d, of them %d disabled; new ones get addresses from %s", len(s.Peers), disabled, wgquick.Join(r.Plan.Pool, false)))
 	label := "settings"
 	for _, name := range slices.Sorted(maps.Keys(r.Plan.Settings)) {
 		row(label, name+" "+r.Plan.Settings[name])
@@ -163,7 +164,7 @@ func (r *importReport) writeDevices(b *strings.Builder) error {
 		note(p.PresharedKey != "", "preshared key")
 		note(p.Keepalive > 0, "keepalive %d s", p.Keepalive)
 		note(p.Endpoint != "", "called at %s", p.Endpoint)
-		note(len(p.Networks) > 0, "not carried yet: %s", join(p.Networks, false))
+		note(len(p.Networks) > 0, "not carried yet: %s", wgquick.Join(p.Networks, false))
 		note(p.Note != "", "note %q", p.Note)
 		rows = append(rows, table.Row{p.Name, p.PublicKey[:keyLength], dash(strings.Join(addresses, " ")), strings.Join(also, "; ")})
 	}

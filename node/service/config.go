@@ -194,7 +194,7 @@ func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
 	}
 	if d.Key, err = cluster.ParseKey(w.Key); err != nil {
 		return d, api.Errorf(api.Invalid, "give the 44 characters that `wg pubkey` prints",
-			"device %q: %q is not a WireGuard public key", w.Name, w.Key)
+			"device %q: its key is not a WireGuard public key", w.Name)
 	}
 	if d.Details, err = cluster.NormalDetails(w.Details); err != nil {
 		return d, fmt.Errorf("device %q: %w", w.Name, err)

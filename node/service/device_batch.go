@@ -9,6 +9,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/wgquick"
 )
 
 // PlanDevices implements [api.DeviceBatches].
@@ -34,6 +35,9 @@ func (s *Service) PlanDevices(_ context.Context, b api.DeviceBatch) (plan api.De
 			d.Addresses = append(d.Addresses, a.String())
 		}
 		plan.Batch.Devices, plan.Backups = append(plan.Batch.Devices, d), append(plan.Backups, backupsOf(want[i].File, gateways))
+		if b.Texts {
+			plan.Texts = append(plan.Texts, wgquick.Template(plan.Enrolment(i)))
+		}
 	}
 	return plan, nil
 }

@@ -8,6 +8,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/session"
+	"gatemesh/node/wgquick"
 )
 
 // deviceKeepalive is the PersistentKeepalive in a device's file, in seconds. It keeps a NAT open.
@@ -124,6 +125,7 @@ func (s *Service) enrolment(ctx context.Context, d cluster.Device) (api.Enrolmen
 	}
 	gateways, err := s.store.Gateways()
 	e.Device, e.Backups = s.device(d, nil, session.Stats{}), backupsOf(f, gateways)
+	e.Text = wgquick.Template(e)
 	return e, err
 }
 

@@ -105,6 +105,9 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 	if _, err := s.started(); err != nil {
 		return api.Device{}, err
 	}
+	if _, err := cluster.NormalDetails(c.Details); err != nil { // before anything is changed
+		return api.Device{}, deviceError(ref, err)
+	}
 	d, err := s.findOnce(ctx, ref)
 	if errors.Is(err, cluster.ErrRepeated) && c.Name != nil { // it has its new name
 		d, err = s.store.FindDevice(*c.Name)
@@ -114,6 +117,9 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 	}
 	if err == nil && c.Enabled != nil && *c.Enabled != d.Enabled {
 		err = done(s.store.EnableDevice(once(ctx, 1), d.Key, *c.Enabled))
+	}
+	if err == nil && len(c.Details) > 0 {
+		err = done(s.store.SetDetails(once(ctx, 3), []cluster.Key{d.Key}, c.Details))
 	}
 	if err == nil && c.ResetClock {
 		err = done(s.store.ResetDeviceClock(once(ctx, 2), d.Key))
@@ -169,10 +175,11 @@ func (s *Service) RemoveDevice(ctx context.Context, ref string) error {
 	return nil
 }
 
+// parseDeviceKey quotes nothing in its error: s may be a private key with a typo.
 func parseDeviceKey(s string) (cluster.Key, error) {
 	k, err := cluster.ParseKey(s)
 	if err != nil {
-		return k, api.Errorf(api.Invalid, "give the 44 characters that `wg pubkey` prints", "%q is not a WireGuard public key", s)
+		return k, api.Errorf(api.Invalid, "give the 44 characters that `wg pubkey` prints", "the key is not a WireGuard public key")
 	}
 	return k, nil
 }

@@ -1,7 +1,10 @@
-package cli
+// Package wgquick reads and writes the configuration of a device, as wg-quick(8) and the apps read it.
+package wgquick
 
 import (
 	"cmp"
+	"crypto/ecdh"
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -12,21 +15,31 @@ import (
 	"gatemesh/node/api"
 )
 
-// Comments that wgQuick writes begin so. They are not taken over from an old file.
+// Comments that Text writes begin so. They are not taken over from an old file.
 const (
 	titleComment  = "# gatemesh: "
 	keyComment    = "# PrivateKey = the private key of "
 	backupComment = "# backup gateway "
 )
 
-// wgFile is a device's configuration as wg-quick(8) and the apps read it, without its backup gateways.
-type wgFile struct {
-	iface section // [Interface]
-	peer  section // the cluster's [Peer]
+// File is a device's configuration without its backup gateways.
+type File struct {
+	Interface Section // [Interface]
+	Peer      Section // the cluster's [Peer]
 }
 
-// section is the lines below a heading. Keys ignore case, and # begins a comment, as in wg(8).
-type section []string
+// Section is the lines below a heading. Keys ignore case, and # begins a comment, as in wg(8).
+type Section []string
+
+// WithKey returns a file that has only a private key, in base64.
+func WithKey(private string) File { return File{Interface: Section{}.With("PrivateKey", private)} }
+
+// HasKeyOf reports whether the file has the private key of a public one.
+func (f File) HasKeyOf(public string) bool {
+	b, malformed := base64.StdEncoding.DecodeString(f.Interface.Get("PrivateKey"))
+	k, err := ecdh.X25519().NewPrivateKey(b)
+	return malformed == nil && err == nil && base64.StdEncoding.EncodeToString(k.PublicKey().Bytes()) == public
+}
 
 func splitLine(line string) (key, value string) {
 	line, _, _ = strings.Cut(line, "#")
@@ -34,8 +47,8 @@ func splitLine(line string) (key, value string) {
 	return strings.TrimSpace(key), strings.TrimSpace(value)
 }
 
-// get returns the values of a key, with commas between them.
-func (s section) get(key string) string {
+// Get returns the values of a key, with commas between them.
+func (s Section) Get(key string) string {
 	var values []string
 	for _, line := range s {
 		if k, v := splitLine(line); strings.EqualFold(k, key) && v != "" {
@@ -45,8 +58,8 @@ func (s section) get(key string) string {
 	return strings.Join(values, ", ")
 }
 
-// with returns a copy in which a key has one line, or none if value is "".
-func (s section) with(key, value string) section {
+// With returns a copy in which a key has one line, or none if value is "".
+func (s Section) With(key, value string) Section {
 	matches := func(line string) bool {
 		k, _ := splitLine(line)
 		return strings.EqualFold(k, key)
@@ -61,50 +74,50 @@ func (s section) with(key, value string) section {
 	return slices.Insert(s, at, key+" = "+value)
 }
 
-// withDefault is with for a key that has no value yet.
-func (s section) withDefault(key, value string) section {
-	if s.get(key) != "" {
+// withDefault is With for a key that has no value yet.
+func (s Section) withDefault(key, value string) Section {
+	if s.Get(key) != "" {
 		return s
 	}
-	return s.with(key, value)
+	return s.With(key, value)
 }
 
-func (s section) String() string { return strings.Join(s, "\n") + "\n" }
+func (s Section) String() string { return strings.Join(s, "\n") + "\n" }
 
-// parseWGFile reads a device's file. Peers without allowed IPs count as backup gateways. Errors quote nothing, since
+// Parse reads a device's file. Peers without allowed IPs count as backup gateways. Errors quote nothing, since
 // any line may hold a secret.
-func parseWGFile(text string) (f wgFile, err error) {
-	var peers []*section
-	current := &f.iface
+func Parse(text string) (f File, err error) {
+	var peers []*Section
+	current := &f.Interface
 	for line := range strings.Lines(strings.TrimPrefix(text, "\ufeff")) {
 		line = strings.TrimSpace(line)
 		begins := func(comment string) bool { return strings.HasPrefix(line, comment) }
 		switch key, _ := splitLine(line); {
 		case line == "" || begins(titleComment) || begins(keyComment) || begins(backupComment):
 		case strings.EqualFold(key, "[Interface]"):
-			current = &f.iface
+			current = &f.Interface
 		case strings.EqualFold(key, "[Peer]"):
-			current = &section{}
+			current = &Section{}
 			peers = append(peers, current)
 		default:
 			*current = append(*current, line)
 		}
 	}
-	switch peers = slices.DeleteFunc(peers, func(p *section) bool { return p.get("AllowedIPs") == "" }); len(peers) {
+	switch peers = slices.DeleteFunc(peers, func(p *Section) bool { return p.Get("AllowedIPs") == "" }); len(peers) {
 	case 0:
 		return f, errors.New("it has no [Peer] with AllowedIPs")
 	case 1:
-		f.peer = *peers[0]
+		f.Peer = *peers[0]
 		return f, nil
 	}
 	return f, errors.New("it has several peers with AllowedIPs, and only one can be the cluster's")
 }
 
-// wgQuick writes the configuration of a device. Addresses, the peers' keys and endpoints are those of e; whatever else
+// Text writes the configuration of a device. Addresses, the peers' keys and endpoints are those of e; whatever else
 // old has, stays. Without a private key the user adds it on the device.
-func wgQuick(e api.Enrolment, old wgFile) string {
-	iface := old.iface.with("Address", join(hostPrefixes(e.Device.Addresses), e.IPv4Only))
-	if iface.get("PrivateKey") == "" {
+func Text(e api.Enrolment, old File) string {
+	iface := old.Interface.With("Address", Join(hostPrefixes(e.Device.Addresses), e.IPv4Only))
+	if iface.Get("PrivateKey") == "" {
 		iface = slices.Insert(iface, 0, keyComment+e.Device.ID)
 	}
 	dns := slices.DeleteFunc(slices.Clone(e.DNS), func(s string) bool { return e.IPv4Only && strings.Contains(s, ":") })
@@ -114,17 +127,20 @@ func wgQuick(e api.Enrolment, old wgFile) string {
 	}
 	everything := []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}
 	keepalive := strconv.Itoa(e.Keepalive)
-	peer := old.peer.with("PublicKey", e.PublicKey).with("PresharedKey", e.PresharedKey).
-		withDefault("AllowedIPs", cmp.Or(join(e.AllowedIPs, e.IPv4Only), join(everything, e.IPv4Only))).
-		with("Endpoint", oneLine(e.Endpoint)).withDefault("PersistentKeepalive", keepalive)
+	peer := old.Peer.With("PublicKey", e.PublicKey).With("PresharedKey", e.PresharedKey).
+		withDefault("AllowedIPs", cmp.Or(Join(e.AllowedIPs, e.IPv4Only), Join(everything, e.IPv4Only))).
+		With("Endpoint", oneLine(e.Endpoint)).withDefault("PersistentKeepalive", keepalive)
 	text := fmt.Sprintf("%s%s\n[Interface]\n%s\n[Peer]\n%s", titleComment, oneLine(e.Device.Name), iface, peer)
 	for _, b := range e.Backups { // no AllowedIPs line: wg(8) refuses an empty one
-		peer = section{}.with("PublicKey", b.PublicKey).with("PresharedKey", e.PresharedKey).
-			with("Endpoint", oneLine(b.Endpoint)).with("PersistentKeepalive", keepalive)
+		peer = Section{}.With("PublicKey", b.PublicKey).With("PresharedKey", e.PresharedKey).
+			With("Endpoint", oneLine(b.Endpoint)).With("PersistentKeepalive", keepalive)
 		text += fmt.Sprintf("\n%s%s\n[Peer]\n%s", backupComment, oneLine(b.Name), peer)
 	}
 	return text
 }
+
+// Template returns [api.Enrolment.Text].
+func Template(e api.Enrolment) string { return Text(e, WithKey(api.KeyPlaceholder)) }
 
 // oneLine escapes what is not printable. Names and endpoints are replicated unchecked, so an evicted gateway may have left
 // a line break in one, and wg-quick runs a PostUp line as root.
@@ -144,7 +160,8 @@ func hostPrefixes(addresses []string) []netip.Prefix {
 	return out
 }
 
-func join(prefixes []netip.Prefix, ipv4Only bool) string {
+// Join lists prefixes as a line of the file does.
+func Join(prefixes []netip.Prefix, ipv4Only bool) string {
 	var all []string
 	for _, p := range prefixes {
 		if p.Addr().Is4() || !ipv4Only {

@@ -1,4 +1,4 @@
-package cli
+package wgquick
 
 import (
 	"strings"
@@ -58,11 +58,11 @@ PersistentKeepalive = 25
 `
 
 func TestRenewEditedFile(t *testing.T) {
-	old, err := parseWGFile("\ufeff" + strings.ReplaceAll(editedFile, "\n", "\r\n")) // as Notepad saves it
-	if got := wgQuick(testEnrolment, old); err != nil || got != renewedFile {
+	old, err := Parse("\ufeff" + strings.ReplaceAll(editedFile, "\n", "\r\n")) // as Notepad saves it
+	if got := Text(testEnrolment, old); err != nil || got != renewedFile {
 		t.Errorf("error %v, file:\n%s", err, got)
 	}
-	if _, err := parseWGFile(editedFile + "[Peer]\nAllowedIPs = 10.3.0.0/16"); err == nil {
+	if _, err := Parse(editedFile + "[Peer]\nAllowedIPs = 10.3.0.0/16"); err == nil {
 		t.Error("a foreign peer would be lost")
 	}
 }
@@ -70,15 +70,15 @@ func TestRenewEditedFile(t *testing.T) {
 // Renewing keeps the private key, and renewing again changes nothing.
 func FuzzRenewFile(f *testing.F) {
 	f.Add(editedFile)
-	f.Add(wgQuick(testEnrolment, wgFile{}))
+	f.Add(Text(testEnrolment, File{}))
 	f.Fuzz(func(t *testing.T, text string) {
-		old, err := parseWGFile(text)
+		old, err := Parse(text)
 		if err != nil {
 			return
 		}
-		once := wgQuick(testEnrolment, old)
-		next, err := parseWGFile(once)
-		if err != nil || next.iface.get("PrivateKey") != old.iface.get("PrivateKey") || wgQuick(testEnrolment, next) != once {
+		once := Text(testEnrolment, old)
+		next, err := Parse(once)
+		if err != nil || next.Interface.Get("PrivateKey") != old.Interface.Get("PrivateKey") || Text(testEnrolment, next) != once {
 			t.Errorf("error %v, file:\n%s", err, once)
 		}
 	})
@@ -89,7 +89,7 @@ func TestReplicatedTextAddsNoLine(t *testing.T) {
 	for _, lineBreak := range []string{"\n", "\r", "\u0085", "\u2028"} {
 		e, text := testEnrolment, "x"+lineBreak+"[Interface]"+lineBreak+"PostUp=true"
 		e.Device.Name, e.Endpoint, e.Backups = text, text, []api.BackupGateway{{Name: text, Endpoint: text}}
-		if file := wgQuick(e, wgFile{}); strings.Contains(file, lineBreak+"PostUp") {
+		if file := Text(e, File{}); strings.Contains(file, lineBreak+"PostUp") {
 			t.Errorf("%q", file)
 		}
 	}
