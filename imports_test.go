@@ -23,7 +23,7 @@ var mayImport = map[string][]string{
 	"node/cli": {"node", "node/wgquick", "node/api", "node/importer", "node/membership", "node/datadir"},
 	"node": {
 		"node/service", "node/session", "node/vip", "node/membership", "node/replication", "node/datadir", "node/api",
-		"node/admin",
+		"node/admin", "node/certificate",
 		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/tun", "+cluster/placement", "+node/nodetest", "+node/labtest", "+vpn/vpntest",
 	},
 	"node/service": {
@@ -36,6 +36,7 @@ var mayImport = map[string][]string{
 	"node/vip":             {"node/api", "cluster"},
 	"node/api":             {},
 	"node/admin":           {"node/api"},
+	"node/certificate":     {"node/api", "node/datadir", "cluster"},
 	"node/importer":        {"node/api", "node/importer/sqlite"},
 	"node/importer/sqlite": {},
 	"node/datadir":         {},

@@ -81,6 +81,7 @@ func TestScripts(t *testing.T) {
 			e.Setenv("D", short)
 			e.Setenv("HOME", short)
 			e.Setenv("GATEMESH_DATAPLANE", "userspace")
+			e.Setenv("GATEMESH_ADMIN", "off") // the scripts share one network
 			return nil
 		},
 		Condition: func(cond string) (bool, error) {

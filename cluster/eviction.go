@@ -123,6 +123,11 @@ func (s *Store) EvictAndRotateKeys(ctx context.Context, n Node) error {
 		if err != nil {
 			return err
 		}
+		if _, used, err := readAuthorityKey(t, &v); err != nil {
+			return err
+		} else if used {
+			kinds = append(kinds, authorityKey)
+		}
 		_, ended, err = s.replaceKeys(t, &v, &r, kinds...)
 		return err
 	})

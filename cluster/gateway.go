@@ -32,6 +32,10 @@ type Gateway struct {
 	Format   int       // newest data format that it understands; 0: not reported, which means 1
 
 	WireGuard Key // public half of its gateway key, by which device files name it as a backup; zero: it has none
+
+	Admin     string       // URL of its web page; "": it has none
+	Dataplane string       // the one that it uses; "": not reported
+	Virtual   []netip.Addr // addresses that it holds in turn with others
 }
 
 // HasGatewayKey reports whether the gateway answers under its own key. A downgraded one leaves the key in its entry.
@@ -45,7 +49,10 @@ var gatewayFields = []struct {
 }{
 	{"name", func(g *Gateway) string { return g.Name }, func(g *Gateway, v string) { g.Name = v }},
 	{"public", func(g *Gateway) string { return g.Public }, func(g *Gateway, v string) { g.Public = v }},
-	{"mesh", func(g *Gateway) string { return joinAddrs(g.Mesh) }, func(g *Gateway, v string) { g.Mesh = splitAddrs(v) }},
+	{
+		"mesh", func(g *Gateway) string { return joinAddrs(g.Mesh) },
+		func(g *Gateway, v string) { g.Mesh = splitAddrs(v, netip.ParseAddrPort) },
+	},
 	{"capacity", func(g *Gateway) string { return strconv.Itoa(g.Capacity) }, func(g *Gateway, v string) { g.Capacity, _ = strconv.Atoi(v) }},
 	{"os", func(g *Gateway) string { return g.OS }, func(g *Gateway, v string) { g.OS = v }},
 	{"arch", func(g *Gateway) string { return g.Arch }, func(g *Gateway, v string) { g.Arch = v }},
@@ -65,10 +72,20 @@ var gatewayFields = []struct {
 		"wireguard", func(g *Gateway) string { return keyText(g.WireGuard) },
 		func(g *Gateway, v string) { g.WireGuard = keyOfText(v) },
 	},
+	{fieldAdmin, func(g *Gateway) string { return g.Admin }, func(g *Gateway, v string) { g.Admin = v }},
+	{fieldDataplane, func(g *Gateway) string { return g.Dataplane }, func(g *Gateway, v string) { g.Dataplane = v }},
+	{
+		fieldVirtual, func(g *Gateway) string { return joinAddrs(g.Virtual) },
+		func(g *Gateway, v string) { g.Virtual = splitAddrs(v, netip.ParseAddr) },
+	},
 }
 
 const (
-	fieldTold   = "told"
+	fieldTold      = "told"
+	fieldAdmin     = "admin"
+	fieldDataplane = "dataplane"
+	fieldVirtual   = "virtual"
+
 	roleActive  = "active"
 	roleStandby = "standby"
 )
@@ -95,7 +112,7 @@ func keyOfText(s string) Key {
 	return Key{}
 }
 
-func joinAddrs(as []netip.AddrPort) string {
+func joinAddrs[A fmt.Stringer](as []A) string {
 	text := make([]string, len(as))
 	for i, a := range as {
 		text[i] = a.String()
@@ -104,9 +121,9 @@ func joinAddrs(as []netip.AddrPort) string {
 }
 
 // splitAddrs skips malformed addresses: they may come from a newer version.
-func splitAddrs(s string) (as []netip.AddrPort) {
+func splitAddrs[A any](s string, parse func(string) (A, error)) (as []A) {
 	for f := range strings.FieldsSeq(s) {
-		if a, err := netip.ParseAddrPort(f); err == nil {
+		if a, err := parse(f); err == nil {
 			as = append(as, a)
 		}
 	}
@@ -155,7 +172,8 @@ func (s *Store) EditGateway(ctx context.Context, n Node, edit func(*Gateway)) er
 			if err := checkLength("gateway's "+f.name, len(v), 4<<10); err != nil {
 				return err
 			}
-			if c := e.get(f.name); c != nil && string(c.value) == v {
+			optional := f.name == fieldAdmin || f.name == fieldDataplane || f.name == fieldVirtual
+			if c := e.get(f.name); c != nil && string(c.value) == v || c == nil && v == "" && optional {
 				continue
 			}
 			if err := t.put(r, f.name, []byte(v)); err != nil {

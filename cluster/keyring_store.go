@@ -132,7 +132,7 @@ func readKeyring(s source, v *evictionEffects) (Keyring, error) {
 	r := Keyring{Former: map[KeyID]KeyKind{}, Status: map[Node]map[KeyKind]KeyStatus{}}
 	err := eachIn(s, kindKey, func(id []byte, e *entity) error {
 		k, gone, ok := decodeSharedKey(id, e)
-		if !ok {
+		if !ok || k.Kind == authorityKey {
 			return nil
 		}
 		ignored, err := v.ignored(s, e.get(fieldSecret))

@@ -53,6 +53,7 @@ type AdminSetting struct {
 // AdminSettings lists all of them, by name. One that is added here appears in `gatemesh cluster`, in `gatemesh config`
 // and in the audit log. [Store.AdminSetting] reads its value where it has its effect.
 var AdminSettings = []AdminSetting{
+	{SettingAdminNames, "", "none", "further names of the web page, for the cluster's certificate authority", parses(ParseAdminNames)},
 	{SettingAuditDays, strconv.Itoa(DefaultAuditDays), "", "days for which audit records are kept", between(1, 3650)},
 	{
 		SettingAuditLevel, AuditAll, "", "changes that the audit log records: all, security or off",

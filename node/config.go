@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -23,6 +24,7 @@ import (
 const (
 	DefaultPort      = 51820
 	DefaultMesh      = mesh.DefaultListen
+	DefaultAdmin     = ":7443" // of the command line; a Config without Admin has no admin port
 	DefaultCapacity  = membership.DefaultCapacity
 	DefaultPool      = membership.DefaultPool
 	DefaultDataplane = DataplaneAuto
@@ -68,6 +70,11 @@ type Config struct {
 	// VirtualHook is a program with arguments, see vip.Config.Hook; nil: none.
 	VirtualHook []string
 
+	// Admin is the [address]:port of the web page and the API, TCP; "": there is none.
+	Admin string
+	// AdminOptional lets the gateway start while that port is taken.
+	AdminOptional bool
+
 	// Tests replace the machine with these. Zero fields mean the machine.
 	Network mesh.Network
 	LAN     discovery.LAN
@@ -89,6 +96,7 @@ type Started struct {
 	Key      membership.ClusterKey // the current one; zero: none is valid
 	Mesh     netip.AddrPort        // address for other gateways
 	Public   string                // host:port for devices
+	Admin    *api.AdminPort        // nil: it is off, or its port is taken
 }
 
 // Validate sets defaults, and returns an error for values with which no gateway can run.
@@ -158,7 +166,7 @@ func (c *Config) Validate() error {
 			return api.Hintf("the default is "+DefaultPool, "pool %s: %w", c.Pool, err)
 		}
 	}
-	return c.validateVirtual()
+	return cmp.Or(c.validateVirtual(), c.validateAdmin())
 }
 
 // listenPort returns the UDP port for devices, or fallback if none was given. The socket is bound to all addresses.

@@ -210,6 +210,9 @@ func probePorts(cfg *Config, devices uint16) error {
 	if err := probeDevicePort(cfg, devices); err != nil {
 		return err
 	}
+	if err := probeAdminPort(cfg); err != nil {
+		return err
+	}
 	return probeMeshPort(cfg)
 }
 

@@ -337,16 +337,21 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	n.pool.update(ctx) // before the first device is added
 	follow := newReconciler(n, engine)
 	n.store.Subscribe(follow.onChange)
+	web, err := n.openAdmin(ctx, peers, plane.kind)
+	if err != nil {
+		return err
+	}
 	n.service.Start(service.Running{
 		Cluster: joined, Dataplane: plane.kind, Host: plane.host,
 		Engine: engine, Mesh: peers, Replication: replicas,
 		CheckPool: n.checkPool, PoolState: n.pool.standing, MTU: setup.mtu,
 		CheckImport:  func(port uint16, pool cluster.Pool) error { return n.checkImport(port, pool, engine.Port()) },
 		CheckRestart: func() []api.Check { return n.checkRestart(setup) },
+		Admin:        web.describe, CheckAdmin: web.check, Authority: web.authority,
 	})
 	imports := n.watchImports()
 	n.connected.Store(true)
-	n.reportStart(joined, imported, plane.kind, engine, peers)
+	n.reportStart(joined, imported, plane.kind, engine, peers, web.describe())
 
 	g.Go(func() error { return peers.Run(ctx) })
 	g.Go(func() error { return plane.run(ctx, engine, n.sessions, n.events) })
@@ -359,16 +364,20 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	g.Go(func() error { return replicas.Run(ctx) })
 	g.Go(func() error { return n.service.Run(ctx) })
 	g.Go(func() error { return n.restartAfterImport(ctx, imports, setup) })
+	g.Go(func() error { return web.follow(ctx) })
+	g.Go(func() error { return web.serve(ctx, n.serveAdmin) })
 	g.Go(func() error { return n.runNext(ctx) })
 	g.Go(func() error { return n.becomeReady(ctx, joined, follow) })
 	return nil
 }
 
 // reportStart tells the caller and the log how the gateway started.
-func (n *Node) reportStart(joined membership.Cluster, imported bool, dataplane string, engine *vpn.Gateway, peers *mesh.Mesh) {
+func (n *Node) reportStart(
+	joined membership.Cluster, imported bool, dataplane string, engine *vpn.Gateway, peers *mesh.Mesh, web *api.AdminPort,
+) {
 	own := n.membership.Self()
 	if n.cfg.Started != nil {
-		s := Started{Created: joined.Created, Joined: joined.Joined, Imported: imported, Mesh: peers.Addr(), Public: own.Public}
+		s := Started{Created: joined.Created, Joined: joined.Joined, Imported: imported, Mesh: peers.Addr(), Public: own.Public, Admin: web}
 		if key, err := n.membership.ClusterKey(); err == nil {
 			s.Key = key
 		}

@@ -43,10 +43,11 @@ type Authorities interface {
 	Authority(ctx context.Context) (Authority, error)
 }
 
-// Authority is the cluster's certificate authority.
+// Authority is the cluster's certificate authority. Its certificate changes with the cluster's names, its key and so its
+// Fingerprint only with an eviction.
 type Authority struct {
 	Certificate string    `json:"certificate"` // PEM
-	Fingerprint string    `json:"fingerprint"` // SHA-256 of it, hex
+	Fingerprint string    `json:"fingerprint"` // SHA-256 of its public key (SubjectPublicKeyInfo), hex
 	Names       []string  `json:"names"`       // the only names and addresses for which it can sign
 	Expires     time.Time `json:"expires"`
 }
@@ -63,7 +64,7 @@ type AdminPort struct {
 	URL         string    `json:"url"`         // https://HOST:PORT
 	Issuer      string    `json:"issuer"`      // IssuerCluster, IssuerFile or IssuerACME
 	Fingerprint string    `json:"fingerprint"` // SHA-256 of the gateway's certificate, hex, as browsers show it
-	Authority   string    `json:"authority"`   // the same of the cluster's authority; "": another one has signed it
+	Authority   string    `json:"authority"`   // Authority.Fingerprint; "": another authority has signed it
 	Expires     time.Time `json:"expires"`
 }
 

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"io"
 	"strings"
+	"time"
 
 	"github.com/urfave/cli/v2"
 
@@ -52,6 +53,13 @@ func statusText(st api.Status) string {
 	}
 	row("pool", "%s", st.Pool)
 	row("data plane", "%s", st.Dataplane)
+	if a := st.Admin; a != nil {
+		row("web page", "%s", a.URL)
+		row("", "certificate SHA-256 %s, until %s", a.Fingerprint, a.Expires.Format(time.DateOnly))
+		if a.Authority != "" {
+			row("", "authority   SHA-256 %s", a.Authority)
+		}
+	}
 	row("version", "%s", versionText(st))
 	if st.Disk.ReadOnly {
 		row("disk", "nearly full: %s free, %s needed; changes are refused", bytesText(st.Disk.Free), bytesText(st.Disk.Needed))

@@ -52,6 +52,10 @@ func upCommand() *cli.Command {
 				Name: "virtual-address-hook", Usage: "`COMMAND` has a cloud lead a virtual address here; gets address and interface",
 				Value: "none", EnvVars: env("VIRTUAL_ADDRESS_HOOK"),
 			},
+			&cli.StringFlag{
+				Name: "admin", Usage: "`[ADDR]:PORT|off` TCP address of the web page and the API", Value: node.DefaultAdmin,
+				EnvVars: env("ADMIN"),
+			},
 			&cli.StringFlag{Name: "capacity", Usage: "`N` devices to serve at most", Value: strconv.Itoa(node.DefaultCapacity), EnvVars: env("CAPACITY")},
 			&cli.BoolFlag{
 				Name: "standby", Usage: "serve devices only while no active gateway has room",
@@ -162,6 +166,7 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 	if err := readVirtual(given, &cfg); err != nil {
 		return cfg, err
 	}
+	readAdmin(given, &cfg)
 	capacity := given.value("capacity", strconv.Itoa(node.DefaultCapacity))
 	if cfg.Capacity, err = strconv.Atoi(capacity); err != nil {
 		return cfg, usagef("capacity %q is not a number", capacity)
@@ -188,6 +193,17 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 		return cfg, readJoin(s, &cfg)
 	}
 	return cfg, nil
+}
+
+// readAdmin reads the settings of the admin port. Only a port that was asked for has to be free.
+func readAdmin(given upSettings, cfg *node.Config) {
+	switch s := given.value("admin", ""); s {
+	case "":
+		cfg.Admin, cfg.AdminOptional = node.DefaultAdmin, true
+	case "off":
+	default:
+		cfg.Admin = s
+	}
 }
 
 // maxKeyFile bounds what is read of a key file, in bytes.

@@ -96,6 +96,7 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 			Told: string(text), Mesh: addrs, OS: runtime.GOOS, Arch: runtime.GOARCH,
 			Hostname: host, Version: m.cfg.Version, Format: cluster.Format,
 			Started: m.started.UTC().Truncate(time.Second), WireGuard: gatewayKey,
+			Admin: g.Admin, Dataplane: g.Dataplane, Virtual: g.Virtual, // package node writes these
 		}
 	})
 	if err != nil {

@@ -42,7 +42,7 @@ func (s *Service) standingChecks(r *Running) []api.Check {
 		})
 	}
 	return slices.Concat(all, hostChecks(r.Host()), s.checkRelays(r), s.checkVirtual(), s.checkWireGuardKeys(),
-		s.checkImported(), r.CheckRestart(), s.checkDevices(), s.checkDependents())
+		s.checkImported(), r.CheckRestart(), r.CheckAdmin(), s.checkDevices(), s.checkDependents())
 }
 
 // CheckDirectory checks that other users of the host cannot read the secrets in a data directory. It may be missing.

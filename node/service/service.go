@@ -65,6 +65,10 @@ type Running struct {
 	MTU          int                                        // of the data plane, in bytes
 	CheckImport  func(port uint16, pool cluster.Pool) error // why this host cannot take a server's port or networks
 	CheckRestart func() []api.Check                         // warns while port or MTU are not the cluster's
+
+	Admin      func() *api.AdminPort // nil result: it is off, or its port is taken
+	CheckAdmin func() []api.Check    // the admin port and its certificate
+	Authority  func(context.Context) (api.Authority, error)
 }
 
 // Service implements [api.Service]. Until Start is called it refuses most requests with [api.Unavailable].

@@ -1,0 +1,110 @@
+package cluster
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"regexp"
+	"strings"
+
+	"github.com/dgraph-io/badger/v4"
+)
+
+// The key of the cluster's certificate authority is stored like the other shared keys, so older versions keep it secret,
+// and no gateway gets it before the eviction that has caused it. It is not in the [Keyring]: it is never rotated in steps.
+const authorityKey KeyKind = "authority"
+
+// ErrNotMember is returned for a write that the members would ignore: this gateway is evicted or suspended.
+var ErrNotMember = errors.New("this gateway is no valid member")
+
+// AuthorityKey returns the key of the certificate authority, which no evicted gateway has. If there is none, it makes
+// one; that may fail with ErrReadOnly or ErrNotMember.
+func (s *Store) AuthorityKey(ctx context.Context) (k SharedKey, err error) {
+	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
+		k, _, err = readAuthorityKey(snapshot{txn}, v)
+		return err
+	})
+	if err != nil || k.Safe {
+		return k, err
+	}
+	err = s.update(ctx, func(t *tx) error {
+		v, err := readEvictionEffects(t)
+		if err != nil {
+			return err
+		}
+		if k, _, err = readAuthorityKey(t, &v); err != nil || k.Safe {
+			return err
+		}
+		if _, valid, err := v.memberAdmission(t, s.node); err != nil || !valid && len(v.evicted) > 0 {
+			return cmp.Or(err, ErrNotMember)
+		}
+		if k, err = s.newKey(&v, &Keyring{}, authorityKey, true); err != nil {
+			return err
+		}
+		if err := t.addKey(&k); err != nil {
+			return err
+		}
+		k, _, err = readAuthorityKey(t, &v) // as others read it
+		return err
+	})
+	return k, err
+}
+
+// readAuthorityKey returns the oldest safe key, or the zero key. So one that is made in a partition does not displace the
+// one that browsers trust. used says that the cluster has ever had one.
+func readAuthorityKey(s source, v *evictionEffects) (oldest SharedKey, used bool, err error) {
+	err = eachIn(s, kindKey, func(id []byte, e *entity) error {
+		k, gone, ok := decodeSharedKey(id, e)
+		if !ok || k.Kind != authorityKey {
+			return nil
+		}
+		used = true
+		ignored, err := v.ignored(s, e.get(fieldSecret))
+		k.Safe = !gone && !ignored && bytes.Equal(k.knownEvictions, v.hash())
+		if k.Safe && (!oldest.Safe || cmp.Or(k.Made.Compare(oldest.Made), bytes.Compare(k.ID[:], oldest.ID[:])) < 0) {
+			oldest = k
+		}
+		return err
+	})
+	return oldest, used, err
+}
+
+// SettingAdminNames lists names under which the admin port of any gateway may be reached; see ParseAdminNames.
+const SettingAdminNames = "admin-names"
+
+const maxAdminNames = 32
+
+var hostName = regexp.MustCompile(`^([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\.)*[a-z]([a-z0-9-]{0,61}[a-z0-9])?$`)
+
+// CertificateName returns a host's name or address as a certificate has it, or false if none can.
+func CertificateName(host string) (string, bool) {
+	if a, err := netip.ParseAddr(host); err == nil {
+		a = a.Unmap().WithZone("")
+		return a.String(), !a.IsUnspecified() && !a.IsMulticast()
+	}
+	host = strings.ToLower(strings.TrimSuffix(host, "."))
+	return host, len(host) <= 253 && hostName.MatchString(host) && !strings.HasSuffix(host, ".localhost")
+}
+
+// ParseAdminNames reads at most 32 names and addresses, separated by white space or commas. *.ZONE stands for ZONE, which
+// has at least two labels, and all below it.
+func ParseAdminNames(s string) (names []string, err error) {
+	for _, f := range splitList(s) {
+		host, zone := strings.CutPrefix(f, "*.")
+		name, ok := CertificateName(host)
+		if !ok || zone && !(hostName.MatchString(name) && strings.Contains(name, ".")) {
+			return nil, fmt.Errorf("%q is no address and no name such as vpn.example.com or *.vpn.example.com", f)
+		}
+		if zone {
+			name = "*." + name
+		}
+		names = append(names, name)
+	}
+	if len(names) > maxAdminNames {
+		return nil, fmt.Errorf("%d names are more than %d", len(names), maxAdminNames)
+	}
+	return names, nil
+}

@@ -1,0 +1,148 @@
+package certificate
+
+import (
+	"cmp"
+	"context"
+	"crypto/ed25519"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+// Config is what a Keeper needs.
+type Config struct {
+	Store    *cluster.Store
+	Identity ed25519.PrivateKey // the gateway's own key
+	Now      func() time.Time
+	Log      *slog.Logger
+}
+
+// Keeper has the certificates of one gateway. Update must have succeeded before any other method is called; these may be
+// called from several goroutines.
+type Keeper struct {
+	cfg    Config
+	issued atomic.Pointer[issued]
+}
+
+// issued is what the cluster's authority has signed for this gateway.
+type issued struct {
+	authority authority
+	stopgap   error                       // why the authority is this gateway's own; nil: it is the cluster's
+	main      *tls.Certificate            // for the gateway's own addresses and loopback
+	single    map[string]*tls.Certificate // by name, for each of the others
+}
+
+// New returns a Keeper.
+func New(cfg Config) *Keeper { return &Keeper{cfg: cfg} }
+
+// Update follows the store and the clock. own is this gateway's entry. After an error the certificates stay as they were.
+func (k *Keeper) Update(ctx context.Context, own cluster.Gateway) error {
+	key, err := k.cfg.Store.AuthorityKey(ctx)
+	is := &issued{}
+	if errors.Is(err, cluster.ErrReadOnly) || errors.Is(err, cluster.ErrNotMember) {
+		is.stopgap, key = err, cluster.SharedKey{Secret: [32]byte(k.cfg.Identity.Seed()), Made: authorityBegins}
+	} else if err != nil {
+		return fmt.Errorf("read authority's key: %w", err)
+	}
+	names, err := readNames(k.cfg.Store, own)
+	if err != nil {
+		return err
+	}
+	if is.authority, err = newAuthority(key.Secret[:], names.all); err != nil {
+		return err
+	}
+	if err := is.issue(k.cfg.Identity, names, periodAt(k.cfg.Now(), key.Made)); err != nil {
+		return err
+	}
+	k.issued.Store(is)
+	return nil
+}
+
+// issue signs the gateway's certificates for the period that begins at from.
+func (is *issued) issue(identity ed25519.PrivateKey, n names, from time.Time) error {
+	key, err := deriveKey(identity.Seed(), "gatemesh admin key v1")
+	if err != nil {
+		return err
+	}
+	// A client names no address in its handshake, and behind NAT the connection does not tell which one it has used.
+	var main []string
+	is.single = map[string]*tls.Certificate{}
+	for _, name := range sorted(n.own, n.shared) {
+		if slices.Contains(n.own, name) && (name == "localhost" || net.ParseIP(name) != nil) {
+			main = append(main, name)
+		} else if is.single[name], err = is.authority.issue(key, []string{name}, from); err != nil {
+			return err
+		}
+	}
+	is.main, err = is.authority.issue(key, main, from)
+	return err
+}
+
+// certificate returns the one for a name or an address.
+func (is *issued) certificate(host string) *tls.Certificate {
+	name, _ := cluster.CertificateName(host)
+	_, zone, _ := strings.Cut(name, ".")
+	return cmp.Or(is.single[name], is.single["*."+zone], is.main)
+}
+
+// TLS returns the configuration of a server that presents the certificates.
+func (k *Keeper) TLS() *tls.Config {
+	return &tls.Config{MinVersion: tls.VersionTLS12, GetCertificate: k.present}
+}
+
+func (k *Keeper) present(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
+	local, _, _ := net.SplitHostPort(hello.Conn.LocalAddr().String())
+	cert, _ := k.choose(cmp.Or(hello.ServerName, local))
+	return cert, nil
+}
+
+// choose returns the certificate for a name or an address, and its issuer.
+func (k *Keeper) choose(host string) (*tls.Certificate, string) {
+	return k.issued.Load().certificate(host), api.IssuerCluster
+}
+
+// Describe returns what a client gets at a URL.
+func (k *Keeper) Describe(url string) *api.AdminPort {
+	cert, issuer := k.choose(hostOf(url))
+	p := &api.AdminPort{URL: url, Issuer: issuer, Fingerprint: fingerprint(cert.Leaf.Raw), Expires: cert.Leaf.NotAfter}
+	if issuer == api.IssuerCluster {
+		p.Authority = fingerprint(k.issued.Load().authority.cert.RawSubjectPublicKeyInfo)
+	}
+	return p
+}
+
+// Authority returns the cluster's certificate authority. It fails while the cluster has none and this gateway can make none.
+func (k *Keeper) Authority() (api.Authority, error) {
+	is := k.issued.Load()
+	if is.stopgap != nil {
+		return api.Authority{}, api.Errorf(api.Unavailable, "ask another gateway", "cannot make the cluster's authority: %v", is.stopgap)
+	}
+	return is.authority.describe(), nil
+}
+
+// Problems returns what is wrong with the certificates. It does no I/O.
+func (k *Keeper) Problems() (all []api.Check) {
+	is := k.issued.Load()
+	if is.stopgap != nil {
+		all = append(all, warning("`gatemesh doctor` says what to do; the fingerprint changes afterwards",
+			"the web page has a provisional certificate: %v", is.stopgap))
+	}
+	for _, name := range is.authority.left {
+		all = append(all, warning(fmt.Sprintf("if all names below it are the cluster's, add *.%s to the setting admin-names", name),
+			"the cluster's authority does not sign for %s, because it would then sign for all names below it", name))
+	}
+	return all
+}
+
+func warning(hint, format string, args ...any) api.Check {
+	return api.Check{Name: "certificate", Result: api.Warn, Text: fmt.Sprintf(format, args...), Hint: hint}
+}
