@@ -1,0 +1,148 @@
+// Package directory asks a company's directory who a person is, and in which groups: an LDAP server or Active Directory
+// controller, or an OpenID Connect provider. It stores nothing.
+package directory
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+	"strings"
+	"time"
+	"unicode"
+
+	"gatemesh/node/api"
+)
+
+// Limits for servers.
+const (
+	timeout   = 5 * time.Second // for all requests of one login
+	maxAnswer = 1 << 20         // bytes on one LDAP connection, or in one HTTP response
+	maxName   = 64              // characters of Person.Name
+	maxText   = 300             // characters of a server's words in an error
+)
+
+// Person is somebody whom a directory knows.
+type Person struct {
+	// ID stays when the person is renamed, and is never that of another one.
+	ID   string
+	Name string
+	// Groups are those keys of the settings' Groups that the person is a member of, sorted, without api.EveryGroup.
+	Groups []string
+	// Handle is what Recheck needs; "": the person cannot be rechecked. That of an OpenID provider is a secret.
+	Handle string
+}
+
+// Role returns the highest role that roles gives to one of the groups or to everybody; "": none.
+func Role(roles map[string]string, groups []string) string {
+	for _, role := range api.Roles {
+		if roles[api.EveryGroup] == role || slices.ContainsFunc(groups, func(g string) bool { return roles[g] == role }) {
+			return role
+		}
+	}
+	return ""
+}
+
+var (
+	// ErrWrongPassword stands for all that must look alike to strangers: a wrong password, an unknown name, a locked
+	// account. The error that wraps it says which, for the log.
+	ErrWrongPassword = errors.New("wrong name or password")
+	// ErrGone means that the directory no longer lets a person in.
+	ErrGone = errors.New("removed or disabled in the directory")
+)
+
+func noRole(name string) error {
+	return api.Errorf(api.Forbidden, "ask an administrator to add you to one", "%s is in no group that may use this VPN", name)
+}
+
+// Fault is a directory that cannot be used. Its text is for administrators. The API sends the error that it wraps,
+// which names no address and quotes no server.
+type Fault struct {
+	Summary string // such as "the LDAP server cannot be reached"
+	Detail  string
+	Hint    string
+}
+
+func (f *Fault) Error() string { return f.Summary + ": " + f.Detail }
+
+func (f *Fault) Unwrap() error {
+	return api.Errorf(api.Unavailable, "local users can still log in; `gatemesh directory test` tells an administrator more", "%s", f.Summary)
+}
+
+// explain makes a Fault of any error from a server, which is called as in "the LDAP server".
+func explain(server string, err error) *Fault {
+	if f, ok := errors.AsType[*Fault](err); ok {
+		return f
+	}
+	if bad, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
+		detail, hint := explainCertificate(bad.UnverifiedCertificates[0], bad.Err)
+		return &Fault{"the certificate of " + server + " is not trusted", printable(detail, maxText), hint}
+	}
+	detail := printable(err.Error(), maxText)
+	if slow, ok := errors.AsType[net.Error](err); ok && slow.Timeout() {
+		return &Fault{server + " does not answer in time", detail, "check the server, and the firewalls between it and this gateway"}
+	}
+	if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "dial" {
+		return &Fault{server + " cannot be reached", detail, "check its address, and that it runs"}
+	}
+	return &Fault{server + " gives no usable answer", detail, "check its URL, with scheme and port, and its log"}
+}
+
+func explainCertificate(c *x509.Certificate, err error) (detail, hint string) {
+	if len(c.DNSNames)+len(c.IPAddresses) == 0 {
+		return "it has no subjectAltName, like the one that Samba makes for itself",
+			"give the server a certificate with its name as subjectAltName"
+	}
+	if _, ok := errors.AsType[x509.UnknownAuthorityError](err); ok {
+		return fmt.Sprintf("it is signed by %q, which this gateway does not know", c.Issuer),
+			"put that authority's certificate into the settings (--ca)"
+	}
+	if _, ok := errors.AsType[x509.HostnameError](err); ok {
+		return err.Error(), "use a name in the URL that the certificate has"
+	}
+	return err.Error(), "check this gateway's clock, or renew the certificate"
+}
+
+// trust returns a configuration that trusts the authorities in a PEM text; "": those of the host.
+func trust(ca string) *tls.Config {
+	c := &tls.Config{}
+	if ca != "" {
+		c.RootCAs = x509.NewCertPool()
+		c.RootCAs.AppendCertsFromPEM([]byte(ca))
+	}
+	return c
+}
+
+// printable makes a server's text one line of at most limit characters.
+func printable(text string, limit int) string {
+	words := strings.FieldsFunc(text, func(r rune) bool { return r == ' ' || !unicode.IsPrint(r) })
+	return fmt.Sprintf("%.*s", limit, strings.Join(words, " "))
+}
+
+// firstName returns the first that is not blank.
+func firstName(names ...string) string {
+	for i, name := range names {
+		names[i] = printable(name, maxName)
+	}
+	return cmp.Or(names...)
+}
+
+// digest returns 32 hex digits that stand for the parts.
+func digest(parts ...string) string {
+	sum := sha256.Sum256(fmt.Appendf(nil, "%q", parts))
+	return hex.EncodeToString(sum[:16])
+}
+
+func passed(name, format string, args ...any) api.Check {
+	return api.Check{Name: name, Result: api.OK, Text: fmt.Sprintf(format, args...)}
+}
+
+// Check returns the fault as a failed check.
+func (f *Fault) Check(name string) api.Check {
+	return api.Check{Name: name, Result: api.Fail, Text: f.Error(), Hint: f.Hint}
+}

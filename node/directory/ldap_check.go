@@ -1,0 +1,75 @@
+package directory
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/go-ldap/ldap/v3"
+
+	"gatemesh/node/api"
+)
+
+// Test tries the settings step by step, and looks up the person with a name, unless that is "".
+func (l LDAP) Test(ctx context.Context, name string) []api.Check {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	c, err := l.connect(ctx)
+	if err != nil {
+		return []api.Check{ldapFault(ctx, err).Check("ldap")}
+	}
+	checks := []api.Check{passed("ldap", "%s has a trusted certificate and accepts %s", l.URL, l.BindDN)}
+	exists := func(check, dn, hint string) {
+		switch e, err := read(c, dn, "1.1"); { // no attributes
+		case err != nil:
+			checks = append(checks, ldapFault(ctx, err).Check(check))
+		case e == nil:
+			checks = append(checks, api.Check{Name: check, Result: api.Fail, Text: "the server has no " + dn, Hint: hint})
+		default:
+			checks = append(checks, passed(check, "%s exists", dn))
+		}
+	}
+	exists("ldap base", l.BaseDN, "check the base DN, and that the bind account may read it")
+	for _, group := range slices.Sorted(maps.Keys(l.Groups)) {
+		if group != api.EveryGroup {
+			exists("ldap group", group, "check the group's DN, and that the bind account may read it")
+		}
+	}
+	if name != "" {
+		checks = append(checks, l.testPerson(ctx, c, name))
+	}
+	return checks
+}
+
+func (l LDAP) testPerson(ctx context.Context, c *ldap.Conn, name string) api.Check {
+	const check = "ldap person"
+	say := func(result, hint, format string, args ...any) api.Check {
+		return api.Check{Name: check, Result: result, Text: printable(fmt.Sprintf(format, args...), 4*maxText), Hint: hint}
+	}
+	e, err := l.find(c, l.byName(name))
+	switch {
+	case errors.Is(err, errSeveral):
+		return say(api.Fail, "narrow the filter or the base DN", "several entries match %q, so none of them can log in", name)
+	case err != nil:
+		return ldapFault(ctx, err).Check(check)
+	case e == nil:
+		return say(api.Fail, "check the name, the filter and the base DN", "no entry matches %q", name)
+	case e.disabled(time.Now()):
+		return say(api.Warn, "", "%s is disabled or has expired", e.DN)
+	}
+	p, err := l.person(c, e)
+	if err != nil {
+		return ldapFault(ctx, err).Check(check)
+	}
+	role := Role(l.Groups, p.Groups)
+	if role == "" {
+		return say(api.Warn, "give one of the groups a role; OpenLDAP needs the overlay memberof", "%s has no role; memberOf: %s",
+			e.DN, cmp.Or(strings.Join(e.GetEqualFoldAttributeValues("memberOf"), "; "), "none"))
+	}
+	return say(api.OK, "", "%s has the role %s, by %s", e.DN, role, cmp.Or(strings.Join(p.Groups, "; "), api.EveryGroup))
+}

@@ -1,0 +1,183 @@
+package directory
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"crypto/subtle"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/coreos/go-oidc/v3/oidc"
+	"golang.org/x/oauth2"
+
+	"gatemesh/node/api"
+)
+
+// OpenID asks the provider of valid settings, by the authorization code flow with PKCE. Nothing is cached, so a signing
+// key counts no longer than the provider publishes it. Each call takes at most five seconds.
+type OpenID api.OIDC
+
+// maxRefreshToken bounds Person.Handle, in bytes.
+const maxRefreshToken = 8 << 10
+
+// Source stands for the settings that say who people are. A login is void under another one.
+func (o OpenID) Source() string { return digest(api.ByOIDC, o.Issuer, o.ClientID, o.GroupsClaim) }
+
+// derive returns state, nonce or verifier of a login. None of them tells the secret, or fits another provider.
+func (o OpenID) derive(purpose, secret string) string {
+	return digest(purpose, "1", secret, o.Source()) + digest(purpose, "2", secret, o.Source())
+}
+
+// Begin returns where to send a browser that has come to the gateway at origin. Errors are a [Fault].
+func (o OpenID) Begin(ctx context.Context, origin string) (api.OpenIDStart, error) {
+	ctx, cancel := o.limit(ctx)
+	defer cancel()
+	p, err := o.discover(ctx, origin)
+	if err != nil {
+		return api.OpenIDStart{}, err
+	}
+	secret := rand.Text()
+	options := []oauth2.AuthCodeOption{oidc.Nonce(o.derive("nonce", secret)), oauth2.S256ChallengeOption(o.derive("verifier", secret))}
+	if slices.Contains(p.client.Scopes, oidc.ScopeOfflineAccess) {
+		options = append(options, oauth2.SetAuthURLParam("prompt", "consent")) // OpenID Connect Core 1.0, section 11
+	}
+	return api.OpenIDStart{URL: p.client.AuthCodeURL(o.derive("state", secret), options...), Secret: secret}, nil
+}
+
+var errStale = api.Errorf(api.Unauthenticated, "log in again", "this login has taken too long, or has begun in another browser")
+
+// Finish returns the person whose browser has come back. Errors are a [Fault], or have the code Unauthenticated or
+// Forbidden.
+func (o OpenID) Finish(ctx context.Context, origin string, back api.OpenIDCallback) (Person, error) {
+	switch {
+	case back.Secret == "" || subtle.ConstantTimeCompare([]byte(back.State), []byte(o.derive("state", back.Secret))) != 1:
+		return Person{}, errStale
+	case back.Error == "access_denied":
+		return Person{}, api.Errorf(api.Forbidden, "try again, or ask who manages your account", "%s has not let you in", o.Name)
+	case back.Error != "" || back.Code == "":
+		return Person{}, &Fault{
+			openIDProvider + " has refused the request", fmt.Sprintf("error %.64q", back.Error), "check the client's settings there",
+		}
+	}
+	ctx, cancel := o.limit(ctx)
+	defer cancel()
+	p, err := o.discover(ctx, origin)
+	if err != nil {
+		return Person{}, err
+	}
+	token, err := p.client.Exchange(ctx, back.Code, oauth2.VerifierOption(o.derive("verifier", back.Secret)))
+	if oauthError(err) == "invalid_grant" {
+		return Person{}, errStale
+	} else if err != nil {
+		return Person{}, o.fault(err)
+	}
+	person, err := o.person(ctx, p, token, o.derive("nonce", back.Secret))
+	if err != nil {
+		return Person{}, o.fault(err)
+	}
+	if Role(o.Groups, person.Groups) == "" {
+		return Person{}, noRole(person.Name)
+	}
+	return person, nil
+}
+
+// Recheck returns what the provider now says of the person with a Handle, which is a refresh token. Errors are [ErrGone]
+// or a [Fault]. The handle may be spent afterwards: one that is returned replaces it, even beside a Fault.
+func (o OpenID) Recheck(ctx context.Context, handle string) (Person, error) {
+	ctx, cancel := o.limit(ctx)
+	defer cancel()
+	p, err := o.discover(ctx, "")
+	if err != nil {
+		return Person{}, err
+	}
+	token, err := p.client.TokenSource(ctx, &oauth2.Token{RefreshToken: handle}).Token()
+	if oauthError(err) == "invalid_grant" {
+		return Person{}, ErrGone
+	} else if err != nil {
+		return Person{}, o.fault(err)
+	}
+	person, err := o.person(ctx, p, token, "")
+	if err != nil {
+		return Person{Handle: person.Handle}, o.fault(err)
+	}
+	return person, nil
+}
+
+// person reads the ID token, and asks for the user info if that lacks groups or name. Without a nonce the token is
+// a refreshed one, which may come without an ID token. The Handle is set beside an error, too.
+func (o OpenID) person(ctx context.Context, p *provider, token *oauth2.Token, nonce string) (Person, error) {
+	if len(token.RefreshToken) > maxRefreshToken {
+		return Person{}, fmt.Errorf("the refresh token has %d bytes", len(token.RefreshToken))
+	}
+	person := Person{Handle: token.RefreshToken}
+	var c claims
+	if raw, _ := token.Extra("id_token").(string); raw != "" || nonce != "" {
+		id, err := p.VerifierContext(ctx, &oidc.Config{ClientID: o.ClientID}).Verify(ctx, raw)
+		if err == nil {
+			err = id.Claims(&c)
+		}
+		switch party := c.text("azp"); {
+		case err != nil:
+			return person, err
+		case nonce != "" && id.Nonce != nonce:
+			return person, errors.New("the ID token is that of another login")
+		case party != "" && party != o.ClientID:
+			return person, errors.New("the ID token is that of another client")
+		}
+	}
+	if _, known := c.list(o.claim()); (!known || c.name() == "") && p.UserInfoEndpoint() != "" {
+		info, err := p.UserInfo(ctx, oauth2.StaticTokenSource(token))
+		if err != nil {
+			return person, err
+		}
+		if c != nil && info.Subject != c.text("sub") {
+			return person, errors.New("the user info is that of another person")
+		}
+		if err := info.Claims(&c); err != nil {
+			return person, err
+		}
+	}
+	if c.text("sub") == "" {
+		return person, errors.New("the provider names no subject")
+	}
+	person.ID, person.Name = digest(api.ByOIDC, o.Issuer, c.text("sub")), firstName(c.name(), c.text("sub"), "?")
+	groups, _ := c.list(o.claim())
+	groups = slices.DeleteFunc(groups, func(g string) bool { return g == api.EveryGroup || o.Groups[g] == "" })
+	slices.Sort(groups)
+	person.Groups = slices.Compact(groups)
+	return person, nil
+}
+
+func (o OpenID) claim() string { return cmp.Or(o.GroupsClaim, "groups") }
+
+// Test tries the settings as far as that goes without a person. origin is that of a gateway; "": not known.
+func (o OpenID) Test(ctx context.Context, origin string) []api.Check {
+	ctx, cancel := o.limit(ctx)
+	defer cancel()
+	p, err := o.discover(ctx, origin)
+	if err != nil {
+		return []api.Check{o.fault(err).Check("oidc")}
+	}
+	checks := []api.Check{passed("oidc", "%s answers; it must allow the redirect URI %s%s",
+		o.Issuer, cmp.Or(origin, "https://GATEWAY:PORT"), api.OpenIDCallbackPath)}
+	// A provider checks the client before the code.
+	p.client.RedirectURL = cmp.Or(origin, "https://localhost") + api.OpenIDCallbackPath
+	_, err = p.client.Exchange(ctx, rand.Text(), oauth2.VerifierOption(oauth2.GenerateVerifier()))
+	switch code := oauthError(err); {
+	case err == nil || code == "invalid_grant":
+		checks = append(checks, passed("oidc client", "the provider does not object to the client %s and its secret", o.ClientID))
+	case code == "" || refusesClient(code):
+		checks = append(checks, o.fault(err).Check("oidc client"))
+	default:
+		checks = append(checks, api.Check{Name: "oidc client", Result: api.Warn, Text: o.fault(err).Detail, Hint: "try a login"})
+	}
+	if !slices.Contains(p.client.Scopes, oidc.ScopeOfflineAccess) {
+		checks = append(checks, api.Check{
+			Name: "oidc recheck", Result: api.Warn, Hint: "allow the scope offline_access at the provider",
+			Text: "the provider offers no refresh tokens; a login without one cannot be rechecked, and ends after an hour",
+		})
+	}
+	return checks
+}

@@ -1,0 +1,123 @@
+package directory
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"slices"
+	"strings"
+
+	"github.com/coreos/go-oidc/v3/oidc"
+	"golang.org/x/oauth2"
+
+	"gatemesh/node/api"
+)
+
+const openIDProvider = "the OpenID provider"
+
+// provider is what discovery has found.
+type provider struct {
+	*oidc.Provider
+	client oauth2.Config
+}
+
+// limit returns the context for the requests of one call, with the HTTP client that the libraries take from it.
+func (o OpenID) limit(ctx context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	return oidc.ClientContext(ctx, &http.Client{
+		Transport: limitedTransport{ctx, &http.Transport{
+			Proxy: http.ProxyFromEnvironment, TLSClientConfig: trust(o.CA), DisableKeepAlives: true,
+			MaxResponseHeaderBytes: 64 << 10, TLSHandshakeTimeout: timeout,
+		}},
+		// A redirect could take the client secret elsewhere.
+		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+	}), cancel
+}
+
+// limitedTransport bounds responses, and ends requests with ctx: go-oidc fetches keys under a context that never ends.
+type limitedTransport struct {
+	ctx  context.Context
+	next http.RoundTripper
+}
+
+func (t limitedTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+	resp, err := t.next.RoundTrip(r.WithContext(t.ctx))
+	if err == nil {
+		resp.Body = http.MaxBytesReader(nil, resp.Body, maxAnswer)
+	}
+	return resp, err
+}
+
+// discover reads the provider's description. Errors are a [Fault].
+func (o OpenID) discover(ctx context.Context, origin string) (*provider, error) {
+	found, err := oidc.NewProvider(ctx, o.Issuer)
+	if err != nil {
+		return nil, o.fault(err)
+	}
+	var offer struct {
+		Scopes  []string `json:"scopes_supported"`
+		Methods []string `json:"token_endpoint_auth_methods_supported"`
+		Keys    string   `json:"jwks_uri"`
+	}
+	if err := found.Claims(&offer); err != nil {
+		return nil, o.fault(err)
+	}
+	p := &provider{found, oauth2.Config{
+		ClientID: o.ClientID, ClientSecret: o.ClientSecret, Endpoint: found.Endpoint(), RedirectURL: origin + api.OpenIDCallbackPath,
+		Scopes: []string{oidc.ScopeOpenID},
+	}}
+	endpoints := []string{p.client.Endpoint.AuthURL, p.client.Endpoint.TokenURL, offer.Keys}
+	if info := found.UserInfoEndpoint(); info != "" {
+		endpoints = append(endpoints, info)
+	}
+	for _, endpoint := range endpoints {
+		if u, err := url.Parse(endpoint); err != nil || u.Scheme != "https" && !(isLoopbackHTTP(u) && strings.HasPrefix(o.Issuer, "http:")) {
+			return nil, o.fault(fmt.Errorf("its endpoint %q is not https", endpoint))
+		}
+	}
+	for _, scope := range []string{oidc.ScopeProfile, oidc.ScopeEmail, oidc.ScopeOfflineAccess, o.claim()} {
+		// Some providers refuse a scope that they do not know. One that lists none is asked for the standard ones.
+		if slices.Contains(offer.Scopes, scope) || offer.Scopes == nil && scope != o.claim() {
+			p.client.Scopes = append(p.client.Scopes, scope)
+		}
+	}
+	// Left to itself, oauth2 tries both ways, and so sends a code or refresh token twice.
+	p.client.Endpoint.AuthStyle = oauth2.AuthStyleInHeader
+	if len(offer.Methods) > 0 && !slices.Contains(offer.Methods, "client_secret_basic") {
+		p.client.Endpoint.AuthStyle = oauth2.AuthStyleInParams
+	}
+	return p, nil
+}
+
+// oauthError returns the code with which the token endpoint has refused (RFC 6749, section 5.2); "": none.
+func oauthError(err error) string {
+	if refused, ok := errors.AsType[*oauth2.RetrieveError](err); ok {
+		return refused.ErrorCode
+	}
+	return ""
+}
+
+func refusesClient(code string) bool {
+	return code == "invalid_client" || code == "unauthorized_client"
+}
+
+func (o OpenID) fault(err error) *Fault {
+	if refused, ok := errors.AsType[*oauth2.RetrieveError](err); ok { // its text may quote the request, with the secrets
+		err = fmt.Errorf("the token endpoint answers %d %.64q", refused.Response.StatusCode, refused.ErrorCode)
+		if refusesClient(refused.ErrorCode) {
+			return &Fault{openIDProvider + " refuses the gateway's own account", err.Error(), "check client ID and client secret"}
+		}
+	}
+	if other, ok := errors.AsType[*oidc.IssuerMismatchError](err); ok {
+		return &Fault{
+			openIDProvider + " is not the one in the settings", fmt.Sprintf("it calls itself %.200q, not %q", other.Discovered, o.Issuer),
+			"the issuer must match to the last slash",
+		}
+	}
+	if late, ok := errors.AsType[*oidc.TokenExpiredError](err); ok {
+		return &Fault{"the clocks of the gateway and " + openIDProvider + " differ", late.Error(), "set both by NTP"}
+	}
+	return explain(openIDProvider, err)
+}
