@@ -91,7 +91,7 @@ func auditRecordOf(r ref, was, is *entity) AuditRecord {
 	case was.alive() && !is.alive():
 		rec.Action = "remove"
 	}
-	if (r.isDevice() || r.kind() == kindSetting) && rec.Action == "change" && len(rec.Changes) == 0 {
+	if (r.isDevice() || r.kind() == kindSetting || r.kind() == kindUser) && rec.Action == "change" && len(rec.Changes) == 0 {
 		return AuditRecord{} // rewritten with the same value
 	}
 	name := string(is.value(fieldName))
@@ -127,6 +127,8 @@ func auditRecordOf(r ref, was, is *entity) AuditRecord {
 		}
 	case kindToken:
 		rec.Action, name = tokenAction(was, is)
+	case string(GrantLogin), string(GrantAPIToken), string(GrantInvitation):
+		rec.Action, rec.Changes = grantAction(r, was, is)
 	case kindAdmission:
 		rec.Action = "admit"
 		if was.get(fieldLeft) == nil && is.get(fieldLeft) != nil {
@@ -160,8 +162,8 @@ func fieldChanges(r ref, was, is *entity) (all []FieldChange) {
 	}
 	for _, f := range slices.Sorted(maps.Keys(fields)) {
 		a, b := was.get(f), is.get(f)
-		if f == "" || f == fieldTold && r.kind() == kindGateway || strings.HasPrefix(f, fieldOff) || a != nil && b != nil &&
-			string(a.value) == string(b.value) {
+		if f == "" || f == fieldTold && r.kind() == kindGateway || strings.HasPrefix(f, fieldOff) || f == fieldUsedTOTP ||
+			a != nil && b != nil && string(a.value) == string(b.value) {
 			continue
 		}
 		all = append(all, FieldChange{f, auditText(r, f, a), auditText(r, f, b)})

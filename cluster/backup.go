@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"hash"
 	"io"
+	"slices"
 	"time"
 )
 
@@ -260,7 +261,8 @@ func (s *Store) Restore(ctx context.Context, r io.Reader) (Backup, error) {
 	return b, err
 }
 
-// restorePart merges a part like one from a member, except that it cannot serve as a full sync.
+// restorePart merges a part like one from a member, except that it cannot serve as a full sync. Grants are
+// left out: only a member that still has them knows that they were not revoked since.
 func (s *Store) restorePart(data []byte) error {
 	p, err := decodePart(data)
 	if err != nil {
@@ -270,6 +272,7 @@ func (s *Store) restorePart(data []byte) error {
 		return err
 	}
 	defer s.leave()
+	p.cells = slices.DeleteFunc(p.cells, placedCell.revives)
 	_, err = s.mergePart(p)
 	return err
 }

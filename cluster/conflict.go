@@ -45,7 +45,7 @@ func isListed(r ref, field string) bool {
 	case kindSetting:
 		return field == fieldValue
 	case kindUser:
-		return field == fieldPassword || field == fieldRole
+		return field == fieldPassword || field == fieldRole || field == fieldTOTP
 	case kindGateway:
 		return len(r.id()) == len(Node{}) && (field == "name" || field == "public" || field == "capacity")
 	}

@@ -132,7 +132,7 @@ func sideOf(r ref, c *cell) ConflictSide {
 		s.Text = fmt.Sprint(c.rank%2 == 0)
 	case r.kind() == kindDevice && isDetail(c.field):
 		s.Text = detailText(c)
-	case r.kind() == kindDevice && c.field == fieldPSK, r.kind() == kindUser && c.field == fieldPassword:
+	case r.kind() == kindDevice && c.field == fieldPSK, r.kind() == kindUser && c.field != fieldRole:
 		s.Text, s.Secret = "", true
 	case isAddressField(c.field) && len(c.value) > 0:
 		a, _ := netip.AddrFromSlice(c.value)

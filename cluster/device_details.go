@@ -23,6 +23,7 @@ const (
 	DetailExpires   = "expires" // RFC 3339
 	DetailEndpoint  = "call-at" // for people, "endpoint" is the line in the device's file
 	DetailKeepalive = "keepalive"
+	DetailOwner     = "owner" // Details.OwnerID, a space, and Details.Owner
 )
 
 // MaxNote is the maximum length of a note in bytes.
@@ -30,10 +31,11 @@ const MaxNote = 1024
 
 // Details are the fields that a device may lack. Each is one cell, whose text people can read.
 type Details struct {
-	Note      string    // one printable line
-	Expires   time.Time // from then on the device is refused; to the second; zero: never
-	Endpoint  string    // host:port at which it is called while nobody serves it
-	Keepalive uint16    // seconds of silence after which its owner sends it a keepalive; 0: never
+	Note           string    // one printable line
+	Expires        time.Time // from then on the device is refused; to the second; zero: never
+	Endpoint       string    // host:port at which it is called while nobody serves it
+	Keepalive      uint16    // seconds of silence after which its owner sends it a keepalive; 0: never
+	Owner, OwnerID string    // name and ID, 32 hex digits, of the person who may remove it
 }
 
 // detail converts one of the Details. The empty text stands for the zero value, and parse never gets it.
@@ -49,6 +51,7 @@ var details = map[string]detail{
 	DetailExpires:   {Details.expiresText, (*Details).parseExpires},
 	DetailEndpoint:  {func(d Details) string { return d.Endpoint }, (*Details).parseEndpoint},
 	DetailKeepalive: {Details.keepaliveText, (*Details).parseKeepalive},
+	DetailOwner:     {Details.ownerText, (*Details).parseOwner},
 }
 
 var detailNames = slices.Sorted(maps.Keys(details))
@@ -107,6 +110,17 @@ func (d *Details) parseKeepalive(s string) error {
 		return errors.New("want a number of seconds, 65535 at most")
 	}
 	d.Keepalive = uint16(n)
+	return nil
+}
+
+func (d Details) ownerText() string { return strings.TrimSpace(d.OwnerID + " " + d.Owner) }
+
+func (d *Details) parseOwner(s string) error {
+	id, name, _ := strings.Cut(s, " ")
+	if _, err := ParseNode(id); err != nil || new(Details).parseNote(name) != nil {
+		return errors.New("want a person's ID of 32 hex digits, a space, and their name")
+	}
+	d.OwnerID, d.Owner = id, name
 	return nil
 }
 
@@ -195,5 +209,9 @@ func (t *tx) mayHaveDetail(name, text string) error {
 	if text == "" {
 		return nil
 	}
-	return t.needFormat(fmt.Sprintf("%q of a device", name), DetailsFormat)
+	format := DetailsFormat
+	if name == DetailOwner {
+		format = PeopleFormat
+	}
+	return t.needFormat(fmt.Sprintf("%q of a device", name), format)
 }

@@ -1,5 +1,5 @@
 // Package cluster is the replicated configuration: devices, gateways, settings,
-// users, join tokens, shared keys and the audit log. Every gateway has a full
+// users, logins, tokens, shared keys and the audit log. Every gateway has a full
 // copy on disk, accepts changes without asking the others, and merges theirs.
 //
 // The package knows nothing of networks. Replicas synchronize through four methods

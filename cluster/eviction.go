@@ -258,7 +258,7 @@ func (s *Store) WritesBy(n Node, since time.Time) ([]WrittenEntity, error) {
 		var e *entity // entity of last; a transaction's cells of one entity are adjacent
 		for it.Rewind(); it.Valid(); it.Next() {
 			_, _, r, field, ok := cutDot(it.Item().Key())
-			if !ok || !isReviewed(r, n) {
+			if !ok || !isReviewed(r, n) || field == fieldUsedTOTP {
 				continue
 			}
 			if e == nil || r != last {
@@ -305,7 +305,7 @@ func (s *Store) WritesBy(n Node, since time.Time) ([]WrittenEntity, error) {
 // isReviewed reports whether an administrator should review a gateway's writes of an entity.
 func isReviewed(r ref, by Node) bool {
 	switch r.kind() {
-	case kindAudit, kindAuditCut, kindAck, kindKeyStatus, kindConflict:
+	case kindAudit, kindAuditCut, kindAck, kindKeyStatus, kindConflict, string(GrantLogin):
 		return false
 	case kindGateway, kindAdmission:
 		return string(r.id()) != string(by[:])

@@ -3,5 +3,5 @@
 package cluster
 
 // Format is the newest data format that this version understands. Format 2 gave the pool several prefixes, format 3
-// the cluster several WireGuard keys, format 4 devices their details.
-const Format = 4
+// the cluster several WireGuard keys, format 4 devices their details, format 5 users one-time codes and devices an owner.
+const Format = 5

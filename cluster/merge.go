@@ -125,7 +125,7 @@ func (s *Store) merge(t *tx, p *part) (behind bool, err error) {
 		s.clock.see(r.cell.stamp.time)
 		if known, err := t.isCovered(&r.cell); err != nil {
 			return false, err
-		} else if known && !p.repair {
+		} else if known && !p.repair && !(r.revives() && s.fullSync.isRestored()) { // restorePart has left those out
 			continue // stored, superseded, or deleted and purged
 		}
 		if err := t.apply(r.ref, r.cell); err != nil {

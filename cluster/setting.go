@@ -27,6 +27,12 @@ const (
 	SettingDeviceMTU        = "device-mtu"         // in bytes; empty: the device chooses
 )
 
+// Settings for people.
+const (
+	SettingLoginHours = "login-hours" // for which a new login is good, decimal
+	SettingOwnDevices = "own-devices" // that a person may add, decimal
+)
+
 // Settings that a gateway reads when it starts.
 const (
 	SettingGatewayMTU  = "gateway-mtu"  // bytes of the largest packet that it sends into the tunnel; empty: 1420
@@ -66,7 +72,9 @@ var AdminSettings = []AdminSetting{
 	{SettingGatewayPort, "", "default", "UDP port of gateways without --listen, from their next start", orNone(between(1, 65535))},
 	{SettingJoinHosts, "", "any", "prefixes from which gateways may join", parses(ParseHosts)},
 	{SettingJoins, "on", "", "whether new gateways may join: on or off", oneOf("on", "off")},
+	{SettingLoginHours, "12", "", "hours after which a person has to log in again", between(1, 720)},
 	{SettingMaxInstances, "", "none", "maximum number of gateways that serve devices", orNone(between(1, MaxInstances))},
+	{SettingOwnDevices, "5", "", "devices that each person may add for themselves", between(0, 100)},
 	{SettingPool, "", "", "prefix from which new devices get addresses; the others keep theirs", checkPool},
 }
 

@@ -3,8 +3,12 @@ package cluster
 import (
 	"cmp"
 	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -15,20 +19,32 @@ const (
 	kindUser      = "user" // the ID is the name
 	fieldRole     = "role"
 	fieldPassword = "password"
+	fieldTOTP     = "totp"       // the secret of one-time codes; empty: none
+	fieldUsedTOTP = "used-codes" // time steps of recent codes, 8 bytes each
 
 	maxVerifier = 255 // bytes
 )
 
+// PeopleFormat is the data format that gave users one-time codes, and devices an owner.
+const PeopleFormat = 5
+
+// ErrCodeUsed says that a one-time code was used before.
+var ErrCodeUsed = errors.New("code was used before")
+
 // RoleAdmin is the role of a user with all permissions.
 const RoleAdmin = "admin"
 
-// User is an administrator.
+// User is a person whose password the cluster keeps.
 type User struct {
+	ID       string // differs from that of an earlier user with the same name
 	Name     string
 	Role     string
 	Verifier string // password hash in the caller's encoding; at most 255 bytes
+	TOTP     string // secret of one-time codes; "": none
 	Created  time.Time
-	// Suspended says that the user, role or password was written by an evicted or invalid gateway and is ignored, see
+	// Seal changes with every write of the password or of TOTP, and so ends the logins that were made before.
+	Seal string
+	// Suspended says that the role, the password or TOTP was written by an evicted or invalid gateway and is ignored, see
 	// evictionEffects.ignored. The user cannot log in until a member sets a new password.
 	Suspended bool
 	// Stale says that the password was set without knowledge of all evictions, so an evicted gateway may have its
@@ -73,26 +89,110 @@ func (s *Store) AddUser(ctx context.Context, name, role, verifier string) error 
 
 // SetPassword replaces a user's password hash. It returns an error that wraps ErrNotFound.
 func (s *Store) SetPassword(ctx context.Context, name, verifier string) error {
-	if err := checkLength("password", len(verifier), maxVerifier); err != nil {
-		return err
+	return s.ChangeUser(ctx, name, UserChange{Verifier: &verifier})
+}
+
+// UserChange changes those fields of a User that are not nil.
+type UserChange struct {
+	Role, Verifier, TOTP *string
+	// By is the user's own login that asks for the change, and outlasts it; zero: none.
+	By GrantID
+}
+
+// ChangeUser returns an *OldFormatError, or an error that wraps ErrNotFound, also if c.By has ended.
+func (s *Store) ChangeUser(ctx context.Context, name string, c UserChange) error {
+	for _, text := range []*string{c.Role, c.Verifier, c.TOTP} {
+		if text != nil && len(*text) > maxVerifier {
+			return checkLength("a user's field", len(*text), maxVerifier)
+		}
 	}
 	return s.update(ctx, func(t *tx) error {
-		if _, err := t.aliveUser(name); err != nil {
-			return err
-		}
-		if err := t.confirm(userRef(name), fieldRole); err != nil {
-			return err
-		}
-		password, err := t.passwordValue(verifier)
+		e, err := t.aliveUser(name)
 		if err != nil {
 			return err
 		}
-		return t.put(userRef(name), fieldPassword, password)
+		if c.By == (GrantID{}) {
+			return t.changeUser(userRef(name), e, c)
+		}
+		login, err := t.entity(grantRef(GrantLogin, c.By))
+		if err != nil {
+			return err
+		}
+		if !login.alive() || string(login.value(fieldSeal)) != sealOf(e) {
+			return fmt.Errorf("login %s: %w", c.By, ErrNotFound)
+		}
+		if err := t.changeUser(userRef(name), e, c); err != nil {
+			return err
+		}
+		return t.put(grantRef(GrantLogin, c.By), fieldSeal, []byte(sealOf(e)))
 	})
 }
 
-// confirm rewrites a field that is ignored, so that it counts again.
-func (t *tx) confirm(r ref, field string) error {
+func (t *tx) changeUser(r ref, e *entity, c UserChange) error {
+	if c.Role != nil {
+		if err := t.put(r, fieldRole, []byte(*c.Role)); err != nil {
+			return err
+		}
+	}
+	if c.TOTP != nil && *c.TOTP != "" {
+		if err := t.needFormat("a one-time code", PeopleFormat); err != nil {
+			return err
+		}
+	}
+	if c.TOTP != nil && (*c.TOTP != "" || e.get(fieldTOTP) != nil) {
+		if err := cmp.Or(t.put(r, fieldTOTP, []byte(*c.TOTP)), t.put(r, fieldUsedTOTP, nil)); err != nil {
+			return err
+		}
+	}
+	if c.Verifier == nil {
+		return nil
+	}
+	password, err := t.passwordValue(*c.Verifier)
+	if err != nil {
+		return err
+	}
+	return cmp.Or(
+		t.replaceIgnored(r, fieldRole, e.value(fieldRole)),
+		t.replaceIgnored(r, fieldTOTP, nil),
+		t.put(r, fieldPassword, password),
+	)
+}
+
+// sealOf returns User.Seal. It hashes the stamps, since a value may come back.
+func sealOf(e *entity) string {
+	var b []byte
+	for _, field := range []string{"", fieldPassword, fieldTOTP} {
+		if c := e.get(field); c != nil {
+			b = c.stamp.append(b)
+		}
+	}
+	sum := sha256.Sum256(b)
+	return string(sum[:16])
+}
+
+// UseCode records that the one-time code of a time step was used, and forgets the steps before oldest. It returns
+// ErrCodeUsed, or an error that wraps ErrNotFound.
+func (s *Store) UseCode(ctx context.Context, name string, step, oldest uint64) error {
+	return s.update(ctx, func(t *tx) error {
+		e, err := t.aliveUser(name)
+		if err != nil {
+			return err
+		}
+		used := number(step)
+		for b := e.value(fieldUsedTOTP); len(b) >= 8; b = b[8:] {
+			switch n := binary.BigEndian.Uint64(b); {
+			case n == step:
+				return ErrCodeUsed
+			case n >= oldest && len(used) < maxNote:
+				used = append(used, b[:8]...)
+			}
+		}
+		return t.put(userRef(name), fieldUsedTOTP, used)
+	})
+}
+
+// replaceIgnored writes a field if it is ignored, so that it counts again.
+func (t *tx) replaceIgnored(r ref, field string, value []byte) error {
 	v, err := readEvictionEffects(t)
 	if err != nil {
 		return err
@@ -104,7 +204,7 @@ func (t *tx) confirm(r ref, field string) error {
 	if ignored, err := v.ignored(t, e.get(field)); err != nil || !ignored {
 		return err
 	}
-	return t.put(r, field, e.value(field))
+	return t.put(r, field, value)
 }
 
 // RemoveUser deletes a user. It returns an error that wraps ErrNotFound.
@@ -166,9 +266,10 @@ func (s *Store) Users() (all []User, err error) {
 func (v *evictionEffects) userOf(s source, name string, e *entity) (User, error) {
 	u := User{
 		Name: name, Role: string(e.value(fieldRole)), Verifier: string(e.value(fieldPassword)),
+		ID: name + "/" + strconv.FormatUint(e.generation(), 16), TOTP: string(e.value(fieldTOTP)), Seal: sealOf(e),
 		Created: parseTime(string(e.value(fieldCreated))),
 	}
-	for _, field := range []string{fieldRole, fieldPassword} {
+	for _, field := range []string{fieldRole, fieldPassword, fieldTOTP} {
 		ignored, err := v.ignored(s, e.get(field))
 		if err != nil {
 			return u, err

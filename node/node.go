@@ -17,6 +17,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
+	"gatemesh/node/access"
 	"gatemesh/node/api"
 	"gatemesh/node/datadir"
 	"gatemesh/node/membership"
@@ -40,6 +41,7 @@ type Node struct {
 	events     *service.Events
 	membership *membership.Manager
 	sessions   *session.Manager
+	access     *access.Manager
 	service    *service.Service
 	pool       *poolRouter
 	virtual    *vip.Keeper
@@ -96,9 +98,13 @@ func New(cfg Config) (*Node, error) {
 		Silenced: n.membership.Silenced, Publish: n.events.Publish, EventsWanted: n.events.Wanted,
 		Probe: cfg.Probe, Resolve: cfg.Resolve,
 	})
+	n.access = access.New(access.Config{
+		Self: n.self, Store: n.store, Keys: n.membership.GossipKeys, Spread: func(ctx context.Context) { n.service.Spread(ctx) },
+		Now: cfg.Now, Log: n.log, Warn: mesh.NewLimitedLog(n.log).Warn,
+	})
 	n.service = service.New(service.Config{
 		Self: n.self, Store: n.store, Membership: n.membership, Sessions: n.sessions, Events: n.events, Virtual: n.virtual,
-		Data: cfg.Data, Listen: cfg.Listen, Mesh: cfg.Mesh, Capacity: cfg.Capacity, Dataplane: cfg.Dataplane,
+		Access: n.access, Data: cfg.Data, Listen: cfg.Listen, Mesh: cfg.Mesh, Capacity: cfg.Capacity, Dataplane: cfg.Dataplane,
 		Version: cfg.Version, Started: cfg.Now(), Now: cfg.Now, Log: n.log, Stop: n.endRun,
 		Network: cfg.Network, NoUDP: cfg.Bind != nil, KnowsPublic: cfg.Public != "" || len(cfg.Virtual) > 0,
 	})
@@ -361,6 +367,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	g.Go(func() error { return n.sessions.Run(ctx) })
 	g.Go(func() error { return n.virtual.Run(ctx) })
 	g.Go(func() error { return n.membership.Run(ctx) })
+	g.Go(func() error { return n.access.Run(ctx) })
 	g.Go(func() error { return replicas.Run(ctx) })
 	g.Go(func() error { return n.service.Run(ctx) })
 	g.Go(func() error { return n.restartAfterImport(ctx, imports, setup) })
@@ -423,6 +430,9 @@ func (n *Node) onMeshEvent(e mesh.Event) {
 	case mesh.Stalled:
 		n.log.Warn("process was suspended; waiting for peers before sending", "gap", e.Gap)
 	default:
+	}
+	if e.Kind == mesh.Synced || e.Kind == mesh.Down || e.Kind == mesh.Left {
+		n.access.OnContact(id, e.Kind == mesh.Synced)
 	}
 	n.events.PublishMember(e)
 	n.sessions.OnPeer(e)

@@ -134,12 +134,12 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 		commands []*cli.Command
 	}{
 		{"This gateway", []*cli.Command{
-			upCommand(), statusCommand(), doctorCommand(), monitorCommand(), drainCommand(), adoptionCodeCommand(),
+			upCommand(), setupLinkCommand(), statusCommand(), doctorCommand(), monitorCommand(), drainCommand(), adoptionCodeCommand(),
 		}},
 		{"Devices", []*cli.Command{deviceCommand(), addressCommand(), importCommand()}},
 		{"Gateways", []*cli.Command{gatewayCommand(), tokenCommand(), keyCommand(), poolCommand()}},
 		{"Cluster", []*cli.Command{
-			clusterCommand(), configCommand(), userCommand(), auditCommand(), conflictsCommand(), syncCommand(),
+			clusterCommand(), configCommand(), userCommand(), apiTokenCommand(), auditCommand(), conflictsCommand(), syncCommand(),
 			resyncCommand(), backupCommand(), restoreCommand(),
 		}},
 		{"Other", []*cli.Command{versionCommand()}},

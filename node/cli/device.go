@@ -21,7 +21,7 @@ func deviceCommand() *cli.Command {
 		Name:        "device",
 		Usage:       "add devices, and see where they are connected",
 		Description: "NAME may also be a device's public key, or the beginning of one.",
-		Subcommands: []*cli.Command{
+		Subcommands: append([]*cli.Command{
 			deviceAddCommand(),
 			{Name: "list", Aliases: []string{"ls"}, Usage: "list devices", Flags: listFlags(), Action: deviceList},
 			{Name: "show", Usage: "show a device, how it is reached, and what a failure would do to it", ArgsUsage: ref, Flags: []cli.Flag{jsonFlag}, Action: deviceShow},
@@ -39,7 +39,7 @@ func deviceCommand() *cli.Command {
 				Action: deviceChange(api.DeviceChange{ResetClock: true}),
 			},
 			{Name: "remove", Aliases: removeAliases, Usage: "remove a device", ArgsUsage: ref, Action: deviceRemove},
-		},
+		}, invitationCommands()...),
 	}
 }
 

@@ -1,8 +1,10 @@
 package cli
 
 import (
+	"context"
 	"fmt"
-	"time"
+	"slices"
+	"strings"
 
 	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/urfave/cli/v2"
@@ -12,14 +14,20 @@ import (
 
 func userCommand() *cli.Command {
 	const name = "NAME"
-	flags := []cli.Flag{passwordFlag}
+	role := &cli.StringFlag{Name: "role", Usage: "`ROLE` admin, operator, viewer or user", Value: api.RoleAdmin}
 	return &cli.Command{
-		Name: "user", Usage: "manage administrators, who can add gateways with a password",
+		Name: "user", Usage: "manage the people who log in with a password, and all logins",
+		Description: "An admin does everything, and can add gateways with the password. An operator manages devices. A viewer reads.\n" +
+			"A user has only devices of their own.",
 		Subcommands: []*cli.Command{
-			{Name: "add", Usage: "add an administrator", ArgsUsage: name, Flags: flags, Action: userAdd},
-			{Name: "list", Aliases: []string{"ls"}, Usage: "list administrators", Flags: []cli.Flag{jsonFlag}, Action: userList},
-			{Name: "password", Usage: "change an administrator's password", ArgsUsage: name, Flags: flags, Action: userPassword},
-			{Name: "remove", Aliases: removeAliases, Usage: "remove an administrator", ArgsUsage: name, Action: userRemove},
+			{Name: "add", Usage: "add a user", ArgsUsage: name, Flags: []cli.Flag{role, passwordFlag}, Action: userAdd},
+			{Name: "list", Aliases: []string{"ls"}, Usage: "list users", Flags: []cli.Flag{jsonFlag}, Action: userList},
+			{Name: "password", Usage: "set a user's password, and end their logins", ArgsUsage: name, Flags: []cli.Flag{passwordFlag}, Action: userPassword},
+			{Name: "role", Usage: "change a user's role", ArgsUsage: "NAME ROLE", Action: userRole},
+			{Name: "reset-totp", Usage: "switch a user's one-time codes off, and end their logins", ArgsUsage: name, Action: withRef(resetTOTP)},
+			{Name: "remove", Aliases: removeAliases, Usage: "remove a user", ArgsUsage: name, Action: withRef(api.Service.RemoveUser)},
+			{Name: "logins", Usage: "list who is logged in", Flags: []cli.Flag{jsonFlag}, Action: userLogins},
+			{Name: "logout", Usage: "end a login, or all logins of a person", ArgsUsage: "ID|NAME", Action: withRef(logOut)},
 		},
 	}
 }
@@ -29,14 +37,21 @@ func userAdd(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
+	role := c.String("role")
+	if !slices.Contains(api.Roles, role) {
+		return usagef("invalid --role %q; use one of %s", role, strings.Join(api.Roles, ", "))
+	}
+	if role == api.RoleAdmin {
+		role = "" // which older gateways understand
+	}
 	p, err := newPassword.read(c, c.String(passwordFlag.Name))
 	if err != nil {
 		return err
 	}
 	return ask(c, func(s api.Service) error {
-		u, err := s.AddUser(c.Context, api.NewUser{Name: name, Password: p})
+		u, err := s.AddUser(c.Context, api.NewUser{Name: name, Role: role, Password: p})
 		if err == nil {
-			_, err = fmt.Fprintf(c.App.Writer, "added administrator %s\n", u.Name)
+			_, err = fmt.Fprintf(c.App.Writer, "added %s %s\n", strings.Replace(u.Role, api.RoleAdmin, "administrator", 1), u.Name)
 		}
 		return err
 	})
@@ -54,30 +69,52 @@ func userPassword(c *cli.Context) error {
 	return ask(c, func(s api.Service) error { return s.SetPassword(c.Context, name, api.Password{Password: p}) })
 }
 
-func userRemove(c *cli.Context) error {
-	name, err := oneArg(c)
+func userRole(c *cli.Context) error {
+	if c.NArg() != 2 {
+		return usagef("want NAME and ROLE")
+	}
+	role := c.Args().Get(1)
+	return ask(c, func(s api.Service) error {
+		_, err := s.ChangeUser(c.Context, c.Args().First(), api.UserChange{Role: &role})
+		return err
+	})
+}
+
+func resetTOTP(s api.Service, ctx context.Context, name string) error { //nolint:revive // as a method of s
+	_, err := s.ChangeUser(ctx, name, api.UserChange{ResetTOTP: true})
+	return err
+}
+
+func logOut(s api.Service, ctx context.Context, ref string) error { //nolint:revive // as a method of s
+	all, err := s.ListLogins(ctx)
 	if err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error { return s.RemoveUser(c.Context, name) })
+	all = slices.DeleteFunc(all, func(l api.Login) bool { return l.Name != ref })
+	if len(all) == 0 {
+		return s.RevokeLogin(ctx, ref)
+	}
+	for _, l := range all {
+		if err := s.RevokeLogin(ctx, l.ID); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func userList(c *cli.Context) error {
-	if err := noArgs(c); err != nil {
-		return err
-	}
-	return ask(c, func(s api.Service) error {
-		users, err := s.ListUsers(c.Context)
-		if err != nil {
-			return err
+	return printList(c, api.Service.ListUsers, table.Row{"name", "role", "totp", "created"}, func(u api.User) table.Row {
+		totp := "off"
+		if u.TOTP {
+			totp = "on"
 		}
-		if c.Bool("json") {
-			return printJSON(c.App.Writer, users)
-		}
-		rows := make([]table.Row, 0, len(users))
-		for _, u := range users {
-			rows = append(rows, table.Row{u.Name, u.Role, u.Created.Local().Format(time.DateTime)})
-		}
-		return printTable(c.App.Writer, table.Row{"name", "role", "created"}, rows)
+		return table.Row{u.Name, u.Role, totp, localTime(u.Created)}
+	})
+}
+
+func userLogins(c *cli.Context) error {
+	head := table.Row{"id", "name", "role", "by", "from", "since", "expires"}
+	return printList(c, api.Service.ListLogins, head, func(l api.Login) table.Row {
+		return table.Row{l.ID[:8], l.Name, l.Role, l.Method, l.Address, localTime(l.Created), localTime(l.Expires)}
 	})
 }

@@ -95,7 +95,7 @@ func parseAdoptionOffer(b []byte) (o adoptionOffer, err error) {
 // adoptionHandler answers members of other clusters that want to adopt this gateway.
 type adoptionHandler struct {
 	m        *Manager
-	failures failureCounter
+	failures FailureCounter
 	nextKey  ed25519.PrivateKey // with which the gateway would join
 	seed     string             // of nextKey
 
@@ -105,7 +105,7 @@ type adoptionHandler struct {
 
 // Adoption returns the handler for [mesh.Config.Adoption].
 func (m *Manager) Adoption() mesh.Adoptee {
-	h := &adoptionHandler{m: m, failures: failureCounter{limit: maxCodeFailures, lockout: codeLockout}}
+	h := &adoptionHandler{m: m, failures: FailureCounter{Limit: maxCodeFailures, Lockout: codeLockout}}
 	h.seed, h.nextKey = datadir.NewSeed()
 	return h
 }
@@ -121,10 +121,10 @@ func (h *adoptionHandler) Code(from netip.Addr) ([32]byte, error) {
 			Reason: "that gateway has not shown an adoption code yet", Hint: "run `gatemesh adoption-code` there",
 		}
 	}
-	if wait := h.failures.begin(from.Unmap().String(), h.m.cfg.Now()); wait > 0 {
+	if wait := h.failures.Begin(from.Unmap().String(), h.m.cfg.Now()); wait > 0 {
 		h.m.unauthenticated.Warn("adoption refused: too many wrong codes", "from", from)
 		return [32]byte{}, &mesh.RefusedError{
-			Reason: "too many wrong adoption codes; try again in " + minutes(wait),
+			Reason: "too many wrong adoption codes; try again in " + Minutes(wait),
 			Hint:   "`gatemesh adoption-code` there shows the code",
 		}
 	}
@@ -133,7 +133,7 @@ func (h *adoptionHandler) Code(from netip.Addr) ([32]byte, error) {
 
 // Proven implements [mesh.Adoptee].
 func (h *adoptionHandler) Proven(from netip.Addr) ([]byte, error) {
-	h.failures.succeed(from.Unmap().String())
+	h.failures.Succeed(from.Unmap().String())
 	info, err := h.info()
 	if err != nil {
 		return nil, err

@@ -19,7 +19,7 @@ const boundTokenTTL = 10 * time.Minute
 var errLogin = &mesh.RefusedError{
 	Reason: "wrong user name or password",
 	Hint: fmt.Sprintf("after %d wrong passwords a user is locked for %s at that gateway, for the address they came from",
-		maxUserHostFailures, minutes(loginLockout)),
+		maxUserHostFailures, Minutes(loginLockout)),
 }
 
 // errLoginDelayed is errLogin while logins are delayed.
@@ -36,7 +36,7 @@ func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, passwo
 	if locked > 0 {
 		m.unauthenticated.Warn("login refused: user is locked", append(who, "for", locked.Round(time.Second))...)
 		return nil, &mesh.RefusedError{
-			Reason: fmt.Sprintf("locked after too many wrong passwords, for another %s", minutes(locked)),
+			Reason: fmt.Sprintf("locked after too many wrong passwords, for another %s", Minutes(locked)),
 			Hint:   "wait, log in at another gateway, or use a token: `gatemesh token create`",
 		}
 	}

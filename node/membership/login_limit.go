@@ -24,7 +24,7 @@ const (
 
 // loginLimiter counts failed logins by user and address, by address, and by user.
 type loginLimiter struct {
-	userHost, host, user failureCounter
+	userHost, host, user FailureCounter
 
 	mu   sync.Mutex           // guards next
 	next map[string]time.Time // when the next delayed login of a user may be checked
@@ -32,9 +32,9 @@ type loginLimiter struct {
 
 func newLoginLimiter() *loginLimiter {
 	return &loginLimiter{
-		userHost: failureCounter{limit: maxUserHostFailures, lockout: loginLockout},
-		host:     failureCounter{limit: maxHostFailures, lockout: loginLockout},
-		user:     failureCounter{lockout: loginLockout},
+		userHost: FailureCounter{Limit: maxUserHostFailures, Lockout: loginLockout},
+		host:     FailureCounter{Limit: maxHostFailures, Lockout: loginLockout},
+		user:     FailureCounter{Lockout: loginLockout},
 		next:     map[string]time.Time{},
 	}
 }
@@ -55,15 +55,15 @@ func (l *loginLimiter) takeTurn(user string, now time.Time) bool {
 // begin counts a login. It returns for how long logins are locked, or by how much this one must be delayed.
 func (l *loginLimiter) begin(user string, from netip.Addr, now time.Time) (locked, delay time.Duration) {
 	host, userHost := loginKeys(user, from)
-	if locked = l.host.begin(host, now); locked > 0 {
+	if locked = l.host.Begin(host, now); locked > 0 {
 		return locked, 0
 	}
-	if locked = l.userHost.begin(userHost, now); locked > 0 {
-		l.host.cancel(host)
+	if locked = l.userHost.Begin(userHost, now); locked > 0 {
+		l.host.Cancel(host)
 		return locked, 0
 	}
-	_ = l.user.begin(user, now) // has no limit
-	one, all := l.user.failures(user, now)
+	_ = l.user.Begin(user, now) // has no limit
+	one, all := l.user.Failures(user, now)
 	beyond := max(0, one-userFailuresBeforeDelay, all-allFailuresBeforeDelay)
 	return 0, min(time.Duration(beyond)*loginDelayStep, maxLoginDelay)
 }
@@ -71,34 +71,39 @@ func (l *loginLimiter) begin(user string, from netip.Addr, now time.Time) (locke
 // succeed says that the password was right. Earlier failures still count for other users and addresses.
 func (l *loginLimiter) succeed(user string, from netip.Addr) {
 	host, userHost := loginKeys(user, from)
-	l.userHost.succeed(userHost)
-	l.host.cancel(host)
-	l.user.cancel(user)
+	l.userHost.Succeed(userHost)
+	l.host.Cancel(host)
+	l.user.Cancel(user)
 }
 
 // cancel says that the password was not checked.
 func (l *loginLimiter) cancel(user string, from netip.Addr) {
 	host, userHost := loginKeys(user, from)
-	l.userHost.cancel(userHost)
-	l.host.cancel(host)
-	l.user.cancel(user)
+	l.userHost.Cancel(userHost)
+	l.host.Cancel(host)
+	l.user.Cancel(user)
 }
 
 func loginKeys(user string, from netip.Addr) (host, userHost string) {
-	from = from.Unmap().WithZone("")
-	host = from.String()
-	if from.Is6() && !from.IsLinkLocalUnicast() && !from.IsPrivate() && !from.IsLoopback() {
-		p, _ := from.Prefix(64) // never fails for IPv6
-		host = p.String()
-	}
+	host = HostOf(from)
 	return host, host + " " + user
 }
 
-// failureCounter counts attempts to guess a secret, by source. An attempt counts as a failure from its beginning, so
+// HostOf returns the source for which attempts from an address count.
+func HostOf(from netip.Addr) string {
+	from = from.Unmap().WithZone("")
+	if from.Is6() && !from.IsLinkLocalUnicast() && !from.IsPrivate() && !from.IsLoopback() {
+		p, _ := from.Prefix(64) // never fails for IPv6
+		return p.String()
+	}
+	return from.String()
+}
+
+// FailureCounter counts attempts to guess a secret, by source. An attempt counts as a failure from its beginning, so
 // that many attempts at once do not get around the limit.
-type failureCounter struct {
-	limit   int           // failures in a row that lock a source; 0: none
-	lockout time.Duration // after the last of them; also how long a failure counts
+type FailureCounter struct {
+	Limit   int           // failures in a row that lock a source; 0: none
+	Lockout time.Duration // after the last of them; also how long a failure counts
 
 	mu       sync.Mutex // guards the fields below
 	bySource map[string]failureCount
@@ -122,18 +127,18 @@ func (f failureCount) unexpired(now time.Time, lockout time.Duration) failureCou
 	return f
 }
 
-// begin counts an attempt. If the source is locked, it returns for how long.
-func (c *failureCounter) begin(source string, now time.Time) time.Duration {
+// Begin counts an attempt. If the source is locked, it returns for how long.
+func (c *FailureCounter) Begin(source string, now time.Time) time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.bySource == nil {
 		c.bySource = map[string]failureCount{}
 	}
-	maps.DeleteFunc(c.bySource, func(_ string, f failureCount) bool { return f.unexpired(now, c.lockout).n == 0 })
+	maps.DeleteFunc(c.bySource, func(_ string, f failureCount) bool { return f.unexpired(now, c.Lockout).n == 0 })
 	one := c.bySource[source]
-	c.total = c.total.unexpired(now, c.lockout)
-	if c.limit > 0 && one.n >= c.limit {
-		return one.last.Add(c.lockout).Sub(now)
+	c.total = c.total.unexpired(now, c.Lockout)
+	if c.Limit > 0 && one.n >= c.Limit {
+		return one.last.Add(c.Lockout).Sub(now)
 	}
 	if one.n == 0 && len(c.bySource) >= maxSources {
 		delete(c.bySource, c.oldest())
@@ -144,7 +149,7 @@ func (c *failureCounter) begin(source string, now time.Time) time.Duration {
 }
 
 // oldest returns the source whose last attempt is the longest ago. c.mu is held.
-func (c *failureCounter) oldest() (source string) {
+func (c *FailureCounter) oldest() (source string) {
 	var last time.Time
 	for k, f := range c.bySource {
 		if last.IsZero() || f.last.Before(last) {
@@ -154,23 +159,23 @@ func (c *failureCounter) oldest() (source string) {
 	return source
 }
 
-// failures returns how many attempts of a source and of all sources count, unfinished ones included.
-func (c *failureCounter) failures(source string, now time.Time) (one, all int) {
+// Failures returns how many attempts of a source and of all sources count, unfinished ones included.
+func (c *FailureCounter) Failures(source string, now time.Time) (one, all int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.bySource[source].unexpired(now, c.lockout).n, c.total.unexpired(now, c.lockout).n
+	return c.bySource[source].unexpired(now, c.Lockout).n, c.total.unexpired(now, c.Lockout).n
 }
 
-// succeed says that an attempt was right. The failures of the source before it count no longer.
-func (c *failureCounter) succeed(source string) {
+// Succeed says that an attempt was right. The failures of the source before it count no longer.
+func (c *FailureCounter) Succeed(source string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.total.n = max(0, c.total.n-1)
 	delete(c.bySource, source)
 }
 
-// cancel takes back an attempt that was not checked.
-func (c *failureCounter) cancel(source string) {
+// Cancel takes back an attempt that was not checked.
+func (c *FailureCounter) Cancel(source string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.total.n = max(0, c.total.n-1)
@@ -181,8 +186,8 @@ func (c *failureCounter) cancel(source string) {
 	}
 }
 
-// minutes writes a duration in whole minutes, rounded up.
-func minutes(d time.Duration) string {
+// Minutes writes a duration in whole minutes, rounded up.
+func Minutes(d time.Duration) string {
 	if n := int((d + time.Minute - 1) / time.Minute); n != 1 {
 		return fmt.Sprintf("%d minutes", n)
 	}

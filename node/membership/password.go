@@ -60,6 +60,16 @@ func (v verifier) matches(ctx context.Context, password string) (bool, error) {
 	return err == nil && len(v.hash) > 0 && subtle.ConstantTimeCompare(got, v.hash) == 1, err
 }
 
+// CheckPassword says whether a result of HashPassword is that of a password. For any other text, such as none, it takes as
+// long to say no.
+func CheckPassword(ctx context.Context, hash, password string) (bool, error) {
+	v, ok := parseVerifier(hash)
+	if !ok {
+		v = dummyVerifier()
+	}
+	return v.matches(ctx, password)
+}
+
 // HashPassword returns what the store keeps of a password: cluster.User.Verifier.
 func HashPassword(ctx context.Context, password string) (string, error) {
 	v := dummyVerifier()

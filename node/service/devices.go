@@ -85,19 +85,27 @@ func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.Enrolment
 	if err != nil {
 		return api.Enrolment{}, err
 	}
-	f, err := s.planFile(key, key, d.File)
+	added, err := s.addDevice(ctx, key, d)
 	if err != nil {
 		return api.Enrolment{}, err
+	}
+	return s.enrolment(ctx, added)
+}
+
+func (s *Service) addDevice(ctx context.Context, key cluster.Key, d api.NewDevice) (cluster.Device, error) {
+	f, err := s.planFile(key, key, d.File)
+	if err != nil {
+		return cluster.Device{}, err
 	}
 	added, err := s.store.AddDeviceWithFile(once(ctx, 0), d.Name, key, f, d.Details)
 	if errors.Is(err, cluster.ErrRepeated) {
 		added, err = s.store.Device(key)
 	}
 	if err != nil {
-		return api.Enrolment{}, deviceError(d.Name, err)
+		return added, deviceError(d.Name, err)
 	}
 	s.log.Info("device added", "device", added.Name, "addresses", added.Addresses)
-	return s.enrolment(ctx, added)
+	return added, nil
 }
 
 // ChangeDevice implements [api.Devices].
@@ -197,7 +205,7 @@ func (s *Service) device(d cluster.Device, names map[cluster.Node]string, stats 
 	}
 	out.RxBytes, out.TxBytes = v.RxBytes, v.TxBytes
 	out.Problems = append([]string{}, v.Problems...)
-	out.Note, out.Expired = d.Note, s.sessions.Expired(d)
+	out.Note, out.Owner, out.Expired = d.Note, d.Owner, s.sessions.Expired(d)
 	out.CallAt, out.Keepalive = d.Endpoint, int(d.Keepalive)
 	if !d.Expires.IsZero() {
 		out.Expires = &d.Expires

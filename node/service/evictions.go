@@ -148,6 +148,9 @@ func exposedSecrets(wireGuard api.Exposure) []api.Exposure {
 		{What: "gossip key", Remedy: "replaced", Done: true},
 		wireGuard,
 		{What: "hashes of the administrators' passwords", Remedy: "`gatemesh user password NAME` for each"},
+		{What: "logins, and the API tokens and invitations that it made", Remedy: "ended", Done: true},
+		{What: "API tokens that were sent to it", Remedy: "`gatemesh api-token revoke NAME`, and create them again"},
+		{What: "secrets of one-time codes", Remedy: "`gatemesh user reset-totp NAME` for each, who then switches them on again"},
 		{What: "preshared keys of the devices", Remedy: "set new ones with `gatemesh config apply` before you renew the files"},
 		{What: "names, addresses and settings", Remedy: "cannot be undone"},
 	}

@@ -12,6 +12,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
+	"gatemesh/node/access"
 	"gatemesh/node/api"
 	"gatemesh/node/datadir"
 	"gatemesh/node/membership"
@@ -30,6 +31,7 @@ type Config struct {
 	Sessions   *session.Manager
 	Events     *Events
 	Virtual    *vip.Keeper
+	Access     *access.Manager
 
 	Data      string // the data directory
 	Listen    string // address for devices, as configured; "": the cluster's port
@@ -84,6 +86,7 @@ type Service struct {
 	running   atomic.Pointer[Running]   // nil until Start
 	waiting   atomic.Pointer[api.Error] // see SetWaiting
 	resetting sync.Mutex                // held while this gateway leaves its cluster, and until it stops
+	demoting  sync.Mutex                // held from counting the administrators until one is none
 	adding    chan struct{}             // capacity 1; full during AddDevices and Import
 
 	dependents atomic.Pointer[dependents] // the last count; nil: none yet

@@ -1,0 +1,84 @@
+package access
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+const maxAPITokens = 1000
+
+// CreateAPIToken implements [api.APITokens]. It may return a *cluster.NameError.
+func (m *Manager) CreateAPIToken(ctx context.Context, t api.NewAPIToken) (out api.MintedAPIToken, err error) {
+	if err := checkRole(t.Role, []string{api.RoleAdmin, api.RoleOperator, api.RoleViewer}); err != nil {
+		return out, err
+	}
+	ttl, err := lifetime(t.TTL, 90*day, 3650*day)
+	if err != nil {
+		return out, err
+	}
+	g := cluster.Grant{Kind: cluster.GrantAPIToken, Name: t.Name, From: creator(ctx), GrantState: cluster.GrantState{Role: t.Role}}
+	secret := newSecret(apiTokenPrefix)
+	if err := m.grantNamed(ctx, &g, secret, ttl, maxAPITokens, "API token"); err != nil {
+		return out, err
+	}
+	m.cfg.Log.Info("API token created", "name", g.Name, "role", g.Role, "id", g.ID)
+	return api.MintedAPIToken{APIToken: m.apiToken(g), Secret: secret}, nil
+}
+
+// grantNamed stores a grant unless there are too many of its kind, or an open one has its name. One that is no longer open
+// gives its name up.
+func (m *Manager) grantNamed(ctx context.Context, g *cluster.Grant, secret string, ttl time.Duration, most int, what string) error {
+	defer m.cfg.Spread(ctx)
+	m.granting.Lock()
+	defer m.granting.Unlock()
+	all, err := m.store.Grants(g.Kind)
+	if err != nil {
+		return err
+	}
+	switch i := slices.IndexFunc(all, func(o cluster.Grant) bool { return o.Name == g.Name }); {
+	case i >= 0 && m.isOpen(all[i]):
+		return api.Errorf(api.Exists, "choose another name, or revoke that one first", "there is an %s %q already", what, g.Name)
+	case i >= 0:
+		if err := m.store.RevokeGrants(ctx, g.Kind, all[i].ID); err != nil {
+			return err
+		}
+	case len(all) >= most:
+		return api.Errorf(api.Unavailable, "revoke some", "there are %d %ss, and there can be no more", len(all), what)
+	}
+	return m.grant(ctx, g, secret, ttl)
+}
+
+// isOpen reports whether the secret of an API token or an invitation can still be used.
+func (m *Manager) isOpen(g cluster.Grant) bool { return !g.Void && !m.expired(g) && g.SpentBy == "" }
+
+// ListAPITokens implements [api.APITokens].
+func (m *Manager) ListAPITokens(context.Context) ([]api.APIToken, error) {
+	all, err := m.store.Grants(cluster.GrantAPIToken)
+	out := make([]api.APIToken, 0, len(all))
+	for _, g := range all {
+		out = append(out, m.apiToken(g))
+	}
+	return out, err
+}
+
+// RevokeAPIToken implements [api.APITokens].
+func (m *Manager) RevokeAPIToken(ctx context.Context, ref string) error {
+	return m.revoke(ctx, cluster.GrantAPIToken, ref, "API token", "`gatemesh api-token list`")
+}
+
+func (m *Manager) apiToken(g cluster.Grant) api.APIToken {
+	t := api.APIToken{
+		ID: g.ID.String(), Name: g.Name, Role: g.Role, State: api.TokenOpen, CreatedBy: g.From,
+		Created: g.Created.Truncate(time.Second), Expires: g.Expires,
+	}
+	if g.Void {
+		t.State = api.TokenRevoked
+	} else if m.expired(g) {
+		t.State = api.TokenExpired
+	}
+	return t
+}

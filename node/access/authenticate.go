@@ -1,0 +1,108 @@
+package access
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+const (
+	logInAgain = "log in again"
+	makeToken  = "`gatemesh api-token create` makes another"
+)
+
+var (
+	errNoLogin = api.Errorf(api.Unauthenticated, "log in, or send an API token", "you are not logged in")
+	errEnded   = api.Errorf(api.Unauthenticated, logInAgain, "your login has ended")
+)
+
+// Authenticate implements [api.Authenticator].
+func (m *Manager) Authenticate(_ context.Context, token string) (api.Caller, error) {
+	id := cluster.GrantIDOf(token)
+	if strings.HasPrefix(token, apiTokenPrefix) {
+		return m.tokenHolder(id)
+	}
+	if !strings.HasPrefix(token, loginPrefix) {
+		return api.Caller{}, errNoLogin
+	}
+	if c, ok := m.setupCaller(id); ok {
+		return c, nil
+	}
+	g, err := m.store.Grant(cluster.GrantLogin, id)
+	if err != nil {
+		return api.Caller{}, orEnded(err)
+	}
+	c, err := m.callerOf(g)
+	if err != nil {
+		return api.Caller{}, err
+	}
+	if m.contacts.lostAfter(g.Created, m.cfg.Now()) {
+		return api.Caller{}, api.Errorf(api.Unauthenticated, logInAgain,
+			"this gateway has not heard of another one for 10 minutes, and cannot know whether your login was ended there")
+	}
+	return c, nil
+}
+
+// callerOf returns who has a login, or an *api.Error that says why it has ended.
+func (m *Manager) callerOf(g cluster.Grant) (api.Caller, error) {
+	c := api.Caller{
+		ID: personID(g.Method, g.Person), Name: g.Name, Role: g.Role, Method: g.Method, Login: g.ID.String(), Expires: g.Expires,
+	}
+	switch {
+	case m.expired(g):
+		return c, api.Errorf(api.Unauthenticated, logInAgain, "your login has expired")
+	case g.Void:
+		return c, api.Errorf(api.Unauthenticated, logInAgain, "all logins have ended, because a gateway was evicted")
+	case g.Method == api.ByPassword:
+		u, err := m.store.User(g.Name)
+		if err != nil || u.Seal != g.Seal || u.Suspended {
+			return c, orEnded(err)
+		}
+		c.Role, c.TOTP = u.Role, u.TOTP != ""
+	case g.Method == api.ByInvitation:
+		id, _ := cluster.ParseGrantID(g.Person)
+		i, err := m.store.Grant(cluster.GrantInvitation, id)
+		if err != nil || i.SpentBy != c.Login || i.Void {
+			return c, orEnded(err)
+		}
+	}
+	if checkRole(c.Role, api.Roles) != nil { // of a newer version, perhaps
+		return c, errEnded
+	}
+	return c, nil
+}
+
+// orEnded returns a fault of the store as it is, and else that a login has ended.
+func orEnded(err error) error {
+	if err != nil && !errors.Is(err, cluster.ErrNotFound) {
+		return err
+	}
+	return errEnded
+}
+
+// personID returns [api.Caller.ID].
+func personID(method, person string) string {
+	sum := sha256.Sum256([]byte(method + "\x00" + person))
+	return hex.EncodeToString(sum[:16])
+}
+
+// tokenHolder does not ask whether this gateway is cut off: a program cannot log in again, and must survive a dead gateway.
+func (m *Manager) tokenHolder(id cluster.GrantID) (api.Caller, error) {
+	g, err := m.store.Grant(cluster.GrantAPIToken, id)
+	switch {
+	case errors.Is(err, cluster.ErrNotFound):
+		return api.Caller{}, api.Errorf(api.Unauthenticated, makeToken, "the API token is unknown, or was revoked")
+	case err != nil:
+		return api.Caller{}, err
+	case g.Void:
+		return api.Caller{}, api.Errorf(api.Unauthenticated, makeToken, "the API token was made by a gateway that is evicted")
+	case m.expired(g):
+		return api.Caller{}, api.Errorf(api.Unauthenticated, makeToken, "the API token has expired")
+	}
+	return api.Caller{ID: id.String(), Name: g.Name, Role: g.Role, Method: api.ByAPIToken, Login: id.String(), Expires: g.Expires}, nil
+}

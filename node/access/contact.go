@@ -1,0 +1,64 @@
+package access
+
+import (
+	"sync"
+	"time"
+
+	"gatemesh/cluster"
+)
+
+// contactLimit is how long a gateway goes on believing logins that a member out of reach may have ended. Later logins are
+// good: that member does not know them, or else is heard through a third one.
+const contactLimit = 10 * time.Minute
+
+// contacts knows which members this gateway does not hear.
+type contacts struct {
+	mu      sync.Mutex // guards the fields below
+	heard   map[cluster.Node]bool
+	unheard map[cluster.Node]time.Time // since when; has every other member, also those that are heard
+}
+
+// OnContact is told when this gateway has caught up with another one, and when it has lost it.
+func (m *Manager) OnContact(n cluster.Node, heard bool) {
+	c := &m.contacts
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if _, member := c.unheard[n]; member && c.heard[n] {
+		c.unheard[n] = m.cfg.Now()
+	}
+	c.heard[n] = heard
+}
+
+// followMembers counts a new member as unheard from now on, and forgets those that have gone.
+func (m *Manager) followMembers() {
+	all, err := m.store.Admissions()
+	if err != nil {
+		m.cfg.Log.Error("read admissions", "err", err)
+		return
+	}
+	c := &m.contacts
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	unheard := map[cluster.Node]time.Time{}
+	for _, a := range all {
+		n := cluster.NodeOf(a.Key)
+		if since, known := c.unheard[n]; known {
+			unheard[n] = since
+		} else if n != m.cfg.Self {
+			unheard[n] = m.cfg.Now()
+		}
+	}
+	c.unheard = unheard
+}
+
+// lostAfter reports whether a member was lost after a login was made, and at least contactLimit ago.
+func (c *contacts) lostAfter(made, now time.Time) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for n, since := range c.unheard {
+		if !c.heard[n] && made.Before(since) && now.Sub(since) >= contactLimit {
+			return true
+		}
+	}
+	return false
+}

@@ -1,0 +1,194 @@
+package access
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"unicode"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+// OwnDevices is what the caller has and may have.
+type OwnDevices struct {
+	Devices []cluster.Device // by name
+	Limit   int
+	Invited string // name of the device that the caller's invitation is for
+}
+
+// OwnDevices returns those of the caller. Only people have any.
+func (m *Manager) OwnDevices(ctx context.Context) (own OwnDevices, err error) {
+	var keys []cluster.Key
+	c := api.CallerOf(ctx)
+	switch c.Method {
+	case api.ByPassword, api.ByLDAP, api.ByOIDC:
+		if own.Limit, err = m.number(cluster.SettingOwnDevices); err == nil {
+			keys, err = m.owners.keysOf(m.store, c.ID)
+		}
+	case api.ByInvitation:
+		var i cluster.Grant
+		i, err = m.invitationOf(c)
+		own.Limit, own.Invited = 1, i.Name
+		if key, err := cluster.ParseKey(i.Added); err == nil {
+			keys = append(keys, key)
+		}
+	}
+	for _, key := range keys {
+		if d, err := m.store.Device(key); err == nil {
+			own.Devices = append(own.Devices, d)
+		} else if !errors.Is(err, cluster.ErrNotFound) {
+			return own, err
+		}
+	}
+	slices.SortFunc(own.Devices, func(a, b cluster.Device) int { return strings.Compare(a.Name, b.Name) })
+	return own, err
+}
+
+// AddOwnDevice calls add with the device that the caller may have for what they want, unless they have it already. Gateways
+// count on their own, so a person who asks several at once may get one more from each.
+func (m *Manager) AddOwnDevice(ctx context.Context, want api.NewOwnDevice, add func(api.NewDevice) error) error {
+	m.adding.Lock()
+	defer m.adding.Unlock()
+	own, err := m.OwnDevices(ctx)
+	if err != nil {
+		return err
+	}
+	if key, err := cluster.ParseKey(want.PublicKey); err == nil { // else add refuses it
+		if slices.ContainsFunc(own.Devices, func(d cluster.Device) bool { return d.Key == key }) {
+			return nil
+		}
+		if _, err := m.store.Device(key); err == nil {
+			return api.Errorf(api.Invalid, "make another key pair", "this key cannot be used")
+		}
+	}
+	c := api.CallerOf(ctx)
+	switch {
+	case c.Method == api.ByInvitation:
+		return m.addInvited(ctx, want.PublicKey, add)
+	case own.Limit == 0:
+		return api.Errorf(api.Forbidden, "ask an administrator for a device", "you may not add devices of your own")
+	case len(own.Devices) >= own.Limit:
+		return api.Errorf(api.Forbidden, "remove one that you no longer use", "you have as many devices as you may: %d", own.Limit)
+	case !ownName.MatchString(want.Name):
+		return api.Errorf(api.Invalid, "use letters, digits and '-', 24 at most, such as laptop", "%.64q cannot be the name of a device", want.Name)
+	}
+	name := namePrefix(c.Name) + want.Name
+	if d, err := m.store.FindDevice(name); err == nil && d.OwnerID != c.ID { // of a namesake, or made by the help desk
+		name += "_" + c.ID[:6]
+	}
+	owner := map[string]string{cluster.DetailOwner: c.ID + " " + c.Name}
+	return add(api.NewDevice{Name: name, PublicKey: want.PublicKey, Details: owner})
+}
+
+// addInvited adds the device before it notes that: a crash between the two leaves the name taken.
+func (m *Manager) addInvited(ctx context.Context, key string, add func(api.NewDevice) error) error {
+	i, err := m.invitationOf(api.CallerOf(ctx))
+	if err != nil {
+		return err
+	}
+	if i.Added != "" {
+		return api.Errorf(api.Forbidden, "ask who has sent it for another", "the invitation was for one device, and that was added")
+	}
+	if err := add(api.NewDevice{Name: i.Name, PublicKey: key, Details: i.Details}); err != nil {
+		return err
+	}
+	return m.store.ChangeGrant(context.WithoutCancel(ctx), i.Kind, i.ID, func(s *cluster.GrantState) error { s.Added = key; return nil })
+}
+
+var (
+	// ownName matches what a person may call a device. Without a dot, it cannot end in the names of another person.
+	ownName   = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9-]{0,22}[A-Za-z0-9])?$`)
+	notInName = regexp.MustCompile(`[^a-z0-9.]+`)
+)
+
+// namePrefix returns how the names of a person's devices begin: "anna." for "Anna@example.org".
+func namePrefix(person string) string {
+	person, _, _ = strings.Cut(strings.ToLower(person), "@")
+	person = notInName.ReplaceAllString(person, "-")
+	if person = strings.Trim(person[:min(len(person), 30)], "-."); person == "" {
+		return "user."
+	}
+	return person + "."
+}
+
+func printable(r rune) rune {
+	if unicode.IsGraphic(r) {
+		return r
+	}
+	return '?'
+}
+
+// owners finds a person's devices without reading all others. It is empty until somebody asks.
+type owners struct {
+	reading sync.Mutex             // guards of; not held by the committer, which must not wait
+	of      map[cluster.Key]string // Details.OwnerID of the devices that have one; nil: not read yet
+
+	mu      sync.Mutex      // guards changed
+	changed map[string]bool // keys of devices, since the last question; nil: all
+}
+
+func (o *owners) onChange(key string) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if len(o.changed) >= 10_000 {
+		o.changed = nil
+	}
+	if o.changed != nil {
+		o.changed[key] = true
+	}
+}
+
+func (o *owners) keysOf(store *cluster.Store, id string) (keys []cluster.Key, err error) {
+	o.reading.Lock()
+	defer o.reading.Unlock()
+	o.mu.Lock()
+	changed := o.changed
+	o.changed = map[string]bool{}
+	o.mu.Unlock()
+	if changed == nil || o.of == nil {
+		err = o.readAll(store)
+	} else {
+		err = o.readAgain(store, slices.Collect(maps.Keys(changed)))
+	}
+	if err != nil {
+		o.of = nil
+	}
+	for key, owner := range o.of {
+		if owner == id {
+			keys = append(keys, key)
+		}
+	}
+	return keys, err
+}
+
+func (o *owners) readAll(store *cluster.Store) error {
+	o.of = map[cluster.Key]string{}
+	for d, err := range store.Devices() {
+		if err != nil {
+			return err
+		}
+		if d.OwnerID != "" {
+			o.of[d.Key] = d.OwnerID
+		}
+	}
+	return nil
+}
+
+func (o *owners) readAgain(store *cluster.Store, keys []string) error {
+	for _, text := range keys {
+		key, _ := cluster.ParseKey(text) // the zero key has no device
+		d, err := store.Device(key)
+		if err != nil && !errors.Is(err, cluster.ErrNotFound) {
+			return err
+		}
+		if delete(o.of, key); d.OwnerID != "" {
+			o.of[key] = d.OwnerID
+		}
+	}
+	return nil
+}

@@ -1,0 +1,152 @@
+package access
+
+import (
+	"context"
+	"errors"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/membership"
+)
+
+// Directory knows the people who are not users.
+type Directory interface {
+	// Methods returns LDAP and OIDC of the login page, and whether a group has the role admin. It asks no server.
+	Methods() (m api.LoginMethods, admins bool, err error)
+	// CheckPassword asks the LDAP server. For an unknown name or a wrong password it returns an *api.Error with the code
+	// Unauthenticated; no other error counts against the caller. It must give up after some seconds.
+	CheckPassword(ctx context.Context, name, password string) (Person, error)
+}
+
+// maxTyped bounds a name or a password, in bytes.
+const maxTyped = 256
+
+var errWrongPassword = api.Errorf(api.Unauthenticated,
+	"an administrator can set a user's password: `gatemesh user password NAME`", "wrong name or password")
+
+// Login implements [api.Logins]. The name of a user is never looked up in the directory.
+func (m *Manager) Login(ctx context.Context, c api.Credentials) (l api.NewLogin, err error) {
+	if c.Name == "" || c.Password == "" || max(len(c.Name), len(c.Password)) > maxTyped {
+		return l, errWrongPassword
+	}
+	u, err := m.store.User(c.Name)
+	if err != nil && !errors.Is(err, cluster.ErrNotFound) {
+		return l, err
+	}
+	var methods api.LoginMethods
+	if u.Name == "" && m.cfg.Directory != nil {
+		if methods, _, err = m.cfg.Directory.Methods(); err != nil {
+			return l, err
+		}
+	}
+	who := attempt{name: c.Name, host: membership.HostOf(api.CallerOf(ctx).Address)}
+	if m.knowsBrowser(c.Browser, c.Name, u.ID) {
+		who.browser = c.Browser
+	}
+	if methods.LDAP {
+		l, err = m.logInPerson(ctx, who, c)
+	} else {
+		l, err = m.logInUser(ctx, who, u, c)
+	}
+	if err == nil {
+		l.Browser = m.markBrowser(c.Name, u.ID)
+	} else if !errors.Is(err, errNoCode) {
+		m.cfg.Warn("login refused", "user", u.Name, "from", who.host, "err", err) // an unknown name may be a password
+	}
+	return l, err
+}
+
+// logInUser takes as long for the zero User. A stale password is good, or an eviction would lock everybody out.
+func (m *Manager) logInUser(ctx context.Context, who attempt, u cluster.User, c api.Credentials) (api.NewLogin, error) {
+	if err := m.checkPassword(ctx, who, u, c.Password); err != nil {
+		return api.NewLogin{}, err
+	}
+	if err := m.checkCode(ctx, u, c.Code, who.browser != ""); err != nil {
+		return api.NewLogin{}, err
+	}
+	state := cluster.GrantState{Role: u.Role, Seal: u.Seal}
+	return m.logIn(ctx, cluster.Grant{Method: api.ByPassword, Person: u.ID, Name: u.Name, GrantState: state})
+}
+
+func (m *Manager) checkPassword(ctx context.Context, who attempt, u cluster.User, password string) error {
+	if u.Suspended {
+		u.Verifier = ""
+	}
+	return m.limits.try(ctx, who, m.limits.hashes, func() error {
+		ok, err := membership.CheckPassword(ctx, u.Verifier, password)
+		if err == nil && !ok {
+			return errWrongPassword
+		}
+		return err
+	})
+}
+
+func (m *Manager) logInPerson(ctx context.Context, who attempt, c api.Credentials) (api.NewLogin, error) {
+	var p Person
+	err := m.limits.try(ctx, who, m.limits.directory, func() (err error) {
+		var refused *api.Error
+		if p, err = m.cfg.Directory.CheckPassword(ctx, c.Name, c.Password); errors.As(err, &refused) && refused.Code == api.Unauthenticated {
+			return errWrongPassword
+		}
+		return err
+	})
+	if err != nil {
+		return api.NewLogin{}, err
+	}
+	return m.Admit(ctx, p)
+}
+
+// self returns the user who is the caller.
+func (m *Manager) self(ctx context.Context) (cluster.User, error) {
+	c := api.CallerOf(ctx)
+	if c.Method != api.ByPassword {
+		return cluster.User{}, api.Errorf(api.Invalid, "a person of a directory changes it there", "the cluster keeps no password of yours")
+	}
+	u, err := m.store.User(c.Name)
+	if err != nil || personID(c.Method, u.ID) != c.ID {
+		return u, orEnded(err)
+	}
+	return u, nil
+}
+
+// confirmSelf is self for a change that needs the password again.
+func (m *Manager) confirmSelf(ctx context.Context, password string) (cluster.User, error) {
+	u, err := m.self(ctx)
+	if err != nil {
+		return u, err
+	}
+	c := api.CallerOf(ctx)
+	err = m.checkPassword(ctx, attempt{name: u.Name, host: membership.HostOf(c.Address), browser: c.Login}, u, password)
+	if errors.Is(err, errWrongPassword) { // not Unauthenticated: the login is still good
+		m.cfg.Warn("change of an account refused: wrong password", "user", u.Name, "from", c.Address)
+		err = api.Errorf(api.Invalid, "type the one with which you have logged in", "the password is wrong")
+	}
+	return u, err
+}
+
+// changeSelf changes the caller's user, and so ends their other logins.
+func (m *Manager) changeSelf(ctx context.Context, change cluster.UserChange) error {
+	c := api.CallerOf(ctx)
+	change.By, _ = cluster.ParseGrantID(c.Login)
+	if err := m.store.ChangeUser(ctx, c.Name, change); err != nil {
+		return orEnded(err)
+	}
+	return nil
+}
+
+// ChangeOwnPassword implements [api.OwnAccounts], for a new password that is acceptable.
+func (m *Manager) ChangeOwnPassword(ctx context.Context, c api.PasswordChange) error {
+	u, err := m.confirmSelf(ctx, c.Old)
+	if err != nil {
+		return err
+	}
+	var hash string
+	err = m.limits.hashes.do(ctx, m.limits.rank(attempt{name: u.Name, browser: u.ID}), func() (err error) {
+		hash, err = membership.HashPassword(ctx, c.New)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	return m.changeSelf(ctx, cluster.UserChange{Verifier: &hash})
+}

@@ -1,0 +1,148 @@
+package access
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"regexp"
+	"strings"
+	"time"
+
+	"github.com/pquerna/otp/hotp"
+	"github.com/pquerna/otp/totp"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/membership"
+)
+
+// One-time codes are those of RFC 6238 as all apps make them: SHA-1, six digits, a step of 30 seconds.
+const (
+	codeStep  = 30 // seconds
+	goodSteps = 1  // by which a code may be early or late
+	farSteps  = 21 // up to which a clock is said to be off: 10 minutes
+	// Wrong codes count only after the right password, so they may lock a user wherever they come from. Known browsers
+	// have a count of their own.
+	maxCodeFailures = 5
+	codeLockout     = 15 * time.Minute
+)
+
+var (
+	errNoCode    = api.Errorf(api.NeedsCode, "your authenticator app shows it", "a one-time code is needed")
+	errWrongCode = api.Errorf(api.NeedsCode, "after a lost phone, an administrator runs `gatemesh user reset-totp NAME`",
+		"the one-time code is wrong")
+	errUsedCode = api.Errorf(api.NeedsCode, "wait for the next one", "this one-time code was used before")
+)
+
+func stepAt(t time.Time) uint64 { return uint64(max(t.Unix()/codeStep, farSteps)) } //nolint:gosec // positive
+
+// matchCode returns the time step of a code, the nearest to now, or 0. The error is nil only if the code is good now.
+func matchCode(secret, code string, now time.Time) (step uint64, err error) {
+	code, present := strings.ReplaceAll(code, " ", ""), stepAt(now)
+	for off := range uint64(farSteps + 1) {
+		for _, step := range []uint64{present - off, present + off} {
+			if !hotp.Validate(code, step, secret) {
+				continue
+			}
+			if off <= goodSteps {
+				return step, nil
+			}
+			way := "behind"
+			if step > present {
+				way = "ahead of"
+			}
+			return step, api.Errorf(api.NeedsCode,
+				"set the clock that is wrong; the gateway's says "+now.UTC().Format("15:04:05 MST"),
+				"a clock is off: the one that made this code is about %s %s the gateway's",
+				membership.Minutes(time.Duration(off/2)*time.Minute), way) //nolint:gosec // at most farSteps
+		}
+	}
+	return 0, errWrongCode
+}
+
+// CheckCode spends the one-time code of a user whose password was right, if they need one. Its refusals are *api.Errors with
+// the codes NeedsCode and TooMany.
+func (m *Manager) CheckCode(ctx context.Context, u cluster.User, code string) error {
+	return m.checkCode(ctx, u, code, false)
+}
+
+func (m *Manager) checkCode(ctx context.Context, u cluster.User, code string, knownBrowser bool) error {
+	if u.TOTP == "" {
+		return nil
+	}
+	if code == "" {
+		return errNoCode
+	}
+	now, source := m.cfg.Now(), fmt.Sprint(u.Seal, knownBrowser)
+	if locked := m.limits.codes.Begin(source, now); locked > 0 {
+		return api.Errorf(api.TooMany, "if they were not yours, somebody knows your password: have it changed",
+			"too many wrong one-time codes; try again in %s", membership.Minutes(locked))
+	}
+	step, refusal := matchCode(u.TOTP, code, now)
+	if step+goodSteps >= stepAt(now) { // an early code is spent, too: who has guessed it would only have to wait
+		if err := m.useCode(ctx, u.Name, step); err != nil {
+			return err
+		}
+	}
+	if refusal == nil {
+		m.limits.codes.Succeed(source)
+	}
+	return refusal
+}
+
+func (m *Manager) useCode(ctx context.Context, name string, step uint64) error {
+	err := m.store.UseCode(ctx, name, step, stepAt(m.cfg.Now())-farSteps) // other gateways' clocks may be behind
+	switch {
+	case errors.Is(err, cluster.ErrCodeUsed):
+		return errUsedCode
+	case errors.Is(err, cluster.ErrNotFound):
+		return errWrongPassword
+	}
+	return err
+}
+
+// NewTOTP implements [api.OwnAccounts].
+func (m *Manager) NewTOTP(ctx context.Context) (api.TOTPSecret, error) {
+	u, err := m.self(ctx)
+	if err != nil {
+		return api.TOTPSecret{}, err
+	}
+	key, err := totp.Generate(totp.GenerateOpts{Issuer: "gatemesh", AccountName: u.Name})
+	if err != nil {
+		return api.TOTPSecret{}, fmt.Errorf("make a secret: %w", err)
+	}
+	return api.TOTPSecret{Secret: key.Secret(), URL: key.URL()}, nil
+}
+
+// totpSecret matches what NewTOTP makes: 160 bits in base32.
+var totpSecret = regexp.MustCompile(`^[A-Z2-7]{32}$`)
+
+// SetTOTP implements [api.OwnAccounts]. It ends the user's other logins.
+func (m *Manager) SetTOTP(ctx context.Context, c api.TOTPChange) error {
+	if c.Secret != "" && !totpSecret.MatchString(c.Secret) {
+		return api.Errorf(api.Invalid, "POST /api/v1/me/totp makes one", "that is not a secret for one-time codes")
+	}
+	u, err := m.confirmSelf(ctx, c.Password)
+	if err != nil {
+		return err
+	}
+	var step uint64
+	switch {
+	case c.Secret == "":
+		err = m.checkCode(ctx, u, c.Code, true)
+	case u.TOTP != "":
+		err = api.Errorf(api.Exists, "switch them off first, with a code of the old app", "you have one-time codes already")
+	default:
+		step, err = matchCode(c.Secret, c.Code, m.cfg.Now())
+	}
+	if refused := (*api.Error)(nil); errors.As(err, &refused) && refused.Code == api.NeedsCode { // the login is still good
+		return api.Errorf(api.Invalid, refused.Hint, "%s", refused.Message)
+	}
+	if err == nil {
+		err = m.changeSelf(ctx, cluster.UserChange{TOTP: &c.Secret})
+	}
+	if err == nil && step > 0 {
+		err = m.useCode(ctx, u.Name, step)
+	}
+	return err
+}

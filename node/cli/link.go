@@ -1,0 +1,86 @@
+package cli
+
+import (
+	"fmt"
+
+	"github.com/jedib0t/go-pretty/v6/table"
+	"github.com/urfave/cli/v2"
+
+	"gatemesh/node/api"
+)
+
+func setupLinkCommand() *cli.Command {
+	return &cli.Command{
+		Name: "setup-link", Usage: "print the link that sets a new cluster up in a browser",
+		Description: "Who opens it first is an administrator for 15 minutes, or until the cluster has one. A new link ends the last.",
+		Flags:       []cli.Flag{jsonFlag},
+		Action: func(c *cli.Context) error {
+			if err := noArgs(c); err != nil {
+				return err
+			}
+			return ask(c, func(s api.Service) error {
+				link, err := s.SetupLink(c.Context)
+				if err != nil {
+					return err
+				}
+				return printLink(c, s, link, "Open this link")
+			})
+		},
+	}
+}
+
+// printLink prints the link alone to standard output, and around it what a person needs to know.
+func printLink(c *cli.Context, s api.Service, link api.Link, what string) error {
+	if c.Bool("json") {
+		return printJSON(c.App.Writer, link)
+	}
+	fmt.Fprintf(c.App.ErrWriter, "%s; it works once, until %s:\n\n", what, localTime(link.Expires))
+	if _, err := fmt.Fprintln(c.App.Writer, link.URL); err != nil {
+		return err
+	}
+	if st, err := s.Status(c.Context); err == nil && st.Admin != nil && st.Admin.Issuer == api.IssuerCluster {
+		fmt.Fprintf(c.App.ErrWriter, "\nThe browser warns of the certificate. It is the right one if its SHA-256 fingerprint is\n%s\n", st.Admin.Fingerprint)
+	}
+	return nil
+}
+
+func invitationCommands() []*cli.Command {
+	return []*cli.Command{
+		{
+			Name: "invite", Usage: "print a link with which somebody adds one device", ArgsUsage: "NAME", Action: deviceInvite,
+			Description: "The link needs no account. The device's private key is made in the browser that opens it.",
+			Flags: []cli.Flag{
+				&cli.DurationFlag{Name: "ttl", Usage: "`DURATION` validity of the link; 1m to 720h", DefaultText: "72h"},
+				&cli.StringFlag{Name: "note", Usage: "`TEXT` note of the device"},
+				jsonFlag,
+			},
+		},
+		{Name: "invitations", Usage: "list open invitations", Flags: []cli.Flag{jsonFlag}, Action: deviceInvitations},
+		{Name: "uninvite", Usage: "revoke an invitation", ArgsUsage: "NAME", Action: withRef(api.Service.RevokeInvitation)},
+	}
+}
+
+func deviceInvite(c *cli.Context) error {
+	name, err := oneArg(c)
+	if err != nil {
+		return err
+	}
+	ttl, err := ttlSeconds(c)
+	if err != nil {
+		return err
+	}
+	return ask(c, func(s api.Service) error {
+		link, err := s.CreateInvitation(c.Context, api.NewInvitation{Device: name, TTL: ttl, Details: map[string]string{"note": c.String("note")}})
+		if err != nil {
+			return err
+		}
+		return printLink(c, s, link, "Send this link to who has "+name)
+	})
+}
+
+func deviceInvitations(c *cli.Context) error {
+	head := table.Row{"device", "id", "expires", "created by"}
+	return printList(c, api.Service.ListInvitations, head, func(i api.Invitation) table.Row {
+		return table.Row{i.Device, i.ID[:8], localTime(i.Expires), i.CreatedBy}
+	})
+}

@@ -1,0 +1,118 @@
+package service
+
+import (
+	"context"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/replication"
+)
+
+// whenStarted passes a request on once the gateway is in its cluster.
+func whenStarted[In, Out any](ctx context.Context, s *Service, f func(context.Context, In) (Out, error), in In) (out Out, err error) {
+	if _, err := s.started(); err != nil {
+		return out, err
+	}
+	return f(ctx, in)
+}
+
+// Authenticate implements [api.Authenticator].
+func (s *Service) Authenticate(ctx context.Context, token string) (api.Caller, error) {
+	return s.cfg.Access.Authenticate(ctx, token)
+}
+
+// LoginMethods implements [api.Logins].
+func (s *Service) LoginMethods(ctx context.Context) (api.LoginMethods, error) {
+	if _, err := s.started(); err != nil {
+		return api.LoginMethods{}, err
+	}
+	return s.cfg.Access.LoginMethods(ctx)
+}
+
+// Login implements [api.Logins].
+func (s *Service) Login(ctx context.Context, c api.Credentials) (api.NewLogin, error) {
+	return whenStarted(ctx, s, s.cfg.Access.Login, c)
+}
+
+// LoginWithCode implements [api.Logins].
+func (s *Service) LoginWithCode(ctx context.Context, c api.LinkCode) (api.NewLogin, error) {
+	return whenStarted(ctx, s, s.cfg.Access.LoginWithCode, c)
+}
+
+// ListLogins implements [api.Accounts].
+func (s *Service) ListLogins(ctx context.Context) ([]api.Login, error) {
+	return s.cfg.Access.ListLogins(ctx)
+}
+
+// RevokeLogin implements [api.Accounts].
+func (s *Service) RevokeLogin(ctx context.Context, ref string) error {
+	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeLogin(ctx, ref) })
+}
+
+// CreateAPIToken implements [api.APITokens].
+func (s *Service) CreateAPIToken(ctx context.Context, t api.NewAPIToken) (api.MintedAPIToken, error) {
+	minted, err := whenStarted(ctx, s, s.cfg.Access.CreateAPIToken, t)
+	return minted, deviceError(t.Name, err)
+}
+
+// ListAPITokens implements [api.APITokens].
+func (s *Service) ListAPITokens(ctx context.Context) ([]api.APIToken, error) {
+	return s.cfg.Access.ListAPITokens(ctx)
+}
+
+// RevokeAPIToken implements [api.APITokens].
+func (s *Service) RevokeAPIToken(ctx context.Context, ref string) error {
+	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeAPIToken(ctx, ref) })
+}
+
+// doOnce carries out a request that has one write, unless that was done before.
+func (s *Service) doOnce(ctx context.Context, do func(context.Context) error) error {
+	if _, err := s.started(); err != nil {
+		return err
+	}
+	if r, ok := api.RequestOf(ctx); ok {
+		if done, err := s.store.Done(cluster.IdempotencyKey(r)); err != nil || done {
+			return err
+		}
+	}
+	return done(do(once(ctx, 0)))
+}
+
+// SetupLink implements [api.Setups].
+func (s *Service) SetupLink(ctx context.Context) (api.Link, error) {
+	origin, err := s.pageOrigin(ctx)
+	if err != nil {
+		return api.Link{}, err
+	}
+	return s.cfg.Access.SetupLink(ctx, origin)
+}
+
+// pageOrigin returns where a browser finds the web page: where the caller has found it, or else at this gateway.
+func (s *Service) pageOrigin(ctx context.Context) (string, error) {
+	r, err := s.started()
+	if origin := api.CallerOf(ctx).Origin; err != nil || origin != "" {
+		return origin, err
+	}
+	if r.Admin != nil {
+		if port := r.Admin(); port != nil {
+			return port.URL, nil
+		}
+	}
+	return "", api.Errorf(api.Unavailable, "start it with --admin :7443", "this gateway serves no web page")
+}
+
+// spreadWait bounds Spread: a gateway that has just died must not hold up a login.
+const spreadWait = time.Second
+
+// Spread waits until the gateways that are linked have what was written here.
+func (s *Service) Spread(ctx context.Context) {
+	r, mark := s.running.Load(), s.store.Mark()
+	ctx, cancel := context.WithTimeout(ctx, spreadWait)
+	defer cancel()
+	for r != nil && r.Replication.Copies(mark) < len(r.Mesh.Progress(replication.State)) {
+		if sleep(ctx, storedPoll) != nil {
+			return
+		}
+	}
+}

@@ -1,0 +1,109 @@
+package service
+
+import (
+	"context"
+	"slices"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+// ChangeOwnPassword implements [api.OwnAccounts].
+func (s *Service) ChangeOwnPassword(ctx context.Context, c api.PasswordChange) error {
+	if err := checkPassword(c.New); err != nil {
+		return err
+	}
+	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.ChangeOwnPassword(ctx, c) })
+}
+
+// NewTOTP implements [api.OwnAccounts].
+func (s *Service) NewTOTP(ctx context.Context) (api.TOTPSecret, error) {
+	return s.cfg.Access.NewTOTP(ctx)
+}
+
+// SetTOTP implements [api.OwnAccounts].
+func (s *Service) SetTOTP(ctx context.Context, c api.TOTPChange) error {
+	if _, err := s.started(); err != nil {
+		return err
+	}
+	return s.cfg.Access.SetTOTP(ctx, c)
+}
+
+// ListOwnDevices implements [api.OwnDevices].
+func (s *Service) ListOwnDevices(ctx context.Context) (api.OwnDeviceList, error) {
+	if _, err := s.started(); err != nil {
+		return api.OwnDeviceList{}, err
+	}
+	own, err := s.cfg.Access.OwnDevices(ctx)
+	list := api.OwnDeviceList{Devices: []api.Device{}, Limit: own.Limit, Invited: own.Invited}
+	if err != nil || len(own.Devices) == 0 {
+		return list, err
+	}
+	names, err := s.store.GatewayNames()
+	stats := s.sessions.Stats(ctx)
+	for _, d := range own.Devices {
+		shown := s.device(d, names, stats)
+		shown.Note = "" // the help desk's
+		list.Devices = append(list.Devices, shown)
+	}
+	return list, err
+}
+
+// AddOwnDevice implements [api.OwnDevices].
+func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.Enrolment, error) {
+	if _, err := s.started(); err != nil {
+		return api.Enrolment{}, err
+	}
+	key, err := parseDeviceKey(want.PublicKey)
+	if err != nil {
+		return api.Enrolment{}, err
+	}
+	err = s.cfg.Access.AddOwnDevice(ctx, want, func(d api.NewDevice) error {
+		_, err := s.addDevice(ctx, key, d)
+		return err
+	})
+	if err != nil {
+		return api.Enrolment{}, err
+	}
+	d, err := s.store.Device(key)
+	if err != nil {
+		return api.Enrolment{}, deviceError(want.Name, err)
+	}
+	d.Note = ""
+	return s.enrolment(ctx, d)
+}
+
+// RemoveOwnDevice implements [api.OwnDevices]. It answers the same for the device of another as for none.
+func (s *Service) RemoveOwnDevice(ctx context.Context, ref string) error {
+	return s.doOnce(ctx, func(ctx context.Context) error {
+		own, err := s.cfg.Access.OwnDevices(ctx)
+		if err != nil {
+			return err
+		}
+		i := slices.IndexFunc(own.Devices, func(d cluster.Device) bool { return d.Name == ref || cluster.KeyString(d.Key) == ref })
+		if i < 0 {
+			return api.Errorf(api.NotFound, "use its whole name, or its id", "no device of yours is called %q", ref)
+		}
+		return deviceError(ref, s.store.RemoveDevice(ctx, own.Devices[i].Key))
+	})
+}
+
+// CreateInvitation implements [api.Invitations].
+func (s *Service) CreateInvitation(ctx context.Context, i api.NewInvitation) (api.Link, error) {
+	origin, err := s.pageOrigin(ctx)
+	if err != nil {
+		return api.Link{}, err
+	}
+	link, err := s.cfg.Access.CreateInvitation(ctx, i, origin)
+	return link, deviceError(i.Device, err)
+}
+
+// ListInvitations implements [api.Invitations].
+func (s *Service) ListInvitations(ctx context.Context) ([]api.Invitation, error) {
+	return s.cfg.Access.ListInvitations(ctx)
+}
+
+// RevokeInvitation implements [api.Invitations].
+func (s *Service) RevokeInvitation(ctx context.Context, ref string) error {
+	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeInvitation(ctx, ref) })
+}
