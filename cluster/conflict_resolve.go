@@ -49,16 +49,33 @@ type ConflictSide struct {
 }
 
 // Conflicts returns all conflicts, the oldest first.
-func (s *Store) Conflicts() (all []Conflict, err error) {
+func (s *Store) Conflicts() ([]Conflict, error) { return s.sortedConflicts("") }
+
+// ConflictsAbout returns the conflicts of one device, the oldest first. It does not pass over all names, as Conflicts does.
+func (s *Store) ConflictsAbout(d Device) ([]Conflict, error) {
+	all, err := s.sortedConflicts(d.Name)
+	return slices.DeleteFunc(all, func(c Conflict) bool { return !slices.Contains(c.Devices(), KeyString(d.Key)) }), err
+}
+
+// Devices returns the keys of the devices that it is about, in base64.
+func (c Conflict) Devices() []string {
+	if c.Ref.Kind == kindDevice && c.Reason != SameName {
+		return []string{c.Ref.ID}
+	}
+	return c.IDs
+}
+
+func (s *Store) sortedConflicts(prefix string) (all []Conflict, err error) {
 	err = s.view(func(txn *badger.Txn) error {
-		all, err = readConflicts(txn)
+		all, err = readConflicts(txn, prefix)
 		return err
 	})
 	slices.SortFunc(all, func(a, b Conflict) int { return cmp.Or(a.order.compare(b.order), strings.Compare(a.ID, b.ID)) })
 	return all, err
 }
 
-func readConflicts(txn *badger.Txn) (all []Conflict, err error) {
+// readConflicts looks for SameName only among the names that begin with prefix.
+func readConflicts(txn *badger.Txn, prefix string) (all []Conflict, err error) {
 	r := snapshot{txn}
 	err = eachOf(txn, kindConflict, func(id []byte, e *entity) error {
 		l, ok := decodeConflict(e)
@@ -77,7 +94,7 @@ func readConflicts(txn *badger.Txn) (all []Conflict, err error) {
 	if err != nil {
 		return nil, err
 	}
-	names, err := sameNames(txn)
+	names, err := sameNames(txn, prefix)
 	if err != nil {
 		return nil, err
 	}
@@ -148,8 +165,8 @@ func derivedID(reason Reason, what string) string {
 }
 
 // sameNames finds names that several devices have.
-func sameNames(txn *badger.Txn) (all []Conflict, err error) {
-	it := txn.NewIterator(prefixed([]byte{atName}))
+func sameNames(txn *badger.Txn, prefix string) (all []Conflict, err error) {
+	it := txn.NewIterator(keysOnly(nameKey(prefix)))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); it.Next() {
 		if it.Item().ValueSize() <= int64(len(Key{})) {

@@ -50,15 +50,24 @@ type Device struct {
 
 func deviceRef(k Key) ref { return refOf(kindDevice, k[:]) }
 
-// deviceOf builds a Device from its entity.
-func deviceOf(r reader, key Key, e *entity) (Device, error) {
+// claimedDevice builds a Device from its entity, with all addresses that it claims.
+func claimedDevice(key Key, e *entity) Device {
 	d := Device{Key: key, Name: string(e.value(fieldName)), Created: parseTime(string(e.value(fieldCreated))), Enabled: enabled(e)}
 	d.Details, d.expiryMark = detailsOf(e), expiryMark(e)
 	if psk := e.value(fieldPSK); len(psk) == len(Key{}) {
 		d.PresharedKey = Key(psk)
 	}
 	d.Exact, d.Networks = isExact(e), splitPrefixes(e.value(fieldNetworks))
-	for _, a := range addressesOf(e) {
+	d.Addresses = addressesOf(e)
+	return d
+}
+
+// deviceOf is claimedDevice without the addresses that older devices keep.
+func deviceOf(r reader, key Key, e *entity) (Device, error) {
+	d := claimedDevice(key, e)
+	claimed := d.Addresses
+	d.Addresses = nil
+	for _, a := range claimed {
 		keeper, err := ownerOfAddress(r, a)
 		if err != nil {
 			return Device{}, err

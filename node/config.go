@@ -85,6 +85,7 @@ type Config struct {
 	Probe   func(ctx context.Context, toward []netip.Addr) bool // see session.Config
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
 	Link    vip.OpenFunc
+	Host    string // the same for gateways that die together
 	Now     func() time.Time
 }
 
@@ -122,6 +123,9 @@ func (c *Config) Validate() error {
 	}
 	if c.Probe == nil {
 		c.Probe = probeNetwork
+	}
+	if c.Host == "" {
+		c.Host = thisHost()
 	}
 	if c.Now == nil {
 		c.Now = time.Now

@@ -2,6 +2,9 @@ package node
 
 import (
 	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"os"
 
 	"golang.org/x/sync/errgroup"
 
@@ -51,4 +54,19 @@ func (d *dataplane) host() (tun.Host, bool) {
 		return k.Host(), true
 	}
 	return tun.Host{}, false
+}
+
+// thisHost identifies the machine. Containers and namespaces have names of their own, but share the kernel's boot ID.
+func thisHost() string {
+	if id, err := os.ReadFile("/proc/sys/kernel/random/boot_id"); err == nil {
+		return string(id)
+	}
+	name, _ := os.Hostname() // without one, gateways count as sharing a host: the safe side
+	return name
+}
+
+// hostID is short enough for each heartbeat.
+func hostID(host string) uint64 {
+	sum := sha256.Sum256([]byte(host))
+	return binary.BigEndian.Uint64(sum[:])
 }

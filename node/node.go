@@ -90,7 +90,7 @@ func New(cfg Config) (*Node, error) {
 		StatusChanged: func() { n.sessions.OnHolders() },
 	})
 	n.sessions = session.New(session.Config{
-		Self: n.self, Store: n.store, Virtual: n.virtual, Now: cfg.Now, Log: n.log,
+		Self: n.self, Store: n.store, Virtual: n.virtual, Now: cfg.Now, Log: n.log, Host: hostID(cfg.Host),
 		Offer: func() (capacity int, standby bool) {
 			own := n.membership.Self()
 			return own.Capacity, own.Standby

@@ -23,21 +23,33 @@ func (g *Gateway) Sessions() []Session {
 	live := g.allPeers()
 	sessions := make([]Session, 0, len(live))
 	for _, p := range live {
-		p.mu.Lock()
-		s := Session{
-			Device: p.key, Handshake: p.handshake, Since: p.since,
-			RxBytes: p.rxBytes.Load(), TxBytes: p.txBytes.Load(),
-		}
-		if ep := p.endpoint.Load(); ep != nil {
-			s.Endpoint = ep.addr
-		}
-		if kp := p.current.Load(); kp != nil {
-			s.Confirmed, s.Initiator = !kp.expired(now), kp.initiator
-		}
-		p.mu.Unlock()
-		sessions = append(sessions, s)
+		sessions = append(sessions, p.session(now))
 	}
 	return sessions
+}
+
+// Session returns the session of one device; the zero value if it has none.
+func (g *Gateway) Session(k Key) Session {
+	if p := g.peer(k); p != nil {
+		return p.session(g.now())
+	}
+	return Session{}
+}
+
+func (p *peer) session(now time.Duration) Session {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	s := Session{
+		Device: p.key, Handshake: p.handshake, Since: p.since,
+		RxBytes: p.rxBytes.Load(), TxBytes: p.txBytes.Load(),
+	}
+	if ep := p.endpoint.Load(); ep != nil {
+		s.Endpoint = ep.addr
+	}
+	if kp := p.current.Load(); kp != nil {
+		s.Confirmed, s.Initiator = !kp.expired(now), kp.initiator
+	}
+	return s
 }
 
 // Count is the number of devices with usable keys.

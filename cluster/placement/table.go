@@ -98,6 +98,7 @@ type Table struct {
 	indices     map[uint32]cluster.Key   // devices by Index and Previous
 	risen       map[cluster.Key]struct{} // devices with a greater Received since the last RisenTimestamps
 	counts      map[cluster.Node]int     // number of devices that a gateway owns
+	turnover    uint64                   // see Turnover
 	oldest      time.Time                // rows with an earlier handshake are ignored
 	subscribers []func(Session)
 }
@@ -244,6 +245,13 @@ func (t *Table) Count(n cluster.Node) int {
 	return t.counts[n]
 }
 
+// Turnover returns how often a row has given a device an owner, another one, or none. New keys alone do not count.
+func (t *Table) Turnover() uint64 {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.turnover
+}
+
 // Timestamps returns the greatest TAI64N received from a device and sent to it by any gateway.
 func (t *Table) Timestamps(k cluster.Key) (received cluster.Received, sent [12]byte) {
 	t.mu.Lock()
@@ -324,6 +332,7 @@ func (t *Table) recount(k cluster.Key, n int) {
 
 // setRow replaces the writer's row of a device.
 func (t *Table) setRow(c *writerRows, s Session, seq uint64) {
+	was := t.owner(s.Device)
 	t.recount(s.Device, -1)
 	t.noteTimestamp(s)
 	r := c.rows[s.Device]
@@ -339,6 +348,9 @@ func (t *Table) setRow(c *writerRows, s Session, seq uint64) {
 	c.link(r)
 	t.addIndices(s)
 	t.recount(s.Device, 1)
+	if t.owner(s.Device) != was {
+		t.turnover++
+	}
 }
 
 func (t *Table) removeRow(r *row) {

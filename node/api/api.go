@@ -84,12 +84,19 @@ type Devices interface {
 const UndoTime = 10 * time.Minute
 
 // DeviceQuery selects devices. Page.Search looks at name, note, owner, addresses and the beginning of the key. Page.Sort
-// is one of name (the default), address, gateway, last_handshake, traffic and expires.
+// is one of DeviceSorts; the default is name.
 type DeviceQuery struct {
 	Page
-	State   string `query:"state"`   // connected, offline, disabled, expired or problems; "": any
+	State   string `query:"state"`   // one of DeviceStates; "": any
 	Gateway string `query:"gateway"` // name of the one that serves it; "": any
 }
+
+// DeviceStates are the values of DeviceQuery.State. "offline" devices could connect. "dependent" ones are those that a
+// [Loss] counts as cut off. "problems" are devices with Problems or Conflicts, and the dependent ones.
+var DeviceStates = []string{"connected", "offline", "disabled", "expired", "dependent", "problems"}
+
+// DeviceSorts are the values of DeviceQuery.Sort.
+var DeviceSorts = []string{"name", "address", "gateway", "last_handshake", "traffic", "expires"}
 
 // DuplicateCluster is another cluster on this gateway's LAN that was created separately with the same key.
 type DuplicateCluster struct {

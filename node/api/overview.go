@@ -22,12 +22,13 @@ type Overview struct {
 	CanLoseOne bool   `json:"can_lose_one"`
 	Because    string `json:"because"` // why, or why not: ends "You can(not) lose any one gateway, because …"
 	Hint       string `json:"hint"`    // what would make it true
-	Losses     []Loss `json:"losses"`  // one for each living gateway
+	Losses     []Loss `json:"losses"`  // one for each living gateway; those of one host die together
 	Moves      []Move `json:"moves"`   // the last ones that this gateway has seen, the newest first
 	// Alarms are the Problems of all living gateways, failed gateways, and open alerts of replication.
 	Alarms    []Alarm    `json:"alarms"`
 	Conflicts int        `json:"conflicts"`
 	Now       LoadSample `json:"now"`
+	Traffic   []Traffic  `json:"traffic"` // the share of each living gateway in Now
 }
 
 // Loss is what would happen if one gateway died now.
@@ -39,14 +40,28 @@ type Loss struct {
 	Reason  string `json:"reason"`  // if it is not safe
 }
 
+// Traffic is what one gateway carries, in bytes per second. One of an older version does not say.
+type Traffic struct {
+	Gateway string `json:"gateway"`
+	Rx      uint64 `json:"rx"` // from devices
+	Tx      uint64 `json:"tx"` // to devices
+}
+
+// Causes of a [Move].
+const (
+	MoveFailover = "failover" // their gateway died, or was cut off
+	MoveDrain    = "drain"    // it gave all its devices away
+	MoveSpread   = "spread"   // it gave some away: to a new gateway, or as a standby to an active one
+)
+
 // Move is devices that changed their gateway for one cause.
 type Move struct {
 	Time    time.Time `json:"time"`
-	Cause   string    `json:"cause"` // "failover", "drain" or "spread"
+	Cause   string    `json:"cause"` // MoveFailover, MoveDrain or MoveSpread
 	From    string    `json:"from"`
 	To      []string  `json:"to"`
 	Devices int       `json:"devices"`
-	Gap     *float64  `json:"gap_ms"` // for which nobody served them; nil: unknown
+	Gap     *float64  `json:"gap_ms"` // of a failover: the longest time for which nobody served one; nil: unknown
 }
 
 // Alarm is a problem, and the gateway that has it.

@@ -101,9 +101,9 @@ func (g *Gateway) Start(change ...func(*node.Config)) {
 		Bind: g.w.Internet.Bind(g.Addr), TUN: vpntest.NewEchoTUN(0),
 		Dataplane: node.DataplaneUserspace, Control: newNoListener(), Link: g.openLink,
 		Probe:   func(context.Context, []netip.Addr) bool { return g.w.Internet.Receives(g.Addr) },
-		Resolve: g.w.resolve,
-		Now:     func() time.Time { return time.Now().Add(g.skew) },
-		Log:     slog.New(slog.NewTextHandler(testWriter{g.w, g.Name}, nil)),
+		Resolve: g.w.resolve, Host: g.Addr.String(),
+		Now: func() time.Time { return time.Now().Add(g.skew) },
+		Log: slog.New(slog.NewTextHandler(testWriter{g.w, g.Name}, nil)),
 	}
 	for _, f := range change {
 		f(&cfg)

@@ -181,15 +181,22 @@ func (m *Monitor) Status() (api.Sync, error) {
 	slices.SortFunc(out.Peers, func(a, b api.SyncPeer) int {
 		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
 	})
+	out.Alerts = m.Alerts(names)
+	return out, nil
+}
+
+// Alerts returns those of Status, without reading the store. names are those of the gateways.
+func (m *Monitor) Alerts(names map[cluster.Node]string) []api.Alert {
+	all := []api.Alert{}
 	for _, a := range m.alerts.recent(time.Now()) {
 		x := api.Alert{Kind: string(a.kind), Gateway: names[a.peer], ID: a.peer.String(), Text: a.text, Since: second(a.since)}
 		if !a.resolved.IsZero() {
 			resolved := second(a.resolved)
 			x.Resolved = &resolved
 		}
-		out.Alerts = append(out.Alerts, x)
+		all = append(all, x)
 	}
-	return out, nil
+	return all
 }
 
 func second(t time.Time) time.Time { return t.UTC().Truncate(time.Second) }

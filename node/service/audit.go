@@ -31,8 +31,8 @@ func (s *Service) audit(ctx context.Context, action, object string) {
 	}
 }
 
-// Run deletes audit records that are older than the setting audit-days, until ctx ends.
-func (s *Service) Run(ctx context.Context) error {
+// auditLoop deletes audit records that are older than the setting audit-days, until ctx ends.
+func (s *Service) auditLoop(ctx context.Context) error {
 	for sleep(ctx, auditTrimPeriod) == nil {
 		text, err := s.store.AdminSetting(cluster.SettingAuditDays)
 		days := 0

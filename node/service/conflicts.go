@@ -31,6 +31,32 @@ func (s *Service) ListConflicts(context.Context) ([]api.Conflict, error) {
 	return out, err
 }
 
+// conflictIndex is the IDs of conflicts.
+type conflictIndex struct {
+	count    int
+	byDevice map[cluster.Key][]string
+}
+
+func newConflictIndex(all []cluster.Conflict) conflictIndex {
+	x := conflictIndex{len(all), map[cluster.Key][]string{}}
+	for _, c := range all {
+		for _, id := range c.Devices() {
+			if k, err := cluster.ParseKey(id); err == nil {
+				x.byDevice[k] = append(x.byDevice[k], c.ID)
+			}
+		}
+	}
+	return x
+}
+
+// indexConflicts reads the conflicts only if the store has changed, for that passes over the names of all devices.
+func (s *Service) indexConflicts(ctx context.Context) (conflictIndex, error) {
+	return s.conflicts.get(ctx, s.changes.read(), day, func() (conflictIndex, error) {
+		all, err := s.store.Conflicts()
+		return newConflictIndex(all), err
+	})
+}
+
 // ResolveConflict implements [api.Conflicts].
 func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resolution) (api.Conflict, error) {
 	if _, err := s.started(); err != nil {

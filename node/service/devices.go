@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"slices"
 	"strings"
 	"time"
 
@@ -18,34 +17,19 @@ func (s *Service) ListDevices(ctx context.Context) ([]api.Device, error) {
 	if _, err := s.started(); err != nil {
 		return nil, err
 	}
-	names, err := s.store.GatewayNames()
+	all, err := s.index.read()
 	if err != nil {
 		return nil, err
 	}
-	gateways, err := s.fileGateways()
+	conflicts, err := s.indexConflicts(ctx)
 	if err != nil {
 		return nil, err
 	}
-	keys, err := s.store.WireGuardKeys()
+	v, err := s.deviceView(s.sessions.Stats(ctx), conflicts)
 	if err != nil {
 		return nil, err
 	}
-	stats := s.sessions.Stats(ctx)
-	out := make([]api.Device, 0, s.store.CountDevices())
-	for d, err := range s.store.Devices() {
-		if err != nil {
-			return nil, err
-		}
-		f, err := s.store.DeviceFile(d.Key)
-		if err != nil {
-			return nil, err
-		}
-		out = append(out, withFile(withKey(s.device(d, names, stats), f, keys), f, gateways, names))
-	}
-	slices.SortFunc(out, func(a, b api.Device) int {
-		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
-	})
-	return out, nil
+	return s.devices(all, v), nil
 }
 
 // ShowDevice implements [api.Devices].
@@ -57,23 +41,45 @@ func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error
 	if err != nil {
 		return api.Device{}, deviceError(ref, err)
 	}
-	names, err := s.store.GatewayNames()
-	if err != nil {
-		return api.Device{}, err
-	}
-	gateways, err := s.fileGateways()
-	if err != nil {
-		return api.Device{}, err
-	}
 	f, err := s.store.DeviceFile(d.Key)
 	if err != nil {
 		return api.Device{}, err
 	}
-	keys, err := s.store.WireGuardKeys()
+	conflicts, err := s.store.ConflictsAbout(d)
 	if err != nil {
 		return api.Device{}, err
 	}
-	return withFile(withKey(s.device(d, names, s.sessions.Stats(ctx)), f, keys), f, gateways, names), nil
+	v, err := s.deviceView(s.sessions.Stats(ctx, d.Key), newConflictIndex(conflicts))
+	if err != nil {
+		return api.Device{}, err
+	}
+	return s.devices([]*indexedDevice{newIndexedDevice(d, f)}, v)[0], nil
+}
+
+// deviceView is what the descriptions of all devices have in common.
+type deviceView struct {
+	names     map[cluster.Node]string
+	gateways  fileGateways
+	keys      cluster.WireGuardKeys
+	stats     session.Stats
+	conflicts map[cluster.Key][]string
+}
+
+func (s *Service) deviceView(stats session.Stats, conflicts conflictIndex) (deviceView, error) {
+	names, err1 := s.store.GatewayNames()
+	gateways, err2 := s.fileGateways()
+	keys, err3 := s.store.WireGuardKeys()
+	return deviceView{names, gateways, keys, stats, conflicts.byDevice}, cmp.Or(err1, err2, err3)
+}
+
+// devices describes devices in full.
+func (s *Service) devices(some []*indexedDevice, v deviceView) []api.Device {
+	out := make([]api.Device, len(some))
+	for i, d := range some {
+		out[i] = withFile(withKey(s.device(d.Device, v.names, v.stats), d.file, v.keys), d.file, v.gateways, v.names)
+		out[i].Conflicts = v.conflicts[d.Key]
+	}
+	return out
 }
 
 // AddDevice implements [api.Devices].
@@ -202,6 +208,9 @@ func (s *Service) device(d cluster.Device, names map[cluster.Node]string, stats 
 	if v.Connected {
 		out.Gateway, out.Endpoint = names[v.Gateway], v.Endpoint.String()
 		out.Reach = s.sessions.Reach(d.Key, func(n cluster.Node) string { return gatewayName(n, names) })
+	}
+	if !v.Since.IsZero() {
+		out.Since = &v.Since
 	}
 	out.RxBytes, out.TxBytes = v.RxBytes, v.TxBytes
 	out.Problems = append([]string{}, v.Problems...)

@@ -33,6 +33,16 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 
 // standingChecks returns the checks that only read what the gateway knows already, so that Status can afford them.
 func (s *Service) standingChecks(r *Running) []api.Check {
+	return append(s.gatewayChecks(r), s.clusterChecks()...)
+}
+
+// clusterChecks returns the standing checks in which all gateways come to the same result.
+func (s *Service) clusterChecks() []api.Check {
+	return slices.Concat(s.checkWireGuardKeys(), s.checkImported(), s.checkDevices(), s.checkDependents())
+}
+
+// gatewayChecks returns the other standing checks.
+func (s *Service) gatewayChecks(r *Running) []api.Check {
 	all := []api.Check{s.membership.CheckAddress(), r.PoolState(), s.checkClocks(r)}
 	if s.sessions.Has(session.Isolated) {
 		all = append(all, api.Check{
@@ -41,8 +51,7 @@ func (s *Service) standingChecks(r *Running) []api.Check {
 			Hint: "check what this host receives: cable, switch, firewall; it resumes by itself",
 		})
 	}
-	return slices.Concat(all, hostChecks(r.Host()), s.checkRelays(r), s.checkVirtual(), s.checkWireGuardKeys(),
-		s.checkImported(), r.CheckRestart(), r.CheckAdmin(), s.checkDevices(), s.checkDependents())
+	return slices.Concat(all, hostChecks(r.Host()), s.checkRelays(r), s.checkVirtual(), r.CheckRestart(), r.CheckAdmin())
 }
 
 // CheckDirectory checks that other users of the host cannot read the secrets in a data directory. It may be missing.

@@ -15,12 +15,12 @@ type dependents struct {
 }
 
 // checkDependents warns of devices that the death of one gateway would cut off. Counting reads every session, and each
-// `device add` asks for the status; so a count is kept for twenty times as long as it took.
+// `device add` asks for the status; so a count is kept, see keepFor.
 func (s *Service) checkDependents() []api.Check {
 	d := s.dependents.Load()
 	if begin := time.Now(); d == nil || !begin.Before(d.expires) {
 		certain, uncertain := s.sessions.Dependents()
-		d = &dependents{certain, uncertain, begin.Add(20 * time.Since(begin))}
+		d = &dependents{certain, uncertain, begin.Add(keepFor(time.Since(begin)))}
 		s.dependents.Store(d)
 	}
 	if d.certain+d.uncertain == 0 {

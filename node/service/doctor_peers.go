@@ -310,12 +310,12 @@ func (s *Service) checkVersions() api.Check {
 
 // checkReplicas lists the active replication alerts.
 func (s *Service) checkReplicas(r *Running) api.Check {
-	status, err := r.Replication.Status()
+	names, err := s.store.GatewayNames()
 	if err != nil {
 		return api.Check{Name: "replication", Result: api.Fail, Text: err.Error()}
 	}
 	var text []string
-	for _, a := range status.Alerts {
+	for _, a := range r.Replication.Alerts(names) {
 		if a.Resolved == nil {
 			text = append(text, fmt.Sprintf("%s: %s (%s)", a.Gateway, a.Text, a.Kind))
 		}

@@ -10,6 +10,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/access"
@@ -90,16 +92,29 @@ type Service struct {
 	adding    chan struct{}             // capacity 1; full during AddDevices and Import
 
 	dependents atomic.Pointer[dependents] // the last count; nil: none yet
+
+	changes   storeChanges
+	index     deviceIndex
+	load      loadHistory
+	overview  cached[api.Overview]
+	exposure  cached[exposure]
+	conflicts cached[conflictIndex]
+	stats     polled[session.Stats]
+	problems  sync.Map // mesh.ID to *polled[[]api.Check]
 }
 
 var _ api.WebService = (*Service)(nil)
 
 // New returns a Service. Requests can come at once.
 func New(cfg Config) *Service {
-	return &Service{
+	s := &Service{
 		cfg: cfg, self: cfg.Self, store: cfg.Store, membership: cfg.Membership, sessions: cfg.Sessions, log: cfg.Log,
 		adding: make(chan struct{}, 1),
 	}
+	s.index.store = cfg.Store
+	cfg.Store.Subscribe(s.index.onChange)
+	cfg.Store.Subscribe(s.changes.count)
+	return s
 }
 
 // Start has the Service answer all requests, and those of other gateways. The mesh must not run yet.
@@ -107,6 +122,15 @@ func (s *Service) Start(r Running) {
 	s.running.Store(&r)
 	r.Mesh.Handle(kindReach, s.onReach)
 	r.Mesh.Handle(kindPool, s.onPool)
+	r.Mesh.Handle(kindProblems, s.onProblems)
+}
+
+// Run trims the audit log and records the cluster's load, until ctx ends. Start must have been called.
+func (s *Service) Run(ctx context.Context) error {
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error { return s.auditLoop(ctx) })
+	g.Go(func() error { return s.loadLoop(ctx) })
+	return g.Wait()
 }
 
 // SetWaiting has requests refused with what the start of the gateway waits for; nil ends that.

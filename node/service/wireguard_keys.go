@@ -58,20 +58,14 @@ func (s *Service) wireGuardKeys() ([]api.Key, error) {
 	if len(keys) < 2 {
 		return out, nil
 	}
-	for d, err := range s.store.Devices() {
-		if err != nil {
-			return nil, err
-		}
-		f, err := s.store.DeviceFile(d.Key)
-		if err != nil {
-			return nil, err
-		}
-		for _, i := range oldKeysOf(f, keys) {
+	devices, err := s.index.read()
+	if err != nil {
+		return nil, err
+	}
+	for _, d := range devices {
+		for _, i := range oldKeysOf(d.file, keys) {
 			out[i].Devices = append(out[i].Devices, d.Name)
 		}
-	}
-	for _, k := range out {
-		slices.Sort(k.Devices)
 	}
 	return out, nil
 }

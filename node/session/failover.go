@@ -225,7 +225,7 @@ func (m *Manager) startFailover(dead cluster.Node, now time.Time) []plannedTakeo
 	})
 	m.log.Info("taking over", "from", dead, "devices", len(sessions)+len(answered))
 	if len(answered) > 0 {
-		m.takeOver(slices.Collect(maps.Values(answered)), false)
+		m.takeOver(slices.Collect(maps.Values(answered)), api.MoveFailover)
 	}
 	alive := m.peers.failoverCandidates(m.ownCandidate())
 	if m.Has(evacuating) && len(alive) > 1 {
@@ -271,7 +271,7 @@ func (m *Manager) takeOverDue(planned []plannedTakeover, p partition, now time.T
 		}
 	}
 	if len(sessions) > 0 {
-		m.takeOver(sessions, false)
+		m.takeOver(sessions, api.MoveFailover)
 	}
 	clear(planned[len(rest):])
 	return rest
@@ -279,19 +279,19 @@ func (m *Manager) takeOverDue(planned []plannedTakeover, p partition, now time.T
 
 // takeOver makes this gateway the owner of sessions. Those whose keys it holds are claimed in one write and continue
 // without a handshake. With the other devices it starts a handshake, and claims nothing before that succeeds.
-// transferred means that the previous owner handed the sessions over just now, so the endpoints that came with the keys
-// are newer than the table's.
-func (m *Manager) takeOver(sessions []placement.Session, transferred bool) {
+// With another cause than a failover the previous owner handed the sessions over just now, so the endpoints that came with
+// the keys are newer than the table's.
+func (m *Manager) takeOver(sessions []placement.Session, cause string) {
 	for batch := range slices.Chunk(sessions, takeOverBatchSize) { // table changes are applied in between
-		m.takeOverBatch(batch, transferred)
+		m.takeOverBatch(batch, cause)
 	}
-	if !transferred {
+	if cause == api.MoveFailover {
 		wake(m.holderWakeup) // an address may have moved meanwhile
 	}
 }
 
-func (m *Manager) takeOverBatch(sessions []placement.Session, transferred bool) {
-	begin := time.Now()
+func (m *Manager) takeOverBatch(sessions []placement.Session, cause string) {
+	begin, transferred := time.Now(), cause != api.MoveFailover
 	claims := make([]placement.Session, 0, len(sessions))
 	var withoutKeys []placement.Session
 	routes := make(map[cluster.Key]vpn.Route, len(sessions))
@@ -339,6 +339,7 @@ func (m *Manager) takeOverBatch(sessions []placement.Session, transferred bool) 
 		}
 		m.engine.Initiate(s.Device, routes[s.Device])
 	}
+	m.moves.begin(cause, sessions, taken)
 	if len(taken) > 0 {
 		m.failover.retryKeepalives(begin, taken...)
 	}
@@ -352,6 +353,7 @@ func (m *Manager) takeOverBatch(sessions []placement.Session, transferred bool) 
 func (m *Manager) OnPeer(e mesh.Event) {
 	m.peers.onMeshEvent(e, m.now())
 	m.reports.onMeshEvent(e, time.Now())
+	m.moves.onMeshEvent(e)
 	m.engine.SetPartitionSuspected(m.peers.partitionSuspected())
 	id := cluster.Node(e.Member.ID)
 	report, _ := m.peers.report(id)
@@ -400,6 +402,7 @@ func (m *Manager) cancelFailover(id cluster.Node) {
 	for device, o := range m.ownership {
 		if owner, ok := m.table.Owner(device); o == initiating && ok && owner.Owner == id {
 			delete(m.ownership, device)
+			m.moves.failed(device)
 			if m.ownershipOf(device) == none { // it may have the keys of a claim that it gave back
 				m.engine.Drop(device)
 			} else {

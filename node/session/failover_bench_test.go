@@ -11,6 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
+	"gatemesh/node/api"
 	"gatemesh/vpn"
 	"gatemesh/vpn/vpntest"
 )
@@ -44,7 +45,7 @@ func BenchmarkTakeOver(b *testing.B) {
 			}
 		}
 		b.StartTimer()
-		m.takeOver(sessions, false)
+		m.takeOver(sessions, api.MoveFailover)
 		for _, err := range m.table.Delta(before) {
 			if err != nil {
 				b.Fatal(err)

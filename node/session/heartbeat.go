@@ -25,6 +25,11 @@ type loadReport struct {
 	Port        uint16         `cbor:"13,keyasint,omitempty"` // of WireGuard; 0: an older build, which has no channels
 
 	Virtual []vip.Claim `cbor:"15,keyasint,omitempty"`
+
+	// For the overview. Older builds send none.
+	Host uint64 `cbor:"16,keyasint,omitempty"` // see Config.Host
+	Rx   uint64 `cbor:"17,keyasint,omitempty"` // bytes from devices, in this Incarnation
+	Tx   uint64 `cbor:"18,keyasint,omitempty"`
 }
 
 // steeredCount is how many devices that From passed on were confirmed by the reporting gateway since its process began.
@@ -81,11 +86,12 @@ func (m *Manager) Heartbeat() []byte {
 	capacity, standby := m.cfg.Offer()
 	sessions := m.engine.Count()
 	m.conditions.set(full, isFull(m.Has(full), sessions, capacity))
+	traffic := m.engine.Stats()
 	return loadReport{
 		Sessions: sessions, Capacity: capacity, Serving: m.Ready(), Draining: m.Has(Draining),
 		Steered: m.steering.steeredCounts(), Incarnation: m.engine.Incarnation(), ReadOnly: m.store.Room().ReadOnly,
 		Standby: standby, Full: m.Has(full), Clock: m.now().UnixMicro(), Port: m.engine.Port(),
-		Virtual: m.cfg.Virtual.Heartbeat(),
+		Virtual: m.cfg.Virtual.Heartbeat(), Host: m.cfg.Host, Rx: traffic.RxBytes, Tx: traffic.TxBytes,
 	}.encode()
 }
 

@@ -24,6 +24,7 @@ type Config struct {
 	Store *cluster.Store
 	Now   func() time.Time // the wall clock
 	Log   *slog.Logger
+	Host  uint64 // the same at all gateways that run on one machine
 
 	Virtual *vip.Keeper // its claims travel in the heartbeats
 
@@ -66,6 +67,7 @@ type Manager struct {
 	alarms       alarms
 	expiries     *expiries
 	forwarder    *forwarder
+	moves        *moveLog
 	misrouted    *misroutedQueue
 	holderWakeup chan struct{} // capacity 1
 	drainWakeup  chan struct{} // capacity 1
@@ -97,6 +99,7 @@ func New(cfg Config) *Manager {
 		symptoms:     newSymptoms(),
 		expiries:     newExpiries(),
 		forwarder:    newForwarder(),
+		moves:        newMoveLog(cfg.Self, cfg.Now),
 		misrouted:    newMisroutedQueue(),
 		holderWakeup: make(chan struct{}, 1),
 		drainWakeup:  make(chan struct{}, 1),
@@ -137,6 +140,7 @@ func (m *Manager) Attach(engine *vpn.Gateway, network *mesh.Mesh) {
 	network.Handle(kindChannels, m.onChannels)
 	network.Handle(kindDatagram, m.onDatagram)
 	network.Handle(kindSessionStats, m.onStatsRequest)
+	network.Handle(kindMoves, m.onMoves)
 	m.table.Subscribe(m.onRemoteRow)
 }
 
@@ -156,6 +160,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	g.Go(func() error { return m.channelLoop(ctx) })
 	g.Go(func() error { return m.misroutedLoop(ctx) })
 	g.Go(func() error { return m.timestampLoop(ctx) })
+	g.Go(func() error { return m.moveLoop(ctx) })
 	return g.Wait()
 }
 

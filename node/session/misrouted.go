@@ -13,6 +13,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
+	"gatemesh/node/api"
 	"gatemesh/vpn"
 )
 
@@ -145,7 +146,7 @@ func (m *Manager) routeMisrouted(p misroutedPacket, now time.Time) {
 			_ = m.mesh.Send(mesh.ID(owner.Owner), kindDatagram, b) // lost if the queue is full, as in a router
 		}
 	case m.engine.HasImport(owner.Device) && m.misrouted.mayInitiate(owner.Device, 0, now):
-		m.takeOver([]placement.Session{owner}, false)
+		m.takeOver([]placement.Session{owner}, api.MoveFailover)
 		m.engine.InjectTransport(p.message, p.from, func(vpn.Key) vpn.Route { return vpn.Route{Addr: p.from, Local: p.local} })
 	}
 }

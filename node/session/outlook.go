@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"maps"
 	"slices"
+	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
@@ -137,7 +138,7 @@ func (m *Manager) Dependents() (certain, uncertain int) {
 	candidates, now := m.servingCandidates(), m.store.Now()
 	for row := range m.table.Owned() {
 		switch p := m.footingOf(row, candidates).prospect(); {
-		case now.Sub(row.Handshake) > vpn.RejectAfterTime || !m.isDependent(row.Device, p):
+		case !hasKeys(row, now) || !m.isDependent(row.Device, p):
 		case p.outcome == api.CutOff:
 			certain++
 		default:
@@ -145,6 +146,11 @@ func (m *Manager) Dependents() (certain, uncertain int) {
 		}
 	}
 	return certain, uncertain
+}
+
+// hasKeys reports whether the keys of a row's last handshake can still be used.
+func hasKeys(row placement.Session, now time.Time) bool {
+	return now.Sub(row.Handshake) <= vpn.RejectAfterTime
 }
 
 // leftBehind sorts the devices that a drain has not moved by the reason.

@@ -130,6 +130,7 @@ func (m *Manager) onConfirmed(row placement.Session, e vpn.Event, takenOver bool
 	}
 	delete(m.ownership, e.Device) // active, by its row
 	delete(m.claims, e.Device)
+	m.moves.confirmed(e.Device)
 	m.forwarder.stop(e.Device)
 	if m.Has(evacuating) {
 		wake(m.drainWakeup)
@@ -148,6 +149,7 @@ func (m *Manager) onSessionEnded(e vpn.Event, owned bool) {
 	delete(m.claims, e.Device)
 	m.forwarder.stop(e.Device)
 	m.copies.forget(e.Device)
+	m.moves.failed(e.Device)
 	if !owned || !e.Dropped || !e.Endpoint.IsValid() {
 		return
 	}

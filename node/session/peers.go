@@ -34,6 +34,7 @@ type peers struct {
 // peerState is the load of one peer.
 type peerState struct {
 	loadReport
+	received time.Time // by the monotonic clock
 	estimate placement.PeerLoad
 	clock    clockSkew
 }
@@ -81,7 +82,7 @@ func (p *peers) onMeshEvent(e mesh.Event, now time.Time) {
 			l = &peerState{}
 			p.loads[id] = l
 		}
-		l.loadReport = r
+		l.loadReport, l.received = r, time.Now()
 		l.estimate.Report(now.Add(-e.Member.RTT/2), r.Sessions, r.steeredFrom(p.self))
 		l.clock.observe(r.Clock, now, e.Member.RTT)
 		p.leads[id], _ = l.clock.offset()

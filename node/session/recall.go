@@ -137,6 +137,7 @@ func (m *Manager) giveBack(k cluster.Key) {
 	delete(m.claims, k)
 	if m.ownershipOf(k) == active {
 		m.table.Withdraw(k)
+		m.moves.withdrawn(k)
 		m.ownership[k] = initiating
 	}
 }

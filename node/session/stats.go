@@ -13,16 +13,21 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
+	"gatemesh/vpn"
 )
 
 // kindSessionStats asks a gateway for a page of sessionStats: those of devices above the key in the request, in order.
+// Further keys in the request select devices; older builds ignore them.
 const kindSessionStats = "sessions"
 
 const (
 	statsPageSize = 4096        // sessions in one answer
 	statsTimeout  = time.Second // for all gateways
 	relinkWait    = 50 * time.Millisecond
+	// silentAfter is more than the keepalive in a device's file, and less than the time in which its paths close.
+	silentAfter = 27 * time.Second
 )
 
 // sessionStats is one session as its gateway sees it.
@@ -32,6 +37,10 @@ type sessionStats struct {
 	Handshake time.Time      `cbor:"3,keyasint"`
 	Rx        uint64         `cbor:"4,keyasint"`
 	Tx        uint64         `cbor:"5,keyasint"`
+	Since     int64          `cbor:"6,keyasint,omitempty"` // seconds since 1970; 0: unknown
+	Silent    bool           `cbor:"7,keyasint,omitempty"` // not heard for silentAfter
+
+	gateway cluster.Node // that says so
 }
 
 // Stats is what the gateways said of their sessions at one moment. The zero value has no answers.
@@ -39,6 +48,41 @@ type Stats struct {
 	sessions map[cluster.Key]sessionStats
 	answered map[cluster.Node]bool
 	problems map[cluster.Key][]string
+	reused   bool // see Reuse
+}
+
+// Traffic returns the bytes from and to a device.
+func (s Stats) Traffic(k cluster.Key) uint64 { return s.sessions[k].Rx + s.sessions[k].Tx }
+
+// HasAlarm reports whether a device has Problems.
+func (s Stats) HasAlarm(k cluster.Key) bool { return len(s.problems[k]) > 0 }
+
+// Reuse returns Stats that take counters from old ones, and all else from what this gateway knows now. It asks nobody.
+func (m *Manager) Reuse(old Stats) Stats {
+	return Stats{sessions: old.sessions, problems: m.problems(), reused: true}
+}
+
+func (m *Manager) problems() map[cluster.Key][]string {
+	problems := map[cluster.Key][]string{}
+	for _, a := range m.Alarms() {
+		problems[a.Device] = append(problems[a.Device], a.Problem)
+	}
+	return problems
+}
+
+// Connected returns the rows of the devices that are connected, as far as the session table tells.
+func (m *Manager) Connected() map[cluster.Key]placement.Session {
+	rows, now := map[cluster.Key]placement.Session{}, m.store.Now()
+	for row := range m.table.Owned() {
+		if m.isConnected(row, now) {
+			rows[row.Device] = row
+		}
+	}
+	return rows
+}
+
+func (m *Manager) isConnected(row placement.Session, now time.Time) bool {
+	return hasKeys(row, now) && m.lives(row.Owner)
 }
 
 // Device is the session of one device.
@@ -47,6 +91,7 @@ type Device struct {
 	Gateway          cluster.Node   // valid if Connected
 	Endpoint         netip.AddrPort // valid if Connected
 	Handshake        time.Time      // the last one; zero: none is known
+	Since            time.Time      // from when Gateway has served it; zero: unknown
 	RxBytes, TxBytes uint64         // since the last handshake or takeover; 0 if its gateway did not answer
 	Problems         []string       // of its alarms
 }
@@ -59,32 +104,43 @@ func (m *Manager) Device(k cluster.Key, stats Stats) Device {
 	if s.Handshake.After(d.Handshake) {
 		d.Handshake = s.Handshake
 	}
-	if !connected && owned && !stats.answered[owner.Owner] && m.peers.isAlive(owner.Owner) {
+	if stats.reused {
+		connected, s.Endpoint = owned && m.isConnected(owner, m.store.Now()), owner.Endpoint
+	} else if !connected && owned && !stats.answered[owner.Owner] && m.peers.isAlive(owner.Owner) {
 		connected, s.Endpoint = true, owner.Endpoint
 	}
 	if connected && owned {
 		d.Connected, d.Gateway, d.Endpoint = true, owner.Owner, s.Endpoint
+		if s.gateway == owner.Owner && s.Since > 0 {
+			d.Since = time.Unix(s.Since, 0).UTC()
+		}
 	}
 	return d
 }
 
-// Stats asks all gateways for their sessions. It leaves out those that do not answer within a second.
-func (m *Manager) Stats(ctx context.Context) Stats {
+// Stats asks all gateways for their sessions; with devices, only their owners for those. It leaves out gateways that do not
+// answer within a second.
+func (m *Manager) Stats(ctx context.Context, devices ...cluster.Key) Stats {
 	ctx, cancel := context.WithTimeout(ctx, statsTimeout)
 	defer cancel()
-	members := m.mesh.Members()
+	members := slices.DeleteFunc(m.mesh.Members(), func(member mesh.Member) bool {
+		return len(devices) > 0 && !slices.ContainsFunc(devices, func(k cluster.Key) bool {
+			row, owned := m.table.Owner(k)
+			return owned && row.Owner == cluster.Node(member.ID)
+		})
+	})
 	answers := make([][]sessionStats, len(members))
 	errs := make([]error, len(members))
 	var g errgroup.Group
 	for i, member := range members {
 		if errs[i] = mesh.ErrNotLinked; member.Linked {
 			g.Go(func() error {
-				answers[i], errs[i] = m.requestStats(ctx, member.ID)
+				answers[i], errs[i] = m.requestStats(ctx, member.ID, devices)
 				if errors.Is(errs[i], mesh.ErrNotLinked) { // the link may just be replaced by another
 					select {
 					case <-ctx.Done():
 					case <-time.After(relinkWait):
-						answers[i], errs[i] = m.requestStats(ctx, member.ID)
+						answers[i], errs[i] = m.requestStats(ctx, member.ID, devices)
 					}
 				}
 				return nil
@@ -93,14 +149,9 @@ func (m *Manager) Stats(ctx context.Context) Stats {
 	}
 	_ = g.Wait() // no error is returned
 	stats := Stats{sessions: map[cluster.Key]sessionStats{}, answered: map[cluster.Node]bool{m.self: true}}
-	stats.problems = map[cluster.Key][]string{}
-	for _, a := range m.Alarms() {
-		stats.problems[a.Device] = append(stats.problems[a.Device], a.Problem)
-	}
-	for _, s := range m.engine.Sessions() {
-		if s.Confirmed {
-			stats.sessions[s.Device] = sessionStats{s.Device, s.Endpoint, s.Handshake, s.RxBytes, s.TxBytes}
-		}
+	stats.problems = m.problems()
+	for _, s := range m.ownSessionStats(devices) {
+		stats.sessions[s.Device] = s
 	}
 	for i, member := range members {
 		if errs[i] != nil {
@@ -109,6 +160,7 @@ func (m *Manager) Stats(ctx context.Context) Stats {
 		}
 		stats.answered[cluster.Node(member.ID)] = true
 		for _, s := range answers[i] {
+			s.gateway = cluster.Node(member.ID)
 			if old, ok := stats.sessions[s.Device]; !ok || s.Handshake.After(old.Handshake) {
 				stats.sessions[s.Device] = s
 			}
@@ -118,10 +170,14 @@ func (m *Manager) Stats(ctx context.Context) Stats {
 }
 
 // requestStats collects the pages of one gateway.
-func (m *Manager) requestStats(ctx context.Context, id mesh.ID) (all []sessionStats, err error) {
+func (m *Manager) requestStats(ctx context.Context, id mesh.ID, devices []cluster.Key) (all []sessionStats, err error) {
 	var after [32]byte
 	for {
-		b, err := m.mesh.Call(ctx, id, kindSessionStats, after[:])
+		request := slices.Clone(after[:])
+		for _, k := range devices {
+			request = append(request, k[:]...)
+		}
+		b, err := m.mesh.Call(ctx, id, kindSessionStats, request)
 		if err != nil {
 			return nil, err
 		}
@@ -142,21 +198,38 @@ func (m *Manager) requestStats(ctx context.Context, id mesh.ID) (all []sessionSt
 }
 
 func (m *Manager) onStatsRequest(_ context.Context, _ mesh.ID, payload []byte) ([]byte, error) {
-	var after [32]byte
-	if copy(after[:], payload) != len(after) {
+	const size = len(cluster.Key{})
+	if len(payload) == 0 || len(payload)%size != 0 {
 		return nil, errors.New("no key given")
 	}
-	return cbor.Marshal(m.ownSessionStats(after))
+	var devices []cluster.Key
+	for k := range slices.Chunk(payload[size:], size) {
+		devices = append(devices, cluster.Key(k))
+	}
+	page := slices.DeleteFunc(m.ownSessionStats(devices), func(s sessionStats) bool {
+		return bytes.Compare(s.Device[:], payload[:size]) <= 0
+	})
+	slices.SortFunc(page, func(a, b sessionStats) int { return bytes.Compare(a.Device[:], b.Device[:]) })
+	return cbor.Marshal(page[:min(len(page), statsPageSize)])
 }
 
-// ownSessionStats returns one page of this gateway's sessions, those of devices above after.
-func (m *Manager) ownSessionStats(after [32]byte) []sessionStats {
-	var out []sessionStats
-	for _, s := range m.engine.Sessions() {
-		if s.Confirmed && bytes.Compare(s.Device[:], after[:]) > 0 {
-			out = append(out, sessionStats{s.Device, s.Endpoint, s.Handshake, s.RxBytes, s.TxBytes})
+// ownSessionStats returns this gateway's confirmed sessions with some devices; none: with all.
+func (m *Manager) ownSessionStats(devices []cluster.Key) []sessionStats {
+	var sessions []vpn.Session
+	if len(devices) == 0 {
+		sessions = m.engine.Sessions()
+	}
+	for _, k := range devices {
+		sessions = append(sessions, m.engine.Session(k))
+	}
+	out := make([]sessionStats, 0, len(sessions))
+	for _, s := range sessions {
+		if s.Confirmed {
+			out = append(out, sessionStats{
+				Device: s.Device, Endpoint: s.Endpoint, Handshake: s.Handshake, Rx: s.RxBytes, Tx: s.TxBytes,
+				Since: max(s.Since.Unix(), 0), Silent: !m.engine.HeardWithin(s.Device, silentAfter), gateway: m.self,
+			})
 		}
 	}
-	slices.SortFunc(out, func(a, b sessionStats) int { return bytes.Compare(a.Device[:], b.Device[:]) })
-	return out[:min(len(out), statsPageSize)]
+	return out
 }

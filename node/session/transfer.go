@@ -13,6 +13,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
+	"gatemesh/node/api"
 )
 
 const (
@@ -32,6 +33,7 @@ type transferRequest struct {
 	Exports [][]byte   `cbor:"2,keyasint"`           // made by vpn.Gateway.Export
 	Epochs  []uint64   `cbor:"3,keyasint,omitempty"` // of the sender's table rows, which may arrive later; for each export if Final
 	Routes  []rowRoute `cbor:"4,keyasint,omitempty"` // of the same rows; older builds send none
+	Spread  bool       `cbor:"5,keyasint,omitempty"` // the sender keeps other devices: this is no drain
 }
 
 // rowRoute is the route in a table row.
@@ -108,7 +110,11 @@ func (m *Manager) onTransfer(_ context.Context, from mesh.ID, payload []byte) ([
 		}
 	}
 	if r.Final {
-		m.takeOver(sessions, true)
+		cause := api.MoveDrain
+		if r.Spread {
+			cause = api.MoveSpread
+		}
+		m.takeOver(sessions, cause)
 	}
 	return cbor.Marshal(taken)
 }

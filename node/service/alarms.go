@@ -1,0 +1,137 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"unicode"
+
+	"github.com/fxamacker/cbor/v2"
+
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+)
+
+// kindProblems asks a peer for its ownProblems. Older builds do not answer.
+const kindProblems = "problems"
+
+// Bounds of what a peer can put on the page.
+const (
+	maxProblems    = 32
+	maxProblemText = 600 // characters
+)
+
+// ownProblems returns what is wrong with this gateway, and not with the whole cluster.
+func (s *Service) ownProblems(r *Running) []api.Check {
+	all := append(s.gatewayChecks(r), s.checkDisk(), s.checkReplicas(r))
+	if c := s.checkDataplane(r); c.Result == api.Fail { // to start or to drain is no alarm
+		all = append(all, c)
+	}
+	return slices.DeleteFunc(all, func(c api.Check) bool { return c.Result == api.OK })
+}
+
+func (s *Service) onProblems(context.Context, mesh.ID, []byte) ([]byte, error) {
+	r, err := s.started()
+	if err != nil {
+		return nil, err
+	}
+	return cbor.Marshal(s.ownProblems(r))
+}
+
+// decodeProblems returns none for a malformed answer.
+func decodeProblems(b []byte) (all []api.Check) {
+	if cbor.Unmarshal(b, &all) != nil {
+		return nil
+	}
+	line := func(s string) string {
+		printable := strings.Map(func(r rune) rune {
+			if unicode.IsGraphic(r) {
+				return r
+			}
+			return ' '
+		}, s)
+		return fmt.Sprintf("%.*s", maxProblemText, printable)
+	}
+	all = all[:min(len(all), maxProblems)]
+	for i, c := range all {
+		all[i] = api.Check{Name: line(c.Name), Result: api.Warn, Text: line(c.Text), Hint: line(c.Hint)}
+		if c.Result == api.Fail {
+			all[i].Result = api.Fail
+		}
+	}
+	return all
+}
+
+// askProblems asks the connected gateways. It returns how to get the answer of each, by its ID.
+func (s *Service) askProblems(ctx context.Context, r *Running) map[string]func() []api.Check {
+	answers := map[string]func() []api.Check{s.self.String(): func() []api.Check { return s.ownProblems(r) }}
+	for _, m := range r.Mesh.Members() {
+		if !m.Linked {
+			s.problems.Delete(m.ID)
+			continue
+		}
+		p, _ := s.problems.LoadOrStore(m.ID, &polled[[]api.Check]{})
+		answers[m.ID.String()] = p.(*polled[[]api.Check]).start(ctx, func(ctx context.Context) []api.Check {
+			b, _ := r.Mesh.Call(ctx, m.ID, kindProblems, nil) // silence has its own alarm, if it lasts
+			return decodeProblems(b)
+		})
+	}
+	return answers
+}
+
+// alarms returns the problems of the cluster and of its gateways, the grave ones first.
+func (s *Service) alarms(st api.Status, gateways []api.Gateway, absent []absentGateway, answers map[string]func() []api.Check) []api.Alarm {
+	var all []api.Alarm
+	for _, g := range absent {
+		all = append(all, api.Alarm{Gateway: g.name, Check: g.check(st.Gateway)})
+	}
+	asked := 0
+	for _, g := range gateways {
+		if answer := answers[g.ID]; answer != nil {
+			asked++
+			for _, c := range answer() {
+				all = append(all, api.Alarm{Check: c, Gateway: g.Name})
+			}
+		}
+	}
+	for _, c := range append(s.clusterChecks(), s.checkVersions()) {
+		if c.Result != api.OK {
+			all = append(all, api.Alarm{Check: c})
+		}
+	}
+	return mergeAlarms(all, asked)
+}
+
+// mergeAlarms makes one alarm of a problem that each of several gateways has, and puts failures first.
+func mergeAlarms(all []api.Alarm, gateways int) []api.Alarm {
+	have := map[api.Check]int{}
+	for _, a := range all {
+		have[a.Check]++
+	}
+	merged := []api.Alarm{}
+	for _, a := range all {
+		if gateways > 1 && have[a.Check] >= gateways {
+			a.Gateway = ""
+		}
+		if !slices.Contains(merged, a) {
+			merged = append(merged, a)
+		}
+	}
+	slices.SortStableFunc(merged, func(a, b api.Alarm) int { return cmp.Compare(b2i(b.Result == api.Fail), b2i(a.Result == api.Fail)) })
+	return merged
+}
+
+// check is the alarm of an absent gateway, as the one called self sees it.
+func (g absentGateway) check(self string) api.Check {
+	c := api.Check{Name: "gateway", Result: api.Fail}
+	remove := fmt.Sprintf("if it is gone for good, `gatemesh gateway remove %s`", g.name)
+	if g.stopped {
+		c.Text, c.Hint = g.name+" does not run", "start it; "+remove
+	} else {
+		c.Text = fmt.Sprintf("%s cannot see %s: it has died, or the network between them is split", self, g.name)
+		c.Hint = "check its host and the network; " + remove
+	}
+	return c
+}

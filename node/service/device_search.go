@@ -1,0 +1,164 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/node/api"
+	"gatemesh/node/session"
+)
+
+const (
+	maxSearchWords = 16
+	minKeyWord     = 4 // a shorter word begins the keys of too many devices by chance
+)
+
+// SearchDevices implements [api.Devices]. Traffic counters and Since may be some seconds old.
+func (s *Service) SearchDevices(ctx context.Context, q api.DeviceQuery) ([]api.Device, int, error) {
+	if _, err := s.started(); err != nil {
+		return nil, 0, err
+	}
+	words := strings.Fields(strings.ToLower(q.Search))
+	order, descending := strings.CutPrefix(q.Sort, "-")
+	if err := checkQuery(q, words, order); err != nil {
+		return nil, 0, err
+	}
+	stats := s.stats.start(ctx, func(ctx context.Context) session.Stats { return s.sessions.Stats(ctx) })
+	all, err := s.index.read()
+	if err != nil {
+		return nil, 0, err
+	}
+	conflicts, err := s.indexConflicts(ctx)
+	if err != nil {
+		return nil, 0, err
+	}
+	v, err := s.deviceView(s.sessions.Reuse(stats()), conflicts)
+	if err != nil {
+		return nil, 0, err
+	}
+	var connected map[cluster.Key]placement.Session
+	if q.State != "" || q.Gateway != "" || order == "gateway" || order == "last_handshake" {
+		connected = s.sessions.Connected()
+	}
+	inState, err := s.stateFilter(ctx, q.State, v, connected)
+	if err != nil {
+		return nil, 0, err
+	}
+	var found []*indexedDevice
+	for _, d := range all {
+		if d.matches(words) && (q.Gateway == "" || v.names[connected[d.Key].Owner] == q.Gateway) && inState(d) {
+			found = append(found, d)
+		}
+	}
+	sortDevices(found, order, descending, v, connected)
+	from, to := q.Bounds(len(found))
+	return s.devices(found[from:to], v), len(found), nil
+}
+
+func checkQuery(q api.DeviceQuery, words []string, order string) error {
+	switch {
+	case len(words) > maxSearchWords:
+		return api.Errorf(api.Invalid, "leave some out", "a search has at most %d words", maxSearchWords)
+	case q.State != "" && !slices.Contains(api.DeviceStates, q.State):
+		return api.Errorf(api.Invalid, "use one of "+strings.Join(api.DeviceStates, ", "), "devices have no state %.40q", q.State)
+	case order != "" && !slices.Contains(api.DeviceSorts, order):
+		return api.Errorf(api.Invalid, "sort by one of "+strings.Join(api.DeviceSorts, ", "), "devices cannot be sorted by %.40q", order)
+	case q.Offset < 0 || q.Limit < 0:
+		return api.Errorf(api.Invalid, "give a number from 0", "offset or limit is negative")
+	}
+	return nil
+}
+
+// matches reports whether each word, in lower case, is in the device's text or begins its key.
+func (d *indexedDevice) matches(words []string) bool {
+	for _, w := range words {
+		if !strings.Contains(d.text, w) && (len(w) < minKeyWord || len(w) > len(d.id) || !strings.EqualFold(d.id[:len(w)], w)) {
+			return false
+		}
+	}
+	return true
+}
+
+// stateFilter returns whether a device is in one of [api.DeviceStates].
+func (s *Service) stateFilter(
+	ctx context.Context, state string, v deviceView, connected map[cluster.Key]placement.Session,
+) (func(*indexedDevice) bool, error) {
+	isConnected := func(d *indexedDevice) bool { _, ok := connected[d.Key]; return ok }
+	switch state {
+	case "":
+		return func(*indexedDevice) bool { return true }, nil
+	case "connected":
+		return isConnected, nil
+	case "offline":
+		return func(d *indexedDevice) bool { return d.Enabled && !isConnected(d) && !s.sessions.Expired(d.Device) }, nil
+	case "disabled":
+		return func(d *indexedDevice) bool { return !d.Enabled }, nil
+	case "expired":
+		return func(d *indexedDevice) bool { return s.sessions.Expired(d.Device) }, nil
+	}
+	e, err := s.exposed(ctx, s.sessions.Gateways())
+	if state == "dependent" {
+		return func(d *indexedDevice) bool { return e.devices[d.Key] }, err
+	}
+	soon := s.cfg.Now().Add(api.ExpiryWarning)
+	return func(d *indexedDevice) bool {
+		if e.devices[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) || v.keys.Index(d.file.KeyInUse) != 0 {
+			return true
+		}
+		return d.Enabled && !s.sessions.Expired(d.Device) && (d.ExpiredAt(soon) || v.gateways.problem(d.file) != "")
+	}, err
+}
+
+// sortDevices orders devices that are sorted by name by one of [api.DeviceSorts]. Equal ones stay in their order. Those
+// without a gateway, a handshake, traffic or an expiry are last in both directions.
+func sortDevices(devices []*indexedDevice, order string, descending bool, v deviceView, connected map[cluster.Key]placement.Session) {
+	switch order {
+	case "address":
+		sortBy(devices, descending, netip.Addr.Compare, func(d *indexedDevice) netip.Addr { return cmp.Or(d.Addresses...) })
+	case "gateway":
+		sortBy(devices, descending, strings.Compare, func(d *indexedDevice) string { return v.names[connected[d.Key].Owner] })
+	case "last_handshake":
+		sortBy(devices, descending, cmp.Compare, func(d *indexedDevice) int64 { return max(connected[d.Key].Handshake.Unix(), 0) })
+	case "traffic":
+		sortBy(devices, descending, cmp.Compare, func(d *indexedDevice) uint64 { return v.stats.Traffic(d.Key) })
+	case "expires":
+		sortBy(devices, descending, cmp.Compare, func(d *indexedDevice) int64 { return max(d.Expires.Unix()+1, 0) })
+	default:
+		if descending {
+			slices.Reverse(devices)
+		}
+	}
+}
+
+// sortBy sorts by a key that it gets once for each device. Those whose key is zero follow the others.
+func sortBy[K comparable](devices []*indexedDevice, descending bool, compare func(a, b K) int, key func(*indexedDevice) K) {
+	type keyed struct {
+		key K
+		was int
+	}
+	var with []keyed
+	var without []*indexedDevice
+	for i, d := range devices {
+		if k := key(d); k != *new(K) {
+			with = append(with, keyed{k, i})
+		} else {
+			without = append(without, d)
+		}
+	}
+	slices.SortFunc(with, func(a, b keyed) int {
+		if descending {
+			return cmp.Or(compare(b.key, a.key), a.was-b.was)
+		}
+		return cmp.Or(compare(a.key, b.key), a.was-b.was)
+	})
+	unsorted := slices.Clone(devices)
+	for i, k := range with {
+		devices[i] = unsorted[k.was]
+	}
+	copy(devices[len(with):], without)
+}
