@@ -37,6 +37,7 @@ var mayImport = map[string][]string{
 	"node/access":          {"node/api", "node/membership", "cluster"},
 	"node/api":             {},
 	"node/admin":           {"node/api"},
+	"node/admin/web":       {"node/api"},
 	"node/certificate":     {"node/api", "node/datadir", "cluster"},
 	"node/importer":        {"node/api", "node/importer/sqlite"},
 	"node/importer/sqlite": {},

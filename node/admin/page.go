@@ -15,6 +15,8 @@ import (
 	"time"
 )
 
+//go:generate go run -C web .
+
 //go:embed web/dist
 var dist embed.FS
 

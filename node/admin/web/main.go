@@ -1,0 +1,60 @@
+// Web builds the page: it writes src/types.ts from the types of node/api, and bundles src into dist.
+//
+//	go generate ./node/admin
+package main
+
+import (
+	"errors"
+	"log"
+	"os"
+	"path/filepath"
+	"strings"
+
+	esbuild "github.com/evanw/esbuild/pkg/api"
+)
+
+func main() {
+	files, err := generate()
+	if err != nil {
+		log.Fatal(err)
+	}
+	for name, content := range files {
+		if err := os.WriteFile(name, content, 0o644); err != nil { //nolint:gosec // source files
+			log.Fatal(err)
+		}
+	}
+}
+
+// generate returns all generated files by their path. It reads the working directory, which must be this package's.
+func generate() (map[string][]byte, error) {
+	dir, err := os.Getwd()
+	if err != nil {
+		return nil, err
+	}
+	built := esbuild.Build(esbuild.BuildOptions{
+		AbsWorkingDir: dir,
+		EntryPoints:   []string{"src/app.tsx", "src/app.css", "src/index.html", "src/icon.svg"},
+		Loader:        map[string]esbuild.Loader{".html": esbuild.LoaderCopy, ".svg": esbuild.LoaderCopy},
+		Outdir:        "dist",
+		Alias: map[string]string{
+			"preact":               "./third_party/preact/preact.mjs",
+			"preact/hooks":         "./third_party/preact/hooks.mjs",
+			"preact/jsx-runtime":   "./third_party/preact/jsxRuntime.mjs",
+			"@preact/signals":      "./third_party/signals/signals.mjs",
+			"@preact/signals-core": "./third_party/signals-core/signals-core.mjs",
+			"uqr":                  "./third_party/uqr/index.mjs",
+		},
+		Banner: map[string]string{"js": "/*! With Preact (© Jason Miller), its signals (© Preact Team) and uqr (© Project Nayuki, " +
+			"Anthony Fu), under the MIT licence: node/admin/web/third_party */"},
+		Bundle: true, Format: esbuild.FormatESModule, Target: esbuild.ES2022, Charset: esbuild.CharsetUTF8,
+		MinifyWhitespace: true, MinifyIdentifiers: true, MinifySyntax: true,
+	})
+	if faults := append(built.Errors, built.Warnings...); len(faults) > 0 {
+		return nil, errors.New(strings.Join(esbuild.FormatMessages(faults, esbuild.FormatMessagesOptions{}), ""))
+	}
+	files := map[string][]byte{"src/types.ts": []byte(typeScript(contract...))}
+	for _, f := range built.OutputFiles {
+		files["dist/"+filepath.Base(f.Path)] = f.Contents
+	}
+	return files, nil
+}

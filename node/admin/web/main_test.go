@@ -1,0 +1,38 @@
+package main
+
+import (
+	"bytes"
+	"compress/gzip"
+	"os"
+	"path/filepath"
+	"testing"
+)
+
+// maxPage bounds what a browser loads, in compressed bytes.
+const maxPage = 60_000
+
+func TestCommittedPageIsCurrentAndSmall(t *testing.T) {
+	files, err := generate()
+	if err != nil {
+		t.Fatal(err)
+	}
+	for name, want := range files {
+		if got, _ := os.ReadFile(name); !bytes.Equal(got, want) {
+			t.Errorf("%s is stale: run `go generate ./node/admin`", name)
+		}
+	}
+	var sent bytes.Buffer
+	embedded, _ := filepath.Glob("dist/*")
+	for _, name := range embedded {
+		content, ok := files[filepath.ToSlash(name)]
+		if !ok {
+			t.Errorf("%s is not generated, but would be served: remove it", name)
+		}
+		z := gzip.NewWriter(&sent)
+		_, _ = z.Write(content) // nothing can fail in memory
+		_ = z.Close()
+	}
+	if t.Logf("%d bytes compressed", sent.Len()); sent.Len() > maxPage {
+		t.Errorf("the page has %d bytes compressed, more than %d", sent.Len(), maxPage)
+	}
+}

@@ -1,0 +1,117 @@
+// Requests to the gateway, and who makes them.
+import { signal } from "@preact/signals"
+import type { Caller, Problem, StaleField } from "./types"
+
+/** Who is logged in; null: nobody; undefined: not known yet. */
+export const me = signal<Caller | null | undefined>(undefined)
+
+/** Why the login page is shown, if there is more to say than that nobody is logged in. */
+export const loginReason = signal<Refusal | undefined>(undefined)
+
+const hasRole = (...roles: string[]) => roles.includes(me.value?.role ?? "")
+
+/** The audiences of node/api/operations.go. The gateway enforces them; the page only leaves out what it would refuse. */
+export const may = {
+  administer: () => hasRole("admin"),
+  operate: () => hasRole("admin", "operator"),
+  view: () => hasRole("admin", "viewer"),
+  watch: () => hasRole("admin", "operator", "viewer"),
+}
+
+export const roles: Record<string, string> = { admin: "Administrator", operator: "Operator", viewer: "Viewer", user: "User" }
+
+/** What went wrong, and what to do. The code is an api.Code, or "unreachable". */
+export class Refusal extends Error {
+  constructor(message: string, readonly hint = "", readonly code = "invalid", readonly fields: StaleField[] = []) {
+    super(message)
+  }
+}
+
+export const asRefusal = (e: unknown) => (e instanceof Refusal ? e : new Refusal(e instanceof Error ? e.message : String(e)))
+
+/** Fills in a path: path`/devices/${id}`. */
+export const path = (parts: TemplateStringsArray, ...refs: string[]) => String.raw(parts, ...refs.map(encodeURIComponent))
+
+/** Returns a URL's query with the values that are not empty. */
+export const query = (values: Record<string, string | number>) =>
+  "?" + new URLSearchParams(Object.entries(values).flatMap(([name, v]) => (v ? [[name, String(v)]] : [])))
+
+/** Sends a request and throws a Refusal unless it succeeds. One that is refused for want of a login leads to the login page. */
+export async function request(url: string, init: RequestInit = {}): Promise<Response> {
+  const asker = me.peek()
+  const answer = await fetch("/api/v1" + url, init).catch(() => {
+    const hint = init.method ? "it may or may not have made the change; repeat it when the gateway is back" : ""
+    throw new Refusal("the gateway does not answer", hint, "unreachable")
+  })
+  if (answer.ok) return answer
+  const p: Problem = await answer.json().catch(() => ({ detail: `the answer has the status ${answer.status}`, code: "unreachable" }))
+  const refusal = new Refusal(p.detail, p.hint, p.code, p.fields ?? [])
+  // Where a change is refused, the same code may mean a wrong password.
+  if (p.code == "unauthenticated" && !init.method && asker && asker.login == me.peek()?.login) {
+    loginReason.value = refusal
+    me.value = null
+  }
+  throw refusal
+}
+
+export const get = async <T>(url: string, signal?: AbortSignal): Promise<T> => (await request(url, { signal })).json()
+
+/** Counts the changes that this page has made. */
+export const changesMade = signal(0)
+
+/** The gateway keeps answers only to requests up to this size, in bytes. */
+const maxIdempotent = 64 << 10
+
+/** The last change without an answer. Its repetition gets the same key, so that it is carried out once. */
+let unanswered = { change: "", key: "" }
+let storedOn = ""
+
+/** Sends a change. */
+export async function send<T = unknown>(method: string, url: string, value?: unknown): Promise<T> {
+  const body = value === undefined ? undefined : JSON.stringify(value)
+  const headers: Record<string, string> = { "Content-Type": "application/json" }
+  const change = method + url + body
+  const key = change == unanswered.change ? unanswered.key : crypto.randomUUID()
+  if (new Blob([body ?? ""]).size <= maxIdempotent) headers["Idempotency-Key"] = key
+  unanswered = { change: "", key: "" }
+  try {
+    const answer = await request(url, { method, headers, body })
+    const [on, of] = (answer.headers.get("Gatemesh-Stored") ?? "").split("/").map(Number)
+    storedOn = on < of ? `Stored on ${on} of ${of} gateways so far.` : ""
+    const out = await answer.json()
+    changesMade.value++
+    return out
+  } catch (e) {
+    if (asRefusal(e).code == "unreachable") unanswered = { change, key }
+    throw e
+  }
+}
+
+export const post = <T = unknown>(url: string, value?: unknown) => send<T>("POST", url, value)
+export const remove = (url: string) => send("DELETE", url)
+
+/** Returns, once, a sentence about the last change if not all gateways had it when it was answered. */
+export function takeStored() {
+  const text = storedOn
+  storedOn = ""
+  return text
+}
+
+/** Logs in by a password ("/login") or the code of a link ("/login/code"). */
+export async function logIn(url: string, credentials: object) {
+  const caller = await post<Caller>(url, credentials)
+  takeStored()
+  loginReason.value = undefined
+  me.value = caller
+}
+
+/** Asks the gateway who is logged in. It throws if the gateway cannot say. */
+export async function identify() {
+  try {
+    const caller = await get<Caller>("/me", AbortSignal.timeout(4000))
+    if (JSON.stringify(caller) != JSON.stringify(me.peek())) me.value = caller
+  } catch (e) {
+    if (asRefusal(e).code != "unauthenticated") throw e
+    me.value ??= null
+  }
+}

@@ -1,0 +1,156 @@
+// The page's frame: who sees which sections, and what is said when gateways are missing.
+import { effect } from "@preact/signals"
+import { render } from "preact"
+import { useEffect, useErrorBoundary, useRef, useState } from "preact/hooks"
+import { Account } from "./account"
+import { asRefusal, identify, may, me, type Refusal, roles } from "./api"
+import { DevicePage } from "./device"
+import { Devices } from "./devices"
+import { close, Overlays, unsaved } from "./dialog"
+import { names, number, seconds } from "./format"
+import { Gateways } from "./gateways"
+import { Invitations } from "./invitations"
+import { goneSince, knownGateways, overview, pageOf, useLive } from "./live"
+import { Login } from "./login"
+import { OverviewPage } from "./overview"
+import { Invited, OwnDevices } from "./own"
+import { link, route } from "./route"
+import { Settings } from "./settings"
+import { Brand, type Children, Empty, Entrance, Heading, Icon, type IconName, Note, Trouble } from "./ui"
+import { SetupLink, Wizard, wizardStep } from "./wizard"
+
+function App() {
+  const [error, setError] = useState<Refusal>()
+  useEffect(() => {
+    const ask = () => identify().catch(e => (setError(asRefusal(e)), setTimeout(ask, 2000)))
+    ask()
+  }, [])
+  const caller = me.value
+  if (caller === undefined) return error ? <Entrance title="No answer"><Trouble error={error} /><OtherGateways /></Entrance> : null
+  if (link.value?.kind == "setup") return <SetupLink key={link.value.code} code={link.value.code} />
+  if (link.value || caller?.method == "invitation") return <Invited key={link.value?.code} />
+  if (wizardStep.value == "joined" || caller?.method == "setup link" || (wizardStep.value == "device" && may.administer())) return <Wizard />
+  return caller ? <Shell /> : <Login />
+}
+
+function currentPage() {
+  const [section, ref] = route.value
+  if (section == "account") return <Account />
+  if (section == "me" || !may.watch()) return <OwnDevices />
+  if (section == "") return <OverviewPage />
+  if (section == "devices") return ref ? <DevicePage key={ref} id={ref} /> : <Devices />
+  if (section == "invitations" && may.operate()) return <Invitations />
+  if (section == "gateways" && may.view()) return <Gateways />
+  if (section == "settings" && may.view()) return <Settings />
+  return <NoPage />
+}
+
+const NoPage = () => (
+  <>
+    <Heading title="No such page" />
+    <Empty title="This page does not exist, or your role may not see it."><a href="#/">Go to the overview</a></Empty>
+  </>
+)
+
+function Shell() {
+  useLive()
+  const main = useRef<HTMLElement>(null), [section, ref] = route.value
+  useEffect(() => {
+    scrollTo(0, 0)
+    if (document.activeElement == document.body) main.current!.focus({ preventScroll: true }) // what had it is gone
+  }, [section, ref])
+  return (
+    <div class="shell">
+      <Sidebar onSkip={() => main.current!.focus()} />
+      <main ref={main} tabIndex={-1} class={goneSince.value ? "old" : ""}>
+        <Banner />
+        <Guarded key={section}>{currentPage()}</Guarded>
+      </main>
+    </div>
+  )
+}
+
+/** Keeps a fault in one page from taking the navigation with it. */
+function Guarded({ children }: { children: Children }) {
+  const [fault] = useErrorBoundary(e => console.error(e))
+  return fault ? <Trouble error={{ message: `this page has failed: ${fault}`, hint: "reload it" }} /> : <>{children}</>
+}
+
+function Sidebar({ onSkip }: { onSkip: () => void }) {
+  const o = overview.value.data, { name, role } = me.value!
+  let section = route.value[0] == "invitations" ? "devices" : route.value[0]
+  if (!may.watch() && section != "account") section = "me"
+  const item = (to: string, icon: IconName, label: string, n?: number, warn?: boolean) => (
+    <a href={"#/" + to} aria-current={section == to ? "page" : undefined}>
+      <Icon name={icon} /><span>{label}</span>{n ? <i class={warn ? "warn" : ""}>{number(n)}</i> : null}
+    </a>
+  )
+  return (
+    <header class="sidebar">
+      <button class="skip" onClick={onSkip}>Skip to content</button>
+      <Brand />
+      <nav aria-label="Sections">
+        {may.watch() && item("", "overview", "Overview", o?.alarms?.length, true)}
+        {may.watch() && item("devices", "devices", "Devices", o?.status.devices)}
+        {may.view() && item("gateways", "gateways", "Gateways", o?.gateways?.length)}
+        {may.view() && item("settings", "settings", "Settings", o?.conflicts, true)}
+        {item("me", "phone", "My devices")}
+      </nav>
+      <a class="account" href="#/account" title="Account" aria-current={section == "account" ? "page" : undefined}>
+        <span class="avatar" aria-hidden="true">{[...name][0]}</span>
+        <span><b>{name}</b><small>{roles[role]}{o && ` at ${o.status.gateway}`}</small></span>
+      </a>
+    </header>
+  )
+}
+
+function OtherGateways() {
+  const { others } = knownGateways()
+  if (!others.length) return null
+  return (
+    <div class="actions">
+      {others.slice(0, 8).map(g => <a class="button" href={pageOf(g) + "/" + location.hash}>Go on at {g.name}</a>)}
+    </div>
+  )
+}
+
+function Banner() {
+  const status = overview.value.data?.status
+  if (goneSince.value) {
+    return (
+      <div class="banner sticky">
+        <Note tone="fail" alert>
+          <b>{status?.gateway || knownGateways().own || "This gateway"} does not answer.</b>
+          <p>What you see is from {seconds(goneSince.value)}. The page reconnects by itself.</p>
+          <OtherGateways />
+        </Note>
+      </div>
+    )
+  }
+  if (!status?.failed?.length) return null
+  const they = status.failed.length == 1 ? "It is" : "They are"
+  return (
+    <div class="banner">
+      <Note tone="warn" alert>
+        <b>{status.gateway} cannot see {names(status.failed)}.</b>
+        <p>{they} down, or the network is split. Changes that you make here are passed on when the connection is back.</p>
+      </Note>
+    </div>
+  )
+}
+
+addEventListener("keydown", e => {
+  const typing = (e.target as Element).closest?.("input, textarea, select, dialog")
+  const search = document.querySelector<HTMLInputElement>("[type=search]")
+  if (e.key != "/" || e.ctrlKey || e.metaKey || typing || !search) return
+  e.preventDefault()
+  search.focus()
+  search.select()
+})
+
+// A dialog belongs to its page and its login, unless it has the only copy of a key.
+const closeUnlessNeeded = () => void (unsaved.peek() || close())
+addEventListener("hashchange", closeUnlessNeeded)
+effect(() => void (me.value || closeUnlessNeeded()))
+
+render(<><App /><Overlays /></>, document.body.appendChild(document.createElement("div")))

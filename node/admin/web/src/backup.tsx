@@ -1,0 +1,47 @@
+// Backup and restore.
+import { post, request } from "./api"
+import { notify } from "./dialog"
+import { base64Of, download } from "./files"
+import { chosenFile, confirm, Field, Form, NewPassword, newPassword, type Submission, type Values } from "./form"
+import { count, lastDay, moment } from "./format"
+import type { Restored } from "./types"
+import { Card, Facts } from "./ui"
+
+async function backUp(v: Values, s: Submission) {
+  const answer = await request("/backup/encrypted", { method: "POST", body: JSON.stringify({ passphrase: newPassword(v) }) })
+  download(`gatemesh-${lastDay(new Date().toISOString())}.age`, await answer.blob())
+  s.form.reset()
+  notify("Made the backup. Without its passphrase nobody can read it.")
+}
+
+async function check(v: Values, s: Submission) {
+  const backup = { file: await base64Of(chosenFile(s)!), passphrase: v.passphrase }
+  const found = await post<Restored>("/restore/encrypted", { ...backup, dry_run: true })
+  confirm("Merge this backup into the cluster?", (
+    <>
+      <Facts of={{ Made: moment(found.made), Contains: count(found.devices, "device"), Version: found.version }} />
+      <p>Lost records come back. Newer ones stay, and what was deleted since stays deleted.</p>
+    </>
+  ), {
+    submit: "Restore backup",
+    async run() {
+      const { before, after } = await post<Restored>("/restore/encrypted", backup)
+      s.form.reset()
+      return `Merged the backup. The cluster had ${count(before, "device")} and has ${after}.`
+    },
+  })
+}
+
+export const Backup = () => (
+  <div class="columns">
+    <Card title="Make a backup" lead="One encrypted file with the devices, settings, users and the cluster's secrets.">
+      <Form submit="Download backup" run={backUp}><NewPassword label="Passphrase" /></Form>
+    </Card>
+    <Card title="Restore" lead={<>Merges a backup into this cluster. If no gateway is left, use <code>gatemesh restore</code>.</>}>
+      <Form submit="Check backup" run={check}>
+        <Field label="Backup file" name="file" type="file" required hint="You see what is in it before anything changes." />
+        <Field label="Its passphrase" name="passphrase" type="password" required />
+      </Form>
+    </Card>
+  </div>
+)

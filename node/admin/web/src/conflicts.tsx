@@ -1,0 +1,58 @@
+// Changes that gateways made without knowing of each other.
+import { useState } from "preact/hooks"
+import { may, path, post, query } from "./api"
+import { attempt } from "./dialog"
+import { moment } from "./format"
+import { useRead } from "./live"
+import { deviceLink } from "./route"
+import type { Conflict, Side } from "./types"
+import { Card, Empty, Loaded, Pager, pageSize } from "./ui"
+
+const reasons: Record<string, string> = {
+  "overwritten": "Two gateways changed it at once. The newer value counts until you choose.",
+  "deleted": "It was changed at one gateway while another removed it. To have it back, add it again.",
+  "readdressed": "Two devices got one address, so this one has another now. It needs a new file.",
+  "same name": "Several devices got this name. Rename or remove all but one.",
+  "future": "A gateway whose clock is far ahead wrote this. It does not count yet.",
+}
+
+export function ConflictCard({ conflict: c }: { conflict: Conflict }) {
+  const side = (s: Side, title: string, take: string, label: string | false) => (
+    <div class="side">
+      <small>{title}</small>
+      <code>{s.secret ? "(secret)" : s.value || "(none)"}</code>
+      {s.at && <small>{moment(s.at)} at {s.gateway}</small>}
+      {may.administer() && label && (
+        <button onClick={() => attempt(() => post(path`/conflicts/${c.id}/resolve`, { take }), "Resolved the conflict.")}>{label}</button>
+      )}
+    </div>
+  )
+  return (
+    <Card title={`Conflict: ${c.field ? c.field + " of " : ""}${c.kind} ${c.name}`} lead={reasons[c.reason] ?? c.reason}>
+      {c.reason == "same name" ? (
+        <ul class="list">{c.ids?.map(id => <li><a href={deviceLink(id)}><code>{id}</code></a></li>)}</ul>
+      ) : (
+        <div class="pair">
+          {side(c.stands, "Counts now", "winner", "Keep this value")}
+          {side(c.other, "The other value", "other", c.reason != "deleted" && c.reason != "readdressed" && "Take this value")}
+        </div>
+      )}
+    </Card>
+  )
+}
+
+export function Conflicts() {
+  const [offset, setOffset] = useState(0)
+  const read = useRead<Conflict[]>("/conflicts" + query({ offset, limit: pageSize }), { on: ["other", "devices"], gap: 1000 })
+  const none = (
+    <div class="card">
+      <Empty icon="ok" title="No conflicts"><p>If two gateways change the same thing during a split, you choose here which value stays.</p></Empty>
+    </div>
+  )
+  return (
+    <>
+      <Loaded read={read}>{all => (all.length ? all.map(c => <ConflictCard key={c.id} conflict={c} />) : none)}</Loaded>
+      <Pager offset={offset} total={read.total} onMove={setOffset} />
+    </>
+  )
+}

@@ -1,0 +1,159 @@
+// One device: what is known of it, and what can be done to it.
+import { may, path, post, remove, send } from "./api"
+import { ConflictCard } from "./conflicts"
+import { attempt, close, Menu, type MenuItem, notify, show } from "./dialog"
+import { DetailFields, Rekey, renewFile } from "./enrol"
+import { confirm, expecting, Field, More } from "./form"
+import { bytes, capital, endOfDay, lastDay, moment, names } from "./format"
+import { useRead } from "./live"
+import { go, route } from "./route"
+import type { Conflict, Device, Failure } from "./types"
+import { Badge, Card, Checks, Copy, Empty, Facts, Heading, Icon, Loaded, Note, State, When } from "./ui"
+
+const url = (d: Device) => path`/devices/${d.id}`
+
+export function DeviceState({ device: d }: { device: Device }) {
+  if (!d.enabled) return <State tone="idle">Disabled</State>
+  if (d.expired) return <State tone="fail">Expired</State>
+  return d.gateway ? <State tone="ok"><span class="unseen">Connected to </span>{d.gateway}</State> : <State tone="idle">Offline</State>
+}
+
+export const Marks = ({ device: d }: { device: Device }) => (
+  <>
+    {!!d.conflicts?.length && <Badge tone="warn">conflict</Badge>}
+    {d.reach?.dependent && <Badge tone="warn">one gateway only</Badge>}
+    {d.problems?.map(p => <Badge tone="warn">{p}</Badge>)}
+  </>
+)
+
+const edit = (d: Device) =>
+  confirm(`Edit ${d.name}`, (
+    <>
+      <Field label="Device name" name="name" required maxLength={63} defaultValue={d.name} hint="Its file keeps working." />
+      <DetailFields of={d} />
+      <More>
+        <Field label="Keepalive" name="keepalive" type="number" min={0} defaultValue={String(d.keepalive)}
+          hint="Seconds of silence after which its gateway sends one. 0: never." />
+        <Field label="Call at" name="call_at" placeholder="host:port" defaultValue={d.call_at}
+          hint="Where gateways call it while it is not connected." />
+      </More>
+    </>
+  ), {
+    submit: "Save",
+    async run(v, s) {
+      const was = { name: d.name, note: d.note, expires: lastDay(d.expires), keepalive: String(d.keepalive), call_at: d.call_at }
+      const changed = (Object.keys(was) as (keyof typeof was)[]).filter(f => v[f] != was[f])
+      if (!changed.length) return close()
+      const { name, ...details } = Object.fromEntries(changed.map(f => [f.replace("_", "-"), f == "expires" ? endOfDay(v[f]) : v[f]]))
+      await send("PATCH", url(d) + expecting(Object.fromEntries(changed.map(f => [f, d[f]])), s), { name, details })
+      return `Saved ${v.name}.`
+    },
+  })
+
+const disable = (d: Device) =>
+  confirm(`Disable ${d.name}?`, <p>It is disconnected and refused until you enable it again. It keeps its file and addresses.</p>, {
+    submit: "Disable device",
+    run: () => send("PATCH", url(d), { enabled: false }).then(() => `Disabled ${d.name}.`),
+  })
+
+const removeDevice = (d: Device) =>
+  confirm(`Remove ${d.name}?`, <p>It is disconnected, its file stops working, and its addresses become free. You can undo this right afterwards.</p>, {
+    submit: "Remove device",
+    danger: true,
+    async run() {
+      await remove(url(d))
+      close()
+      notify(`Removed ${d.name}.`, () => post(url(d) + "/restore").then(() => notify(`Restored ${d.name}.`)))
+      if (route.value[1]) go("#/devices")
+    },
+  })
+
+export const deviceActions = (d: Device): (MenuItem | false)[] => [
+  ["Edit", () => edit(d)],
+  d.enabled ? ["Disable", () => disable(d)] : ["Enable", () => attempt(() => send("PATCH", url(d), { enabled: true }), `Enabled ${d.name}.`)],
+  ["Renew file", () => renewFile(d)],
+  ["New key", () => show(<Rekey device={d} />)],
+  ["Remove", () => removeDevice(d), true],
+]
+
+/** Returns what a problem means, and its remedy. */
+function explain(d: Device, problem: string): [string, MenuItem] {
+  const resetClock = () => attempt(() => send("PATCH", url(d), { reset_clock: true }), `${d.name} may connect again.`)
+  if (problem == "clock went back") return ["Its handshakes are refused as replays.", ["Accept its clock", resetClock]]
+  if (problem == "used twice") return ["Two machines have its key, and disturb each other.", ["Replace its key", () => show(<Rekey device={d} />)]]
+  if (problem.startsWith("expire")) return [`Its access ${d.expired ? "ended" : "ends"} on ${moment(d.expires!)}.`, ["Extend access", () => edit(d)]]
+  return ["The device needs a new file.", ["Renew its file", () => renewFile(d)]]
+}
+
+function outcome(f: Failure, d: Device) {
+  const lost = { "cut off": "it is cut off", uncertain: "it may be cut off" }[f.outcome]
+  const then = lost ?? (f.successor == d.gateway ? `${d.gateway} keeps it` : `${f.successor} takes over`)
+  const text = `${f.down ? `${f.gateway} is down, so` : `If ${f.gateway} dies,`} ${then}: ${f.reason}`
+  return { result: lost ? "warn" : "ok", text, hint: f.hint.replaceAll("NAME", d.name) }
+}
+
+export function DevicePage({ id }: { id: string }) {
+  const read = useRead<Device>(path`/devices/${id}`, { on: ["devices"], every: 2000 })
+  return (
+    <>
+      <a class="up" href="#/devices"><Icon name="back" />All devices</a>
+      {read.error?.code == "not_found"
+        ? <><Heading title="No such device" /><Empty icon="devices" title="It was removed, or has got a new key." /></>
+        : <Loaded read={read}>{d => <Details device={d} />}</Loaded>}
+    </>
+  )
+}
+
+function Details({ device: d }: { device: Device }) {
+  const conflicts = useRead<Conflict[]>(may.view() && !!d.conflicts?.length && "/conflicts").data
+  const [first, second, ...others] = deviceActions(d) as MenuItem[]
+  return (
+    <>
+      <Heading title={d.name} lead={<><DeviceState device={d} />{d.note && " · " + d.note}</>}>
+        {may.operate() && [first, second].map(([label, run]) => <button onClick={run}>{label}</button>)}
+        {may.operate() && <Menu label={"Actions for " + d.name} items={others} />}
+      </Heading>
+      <div class="stack">
+        {[...(d.expired ? ["expired"] : []), ...(d.problems ?? [])].map(problem => {
+          const [meaning, [label, run]] = explain(d, problem)
+          return (
+            <Note tone="warn">
+              <b>{capital(problem)}.</b> {meaning}
+              {may.operate() && <div class="actions"><button onClick={run}>{label}</button></div>}
+            </Note>
+          )
+        })}
+        {!may.view() && !!d.conflicts?.length && <Note tone="warn">Two gateways changed it at once. An administrator can resolve that.</Note>}
+        {conflicts?.filter(c => d.conflicts?.includes(c.id)).map(c => <ConflictCard key={c.id} conflict={c} />)}
+        <div class="columns">
+          <Card title="Connection">
+            <Facts of={{
+              "Gateway": d.gateway || <span class="soft">not connected</span>,
+              "Served since": d.gateway && d.since && moment(d.since),
+              "Comes from": d.endpoint,
+              "Path": d.reach && (d.reach.proxy ? "relayed by " + d.reach.proxy : "direct"),
+              "Virtual address": d.reach?.virtual_address,
+              "Open paths to": names(d.reach?.open_paths),
+              "Last handshake": <When time={d.last_handshake} none="none known" />,
+              "Traffic": `${bytes(d.rx_bytes)} from it, ${bytes(d.tx_bytes)} to it`,
+            }} />
+          </Card>
+          <Card title="Configuration">
+            <Facts of={{
+              "Addresses": d.addresses?.map(a => <div>{a}</div>),
+              "Networks": d.networks?.join(", "),
+              "Public key": <span class="inline"><code>{d.id}</code><Copy text={d.id} label="Copy public key" quiet /></span>,
+              "Owner": d.owner,
+              "Expires": d.expires ? moment(d.expires) : "never",
+              "Endpoint in its file": d.file?.endpoint,
+              "Backup gateways": d.file && (names(d.file.backup_gateways) || "none"),
+              "Called at": d.call_at,
+              "Keepalive": d.keepalive > 0 && `${d.keepalive} s`,
+            }} />
+          </Card>
+        </div>
+        {!!d.reach?.failures?.length && <Card title="If a gateway fails"><Checks checks={d.reach.failures.map(f => outcome(f, d))} /></Card>}
+      </div>
+    </>
+  )
+}

@@ -1,0 +1,153 @@
+// The servers that know a company's people: LDAP and OpenID Connect.
+import { useState } from "preact/hooks"
+import { asRefusal, post, roles, send } from "./api"
+import { show } from "./dialog"
+import { confirm, expecting, Field, FormDialog, Lines, More, type Submission, type Values, valuesOf } from "./form"
+import { useRead } from "./live"
+import type { Check, Directory, LDAP, OIDC } from "./types"
+import { Card, Checks, Copyable, Facts, Icon, Loaded } from "./ui"
+
+type Kind = keyof Directory
+type Groups = LDAP["groups"]
+
+const titles = { ldap: "LDAP or Active Directory", oidc: "OpenID Connect" }
+
+/** The gateway takes no longer parameter, in bytes; long chains of certificates exceed it. */
+const maxExpect = 7000
+
+function save(was: Directory, kind: Kind, server: LDAP | OIDC | null, s: Submission) {
+  const condition = JSON.stringify(was).length < maxExpect ? expecting(was, s) : ""
+  return send("PUT", "/directory" + condition, { ...was, ...s.seen, [kind]: server })
+}
+
+function GroupFields({ groups, example }: { groups?: Groups; example: string }) {
+  const [rows, setRows] = useState(Object.entries(groups ?? { "": "user" }))
+  const set = (at: number, row: [string, string]) => setRows(rows.map((r, i) => (i == at ? row : r)))
+  return (
+    <fieldset class="groups">
+      <legend>Roles of groups</legend>
+      {rows.map(([group, role], i) => (
+        <div>
+          <input name={"group" + i} aria-label={`Group ${i + 1}`} value={group} placeholder={example} spellcheck={false}
+            onInput={e => set(i, [e.currentTarget.value, role])} />
+          <select name={"role" + i} aria-label={`Role of group ${i + 1}`} value={role} onChange={e => set(i, [group, e.currentTarget.value])}>
+            {Object.entries(roles).map(([value, label]) => <option value={value}>{label}</option>)}
+          </select>
+          <button type="button" class="quiet square" aria-label={`Remove group ${i + 1}`} onClick={() => setRows(rows.filter((_, j) => j != i))}>
+            <Icon name="close" />
+          </button>
+        </div>
+      ))}
+      <div>
+        <button type="button" onClick={() => setRows([...rows, ["", "user"]])}>Add group</button>
+        <small><code>*</code> is everybody. Who is in none of them cannot log in.</small>
+      </div>
+    </fieldset>
+  )
+}
+
+function serverOf(kind: Kind, v: Values): LDAP | OIDC {
+  const groups: Groups = {}
+  for (let i = 0; "group" + i in v; i++) if (v["group" + i]) groups[v["group" + i]] = v["role" + i]
+  const { url, ca, bind_dn, bind_password, base_dn, filter, name, issuer, client_id, client_secret, groups_claim } = v
+  return kind == "ldap"
+    ? { url, ca, bind_dn, bind_password, base_dn, filter, groups }
+    : { name, issuer, ca, client_id, client_secret, groups_claim, groups }
+}
+
+const kept = "Empty: it stays, unless the server changes."
+
+const Authority = ({ pem }: { pem?: string }) => (
+  <Lines label="Certificate authority" name="ca" defaultValue={pem} placeholder="-----BEGIN CERTIFICATE-----"
+    hint="Empty: those that the gateways' hosts trust." />
+)
+
+const LDAPFields = ({ ldap }: { ldap: LDAP | null }) => (
+  <>
+    <div class="pair">
+      <Field label="Server" name="url" required defaultValue={ldap?.url} placeholder="ldaps://dc1.example.com" />
+      <Field label="Base DN" name="base_dn" required defaultValue={ldap?.base_dn} placeholder="dc=example,dc=com" />
+      <Field label="Service account" name="bind_dn" defaultValue={ldap?.bind_dn} placeholder="cn=gatemesh,dc=example,dc=com" />
+      <Field label="Its password" name="bind_password" type="password" autocomplete="new-password" hint={ldap && kept} />
+    </div>
+    <GroupFields groups={ldap?.groups} example="cn=vpn,ou=groups,dc=example,dc=com" />
+    <More>
+      <Authority pem={ldap?.ca} />
+      <Field label="Filter" name="filter" defaultValue={ldap?.filter} placeholder="(uid={name})"
+        hint="Empty: by uid, sAMAccountName or userPrincipalName." />
+    </More>
+    <Field label="Person to look up in the test" name="person" hint="The test shows their groups and role." />
+  </>
+)
+
+const OIDCFields = ({ oidc }: { oidc: OIDC | null }) => (
+  <>
+    <p>Register this redirect URI at the provider, and the same for every other name under which people open this page.</p>
+    <Copyable text={location.origin + "/api/v1/login/oidc/callback"} what="redirect URI" />
+    <div class="pair">
+      <Field label="Name on the login page" name="name" required defaultValue={oidc?.name} placeholder="Example SSO" />
+      <Field label="Issuer" name="issuer" required defaultValue={oidc?.issuer} placeholder="https://login.example.com" />
+      <Field label="Client ID" name="client_id" required defaultValue={oidc?.client_id} />
+      <Field label="Client secret" name="client_secret" type="password" autocomplete="new-password" hint={oidc && kept} />
+    </div>
+    <GroupFields groups={oidc?.groups} example="vpn-users" />
+    <More>
+      <Authority pem={oidc?.ca} />
+      <Field label="Claim with the groups" name="groups_claim" defaultValue={oidc?.groups_claim} placeholder="groups" />
+    </More>
+  </>
+)
+
+function EditServer({ was, kind }: { was: Directory; kind: Kind }) {
+  const [checks, setChecks] = useState<Check[]>(), [testing, setTesting] = useState(false)
+  async function test(form: HTMLFormElement) {
+    if (testing || !form.reportValidity()) return
+    const v = valuesOf(form)
+    setTesting(true)
+    setChecks(await post<Check[]>("/directory/test", { directory: { [kind]: serverOf(kind, v) }, person: v.person })
+      .catch(e => [{ name: "", result: "fail", text: asRefusal(e).message, hint: asRefusal(e).hint }]))
+    setTesting(false)
+  }
+  return (
+    <FormDialog title={titles[kind]} wide submit="Save" run={(v, s) => save(was, kind, serverOf(kind, v), s).then(() => "Saved the directory.")}
+      beside={<button type="button" aria-busy={testing} onClick={e => test(e.currentTarget.form!)}>Test</button>}>
+      {kind == "ldap" ? <LDAPFields ldap={was.ldap} /> : <OIDCFields oidc={was.oidc} />}
+      {checks && <div role="status"><Checks checks={checks.map(c => ({ ...c, name: "" }))} /></div>}
+    </FormDialog>
+  )
+}
+
+const disconnect = (was: Directory, kind: Kind) =>
+  confirm(`Disconnect ${titles[kind]}?`, <p>Its people can no longer log in, and these settings are lost. Their devices stay.</p>, {
+    submit: "Disconnect server",
+    danger: true,
+    run: (_, s) => save(was, kind, null, s).then(() => "Disconnected the server."),
+  })
+
+function Server({ directory, kind, lead, facts }: { directory: Directory; kind: Kind; lead: string; facts: Record<string, string | undefined> }) {
+  const server = directory[kind], short = kind == "ldap" ? "LDAP" : "OpenID"
+  const groups = Object.entries(server?.groups ?? {}).map(([group, role]) => <div>{roles[role]}: <code>{group}</code></div>)
+  return (
+    <Card title={titles[kind]} lead={lead} actions={
+      <>
+        {server && <button onClick={() => disconnect(directory, kind)}>Disconnect {short}</button>}
+        <button onClick={() => show(<EditServer was={directory} kind={kind} />)}>{server ? "Edit" : "Connect"} {short}</button>
+      </>
+    }>
+      {server && <Facts of={{ ...facts, Roles: groups }} />}
+    </Card>
+  )
+}
+
+export const DirectoryPage = () => (
+  <Loaded read={useRead<Directory>("/directory")}>
+    {d => (
+      <>
+        <Server directory={d} kind="ldap" lead="People log in with their company name and password. Their groups decide the role."
+          facts={{ "Server": d.ldap?.url, "Base DN": d.ldap?.base_dn, "Service account": d.ldap?.bind_dn }} />
+        <Server directory={d} kind="oidc" lead="People log in at your identity provider. Their groups decide the role."
+          facts={{ "Name": d.oidc?.name, "Issuer": d.oidc?.issuer, "Client ID": d.oidc?.client_id }} />
+      </>
+    )}
+  </Loaded>
+)

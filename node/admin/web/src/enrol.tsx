@@ -1,0 +1,221 @@
+// Adding devices, and handing their files over.
+import { useRef, useState } from "preact/hooks"
+import { asRefusal, path, post, Refusal } from "./api"
+import { Dialog, Done, show, useUnsaved } from "./dialog"
+import { download, fileName, type KeyPair, keyPairIn, newKeyPair, withKey, zip } from "./files"
+import { chosenFile, confirm, Field, Form, FormDialog, Lines, More, Tick, type Values } from "./form"
+import { count, endOfDay, lastDay } from "./format"
+import { useRead } from "./live"
+import { deviceLink, route } from "./route"
+import type { Device, DevicePlan, Enrolment, FileOptions } from "./types"
+import { Copy, Icon, Note, QR, Trouble } from "./ui"
+
+export interface MadeFile {
+  enrolment: Enrolment
+  privateKey: string // "": the device keeps it
+}
+
+export const KeyField = () => (
+  <Field label="Public key" name="public_key" pattern="\s*[A-Za-z0-9+\/]{43}=\s*"
+    hint="Only for a device that has a key already. Otherwise your browser makes one." />
+)
+
+/** Returns the key for a form with a KeyField. A repetition gets the same one, since the first try may have arrived. */
+export function useKeyPair() {
+  const made = useRef<KeyPair | undefined>(undefined)
+  return async (v: Values) => (v.public_key ? { publicKey: v.public_key, privateKey: "" } : (made.current ??= await newKeyPair()))
+}
+
+export const DetailFields = ({ of }: { of?: Device }) => (
+  <div class="pair">
+    <Field label="Note" name="note" defaultValue={of?.note} hint="Such as who uses it." />
+    <Field label="Last day of access" name="expires" type="date" defaultValue={lastDay(of?.expires ?? null)} hint="Empty: no end."
+      min={of ? undefined : lastDay(new Date().toISOString())} max="9998-12-31" />
+  </div>
+)
+
+export const detailsOf = (v: Values) => ({ ...(v.note && { note: v.note }), ...(v.expires && { expires: endOfDay(v.expires) }) })
+
+const FileFields = () => (
+  <>
+    <Field label="Routed through the tunnel" name="allowed_ips" placeholder="10.0.0.0/8, 192.168.1.0/24"
+      hint="This and the next three come from the cluster if they are empty." />
+    <Field label="Endpoint" name="endpoint" placeholder="host:port" />
+    <div class="pair">
+      <Field label="DNS" name="dns" placeholder="10.0.0.53, example.com" />
+      <Field label="MTU" name="mtu" type="number" min={576} max={1420} />
+    </div>
+    <Tick label="IPv4 only" name="ipv4_only" hint="For a device that has IPv6 switched off." />
+    <Tick label="No backup gateways" name="no_backups" hint="One peer only, as some routers and Windows' kill switch need." />
+  </>
+)
+
+const fileOptionsOf = (v: Values): FileOptions => ({
+  allowed_ips: v.allowed_ips ? v.allowed_ips.split(/[\s,]+/).filter(p => p) : undefined,
+  endpoint: v.endpoint || undefined,
+  dns: v.dns || undefined,
+  mtu: +v.mtu || undefined,
+  ipv4_only: v.ipv4_only ? true : undefined,
+  no_backup_gateways: v.no_backups ? true : undefined,
+})
+
+/** Reports whether a device is connected, for the staff. */
+export const useOnline = (id?: string) =>
+  !!useRead<Device>(!!id && path`/devices/${id}`, { on: ["sessions"], gap: 1000, every: 2000 }).data?.gateway
+
+const emailText = (name: string) => `Hello,
+
+here is the VPN access for ${name}.
+
+1. Install WireGuard from wireguard.com/install or your app store.
+2. In WireGuard, choose "Import tunnel from file" and open the attached ${fileName(name)}.
+3. Switch the tunnel on.
+
+The file is your key. Use it on this one device, pass it to nobody, and delete this message afterwards.
+`
+
+/** A new file as a QR code and a download. own says that the device is the reader's. */
+export function DeviceFile({ enrolment, privateKey, online, own }: MadeFile & { online?: boolean; own?: boolean }) {
+  const { name, addresses } = enrolment.device, text = withKey(enrolment.text ?? "", privateKey)
+  const [saved, setSaved] = useState(false)
+  useUnsaved(saved || online || !privateKey ? "" : "This file has not been saved, and it cannot be shown again.")
+  const withoutComments = text.replace(/^(#.*)?\n/gm, "") // a smaller code is easier to scan
+  return (
+    <div class={privateKey ? "handover" : ""}>
+      {privateKey && <QR text={withoutComments} label={"QR code with the configuration of " + name} />}
+      <div class="stack">
+        {privateKey ? (
+          <ol class="howto">
+            <li>Install the <b>WireGuard</b> app on the device.</li>
+            <li>On a phone, tap <b>+</b> and scan this code. On a computer, import the file.</li>
+            <li>Switch the tunnel on.</li>
+          </ol>
+        ) : <p>Put the device's private key in the place of <code>{"<private key>"}</code>, then load the file on the device.</p>}
+        <div class="actions">
+          <button class={online ? "" : "primary"} onClick={() => (download(fileName(name), text), setSaved(true))}>
+            <Icon name="download" />Download file
+          </button>
+          {!own && <Copy text={emailText(name)} label="Copy e-mail text" />}
+        </div>
+        {online !== undefined && (
+          <p class={online ? "watch ok" : "watch"} role="status">
+            {online ? <><Icon name="ok" />{name} is connected as {addresses?.[0]}.</> : <><i />Waiting for {name} to connect…</>}
+          </p>
+        )}
+        {privateKey && <small>The private key is only in this browser, so the file cannot be shown again.</small>}
+      </div>
+      <details>
+        <summary>Show the file</summary>
+        <div class="copyable"><pre>{text}</pre><Copy text={text} label="Copy file" quiet onCopy={() => setSaved(true)} /></div>
+      </details>
+    </div>
+  )
+}
+
+function FileDialog({ watch = true, ...file }: MadeFile & { watch?: boolean }) {
+  const { id, name } = file.enrolment.device, online = useOnline(watch ? id : undefined)
+  return <Dialog title={"Connect " + name} wide><DeviceFile {...file} online={watch ? online : undefined} /><Done /></Dialog>
+}
+
+export function AddDevice() {
+  const keyPair = useKeyPair()
+  async function add(v: Values) {
+    const { publicKey, privateKey } = await keyPair(v)
+    const device = { name: v.name, public_key: publicKey, details: detailsOf(v), file: fileOptionsOf(v) }
+    show(<FileDialog enrolment={await post<Enrolment>("/devices", device)} privateKey={privateKey} />)
+  }
+  return (
+    <FormDialog title="Add a device" submit="Create file" run={add}>
+      <p>The device gets an address, and you get its file and QR code.</p>
+      <Field label="Device name" name="name" required maxLength={63} placeholder="anna-laptop" />
+      <DetailFields />
+      <More><KeyField /><FileFields /></More>
+    </FormDialog>
+  )
+}
+
+export function Rekey({ device }: { device: Device }) {
+  const keyPair = useKeyPair()
+  async function rekey(v: Values) {
+    const { publicKey, privateKey } = await keyPair(v)
+    const enrolment = await post<Enrolment>(path`/devices/${device.id}/rekey`, { public_key: publicKey, file: fileOptionsOf(v) })
+    show(<FileDialog enrolment={enrolment} privateKey={privateKey} />)
+    if (route.value[1]) location.replace(deviceLink(enrolment.device.id)) // the key is its ID
+  }
+  return (
+    <FormDialog title={`Give ${device.name} a new key?`} submit="Replace key" danger run={rekey}>
+      <p>Its present file stops working at once, and it is offline until it has the new one. Name and addresses stay.</p>
+      <More><KeyField /><FileFields /></More>
+    </FormDialog>
+  )
+}
+
+export const renewFile = (d: Device) =>
+  confirm(`Renew the file of ${d.name}`, (
+    <>
+      <p>The new file names the present gateways. The device keeps its key and stays connected.</p>
+      <Field label="Its present file" name="file" type="file"
+        hint="Only its private key is taken over, inside this browser. Without it you put the key in by hand." />
+      <More><FileFields /></More>
+    </>
+  ), {
+    submit: "Renew file",
+    async run(v, s) {
+      const old = chosenFile(s), keys = old && (await keyPairIn(await old.slice(0, 1 << 20).text()))
+      if (keys && keys.publicKey != d.id) throw new Refusal(`this is not the file of ${d.name}`, "if that is lost, give it a new key")
+      const enrolment = await post<Enrolment>(path`/devices/${d.id}/file`, fileOptionsOf(v))
+      show(<FileDialog enrolment={enrolment} privateKey={keys?.privateKey ?? ""} watch={false} />)
+    },
+  })
+
+/** See api.MaxBatch. */
+const maxBatch = 50_000
+
+function namesIn(list: string) {
+  const all = list.split("\n").map((line, i) => ({ where: `line ${i + 1}`, name: line.split("#")[0].trim() })).filter(d => d.name)
+  const key = all.find(d => d.name.includes("=")) // it must not be sent
+  if (key) throw new Refusal(`${key.where} is not a name`, "write one name on each line")
+  if (all.length > maxBatch) throw new Refusal(`these are more than ${count(maxBatch, "name")}`, "split the list")
+  return all
+}
+
+export function AddDevices() {
+  async function add(v: Values) {
+    const named = namesIn(v.names), keys = await Promise.all(named.map(newKeyPair))
+    const devices = named.map((d, i) => ({ ...d, public_key: keys[i].publicKey }))
+    const plan = await post<DevicePlan>("/batch/plan", { devices, details: detailsOf(v), file: fileOptionsOf(v), texts: true })
+    const files = zip(named.map(({ name }, i) => ({
+      name: name.length > 15 ? `${name}/${fileName(name)}` : fileName(name), // short forms may be the same
+      text: withKey(plan.texts![i], keys[i].privateKey),
+    })))
+    const failure = await post("/batch", plan.batch).then(() => undefined, asRefusal)
+    show(<BatchFiles plan={plan} files={files} failure={failure} />)
+  }
+  return (
+    <FormDialog title="Add a list of devices" submit="Create files" run={add}>
+      <p>You get one zip archive with a file for each device. If one name is refused, no device is added.</p>
+      <Lines label="Device names" name="names" rows={7} required placeholder={"till-01\ntill-02\ntill-03"} hint="One on each line." />
+      <DetailFields />
+      <More><FileFields /></More>
+    </FormDialog>
+  )
+}
+
+function BatchFiles({ plan, files, ...p }: { plan: DevicePlan; files: Blob; failure?: Refusal }) {
+  const [saved, setSaved] = useState(false), [failure, setFailure] = useState(p.failure)
+  useUnsaved(saved ? "" : "The files have not been saved, and they cannot be made again.")
+  const final = failure?.code == "invalid" || failure?.code == "exists"
+  return (
+    <Dialog title={failure ? "Not all devices were added" : `Added ${count(plan.batch.devices!.length, "device")}`}>
+      <Trouble error={failure} />
+      {failure && <p>Some of them may exist. Save the files in any case{final ? ", and add the missing devices again" : ""}.</p>}
+      <Note tone={saved ? "ok" : "warn"}>The archive has the only copies of the private keys.</Note>
+      <div class="buttons">
+        <button class={saved ? "" : "primary"} onClick={() => (download("devices.zip", files), setSaved(true))}>
+          <Icon name="download" />Download files
+        </button>
+      </div>
+      {failure && !final && <Form submit="Add the rest" run={() => post("/batch", plan.batch).then(() => setFailure(undefined))} />}
+    </Dialog>
+  )
+}

@@ -1,0 +1,64 @@
+// Numbers and times as people read them.
+
+const numbers = new Intl.NumberFormat("en")
+export const number = (n: number) => numbers.format(n)
+export const count = (n: number, what: string) => `${number(n)} ${what}${n == 1 ? "" : "s"}`
+export const capital = (text: string) => text.charAt(0).toUpperCase() + text.slice(1)
+
+/** Makes a sentence of one of the gateway's lines. A first word that looks like a name keeps its case. */
+export const sentence = (text: string) =>
+  (/^[a-z']+[ ,:]/.test(text) ? capital(text) : text) + (!text || /[.?!…]$/.test(text) ? "" : ".")
+
+/** Returns "a, b and c", with at most so many names. */
+export function names(all: string[] | null | undefined, most = 8) {
+  const shown = (all ?? []).slice(0, most)
+  if (all && all.length > most) shown.push(`${number(all.length - most)} more`)
+  return new Intl.ListFormat("en-GB").format(shown)
+}
+
+function scaled(n: number, unit: string) {
+  let power = 0
+  for (; n >= 999.5 && power < 5; power++) n /= 1000
+  return `${n < 10 && power ? +n.toFixed(1) : Math.round(n)} ${["", "k", "M", "G", "T", "P"][power]}${unit}`
+}
+
+export const bytes = (n: number) => scaled(n, "B")
+export const rate = (bytesPerSecond: number) => scaled(bytesPerSecond * 8, "b/s")
+
+export function duration(ms: number) {
+  const s = ms / 1000
+  if (s < 1) return `${ms < 10 ? +ms.toFixed(1) : Math.round(ms)} ms`
+  if (s < 59.5) return `${s < 10 ? +s.toFixed(1) : Math.round(s)} s`
+  if (s < 3570) return `${Math.round(s / 60)} min`
+  return s < 47.5 * 3600 ? `${Math.round(s / 3600)} h` : count(Math.round(s / 86400), "day")
+}
+
+/** Returns "5 min ago" or "in 3 days". */
+export function relative(time: string) {
+  const ms = Math.round((Date.now() - Date.parse(time)) / 1000) * 1000
+  return Math.abs(ms) < 10_000 ? "just now" : ms > 0 ? `${duration(ms)} ago` : `in ${duration(-ms)}`
+}
+
+function formatter(options: Intl.DateTimeFormatOptions) {
+  let format: Intl.DateTimeFormat | undefined // dear to make
+  return (time: string | number) => (format ??= new Intl.DateTimeFormat("en-GB", options)).format(new Date(time))
+}
+
+export const clock = formatter({ timeStyle: "short" })
+export const seconds = formatter({ timeStyle: "medium" })
+export const date = formatter({ dateStyle: "medium" })
+export const moment = formatter({ dateStyle: "medium", timeStyle: "short" })
+
+/** Returns the last day, as in a date field, on which something works that expires at a time. */
+export function lastDay(expires: string | null) {
+  if (!expires) return ""
+  const last = new Date(Date.parse(expires) - 1)
+  return new Date(+last - last.getTimezoneOffset() * 60_000).toISOString().slice(0, 10)
+}
+
+/** Returns the end of a date field's day in this browser's time zone, in RFC 3339. */
+export function endOfDay(day: string) {
+  if (!day) return ""
+  const [y, m, d] = day.split("-").map(Number)
+  return new Date(y, m - 1, d + 1).toISOString().replace(".000", "")
+}

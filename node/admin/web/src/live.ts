@@ -1,0 +1,192 @@
+// Keeps what is on the screen current, and notices when the gateway is gone.
+import { computed, effect, signal } from "@preact/signals"
+import { useEffect, useLayoutEffect, useState } from "preact/hooks"
+import { asRefusal, changesMade, identify, may, me, type Refusal, request } from "./api"
+import type { Change, Overview } from "./types"
+
+/** A gateway sends a Change at least every 2 s. After this many milliseconds without one it counts as gone. */
+const maxSilence = 5000
+
+/** When the gateway was last heard, if it is gone; else 0. */
+export const goneSince = signal(0)
+
+/** When to read again. Times are milliseconds. */
+export interface Pace {
+  on?: string[] // topics of a Change
+  gap?: number // at least between two reads for a topic
+  every?: number // at most between two reads
+}
+
+export interface Read<T> {
+  data?: T
+  total: number // of a list: the matches on all pages
+  error?: Refusal
+}
+
+/** Each is told the topics of a change, or nothing if anything may have changed. */
+const readers = new Set<(topics?: string[]) => void>()
+const tell = (topics?: string[]) => readers.forEach(r => r(topics))
+
+/** Reads a path now and again, one request at a time, until the returned function is called. */
+function follow<T>(url: string, { on = ["other"], gap = 250, every = 30_000 }: Pace, got: (r: Partial<Read<T>>) => void) {
+  let running: AbortController | undefined
+  let last = 0, due = false, timer = 0
+  async function read() {
+    clearTimeout(timer)
+    running?.abort()
+    const { signal } = (running = new AbortController())
+    last = performance.now()
+    due = false
+    let result: Partial<Read<T>>
+    try {
+      const answer = await request(url, { signal })
+      result = { data: (await answer.json()) ?? [], total: Number(answer.headers.get("Gatemesh-Total")), error: undefined }
+    } catch (e) {
+      result = { error: asRefusal(e) }
+    }
+    if (signal.aborted) return
+    running = undefined
+    got(result)
+    if (due) soon()
+    due ||= !!result.error
+  }
+  function soon() {
+    clearTimeout(timer)
+    if (!running) timer = setTimeout(read, last + gap - performance.now())
+  }
+  function reader(topics?: string[]) {
+    if (!topics) return void read()
+    due ||= topics.some(t => on.includes(t)) || performance.now() - last > every - 100 // heartbeats are not exact
+    if (due) soon()
+  }
+  readers.add(reader)
+  read()
+  return () => {
+    readers.delete(reader)
+    clearTimeout(timer)
+    running?.abort()
+  }
+}
+
+/** The last answers by path, so that going back shows a page at once. */
+const cache = new Map<string, Partial<Read<unknown>>>()
+const maxCached = 40
+
+/** Returns the current answer for a path; false reads nothing. While another path is read, the last answer stays. */
+export function useRead<T>(url: string | false, pace: Pace = {}): Read<T> {
+  const [read, setRead] = useState({ total: 0, ...cache.get(url || "") } as Read<T>)
+  useLayoutEffect(() => {
+    if (!url) return
+    return follow<T>(url, pace, r => {
+      cache.delete(url)
+      if (!r.error) cache.set(url, r)
+      if (cache.size > maxCached) cache.delete(cache.keys().next().value!)
+      setRead(old => ({ ...old, ...r }))
+    })
+  }, [url])
+  return read
+}
+
+/** The overview, which every page of the staff needs. */
+export const overview = signal<Read<Overview>>({ total: 0 })
+export const gateways = computed(() => overview.value.data?.gateways ?? [])
+
+const login = computed(() => me.value?.login)
+effect(() => {
+  login.value
+  cache.clear()
+  overview.value = { total: 0 }
+})
+
+/** Returns a gateway's page if it is safe as a link. Any gateway may have written it. */
+export const pageOf = (g: { admin: string }) => (/^https:\/\/[^\s/@\\]+\/?$/.test(g.admin) ? g.admin.replace(/\/$/, "") : "")
+
+/** The gateway that serves this page, and the pages of the others, as last known in this browser. */
+export function knownGateways(): { own: string; others: { name: string; admin: string }[] } {
+  try {
+    const { own, others } = JSON.parse(localStorage.gateways)
+    return { own, others: others.filter(pageOf) }
+  } catch {
+    return { own: "", others: [] }
+  }
+}
+
+function rememberGateways({ status, gateways }: Overview) {
+  const others = (gateways ?? []).filter(g => g.id != status.id).map(({ name, admin }) => ({ name, admin }))
+  const text = JSON.stringify({ own: status.gateway, others })
+  if (localStorage.gateways != text) localStorage.gateways = text
+}
+
+/** Listens to the gateway while the tab is visible. Roles without a stream of changes, and a broken stream, fall back to asking. */
+function listen(withStream: boolean) {
+  let stream: EventSource | undefined
+  let heard = Date.now(), asking = false, stopped = false
+  function hear(topics?: string[]) {
+    heard = Date.now()
+    tell(goneSince.peek() ? undefined : topics)
+    goneSince.value = 0
+  }
+  function close() {
+    stream?.close()
+    stream = undefined
+  }
+  function open() {
+    if (!withStream || stream || stopped || document.hidden) return
+    stream = new EventSource("/api/v1/changes")
+    stream.onmessage = e => {
+      const topics = (JSON.parse(e.data) as Change).topics ?? []
+      if (topics.includes("other")) identify().catch(() => {}) // the role may have changed
+      hear(topics)
+    }
+    stream.onerror = () => (close(), ask())
+  }
+  async function ask() {
+    if (asking) return
+    asking = true
+    await identify().then(() => stopped || hear(withStream ? undefined : []), () => {})
+    asking = false
+  }
+  function check() {
+    if (document.hidden) return
+    const silence = Date.now() - heard
+    if (silence > maxSilence) {
+      goneSince.value ||= heard
+      close()
+    }
+    if (!stream && silence > 1500) ask()
+    else open()
+  }
+  function onVisibility() {
+    heard = Date.now()
+    if (document.hidden) return close()
+    open()
+    tell()
+  }
+  const timer = setInterval(check, 500)
+  document.addEventListener("visibilitychange", onVisibility)
+  open()
+  return () => {
+    stopped = true
+    goneSince.value = 0
+    close()
+    clearInterval(timer)
+    document.removeEventListener("visibilitychange", onVisibility)
+  }
+}
+
+effect(() => {
+  if (changesMade.value) queueMicrotask(() => tell())
+})
+
+/** Keeps all reads current while the calling component is shown. */
+export function useLive() {
+  const staff = may.watch()
+  useEffect(() => listen(staff), [staff, login.value])
+  useLayoutEffect(() => {
+    if (!staff) return
+    return follow<Overview>("/overview", { on: ["devices", "sessions", "gateways", "other"], gap: 1000, every: 2000 }, r => {
+      overview.value = { ...overview.peek(), ...r }
+      if (r.data) rememberGateways(r.data)
+    })
+  }, [staff, login.value])
+}

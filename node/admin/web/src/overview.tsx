@@ -1,0 +1,126 @@
+// Is all well, and what if one gateway dies?
+import { may } from "./api"
+import { Chart } from "./chart"
+import { showDevices } from "./devices"
+import { show } from "./dialog"
+import { AddDevice } from "./enrol"
+import { count, duration, names, number, rate } from "./format"
+import { GatewayState, Version } from "./gateways"
+import { AddGateway } from "./joining"
+import { overview, useRead } from "./live"
+import type { Gateway, LoadSample, Loss, Move, Overview } from "./types"
+import { Card, Checks, Empty, Icon, Loaded, Meter, Said, Table, useTitle, When } from "./ui"
+
+export function OverviewPage() {
+  useTitle("Overview")
+  const history = useRead<LoadSample[]>("/overview/load", { on: [], every: 60_000 }).data ?? []
+  return (
+    <Loaded read={overview.value}>
+      {o => (
+        <div class="stack">
+          <Verdict o={o} />
+          <Alarms o={o} />
+          <Load o={o} samples={[...history.filter(s => Date.parse(s.time) < Date.parse(o.now.time)), o.now]} />
+          <Card title="Gateways" actions={may.view() && <a href="#/gateways">Details</a>}><GatewayTable o={o} /></Card>
+          <Card title="Failovers and moves"><Moves moves={o.moves ?? []} /></Card>
+        </div>
+      )}
+    </Loaded>
+  )
+}
+
+function Verdict({ o }: { o: Overview }) {
+  const calm = !o.alarms?.length && !o.conflicts, tone = o.can_lose_one ? "ok" : "warn"
+  const alone = o.gateways?.length == 1 && may.administer(), unused = !o.status.devices && may.operate()
+  return (
+    <header class={"verdict " + tone}>
+      <span class="seal"><Icon name={tone} /></span>
+      <div>
+        <h1>{o.can_lose_one ? `${calm ? "All is well. " : ""}You can lose any one gateway.` : "You cannot lose any one gateway."}</h1>
+        <p><Said text={"because " + o.because} /> <Said text={o.hint} /></p>
+        {(alone || unused) && (
+          <div class="actions">
+            {unused && <button class="primary" onClick={() => show(<AddDevice />)}>Add the first device</button>}
+            {alone && <button class={unused ? "" : "primary"} onClick={() => show(<AddGateway />)}>Add a second gateway</button>}
+          </div>
+        )}
+      </div>
+    </header>
+  )
+}
+
+function Alarms({ o }: { o: Overview }) {
+  if (!o.alarms?.length && !o.conflicts) return null
+  const alarms = (o.alarms ?? []).map(a => ({ ...a, name: a.text.includes(a.gateway) ? "" : a.gateway }))
+  if (o.conflicts) {
+    const text = `${count(o.conflicts, "conflict")}: gateways made changes without knowing of each other`
+    alarms.push({ name: "", gateway: "", result: "warn", text, hint: "" })
+  }
+  const conflicts = o.conflicts > 0 && may.view() && <a href="#/settings/conflicts">Resolve conflicts</a>
+  return <Card title="Needs attention" actions={conflicts}><Checks checks={alarms} /></Card>
+}
+
+function Load({ o, samples }: { o: Overview; samples: LoadSample[] }) {
+  const marks = (o.moves ?? []).filter(m => m.cause == "failover").map(m => m.time)
+  return (
+    <div class="columns">
+      <Chart title="Connected devices" samples={samples} marks={marks} step={1} value={s => s.sessions} format={number}
+        detail={() => `of ${number(o.status.devices)}`} />
+      <Chart title="Traffic" samples={samples} marks={marks} step={125} value={s => s.rx + s.tx} format={rate}
+        detail={s => `${rate(s.rx)} in, ${rate(s.tx)} out`} />
+    </div>
+  )
+}
+
+function IfItDied({ loss }: { loss?: Loss }) {
+  if (!loss) return <span class="soft">–</span>
+  const text = loss.safe ? (loss.devices ? `${count(loss.devices, "device")} would move` : "No device would notice")
+    : loss.cut_off ? `${count(loss.cut_off, "device")} at risk` : "Not safe"
+  return (
+    <div class={loss.safe ? "finding ok" : "finding warn"}>
+      <Icon name={loss.safe ? "check" : "warn"} />
+      <div>{text}{!loss.safe && <small class="md"><Said text={loss.reason} /></small>}</div>
+    </div>
+  )
+}
+
+export const GatewayLoad = ({ gateway: g }: { gateway: Gateway }) => (
+  <div class="load">
+    <span>
+      <a href="#/devices" aria-label={`${count(g.sessions, "device")} at ${g.name}`} onClick={() => showDevices({ gateway: g.name })}>
+        {number(g.sessions)}
+      </a>
+      <span class="soft"> of {number(g.capacity)}</span>
+    </span>
+    <Meter value={g.sessions} of={g.capacity} label={"Load of " + g.name} />
+  </div>
+)
+
+const GatewayTable = ({ o }: { o: Overview }) => (
+  <Table rows={o.gateways ?? []} id={g => g.id} columns={[
+    { head: "Gateway", cell: g => <>{g.name}<small><GatewayState gateway={g} /></small></> },
+    { head: "Devices", class: "share", cell: g => <GatewayLoad gateway={g} /> },
+    { head: "Data path", class: "md", cell: g => g.dataplane || "–" },
+    { head: "Version", class: "md", cell: g => <Version gateway={g} /> },
+    { head: "If it died now", class: "prose", cell: g => <IfItDied loss={o.losses?.find(l => l.gateway == g.name)} /> },
+  ]} />
+)
+
+function Moves({ moves }: { moves: Move[] }) {
+  if (!moves.length) return <Empty title="Nothing has moved"><p>When devices change their gateway, you see here why and how fast.</p></Empty>
+  const causes: Record<string, string> = { failover: "failed", drain: "was drained", spread: "shared its load" }
+  const gap = (ms: number | null) => (ms == null ? "" : ms ? ` after a gap of ${duration(ms)}` : " without a gap")
+  return (
+    <ul class="list">
+      {moves.slice(0, 8).map(m => (
+        <li class="event">
+          <When time={m.time} />
+          <div>
+            <b>{m.from}</b> {causes[m.cause] ?? m.cause}
+            <small>{count(m.devices, "device")} went on at {names(m.to) || "other gateways"}{gap(m.gap_ms)}.</small>
+          </div>
+        </li>
+      ))}
+    </ul>
+  )
+}

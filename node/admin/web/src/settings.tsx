@@ -1,0 +1,100 @@
+// The pages under Settings, and the first of them: the cluster's own.
+import type { FunctionComponent } from "preact"
+import { may, send } from "./api"
+import { Audit } from "./audit"
+import { Backup } from "./backup"
+import { Conflicts } from "./conflicts"
+import { DirectoryPage } from "./directory"
+import { confirm, expecting, Field, Select } from "./form"
+import { capital } from "./format"
+import { Health } from "./health"
+import { Keys } from "./keys"
+import { overview, useRead } from "./live"
+import { route } from "./route"
+import type { Setting } from "./types"
+import { Card, Loaded, Note, Said, useTitle } from "./ui"
+import { APITokens, Users } from "./users"
+
+const pages: [to: string, label: string, page: FunctionComponent, allowed: () => boolean][] = [
+  ["cluster", "Cluster", Cluster, may.view],
+  ["users", "Users", Users, may.administer],
+  ["directory", "Directory", DirectoryPage, may.administer],
+  ["tokens", "API tokens", APITokens, may.administer],
+  ["keys", "Keys", Keys, may.view],
+  ["backup", "Backup", Backup, may.administer],
+  ["conflicts", "Conflicts", Conflicts, may.view],
+  ["audit", "Audit log", Audit, may.view],
+  ["health", "Health", Health, may.view],
+]
+
+export function Settings() {
+  const allowed = pages.filter(p => p[3]()), conflicts = overview.value.data?.conflicts
+  const [current, title, Page] = allowed.find(p => p[0] == route.value[1]) ?? allowed[0]
+  useTitle(title + " · Settings")
+  return (
+    <>
+      <header class="heading"><div><h1>Settings</h1><p>They apply to all gateways.</p></div></header>
+      <nav class="tabs" aria-label="Settings">
+        {allowed.map(([to, label]) => (
+          <a href={"#/settings/" + to} aria-current={to == current ? "page" : undefined}>
+            {label}{to == "conflicts" && conflicts ? <i class="warn">{conflicts}</i> : null}
+          </a>
+        ))}
+      </nav>
+      <div class="stack"><Page /></div>
+    </>
+  )
+}
+
+/** What the page knows of a setting beyond what the gateway says. Others are shown by their name. */
+const known: Record<string, { label: string; choices?: string[]; warning?: string }> = {
+  "pool": { label: "Address pool" },
+  "device-allowed-ips": { label: "Routed through the tunnel" },
+  "device-dns": { label: "DNS" },
+  "device-mtu": { label: "MTU of devices" },
+  "gateway-mtu": { label: "MTU of gateways" },
+  "gateway-port": { label: "UDP port", warning: "Devices whose file has the old port cannot reach a gateway that has restarted." },
+  "joins": { label: "New gateways", choices: ["on", "off"] },
+  "join-hosts": { label: "Join only from" },
+  "max-instances": { label: "Most serving gateways" },
+  "audit-level": { label: "What is recorded", choices: ["all", "security", "off"] },
+  "audit-days": { label: "Days to keep", warning: "With fewer days, older records are deleted for good." },
+}
+
+const labelOf = (s: Setting) => known[s.name]?.label ?? capital(s.name.replaceAll("-", " "))
+const groupOf = ({ name }: Setting) =>
+  /^audit/.test(name) ? "Audit log" : /^(gateway|join|max-instances)/.test(name) ? "Gateways" : /device|pool/.test(name) ? "Devices" : "Other"
+
+function change(s: Setting) {
+  const { choices, warning } = known[s.name] ?? {}, field = { label: labelOf(s), name: s.name }
+  confirm("Change a setting", (
+    <>
+      <p><Said text={s.meaning} /></p>
+      {choices
+        ? <Select {...field} options={choices.map(c => [c, c])} initial={s.value} />
+        : <Field {...field} defaultValue={s.value} required={!s.empty} hint={s.empty ? `Empty: ${s.empty}.` : s.default && `Default: ${s.default}.`} />}
+      {warning && <Note tone="warn">{warning}</Note>}
+    </>
+  ), {
+    submit: "Save",
+    run: (v, sent) => send("PATCH", "/settings" + expecting({ [s.name]: s.value }, sent), v).then(() => "Saved the setting."),
+  })
+}
+
+function Cluster() {
+  const row = (s: Setting) => (
+    <li key={s.name} class="setting">
+      <div><b>{labelOf(s)}</b><small><Said text={s.meaning} /></small></div>
+      <span class={s.value ? "" : "soft"}>{s.value || s.empty}</span>
+      {may.administer() && <button aria-label={"Change " + labelOf(s)} onClick={() => change(s)}>Change</button>}
+    </li>
+  )
+  return (
+    <Loaded read={useRead<Setting[]>("/settings")}>
+      {all => ["Devices", "Gateways", "Audit log", "Other"].map(group => {
+        const rows = all.filter(s => groupOf(s) == group)
+        return rows.length > 0 && <Card title={group}><ul class="list">{rows.map(row)}</ul></Card>
+      })}
+    </Loaded>
+  )
+}

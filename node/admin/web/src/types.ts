@@ -1,0 +1,629 @@
+// Code generated from node/api by `go generate ./node/admin`. DO NOT EDIT.
+
+export interface APIToken {
+  id: string
+  name: string
+  role: string
+  state: string
+  created_by: string
+  created: string
+  expires: string
+}
+
+export interface AddedGateway {
+  name: string
+  id: string
+  saved: string
+  joined: boolean
+}
+
+export interface AdminPort {
+  url: string
+  issuer: string
+  fingerprint: string
+  authority: string
+  expires: string
+}
+
+export interface AdoptionCode {
+  code: string
+  mesh: string
+  fingerprint: string
+}
+
+export interface Alarm {
+  name: string
+  result: string
+  text: string
+  hint: string
+  gateway: string
+}
+
+export interface Alert {
+  kind: string
+  gateway: string
+  id: string
+  text: string
+  since: string
+  solved: string | null
+}
+
+export interface AuditChange {
+  field: string
+  before: string
+  after: string
+}
+
+export interface AuditFault {
+  gateway: string
+  origin: string
+  run: string
+  seq: number
+  reason: string
+}
+
+export interface AuditRecord {
+  time: string
+  gateway: string
+  origin: string
+  run: string
+  seq: number
+  level: string
+  actor: string
+  source: string
+  action: string
+  object: string
+  changes?: Array<AuditChange> | null
+  previous: string
+  hash: string
+}
+
+export interface AuditReport {
+  records: number
+  faults: Array<AuditFault> | null
+}
+
+export interface Authority {
+  certificate: string
+  fingerprint: string
+  names: Array<string> | null
+  expires: string
+}
+
+export interface BackupGateway {
+  name: string
+  public_key: string
+  endpoint: string
+}
+
+export interface BatchDevice {
+  where: string
+  name: string
+  public_key: string
+  addresses?: Array<string> | null
+}
+
+export interface Caller {
+  id: string
+  name: string
+  role: string
+  method: string
+  login: string
+  expires: string
+  totp: boolean
+}
+
+export interface Candidate {
+  fingerprint: string
+  name: string
+  version: string
+  cluster: string
+  devices: number
+  gateways: number
+  connected: number
+}
+
+export interface Change {
+  topics: Array<string> | null
+}
+
+export interface Check {
+  name: string
+  result: string
+  text: string
+  hint: string
+}
+
+export interface ClusterKey {
+  key: string
+}
+
+export interface Conflict {
+  id: string
+  reason: string
+  kind: string
+  object: string
+  name: string
+  field: string
+  stands: Side
+  other: Side
+  ids?: Array<string> | null
+}
+
+export interface Device {
+  name: string
+  id: string
+  addresses: Array<string> | null
+  networks?: Array<string> | null
+  gateway: string
+  endpoint: string
+  last_handshake: string | null
+  since: string | null
+  rx_bytes: number
+  tx_bytes: number
+  enabled: boolean
+  problems: Array<string> | null
+  conflicts?: Array<string> | null
+  owner: string
+  note: string
+  expires: string | null
+  expired: boolean
+  call_at: string
+  keepalive: number
+  file: DeviceFile | null
+  reach: Reach | null
+}
+
+export interface DeviceBatch {
+  devices: Array<BatchDevice> | null
+  details?: Record<string, string> | null
+  file?: FileOptions
+  texts?: boolean
+  gateways?: string
+}
+
+export interface DeviceFile {
+  endpoint: string
+  backup_gateways: Array<string> | null
+  no_backup_gateways: boolean
+}
+
+export interface DevicePlan {
+  batch: DeviceBatch
+  common: Enrolment
+  backup_gateways: Array<Array<BackupGateway> | null> | null
+  texts?: Array<string> | null
+}
+
+export interface Directory {
+  ldap: LDAP | null
+  oidc: OIDC | null
+}
+
+export interface Disk {
+  read_only: boolean
+  free: number
+  needed: number
+}
+
+export interface Drained {
+  moved: number
+  left: number
+  left_behind?: Array<LeftBehind> | null
+}
+
+export interface DuplicateCluster {
+  cluster: string
+  begun: string
+  gateway: string
+  older: boolean
+}
+
+export interface Enrolment {
+  device: Device
+  public_key: string
+  preshared_key: string
+  endpoint: string
+  allowed_ips: Array<string> | null
+  dns: Array<string> | null
+  keepalive: number
+  mtu: number
+  ipv4_only: boolean
+  backup_gateways: Array<BackupGateway> | null
+  text?: string
+}
+
+export interface Eviction {
+  name: string
+  id: string
+  at: string
+  by: string
+  tokens: number
+  written: Array<Written> | null
+  suspended: Array<SuspendedGateway> | null
+  exposed: Array<Exposure> | null
+  passwords: Array<string> | null
+  files: Array<string> | null
+}
+
+export interface Exposure {
+  what: string
+  remedy: string
+  done: boolean
+}
+
+export interface Failure {
+  gateway: string
+  down: boolean
+  outcome: string
+  successor: string
+  reason: string
+  hint: string
+}
+
+export interface FileOptions {
+  endpoint?: string | null
+  allowed_ips?: Array<string> | null
+  dns?: string | null
+  mtu?: number | null
+  ipv4_only?: boolean | null
+  no_backup_gateways?: boolean | null
+}
+
+export interface Gateway {
+  name: string
+  id: string
+  state: string
+  serving: boolean
+  draining: boolean
+  read_only: boolean
+  sessions: number
+  capacity: number
+  public: string
+  mesh: string
+  admin: string
+  dataplane: string
+  version: string
+  os: string
+  arch: string
+  hostname: string
+  started: string
+  role: string
+  addresses: Array<string> | null
+  holds: Array<string> | null
+  admitted_by: string
+  admitted: string | null
+  since: string | null
+  round_trip_ms: number | null
+  clock_offset_ms: number | null
+  protocol: number
+  relay: string
+  format: number
+}
+
+export interface Invitation {
+  id: string
+  device: string
+  created_by: string
+  created: string
+  expires: string
+}
+
+export interface Joining {
+  accepted: boolean
+  fingerprint: string
+}
+
+export interface Key {
+  kind: string
+  id: string
+  state: string
+  made: string | null
+  by: string
+  held: number
+  used: number
+  of: number
+  urgent: boolean
+  behind: Array<string> | null
+  public_key?: string
+  exposed?: boolean
+  devices?: Array<string> | null
+}
+
+export interface KeyRing {
+  gateway: string
+  keys: Array<Key> | null
+  status: Array<KeyStatus> | null
+  wireguard: Array<Key> | null
+}
+
+export interface KeyStatus {
+  kind: string
+  turning: boolean
+  waits: Array<KeyWait> | null
+}
+
+export interface KeyWait {
+  name: string
+  id: string
+  present: boolean
+}
+
+export interface LDAP {
+  url: string
+  ca?: string
+  bind_dn: string
+  bind_password?: string
+  base_dn: string
+  filter?: string
+  groups: Record<string, string> | null
+}
+
+export interface LeftBehind {
+  devices: Array<string> | null
+  reason: string
+  hint: string
+}
+
+export interface Link {
+  url: string
+  expires: string
+}
+
+export interface LoadSample {
+  time: string
+  sessions: number
+  rx: number
+  tx: number
+}
+
+export interface Login {
+  id: string
+  name: string
+  role: string
+  method: string
+  address: string
+  created: string
+  expires: string
+}
+
+export interface LoginMethods {
+  setup: boolean
+  ldap: boolean
+  oidc: string
+}
+
+export interface Loss {
+  gateway: string
+  safe: boolean
+  devices: number
+  cut_off: number
+  reason: string
+}
+
+export interface MintedAPIToken {
+  id: string
+  name: string
+  role: string
+  state: string
+  created_by: string
+  created: string
+  expires: string
+  token: string
+}
+
+export interface MintedToken {
+  id: string
+  state: string
+  label: string
+  gateway: string
+  issuer: string
+  uses: number
+  spent: number
+  used_by: Array<string> | null
+  host: string
+  standby: boolean
+  created: string
+  expires: string
+  token: string
+}
+
+export interface Move {
+  time: string
+  cause: string
+  from: string
+  to: Array<string> | null
+  devices: number
+  gap_ms: number | null
+}
+
+export interface OIDC {
+  name: string
+  issuer: string
+  ca?: string
+  client_id: string
+  client_secret?: string
+  groups_claim?: string
+  groups: Record<string, string> | null
+}
+
+export interface Overview {
+  status: Status
+  gateways: Array<Gateway> | null
+  can_lose_one: boolean
+  because: string
+  hint: string
+  losses: Array<Loss> | null
+  moves: Array<Move> | null
+  alarms: Array<Alarm> | null
+  conflicts: number
+  now: LoadSample
+  traffic: Array<Traffic> | null
+}
+
+export interface OwnDeviceList {
+  devices: Array<Device> | null
+  limit: number
+  invited: string
+}
+
+export interface Problem {
+  title: string
+  status: number
+  detail: string
+  code: string
+  hint?: string
+  fields?: Array<StaleField> | null
+}
+
+export interface Reach {
+  proxy: string
+  virtual_address: string
+  open_paths: Array<string> | null
+  failures: Array<Failure> | null
+  dependent: boolean
+}
+
+export interface Restored {
+  cluster: string
+  made: string
+  version: string
+  cells: number
+  devices: number
+  before: number
+  after: number
+}
+
+export interface Resynced {
+  buckets: number
+  received: number
+  sent: number
+}
+
+export interface RoleChanged {
+  gateway: Gateway
+  warning: string
+}
+
+export interface Setting {
+  name: string
+  value: string
+  default: string
+  empty: string
+  meaning: string
+}
+
+export interface Side {
+  value: string
+  secret?: boolean
+  gateway: string
+  at: string | null
+}
+
+export interface StaleField {
+  field: string
+  expected: unknown
+  current: unknown
+}
+
+export interface Status {
+  cluster: string
+  gateway: string
+  id: string
+  ready: boolean
+  not_ready: string
+  state: string
+  reason: string
+  gateways: number
+  devices: number
+  sessions: number
+  dataplane: string
+  public_key: string
+  pool: string
+  version: string
+  role: string
+  protocol: string
+  format: number
+  virtual_addresses: Array<VirtualAddress> | null
+  failed: Array<string> | null
+  older: Array<string> | null
+  auth_failures: number
+  disk: Disk
+  twins?: Array<DuplicateCluster> | null
+  problems: Array<Check> | null
+  admin: AdminPort | null
+  earlier_pools: Array<string> | null
+}
+
+export interface SuspendedGateway {
+  name: string
+  id: string
+}
+
+export interface Sync {
+  gateway: string
+  peers: Array<SyncPeer> | null
+  alarms: Array<Alert> | null
+  deletions: number
+}
+
+export interface SyncPeer {
+  name: string
+  id: string
+  linked: boolean
+  in_step: boolean
+  lacks: number
+  ahead: number
+  differs: boolean
+  since: string
+  heard: string | null
+  failed: number
+}
+
+export interface TOTPSecret {
+  secret: string
+  url: string
+}
+
+export interface Token {
+  id: string
+  state: string
+  label: string
+  gateway: string
+  issuer: string
+  uses: number
+  spent: number
+  used_by: Array<string> | null
+  host: string
+  standby: boolean
+  created: string
+  expires: string
+}
+
+export interface Traffic {
+  gateway: string
+  rx: number
+  tx: number
+}
+
+export interface User {
+  name: string
+  role: string
+  created: string
+  totp: boolean
+}
+
+export interface VirtualAddress {
+  address: string
+  holder: string
+  next: Array<string> | null
+}
+
+export interface Written {
+  kind: string
+  name: string
+  id: string
+  fields: Array<string> | null
+  at: string
+  beyond: boolean
+}

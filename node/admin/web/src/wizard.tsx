@@ -1,0 +1,221 @@
+// The first start: from the setup link to a connected device.
+import { batch, signal } from "@preact/signals"
+import { useEffect, useRef, useState } from "preact/hooks"
+import { asRefusal, get, logIn, loginReason, me, path, post, send } from "./api"
+import { DeviceFile, KeyField, type MadeFile, useKeyPair, useOnline } from "./enrol"
+import { Choice, Field, Form, More, NewPassword, newPassword, OneTimeCode, Tick, type Values } from "./form"
+import { useLive, useRead } from "./live"
+import { link } from "./route"
+import type { Enrolment, Gateway, Joining, Status } from "./types"
+import { type Children, Entrance, Icon, Loaded, Note } from "./ui"
+
+const steps = { cluster: "Cluster", address: "Address", admin: "Administrator", device: "First device" }
+type Step = keyof typeof steps | "joined" | ""
+
+/** It is kept for this tab, to survive a reload. */
+export const wizardStep = signal<Step>(sessionStorage.wizard ?? "")
+
+function goTo(step: Step) {
+  sessionStorage.wizard = step == "joined" ? "" : step
+  sessionStorage.removeItem("firstDevice")
+  wizardStep.value = step
+}
+
+/** Spends the code of a setup link. */
+export function SetupLink({ code }: { code: string }) {
+  useEffect(() => {
+    logIn("/login/code", { code })
+      .then(() => goTo("cluster"), e => me.value || (loginReason.value = asRefusal(e)))
+      .finally(() => (link.value = undefined))
+  }, [])
+  return null
+}
+
+export function Wizard() {
+  const step = wizardStep.value
+  if (step == "joined") return <Joined />
+  if (step == "device" && me.value?.method != "setup link") return <FirstDevice />
+  return step == "address" ? <Address /> : step == "admin" ? <Administrator /> : <Cluster />
+}
+
+function Frame({ step, title, wide, children }: { step: Step; title: string; wide?: boolean; children: Children }) {
+  const at = Object.keys(steps).indexOf(step)
+  const progress = (
+    <ol class="steps" aria-label="Steps">
+      {Object.values(steps).map((name, i) => (
+        <li aria-current={i == at ? "step" : undefined} class={i < at ? "done" : ""}>
+          <i>{i < at ? <Icon name="check" /> : i + 1}</i><span>{name}</span>
+        </li>
+      ))}
+    </ol>
+  )
+  return <div class={wide ? "wizard roomy" : "wizard"}><Entrance title={title} above={progress} wide>{children}</Entrance></div>
+}
+
+const Back = ({ to }: { to: Step }) => <button type="button" onClick={() => goTo(to)}>Back</button>
+
+function Cluster() {
+  const [joins, setJoins] = useState(false), [by, setBy] = useState("token")
+  const [unconfirmed, setUnconfirmed] = useState<{ address: string; fingerprint: string }>()
+  async function submit({ token, key, address, user, password, code, standby }: Values) {
+    if (!joins) return goTo("address")
+    const fingerprint = by == "login" && unconfirmed?.address == address ? unconfirmed.fingerprint : undefined
+    token &&= /gmt1-\S+/.exec(token)?.[0] ?? token // the whole command may have been pasted
+    const answer = await post<Joining>("/join", { token, key, address, user, password, code, fingerprint, standby: !!standby })
+    if (answer.accepted) goTo("joined")
+    else setUnconfirmed({ address, fingerprint: answer.fingerprint })
+  }
+  const confirming = joins && by == "login" && unconfirmed
+  return (
+    <Frame step="cluster" title="Welcome to gatemesh">
+      <p>This gateway is running. A few questions, and your first device is connected.</p>
+      <Form submit={confirming ? "It is the same: join" : joins ? "Join cluster" : "Continue"} run={submit} focus>
+        <Choice label="What is this gateway for?" name="kind" onChange={v => setJoins(v == "join")} options={[
+          ["new", "Start a new cluster", "It is the first gateway. You can add more at any time."],
+          ["join", "Join an existing cluster", "It gets that cluster's devices, settings and users."],
+        ]} />
+        {joins && (
+          <>
+            <Choice label="Join with" name="by" initial={by} onChange={setBy}
+              options={[["token", "Token"], ["key", "Key"], ["login", "Login"]]} />
+            <JoinFields key={by} by={by} onAddress={() => setUnconfirmed(undefined)} />
+            <Tick label="Join as standby" name="standby" hint="It serves devices only while no active gateway has room." />
+          </>
+        )}
+        {confirming && (
+          <Note tone="warn" alert>
+            <b>The gateway at {unconfirmed.address} has this fingerprint:</b>
+            <p><code>{unconfirmed.fingerprint}</code></p>
+            <p>Compare it with the ID on that cluster's Gateways page. Your password has not been sent there yet.</p>
+          </Note>
+        )}
+      </Form>
+    </Frame>
+  )
+}
+
+function JoinFields({ by, onAddress }: { by: string; onAddress: () => void }) {
+  if (by == "token") {
+    return <Field label="Join token" name="token" required placeholder="gmt1-…" hint="A member makes one under Gateways, Add gateway." />
+  }
+  return (
+    <>
+      <Field label="Address of a member" name="address" required={by == "login"} placeholder="host or host:port" onInput={onAddress}
+        hint={by == "key" && "Leave it empty to look on this network."} />
+      {by == "key" ? <Field label="Cluster key" name="key" type="password" required placeholder="gmk1-…" /> : (
+        <>
+          <Field label="Administrator's name" name="user" required />
+          <Field label="Administrator's password" name="password" type="password" required />
+          <OneTimeCode hint="Only if that administrator uses them." />
+        </>
+      )}
+    </>
+  )
+}
+
+const Joined = () => (
+  <Entrance title="This gateway is joining" wide>
+    <Note tone="ok">The cluster has accepted it. It now starts again as a member, which takes a few seconds.</Note>
+    <p>
+      It comes back with a certificate of that cluster, so your browser may warn you once more.
+      Then log in with your account of that cluster.
+    </p>
+    <div class="buttons"><button class="primary" onClick={() => location.reload()}>Go to the login</button></div>
+  </Entrance>
+)
+
+function Address() {
+  const status = useRead<Status>("/status").data, all = useRead<Gateway[]>("/gateways")
+  const own = all.data?.find(g => g.id == status?.id)
+  return (
+    <Frame step="address" title="Where do devices reach this gateway?">
+      <Loaded read={{ ...all, data: own }}>{g => <AddressForm gateway={g} />}</Loaded>
+    </Frame>
+  )
+}
+
+function AddressForm({ gateway }: { gateway: Gateway }) {
+  const port = gateway.public.split(":").pop()!, browsed = `${location.hostname}:${port}`
+  const [chosen, setChosen] = useState(gateway.public)
+  const options: [string, string, string][] = [[gateway.public, gateway.public, "What the gateway uses now."]]
+  if (browsed != gateway.public) options.push([browsed, browsed, "The host in your browser's address bar."])
+  async function submit(v: Values) {
+    const address = v.chosen || (/:\d+$/.test(v.other) ? v.other : `${v.other}:${port}`)
+    if (address != gateway.public) await send("PATCH", path`/gateways/${gateway.id}`, { public: address })
+    goTo("admin")
+  }
+  return (
+    <Form submit="Continue" run={submit} beside={<Back to="cluster" />} focus>
+      <p>This address goes into every device's file. Behind a router, forward UDP port {port} to this machine.</p>
+      <Choice label="Public address" name="chosen" onChange={setChosen}
+        options={[...options, ["", "Another address", "A DNS name, or your router's public address."]]} />
+      {!chosen && <Field label="Host and port" name="other" required placeholder={"vpn.example.com:" + port} />}
+    </Form>
+  )
+}
+
+function Administrator() {
+  const created = useRef(false)
+  async function submit(v: Values) {
+    const account = { name: v.name, password: newPassword(v) }
+    try {
+      if (!created.current) await post("/users", { ...account, role: "admin" }) // this ends the setup link's login
+    } catch (e) {
+      await get("/me") // leads to the login page if the link's time is over
+      throw e
+    }
+    created.current = true
+    sessionStorage.wizard = "device"
+    const caller = await post<typeof me.value>("/login", account)
+    batch(() => (goTo("device"), (me.value = caller)))
+  }
+  return (
+    <Frame step="admin" title="Create the administrator">
+      <Form submit="Create administrator" run={submit} beside={<Back to="address" />} focus>
+        <p>This account works at every gateway of the cluster. With it the setup link ends.</p>
+        <Field label="Name" name="name" autocomplete="username" required />
+        <NewPassword />
+      </Form>
+    </Frame>
+  )
+}
+
+function FirstDevice() {
+  useLive()
+  const [file, setFile] = useState<MadeFile>(), keyPair = useKeyPair()
+  // Only the public key survives a reload: a browser may write its session storage to disk.
+  const earlier: string | undefined = sessionStorage.firstDevice
+  const online = useOnline(file?.enrolment.device.id ?? earlier)
+  async function submit(v: Values) {
+    const { publicKey: public_key, privateKey } = await keyPair(v)
+    const enrolment = await (earlier
+      ? post<Enrolment>(path`/devices/${earlier}/rekey`, { public_key })
+      : post<Enrolment>("/devices", { name: v.name, public_key }))
+    sessionStorage.firstDevice = enrolment.device.id
+    setFile({ enrolment, privateKey })
+  }
+  const finish = (label: string, primary?: boolean) => (
+    <button type="button" class={primary ? "primary" : ""} onClick={() => goTo("")}>{label}</button>
+  )
+  if (file || online) {
+    return (
+      <Frame step="device" title={online ? "Your first device is connected" : "Connect your first device"} wide={!!file}>
+        {file && <DeviceFile {...file} online={online} />}
+        <div class="buttons">{finish("Go to the overview", online)}</div>
+      </Frame>
+    )
+  }
+  return (
+    <Frame step="device" title="Add your first device">
+      <Form submit={earlier ? "Make a new file" : "Add device"} run={submit} beside={finish("Skip")} focus>
+        {earlier ? <p>The device is added, but its file was only on the page that you left. A new one replaces it.</p> : (
+          <>
+            <p>A phone or computer with the ordinary WireGuard app.</p>
+            <Field label="Device name" name="name" required defaultValue="my-phone" maxLength={63} />
+            <More><KeyField /></More>
+          </>
+        )}
+      </Form>
+    </Frame>
+  )
+}
