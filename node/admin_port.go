@@ -8,20 +8,17 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
-	"net/netip"
-	"net/url"
 	"slices"
-	"strconv"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/certificate"
-	"gatemesh/node/membership"
 )
 
 const (
@@ -45,46 +42,23 @@ type adminPort struct {
 	closed   atomic.Pointer[api.Check] // why the port is not open; nil: it is, or it is off
 	url      atomic.Pointer[string]    // "": the port is off or not open
 
-	mu     sync.Mutex // held during update
-	logged api.AdminPort
-}
-
-// validateAdmin returns an error for an admin port that no host could open.
-func (c *Config) validateAdmin() error {
-	if c.Admin == "" {
-		return nil
-	}
-	host, port, err := membership.SplitPort(c.Admin)
-	if _, bad := netip.ParseAddr(host); err != nil || port == 0 || host != "" && bad != nil && host != "localhost" {
-		return api.Hintf("use --admin "+DefaultAdmin+", --admin ADDRESS:PORT or --admin off",
-			"admin address %q is not [ADDR]:PORT", c.Admin)
-	}
-	c.Admin = net.JoinHostPort(host, strconv.Itoa(int(port)))
-	return nil
-}
-
-// probeAdminPort fails if a port that was asked for is taken, before the gateway joins a cluster. An address that the host
-// lacks may still come: by DHCP, with the tunnel, or as a virtual one.
-func probeAdminPort(cfg *Config) error {
-	if cfg.Admin == "" || cfg.AdminOptional {
-		return nil
-	}
-	l, err := cmp.Or(cfg.Network, mesh.System).Listen(cfg.Admin)
-	switch {
-	case isAddressMissing(err):
-		return nil
-	case err != nil:
-		return portInUse("TCP", cfg.Admin, "--admin", err)
-	}
-	return l.Close()
+	mu        sync.Mutex // held during update; guards the fields below
+	published *string    // the URL in the entry; nil: not written since the start
+	logged    api.AdminPort
 }
 
 // openAdmin opens the admin port if it is wanted and free. The gateway's entry has been written.
 func (n *Node) openAdmin(ctx context.Context, peers *mesh.Mesh, dataplane string) (*adminPort, error) {
+	certificates, err := certificate.New(certificate.Config{
+		Store: n.store, Identity: n.key, Data: n.cfg.Data, Now: n.cfg.Now, Log: n.log,
+		Files: certificate.Files{Cert: n.cfg.AdminCert, Key: n.cfg.AdminKey}, Domain: n.cfg.AdminDomain, Directory: n.cfg.AdminACME,
+	})
+	if err != nil {
+		return nil, err
+	}
 	p := &adminPort{
-		cfg: &n.cfg, self: n.self, store: n.store, mesh: peers, dataplane: dataplane, log: n.log,
-		certificates: certificate.New(certificate.Config{Store: n.store, Identity: n.key, Now: n.cfg.Now, Log: n.log}),
-		changed:      make(chan struct{}, 1),
+		cfg: &n.cfg, self: n.self, store: n.store, mesh: peers, dataplane: dataplane, log: n.log, certificates: certificates,
+		changed: make(chan struct{}, 1),
 	}
 	n.store.Subscribe(p.onChange)
 	if n.cfg.Admin != "" {
@@ -121,15 +95,14 @@ func (p *adminPort) setClosed(err error) {
 	}
 }
 
-// serve has answer serve the port whenever it is open, until ctx ends. answer closes the listener.
-func (p *adminPort) serve(ctx context.Context, answer func(context.Context, net.Listener, *tls.Config) error) error {
+// answerFunc answers requests until ctx ends or the listener fails, and closes it.
+type answerFunc func(context.Context, net.Listener, *tls.Config) error
+
+// serve serves the port whenever it is open, until ctx ends.
+func (p *adminPort) serve(ctx context.Context, answer answerFunc) error {
 	for p.cfg.Admin != "" {
 		if p.listener != nil {
-			if err := answer(ctx, p.listener, p.certificates.TLS()); err != nil {
-				p.setClosed(err)
-				wake(p.changed)
-			}
-			p.listener = nil
+			p.serveOpen(ctx, answer)
 		}
 		select {
 		case <-ctx.Done():
@@ -143,60 +116,60 @@ func (p *adminPort) serve(ctx context.Context, answer func(context.Context, net.
 	return nil
 }
 
+// serveOpen serves the listener until it is closed. Only meanwhile ACME can prove a domain.
+func (p *adminPort) serveOpen(ctx context.Context, answer answerFunc) {
+	ctx, stop := context.WithCancel(ctx)
+	var g errgroup.Group
+	g.Go(func() error { p.certificates.Run(ctx); return nil })
+	g.Go(func() error { defer stop(); return answer(ctx, p.listener, p.certificates.TLS()) })
+	if err := g.Wait(); err != nil {
+		p.setClosed(err)
+		wake(p.changed)
+	}
+	p.listener = nil
+}
+
 // onChange is called by the store after each commit. It does not block.
 func (p *adminPort) onChange(refs []cluster.Ref) {
 	matters := func(r cluster.Ref) bool {
 		return r.Kind == "gateway" || r.Kind == "admission" || r.Kind == "key" || r.Kind == "setting"
 	}
-	if p.cfg.Admin != "" && slices.ContainsFunc(refs, matters) {
+	if slices.ContainsFunc(refs, matters) {
 		wake(p.changed)
 	}
 }
 
 // follow updates the certificates and the gateway's entry until ctx ends.
 func (p *adminPort) follow(ctx context.Context) error {
-	for p.cfg.Admin != "" {
+	var refresh <-chan time.Time
+	if p.cfg.Admin != "" {
+		refresh = time.Tick(adminRefresh)
+	}
+	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-p.changed:
-		case <-time.After(adminRefresh):
+		case <-refresh:
 		}
-		if err := p.update(ctx, true); err != nil && ctx.Err() == nil {
+		if err := p.update(ctx, p.cfg.Admin != ""); err != nil && ctx.Err() == nil {
 			p.log.Error("update certificates", "err", err)
 		}
 	}
-	return nil
 }
 
-// update writes to the gateway's entry what has changed, and then has the certificates follow if they are needed.
+// update publishes what has changed, and then has the certificates follow if they are needed.
 func (p *adminPort) update(ctx context.Context, certificates bool) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	own, err := p.store.Gateway(p.self)
-	if err != nil && !errors.Is(err, cluster.ErrNotFound) { // the disk has been full since the gateway joined
-		return fmt.Errorf("read own entry: %w", err)
+	own, err := p.publish(ctx)
+	if err == nil && certificates {
+		err = p.certificates.Update(ctx, own)
 	}
-	var address string
-	var virtual []netip.Addr
-	if p.cfg.Admin != "" && p.closed.Load() == nil {
-		address = adminURL(p.cfg.Admin, p.mesh.Addrs().Default)
+	if err != nil {
+		return err
 	}
-	for _, v := range p.cfg.Virtual {
-		virtual = append(virtual, v.Addr())
-	}
-	edit := func(g *cluster.Gateway) { g.Admin, g.Dataplane, g.Virtual = address, p.dataplane, virtual }
-	if err == nil && (own.Admin != address || own.Dataplane != p.dataplane || !slices.Equal(own.Virtual, virtual)) {
-		if err := p.store.EditGateway(ctx, p.self, edit); err != nil && !errors.Is(err, cluster.ErrReadOnly) {
-			return fmt.Errorf("write own entry: %w", err)
-		}
-	}
-	if edit(&own); certificates {
-		if err := p.certificates.Update(ctx, own); err != nil {
-			return err
-		}
-	}
-	p.url.Store(&address)
+	p.url.Store(&own.Admin)
 	if is := p.describe(); is != nil && *is != p.logged {
 		p.logged = *is
 		p.log.Info("web page is served", "url", is.URL, "issuer", is.Issuer, "fingerprint", is.Fingerprint, "authority", is.Authority)
@@ -204,17 +177,32 @@ func (p *adminPort) update(ctx context.Context, certificates bool) error {
 	return nil
 }
 
-// adminURL returns where a port is reached that listens at a valid address, on a host that has the address host.
-func adminURL(listen string, host netip.Addr) string {
-	name, port, _ := membership.SplitPort(listen)
-	if a, _ := netip.ParseAddr(name); name == "" || a.IsUnspecified() {
-		name = "localhost"
-		if host.IsGlobalUnicast() || host.Is4() && host.IsLinkLocalUnicast() { // browsers take no zone in a URL
-			name = host.String()
-		}
+// publish writes the gateway's entry once for each URL. It returns the entry, on a full disk as it should be.
+func (p *adminPort) publish(ctx context.Context) (cluster.Gateway, error) {
+	own, err := p.store.Gateway(p.self)
+	if err != nil && !errors.Is(err, cluster.ErrNotFound) { // not found: the disk has been full since the gateway joined
+		return own, fmt.Errorf("read own entry: %w", err)
 	}
-	u := url.URL{Scheme: "https", Host: strings.TrimSuffix(net.JoinHostPort(name, strconv.Itoa(int(port))), ":443")}
-	return u.String()
+	own.Admin, own.Dataplane, own.Virtual = "", p.dataplane, nil
+	if p.cfg.Admin != "" && p.closed.Load() == nil {
+		host, port := adminAddress(p.cfg.Admin, p.mesh.Addrs().Default)
+		own.Admin = p.certificates.URL(host, port, own)
+	}
+	for _, v := range p.cfg.Virtual {
+		own.Virtual = append(own.Virtual, v.Addr())
+	}
+	if err != nil || p.published != nil && *p.published == own.Admin {
+		return own, nil
+	}
+	err = p.store.EditGateway(ctx, p.self, func(g *cluster.Gateway) {
+		g.Admin, g.Dataplane, g.Virtual = own.Admin, own.Dataplane, own.Virtual
+	})
+	if err == nil {
+		p.published = &own.Admin
+	} else if !errors.Is(err, cluster.ErrReadOnly) {
+		return own, fmt.Errorf("write own entry: %w", err)
+	}
+	return own, nil
 }
 
 // describe is service.Running.Admin.

@@ -74,6 +74,10 @@ type Config struct {
 	Admin string
 	// AdminOptional lets the gateway start while that port is taken.
 	AdminOptional bool
+	// AdminCert and AdminKey are files with the certificate of that port; "": the cluster's authority signs one.
+	AdminCert, AdminKey string
+	// AdminDomain is a name for which the directory at AdminACME issues one; "": none, and Let's Encrypt.
+	AdminDomain, AdminACME string
 
 	// Tests replace the machine with these. Zero fields mean the machine.
 	Network mesh.Network

@@ -43,7 +43,7 @@ func Serve(ctx context.Context, l net.Listener, cfg Config) error {
 	stopping, stop := context.WithCancel(context.WithoutCancel(ctx))
 	defer stop()
 	srv := &http.Server{
-		Handler: Handler(cfg), TLSConfig: cfg.TLS,
+		Handler: endReads(ctx, Handler(cfg)), TLSConfig: cfg.TLS,
 		ReadHeaderTimeout: headerTimeout, IdleTimeout: time.Minute, MaxHeaderBytes: maxHeader,
 		HTTP2:       &http.HTTP2Config{MaxConcurrentStreams: 32, SendPingTimeout: 30 * time.Second, WriteByteTimeout: 30 * time.Second},
 		BaseContext: func(net.Listener) context.Context { return stopping },
@@ -65,6 +65,19 @@ func Serve(ctx context.Context, l net.Listener, cfg Config) error {
 		return fmt.Errorf("admin port: %w", err)
 	}
 	return nil
+}
+
+// endReads ends requests that change nothing as soon as ctx ends, so that no stream delays the stop.
+func endReads(ctx context.Context, next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodGet {
+			reading, cancel := context.WithCancel(r.Context())
+			defer cancel()
+			defer context.AfterFunc(ctx, cancel)()
+			r = r.WithContext(reading)
+		}
+		next.ServeHTTP(w, r)
+	})
 }
 
 // contentSecurityPolicy lets the page load its own files and call its own gateway, and nothing else.

@@ -35,6 +35,7 @@ type Service interface {
 	Invitations
 	Setups
 	Overviews
+	Authorities
 }
 
 // WebService is what a gateway offers over HTTPS: the Service, and what only a browser needs.
@@ -47,7 +48,6 @@ type WebService interface {
 	OwnDevices
 	EncryptedBackups
 	Watches
-	Authorities
 }
 
 // Clusters describes the cluster as a whole.

@@ -51,6 +51,7 @@ func serviceRoutes(mux *router, s Service) {
 	invitationRoutes(mux, s)
 	setupRoutes(mux, s)
 	overviewRoutes(mux, s)
+	routeGet(mux, "GET /v1/authority", s.Authority)
 }
 
 func deviceRoutes(mux *router, s Devices) {

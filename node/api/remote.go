@@ -74,7 +74,6 @@ func RemoteHandler(s WebService, identify func(context.Context, Caller) context.
 	ownRoutes(mux, s)
 	encryptedBackupRoutes(mux, s)
 	routeStream(mux, "GET /v1/changes", s.Watch)
-	routeGet(mux, "GET /v1/authority", s.Authority)
 	mux.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
 		Refuse(w, r, Errorf(NotFound, "/api/v1/openapi.json lists them; "+olderGateway, "the gateway has no such operation"))
 	})

@@ -82,3 +82,8 @@ func (c *Client) SetupLink(ctx context.Context) (Link, error) {
 func (c *Client) JoinCluster(ctx context.Context, j Join) (Joining, error) {
 	return callUntimed[Joining](ctx, c, http.MethodPost, "/v1/join", j)
 }
+
+// Authority implements [Authorities].
+func (c *Client) Authority(ctx context.Context) (Authority, error) {
+	return call[Authority](ctx, c, http.MethodGet, "/v1/authority", nil)
+}

@@ -9,28 +9,39 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/url"
 	"slices"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"time"
+
+	"golang.org/x/crypto/acme"
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 )
 
-// Config is what a Keeper needs.
+// Config is what a Keeper needs. At most one of Files and Domain is set.
 type Config struct {
 	Store    *cluster.Store
 	Identity ed25519.PrivateKey // the gateway's own key
+	Data     string             // the data directory
 	Now      func() time.Time
 	Log      *slog.Logger
+
+	Files     Files  // are served under every name; zero: none
+	Domain    string // gets its certificate by ACME, in lower case; "": none
+	Directory string // URL for ACME; "": that of Let's Encrypt
 }
 
-// Keeper has the certificates of one gateway. Update must have succeeded before any other method is called; these may be
-// called from several goroutines.
+// Keeper has the certificates of one gateway. Update is called by one goroutine at a time, and must have succeeded before
+// any other method but URL; these may be called from several.
 type Keeper struct {
 	cfg    Config
 	issued atomic.Pointer[issued]
+	files  *fromFiles // nil: none
+	acme   *fromACME  // nil: none
 }
 
 // issued is what the cluster's authority has signed for this gateway.
@@ -41,11 +52,44 @@ type issued struct {
 	single    map[string]*tls.Certificate // by name, for each of the others
 }
 
-// New returns a Keeper.
-func New(cfg Config) *Keeper { return &Keeper{cfg: cfg} }
+// New reads the certificate that lies in files, if any. An *api.Error says what is wrong with it.
+func New(cfg Config) (k *Keeper, err error) {
+	k = &Keeper{cfg: cfg}
+	switch {
+	case cfg.Files != Files{}:
+		k.files = &fromFiles{Files: cfg.Files, log: cfg.Log}
+		err = k.files.start(cfg.Now())
+	case cfg.Domain != "":
+		k.acme, err = newACME(cfg)
+	}
+	return k, err
+}
 
-// Update follows the store and the clock. own is this gateway's entry. After an error the certificates stay as they were.
+// Run gets and renews the certificate by ACME until ctx ends. Meanwhile a server must use [Keeper.TLS].
+func (k *Keeper) Run(ctx context.Context) {
+	if k.acme != nil {
+		k.acme.run(ctx)
+	}
+}
+
+// URL returns that of an admin port at host, under the name that its certificate has. own is this gateway's entry.
+func (k *Keeper) URL(host string, port uint16, own cluster.Gateway) string {
+	switch {
+	case k.acme != nil:
+		host, port = k.acme.domain, 443
+	case k.files != nil:
+		public, _, _ := net.SplitHostPort(own.Public)
+		host = hostIn(k.files.is.Load().cert.Leaf, []string{host, public, own.Hostname})
+	}
+	u := url.URL{Scheme: "https", Host: strings.TrimSuffix(net.JoinHostPort(host, strconv.Itoa(int(port))), ":443")}
+	return u.String()
+}
+
+// Update follows the store, the files and the clock. own is this gateway's entry. After an error the certificates stay.
 func (k *Keeper) Update(ctx context.Context, own cluster.Gateway) error {
+	if k.files != nil {
+		k.files.reload(k.cfg.Now())
+	}
 	key, err := k.cfg.Store.AuthorityKey(ctx)
 	is := &issued{}
 	if errors.Is(err, cluster.ErrReadOnly) || errors.Is(err, cluster.ErrNotMember) {
@@ -96,10 +140,21 @@ func (is *issued) certificate(host string) *tls.Certificate {
 
 // TLS returns the configuration of a server that presents the certificates.
 func (k *Keeper) TLS() *tls.Config {
-	return &tls.Config{MinVersion: tls.VersionTLS12, GetCertificate: k.present}
+	c := &tls.Config{MinVersion: tls.VersionTLS12, GetCertificate: k.present}
+	if k.acme != nil {
+		c.NextProtos = []string{"h2", "http/1.1", acme.ALPNProto}
+	}
+	return c
 }
 
+// present never waits: it chooses among the certificates that are there.
 func (k *Keeper) present(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
+	if k.acme != nil && slices.Contains(hello.SupportedProtos, acme.ALPNProto) {
+		if proof := k.acme.proof.Load(); proof != nil {
+			return proof, nil
+		}
+		return nil, errors.New("no ACME challenge is open")
+	}
 	local, _, _ := net.SplitHostPort(hello.Conn.LocalAddr().String())
 	cert, _ := k.choose(cmp.Or(hello.ServerName, local))
 	return cert, nil
@@ -107,13 +162,21 @@ func (k *Keeper) present(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
 
 // choose returns the certificate for a name or an address, and its issuer.
 func (k *Keeper) choose(host string) (*tls.Certificate, string) {
+	if k.files != nil {
+		return k.files.is.Load().cert, api.IssuerFile
+	}
+	if k.acme != nil && strings.EqualFold(host, k.acme.domain) {
+		if cert := k.acme.certificate(); cert != nil {
+			return cert, api.IssuerACME
+		}
+	}
 	return k.issued.Load().certificate(host), api.IssuerCluster
 }
 
 // Describe returns what a client gets at a URL.
-func (k *Keeper) Describe(url string) *api.AdminPort {
-	cert, issuer := k.choose(hostOf(url))
-	p := &api.AdminPort{URL: url, Issuer: issuer, Fingerprint: fingerprint(cert.Leaf.Raw), Expires: cert.Leaf.NotAfter}
+func (k *Keeper) Describe(address string) *api.AdminPort {
+	cert, issuer := k.choose(hostOf(address))
+	p := &api.AdminPort{URL: address, Issuer: issuer, Fingerprint: fingerprint(cert.Leaf.Raw), Expires: cert.Leaf.NotAfter}
 	if issuer == api.IssuerCluster {
 		p.Authority = fingerprint(k.issued.Load().authority.cert.RawSubjectPublicKeyInfo)
 	}
@@ -131,6 +194,12 @@ func (k *Keeper) Authority() (api.Authority, error) {
 
 // Problems returns what is wrong with the certificates. It does no I/O.
 func (k *Keeper) Problems() (all []api.Check) {
+	if k.files != nil {
+		return k.files.problems(k.cfg.Now())
+	}
+	if k.acme != nil {
+		all = k.acme.problems()
+	}
 	is := k.issued.Load()
 	if is.stopgap != nil {
 		all = append(all, warning("`gatemesh doctor` says what to do; the fingerprint changes afterwards",

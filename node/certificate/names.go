@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/url"
 	"slices"
+	"strings"
 
 	"gatemesh/cluster"
 )
@@ -26,6 +27,13 @@ func readNames(store *cluster.Store, own cluster.Gateway) (n names, err error) {
 	if err != nil {
 		return n, fmt.Errorf("read gateways: %w", err)
 	}
+	members, err := store.Admissions()
+	if err != nil {
+		return n, fmt.Errorf("read admissions: %w", err)
+	}
+	gateways = slices.DeleteFunc(gateways, func(g cluster.Gateway) bool { // an evicted gateway may have made some up
+		return !slices.ContainsFunc(members, func(a cluster.Admission) bool { return cluster.NodeOf(a.Key) == g.Node })
+	})
 	pool, err := store.Pool()
 	if err != nil && !errors.Is(err, cluster.ErrNoPool) {
 		return n, fmt.Errorf("read pool: %w", err)
@@ -34,7 +42,10 @@ func readNames(store *cluster.Store, own cluster.Gateway) (n names, err error) {
 	if err != nil {
 		return n, fmt.Errorf("read %s: %w", cluster.SettingAdminNames, err)
 	}
-	n.shared, _ = cluster.ParseAdminNames(setting) // no gateway of this version has written an invalid one
+	given, _ := cluster.ParseAdminNames(setting) // no gateway of this version has written an invalid one
+	for _, name := range given {
+		n.shared = append(n.shared, name, strings.TrimPrefix(name, "*."))
+	}
 	for _, prefix := range pool.All() {
 		for _, p := range pool.Gateway(prefix) {
 			n.shared = append(n.shared, p.Addr().String())

@@ -137,7 +137,7 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 			upCommand(), setupLinkCommand(), statusCommand(), doctorCommand(), monitorCommand(), drainCommand(), adoptionCodeCommand(),
 		}},
 		{"Devices", []*cli.Command{deviceCommand(), addressCommand(), importCommand()}},
-		{"Gateways", []*cli.Command{gatewayCommand(), tokenCommand(), keyCommand(), poolCommand()}},
+		{"Gateways", []*cli.Command{gatewayCommand(), tokenCommand(), keyCommand(), certificateCommand(), poolCommand()}},
 		{"Cluster", []*cli.Command{
 			clusterCommand(), configCommand(), userCommand(), apiTokenCommand(), auditCommand(), conflictsCommand(), syncCommand(),
 			resyncCommand(), backupCommand(), restoreCommand(),

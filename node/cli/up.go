@@ -52,10 +52,6 @@ func upCommand() *cli.Command {
 				Name: "virtual-address-hook", Usage: "`COMMAND` has a cloud lead a virtual address here; gets address and interface",
 				Value: "none", EnvVars: env("VIRTUAL_ADDRESS_HOOK"),
 			},
-			&cli.StringFlag{
-				Name: "admin", Usage: "`[ADDR]:PORT|off` TCP address of the web page and the API", Value: node.DefaultAdmin,
-				EnvVars: env("ADMIN"),
-			},
 			&cli.StringFlag{Name: "capacity", Usage: "`N` devices to serve at most", Value: strconv.Itoa(node.DefaultCapacity), EnvVars: env("CAPACITY")},
 			&cli.BoolFlag{
 				Name: "standby", Usage: "serve devices only while no active gateway has room",
@@ -69,7 +65,7 @@ func upCommand() *cli.Command {
 			},
 			&cli.StringFlag{Name: "log", Usage: "`FORMAT` text or json", Value: "text", EnvVars: env("LOG")},
 			&cli.BoolFlag{Name: "debug", Usage: "log debug messages", EnvVars: env("DEBUG")},
-		}, loginFlags(), []cli.Flag{
+		}, adminFlags(), loginFlags(), []cli.Flag{
 			&cli.StringFlag{Name: importName, Usage: "`PATH` take the place of the WireGuard server in this file or directory", EnvVars: env("IMPORT")},
 		}, importFlags("with --import: ")),
 		Action: up,
@@ -166,7 +162,9 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 	if err := readVirtual(given, &cfg); err != nil {
 		return cfg, err
 	}
-	readAdmin(given, &cfg)
+	if err := readAdmin(given, &cfg); err != nil {
+		return cfg, err
+	}
 	capacity := given.value("capacity", strconv.Itoa(node.DefaultCapacity))
 	if cfg.Capacity, err = strconv.Atoi(capacity); err != nil {
 		return cfg, usagef("capacity %q is not a number", capacity)
@@ -193,17 +191,6 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 		return cfg, readJoin(s, &cfg)
 	}
 	return cfg, nil
-}
-
-// readAdmin reads the settings of the admin port. Only a port that was asked for has to be free.
-func readAdmin(given upSettings, cfg *node.Config) {
-	switch s := given.value("admin", ""); s {
-	case "":
-		cfg.Admin, cfg.AdminOptional = node.DefaultAdmin, true
-	case "off":
-	default:
-		cfg.Admin = s
-	}
 }
 
 // maxKeyFile bounds what is read of a key file, in bytes.

@@ -146,6 +146,10 @@ func exposedSecrets(wireGuard api.Exposure) []api.Exposure {
 	return []api.Exposure{
 		{What: "cluster key, and with it all join tokens", Remedy: "replaced; make new tokens", Done: true},
 		{What: "gossip key", Remedy: "replaced", Done: true},
+		{
+			What:   "key of the certificate authority for the web page",
+			Remedy: "replaced; remove the old one from browsers and import `gatemesh certificate`",
+		},
 		wireGuard,
 		{What: "hashes of the administrators' passwords", Remedy: "`gatemesh user password NAME` for each"},
 		{What: "logins, and the API tokens and invitations that it made", Remedy: "ended", Done: true},

@@ -67,7 +67,9 @@ func (s *Service) gateway(r *Running, g cluster.Gateway, members map[cluster.Nod
 		Name: g.Name, ID: g.Node.String(), State: api.Failed, Capacity: g.Capacity, Public: g.Public,
 		Version: g.Version, OS: g.OS, Arch: g.Arch, Hostname: g.Hostname, Started: g.Started,
 		Role: roleOf(g.Standby), Addresses: []string{}, Format: max(1, g.Format), Holds: s.heldBy(g.Node),
-		Admin: g.Admin, Dataplane: g.Dataplane,
+	}
+	if g.Format >= cluster.PeopleFormat { // a downgraded gateway leaves them in its entry
+		out.Admin, out.Dataplane = g.Admin, g.Dataplane
 	}
 	for _, a := range g.Mesh {
 		out.Addresses = append(out.Addresses, a.String())

@@ -1,0 +1,76 @@
+package node
+
+import (
+	"cmp"
+	"net"
+	"net/netip"
+	"net/url"
+	"strconv"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/certificate"
+	"gatemesh/node/membership"
+)
+
+// validateAdmin returns an error for an admin port that no host could serve.
+func (c *Config) validateAdmin() error {
+	if c.Admin == "" {
+		c.AdminCert, c.AdminKey, c.AdminDomain = "", "", ""
+		return nil
+	}
+	host, port, err := membership.SplitPort(c.Admin)
+	_, notAddr := netip.ParseAddr(host)
+	domain, valid := cluster.CertificateName(c.AdminDomain)
+	directory, notURL := url.Parse(c.AdminACME)
+	switch {
+	case err != nil || port == 0 || host != "" && host != "localhost" && notAddr != nil:
+		return api.Hintf("use --admin "+DefaultAdmin+", --admin ADDRESS:PORT or --admin off",
+			"admin address %.80q is not [ADDR]:PORT", c.Admin)
+	case (c.AdminCert == "") != (c.AdminKey == ""):
+		return api.Hintf("give both; they may name the same file", "--admin-cert and --admin-key belong together")
+	case c.AdminCert != "" && c.AdminDomain != "":
+		return api.Hintf("add --admin-cert none or --admin-domain none", "the certificate comes from --admin-cert or by --admin-domain")
+	case c.AdminDomain != "" && (!valid || !strings.Contains(domain, ".") || net.ParseIP(domain) != nil):
+		return api.Hintf("use one such as vpn.example.com", "--admin-domain %.80q is not a domain name", c.AdminDomain)
+	case c.AdminACME != "" && (notURL != nil || directory.Scheme != "https" || directory.Host == ""):
+		return api.Hintf("use one such as https://ca.example.com/acme/directory, or letsencrypt", "--admin-acme is not an https URL")
+	}
+	c.Admin, c.AdminDomain = net.JoinHostPort(host, strconv.Itoa(int(port))), domain
+	return nil
+}
+
+// probeAdminPort fails for bad files, or if a port that was asked for is taken, before the gateway joins a cluster. An
+// address that the host lacks may still come: by DHCP, with the tunnel, or as a virtual one.
+func probeAdminPort(cfg *Config) error {
+	if cfg.AdminCert != "" {
+		if err := (certificate.Files{Cert: cfg.AdminCert, Key: cfg.AdminKey}).Check(cfg.Now()); err != nil {
+			return err
+		}
+	}
+	if cfg.Admin == "" || cfg.AdminOptional {
+		return nil
+	}
+	l, err := cmp.Or(cfg.Network, mesh.System).Listen(cfg.Admin)
+	switch {
+	case isAddressMissing(err):
+		return nil
+	case err != nil:
+		return portInUse("TCP", cfg.Admin, "--admin", err)
+	}
+	return l.Close()
+}
+
+// adminAddress returns where a port is reached that listens at a valid address, on a host that has the address own.
+func adminAddress(listen string, own netip.Addr) (host string, port uint16) {
+	host, port, _ = membership.SplitPort(listen)
+	switch a, _ := netip.ParseAddr(host); {
+	case host != "" && !a.IsUnspecified():
+		return host, port
+	case own.IsGlobalUnicast() || own.Is4() && own.IsLinkLocalUnicast(): // browsers take no zone in a URL
+		return own.String(), port
+	}
+	return "localhost", port
+}

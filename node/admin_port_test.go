@@ -1,0 +1,119 @@
+package node_test
+
+import (
+	"context"
+	"crypto/sha256"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/hex"
+	"net"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+)
+
+func defaultAdminPort(c *node.Config) { c.Admin, c.AdminOptional = node.DefaultAdmin, true }
+
+func authorityAt(t *testing.T, g *nodetest.Gateway) api.Authority {
+	t.Helper()
+	a, err := g.Authority(context.Background())
+	if err != nil {
+		t.Fatal(err)
+	}
+	return a
+}
+
+// shakeHands returns the fingerprint of what a gateway presents to a client that trusts a; "" if that refuses it.
+func shakeHands(t *testing.T, w *nodetest.World, g *nodetest.Gateway, a api.Authority) string {
+	t.Helper()
+	raw, err := w.Net.Host(netip.MustParseAddr("192.0.2.77")).Dial(t.Context(), netip.AddrPortFrom(g.Addr, 7443))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer raw.Close()
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM([]byte(a.Certificate))
+	conn := tls.Client(raw, &tls.Config{RootCAs: roots, ServerName: g.Addr.String()})
+	if conn.Handshake() != nil {
+		return ""
+	}
+	sum := sha256.Sum256(conn.ConnectionState().PeerCertificates[0].Raw)
+	return hex.EncodeToString(sum[:])
+}
+
+func TestAdminPortAuthority(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w, ctx := nodetest.New(t, 1), t.Context()
+		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
+		a.Start(defaultAdminPort)
+		w.WaitReady(15*time.Second, a)
+		alone := authorityAt(t, a)
+		first := shakeHands(t, w, a, alone)
+		b.Start(defaultAdminPort)
+		c.Start()
+		w.WaitReady(15*time.Second, a, b, c)
+		time.Sleep(time.Second)
+
+		all := authorityAt(t, c)
+		if all.Fingerprint != alone.Fingerprint || authorityAt(t, a).Certificate != all.Certificate {
+			t.Errorf("authority %v became %v", alone, all)
+		}
+		if first == "" || shakeHands(t, w, a, alone) != first || shakeHands(t, w, b, alone) != "" || shakeHands(t, w, b, all) == "" {
+			t.Error("the certificates of the authority hold for other gateways than they name")
+		}
+		a.Kill()
+		list, err := c.ListGateways(ctx)
+		url := "https://" + a.Addr.String() + ":7443"
+		if err != nil || list[0].Admin != url || list[2].Admin != "" || list[2].Dataplane != node.DataplaneUserspace {
+			t.Errorf("gateways %+v, %v", list, err)
+		}
+		a.Start(defaultAdminPort)
+		w.WaitReady(15*time.Second, a, b, c)
+		if st, _ := a.Status(ctx); st.Admin.Fingerprint != first || st.Admin.Authority != all.Fingerprint || st.Admin.URL != url {
+			t.Errorf("after a restart: %+v", st.Admin)
+		}
+
+		b.Kill()
+		if _, err := c.EvictGateway(ctx, "b"); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Second)
+		after := authorityAt(t, c)
+		if shakeHands(t, w, a, all) != "" || shakeHands(t, w, a, after) == "" || slices.Contains(after.Names, b.Addr.String()) {
+			t.Errorf("after an eviction: %v", after)
+		}
+	})
+}
+
+func TestAdminPortTaken(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 1)
+		g := w.Gateway(1, "a")
+		var other net.Listener
+		take := func(c *node.Config) { other, _ = c.Network.Listen(node.DefaultAdmin) }
+		g.Start(take, func(c *node.Config) { c.Admin = node.DefaultAdmin })
+		if err := g.Ended(time.Minute); err == nil || !strings.Contains(err.Error(), "TCP port :7443 is not free") {
+			t.Errorf("with a port that was asked for: %v", err)
+		}
+		g.Start(take, defaultAdminPort)
+		w.WaitReady(15*time.Second, g)
+		if st, _ := g.Status(t.Context()); st.Admin != nil || len(st.Problems) != 1 || st.Problems[0].Name != "admin" {
+			t.Errorf("with the default port: %+v", st)
+		}
+		_ = other.Close()
+		w.Wait("the port", time.Minute, func() bool {
+			st, _ := g.Status(t.Context())
+			return st.Admin != nil && len(st.Problems) == 0
+		})
+		if shakeHands(t, w, g, authorityAt(t, g)) == "" {
+			t.Error("the port is not served")
+		}
+	})
+}
