@@ -6,7 +6,7 @@ import "testing"
 func FuzzAdoptFrames(f *testing.F) {
 	f.Add(body(encode(kindProof, proofBody{make([]byte, 32), []byte("about")})))
 	f.Add(body(encode(kindOffer, offerBody{[]byte("offer")})))
-	f.Add(body(encode(kindLogin, loginBody{1, 1, "n", "v", "anna", "geheim"})))
+	f.Add(body(encode(kindLogin, loginBody{1, 1, "n", "v", "anna", "geheim", "123456"})))
 	f.Add(body(encode(kindGrant, grantBody{[]byte("grant")})))
 	f.Add([]byte{0xa1, 0x01, 0x5b, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff})
 	f.Fuzz(func(t *testing.T, b []byte) {

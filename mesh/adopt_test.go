@@ -176,7 +176,7 @@ func TestLogin(t *testing.T) {
 		var said string
 		var refuse error
 		a := start(t, n, "a", 1, func(cfg *mesh.Config) {
-			cfg.Login = func(_ context.Context, c mesh.Newcomer, user, password string) ([]byte, error) {
+			cfg.Login = func(_ context.Context, c mesh.Newcomer, user, password, _ string) ([]byte, error) {
 				came, said = c, user+"/"+password
 				return []byte("grant"), refuse
 			}

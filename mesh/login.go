@@ -15,6 +15,7 @@ import (
 const (
 	maxUser      = 64
 	maxPassword  = 256
+	maxCode      = 16
 	maxGrant     = 16 << 10
 	grantLimit   = maxGrant + 1<<10
 	loginTimeout = 25 * time.Second // for the member to check the password
@@ -26,6 +27,7 @@ type LoginConfig struct {
 	Member         ID                 // expected member; another one is sent nothing
 	Name, Version  string
 	User, Password string  // at most 64 and 256 bytes
+	Code           string  // the user's one-time code, at most 16 bytes; "": none
 	Network        Network // nil means System
 }
 
@@ -37,6 +39,7 @@ type loginBody struct {
 	Version  string `cbor:"4,keyasint,omitempty"`
 	User     string `cbor:"5,keyasint"`
 	Password string `cbor:"6,keyasint"`
+	Code     string `cbor:"7,keyasint,omitempty"`
 }
 
 // grantBody is the body of kindGrant.
@@ -50,7 +53,7 @@ func parseLoginBody(body []byte) (loginBody, error) {
 		return loginBody{}, err
 	}
 	if len(l.Name) > maxNameLen || len(l.Version) > maxNameLen || len(l.User) > maxUser || len(l.Password) > maxPassword ||
-		l.ProtoMin > l.ProtoMax {
+		len(l.Code) > maxCode || l.ProtoMin > l.ProtoMax {
 		return loginBody{}, fmt.Errorf("%w: login out of bounds", errFrame)
 	}
 	return l, nil
@@ -71,8 +74,9 @@ func parseGrantBody(body []byte) (grantBody, error) {
 // *WrongGatewayError, ErrNotMember if that gateway has no logins, *RefusedError, and wrapped ones
 // of the network.
 func Login(ctx context.Context, cfg LoginConfig, addr netip.AddrPort) ([]byte, error) {
-	if len(cfg.User) > maxUser || len(cfg.Password) > maxPassword || !utf8.ValidString(cfg.User+cfg.Password) {
-		return nil, fmt.Errorf("log in: a name has at most %d bytes of UTF-8, a password %d", maxUser, maxPassword)
+	if len(cfg.User) > maxUser || len(cfg.Password) > maxPassword || len(cfg.Code) > maxCode ||
+		!utf8.ValidString(cfg.User+cfg.Password+cfg.Code) {
+		return nil, fmt.Errorf("log in: a name has at most %d bytes of UTF-8, a password %d, a code %d", maxUser, maxPassword, maxCode)
 	}
 	var grant []byte
 	err := withTLS(ctx, cfg.Key, cfg.Network, addr, protoLogin, func(w *wire, _ identity) error {
@@ -81,7 +85,7 @@ func Login(ctx context.Context, cfg LoginConfig, addr netip.AddrPort) ([]byte, e
 		}
 		err := w.write(joinFrameTimeout, encode(kindLogin, loginBody{
 			ProtoMin: protoMin, ProtoMax: protoMax, Name: clip(cfg.Name), Version: clip(cfg.Version),
-			User: cfg.User, Password: cfg.Password,
+			User: cfg.User, Password: cfg.Password, Code: cfg.Code,
 		}))
 		if err != nil {
 			return fmt.Errorf("send login: %w", err)
@@ -121,7 +125,7 @@ func (m *Mesh) serveLogin(ctx context.Context, s *unauthenticatedConn, w *wire) 
 	limited, cancel := context.WithTimeout(ctx, loginTimeout)
 	defer cancel()
 	grant, err := m.cfg.Login(limited, Newcomer{Key: w.key, Name: l.Name, Version: l.Version, Addr: s.from}, l.User,
-		l.Password)
+		l.Password, l.Code)
 	if err != nil {
 		w.refuseFor(err)
 		return fmt.Errorf("check login: %w", err)

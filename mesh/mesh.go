@@ -68,10 +68,10 @@ type Config struct {
 	// Adoption lets members of other clusters adopt this gateway. If it is nil, they cannot.
 	Adoption Adoptee
 
-	// Login checks an administrator's name and password for a newcomer, and returns the join token
-	// for it, at most 16 KiB. The newcomer is told the error, see RefusedError. If Login is nil,
+	// Login checks an administrator's name, password and one-time code for a newcomer, and returns
+	// the join token for it, at most 16 KiB. The newcomer is told the error, see RefusedError. If Login is nil,
 	// nobody can log in here.
-	Login func(ctx context.Context, n Newcomer, user, password string) ([]byte, error)
+	Login func(ctx context.Context, n Newcomer, user, password, code string) ([]byte, error)
 
 	// Heartbeat returns the payload of the next heartbeat, at most 4 KiB. It is called every 200 ms
 	// and must not block. If it is nil, heartbeats are empty.

@@ -102,6 +102,8 @@ type Started struct {
 	Mesh     netip.AddrPort        // address for other gateways
 	Public   string                // host:port for devices
 	Admin    *api.AdminPort        // nil: it is off, or its port is taken
+	// SetupLink makes the link for the first administrator; nil: the cluster has one, or there is no Admin.
+	SetupLink func() (api.Link, error)
 }
 
 // Validate sets defaults, and returns an error for values with which no gateway can run.

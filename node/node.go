@@ -79,6 +79,7 @@ func New(cfg Config) (*Node, error) {
 		Flags:     membership.Advertised{Name: cfg.Name, Public: cfg.Public, Capacity: cfg.Capacity, Standby: cfg.Standby},
 		CheckPool: n.checkFirstPool,
 		// Not called before Run.
+		CheckCode:       func(ctx context.Context, u cluster.User, code string) error { return n.access.CheckCode(ctx, u, code) },
 		RoleChanged:     func(standby bool) { n.sessions.RoleChanged(standby) },
 		SilencedChanged: func() { n.sessions.SilencedChanged() },
 		Publish:         n.events.Publish, Stop: n.endRun,
@@ -357,7 +358,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	})
 	imports := n.watchImports()
 	n.connected.Store(true)
-	n.reportStart(joined, imported, plane.kind, engine, peers, web.describe())
+	n.reportStart(ctx, joined, imported, plane.kind, engine, peers, web.describe())
 
 	g.Go(func() error { return peers.Run(ctx) })
 	g.Go(func() error { return plane.run(ctx, engine, n.sessions, n.events) })
@@ -380,13 +381,16 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 
 // reportStart tells the caller and the log how the gateway started.
 func (n *Node) reportStart(
-	joined membership.Cluster, imported bool, dataplane string, engine *vpn.Gateway, peers *mesh.Mesh, web *api.AdminPort,
+	ctx context.Context, joined membership.Cluster, imported bool, dataplane string, engine *vpn.Gateway, peers *mesh.Mesh, web *api.AdminPort,
 ) {
 	own := n.membership.Self()
 	if n.cfg.Started != nil {
 		s := Started{Created: joined.Created, Joined: joined.Joined, Imported: imported, Mesh: peers.Addr(), Public: own.Public, Admin: web}
 		if key, err := n.membership.ClusterKey(); err == nil {
 			s.Key = key
+		}
+		if methods, err := n.service.LoginMethods(ctx); err == nil && methods.Setup && web != nil {
+			s.SetupLink = func() (api.Link, error) { return n.service.SetupLink(ctx) }
 		}
 		n.cfg.Started(s)
 	}

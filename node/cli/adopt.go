@@ -169,5 +169,6 @@ func login(given upSettings) (*membership.Login, error) {
 			return confirmFingerprint(given.c, where, fingerprint, given.forThisStart("fingerprint"))
 		},
 		Password: func() (string, error) { return password.read(given.c, path) },
+		Code:     func() (string, error) { return oneTimeCode.read(given.c, "") },
 	}, nil
 }

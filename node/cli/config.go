@@ -76,6 +76,7 @@ type deviceTable struct {
 	Expires      any             `toml:"expires,omitempty"`
 	CallAt       any             `toml:"call-at,omitempty"`
 	Keepalive    any             `toml:"keepalive,omitempty"`
+	Owner        any             `toml:"owner,omitempty"`
 }
 
 // details returns the fields that hold [api.ConfigDevice.Details]. They take text, and TOML's numbers and dates.
@@ -85,6 +86,7 @@ func (t *deviceTable) details() map[string]*any {
 		"expires":   &t.Expires,
 		"call-at":   &t.CallAt,
 		"keepalive": &t.Keepalive,
+		"owner":     &t.Owner,
 	}
 }
 

@@ -37,6 +37,9 @@ func deviceText(d api.Device, now time.Time) string {
 	var b strings.Builder
 	row := func(name, text string) { fmt.Fprintf(&b, "%-10s %s\n", name, text) }
 	row("name", d.Name)
+	if d.Owner != "" {
+		row("belongs to", d.Owner)
+	}
 	if d.Note != "" {
 		row("note", d.Note)
 	}

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"gatemesh/node"
+	"gatemesh/node/api"
 	"gatemesh/node/membership"
 )
 
@@ -16,6 +17,21 @@ func TestGreetingOnTerminal(t *testing.T) {
 	for _, before := range []string{"cluster key   ", " up --key "} {
 		if !strings.Contains(out.String(), before+key.String()) {
 			t.Errorf("no key after %q:\n%s", before, &out)
+		}
+	}
+}
+
+// Only a terminal gets the setup link; anything else may be a journal.
+func TestGreetingHasSetupLink(t *testing.T) {
+	for _, terminal := range []bool{true, false} {
+		var out strings.Builder
+		greeting{out: &out, cfg: &node.Config{}, terminal: terminal}.print(node.Started{
+			Admin:     &api.AdminPort{URL: "https://a:7443", Fingerprint: "f1f2f3"},
+			SetupLink: func() (api.Link, error) { return api.Link{URL: "https://a:7443/#/setup/gms1-x"}, nil },
+		})
+		has := func(s string) bool { return strings.Contains(out.String(), s) }
+		if has("gms1-x") != terminal || has(" setup-link") == terminal || !has("https://a:7443") || !has("f1f2f3") {
+			t.Errorf("terminal %v:\n%s", terminal, &out)
 		}
 	}
 }

@@ -38,10 +38,14 @@ func printLink(c *cli.Context, s api.Service, link api.Link, what string) error 
 	if _, err := fmt.Fprintln(c.App.Writer, link.URL); err != nil {
 		return err
 	}
-	if st, err := s.Status(c.Context); err == nil && st.Admin != nil && st.Admin.Issuer == api.IssuerCluster {
-		fmt.Fprintf(c.App.ErrWriter, "\nThe browser warns of the certificate. It is the right one if its SHA-256 fingerprint is\n%s\n", st.Admin.Fingerprint)
+	if st, err := s.Status(c.Context); err == nil && st.Admin != nil {
+		fmt.Fprintf(c.App.ErrWriter, "\n%s\n", certificateText(st.Admin))
 	}
 	return nil
+}
+
+func certificateText(p *api.AdminPort) string {
+	return "If the browser warns of the certificate, go on only if its SHA-256 fingerprint is\n" + p.Fingerprint
 }
 
 func invitationCommands() []*cli.Command {

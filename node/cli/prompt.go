@@ -30,6 +30,7 @@ var (
 	}
 	password     = secret{what: "password", env: []string{"GATEMESH_PASSWORD"}, hint: "use --password-file or GATEMESH_PASSWORD"}
 	newPassword  = secret{what: password.what, env: password.env, hint: password.hint, twice: true}
+	oneTimeCode  = secret{what: "one-time code", env: []string{"GATEMESH_TOTP"}, hint: "use GATEMESH_TOTP, or a join token"}
 	adoptionCode = secret{
 		what: "adoption code", env: []string{"GATEMESH_ADOPTION_CODE", "GATEMESH_CLAIM_CODE"},
 		hint: "use --code file:PATH or GATEMESH_ADOPTION_CODE",

@@ -267,7 +267,27 @@ func (g greeting) print(s node.Started) {
 		fmt.Fprintf(&b, "use --key file:PATH or GATEMESH_KEY.\n\n")
 	}
 	fmt.Fprintf(&b, "To add a device:\n\n    %s device add NAME >NAME.conf      (or --qr for a phone)\n\n", ask)
+	if s.Admin != nil {
+		g.printPage(&b, s, ask)
+	}
 	_, _ = io.WriteString(g.out, b.String()) // stdout may be closed
+}
+
+// printPage comes last, where the eye is. ask is the command that reaches this gateway.
+func (g greeting) printPage(w io.Writer, s node.Started, ask string) {
+	var link api.Link
+	if s.SetupLink != nil && g.terminal {
+		link, _ = s.SetupLink() // the command that is printed instead says what is wrong
+	}
+	switch {
+	case link.URL != "":
+		fmt.Fprintf(w, "Or set everything up in a browser. This link works once, for 15 minutes:\n\n    %s\n\n", link.URL)
+	case s.SetupLink != nil:
+		fmt.Fprintf(w, "The web page is at %s. For the link that sets it up:\n\n    %s setup-link\n\n", s.Admin.URL, ask)
+	default:
+		fmt.Fprintf(w, "The web page:\n\n    %s\n\n", s.Admin.URL)
+	}
+	fmt.Fprintf(w, "%s\n\n", certificateText(s.Admin))
 }
 
 // quote makes s one word of a shell command.

@@ -85,6 +85,11 @@ func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
 			return errOrRefusal(err, "the joining gateway is too old for a cluster whose devices expire", "update it first")
 		}
 	}
+	if c.Format < cluster.PeopleFormat { // it would let gateways in by the password alone
+		if users, err := m.store.Users(); err != nil || slices.ContainsFunc(users, func(u cluster.User) bool { return u.TOTP != "" }) {
+			return errOrRefusal(err, "the joining gateway is too old for a cluster whose users have one-time codes", "update it first")
+		}
+	}
 	if last, err := m.store.ImportState(); err != nil || last != (cluster.ImportState{}) && c.Format < cluster.ImportFormat {
 		return errOrRefusal(err, "the joining gateway is too old for a cluster that has imported a server", "update it first")
 	}

@@ -30,7 +30,7 @@ var errLoginDelayed = &mesh.RefusedError{
 }
 
 // AcceptLogin returns a join token for a newcomer that has an administrator's password. It is [mesh.Config.Login].
-func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, password string) ([]byte, error) {
+func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, password, code string) ([]byte, error) {
 	from, who := c.Addr.Addr(), []any{"from", c.Addr, "gateway", c.Name, "user", truncated(user)}
 	locked, delay := m.logins.begin(user, from, m.cfg.Now())
 	if locked > 0 {
@@ -44,9 +44,9 @@ func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, passwo
 		m.unauthenticated.Warn("logins are delayed: many wrong passwords came from several addresses",
 			append(who, "by", delay)...)
 	}
-	ok, stale, err := false, false, m.waitLoginTurn(ctx, user, delay)
+	u, ok, err := cluster.User{}, false, m.waitLoginTurn(ctx, user, delay)
 	if err == nil {
-		ok, stale, err = m.checkPassword(ctx, user, password)
+		u, ok, err = m.checkPassword(ctx, user, password)
 	}
 	if err != nil {
 		m.logins.cancel(user, from)
@@ -61,7 +61,11 @@ func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, passwo
 		return nil, errLogin
 	}
 	m.logins.succeed(user, from)
-	if stale {
+	if err := m.checkCode(ctx, u, code); err != nil {
+		m.unauthenticated.Warn("login refused: no right one-time code", append(who, "err", err)...)
+		return nil, err
+	}
+	if u.Stale {
 		m.unauthenticated.Warn("login refused: the password is older than an eviction", who...)
 		return nil, &mesh.RefusedError{
 			Reason: "the password is older than the last eviction: the evicted gateway may know it",
@@ -96,19 +100,38 @@ func (m *Manager) waitLoginTurn(ctx context.Context, user string, delay time.Dur
 	return err
 }
 
-// checkPassword says whether it is the password of an administrator, and whether an evicted gateway may know it. It
-// takes as long for a user that does not exist.
-func (m *Manager) checkPassword(ctx context.Context, user, password string) (ok, stale bool, err error) {
-	u, err := m.store.User(user)
+// checkPassword says whether it is the password of an administrator. It takes as long for a user that does not exist.
+func (m *Manager) checkPassword(ctx context.Context, user, password string) (u cluster.User, ok bool, err error) {
+	u, err = m.store.User(user)
 	if err != nil && !errors.Is(err, cluster.ErrNotFound) {
-		return false, false, err
+		return u, false, err
 	}
-	v, known := parseVerifier(u.Verifier)
-	if !known || u.Role != cluster.RoleAdmin || u.Suspended {
-		v = dummyVerifier()
+	if u.Role != cluster.RoleAdmin || u.Suspended {
+		u.Verifier = ""
 	}
-	ok, err = v.matches(ctx, password)
-	return ok, u.Stale, err
+	ok, err = CheckPassword(ctx, u.Verifier, password)
+	return u, ok, err
+}
+
+// needsCode is the reason of a refusal after which a newcomer asks for a one-time code, and logs in again.
+const needsCode = "the user needs a one-time code"
+
+// checkCode returns a *mesh.RefusedError unless the user needs no one-time code, or this is a right one.
+func (m *Manager) checkCode(ctx context.Context, u cluster.User, code string) error {
+	if u.TOTP == "" {
+		return nil
+	}
+	if code == "" {
+		return &mesh.RefusedError{Reason: needsCode, Hint: "give the code, or use a token: `gatemesh token create`"}
+	}
+	var refused *api.Error
+	if err := m.cfg.CheckCode(ctx, u, code); errors.As(err, &refused) {
+		return &mesh.RefusedError{Reason: refused.Message, Hint: refused.Hint}
+	} else if err != nil {
+		m.log.Error("check one-time code", "err", err)
+		return &mesh.RefusedError{Reason: "the one-time code could not be checked", Hint: "the log of that gateway says why"}
+	}
+	return nil
 }
 
 // truncated bounds what an unauthenticated caller can write into a log line.
@@ -120,6 +143,7 @@ type Login struct {
 	// Trust returns an error if the fingerprint is not that of the member. The password is sent only after it.
 	Trust    func(where netip.AddrPort, fingerprint string) error
 	Password func() (string, error)
+	Code     func() (string, error) // only called if the user has one-time codes; may be nil
 }
 
 // loginForToken replaces a login by the join token that a member gives for it. A token from an earlier start is used
@@ -153,10 +177,17 @@ func (m *Manager) login(ctx context.Context, target string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	token, err := mesh.Login(ctx, mesh.LoginConfig{
+	cfg := mesh.LoginConfig{
 		Key: m.cfg.Identity, Member: member, Name: m.name, Version: m.cfg.Version, Network: m.cfg.Network,
 		User: m.cfg.Login.User, Password: password,
-	}, at)
+	}
+	token, err := mesh.Login(ctx, cfg, at)
+	if refused := (*mesh.RefusedError)(nil); errors.As(err, &refused) && refused.Reason == needsCode && m.cfg.Login.Code != nil {
+		if cfg.Code, err = m.cfg.Login.Code(); err != nil {
+			return "", err
+		}
+		token, err = mesh.Login(ctx, cfg, at)
+	}
 	return string(token), loginError(at, err)
 }
 

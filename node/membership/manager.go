@@ -47,6 +47,8 @@ type Config struct {
 	// Flags is what the gateway was started with. Zero fields were not given, except Capacity, which is required.
 	Flags Advertised
 
+	// CheckCode spends the one-time code of a user who logs in to add a gateway. It waits for the store.
+	CheckCode func(ctx context.Context, u cluster.User, code string) error
 	// CheckPool says why this host cannot use the pool of a new cluster.
 	CheckPool func(netip.Prefix) error
 	// RoleChanged is called when the gateway became a standby or an active gateway.
