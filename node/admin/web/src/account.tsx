@@ -11,13 +11,23 @@ import { Badge, Card, Copyable, Facts, Heading, Icon, QR } from "./ui"
 
 export const methods: Record<string, string> = { password: "password", ldap: "LDAP", oidc: "OpenID Connect" }
 
-const PresentPassword = () => <Field label="Present password" name="old" type="password" autocomplete="current-password" required />
+const PresentPassword = () => (
+  <Field label="Present password" name="old" type="password" autocomplete="current-password" required />
+)
 
 const changePassword = () =>
-  confirm("Change your password", <><p>Your other logins end.</p><PresentPassword /><NewPassword label="New password" /></>, {
-    submit: "Save password",
-    run: v => send("PUT", "/me/password", { old: v.old, new: newPassword(v) }).then(() => "Changed your password."),
-  })
+  confirm(
+    "Change your password",
+    <>
+      <p>Your other logins end.</p>
+      <PresentPassword />
+      <NewPassword label="New password" />
+    </>,
+    {
+      submit: "Save password",
+      run: v => send("PUT", "/me/password", { old: v.old, new: newPassword(v) }).then(() => "Changed your password."),
+    },
+  )
 
 const setTOTP = (secret: string) => async (v: Record<string, string>) => {
   await send("PUT", "/me/totp", { password: v.old, secret, code: v.code.replaceAll(" ", "") })
@@ -27,22 +37,33 @@ const setTOTP = (secret: string) => async (v: Record<string, string>) => {
 
 async function switchTOTPOn() {
   const { secret, url } = await post<TOTPSecret>("/me/totp")
-  confirm("Set up one-time codes", (
+  confirm(
+    "Set up one-time codes",
     <>
       <p>Scan this with an authenticator app, or type the secret into it. From then on, every login needs a code.</p>
-      <div class="totp"><QR text={url} label="QR code for an authenticator app" /></div>
+      <div class="totp">
+        <QR text={url} label="QR code for an authenticator app" />
+      </div>
       <Copyable text={secret} what="secret" />
-      <div class="pair"><OneTimeCode required /><PresentPassword /></div>
-    </>
-  ), { submit: "Switch on", run: setTOTP(secret) })
+      <div class="pair">
+        <OneTimeCode required />
+        <PresentPassword />
+      </div>
+    </>,
+    { submit: "Switch on", run: setTOTP(secret) },
+  )
 }
 
 const switchTOTPOff = () =>
-  confirm("Switch one-time codes off?", <><p>Your password alone is then enough to log in.</p><OneTimeCode required /><PresentPassword /></>, {
-    submit: "Switch off",
-    danger: true,
-    run: setTOTP(""),
-  })
+  confirm(
+    "Switch one-time codes off?",
+    <>
+      <p>Your password alone is then enough to log in.</p>
+      <OneTimeCode required />
+      <PresentPassword />
+    </>,
+    { submit: "Switch off", danger: true, run: setTOTP("") },
+  )
 
 async function logOut() {
   await remove("/login").catch(async e => {
@@ -59,30 +80,55 @@ export function Account() {
   const authority = useRead<Authority>("/authority").data
   return (
     <>
-      <Heading title="Account" lead={`${name} · ${roles[role]} · logged in by ${methods[method] ?? method} until ${moment(expires)}`}>
+      <Heading
+        title="Account"
+        lead={`${name} · ${roles[role]} · logged in by ${methods[method] ?? method} until ${moment(expires)}`}>
         <button onClick={() => attempt(logOut)}>Log out</button>
       </Heading>
       <div class="stack narrow">
         {method == "password" ? (
           <>
-            <Card title="Password" lead="It works at every gateway." actions={<button onClick={changePassword}>Change password</button>} />
-            <Card title="One-time codes"
-              lead={<><Badge tone={totp ? "ok" : "idle"}>{totp ? "on" : "off"}</Badge> With them, a stolen password is not enough.</>}
-              actions={totp
-                ? <button onClick={switchTOTPOff}>Stop using codes</button>
-                : <button onClick={() => attempt(switchTOTPOn)}>Set up codes</button>} />
+            <Card
+              title="Password"
+              lead="It works at every gateway."
+              actions={<button onClick={changePassword}>Change password</button>}
+            />
+            <Card
+              title="One-time codes"
+              lead={
+                <>
+                  <Badge tone={totp ? "ok" : "idle"}>{totp ? "on" : "off"}</Badge> With them, a stolen password is not enough.
+                </>
+              }
+              actions={
+                totp ? (
+                  <button onClick={switchTOTPOff}>Stop using codes</button>
+                ) : (
+                  <button onClick={() => attempt(switchTOTPOn)}>Set up codes</button>
+                )
+              }
+            />
           </>
-        ) : <Card title="Password" lead="Your company's directory keeps it. Change it there." />}
+        ) : (
+          <Card title="Password" lead="Your company's directory keeps it. Change it there." />
+        )}
         {authority?.certificate && (
-          <Card title="The cluster's certificate" lead="Import it into your browser or system, and no gateway's page causes a warning."
+          <Card
+            title="The cluster's certificate"
+            lead="Import it into your browser or system, and no gateway's page causes a warning."
             actions={
-              <button onClick={() => download("gatemesh-ca.crt", authority.certificate)}><Icon name="download" />Download certificate</button>
+              <button onClick={() => download("gatemesh-ca.crt", authority.certificate)}>
+                <Icon name="download" />
+                Download certificate
+              </button>
             }>
-            <Facts of={{
-              "Can vouch only for": names(authority.names, 20),
-              "SHA-256": <code>{authority.fingerprint}</code>,
-              "Valid until": date(authority.expires),
-            }} />
+            <Facts
+              of={{
+                "Can vouch only for": names(authority.names, 20),
+                "SHA-256": <code>{authority.fingerprint}</code>,
+                "Valid until": date(authority.expires),
+              }}
+            />
           </Card>
         )}
       </div>

@@ -22,7 +22,12 @@ export const roles: Record<string, string> = { admin: "Administrator", operator:
 
 /** What went wrong, and what to do. The code is an api.Code, or "unreachable". */
 export class Refusal extends Error {
-  constructor(message: string, readonly hint = "", readonly code = "invalid", readonly fields: StaleField[] = []) {
+  constructor(
+    message: string,
+    readonly hint = "",
+    readonly code = "invalid",
+    readonly fields: StaleField[] = [],
+  ) {
     super(message)
   }
 }
@@ -44,7 +49,9 @@ export async function request(url: string, init: RequestInit = {}): Promise<Resp
     throw new Refusal("the gateway does not answer", hint, "unreachable")
   })
   if (answer.ok) return answer
-  const p: Problem = await answer.json().catch(() => ({ detail: `the answer has the status ${answer.status}`, code: "unreachable" }))
+  const p: Problem = await answer
+    .json()
+    .catch(() => ({ detail: `the answer has the status ${answer.status}`, code: "unreachable" }))
   const refusal = new Refusal(p.detail, p.hint, p.code, p.fields ?? [])
   // Where a change is refused, the same code may mean a wrong password.
   if (p.code == "unauthenticated" && !init.method && asker && asker.login == me.peek()?.login) {

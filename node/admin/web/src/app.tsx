@@ -26,10 +26,17 @@ function App() {
     ask()
   }, [])
   const caller = me.value
-  if (caller === undefined) return error ? <Entrance title="No answer"><Trouble error={error} /><OtherGateways /></Entrance> : null
+  if (caller === undefined)
+    return error ? (
+      <Entrance title="No answer">
+        <Trouble error={error} />
+        <OtherGateways />
+      </Entrance>
+    ) : null
   if (link.value?.kind == "setup") return <SetupLink key={link.value.code} code={link.value.code} />
   if (link.value || caller?.method == "invitation") return <Invited key={link.value?.code} />
-  if (wizardStep.value == "joined" || caller?.method == "setup link" || (wizardStep.value == "device" && may.administer())) return <Wizard />
+  if (wizardStep.value == "joined" || caller?.method == "setup link" || (wizardStep.value == "device" && may.administer()))
+    return <Wizard />
   return caller ? <Shell /> : <Login />
 }
 
@@ -48,13 +55,16 @@ function currentPage() {
 const NoPage = () => (
   <>
     <Heading title="No such page" />
-    <Empty title="This page does not exist, or your role may not see it."><a href="#/">Go to the overview</a></Empty>
+    <Empty title="This page does not exist, or your role may not see it.">
+      <a href="#/">Go to the overview</a>
+    </Empty>
   </>
 )
 
 function Shell() {
   useLive()
-  const main = useRef<HTMLElement>(null), [section, ref] = route.value
+  const main = useRef<HTMLElement>(null),
+    [section, ref] = route.value
   useEffect(() => {
     scrollTo(0, 0)
     if (document.activeElement == document.body) main.current!.focus({ preventScroll: true }) // what had it is gone
@@ -77,18 +87,26 @@ function Guarded({ children }: { children: Children }) {
 }
 
 function Sidebar({ onSkip }: { onSkip: () => void }) {
-  const o = overview.value.data, { name, role } = me.value!
+  const o = overview.value.data,
+    { name, role } = me.value!
   let section = route.value[0] == "invitations" ? "devices" : route.value[0]
   if (!may.watch() && section != "account") section = "me"
   const item = (to: string, icon: IconName, label: string, n?: number, warn?: boolean) => (
     <a href={"#/" + to} aria-current={section == to ? "page" : undefined}>
-      <Icon name={icon} /><span>{label}</span>{n ? <i class={warn ? "warn" : ""}>{number(n)}</i> : null}
+      <Icon name={icon} />
+      <span>{label}</span>
+      {n ? <i class={warn ? "warn" : ""}>{number(n)}</i> : null}
     </a>
   )
   return (
     <header class="sidebar">
-      <button class="skip" onClick={onSkip}>Skip to content</button>
-      <Brand />
+      <button class="skip" onClick={onSkip}>
+        Skip to content
+      </button>
+      <div class="where">
+        <Brand />
+        {o && <small>at {o.status.gateway}</small>}
+      </div>
       <nav aria-label="Sections">
         {may.watch() && item("", "overview", "Overview", o?.alarms?.length, true)}
         {may.watch() && item("devices", "devices", "Devices", o?.status.devices)}
@@ -97,8 +115,13 @@ function Sidebar({ onSkip }: { onSkip: () => void }) {
         {item("me", "phone", "My devices")}
       </nav>
       <a class="account" href="#/account" title="Account" aria-current={section == "account" ? "page" : undefined}>
-        <span class="avatar" aria-hidden="true">{[...name][0]}</span>
-        <span><b>{name}</b><small>{roles[role]}{o && ` at ${o.status.gateway}`}</small></span>
+        <span class="avatar" aria-hidden="true">
+          {[...name][0]}
+        </span>
+        <span>
+          <b>{name}</b>
+          <small>{roles[role]}</small>
+        </span>
       </a>
     </header>
   )
@@ -106,10 +129,14 @@ function Sidebar({ onSkip }: { onSkip: () => void }) {
 
 function OtherGateways() {
   const { others } = knownGateways()
-  if (!others.length) return null
   return (
     <div class="actions">
-      {others.slice(0, 8).map(g => <a class="button" href={pageOf(g) + "/" + location.hash}>Go on at {g.name}</a>)}
+      {others.slice(0, 8).map(g => (
+        <a class="button" href={pageOf(g) + "/" + location.hash}>
+          Go on at {g.name}
+        </a>
+      ))}
+      <button onClick={() => location.reload()}>Reload</button>
     </div>
   )
 }
@@ -121,7 +148,10 @@ function Banner() {
       <div class="banner sticky">
         <Note tone="fail" alert>
           <b>{status?.gateway || knownGateways().own || "This gateway"} does not answer.</b>
-          <p>What you see is from {seconds(goneSince.value)}. The page reconnects by itself.</p>
+          <p>
+            What you see is from {seconds(goneSince.value)}. The page reconnects by itself, unless the gateway has got a new
+            certificate.
+          </p>
           <OtherGateways />
         </Note>
       </div>
@@ -132,7 +162,9 @@ function Banner() {
   return (
     <div class="banner">
       <Note tone="warn" alert>
-        <b>{status.gateway} cannot see {names(status.failed)}.</b>
+        <b>
+          {status.gateway} cannot see {names(status.failed)}.
+        </b>
         <p>{they} down, or the network is split. Changes that you make here are passed on when the connection is back.</p>
       </Note>
     </div>
@@ -153,4 +185,10 @@ const closeUnlessNeeded = () => void (unsaved.peek() || close())
 addEventListener("hashchange", closeUnlessNeeded)
 effect(() => void (me.value || closeUnlessNeeded()))
 
-render(<><App /><Overlays /></>, document.body.appendChild(document.createElement("div")))
+render(
+  <>
+    <App />
+    <Overlays />
+  </>,
+  document.body.appendChild(document.createElement("div")),
+)

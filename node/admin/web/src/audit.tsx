@@ -3,12 +3,17 @@ import { useState } from "preact/hooks"
 import { get, query } from "./api"
 import { Dialog, Done, show } from "./dialog"
 import { Form } from "./form"
-import { count, date, moment, seconds } from "./format"
+import { capital, count, date, moment, seconds } from "./format"
 import { useRead } from "./live"
 import type { AuditChange, AuditRecord, AuditReport } from "./types"
 import { Checks, Empty, Loaded, Note, Pager, pageSize, Search, Table } from "./ui"
 
-const spans = [[1, "Last day"], [7, "Last 7 days"], [30, "Last 30 days"], [0, "All that is kept"]] as const
+const spans = [
+  [1, "Last day"],
+  [7, "Last 7 days"],
+  [30, "Last 30 days"],
+  [0, "All that is kept"],
+] as const
 const daysAgo = (n: number) => (n ? new Date(Date.now() - n * 86_400_000).toISOString() : "")
 
 function changeText({ field, before, after }: AuditChange) {
@@ -17,26 +22,57 @@ function changeText({ field, before, after }: AuditChange) {
   return before ? `${field}: ${value(before)} → ${value(after)}` : `${field}: ${value(after)}`
 }
 
+/** Long IDs and long lists of fields are folded away. */
+function What({ record: r }: { record: AuditRecord }) {
+  const brief = r.object.replace(/ [\w+/]{32,}=?$/, id => (r.object.split(" ").length > 2 ? "" : id.slice(0, 9) + "…"))
+  const changes = (r.changes ?? []).map(changeText)
+  return (
+    <details>
+      <summary>
+        <b>{capital(r.action)}</b> {brief}
+        <small>{changes.join(" · ")}</small>
+      </summary>
+      {[r.object, ...changes].map(line => (
+        <small>{line}</small>
+      ))}
+    </details>
+  )
+}
+
 async function verify() {
   const { records, faults } = await get<AuditReport>("/audit/verify")
-  const found = (faults ?? []).slice(0, 50).map(f => ({ result: "fail", text: `record ${f.seq} of ${f.gateway} ${f.reason}`, hint: "" }))
+  const found = (faults ?? [])
+    .slice(0, 50)
+    .map(f => ({ result: "fail", text: `record ${f.seq} of ${f.gateway} ${f.reason}`, hint: "" }))
   show(
     <Dialog title={found.length ? "The audit log was tampered with" : "The audit log is intact"}>
-      {found.length
-        ? <><Checks checks={found} /><p>Verify it at other gateways: one whose records are intact has the originals.</p></>
-        : <Note tone="ok">None of {count(records, "record")} was changed or removed.</Note>}
+      {found.length ? (
+        <>
+          <Checks checks={found} />
+          <p>Verify it at other gateways: one whose records are intact has the originals.</p>
+        </>
+      ) : (
+        <Note tone="ok">None of {count(records, "record")} was changed or removed.</Note>
+      )}
       <Done />
     </Dialog>,
   )
 }
 
 export function Audit() {
-  const [filter, setFilter] = useState(() => ({ q: "", level: "", since: daysAgo(7), offset: 0 })), [days, setDays] = useState(7)
+  const [filter, setFilter] = useState(() => ({ q: "", level: "", since: daysAgo(7), offset: 0 })),
+    [days, setDays] = useState(7)
   const narrow = (by: Partial<typeof filter>) => setFilter({ ...filter, offset: 0, ...by })
   const read = useRead<AuditRecord[]>("/audit" + query({ ...filter, sort: "-time", limit: pageSize }), {
-    on: ["devices", "gateways", "other"], gap: 10_000, every: Infinity, // the gateway reads the whole span each time
+    on: ["devices", "gateways", "other"],
+    gap: 10_000,
+    every: Infinity, // the gateway reads the whole span each time
   })
-  const empty = <Empty icon="search" title="No record matches"><p>Try a longer time, or fewer words.</p></Empty>
+  const empty = (
+    <Empty icon="search" title="No record matches">
+      <p>Try a longer time, or fewer words.</p>
+    </Empty>
+  )
   return (
     <div>
       <div class="toolbar">
@@ -45,19 +81,50 @@ export function Audit() {
           <option value="">All changes</option>
           <option value="security">Security only</option>
         </select>
-        <select aria-label="Time" value={days} onChange={({ currentTarget: { value } }) => (setDays(+value), narrow({ since: daysAgo(+value) }))}>
-          {spans.map(([n, label]) => <option value={n}>{label}</option>)}
+        <select
+          aria-label="Time"
+          value={days}
+          onChange={({ currentTarget: { value } }) => (setDays(+value), narrow({ since: daysAgo(+value) }))}>
+          {spans.map(([n, label]) => (
+            <option value={n}>{label}</option>
+          ))}
         </select>
         <Form submit="Verify" run={verify} />
       </div>
       <div class="card audit">
         <Loaded read={read}>
           {rows => (
-            <Table rows={rows} id={r => r.hash} empty={empty} columns={[
-              { head: "When", class: "md when", cell: r => <>{seconds(r.time)}<small>{date(r.time)}</small></> },
-              { head: "Who", class: "share prose", cell: r => <>{r.actor}<small>{r.source} at {r.gateway}</small><small class="sm">{moment(r.time)}</small></> },
-              { head: "What", class: "prose", cell: r => <><b>{r.action}</b> {r.object}<small>{r.changes?.map(changeText).join(" · ")}</small></> },
-            ]} />
+            <Table
+              rows={rows}
+              id={r => r.hash}
+              empty={empty}
+              columns={[
+                {
+                  head: "When",
+                  class: "md when",
+                  cell: r => (
+                    <>
+                      {seconds(r.time)}
+                      <small>{date(r.time)}</small>
+                    </>
+                  ),
+                },
+                {
+                  head: "Who",
+                  class: "third prose",
+                  cell: r => (
+                    <>
+                      {r.actor}
+                      <small>
+                        {r.source} at {r.gateway}
+                      </small>
+                      <small class="sm">{moment(r.time)}</small>
+                    </>
+                  ),
+                },
+                { head: "What", class: "prose", cell: r => <What record={r} /> },
+              ]}
+            />
           )}
         </Loaded>
         <Pager offset={filter.offset} total={read.total} onMove={offset => (narrow({ offset }), scrollTo(0, 0))} />

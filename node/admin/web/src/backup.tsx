@@ -17,27 +17,37 @@ async function backUp(v: Values, s: Submission) {
 async function check(v: Values, s: Submission) {
   const backup = { file: await base64Of(chosenFile(s)!), passphrase: v.passphrase }
   const found = await post<Restored>("/restore/encrypted", { ...backup, dry_run: true })
-  confirm("Merge this backup into the cluster?", (
+  confirm(
+    "Merge this backup into the cluster?",
     <>
       <Facts of={{ Made: moment(found.made), Contains: count(found.devices, "device"), Version: found.version }} />
       <p>Lost records come back. Newer ones stay, and what was deleted since stays deleted.</p>
-    </>
-  ), {
-    submit: "Restore backup",
-    async run() {
-      const { before, after } = await post<Restored>("/restore/encrypted", backup)
-      s.form.reset()
-      return `Merged the backup. The cluster had ${count(before, "device")} and has ${after}.`
+    </>,
+    {
+      submit: "Restore backup",
+      async run() {
+        const { before, after } = await post<Restored>("/restore/encrypted", backup)
+        s.form.reset()
+        return `Merged the backup. The cluster had ${count(before, "device")} and has ${after}.`
+      },
     },
-  })
+  )
 }
 
 export const Backup = () => (
   <div class="columns">
     <Card title="Make a backup" lead="One encrypted file with the devices, settings, users and the cluster's secrets.">
-      <Form submit="Download backup" run={backUp}><NewPassword label="Passphrase" /></Form>
+      <Form submit="Download backup" run={backUp}>
+        <NewPassword label="Passphrase" />
+      </Form>
     </Card>
-    <Card title="Restore" lead={<>Merges a backup into this cluster. If no gateway is left, use <code>gatemesh restore</code>.</>}>
+    <Card
+      title="Restore"
+      lead={
+        <>
+          Merges a backup into this cluster. If no gateway is left, use <code>gatemesh restore</code>.
+        </>
+      }>
       <Form submit="Check backup" run={check}>
         <Field label="Backup file" name="file" type="file" required hint="You see what is in it before anything changes." />
         <Field label="Its passphrase" name="passphrase" type="password" required />

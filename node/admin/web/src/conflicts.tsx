@@ -9,11 +9,11 @@ import type { Conflict, Side } from "./types"
 import { Card, Empty, Loaded, Pager, pageSize } from "./ui"
 
 const reasons: Record<string, string> = {
-  "overwritten": "Two gateways changed it at once. The newer value counts until you choose.",
-  "deleted": "It was changed at one gateway while another removed it. To have it back, add it again.",
-  "readdressed": "Two devices got one address, so this one has another now. It needs a new file.",
+  overwritten: "Two gateways changed it at once. The newer value counts until you choose.",
+  deleted: "It was changed at one gateway while another removed it. To have it back, add it again.",
+  readdressed: "Two devices got one address, so this one has another now. It needs a new file.",
   "same name": "Several devices got this name. Rename or remove all but one.",
-  "future": "A gateway whose clock is far ahead wrote this. It does not count yet.",
+  future: "A gateway whose clock is far ahead wrote this. It does not count yet.",
 }
 
 export function ConflictCard({ conflict: c }: { conflict: Conflict }) {
@@ -21,16 +21,30 @@ export function ConflictCard({ conflict: c }: { conflict: Conflict }) {
     <div class="side">
       <small>{title}</small>
       <code>{s.secret ? "(secret)" : s.value || "(none)"}</code>
-      {s.at && <small>{moment(s.at)} at {s.gateway}</small>}
+      {s.at && (
+        <small>
+          {moment(s.at)} at {s.gateway}
+        </small>
+      )}
       {may.administer() && label && (
-        <button onClick={() => attempt(() => post(path`/conflicts/${c.id}/resolve`, { take }), "Resolved the conflict.")}>{label}</button>
+        <button onClick={() => attempt(() => post(path`/conflicts/${c.id}/resolve`, { take }), "Resolved the conflict.")}>
+          {label}
+        </button>
       )}
     </div>
   )
   return (
     <Card title={`Conflict: ${c.field ? c.field + " of " : ""}${c.kind} ${c.name}`} lead={reasons[c.reason] ?? c.reason}>
       {c.reason == "same name" ? (
-        <ul class="list">{c.ids?.map(id => <li><a href={deviceLink(id)}><code>{id}</code></a></li>)}</ul>
+        <ul class="list">
+          {c.ids?.map(id => (
+            <li>
+              <a href={deviceLink(id)}>
+                <code>{id}</code>
+              </a>
+            </li>
+          ))}
+        </ul>
       ) : (
         <div class="pair">
           {side(c.stands, "Counts now", "winner", "Keep this value")}
@@ -46,7 +60,9 @@ export function Conflicts() {
   const read = useRead<Conflict[]>("/conflicts" + query({ offset, limit: pageSize }), { on: ["other", "devices"], gap: 1000 })
   const none = (
     <div class="card">
-      <Empty icon="ok" title="No conflicts"><p>If two gateways change the same thing during a split, you choose here which value stays.</p></Empty>
+      <Empty icon="ok" title="No conflicts">
+        <p>If two gateways change the same thing during a split, you choose here which value stays.</p>
+      </Empty>
     </div>
   )
   return (

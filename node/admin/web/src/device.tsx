@@ -15,62 +15,99 @@ const url = (d: Device) => path`/devices/${d.id}`
 export function DeviceState({ device: d }: { device: Device }) {
   if (!d.enabled) return <State tone="idle">Disabled</State>
   if (d.expired) return <State tone="fail">Expired</State>
-  return d.gateway ? <State tone="ok"><span class="unseen">Connected to </span>{d.gateway}</State> : <State tone="idle">Offline</State>
+  return d.gateway ? (
+    <State tone="ok">
+      <span class="unseen">Connected to </span>
+      {d.gateway}
+    </State>
+  ) : (
+    <State tone="idle">Offline</State>
+  )
 }
 
 export const Marks = ({ device: d }: { device: Device }) => (
   <>
     {!!d.conflicts?.length && <Badge tone="warn">conflict</Badge>}
-    {d.reach?.dependent && <Badge tone="warn">one gateway only</Badge>}
-    {d.problems?.map(p => <Badge tone="warn">{p}</Badge>)}
+    {d.reach?.dependent && <Badge tone="warn">at risk</Badge>}
+    {d.problems?.map(p => (
+      <Badge tone="warn">{p}</Badge>
+    ))}
   </>
 )
 
 const edit = (d: Device) =>
-  confirm(`Edit ${d.name}`, (
+  confirm(
+    `Edit ${d.name}`,
     <>
       <Field label="Device name" name="name" required maxLength={63} defaultValue={d.name} hint="Its file keeps working." />
       <DetailFields of={d} />
       <More>
-        <Field label="Keepalive" name="keepalive" type="number" min={0} defaultValue={String(d.keepalive)}
-          hint="Seconds of silence after which its gateway sends one. 0: never." />
-        <Field label="Call at" name="call_at" placeholder="host:port" defaultValue={d.call_at}
-          hint="Where gateways call it while it is not connected." />
+        <Field
+          label="Keepalive"
+          name="keepalive"
+          type="number"
+          min={0}
+          defaultValue={String(d.keepalive)}
+          hint="Seconds of silence after which its gateway sends one. 0: never."
+        />
+        <Field
+          label="Call at"
+          name="call_at"
+          placeholder="host:port"
+          defaultValue={d.call_at}
+          hint="Where gateways call it while it is not connected."
+        />
       </More>
-    </>
-  ), {
-    submit: "Save",
-    async run(v, s) {
-      const was = { name: d.name, note: d.note, expires: lastDay(d.expires), keepalive: String(d.keepalive), call_at: d.call_at }
-      const changed = (Object.keys(was) as (keyof typeof was)[]).filter(f => v[f] != was[f])
-      if (!changed.length) return close()
-      const { name, ...details } = Object.fromEntries(changed.map(f => [f.replace("_", "-"), f == "expires" ? endOfDay(v[f]) : v[f]]))
-      await send("PATCH", url(d) + expecting(Object.fromEntries(changed.map(f => [f, d[f]])), s), { name, details })
-      return `Saved ${v.name}.`
+    </>,
+    {
+      submit: "Save",
+      async run(v, s) {
+        const was = {
+          name: d.name,
+          note: d.note,
+          expires: lastDay(d.expires),
+          keepalive: String(d.keepalive),
+          call_at: d.call_at,
+        }
+        const changed = (Object.keys(was) as (keyof typeof was)[]).filter(f => v[f] != was[f])
+        if (!changed.length) return close()
+        const { name, ...details } = Object.fromEntries(
+          changed.map(f => [f.replace("_", "-"), f == "expires" ? endOfDay(v[f]) : v[f]]),
+        )
+        await send("PATCH", url(d) + expecting(Object.fromEntries(changed.map(f => [f, d[f]])), s), { name, details })
+        return `Saved ${v.name}.`
+      },
     },
-  })
+  )
 
 const disable = (d: Device) =>
-  confirm(`Disable ${d.name}?`, <p>It is disconnected and refused until you enable it again. It keeps its file and addresses.</p>, {
-    submit: "Disable device",
-    run: () => send("PATCH", url(d), { enabled: false }).then(() => `Disabled ${d.name}.`),
-  })
+  confirm(
+    `Disable ${d.name}?`,
+    <p>It is disconnected and refused until you enable it again. It keeps its file and addresses.</p>,
+    { submit: "Disable device", run: () => send("PATCH", url(d), { enabled: false }).then(() => `Disabled ${d.name}.`) },
+  )
 
 const removeDevice = (d: Device) =>
-  confirm(`Remove ${d.name}?`, <p>It is disconnected, its file stops working, and its addresses become free. You can undo this right afterwards.</p>, {
-    submit: "Remove device",
-    danger: true,
-    async run() {
-      await remove(url(d))
-      close()
-      notify(`Removed ${d.name}.`, () => post(url(d) + "/restore").then(() => notify(`Restored ${d.name}.`)))
-      if (route.value[1]) go("#/devices")
+  confirm(
+    `Remove ${d.name}?`,
+    <p>It is disconnected, its file stops working, and its addresses become free. You can undo this right afterwards.</p>,
+    {
+      submit: "Remove device",
+      danger: true,
+      async run(_, s) {
+        await remove(url(d))
+        if (s.form.isConnected) close()
+        notify(`Removed ${d.name}.`, () => post(url(d) + "/restore").then(() => notify(`Restored ${d.name}.`)))
+        if (route.value[1]) go("#/devices")
+      },
     },
-  })
+  )
 
 export const deviceActions = (d: Device): (MenuItem | false)[] => [
   ["Edit", () => edit(d)],
-  d.enabled ? ["Disable", () => disable(d)] : ["Enable", () => attempt(() => send("PATCH", url(d), { enabled: true }), `Enabled ${d.name}.`)],
+  d.enabled
+    ? ["Disable", () => disable(d)]
+    : ["Enable", () => attempt(() => send("PATCH", url(d), { enabled: true }), `Enabled ${d.name}.`)],
   ["Renew file", () => renewFile(d)],
   ["New key", () => show(<Rekey device={d} />)],
   ["Remove", () => removeDevice(d), true],
@@ -80,8 +117,10 @@ export const deviceActions = (d: Device): (MenuItem | false)[] => [
 function explain(d: Device, problem: string): [string, MenuItem] {
   const resetClock = () => attempt(() => send("PATCH", url(d), { reset_clock: true }), `${d.name} may connect again.`)
   if (problem == "clock went back") return ["Its handshakes are refused as replays.", ["Accept its clock", resetClock]]
-  if (problem == "used twice") return ["Two machines have its key, and disturb each other.", ["Replace its key", () => show(<Rekey device={d} />)]]
-  if (problem.startsWith("expire")) return [`Its access ${d.expired ? "ended" : "ends"} on ${moment(d.expires!)}.`, ["Extend access", () => edit(d)]]
+  if (problem == "used twice")
+    return ["Two machines have its key, and disturb each other.", ["Replace its key", () => show(<Rekey device={d} />)]]
+  if (problem.startsWith("expire"))
+    return [`Its access ${d.expired ? "ended" : "ends"} on ${moment(d.expires!)}.`, ["Extend access", () => edit(d)]]
   return ["The device needs a new file.", ["Renew its file", () => renewFile(d)]]
 }
 
@@ -96,10 +135,18 @@ export function DevicePage({ id }: { id: string }) {
   const read = useRead<Device>(path`/devices/${id}`, { on: ["devices"], every: 2000 })
   return (
     <>
-      <a class="up" href="#/devices"><Icon name="back" />All devices</a>
-      {read.error?.code == "not_found"
-        ? <><Heading title="No such device" /><Empty icon="devices" title="It was removed, or has got a new key." /></>
-        : <Loaded read={read}>{d => <Details device={d} />}</Loaded>}
+      <a class="up" href="#/devices">
+        <Icon name="back" />
+        All devices
+      </a>
+      {read.error?.code == "not_found" ? (
+        <>
+          <Heading title="No such device" />
+          <Empty icon="devices" title="It was removed, or has got a new key." />
+        </>
+      ) : (
+        <Loaded read={read}>{d => <Details device={d} />}</Loaded>
+      )}
     </>
   )
 }
@@ -109,7 +156,14 @@ function Details({ device: d }: { device: Device }) {
   const [first, second, ...others] = deviceActions(d) as MenuItem[]
   return (
     <>
-      <Heading title={d.name} lead={<><DeviceState device={d} />{d.note && " · " + d.note}</>}>
+      <Heading
+        title={d.name}
+        lead={
+          <>
+            <DeviceState device={d} />
+            {d.note && " · " + d.note}
+          </>
+        }>
         {may.operate() && [first, second].map(([label, run]) => <button onClick={run}>{label}</button>)}
         {may.operate() && <Menu label={"Actions for " + d.name} items={others} />}
       </Heading>
@@ -117,42 +171,60 @@ function Details({ device: d }: { device: Device }) {
         {[...(d.expired ? ["expired"] : []), ...(d.problems ?? [])].map(problem => {
           const [meaning, [label, run]] = explain(d, problem)
           return (
-            <Note tone="warn">
+            <Note tone="warn" action={may.operate() && <button onClick={run}>{label}</button>}>
               <b>{capital(problem)}.</b> {meaning}
-              {may.operate() && <div class="actions"><button onClick={run}>{label}</button></div>}
             </Note>
           )
         })}
-        {!may.view() && !!d.conflicts?.length && <Note tone="warn">Two gateways changed it at once. An administrator can resolve that.</Note>}
-        {conflicts?.filter(c => d.conflicts?.includes(c.id)).map(c => <ConflictCard key={c.id} conflict={c} />)}
+        {!may.view() && !!d.conflicts?.length && (
+          <Note tone="warn">Two gateways changed it at once. An administrator can resolve that.</Note>
+        )}
+        {conflicts
+          ?.filter(c => d.conflicts?.includes(c.id))
+          .map(c => (
+            <ConflictCard key={c.id} conflict={c} />
+          ))}
         <div class="columns">
           <Card title="Connection">
-            <Facts of={{
-              "Gateway": d.gateway || <span class="soft">not connected</span>,
-              "Served since": d.gateway && d.since && moment(d.since),
-              "Comes from": d.endpoint,
-              "Path": d.reach && (d.reach.proxy ? "relayed by " + d.reach.proxy : "direct"),
-              "Virtual address": d.reach?.virtual_address,
-              "Open paths to": names(d.reach?.open_paths),
-              "Last handshake": <When time={d.last_handshake} none="none known" />,
-              "Traffic": `${bytes(d.rx_bytes)} from it, ${bytes(d.tx_bytes)} to it`,
-            }} />
+            <Facts
+              of={{
+                Gateway: d.gateway || <span class="soft">not connected</span>,
+                "Served since": d.gateway && d.since && moment(d.since),
+                "Comes from": d.endpoint,
+                Path: d.reach && (d.reach.proxy ? "relayed by " + d.reach.proxy : "direct"),
+                "Virtual address": d.reach?.virtual_address,
+                "Open paths to": names(d.reach?.open_paths),
+                "Last handshake": <When time={d.last_handshake} none="none known" />,
+                Traffic: `${bytes(d.rx_bytes)} from it, ${bytes(d.tx_bytes)} to it`,
+              }}
+            />
           </Card>
           <Card title="Configuration">
-            <Facts of={{
-              "Addresses": d.addresses?.map(a => <div>{a}</div>),
-              "Networks": d.networks?.join(", "),
-              "Public key": <span class="inline"><code>{d.id}</code><Copy text={d.id} label="Copy public key" quiet /></span>,
-              "Owner": d.owner,
-              "Expires": d.expires ? moment(d.expires) : "never",
-              "Endpoint in its file": d.file?.endpoint,
-              "Backup gateways": d.file && (names(d.file.backup_gateways) || "none"),
-              "Called at": d.call_at,
-              "Keepalive": d.keepalive > 0 && `${d.keepalive} s`,
-            }} />
+            <Facts
+              of={{
+                Addresses: d.addresses?.map(a => <div>{a}</div>),
+                Networks: d.networks?.join(", "),
+                "Public key": (
+                  <span class="inline">
+                    <code>{d.id}</code>
+                    <Copy text={d.id} label="Copy public key" quiet />
+                  </span>
+                ),
+                Owner: d.owner,
+                Expires: d.expires ? moment(d.expires) : "never",
+                "Endpoint in its file": d.file?.endpoint,
+                "Backup gateways": d.file && (names(d.file.backup_gateways) || "none"),
+                "Called at": d.call_at,
+                Keepalive: d.keepalive > 0 && `${d.keepalive} s`,
+              }}
+            />
           </Card>
         </div>
-        {!!d.reach?.failures?.length && <Card title="If a gateway fails"><Checks checks={d.reach.failures.map(f => outcome(f, d))} /></Card>}
+        {!!d.reach?.failures?.length && (
+          <Card title="If a gateway fails">
+            <Checks checks={d.reach.failures.map(f => outcome(f, d))} />
+          </Card>
+        )}
       </div>
     </>
   )

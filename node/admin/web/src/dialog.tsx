@@ -25,7 +25,8 @@ export function useUnsaved(loss: string) {
 }
 
 export function Dialog({ title, wide, children }: { title: string; wide?: boolean; children: Children }) {
-  const dialog = useRef<HTMLDialogElement>(null), id = useId()
+  const dialog = useRef<HTMLDialogElement>(null),
+    id = useId()
   const [warned, setWarned] = useState(false)
   useLayoutEffect(() => {
     const d = dialog.current!
@@ -39,21 +40,35 @@ export function Dialog({ title, wide, children }: { title: string; wide?: boolea
     else close()
   }
   return (
-    <dialog ref={dialog} class={wide ? "wide" : ""} aria-labelledby={id} onCancel={cancel}
+    <dialog
+      ref={dialog}
+      class={wide ? "wide" : ""}
+      aria-labelledby={id}
+      onCancel={cancel}
       onClose={e => e.currentTarget.isConnected && close()}>
       <div class="title">
         <h2 id={id}>{title}</h2>
-        <button class="quiet square" aria-label="Close" onClick={cancel}><Icon name="close" /></button>
+        <button class="quiet square" aria-label="Close" onClick={cancel}>
+          <Icon name="close" />
+        </button>
       </div>
       <div class="body stack">
-        {warned && unsaved.value && <Note tone="warn" alert>{unsaved.value} Close again to give it up.</Note>}
+        {warned && unsaved.value && (
+          <Note tone="warn" alert>
+            {unsaved.value} Close again to give it up.
+          </Note>
+        )}
         {children}
       </div>
     </dialog>
   )
 }
 
-export const Done = ({ label = "Done" }: { label?: string }) => <div class="buttons"><button onClick={close}>{label}</button></div>
+export const Done = ({ label = "Done" }: { label?: string }) => (
+  <div class="buttons">
+    <button onClick={close}>{label}</button>
+  </div>
+)
 
 interface Notice {
   text: string
@@ -73,13 +88,15 @@ function add(n: Notice) {
 /** Says what was done, and on how many gateways it is stored if not on all. */
 export const notify = (text: string, undo?: Notice["undo"]) => add({ text, undo, more: takeStored() })
 
+export const notifyFailure = (e: unknown) => add({ text: asRefusal(e).message, more: asRefusal(e).hint, failed: true })
+
 /** Runs an action that has no form in which to show its failure. */
 export async function attempt(action: () => Promise<unknown>, done?: string) {
   try {
     await action()
     if (done) notify(done)
   } catch (e) {
-    add({ text: asRefusal(e).message, more: asRefusal(e).hint, failed: true })
+    notifyFailure(e)
   }
 }
 
@@ -90,9 +107,18 @@ export const Overlays = () => (
       {notices.value.map(n => (
         <div class={n.failed ? "notice fail" : "notice ok"} key={n}>
           <Icon name={n.failed ? "fail" : "ok"} />
-          <div>{n.failed ? <Said text={n.text} /> : n.text}{n.more && <small><Said text={n.more} /></small>}</div>
+          <div>
+            {n.failed ? <Said text={n.text} /> : n.text}
+            {n.more && (
+              <small>
+                <Said text={n.more} />
+              </small>
+            )}
+          </div>
           {n.undo && <button onClick={() => (dismiss(n), attempt(n.undo!))}>Undo</button>}
-          <button class="quiet square" aria-label="Dismiss" onClick={() => dismiss(n)}><Icon name="close" /></button>
+          <button class="quiet square" aria-label="Dismiss" onClick={() => dismiss(n)}>
+            <Icon name="close" />
+          </button>
         </div>
       ))}
     </div>
@@ -103,17 +129,21 @@ export type MenuItem = [label: string, run: () => void, danger?: boolean]
 
 export function Menu({ label, items }: { label: string; items: (MenuItem | false)[] }) {
   const [open, setOpen] = useState(false)
-  const button = useRef<HTMLButtonElement>(null), menu = useRef<HTMLDivElement>(null), id = useId()
+  const button = useRef<HTMLButtonElement>(null),
+    menu = useRef<HTMLDivElement>(null),
+    id = useId()
   useLayoutEffect(() => {
     if (!open) return
-    const m = menu.current!, at = button.current!.getBoundingClientRect()
+    const m = menu.current!,
+      at = button.current!.getBoundingClientRect()
     const fitsBelow = at.bottom + m.offsetHeight + 8 < innerHeight
     m.style.top = scrollY + (fitsBelow ? at.bottom + 4 : Math.max(4, at.top - m.offsetHeight - 4)) + "px"
     m.style.left = Math.max(8, at.right - m.offsetWidth) + "px"
     m.querySelector("button")?.focus({ preventScroll: true })
   }, [open])
   function onKey(e: KeyboardEvent) {
-    const all = [...menu.current!.querySelectorAll("button")], at = all.indexOf(e.target as HTMLButtonElement)
+    const all = [...menu.current!.querySelectorAll("button")],
+      at = all.indexOf(e.target as HTMLButtonElement)
     const next = { ArrowDown: (at + 1) % all.length, ArrowUp: at - 1, Home: 0, End: -1 }[e.key]
     if (e.key == "Tab") hide()
     if (next === undefined) return
@@ -126,12 +156,26 @@ export function Menu({ label, items }: { label: string; items: (MenuItem | false
   }
   return (
     <>
-      <button ref={button} class="quiet square" aria-label={label} aria-haspopup="menu" popovertarget={id}><Icon name="more" /></button>
-      <div ref={menu} id={id} class="menu" popover="auto" role="menu" aria-label={label} onKeyDown={onKey}
+      <button ref={button} class="quiet square" aria-label={label} aria-haspopup="menu" popovertarget={id}>
+        <Icon name="more" />
+      </button>
+      <div
+        ref={menu}
+        id={id}
+        class="menu"
+        popover="auto"
+        role="menu"
+        aria-label={label}
+        onKeyDown={onKey}
         onToggle={e => setOpen(e.newState == "open")}>
-        {open && items.filter(i => !!i).map(([text, run, danger]) => (
-          <button key={text} role="menuitem" class={danger ? "fail" : ""} onClick={() => (hide(), run())}>{text}</button>
-        ))}
+        {open &&
+          items
+            .filter(i => !!i)
+            .map(([text, run, danger]) => (
+              <button key={text} role="menuitem" class={danger ? "fail" : ""} onClick={() => (hide(), run())}>
+                {text}
+              </button>
+            ))}
       </div>
     </>
   )

@@ -28,19 +28,39 @@ function GroupFields({ groups, example }: { groups?: Groups; example: string }) 
       <legend>Roles of groups</legend>
       {rows.map(([group, role], i) => (
         <div>
-          <input name={"group" + i} aria-label={`Group ${i + 1}`} value={group} placeholder={example} spellcheck={false}
-            onInput={e => set(i, [e.currentTarget.value, role])} />
-          <select name={"role" + i} aria-label={`Role of group ${i + 1}`} value={role} onChange={e => set(i, [group, e.currentTarget.value])}>
-            {Object.entries(roles).map(([value, label]) => <option value={value}>{label}</option>)}
+          <input
+            name={"group" + i}
+            aria-label={`Group ${i + 1}`}
+            value={group}
+            placeholder={example}
+            spellcheck={false}
+            onInput={e => set(i, [e.currentTarget.value, role])}
+          />
+          <select
+            name={"role" + i}
+            aria-label={`Role of group ${i + 1}`}
+            value={role}
+            onChange={e => set(i, [group, e.currentTarget.value])}>
+            {Object.entries(roles).map(([value, label]) => (
+              <option value={value}>{label}</option>
+            ))}
           </select>
-          <button type="button" class="quiet square" aria-label={`Remove group ${i + 1}`} onClick={() => setRows(rows.filter((_, j) => j != i))}>
+          <button
+            type="button"
+            class="quiet square"
+            aria-label={`Remove group ${i + 1}`}
+            onClick={() => setRows(rows.filter((_, j) => j != i))}>
             <Icon name="close" />
           </button>
         </div>
       ))}
       <div>
-        <button type="button" onClick={() => setRows([...rows, ["", "user"]])}>Add group</button>
-        <small><code>*</code> is everybody. Who is in none of them cannot log in.</small>
+        <button type="button" onClick={() => setRows([...rows, ["", "user"]])}>
+          Add group
+        </button>
+        <small>
+          <code>*</code> is everybody. Who is in none of them cannot log in.
+        </small>
       </div>
     </fieldset>
   )
@@ -58,8 +78,13 @@ function serverOf(kind: Kind, v: Values): LDAP | OIDC {
 const kept = "Empty: it stays, unless the server changes."
 
 const Authority = ({ pem }: { pem?: string }) => (
-  <Lines label="Certificate authority" name="ca" defaultValue={pem} placeholder="-----BEGIN CERTIFICATE-----"
-    hint="Empty: those that the gateways' hosts trust." />
+  <Lines
+    label="Certificate authority"
+    name="ca"
+    defaultValue={pem}
+    placeholder="-----BEGIN CERTIFICATE-----"
+    hint="Empty: those that the gateways' hosts trust."
+  />
 )
 
 const LDAPFields = ({ ldap }: { ldap: LDAP | null }) => (
@@ -73,8 +98,13 @@ const LDAPFields = ({ ldap }: { ldap: LDAP | null }) => (
     <GroupFields groups={ldap?.groups} example="cn=vpn,ou=groups,dc=example,dc=com" />
     <More>
       <Authority pem={ldap?.ca} />
-      <Field label="Filter" name="filter" defaultValue={ldap?.filter} placeholder="(uid={name})"
-        hint="Empty: by uid, sAMAccountName or userPrincipalName." />
+      <Field
+        label="Filter"
+        name="filter"
+        defaultValue={ldap?.filter}
+        placeholder="(uid={name})"
+        hint="Empty: by uid, sAMAccountName or userPrincipalName."
+      />
     </More>
     <Field label="Person to look up in the test" name="person" hint="The test shows their groups and role." />
   </>
@@ -99,41 +129,77 @@ const OIDCFields = ({ oidc }: { oidc: OIDC | null }) => (
 )
 
 function EditServer({ was, kind }: { was: Directory; kind: Kind }) {
-  const [checks, setChecks] = useState<Check[]>(), [testing, setTesting] = useState(false)
+  const [checks, setChecks] = useState<Check[]>(),
+    [testing, setTesting] = useState(false)
   async function test(form: HTMLFormElement) {
     if (testing || !form.reportValidity()) return
     const v = valuesOf(form)
     setTesting(true)
-    setChecks(await post<Check[]>("/directory/test", { directory: { [kind]: serverOf(kind, v) }, person: v.person })
-      .catch(e => [{ name: "", result: "fail", text: asRefusal(e).message, hint: asRefusal(e).hint }]))
+    setChecks(
+      await post<Check[]>("/directory/test", { directory: { [kind]: serverOf(kind, v) }, person: v.person }).catch(e => [
+        { name: "", result: "fail", text: asRefusal(e).message, hint: asRefusal(e).hint },
+      ]),
+    )
     setTesting(false)
   }
   return (
-    <FormDialog title={titles[kind]} wide submit="Save" run={(v, s) => save(was, kind, serverOf(kind, v), s).then(() => "Saved the directory.")}
-      beside={<button type="button" aria-busy={testing} onClick={e => test(e.currentTarget.form!)}>Test</button>}>
+    <FormDialog
+      title={titles[kind]}
+      wide
+      submit="Save"
+      run={(v, s) => save(was, kind, serverOf(kind, v), s).then(() => "Saved the directory.")}
+      beside={
+        <button type="button" aria-busy={testing} onClick={e => test(e.currentTarget.form!)}>
+          Test
+        </button>
+      }>
       {kind == "ldap" ? <LDAPFields ldap={was.ldap} /> : <OIDCFields oidc={was.oidc} />}
-      {checks && <div role="status"><Checks checks={checks.map(c => ({ ...c, name: "" }))} /></div>}
+      {checks && (
+        <div role="status">
+          <Checks checks={checks.map(c => ({ ...c, name: "" }))} />
+        </div>
+      )}
     </FormDialog>
   )
 }
 
 const disconnect = (was: Directory, kind: Kind) =>
-  confirm(`Disconnect ${titles[kind]}?`, <p>Its people can no longer log in, and these settings are lost. Their devices stay.</p>, {
-    submit: "Disconnect server",
-    danger: true,
-    run: (_, s) => save(was, kind, null, s).then(() => "Disconnected the server."),
-  })
+  confirm(
+    `Disconnect ${titles[kind]}?`,
+    <p>Its people can no longer log in, and these settings are lost. Their devices stay.</p>,
+    { submit: "Disconnect server", danger: true, run: (_, s) => save(was, kind, null, s).then(() => "Disconnected the server.") },
+  )
 
-function Server({ directory, kind, lead, facts }: { directory: Directory; kind: Kind; lead: string; facts: Record<string, string | undefined> }) {
-  const server = directory[kind], short = kind == "ldap" ? "LDAP" : "OpenID"
-  const groups = Object.entries(server?.groups ?? {}).map(([group, role]) => <div>{roles[role]}: <code>{group}</code></div>)
+function Server({
+  directory,
+  kind,
+  lead,
+  facts,
+}: {
+  directory: Directory
+  kind: Kind
+  lead: string
+  facts: Record<string, string | undefined>
+}) {
+  const server = directory[kind],
+    short = kind == "ldap" ? "LDAP" : "OpenID"
+  const groups = Object.entries(server?.groups ?? {}).map(([group, role]) => (
+    <div>
+      {roles[role]}: <code>{group}</code>
+    </div>
+  ))
   return (
-    <Card title={titles[kind]} lead={lead} actions={
-      <>
-        {server && <button onClick={() => disconnect(directory, kind)}>Disconnect {short}</button>}
-        <button onClick={() => show(<EditServer was={directory} kind={kind} />)}>{server ? "Edit" : "Connect"} {short}</button>
-      </>
-    }>
+    <Card
+      title={titles[kind]}
+      lead={lead}
+      actions={
+        <>
+          {server && <button onClick={() => disconnect(directory, kind)}>Disconnect {short}</button>}
+          <button onClick={() => show(<EditServer was={directory} kind={kind} />)}>
+            {server ? "Edit" : "Connect"} {short}
+          </button>
+        </>
+      }>
       {server && <Facts of={{ ...facts, Roles: groups }} />}
     </Card>
   )
@@ -143,10 +209,18 @@ export const DirectoryPage = () => (
   <Loaded read={useRead<Directory>("/directory")}>
     {d => (
       <>
-        <Server directory={d} kind="ldap" lead="People log in with their company name and password. Their groups decide the role."
-          facts={{ "Server": d.ldap?.url, "Base DN": d.ldap?.base_dn, "Service account": d.ldap?.bind_dn }} />
-        <Server directory={d} kind="oidc" lead="People log in at your identity provider. Their groups decide the role."
-          facts={{ "Name": d.oidc?.name, "Issuer": d.oidc?.issuer, "Client ID": d.oidc?.client_id }} />
+        <Server
+          directory={d}
+          kind="ldap"
+          lead="People log in with their company name and password. Their groups decide the role."
+          facts={{ Server: d.ldap?.url, "Base DN": d.ldap?.base_dn, "Service account": d.ldap?.bind_dn }}
+        />
+        <Server
+          directory={d}
+          kind="oidc"
+          lead="People log in at your identity provider. Their groups decide the role."
+          facts={{ Name: d.oidc?.name, Issuer: d.oidc?.issuer, "Client ID": d.oidc?.client_id }}
+        />
       </>
     )}
   </Loaded>

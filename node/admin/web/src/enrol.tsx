@@ -6,7 +6,7 @@ import { download, fileName, type KeyPair, keyPairIn, newKeyPair, withKey, zip }
 import { chosenFile, confirm, Field, Form, FormDialog, Lines, More, Tick, type Values } from "./form"
 import { count, endOfDay, lastDay } from "./format"
 import { useRead } from "./live"
-import { deviceLink, route } from "./route"
+import { deviceLink, rename, route } from "./route"
 import type { Device, DevicePlan, Enrolment, FileOptions } from "./types"
 import { Copy, Icon, Note, QR, Trouble } from "./ui"
 
@@ -16,8 +16,12 @@ export interface MadeFile {
 }
 
 export const KeyField = () => (
-  <Field label="Public key" name="public_key" pattern="\s*[A-Za-z0-9+\/]{43}=\s*"
-    hint="Only for a device that has a key already. Otherwise your browser makes one." />
+  <Field
+    label="Public key"
+    name="public_key"
+    pattern="\s*[A-Za-z0-9+\/]{43}=\s*"
+    hint="Only for a device that has a key already. Otherwise your browser makes one."
+  />
 )
 
 /** Returns the key for a form with a KeyField. A repetition gets the same one, since the first try may have arrived. */
@@ -29,8 +33,15 @@ export function useKeyPair() {
 export const DetailFields = ({ of }: { of?: Device }) => (
   <div class="pair">
     <Field label="Note" name="note" defaultValue={of?.note} hint="Such as who uses it." />
-    <Field label="Last day of access" name="expires" type="date" defaultValue={lastDay(of?.expires ?? null)} hint="Empty: no end."
-      min={of ? undefined : lastDay(new Date().toISOString())} max="9998-12-31" />
+    <Field
+      label="Last day of access"
+      name="expires"
+      type="date"
+      defaultValue={lastDay(of?.expires ?? null)}
+      hint="Empty: no end."
+      min={of ? undefined : lastDay(new Date().toISOString())}
+      max="9998-12-31"
+    />
   </div>
 )
 
@@ -38,8 +49,12 @@ export const detailsOf = (v: Values) => ({ ...(v.note && { note: v.note }), ...(
 
 const FileFields = () => (
   <>
-    <Field label="Routed through the tunnel" name="allowed_ips" placeholder="10.0.0.0/8, 192.168.1.0/24"
-      hint="This and the next three come from the cluster if they are empty." />
+    <Field
+      label="Routed through the tunnel"
+      name="allowed_ips"
+      placeholder="10.0.0.0/8, 192.168.1.0/24"
+      hint="This and the next three come from the cluster if they are empty."
+    />
     <Field label="Endpoint" name="endpoint" placeholder="host:port" />
     <div class="pair">
       <Field label="DNS" name="dns" placeholder="10.0.0.53, example.com" />
@@ -76,7 +91,8 @@ The file is your key. Use it on this one device, pass it to nobody, and delete t
 
 /** A new file as a QR code and a download. own says that the device is the reader's. */
 export function DeviceFile({ enrolment, privateKey, online, own }: MadeFile & { online?: boolean; own?: boolean }) {
-  const { name, addresses } = enrolment.device, text = withKey(enrolment.text ?? "", privateKey)
+  const { name, addresses } = enrolment.device,
+    text = withKey(enrolment.text ?? "", privateKey)
   const [saved, setSaved] = useState(false)
   useUnsaved(saved || online || !privateKey ? "" : "This file has not been saved, and it cannot be shown again.")
   const withoutComments = text.replace(/^(#.*)?\n/gm, "") // a smaller code is easier to scan
@@ -86,35 +102,63 @@ export function DeviceFile({ enrolment, privateKey, online, own }: MadeFile & { 
       <div class="stack">
         {privateKey ? (
           <ol class="howto">
-            <li>Install the <b>WireGuard</b> app on the device.</li>
-            <li>On a phone, tap <b>+</b> and scan this code. On a computer, import the file.</li>
+            <li>
+              Install the <b>WireGuard</b> app on the device.
+            </li>
+            <li>
+              On a phone, tap <b>+</b> and scan this code. On a computer, import the file.
+            </li>
             <li>Switch the tunnel on.</li>
           </ol>
-        ) : <p>Put the device's private key in the place of <code>{"<private key>"}</code>, then load the file on the device.</p>}
+        ) : (
+          <p>
+            Put the device's private key in the place of <code>{"<private key>"}</code>, then load the file on the device.
+          </p>
+        )}
         <div class="actions">
           <button class={online ? "" : "primary"} onClick={() => (download(fileName(name), text), setSaved(true))}>
-            <Icon name="download" />Download file
+            <Icon name="download" />
+            Download file
           </button>
           {!own && <Copy text={emailText(name)} label="Copy e-mail text" />}
         </div>
         {online !== undefined && (
           <p class={online ? "watch ok" : "watch"} role="status">
-            {online ? <><Icon name="ok" />{name} is connected as {addresses?.[0]}.</> : <><i />Waiting for {name} to connect…</>}
+            {online ? (
+              <>
+                <Icon name="ok" />
+                {name} is connected as {addresses?.[0]}.
+              </>
+            ) : (
+              <>
+                <i />
+                Waiting for {name} to connect…
+              </>
+            )}
           </p>
         )}
         {privateKey && <small>The private key is only in this browser, so the file cannot be shown again.</small>}
       </div>
       <details>
         <summary>Show the file</summary>
-        <div class="copyable"><pre>{text}</pre><Copy text={text} label="Copy file" quiet onCopy={() => setSaved(true)} /></div>
+        <div class="copyable">
+          <pre>{text}</pre>
+          <Copy text={text} label="Copy file" quiet onCopy={() => setSaved(true)} />
+        </div>
       </details>
     </div>
   )
 }
 
 function FileDialog({ watch = true, ...file }: MadeFile & { watch?: boolean }) {
-  const { id, name } = file.enrolment.device, online = useOnline(watch ? id : undefined)
-  return <Dialog title={"Connect " + name} wide><DeviceFile {...file} online={watch ? online : undefined} /><Done /></Dialog>
+  const { id, name } = file.enrolment.device,
+    online = useOnline(watch ? id : undefined)
+  return (
+    <Dialog title={"Connect " + name} wide>
+      <DeviceFile {...file} online={watch ? online : undefined} />
+      <Done />
+    </Dialog>
+  )
 }
 
 export function AddDevice() {
@@ -129,7 +173,10 @@ export function AddDevice() {
       <p>The device gets an address, and you get its file and QR code.</p>
       <Field label="Device name" name="name" required maxLength={63} placeholder="anna-laptop" />
       <DetailFields />
-      <More><KeyField /><FileFields /></More>
+      <More>
+        <KeyField />
+        <FileFields />
+      </More>
     </FormDialog>
   )
 }
@@ -140,39 +187,55 @@ export function Rekey({ device }: { device: Device }) {
     const { publicKey, privateKey } = await keyPair(v)
     const enrolment = await post<Enrolment>(path`/devices/${device.id}/rekey`, { public_key: publicKey, file: fileOptionsOf(v) })
     show(<FileDialog enrolment={enrolment} privateKey={privateKey} />)
-    if (route.value[1]) location.replace(deviceLink(enrolment.device.id)) // the key is its ID
+    if (route.value[1]) rename(deviceLink(enrolment.device.id)) // the key is its ID
   }
   return (
     <FormDialog title={`Give ${device.name} a new key?`} submit="Replace key" danger run={rekey}>
       <p>Its present file stops working at once, and it is offline until it has the new one. Name and addresses stay.</p>
-      <More><KeyField /><FileFields /></More>
+      <More>
+        <KeyField />
+        <FileFields />
+      </More>
     </FormDialog>
   )
 }
 
 export const renewFile = (d: Device) =>
-  confirm(`Renew the file of ${d.name}`, (
+  confirm(
+    `Renew the file of ${d.name}`,
     <>
       <p>The new file names the present gateways. The device keeps its key and stays connected.</p>
-      <Field label="Its present file" name="file" type="file"
-        hint="Only its private key is taken over, inside this browser. Without it you put the key in by hand." />
-      <More><FileFields /></More>
-    </>
-  ), {
-    submit: "Renew file",
-    async run(v, s) {
-      const old = chosenFile(s), keys = old && (await keyPairIn(await old.slice(0, 1 << 20).text()))
-      if (keys && keys.publicKey != d.id) throw new Refusal(`this is not the file of ${d.name}`, "if that is lost, give it a new key")
-      const enrolment = await post<Enrolment>(path`/devices/${d.id}/file`, fileOptionsOf(v))
-      show(<FileDialog enrolment={enrolment} privateKey={keys?.privateKey ?? ""} watch={false} />)
+      <Field
+        label="Its present file"
+        name="file"
+        type="file"
+        hint="Only its private key is taken over, inside this browser. Without it you put the key in by hand."
+      />
+      <More>
+        <FileFields />
+      </More>
+    </>,
+    {
+      submit: "Renew file",
+      async run(v, s) {
+        const old = chosenFile(s),
+          keys = old && (await keyPairIn(await old.slice(0, 1 << 20).text()))
+        if (keys && keys.publicKey != d.id)
+          throw new Refusal(`this is not the file of ${d.name}`, "if that is lost, give it a new key")
+        const enrolment = await post<Enrolment>(path`/devices/${d.id}/file`, fileOptionsOf(v))
+        show(<FileDialog enrolment={enrolment} privateKey={keys?.privateKey ?? ""} watch={false} />)
+      },
     },
-  })
+  )
 
 /** See api.MaxBatch. */
 const maxBatch = 50_000
 
 function namesIn(list: string) {
-  const all = list.split("\n").map((line, i) => ({ where: `line ${i + 1}`, name: line.split("#")[0].trim() })).filter(d => d.name)
+  const all = list
+    .split("\n")
+    .map((line, i) => ({ where: `line ${i + 1}`, name: line.split("#")[0].trim() }))
+    .filter(d => d.name)
   const key = all.find(d => d.name.includes("=")) // it must not be sent
   if (key) throw new Refusal(`${key.where} is not a name`, "write one name on each line")
   if (all.length > maxBatch) throw new Refusal(`these are more than ${count(maxBatch, "name")}`, "split the list")
@@ -181,28 +244,41 @@ function namesIn(list: string) {
 
 export function AddDevices() {
   async function add(v: Values) {
-    const named = namesIn(v.names), keys = await Promise.all(named.map(newKeyPair))
+    const named = namesIn(v.names),
+      keys = await Promise.all(named.map(newKeyPair))
     const devices = named.map((d, i) => ({ ...d, public_key: keys[i].publicKey }))
     const plan = await post<DevicePlan>("/batch/plan", { devices, details: detailsOf(v), file: fileOptionsOf(v), texts: true })
-    const files = zip(named.map(({ name }, i) => ({
-      name: name.length > 15 ? `${name}/${fileName(name)}` : fileName(name), // short forms may be the same
-      text: withKey(plan.texts![i], keys[i].privateKey),
-    })))
+    const files = zip(
+      named.map(({ name }, i) => ({
+        name: name.length > 15 ? `${name}/${fileName(name)}` : fileName(name), // short forms may be the same
+        text: withKey(plan.texts![i], keys[i].privateKey),
+      })),
+    )
     const failure = await post("/batch", plan.batch).then(() => undefined, asRefusal)
     show(<BatchFiles plan={plan} files={files} failure={failure} />)
   }
   return (
     <FormDialog title="Add a list of devices" submit="Create files" run={add}>
       <p>You get one zip archive with a file for each device. If one name is refused, no device is added.</p>
-      <Lines label="Device names" name="names" rows={7} required placeholder={"till-01\ntill-02\ntill-03"} hint="One on each line." />
+      <Lines
+        label="Device names"
+        name="names"
+        rows={7}
+        required
+        placeholder={"till-01\ntill-02\ntill-03"}
+        hint="One on each line."
+      />
       <DetailFields />
-      <More><FileFields /></More>
+      <More>
+        <FileFields />
+      </More>
     </FormDialog>
   )
 }
 
 function BatchFiles({ plan, files, ...p }: { plan: DevicePlan; files: Blob; failure?: Refusal }) {
-  const [saved, setSaved] = useState(false), [failure, setFailure] = useState(p.failure)
+  const [saved, setSaved] = useState(false),
+    [failure, setFailure] = useState(p.failure)
   useUnsaved(saved ? "" : "The files have not been saved, and they cannot be made again.")
   const final = failure?.code == "invalid" || failure?.code == "exists"
   return (
@@ -212,10 +288,13 @@ function BatchFiles({ plan, files, ...p }: { plan: DevicePlan; files: Blob; fail
       <Note tone={saved ? "ok" : "warn"}>The archive has the only copies of the private keys.</Note>
       <div class="buttons">
         <button class={saved ? "" : "primary"} onClick={() => (download("devices.zip", files), setSaved(true))}>
-          <Icon name="download" />Download files
+          <Icon name="download" />
+          Download files
         </button>
       </div>
-      {failure && !final && <Form submit="Add the rest" run={() => post("/batch", plan.batch).then(() => setFailure(undefined))} />}
+      {failure && !final && (
+        <Form submit="Add the rest" run={() => post("/batch", plan.batch).then(() => setFailure(undefined))} />
+      )}
     </Dialog>
   )
 }

@@ -1,6 +1,5 @@
 // Shutting a gateway out, and what is left to do afterwards.
 import { may, path, post, Refusal } from "./api"
-import { Dialog, Done, show } from "./dialog"
 import { confirm, Field, More } from "./form"
 import { count, moment, names } from "./format"
 import { overview, useRead } from "./live"
@@ -8,53 +7,103 @@ import type { Eviction, Gateway, SuspendedGateway } from "./types"
 import { Badge, Card, Checks, Table } from "./ui"
 
 export const evict = (g: Gateway) =>
-  confirm(`Evict ${g.name} for good?`, (
+  confirm(
+    `Evict ${g.name} for good?`,
     <>
-      <p>For a gateway that is lost or stolen. This cannot be undone.</p>
+      <p>For a gateway that is lost or stolen. This cannot be undone. Afterwards this page lists what to review.</p>
       <ul class="bullets">
         <li>Its devices move to the other gateways, and its join tokens are revoked.</li>
         <li>The cluster key, the gossip key and the WireGuard key are replaced.</li>
-        <li><b>Every device needs a new file</b> ({count(overview.value.data?.status.devices ?? 0, "device")}). The old files work until you retire the old key.</li>
-        <li>Users need new passwords, and browsers must trust a new certificate.</li>
+        <li>
+          <b>Every device needs a new file</b> ({count(overview.value.data?.status.devices ?? 0, "device")}). The old files work
+          until you retire the old key.
+        </li>
+        <li>
+          <b>Everybody is logged out</b>, you too. Users need new passwords, and browsers must trust a new certificate.
+        </li>
       </ul>
       <Field label="Type its name to confirm" name="name" required />
-    </>
-  ), {
-    submit: "Evict gateway",
-    danger: true,
-    async run(v) {
-      if (v.name != g.name) throw new Refusal("that is not its name", `type \`${g.name}\``)
-      const eviction = await post<Eviction>(path`/gateways/${g.id}/evict`)
-      show(<Dialog title={`Evicted ${g.name}`} wide><Review eviction={eviction} /><Done /></Dialog>)
+    </>,
+    {
+      submit: "Evict gateway",
+      danger: true,
+      async run(v) {
+        if (v.name != g.name) throw new Refusal("that is not its name", `type \`${g.name}\``)
+        await post(path`/gateways/${g.id}/evict`)
+        return `Evicted ${g.name}.`
+      },
     },
-  })
+  )
 
 const admit = (g: SuspendedGateway) =>
-  confirm(`Admit ${g.name || g.id} again?`, <p>It gets all keys. Do so only if you know the gateway with the ID <code>{g.id}</code>.</p>, {
-    submit: "Admit gateway",
-    run: () => post(path`/gateways/${g.id}/admit`).then(() => `Admitted ${g.name}.`),
-  })
+  confirm(
+    `Admit ${g.name || g.id} again?`,
+    <p>
+      It gets all keys. Do so only if you know the gateway with the ID <code>{g.id}</code>.
+    </p>,
+    { submit: "Admit gateway", run: () => post(path`/gateways/${g.id}/admit`).then(() => `Admitted ${g.name}.`) },
+  )
 
 function Review({ eviction: e }: { eviction: Eviction }) {
-  const todo = (e.exposed ?? []).map(x => ({ result: x.done ? "ok" : "warn", text: "it may have read " + x.what, hint: x.remedy }))
+  const todo = (e.exposed ?? []).map(x => ({
+    result: x.done ? "ok" : "warn",
+    text: "it may have read " + x.what,
+    hint: x.remedy,
+  }))
   const warn = (who: unknown[] | null, text: string, hint: string) => who?.length && todo.push({ result: "warn", text, hint })
-  warn(e.files, `it can still pose as the cluster to ${names(e.files)}`, "renew their files, then retire the old key under Settings, Keys")
+  warn(
+    e.files,
+    `it can still pose as the cluster to ${names(e.files)}`,
+    "renew their files, then retire the old key under Settings, Keys",
+  )
   warn(e.passwords, `these users need a new password: ${names(e.passwords)}`, "set them under Settings, Users")
-  warn(e.suspended, `only it had admitted ${names(e.suspended?.map(s => s.name || s.id))}`, "they are suspended until you admit them")
+  warn(
+    e.suspended,
+    `only it had admitted ${names(e.suspended?.map(s => s.name || s.id))}`,
+    "they are suspended until you admit them",
+  )
   return (
     <div class="stack">
       <Checks checks={todo} />
       {may.administer() && !!e.suspended?.length && (
-        <div class="actions">{e.suspended.map(s => <button onClick={() => admit(s)}>Admit {s.name || s.id.slice(0, 8)}</button>)}</div>
+        <div class="actions">
+          {e.suspended.map(s => (
+            <button onClick={() => admit(s)}>Admit {s.name || s.id.slice(0, 8)}</button>
+          ))}
+        </div>
       )}
       {!!e.written?.length && (
         <More label={`Review its ${count(e.written.length, "recent change")}`}>
-          <Table rows={e.written.slice(0, 500)} id={w => w.kind + w.id} columns={[
-            { head: "Changed", cell: w => <>{w.name || w.id}<small>{w.kind}</small></> },
-            { head: "Fields", class: "md prose", cell: w => w.fields?.join(", ") },
-            { head: "When", class: "prose", cell: w => <>{moment(w.at)}{w.beyond && <Badge tone="warn">arrived afterwards</Badge>}</> },
-          ]} />
-          {e.written.length > 500 && <p><code>gatemesh gateway evicted</code> lists the rest.</p>}
+          <Table
+            rows={e.written.slice(0, 500)}
+            id={w => w.kind + w.id}
+            columns={[
+              {
+                head: "Changed",
+                cell: w => (
+                  <>
+                    {w.name || w.id}
+                    <small>{w.kind}</small>
+                  </>
+                ),
+              },
+              { head: "Fields", class: "md prose", cell: w => w.fields?.join(", ") },
+              {
+                head: "When",
+                class: "prose",
+                cell: w => (
+                  <>
+                    {moment(w.at)} {w.beyond && <Badge tone="warn">arrived afterwards</Badge>}
+                  </>
+                ),
+              },
+            ]}
+          />
+          {e.written.length > 500 && (
+            <p>
+              <code>gatemesh gateway evicted</code> lists the rest.
+            </p>
+          )}
         </More>
       )}
     </div>
@@ -64,7 +113,9 @@ function Review({ eviction: e }: { eviction: Eviction }) {
 export const Evictions = () => (
   <>
     {useRead<Eviction[]>("/evictions", { on: ["gateways", "other"], gap: 5000 }).data?.map(e => (
-      <Card key={e.id} title={`Evicted: ${e.name || e.id}`} lead={`On ${moment(e.at)} at ${e.by}.`}><Review eviction={e} /></Card>
+      <Card key={e.id} title={`Evicted: ${e.name || e.id}`} lead={`On ${moment(e.at)} at ${e.by}.`}>
+        <Review eviction={e} />
+      </Card>
     ))}
   </>
 )

@@ -19,7 +19,10 @@ export async function newKeyPair(): Promise<KeyPair> {
   try {
     return await exported(((await crypto.subtle.generateKey(x25519, true, ["deriveBits"])) as CryptoKeyPair).privateKey)
   } catch {
-    throw new Refusal("this browser cannot make WireGuard keys", "use a current one, or enter the device's public key under More options")
+    throw new Refusal(
+      "this browser cannot make WireGuard keys",
+      "use a current one, or enter the device's public key under More options",
+    )
   }
 }
 
@@ -38,7 +41,11 @@ export async function keyPairIn(file: string): Promise<KeyPair> {
 export const withKey = (text: string, privateKey: string) => (privateKey ? text.replace("<private key>", privateKey) : text)
 
 /** wg-quick names the interface after the file, and Linux allows 15 characters. */
-export const fileName = (device: string) => device.replace(/[^\w.-]/g, "-").slice(0, 15).replace(/[-_.]+$/, "") + ".conf"
+export const fileName = (device: string) =>
+  device
+    .replace(/[^\w.-]/g, "-")
+    .slice(0, 15)
+    .replace(/[-_.]+$/, "") + ".conf"
 
 export function download(name: string, content: BlobPart) {
   const a = document.createElement("a")
@@ -70,17 +77,35 @@ const u32 = (n: number) => [...u16(n), ...u16(n >>> 16)]
 
 /** Returns a zip archive of up to 65,535 files, not compressed, which only their owner may read: APPNOTE.TXT, section 4.3. */
 export function zip(files: { name: string; text: string }[]): Blob {
-  const now = new Date(), utf8 = new TextEncoder()
+  const now = new Date(),
+    utf8 = new TextEncoder()
   const time = (now.getHours() << 11) | (now.getMinutes() << 5)
   const day = ((now.getFullYear() - 1980) << 9) | ((now.getMonth() + 1) << 5) | now.getDate()
-  const entries = [], directory = []
-  let offset = 0, directorySize = 0
+  const entries = [],
+    directory = []
+  let offset = 0,
+    directorySize = 0
   for (const f of files) {
-    const name = utf8.encode(f.name), data = utf8.encode(f.text)
+    const name = utf8.encode(f.name),
+      data = utf8.encode(f.text)
     const header = [[10, 0, 0, time, day].map(u16), [crc32(data), data.length, data.length, name.length].map(u32)].flat(2)
     const entry = Uint8Array.from([...u32(0x04034b50), ...header, ...name, ...data])
-    const madeOnUnix = u16(0x030a), mode = u32(0o100600 << 16)
-    const row = Uint8Array.from([...u32(0x02014b50), ...madeOnUnix, ...header, 0, 0, 0, 0, 0, 0, ...mode, ...u32(offset), ...name])
+    const madeOnUnix = u16(0x030a),
+      mode = u32(0o100600 << 16)
+    const row = Uint8Array.from([
+      ...u32(0x02014b50),
+      ...madeOnUnix,
+      ...header,
+      0,
+      0,
+      0,
+      0,
+      0,
+      0,
+      ...mode,
+      ...u32(offset),
+      ...name,
+    ])
     entries.push(entry)
     directory.push(row)
     offset += entry.length

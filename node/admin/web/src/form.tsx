@@ -2,7 +2,7 @@
 import type { InputHTMLAttributes } from "preact"
 import { useId, useLayoutEffect, useRef, useState } from "preact/hooks"
 import { asRefusal, query, Refusal, takeStored } from "./api"
-import { close, Dialog, notify, show } from "./dialog"
+import { close, Dialog, notify, notifyFailure, show } from "./dialog"
 import { capital } from "./format"
 import { type Children, Facts, Note, Trouble } from "./ui"
 
@@ -38,7 +38,8 @@ export function valuesOf(form: HTMLFormElement) {
 }
 
 export function Form(p: FormProps) {
-  const form = useRef<HTMLFormElement>(null), seen = useRef<Submission["seen"]>({})
+  const form = useRef<HTMLFormElement>(null),
+    seen = useRef<Submission["seen"]>({})
   const [busy, setBusy] = useState(false)
   const [error, setError] = useState<Refusal>()
   useLayoutEffect(() => void (p.focus && form.current!.querySelector("input")?.focus()), [])
@@ -52,7 +53,8 @@ export function Form(p: FormProps) {
       const stored = takeStored()
       if (stored) notify(stored)
     } catch (e) {
-      setError(asRefusal(e))
+      if (form.current) setError(asRefusal(e))
+      else notifyFailure(e) // its dialog was closed meanwhile
     }
     setBusy(false)
   }
@@ -63,49 +65,85 @@ export function Form(p: FormProps) {
   const stale = error?.code == "stale" && error.fields.length > 0
   return (
     // A field that is not valid cannot say so while it is folded away.
-    <form ref={form} class="stack" onSubmit={e => (e.preventDefault(), submit())}
+    <form
+      ref={form}
+      class="stack"
+      onSubmit={e => (e.preventDefault(), submit())}
       onInvalidCapture={e => (e.target as Element).closest("details")?.setAttribute("open", "")}>
       {p.children}
       {stale ? <BothValues error={error} mine={valuesOf(form.current!)} /> : <Trouble error={error} />}
       <div class="buttons">
-        {stale ? <button type="button" onClick={close}>Keep theirs</button> : p.beside}
-        {p.force && error?.hint.includes("--force") && <button type="button" class="danger" onClick={() => submit(true)}>{p.force}</button>}
-        {stale
-          ? <button type="button" class="primary" aria-busy={busy} onClick={overwrite}>Save mine</button>
-          : <button type="submit" class={p.danger ? "danger" : "primary"} aria-busy={busy}>{p.submit}</button>}
+        {stale ? (
+          <button type="button" onClick={close}>
+            Keep theirs
+          </button>
+        ) : (
+          p.beside
+        )}
+        {p.force && error?.hint.includes("--force") && (
+          <button type="button" class="danger" onClick={() => submit(true)}>
+            {p.force}
+          </button>
+        )}
+        {stale ? (
+          <button type="button" class="primary" aria-busy={busy} onClick={overwrite}>
+            Save mine
+          </button>
+        ) : (
+          <button type="submit" class={p.danger ? "danger" : "primary"} aria-busy={busy}>
+            {p.submit}
+          </button>
+        )}
       </div>
     </form>
   )
 }
 
 function BothValues({ error, mine }: { error: Refusal; mine: Values }) {
-  const text = (v: unknown) => <code>{v === "" || v == null ? "(none)" : typeof v == "object" ? JSON.stringify(v) : String(v)}</code>
+  const text = (v: unknown) => (
+    <code>{v === "" || v == null ? "(none)" : typeof v == "object" ? JSON.stringify(v) : String(v)}</code>
+  )
   return (
     <Note tone="warn" alert>
       <b>Somebody else has changed this meanwhile.</b>
       {error.fields.map(({ field, current }) => (
-        <Facts of={{ [capital(field) + ", theirs"]: text(current), [capital(field) + ", yours"]: field in mine && text(mine[field]) }} />
+        <Facts
+          of={{ [capital(field) + ", theirs"]: text(current), [capital(field) + ", yours"]: field in mine && text(mine[field]) }}
+        />
       ))}
     </Note>
   )
 }
 
-export const Cancel = () => <button type="button" onClick={close}>Cancel</button>
+export const Cancel = () => (
+  <button type="button" onClick={close}>
+    Cancel
+  </button>
+)
 
 /** A dialog with a form. If run returns text, the dialog closes with that notice; else run has shown the next one. */
 export const FormDialog = ({ title, wide, run, ...form }: FormProps & { title: string; wide?: boolean }) => (
   <Dialog title={title} wide={wide}>
-    <Form beside={<Cancel />} {...form} run={async (values, s) => {
-      const done = await run(values, s)
-      if (typeof done != "string") return
-      close()
-      notify(done)
-    }} />
+    <Form
+      beside={<Cancel />}
+      {...form}
+      run={async (values, s) => {
+        const done = await run(values, s)
+        if (typeof done != "string") return
+        if (s.form.isConnected) close() // else another dialog may be open by now
+        notify(done)
+      }}
+    />
   </Dialog>
 )
 
 /** Says what an action will do, and does it if the person agrees. */
-export const confirm = (title: string, what: Children, form: FormProps) => show(<FormDialog title={title} {...form}>{what}</FormDialog>)
+export const confirm = (title: string, what: Children, form: FormProps) =>
+  show(
+    <FormDialog title={title} {...form}>
+      {what}
+    </FormDialog>,
+  )
 
 interface Labelled {
   label: string
@@ -116,7 +154,11 @@ interface Labelled {
 function useLabel({ label, hint }: Labelled) {
   const id = useId()
   const wrap = (control: Children) => (
-    <div class="field"><label for={id}>{label}</label>{control}{hint && <small id={id + "h"}>{hint}</small>}</div>
+    <div class="field">
+      <label for={id}>{label}</label>
+      {control}
+      {hint && <small id={id + "h"}>{hint}</small>}
+    </div>
   )
   return [{ id, "aria-describedby": hint ? id + "h" : undefined }, wrap] as const
 }
@@ -127,35 +169,62 @@ export function Field({ label, hint, ...input }: Labelled & InputHTMLAttributes<
 }
 
 export function Lines(p: Labelled & { defaultValue?: string; placeholder?: string; required?: boolean; rows?: number }) {
-  const [own, wrap] = useLabel(p), { name, defaultValue, placeholder, required, rows = 3 } = p
-  return wrap(<textarea spellcheck={false} autocapitalize="none" {...own} {...{ name, defaultValue, placeholder, required, rows }} />)
+  const [own, wrap] = useLabel(p),
+    { name, defaultValue, placeholder, required, rows = 3 } = p
+  return wrap(
+    <textarea spellcheck={false} autocapitalize="none" {...own} {...{ name, defaultValue, placeholder, required, rows }} />,
+  )
 }
 
 type Options = [value: string | number, label: string, hint?: string][]
 
 export function Select(p: Labelled & { options: Options; initial?: string | number }) {
-  const [own, wrap] = useLabel(p), [value, setValue] = useState(p.initial ?? p.options[0][0])
+  const [own, wrap] = useLabel(p),
+    [value, setValue] = useState(p.initial ?? p.options[0][0])
   return wrap(
     <select name={p.name} value={value} onChange={e => setValue(e.currentTarget.value)} {...own}>
-      {p.options.map(([v, label]) => <option value={v}>{label}</option>)}
+      {p.options.map(([v, label]) => (
+        <option value={v}>{label}</option>
+      ))}
     </select>,
   )
 }
 
 export const Tick = ({ label, name, hint }: Labelled) => (
-  <label class="tick"><input type="checkbox" name={name} /><span>{label}{hint && <small>{hint}</small>}</span></label>
+  <label class="tick">
+    <input type="checkbox" name={name} />
+    <span>
+      {label}
+      {hint && <small>{hint}</small>}
+    </span>
+  </label>
 )
 
 /** One of a few options, each with its explanation. */
-export function Choice(p: { label: string; name: string; options: Options; initial?: string; onChange?: (value: string) => void }) {
+export function Choice(p: {
+  label: string
+  name: string
+  options: Options
+  initial?: string
+  onChange?: (value: string) => void
+}) {
   const [value, setValue] = useState(p.initial ?? p.options[0][0])
   return (
     <fieldset class={p.options[0][2] ? "choice" : "choice inline"}>
       <legend>{p.label}</legend>
       {p.options.map(([v, label, hint]) => (
         <label class="tick">
-          <input type="radio" name={p.name} value={v} checked={v == value} onChange={() => (setValue(v), p.onChange?.(String(v)))} />
-          <span>{label}{hint && <small>{hint}</small>}</span>
+          <input
+            type="radio"
+            name={p.name}
+            value={v}
+            checked={v == value}
+            onChange={() => (setValue(v), p.onChange?.(String(v)))}
+          />
+          <span>
+            {label}
+            {hint && <small>{hint}</small>}
+          </span>
         </label>
       ))}
     </fieldset>
@@ -163,14 +232,24 @@ export function Choice(p: { label: string; name: string; options: Options; initi
 }
 
 export const More = ({ label = "More options", children }: { label?: string; children: Children }) => (
-  <details><summary>{label}</summary><div class="stack">{children}</div></details>
+  <details>
+    <summary>{label}</summary>
+    <div class="stack">{children}</div>
+  </details>
 )
 
 /** The fields for a password that is being chosen; newPassword reads them. */
 export const NewPassword = ({ label = "Password" }: { label?: string }) => (
   <>
-    <Field label={label} name="password" type="password" autocomplete="new-password" required minLength={10}
-      hint="At least 10 characters." />
+    <Field
+      label={label}
+      name="password"
+      type="password"
+      autocomplete="new-password"
+      required
+      minLength={10}
+      hint="At least 10 characters."
+    />
     <Field label={"Repeat " + label.toLowerCase()} name="again" type="password" autocomplete="new-password" required />
   </>
 )

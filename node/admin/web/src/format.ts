@@ -33,6 +33,9 @@ export function duration(ms: number) {
   return s < 47.5 * 3600 ? `${Math.round(s / 3600)} h` : count(Math.round(s / 86400), "day")
 }
 
+/** Returns how long something has lasted that began at a time. */
+export const lasting = (since: string) => duration(Math.max(1, Math.round((Date.now() - Date.parse(since)) / 1000)) * 1000)
+
 /** Returns "5 min ago" or "in 3 days". */
 export function relative(time: string) {
   const ms = Math.round((Date.now() - Date.parse(time)) / 1000) * 1000

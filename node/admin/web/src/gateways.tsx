@@ -31,56 +31,97 @@ function isBehind(g: Gateway) {
 }
 
 export const Version = ({ gateway: g }: { gateway: Gateway }) => (
-  <><span class="version" title={g.version}>{g.version || "–"}</span>{isBehind(g) && <Badge tone="warn">older</Badge>}</>
+  <>
+    <span class="version" title={g.version}>
+      {g.version || "–"}
+    </span>
+    {isBehind(g) && <Badge tone="warn">older</Badge>}
+  </>
 )
 
 const edit = (g: Gateway) =>
-  confirm(`Edit ${g.name}`, (
+  confirm(
+    `Edit ${g.name}`,
     <>
       <Field label="Gateway name" name="name" required maxLength={63} defaultValue={g.name} />
-      <Field label="Public address" name="public" required defaultValue={g.public}
-        hint="Host and port that devices connect to. Files that have the old address need to be renewed." />
-      <Field label="Capacity" name="capacity" type="number" required min={1} defaultValue={String(g.capacity)}
-        hint="Devices that it serves at most." />
-    </>
-  ), {
-    submit: "Save",
-    async run(v, s) {
-      const want = { name: v.name, public: v.public, capacity: +v.capacity }
-      const changed = (["name", "public", "capacity"] as const).filter(f => want[f] != g[f])
-      const pick = (from: typeof want) => Object.fromEntries(changed.map(f => [f, from[f]]))
-      if (!changed.length) return close()
-      await send("PATCH", url(g) + expecting(pick(g), s), pick(want))
-      return `Saved ${v.name}.`
+      <Field
+        label="Public address"
+        name="public"
+        required
+        defaultValue={g.public}
+        hint="Host and port that devices connect to. Files that have the old address need to be renewed."
+      />
+      <Field
+        label="Capacity"
+        name="capacity"
+        type="number"
+        required
+        min={1}
+        defaultValue={String(g.capacity)}
+        hint="Devices that it serves at most."
+      />
+    </>,
+    {
+      submit: "Save",
+      async run(v, s) {
+        const want = { name: v.name, public: v.public, capacity: +v.capacity }
+        const changed = (["name", "public", "capacity"] as const).filter(f => want[f] != g[f])
+        const pick = (from: typeof want) => Object.fromEntries(changed.map(f => [f, from[f]]))
+        if (!changed.length) return close()
+        await send("PATCH", url(g) + expecting(pick(g), s), pick(want))
+        return `Saved ${v.name}.`
+      },
     },
-  })
+  )
 
 function drain(g: Gateway) {
   const others = gateways.value.filter(x => x.id != g.id && x.state == "alive" && !x.draining).map(x => x.name)
-  confirm(`Drain ${g.name}?`, (
+  confirm(
+    `Drain ${g.name}?`,
     <>
       <p>For maintenance. It takes no devices until you resume it, or it restarts.</p>
-      {others.length
-        ? g.sessions > 0 && <p>{count(g.sessions, "device")} will move to {names(others)}, without losing packets.</p>
-        : <Note tone="warn">No other gateway can take its devices, and no further device can connect.</Note>}
-    </>
-  ), { submit: "Drain gateway", run: async () => show(<Draining gateway={g} />) })
+      {others.length ? (
+        g.sessions > 0 && (
+          <p>
+            {count(g.sessions, "device")} will move to {names(others)}, without losing packets.
+          </p>
+        )
+      ) : (
+        <Note tone="warn">No other gateway can take its devices, and no further device can connect.</Note>
+      )}
+    </>,
+    { submit: "Drain gateway", run: async () => show(<Draining gateway={g} />) },
+  )
 }
 
 function Draining({ gateway: g }: { gateway: Gateway }) {
-  const [result, setResult] = useState<Drained>(), [error, setError] = useState<Refusal>()
+  const [result, setResult] = useState<Drained>(),
+    [error, setError] = useState<Refusal>()
   useEffect(() => void post<Drained>("/drain", { gateway: g.id }).then(setResult, e => setError(asRefusal(e))), [])
   const now = gateways.value.find(x => x.id == g.id)?.sessions ?? 0
-  const left = result ? result.left && now : now, all = Math.max(g.sessions, left), done = result && !left
+  const left = result ? result.left && now : now,
+    all = Math.max(g.sessions, left),
+    done = result && !left
   return (
     <Dialog title={done ? `${g.name} is drained` : `Draining ${g.name}`}>
       <Trouble error={error} />
       {!error && <Meter value={done ? 1 : all - left} of={done ? 1 : all} label="Devices moved" />}
-      {!error && <p role="status">{all - left} of {count(all, "device")} moved.{done && " You can stop or update it now."}</p>}
+      {!error && (
+        <p role="status">
+          {all - left} of {count(all, "device")} moved.{done && " You can stop or update it now."}
+        </p>
+      )}
       {result && left > 0 && (
         <>
           <Note tone="warn">The others work while it runs, and are tried again. Stopping it may cut them off.</Note>
-          <Checks checks={(result.left_behind ?? []).map(l => ({ result: "warn", name: names(l.devices), text: l.reason, hint: l.hint }))} />
+          <Checks
+            checks={(result.left_behind ?? []).map(l => ({
+              result: "warn",
+              name: names(l.devices),
+              text: l.reason,
+              hint: l.hint,
+            }))}
+          />
         </>
       )}
       <Done label={result || error ? "Done" : "Go on in the background"} />
@@ -90,8 +131,10 @@ function Draining({ gateway: g }: { gateway: Gateway }) {
 
 function changeRole(g: Gateway) {
   const role = g.role == "standby" ? "active" : "standby"
-  const what = role == "active" ? "It takes its share of the devices from now on."
-    : "Its devices move to the active gateways without losing packets. It serves again when none of those has room."
+  const what =
+    role == "active"
+      ? "It takes its share of the devices from now on."
+      : "Its devices move to the active gateways without losing packets. It serves again when none of those has room."
   confirm(`Make ${g.name} ${role}?`, <p>{what}</p>, {
     submit: `Make it ${role}`,
     force: "Do it anyway",
@@ -100,15 +143,17 @@ function changeRole(g: Gateway) {
 }
 
 const removeGateway = (g: Gateway) =>
-  confirm(`Remove ${g.name} for good?`, (
+  confirm(
+    `Remove ${g.name} for good?`,
     <>
       <p>
-        For a gateway that is dead. Nothing waits for it any more, its name and address are free, and its join tokens are
-        revoked. If it starts again, it is refused.
+        For a gateway that is dead. Nothing waits for it any more, its name and address are free, and its join tokens are revoked.
+        If it starts again, it is refused.
       </p>
       <Note tone="warn">No key is replaced. If somebody else may have its disk, evict it instead.</Note>
-    </>
-  ), { submit: "Remove gateway", danger: true, run: () => remove(url(g)).then(() => `Removed ${g.name}.`) })
+    </>,
+    { submit: "Remove gateway", danger: true, run: () => remove(url(g)).then(() => `Removed ${g.name}.`) },
+  )
 
 const actions = (g: Gateway): (MenuItem | false)[] => [
   ["Edit", () => edit(g)],
@@ -124,48 +169,75 @@ function GatewayCard({ gateway: g }: { gateway: Gateway }) {
   return (
     <section class="card gateway">
       <header>
-        <div class="inline"><h2>{g.name}</h2><GatewayState gateway={g} />{isOwn(g) && <Badge>you are here</Badge>}</div>
+        <div class="inline">
+          <h2>{g.name}</h2>
+          <GatewayState gateway={g} />
+          {isOwn(g) && <Badge>you are here</Badge>}
+        </div>
         {may.administer() && (
           <div class="actions">
-            {g.state == "alive" && (g.draining
-              ? <button aria-label={"Resume " + g.name} onClick={resume}>Resume</button>
-              : <button aria-label={"Drain " + g.name} onClick={() => drain(g)}>Drain</button>)}
+            {g.state == "alive" &&
+              (g.draining ? (
+                <button aria-label={"Resume " + g.name} onClick={resume}>
+                  Resume
+                </button>
+              ) : (
+                <button aria-label={"Drain " + g.name} onClick={() => drain(g)}>
+                  Drain
+                </button>
+              ))}
             <Menu label={"Actions for " + g.name} items={actions(g)} />
           </div>
         )}
       </header>
-      <Facts grid of={{
-        "Devices": <GatewayLoad gateway={g} />,
-        "Public address": g.public || "–",
-        "Version": <Version gateway={g} />,
-        [g.state == "alive" ? "Started" : "Last seen"]: <When time={g.state == "alive" ? g.started : g.since} none="–" />,
-      }} />
+      <Facts
+        grid
+        of={{
+          Devices: <GatewayLoad gateway={g} />,
+          "Public address": g.public || "–",
+          Version: <Version gateway={g} />,
+          [g.state == "alive" ? "Started" : "Last seen"]: <When time={g.state == "alive" ? g.started : g.since} none="–" />,
+        }}
+      />
       <More label="Details">
-        <Facts of={{
-          "ID": <code>{g.id}</code>,
-          "Page": pageOf(g) && <a href={pageOf(g)}>{pageOf(g)}</a>,
-          "Mesh addresses": g.addresses?.join(", ") || g.mesh,
-          "Virtual addresses": g.holds?.join(", "),
-          "Host": g.os && `${g.hostname} (${g.os}/${g.arch})`,
-          "Data path": g.dataplane,
-          "Data format": g.format,
-          "Reached through": g.relay,
-          "Round trip": g.round_trip_ms != null && duration(g.round_trip_ms),
-          "Clock": offset != null && `${duration(Math.abs(offset))} ${offset < 0 ? "behind" : "ahead"}`,
-          "Admitted": g.admitted && <><When time={g.admitted} />{g.admitted_by && " by " + g.admitted_by}</>,
-        }} />
+        <Facts
+          of={{
+            ID: <code>{g.id}</code>,
+            Page: pageOf(g) && <a href={pageOf(g)}>{pageOf(g)}</a>,
+            "Mesh addresses": g.addresses?.join(", ") || g.mesh,
+            "Virtual addresses": g.holds?.join(", "),
+            Host: g.os && `${g.hostname} (${g.os}/${g.arch})`,
+            "Data path": g.dataplane,
+            "Data format": g.format,
+            "Reached through": g.relay,
+            "Round trip": g.round_trip_ms != null && duration(g.round_trip_ms),
+            Clock: offset != null && `${duration(Math.abs(offset))} ${offset < 0 ? "behind" : "ahead"}`,
+            Admitted: g.admitted && (
+              <>
+                <When time={g.admitted} />
+                {g.admitted_by && " by " + g.admitted_by}
+              </>
+            ),
+          }}
+        />
       </More>
     </section>
   )
 }
 
 export function Gateways() {
-  const all = gateways.value, behind = all.filter(isBehind).map(g => g.name)
+  const all = gateways.value,
+    behind = all.filter(isBehind).map(g => g.name)
   const lead = all.length ? `${all.filter(g => g.state == "alive").length} of ${count(all.length, "gateway")} running` : " "
   return (
     <>
       <Heading title="Gateways" lead={lead}>
-        {may.administer() && <button class="primary" onClick={() => show(<AddGateway />)}><Icon name="plus" />Add gateway</button>}
+        {may.administer() && (
+          <button class="primary" onClick={() => show(<AddGateway />)}>
+            <Icon name="plus" />
+            Add gateway
+          </button>
+        )}
       </Heading>
       <div class="stack">
         {behind.length > 0 && (

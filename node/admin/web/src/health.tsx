@@ -8,10 +8,14 @@ import type { Check, Resynced, Sync, SyncPeer } from "./types"
 import { Card, Checks, Empty, Facts, Loaded, State, Table, When } from "./ui"
 
 const compare = (p: SyncPeer) =>
-  confirm(`Compare all data with ${p.name}?`, <p>The two gateways exchange what differs. Nothing is lost, and devices notice nothing.</p>, {
-    submit: "Compare data",
-    run: () => post<Resynced>(path`/sync/${p.id}`).then(r => `Received ${count(r.received, "record")}, sent ${r.sent}.`),
-  })
+  confirm(
+    `Compare all data with ${p.name}?`,
+    <p>The two gateways exchange what differs. Nothing is lost, and devices notice nothing.</p>,
+    {
+      submit: "Compare data",
+      run: () => post<Resynced>(path`/sync/${p.id}`).then(r => `Received ${count(r.received, "record")}, sent ${r.sent}.`),
+    },
+  )
 
 function CopyState({ peer: p }: { peer: SyncPeer }) {
   if (!p.linked) return <State tone="fail">Not connected</State>
@@ -20,36 +24,54 @@ function CopyState({ peer: p }: { peer: SyncPeer }) {
 }
 
 export function Health() {
-  const [checks, setChecks] = useState<Check[]>(), status = overview.value.data?.status
+  const [checks, setChecks] = useState<Check[]>(),
+    status = overview.value.data?.status
   const issuers: Record<string, string> = { cluster: "the cluster", file: "a file", acme: "ACME" }
-  const alone = <Empty title="There is no other copy"><p>Add a second gateway, or make backups.</p></Empty>
+  const alone = (
+    <Empty title="There is no other copy">
+      <p>Add a second gateway, or make backups.</p>
+    </Empty>
+  )
   return (
     <>
-      <Card title="Checks" lead="Tries this gateway's ports, firewall, clock and disk. It takes a few seconds and changes nothing."
+      <Card
+        title="Checks"
+        lead="Tries this gateway's ports, firewall, clock and disk. It takes a few seconds and changes nothing."
         actions={<Form submit="Run checks" run={() => get<Check[]>("/doctor").then(setChecks)} />}>
         {checks && <Checks checks={checks} />}
       </Card>
       <Card title="Copies" lead="Every gateway keeps all data.">
         <Loaded read={useRead<Sync>("/sync", { on: ["gateways"], gap: 1000, every: 4000 })}>
           {sync => (
-            <Table rows={sync.peers ?? []} id={p => p.id} empty={alone} columns={[
-              { head: "Gateway", cell: p => p.name || p.id },
-              { head: "Its copy", cell: p => <CopyState peer={p} /> },
-              { head: "Last report", class: "md", cell: p => <When time={p.heard} /> },
-              may.administer() && { head: "Actions", class: "act", cell: p => p.linked && <button onClick={() => compare(p)}>Compare</button> },
-            ]} />
+            <Table
+              rows={sync.peers ?? []}
+              id={p => p.id}
+              empty={alone}
+              columns={[
+                { head: "Gateway", cell: p => p.name || p.id },
+                { head: "Its copy", cell: p => <CopyState peer={p} /> },
+                { head: "Last report", class: "md", cell: p => <When time={p.heard} /> },
+                may.administer() && {
+                  head: "Actions",
+                  class: "act",
+                  cell: p => p.linked && <button onClick={() => compare(p)}>Compare</button>,
+                },
+              ]}
+            />
           )}
         </Loaded>
       </Card>
       {status && (
         <Card title={"This gateway: " + status.gateway}>
-          <Facts of={{
-            "Cluster": <code>{status.cluster}</code>,
-            "State": status.state + (status.reason && ": " + status.reason),
-            "Free on its disk": status.disk.free > 0 && bytes(status.disk.free),
-            "Certificate": status.admin && `from ${issuers[status.admin.issuer]}, until ${date(status.admin.expires)}`,
-            "Its SHA-256": status.admin && <code>{status.admin.fingerprint}</code>,
-          }} />
+          <Facts
+            of={{
+              Cluster: <code>{status.cluster}</code>,
+              State: status.state + (status.reason && ": " + status.reason),
+              "Free on its disk": status.disk.free > 0 && bytes(status.disk.free),
+              Certificate: status.admin && `from ${issuers[status.admin.issuer]}, until ${date(status.admin.expires)}`,
+              "Its SHA-256": status.admin && <code>{status.admin.fingerprint}</code>,
+            }}
+          />
         </Card>
       )}
     </>

@@ -23,9 +23,13 @@ export function Invite() {
     const link = await post<Link>("/invitations", { device: v.name, details: detailsOf(v), ttl: +v.ttl })
     show(
       <Dialog title={"Invitation for " + v.name}>
-        <p>Whoever opens this link first gets the device's access. It is shown only now, and works until {moment(link.expires)}.</p>
+        <p>
+          Whoever opens this link first gets the device's access. It is shown only now, and works until {moment(link.expires)}.
+        </p>
         <Copyable text={link.url} what="link" />
-        <div class="actions"><Copy text={emailText(v.name, link)} label="Copy e-mail text" /></div>
+        <div class="actions">
+          <Copy text={emailText(v.name, link)} label="Copy e-mail text" />
+        </div>
         <Done />
       </Dialog>,
     )
@@ -35,7 +39,16 @@ export function Invite() {
       <p>You get a link with which somebody adds one device, without an account. The key is made in their browser.</p>
       <Field label="Device name" name="name" required maxLength={63} placeholder="anna-phone" />
       <DetailFields />
-      <Select label="The link works for" name="ttl" initial={259200} options={[[3600, "1 hour"], [259200, "3 days"], [604800, "7 days"]]} />
+      <Select
+        label="The link works for"
+        name="ttl"
+        initial={259200}
+        options={[
+          [3600, "1 hour"],
+          [259200, "3 days"],
+          [604800, "7 days"],
+        ]}
+      />
     </FormDialog>
   )
 }
@@ -48,19 +61,28 @@ const revoke = (i: Invitation) =>
   })
 
 export function Invitations() {
-  const empty = <Empty icon="phone" title="No open invitations"><p>With Invite, people add a device themselves and you never handle its key.</p></Empty>
+  const empty = (
+    <Empty icon="phone" title="No open invitations">
+      <p>With Invite, people add a device themselves and you never handle its key.</p>
+    </Empty>
+  )
   return (
     <>
       <DevicesHeading />
       <div class="card">
         <Loaded read={useRead<Invitation[]>("/invitations", { on: ["other", "devices"] })}>
           {rows => (
-            <Table rows={rows} id={i => i.id} empty={empty} columns={[
-              { head: "Device", cell: i => i.device },
-              { head: "Invited by", class: "md", cell: i => i.created_by },
-              { head: "Link ends", cell: i => <When time={i.expires} /> },
-              { head: "Actions", class: "act", cell: i => <button onClick={() => revoke(i)}>Revoke</button> },
-            ]} />
+            <Table
+              rows={rows}
+              id={i => i.id}
+              empty={empty}
+              columns={[
+                { head: "Device", cell: i => i.device },
+                { head: "Invited by", class: "md", cell: i => i.created_by },
+                { head: "Link ends", cell: i => <When time={i.expires} /> },
+                { head: "Actions", class: "act", cell: i => <button onClick={() => revoke(i)}>Revoke</button> },
+              ]}
+            />
           )}
         </Loaded>
       </div>

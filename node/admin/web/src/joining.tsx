@@ -13,7 +13,13 @@ const useTokens = () => useRead<Token[]>("/tokens", { on: ["other", "gateways"] 
 export function AddGateway() {
   const [adopts, setAdopts] = useState(false)
   async function createToken(v: Values) {
-    const token = await post<MintedToken>("/tokens", { ttl: +v.ttl, uses: +v.uses, host: v.host, label: v.label, standby: !!v.standby })
+    const token = await post<MintedToken>("/tokens", {
+      ttl: +v.ttl,
+      uses: +v.uses,
+      host: v.host,
+      label: v.label,
+      standby: !!v.standby,
+    })
     show(<JoinCommand token={token} />)
   }
   async function inspect({ address, code }: Values) {
@@ -21,21 +27,43 @@ export function AddGateway() {
   }
   return (
     <FormDialog title="Add a gateway" submit={adopts ? "Look at it" : "Create join token"} run={adopts ? inspect : createToken}>
-      <Choice label="The new gateway" name="how" onChange={v => setAdopts(v == "adopt")} options={[
-        ["token", "Is not set up yet", "You get a command with a join token to run there."],
-        ["adopt", "Runs already", "Adopt it by its address and code. You see first what it would lose."],
-      ]} />
+      <Choice
+        label="The new gateway"
+        name="how"
+        onChange={v => setAdopts(v == "adopt")}
+        options={[
+          ["token", "Is not set up yet", "You get a command with a join token to run there."],
+          ["adopt", "Runs already", "Adopt it by its address and code. You see first what it would lose."],
+        ]}
+      />
       {adopts ? (
         <div class="stack" key="adopt">
           <Field label="Its mesh address" name="address" required placeholder="host or host:port" />
-          <Field label="Its adoption code" name="code" required hint={<><code>gatemesh adoption-code</code> prints it there.</>} />
+          <Field
+            label="Its adoption code"
+            name="code"
+            required
+            hint={
+              <>
+                <code>gatemesh adoption-code</code> prints it there.
+              </>
+            }
+          />
         </div>
       ) : (
         <div class="stack" key="token">
           <Tick label="Join as standby" name="standby" hint="It serves devices only while no active gateway has room." />
           <More>
             <div class="pair">
-              <Select label="The token works for" name="ttl" options={[[3600, "1 hour"], [86400, "1 day"], [2592000, "30 days"]]} />
+              <Select
+                label="The token works for"
+                name="ttl"
+                options={[
+                  [3600, "1 hour"],
+                  [86400, "1 day"],
+                  [2592000, "30 days"],
+                ]}
+              />
               <Field label="Number of gateways" name="uses" type="number" min={1} defaultValue="1" required />
             </div>
             <Field label="Only from" name="host" placeholder="192.0.2.0/24" hint="Empty: from any address." />
@@ -54,13 +82,25 @@ function JoinCommand({ token }: { token: MintedToken }) {
     <Dialog title="Run this on the new machine">
       <Copyable text={"gatemesh up --join " + token.token} what="command" />
       <p>
-        Or paste it into that gateway's setup page. It is shown only now, and lets {count(token.uses, "gateway")} join
-        until {moment(token.expires)}, while {token.gateway} runs. Keep it secret until then.
+        Or paste it into that gateway's setup page. It is shown only now, and lets {count(token.uses, "gateway")} join until{" "}
+        {moment(token.expires)}, while {token.gateway} runs. Keep it secret until then.
       </p>
-      {token.state == "waiting" && <Note tone="warn">{token.gateway} accepts tokens only after it has connected to another gateway.</Note>}
+      {token.state == "waiting" && (
+        <Note tone="warn">{token.gateway} accepts tokens only after it has connected to another gateway.</Note>
+      )}
       {badAddress.length > 0 && <Checks checks={badAddress} />}
       <p class={joined?.length ? "watch ok" : "watch"} role="status">
-        {joined?.length ? <><Icon name="ok" />{names(joined)} joined.</> : <><i />Waiting for the gateway to join…</>}
+        {joined?.length ? (
+          <>
+            <Icon name="ok" />
+            {names(joined)} joined.
+          </>
+        ) : (
+          <>
+            <i />
+            Waiting for the gateway to join…
+          </>
+        )}
       </p>
       <Done />
     </Dialog>
@@ -68,43 +108,57 @@ function JoinCommand({ token }: { token: MintedToken }) {
 }
 
 const adopt = (at: { address: string; code: string }, c: Candidate) =>
-  confirm(`Adopt ${c.name || at.address}?`, (
+  confirm(
+    `Adopt ${c.name || at.address}?`,
     <>
-      <Facts of={{
-        "Fingerprint": <code>{c.fingerprint}</code>,
-        "Version": c.version,
-        "Its cluster": `${c.cluster}, ${count(c.gateways, "gateway")}`,
-      }} />
-      <Note tone="warn">It loses its {count(c.devices, "device")} and its settings, and gets those of this cluster. It keeps a copy.</Note>
-      {c.connected > 0 && <Tick label={`Adopt it although that leaves ${count(c.connected, "connected gateway")} behind`} name="force" />}
-    </>
-  ), {
-    submit: "Adopt gateway",
-    danger: c.devices > 0 || c.connected > 0,
-    async run(v) {
-      const added = await post<AddedGateway>("/gateways", { ...at, fingerprint: c.fingerprint, force: !!v.force })
-      if (added.joined) return `${added.name} has joined.`
-      throw new Refusal(`${added.name} has not joined yet`, "if it cannot within ten minutes, it returns to its old cluster")
+      <Facts
+        of={{
+          Fingerprint: <code>{c.fingerprint}</code>,
+          Version: c.version,
+          "Its cluster": `${c.cluster}, ${count(c.gateways, "gateway")}`,
+        }}
+      />
+      <Note tone="warn">
+        It loses its {count(c.devices, "device")} and its settings, and gets those of this cluster. It keeps a copy.
+      </Note>
+      {c.connected > 0 && (
+        <Tick label={`Adopt it although that leaves ${count(c.connected, "connected gateway")} behind`} name="force" />
+      )}
+    </>,
+    {
+      submit: "Adopt gateway",
+      danger: c.devices > 0 || c.connected > 0,
+      async run(v) {
+        const added = await post<AddedGateway>("/gateways", { ...at, fingerprint: c.fingerprint, force: !!v.force })
+        if (added.joined) return `${added.name} has joined.`
+        throw new Refusal(`${added.name} has not joined yet`, "if it cannot within ten minutes, it returns to its old cluster")
+      },
     },
-  })
+  )
 
 export const showAdoptionCode = () =>
-  confirm("Let another cluster adopt this gateway?", <p>Whoever has the code can take this gateway out of this cluster, once.</p>, {
-    submit: "Show code",
-    async run() {
-      const { code, mesh, fingerprint } = await post<AdoptionCode>("/claim-code", { renew: false })
-      const renew = () => attempt(() => post("/claim-code", { renew: true }), "That code is void.")
-      show(
-        <Dialog title="Adoption code">
-          <p>Enter it in the other cluster, under Gateways, Add gateway.</p>
-          <Copyable text={code} what="code" />
-          <Facts of={{ "Mesh address": mesh, "Fingerprint": <code>{fingerprint}</code> }} />
-          <div class="actions"><button onClick={renew}>Make it void</button></div>
-          <Done />
-        </Dialog>,
-      )
+  confirm(
+    "Let another cluster adopt this gateway?",
+    <p>Whoever has the code can take this gateway out of this cluster, once.</p>,
+    {
+      submit: "Show code",
+      async run() {
+        const { code, mesh, fingerprint } = await post<AdoptionCode>("/claim-code", { renew: false })
+        const renew = () => attempt(() => post("/claim-code", { renew: true }), "That code is void.")
+        show(
+          <Dialog title="Adoption code">
+            <p>Enter it in the other cluster, under Gateways, Add gateway.</p>
+            <Copyable text={code} what="code" />
+            <Facts of={{ "Mesh address": mesh, Fingerprint: <code>{fingerprint}</code> }} />
+            <div class="actions">
+              <button onClick={renew}>Make it void</button>
+            </div>
+            <Done />
+          </Dialog>,
+        )
+      },
     },
-  })
+  )
 
 const revoke = (t: Token) =>
   confirm("Revoke this join token?", <p>No further gateway can join with it. Those that have joined stay.</p>, {
@@ -114,18 +168,49 @@ const revoke = (t: Token) =>
   })
 
 export function JoinTokens() {
-  const tokens = useTokens(), usable = (t: Token) => t.state == "open" || t.state == "waiting"
+  const tokens = useTokens(),
+    usable = (t: Token) => t.state == "open" || t.state == "waiting"
   if (!tokens.length) return null
-  const rows = [...tokens.filter(usable), ...tokens.filter(t => !usable(t)).slice(-5).reverse()]
+  const rows = [
+    ...tokens.filter(usable),
+    ...tokens
+      .filter(t => !usable(t))
+      .slice(-5)
+      .reverse(),
+  ]
   return (
     <Card title="Join tokens">
-      <Table rows={rows} id={t => t.id} columns={[
-        { head: "Token", cell: t => <>{t.label || t.id.slice(0, 8)}<small>from {t.gateway}{t.standby && ", for standby"}</small></> },
-        { head: "State", cell: t => <Badge tone={usable(t) ? "ok" : "idle"}>{t.state}</Badge> },
-        { head: "Used", class: "md", cell: t => <>{t.spent} of {t.uses}<small>{names(t.used_by, 3)}</small></> },
-        { head: "Expires", class: "md", cell: t => <When time={t.expires} /> },
-        { head: "Actions", class: "act", cell: t => usable(t) && <button onClick={() => revoke(t)}>Revoke</button> },
-      ]} />
+      <Table
+        rows={rows}
+        id={t => t.id}
+        columns={[
+          {
+            head: "Token",
+            cell: t => (
+              <>
+                {t.label || t.id.slice(0, 8)}
+                <small>
+                  from {t.gateway}
+                  {t.standby && ", for standby"}
+                </small>
+              </>
+            ),
+          },
+          { head: "State", cell: t => <Badge tone={usable(t) ? "ok" : "idle"}>{t.state}</Badge> },
+          {
+            head: "Used",
+            class: "md",
+            cell: t => (
+              <>
+                {t.spent} of {t.uses}
+                <small>{names(t.used_by, 3)}</small>
+              </>
+            ),
+          },
+          { head: "Expires", class: "md", cell: t => usable(t) && <When time={t.expires} /> },
+          { head: "Actions", class: "act", cell: t => usable(t) && <button onClick={() => revoke(t)}>Revoke</button> },
+        ]}
+      />
     </Card>
   )
 }

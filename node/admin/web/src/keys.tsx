@@ -13,7 +13,8 @@ const kinds = {
   wireguard: {
     name: "WireGuard key",
     use: "Answers devices. Its public half is in every device's file.",
-    rotation: "New files get the new key. The old one works beside it until you retire it, and by then every device needs a new file.",
+    rotation:
+      "New files get the new key. The old one works beside it until you retire it, and by then every device needs a new file.",
   },
   cluster: { name: "cluster key", use: "Lets gateways join.", rotation: stepwise + " Open join tokens become void." },
   gossip: { name: "gossip key", use: "Encrypts the gossip between gateways.", rotation: stepwise },
@@ -34,17 +35,23 @@ const skip = (kind: Kind, away: KeyWait[]) =>
   })
 
 const retire = (k: Key) =>
-  confirm("Retire this WireGuard key?", (
+  confirm(
+    "Retire this WireGuard key?",
     <>
       <p>Devices whose file has it are disconnected, and are not answered until they have a new file. This cannot be undone.</p>
-      {k.devices?.length ? <Note tone="warn">Still needed by {names(k.devices, 20)}.</Note> : <Note tone="ok">No device needs it.</Note>}
-    </>
-  ), {
-    submit: "Retire key",
-    force: "Retire it anyway",
-    danger: true,
-    run: (_, s) => post(path`/keys/${k.id}/retire`, { force: s.forced }).then(() => "Retired the key."),
-  })
+      {k.devices?.length ? (
+        <Note tone="warn">Still needed by {names(k.devices, 20)}.</Note>
+      ) : (
+        <Note tone="ok">No device needs it.</Note>
+      )}
+    </>,
+    {
+      submit: "Retire key",
+      force: "Retire it anyway",
+      danger: true,
+      run: (_, s) => post(path`/keys/${k.id}/retire`, { force: s.forced }).then(() => "Retired the key."),
+    },
+  )
 
 async function showClusterKey() {
   const { key } = await get<ClusterKey>("/key")
@@ -58,37 +65,68 @@ async function showClusterKey() {
 }
 
 function KeyCard({ ring, kind }: { ring: KeyRing; kind: Kind }) {
-  const { name, use } = kinds[kind], admin = may.administer(), forDevices = kind == "wireguard"
+  const { name, use } = kinds[kind],
+    admin = may.administer(),
+    forDevices = kind == "wireguard"
   const keys = (forDevices ? ring.wireguard : ring.keys?.filter(k => k.kind == kind)) ?? []
-  const waits = ring.status?.find(s => s.kind == kind && s.turning)?.waits ?? [], away = waits.filter(w => !w.present)
-  const users = (k: Key) => (!forDevices ? `${k.used} of ${count(k.of, "gateway")}` : k.state == "old" ? count(k.devices?.length ?? 0, "device") : "new files")
+  const waits = ring.status?.find(s => s.kind == kind && s.turning)?.waits ?? [],
+    away = waits.filter(w => !w.present)
+  const users = (k: Key) =>
+    !forDevices
+      ? `${k.used} of ${count(k.of, "gateway")}`
+      : k.state == "old"
+        ? count(k.devices?.length ?? 0, "device")
+        : "new files"
   return (
-    <Card title={"The " + name} lead={use} actions={admin && (
-      <>
-        {kind == "cluster" && <button onClick={() => attempt(showClusterKey)}>Show key</button>}
-        <button aria-label={"Replace the " + name} onClick={() => rotate(kind)}>Replace</button>
-      </>
-    )}>
+    <Card
+      title={"The " + name}
+      lead={use}
+      actions={
+        admin && (
+          <>
+            {kind == "cluster" && <button onClick={() => attempt(showClusterKey)}>Show key</button>}
+            <button aria-label={"Replace the " + name} onClick={() => rotate(kind)}>
+              Replace
+            </button>
+          </>
+        )
+      }>
       {waits.length > 0 && (
-        <Note tone={away.length ? "warn" : "idle"}>
+        <Note
+          tone={away.length ? "warn" : "idle"}
+          action={admin && away.length > 0 && <button onClick={() => skip(kind, away)}>Skip offline gateways</button>}>
           The rotation waits for {names(waits.map(w => (w.name || w.id) + (w.present ? "" : " (offline)")))}.
-          {admin && away.length > 0 && <div class="actions"><button onClick={() => skip(kind, away)}>Skip offline gateways</button></div>}
         </Note>
       )}
-      <Table rows={keys} id={k => k.id} columns={[
-        {
-          head: "Key", class: "half",
-          cell: k => (
-            <>
-              <code>{k.id.slice(0, 12)}</code><Badge tone={k.state == "in use" ? "ok" : "idle"}>{k.state}</Badge>
-              {k.exposed && <Badge tone="fail">known to an evicted gateway</Badge>}
-              {admin && forDevices && k.state == "old" && <button class="after" onClick={() => retire(k)}>Retire</button>}
-            </>
-          ),
-        },
-        { head: "Made", class: "md share", cell: k => <><When time={k.made} none="with the cluster" />{k.by && " at " + k.by}</> },
-        { head: "Used by", cell: users },
-      ]} />
+      <Table
+        rows={keys}
+        id={k => k.id}
+        columns={[
+          {
+            head: "Key",
+            class: "half",
+            cell: k => (
+              <>
+                <code>{k.id.slice(0, 12)}</code>
+                <Badge tone={k.state == "in use" ? "ok" : "idle"}>{k.state}</Badge>
+                {k.exposed && <Badge tone="fail">known to an evicted gateway</Badge>}
+                {admin && forDevices && k.state == "old" && <button onClick={() => retire(k)}>Retire</button>}
+              </>
+            ),
+          },
+          {
+            head: "Made",
+            class: "md fifth",
+            cell: k => (
+              <>
+                <When time={k.made} none="with the cluster" />
+                {k.by && " at " + k.by}
+              </>
+            ),
+          },
+          { head: "Used by", cell: users },
+        ]}
+      />
     </Card>
   )
 }

@@ -30,7 +30,9 @@ const tell = (topics?: string[]) => readers.forEach(r => r(topics))
 /** Reads a path now and again, one request at a time, until the returned function is called. */
 function follow<T>(url: string, { on = ["other"], gap = 250, every = 30_000 }: Pace, got: (r: Partial<Read<T>>) => void) {
   let running: AbortController | undefined
-  let last = 0, due = false, timer = 0
+  let last = 0,
+    due = false,
+    timer = 0
   async function read() {
     clearTimeout(timer)
     running?.abort()
@@ -117,10 +119,13 @@ function rememberGateways({ status, gateways }: Overview) {
   if (localStorage.gateways != text) localStorage.gateways = text
 }
 
-/** Listens to the gateway while the tab is visible. Roles without a stream of changes, and a broken stream, fall back to asking. */
+/** Listens to the gateway while the tab is visible. Without a stream of changes it asks every two seconds. */
 function listen(withStream: boolean) {
   let stream: EventSource | undefined
-  let heard = Date.now(), asking = false, stopped = false
+  let heard = Date.now(),
+    asking = false,
+    stopped = false,
+    missed = false
   function hear(topics?: string[]) {
     heard = Date.now()
     tell(goneSince.peek() ? undefined : topics)
@@ -136,14 +141,22 @@ function listen(withStream: boolean) {
     stream.onmessage = e => {
       const topics = (JSON.parse(e.data) as Change).topics ?? []
       if (topics.includes("other")) identify().catch(() => {}) // the role may have changed
-      hear(topics)
+      hear(missed ? undefined : topics)
+      missed = false
     }
-    stream.onerror = () => (close(), ask())
+    stream.onerror = () => {
+      missed = true
+      close()
+      ask() // the login may have ended
+    }
   }
   async function ask() {
     if (asking) return
     asking = true
-    await identify().then(() => stopped || hear(withStream ? undefined : []), () => {})
+    await identify().then(
+      () => stopped || hear([]),
+      () => {},
+    )
     asking = false
   }
   function check() {

@@ -32,7 +32,13 @@ export function Login() {
   if (!methods && !error) return null
   const form = (
     <Form submit="Log in" run={submit} focus>
-      <Field label="Name" name="name" autocomplete="username" required hint={methods?.ldap && "Your company account works here."} />
+      <Field
+        label="Name"
+        name="name"
+        autocomplete="username"
+        required
+        hint={methods?.ldap && "Your company account works here."}
+      />
       <Field label="Password" name="password" type="password" autocomplete="current-password" required />
       {needsCode && <OneTimeCode required hint="The six digits in your authenticator app." />}
     </Form>
@@ -54,7 +60,14 @@ export function Login() {
           <p class="or">or</p>
         </>
       )}
-      {methods?.setup && !methods.ldap ? <details><summary>I have an account</summary>{form}</details> : form}
+      {methods?.setup && !methods.ldap ? (
+        <details>
+          <summary>I have an account</summary>
+          {form}
+        </details>
+      ) : (
+        form
+      )}
     </Entrance>
   )
 }

@@ -9,7 +9,7 @@ import { GatewayState, Version } from "./gateways"
 import { AddGateway } from "./joining"
 import { overview, useRead } from "./live"
 import type { Gateway, LoadSample, Loss, Move, Overview } from "./types"
-import { Card, Checks, Empty, Icon, Loaded, Meter, Said, Table, useTitle, When } from "./ui"
+import { Card, Checks, Empty, type Finding, Icon, Loaded, Meter, Said, Table, useTitle, When } from "./ui"
 
 export function OverviewPage() {
   useTitle("Overview")
@@ -21,8 +21,12 @@ export function OverviewPage() {
           <Verdict o={o} />
           <Alarms o={o} />
           <Load o={o} samples={[...history.filter(s => Date.parse(s.time) < Date.parse(o.now.time)), o.now]} />
-          <Card title="Gateways" actions={may.view() && <a href="#/gateways">Details</a>}><GatewayTable o={o} /></Card>
-          <Card title="Failovers and moves"><Moves moves={o.moves ?? []} /></Card>
+          <Card title="Gateways" actions={may.view() && <a href="#/gateways">Details</a>}>
+            <GatewayTable o={o} />
+          </Card>
+          <Card title="Failovers and moves">
+            <Moves moves={o.moves ?? []} />
+          </Card>
         </div>
       )}
     </Loaded>
@@ -30,18 +34,34 @@ export function OverviewPage() {
 }
 
 function Verdict({ o }: { o: Overview }) {
-  const calm = !o.alarms?.length && !o.conflicts, tone = o.can_lose_one ? "ok" : "warn"
-  const alone = o.gateways?.length == 1 && may.administer(), unused = !o.status.devices && may.operate()
+  const calm = !o.alarms?.length && !o.conflicts,
+    tone = o.can_lose_one ? "ok" : "warn"
+  const alone = o.gateways?.length == 1 && may.administer(),
+    unused = !o.status.devices && may.operate()
   return (
     <header class={"verdict " + tone}>
-      <span class="seal"><Icon name={tone} /></span>
+      <span class="seal">
+        <Icon name={tone} />
+      </span>
       <div>
-        <h1>{o.can_lose_one ? `${calm ? "All is well. " : ""}You can lose any one gateway.` : "You cannot lose any one gateway."}</h1>
-        <p><Said text={"because " + o.because} /> <Said text={o.hint} /></p>
+        <h1>
+          {o.can_lose_one ? `${calm ? "All is well. " : ""}You can lose any one gateway.` : "You cannot lose any one gateway."}
+        </h1>
+        <p>
+          <Said text={"because " + o.because} /> <Said text={o.hint} />
+        </p>
         {(alone || unused) && (
           <div class="actions">
-            {unused && <button class="primary" onClick={() => show(<AddDevice />)}>Add the first device</button>}
-            {alone && <button class={unused ? "" : "primary"} onClick={() => show(<AddGateway />)}>Add a second gateway</button>}
+            {unused && (
+              <button class="primary" onClick={() => show(<AddDevice />)}>
+                Add the first device
+              </button>
+            )}
+            {alone && (
+              <button class={unused ? "" : "primary"} onClick={() => show(<AddGateway />)}>
+                Add a second gateway
+              </button>
+            )}
           </div>
         )}
       </div>
@@ -51,35 +71,74 @@ function Verdict({ o }: { o: Overview }) {
 
 function Alarms({ o }: { o: Overview }) {
   if (!o.alarms?.length && !o.conflicts) return null
-  const alarms = (o.alarms ?? []).map(a => ({ ...a, name: a.text.includes(a.gateway) ? "" : a.gateway }))
+  const alarms = (o.alarms ?? []).map((a): Finding => {
+    const name = a.text.includes(a.gateway) ? "" : a.gateway
+    if (!a.hint.includes("`gatemesh device list`")) return { ...a, name }
+    // The page can show what that command would, and each device's page says what to do.
+    return { ...a, name, hint: "", action: <button onClick={() => showDevices({ state: "problems" })}>Show devices</button> }
+  })
   if (o.conflicts) {
     const text = `${count(o.conflicts, "conflict")}: gateways made changes without knowing of each other`
-    alarms.push({ name: "", gateway: "", result: "warn", text, hint: "" })
+    const action = may.view() && (
+      <a class="button" href="#/settings/conflicts">
+        Show conflicts
+      </a>
+    )
+    alarms.push({ result: "warn", text, hint: "", action })
   }
-  const conflicts = o.conflicts > 0 && may.view() && <a href="#/settings/conflicts">Resolve conflicts</a>
-  return <Card title="Needs attention" actions={conflicts}><Checks checks={alarms} /></Card>
+  return (
+    <Card title="Needs attention">
+      <Checks checks={alarms} />
+    </Card>
+  )
 }
 
 function Load({ o, samples }: { o: Overview; samples: LoadSample[] }) {
   const marks = (o.moves ?? []).filter(m => m.cause == "failover").map(m => m.time)
   return (
     <div class="columns">
-      <Chart title="Connected devices" samples={samples} marks={marks} step={1} value={s => s.sessions} format={number}
-        detail={() => `of ${number(o.status.devices)}`} />
-      <Chart title="Traffic" samples={samples} marks={marks} step={125} value={s => s.rx + s.tx} format={rate}
-        detail={s => `${rate(s.rx)} in, ${rate(s.tx)} out`} />
+      <Chart
+        title="Connected devices"
+        samples={samples}
+        marks={marks}
+        step={1}
+        value={s => s.sessions}
+        format={number}
+        detail={() => `of ${number(o.status.devices)}`}
+      />
+      <Chart
+        title="Traffic"
+        samples={samples}
+        marks={marks}
+        step={125}
+        value={s => s.rx + s.tx}
+        format={rate}
+        detail={s => `${rate(s.rx)} in, ${rate(s.tx)} out`}
+      />
     </div>
   )
 }
 
-function IfItDied({ loss }: { loss?: Loss }) {
+function IfItDied({ loss, because }: { loss?: Loss; because: string }) {
   if (!loss) return <span class="soft">–</span>
-  const text = loss.safe ? (loss.devices ? `${count(loss.devices, "device")} would move` : "No device would notice")
-    : loss.cut_off ? `${count(loss.cut_off, "device")} at risk` : "Not safe"
+  const text = loss.safe
+    ? loss.devices
+      ? `${count(loss.devices, "device")} would move`
+      : "No device would notice"
+    : loss.cut_off
+      ? `${count(loss.cut_off, "device")} at risk`
+      : "Not safe"
   return (
     <div class={loss.safe ? "finding ok" : "finding warn"}>
       <Icon name={loss.safe ? "check" : "warn"} />
-      <div>{text}{!loss.safe && <small class="md"><Said text={loss.reason} /></small>}</div>
+      <div>
+        {text}
+        {!loss.safe && !because.includes(loss.reason) && (
+          <small class="md">
+            <Said text={loss.reason} />
+          </small>
+        )}
+      </div>
     </div>
   )
 }
@@ -87,7 +146,10 @@ function IfItDied({ loss }: { loss?: Loss }) {
 export const GatewayLoad = ({ gateway: g }: { gateway: Gateway }) => (
   <div class="load">
     <span>
-      <a href="#/devices" aria-label={`${count(g.sessions, "device")} at ${g.name}`} onClick={() => showDevices({ gateway: g.name })}>
+      <a
+        href="#/devices"
+        aria-label={`${count(g.sessions, "device")} at ${g.name}`}
+        onClick={() => showDevices({ gateway: g.name })}>
         {number(g.sessions)}
       </a>
       <span class="soft"> of {number(g.capacity)}</span>
@@ -97,17 +159,41 @@ export const GatewayLoad = ({ gateway: g }: { gateway: Gateway }) => (
 )
 
 const GatewayTable = ({ o }: { o: Overview }) => (
-  <Table rows={o.gateways ?? []} id={g => g.id} columns={[
-    { head: "Gateway", cell: g => <>{g.name}<small><GatewayState gateway={g} /></small></> },
-    { head: "Devices", class: "share", cell: g => <GatewayLoad gateway={g} /> },
-    { head: "Data path", class: "md", cell: g => g.dataplane || "–" },
-    { head: "Version", class: "md", cell: g => <Version gateway={g} /> },
-    { head: "If it died now", class: "prose", cell: g => <IfItDied loss={o.losses?.find(l => l.gateway == g.name)} /> },
-  ]} />
+  <Table
+    rows={o.gateways ?? []}
+    id={g => g.id}
+    columns={[
+      {
+        head: "Gateway",
+        class: "fifth",
+        cell: g => (
+          <>
+            {g.name}
+            <small>
+              <GatewayState gateway={g} />
+            </small>
+          </>
+        ),
+      },
+      { head: "Devices", class: "fifth", cell: g => <GatewayLoad gateway={g} /> },
+      { head: "Data path", class: "md", cell: g => g.dataplane || "–" },
+      { head: "Version", class: "md", cell: g => <Version gateway={g} /> },
+      {
+        head: "If it died now",
+        class: "third prose",
+        cell: g => <IfItDied because={o.because} loss={o.losses?.find(l => l.gateway == g.name)} />,
+      },
+    ]}
+  />
 )
 
 function Moves({ moves }: { moves: Move[] }) {
-  if (!moves.length) return <Empty title="Nothing has moved"><p>When devices change their gateway, you see here why and how fast.</p></Empty>
+  if (!moves.length)
+    return (
+      <Empty title="Nothing has moved">
+        <p>When devices change their gateway, you see here why and how fast.</p>
+      </Empty>
+    )
   const causes: Record<string, string> = { failover: "failed", drain: "was drained", spread: "shared its load" }
   const gap = (ms: number | null) => (ms == null ? "" : ms ? ` after a gap of ${duration(ms)}` : " without a gap")
   return (
@@ -117,7 +203,10 @@ function Moves({ moves }: { moves: Move[] }) {
           <When time={m.time} />
           <div>
             <b>{m.from}</b> {causes[m.cause] ?? m.cause}
-            <small>{count(m.devices, "device")} went on at {names(m.to) || "other gateways"}{gap(m.gap_ms)}.</small>
+            <small>
+              {count(m.devices, "device")} went on at {names(m.to) || "other gateways"}
+              {gap(m.gap_ms)}.
+            </small>
           </div>
         </li>
       ))}

@@ -6,46 +6,63 @@ import { Dialog, Done, show } from "./dialog"
 import { DeviceFile, KeyField, type MadeFile, useKeyPair } from "./enrol"
 import { confirm, Field, Form, FormDialog, More, type Values } from "./form"
 import { count } from "./format"
-import { useRead } from "./live"
+import { useLive, useRead } from "./live"
 import { link } from "./route"
 import type { Device, Enrolment, OwnDeviceList } from "./types"
 import { Empty, Entrance, Heading, Icon, Loaded, Note, Table, When } from "./ui"
 
 const useOwnDevices = () => useRead<OwnDeviceList>("/me/devices", { on: ["devices"], every: 2000 })
+const useOwnOnline = (file: MadeFile) => !!useOwnDevices().data?.devices?.some(d => d.id == file.enrolment.device.id && d.gateway)
 
 function AddOwnDevice() {
   const keyPair = useKeyPair()
   async function add(v: Values) {
     const { publicKey, privateKey } = await keyPair(v)
-    show(<OwnFile enrolment={await post<Enrolment>("/me/devices", { name: v.name, public_key: publicKey })} privateKey={privateKey} />)
+    show(
+      <OwnFile
+        enrolment={await post<Enrolment>("/me/devices", { name: v.name, public_key: publicKey })}
+        privateKey={privateKey}
+      />,
+    )
   }
   return (
     <FormDialog title="Add a device of your own" submit="Create file" run={add}>
       <p>You get a QR code and a file for the WireGuard app. Each device needs its own.</p>
-      <Field label="Device name" name="name" required maxLength={63} placeholder="phone" />
-      <More><KeyField /></More>
+      <Field label="Device name" name="name" required maxLength={24} placeholder="phone" hint="Letters, digits and hyphens." />
+      <More>
+        <KeyField />
+      </More>
     </FormDialog>
   )
 }
 
 function OwnFile(file: MadeFile) {
-  const { id, name } = file.enrolment.device
-  const online = !!useOwnDevices().data?.devices?.some(d => d.id == id && d.gateway)
-  return <Dialog title={"Connect " + name} wide><DeviceFile {...file} online={online} own /><Done /></Dialog>
+  const online = useOwnOnline(file)
+  return (
+    <Dialog title={"Connect " + file.enrolment.device.name} wide>
+      <DeviceFile {...file} online={online} own />
+      <Done />
+    </Dialog>
+  )
 }
 
 const removeOwn = (d: Device) =>
-  confirm(`Remove ${d.name}?`, <p>It is disconnected, and its file stops working for good. Do this at once if the device is lost.</p>, {
-    submit: "Remove device",
-    danger: true,
-    run: () => remove(path`/me/devices/${d.id}`).then(() => `Removed ${d.name}.`),
-  })
+  confirm(
+    `Remove ${d.name}?`,
+    <p>It is disconnected, and its file stops working for good. Do this at once if the device is lost.</p>,
+    { submit: "Remove device", danger: true, run: () => remove(path`/me/devices/${d.id}`).then(() => `Removed ${d.name}.`) },
+  )
 
 export function OwnDevices() {
-  const read = useOwnDevices(), devices = read.data?.devices ?? [], limit = read.data?.limit ?? 0
+  const read = useOwnDevices(),
+    devices = read.data?.devices ?? [],
+    limit = read.data?.limit ?? 0
   const room = devices.length < limit
-  const lead = !read.data ? " " : !limit ? "In this cluster people do not add devices themselves."
-    : `You have ${devices.length} of at most ${count(limit, "device")}.${room ? "" : " Remove one to add another."}`
+  const lead = !read.data
+    ? " "
+    : !limit
+      ? "In this cluster people do not add devices themselves."
+      : `You have ${devices.length} of at most ${count(limit, "device")}.${room ? "" : " Remove one to add another."}`
   const empty = (
     <Empty icon="phone" title="You have no devices yet">
       <p>{room ? "Add your phone or computer, and connect it with the WireGuard app." : "Ask an administrator for one."}</p>
@@ -54,18 +71,44 @@ export function OwnDevices() {
   return (
     <>
       <Heading title="My devices" lead={lead}>
-        {room && <button class="primary" onClick={() => show(<AddOwnDevice />)}><Icon name="plus" />Add my device</button>}
+        {room && (
+          <button class="primary" onClick={() => show(<AddOwnDevice />)}>
+            <Icon name="plus" />
+            Add my device
+          </button>
+        )}
       </Heading>
       <div class="card">
         <Loaded read={read}>
           {() => (
-            <Table rows={devices} id={d => d.id} empty={empty} columns={[
-              { head: "Name", cell: d => <>{d.name}<small>{d.addresses?.[0]}</small></> },
-              { head: "Gateway", cell: d => <DeviceState device={d} /> },
-              { head: "Last seen", class: "md", cell: d => <When time={d.last_handshake} none="–" /> },
-              { head: "Expires", class: "md", cell: d => <When time={d.expires} /> },
-              { head: "Actions", class: "act", cell: d => <button aria-label={"Remove " + d.name} onClick={() => removeOwn(d)}>Remove</button> },
-            ]} />
+            <Table
+              rows={devices}
+              id={d => d.id}
+              empty={empty}
+              columns={[
+                {
+                  head: "Name",
+                  cell: d => (
+                    <>
+                      {d.name}
+                      <small>{d.addresses?.[0]}</small>
+                    </>
+                  ),
+                },
+                { head: "Gateway", cell: d => <DeviceState device={d} /> },
+                { head: "Last seen", class: "md", cell: d => <When time={d.last_handshake} none="–" /> },
+                { head: "Expires", class: "md", cell: d => <When time={d.expires} /> },
+                {
+                  head: "Actions",
+                  class: "act",
+                  cell: d => (
+                    <button aria-label={"Remove " + d.name} onClick={() => removeOwn(d)}>
+                      Remove
+                    </button>
+                  ),
+                },
+              ]}
+            />
           )}
         </Loaded>
       </div>
@@ -75,7 +118,10 @@ export function OwnDevices() {
 
 /** The code is spent only by a click, which the programs that scan links in e-mail do not make. */
 export function Invited() {
-  const [file, setFile] = useState<MadeFile>(), [spent, setSpent] = useState(!link.value), keyPair = useKeyPair()
+  const [file, setFile] = useState<MadeFile>(),
+    [spent, setSpent] = useState(!link.value),
+    keyPair = useKeyPair()
+  const earlier = useRead<OwnDeviceList>(!link.value && "/me/devices").data?.devices?.[0] // before a reload
   async function accept(v: Values) {
     const { publicKey, privateKey } = await keyPair(v) // first, or a browser without keys would use the link up
     if (!spent) await logIn("/login/code", { code: link.value!.code })
@@ -83,17 +129,49 @@ export function Invited() {
     const { invited } = await get<OwnDeviceList>("/me/devices")
     setFile({ enrolment: await post<Enrolment>("/me/devices", { name: invited, public_key: publicKey }), privateKey })
   }
-  if (file) {
-    return <div class="roomy"><Entrance title={"Connect " + file.enrolment.device.name} wide><DeviceFile {...file} own /></Entrance></div>
+  async function leave() {
+    if (me.value?.method == "invitation") await remove("/login").catch(() => {}) // it may have ended
+    location.reload()
+  }
+  const other = (
+    <button class="quiet" onClick={leave}>
+      I have an account
+    </button>
+  )
+  if (file) return <InvitedFile {...file} />
+  if (earlier) {
+    return (
+      <Entrance title="This invitation is used">
+        <p>{earlier.name} was added. Its file cannot be shown again; if you do not have it, ask for another invitation.</p>
+        {other}
+      </Entrance>
+    )
   }
   return (
     <Entrance title="You are invited">
       <Form submit="Get my configuration" run={accept}>
         <p>This link connects one device to the VPN. You get a QR code and a file for the WireGuard app.</p>
         <p>It works once, so have the device at hand.</p>
-        {!spent && me.value && me.value.method != "invitation" && <Note tone="warn">This logs {me.value.name} out in this browser.</Note>}
-        <More><KeyField /></More>
+        {!spent && me.value && me.value.method != "invitation" && (
+          <Note tone="warn">This logs {me.value.name} out in this browser.</Note>
+        )}
+        <More>
+          <KeyField />
+        </More>
       </Form>
+      {other}
     </Entrance>
+  )
+}
+
+function InvitedFile(file: MadeFile) {
+  useLive()
+  const online = useOwnOnline(file)
+  return (
+    <div class="roomy">
+      <Entrance title={"Connect " + file.enrolment.device.name} wide>
+        <DeviceFile {...file} online={online} own />
+      </Entrance>
+    </div>
   )
 }

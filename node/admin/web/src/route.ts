@@ -33,4 +33,11 @@ addEventListener("hashchange", read)
 read()
 
 export const go = (to: string) => void (location.hash = to)
+
+/** Gives the page that is shown another address. */
+export function rename(to: string) {
+  history.replaceState(null, "", to)
+  read()
+}
+
 export const deviceLink = (ref: string) => "#/devices/" + encodeURIComponent(ref)

@@ -28,73 +28,124 @@ const pages: [to: string, label: string, page: FunctionComponent, allowed: () =>
 ]
 
 export function Settings() {
-  const allowed = pages.filter(p => p[3]()), conflicts = overview.value.data?.conflicts
+  const allowed = pages.filter(p => p[3]()),
+    conflicts = overview.value.data?.conflicts
   const [current, title, Page] = allowed.find(p => p[0] == route.value[1]) ?? allowed[0]
   useTitle(title + " · Settings")
   return (
     <>
-      <header class="heading"><div><h1>Settings</h1><p>They apply to all gateways.</p></div></header>
+      <header class="heading">
+        <div>
+          <h1>Settings</h1>
+          <p>They apply to all gateways.</p>
+        </div>
+      </header>
       <nav class="tabs" aria-label="Settings">
         {allowed.map(([to, label]) => (
           <a href={"#/settings/" + to} aria-current={to == current ? "page" : undefined}>
-            {label}{to == "conflicts" && conflicts ? <i class="warn">{conflicts}</i> : null}
+            {label}
+            {to == "conflicts" && conflicts ? <i class="warn">{conflicts}</i> : null}
           </a>
         ))}
       </nav>
-      <div class="stack"><Page /></div>
+      <div class="stack">
+        <Page />
+      </div>
     </>
   )
 }
 
 /** What the page knows of a setting beyond what the gateway says. Others are shown by their name. */
 const known: Record<string, { label: string; choices?: string[]; warning?: string }> = {
-  "pool": { label: "Address pool" },
+  pool: { label: "Address pool" },
   "device-allowed-ips": { label: "Routed through the tunnel" },
   "device-dns": { label: "DNS" },
   "device-mtu": { label: "MTU of devices" },
   "gateway-mtu": { label: "MTU of gateways" },
-  "gateway-port": { label: "UDP port", warning: "Devices whose file has the old port cannot reach a gateway that has restarted." },
-  "joins": { label: "New gateways", choices: ["on", "off"] },
+  "gateway-port": {
+    label: "UDP port",
+    warning: "Devices whose file has the old port cannot reach a gateway that has restarted.",
+  },
+  joins: { label: "New gateways", choices: ["on", "off"] },
   "join-hosts": { label: "Join only from" },
   "max-instances": { label: "Most serving gateways" },
+  "own-devices": { label: "Own devices per person" },
+  "admin-names": { label: "Further names" },
+  "login-hours": { label: "Hours of a login" },
   "audit-level": { label: "What is recorded", choices: ["all", "security", "off"] },
   "audit-days": { label: "Days to keep", warning: "With fewer days, older records are deleted for good." },
 }
 
 const labelOf = (s: Setting) => known[s.name]?.label ?? capital(s.name.replaceAll("-", " "))
-const groupOf = ({ name }: Setting) =>
-  /^audit/.test(name) ? "Audit log" : /^(gateway|join|max-instances)/.test(name) ? "Gateways" : /device|pool/.test(name) ? "Devices" : "Other"
+
+/** A setting is shown in the first group that its name matches. */
+const groups: [string, RegExp][] = [
+  ["Devices", /device|pool/],
+  ["Gateways", /^(gateway|join|max-instances)/],
+  ["Web page", /^(admin|login)/],
+  ["Audit log", /^audit/],
+  ["Other", /./],
+]
 
 function change(s: Setting) {
-  const { choices, warning } = known[s.name] ?? {}, field = { label: labelOf(s), name: s.name }
-  confirm("Change a setting", (
+  const { choices, warning } = known[s.name] ?? {},
+    field = { label: labelOf(s), name: s.name }
+  confirm(
+    "Change a setting",
     <>
-      <p><Said text={s.meaning} /></p>
-      {choices
-        ? <Select {...field} options={choices.map(c => [c, c])} initial={s.value} />
-        : <Field {...field} defaultValue={s.value} required={!s.empty} hint={s.empty ? `Empty: ${s.empty}.` : s.default && `Default: ${s.default}.`} />}
+      <p>
+        <Said text={s.meaning} />
+      </p>
+      {choices ? (
+        <Select {...field} options={choices.map(c => [c, c])} initial={s.value} />
+      ) : (
+        <Field
+          {...field}
+          defaultValue={s.value}
+          required={!s.empty}
+          hint={s.empty ? `Empty: ${s.empty}.` : s.default && `Default: ${s.default}.`}
+        />
+      )}
       {warning && <Note tone="warn">{warning}</Note>}
-    </>
-  ), {
-    submit: "Save",
-    run: (v, sent) => send("PATCH", "/settings" + expecting({ [s.name]: s.value }, sent), v).then(() => "Saved the setting."),
-  })
+    </>,
+    {
+      submit: "Save",
+      run: (v, sent) => send("PATCH", "/settings" + expecting({ [s.name]: s.value }, sent), v).then(() => "Saved the setting."),
+    },
+  )
 }
 
 function Cluster() {
   const row = (s: Setting) => (
     <li key={s.name} class="setting">
-      <div><b>{labelOf(s)}</b><small><Said text={s.meaning} /></small></div>
+      <div>
+        <b>{labelOf(s)}</b>
+        <small>
+          <Said text={s.meaning} />
+        </small>
+      </div>
       <span class={s.value ? "" : "soft"}>{s.value || s.empty}</span>
-      {may.administer() && <button aria-label={"Change " + labelOf(s)} onClick={() => change(s)}>Change</button>}
+      {may.administer() && (
+        <button aria-label={"Change " + labelOf(s)} onClick={() => change(s)}>
+          Change
+        </button>
+      )}
     </li>
   )
   return (
     <Loaded read={useRead<Setting[]>("/settings")}>
-      {all => ["Devices", "Gateways", "Audit log", "Other"].map(group => {
-        const rows = all.filter(s => groupOf(s) == group)
-        return rows.length > 0 && <Card title={group}><ul class="list">{rows.map(row)}</ul></Card>
-      })}
+      {all =>
+        groups.map(([group]) => {
+          const rows = all.filter(s => groups.find(g => g[1].test(s.name))?.[0] == group)
+          return (
+            rows.length > 0 && (
+              <Card title={group}>
+                <ul class="list">{rows.map(row)}</ul>
+              </Card>
+            )
+          )
+        })
+      }
     </Loaded>
   )
 }

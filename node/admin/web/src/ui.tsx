@@ -31,37 +31,87 @@ const icons = {
 export type IconName = keyof typeof icons
 
 export const Icon = ({ name }: { name: IconName }) => (
-  <svg class="icon" viewBox="0 0 24 24" aria-hidden="true"><path d={icons[name]} /></svg>
+  <svg class="icon" viewBox="0 0 24 24" aria-hidden="true">
+    <path d={icons[name]} />
+  </svg>
 )
 
-export const Brand = () => <span class="brand"><img src="/icon.svg" alt="" width="26" height="26" />gatemesh</span>
+export const Brand = () => (
+  <span class="brand">
+    <img src="/icon.svg" alt="" width="26" height="26" />
+    gatemesh
+  </span>
+)
 
 /** A line of the gateway's as a sentence. What stands between backticks is code. */
-export const Said = ({ text }: { text: string }) => <>{sentence(text).split("`").map((s, i) => (i % 2 ? <code>{s}</code> : s))}</>
+export const Said = ({ text }: { text: string }) => (
+  <>
+    {sentence(text)
+      .split("`")
+      .map((s, i) => (i % 2 ? <code>{s}</code> : s))}
+  </>
+)
 
-export const Badge = ({ tone = "idle", children }: { tone?: Tone; children: Children }) => <span class={"badge " + tone}>{children}</span>
+export const Badge = ({ tone = "idle", children }: { tone?: Tone; children: Children }) => (
+  <span class={"badge " + tone}>{children}</span>
+)
 export const State = ({ tone, children }: { tone: Tone; children: Children }) => <span class={"state " + tone}>{children}</span>
 
 export const When = ({ time, none = "never" }: { time?: string | null; none?: string }) =>
-  time && !time.startsWith("0001") ? <time dateTime={time} title={moment(time)}>{relative(time)}</time> : <span class="soft">{none}</span>
+  time && !time.startsWith("0001") ? (
+    <time dateTime={time} title={moment(time)}>
+      {relative(time)}
+    </time>
+  ) : (
+    <span class="soft">{none}</span>
+  )
 
-export const Note = ({ tone = "idle", alert, children }: { tone?: Tone; alert?: boolean; children: Children }) => (
-  <div class={"note " + tone} role={alert ? "alert" : undefined}><Icon name={tone} /><div>{children}</div></div>
+export const Note = ({ tone = "idle", ...p }: { tone?: Tone; alert?: boolean; action?: Children; children: Children }) => (
+  <div class={"note " + tone} role={p.alert ? "alert" : undefined}>
+    <Icon name={tone} />
+    <div>{p.children}</div>
+    {p.action}
+  </div>
 )
 
 export const Trouble = ({ error }: { error?: { message: string; hint: string } }) =>
-  error ? <Note tone="fail" alert><b><Said text={error.message} /></b>{error.hint && <p><Said text={error.hint} /></p>}</Note> : null
+  error ? (
+    <Note tone="fail" alert>
+      <b>
+        <Said text={error.message} />
+      </b>
+      {error.hint && (
+        <p>
+          <Said text={error.hint} />
+        </p>
+      )}
+    </Note>
+  ) : null
 
-/** Results of checks, each with its hint. */
-export const Checks = ({ checks }: { checks: { result: string; text: string; hint: string; name?: string }[] }) => (
+export interface Finding {
+  result: string // of an api.Check
+  text: string
+  hint: string
+  name?: string // of what it is about
+  action?: Children
+}
+
+export const Checks = ({ checks }: { checks: Finding[] }) => (
   <ul class="list">
     {checks.map(c => (
       <li class={"finding " + c.result}>
         <Icon name={c.result == "ok" || c.result == "warn" ? c.result : "fail"} />
         <div>
-          <span class="unseen">{c.result}: </span>{c.name && <b>{c.name} </b>}<Said text={c.text} />
-          {c.hint && <small><Said text={c.hint} /></small>}
+          <span class="unseen">{c.result}: </span>
+          {c.name && <b>{c.name} </b>}
+          <Said text={c.text} />
+          {c.hint && (
+            <small>
+              <Said text={c.hint} />
+            </small>
+          )}
         </div>
+        {c.action}
       </li>
     ))}
   </ul>
@@ -73,7 +123,13 @@ export function Loaded<T>({ read: { data, error }, children }: { read: Read<T>; 
   return (
     <>
       {!excused && <Trouble error={error} />}
-      {data ? children(data) : !error && <p class="loading" role="status">Loading…</p>}
+      {data
+        ? children(data)
+        : !error && (
+            <p class="loading" role="status">
+              Loading…
+            </p>
+          )}
     </>
   )
 }
@@ -84,30 +140,74 @@ export function useTitle(title: string) {
 
 export function Heading({ title, lead, children }: { title: string; lead?: Children; children?: Children }) {
   useTitle(title)
-  return <header class="heading"><div><h1>{title}</h1>{lead && <p>{lead}</p>}</div><div class="actions">{children}</div></header>
+  return (
+    <header class="heading">
+      <div>
+        <h1>{title}</h1>
+        {lead && <p>{lead}</p>}
+      </div>
+      <div class="actions">{children}</div>
+    </header>
+  )
 }
 
 /** A page for somebody who is not inside yet. */
-export function Entrance({ title, wide, above, children }: { title: string; wide?: boolean; above?: Children; children: Children }) {
+export function Entrance({
+  title,
+  wide,
+  above,
+  children,
+}: {
+  title: string
+  wide?: boolean
+  above?: Children
+  children: Children
+}) {
   useTitle(title)
-  return <main class={wide ? "entrance wide" : "entrance"}><Brand />{above}<div class="card stack"><h1>{title}</h1>{children}</div></main>
+  return (
+    <main class={wide ? "entrance wide" : "entrance"}>
+      <Brand />
+      {above}
+      <div class="card stack">
+        <h1>{title}</h1>
+        {children}
+      </div>
+    </main>
+  )
 }
 
 export const Card = (p: { title: string; lead?: Children; actions?: Children; children?: Children }) => (
   <section class="card">
-    <header><div><h2>{p.title}</h2>{p.lead && <p>{p.lead}</p>}</div><div class="actions">{p.actions}</div></header>
+    <header>
+      <div>
+        <h2>{p.title}</h2>
+        {p.lead && <p>{p.lead}</p>}
+      </div>
+      <div class="actions">{p.actions}</div>
+    </header>
     {p.children}
   </section>
 )
 
 export const Empty = ({ icon, title, children }: { icon?: IconName; title: string; children?: Children }) => (
-  <div class="empty">{icon && <Icon name={icon} />}<b>{title}</b>{children}</div>
+  <div class="empty">
+    {icon && <Icon name={icon} />}
+    <b>{title}</b>
+    {children}
+  </div>
 )
 
 /** Names and values; one without a value is left out. */
 export const Facts = ({ of, grid }: { of: Record<string, Children>; grid?: boolean }) => (
   <dl class={grid ? "facts grid" : "facts"}>
-    {Object.entries(of).map(([name, value]) => (value ? <div key={name}><dt>{name}</dt><dd>{value}</dd></div> : null))}
+    {Object.entries(of).map(([name, value]) =>
+      value ? (
+        <div key={name}>
+          <dt>{name}</dt>
+          <dd>{value}</dd>
+        </div>
+      ) : null,
+    )}
   </dl>
 )
 
@@ -147,11 +247,21 @@ export function Table<T>({ rows, id, empty, sort = "", onSort, ...p }: TableProp
   }
   return (
     <table>
-      <thead><tr>{columns.map(head)}</tr></thead>
+      <thead>
+        <tr>{columns.map(head)}</tr>
+      </thead>
       <tbody>
         {rows.map(row => (
           <tr key={id(row)}>
-            {columns.map((c, i) => (i ? <td class={c.class}>{c.cell(row)}</td> : <th scope="row" class={c.class}>{c.cell(row)}</th>))}
+            {columns.map((c, i) =>
+              i ? (
+                <td class={c.class}>{c.cell(row)}</td>
+              ) : (
+                <th scope="row" class={c.class}>
+                  {c.cell(row)}
+                </th>
+              ),
+            )}
           </tr>
         ))}
       </tbody>
@@ -167,9 +277,15 @@ export function Pager({ offset, total, onMove }: { offset: number; total: number
   if (total <= pageSize) return null
   return (
     <div class="pager">
-      <span>{number(offset + 1)}–{number(Math.min(offset + pageSize, total))} of {number(total)}</span>
-      <button disabled={!offset} onClick={() => onMove(offset - pageSize)}>Previous</button>
-      <button disabled={offset + pageSize >= total} onClick={() => onMove(offset + pageSize)}>Next</button>
+      <span>
+        {number(offset + 1)}–{number(Math.min(offset + pageSize, total))} of {number(total)}
+      </span>
+      <button disabled={!offset} onClick={() => onMove(offset - pageSize)}>
+        Previous
+      </button>
+      <button disabled={offset + pageSize >= total} onClick={() => onMove(offset + pageSize)}>
+        Next
+      </button>
     </div>
   )
 }
@@ -178,8 +294,15 @@ export function Pager({ offset, total, onMove }: { offset: number; total: number
 export const Search = ({ label, value, onInput }: { label: string; value: string; onInput: (text: string) => void }) => (
   <div class="search">
     <Icon name="search" />
-    <input type="search" aria-label={label} placeholder={label} value={value} spellcheck={false} maxLength={200}
-      onInput={e => onInput(e.currentTarget.value)} />
+    <input
+      type="search"
+      aria-label={label}
+      placeholder={label}
+      value={value}
+      spellcheck={false}
+      maxLength={200}
+      onInput={e => onInput(e.currentTarget.value)}
+    />
     {!value && <kbd aria-hidden="true">/</kbd>}
   </div>
 )
@@ -188,23 +311,34 @@ export function Copy({ text, label, quiet, onCopy }: { text: string; label: stri
   const [result, setResult] = useState<IconName>("copy")
   const timer = useRef(0)
   async function copy() {
-    setResult(await navigator.clipboard.writeText(text).then(() => (onCopy?.(), "check" as const), () => "fail" as const))
+    setResult(
+      await navigator.clipboard.writeText(text).then(
+        () => (onCopy?.(), "check" as const),
+        () => "fail" as const,
+      ),
+    )
     clearTimeout(timer.current)
     timer.current = setTimeout(() => setResult("copy"), 1800)
   }
   return (
     <>
       <button type="button" class={quiet ? "quiet square" : ""} aria-label={quiet ? label : undefined} onClick={copy}>
-        <Icon name={result} />{!quiet && label}
+        <Icon name={result} />
+        {!quiet && label}
       </button>
-      <span class="unseen" role="status">{result == "check" ? "Copied" : result == "fail" && "The browser has refused to copy"}</span>
+      <span class="unseen" role="status">
+        {result == "check" ? "Copied" : result == "fail" && "The browser has refused to copy"}
+      </span>
     </>
   )
 }
 
 /** A command, link or secret to take elsewhere. */
 export const Copyable = ({ text, what }: { text: string; what: string }) => (
-  <div class="copyable"><code>{text}</code><Copy text={text} label={"Copy " + what} quiet /></div>
+  <div class="copyable">
+    <code>{text}</code>
+    <Copy text={text} label={"Copy " + what} quiet />
+  </div>
 )
 
 /** Dark on light in both themes, as cameras expect. */
@@ -218,5 +352,9 @@ export function QR({ text, label }: { text: string; label: string }) {
     }
   }, [text])
   if (!code) return <Note>This is too long for a QR code. Use the file.</Note>
-  return <svg class="qr" role="img" aria-label={label} viewBox={`0 0 ${code.size} ${code.size}`}><path d={code.path} /></svg>
+  return (
+    <svg class="qr" role="img" aria-label={label} viewBox={`0 0 ${code.size} ${code.size}`}>
+      <path d={code.path} />
+    </svg>
+  )
 }

@@ -16,50 +16,77 @@ const powers: Record<string, string> = {
 }
 
 const RoleChoice = ({ initial, without }: { initial: string; without?: string }) => (
-  <Choice label="Role" name="role" initial={initial}
-    options={Object.keys(roles).filter(r => r != without).map(r => [r, roles[r], powers[r]])} />
+  <Choice
+    label="Role"
+    name="role"
+    initial={initial}
+    options={Object.keys(roles)
+      .filter(r => r != without)
+      .map(r => [r, roles[r], powers[r]])}
+  />
 )
 
 const url = (u: User) => path`/users/${u.name}`
 const isMe = (u: User) => me.value?.method == "password" && me.value.name == u.name
 
 const addUser = () =>
-  confirm("Add a user", <><Field label="Name" name="name" required /><RoleChoice initial="viewer" /><NewPassword /></>, {
-    submit: "Create user",
-    run: v => post("/users", { name: v.name, role: v.role, password: newPassword(v) }).then(() => `Added ${v.name}.`),
-  })
+  confirm(
+    "Add a user",
+    <>
+      <Field label="Name" name="name" required />
+      <RoleChoice initial="viewer" />
+      <NewPassword />
+    </>,
+    {
+      submit: "Create user",
+      run: v => post("/users", { name: v.name, role: v.role, password: newPassword(v) }).then(() => `Added ${v.name}.`),
+    },
+  )
 
 const changeRole = (u: User) =>
-  confirm(`Change the role of ${u.name}`, (
+  confirm(
+    `Change the role of ${u.name}`,
     <>
       <p>It takes effect at once, also where they are logged in.</p>
       <RoleChoice initial={u.role} />
       {isMe(u) && <Note tone="warn">This is you. With another role you cannot change it back.</Note>}
-    </>
-  ), {
-    submit: "Save",
-    run: (v, s) => send("PATCH", url(u) + expecting({ role: u.role }, s), { role: v.role }).then(() => `Saved ${u.name}.`),
-  })
+    </>,
+    {
+      submit: "Save",
+      run: (v, s) => send("PATCH", url(u) + expecting({ role: u.role }, s), { role: v.role }).then(() => `Saved ${u.name}.`),
+    },
+  )
 
 const setPassword = (u: User) =>
-  confirm(`Set the password of ${u.name}`, <><p>The old one stops working, and their logins end.</p><NewPassword label="New password" /></>, {
-    submit: "Save password",
-    run: v => send("PUT", url(u) + "/password", { password: newPassword(v) }).then(() => `Set the password of ${u.name}.`),
-  })
+  confirm(
+    `Set the password of ${u.name}`,
+    <>
+      <p>The old one stops working, and their logins end.</p>
+      <NewPassword label="New password" />
+    </>,
+    {
+      submit: "Save password",
+      run: v => send("PUT", url(u) + "/password", { password: newPassword(v) }).then(() => `Set the password of ${u.name}.`),
+    },
+  )
 
 const resetTOTP = (u: User) =>
-  confirm(`Switch off the one-time codes of ${u.name}?`, <p>For a lost phone. Their password alone is then enough to log in.</p>, {
-    submit: "Switch off",
-    danger: true,
-    run: () => send("PATCH", url(u), { reset_totp: true }).then(() => `${u.name} needs no code any more.`),
-  })
+  confirm(
+    `Switch off the one-time codes of ${u.name}?`,
+    <p>For a lost phone. Their password alone is then enough to log in.</p>,
+    {
+      submit: "Switch off",
+      danger: true,
+      run: () => send("PATCH", url(u), { reset_totp: true }).then(() => `${u.name} needs no code any more.`),
+    },
+  )
 
 const removeUser = (u: User) =>
-  confirm(`Remove ${u.name}?`, <p>{isMe(u) ? "This is you. Your" : "Their"} logins end at once. Devices stay until you remove them.</p>, {
-    submit: "Remove user",
-    danger: true,
-    run: () => remove(url(u)).then(() => `Removed ${u.name}.`),
-  })
+  confirm(
+    `Remove ${u.name}?`,
+    <p>{isMe(u) ? "This is you. Your" : "Their"} logins end at once. Devices stay until you remove them.</p>,
+    { submit: "Remove user", danger: true, run: () => remove(url(u)).then(() => `Removed ${u.name}.`) },
+  )
 
 const endLogin = (l: Login) =>
   confirm(`End this login of ${l.name}?`, <p>That browser is logged out at once. They can log in again.</p>, {
@@ -69,42 +96,97 @@ const endLogin = (l: Login) =>
 
 export const Users = () => (
   <>
-    <Card title="Users" lead="People whose password the cluster keeps. They get in even while your directory is down."
-      actions={<button class="primary" onClick={addUser}><Icon name="plus" />Add user</button>}>
+    <Card
+      title="Users"
+      lead="People whose password the cluster keeps. They get in even while your directory is down."
+      actions={
+        <button class="primary" onClick={addUser}>
+          <Icon name="plus" />
+          Add user
+        </button>
+      }>
       <Loaded read={useRead<User[]>("/users")}>
         {rows => (
-          <Table rows={rows} id={u => u.name} empty={<Empty title="No users"><p>Add an administrator.</p></Empty>} columns={[
-            { head: "Name", cell: u => <>{u.name}{isMe(u) && <Badge>you</Badge>}</> },
-            { head: "Role", cell: u => roles[u.role] ?? u.role },
-            { head: "One-time codes", class: "md", cell: u => <Badge tone={u.totp ? "ok" : "idle"}>{u.totp ? "on" : "off"}</Badge> },
-            { head: "Added", class: "md", cell: u => date(u.created) },
-            {
-              head: "Actions", class: "act",
-              cell: u => (
-                <Menu label={"Actions for " + u.name} items={[
-                  ["Change role", () => changeRole(u)], ["Set password", () => setPassword(u)],
-                  u.totp && ["Switch codes off", () => resetTOTP(u)], ["Remove", () => removeUser(u), true],
-                ]} />
-              ),
-            },
-          ]} />
+          <Table
+            rows={rows}
+            id={u => u.name}
+            empty={
+              <Empty title="No users">
+                <p>Add an administrator.</p>
+              </Empty>
+            }
+            columns={[
+              {
+                head: "Name",
+                cell: u => (
+                  <>
+                    <span class="named">{u.name}</span>
+                    {isMe(u) && <Badge>you</Badge>}
+                  </>
+                ),
+              },
+              { head: "Role", cell: u => roles[u.role] ?? u.role },
+              {
+                head: "One-time codes",
+                class: "md",
+                cell: u => <Badge tone={u.totp ? "ok" : "idle"}>{u.totp ? "on" : "off"}</Badge>,
+              },
+              { head: "Added", class: "md", cell: u => date(u.created) },
+              {
+                head: "Actions",
+                class: "act",
+                cell: u => (
+                  <Menu
+                    label={"Actions for " + u.name}
+                    items={[
+                      ["Change role", () => changeRole(u)],
+                      ["Set password", () => setPassword(u)],
+                      u.totp && ["Switch codes off", () => resetTOTP(u)],
+                      ["Remove", () => removeUser(u), true],
+                    ]}
+                  />
+                ),
+              },
+            ]}
+          />
         )}
       </Loaded>
     </Card>
     <Card title="Logged in now">
       <Loaded read={useRead<Login[]>("/logins?sort=-created&limit=200")}>
         {rows => (
-          <Table rows={rows} id={l => l.id} columns={[
-            { head: "Name", cell: l => <>{l.name}<small>{roles[l.role]}, by {methods[l.method] ?? l.method}</small></> },
-            { head: "From", class: "md", cell: l => l.address },
-            { head: "Began", cell: l => <When time={l.created} /> },
-            { head: "Ends", class: "md", cell: l => <When time={l.expires} /> },
-            {
-              head: "Actions", class: "act",
-              cell: l => l.id == me.value?.login ? <Badge>this one</Badge>
-                : <button aria-label={"End login of " + l.name} onClick={() => endLogin(l)}>End</button>,
-            },
-          ]} />
+          <Table
+            rows={rows}
+            id={l => l.id}
+            columns={[
+              {
+                head: "Name",
+                cell: l => (
+                  <>
+                    {l.name}
+                    <small>
+                      {roles[l.role]}, by {methods[l.method] ?? l.method}
+                    </small>
+                  </>
+                ),
+              },
+              { head: "From", class: "md", cell: l => l.address },
+              { head: "Began", cell: l => <When time={l.created} /> },
+              { head: "Ends", class: "md", cell: l => <When time={l.expires} /> },
+              {
+                head: "Actions",
+                class: "act",
+                cell: l =>
+                  l.id == me.value?.login ? (
+                    <Badge>this one</Badge>
+                  ) : (
+                    <button aria-label={"End login of " + l.name} onClick={() => endLogin(l)}>
+                      End
+                    </button>
+                  ),
+              },
+            ]}
+          />
         )}
       </Loaded>
     </Card>
@@ -114,26 +196,30 @@ export const Users = () => (
 const day = 86400
 
 const createToken = () =>
-  confirm("Create an API token", (
+  confirm(
+    "Create an API token",
     <>
       <Field label="Token name" name="name" required placeholder="monitoring" />
       <RoleChoice initial="viewer" without="user" />
       <Select label="It works for" name="ttl" initial={90 * day} options={[7, 30, 90, 365].map(n => [n * day, `${n} days`])} />
-    </>
-  ), {
-    submit: "Create",
-    async run(v) {
-      const t = await post<MintedAPIToken>("/api-tokens", { name: v.name, role: v.role, ttl: +v.ttl })
-      show(
-        <Dialog title={"API token " + t.name}>
-          <p>It is shown only now. Put it into a file that only you can read.</p>
-          <Copyable text={t.token} what="token" />
-          <p>Then, from any machine: <code>gatemesh --server {location.origin} --token file:PATH status</code></p>
-          <Done />
-        </Dialog>,
-      )
+    </>,
+    {
+      submit: "Create",
+      async run(v) {
+        const t = await post<MintedAPIToken>("/api-tokens", { name: v.name, role: v.role, ttl: +v.ttl })
+        show(
+          <Dialog title={"API token " + t.name}>
+            <p>It is shown only now. Put it into a file that only you can read.</p>
+            <Copyable text={t.token} what="token" />
+            <p>
+              Then, from any machine: <code>gatemesh --server {location.origin} --token file:PATH status</code>
+            </p>
+            <Done />
+          </Dialog>,
+        )
+      },
     },
-  })
+  )
 
 const revokeToken = (t: APIToken) =>
   confirm(`Revoke ${t.name}?`, <p>Programs that use it are refused at once.</p>, {
@@ -143,17 +229,64 @@ const revokeToken = (t: APIToken) =>
   })
 
 export const APITokens = () => (
-  <Card title="API tokens" lead={<>For scripts, and for the command on other machines. The API is described in <a href="/api/v1/openapi.json">OpenAPI</a>.</>}
-    actions={<button class="primary" onClick={createToken}><Icon name="plus" />Create token</button>}>
+  <Card
+    title="API tokens"
+    lead={
+      <>
+        For scripts, and for the command on other machines. The API is described in <a href="/api/v1/openapi.json">OpenAPI</a>.
+      </>
+    }
+    actions={
+      <button class="primary" onClick={createToken}>
+        <Icon name="plus" />
+        Create token
+      </button>
+    }>
     <Loaded read={useRead<APIToken[]>("/api-tokens")}>
       {rows => (
-        <Table rows={rows} id={t => t.id} empty={<Empty title="No API tokens"><p>Create one for each program that calls the API.</p></Empty>}
+        <Table
+          rows={rows}
+          id={t => t.id}
+          empty={
+            <Empty title="No API tokens">
+              <p>Create one for each program that calls the API.</p>
+            </Empty>
+          }
           columns={[
-            { head: "Name", cell: t => <>{t.name}<small>{roles[t.role]}</small></> },
-            { head: "Created", class: "md", cell: t => <>{date(t.created)}<small>by {t.created_by}</small></> },
-            { head: "Expires", cell: t => (t.state == "open" ? <When time={t.expires} /> : <Badge tone="warn">{t.state}</Badge>) },
-            { head: "Actions", class: "act", cell: t => <button aria-label={"Revoke " + t.name} onClick={() => revokeToken(t)}>Revoke</button> },
-          ]} />
+            {
+              head: "Name",
+              cell: t => (
+                <>
+                  {t.name}
+                  <small>{roles[t.role]}</small>
+                </>
+              ),
+            },
+            {
+              head: "Created",
+              class: "md",
+              cell: t => (
+                <>
+                  {date(t.created)}
+                  <small>by {t.created_by}</small>
+                </>
+              ),
+            },
+            {
+              head: "Expires",
+              cell: t => (t.state == "open" ? <When time={t.expires} /> : <Badge tone="warn">{t.state}</Badge>),
+            },
+            {
+              head: "Actions",
+              class: "act",
+              cell: t => (
+                <button aria-label={"Revoke " + t.name} onClick={() => revokeToken(t)}>
+                  Revoke
+                </button>
+              ),
+            },
+          ]}
+        />
       )}
     </Loaded>
   </Card>

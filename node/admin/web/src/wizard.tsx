@@ -25,7 +25,10 @@ function goTo(step: Step) {
 export function SetupLink({ code }: { code: string }) {
   useEffect(() => {
     logIn("/login/code", { code })
-      .then(() => goTo("cluster"), e => me.value || (loginReason.value = asRefusal(e)))
+      .then(
+        () => goTo("cluster"),
+        e => me.value || (loginReason.value = asRefusal(e)),
+      )
       .finally(() => (link.value = undefined))
   }, [])
   return null
@@ -44,18 +47,30 @@ function Frame({ step, title, wide, children }: { step: Step; title: string; wid
     <ol class="steps" aria-label="Steps">
       {Object.values(steps).map((name, i) => (
         <li aria-current={i == at ? "step" : undefined} class={i < at ? "done" : ""}>
-          <i>{i < at ? <Icon name="check" /> : i + 1}</i><span>{name}</span>
+          <i>{i < at ? <Icon name="check" /> : i + 1}</i>
+          <span>{name}</span>
         </li>
       ))}
     </ol>
   )
-  return <div class={wide ? "wizard roomy" : "wizard"}><Entrance title={title} above={progress} wide>{children}</Entrance></div>
+  return (
+    <div class={wide ? "wizard roomy" : "wizard"}>
+      <Entrance title={title} above={progress} wide>
+        {children}
+      </Entrance>
+    </div>
+  )
 }
 
-const Back = ({ to }: { to: Step }) => <button type="button" onClick={() => goTo(to)}>Back</button>
+const Back = ({ to }: { to: Step }) => (
+  <button type="button" onClick={() => goTo(to)}>
+    Back
+  </button>
+)
 
 function Cluster() {
-  const [joins, setJoins] = useState(false), [by, setBy] = useState("token")
+  const [joins, setJoins] = useState(false),
+    [by, setBy] = useState("token")
   const [unconfirmed, setUnconfirmed] = useState<{ address: string; fingerprint: string }>()
   async function submit({ token, key, address, user, password, code, standby }: Values) {
     if (!joins) return goTo("address")
@@ -70,14 +85,28 @@ function Cluster() {
     <Frame step="cluster" title="Welcome to gatemesh">
       <p>This gateway is running. A few questions, and your first device is connected.</p>
       <Form submit={confirming ? "It is the same: join" : joins ? "Join cluster" : "Continue"} run={submit} focus>
-        <Choice label="What is this gateway for?" name="kind" onChange={v => setJoins(v == "join")} options={[
-          ["new", "Start a new cluster", "It is the first gateway. You can add more at any time."],
-          ["join", "Join an existing cluster", "It gets that cluster's devices, settings and users."],
-        ]} />
+        <Choice
+          label="What is this gateway for?"
+          name="kind"
+          onChange={v => setJoins(v == "join")}
+          options={[
+            ["new", "Start a new cluster", "It is the first gateway. You can add more at any time."],
+            ["join", "Join an existing cluster", "It gets that cluster's devices, settings and users."],
+          ]}
+        />
         {joins && (
           <>
-            <Choice label="Join with" name="by" initial={by} onChange={setBy}
-              options={[["token", "Token"], ["key", "Key"], ["login", "Login"]]} />
+            <Choice
+              label="Join with"
+              name="by"
+              initial={by}
+              onChange={setBy}
+              options={[
+                ["token", "Token"],
+                ["key", "Key"],
+                ["login", "Login"],
+              ]}
+            />
             <JoinFields key={by} by={by} onAddress={() => setUnconfirmed(undefined)} />
             <Tick label="Join as standby" name="standby" hint="It serves devices only while no active gateway has room." />
           </>
@@ -85,7 +114,9 @@ function Cluster() {
         {confirming && (
           <Note tone="warn" alert>
             <b>The gateway at {unconfirmed.address} has this fingerprint:</b>
-            <p><code>{unconfirmed.fingerprint}</code></p>
+            <p>
+              <code>{unconfirmed.fingerprint}</code>
+            </p>
             <p>Compare it with the ID on that cluster's Gateways page. Your password has not been sent there yet.</p>
           </Note>
         )}
@@ -96,13 +127,29 @@ function Cluster() {
 
 function JoinFields({ by, onAddress }: { by: string; onAddress: () => void }) {
   if (by == "token") {
-    return <Field label="Join token" name="token" required placeholder="gmt1-…" hint="A member makes one under Gateways, Add gateway." />
+    return (
+      <Field
+        label="Join token"
+        name="token"
+        required
+        placeholder="gmt1-…"
+        hint="A member makes one under Gateways, Add gateway."
+      />
+    )
   }
   return (
     <>
-      <Field label="Address of a member" name="address" required={by == "login"} placeholder="host or host:port" onInput={onAddress}
-        hint={by == "key" && "Leave it empty to look on this network."} />
-      {by == "key" ? <Field label="Cluster key" name="key" type="password" required placeholder="gmk1-…" /> : (
+      <Field
+        label="Address of a member"
+        name="address"
+        required={by == "login"}
+        placeholder="host or host:port"
+        onInput={onAddress}
+        hint={by == "key" && "Leave it empty to look on this network."}
+      />
+      {by == "key" ? (
+        <Field label="Cluster key" name="key" type="password" required placeholder="gmk1-…" />
+      ) : (
         <>
           <Field label="Administrator's name" name="user" required />
           <Field label="Administrator's password" name="password" type="password" required />
@@ -117,15 +164,20 @@ const Joined = () => (
   <Entrance title="This gateway is joining" wide>
     <Note tone="ok">The cluster has accepted it. It now starts again as a member, which takes a few seconds.</Note>
     <p>
-      It comes back with a certificate of that cluster, so your browser may warn you once more.
-      Then log in with your account of that cluster.
+      It comes back with a certificate of that cluster, so your browser may warn you once more. Then log in with your account of
+      that cluster.
     </p>
-    <div class="buttons"><button class="primary" onClick={() => location.reload()}>Go to the login</button></div>
+    <div class="buttons">
+      <button class="primary" onClick={() => location.reload()}>
+        Go to the login
+      </button>
+    </div>
   </Entrance>
 )
 
 function Address() {
-  const status = useRead<Status>("/status").data, all = useRead<Gateway[]>("/gateways")
+  const status = useRead<Status>("/status").data,
+    all = useRead<Gateway[]>("/gateways")
   const own = all.data?.find(g => g.id == status?.id)
   return (
     <Frame step="address" title="Where do devices reach this gateway?">
@@ -135,7 +187,8 @@ function Address() {
 }
 
 function AddressForm({ gateway }: { gateway: Gateway }) {
-  const port = gateway.public.split(":").pop()!, browsed = `${location.hostname}:${port}`
+  const port = gateway.public.split(":").pop()!,
+    browsed = `${location.hostname}:${port}`
   const [chosen, setChosen] = useState(gateway.public)
   const options: [string, string, string][] = [[gateway.public, gateway.public, "What the gateway uses now."]]
   if (browsed != gateway.public) options.push([browsed, browsed, "The host in your browser's address bar."])
@@ -147,8 +200,12 @@ function AddressForm({ gateway }: { gateway: Gateway }) {
   return (
     <Form submit="Continue" run={submit} beside={<Back to="cluster" />} focus>
       <p>This address goes into every device's file. Behind a router, forward UDP port {port} to this machine.</p>
-      <Choice label="Public address" name="chosen" onChange={setChosen}
-        options={[...options, ["", "Another address", "A DNS name, or your router's public address."]]} />
+      <Choice
+        label="Public address"
+        name="chosen"
+        onChange={setChosen}
+        options={[...options, ["", "Another address", "A DNS name, or your router's public address."]]}
+      />
       {!chosen && <Field label="Host and port" name="other" required placeholder={"vpn.example.com:" + port} />}
     </Form>
   )
@@ -182,7 +239,8 @@ function Administrator() {
 
 function FirstDevice() {
   useLive()
-  const [file, setFile] = useState<MadeFile>(), keyPair = useKeyPair()
+  const [file, setFile] = useState<MadeFile>(),
+    keyPair = useKeyPair()
   // Only the public key survives a reload: a browser may write its session storage to disk.
   const earlier: string | undefined = sessionStorage.firstDevice
   const online = useOnline(file?.enrolment.device.id ?? earlier)
@@ -195,7 +253,9 @@ function FirstDevice() {
     setFile({ enrolment, privateKey })
   }
   const finish = (label: string, primary?: boolean) => (
-    <button type="button" class={primary ? "primary" : ""} onClick={() => goTo("")}>{label}</button>
+    <button type="button" class={primary ? "primary" : ""} onClick={() => goTo("")}>
+      {label}
+    </button>
   )
   if (file || online) {
     return (
@@ -208,11 +268,15 @@ function FirstDevice() {
   return (
     <Frame step="device" title="Add your first device">
       <Form submit={earlier ? "Make a new file" : "Add device"} run={submit} beside={finish("Skip")} focus>
-        {earlier ? <p>The device is added, but its file was only on the page that you left. A new one replaces it.</p> : (
+        {earlier ? (
+          <p>The device is added, but its file was only on the page that you left. A new one replaces it.</p>
+        ) : (
           <>
             <p>A phone or computer with the ordinary WireGuard app.</p>
             <Field label="Device name" name="name" required defaultValue="my-phone" maxLength={63} />
-            <More><KeyField /></More>
+            <More>
+              <KeyField />
+            </More>
           </>
         )}
       </Form>
