@@ -45,6 +45,10 @@ func (m *Manager) Authenticate(_ context.Context, token string) (api.Caller, err
 		return api.Caller{}, api.Errorf(api.Unauthenticated, logInAgain,
 			"this gateway has not heard of another one for 10 minutes, and cannot know whether your login was ended there")
 	}
+	if m.contacts.hasOthers() && m.store.Room().ReadOnly {
+		return api.Caller{}, api.Errorf(api.Unavailable, "use another gateway, and free space at this one",
+			"this gateway's disk is full, so it cannot learn whether your login was ended")
+	}
 	return c, nil
 }
 

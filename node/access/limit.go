@@ -36,26 +36,39 @@ type attempt struct {
 // limits are those of one gateway.
 type limits struct {
 	now               func() time.Time
-	hashes, directory *queue // apart, so that a slow directory delays no user
+	hashes, directory *lane // apart, so that a slow directory neither delays nor locks a user
 	arrivals          membership.FailureCounter
-	names, hosts      membership.FailureCounter
+	names             membership.FailureCounter
 	codes             membership.FailureCounter // wrong one-time codes, by user
+}
+
+// lane is one way to check passwords.
+type lane struct {
+	queue
+	hosts membership.FailureCounter
+}
+
+func newLane(slots int, rest func(time.Duration) time.Duration) *lane {
+	return &lane{queue{free: slots, rest: rest}, membership.FailureCounter{Limit: maxHostFailures, Lockout: lockout}}
 }
 
 func newLimits(now func() time.Time) *limits {
 	return &limits{
-		now: now, hashes: &queue{free: 1, rest: restAfterHash}, directory: &queue{free: directorySlots, rest: restAfterDirectory},
+		now: now, hashes: newLane(1, restAfterHash), directory: newLane(directorySlots, restAfterDirectory),
 		arrivals: membership.FailureCounter{Lockout: lockout},
 		names:    membership.FailureCounter{Limit: maxNameFailures, Lockout: lockout},
-		hosts:    membership.FailureCounter{Limit: maxHostFailures, Lockout: lockout},
 		codes:    membership.FailureCounter{Limit: maxCodeFailures, Lockout: codeLockout},
 	}
 }
 
-// restAfterHash keeps hashing, which runs on up to four cores, at half of one. On a machine that is too busy for that to
-// be measured, logging in must stay possible.
 func restAfterHash(took time.Duration) time.Duration {
-	return min(took*time.Duration(2*min(4, runtime.GOMAXPROCS(0))-1), time.Second)
+	return restOnCores(took, min(4, runtime.GOMAXPROCS(0)))
+}
+
+// restOnCores keeps work that runs on some cores at half of one. On a machine that is too busy for that to be measured,
+// logging in must stay possible.
+func restOnCores(took time.Duration, cores int) time.Duration {
+	return min(took*time.Duration(2*cores-1), time.Second)
 }
 
 // restAfterDirectory keeps guessing slow where the server is fast.
@@ -75,18 +88,18 @@ func (l *limits) rank(a attempt) func() int {
 }
 
 // try runs check in its turn, unless the source is locked. The result errWrongPassword counts against the source.
-func (l *limits) try(ctx context.Context, a attempt, q *queue, check func() error) error {
+func (l *limits) try(ctx context.Context, a attempt, q *lane, check func() error) error {
 	now, name := l.now(), a.browser
 	if a.browser == "" || l.names.Begin(name, now) > 0 { // a stolen cookie is no better than its address
 		a.browser, name = "", a.host+" "+strings.ToLower(a.name)
 	}
 	rank := l.rank(a)
 	if a.browser == "" {
-		if locked := l.hosts.Begin(a.host, now); locked > 0 {
+		if locked := q.hosts.Begin(a.host, now); locked > 0 {
 			return lockedError(locked)
 		}
 		if locked := l.names.Begin(name, now); locked > 0 {
-			l.hosts.Cancel(a.host)
+			q.hosts.Cancel(a.host)
 			return lockedError(locked)
 		}
 	}
@@ -100,7 +113,7 @@ func (l *limits) try(ctx context.Context, a attempt, q *queue, check func() erro
 		l.names.Cancel(name)
 	}
 	if a.browser == "" {
-		l.hosts.Cancel(a.host)
+		q.hosts.Cancel(a.host)
 	}
 	return err
 }

@@ -1,0 +1,164 @@
+package node_test
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/pquerna/otp/totp"
+
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+)
+
+// withAnna runs a test with two gateways and their administrator, who is logged in at the first.
+func withAnna(t *testing.T, test func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin)) {
+	node.CheapPasswords(t)
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 1)
+		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
+		a.Start()
+		b.Start()
+		w.WaitReady(15*time.Second, a, b)
+		if _, err := a.AddUser(t.Context(), api.NewUser{Name: "anna", Password: "korrekt pferd"}); err != nil {
+			t.Fatal(err)
+		}
+		test(t, w, a, b, annaAt(t, a))
+	})
+}
+
+func annaAt(t *testing.T, g *nodetest.Gateway) api.NewLogin {
+	t.Helper()
+	l, err := g.Login(t.Context(), api.Credentials{Name: "anna", Password: "korrekt pferd"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return l
+}
+
+// letsIn checks that a gateway accepts a secret, or else refuses it with some words.
+func letsIn(t *testing.T, g *nodetest.Gateway, secret, orSays string) {
+	t.Helper()
+	if _, err := g.Authenticate(t.Context(), secret); orSays == "" && err != nil || orSays != "" && !refused(err, orSays) {
+		t.Errorf("%s: %v, want %q", g.Name, err, orSays)
+	}
+}
+
+// A login is good everywhere at once, and ends everywhere: within a second, or after ten minutes without contact.
+func TestLoginAcrossGateways(t *testing.T) {
+	withAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
+		ctx := t.Context()
+		letsIn(t, b, l.Token, "")
+		if err := b.RevokeLogin(ctx, l.Login); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Second)
+		letsIn(t, a, l.Token, "has ended")
+
+		before := annaAt(t, a)
+		token, err := a.CreateAPIToken(ctx, api.NewAPIToken{Name: "ci", Role: api.RoleViewer})
+		link, err2 := a.CreateInvitation(api.WithCaller(ctx, api.Caller{Origin: "https://a"}), api.NewInvitation{Device: "guest"})
+		if err := errors.Join(err, err2); err != nil {
+			t.Fatal(err)
+		}
+		b.Disconnect()
+		time.Sleep(5 * time.Second)
+		during := annaAt(t, b)
+		code := api.LinkCode{Code: strings.TrimPrefix(link.URL, "https://a/#/invite/")}
+		first, err := a.LoginWithCode(ctx, code)
+		time.Sleep(time.Second)
+		second, err2 := b.LoginWithCode(ctx, code)
+		if err := errors.Join(err, err2); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(9 * time.Minute)
+		letsIn(t, b, before.Token, "")
+		time.Sleep(time.Minute)
+		letsIn(t, b, before.Token, "has not heard of another one")
+		letsIn(t, b, during.Token, "")
+		letsIn(t, b, token.Secret, "")
+
+		b.Reconnect()
+		w.WaitReady(time.Minute, a, b)
+		time.Sleep(time.Second)
+		for _, g := range []*nodetest.Gateway{a, b} {
+			letsIn(t, g, before.Token, "")
+			letsIn(t, g, first.Token, "has ended")
+			letsIn(t, g, second.Token, "")
+		}
+		if all, err := a.ListConflicts(ctx); err != nil || len(all) > 0 {
+			t.Errorf("%+v, %v", all, err)
+		}
+
+		if _, err := a.EvictGateway(ctx, "b"); err != nil {
+			t.Fatal(err)
+		}
+		letsIn(t, a, before.Token, "evicted")
+		letsIn(t, a, annaAt(t, a).Token, "")
+		letsIn(t, a, token.Secret, "")
+	})
+}
+
+// A password alone adds no gateway for a user who has one-time codes.
+func TestJoinNeedsOneTimeCode(t *testing.T) {
+	withAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
+		anna := api.WithCaller(t.Context(), l.Caller)
+		s, err := b.NewTOTP(anna)
+		used, err2 := totp.GenerateCode(s.Secret, time.Now())
+		if err := errors.Join(err, err2, b.SetTOTP(anna, api.TOTPChange{Password: "korrekt pferd", Secret: s.Secret, Code: used})); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Second)
+		x := w.Gateway(3, "x")
+		join := func(code string) {
+			login := (&person{user: "anna", password: "korrekt pferd"}).login()
+			login.Code = func() (string, error) { return code, nil }
+			x.Start(func(c *node.Config) { c.Key, c.Join, c.Login = nil, a.Addr.String(), login })
+		}
+		for code, says := range map[string]string{"": "needs a one-time code", "x": "code is wrong", used: "used before"} {
+			join(code)
+			if err := x.Ended(time.Minute); !refused(err, says) {
+				t.Errorf("%q: %v", code, err)
+			}
+		}
+		next, _ := totp.GenerateCode(s.Secret, time.Now().Add(30*time.Second))
+		join(next)
+		w.WaitReady(15*time.Second, a, b, x)
+	})
+}
+
+func TestPeopleKeepToTheirOwn(t *testing.T) {
+	withAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
+		anna, viewer := api.WithCaller(t.Context(), l.Caller), api.RoleViewer
+		_, err := a.ChangeUser(anna, "anna", api.UserChange{Role: &viewer})
+		if !refused(err, "last administrator") || !refused(a.RemoveUser(anna, "anna"), "last administrator") {
+			t.Errorf("over HTTPS: %v", err)
+		}
+		if u, err := a.ChangeUser(context.Background(), "anna", api.UserChange{Role: &viewer}); err != nil || u.Role != viewer {
+			t.Errorf("at the socket: %+v, %v", u, err)
+		}
+
+		_, others := w.Enrol(a, "server")
+		e, err := a.AddOwnDevice(anna, api.NewOwnDevice{Name: "laptop", PublicKey: "EB3Wd6GTrkYUWYzFbPyt1kcm2S0LGz23iVg9WCI5yBU="})
+		if err != nil || e.Device.Name != "anna.laptop" || e.Device.Owner != "anna" {
+			t.Fatalf("%+v, %v", e.Device, err)
+		}
+		time.Sleep(time.Second)
+		for _, ref := range []string{"server", others.Device.ID, "nothing"} {
+			if err := b.RemoveOwnDevice(anna, ref); !refused(err, "no device of yours") {
+				t.Errorf("%s: %v", ref, err)
+			}
+		}
+		if own, err := b.ListOwnDevices(anna); err != nil || len(own.Devices) != 1 || own.Limit != 5 {
+			t.Errorf("%+v, %v", own, err)
+		}
+		err = b.RemoveOwnDevice(anna, e.Device.ID)
+		if all, _ := b.ListDevices(anna); err != nil || len(all) != 1 {
+			t.Errorf("%+v, %v", all, err)
+		}
+	})
+}
