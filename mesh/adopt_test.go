@@ -353,7 +353,7 @@ func TestLoginThroughAMiddle(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		asked := 0
 		a := start(t, n, "a", 1, func(cfg *mesh.Config) {
-			cfg.Login = func(context.Context, mesh.Newcomer, string, string) ([]byte, error) { asked++; return nil, nil }
+			cfg.Login = func(context.Context, mesh.Newcomer, string, string, string) ([]byte, error) { asked++; return nil, nil }
 		})
 		r := startRelay(t, n, meshtest.Addr(4), a.addr(), "gatemesh-logon/1")
 		cfg := mesh.LoginConfig{
