@@ -108,10 +108,10 @@ func TestAdminPortTaken(t *testing.T) {
 			t.Errorf("with the default port: %+v", st)
 		}
 		_ = other.Close()
-		w.Wait("the port", time.Minute, func() bool {
-			st, _ := g.Status(t.Context())
-			return st.Admin != nil && len(st.Problems) == 0
-		})
+		time.Sleep(16 * time.Second)
+		if st, _ := g.Status(t.Context()); st.Admin == nil || len(st.Problems) > 0 {
+			t.Errorf("with a port that has become free: %+v", st)
+		}
 		if shakeHands(t, w, g, authorityAt(t, g)) == "" {
 			t.Error("the port is not served")
 		}
