@@ -77,8 +77,13 @@ type Problem struct {
 // secretInText matches the secrets that gatemesh makes: cluster keys, and join, API, login and other tokens.
 var secretInText = regexp.MustCompile(`(gm[a-z]1-)[\w-]+`)
 
+// quotedKey matches a WireGuard key that an error quotes, also a mistyped one. Nothing tells a private one from a public one.
+var quotedKey = regexp.MustCompile(`"[^"]?[A-Za-z0-9+/][^"\s]{38,46}=[^"]{0,2}"`)
+
 // HideSecrets shortens such secrets in the text of an error. Errors quote input, which may be a secret in the wrong place.
-func HideSecrets(text string) string { return secretInText.ReplaceAllString(text, "$1…") }
+func HideSecrets(text string) string {
+	return quotedKey.ReplaceAllString(secretInText.ReplaceAllString(text, "$1…"), `"…="`)
+}
 
 // Refuse sends an error: as a [Problem] over HTTPS, and as an [Error] on the control socket, which older programs read.
 func Refuse(w http.ResponseWriter, r *http.Request, err error) {

@@ -43,7 +43,7 @@ func recipients(c *cli.Context) ([]age.Recipient, error) {
 	for _, s := range given {
 		rs, err := age.ParseRecipients(strings.NewReader(s))
 		if err != nil {
-			return nil, api.Hintf("`age-keygen` prints one: age1…", "%q is not an age recipient", s)
+			return nil, api.Hintf("`age-keygen` prints one: age1…", "--recipient is not an age recipient") // it may be an identity
 		}
 		out = append(out, rs...)
 	}

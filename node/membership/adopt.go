@@ -83,8 +83,7 @@ func (m *Manager) contactCandidate(
 	if a.Fingerprint != "" {
 		id, err := cluster.ParseNode(a.Fingerprint)
 		if err != nil {
-			return nil, api.Errorf(api.Invalid, "it is 32 hex digits, as `gatemesh adoption-code` shows it",
-				"%q is not a fingerprint", a.Fingerprint)
+			return nil, api.Errorf(api.Invalid, "it is 32 hex digits, as `gatemesh adoption-code` shows it", "that is not a fingerprint")
 		}
 		cfg.Gateway = mesh.ID(id)
 	}
