@@ -20,14 +20,14 @@ import (
 // our packages may know. "+" before a name: in its tests only.
 var mayImport = map[string][]string{
 	".":        {"node/cli"},
-	"node/cli": {"node", "node/wgquick", "node/api", "node/importer", "node/membership", "node/datadir"},
+	"node/cli": {"node", "node/wgquick", "node/agefile", "node/api", "node/importer", "node/membership", "node/datadir"},
 	"node": {
 		"node/service", "node/session", "node/vip", "node/membership", "node/replication", "node/datadir", "node/api",
 		"node/admin", "node/access", "node/certificate",
 		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/tun", "+cluster/placement", "+node/nodetest", "+node/labtest", "+vpn/vpntest",
 	},
 	"node/service": {
-		"node/wgquick",
+		"node/wgquick", "node/agefile",
 		"node/access", "node/session", "node/membership", "node/vip", "node/replication", "node/datadir", "node/api",
 		"cluster", "cluster/placement", "mesh", "mesh/discovery", "vpn", "vpn/tun",
 	},
@@ -48,6 +48,7 @@ var mayImport = map[string][]string{
 
 	"node/membership":   {"node/api", "node/datadir", "cluster", "mesh", "mesh/discovery"},
 	"node/nodetest":     {"node", "node/service", "node/vip", "node/api", "node/membership", "node/datadir", "mesh/discovery", "mesh/meshtest", "vpn/vpntest"},
+	"node/agefile":      {"node/api"},
 	"node/wgquick":      {"node/api"},
 	"node/labtest":      {},
 	"cluster":           {"cluster/disk"},

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
@@ -37,6 +38,9 @@ type actorKey struct{}
 func WithActor(ctx context.Context, a Actor) context.Context {
 	return context.WithValue(ctx, actorKey{}, &a)
 }
+
+// ActorOf returns the actor of ctx; the zero value if it has none.
+func ActorOf(ctx context.Context) Actor { return *cmp.Or(actorOf(ctx), &Actor{}) }
 
 // actorOf returns nil if ctx has none.
 func actorOf(ctx context.Context) *Actor {

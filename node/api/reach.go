@@ -31,8 +31,9 @@ const (
 
 // LeftBehind is the devices that a drain could not move for one reason.
 type LeftBehind struct {
-	Devices []string `json:"devices"` // names, sorted
-	Reason  string   `json:"reason"`  // said of one device
+	Devices []string `json:"devices"`           // names, sorted
+	Unnamed int      `json:"unnamed,omitempty"` // further ones, if another gateway has thousands
+	Reason  string   `json:"reason"`            // said of one device
 	Hint    string   `json:"hint"`
 }
 

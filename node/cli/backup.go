@@ -8,13 +8,13 @@ import (
 	"io"
 	"os"
 	"path/filepath"
-	"slices"
 	"time"
 
 	"filippo.io/age"
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node"
+	"gatemesh/node/agefile"
 	"gatemesh/node/api"
 	"gatemesh/node/datadir"
 )
@@ -117,7 +117,11 @@ func restore(c *cli.Context) error {
 		return err
 	}
 	defer f.Close()
-	plain, err := decryptBackup(f, ids)
+	st, err := f.Stat()
+	if err != nil {
+		return err
+	}
+	plain, err := agefile.Decrypt(f, st.Size(), ids)
 	if err != nil {
 		return fmt.Errorf("%s: %w", path, err)
 	}
@@ -187,62 +191,4 @@ func openBackup(c *cli.Context, path string) (*os.File, error) {
 		return nil, fmt.Errorf("read stdin: %w", err)
 	}
 	return f, nil
-}
-
-// decryptBackup returns the content of an age file. An error of the reader says
-// which chunk of the file does not authenticate.
-func decryptBackup(f *os.File, ids []age.Identity) (*io.SectionReader, error) {
-	st, err := f.Stat()
-	if err != nil {
-		return nil, err
-	}
-	r, size, err := age.DecryptReaderAt(f, st.Size(), ids...)
-	var mismatch *age.NoIdentityMatchError
-	switch {
-	case errors.As(err, &mismatch):
-		return nil, explainMismatch(mismatch, ids)
-	case err != nil:
-		return nil, api.Hintf("nothing was restored; use another copy of this backup",
-			"not an age file, or truncated or modified: %w", err)
-	}
-	return io.NewSectionReader(chunks{r, st.Size(), size}, 0, size), nil
-}
-
-// explainMismatch says which secret the backup needs.
-func explainMismatch(err *age.NoIdentityMatchError, ids []age.Identity) error {
-	const scrypt = "scrypt"
-	_, byPassphrase := ids[0].(*age.ScryptIdentity)
-	wanted := slices.Contains(err.StanzaTypes, scrypt)
-	switch {
-	case byPassphrase && wanted:
-		return api.Hintf("it is the one that was used for the backup", "wrong passphrase")
-	case byPassphrase:
-		return api.Hintf("use --identity-file", "is encrypted for recipients, not with a passphrase")
-	case wanted:
-		return api.Hintf("omit --identity-file", "is encrypted with a passphrase")
-	}
-	return api.Hintf("use --identity-file with the identity of one of them", "is encrypted for other recipients")
-}
-
-// chunks adds the position to errors of age.
-type chunks struct {
-	io.ReaderAt
-	file, plain int64 // bytes
-}
-
-// Sizes of the age format, in bytes.
-const (
-	ageChunk    = 64 << 10
-	ageOverhead = 16
-)
-
-func (c chunks) ReadAt(p []byte, off int64) (int, error) {
-	n, err := c.ReaderAt.ReadAt(p, off)
-	if err == nil || errors.Is(err, io.EOF) {
-		return n, err
-	}
-	chunk := (off + int64(n)) / ageChunk
-	header := c.file - c.plain - (c.plain+ageChunk-1)/ageChunk*ageOverhead
-	return n, api.Hintf("nothing was restored; use another copy of this backup, or an older one",
-		"modified in chunk %d, at byte %d: %w", chunk+1, header+chunk*(ageChunk+ageOverhead), err)
 }

@@ -38,7 +38,14 @@ func deviceCommand() *cli.Command {
 				Name: "reset-clock", Usage: "let a device whose clock went back connect again", ArgsUsage: ref,
 				Action: deviceChange(api.DeviceChange{ResetClock: true}),
 			},
-			{Name: "remove", Aliases: removeAliases, Usage: "remove a device", ArgsUsage: ref, Action: deviceRemove},
+			{
+				Name: "remove", Aliases: removeAliases, Usage: "remove a device", ArgsUsage: ref, Action: deviceRemove,
+				Description: "`gatemesh device restore NAME` undoes it, for 10 minutes.",
+			},
+			{
+				Name: "restore", Usage: "undo the removal of a device; its file works again", ArgsUsage: ref, Action: deviceRestore,
+				Description: "For 10 minutes, at the gateway that removed it, unless that was restarted. NAME may be the whole public key.",
+			},
 		}, invitationCommands()...),
 	}
 }
@@ -133,6 +140,17 @@ func deviceRemove(c *cli.Context) error {
 		return err
 	}
 	return ask(c, func(s api.Service) error { return s.RemoveDevice(c.Context, ref) })
+}
+
+func deviceRestore(c *cli.Context) error {
+	ref, err := oneArg(c)
+	if err != nil {
+		return err
+	}
+	return ask(c, func(s api.Service) error {
+		_, err := s.RestoreDevice(c.Context, ref)
+		return err
+	})
 }
 
 func deviceEnable(on bool) cli.ActionFunc { return deviceChange(api.DeviceChange{Enabled: &on}) }

@@ -11,17 +11,24 @@ import (
 
 func drainCommand() *cli.Command {
 	return &cli.Command{
-		Name: "drain", Usage: "move this gateway's devices to the other gateways",
+		Name: "drain", Usage: "move a gateway's devices to the other gateways", ArgsUsage: "[GATEWAY]",
 		Description: "For maintenance. The gateway serves no devices until --undo or a restart. No packets are lost. The command returns\n" +
 			"when the other gateways have contact to the devices; those that cannot be moved yet are retried. Stopping\n" +
-			"`gatemesh up` with Ctrl-C or SIGTERM drains it, too.",
+			"`gatemesh up` with Ctrl-C or SIGTERM drains it, too. GATEWAY is a name or an ID; without it, this gateway is meant.",
 		Flags: []cli.Flag{&cli.BoolFlag{Name: "undo", Usage: "serve devices again"}, jsonFlag},
 		Action: func(c *cli.Context) error {
-			if err := noArgs(c); err != nil {
-				return err
+			if c.NArg() > 1 {
+				return usagef("unexpected argument %q", c.Args().Get(1))
+			}
+			name, it, undo := c.Args().First(), "this gateway", "drain --undo"
+			if c.NArg() == 1 {
+				if name == "" {
+					return usagef("GATEWAY is empty")
+				}
+				it, undo = "gateway "+name, undo+" "+quote(name)
 			}
 			return ask(c, func(s api.Service) error {
-				d, err := s.Drain(c.Context, api.Drain{Undo: c.Bool("undo")})
+				d, err := s.Drain(c.Context, api.Drain{Undo: c.Bool("undo"), Gateway: name})
 				if err != nil {
 					return err
 				}
@@ -29,16 +36,16 @@ func drainCommand() *cli.Command {
 				case c.Bool("json"):
 					err = printJSON(c.App.Writer, d)
 				case c.Bool("undo"):
-					_, err = fmt.Fprintln(c.App.Writer, "this gateway serves devices again")
+					_, err = fmt.Fprintln(c.App.Writer, it, "serves devices again")
 				default:
 					_, err = fmt.Fprintf(c.App.Writer, "moved %d\nleft  %d\n", d.Moved, d.Left)
 					fmt.Fprint(c.App.Writer, leftBehindText(d.LeftBehind))
-					fmt.Fprintf(c.App.ErrWriter, "This gateway takes no devices until a restart or `gatemesh drain --undo`.\n")
+					fmt.Fprintf(c.App.ErrWriter, "%s takes no devices until a restart or `gatemesh %s`.\n", strings.ToUpper(it[:1])+it[1:], undo)
 				}
 				if err != nil || d.Left == 0 || c.Bool("undo") {
 					return err
 				}
-				return api.Hintf("they work while this gateway runs; stopping it may cut them off", "%s left behind", count(d.Left, "device"))
+				return api.Hintf("they work while "+it+" runs; stopping it may cut them off", "%s left behind", count(d.Left, "device"))
 			})
 		},
 	}
@@ -50,7 +57,9 @@ const maxNames = 20
 func leftBehindText(all []api.LeftBehind) (text string) {
 	for _, l := range all {
 		names := strings.Join(l.Devices[:min(len(l.Devices), maxNames)], ", ")
-		if more := len(l.Devices) - maxNames; more > 0 {
+		if more := max(0, len(l.Devices)-maxNames) + l.Unnamed; l.Unnamed > 0 {
+			names += fmt.Sprintf(" and %d more", more)
+		} else if more > 0 {
 			names += fmt.Sprintf(" and %d more (--json names all)", more)
 		}
 		text += fmt.Sprintf("      %s: %s\n      hint: %s\n", names, l.Reason, l.Hint)

@@ -41,15 +41,27 @@ func (s *Service) Restore(ctx context.Context, from io.Reader) (api.Restored, er
 	defer os.Remove(f.Name()) // for systems that cannot remove an open file
 	defer f.Close()
 	_ = os.Remove(f.Name()) // it holds all secrets unencrypted, and must not outlive a crash
-	b, err := cluster.ReadBackup(io.TeeReader(from, spaceCheckedWriter{f, s.store}), nil)
-	if err == nil && b.Cluster != r.Cluster.ID {
+	b, err := readOwnBackup(io.TeeReader(from, spaceCheckedWriter{f, s.store}), r.Cluster)
+	if err != nil {
+		return api.Restored{}, err
+	}
+	return s.mergeBackup(ctx, b, f)
+}
+
+// readOwnBackup reads a backup to its end. It refuses a damaged one, and one of another cluster than own.
+func readOwnBackup(from io.Reader, own membership.Cluster) (cluster.Backup, error) {
+	b, err := cluster.ReadBackup(from, nil)
+	if err == nil && b.Cluster != own.ID {
 		err = api.Hintf("restore it with --data into an empty directory, where it becomes a gateway of that cluster",
-			"the backup is of cluster %s, this gateway is in %s", membership.ClusterName(b.Cluster), membership.ClusterName(r.Cluster.ID))
+			"the backup is of cluster %s, this gateway is in %s", membership.ClusterName(b.Cluster), membership.ClusterName(own.ID))
 	}
-	if err == nil {
-		_, err = f.Seek(0, io.SeekStart)
-	}
+	return b, backupError(err)
+}
+
+// mergeBackup merges f, of which readOwnBackup has returned b.
+func (s *Service) mergeBackup(ctx context.Context, b cluster.Backup, f io.ReadSeeker) (api.Restored, error) {
 	before := s.store.CountDevices()
+	_, err := f.Seek(0, io.SeekStart)
 	if err == nil {
 		_, err = s.store.Restore(ctx, f)
 	}

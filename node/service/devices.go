@@ -176,8 +176,9 @@ func (s *Service) RemoveDevice(ctx context.Context, ref string) error {
 		return err
 	}
 	d, err := s.findOnce(ctx, ref)
+	var removed cluster.RemovedDevice
 	if err == nil {
-		err = s.store.RemoveDevice(once(ctx, 0), d.Key)
+		removed, err = s.store.TakeDevice(once(ctx, 0), d.Key)
 	}
 	if errors.Is(err, cluster.ErrRepeated) {
 		return nil
@@ -185,6 +186,7 @@ func (s *Service) RemoveDevice(ctx context.Context, ref string) error {
 	if err != nil {
 		return deviceError(ref, err)
 	}
+	s.removed.add(removed, s.cfg.Now())
 	s.log.Info("device removed", "device", d.Name)
 	return nil
 }

@@ -202,17 +202,6 @@ func (s *Service) checkChange(g cluster.Gateway, c api.GatewayChange) error {
 	return nil
 }
 
-// Drain implements [api.Gateways].
-func (s *Service) Drain(ctx context.Context, d api.Drain) (api.Drained, error) {
-	if _, err := s.started(); err != nil {
-		return api.Drained{}, err
-	}
-	if d.Undo {
-		return api.Drained{Left: s.sessions.Undrain()}, nil
-	}
-	return s.sessions.Drain(ctx)
-}
-
 // gatewayError turns an error of the store into one for the administrator. ref is what the gateway was called in the
 // request.
 func gatewayError(ref string, err error) error {

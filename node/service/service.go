@@ -90,6 +90,8 @@ type Service struct {
 	resetting sync.Mutex                // held while this gateway leaves its cluster, and until it stops
 	demoting  sync.Mutex                // held from counting the administrators until one is none
 	adding    chan struct{}             // capacity 1; full during AddDevices and Import
+	scrypt    chan struct{}             // capacity 1; full while a passphrase is turned into a key
+	removed   removedDevices
 
 	dependents atomic.Pointer[dependents] // the last count; nil: none yet
 
@@ -109,7 +111,7 @@ var _ api.WebService = (*Service)(nil)
 func New(cfg Config) *Service {
 	s := &Service{
 		cfg: cfg, self: cfg.Self, store: cfg.Store, membership: cfg.Membership, sessions: cfg.Sessions, log: cfg.Log,
-		adding: make(chan struct{}, 1),
+		adding: make(chan struct{}, 1), scrypt: make(chan struct{}, 1),
 	}
 	s.index.store = cfg.Store
 	cfg.Store.Subscribe(s.index.onChange)
@@ -122,6 +124,7 @@ func (s *Service) Start(r Running) {
 	s.running.Store(&r)
 	r.Mesh.Handle(kindReach, s.onReach)
 	r.Mesh.Handle(kindPool, s.onPool)
+	r.Mesh.Handle(kindDrain, s.onDrain)
 	r.Mesh.Handle(kindProblems, s.onProblems)
 }
 

@@ -28,15 +28,21 @@ const (
 // follow each gateway that comes and goes.
 const returnAfter = 100 * time.Second
 
-// Drain has this gateway take no new devices and moves its devices to other gateways. It returns when all have moved, or
-// no more do. The gateway stays drained until Undrain.
-func (m *Manager) Drain(ctx context.Context) (api.Drained, error) {
+// CheckDrain returns an *api.Error if no gateway could take this one's devices.
+func (m *Manager) CheckDrain() error {
 	had, _ := m.remainingDevices()
 	if len(had) > 0 && len(m.linkedSuccessors()) == 0 {
-		return api.Drained{}, api.Errorf(api.Unavailable,
+		return api.Errorf(api.Unavailable,
 			"start another gateway first, or see in `gatemesh gateway list` why it is not connected",
 			"no other gateway can take the devices")
 	}
+	return nil
+}
+
+// Drain has this gateway take no new devices and moves its devices to other gateways. It returns when all have moved, or
+// no more do. The gateway stays drained until Undrain.
+func (m *Manager) Drain(ctx context.Context) api.Drained {
+	had, _ := m.remainingDevices()
 	m.drain(ctx, drainStall)
 	left, _ := m.remainingDevices()
 	moved := 0
@@ -45,11 +51,10 @@ func (m *Manager) Drain(ctx context.Context) (api.Drained, error) {
 			moved++
 		}
 	}
-	return api.Drained{Moved: moved, Left: len(left), LeftBehind: m.leftBehind(left)}, nil
+	return api.Drained{Moved: moved, Left: len(left), LeftBehind: m.leftBehind(left)}
 }
 
-// Evacuate is Drain that also succeeds if no gateway can take the devices. It returns how many have moved, and how many
-// are left.
+// Evacuate is Drain for a gateway that leaves. It returns how many devices have gone, and how many are left.
 func (m *Manager) Evacuate(ctx context.Context) (moved, left int) {
 	had, _ := m.remainingDevices()
 	left = m.drain(ctx, drainStall)

@@ -1,0 +1,82 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"strings"
+)
+
+// RemovedDevice is all that a device was when it was removed. A tombstone keeps nothing of that.
+type RemovedDevice struct {
+	Device
+	fields map[string][]byte
+}
+
+// TakeDevice is RemoveDevice that returns what RestoreDevice needs.
+func (s *Store) TakeDevice(ctx context.Context, key Key) (RemovedDevice, error) {
+	var r RemovedDevice
+	err := s.update(ctx, func(t *tx) (err error) {
+		if _, err := t.aliveDevice(key); err != nil {
+			return err
+		}
+		e := t.shown(deviceRef(key))
+		if r.Device, err = deviceOf(t, key, e); err != nil {
+			return err
+		}
+		r.fields = map[string][]byte{}
+		for _, c := range e.cells {
+			ranked := c.field == "" || c.field == fieldClockReset || strings.HasPrefix(c.field, fieldOff)
+			lost := isAddressField(c.field) && len(c.value) > 0 && !slices.Contains(r.Addresses, addressOf(e, c.field))
+			if !ranked && !lost {
+				r.fields[c.field] = slices.Clone(c.value)
+			}
+		}
+		return t.removeDevice(key)
+	})
+	if err != nil {
+		return RemovedDevice{}, err // if ctx ended, the committer may still write to r
+	}
+	return r, nil
+}
+
+// RestoreDevice adds a removed device again, as it was, in one transaction. It returns an *ExistsError (name or key) or
+// an *AddressError if something of it has been taken meanwhile.
+func (s *Store) RestoreDevice(ctx context.Context, r RemovedDevice) error {
+	return s.update(ctx, func(t *tx) error {
+		if err := cmp.Or(t.checkKeyFree(r.Key), t.checkNameFree(r.Name, r.Key), t.checkAddressesFree(r.Device)); err != nil {
+			return err
+		}
+		if _, err := t.createDevice(r.Key, maps.Clone(r.fields)); err != nil || r.Enabled {
+			return err
+		}
+		return t.disable(r.Key, t.entities[deviceRef(r.Key)])
+	})
+}
+
+// checkAddressesFree returns an *AddressError unless a device that does not exist can have its addresses.
+func (t *tx) checkAddressesFree(d Device) error {
+	pool, err1 := t.pool()
+	hosts, err2 := t.reservations()
+	if err := cmp.Or(err1, err2); err != nil {
+		return err
+	}
+	for _, a := range d.Addresses {
+		holders, err := t.get(addressKey(a))
+		if err != nil {
+			return err
+		}
+		reason := pool.checkAddress(a)
+		if gateway, ok := hosts.holder(a); ok {
+			reason = "is needed by the host of gateway " + gateway
+		}
+		if holders != nil {
+			reason = "belongs to another device now"
+		}
+		if reason != "" {
+			return &AddressError{d.Name, a, reason}
+		}
+	}
+	return nil
+}

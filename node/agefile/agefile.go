@@ -1,0 +1,76 @@
+// Package agefile opens the encrypted file of a backup (age-encryption.org), and says plainly why it cannot.
+package agefile
+
+import (
+	"errors"
+	"io"
+	"slices"
+	"strings"
+
+	"filippo.io/age"
+
+	"gatemesh/node/api"
+)
+
+// Errors that Decrypt wraps. Like all of its errors they follow the name of the file.
+var (
+	ErrMalformed     = errors.New("not an age file, or truncated or modified")
+	ErrForRecipients = errors.New("is encrypted for recipients, not with a passphrase")
+	ErrTooMuchWork   = errors.New("takes too much memory to decrypt")
+)
+
+// Decrypt returns the content of a file of length bytes. Errors are *api.Error. One of the reader says which chunk of
+// the file does not authenticate.
+func Decrypt(f io.ReaderAt, length int64, ids []age.Identity) (*io.SectionReader, error) {
+	r, size, err := age.DecryptReaderAt(f, length, ids...)
+	var mismatch *age.NoIdentityMatchError
+	switch {
+	case errors.As(err, &mismatch):
+		return nil, explainMismatch(mismatch, ids)
+	case err != nil && strings.Contains(err.Error(), "work factor too large"): // age has no type for it
+		return nil, api.Hintf("decrypt it with `age`, and encrypt it again with the default work factor", "%w", ErrTooMuchWork)
+	case err != nil:
+		return nil, api.Hintf("nothing was restored; use another copy of this backup",
+			"%w: %w", ErrMalformed, err)
+	}
+	return io.NewSectionReader(chunks{r, length, size}, 0, size), nil
+}
+
+// explainMismatch says which secret the backup needs.
+func explainMismatch(err *age.NoIdentityMatchError, ids []age.Identity) error {
+	const scrypt = "scrypt"
+	_, byPassphrase := ids[0].(*age.ScryptIdentity)
+	wanted := slices.Contains(err.StanzaTypes, scrypt)
+	switch {
+	case byPassphrase && wanted:
+		return api.Hintf("it is the one that was used for the backup", "wrong passphrase")
+	case byPassphrase:
+		return api.Hintf("use --identity-file", "%w", ErrForRecipients)
+	case wanted:
+		return api.Hintf("omit --identity-file", "is encrypted with a passphrase")
+	}
+	return api.Hintf("use --identity-file with the identity of one of them", "is encrypted for other recipients")
+}
+
+// chunks adds the position to errors of age.
+type chunks struct {
+	io.ReaderAt
+	file, plain int64 // bytes
+}
+
+// Sizes of the age format, in bytes.
+const (
+	ageChunk    = 64 << 10
+	ageOverhead = 16
+)
+
+func (c chunks) ReadAt(p []byte, off int64) (int, error) {
+	n, err := c.ReaderAt.ReadAt(p, off)
+	if err == nil || errors.Is(err, io.EOF) {
+		return n, err
+	}
+	chunk := (off + int64(n)) / ageChunk
+	header := c.file - c.plain - (c.plain+ageChunk-1)/ageChunk*ageOverhead
+	return n, api.Hintf("nothing was restored; use another copy of this backup, or an older one",
+		"modified in chunk %d, at byte %d: %w", chunk+1, header+chunk*(ageChunk+ageOverhead), err)
+}

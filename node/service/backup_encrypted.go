@@ -1,0 +1,93 @@
+package service
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"runtime/debug"
+
+	"filippo.io/age"
+
+	"gatemesh/node/agefile"
+	"gatemesh/node/api"
+)
+
+// maxWorkFactor is that with which age and `gatemesh backup` encrypt. It takes 256 MiB, and each further step doubles that.
+const maxWorkFactor = 18
+
+var errNoPassphrase = api.Errorf(api.Invalid, "a backup holds all secrets of the cluster, so it has one", "the passphrase is empty")
+
+// EncryptedBackup implements [api.EncryptedBackups].
+func (s *Service) EncryptedBackup(ctx context.Context, p api.Passphrase, w io.Writer) error {
+	if _, err := s.started(); err != nil {
+		return err
+	}
+	to, err := age.NewScryptRecipient(p.Passphrase)
+	if err != nil {
+		return errNoPassphrase
+	}
+	var encrypted io.WriteCloser
+	if err := s.withScrypt(ctx, func() (err error) { encrypted, err = age.Encrypt(w, to); return err }); err != nil {
+		return err
+	}
+	if err := s.Backup(ctx, encrypted); err != nil {
+		return err // without its last chunk, nobody takes the file for complete
+	}
+	return encrypted.Close()
+}
+
+// RestoreEncrypted implements [api.EncryptedBackups].
+func (s *Service) RestoreEncrypted(ctx context.Context, q api.EncryptedRestore) (api.Restored, error) {
+	r, err := s.started()
+	if err != nil {
+		return api.Restored{}, err
+	}
+	id, err := age.NewScryptIdentity(q.Passphrase)
+	if err != nil {
+		return api.Restored{}, errNoPassphrase
+	}
+	id.SetMaxWorkFactor(maxWorkFactor)
+	var plain *io.SectionReader
+	err = s.withScrypt(ctx, func() (err error) {
+		plain, err = agefile.Decrypt(bytes.NewReader(q.File), int64(len(q.File)), []age.Identity{id})
+		return decryptError(err)
+	})
+	if err != nil {
+		return api.Restored{}, err
+	}
+	b, err := readOwnBackup(plain, r.Cluster)
+	if err != nil {
+		return api.Restored{}, err
+	}
+	if !q.DryRun {
+		return s.mergeBackup(ctx, b, plain)
+	}
+	out, devices := Summary(b), s.store.CountDevices()
+	out.Before, out.After = devices, devices
+	return out, nil
+}
+
+// withScrypt runs one f at a time, and gives its memory back at once: gateways run on small machines.
+func (s *Service) withScrypt(ctx context.Context, f func() error) error {
+	select {
+	case s.scrypt <- struct{}{}:
+		defer func() { debug.FreeOSMemory(); <-s.scrypt }()
+		return f()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// decryptError turns an error of [agefile.Decrypt] into one for a person who has uploaded the file.
+func decryptError(err error) error {
+	switch {
+	case errors.Is(err, agefile.ErrForRecipients):
+		return api.Errorf(api.Invalid, "restore it with `gatemesh restore --identity-file PATH FILE`", "the file %v", err)
+	case errors.Is(err, agefile.ErrTooMuchWork):
+		return api.Errorf(api.Invalid, "restore it with `gatemesh restore FILE`", "the file %v", err)
+	case errors.Is(err, agefile.ErrMalformed): // age's own words quote the file, which may hold a secret
+		return api.Errorf(api.Invalid, "choose a file that `gatemesh backup` or this page has made", "the file is no backup, or it is damaged")
+	}
+	return backupError(err)
+}

@@ -1,0 +1,117 @@
+package service
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+)
+
+// kindDrain has a peer drain itself, or end that. It is a call with a drainRequest, answered by a drainReply, in JSON.
+const kindDrain = "drain"
+
+const (
+	maxLeftBehind = 5000        // names in a drainReply; they fit mesh.MaxAnswer
+	auditWait     = time.Second // a disk that hangs is a reason for a drain, and must not hold it up
+)
+
+type drainRequest struct {
+	Undo bool          `json:"undo"`
+	By   cluster.Actor `json:"by"`
+}
+
+type drainReply struct {
+	Drained api.Drained `json:"drained"`
+	Refusal *api.Error  `json:"refusal"`
+}
+
+// Drain implements [api.Gateways].
+func (s *Service) Drain(ctx context.Context, d api.Drain) (api.Drained, error) {
+	r, err := s.started()
+	if err != nil {
+		return api.Drained{}, err
+	}
+	if d.Gateway != "" {
+		g, err := s.store.FindGateway(d.Gateway)
+		if err != nil {
+			return api.Drained{}, gatewayError(d.Gateway, err)
+		}
+		if g.Node != s.self {
+			return drainPeer(ctx, r.Mesh, g, d.Undo)
+		}
+	}
+	return s.drainSelf(ctx, d.Undo)
+}
+
+// drainSelf waits for the result until ctx ends. The drain goes on after that.
+func (s *Service) drainSelf(ctx context.Context, undo bool) (api.Drained, error) {
+	audit := func(action string) {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), auditWait)
+		defer cancel()
+		s.audit(ctx, action, fmt.Sprintf("gateway %s %s", s.membership.Self().Name, s.self))
+	}
+	if undo {
+		audit("undrain")
+		return api.Drained{Left: s.sessions.Undrain()}, nil
+	}
+	if err := s.sessions.CheckDrain(); err != nil {
+		return api.Drained{}, err
+	}
+	audit("drain")
+	return s.sessions.Drain(ctx), nil
+}
+
+func drainPeer(ctx context.Context, peers *mesh.Mesh, g cluster.Gateway, undo bool) (api.Drained, error) {
+	request, err := json.Marshal(drainRequest{undo, cluster.ActorOf(ctx)})
+	if err != nil {
+		return api.Drained{}, err
+	}
+	answer, err := peers.Call(ctx, mesh.ID(g.Node), kindDrain, request)
+	var reply drainReply
+	if err == nil {
+		err = json.Unmarshal(answer, &reply)
+	}
+	const look = "`gatemesh gateway list` shows whether it runs, and whether it is draining"
+	switch {
+	case errors.Is(err, mesh.ErrUnknownKind):
+		return api.Drained{}, api.Errorf(api.Unavailable, "run `gatemesh drain` on its machine",
+			"gateway %s is too old to be drained from another one", g.Name)
+	case errors.Is(err, mesh.ErrNotLinked):
+		return api.Drained{}, api.Errorf(api.Unavailable, look, "gateway %s is not connected to this one", g.Name)
+	case err != nil:
+		return api.Drained{}, api.Errorf(api.Unavailable, look, "no result from gateway %s: %.200v", g.Name, err)
+	case reply.Refusal != nil:
+		return api.Drained{}, api.Errorf(api.Unavailable, reply.Refusal.Hint, "gateway %s: %.200s", g.Name, reply.Refusal.Message)
+	}
+	return reply.Drained, nil
+}
+
+func (s *Service) onDrain(ctx context.Context, _ mesh.ID, payload []byte) ([]byte, error) {
+	var q drainRequest
+	if json.Unmarshal(payload, &q) != nil {
+		return nil, errors.New("malformed request to drain")
+	}
+	if q.By != (cluster.Actor{}) {
+		ctx = cluster.WithActor(ctx, q.By)
+	}
+	drained, err := s.drainSelf(ctx, q.Undo)
+	reply := drainReply{Drained: nameAtMost(drained, maxLeftBehind)}
+	if err != nil && !errors.As(err, &reply.Refusal) {
+		return nil, err
+	}
+	return json.Marshal(reply)
+}
+
+// nameAtMost shares n names among the reasons for which devices were left behind, and counts the other devices.
+func nameAtMost(d api.Drained, n int) api.Drained {
+	for i, l := range d.LeftBehind {
+		named := min(len(l.Devices), n/len(d.LeftBehind))
+		d.LeftBehind[i].Devices, d.LeftBehind[i].Unnamed = l.Devices[:named], len(l.Devices)-named
+	}
+	return d
+}
