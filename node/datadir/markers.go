@@ -20,17 +20,21 @@ import (
 const EvictedFile = "evicted.json"
 
 const (
-	resetMarker    = "reset.json"   // [Reset]
-	evictedMarker  = EvictedFile    // [Eviction]
-	mergeMarker    = "twin.json"    // [Merge]
-	adoptedMarker  = "claimed"      // [State] Adopted
-	restoredMarker = "restored"     // [State] Restored
-	revertMarker   = "on-trial"     // [Join] Revert
-	joinMarker     = "joining.json" // the rest of [Join]
+	resetMarker    = "reset.json"    // [Reset]
+	evictedMarker  = EvictedFile     // [Eviction]
+	mergeMarker    = "twin.json"     // [Merge]
+	adoptedMarker  = "claimed"       // [State] Adopted
+	restoredMarker = "restored"      // [State] Restored
+	revertMarker   = "on-trial"      // [Join] Revert
+	joinMarker     = "joining.json"  // the rest of [Join]
+	standbyMarker  = "standby"       // [State] Standby
+	revertedMarker = "reverted.json" // [Reverted]
 )
 
 // markers are written in this order and deleted in the opposite one: what rules comes first and goes last.
-var markers = []string{resetMarker, evictedMarker, mergeMarker, adoptedMarker, restoredMarker, revertMarker, joinMarker}
+var markers = []string{
+	resetMarker, evictedMarker, mergeMarker, adoptedMarker, restoredMarker, revertMarker, joinMarker, standbyMarker, revertedMarker,
+}
 
 // loadMarkers returns the state that the marker files of a directory stand for.
 func loadMarkers(dir string) (State, error) {
@@ -85,6 +89,10 @@ func parseMarkers(files map[string][]byte) (s State, err error) {
 	if _, ok := files[restoredMarker]; ok {
 		s.Restored = cmp.Or(text(restoredMarker), "unknown")
 	}
+	_, s.Standby = files[standbyMarker]
+	if json.Unmarshal(files[revertedMarker], &s.Reverted) != nil {
+		s.Reverted = Reverted{}
+	}
 	b, joining := files[joinMarker]
 	if revert := text(revertMarker); joining || isName(revert) {
 		s.Join = &Join{}
@@ -119,6 +127,12 @@ func (s State) markerFiles() (map[string][]byte, error) {
 	}
 	if s.Restored != "" {
 		files[restoredMarker] = []byte(s.Restored + "\n")
+	}
+	if s.Standby {
+		files[standbyMarker] = []byte("\n")
+	}
+	if s.Reverted != (Reverted{}) {
+		put(revertedMarker, s.Reverted)
 	}
 	if s.Join != nil {
 		j := *s.Join

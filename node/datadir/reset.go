@@ -90,7 +90,7 @@ func (d *Dir) revert(r Reset, saved string) error {
 		return err
 	}
 	next := d.state
-	next.Reset = nil
+	next.Reset, next.Standby, next.Reverted = nil, false, r.Reverted
 	if next.Join != nil && next.Join.Revert == r.Saved { // there was nothing to take back
 		next.Join, next.Adopted = nil, ""
 	}

@@ -22,6 +22,9 @@ type State struct {
 	// time. "": it was not adopted.
 	Adopted string `json:"adopted,omitempty"`
 	Merge   Merge  `json:"merge,omitzero"`
+	// Standby has the gateway enter its cluster as a standby. Once it has an entry there, that counts.
+	Standby  bool     `json:"standby,omitempty"`
+	Reverted Reverted `json:"reverted,omitzero"`
 }
 
 // Target says how to join a cluster: with a join token, or with the cluster key.
@@ -55,6 +58,15 @@ type Reset struct {
 	Target
 	// Revert has it become again what Saved holds; Seed and Target do not count.
 	Revert bool `json:"back,omitempty"`
+
+	Standby  bool     `json:"standby,omitempty"` // for the next State, beside Target
+	Reverted Reverted `json:"reverted,omitzero"` // likewise, beside Revert
+}
+
+// Reverted says why a gateway has returned to its cluster after it had left for another one.
+type Reverted struct {
+	At     time.Time `json:"at"`
+	Reason string    `json:"reason"`
 }
 
 // Merge is the last attempt to merge this cluster into an older one with the same key.
@@ -136,6 +148,12 @@ func BeginReset(r Reset) Transition {
 	}
 }
 
+// CancelReset takes back a reset of which nothing is done yet.
+func CancelReset(s *State) error {
+	s.Reset = nil
+	return nil
+}
+
 // BeginRestore notes that the store is filled from a backup.
 func BeginRestore(at time.Time) Transition {
 	return func(s *State) error {
@@ -163,7 +181,7 @@ func RecordMerge(m Merge) Transition {
 func (s State) afterReset() State {
 	next := State{Merge: s.Merge}
 	if r := s.Reset; r.Target != (Target{}) {
-		next.Join, next.Adopted = &Join{Target: r.Target, Revert: r.Saved}, r.Saved
+		next.Join, next.Adopted, next.Standby = &Join{Target: r.Target, Revert: r.Saved}, r.Saved, r.Standby
 	}
 	return next
 }

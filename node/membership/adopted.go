@@ -217,18 +217,18 @@ func (h *adoptionHandler) checkOffer(ctx context.Context, secret [32]byte, o ado
 	if err := h.m.store.Refusal(); err != nil {
 		return refuse("make room there", "%v", err)
 	}
-	if err := h.m.checkReachable(ctx, token); err != nil {
+	if _, err := h.m.reachableMember(ctx, token); err != nil {
 		return refuse("open the TCP and UDP port of the mesh, 7946 by default",
 			"it cannot reach any gateway of the cluster: %v", err)
 	}
 	return token, nil
 }
 
-// checkReachable returns nil if one of the members that a token names answers.
-func (m *Manager) checkReachable(ctx context.Context, t JoinToken) error {
+// reachableMember returns the first that answers of the members that a token names.
+func (m *Manager) reachableMember(ctx context.Context, t JoinToken) (joinTarget, error) {
 	ctx, cancel := context.WithTimeout(ctx, dialBackTimeout)
 	defer cancel()
-	found := make(chan struct{}, len(t.Members))
+	found := make(chan joinTarget, len(t.Members))
 	var g errgroup.Group
 	for _, member := range t.Members {
 		g.Go(func() error {
@@ -239,7 +239,7 @@ func (m *Manager) checkReachable(ctx context.Context, t JoinToken) error {
 					err = &mesh.WrongGatewayError{Want: mesh.ID(member.Node), Got: id}
 				}
 				if err == nil {
-					found <- struct{}{}
+					found <- joinTarget{a, member.Node}
 					cancel()
 					return nil
 				}
@@ -249,9 +249,9 @@ func (m *Manager) checkReachable(ctx context.Context, t JoinToken) error {
 	}
 	err := g.Wait()
 	if len(found) > 0 {
-		return nil
+		return <-found, nil
 	}
-	return err
+	return joinTarget{}, err
 }
 
 // AdoptionCode returns the code with which another cluster can adopt this gateway. It makes a new one if there is none,

@@ -3,12 +3,17 @@ package membership
 import (
 	"context"
 	"errors"
+	"fmt"
 
+	"gatemesh/node/api"
 	"gatemesh/node/datadir"
 )
 
-// A gateway that was adopted, or that merges into an older duplicate, has left its cluster before it knows whether the
-// other one lets it in. Until it is a member, the join can be reverted: the old data is put back.
+// A gateway that was adopted, was told to switch clusters, or merges into an older duplicate, has left its cluster before it
+// has the data of the other one. Until then the join can be reverted: the old data is put back.
+
+// revertibleTokenTimeout outlasts the token of an adoption or a login. Other tokens may be valid for weeks.
+const revertibleTokenTimeout = boundTokenTTL + 2*maxClockSkew
 
 // joinIsRevertible says whether the data directory is that of such a gateway.
 func joinIsRevertible(dir *datadir.Dir) bool {
@@ -16,11 +21,13 @@ func joinIsRevertible(dir *datadir.Dir) bool {
 	return j != nil && j.Revert != ""
 }
 
-// limitRevertibleJoin bounds how long a gateway tries to merge into a duplicate. With a token, the token's lifetime is
-// the limit. Other joins have none.
+// limitRevertibleJoin bounds how long such a gateway tries to join. Other joins have no limit.
 func (m *Manager) limitRevertibleJoin(ctx context.Context) (context.Context, context.CancelFunc) {
-	if !joinIsRevertible(m.cfg.Dir) || m.cfg.Token != nil {
+	switch {
+	case !joinIsRevertible(m.cfg.Dir):
 		return ctx, func() {}
+	case m.cfg.Token != nil:
+		return context.WithTimeout(ctx, revertibleTokenTimeout)
 	}
 	return context.WithTimeout(ctx, duplicateJoinTimeout)
 }
@@ -32,11 +39,27 @@ func (m *Manager) revertJoin(cause error) error {
 		return cause
 	}
 	m.log.Error("the adopting cluster refuses this gateway; it returns to its old cluster", "err", cause)
+	why := datadir.Reverted{At: m.cfg.Now().UTC(), Reason: fmt.Sprintf("%.300s", api.HideSecrets(cause.Error()))}
+	if errors.Is(cause, context.DeadlineExceeded) {
+		why.Reason = "none of its gateways answered"
+	}
 	saved := m.cfg.Dir.State().Join.Revert
-	if _, err := m.scheduleReset(datadir.Reset{Saved: saved, Revert: true}, nil); err != nil {
+	if _, err := m.scheduleReset(datadir.Reset{Saved: saved, Revert: true, Reverted: why}, nil); err != nil {
 		return errors.Join(cause, err)
 	}
 	return ErrReset
+}
+
+// CheckReverted warns for a day after a join was reverted.
+func (m *Manager) CheckReverted() []api.Check {
+	r := m.cfg.Dir.State().Reverted
+	if r.Reason == "" || m.cfg.Now().Sub(r.At) > day {
+		return nil
+	}
+	return []api.Check{{
+		Name: "join", Result: api.Warn, Text: "this gateway could not join another cluster, and is back in its own: " + r.Reason,
+		Hint: "try again; if `gatemesh gateway list` in the other cluster shows it, remove it there",
+	}}
 }
 
 // checkFlagsOrWarn is checkFlags, but only warns if the gateway was adopted: then the flags may be about its old cluster.

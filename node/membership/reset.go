@@ -82,6 +82,17 @@ func (m *Manager) scheduleReset(r datadir.Reset, check func() error) (saved stri
 	return filepath.Join(m.cfg.Data, r.Saved), nil
 }
 
+// cancelReset takes back what scheduleReset has scheduled.
+func (m *Manager) cancelReset() error {
+	m.resetMu.Lock()
+	defer m.resetMu.Unlock()
+	if err := m.cfg.Dir.Apply(datadir.CancelReset); err != nil {
+		return err
+	}
+	m.store.ClearReadOnly(errLeaving)
+	return nil
+}
+
 // countCommittedDevices returns the number of devices after all writes that have begun.
 func (m *Manager) countCommittedDevices(ctx context.Context) (int, error) {
 	if err := m.store.Barrier(ctx); err != nil {

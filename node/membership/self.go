@@ -87,8 +87,8 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 			addrs, own.Public = g.Mesh, cmp.Or(m.cfg.Flags.Public, last.Wrote.Public)
 		}
 		merged, now := mergeThreeWay(m.cfg.Flags, own, advertisedBy(*g), last)
-		if g.Told == "" && m.cfg.Token != nil && m.cfg.Token.Standby {
-			merged.Standby = true // as if an administrator had changed it, because the token says so
+		if g.Told == "" && (m.cfg.Token != nil && m.cfg.Token.Standby || m.cfg.Dir.State().Standby) {
+			merged.Standby = true // as if an administrator had changed it, because the token or the person said so
 		}
 		text, _ := json.Marshal(now) // a struct of texts and numbers always encodes
 		*g = cluster.Gateway{

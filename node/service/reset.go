@@ -50,6 +50,18 @@ func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetD
 	return out, nil
 }
 
+// JoinCluster implements [api.Setups].
+func (s *Service) JoinCluster(ctx context.Context, j api.Join) (api.Joining, error) {
+	if _, err := s.started(); err != nil {
+		return api.Joining{}, err
+	}
+	out, err := s.membership.SwitchCluster(ctx, j)
+	if out.Accepted {
+		time.AfterFunc(answerGrace, s.cfg.Stop)
+	}
+	return out, err
+}
+
 // leaveMesh disconnects from the mesh once all others have what was written here last, or leaveWait is over. It returns
 // how many have it.
 func (s *Service) leaveMesh(ctx context.Context, r *Running, others int) (told int) {
