@@ -353,6 +353,16 @@ func sound(t testing.TB, s *Store) {
 	if s.CountDevices() != int(devices) {
 		t.Errorf("CountDevices is %d, want %d", s.CountDevices(), devices)
 	}
+	check(t, s.ScanDevices(func(d Device, f DeviceFile) {
+		devices--
+		want, _ := s.Device(d.Key)
+		if file, _ := s.DeviceFile(d.Key); fmt.Sprint(d, f) != fmt.Sprint(want, file) {
+			t.Errorf("ScanDevices has %v with %v, want %v with %v", d, f, want, file)
+		}
+	}))
+	if devices != 0 {
+		t.Errorf("ScanDevices misses %d devices", int64(devices))
+	}
 }
 
 // names returns the devices as "name address", in order.

@@ -8,7 +8,7 @@ import (
 
 // Overviews answers "is all well, and what if one gateway dies?".
 type Overviews interface {
-	// Overview may be a second old.
+	// Overview may be a second old; what it says of single devices, and the alarms of other gateways, some seconds.
 	Overview(ctx context.Context) (Overview, error)
 	// Load returns the cluster's load of the last day, oldest first, as far as this gateway has run.
 	Load(ctx context.Context) ([]LoadSample, error)

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/jedib0t/go-pretty/v6/table"
@@ -23,7 +24,16 @@ func deviceCommand() *cli.Command {
 		Description: "NAME may also be a device's public key, or the beginning of one.",
 		Subcommands: append([]*cli.Command{
 			deviceAddCommand(),
-			{Name: "list", Aliases: []string{"ls"}, Usage: "list devices", Flags: listFlags(), Action: deviceList},
+			{
+				Name: "list", Aliases: []string{"ls"}, Usage: "list devices", ArgsUsage: "[WORD...]", Action: deviceList,
+				Description: "Each WORD must be in a device's name, note, owner or addresses, or begin its key.",
+				Flags: listFlags(
+					&cli.StringFlag{Name: "state", Usage: "only those in `STATE`: " + strings.Join(api.DeviceStates, ", ")},
+					&cli.StringFlag{Name: "gateway", Usage: "only those that the gateway `NAME` serves"},
+					&cli.StringFlag{Name: "sort", Usage: "by `FIELD`, or -FIELD for the greatest first: " + strings.Join(api.DeviceSorts, ", ")},
+					&cli.IntFlag{Name: "limit", Usage: "only the first `N`"},
+				),
+			},
 			{Name: "show", Usage: "show a device, how it is reached, and what a failure would do to it", ArgsUsage: ref, Flags: []cli.Flag{jsonFlag}, Action: deviceShow},
 			deviceSetCommand(),
 			deviceFileCommand(),
@@ -79,10 +89,17 @@ func deviceRekey(c *cli.Context) error {
 }
 
 func deviceList(c *cli.Context) error {
-	if err := noArgs(c); err != nil {
-		return err
+	q := api.DeviceQuery{
+		Page:  api.Page{Search: strings.Join(c.Args().Slice(), " "), Sort: c.String("sort"), Limit: c.Int("limit")},
+		State: c.String("state"), Gateway: c.String("gateway"),
 	}
-	get := func(ctx context.Context, s api.Service) ([]api.Device, error) { return s.ListDevices(ctx) }
+	get := func(ctx context.Context, s api.Service) ([]api.Device, error) {
+		page, total, err := s.SearchDevices(ctx, q)
+		if total < len(page) && q != (api.DeviceQuery{}) { // it has ignored the query
+			return nil, api.Hintf("restart it with this version", "the gateway is too old to search devices")
+		}
+		return page, err
+	}
 	return list(c, get, func(w io.Writer, devices []api.Device) error {
 		err := printDevices(w, devices, time.Now())
 		if slices.ContainsFunc(devices, needsFile) && !c.IsSet(watchName) {

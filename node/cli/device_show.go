@@ -64,10 +64,16 @@ func deviceText(d api.Device, now time.Time) string {
 		row("keepalive", fmt.Sprintf("%d s", d.Keepalive))
 	}
 	row("gateway", dash(d.Gateway)+deviceMarks(d))
+	if d.Since != nil {
+		row("since", ago(d.Since, now))
+	}
 	row("endpoint", dash(d.Endpoint))
 	row("handshake", ago(d.LastHandshake, now))
 	row("received", bytesText(d.RxBytes))
 	row("sent", bytesText(d.TxBytes))
+	if len(d.Conflicts) > 0 {
+		row("conflicts", fmt.Sprintf("%d; `gatemesh conflicts` lists them", len(d.Conflicts)))
+	}
 	row("last file", fileText(d.File))
 	if needsFile(d) {
 		row("", fmt.Sprintf("hint: renew it with `gatemesh device file %s --update FILE`", d.Name))

@@ -26,14 +26,15 @@ func statusCommand() *cli.Command {
 				if c.Bool("json") {
 					return printJSON(c.App.Writer, st)
 				}
-				_, err = io.WriteString(c.App.Writer, statusText(st))
+				o, _ := s.Overview(c.Context) // a gateway of an earlier version has none
+				_, err = io.WriteString(c.App.Writer, statusText(st, o))
 				return err
 			})
 		},
 	}
 }
 
-func statusText(st api.Status) string {
+func statusText(st api.Status, o api.Overview) string {
 	var b strings.Builder
 	row := func(name, format string, args ...any) {
 		fmt.Fprintf(&b, "%-10s %s\n", name, fmt.Sprintf(format, args...))
@@ -43,6 +44,12 @@ func statusText(st api.Status) string {
 	row("role", "%s", st.Role)
 	row("state", "%s", stateText(st))
 	row("gateways", "%s", gatewaysText(st))
+	if o.CanLoseOne {
+		row("failover", "you can lose any one gateway, because %s", o.Because)
+	} else if o.Because != "" {
+		row("failover", "not every gateway may fail, because %s", o.Because)
+		row("", "hint: %s", o.Hint)
+	}
 	for _, v := range st.Virtual {
 		row("virtual", "%s", virtualText(v))
 	}

@@ -11,6 +11,8 @@ func keepFor(took time.Duration) time.Duration { return min(100*took, 10*time.Se
 
 // cached is a result that all callers share. The zero value has none.
 type cached[T any] struct {
+	dear bool // it is kept for longer than asked, if keepFor says so
+
 	once sync.Once
 	turn chan struct{} // capacity 1; a lock for the fields below that can be given up
 
@@ -19,8 +21,8 @@ type cached[T any] struct {
 	expires time.Time
 }
 
-// get returns the last result if it was computed in the same state, which must be comparable, and less than maxAge ago;
-// longer, if keepFor says so. Errors are not kept. The result is read only.
+// get returns the last result if it was computed in the same state, which must be comparable, and less than maxAge ago.
+// Errors are not kept. The result is read only.
 func (c *cached[T]) get(ctx context.Context, state any, maxAge time.Duration, compute func() (T, error)) (value T, err error) {
 	c.once.Do(func() { c.turn = make(chan struct{}, 1) })
 	select {
@@ -34,7 +36,10 @@ func (c *cached[T]) get(ctx context.Context, state any, maxAge time.Duration, co
 		return c.value, nil
 	}
 	if value, err = compute(); err == nil {
-		c.value, c.state, c.expires = value, state, begin.Add(max(maxAge, keepFor(time.Since(begin))))
+		if c.dear {
+			maxAge = max(maxAge, keepFor(time.Since(begin)))
+		}
+		c.value, c.state, c.expires = value, state, begin.Add(maxAge)
 	}
 	return value, err
 }

@@ -12,7 +12,8 @@ import (
 	"gatemesh/node/session"
 )
 
-// overviewAge is how long all callers share an overview, unless gateways or conflicts change.
+// overviewAge is how long all callers share an overview, unless the store changes in other things than devices, or
+// gateways come or go.
 const overviewAge = time.Second
 
 // Overview implements [api.Overviews]. Its slices are shared: read only.

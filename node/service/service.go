@@ -113,7 +113,7 @@ func New(cfg Config) *Service {
 		cfg: cfg, self: cfg.Self, store: cfg.Store, membership: cfg.Membership, sessions: cfg.Sessions, log: cfg.Log,
 		adding: make(chan struct{}, 1), scrypt: make(chan struct{}, 1),
 	}
-	s.index.store = cfg.Store
+	s.index.store, s.exposure.dear = cfg.Store, true
 	cfg.Store.Subscribe(s.index.onChange)
 	cfg.Store.Subscribe(s.changes.count)
 	return s

@@ -82,16 +82,17 @@ func (m *Manager) Exposures(ctx context.Context, groups [][]cluster.Node) []Expo
 		case p.outcome == api.CutOff:
 			out[i].Certain, out[i].Hint = append(out[i].Certain, row.Device), max(out[i].Hint, p.hint)
 		case p.outcome != api.Uncertain:
-		case len(asked) == maxAsked || m.isDependent(row.Device, p):
+		case now.Sub(row.Since) < pathsWithin && !m.isDependent(row.Device, p):
+		case len(asked) == maxAsked:
 			out[i].Uncertain = append(out[i].Uncertain, row.Device)
-		case now.Sub(row.Since) >= pathsWithin:
+		default:
 			asked, doubtful[row.Device] = append(asked, row.Device), i
 		}
 	}
 	if len(asked) > 0 {
 		stats := m.Stats(ctx, asked...)
 		for k, i := range doubtful {
-			if !stats.sessions[k].Silent {
+			if !stats.sessions[k].Silent || m.isDependent(k, untried) {
 				out[i].Uncertain = append(out[i].Uncertain, k)
 			}
 		}
