@@ -47,7 +47,7 @@ func TestSearchDevices(t *testing.T) {
 		printer := add("printer", map[string]string{"note": "Zürich, 2nd floor"})
 		add("guest", map[string]string{"expires": in(2 * time.Second)})
 		add("intern", map[string]string{"expires": in(time.Hour)})
-		add("lost", nil)
+		add("lost", map[string]string{"owner": strings.Repeat("0", 32) + " Anna"})
 		if _, err := a.ChangeDevice(ctx, "lost", api.DeviceChange{Enabled: new(false)}); err != nil {
 			f.t.Fatal(err)
 		}
@@ -64,6 +64,7 @@ func TestSearchDevices(t *testing.T) {
 		for q, want := range map[api.DeviceQuery]string{
 			{}:                          "guest intern laptop lost phone printer",
 			words("ZÜR  print"):         "printer",
+			words("anna"):               "lost",
 			words("print phone"):        "",
 			words(printer.ID[:8]):       "printer",
 			words(printer.ID[2:10]):     "",
@@ -80,6 +81,7 @@ func TestSearchDevices(t *testing.T) {
 			{Gateway: "b"}:              "laptop",
 			{Gateway: "nobody"}:         "",
 
+			{Page: api.Page{Limit: 2}}:            "guest intern",
 			{Page: api.Page{Offset: 1, Limit: 2}}: "intern laptop",
 		} {
 			if got := f.search(a, q); got != want {

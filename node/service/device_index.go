@@ -37,7 +37,7 @@ func byName(a, b *indexedDevice) int {
 	if n := strings.Compare(a.Name, b.Name); n != 0 {
 		return n
 	}
-	return strings.Compare(a.id, b.id)
+	return slices.Compare(a.Key[:], b.Key[:])
 }
 
 // deviceIndex keeps all devices in memory while somebody reads them: about 700 bytes each.
@@ -73,7 +73,7 @@ func (x *deviceIndex) swapChanged(next map[string]struct{}) (last map[string]str
 	return last
 }
 
-// read returns all devices by name, then ID. The slice is read only.
+// read returns all devices by name, then key, as the store does. The slice is read only.
 func (x *deviceIndex) read() (devices []*indexedDevice, err error) {
 	x.reading.Lock()
 	defer x.reading.Unlock()

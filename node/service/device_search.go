@@ -15,7 +15,8 @@ import (
 
 const (
 	maxSearchWords = 16
-	minKeyWord     = 4 // a shorter word begins the keys of too many devices by chance
+	maxFirstPage   = 100 // devices
+	minKeyWord     = 4   // a shorter word begins the keys of too many devices by chance
 )
 
 // SearchDevices implements [api.Devices]. Traffic counters and Since may be some seconds old.
@@ -29,15 +30,20 @@ func (s *Service) SearchDevices(ctx context.Context, q api.DeviceQuery) ([]api.D
 		return nil, 0, err
 	}
 	stats := s.stats.start(ctx, func(ctx context.Context) session.Stats { return s.sessions.Stats(ctx) })
-	all, err := s.index.read()
-	if err != nil {
-		return nil, 0, err
-	}
 	conflicts, err := s.indexConflicts(ctx)
 	if err != nil {
 		return nil, 0, err
 	}
 	v, err := s.deviceView(s.sessions.Reuse(stats()), conflicts)
+	if err != nil {
+		return nil, 0, err
+	}
+	if q.Limit > 0 && q.Limit <= maxFirstPage && len(words) == 0 && q.State == "" && q.Gateway == "" && q.Offset == 0 &&
+		cmp.Or(q.Sort, "name") == "name" {
+		first, err := s.firstDevices(q.Limit)
+		return s.devices(first, v), s.store.CountDevices(), err
+	}
+	all, err := s.index.read()
 	if err != nil {
 		return nil, 0, err
 	}
@@ -58,6 +64,28 @@ func (s *Service) SearchDevices(ctx context.Context, q api.DeviceQuery) ([]api.D
 	sortDevices(found, order, descending, v, connected)
 	from, to := q.Bounds(len(found))
 	return s.devices(found[from:to], v), len(found), nil
+}
+
+// firstDevices returns the first n devices by name. It does without the index, which takes 30 µs for each device to build:
+// a page that has just been opened need not wait for that.
+func (s *Service) firstDevices(n int) (first []*indexedDevice, err error) {
+	var devices []cluster.Device
+	for d, err := range s.store.Devices() {
+		if err != nil {
+			return nil, err
+		}
+		if devices = append(devices, d); len(devices) == n {
+			break
+		}
+	}
+	for _, d := range devices {
+		f, err := s.store.DeviceFile(d.Key)
+		if err != nil {
+			return nil, err
+		}
+		first = append(first, newIndexedDevice(d, f))
+	}
+	return first, nil
 }
 
 func checkQuery(q api.DeviceQuery, words []string, order string) error {
