@@ -118,17 +118,15 @@ func (m *Manager) Device(k cluster.Key, stats Stats) Device {
 	return d
 }
 
-// Stats asks all gateways for their sessions; with devices, only their owners for those. It leaves out gateways that do not
+// Stats asks all gateways for their sessions, or only for those of some devices. It leaves out gateways that do not
 // answer within a second.
 func (m *Manager) Stats(ctx context.Context, devices ...cluster.Key) Stats {
 	ctx, cancel := context.WithTimeout(ctx, statsTimeout)
 	defer cancel()
-	members := slices.DeleteFunc(m.mesh.Members(), func(member mesh.Member) bool {
-		return len(devices) > 0 && !slices.ContainsFunc(devices, func(k cluster.Key) bool {
-			row, owned := m.table.Owner(k)
-			return owned && row.Owner == cluster.Node(member.ID)
-		})
-	})
+	members := m.mesh.Members()
+	if len(devices) > 0 && !slices.ContainsFunc(devices, func(k cluster.Key) bool { _, owned := m.table.Owner(k); return owned }) {
+		members = nil // none of them is connected
+	}
 	answers := make([][]sessionStats, len(members))
 	errs := make([]error, len(members))
 	var g errgroup.Group
