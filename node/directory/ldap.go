@@ -9,6 +9,7 @@ import (
 	"regexp"
 	"strings"
 	"time"
+	"unicode"
 
 	"github.com/go-ldap/ldap/v3"
 
@@ -34,6 +35,9 @@ func (l LDAP) Source() string { return digest(api.ByLDAP, l.URL, l.BaseDN, l.Fil
 func (l LDAP) Login(ctx context.Context, name, password string, mayTry func(id string) bool) (Person, error) {
 	if password == "" { // to a server that is an anonymous bind, which passes
 		return Person{}, fmt.Errorf("%w: no password", ErrWrongPassword)
+	}
+	if strings.ContainsFunc(name, unicode.IsControl) { // Samba reads a name only up to a NUL
+		return Person{}, fmt.Errorf("%w: a control character in the name", ErrWrongPassword)
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()

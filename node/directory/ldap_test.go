@@ -270,7 +270,7 @@ func TestActiveDirectory(t *testing.T) {
 
 		s.Set(t, l.BindDN, "userAccountControl", "66048") // its password never expires
 		s.Set(t, l.BaseDN, "minPwdAge", "0")
-		s.Set(t, l.BaseDN, "maxPwdAge", "-1") // 100 ns
+		s.Set(t, l.BaseDN, "maxPwdAge", "-10000") // 1 ms
 		wantRefused(t, l, "alice", "your password has expired")
 		s.Set(t, l.BaseDN, "maxPwdAge", "0")
 	})
