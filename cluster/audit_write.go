@@ -212,6 +212,9 @@ func auditText(r ref, field string, c *cell) string {
 		text = field == fieldRole || field == fieldCreated
 	case kindSetting:
 		text = PublicSetting(string(r.id()))
+		if summary, _, ok := strings.Cut(string(c.value), "\n"); ok && isDirectory(string(r.id())) {
+			c, text = &cell{value: []byte(summary)}, true
+		}
 	}
 	odd := func(c rune) bool { return !unicode.IsPrint(c) }
 	if !text || !utf8.Valid(c.value) || strings.ContainsFunc(string(c.value), odd) {

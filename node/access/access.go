@@ -6,6 +6,7 @@
 //	totp.go           one-time codes             contact.go      what a cut-off gateway still believes
 //	apitoken.go       API tokens                 setup.go        the first administrator
 //	invitation.go     links that add a device    owner.go        devices of one's own
+//	directory.go      LDAP and OpenID settings   directory_*.go  their people log in, and are rechecked
 package access
 
 import (
@@ -20,13 +21,13 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/directory"
 )
 
-// Config is what a Manager needs. All fields are required but Directory.
+// Config is what a Manager needs. All fields are required.
 type Config struct {
-	Self      cluster.Node
-	Store     *cluster.Store
-	Directory Directory
+	Self  cluster.Node
+	Store *cluster.Store
 	// Keys returns secrets that all members have, and no evicted gateway.
 	Keys func() ([][32]byte, error)
 	// Spread waits a moment for the linked gateways to have what was written here, since the next request may go to any.
@@ -44,6 +45,7 @@ type Manager struct {
 	contacts contacts
 	setup    setup
 	owners   owners
+	faults   faults
 	adding   sync.Mutex // held from counting a person's devices until another is stored
 	granting sync.Mutex // held from counting grants until another is stored
 }
@@ -52,6 +54,7 @@ type Manager struct {
 func New(cfg Config) *Manager {
 	m := &Manager{cfg: cfg, store: cfg.Store, limits: newLimits(cfg.Now)}
 	m.contacts.heard = map[cluster.Node]bool{}
+	m.faults.byMethod = map[string]*directory.Fault{}
 	m.followMembers()
 	m.store.Subscribe(m.onChange)
 	return m
@@ -62,12 +65,14 @@ func (m *Manager) onChange(refs []cluster.Ref) {
 	for _, r := range refs {
 		if kinds[r.Kind] = true; r.Kind == "device" {
 			m.owners.onChange(r.ID)
+		} else if r.Kind == "setting" {
+			m.onDirectoryChange(r.ID)
 		}
 	}
 	if kinds["admission"] {
 		m.followMembers()
 	}
-	if kinds["user"] {
+	if kinds["user"] || kinds["setting"] {
 		m.endSetupIfDone()
 	}
 }

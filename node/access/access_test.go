@@ -15,6 +15,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/directory"
 	"gatemesh/node/membership"
 )
 
@@ -151,24 +152,13 @@ func TestKnownBrowserGetsPastTheLock(t *testing.T) {
 	})
 }
 
-// silentDirectory never answers.
-type silentDirectory struct{ Directory }
-
-func (silentDirectory) Methods() (api.LoginMethods, bool, error) {
-	return api.LoginMethods{LDAP: true}, false, nil
-}
-
-func (silentDirectory) CheckPassword(ctx context.Context, _, _ string) (Person, error) {
-	<-ctx.Done()
-	return Person{}, ctx.Err()
-}
-
 func TestSlowDirectoryDelaysNoUser(t *testing.T) {
 	withGateway(t, func(t *testing.T, g gateway) {
-		g.cfg.Directory = silentDirectory{}
+		silent := func() error { <-g.ctx.Done(); return g.ctx.Err() }
 		g.addUser("anna", api.RoleAdmin)
 		for i := range 2 * maxHostFailures { // from her office
-			go g.Login(g.ctx, api.Credentials{Name: fmt.Sprint("person", i), Password: password}) //nolint:errcheck // never answered
+			who := attempt{name: fmt.Sprint("person", i), host: "192.0.2.1"}
+			go g.limits.try(g.ctx, who, g.limits.directory, silent) //nolint:errcheck // never answered
 		}
 		synctest.Wait()
 		began := time.Now()
@@ -299,8 +289,13 @@ func TestOwnDevices(t *testing.T) {
 		must(t, g.store.SetSettings(g.ctx, map[string][]byte{cluster.SettingOwnDevices: []byte("2")}))
 		g.addUser("anna", api.RoleUser)
 		_, anna := g.logInAs("anna")
-		l, err := g.Admit(g.ctx, Person{Method: api.ByOIDC, ID: "7", Name: "Anna@example.org\n", Role: api.RoleUser})
+		d := api.Directory{OIDC: &api.OIDC{Groups: map[string]string{api.EveryGroup: api.RoleUser}}}
+		must(t, g.SetDirectory(g.ctx, d))
+		l, err := g.admit(g.ctx, d, api.ByOIDC, directory.Person{ID: "7", Name: "Anna@example.org\n"})
 		must(t, err)
+		if l.Expires.After(time.Now().Add(uncheckedLogin)) {
+			t.Errorf("a login that cannot be rechecked lasts until %v", l.Expires)
+		}
 		namesake := api.WithCaller(g.ctx, l.Caller)
 
 		must(t, errors.Join(g.addOwn(anna, "laptop", 1), g.addOwn(anna, "laptop", 1), g.addOwn(namesake, "laptop", 2)))

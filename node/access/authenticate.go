@@ -68,6 +68,8 @@ func (m *Manager) callerOf(g cluster.Grant) (api.Caller, error) {
 			return c, orEnded(err)
 		}
 		c.Role, c.TOTP = u.Role, u.TOTP != ""
+	case g.Method == api.ByLDAP || g.Method == api.ByOIDC:
+		c.Role = directoryRole(m.usableDirectory(), g)
 	case g.Method == api.ByInvitation:
 		id, _ := cluster.ParseGrantID(g.Person)
 		i, err := m.store.Grant(cluster.GrantInvitation, id)

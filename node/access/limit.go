@@ -24,7 +24,7 @@ const (
 	maxHostFailures = 30 // of all names from one address, which may be that of a whole office
 	lockout         = 10 * time.Minute
 	browserLead     = 10 // attempts by which a known browser is ahead in the queue
-	directorySlots  = 4  // questions to the LDAP server at once
+	directorySlots  = 4  // questions to a directory at once
 )
 
 // attempt is who tries a password.
@@ -36,7 +36,9 @@ type attempt struct {
 // limits are those of one gateway.
 type limits struct {
 	now               func() time.Time
-	hashes, directory *lane // apart, so that a slow directory neither delays nor locks a user
+	hashes, directory *lane                     // apart, so that a slow directory neither delays nor locks a user
+	provider          *queue                    // of OpenID
+	entries           membership.FailureCounter // wrong passwords, by source and LDAP entry
 	arrivals          membership.FailureCounter
 	names             membership.FailureCounter
 	codes             membership.FailureCounter // wrong one-time codes, by user
@@ -55,6 +57,8 @@ func newLane(slots int, rest func(time.Duration) time.Duration) *lane {
 func newLimits(now func() time.Time) *limits {
 	return &limits{
 		now: now, hashes: newLane(1, restAfterHash), directory: newLane(directorySlots, restAfterDirectory),
+		provider: &queue{free: directorySlots, rest: restAfterDirectory},
+		entries:  membership.FailureCounter{Limit: maxNameFailures, Lockout: lockout},
 		arrivals: membership.FailureCounter{Lockout: lockout},
 		names:    membership.FailureCounter{Limit: maxNameFailures, Lockout: lockout},
 		codes:    membership.FailureCounter{Limit: maxCodeFailures, Lockout: codeLockout},

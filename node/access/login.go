@@ -17,25 +17,6 @@ const (
 	maxLogins       = 5000
 )
 
-// Person is somebody whom a directory has recognised.
-type Person struct {
-	Method string // api.ByLDAP or api.ByOIDC
-	ID     string // never changes, and is never given to another person
-	Name   string
-	Role   string
-	Secret []byte // kept with the login and replicated, to ask the directory again; may be nil
-}
-
-// Admit logs a person in. The login is a [cluster.Grant] of the kind GrantLogin, whose Person is p.ID: the store's Grants,
-// ChangeGrant and RevokeGrants list such logins, change their role or secret, and end them.
-func (m *Manager) Admit(ctx context.Context, p Person) (api.NewLogin, error) {
-	if err := checkRole(p.Role, api.Roles); err != nil {
-		return api.NewLogin{}, err
-	}
-	state := cluster.GrantState{Role: p.Role, Secret: p.Secret}
-	return m.logIn(ctx, cluster.Grant{Method: p.Method, Person: p.ID, Name: p.Name, GrantState: state})
-}
-
 // logIn stores a login for the usual time.
 func (m *Manager) logIn(ctx context.Context, g cluster.Grant) (api.NewLogin, error) {
 	hours, err := m.number(cluster.SettingLoginHours)
@@ -89,10 +70,9 @@ func displaced(all []cluster.Grant, next cluster.Grant) (ids []cluster.GrantID) 
 
 // LoginMethods implements [api.Logins].
 func (m *Manager) LoginMethods(context.Context) (methods api.LoginMethods, err error) {
-	if m.cfg.Directory != nil {
-		if methods, _, err = m.cfg.Directory.Methods(); err != nil {
-			return methods, err
-		}
+	d := m.usableDirectory()
+	if methods.LDAP = d.LDAP != nil; d.OIDC != nil {
+		methods.OIDC = d.OIDC.Name
 	}
 	methods.Setup, err = m.needsSetup()
 	return methods, err

@@ -9,15 +9,6 @@ import (
 	"gatemesh/node/membership"
 )
 
-// Directory knows the people who are not users.
-type Directory interface {
-	// Methods returns LDAP and OIDC of the login page, and whether a group has the role admin. It asks no server.
-	Methods() (m api.LoginMethods, admins bool, err error)
-	// CheckPassword asks the LDAP server. For an unknown name or a wrong password it returns an *api.Error with the code
-	// Unauthenticated; no other error counts against the caller. It must give up after some seconds.
-	CheckPassword(ctx context.Context, name, password string) (Person, error)
-}
-
 // maxTyped bounds a name or a password, in bytes.
 const maxTyped = 256
 
@@ -33,18 +24,12 @@ func (m *Manager) Login(ctx context.Context, c api.Credentials) (l api.NewLogin,
 	if err != nil && !errors.Is(err, cluster.ErrNotFound) {
 		return l, err
 	}
-	var methods api.LoginMethods
-	if u.Name == "" && m.cfg.Directory != nil {
-		if methods, _, err = m.cfg.Directory.Methods(); err != nil {
-			return l, err
-		}
-	}
 	who := attempt{name: c.Name, host: membership.HostOf(api.CallerOf(ctx).Address)}
 	if m.knowsBrowser(c.Browser, c.Name, u.ID) {
 		who.browser = c.Browser
 	}
-	if methods.LDAP {
-		l, err = m.logInPerson(ctx, who, c)
+	if d := m.usableDirectory(); u.Name == "" && d.LDAP != nil {
+		l, err = m.logInByLDAP(ctx, d, who, c)
 	} else {
 		l, err = m.logInUser(ctx, who, u, c)
 	}
@@ -79,21 +64,6 @@ func (m *Manager) checkPassword(ctx context.Context, who attempt, u cluster.User
 		}
 		return err
 	})
-}
-
-func (m *Manager) logInPerson(ctx context.Context, who attempt, c api.Credentials) (api.NewLogin, error) {
-	var p Person
-	err := m.limits.try(ctx, who, m.limits.directory, func() (err error) {
-		var refused *api.Error
-		if p, err = m.cfg.Directory.CheckPassword(ctx, c.Name, c.Password); errors.As(err, &refused) && refused.Code == api.Unauthenticated {
-			return errWrongPassword
-		}
-		return err
-	})
-	if err != nil {
-		return api.NewLogin{}, err
-	}
-	return m.Admit(ctx, p)
 }
 
 // self returns the user who is the caller.

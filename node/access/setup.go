@@ -31,11 +31,8 @@ func (m *Manager) needsSetup() (bool, error) {
 	if err != nil || slices.ContainsFunc(users, IsAdmin) {
 		return false, err
 	}
-	if m.cfg.Directory == nil {
-		return true, nil
-	}
-	_, admins, err := m.cfg.Directory.Methods()
-	return err == nil && !admins, err
+	d, err := m.Directory()
+	return err == nil && !hasAdminGroup(d), err
 }
 
 // endSetupIfDone ends link and login for good if there is an administrator, and reports whether either is left.

@@ -33,6 +33,9 @@ type LDAP struct {
 	Groups map[string]string `json:"groups"` // DN of a group, or EveryGroup → one of Roles
 }
 
+// SameAccount reports whether the bind password would go where that of o goes.
+func (l LDAP) SameAccount(o LDAP) bool { return l.URL == o.URL && l.CA == o.CA && l.BindDN == o.BindDN }
+
 // OIDC is an OpenID Connect provider.
 type OIDC struct {
 	Name         string            `json:"name"` // on the login page
@@ -43,6 +46,9 @@ type OIDC struct {
 	GroupsClaim  string            `json:"groups_claim,omitempty"` // "": groups
 	Groups       map[string]string `json:"groups"`                 // name of a group, or EveryGroup → one of Roles
 }
+
+// SameAccount reports whether the client secret would go where that of o goes.
+func (c OIDC) SameAccount(o OIDC) bool { return c.Issuer == o.Issuer && c.CA == o.CA && c.ClientID == o.ClientID }
 
 // EveryGroup gives a role to everybody whom a directory knows.
 const EveryGroup = "*"

@@ -139,7 +139,8 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 		{"Devices", []*cli.Command{deviceCommand(), addressCommand(), importCommand()}},
 		{"Gateways", []*cli.Command{gatewayCommand(), tokenCommand(), keyCommand(), certificateCommand(), poolCommand()}},
 		{"Cluster", []*cli.Command{
-			clusterCommand(), configCommand(), userCommand(), apiTokenCommand(), auditCommand(), conflictsCommand(), syncCommand(),
+			clusterCommand(), configCommand(), userCommand(), apiTokenCommand(), directoryCommand(),
+			auditCommand(), conflictsCommand(), syncCommand(),
 			resyncCommand(), backupCommand(), restoreCommand(),
 		}},
 		{"Other", []*cli.Command{versionCommand()}},

@@ -42,6 +42,11 @@ func doctor(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
+	return printChecks(c, checks, "follow the hints above and run it again")
+}
+
+// printChecks returns an error with the hint if a check fails.
+func printChecks(c *cli.Context, checks []api.Check, hint string) (err error) {
 	if c.Bool("json") {
 		err = printJSON(c.App.Writer, checks)
 	} else {
@@ -56,7 +61,7 @@ func doctor(c *cli.Context) error {
 	if err != nil || failed == 0 {
 		return err
 	}
-	return api.Hintf("follow the hints above and run it again", "%d of %d checks fail", failed, len(checks))
+	return api.Hintf(hint, "%d of %d checks fail", failed, len(checks))
 }
 
 // checkOffline checks what a gateway would meet here if it was started as the last time.

@@ -52,6 +52,8 @@ var (
 	// ErrWrongPassword stands for all that must look alike to strangers: a wrong password, an unknown name, a locked
 	// account. The error that wraps it says which, for the log.
 	ErrWrongPassword = errors.New("wrong name or password")
+	// ErrNotAsked is an ErrWrongPassword that says nothing about the server.
+	ErrNotAsked = fmt.Errorf("%w: no password, or a control character in the name", ErrWrongPassword)
 	// ErrGone means that the directory no longer lets a person in.
 	ErrGone = errors.New("removed or disabled in the directory")
 )

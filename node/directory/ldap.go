@@ -34,10 +34,10 @@ func (l LDAP) Source() string { return digest(api.ByLDAP, l.URL, l.BaseDN, l.Fil
 // Errors are [ErrWrongPassword], a [Fault], or have the code Forbidden; those only follow the right password.
 func (l LDAP) Login(ctx context.Context, name, password string, mayTry func(id string) bool) (Person, error) {
 	if password == "" { // to a server that is an anonymous bind, which passes
-		return Person{}, fmt.Errorf("%w: no password", ErrWrongPassword)
+		return Person{}, ErrNotAsked
 	}
 	if strings.ContainsFunc(name, unicode.IsControl) { // Samba reads a name only up to a NUL
-		return Person{}, fmt.Errorf("%w: a control character in the name", ErrWrongPassword)
+		return Person{}, ErrNotAsked
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -70,6 +70,16 @@ func (l LDAP) Login(ctx context.Context, name, password string, mayTry func(id s
 		return Person{}, noRole(p.Name)
 	}
 	return p, nil
+}
+
+// Probe returns a [Fault] unless the server accepts the service account.
+func (l LDAP) Probe(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	if _, err := l.connect(ctx); err != nil {
+		return ldapFault(ctx, err)
+	}
+	return nil
 }
 
 // Recheck returns what the server now says of the person with a Handle. Errors are [ErrGone] or a [Fault].

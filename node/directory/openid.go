@@ -83,6 +83,12 @@ func (o OpenID) Finish(ctx context.Context, origin string, back api.OpenIDCallba
 	return person, nil
 }
 
+// Probe returns a [Fault] unless the provider describes itself.
+func (o OpenID) Probe(ctx context.Context) error {
+	_, err := o.Begin(ctx, "")
+	return err
+}
+
 // Recheck returns what the provider now says of the person with a Handle, which is a refresh token. Errors are [ErrGone]
 // or a [Fault]. The handle may be spent afterwards: one that is returned replaces it, even beside a Fault.
 func (o OpenID) Recheck(ctx context.Context, handle string) (Person, error) {

@@ -124,13 +124,11 @@ func validateCommon(ca string, groups map[string]string, fields ...string) error
 // KeepSecrets fills the empty secrets of d from the stored settings, where they would go to the same server as before.
 // Otherwise an administrator could have a secret that they may not read sent to a server of their own.
 func KeepSecrets(d, stored api.Directory) api.Directory {
-	if l, old := d.LDAP, stored.LDAP; l != nil && old != nil && l.BindPassword == "" &&
-		l.URL == old.URL && l.CA == old.CA && l.BindDN == old.BindDN {
+	if l, old := d.LDAP, stored.LDAP; l != nil && old != nil && l.BindPassword == "" && l.SameAccount(*old) {
 		d.LDAP = new(*l)
 		d.LDAP.BindPassword = old.BindPassword
 	}
-	if o, old := d.OIDC, stored.OIDC; o != nil && old != nil && o.ClientSecret == "" &&
-		o.Issuer == old.Issuer && o.CA == old.CA && o.ClientID == old.ClientID {
+	if o, old := d.OIDC, stored.OIDC; o != nil && old != nil && o.ClientSecret == "" && o.SameAccount(*old) {
 		d.OIDC = new(*o)
 		d.OIDC.ClientSecret = old.ClientSecret
 	}

@@ -109,11 +109,16 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 	if err != nil {
 		return api.Eviction{}, err
 	}
+	directories, err := s.directoryExposure()
+	if err != nil {
+		return api.Eviction{}, err
+	}
 	e := api.Eviction{
 		Name: v.Name, ID: v.Node.String(), At: v.At.Truncate(time.Second), By: cmp.Or(names[v.By], v.By.String()),
 		Written: []api.Written{}, Suspended: []api.SuspendedGateway{}, Exposed: exposedSecrets(wireGuard), Passwords: []string{},
 		Files: files,
 	}
+	e.Exposed = slices.Insert(e.Exposed, len(e.Exposed)-1, directories...)
 	for _, u := range users {
 		if u.Stale || u.Suspended {
 			e.Passwords = append(e.Passwords, u.Name)

@@ -1,0 +1,77 @@
+package cluster
+
+import (
+	"bytes"
+	"context"
+	"maps"
+	"slices"
+
+	"github.com/dgraph-io/badger/v4"
+)
+
+// Settings that name a company's directories. They are not public, so every version hides them. Each is one cell: two
+// writes that were merged could send the password for one server to another.
+const (
+	SettingLDAP = "ldap"
+	SettingOIDC = "oidc"
+)
+
+func isDirectory(setting string) bool { return setting == SettingLDAP || setting == SettingOIDC }
+
+// Directory is the value of SettingLDAP or SettingOIDC.
+type Directory struct {
+	Summary  string // one line without secrets, for the audit log
+	Settings []byte // in the caller's encoding; nil: there is no such directory
+	// Suspended says that an evicted or invalid gateway has written the setting, see evictionEffects.ignored. The other
+	// fields are empty then.
+	Suspended bool
+}
+
+func decodeDirectory(value []byte) Directory {
+	summary, settings, _ := bytes.Cut(value, []byte("\n"))
+	return Directory{Summary: string(summary), Settings: settings}
+}
+
+// Directory returns the value of SettingLDAP or SettingOIDC.
+func (s *Store) Directory(setting string) (d Directory, err error) {
+	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
+		e, err := readShown(snapshot{txn}, settingRef(setting))
+		if err != nil {
+			return err
+		}
+		if d.Suspended, err = v.ignored(snapshot{txn}, e.get(fieldValue)); err == nil && !d.Suspended {
+			d = decodeDirectory(e.value(fieldValue))
+		}
+		return err
+	})
+	return d, err
+}
+
+// SetDirectories writes the settings that change or are suspended. It may return an error that wraps ErrTooLarge.
+func (s *Store) SetDirectories(ctx context.Context, bySetting map[string]Directory) error {
+	return s.update(ctx, func(t *tx) error {
+		v, err := readEvictionEffects(t)
+		if err != nil {
+			return err
+		}
+		for _, setting := range slices.Sorted(maps.Keys(bySetting)) {
+			var value []byte
+			if d := bySetting[setting]; d.Settings != nil {
+				value = slices.Concat([]byte(brief(d.Summary)+"\n"), d.Settings)
+			}
+			r := settingRef(setting)
+			e, err := t.entity(r)
+			if err != nil {
+				return err
+			}
+			ignored, err := v.ignored(t, e.get(fieldValue))
+			if err == nil && (ignored || !t.isUnchanged(r, fieldValue, value)) {
+				err = t.put(r, fieldValue, value)
+			}
+			if err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}

@@ -1,0 +1,269 @@
+package cli
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/urfave/cli/v2"
+
+	"gatemesh/node/api"
+)
+
+var (
+	bindPassword = secret{
+		what: "bind password", env: []string{"GATEMESH_BIND_PASSWORD"}, hint: "use --bind-password file:PATH or GATEMESH_BIND_PASSWORD",
+	}
+	clientSecret = secret{
+		what: "client secret", env: []string{"GATEMESH_CLIENT_SECRET"}, hint: "use --client-secret file:PATH or GATEMESH_CLIENT_SECRET",
+	}
+)
+
+func directoryCommand() *cli.Command {
+	const changes = "Flags that are left out keep their values. The settings are tested, and stored only if no check fails."
+	return &cli.Command{
+		Name: "directory", Usage: "let people log in by LDAP, Active Directory or OpenID Connect",
+		Subcommands: []*cli.Command{
+			{Name: "show", Usage: "show the settings, without secrets", Flags: []cli.Flag{jsonFlag}, Action: directoryShow},
+			{
+				Name: "ldap", Usage: "set the LDAP server or Active Directory controller", Description: changes, Action: directoryLDAP,
+				Flags: directoryFlags("DN",
+					&cli.StringFlag{Name: "url", Usage: "`URL` ldaps://HOST[:PORT], or ldap://HOST[:PORT] for StartTLS"},
+					&cli.StringFlag{Name: "bind-dn", Usage: "`DN` account with which gateways search"},
+					&cli.StringFlag{Name: "bind-password", Usage: "`file:PATH` its password; " + fmt.Sprintf(fromEnvOrAsked, bindPassword.env[0])},
+					&cli.StringFlag{Name: "base-dn", Usage: "`DN` under which people are searched"},
+					&cli.StringFlag{Name: "filter", Usage: "`FILTER` that finds a person by {name}", DefaultText: "by account name"},
+				),
+			},
+			{
+				Name: "oidc", Usage: "set the OpenID Connect provider", Description: changes, Action: directoryOIDC,
+				Flags: directoryFlags("NAME",
+					&cli.StringFlag{Name: "issuer", Usage: "`URL` of the provider, exactly as it calls itself"},
+					&cli.StringFlag{Name: "client-id", Usage: "`ID` under which gatemesh is registered there"},
+					&cli.StringFlag{Name: "client-secret", Usage: "`file:PATH` its secret; " + fmt.Sprintf(fromEnvOrAsked, clientSecret.env[0])},
+					&cli.StringFlag{Name: "name", Usage: "`TEXT` that the login page calls the provider", DefaultText: defaultProviderName},
+					&cli.StringFlag{Name: "groups-claim", Usage: "`CLAIM` that lists a person's groups", DefaultText: "groups"},
+				),
+			},
+			{
+				Name: "test", Usage: "try the settings from this gateway", ArgsUsage: "[NAME]", Flags: []cli.Flag{jsonFlag}, Action: directoryTest,
+				Description: "With NAME it shows which role that person gets from the LDAP server. The exit status is 1 if a check fails.",
+			},
+			{
+				Name: "remove", Aliases: removeAliases, Usage: "remove a directory, and end its people's logins", ArgsUsage: "ldap|oidc",
+				Flags: []cli.Flag{yesFlag}, Action: directoryRemove,
+			},
+		},
+	}
+}
+
+const defaultProviderName = "OpenID Connect"
+
+// directoryFlags adds those that both kinds have; group is how a group is named.
+func directoryFlags(group string, own ...cli.Flag) []cli.Flag {
+	return append(own,
+		&cli.StringFlag{Name: "ca", Usage: "`PATH` PEM file of the authority that has signed the server's certificate", DefaultText: "the host's"},
+		&cli.GenericFlag{
+			Name: "group", Value: &groupRoles{},
+			Usage: "`ROLE:" + group + "` gives a group a role (" + strings.Join(api.Roles, ", ") + "); * is everybody; repeat it for all groups",
+		},
+		&cli.BoolFlag{Name: "force", Usage: "store the settings without a test"},
+	)
+}
+
+// groupRoles collects --group. A StringSliceFlag would split a DN at its commas.
+type groupRoles map[string]string
+
+func (g groupRoles) String() string { return "" }
+
+func (g groupRoles) Set(text string) error {
+	role, group, _ := strings.Cut(text, ":")
+	if group == "" || !slices.Contains(api.Roles, role) {
+		return fmt.Errorf("write ROLE:GROUP, with one of the roles %s", strings.Join(api.Roles, ", "))
+	}
+	g[group] = role
+	return nil
+}
+
+// applyDirectoryFlags overwrites the fields whose flags are given.
+func applyDirectoryFlags(c *cli.Context, ca *string, groups *map[string]string, texts map[string]*string) (err error) {
+	for flag, field := range texts {
+		if c.IsSet(flag) {
+			*field = c.String(flag)
+		}
+	}
+	if c.IsSet("group") {
+		*groups = *c.Generic("group").(*groupRoles)
+	}
+	if path := c.String("ca"); path != "" {
+		*ca, err = readSecretFile(path)
+	} else if c.IsSet("ca") {
+		*ca = ""
+	}
+	return err
+}
+
+// readUnlessKept returns "" if the gateway keeps its secret and no other is given.
+func (s secret) readUnlessKept(c *cli.Context, flag string, kept bool) (string, error) {
+	from := c.String(flag)
+	if from != "" && !strings.HasPrefix(from, "file:") {
+		return "", usagef("--%s takes file:PATH, since other users can read a command line", flag)
+	}
+	if kept && from == "" && os.Getenv(s.env[0]) == "" {
+		return "", nil
+	}
+	return s.read(c, from)
+}
+
+func directoryLDAP(c *cli.Context) error {
+	return changeDirectory(c, func(d *api.Directory) (changed api.Directory, err error) {
+		was := *cmp.Or(d.LDAP, &api.LDAP{})
+		l := was
+		err = applyDirectoryFlags(c, &l.CA, &l.Groups,
+			map[string]*string{"url": &l.URL, "bind-dn": &l.BindDN, "base-dn": &l.BaseDN, "filter": &l.Filter})
+		if err == nil && (l.URL == "" || l.BindDN == "" || l.BaseDN == "" || l.Groups == nil) {
+			err = usagef("an LDAP server needs --url, --bind-dn, --base-dn and --group")
+		}
+		if err == nil {
+			l.BindPassword, err = bindPassword.readUnlessKept(c, "bind-password", l.SameAccount(was))
+		}
+		d.LDAP = &l
+		return api.Directory{LDAP: &l}, err
+	})
+}
+
+func directoryOIDC(c *cli.Context) error {
+	return changeDirectory(c, func(d *api.Directory) (changed api.Directory, err error) {
+		was := *cmp.Or(d.OIDC, &api.OIDC{Name: defaultProviderName})
+		o := was
+		err = applyDirectoryFlags(c, &o.CA, &o.Groups,
+			map[string]*string{"issuer": &o.Issuer, "client-id": &o.ClientID, "name": &o.Name, "groups-claim": &o.GroupsClaim})
+		if err == nil && (o.Issuer == "" || o.ClientID == "" || o.Groups == nil) {
+			err = usagef("an OpenID provider needs --issuer, --client-id and --group")
+		}
+		if err == nil {
+			o.ClientSecret, err = clientSecret.readUnlessKept(c, "client-secret", o.SameAccount(was))
+		}
+		d.OIDC = &o
+		return api.Directory{OIDC: &o}, err
+	})
+}
+
+// changeDirectory stores what change makes of the settings, if the part that it returns passes the test.
+func changeDirectory(c *cli.Context, change func(*api.Directory) (api.Directory, error)) error {
+	if err := noArgs(c); err != nil {
+		return err
+	}
+	return ask(c, func(s api.Service) error {
+		d, err := s.Directory(c.Context)
+		if err != nil {
+			return err
+		}
+		changed, err := change(&d)
+		if err == nil && !c.Bool("force") {
+			err = tryDirectory(c, s, api.DirectoryTest{Directory: changed}, "nothing was stored; follow the hints above, or use --force")
+		}
+		if err == nil {
+			_, err = s.SetDirectory(c.Context, d)
+		}
+		return err
+	})
+}
+
+// tryDirectory prints the checks, and returns an error with the hint if one fails.
+func tryDirectory(c *cli.Context, s api.Service, t api.DirectoryTest, hint string) error {
+	checks, err := s.TestDirectory(c.Context, t)
+	if err != nil {
+		return err
+	}
+	return printChecks(c, checks, hint)
+}
+
+func directoryTest(c *cli.Context) error {
+	if c.NArg() > 1 {
+		return usagef("give at most one name")
+	}
+	return ask(c, func(s api.Service) error {
+		d, err := s.Directory(c.Context)
+		if err != nil {
+			return err
+		}
+		return tryDirectory(c, s, api.DirectoryTest{Directory: d, Person: c.Args().First()}, "follow the hints above and run it again")
+	})
+}
+
+func directoryRemove(c *cli.Context) error {
+	kind, err := oneArg(c)
+	if err != nil {
+		return err
+	}
+	if kind != "ldap" && kind != "oidc" {
+		return usagef("name ldap or oidc")
+	}
+	if !c.Bool(yesFlag.Name) {
+		if err := confirm(c, "Its people are logged out and cannot log in again; their devices stay. Remove it?", "--yes"); err != nil {
+			return err
+		}
+	}
+	return ask(c, func(s api.Service) error {
+		d, err := s.Directory(c.Context)
+		if err != nil {
+			return err
+		}
+		if kind == "ldap" {
+			d.LDAP = nil
+		} else {
+			d.OIDC = nil
+		}
+		_, err = s.SetDirectory(c.Context, d)
+		return err
+	})
+}
+
+func directoryShow(c *cli.Context) error {
+	if err := noArgs(c); err != nil {
+		return err
+	}
+	return ask(c, func(s api.Service) error {
+		d, err := s.Directory(c.Context)
+		if err != nil {
+			return err
+		}
+		if c.Bool("json") {
+			return printJSON(c.App.Writer, d)
+		}
+		_, err = fmt.Fprint(c.App.Writer, cmp.Or(directoryText(d), "no directory; `gatemesh directory ldap` or `gatemesh directory oidc` sets one\n"))
+		return err
+	})
+}
+
+func directoryText(d api.Directory) string {
+	var b strings.Builder
+	line := func(name, value string) { fmt.Fprintf(&b, "%-15s %s\n", name, value) }
+	common := func(ca string, groups map[string]string) {
+		if ca != "" {
+			line("  ca", "its own; --json shows it")
+		}
+		for _, group := range slices.Sorted(maps.Keys(groups)) {
+			line("  group", groups[group]+":"+group)
+		}
+	}
+	if l := d.LDAP; l != nil {
+		line("ldap", l.URL)
+		line("  bind-dn", l.BindDN)
+		line("  base-dn", l.BaseDN)
+		line("  filter", cmp.Or(l.Filter, "by account name"))
+		common(l.CA, l.Groups)
+	}
+	if o := d.OIDC; o != nil {
+		line("oidc", o.Issuer)
+		line("  name", o.Name)
+		line("  client-id", o.ClientID)
+		line("  groups-claim", cmp.Or(o.GroupsClaim, "groups"))
+		common(o.CA, o.Groups)
+	}
+	return b.String()
+}
