@@ -86,6 +86,12 @@ func explain(server string, err error) *Fault {
 		return &Fault{"the certificate of " + server + " is not trusted", printable(detail, maxText), hint}
 	}
 	detail := printable(err.Error(), maxText)
+	if strings.Contains(detail, "x509: negative serial number") { // crypto/tls keeps only the text
+		return &Fault{
+			"the certificate of " + server + " is not trusted",
+			"its serial number is negative, as it may be in the one that Samba makes for itself", "give the server another one",
+		}
+	}
 	if slow, ok := errors.AsType[net.Error](err); ok && slow.Timeout() {
 		return &Fault{server + " does not answer in time", detail, "check the server, and the firewalls between it and this gateway"}
 	}

@@ -154,6 +154,11 @@ func testServer(t *testing.T, s *directorytest.LDAPServer) {
 		wantRecheck(t, l, p, ErrGone)
 		wantRefused(t, l, "sam", "in no group")
 	})
+	t.Run("expired password", func(t *testing.T) {
+		s.AddPerson(t, "emil", password)
+		s.ExpirePassword(t, "emil")
+		wantRefused(t, l, "emil", "your password has expired")
+	})
 	t.Run("test", func(t *testing.T) {
 		checks := l.Test(t.Context(), "oscar")
 		wantCheck(t, checks, api.OK, "has the role operator")
@@ -206,18 +211,9 @@ func TestOpenLDAP(t *testing.T) {
 		wantRecheck(t, l, p, nil)
 	})
 	t.Run("password policy", func(t *testing.T) {
-		const policy = "cn=policy,dc=lab,dc=test"
-		s.Set(t, policy, "pwdMustChange", "TRUE")
+		s.Set(t, "cn=policy,dc=lab,dc=test", "pwdMustChange", "TRUE")
 		s.Set(t, dn("vera"), "pwdReset", "TRUE")
 		wantRefused(t, l, "vera", "your password must be changed")
-
-		s.Set(t, policy, "pwdMaxAge", "86400")
-		admin := s.Admin(t)
-		defer admin.Close()
-		age := ldap.NewModifyRequest(dn("oscar"), []ldap.Control{ldap.NewControlString("1.3.6.1.4.1.4203.666.5.12", true, "")}) // relax
-		age.Replace("pwdChangedTime", []string{"20010101000000Z"})
-		must(t, admin.Modify(age))
-		wantRefused(t, l, "oscar", "your password has expired")
 	})
 	t.Run("another name than the certificate's", func(t *testing.T) {
 		wrong := l
@@ -267,12 +263,6 @@ func TestActiveDirectory(t *testing.T) {
 		wantRecheck(t, l, p, ErrGone)
 		s.Disable(t, "ursula")
 		wantRefused(t, l, "ursula", "your account is disabled")
-
-		s.Set(t, l.BindDN, "userAccountControl", "66048") // its password never expires
-		s.Set(t, l.BaseDN, "minPwdAge", "0")
-		s.Set(t, l.BaseDN, "maxPwdAge", "-10000") // 1 ms
-		wantRefused(t, l, "alice", "your password has expired")
-		s.Set(t, l.BaseDN, "maxPwdAge", "0")
 	})
 	t.Run("a lock is not told and ends no login", func(t *testing.T) {
 		p := login(t, l, "alice")
@@ -286,7 +276,7 @@ func TestActiveDirectory(t *testing.T) {
 	})
 	t.Run("Samba's own certificate", func(t *testing.T) {
 		s.UseOwnCertificate(t)
-		wantCheck(t, LDAP(s.Settings).Test(t.Context(), ""), api.Fail, "it has no subjectAltName")
+		wantCheck(t, LDAP(s.Settings).Test(t.Context(), ""), api.Fail, "the one that Samba makes for itself")
 	})
 }
 

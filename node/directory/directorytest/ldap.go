@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"testing"
 
@@ -23,6 +24,8 @@ type LDAPServer struct {
 	ip    string // of Samba; "": it is slapd
 	admin string
 }
+
+var trustAny = &tls.Config{InsecureSkipVerify: true}
 
 // OpenLDAP starts slapd, in a fraction of a second. It locks an account after 20 wrong passwords.
 func OpenLDAP(t testing.TB) *LDAPServer {
@@ -54,7 +57,9 @@ func ActiveDirectory(t testing.TB) *LDAPServer {
 func (s *LDAPServer) UseOwnCertificate(t testing.TB) {
 	t.Helper()
 	s.start(t, "bash", "ad.sh", s.ip)
-	s.Admin(t).Close() // it listens before it has written the files
+	if c, err := tls.Dial("tcp", s.addr, trustAny); err == nil { // once it answers, it has written the files
+		c.Close()
+	}
 	ca, err := os.ReadFile(filepath.Join(s.dir, "private/tls/ca.pem"))
 	check(t, err)
 	s.Settings.CA = string(ca)
@@ -91,7 +96,7 @@ func DN(name string) string { return "cn=" + name + ",cn=users,dc=lab,dc=test" }
 // Admin returns a connection that may change everything. The caller closes it.
 func (s *LDAPServer) Admin(t testing.TB) *ldap.Conn {
 	t.Helper()
-	c, err := ldap.DialURL(s.Settings.URL, ldap.DialWithTLSConfig(&tls.Config{InsecureSkipVerify: true}))
+	c, err := ldap.DialURL(s.Settings.URL, ldap.DialWithTLSConfig(trustAny))
 	check(t, err)
 	check(t, c.Bind(s.admin, "Adm1n.pass"))
 	return c
@@ -140,6 +145,31 @@ func (s *LDAPServer) Set(t testing.TB, dn, attribute string, values ...string) {
 	defer c.Close()
 	r := ldap.NewModifyRequest(dn, nil)
 	r.Replace(attribute, values)
+	check(t, c.Modify(r))
+}
+
+// ExpirePassword makes a password older than the server allows.
+func (s *LDAPServer) ExpirePassword(t testing.TB, name string) {
+	t.Helper()
+	if s.ip != "" { // over LDAP Samba takes no date; the control bypasses that check
+		const script = `import sys, samba.auth, samba.param, samba.samdb
+conf = samba.param.LoadParm()
+conf.load("etc/smb.conf")
+samba.samdb.SamDB("private/sam.ldb", lp=conf, session_info=samba.auth.system_session()).modify_ldif(
+    f"dn: {sys.argv[1]}\nchangetype: modify\nreplace: pwdLastSet\npwdLastSet: 130000000000000000\n",
+    ["local_oid:1.3.6.1.4.1.7165.4.3.12:0"])`
+		python := exec.Command("/usr/bin/python3", "-c", script, DN(name)) // the one that samba-tool uses
+		python.Dir = s.dir
+		if out, err := python.CombinedOutput(); err != nil {
+			t.Fatalf("%v: %s", err, out)
+		}
+		return
+	}
+	s.Set(t, "cn=policy,dc=lab,dc=test", "pwdMaxAge", "86400")
+	c := s.Admin(t)
+	defer c.Close()
+	r := ldap.NewModifyRequest(DN(name), []ldap.Control{ldap.NewControlString("1.3.6.1.4.1.4203.666.5.12", true, "")}) // relax rules
+	r.Replace("pwdChangedTime", []string{"20120101000000Z"})
 	check(t, c.Modify(r))
 }
 
