@@ -65,7 +65,9 @@ const defaultProviderName = "OpenID Connect"
 // directoryFlags adds those that both kinds have; group is how a group is named.
 func directoryFlags(group string, own ...cli.Flag) []cli.Flag {
 	return append(own,
-		&cli.StringFlag{Name: "ca", Usage: "`PATH` PEM file of the authority that has signed the server's certificate", DefaultText: "the host's"},
+		&cli.StringFlag{
+			Name: "ca", Usage: "`PATH` PEM file of the authority that has signed the server's certificate", DefaultText: "the host's",
+		},
 		&cli.GenericFlag{
 			Name: "group", Value: &groupRoles{},
 			Usage: "`ROLE:" + group + "` gives a group a role (" + strings.Join(api.Roles, ", ") + "); * is everybody; repeat it for all groups",
@@ -235,7 +237,8 @@ func directoryShow(c *cli.Context) error {
 		if c.Bool("json") {
 			return printJSON(c.App.Writer, d)
 		}
-		_, err = fmt.Fprint(c.App.Writer, cmp.Or(directoryText(d), "no directory; `gatemesh directory ldap` or `gatemesh directory oidc` sets one\n"))
+		const none = "no directory; `gatemesh directory ldap` or `gatemesh directory oidc` sets one\n"
+		_, err = fmt.Fprint(c.App.Writer, cmp.Or(directoryText(d), none))
 		return err
 	})
 }

@@ -97,7 +97,8 @@ func testServer(t *testing.T, s *directorytest.LDAPServer) {
 		wantRefused(t, l, "nora", "nora is in no group")
 		open := l
 		open.Groups = map[string]string{api.EveryGroup: api.RoleUser, "CN=VPN-Admins, CN=Users, DC=lab, DC=test": api.RoleAdmin}
-		if a, n := login(t, open, "alice"), login(t, open, "nora"); Role(open.Groups, a.Groups) != "admin" || Role(open.Groups, n.Groups) != "user" {
+		a, n := login(t, open, "alice"), login(t, open, "nora")
+		if Role(open.Groups, a.Groups) != "admin" || Role(open.Groups, n.Groups) != "user" {
 			t.Errorf("%+v, %+v", a, n)
 		}
 	})
@@ -269,7 +270,8 @@ func TestActiveDirectory(t *testing.T) {
 		s.Set(t, l.BaseDN, "lockoutThreshold", "2")
 		wantWrong(t, l, "alice", "wrong")
 		wantWrong(t, l, "alice", "wrong")
-		if _, err := l.Login(t.Context(), "alice", password, always); !errors.Is(err, ErrWrongPassword) || !strings.Contains(err.Error(), "locked") {
+		_, err := l.Login(t.Context(), "alice", password, always)
+		if !errors.Is(err, ErrWrongPassword) || !strings.Contains(err.Error(), "locked") {
 			t.Error(err)
 		}
 		wantRecheck(t, l, p, nil)

@@ -105,7 +105,8 @@ func validateCommon(ca string, groups map[string]string, fields ...string) error
 	case slices.ContainsFunc(slices.Concat(fields, names), func(f string) bool { return len(f) > maxField }):
 		return api.Errorf(api.Invalid, "", "a setting of the directory is longer than %d bytes", maxField)
 	case len(ca) > maxCA:
-		return api.Errorf(api.Invalid, "give only the authority that has signed the server's certificate", "the CA is longer than %d bytes", maxCA)
+		return api.Errorf(api.Invalid, "give only the authority that has signed the server's certificate",
+			"the CA is longer than %d bytes", maxCA)
 	case strings.Contains(ca, "PRIVATE KEY"):
 		return api.Errorf(api.Invalid, "give only the certificate", "the CA has a private key in it")
 	case ca != "" && !x509.NewCertPool().AppendCertsFromPEM([]byte(ca)):
@@ -115,7 +116,8 @@ func validateCommon(ca string, groups map[string]string, fields ...string) error
 	}
 	for _, name := range names {
 		if name == "" || !slices.Contains(api.Roles, groups[name]) {
-			return api.Errorf(api.Invalid, "the roles are "+strings.Join(api.Roles, ", "), "the group %q cannot have the role %.64q", name, groups[name])
+			return api.Errorf(api.Invalid, "the roles are "+strings.Join(api.Roles, ", "),
+				"the group %q cannot have the role %.64q", name, groups[name])
 		}
 	}
 	return nil
