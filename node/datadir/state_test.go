@@ -126,10 +126,12 @@ func TestMarkerPairs(t *testing.T) {
 		revertMarker:   "before-2",
 		adoptedMarker:  "before-2",
 		mergeMarker:    `{"cluster":"ab","at":"2026-01-02T03:04:05Z"}`,
+		standbyMarker:  "\n",
+		revertedMarker: `{"at":"2026-01-02T03:04:05Z","reason":"refused"}`,
 	}
 	rules := map[string]Phase{
 		resetMarker: Resetting, evictedMarker: Evicted, restoredMarker: Restored, joinMarker: Joining,
-		revertMarker: Joining, adoptedMarker: Stable, mergeMarker: Stable,
+		revertMarker: Joining, adoptedMarker: Stable, mergeMarker: Stable, standbyMarker: Stable, revertedMarker: Stable,
 	}
 	order := []Phase{Resetting, Evicted, Restored, Joining, Stable}
 	holds := func(s State, name string) bool {
@@ -148,6 +150,10 @@ func TestMarkerPairs(t *testing.T) {
 			return s.Adopted == "before-2"
 		case mergeMarker:
 			return s.Merge == Merge{"ab", then}
+		case standbyMarker:
+			return s.Standby
+		case revertedMarker:
+			return s.Reverted == Reverted{then, "refused"}
 		}
 		return false
 	}
@@ -184,7 +190,7 @@ func TestMarkerPairs(t *testing.T) {
 				next, saved := open(t, dir).State(), open(t, filepath.Join(dir, "before")).State()
 				same(t, next, State{Merge: next.Merge})
 				switch b {
-				case resetMarker:
+				case resetMarker, standbyMarker, revertedMarker: // the last two are about a join that has ended
 				case revertMarker: // it was on its way to become another gateway already, which is there still
 					same(t, saved, State{})
 				case mergeMarker:
