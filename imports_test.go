@@ -19,7 +19,7 @@ import (
 // mayImport is the picture in ARCHITECTURE.md: which of our packages each of
 // our packages may know. "+" before a name: in its tests only.
 var mayImport = map[string][]string{
-	".":        {"node/cli"},
+	".":        {"node/cli", "+node/api"},
 	"node/cli": {"node", "node/wgquick", "node/agefile", "node/api", "node/importer", "node/membership", "node/datadir"},
 	"node": {
 		"node/service", "node/session", "node/vip", "node/membership", "node/replication", "node/datadir", "node/api",
