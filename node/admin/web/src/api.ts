@@ -84,7 +84,7 @@ export async function send<T = unknown>(method: string, url: string, value?: unk
   try {
     const answer = await request(url, { method, headers, body })
     const [on, of] = (answer.headers.get("Gatemesh-Stored") ?? "").split("/").map(Number)
-    storedOn = on < of ? `Stored on ${on} of ${of} gateways so far.` : ""
+    storedOn = on < of && may.watch() ? `Stored on ${on} of ${of} gateways so far.` : ""
     const out = await answer.json()
     changesMade.value++
     return out

@@ -19,7 +19,7 @@ const width = 600,
   height = 100
 
 /** A gateway that has just started still shows this many milliseconds. */
-const minSpan = 10 * 60_000
+const minSpan = 20 * 60_000
 
 function roundUp(n: number) {
   const power = 10 ** Math.floor(Math.log10(Math.max(n, 1)))

@@ -31,7 +31,7 @@ export function Dialog({ title, wide, children }: { title: string; wide?: boolea
   useLayoutEffect(() => {
     const d = dialog.current!
     d.showModal()
-    d.querySelector<HTMLElement>(".body :is(input, textarea, select, button):not(details *)")?.focus()
+    d.querySelector<HTMLElement>(".body :is(input, textarea, select, button):not(details *, [type=radio]:not(:checked))")?.focus()
     return () => d.close() // gives the focus back
   }, [])
   function cancel(e: Event) {

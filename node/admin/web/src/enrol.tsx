@@ -106,7 +106,7 @@ export function DeviceFile({ enrolment, privateKey, online, own }: MadeFile & { 
               Install the <b>WireGuard</b> app on the device.
             </li>
             <li>
-              On a phone, tap <b>+</b> and scan this code. On a computer, import the file.
+              On a phone, tap <b>+</b> and scan this code. Or download the file, and import it in the app.
             </li>
             <li>Switch the tunnel on.</li>
           </ol>

@@ -62,6 +62,7 @@ export function Form(p: FormProps) {
     for (const f of error!.fields) seen.current[f.field] = f.current
     submit()
   }
+  const objected = p.force && error?.hint.includes("--force")
   const stale = error?.code == "stale" && error.fields.length > 0
   return (
     // A field that is not valid cannot say so while it is folded away.
@@ -80,7 +81,7 @@ export function Form(p: FormProps) {
         ) : (
           p.beside
         )}
-        {p.force && error?.hint.includes("--force") && (
+        {objected && (
           <button type="button" class="danger" onClick={() => submit(true)}>
             {p.force}
           </button>
@@ -90,7 +91,7 @@ export function Form(p: FormProps) {
             Save mine
           </button>
         ) : (
-          <button type="submit" class={p.danger ? "danger" : "primary"} aria-busy={busy}>
+          <button type="submit" class={objected ? "" : p.danger ? "danger" : "primary"} aria-busy={busy}>
             {p.submit}
           </button>
         )}

@@ -9,10 +9,11 @@ export const capital = (text: string) => text.charAt(0).toUpperCase() + text.sli
 export const sentence = (text: string) =>
   (/^[a-z']+[ ,:]/.test(text) ? capital(text) : text) + (!text || /[.?!…]$/.test(text) ? "" : ".")
 
-/** Returns "a, b and c", with at most so many names. */
-export function names(all: string[] | null | undefined, most = 8) {
+/** Returns "a, b and c", with at most so many names. unnamed counts further ones. */
+export function names(all: string[] | null | undefined, most = 8, unnamed = 0) {
   const shown = (all ?? []).slice(0, most)
-  if (all && all.length > most) shown.push(`${number(all.length - most)} more`)
+  const more = (all?.length ?? 0) - shown.length + unnamed
+  if (more) shown.push(`${number(more)} more`)
   return new Intl.ListFormat("en-GB").format(shown)
 }
 

@@ -117,7 +117,7 @@ function Draining({ gateway: g }: { gateway: Gateway }) {
           <Checks
             checks={(result.left_behind ?? []).map(l => ({
               result: "warn",
-              name: names(l.devices),
+              name: names(l.devices, 8, l.unnamed),
               text: l.reason,
               hint: l.hint,
             }))}
@@ -247,8 +247,8 @@ export function Gateways() {
           </Note>
         )}
         <Loaded read={overview.value}>{() => all.map(g => <GatewayCard key={g.id} gateway={g} />)}</Loaded>
-        {may.administer() && <JoinTokens />}
         <Evictions />
+        {may.administer() && <JoinTokens />}
       </div>
     </>
   )

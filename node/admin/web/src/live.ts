@@ -2,7 +2,7 @@
 import { computed, effect, signal } from "@preact/signals"
 import { useEffect, useLayoutEffect, useState } from "preact/hooks"
 import { asRefusal, changesMade, identify, may, me, type Refusal, request } from "./api"
-import type { Change, Overview } from "./types"
+import type { Change, Gateway, Overview } from "./types"
 
 /** A gateway sends a Change at least every 2 s. After this many milliseconds without one it counts as gone. */
 const maxSilence = 5000
@@ -114,7 +114,11 @@ export function knownGateways(): { own: string; others: { name: string; admin: s
 }
 
 function rememberGateways({ status, gateways }: Overview) {
-  const others = (gateways ?? []).filter(g => g.id != status.id).map(({ name, admin }) => ({ name, admin }))
+  const dead = (g: Gateway) => Number(g.state != "alive")
+  const others = (gateways ?? [])
+    .filter(g => g.id != status.id)
+    .sort((a, b) => dead(a) - dead(b))
+    .map(({ name, admin }) => ({ name, admin }))
   const text = JSON.stringify({ own: status.gateway, others })
   if (localStorage.gateways != text) localStorage.gateways = text
 }

@@ -48,8 +48,13 @@ function Verdict({ o }: { o: Overview }) {
           {o.can_lose_one ? `${calm ? "All is well. " : ""}You can lose any one gateway.` : "You cannot lose any one gateway."}
         </h1>
         <p>
-          <Said text={"because " + o.because} /> <Said text={o.hint} />
+          <Said text={"because " + o.because} />
         </p>
+        {o.hint && !alone && (
+          <p class="hint">
+            <Said text={o.hint} />
+          </p>
+        )}
         {(alone || unused) && (
           <div class="actions">
             {unused && (

@@ -361,6 +361,7 @@ export interface LDAP {
 
 export interface LeftBehind {
   devices: Array<string> | null
+  unnamed?: number
   reason: string
   hint: string
 }
