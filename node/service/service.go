@@ -77,13 +77,12 @@ type Running struct {
 
 // Service implements [api.Service]. Until Start is called it refuses most requests with [api.Unavailable].
 type Service struct {
-	api.WebService // PENDING: stands in for the methods that are not written yet
-	cfg            Config
-	self           cluster.Node
-	store          *cluster.Store
-	membership     *membership.Manager
-	sessions       *session.Manager
-	log            *slog.Logger
+	cfg        Config
+	self       cluster.Node
+	store      *cluster.Store
+	membership *membership.Manager
+	sessions   *session.Manager
+	log        *slog.Logger
 
 	running   atomic.Pointer[Running]   // nil until Start
 	waiting   atomic.Pointer[api.Error] // see SetWaiting
