@@ -103,7 +103,7 @@ export const Checks = ({ checks }: { checks: Finding[] }) => (
         <Icon name={c.result == "ok" || c.result == "warn" ? c.result : "fail"} />
         <div>
           <span class="unseen">{c.result}: </span>
-          {c.name && <b>{c.name} </b>}
+          {c.name && <b>{c.name}: </b>}
           <Said text={c.text} />
           {c.hint && (
             <small>
