@@ -142,3 +142,22 @@ func TestTOTPInTheStore(t *testing.T) {
 		t.Errorf("%+v, %v", all, err)
 	}
 }
+
+// The remedy after an eviction, a new password, does not confirm a role that the evicted gateway has given.
+func TestRoleFromTheEvicted(t *testing.T) {
+	c := newCrew(t, 3)
+	a, b, e := c.all[0], c.all[1], c.all[2]
+	check(t, a.AddUser(t.Context(), "anna", RoleAdmin, "v"))
+	check(t, a.AddUser(t.Context(), "eve", "viewer", "v"))
+	converge(t, c.all...)
+	check(t, a.Evict(t.Context(), memberNode(2)))
+	check(t, e.ChangeUser(t.Context(), "eve", UserChange{Role: new(RoleAdmin)}))
+	converge(t, b, e)
+	converge(t, a, b)
+	for name, want := range map[string]string{"anna": RoleAdmin, "eve": "user"} {
+		check(t, a.SetPassword(t.Context(), name, "w"))
+		if u, err := a.User(name); err != nil || u.Suspended || u.Role != want {
+			t.Errorf("%+v, %v; want the role %s", u, err, want)
+		}
+	}
+}

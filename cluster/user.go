@@ -34,6 +34,9 @@ var ErrCodeUsed = errors.New("code was used before")
 // RoleAdmin is the role of a user with all permissions.
 const RoleAdmin = "admin"
 
+// roleLeast replaces a role that an evicted gateway has written: the role before it is not known any more.
+const roleLeast = "user"
+
 // User is a person whose password the cluster keeps.
 type User struct {
 	ID       string // differs from that of an earlier user with the same name
@@ -152,7 +155,7 @@ func (t *tx) changeUser(r ref, e *entity, c UserChange) error {
 		return err
 	}
 	return cmp.Or(
-		t.replaceIgnored(r, fieldRole, e.value(fieldRole)),
+		t.replaceIgnored(r, fieldRole, []byte(roleLeast)),
 		t.replaceIgnored(r, fieldTOTP, nil),
 		t.put(r, fieldPassword, password),
 	)

@@ -156,7 +156,10 @@ func exposedSecrets(wireGuard api.Exposure) []api.Exposure {
 			Remedy: "replaced; remove the old one from browsers and import `gatemesh certificate`",
 		},
 		wireGuard,
-		{What: "hashes of the administrators' passwords", Remedy: "`gatemesh user password NAME` for each"},
+		{
+			What:   "hashes of the users' passwords, and all passwords that were typed into its page",
+			Remedy: "`gatemesh user password NAME` for each, at once: they still open the page; a directory's people change theirs",
+		},
 		{What: "logins, and the API tokens and invitations that it made", Remedy: "ended", Done: true},
 		{What: "API tokens that were sent to it", Remedy: "`gatemesh api-token revoke NAME`, and create them again"},
 		{What: "secrets of one-time codes", Remedy: "`gatemesh user reset-totp NAME` for each, who then switches them on again"},
