@@ -109,7 +109,11 @@ func (m *router) add(pattern string, op Operation, serve func(http.ResponseWrite
 	if cache, ok := m.service.(AnswerCache); ok && op.Idempotent() {
 		h = idempotent(h, cache, m.log)
 	}
-	m.mux.Handle(pattern, m.guard(op, dropAbandoned(h, m.log)))
+	dropped := m.log
+	if op.Audience == Anybody { // who could fill the log by hanging up
+		dropped = slog.New(slog.DiscardHandler)
+	}
+	m.mux.Handle(pattern, m.guard(op, dropAbandoned(h, dropped)))
 	m.operations = append(m.operations, op)
 }
 
@@ -164,12 +168,15 @@ func readBody[In any](w http.ResponseWriter, r *http.Request, limit int64) (in I
 	if typeOf[In]() == nil {
 		return in, nil
 	}
+	var refusal *Error
 	var large *http.MaxBytesError
 	var syntax *json.SyntaxError
 	var mismatch *json.UnmarshalTypeError
 	switch err := decode(http.MaxBytesReader(w, r.Body, limit), &in); {
 	case err == nil:
 		return in, nil
+	case errors.As(err, &refusal): // of a recheckedBody
+		return in, refusal
 	case errors.As(err, &large):
 		return in, Errorf(Invalid, "", "request: it is longer than %d bytes", large.Limit)
 	case errors.As(err, &syntax):
@@ -193,7 +200,10 @@ func decode(r io.Reader, v any) error {
 	if err := d.Decode(v); err != nil {
 		return err
 	}
-	if _, err := d.Token(); !errors.Is(err, io.EOF) {
+	_, err := d.Token()
+	if refusal, ok := errors.AsType[*Error](err); ok {
+		return refusal
+	} else if !errors.Is(err, io.EOF) {
 		return errSecondValue
 	}
 	return nil

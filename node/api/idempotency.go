@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/rand"
 	"crypto/sha256"
+	"errors"
 	"fmt"
 	"io"
 	"log/slog"
@@ -50,7 +51,10 @@ func idempotent(next http.Handler, m AnswerCache, log *slog.Logger) http.Handler
 			return
 		}
 		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBody))
-		if err != nil {
+		if refusal, ok := errors.AsType[*Error](err); ok { // of a recheckedBody
+			Refuse(w, r, refusal)
+			return
+		} else if err != nil {
 			Refuse(w, r, Errorf(Invalid, "", "request: %v", err))
 			return
 		}

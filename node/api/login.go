@@ -122,7 +122,7 @@ const RefusalCookie = "__Host-gatemesh-refusal"
 
 func openIDRoutes(mux *router, s OpenIDLogins) {
 	backToPage := func(w http.ResponseWriter, r *http.Request, err error) error {
-		if err != nil {
+		if err != nil && r.Context().Err() == nil { // else the browser has gone
 			e := asError(err)
 			if e.Code == Internal {
 				mux.log.Error("request", "route", r.Pattern, "err", err)

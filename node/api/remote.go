@@ -2,6 +2,8 @@ package api
 
 import (
 	"context"
+	"errors"
+	"io"
 	"log/slog"
 	"net/http"
 	"net/netip"
@@ -13,7 +15,7 @@ import (
 // Authenticator finds out who has sent a request over HTTPS.
 type Authenticator interface {
 	// Authenticate returns the holder of a login's token or an API token, or an error with the code Unauthenticated. It
-	// is called for every request, and every recheckInterval while one lasts.
+	// is called for every request, again when its body has come, and every recheckInterval while a stream lasts.
 	Authenticate(ctx context.Context, token string) (Caller, error)
 }
 
@@ -120,8 +122,27 @@ func authorize(op Operation, next http.Handler, a Authenticator, identify func(c
 		if op.Stream {
 			go cancelWhen(ctx, cancel, func() bool { _, err := check(); return err != nil })
 		}
-		next.ServeHTTP(w, r.WithContext(ctx))
+		r = r.WithContext(ctx)
+		r.Body = recheckedBody{r.Body, check}
+		next.ServeHTTP(w, r)
 	})
+}
+
+// recheckedBody ends with a refusal if its sender may no longer call the operation. A caller can hold a body back for as
+// long as they like, and no operation acts before it has read all of it.
+type recheckedBody struct {
+	io.ReadCloser
+	check func() (Caller, error)
+}
+
+func (b recheckedBody) Read(p []byte) (int, error) {
+	n, err := b.ReadCloser.Read(p)
+	if errors.Is(err, io.EOF) {
+		if _, refusal := b.check(); refusal != nil {
+			return 0, asError(refusal)
+		}
+	}
+	return n, err
 }
 
 // cancelWhen asks every recheckInterval, until ctx ends.

@@ -1,0 +1,79 @@
+package api
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"log/slog"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+)
+
+// oneLogin is a WebService with one administrator's login, who can add users.
+type oneLogin struct {
+	WebService
+	ended, added bool
+}
+
+func (s *oneLogin) Authenticate(context.Context, string) (Caller, error) {
+	if s.ended {
+		return Caller{}, Errorf(Unauthenticated, "", "your login has ended")
+	}
+	return Caller{Role: RoleAdmin}, nil
+}
+
+func (s *oneLogin) AddUser(context.Context, NewUser) (User, error) {
+	s.added = true
+	return User{}, nil
+}
+
+func (s *oneLogin) BeginOpenID(ctx context.Context) (OpenIDStart, error) {
+	return OpenIDStart{}, ctx.Err()
+}
+func (s *oneLogin) Recall(context.Context, Request) ([]byte, error) { return nil, nil }
+func (s *oneLogin) Remember(context.Context, Request, []byte) error { return nil }
+
+func (s *oneLogin) serve(r *http.Request) (status int, logged string) {
+	var log bytes.Buffer
+	h, _ := RemoteHandler(s, func(ctx context.Context, _ Caller) context.Context { return ctx }, slog.New(slog.NewTextHandler(&log, nil)))
+	w := httptest.NewRecorder()
+	h.ServeHTTP(w, r)
+	return w.Code, log.String()
+}
+
+// pause is an empty reader that does something meanwhile.
+type pause func()
+
+func (p pause) Read([]byte) (int, error) {
+	p()
+	return 0, io.EOF
+}
+
+func TestRequestDoesNotOutlastItsLogin(t *testing.T) {
+	const body = `{"name":"eve"}`
+	for _, key := range []string{"", "key"} {
+		for _, sent := range []int{0, len(body)} {
+			for _, ends := range []bool{false, true} {
+				s := &oneLogin{}
+				slow := io.MultiReader(strings.NewReader(body[:sent]), pause(func() { s.ended = ends }), strings.NewReader(body[sent:]))
+				r := httptest.NewRequest(http.MethodPost, "/v1/users", slow)
+				r.Header.Set(IdempotencyHeader, key)
+				if status, _ := s.serve(r); s.added == ends || ends && status != http.StatusUnauthorized {
+					t.Errorf("key %q, login ends after %d bytes: %v; status %d, user added: %v", key, sent, ends, status, s.added)
+				}
+			}
+		}
+	}
+}
+
+func TestStrangerWhoHangsUpIsNotLogged(t *testing.T) {
+	gone, hangUp := context.WithCancel(t.Context())
+	hangUp()
+	for method, path := range map[string]string{http.MethodPost: "/v1/login", http.MethodGet: "/v1/login/oidc"} {
+		if _, logged := new(oneLogin).serve(httptest.NewRequestWithContext(gone, method, path, nil)); logged != "" {
+			t.Error(logged)
+		}
+	}
+}
