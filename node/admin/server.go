@@ -36,6 +36,8 @@ const (
 	headerTimeout = 10 * time.Second // includes the TLS handshake
 	bodyTimeout   = 10 * time.Second // for a caller without a login
 	maxHeader     = 32 << 10         // bytes
+	maxFrame      = 16 << 10         // bytes, of HTTP/2; this and the next are held for each of maxConnections
+	maxUnread     = 128 << 10        // bytes of bodies
 )
 
 // Serve answers requests on l until ctx ends, and closes l.
@@ -45,7 +47,10 @@ func Serve(ctx context.Context, l net.Listener, cfg Config) error {
 	srv := &http.Server{
 		Handler: endReads(ctx, Handler(cfg)), TLSConfig: cfg.TLS,
 		ReadHeaderTimeout: headerTimeout, IdleTimeout: time.Minute, MaxHeaderBytes: maxHeader,
-		HTTP2:       &http.HTTP2Config{MaxConcurrentStreams: 32, SendPingTimeout: 30 * time.Second, WriteByteTimeout: 30 * time.Second},
+		HTTP2: &http.HTTP2Config{
+			MaxConcurrentStreams: 32, MaxReadFrameSize: maxFrame, MaxReceiveBufferPerConnection: maxUnread,
+			SendPingTimeout: 30 * time.Second, WriteByteTimeout: 30 * time.Second,
+		},
 		BaseContext: func(net.Listener) context.Context { return stopping },
 		ErrorLog:    slog.NewLogLogger(cfg.Log.Handler(), slog.LevelDebug), // mostly browsers that distrust the certificate
 	}

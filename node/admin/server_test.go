@@ -1,0 +1,63 @@
+package admin
+
+import (
+	"context"
+	"crypto/tls"
+	"log/slog"
+	"net"
+	"net/http/httptest"
+	"testing"
+
+	"golang.org/x/net/http2"
+
+	"gatemesh/node/api"
+)
+
+// Anybody can fill the buffers that HTTP/2 offers, on every connection.
+func TestStrangersGetLittleMemory(t *testing.T) {
+	must := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	lender := httptest.NewTLSServer(nil) // of a certificate
+	lender.Close()
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	must(err)
+	ctx, stop := context.WithCancel(t.Context())
+	served := make(chan error)
+	go func() {
+		served <- Serve(ctx, l, Config{
+			Service: struct{ api.WebService }{}, TLS: &tls.Config{Certificates: lender.TLS.Certificates}, Log: slog.New(slog.DiscardHandler),
+		})
+	}()
+	defer func() { stop(); must(<-served) }()
+
+	c, err := tls.Dial("tcp", l.Addr().String(), &tls.Config{InsecureSkipVerify: true, NextProtos: []string{"h2"}})
+	must(err)
+	defer c.Close()
+	_, err = c.Write([]byte(http2.ClientPreface))
+	must(err)
+	frames := http2.NewFramer(c, c)
+	must(frames.WriteSettings())
+	must(frames.WritePing(false, [8]byte{}))
+	var frame uint32
+	window := uint32(1<<16 - 1) // RFC 9113, section 6.9.2
+	for answered := false; !answered; {
+		f, err := frames.ReadFrame()
+		must(err)
+		switch f := f.(type) {
+		case *http2.SettingsFrame:
+			size, _ := f.Value(http2.SettingMaxFrameSize)
+			frame = max(frame, size)
+		case *http2.WindowUpdateFrame:
+			window += f.Increment
+		case *http2.PingFrame:
+			answered = true
+		}
+	}
+	if all := maxConnections * int(frame+window) >> 20; all > 100 {
+		t.Errorf("frames of %d bytes and a window of %d add up to %d MiB", frame, window, all)
+	}
+}
