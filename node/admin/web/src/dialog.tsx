@@ -134,13 +134,18 @@ export function Menu({ label, items }: { label: string; items: (MenuItem | false
     id = useId()
   useLayoutEffect(() => {
     if (!open) return
+    place()
+    menu.current!.querySelector("button")?.focus({ preventScroll: true })
+    addEventListener("resize", place) // a phone is turned
+    return () => removeEventListener("resize", place)
+  }, [open])
+  function place() {
     const m = menu.current!,
       at = button.current!.getBoundingClientRect()
     const fitsBelow = at.bottom + m.offsetHeight + 8 < innerHeight
     m.style.top = scrollY + (fitsBelow ? at.bottom + 4 : Math.max(4, at.top - m.offsetHeight - 4)) + "px"
     m.style.left = Math.max(8, at.right - m.offsetWidth) + "px"
-    m.querySelector("button")?.focus({ preventScroll: true })
-  }, [open])
+  }
   function onKey(e: KeyboardEvent) {
     const all = [...menu.current!.querySelectorAll("button")],
       at = all.indexOf(e.target as HTMLButtonElement)
