@@ -91,6 +91,19 @@ func (g *Gateway) Update(next bool) {
 // Use has the gateway run the given program from its next start on.
 func (g *Gateway) Use(program string) { g.binary = program }
 
+// OwnBootID has the gateway take its node for a host of its own from its next start on. Otherwise all know that they share
+// one kernel.
+func (g *Gateway) OwnBootID() {
+	g.lab.tb.Helper()
+	const random = "/proc/sys/kernel/random/"
+	id := filepath.Join(g.lab.dir, g.Name+"-boot_id")
+	if err := copyFile(id, random+"uuid"); err != nil {
+		g.lab.tb.Fatalf("%s: make boot ID: %v", g.Name, err)
+	}
+	mount := `mount --bind "$0" ` + random + `boot_id; exec "$@"`
+	g.wrapper = append(g.wrapper, "unshare", "--mount", "--propagation=slave", "sh", "-ec", mount, id)
+}
+
 func copyFile(to, from string) error {
 	content, err := os.ReadFile(from)
 	if err != nil {

@@ -1,0 +1,80 @@
+//go:build !race
+
+package admin_test
+
+import (
+	"testing"
+	"time"
+
+	"gatemesh/node/labtest"
+)
+
+func TestBrowserFailures(t *testing.T) {
+	s := newSite(t)
+	first := s.gateway("paris")
+	join := []string{"--key", first.Key(), "--join", first.Addr.String()}
+	second := s.gateway("rome", join...)
+	own := s.gateway("berlin", append(join, "--standby")...) // so the device is always at another gateway than the page
+	p := s.user(own, "anna", "admin")
+	p.click("Gateways")
+	p.see("3 of 3 gateways running")
+
+	client := s.connect("till", first.CLI("device", "add", "till"))
+	ping := client.Ping(inner, 100*time.Millisecond)
+	servedBy := func(g *labtest.Gateway) {
+		t.Helper()
+		p.until(script("!!probe.find(%s)", "1 device at "+g.Name))
+		since := time.Now()
+		s.Eventually(patience, "the ping is answered by "+g.Name, func() bool {
+			_, answered := ping.Log().FirstAfter(since)
+			return answered && client.Endpoint() == g.Public()
+		})
+	}
+	p.click("Overview")
+	p.inspect("You can lose any one gateway.", "1 device would move")
+	if read[bool](p, `!!probe.find("1 device at rome")`) {
+		first, second = second, first
+	}
+	servedBy(first)
+
+	// Drain.
+	p.click("Gateways", "Actions for "+first.Name, "Evict")
+	p.inspect("Evict " + first.Name)
+	p.click("Cancel", "Drain "+first.Name)
+	p.inspect("1 device will move to")
+	began := time.Now()
+	p.click("Drain gateway")
+	p.inspect(first.Name+" is drained", "1 of 1 device moved")
+	p.click("Done")
+	servedBy(second)
+	s.Require(ping.Log().LostSince(began) == 0, "a drain loses no ping")
+	p.inspect("Drained")
+	p.click("Resume " + first.Name)
+	p.seeNo("Drained")
+	p.click("Overview")
+	p.see(first.Name+" was drained", "You can lose any one gateway.")
+
+	// Another gateway dies.
+	second.Kill()
+	p.see("berlin cannot see "+second.Name, "Not reachable")
+	servedBy(first)
+	p.inspect(second.Name + " failed 1 device went on at " + first.Name + " after a gap of")
+
+	// The page's own gateway dies, and comes back.
+	p.click("Devices")
+	p.see("till")
+	own.Kill()
+	p.inspect("berlin does not answer.", "Go on at "+first.Name, "till")
+	first.AddDevice("meanwhile")
+	own.Start()
+	p.see("meanwhile")
+	p.seeNo("berlin does not answer.")
+
+	// It dies for good.
+	own.Kill()
+	p.see("berlin does not answer.")
+	p.watch.allow(pageOf(first))
+	p.click("Go on at " + first.Name)
+	p.logIn("anna", password) // a browser keeps the cookie for one host
+	p.see("at "+first.Name, "2 devices, 1 connected")
+}

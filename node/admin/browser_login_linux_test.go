@@ -1,0 +1,178 @@
+//go:build !race
+
+package admin_test
+
+import (
+	"maps"
+	"slices"
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/pquerna/otp"
+	"github.com/pquerna/otp/totp"
+
+	"gatemesh/node/directory/directorytest"
+)
+
+func TestBrowserOneTimeCodes(t *testing.T) {
+	s := newSite(t)
+	p := s.user(s.gateway("berlin"), "anna", "admin")
+	p.goTo("account")
+	p.click("Set up codes")
+	p.inspect("Set up one-time codes")
+	key, err := otp.NewKeyFromURL(p.scan())
+	check(t, err)
+	codeIn := func(d time.Duration) string {
+		code, err := totp.GenerateCode(key.Secret(), time.Now().Add(d))
+		check(t, err)
+		return code
+	}
+	p.fill("Present password", password)
+	p.fill("One-time code", codeIn(0))
+	p.click("Switch on")
+	p.see("One-time codes are on.")
+
+	p.logOut()
+	p.logIn("anna", "not the password")
+	p.inspect("Wrong name or password")
+	p.logIn("anna", password)
+	p.fill("One-time code", codeIn(-5*time.Minute))
+	p.click("Log in")
+	p.inspect("A clock is off")
+	p.fill("One-time code", codeIn(30*time.Second)) // the present one may be spent
+	p.click("Log in")
+	p.see("anna Administrator")
+}
+
+var roleNames = map[string]string{"admin": "Administrator", "operator": "Operator", "viewer": "Viewer", "user": "User"}
+
+// fillGroups enters the roles of groups into the dialog of a directory.
+func (p *person) fillGroups(roles map[string]string) {
+	p.t.Helper()
+	for i, group := range slices.Sorted(maps.Keys(roles)) {
+		if i > 0 {
+			p.click("Add group")
+		}
+		p.fill("Group "+strconv.Itoa(i+1), group)
+		p.choose("Role of group "+strconv.Itoa(i+1), roleNames[roles[group]])
+	}
+}
+
+func TestBrowserLDAP(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("berlin")
+	server := directorytest.OpenLDAP(t)
+	s.lend(server.Settings.URL, g.Node)
+
+	anna := s.user(g, "anna", "admin")
+	anna.click("Settings", "Directory", "Connect LDAP")
+	anna.fill("Server", server.Settings.URL)
+	anna.fill("Base DN", server.Settings.BaseDN)
+	anna.fill("Service account", server.Settings.BindDN)
+	anna.fill("Its password", server.Settings.BindPassword)
+	anna.fillGroups(server.Settings.Groups)
+	anna.click("More options")
+	anna.fill("Certificate authority", server.Settings.CA)
+	anna.fill("Person to look up in the test", "oscar")
+	anna.click("Test")
+	anna.until(`/oscar.*operator/s.test(probe.text("[role=status]"))`)
+	anna.inspect("LDAP or Active Directory")
+	anna.click("Save")
+	anna.inspect("Saved the directory.", "Edit LDAP")
+
+	p := s.person("ursula", g)
+	p.open(pageOf(g))
+	p.logIn("nora", directorytest.Password)
+	p.inspect("is in no group that may use this VPN")
+	p.expect("status 403: " + pageOf(g) + "/api/v1/login")
+
+	p.logIn("ursula", directorytest.Password)
+	p.click("Add my device")
+	p.inspect("Add a device of your own")
+	p.fill("Device name", "phone")
+	p.click("Create file")
+	phone := s.connect("phone", p.scan())
+	p.inspect("is connected as")
+	p.click("Done")
+	p.inspect("You have 1 of at most")
+	name := g.Devices()[0].Name
+	anna.click("Devices")
+	anna.see(name, "· ursula")
+	p.click("Remove "+name, "Remove device")
+	p.see("You have no devices yet")
+	s.Eventually(patience, "the removed device is cut off", func() bool { return !answered(phone) })
+
+	server.Stop()
+	p.logOut()
+	p.logIn("ursula", directorytest.Password)
+	p.see("Local users can still log in")
+	p.expect("status 503: " + pageOf(g) + "/api/v1/login")
+	p.logIn("anna", password)
+	p.see("anna Administrator")
+}
+
+func TestBrowserOpenID(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("berlin")
+	provider := directorytest.OpenID(t, pageOf(g)).Settings
+	s.lend(provider.Issuer, g.Node, s.desk)
+
+	anna := s.user(g, "anna", "admin")
+	anna.click("Settings", "Directory", "Connect OpenID")
+	anna.fill("Name on the login page", provider.Name)
+	anna.fill("Issuer", provider.Issuer)
+	anna.fill("Client ID", provider.ClientID)
+	anna.fill("Client secret", provider.ClientSecret)
+	anna.fillGroups(provider.Groups)
+	anna.inspect(pageOf(g) + "/api/v1/login/oidc/callback")
+	anna.click("Save")
+	anna.see("Saved the directory.")
+
+	logIn := func(name string) *person {
+		p := s.person(name, g)
+		p.watch.allow(provider.Issuer)
+		p.open(pageOf(g) + "/#/devices")
+		p.click("Log in with Lab")
+		p.until(script(`location.origin == %s && document.readyState == "complete"`, provider.Issuer))
+		p.press("\t" + name + "\t" + directorytest.Password + "\r") // its fields have no labels
+		return p
+	}
+	logIn("nora").inspect("is in no group that may use this VPN", "Log in with Lab")
+	oscar := logIn("oscar")
+	oscar.see("oscar Operator", "No devices yet") // the page that he had asked for
+
+	anna.click("Users", "End login of oscar", "End login")
+	oscar.see("Log in with Lab")
+}
+
+func TestBrowserInvitation(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("berlin")
+	oscar := s.user(g, "oscar", "operator")
+	oscar.click("Devices", "Invitations", "Invite")
+	oscar.inspect("Invite somebody")
+	oscar.fill("Device name", "guest-phone")
+	oscar.click("Create link")
+	oscar.inspect("Invitation for guest-phone")
+	link := oscar.copyable("Copy link")
+	oscar.click("Done")
+	oscar.inspect("guest-phone", "Revoke")
+
+	late := s.person("late", g) // opens it first, as a program does that scans e-mail
+	late.open(link)
+	late.inspect("You are invited")
+
+	guest := s.person("guest", g)
+	guest.open(link)
+	guest.click("Get my configuration")
+	guest.inspect("Connect guest-phone")
+	s.connect("phone", guest.scan())
+	oscar.see("No open invitations", "1 device, 1 connected")
+
+	late.click("Get my configuration")
+	late.inspect("Ask who has sent it for another")
+	if devices := g.Devices(); len(devices) != 1 {
+		t.Errorf("the invitation has made %v", devices)
+	}
+}

@@ -1,0 +1,104 @@
+//go:build !race
+
+package admin_test
+
+import (
+	"regexp"
+	"strings"
+	"testing"
+
+	"gatemesh/node/labtest"
+)
+
+func setupLink(t *testing.T, g *labtest.Gateway) string {
+	t.Helper()
+	out := g.CLI("setup-link")
+	link := regexp.MustCompile(`https://\S+#\S+`).FindString(out)
+	if !strings.HasPrefix(link, pageOf(g)+"/") {
+		t.Fatalf("no link to %s in %q", pageOf(g), out)
+	}
+	return link
+}
+
+func TestBrowserFirstStart(t *testing.T) {
+	s := newSite(t)
+	g := s.Node("home", labtest.Internet, 1).Gateway("home", nobody)
+	g.Start()
+	g.WaitReady()
+
+	stranger := s.person("stranger", g)
+	stranger.open(pageOf(g))
+	stranger.inspect("No administrator yet", "gatemesh setup-link")
+
+	link := setupLink(t, g)
+	_, code, _ := strings.Cut(link, "#/setup/")
+	p := s.person("anna", g)
+	p.open(link)
+	p.inspect("Welcome to gatemesh")
+	if strings.Contains(read[string](p, "location.href")+g.Process.Log(), code) {
+		t.Error("the link's code is in the address bar or in the log")
+	}
+
+	stranger.open(link)
+	stranger.inspect("The link was used before", "No administrator yet")
+
+	p.click("Continue")
+	p.inspect("Where do devices reach this gateway?", g.Public().String())
+	p.click("Continue")
+	p.fill("Name", "anna")
+	p.fill("Password", password)
+	p.fill("Repeat password", password+"!")
+	p.click("Create administrator")
+	p.inspect("The two passwords differ")
+	p.fill("Repeat password", password)
+	p.click("Create administrator")
+	p.inspect("Add your first device")
+	p.click("Add device")
+	p.inspect("Waiting for my-phone to connect")
+
+	phone := s.connect("phone", p.scan())
+	p.inspect("Your first device is connected", "my-phone is connected as "+phone.Config.Addresses[0].Addr().String())
+	p.click("Go to the overview")
+	p.inspect("You cannot lose any one gateway.")
+	p.click("Devices")
+	p.inspect("1 device, 1 connected", phone.Addr.String())
+	p.click("my-phone")
+	p.inspect("Served since")
+}
+
+func TestBrowserJoin(t *testing.T) {
+	s := newSite(t)
+	berlin, paris := s.gateway("berlin"), s.gateway("paris")
+	berlin.AddDevice("till")
+	anna := s.user(berlin, "anna", "admin")
+	anna.click("Gateways", "Add gateway")
+	anna.inspect("Add a gateway")
+	anna.click("Create join token")
+	anna.inspect("Waiting for the gateway to join")
+	command := anna.copyable("Copy command")
+
+	p := s.person("pierre", paris)
+	p.open(setupLink(t, paris))
+	p.click("Join an existing cluster")
+	p.fill("Join token", "gmt1-nonsense")
+	p.click("Join cluster")
+	p.until(`/token/i.test(probe.text("[role=alert]"))`)
+	p.inspect("Welcome to gatemesh")
+	p.fill("Join token", command)
+	p.click("Join cluster")
+	p.inspect("This gateway is joining")
+
+	anna.see("paris joined.")
+	anna.click("Done")
+	anna.inspect("2 of 2 gateways running")
+
+	s.Eventually(patience, "paris serves its page again", func() bool {
+		var status struct{ Devices int }
+		return paris.TryJSON(&status, "status") == nil && status.Devices == 1 &&
+			read[bool](p, `fetch("/api/v1/login").then(r => r.json()).then(m => !m.setup, () => false)`)
+	})
+	p.click("Go to the login")
+	p.logIn("anna", password)
+	p.click("Devices")
+	p.see("till", "at paris")
+}

@@ -1,0 +1,65 @@
+// The eyes of the browser tests. It runs in every document before the page's own script.
+window.probe = (() => {
+  const shown = e => e.checkVisibility({ visibilityProperty: true })
+  const front = () => document.querySelector("dialog:modal") ?? document.body
+  const frame = () => new Promise(requestAnimationFrame)
+
+  // What a person calls a control: its words without hints and counters.
+  function nameOf(e) {
+    const copy = e.cloneNode(true)
+    copy.querySelectorAll("small, i, [aria-hidden]").forEach(x => x.remove())
+    return e.getAttribute("aria-label") ?? copy.textContent.replace(/\s+/g, " ").trim()
+  }
+  const all = selector => [...front().querySelectorAll(selector)].filter(shown)
+  const find = name => all("a[href], button, summary, label, input[aria-label], select[aria-label]").find(e => nameOf(e) == name)
+
+  // The page is live, so a control may move between aim and click. Such a click is swallowed, and repeated by the test.
+  let aimedAt, missed = false
+  addEventListener("click", e => {
+    if (!aimedAt) return
+    missed = !aimedAt.contains(e.target)
+    aimedAt = undefined
+    if (missed) e.preventDefault(), e.stopPropagation()
+  }, true)
+
+  addEventListener("securitypolicyviolation", e => console.error(`CSP report: ${e.violatedDirective} ${e.blockedURI}`))
+
+  return {
+    find,
+    names: selector => all(selector).map(nameOf),
+    text: selector => all(selector).map(e => e.innerText).join("\n"),
+    shows: text => front().innerText.replace(/\s+/g, " ").includes(text),
+    missed: () => missed,
+
+    // Returns the middle of a control, or null while it is missing, busy or covered.
+    aim(name) {
+      const e = find(name)
+      if (!e || e.disabled || e.ariaBusy == "true") return null
+      e.scrollIntoView({ block: "nearest", inline: "nearest" })
+      const r = e.getClientRects()[0], x = r.x + r.width / 2, y = r.y + r.height / 2 // a link may have two lines
+      if (!e.contains(document.elementFromPoint(x, y))) return e.scrollIntoView({ block: "center" }), null
+      aimedAt = e
+      return { x, y }
+    },
+
+    choose(name, option) {
+      const e = find(name), select = e?.control ?? e, o = [...(select?.options ?? [])].find(o => o.text == option)
+      if (o) o.selected = true, select.dispatchEvent(new Event("change", { bubbles: true }))
+      return !!o
+    },
+
+    async painted() {
+      await frame(), await frame()
+      return !!document.querySelector("h1") && !document.querySelector(".loading")
+    },
+
+    async violations(options) {
+      const { violations } = await axe.run(document, { resultTypes: ["violations"], preload: false, ...options })
+      return violations.flatMap(v => v.nodes.map(n => `${v.id}: ${n.html.slice(0, 200)}: ${n.failureSummary}`))
+    },
+
+    overflows: () => [document.documentElement, ...document.querySelectorAll("dialog, dialog .body, .card")]
+      .filter(e => e.scrollWidth > e.clientWidth + 1)
+      .map(e => `${e.localName}.${e.className} is ${e.scrollWidth} px wide in ${e.clientWidth}`),
+  }
+})()
