@@ -3,6 +3,7 @@ package node_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -98,6 +99,12 @@ func TestLoginAcrossGateways(t *testing.T) {
 			t.Fatal(err)
 		}
 		letsIn(t, a, before.Token, "evicted")
+		if _, err := a.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"}); !strings.Contains(fmt.Sprint(err), "older than") {
+			t.Errorf("a password that the evicted gateway may know: %v", err)
+		}
+		if err := a.SetPassword(ctx, "anna", api.Password{Password: "korrekt pferd"}); err != nil {
+			t.Fatal(err)
+		}
 		letsIn(t, a, annaAt(t, a).Token, "")
 		letsIn(t, a, token.Secret, "")
 	})

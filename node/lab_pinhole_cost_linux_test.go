@@ -17,12 +17,6 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
-// An idle stock client sends a keepalive to each peer every 25 s, and rekeys with the fifth.
-const (
-	idleKeepalive = 25 * time.Second
-	idleRekey     = 5 * idleKeepalive
-)
-
 // TestLabPinholeCost runs two clusters of five side by side with the same 10,000 idle devices. The files of only one name
 // backup gateways, so the difference is what they cost.
 func TestLabPinholeCost(t *testing.T) {
@@ -32,7 +26,7 @@ func TestLabPinholeCost(t *testing.T) {
 	const devices, gateways = 10_000, 5
 	lab := newLab(t)
 	without, with := tracedCluster(lab, "plain", gateways), tracedCluster(lab, "backup", gateways)
-	fleet := make([]idleDevice, devices)
+	fleet := make([]vpntest.IdleDevice, devices)
 	enrolIdle(t, fleet, without, true)
 	enrolIdle(t, fleet, with, false)
 
@@ -45,13 +39,15 @@ func TestLabPinholeCost(t *testing.T) {
 	}
 	start := time.Now()
 	for i, d := range fleet {
-		running.Go(func() error { return d.run(ctx, sockets[i], start.Add(idleRekey*time.Duration(i)/devices), &answered) })
+		running.Go(func() error {
+			return d.Run(ctx, sockets[i], start.Add(vpntest.IdleRekey*time.Duration(i)/devices), &answered)
+		})
 	}
-	lab.Observe(idleRekey + idleKeepalive)
+	lab.Observe(vpntest.IdleRekey + vpntest.IdleKeepalive)
 	cpuWithout, _ := meanUsage(without)
 	cpuWith, _ := meanUsage(with)
 	answered.Store(0)
-	lab.Observe(idleRekey)
+	lab.Observe(vpntest.IdleRekey)
 	laterWithout, heapWithout := meanUsage(without)
 	laterWith, heapWith := meanUsage(with)
 	if got, want := answered.Load(), int64(devices*(2+3)); got < want*99/100 {
@@ -61,7 +57,7 @@ func TestLabPinholeCost(t *testing.T) {
 	if err := running.Wait(); err != nil {
 		t.Fatal(err)
 	}
-	base, total := 100*float64(laterWithout-cpuWithout)/float64(idleRekey), 100*float64(laterWith-cpuWith)/float64(idleRekey)
+	base, total := 100*float64(laterWithout-cpuWithout)/float64(vpntest.IdleRekey), 100*float64(laterWith-cpuWith)/float64(vpntest.IdleRekey)
 	lab.Require(total-base <= 3, "backup gateways cost %.2f %% of a core (%.2f %% with, %.2f %% without), at most 3 %%", total-base, total, base)
 	bytes := (heapWith - heapWithout) / devices
 	lab.Require(bytes <= 1000, "and %d bytes of heap per device and gateway, at most 1000", bytes)
@@ -91,18 +87,8 @@ func meanUsage(gws []*labtest.Gateway) (cpu time.Duration, heap int) {
 	return cpu / time.Duration(len(gws)), heap / len(gws)
 }
 
-// idleDevice sends what an idle stock client sends.
-type idleDevice []*idlePeer
-
-type idlePeer struct {
-	*vpntest.Initiator
-	endpoint netip.AddrPort
-	pending  *vpntest.Handshake
-	session  *vpntest.Session
-}
-
 // enrolIdle adds the devices to a cluster, with each gateway as the endpoint in turn, and gives them the peers of their files.
-func enrolIdle(t *testing.T, fleet []idleDevice, gws []*labtest.Gateway, noBackups bool) {
+func enrolIdle(t *testing.T, fleet []vpntest.IdleDevice, gws []*labtest.Gateway, noBackups bool) {
 	t.Helper()
 	client := api.NewClient(gws[0].Socket())
 	var adding errgroup.Group
@@ -118,60 +104,14 @@ func enrolIdle(t *testing.T, fleet []idleDevice, gws []*labtest.Gateway, noBacku
 				return err
 			}
 			for _, peer := range append(file.Backups, api.BackupGateway{PublicKey: file.PublicKey, Endpoint: file.Endpoint}) {
-				key, _ := cluster.ParseKey(peer.PublicKey) // NewInitiator refuses the zero key
-				initiator, err := vpntest.NewInitiator(private, key)
-				if err != nil {
+				if err := fleet[i].AddPeer(private, peer.PublicKey, peer.Endpoint); err != nil {
 					return err
 				}
-				fleet[i] = append(fleet[i], &idlePeer{Initiator: initiator, endpoint: netip.MustParseAddrPort(peer.Endpoint)})
 			}
 			return nil
 		})
 	}
 	if err := adding.Wait(); err != nil {
 		t.Fatal(err)
-	}
-}
-
-// run boots the device at a time, and counts the responses that it gets until ctx is done.
-func (d idleDevice) run(ctx context.Context, socket *net.UDPConn, boot time.Time, answered *atomic.Int64) error {
-	defer context.AfterFunc(ctx, func() { socket.Close() })()
-	for up := time.Duration(0); ctx.Err() == nil; up += idleKeepalive {
-		d.receive(socket, boot.Add(up), answered)
-		for i, p := range d {
-			if p.session != nil {
-				socket.WriteToUDPAddrPort(p.session.Seal(nil, nil), p.endpoint)
-			}
-			if up%idleRekey == 0 {
-				m, pending, err := p.Initiate(uint32(i), time.Now())
-				if err != nil {
-					return err
-				}
-				p.pending = pending
-				socket.WriteToUDPAddrPort(m, p.endpoint)
-			}
-		}
-	}
-	return nil
-}
-
-// receive confirms responses and follows them.
-func (d idleDevice) receive(socket *net.UDPConn, until time.Time, answered *atomic.Int64) {
-	socket.SetReadDeadline(until)
-	for m := make([]byte, vpntest.InitiationSize); ; {
-		n, from, err := socket.ReadFromUDPAddrPort(m)
-		if err != nil {
-			return
-		}
-		for _, p := range d {
-			if p.pending == nil {
-				continue
-			}
-			if s := p.pending.Finish(m[:n]); s != nil {
-				p.session, p.pending, p.endpoint = s, nil, from
-				socket.WriteToUDPAddrPort(s.Seal(nil, nil), from)
-				answered.Add(1)
-			}
-		}
 	}
 }

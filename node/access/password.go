@@ -41,13 +41,17 @@ func (m *Manager) Login(ctx context.Context, c api.Credentials) (l api.NewLogin,
 	return l, err
 }
 
-// logInUser takes as long for the zero User. A stale password is good, or an eviction would lock everybody out.
+// logInUser takes as long for the zero User.
 func (m *Manager) logInUser(ctx context.Context, who attempt, u cluster.User, c api.Credentials) (api.NewLogin, error) {
 	if err := m.checkPassword(ctx, who, u, c.Password); err != nil {
 		return api.NewLogin{}, err
 	}
 	if err := m.checkCode(ctx, u, c.Code, who.browser != ""); err != nil {
 		return api.NewLogin{}, err
+	}
+	if u.Stale { // or the evicted gateway's thief could read the new cluster key
+		return api.NewLogin{}, api.Errorf(api.Forbidden, "an administrator sets a new one; at a gateway: `gatemesh user password "+u.Name+"`",
+			"your password is older than the last eviction, so the evicted gateway may know it")
 	}
 	state := cluster.GrantState{Role: u.Role, Seal: u.Seal}
 	return m.logIn(ctx, cluster.Grant{Method: api.ByPassword, Person: u.ID, Name: u.Name, GrantState: state})

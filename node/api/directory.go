@@ -48,7 +48,9 @@ type OIDC struct {
 }
 
 // SameAccount reports whether the client secret would go where that of o goes.
-func (c OIDC) SameAccount(o OIDC) bool { return c.Issuer == o.Issuer && c.CA == o.CA && c.ClientID == o.ClientID }
+func (c OIDC) SameAccount(o OIDC) bool {
+	return c.Issuer == o.Issuer && c.CA == o.CA && c.ClientID == o.ClientID
+}
 
 // EveryGroup gives a role to everybody whom a directory knows.
 const EveryGroup = "*"

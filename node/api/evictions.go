@@ -29,7 +29,7 @@ type Eviction struct {
 	Suspended []SuspendedGateway `json:"suspended"`
 	Exposed   []Exposure         `json:"exposed"` // what it may have read
 	// Passwords names users who need a new password: theirs is older than an eviction, or an evicted gateway set it. Until
-	// then they cannot log in to add gateways.
+	// then they cannot log in.
 	Passwords []string `json:"passwords"`
 	// Files names the devices whose file has an old WireGuard key that is still valid and that an evicted gateway knows.
 	Files []string `json:"files"`

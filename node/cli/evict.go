@@ -118,7 +118,7 @@ func printEviction(w io.Writer, e api.Eviction) error {
 		return err
 	}
 	if len(e.Passwords) > 0 {
-		fmt.Fprintf(w, "\nThese users need a new password (`gatemesh user password NAME`); until then they cannot add gateways:\n"+
+		fmt.Fprintf(w, "\nThese users need a new password (`gatemesh user password NAME`); until then they cannot log in:\n"+
 			"  %s\n", strings.Join(e.Passwords, ", "))
 	}
 	if len(e.Suspended) > 0 {

@@ -266,9 +266,14 @@ func (n *Node) Listen(addr netip.AddrPort) (ln net.Listener, err error) {
 
 // Dial opens a TCP connection from the node. It may be called from any
 // goroutine.
-func (n *Node) Dial(addr netip.AddrPort, limit time.Duration) (conn net.Conn, err error) {
+func (n *Node) Dial(addr netip.AddrPort, limit time.Duration) (net.Conn, error) {
+	return n.DialFrom(netip.Addr{}, addr, limit)
+}
+
+// DialFrom is Dial from one of the node's addresses; the zero value leaves the choice to the kernel.
+func (n *Node) DialFrom(from netip.Addr, addr netip.AddrPort, limit time.Duration) (conn net.Conn, err error) {
 	err = n.inside(func() error {
-		conn, err = (&net.Dialer{Timeout: limit}).Dial("tcp", addr.String())
+		conn, err = (&net.Dialer{Timeout: limit, LocalAddr: &net.TCPAddr{IP: from.AsSlice()}}).Dial("tcp", addr.String())
 		return err
 	})
 	return conn, err

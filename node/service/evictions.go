@@ -158,7 +158,7 @@ func exposedSecrets(wireGuard api.Exposure) []api.Exposure {
 		wireGuard,
 		{
 			What:   "hashes of the users' passwords, and all passwords that were typed into its page",
-			Remedy: "`gatemesh user password NAME` for each, at once: they still open the page; a directory's people change theirs",
+			Remedy: "`gatemesh user password NAME` for each, since the old ones are refused; a directory's people change theirs",
 		},
 		{What: "logins, and the API tokens and invitations that it made", Remedy: "ended", Done: true},
 		{What: "API tokens that were sent to it", Remedy: "`gatemesh api-token revoke NAME`, and create them again"},

@@ -19,7 +19,10 @@ export const evict = (g: Gateway) =>
           until you retire the old key.
         </li>
         <li>
-          <b>Everybody is logged out</b>, you too. Users need new passwords, and browsers must trust a new certificate.
+          <b>Everybody is logged out</b>, you too, and browsers must trust a new certificate.
+        </li>
+        <li>
+          <b>No user's password works any more.</b> To get in again, run <code>gatemesh user password NAME</code> at a gateway.
         </li>
       </ul>
       <Field label="Type its name to confirm" name="name" required />
