@@ -165,14 +165,16 @@ func routeDo(mux *router, pattern string, f func(context.Context, string) error)
 
 // readBody decodes a body of at most limit bytes. Its errors quote no value, since any may be a secret.
 func readBody[In any](w http.ResponseWriter, r *http.Request, limit int64) (in In, err error) {
-	if typeOf[In]() == nil {
-		return in, nil
+	if body := http.MaxBytesReader(w, r.Body, limit); typeOf[In]() != nil {
+		err = decode(body, &in)
+	} else if r.ContentLength != 0 { // HTTP/2 resets a stream whose body is unread, and curl then drops the answer
+		_, err = io.Copy(io.Discard, body)
 	}
 	var refusal *Error
 	var large *http.MaxBytesError
 	var syntax *json.SyntaxError
 	var mismatch *json.UnmarshalTypeError
-	switch err := decode(http.MaxBytesReader(w, r.Body, limit), &in); {
+	switch {
 	case err == nil:
 		return in, nil
 	case errors.As(err, &refusal): // of a recheckedBody
