@@ -54,6 +54,7 @@ func Serve(ctx context.Context, l net.Listener, cfg Config) error {
 		BaseContext: func(net.Listener) context.Context { return stopping },
 		ErrorLog:    slog.NewLogLogger(cfg.Log.Handler(), slog.LevelDebug), // mostly browsers that distrust the certificate
 	}
+	defer srv.Close() // the connections that are left, also after l has failed
 	served := make(chan error, 1)
 	go func() { served <- srv.ServeTLS(limitConnections(l), "", "") }()
 	select {
@@ -63,9 +64,7 @@ func Serve(ctx context.Context, l net.Listener, cfg Config) error {
 	}
 	grace, cancel := context.WithTimeout(stopping, time.Second) // for the answer to a request that has caused the stop
 	defer cancel()
-	if srv.Shutdown(grace) != nil {
-		_ = srv.Close()
-	}
+	_ = srv.Shutdown(grace) // fails if requests take longer
 	if err := <-served; !errors.Is(err, http.ErrServerClosed) {
 		return fmt.Errorf("admin port: %w", err)
 	}

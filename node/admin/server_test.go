@@ -1,8 +1,10 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
+	"io"
 	"log/slog"
 	"net"
 	"net/http/httptest"
@@ -59,5 +61,39 @@ func TestStrangersGetLittleMemory(t *testing.T) {
 	}
 	if all := maxConnections * int(frame+window) >> 20; all > 100 {
 		t.Errorf("frames of %d bytes and a window of %d add up to %d MiB", frame, window, all)
+	}
+}
+
+// A listener that fails is opened again by another Serve, and nothing else would ever close the connections of this one.
+func TestFailedServeLeavesNoConnection(t *testing.T) {
+	lender := httptest.NewTLSServer(nil) // of a certificate
+	defer lender.Close()
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	served := make(chan error)
+	go func() {
+		served <- Serve(t.Context(), l, Config{
+			Service: struct{ api.WebService }{}, TLS: &tls.Config{Certificates: lender.TLS.Certificates}, Log: slog.New(slog.DiscardHandler),
+		})
+	}()
+	ask := func() error {
+		resp, err := lender.Client().Get("https://" + l.Addr().String() + "/healthz")
+		if err != nil {
+			return err
+		}
+		defer resp.Body.Close()
+		_, err = io.Copy(io.Discard, resp.Body) // so that the connection is kept
+		return err
+	}
+	if err := cmp.Or(ask(), l.Close()); err != nil {
+		t.Fatal(err)
+	}
+	if <-served == nil {
+		t.Error("Serve has not noticed the failure")
+	}
+	if ask() == nil {
+		t.Error("a connection is served after Serve has returned")
 	}
 }
