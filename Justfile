@@ -42,6 +42,14 @@ kernel-client release:
 import-server *flags:
     go test -count=1 -timeout 30m -v -run TestLabImport ./node -lab.full {{flags}}
 
+# the web page in a real browser, with real directories (root; .ci/run lists the packages)
+browser:
+    GATEMESH_TEST_ALL=1 go test -count=1 -timeout 30m -p 1 ./node/admin ./node/directory
+
+# the page with 20,000 devices, and logins under a flood of wrong ones (root)
+page-figures:
+    GATEMESH_TEST_ALL=1 go test -count=1 -timeout 30m -v -run 'TestPageAtScale|TestLoginFlood' ./node/admin -lab.full
+
 # random faults in five gateways, under 15 stock clients and writes (root)
 chaos seed="1" time="15m":
     go test -count=1 -timeout 0 -v -run TestLabChaos ./node -lab.all -lab.seed {{seed}} -lab.chaos {{time}}

@@ -36,7 +36,7 @@ var mayImport = map[string][]string{
 	"node/vip":             {"node/api", "cluster"},
 	"node/access":          {"node/api", "node/directory", "node/membership", "cluster"},
 	"node/api":             {},
-	"node/admin":           {"node/api", "+node/labtest", "+node/directory/directorytest"},
+	"node/admin":           {"node/api", "+vpn/vpntest", "+node/labtest", "+node/directory/directorytest"},
 	"node/admin/web":       {"node/api"},
 	"node/certificate":     {"node/api", "node/datadir", "cluster"},
 	"node/importer":        {"node/api", "node/importer/sqlite"},
