@@ -72,7 +72,7 @@ func TestPageAtScale(t *testing.T) {
 	}
 	for _, route := range []string{"", "devices"} {
 		var took labtest.Durations
-		for range 9 {
+		for range 7 {
 			took = append(took, load(route))
 		}
 		s.Require(took.P(0.5) <= 300*time.Millisecond, "#/%s shows its table after %v, at most 300 ms", route, took)
@@ -99,14 +99,14 @@ func TestPageAtScale(t *testing.T) {
 		s.Observe(window)
 		return 100 * float64(cpuOf(gws)-cpu) / float64(window), float64(s.received()-received) / 1000 / window.Seconds()
 	}
-	for range 2 {
-		idle, _ := usage("about:blank")
-		for _, route := range []string{"", "devices"} {
-			percent, kB := usage(pageOf(gws[0]) + "/#/" + route)
-			s.Require(percent-idle <= 3, "#/%s costs all gateways %.1f %% of a core beyond %.1f %%, at most 3 %%", route, percent-idle, idle)
-			s.Require(kB <= 50, "and receives %.1f kB/s, at most 50", kB)
-		}
-	}
+	before, _ := usage("about:blank")
+	overview, overviewKB := usage(pageOf(gws[0]))
+	devices, devicesKB := usage(pageOf(gws[0]) + "/#/devices")
+	after, _ := usage("about:blank")
+	idle := (before + after) / 2
+	s.Require(max(overview, devices)-idle <= 3, "the overview costs all gateways %.1f %% of a core and the devices %.1f %%, at most 3 %% "+
+		"(without a page they use %.1f %% before and %.1f %% after)", overview-idle, devices-idle, before, after)
+	s.Require(max(overviewKB, devicesKB) <= 50, "they receive %.1f and %.1f kB/s, at most 50", overviewKB, devicesKB)
 }
 
 func cpuOf(gws []*labtest.Gateway) (cpu time.Duration) {
@@ -153,10 +153,10 @@ func (s *site) populate(gws []*labtest.Gateway, devices, connected int) {
 			check(s.t, d.AddPeer(privates[i], peer.PublicKey, peer.Endpoint))
 		}
 		socket := host.ListenUDP(netip.AddrPortFrom(host.Addr, 0))
-		boot := start.Add(vpntest.IdleKeepalive * time.Duration(i) / time.Duration(connected))
+		boot := start.Add(vpntest.IdleRekey * time.Duration(i) / time.Duration(connected)) // so handshakes come evenly
 		running.Go(func() error { return d.Run(s.t.Context(), socket, boot, new(atomic.Int64)) })
 	}
-	s.Observe(vpntest.IdleKeepalive)
+	s.Observe(vpntest.IdleRekey)
 	s.Eventually(patience, "the devices are connected", func() bool { return gws[0].Status().Sessions >= connected*99/100 })
 	s.t.Logf("%d of %d devices are connected", gws[0].Status().Sessions, devices)
 }

@@ -1,7 +1,7 @@
 // The page's frame: who sees which sections, and what is said when gateways are missing.
 import { effect } from "@preact/signals"
 import { render } from "preact"
-import { useEffect, useErrorBoundary, useRef, useState } from "preact/hooks"
+import { useEffect, useErrorBoundary, useLayoutEffect, useRef, useState } from "preact/hooks"
 import { Account } from "./account"
 import { asRefusal, identify, may, me, type Refusal, roles } from "./api"
 import { DevicePage } from "./device"
@@ -21,7 +21,8 @@ import { SetupLink, Wizard, wizardStep } from "./wizard"
 
 function App() {
   const [error, setError] = useState<Refusal>()
-  useEffect(() => {
+  // useEffect would wait for a frame.
+  useLayoutEffect(() => {
     const ask = () => identify().catch(e => (setError(asRefusal(e)), setTimeout(ask, 2000)))
     ask()
   }, [])

@@ -48,11 +48,7 @@ const admit = (g: SuspendedGateway) =>
   )
 
 function Review({ eviction: e }: { eviction: Eviction }) {
-  const todo = (e.exposed ?? []).map(x => ({
-    result: x.done ? "ok" : "warn",
-    text: "exposed: " + x.what,
-    hint: x.remedy,
-  }))
+  const todo = (e.exposed ?? []).map(x => ({ result: x.done ? "ok" : "warn", text: "exposed: " + x.what, hint: x.remedy }))
   const warn = (who: unknown[] | null, text: string, hint: string) => who?.length && todo.push({ result: "warn", text, hint })
   warn(
     e.files,
