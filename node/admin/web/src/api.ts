@@ -84,7 +84,7 @@ export async function send<T = unknown>(method: string, url: string, value?: unk
   try {
     const answer = await request(url, { method, headers, body })
     const [on, of] = (answer.headers.get("Gatemesh-Stored") ?? "").split("/").map(Number)
-    storedOn = on < of && may.watch() ? `Stored on ${on} of ${of} gateways so far.` : ""
+    storedOn = on == 1 && of > 1 && may.watch() ? "Only this gateway has stored it so far." : ""
     const out = await answer.json()
     changesMade.value++
     return out
@@ -97,7 +97,7 @@ export async function send<T = unknown>(method: string, url: string, value?: unk
 export const post = <T = unknown>(url: string, value?: unknown) => send<T>("POST", url, value)
 export const remove = (url: string) => send("DELETE", url)
 
-/** Returns, once, a sentence about the last change if not all gateways had it when it was answered. */
+/** Returns, once, a sentence about the last change if no other gateway had it when it was answered. */
 export function takeStored() {
   const text = storedOn
   storedOn = ""

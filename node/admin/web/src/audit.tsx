@@ -24,7 +24,9 @@ function changeText({ field, before, after }: AuditChange) {
 
 /** Long IDs and long lists of fields are folded away. */
 function What({ record: r }: { record: AuditRecord }) {
-  const brief = r.object.replace(/ [\w+/]{32,}=?$/, id => (r.object.split(" ").length > 2 ? "" : id.slice(0, 9) + "…"))
+  const brief = r.object
+    .replace(/^login /, "")
+    .replace(/ [\w+/]{32,}=?$/, id => (r.object.split(" ").length > 2 ? "" : id.slice(0, 9) + "…"))
   const changes = (r.changes ?? []).map(changeText)
   return (
     <details>

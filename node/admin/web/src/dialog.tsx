@@ -85,7 +85,7 @@ function add(n: Notice) {
   if (!n.failed) setTimeout(() => dismiss(n), n.undo ? 60_000 : 5000)
 }
 
-/** Says what was done, and on how many gateways it is stored if not on all. */
+/** Says what was done, and whether no other gateway has it yet. */
 export const notify = (text: string, undo?: Notice["undo"]) => add({ text, undo, more: takeStored() })
 
 export const notifyFailure = (e: unknown) => add({ text: asRefusal(e).message, more: asRefusal(e).hint, failed: true })

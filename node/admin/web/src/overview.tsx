@@ -44,9 +44,7 @@ function Verdict({ o }: { o: Overview }) {
         <Icon name={tone} />
       </span>
       <div>
-        <h1>
-          {o.can_lose_one ? `${calm ? "All is well. " : ""}You can lose any one gateway.` : "You cannot lose any one gateway."}
-        </h1>
+        <h1>{o.can_lose_one ? `${calm ? "All is well. " : ""}You can lose any one gateway.` : "Not every gateway may fail."}</h1>
         <p>
           <Said text={"because " + o.because} />
         </p>
