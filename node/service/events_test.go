@@ -15,7 +15,7 @@ import (
 func TestSlowListener(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		events := NewEvents(time.Now)
-		s := New(Config{Events: events, Now: time.Now})
+		s := &Service{cfg: Config{Events: events, Now: time.Now}}
 		events.Publish(api.Event{Kind: "nobody listens"})
 		ctx, cancel := context.WithCancel(t.Context())
 		block := make(chan struct{})
