@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -44,14 +45,15 @@ func TestLoadOfTwoDays(t *testing.T) {
 func TestFrozenPeerDelaysOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var p polled[int]
-		asked, begin := 0, time.Now()
+		var asked atomic.Int32
+		begin := time.Now()
 		for range 100 {
-			p.start(t.Context(), func(ctx context.Context) int { asked++; <-ctx.Done(); return 0 })()
+			p.start(t.Context(), func(ctx context.Context) int { asked.Add(1); <-ctx.Done(); return 0 })()
 			time.Sleep(100 * time.Millisecond)
 		}
 		time.Sleep(pollTimeout)
-		if waited := time.Since(begin) - 10*time.Second - pollTimeout; waited != pollPatience || asked > 6 {
-			t.Errorf("waited %v, asked %d times", waited, asked)
+		if waited := time.Since(begin) - 10*time.Second - pollTimeout; waited != pollPatience || asked.Load() > 6 {
+			t.Errorf("waited %v, asked %d times", waited, asked.Load())
 		}
 	})
 }
