@@ -26,7 +26,7 @@ var Actor = cluster.Actor{Name: "gateway"}
 
 // audit records a request that changes nothing in the store. A failure is only logged: the request goes on.
 func (s *Service) audit(ctx context.Context, action, object string) {
-	if err := s.store.RecordAudit(ctx, action, object); err != nil {
+	if err := s.store.RecordAudit(ctx, action, object); err != nil && !errors.Is(err, cluster.ErrReadOnly) { // the store has logged that
 		s.log.Error("write audit", "action", action, "object", object, "err", err)
 	}
 }
