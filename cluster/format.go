@@ -13,6 +13,9 @@ import (
 // formats maps a kind to the format that introduced it. Kinds of format 1 are not listed.
 var formats = map[string]int{}
 
+// NetworksFormat is the data format of gateways that carry packets for each other and enforce rules.
+const NetworksFormat = 6
+
 // OldFormatError says that a kind cannot be written yet, because some gateways do not understand it.
 type OldFormatError struct {
 	Kind     string

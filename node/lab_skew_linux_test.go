@@ -46,13 +46,13 @@ func TestLabVersions(t *testing.T) {
 	two(b)
 	lab.Eventually(recoverLimit, "a link that talks the common version", func() bool {
 		return slices.ContainsFunc(a.Gateways(), func(g labtest.GatewayInfo) bool {
-			return g.Name == "b" && g.Protocol == 1 && g.Format == 5
+			return g.Name == "b" && g.Protocol == 1 && g.Format == 6
 		})
 	})
-	if s := a.Status(); s.Protocol != "1-2" || s.Format != 6 || !slices.Equal(s.Older, []string{"b"}) {
+	if s := a.Status(); s.Protocol != "1-2" || s.Format != 7 || !slices.Equal(s.Older, []string{"b"}) {
 		t.Errorf("a: %+v", s)
 	}
-	if s := b.Status(); s.Protocol != "1" || s.Format != 5 || len(s.Older) > 0 {
+	if s := b.Status(); s.Protocol != "1" || s.Format != 6 || len(s.Older) > 0 {
 		t.Errorf("b: %+v", s)
 	}
 	write(a, "green")
@@ -82,7 +82,7 @@ func TestLabVersions(t *testing.T) {
 	b.Start()
 	b.WaitReady()
 	two(b)
-	if s := b.Status(); s.Format != 5 {
+	if s := b.Status(); s.Format != 6 {
 		t.Errorf("b: %+v", s)
 	}
 	write(c, "red")

@@ -43,6 +43,7 @@ type Gateway struct {
 
 	incarnation        uint64
 	allowed            allowedIPs
+	routes             routes
 	indices            indexTable
 	schedule           *schedule
 	events             *eventQueue
@@ -124,6 +125,7 @@ func New(cfg Config) (*Gateway, error) {
 		knownSources:   newKnownSources(),
 		peers:          make(map[Key]*peer),
 	}
+	g.routes.init()
 	var random [8]byte
 	rand.Read(random[:])
 	g.dev.Store(&cfg.TUN)

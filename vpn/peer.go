@@ -5,11 +5,14 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"gatemesh/vpn/filter"
 )
 
 // peer is the state of one device that has a session here or is getting one.
 type peer struct {
 	*staticKey
+	trunk    *trunk           // nil: the peer is a device
 	secret   [32]byte         // X25519 of both static keys; guarded by mu; zero after the end or as long as no handshake needed it
 	secretOf *clusterIdentity // our key in secret; guarded by mu
 
@@ -24,6 +27,7 @@ type peer struct {
 	heard           atomic.Int64 // when the last authenticated message came in or the device was taken over, on the engine's clock; 0: never
 
 	timers  timers
+	flows   filter.Flows
 	rxBytes atomic.Uint64
 	txBytes atomic.Uint64
 

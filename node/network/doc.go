@@ -1,0 +1,2 @@
+// Package network tells the engine where packets go, and which may pass.
+package network
