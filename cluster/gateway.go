@@ -36,6 +36,8 @@ type Gateway struct {
 	Admin     string       // URL of its web page; "": it has none
 	Dataplane string       // the one that it uses; "": not reported
 	Virtual   []netip.Addr // addresses that it holds in turn with others
+
+	Site string // where it stands, such as berlin; "": nowhere in particular
 }
 
 // HasGatewayKey reports whether the gateway answers under its own key. A downgraded one leaves the key in its entry.
@@ -78,6 +80,7 @@ var gatewayFields = []struct {
 		fieldVirtual, func(g *Gateway) string { return joinAddrs(g.Virtual) },
 		func(g *Gateway, v string) { g.Virtual = splitAddrs(v, netip.ParseAddr) },
 	},
+	{fieldSite, func(g *Gateway) string { return g.Site }, func(g *Gateway, v string) { g.Site = v }},
 }
 
 const (
@@ -85,6 +88,7 @@ const (
 	fieldAdmin     = "admin"
 	fieldDataplane = "dataplane"
 	fieldVirtual   = "virtual"
+	fieldSite      = "site"
 
 	roleActive  = "active"
 	roleStandby = "standby"
@@ -172,7 +176,7 @@ func (s *Store) EditGateway(ctx context.Context, n Node, edit func(*Gateway)) er
 			if err := checkLength("gateway's "+f.name, len(v), 4<<10); err != nil {
 				return err
 			}
-			optional := f.name == fieldAdmin || f.name == fieldDataplane || f.name == fieldVirtual
+			optional := f.name == fieldAdmin || f.name == fieldDataplane || f.name == fieldVirtual || f.name == fieldSite
 			if c := e.get(f.name); c != nil && string(c.value) == v || c == nil && v == "" && optional {
 				continue
 			}
