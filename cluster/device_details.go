@@ -24,6 +24,7 @@ const (
 	DetailEndpoint  = "call-at" // for people, "endpoint" is the line in the device's file
 	DetailKeepalive = "keepalive"
 	DetailOwner     = "owner" // Details.OwnerID, a space, and Details.Owner
+	DetailTags      = "tags"
 )
 
 // MaxNote is the maximum length of a note in bytes.
@@ -36,6 +37,7 @@ type Details struct {
 	Endpoint       string    // host:port at which it is called while nobody serves it
 	Keepalive      uint16    // seconds of silence after which its owner sends it a keepalive; 0: never
 	Owner, OwnerID string    // name and ID, 32 hex digits, of the person who may remove it
+	Tags           Tags      // by which rules and policies select it
 }
 
 // detail converts one of the Details. The empty text stands for the zero value, and parse never gets it.
@@ -52,6 +54,7 @@ var details = map[string]detail{
 	DetailEndpoint:  {func(d Details) string { return d.Endpoint }, (*Details).parseEndpoint},
 	DetailKeepalive: {Details.keepaliveText, (*Details).parseKeepalive},
 	DetailOwner:     {Details.ownerText, (*Details).parseOwner},
+	DetailTags:      {func(d Details) string { return string(d.Tags) }, (*Details).parseTags},
 }
 
 var detailNames = slices.Sorted(maps.Keys(details))
@@ -197,7 +200,12 @@ func (t *tx) putDetails(key Key, texts map[string]string) error {
 				return err
 			}
 		}
-		if err := t.put(deviceRef(key), name, []byte(text)); err != nil {
+		if name == DetailTags {
+			err = t.putTags(key, Tags(text))
+		} else {
+			err = t.put(deviceRef(key), name, []byte(text))
+		}
+		if err != nil {
 			return err
 		}
 	}
@@ -210,8 +218,11 @@ func (t *tx) mayHaveDetail(name, text string) error {
 		return nil
 	}
 	format := DetailsFormat
-	if name == DetailOwner {
+	switch name {
+	case DetailOwner:
 		format = PeopleFormat
+	case DetailTags:
+		format = NetworksFormat
 	}
 	return t.needFormat(fmt.Sprintf("%q of a device", name), format)
 }

@@ -1,0 +1,95 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+// MaxTags is the number of tags that one device may have.
+const MaxTags = 32
+
+// Tags are the tags of a device: sorted, and separated by commas.
+//
+// They are one cell, so two edits in a partition end in the tags of one of them and a conflict, never in a union that
+// nobody meant. An edit that takes a tag away raises the cell's rank, and so wins over one that only adds.
+type Tags string
+
+var tagText = regexp.MustCompile(`^[a-z0-9]([a-z0-9_.-]{0,30}[a-z0-9])?$`)
+
+// CheckTag returns why a text is no tag.
+func CheckTag(tag string) error {
+	if !tagText.MatchString(tag) {
+		return fmt.Errorf("%.40q is no tag: want up to 32 small letters, digits, '-', '_' and '.'", tag)
+	}
+	return nil
+}
+
+// List returns the tags, sorted; nil: none.
+func (t Tags) List() []string {
+	if t == "" {
+		return nil
+	}
+	return strings.Split(string(t), ",")
+}
+
+// Has reports whether a tag is among them. It does not allocate.
+func (t Tags) Has(tag string) bool {
+	for have := range strings.SplitSeq(string(t), ",") {
+		if have == tag {
+			return tag != ""
+		}
+	}
+	return false
+}
+
+// With returns the tags after some were added and others removed, or a *DetailError.
+func (t Tags) With(add, remove []string) (Tags, error) {
+	tags := slices.Concat(t.List(), add)
+	for _, tag := range slices.Concat(tags, remove) {
+		if err := CheckTag(tag); err != nil {
+			return "", &DetailError{DetailTags, err}
+		}
+	}
+	slices.Sort(tags)
+	tags = slices.DeleteFunc(slices.Compact(tags), func(tag string) bool { return slices.Contains(remove, tag) })
+	if len(tags) > MaxTags {
+		return "", &DetailError{DetailTags, fmt.Errorf("a device has at most %d", MaxTags)}
+	}
+	return Tags(strings.Join(tags, ",")), nil
+}
+
+func (d *Details) parseTags(s string) error {
+	tags, err := Tags("").With(splitList(s), nil)
+	if e, ok := err.(*DetailError); ok { //nolint:errorlint // With wraps nothing
+		return e.Err
+	}
+	d.Tags = tags
+	return nil
+}
+
+// putTags writes the tags of a device that the transaction has read.
+func (t *tx) putTags(key Key, tags Tags) error {
+	c := cell{field: DetailTags, value: []byte(tags)}
+	lost := func(tag string) bool { return !tags.Has(tag) }
+	if old := t.entities[deviceRef(key)].get(DetailTags); old != nil && slices.ContainsFunc(Tags(old.value).List(), lost) {
+		c.rank = old.rank + 1
+	}
+	return t.write(deviceRef(key), c)
+}
+
+// ChangeTags adds and removes tags of devices, with the errors of SetDetails.
+func (s *Store) ChangeTags(ctx context.Context, keys []Key, add, remove []string) error {
+	return s.updateEach(ctx, keys, func(t *tx, key Key) error {
+		if _, err := t.aliveDevice(key); err != nil {
+			return err
+		}
+		tags, err := detailsOf(t.shown(deviceRef(key))).Tags.With(add, remove)
+		if err != nil {
+			return err
+		}
+		return t.putDetails(key, map[string]string{DetailTags: string(tags)})
+	})
+}
