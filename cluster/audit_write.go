@@ -206,7 +206,7 @@ func auditText(r ref, field string, c *cell) string {
 			c = &cell{value: []byte(decodeDeviceFile(c.value).endpoints())}
 		}
 		text = field == fieldName || field == fieldFile || field == fieldKeyInUse || field == fieldCreated || field == fieldClockReset
-	case kindGateway:
+	case kindGateway, KindNetwork:
 		text = true
 	case kindUser:
 		text = field == fieldRole || field == fieldCreated

@@ -248,6 +248,8 @@ func (r ref) public() Ref {
 		return Ref{kindSetting, string(id)}
 	case r.kind() == kindUser:
 		return Ref{kindUser, string(id)}
+	case r.kind() == KindNetwork:
+		return Ref{KindNetwork, string(id)}
 	}
 	return Ref{r.kind(), hex.EncodeToString(id)}
 }

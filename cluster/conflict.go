@@ -42,7 +42,7 @@ func isListed(r ref, field string) bool {
 	switch r.kind() {
 	case kindDevice:
 		return r.isDevice() && (field == fieldName || field == fieldPSK || isDetail(field) || isOff(field))
-	case kindSetting:
+	case kindSetting, KindNetwork:
 		return field == fieldValue
 	case kindUser:
 		return field == fieldPassword || field == fieldRole || field == fieldTOTP

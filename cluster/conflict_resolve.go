@@ -281,6 +281,8 @@ func (t *tx) resolveLostWrite(c Conflict, other bool) error {
 	}
 	current := t.shown(l.ref).get(l.cell.field)
 	switch {
+	case c.Reason == Deleted && other && l.ref.kind() == KindNetwork:
+		return &ChoiceError{c, "the network was removed", "add the network again, or keep the current state"}
 	case c.Reason == Deleted && other:
 		return &ChoiceError{c, "the device was deleted", "add the device again, or keep the current state"}
 	case c.Reason == Readdressed && other:

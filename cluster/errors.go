@@ -60,8 +60,8 @@ func (e *ExistsError) Error() string {
 	switch e.Field {
 	case "key":
 		return fmt.Sprintf("device with key %s exists", e.Value)
-	case "user":
-		return fmt.Sprintf("user %q exists", e.Value)
+	case "user", KindNetwork:
+		return fmt.Sprintf("%s %q exists", e.Field, e.Value)
 	}
 	return fmt.Sprintf("device %q exists", e.Value)
 }

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -241,6 +242,9 @@ func (t *tx) growPool(value string) error {
 	}
 	if len(was.Prefixes) >= maxPrefixes && !slices.Contains(was.Prefixes, prefix) {
 		return &PoolError{value, fmt.Sprintf("is one more than the %d prefixes that a cluster can have", maxPrefixes)}
+	}
+	if o, found, err := t.overlappingNetwork(prefix); err != nil || found {
+		return cmp.Or[error](err, &PoolError{value, fmt.Sprintf("overlaps %s (%s)", o.With, o.Other)})
 	}
 	for _, a := range was.notForDevices(prefix) {
 		if name, err := nameAt(t, a); err == nil {

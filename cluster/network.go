@@ -1,0 +1,176 @@
+package cluster
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/dgraph-io/badger/v4"
+)
+
+// KindNetwork is Ref.Kind of a network. Its ID is the name. The whole definition is one field, so that concurrent
+// changes cannot be merged into a network that nobody has checked.
+const KindNetwork = "network"
+
+func init() { formats[KindNetwork] = NetworksFormat }
+
+// Network is a named range of addresses behind gateways.
+type Network struct {
+	Name     string
+	Prefixes []netip.Prefix // those in effect: they overlap neither another network nor the pool
+	Via      []Node         // the members that offer it
+	Probe    netip.AddrPort // what they try to reach in it; port 0: by ICMP echo, else by TCP; zero: nothing
+	Routed   bool           // packets keep the device's address, instead of being masqueraded
+
+	Shadowed []Overlap // prefixes without effect, after changes on both sides of a partition
+}
+
+// Overlap says that a prefix shares addresses with something else.
+type Overlap struct {
+	Prefix netip.Prefix
+	With   string // such as `network "servers"`
+	Other  netip.Prefix
+}
+
+// AllPrefixes returns the prefixes as they were written: those in effect, then the shadowed ones.
+func (n Network) AllPrefixes() []netip.Prefix {
+	all := slices.Clone(n.Prefixes)
+	for _, o := range n.Shadowed {
+		all = append(all, o.Prefix)
+	}
+	return all
+}
+
+func networkRef(name string) ref { return refOf(KindNetwork, []byte(name)) }
+
+// encode returns words such as "10.99.0.0/24 via=ID probe=10.99.0.5:0 routed".
+func (n Network) encode() []byte {
+	b := []byte(joinPrefixes(n.Prefixes, " "))
+	for _, via := range n.Via {
+		b = fmt.Append(b, " via=", via.String())
+	}
+	if n.Probe.IsValid() {
+		b = fmt.Append(b, " probe=", n.Probe.String())
+	}
+	if n.Routed {
+		b = append(b, " routed"...)
+	}
+	return b
+}
+
+// decodeNetwork skips words that it does not know, and prefixes that no network may have.
+func decodeNetwork(name string, value []byte) Network {
+	n := Network{Name: name}
+	for word := range strings.FieldsSeq(string(value)) {
+		switch key, text, _ := strings.Cut(word, "="); key {
+		case "via":
+			if via, err := ParseNode(text); err == nil && len(n.Via) < MaxVia && !slices.Contains(n.Via, via) {
+				n.Via = append(n.Via, via)
+			}
+		case "probe":
+			n.Probe, _ = netip.ParseAddrPort(text)
+		case "routed":
+			n.Routed = true
+		default:
+			if p, err := netip.ParsePrefix(word); err == nil && unfitPrefix(p) == "" && len(n.Prefixes) < MaxNetworkPrefixes {
+				n.Prefixes = append(n.Prefixes, p)
+			}
+		}
+	}
+	if !anyContains(n.Prefixes, n.Probe.Addr()) {
+		n.Probe = netip.AddrPort{}
+	}
+	return n
+}
+
+// Networks returns all networks, by name. Of two that overlap, the older one has the prefix; the pool goes before both.
+// The result changes with networks, admissions and the setting "pool".
+func (s *Store) Networks() (all []Network, err error) {
+	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
+		all, err = v.networks(snapshot{txn})
+		return err
+	})
+	if err != nil || len(all) == 0 {
+		return nil, err
+	}
+	pool, err := s.PoolInUse()
+	if err != nil {
+		return nil, err
+	}
+	shadow(all, pool.All())
+	slices.SortFunc(all, func(a, b Network) int { return strings.Compare(a.Name, b.Name) })
+	return all, nil
+}
+
+// Network returns a network, or an error that wraps ErrNotFound.
+func (s *Store) Network(name string) (Network, error) {
+	all, err := s.Networks()
+	if i := slices.IndexFunc(all, func(n Network) bool { return n.Name == name }); i >= 0 {
+		return all[i], nil
+	}
+	return Network{}, cmp.Or(err, fmt.Errorf("network %q: %w", name, ErrNotFound))
+}
+
+// networks returns the networks as they were written, the oldest first, without the gateways that have departed.
+func (v *evictionEffects) networks(s source) (all []Network, err error) {
+	created := map[string]uint64{}
+	err = eachIn(s, KindNetwork, func(id []byte, e *entity) (err error) {
+		if !e.alive() || checkName(string(id)) != nil {
+			return nil
+		}
+		n := decodeNetwork(string(id), e.value(fieldValue))
+		n.Via = filter(n.Via, func(via Node) bool {
+			gone, failed := v.departed(s, via)
+			err = cmp.Or(err, failed)
+			return !gone
+		})
+		all, created[n.Name] = append(all, n), e.generation()
+		return err
+	})
+	slices.SortStableFunc(all, func(a, b Network) int { return cmp.Compare(created[a.Name], created[b.Name]) })
+	return all, err
+}
+
+// shadow moves the prefixes that overlap the pool or an earlier network to Shadowed.
+func shadow(all []Network, pool []netip.Prefix) {
+	for i := range all {
+		n := &all[i]
+		n.Prefixes = filter(n.Prefixes, func(p netip.Prefix) bool {
+			o, found := findOverlap(p, all[:i], pool)
+			if found {
+				n.Shadowed = append(n.Shadowed, o)
+			}
+			return !found
+		})
+	}
+}
+
+func findOverlap(p netip.Prefix, networks []Network, pool []netip.Prefix) (Overlap, bool) {
+	if i := slices.IndexFunc(pool, p.Overlaps); i >= 0 {
+		return Overlap{p, "the address pool", pool[i]}, true
+	}
+	for _, n := range networks {
+		if i := slices.IndexFunc(n.Prefixes, p.Overlaps); i >= 0 {
+			return Overlap{p, fmt.Sprintf("network %q", n.Name), n.Prefixes[i]}, true
+		}
+	}
+	return Overlap{}, false
+}
+
+// networks is evictionEffects.networks as this transaction has changed them.
+func (t *tx) networks() ([]Network, error) {
+	v, err := readEvictionEffects(t)
+	if err != nil {
+		return nil, err
+	}
+	return v.networks(t)
+}
+
+// overlappingNetwork returns the first network that shares addresses with a prefix, and whether there is one.
+func (t *tx) overlappingNetwork(p netip.Prefix) (Overlap, bool, error) {
+	all, err := t.networks()
+	o, found := findOverlap(p, all, nil)
+	return o, found, err
+}

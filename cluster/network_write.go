@@ -1,0 +1,185 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"slices"
+)
+
+// Limits of networks.
+const (
+	maxNamedNetworks   = 256
+	MaxNetworkPrefixes = 32 // of one network
+	MaxVia             = 64 // gateways that offer one network
+)
+
+// NetworkError says why a network cannot be as it was asked for.
+type NetworkError struct {
+	Name, Reason string
+	Advice       string // what to do instead
+}
+
+func (e *NetworkError) Error() string { return fmt.Sprintf("network %q %s", e.Name, e.Reason) }
+
+// notForNetworks are the ranges whose packets no router passes on, RFC 6890.
+var notForNetworks = []struct {
+	prefix netip.Prefix
+	what   string
+}{
+	{netip.MustParsePrefix("0.0.0.0/8"), "unspecified"},
+	{netip.MustParsePrefix("127.0.0.0/8"), "loopback"},
+	{netip.MustParsePrefix("169.254.0.0/16"), "link-local"},
+	{netip.MustParsePrefix("224.0.0.0/4"), "multicast"},
+	{netip.MustParsePrefix("255.255.255.255/32"), "broadcast"},
+	{netip.MustParsePrefix("::1/128"), "loopback"},
+	{netip.MustParsePrefix("::/128"), "unspecified"},
+	{netip.MustParsePrefix("::ffff:0:0/96"), "IPv4-mapped"},
+	{netip.MustParsePrefix("fe80::/10"), "link-local"},
+	{netip.MustParsePrefix("ff00::/8"), "multicast"},
+}
+
+// unfitPrefix returns why no network can have a prefix, "" if one can.
+func unfitPrefix(p netip.Prefix) string {
+	switch {
+	case !p.IsValid():
+		return "is not a prefix"
+	case p.Bits() == 0:
+		return "is the default route"
+	case p != p.Masked():
+		return "has host bits, want " + p.Masked().String()
+	}
+	for _, r := range notForNetworks {
+		if r.prefix.Overlaps(p) {
+			return "has " + r.what + " addresses"
+		}
+	}
+	return ""
+}
+
+// check returns what is wrong with a network by itself.
+func (n Network) check() error {
+	switch {
+	case len(n.Prefixes) == 0 || len(n.Prefixes) > MaxNetworkPrefixes:
+		return &LimitError{What: "number of prefixes", Got: len(n.Prefixes), Min: 1, Max: MaxNetworkPrefixes}
+	case len(n.Via) > MaxVia:
+		return &LimitError{What: "number of gateways", Got: len(n.Via), Max: MaxVia}
+	case len(n.Via) == 0:
+		return &NetworkError{n.Name, "has no gateway", "name those that reach it with --via"}
+	}
+	for i, p := range n.Prefixes {
+		if reason := unfitPrefix(p); reason != "" {
+			return &NetworkError{
+				n.Name, fmt.Sprintf("cannot have %s, which %s", p, reason),
+				"name a range of hosts, such as 10.99.0.0/24; what is in no network leaves at the device's own gateway",
+			}
+		}
+		if j := slices.IndexFunc(n.Prefixes[:i], p.Overlaps); j >= 0 {
+			return &NetworkError{n.Name, fmt.Sprintf("has %s and %s, which overlap", n.Prefixes[j], p), "leave out the smaller one"}
+		}
+	}
+	if n.Probe.IsValid() && !anyContains(n.Prefixes, n.Probe.Addr()) {
+		return &NetworkError{
+			n.Name, fmt.Sprintf("does not contain its probe %s", n.Probe.Addr()), "choose a host in " + joinPrefixes(n.Prefixes, " or "),
+		}
+	}
+	return checkName(n.Name)
+}
+
+// AddNetwork adds a network. Errors: *ExistsError with the field "network", *NameError, *NetworkError, *LimitError,
+// *OldFormatError.
+func (s *Store) AddNetwork(ctx context.Context, n Network) error {
+	if err := n.check(); err != nil {
+		return err
+	}
+	return s.update(ctx, func(t *tx) error {
+		r := networkRef(n.Name)
+		e, err := t.entity(r)
+		if err != nil {
+			return err
+		}
+		if e.alive() {
+			return &ExistsError{Field: KindNetwork, Value: n.Name, ID: n.Name}
+		}
+		if err := s.checkNetwork(t, Network{}, n); err != nil {
+			return err
+		}
+		if err := t.write(r, cell{generation: nextGeneration(e.generation(), t.time)}); err != nil {
+			return err
+		}
+		return t.put(r, fieldValue, n.encode())
+	})
+}
+
+// EditNetwork lets edit change a network, but for its name. edit gets the shadowed prefixes among Prefixes. It may be
+// called several times and must not do anything else. Errors: ErrNotFound (wrapped), and those of AddNetwork.
+func (s *Store) EditNetwork(ctx context.Context, name string, edit func(*Network)) error {
+	return s.update(ctx, func(t *tx) error {
+		was, err := t.network(name)
+		if err != nil {
+			return err
+		}
+		n := decodeNetwork(name, was.encode()) // a deep copy
+		edit(&n)
+		if err := n.check(); err != nil {
+			return err
+		}
+		if err := s.checkNetwork(t, was, n); err != nil {
+			return err
+		}
+		return t.putChanged(networkRef(name), map[string][]byte{fieldValue: n.encode()})
+	})
+}
+
+// RemoveNetwork deletes a network. It returns an error that wraps ErrNotFound.
+func (s *Store) RemoveNetwork(ctx context.Context, name string) error {
+	return s.update(ctx, func(t *tx) error {
+		if _, err := t.network(name); err != nil {
+			return err
+		}
+		r := networkRef(name)
+		return t.write(r, cell{generation: t.entities[r].generation() + 1})
+	})
+}
+
+func (t *tx) network(name string) (Network, error) {
+	all, err := t.networks()
+	if err != nil {
+		return Network{}, err
+	}
+	i := slices.IndexFunc(all, func(n Network) bool { return n.Name == name })
+	if i < 0 {
+		return Network{}, fmt.Errorf("network %q: %w", name, ErrNotFound)
+	}
+	_, err = t.entity(networkRef(name))
+	return all[i], err
+}
+
+// checkNetwork returns what speaks against changing was into n. What stays is not checked again, so that a network that
+// a partition has left overlapping can still be changed.
+func (s *Store) checkNetwork(t *tx, was, n Network) error {
+	all, err := t.networks()
+	if err != nil {
+		return err
+	}
+	others := filter(all, func(o Network) bool { return o.Name != n.Name })
+	if len(others) >= maxNamedNetworks && was.Name == "" {
+		return &LimitError{What: "number of networks", Got: len(others) + 1, Max: maxNamedNetworks}
+	}
+	pool, err := s.PoolInUse()
+	if err != nil {
+		return err
+	}
+	for _, p := range n.Prefixes {
+		if slices.Contains(was.Prefixes, p) {
+			continue
+		}
+		if o, found := findOverlap(p, others, pool.All()); found {
+			return &NetworkError{
+				n.Name, fmt.Sprintf("cannot have %s, which overlaps %s (%s)", p, o.With, o.Other),
+				"an address can be in one place only: choose another range, or change that one first",
+			}
+		}
+	}
+	return nil
+}
