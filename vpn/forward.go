@@ -1,5 +1,288 @@
 package vpn
 
+import (
+	"net/netip"
+	"slices"
+	"time"
+
+	"gatemesh/vpn/filter"
+	"gatemesh/vpn/tun"
+)
+
+// A packet enters from a device, a trunk or the TUN, and its destination decides where it leaves:
+//
+//	a device that is served here   its session
+//	a device at another gateway    the trunk to that one
+//	a device without a session     nowhere; the sender gets an ICMP error
+//	a network                      the exit of its flow, else the nearest: a trunk, or the TUN
+//	anything else                  the TUN, unless its flow came in by a trunk
+//
+// The filter sees each packet at the gateway of a device, where the device's flows are: as it comes from the device, and
+// before it goes to it.
+
+const dnsPort = 53
+
+// hop is where a packet goes next. The zero value drops it.
+type hop struct {
+	kind  hopKind
+	peer  *peer  // of toPeer
+	trunk *trunk // of toTrunk
+}
+
+type hopKind uint8
+
+const (
+	denied hopKind = iota
+	badSource
+	unreachable
+	toTUN
+	toResolver
+	toPeer
+	toTrunk
+)
+
+// deviceHop returns the way to the device that has an address, or unreachable.
+func (g *Gateway) deviceHop(dst netip.Addr) hop {
+	p := g.allowed.lookup(dst)
+	if p == nil || p.paused.Load() && !p.transferred.Load() { // a transfer keeps its packets in order by itself
+		if t, ok := g.routes.owners.Load().Lookup(dst); ok {
+			return hop{kind: toTrunk, trunk: t}
+		}
+	}
+	if p == nil {
+		return hop{kind: unreachable}
+	}
+	return hop{kind: toPeer, peer: p}
+}
+
+// filtered returns h, unless it leads to a device here that must not get the packet.
+func (h hop) filtered(f *policy, p *filter.Packet, now time.Duration) hop {
+	if h.kind == toPeer && !f.Pass(p, filter.ToDevice, &h.peer.flows, now) {
+		return hop{}
+	}
+	return h
+}
+
+// fromDevice decides about a packet of a device.
+func (g *Gateway) fromDevice(from *peer, p *filter.Packet, now time.Duration) hop {
+	f := g.routes.policy.Load()
+	switch {
+	case g.allowed.lookup(p.Src) != from:
+		return hop{kind: badSource}
+	case !f.Pass(p, filter.FromDevice, &from.flows, now):
+		return hop{}
+	case p.DstPort == dnsPort && slices.Contains(g.routes.resolver.Load().addresses, p.Dst):
+		return hop{kind: toResolver}
+	}
+	h := g.deviceHop(p.Dst)
+	switch {
+	case h.kind == unreachable && !f.IsDevice(p.Dst):
+		return g.exitHop(&from.flows, p, now)
+	case f.hairpin:
+		return hop{kind: toTUN}
+	}
+	return h.filtered(f, p, now)
+}
+
+// exitHop returns the way to an address behind gateways. A flow keeps its exit, for only that one has its NAT mapping.
+func (g *Gateway) exitHop(flows *filter.Flows, p *filter.Packet, now time.Duration) hop {
+	pinned := flows.Exit(p, now)
+	exits, named := g.routes.networks.Load().Lookup(p.Dst)
+	var t *trunk
+	switch i := slices.IndexFunc(exits, func(e exit) bool { return e.name == pinned }); {
+	case i >= 0:
+		t = exits[i].trunk
+	case len(exits) > 0:
+		t = exits[0].trunk
+		flows.Pin(p, filter.FromDevice, exits[0].name, now)
+	case named:
+		return hop{kind: unreachable}
+	case pinned != 0:
+		t = g.trunkOf(pinned)
+	}
+	if t == nil {
+		return hop{kind: toTUN}
+	}
+	return hop{kind: toTrunk, trunk: t}
+}
+
+// fromGateway decides about a packet that came by a trunk.
+func (g *Gateway) fromGateway(from *trunk, p *filter.Packet, now time.Duration) hop {
+	f := g.routes.policy.Load()
+	h := g.deviceHop(p.Dst).filtered(f, p, now)
+	switch {
+	case h.kind == toPeer && !f.IsDevice(p.Src) && !g.routes.networks.Load().Contains(p.Src):
+		// No route says where that source lies, and every gateway has the same inner addresses.
+		h.peer.flows.Pin(p, filter.ToDevice, filter.ExitOf(from.id), now)
+	case h.trunk == from: // the two disagree about a device that is moving
+		return hop{kind: unreachable}
+	case h.kind != unreachable || f.IsDevice(p.Dst):
+	case f.Guards(p): // only this gateway knows all its addresses
+		return hop{}
+	default:
+		return hop{kind: toTUN}
+	}
+	return h
+}
+
+// fromHost decides about a packet of the TUN.
+func (g *Gateway) fromHost(p *filter.Packet, now time.Duration) hop {
+	f := g.routes.policy.Load()
+	if !f.hairpin && f.IsDevice(p.Src) { // it would have that device's rights
+		return hop{kind: badSource}
+	}
+	return g.deviceHop(p.Dst).filtered(f, p, now)
+}
+
+// decision spares the packets that follow one of the same flow all lookups. It lasts until the batch ends, so that a
+// change of rules or routes holds at once.
+type decision struct {
+	peer   *peer  // that the packet came from
+	trunk  *trunk // or this
+	packet filter.Packet
+	hop    hop
+}
+
+// onward is a run of received packets that go the same way, to a device or into a trunk. They are sealed in the buffers in
+// which they were opened.
+type onward struct {
+	transmitter
+	hop     hop
+	buffers [][]byte
+	sizes   []int
+}
+
+// fromPeer routes the packet in m, an opened message of a device.
+func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
+	g, last := r.g, &r.last
+	var p filter.Packet
+	n := p.Parse(m[headerSize : len(m)-tagSize])
+	if n == 0 {
+		g.count.badPacket.Add(1)
+		return
+	}
+	if last.peer != from || last.packet != p {
+		last.peer, last.trunk, last.packet = from, nil, p
+		last.hop = g.fromDevice(from, &last.packet, now)
+	}
+	switch h, packet := last.hop, m[headerSize:][:n]; {
+	case h.kind == toTUN && p.Src.Is6() && g.refuses(packet), h.kind == unreachable && !g.wanted(packet):
+		r.finishRun(now) // the answer goes to where the device is now
+		g.refuse(from, packet, now)
+	case h.kind == toResolver:
+		r.resolve(from, packet, now)
+	default:
+		r.forward(h, m, n, now)
+	}
+}
+
+// fromTrunk routes the packet in m, an opened message of another gateway.
+func (r *receiver) fromTrunk(from *trunk, m []byte, now time.Duration) {
+	g, last := r.g, &r.last
+	var p filter.Packet
+	n := p.Parse(m[headerSize : len(m)-tagSize])
+	if n == 0 {
+		g.count.badPacket.Add(1)
+		return
+	}
+	if last.trunk != from || last.packet != p {
+		last.peer, last.trunk, last.packet = nil, from, p
+		last.hop = g.fromGateway(from, &last.packet, now)
+	}
+	h, packet := last.hop, m[headerSize:][:n]
+	if h.kind == toTrunk && !tun.DecrementTTL(packet) { // three gateways may disagree in a circle
+		h.kind = unreachable
+	}
+	r.forward(h, m, n, now)
+}
+
+// forward queues the packet of n bytes in m for its next hop.
+func (r *receiver) forward(h hop, m []byte, n int, now time.Duration) {
+	switch h.kind {
+	case toTUN:
+		r.out = append(r.out, m[:headerSize+n])
+	case toPeer, toTrunk:
+		if r.last.packet.SYN { // the host does this for what passes the TUN
+			tun.ClampMSS(m[headerSize:][:n], r.g.cfg.MTU)
+		}
+		o := &r.onward
+		if h != o.hop {
+			r.sendOnward(now)
+			o.hop = h
+		}
+		o.buffers, o.sizes = append(o.buffers, m), append(o.sizes, n)
+	default:
+		r.g.countDropped(h)
+	}
+}
+
+// sendOnward sends the current run.
+func (r *receiver) sendOnward(now time.Duration) {
+	o := &r.onward
+	if len(o.buffers) == 0 {
+		return
+	}
+	o.g = r.g
+	o.sendHop(o.hop, o.buffers, o.sizes, now)
+	o.hop, o.buffers, o.sizes = hop{}, o.buffers[:0], o.sizes[:0]
+}
+
+// resolve passes a query to the resolver, and sends its answer if it has one at once.
+func (r *receiver) resolve(from *peer, packet []byte, now time.Duration) {
+	query := r.g.routes.resolver.Load().query
+	if query == nil { // switched off meanwhile
+		return
+	}
+	const most = 2048 // bytes of an answer that needs no allocation
+	if cap(r.answers)-len(r.answers) < most {
+		r.sendOnward(now)
+		r.answers = slices.Grow(r.answers[:0], 16*most)
+	}
+	b := query(r.answers[len(r.answers):][:headerSize], packet)
+	n := len(b) - headerSize
+	if n <= 0 {
+		return
+	}
+	b = slices.Grow(b, paddingMultiple+tagSize)[:len(b)+paddingMultiple+tagSize]
+	r.answers = r.answers[:min(len(r.answers)+len(b), cap(r.answers))]
+	r.forward(hop{kind: toPeer, peer: from}, b, n, now)
+}
+
+// countDropped counts a packet that has no next hop.
+func (g *Gateway) countDropped(h hop) {
+	switch h.kind {
+	case denied:
+		g.count.denied.Add(1)
+	case badSource:
+		g.count.badSource.Add(1)
+	default:
+		g.count.noSession.Add(1)
+	}
+}
+
+// withRoom returns a copy of a packet where an opened message would have it.
+func withRoom(packet []byte) []byte {
+	b := make([]byte, headerSize+len(packet)+paddingMultiple+tagSize)
+	copy(b[headerSize:], packet)
+	return b
+}
+
+// deliverFromTrunk is fromTrunk for a packet that another gateway has sent some other way. It copies the packet.
+func (g *Gateway) deliverFromTrunk(from *trunk, packet []byte) {
+	r, now := &receiver{g: g}, g.now()
+	r.fromTrunk(from, withRoom(packet)[:headerSize+len(packet)+tagSize], now)
+	r.flush(now)
+}
+
 // Send sends an IP packet of this gateway's own to the device that has its destination, at whichever gateway. It copies the
 // packet and does not block.
-func (g *Gateway) Send(packet []byte) {} // PENDING(lead)
+func (g *Gateway) Send(packet []byte) {
+	packet, _, dst, ok := tun.ParseIP(packet)
+	if !ok {
+		g.count.badPacket.Add(1)
+	} else if h := g.deviceHop(dst); h.kind == unreachable {
+		g.countDropped(h)
+	} else {
+		(&transmitter{g: g}).sendHop(h, [][]byte{withRoom(packet)}, []int{len(packet)}, g.now())
+	}
+}

@@ -138,10 +138,7 @@ func (g *Gateway) Deliver(k Key, packet []byte) bool {
 		g.count.badPacket.Add(1)
 		return false
 	}
-	b := make([]byte, headerSize+len(packet), headerSize+len(packet)+paddingMultiple+tagSize)
-	copy(b[headerSize:], packet)
-	t := &transmitter{g: g}
-	t.sendRun(p, [][]byte{b[:cap(b)]}, []int{len(packet)}, g.now())
+	(&transmitter{g: g}).sendRun(p, [][]byte{withRoom(packet)}, []int{len(packet)}, g.now())
 	return true
 }
 

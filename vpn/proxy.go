@@ -48,7 +48,7 @@ func channelOf(from conn.Endpoint) *channel {
 }
 
 // fromPartner handles a datagram that is no WireGuard message, and reports whether another gateway has sent it.
-func (r *receiver) fromPartner(buffer, m []byte, from conn.Endpoint, now time.Duration) bool {
+func (r *receiver) fromPartner(m []byte, from conn.Endpoint, now time.Duration) bool {
 	if len(m) < keepaliveSize || m[0]&toOwner == 0 {
 		return false
 	}
@@ -72,7 +72,7 @@ func (r *receiver) fromPartner(buffer, m []byte, from conn.Endpoint, now time.Du
 	case !r.g.awaitsFrom(c.Device, m):
 		r.g.count.passedInVain.Add(1)
 	case kind == typeTransport:
-		r.transport(buffer, m, c.device, now)
+		r.transport(m, c.device, now)
 	default:
 		r.g.enqueue(m, c.device, false)
 	}

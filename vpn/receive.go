@@ -29,6 +29,10 @@ type receiver struct {
 	reroute  func(Key) Route // see InjectTransport
 	proxy    proxying
 
+	last    decision
+	onward  onward
+	answers []byte // of the resolver, while they wait in onward
+
 	// the current run of messages under one keypair
 	run   *keypair
 	from  conn.Endpoint // of its last message
@@ -99,12 +103,12 @@ func (r *receiver) datagram(buffer []byte, size int, from conn.Endpoint, now tim
 	m := buffer[:size]
 	switch kind := messageType(m); {
 	case kind == 0:
-		if !r.fromPartner(buffer, m, from, now) {
+		if !r.fromPartner(m, from, now) {
 			g.count.malformed.Add(1)
 		}
 	case kind != typeInitiation && r.passToOwner(m, from, now):
 	case kind == typeTransport:
-		r.transport(buffer, m, from, now)
+		r.transport(m, from, now)
 	default:
 		g.enqueue(m, unmapEndpoint(from), false)
 	}
@@ -119,8 +123,8 @@ func unmapEndpoint(ep conn.Endpoint) conn.Endpoint {
 	return ep
 }
 
-// transport opens a transport message in place and queues its packet for the TUN.
-func (r *receiver) transport(buffer, m []byte, from conn.Endpoint, now time.Duration) {
+// transport opens a transport message in place and routes its packet.
+func (r *receiver) transport(m []byte, from conn.Endpoint, now time.Duration) {
 	g := r.g
 	kp := g.indices.get(le.Uint32(m[4:]))
 	if kp == nil {
@@ -165,17 +169,10 @@ func (r *receiver) transport(buffer, m []byte, from conn.Endpoint, now time.Dura
 		return
 	}
 	r.data = true
-	packet, src, _, ok := tun.ParseIP(plain)
-	switch {
-	case !ok:
-		g.count.badPacket.Add(1)
-	case g.allowed.lookup(src) != kp.peer:
-		g.count.badSource.Add(1)
-	case src.Is6() && g.refuses(packet):
-		r.finishRun(now) // the answer goes to where the device is now
-		g.refuse(kp.peer, packet, now)
-	default:
-		r.out = append(r.out, buffer[:headerSize+len(packet)])
+	if t := kp.peer.trunk; t != nil {
+		r.fromTrunk(t, m, now)
+	} else {
+		r.fromPeer(kp.peer, m, now)
 	}
 }
 
@@ -230,6 +227,8 @@ func (r *receiver) finishRun(now time.Duration) {
 // flush ends a batch.
 func (r *receiver) flush(now time.Duration) {
 	r.finishRun(now)
+	r.sendOnward(now)
+	r.last, r.answers = decision{}, r.answers[:0]
 	r.sendPassed()
 	r.proxy = proxying{passed: r.proxy.passed}
 	if len(r.out) == 0 {

@@ -54,7 +54,7 @@ func (g *Gateway) receiveOne(m []byte, from netip.AddrPort) bool {
 	before := g.count.rxPackets.Load()
 	m = bytes.Clone(m)
 	r := &receiver{g: g}
-	r.transport(m, m, &vpntest.Endpoint{AddrPort: from}, g.now())
+	r.transport(m, &vpntest.Endpoint{AddrPort: from}, g.now())
 	r.flush(g.now())
 	return g.count.rxPackets.Load() != before
 }

@@ -44,8 +44,9 @@ type Stats struct {
 	Forged              uint64 // transport messages that do not authenticate
 	Replayed            uint64 // transport messages whose counter was received before or is too old
 	BadPacket           uint64 // authentic messages without an IP packet inside
-	BadSource           uint64 // packets whose inner source address is not the device's
-	NoSession           uint64 // packets from the TUN for an address without a session
+	BadSource           uint64 // packets whose inner source address is not the sender's
+	Denied              uint64 // packets that the filter dropped
+	NoSession           uint64 // packets for an address without a session
 	Unreachable         uint64 // ICMP errors sent about them
 	Overflow            uint64 // packets dropped while they waited for keys
 	Fenced              uint64 // messages not sent because of the send deadline
@@ -76,7 +77,7 @@ type counters struct {
 	badCookie, cookiesHeld, replaced                                                       atomic.Uint64
 	malformed, badMAC, queueFull, badHandshake, unknownDevice, staleTimestamp, tooFrequent atomic.Uint64
 	unknownIndex, expired, forged, replayed, badPacket, badSource                          atomic.Uint64
-	noSession, unreachable, overflow, fenced, requestsDropped                              atomic.Uint64
+	denied, noSession, unreachable, overflow, fenced, requestsDropped                      atomic.Uint64
 	exports, imports, importsRefused, takenOver                                            atomic.Uint64
 	forwarded, paused, transportInjected, unknownIndexDropped                              atomic.Uint64
 	sendErrors, receiveErrors, readErrors, writeErrors                                     atomic.Uint64
@@ -98,6 +99,7 @@ func (g *Gateway) Stats() Stats {
 		UnknownDevice: c.unknownDevice.Load(), StaleTimestamp: c.staleTimestamp.Load(), TooFrequent: c.tooFrequent.Load(),
 		UnknownIndex: c.unknownIndex.Load(), Expired: c.expired.Load(), Forged: c.forged.Load(), Replayed: c.replayed.Load(),
 		BadPacket: c.badPacket.Load(), BadSource: c.badSource.Load(), NoSession: c.noSession.Load(), Unreachable: c.unreachable.Load(), Overflow: c.overflow.Load(),
+		Denied:  c.denied.Load(),
 		Exports: c.exports.Load(), Imports: c.imports.Load(), ImportsRefused: c.importsRefused.Load(), TakenOver: c.takenOver.Load(),
 		Forwarded: c.forwarded.Load(), Paused: c.paused.Load(), TransportInjected: c.transportInjected.Load(), UnknownIndexDropped: c.unknownIndexDropped.Load(),
 		Fenced: c.fenced.Load(), SendErrors: c.sendErrors.Load(), ReceiveErrors: c.receiveErrors.Load(),

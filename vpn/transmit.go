@@ -4,13 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/netip"
 	"os"
 	"time"
 
 	wgtun "golang.zx2c4.com/wireguard/tun"
 
-	"gatemesh/vpn/tun"
+	"gatemesh/vpn/filter"
 )
 
 const (
@@ -62,49 +61,51 @@ func (g *Gateway) readFailed(ctx context.Context, err error, pause *backoff) (bo
 	return false, nil
 }
 
-// sendBatch seals and sends packets, each at offset headerSize of its buffer, in runs for one device.
+// sendBatch routes packets of the TUN, each at offset headerSize of its buffer, and sends them in runs for one hop.
 func (t *transmitter) sendBatch(buffers [][]byte, sizes []int, now time.Duration) {
-	var last netip.Addr
-	var owner *peer
-	begin := 0 // start of the run for owner
+	var p, last filter.Packet
+	var next hop
+	begin := 0 // start of the run for next
 	for i := range buffers {
-		n := 0
-		packet, _, dst, ok := tun.ParseIP(buffers[i][headerSize : headerSize+sizes[i]])
-		if ok {
-			n = len(packet)
-		}
-		sizes[i] = n
-		if n == 0 {
+		if sizes[i] = p.Parse(buffers[i][headerSize : headerSize+sizes[i]]); sizes[i] == 0 {
 			t.g.count.badPacket.Add(1)
 			continue
 		}
-		if dst == last {
+		if p == last {
 			continue
 		}
-		if p := t.g.allowed.lookup(dst); p != owner || i == 0 {
-			t.sendRun(owner, buffers[begin:i], sizes[begin:i], now)
-			owner, begin = p, i
+		last = p
+		if h := t.g.fromHost(&p, now); h != next {
+			t.sendHop(next, buffers[begin:i], sizes[begin:i], now)
+			next, begin = h, i
 		}
-		last = dst
 	}
-	t.sendRun(owner, buffers[begin:], sizes[begin:], now)
+	t.sendHop(next, buffers[begin:], sizes[begin:], now)
 	t.writeUnreachables()
 }
 
-// sendRun seals and sends packets for one device; it skips those of size 0. p is nil if no device has the address.
-func (t *transmitter) sendRun(p *peer, buffers [][]byte, sizes []int, now time.Duration) {
-	g := t.g
-	if p == nil {
+// sendHop seals and sends packets for one hop, or drops them; it skips those of size 0.
+func (t *transmitter) sendHop(h hop, buffers [][]byte, sizes []int, now time.Duration) {
+	switch h.kind {
+	case toPeer:
+		t.sendRun(h.peer, buffers, sizes, now)
+	case toTrunk:
+		t.sendTrunk(h.trunk, buffers, sizes, now)
+	default:
 		for i, b := range buffers {
 			if n := sizes[i]; n > 0 {
-				g.count.noSession.Add(1)
-				if packet := b[headerSize : headerSize+n]; !g.wanted(packet) {
+				t.g.countDropped(h)
+				if packet := b[headerSize : headerSize+n]; h.kind == unreachable && !t.g.wanted(packet) {
 					t.add(packet, now)
 				}
 			}
 		}
-		return
 	}
+}
+
+// sendRun is sendHop for a device.
+func (t *transmitter) sendRun(p *peer, buffers [][]byte, sizes []int, now time.Duration) {
+	g := t.g
 	if p.paused.Load() {
 		for i, b := range buffers {
 			if n := sizes[i]; n > 0 {
@@ -139,9 +140,9 @@ func (t *transmitter) sendRun(p *peer, buffers [][]byte, sizes []int, now time.D
 	}
 }
 
-// sealPacket pads the packet of n bytes at b[headerSize:] and seals it in place.
+// sealPacket pads the packet of n bytes at b[headerSize:], as far as b has room, and seals it in place.
 func sealPacket(kp *keypair, b []byte, n, mtu int) ([]byte, bool) {
-	size := padded(n, mtu)
+	size := min(padded(n, mtu), len(b)-headerSize-tagSize)
 	clear(b[headerSize+n : headerSize+size])
 	return kp.sealer.seal(b, size)
 }

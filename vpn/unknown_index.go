@@ -90,6 +90,6 @@ func (g *Gateway) InjectTransport(m []byte, addr netip.AddrPort, reroute func(Ke
 	now := g.now()
 	r := &receiver{g: g, injected: true, reroute: reroute}
 	m = bytes.Clone(m)
-	r.transport(m, m, ep, now)
+	r.transport(m, ep, now)
 	r.flush(now)
 }
