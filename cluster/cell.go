@@ -242,8 +242,8 @@ func (r ref) isDevice() bool { return r.kind() == kindDevice && len(r.id()) == l
 func (r ref) public() Ref {
 	id := r.id()
 	switch {
-	case r.isDevice():
-		return Ref{kindDevice, KeyString(Key(id))}
+	case r.isDevice(), r.kind() == KindBranch && len(id) == len(Key{}):
+		return Ref{r.kind(), KeyString(Key(id))}
 	case r.kind() == kindSetting:
 		return Ref{kindSetting, string(id)}
 	case r.kind() == kindUser:

@@ -182,13 +182,17 @@ func (s *Store) send(o overlay, done chan<- error) error {
 func (s *Store) publish(g *group) {
 	s.remember(g.writes)
 	changed := map[ref]struct{}{}
-	push := false
+	push, stale := false, false
 	for i, r := range g.done {
 		if g.failed[i] != nil || r.tx == nil {
 			continue
 		}
 		maps.Copy(changed, r.tx.refs)
 		push = push || (r.local && len(r.tx.refs) > 0) || r.tx.seq > 0 // a merge may add conflicts
+		stale = s.branches.follow(r.tx) || stale
+	}
+	if stale {
+		s.publishBranches(changed)
 	}
 	if push {
 		select {

@@ -39,7 +39,7 @@ type Device struct {
 	Name         string
 	Addresses    []netip.Addr   // IPv4 first; without one that an older device keeps, see AddressConflicts
 	Exact        bool           // it is meant to have other than one address of each family
-	Networks     []netip.Prefix // behind it; not routed yet
+	Networks     []netip.Prefix // behind it, as claimed; see Store.Branch for those that are routed
 	PresharedKey Key            // zero: none
 	Enabled      bool
 	Created      time.Time // to the millisecond

@@ -13,7 +13,7 @@ import (
 const (
 	fieldIPv4     = "ip4"      // 4 bytes
 	fieldIPv6     = "ip6"      // 16 bytes
-	fieldNetworks = "networks" // prefixes, separated by spaces
+	fieldNetworks = "networks" // prefixes, separated by spaces; see also sinceMark
 )
 
 // families are the fields of a device's first addresses.

@@ -362,7 +362,7 @@ func (t *tx) rekeyDevice(old, key Key) (Device, error) {
 		}
 	}
 	if len(was.Networks) > 0 {
-		fields[fieldNetworks] = e.value(fieldNetworks)
+		fields[fieldNetworks] = branchClaimOf(old, e).value()
 	}
 	if err := t.removeDevice(old); err != nil {
 		return Device{}, err

@@ -74,7 +74,8 @@ type Store struct {
 	volume         *disk.Volume
 	readOnlyReason atomic.Pointer[ReadOnlyReason] // nil: changes are accepted
 
-	effects atomic.Pointer[cachedEffects]
+	effects  atomic.Pointer[cachedEffects]
+	branches branchIndex
 
 	mu          sync.Mutex // guards subscribers
 	subscribers []func([]Ref)
@@ -181,6 +182,9 @@ func (s *Store) load(now func() time.Time) error {
 		}
 	}
 	if err := s.indexTombstones(); err != nil {
+		return fmt.Errorf("open store %s: %w", s.dir, err)
+	}
+	if err := s.loadBranches(); err != nil {
 		return fmt.Errorf("open store %s: %w", s.dir, err)
 	}
 	s.clock = newClock(now, ceiling)

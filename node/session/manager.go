@@ -180,6 +180,7 @@ func (m *Manager) Lookup(k vpn.Key) (vpn.Device, bool) {
 	for _, a := range d.Addresses {
 		out.Addresses = append(out.Addresses, netip.PrefixFrom(a, a.BitLen()))
 	}
+	out.Addresses = append(out.Addresses, m.store.Branch(k).Networks...)
 	received, sent, err := m.timestamps(k)
 	if err != nil {
 		m.log.Error("read timestamps of device", "err", err)

@@ -1,0 +1,129 @@
+package cluster
+
+import (
+	"cmp"
+	"errors"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/dgraph-io/badger/v4"
+)
+
+// KindBranch is the Kind of a Ref that tells subscribers that a device's entry in [Store.Branches] has other Networks or
+// another name. The device's own Ref comes with it, also if the cause lies elsewhere. Nothing is stored under this kind.
+const KindBranch = "branch"
+
+// branchIndex is in memory only: an earlier version, after a downgrade, would not keep an index on the disk in step.
+type branchIndex struct {
+	table   atomic.Pointer[branchTable]
+	writing chan struct{} // capacity 1: held from the check of new networks until they are written
+
+	mu     sync.Mutex // guards claims, which only the committer changes
+	claims map[Key]branchClaim
+}
+
+// Branches returns all devices that claim networks, disabled ones too, by name. It reads nothing. The slices are shared:
+// read only. See KindBranch for changes.
+func (s *Store) Branches() []Branch { return s.branches.table.Load().all }
+
+// Branch returns a device's entry in Branches, or the zero value. It reads nothing.
+func (s *Store) Branch(key Key) Branch { return s.branches.table.Load().byKey[key] }
+
+// BranchOverlapping returns a branch with a routed network that overlaps p, and that network. It reads nothing, takes no
+// lock and does not allocate if p lies within the network.
+func (s *Store) BranchOverlapping(p netip.Prefix) (Branch, netip.Prefix, bool) {
+	return s.branches.table.Load().overlapping(p)
+}
+
+// loadBranches builds the index when the store is opened.
+func (s *Store) loadBranches() error {
+	x := &s.branches
+	x.writing, x.claims = make(chan struct{}, 1), map[Key]branchClaim{}
+	x.table.Store(&branchTable{})
+	keys, err := s.DevicesWith(fieldNetworks)
+	if err != nil || len(keys) == 0 {
+		return err
+	}
+	err = s.view(func(txn *badger.Txn) error {
+		for _, key := range keys {
+			e, err := readShown(snapshot{txn}, deviceRef(key))
+			if err != nil {
+				return err
+			}
+			x.note(key, e)
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	_, err = s.settleBranches()
+	return err
+}
+
+// note records the claim of a device, and reports whether it has changed.
+func (x *branchIndex) note(key Key, e *entity) bool {
+	was, is := x.claims[key], branchClaimOf(key, e)
+	if was.name == is.name && was.since == is.since && slices.Equal(was.networks, is.networks) {
+		return false
+	}
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if x.claims[key] = is; len(is.networks) == 0 {
+		delete(x.claims, key)
+	}
+	return true
+}
+
+// follow notes the claims in a committed transaction, and reports whether branches have to be settled again.
+func (x *branchIndex) follow(t *tx) (stale bool) {
+	for r := range t.refs {
+		switch kind := r.kind(); {
+		case r.isDevice():
+			stale = x.note(Key(r.id()), t.shown(r)) || stale
+		case kind == kindGateway, kind == kindAdmission, r == settingRef(SettingPool), r == settingRef(settingULA):
+			stale = stale || len(x.claims) > 0
+		}
+	}
+	return stale
+}
+
+// settleBranches publishes a new table, and returns the devices for which it differs.
+func (s *Store) settleBranches() (changed []Key, err error) {
+	obstacles, err := s.branchObstacles()
+	if err != nil {
+		return nil, err
+	}
+	is := settleBranches(slices.Collect(maps.Values(s.branches.claims)), obstacles)
+	was := s.branches.table.Swap(is)
+	for _, b := range slices.Concat(was.all, is.all) {
+		if old, now := was.byKey[b.Key], is.byKey[b.Key]; old.Name != now.Name || !slices.Equal(old.Networks, now.Networks) {
+			changed = append(changed, b.Key)
+		}
+	}
+	return changed, nil
+}
+
+// publishBranches settles the branches after a commit, and adds those that differ to changed.
+func (s *Store) publishBranches(changed map[ref]struct{}) {
+	keys, err := s.settleBranches()
+	if err != nil && !errors.Is(err, ErrClosed) {
+		s.log.Error("settle the networks behind devices", "err", err)
+	}
+	for _, key := range keys {
+		changed[deviceRef(key)], changed[refOf(KindBranch, key[:])] = struct{}{}, struct{}{}
+	}
+}
+
+// branchObstacles returns what goes before all branches, as committed.
+func (s *Store) branchObstacles() ([]obstacle, error) {
+	pool, err1 := s.Pool()
+	if errors.Is(err1, ErrNoPool) { // it has not arrived yet
+		err1 = nil
+	}
+	gateways, err2 := s.Gateways()
+	return slices.Concat(poolObstacles(pool), gatewayObstacles(gateways)), cmp.Or(err1, err2)
+}
