@@ -1,77 +1,13 @@
-// Package filter decides which packets may pass between devices and networks.
-//
-// PENDING(filter): this file is the contract. Its bodies are placeholders.
 package filter
 
 import (
+	"math/bits"
 	"net/netip"
+	"slices"
 	"time"
 
-	"gatemesh/vpn/tun"
+	"github.com/gaissmai/bart"
 )
-
-// IP protocol numbers. ICMP stands for ICMPv6, too.
-const (
-	ICMP = 1
-	TCP  = 6
-	UDP  = 17
-)
-
-// Policy is what may pass. Rules only allow, so their order does not matter.
-type Policy struct {
-	// Devices are the addresses of devices and of the networks behind them, also unassigned ones: the pool. All others
-	// lie behind gateways, as do those in Outside, which are holes in Devices.
-	Devices, Outside []netip.Prefix
-	// Inner are the addresses that every gateway has inside the tunnel. They are no devices, and always answer echo
-	// requests and port 53.
-	Inner []netip.Addr
-
-	BetweenDevices bool // what no rule allows passes between two devices
-	WithNetworks   bool // and between a device and what lies behind gateways, whichever begins
-
-	// Guarded are the mesh and admin ports of gateways, TCP and UDP. Like link-local destinations they are closed to devices,
-	// whatever the defaults say, unless a rule with Names allows them.
-	Guarded []netip.AddrPort
-
-	Sets  []Set
-	Rules []Rule
-}
-
-// Set is a set of addresses that rules share.
-type Set struct {
-	Prefixes []netip.Prefix
-	Devices  bool // and all devices
-	Internet bool // and all public addresses that are neither devices nor in Except
-	Except   []netip.Prefix
-}
-
-// Rule allows flows that begin at From and lead to To, and their answers.
-type Rule struct {
-	From, To int     // indices of Policy.Sets
-	Ports    []Ports // none: all protocols
-	Names    bool    // it also opens guarded ports and link-local addresses that it matches
-}
-
-// Ports are destination ports of one protocol. Protocols without ports ignore them.
-type Ports struct {
-	Protocol    uint8
-	First, Last uint16
-}
-
-// Packet is what the filter needs to know of an IP packet. It is comparable: equal Packets get the same decision.
-type Packet struct {
-	Src, Dst         netip.Addr
-	SrcPort, DstPort uint16 // 0 unless TCP or UDP
-	Protocol         uint8
-	SYN              bool // TCP with that flag, with or without ACK
-}
-
-// Parse fills p from the IP packet at the start of b, and returns its length without padding; 0: it is malformed.
-func (p *Packet) Parse(b []byte) int {
-	packet, src, dst, _ := tun.ParseIP(b)
-	*p = Packet{Src: src, Dst: dst}
-	return len(packet)
-}
 
 // Direction says which end of a packet is a device at this gateway, whatever the Policy knows of its address.
 type Direction uint8
@@ -82,20 +18,54 @@ const (
 	ToDevice
 )
 
-// Filter is a compiled Policy. It does not change; its methods neither lock nor allocate. A nil Filter passes all.
-type Filter struct{}
+func (d Direction) opposite() Direction { return d ^ 1 }
 
-// Compile keeps nothing of p.
-func Compile(p Policy) *Filter { return &Filter{} }
+// Filter is a compiled Policy. It does not change; its methods do not lock, and allocate only to let Flows grow. A nil
+// Filter passes all.
+type Filter struct {
+	classes   bart.Table[*class]
+	nowhere   *class // of an invalid address
+	protocols [256]*portRules
+	portless  ruleSet // the rules without Ports
+	naming    ruleSet // those with Names
 
-// Pass decides about a packet, and records in the device's flows what lets the answers pass.
-func (f *Filter) Pass(p *Packet, d Direction, flows *Flows, now time.Duration) bool { return true }
+	guarded      map[netip.AddrPort]bool
+	guardedPorts []uint16
 
-// Guards reports whether a packet leads to a guarded port or a link-local address, and no rule names that.
-func (f *Filter) Guards(p *Packet) bool { return false }
+	betweenDevices, withNetworks bool
+}
 
-// IsDevice reports whether an address is that of a device, or lies behind one.
-func (f *Filter) IsDevice(a netip.Addr) bool { return false }
+// class stands for addresses that the policy does not tell apart.
+type class struct {
+	traits   traits
+	from, to ruleSet
+	asDevice *class // the class of these addresses if the engine knows them to be a device's
+}
+
+type traits uint8
+
+const (
+	isDevice traits = 1 << iota
+	isPublic
+	isInner
+	isGuarded // some ports of it are
+	isAnyHost
+	isLinkLocal
+	isMetadata
+
+	special = isInner | isGuarded | isAnyHost | isLinkLocal | isMetadata
+)
+
+// port is a port number, 0 for an echo and for protocols without ports, or one of the following.
+type port int32
+
+const (
+	noEcho    port = -1 - iota // other ICMP
+	somePort                   // is any port of the protocol allowed?
+	everyPort                  // are all protocols?
+)
+
+const dnsPort = 53
 
 // Reason says what decides about a flow.
 type Reason uint8
@@ -117,23 +87,203 @@ type Decision struct {
 	Rule    int // index of the first rule that allows it, if that is the Reason
 }
 
-// Explain decides about a new flow as Pass does about its first packet.
-func (f *Filter) Explain(src, dst netip.Addr, protocol uint8, port uint16) Decision {
-	return Decision{Allowed: true}
+// guarded reports whether the destination is closed to answers, too.
+func (d Decision) guarded() bool { return d.Reason == ByGuard || d.Reason == ByLinkLocal }
+
+// end is one end of a flow.
+type end struct {
+	*class
+	addr *netip.Addr
 }
 
-// Exit names the gateway at which a flow leaves the mesh, in the same way at all gateways. It is never 0.
-type Exit uint16
+func (f *Filter) classOf(a netip.Addr) *class {
+	if c, ok := f.classes.Lookup(a); ok {
+		return c
+	}
+	return f.nowhere
+}
 
-// ExitOf returns the Exit of a gateway's ID.
-func ExitOf(id [16]byte) Exit { return max(1, Exit(id[0])<<8|Exit(id[1])) }
+// ends returns the source and the destination of a packet.
+func (f *Filter) ends(p *Packet, d Direction) (src, dst end) {
+	src, dst = end{f.classOf(p.Src), &p.Src}, end{f.classOf(p.Dst), &p.Dst}
+	if d == FromDevice {
+		src.class = src.asDevice
+	} else {
+		dst.class = dst.asDevice
+	}
+	return src, dst
+}
 
-// Flows are the recent flows of one device. The zero value is empty and has the size of a pointer or two. Several
-// goroutines may use it at once.
-type Flows struct{}
+// Explain decides about a new flow as Pass does about its first packet. ICMP means an echo request.
+func (f *Filter) Explain(src, dst netip.Addr, protocol uint8, dstPort uint16) Decision {
+	if f == nil {
+		return Decision{Allowed: true, Reason: ByNetworks}
+	}
+	if !hasPorts(protocol) {
+		dstPort = 0
+	}
+	src, dst = src.Unmap().WithZone(""), dst.Unmap().WithZone("")
+	return f.decide(f.classOf(src), end{f.classOf(dst), &dst}, protocol, port(dstPort))
+}
 
-// Exit returns the exit to which the flow of a packet from the device is pinned, and keeps the pin alive; 0: none.
-func (t *Flows) Exit(p *Packet, now time.Duration) Exit { return 0 }
+// decide decides about a new flow.
+func (f *Filter) decide(src *class, dst end, protocol uint8, to port) Decision {
+	if dst.traits&special != 0 {
+		if d, ok := f.decideSpecial(src, dst, protocol, to); ok {
+			return d
+		}
+	}
+	if words := src.from.used & dst.to.used; words != 0 {
+		if rule := firstCommon(words, src.from.words, dst.to.words, f.rulesFor(protocol, to), nil); rule >= 0 {
+			return Decision{Allowed: true, Reason: ByRule, Rule: rule}
+		}
+	}
+	if src.traits&dst.traits&isDevice != 0 {
+		return Decision{Allowed: f.betweenDevices, Reason: ByDevices}
+	}
+	return Decision{Allowed: f.withNetworks, Reason: ByNetworks}
+}
 
-// Pin pins the flow of a packet to an exit.
-func (t *Flows) Pin(p *Packet, d Direction, e Exit, now time.Duration) {}
+// decideSpecial decides if the destination is always open, or closed to all but rules that name it.
+func (f *Filter) decideSpecial(src *class, dst end, protocol uint8, to port) (d Decision, ok bool) {
+	dns := hasPorts(protocol) && (to == dnsPort || to == somePort)
+	switch {
+	case dst.traits&isInner != 0 && (dns || protocol == ICMP && (to == 0 || to == somePort)):
+		return Decision{Allowed: true, Reason: ByInner}, true
+	case f.guardsPort(dst, protocol, to):
+		d.Reason = ByGuard
+	case dst.traits&isLinkLocal != 0, dst.traits&isMetadata != 0 && !dns:
+		d.Reason = ByLinkLocal
+	default:
+		return d, false
+	}
+	if rule := firstCommon(f.naming.used, src.from.words, dst.to.words, f.rulesFor(protocol, to), f.naming.words); rule >= 0 {
+		return Decision{Allowed: true, Reason: ByRule, Rule: rule}, true
+	}
+	return d, true
+}
+
+func (f *Filter) guardsPort(dst end, protocol uint8, to port) bool {
+	switch {
+	case dst.traits&(isGuarded|isAnyHost) == 0 || len(f.guardedPorts) == 0:
+		return false
+	case to == everyPort:
+		return true
+	case !hasPorts(protocol) || to == somePort:
+		return false
+	case dst.traits&isAnyHost != 0:
+		return slices.Contains(f.guardedPorts, uint16(to))
+	}
+	return f.guarded[netip.AddrPortFrom(*dst.addr, uint16(to))]
+}
+
+// rulesFor returns the words of the set of rules that allow a port.
+func (f *Filter) rulesFor(protocol uint8, to port) []uint64 {
+	r := f.protocols[protocol]
+	switch {
+	case r == nil || to == everyPort:
+		return f.portless.words
+	case to < 0 || len(r.span) == 0:
+		return r.some.words
+	}
+	return r.spans[r.span[min(int(to), len(r.span)-1)]].words
+}
+
+// firstCommon returns the first rule that a, b, c and, unless it is nil, d have; -1: none. It looks only at the words
+// that used marks.
+func firstCommon(used uint64, a, b, c, d []uint64) int {
+	for base := 0; base < len(a); base += 64 {
+		for rest := used; rest != 0; rest &= rest - 1 {
+			i := base + bits.TrailingZeros64(rest)
+			if i >= len(a) {
+				break
+			}
+			w := a[i] & b[i] & c[i]
+			if d != nil {
+				w &= d[i]
+			}
+			if w != 0 {
+				return 64*i + bits.TrailingZeros64(w)
+			}
+		}
+	}
+	return -1
+}
+
+// Pass decides about a packet, and records in the device's flows what lets the answers pass.
+func (f *Filter) Pass(p *Packet, d Direction, flows *Flows, now time.Duration) bool {
+	if f == nil {
+		return true
+	}
+	if p.kind == misleading {
+		return false
+	}
+	src, dst := f.ends(p, d)
+	forth, back := p.ports()
+	decision := f.decide(src.class, dst, p.Protocol, forth)
+	switch {
+	case decision.Allowed:
+		if p.expectsAnswer() && !f.decide(dst.class, src, p.Protocol, back).Allowed {
+			flows.open(p, d, now)
+		}
+		return true
+	case decision.guarded():
+		return false
+	case p.kind == icmpError:
+		q := p.quoted()
+		return f.stands(&q, d.opposite(), flows, now)
+	case p.kind != following && p.kind != fragment, !f.decide(dst.class, src, p.Protocol, back).Allowed:
+		return false
+	}
+	if (p.Protocol != TCP || p.kind == fragment) && !flows.keepOpen(p, d, now) {
+		return false
+	}
+	if p.flags&firstFragment != 0 {
+		rest := p.laterFragments()
+		flows.open(&rest, d, now)
+	}
+	return true
+}
+
+// expectsAnswer reports whether answers to p need a record of its flow.
+func (p *Packet) expectsAnswer() bool {
+	return p.Protocol != TCP && (p.kind == opening || p.kind == following && p.Protocol != ICMP)
+}
+
+// laterFragments returns the Packet of the fragments that follow p.
+func (p *Packet) laterFragments() Packet {
+	return Packet{Src: p.Src, Dst: p.Dst, Protocol: p.Protocol, kind: fragment}
+}
+
+// stands reports whether a quoted packet belongs to a flow that passes. An error does not keep the flow alive.
+func (f *Filter) stands(q *Packet, d Direction, flows *Flows, now time.Duration) bool {
+	src, dst := f.ends(q, d)
+	forth, back := q.ports()
+	there, home := f.decide(src.class, dst, q.Protocol, forth), f.decide(dst.class, src, q.Protocol, back)
+	switch {
+	case there.guarded() || !there.Allowed && !home.Allowed:
+		return false
+	case q.Protocol == TCP, there.Allowed && (home.Allowed || !q.expectsAnswer()): // such flows are not recorded
+		return true
+	}
+	return flows.isOpen(q, d, now)
+}
+
+// Guards reports whether a packet of a device leads to a guarded port or a link-local address, and no rule names that.
+func (f *Filter) Guards(p *Packet) bool {
+	if f == nil {
+		return false
+	}
+	if p.kind == misleading {
+		return true
+	}
+	dst := end{f.classOf(p.Dst), &p.Dst}
+	if dst.traits&special == 0 {
+		return false
+	}
+	forth, _ := p.ports()
+	return f.decide(f.classOf(p.Src).asDevice, dst, p.Protocol, forth).guarded()
+}
+
+// IsDevice reports whether an address is that of a device, or lies behind one.
+func (f *Filter) IsDevice(a netip.Addr) bool { return f != nil && f.classOf(a).traits&isDevice != 0 }

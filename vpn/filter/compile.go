@@ -1,0 +1,272 @@
+package filter
+
+import (
+	"cmp"
+	"maps"
+	"net/netip"
+	"slices"
+)
+
+// ruleSet has one bit for each rule of a policy.
+type ruleSet struct {
+	used  uint64 // bit i%64 is set if words[i] is not 0
+	words []uint64
+}
+
+func (s *ruleSet) add(rule int) {
+	s.words[rule/64] |= 1 << (rule % 64)
+	s.used |= 1 << (rule / 64 % 64)
+}
+
+func (s *ruleSet) addAll(other ruleSet) {
+	s.used |= other.used
+	for i, w := range other.words {
+		s.words[i] |= w
+	}
+}
+
+func (s ruleSet) clone() ruleSet { return ruleSet{s.used, slices.Clone(s.words)} }
+
+// portRules are the rules that allow the ports of one protocol, those without Ports included.
+type portRules struct {
+	some  ruleSet   // allow any port of it
+	span  []uint16  // by port, an index of spans; the last also stands for all higher ports. Empty: it has no ports
+	spans []ruleSet // of ports that no rule tells apart
+}
+
+// label is one thing that the policy says about a prefix and all within it, and leads to what was said before. Prefixes
+// about which the same was said share their label, and so their class.
+type label struct {
+	statement
+	before *label
+	next   *label // the last one that was made after this
+}
+
+type statement struct {
+	serial       int
+	gives, takes traits
+	in, except   *set // nil: none
+}
+
+// set is a Set with the rules that name it.
+type set struct{ from, to ruleSet }
+
+// draft is a class with what those within it inherit.
+type draft struct {
+	*class
+	in, except []*set
+}
+
+type compiler struct {
+	words    int // of a ruleSet
+	blank    label
+	labels   map[netip.Prefix]*label
+	serial   int
+	devices  set    // all sets with Devices in one
+	internet []*set // those with Internet
+}
+
+// Compile keeps nothing of p. It ignores invalid prefixes, and rules whose sets do not exist.
+func Compile(p Policy) *Filter {
+	c := &compiler{words: (len(p.Rules) + 63) / 64, labels: map[netip.Prefix]*label{}}
+	f := &Filter{
+		betweenDevices: p.BetweenDevices, withNetworks: p.WithNetworks,
+		portless: c.noRules(), naming: c.noRules(), guarded: map[netip.AddrPort]bool{},
+	}
+	var guarded []netip.Addr
+	for _, a := range p.Guarded {
+		addr := a.Addr().Unmap().WithZone("")
+		f.guarded[netip.AddrPortFrom(addr, a.Port())] = true
+		guarded, f.guardedPorts = append(guarded, addr), append(f.guardedPorts, a.Port())
+	}
+	slices.Sort(f.guardedPorts)
+	f.guardedPorts = slices.Compact(f.guardedPorts)
+
+	c.say(prefixes("0.0.0.0/0", "::/0"), statement{})
+	c.say(public, statement{gives: isPublic})
+	c.say(private, statement{takes: isPublic})
+	c.say(anyHost, statement{gives: isAnyHost, takes: isPublic})
+	c.say(linkLocal, statement{gives: isLinkLocal, takes: isPublic})
+	c.say(metadata, statement{gives: isMetadata, takes: isPublic})
+	c.say(p.Devices, statement{gives: isDevice})
+	c.say(p.Outside, statement{takes: isDevice})
+	c.say(hosts(p.Inner), statement{gives: isInner, takes: isDevice | isPublic})
+	c.say(hosts(guarded), statement{gives: isGuarded})
+	c.addSets(p)
+	c.classify(f)
+	addPorts(f, p.Rules)
+	return f
+}
+
+func hosts(addrs []netip.Addr) (all []netip.Prefix) {
+	for _, a := range addrs {
+		all = append(all, netip.PrefixFrom(a, a.BitLen()))
+	}
+	return all
+}
+
+func (c *compiler) noRules() ruleSet { return ruleSet{words: make([]uint64, c.words)} }
+
+// say adds a statement to the labels of prefixes.
+func (c *compiler) say(about []netip.Prefix, s statement) {
+	c.serial++
+	s.serial = c.serial
+	for _, p := range about {
+		if p.Addr().Is4In6() && p.Bits() >= 96 {
+			p = netip.PrefixFrom(p.Addr().Unmap(), p.Bits()-96)
+		}
+		if p = p.Masked(); !p.IsValid() {
+			continue
+		}
+		l := cmp.Or(c.labels[p], &c.blank)
+		if l.next == nil || l.next.serial != s.serial {
+			l.next = &label{statement: s, before: l}
+		}
+		c.labels[p] = l.next
+	}
+}
+
+func (c *compiler) addSets(p Policy) {
+	sets := make([]set, len(p.Sets))
+	for i := range sets {
+		sets[i] = set{c.noRules(), c.noRules()}
+	}
+	for i, r := range p.Rules {
+		if min(r.From, r.To) >= 0 && max(r.From, r.To) < len(sets) {
+			sets[r.From].from.add(i)
+			sets[r.To].to.add(i)
+		}
+	}
+	c.devices = set{c.noRules(), c.noRules()}
+	for i, s := range p.Sets {
+		c.say(s.Prefixes, statement{in: &sets[i]})
+		if s.Devices {
+			c.devices.from.addAll(sets[i].from)
+			c.devices.to.addAll(sets[i].to)
+		}
+		if s.Internet {
+			c.internet = append(c.internet, &sets[i])
+			c.say(s.Except, statement{except: &sets[i]})
+		}
+	}
+}
+
+// classify gives each prefix the class that follows from its label and from the prefix around it.
+func (c *compiler) classify(f *Filter) {
+	type origin struct {
+		around *class
+		label  *label
+	}
+	f.nowhere = c.newClass(0, draft{})
+	drafts := map[*class]draft{f.nowhere: {class: f.nowhere}}
+	classes := map[origin]*class{}
+	var byLength [129][]netip.Prefix
+	for p := range maps.Keys(c.labels) {
+		byLength[p.Bits()] = append(byLength[p.Bits()], p)
+	}
+	for _, same := range byLength {
+		for _, p := range same {
+			o := origin{f.classOf(p.Addr()), c.labels[p]} // no longer prefix is in the table yet
+			if classes[o] == nil {
+				d := c.derive(drafts[o.around], o.label)
+				classes[o], drafts[d.class] = d.class, d
+			}
+			f.classes.Insert(p, classes[o])
+		}
+	}
+}
+
+// derive returns the class of a prefix with that label within another one.
+func (c *compiler) derive(around draft, l *label) draft {
+	d := draft{in: slices.Clone(around.in), except: slices.Clone(around.except)}
+	var gives, takes traits
+	for ; l != nil; l = l.before { // later statements win
+		gives, takes = gives|l.gives&^takes, takes|l.takes&^gives
+		if l.in != nil {
+			d.in = append(d.in, l.in)
+		}
+		if l.except != nil {
+			d.except = append(d.except, l.except)
+		}
+	}
+	d.class = c.newClass(around.traits&^takes|gives, d)
+	return d
+}
+
+func (c *compiler) newClass(t traits, d draft) *class {
+	k := &class{traits: t, from: c.noRules(), to: c.noRules()}
+	join := func(s *set) {
+		k.from.addAll(s.from)
+		k.to.addAll(s.to)
+	}
+	for _, s := range d.in {
+		join(s)
+	}
+	if t&isDevice != 0 {
+		join(&c.devices)
+		k.traits &^= isMetadata // Alibaba's lies in the range that pools are taken from
+		k.asDevice = k
+		return k
+	}
+	for _, s := range c.internet {
+		if t&isPublic != 0 && !slices.Contains(d.except, s) {
+			join(s)
+		}
+	}
+	k.asDevice = c.newClass(t|isDevice, d)
+	return k
+}
+
+// ruleRange is one of the Ports of a rule.
+type ruleRange struct {
+	Ports
+	rule int
+}
+
+func addPorts(f *Filter, rules []Rule) {
+	byProtocol := map[uint8][]ruleRange{}
+	for i, r := range rules {
+		if r.Names {
+			f.naming.add(i)
+		}
+		if len(r.Ports) == 0 {
+			f.portless.add(i)
+		}
+		for _, p := range r.Ports {
+			if p.First <= p.Last || !hasPorts(p.Protocol) {
+				byProtocol[p.Protocol] = append(byProtocol[p.Protocol], ruleRange{p, i})
+			}
+		}
+	}
+	for protocol, ranges := range byProtocol {
+		r := &portRules{some: f.portless.clone()}
+		for _, p := range ranges {
+			r.some.add(p.rule)
+		}
+		if hasPorts(protocol) {
+			r.divide(ranges, f.portless)
+		}
+		f.protocols[protocol] = r
+	}
+}
+
+// divide cuts the ports into spans wherever a range begins or ends.
+func (r *portRules) divide(ranges []ruleRange, portless ruleSet) {
+	starts := []uint16{0}
+	for _, p := range ranges {
+		starts = append(starts, p.First, p.Last+1) // 65535 wraps to 0
+	}
+	slices.Sort(starts)
+	for i, start := range slices.Compact(starts) {
+		for len(r.span) < int(start) {
+			r.span = append(r.span, uint16(i-1))
+		}
+		r.span, r.spans = append(r.span, uint16(i)), append(r.spans, portless.clone())
+	}
+	for _, p := range ranges {
+		last := r.span[min(int(p.Last), len(r.span)-1)]
+		for i := int(r.span[p.First]); i <= int(last); i++ {
+			r.spans[i].add(p.rule)
+		}
+	}
+}

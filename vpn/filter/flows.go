@@ -1,0 +1,176 @@
+package filter
+
+import (
+	"sync/atomic"
+	"time"
+)
+
+// Exit names the gateway at which a flow leaves the mesh, in the same way at all gateways. It is never 0.
+type Exit uint16
+
+// ExitOf returns the Exit of a gateway's ID.
+func ExitOf(id [16]byte) Exit { return max(1, Exit(id[0])<<8|Exit(id[1])) }
+
+// Flows are the recent flows of one device: those whose answers may pass, and those that are pinned to an exit. The zero
+// value is empty and has the size of two pointers. Several goroutines may use it at once.
+//
+// A flow is forgotten after 150 to 180 s of silence, the pin of an established TCP connection after a day. If there is no
+// more room, new flows displace the device's own that were silent longest.
+type Flows struct {
+	table   atomic.Pointer[table] // nil: empty
+	changed atomic.Bool           // see Changed
+}
+
+// purpose keeps the two kinds of entries apart: a pin lets nothing pass.
+type purpose uint8
+
+const (
+	forAnswers purpose = iota
+	forPin
+)
+
+// open lets the answers to a packet pass.
+func (t *Flows) open(p *Packet, d Direction, now time.Duration) {
+	if !t.keepOpen(p, d, now) {
+		t.put(p, d, forAnswers, newEntry(now, 0, 0))
+	}
+}
+
+// isOpen reports whether the flow of a packet was opened and is not forgotten.
+func (t *Flows) isOpen(p *Packet, d Direction, now time.Duration) bool {
+	s, _ := t.find(p, d, forAnswers, now)
+	return s != nil
+}
+
+// keepOpen is isOpen, and keeps the flow alive.
+func (t *Flows) keepOpen(p *Packet, d Direction, now time.Duration) bool {
+	s, e := t.find(p, d, forAnswers, now)
+	if s != nil && e.age(now) >= refreshAfter {
+		t.update(s, e, newEntry(now, 0, 0))
+	}
+	return s != nil
+}
+
+// Exit returns the exit to which the flow of a packet from the device is pinned, and keeps the pin alive; 0: none. An
+// ICMP error has the exit of the flow that it is about, a fragment that of the last first fragment.
+func (t *Flows) Exit(p *Packet, now time.Duration) Exit {
+	if p.kind == icmpError {
+		q := p.quoted()
+		_, e := t.find(&q, ToDevice, forPin, now)
+		return e.exit()
+	}
+	s, e := t.find(p, FromDevice, forPin, now)
+	if s != nil {
+		t.keepPin(s, e, p, FromDevice, e.exit(), now)
+	}
+	return e.exit()
+}
+
+// Pin pins the flow of a packet to an exit. An ICMP error pins nothing: anybody on the way may have sent it.
+func (t *Flows) Pin(p *Packet, d Direction, to Exit, now time.Duration) {
+	if p.kind == icmpError {
+		return
+	}
+	if s, e := t.find(p, d, forPin, now); s != nil {
+		t.keepPin(s, e, p, d, to, now)
+		return
+	}
+	t.put(p, d, forPin, newEntry(now, to, nextState(0, p)))
+	t.pinFragments(p, d, to, now)
+}
+
+func (t *Flows) keepPin(s *slot, e entry, p *Packet, d Direction, to Exit, now time.Duration) {
+	if state := nextState(e&stateBits, p); state != e&stateBits || to != e.exit() || e.age(now) >= refreshAfter {
+		t.update(s, e, newEntry(now, to, state))
+	}
+	t.pinFragments(p, d, to, now)
+}
+
+func (t *Flows) pinFragments(p *Packet, d Direction, to Exit, now time.Duration) {
+	if p.flags&firstFragment != 0 {
+		rest := p.laterFragments()
+		t.Pin(&rest, d, to, now)
+	}
+}
+
+// nextState follows a TCP connection just enough that scans and closed connections leave no lasting pins.
+func nextState(state entry, p *Packet) entry {
+	switch {
+	case p.Protocol != TCP || p.kind != following || p.SYN:
+		return 0
+	case p.flags&closing != 0 || state == closed:
+		return closed
+	}
+	return established
+}
+
+// find returns the living entry of a packet's flow; nil and 0: there is none.
+func (t *Flows) find(p *Packet, d Direction, why purpose, now time.Duration) (*slot, entry) {
+	tab := t.table.Load()
+	if tab == nil {
+		return nil, 0
+	}
+	return tab.find(tab.key.hash(p, d, why), now)
+}
+
+// update replaces an entry, unless somebody else was faster.
+func (t *Flows) update(s *slot, old, e entry) {
+	s.entry.CompareAndSwap(uint64(old), uint64(e|old&checkBits))
+	t.changed.Store(true)
+}
+
+func (t *Flows) put(p *Packet, d Direction, why purpose, e entry) {
+	for stored := false; !stored; {
+		tab := t.table.Load()
+		if tab == nil {
+			t.table.CompareAndSwap(nil, newTable(newHashKey(), minSlots))
+			continue
+		}
+		stored = t.store(tab, tab.key.hash(p, d, why), e, e.time())
+	}
+	t.changed.Store(true)
+}
+
+// store puts an entry into tab, or makes room for it. It reports whether the entry is in the current table.
+func (t *Flows) store(tab *table, hash uint64, e entry, now time.Duration) bool {
+	if !tab.put(hash, e, now, false) {
+		if mayGrow(len(tab.slots)) {
+			t.resize(tab, 2*len(tab.slots), now)
+			return false
+		}
+		tab.put(hash, e, now, true)
+	}
+	return t.table.Load() == tab
+}
+
+// resize replaces old by a table of n slots. No entry is lost: one that is stored before the swap is moved after it, and
+// store repeats one that comes later.
+func (t *Flows) resize(old *table, n int, now time.Duration) {
+	tab := newTable(old.key, n)
+	tab.tidied.Store(int64(now))
+	tab.putAll(old, now)
+	if t.table.CompareAndSwap(old, tab) {
+		tab.putAll(old, now)
+		t.changed.Store(true) // entries may have been unseen between the two
+	}
+}
+
+// Tidy gives back the memory of forgotten flows. It works once a minute, however often it is called.
+func (t *Flows) Tidy(now time.Duration) {
+	tab := t.table.Load()
+	if tab == nil || len(tab.slots) == minSlots || now-time.Duration(tab.tidied.Load()) < time.Minute {
+		return
+	}
+	tab.tidied.Store(int64(now))
+	living := 0
+	for range tab.all(now) {
+		living++
+	}
+	n := len(tab.slots)
+	for n > minSlots && n >= 8*living {
+		n /= 2
+	}
+	if n < len(tab.slots) {
+		t.resize(tab, n, now)
+	}
+}

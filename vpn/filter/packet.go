@@ -1,0 +1,264 @@
+package filter
+
+import (
+	"encoding/binary"
+	"net/netip"
+)
+
+var be = binary.BigEndian
+
+// Packet is what the filter needs to know of an IP packet. It is comparable: equal Packets get the same decision.
+type Packet struct {
+	Src, Dst         netip.Addr
+	SrcPort, DstPort uint16 // 0 unless TCP or UDP
+	Protocol         uint8
+	SYN              bool // TCP with that flag, with or without ACK
+
+	kind  kind
+	flags uint8
+	echo  uint16 // identifier of an echo, or of the quoted one
+	quote quote
+}
+
+// kind says in which ways a packet can pass.
+type kind uint8
+
+const (
+	opening    kind = iota // a bare SYN or an echo request: never an answer
+	following              // may be an answer
+	notice                 // ICMP that neither is nor has an answer
+	icmpError              // with a quote of a packet that its destination has sent
+	fragment               // not the first
+	opaque                 // its ports cannot be relied on
+	misleading             // nor can its destination
+)
+
+// Flags of a Packet.
+const (
+	firstFragment = 1 << iota
+	closing       // TCP with FIN or RST
+)
+
+// quote is the packet inside an ICMP error. Its source is the error's destination.
+type quote struct {
+	dst              [16]byte
+	srcPort, dstPort uint16
+	protocol         uint8
+	kind             kind
+}
+
+const (
+	ipv4Header = 20
+	ipv6Header = 40
+	tcpHeader  = 20
+	minHeader  = 8 // of UDP and ICMP, and what an ICMP error must quote of any protocol (RFC 792)
+
+	tcpFIN, tcpSYN, tcpRST, tcpACK = 0x01, 0x02, 0x04, 0x10
+
+	// Next headers of IPv6 (RFC 8200 §4).
+	hopByHop, routingHeader, fragmentHeader, icmpv6, destinationOptions = 0, 43, 44, 58, 60
+
+	maxExtensions = 4 // hop-by-hop options, destination options twice, fragment
+)
+
+// Parse fills p from the IP packet at the start of b, and returns its length without padding; 0: it is malformed, or
+// has IPv4-mapped addresses, which could be mistaken for IPv4 ones.
+func (p *Packet) Parse(b []byte) int {
+	*p = Packet{}
+	var n int
+	var payload []byte
+	switch {
+	case len(b) >= ipv4Header && b[0]>>4 == 4:
+		if n = int(be.Uint16(b[2:])); n < ipv4Header || n > len(b) {
+			return 0
+		}
+		p.Src, p.Dst = netip.AddrFrom4([4]byte(b[12:])), netip.AddrFrom4([4]byte(b[16:]))
+		payload = p.parseIPv4(b[:n])
+	case len(b) >= ipv6Header && b[0]>>4 == 6:
+		p.Src, p.Dst = netip.AddrFrom16([16]byte(b[8:])), netip.AddrFrom16([16]byte(b[24:]))
+		if n = ipv6Header + int(be.Uint16(b[4:])); n > len(b) || p.Src.Is4In6() || p.Dst.Is4In6() {
+			return 0
+		}
+		payload = p.parseIPv6(b[:n])
+	default:
+		return 0
+	}
+	switch {
+	case p.kind != opening: // the IP header has settled it
+	case p.Protocol == TCP && len(payload) >= tcpHeader:
+		p.parseTCP(payload)
+	case p.Protocol == TCP:
+		p.kind = opaque
+	default:
+		p.parseTransport(payload)
+		if p.kind == icmpError {
+			p.parseQuote(payload[minHeader:])
+		}
+	}
+	return n
+}
+
+// parseIPv4 returns what follows the header.
+func (p *Packet) parseIPv4(b []byte) []byte {
+	p.Protocol = b[9]
+	n := int(b[0]&0xf) * 4
+	if n != ipv4Header && (n < ipv4Header || n > len(b) || !harmlessOptions(b[ipv4Header:n])) {
+		p.kind = misleading
+		return nil
+	}
+	if field := be.Uint16(b[6:]); field&0x3fff != 0 {
+		p.setFragment(field & 0x1fff)
+	}
+	return b[n:]
+}
+
+// harmlessOptions reports whether IPv4 options are well-formed and have no source route (RFC 791 §3.1).
+func harmlessOptions(b []byte) bool {
+	const end, nop, looseRoute, strictRoute = 0, 1, 131, 137
+	for len(b) > 0 && b[0] != end {
+		switch {
+		case b[0] == nop:
+			b = b[1:]
+		case b[0] == looseRoute || b[0] == strictRoute || len(b) < 2 || b[1] < 2 || int(b[1]) > len(b):
+			return false
+		default:
+			b = b[b[1]:]
+		}
+	}
+	return true
+}
+
+// parseIPv6 returns what follows the extension headers.
+func (p *Packet) parseIPv6(b []byte) []byte {
+	next, b := b[6], b[ipv6Header:]
+	for i := 0; next == hopByHop || next == destinationOptions || next == fragmentHeader || next == routingHeader; i++ {
+		n := 8
+		if len(b) >= n && next != fragmentHeader {
+			n += 8 * int(b[1])
+		}
+		// What follows a fragment header can be overwritten by another fragment, so the chain must end there.
+		if n > len(b) || next == routingHeader || i == maxExtensions || p.flags&firstFragment != 0 || p.kind != opening {
+			p.kind = misleading
+			return nil
+		}
+		if next == fragmentHeader {
+			p.setFragment(be.Uint16(b[2:]) >> 3)
+		}
+		next, b = b[0], b[n:]
+	}
+	switch p.Protocol = next; next {
+	case icmpv6:
+		p.Protocol = ICMP
+	case ICMP: // that of IPv4
+		p.kind = opaque
+	}
+	return b
+}
+
+// setFragment takes the offset of a fragment, in units of 8 bytes.
+func (p *Packet) setFragment(offset uint16) {
+	switch offset {
+	case 0:
+		p.flags |= firstFragment
+	case 1: // it would overwrite the flags of TCP (RFC 1858 §3.2)
+		p.kind = opaque
+	default:
+		p.kind = fragment
+	}
+}
+
+func (p *Packet) parseTCP(b []byte) {
+	p.SrcPort, p.DstPort = be.Uint16(b), be.Uint16(b[2:])
+	flags := b[13]
+	if p.SYN = flags&tcpSYN != 0; !p.SYN || flags&(tcpACK|tcpFIN|tcpRST) == tcpACK {
+		p.kind = following
+	}
+	if flags&(tcpFIN|tcpRST) != 0 {
+		p.flags |= closing
+	}
+}
+
+// parseTransport reads what the first 8 bytes of any protocol tell.
+func (p *Packet) parseTransport(b []byte) {
+	switch {
+	case !hasPorts(p.Protocol) && p.Protocol != ICMP:
+		p.kind = following
+	case len(b) < minHeader:
+		p.kind = opaque
+	case p.Protocol != ICMP:
+		p.kind, p.SrcPort, p.DstPort = following, be.Uint16(b), be.Uint16(b[2:])
+	default:
+		if p.kind = icmpKind(b[0], p.Src.Is4()); p.kind <= following {
+			p.echo = be.Uint16(b[4:])
+		}
+	}
+}
+
+func hasPorts(protocol uint8) bool { return protocol == TCP || protocol == UDP }
+
+// icmpKind returns the kind of a type of ICMP (RFC 792) or ICMPv6 (RFC 4443).
+func icmpKind(typ uint8, is4 bool) kind {
+	switch {
+	case is4 && typ == 8, !is4 && typ == 128:
+		return opening
+	case is4 && typ == 0, !is4 && typ == 129:
+		return following
+	case is4 && (typ == 3 || typ == 11 || typ == 12), !is4 && typ >= 1 && typ <= 4:
+		return icmpError
+	}
+	return notice
+}
+
+// parseQuote reads the packet inside an ICMP error. Without a usable one the error is a notice.
+func (p *Packet) parseQuote(b []byte) {
+	p.kind = notice
+	var q Packet
+	switch {
+	case p.flags&firstFragment != 0: // another fragment could overwrite the quote
+		return
+	case p.Src.Is4() && len(b) >= ipv4Header && b[0]>>4 == 4:
+		q.Src, q.Dst = netip.AddrFrom4([4]byte(b[12:])), netip.AddrFrom4([4]byte(b[16:]))
+		b = q.parseIPv4(b)
+	case p.Src.Is6() && len(b) >= ipv6Header && b[0]>>4 == 6:
+		q.Src, q.Dst = netip.AddrFrom16([16]byte(b[8:])), netip.AddrFrom16([16]byte(b[24:]))
+		b = q.parseIPv6(b)
+	}
+	if q.Src != p.Dst || q.Dst.Is4In6() {
+		return
+	}
+	if q.kind == opening {
+		q.parseTransport(b)
+	}
+	if q.kind <= following || q.kind == fragment {
+		p.kind, p.echo, p.quote = icmpError, q.echo, quote{q.Dst.As16(), q.SrcPort, q.DstPort, q.Protocol, q.kind}
+	}
+}
+
+// About returns the destination of the packet that an ICMP error quotes, and false for other packets. A device may
+// report errors only about its own addresses: the caller checks that, as it does the source.
+func (p *Packet) About() (netip.Addr, bool) {
+	if p.kind != icmpError {
+		return netip.Addr{}, false
+	}
+	return netip.AddrFrom16(p.quote.dst).Unmap(), true
+}
+
+// quoted returns the packet that an ICMP error quotes.
+func (p *Packet) quoted() Packet {
+	dst, _ := p.About()
+	q := &p.quote
+	return Packet{Src: p.Dst, Dst: dst, SrcPort: q.srcPort, DstPort: q.dstPort, Protocol: q.protocol, kind: q.kind, echo: p.echo}
+}
+
+// ports returns the ports that rules are asked about: for the packet's direction, and for the opposite one.
+func (p *Packet) ports() (forth, back port) {
+	switch p.kind {
+	case opening, following:
+		return port(p.DstPort), port(p.SrcPort)
+	case fragment:
+		return somePort, somePort
+	case notice, icmpError:
+		return noEcho, noEcho
+	}
+	return everyPort, everyPort
+}

@@ -1,0 +1,200 @@
+package filter
+
+import (
+	"crypto/rand"
+	"iter"
+	"math/bits"
+	"runtime"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	shortLife    = 3 * time.Minute  // RFC 4787 REQ-5 asks for at least two
+	longLife     = 24 * time.Hour   // of the pin of an established TCP connection
+	refreshAfter = 30 * time.Second // so that a busy flow is seldom written and copied
+
+	window   = 16      // slots in which an entry may lie
+	minSlots = window  // 256 bytes
+	ownSlots = 1 << 10 // every device may have that many: 16 KiB
+	maxSlots = 1 << 17 // 2 MiB, for some 60,000 flows
+
+	maxSharedSlots = 1 << 24 // of all larger tables together: 256 MiB
+)
+
+// sharedSlots counts the slots of tables above ownSlots that the garbage collector has not freed. It belongs to the
+// process, as memory does.
+var sharedSlots atomic.Int64
+
+func mayGrow(slots int) bool {
+	return slots < ownSlots || slots < maxSlots && sharedSlots.Load()+int64(2*slots) <= maxSharedSlots
+}
+
+// entry is what is known of a flow; 0: nothing.
+//
+//	last use, in seconds on the caller's clock 32 │ exit 16 │ flags 4 │ the top of its hash 12
+type entry uint64
+
+const (
+	taken       entry = 1 << 15
+	uncopied    entry = 1 << 14 // see Copies
+	established entry = 1 << 13
+	closed      entry = 1 << 12
+
+	stateBits       = established | closed
+	checkBits entry = 1<<12 - 1
+)
+
+func newEntry(used time.Duration, e Exit, state entry) entry {
+	return entry(used/time.Second)<<32 | entry(e)<<16 | taken | uncopied | state
+}
+
+func checkOf(hash uint64) entry { return entry(hash >> 52) }
+
+func (e entry) exit() Exit                          { return Exit(e >> 16) }
+func (e entry) time() time.Duration                 { return time.Duration(int32(e>>32)) * time.Second }
+func (e entry) age(now time.Duration) time.Duration { return now - e.time() }
+
+func (e entry) lives(now time.Duration) bool {
+	return e != 0 && (e.age(now) < shortLife || e&established != 0 && e.age(now) < longLife)
+}
+
+// slot holds an entry. A writer claims it by swapping the entry, and sets the hash then; in between the two do not fit
+// together, and readers pass over it. It never becomes empty again.
+type slot struct{ hash, entry atomic.Uint64 }
+
+// load returns the hash and the entry; 0: there is none that lives.
+func (s *slot) load(now time.Duration) (uint64, entry) {
+	hash, e := s.hash.Load(), entry(s.entry.Load())
+	if e&checkBits != checkOf(hash) || !e.lives(now) {
+		return 0, 0
+	}
+	return hash, e
+}
+
+// table is a hash table with open addressing. It holds the hashes of flows instead of their addresses.
+type table struct {
+	slots  []slot // a power of two
+	key    hashKey
+	tidied atomic.Int64 // when
+}
+
+func newTable(key hashKey, slots int) *table {
+	t := &table{key: key, slots: make([]slot, slots)}
+	if slots > ownSlots {
+		sharedSlots.Add(int64(slots))
+		runtime.AddCleanup(t, func(n int64) { sharedSlots.Add(-n) }, int64(slots))
+	}
+	return t
+}
+
+func (t *table) slot(hash, i uint64) *slot { return &t.slots[(hash+i)&uint64(len(t.slots)-1)] }
+
+// find returns the living entry with a hash; nil and 0: there is none.
+func (t *table) find(hash uint64, now time.Duration) (*slot, entry) {
+	for i := range uint64(window) {
+		s := t.slot(hash, i)
+		e := entry(s.entry.Load())
+		if e == 0 {
+			break
+		}
+		if s.hash.Load() == hash && e&checkBits == checkOf(hash) && e.lives(now) {
+			return s, e
+		}
+	}
+	return nil, 0
+}
+
+// put stores an entry, unless a younger one has its hash. It reports false if it would have to displace a living one,
+// and may not.
+func (t *table) put(hash uint64, e entry, now time.Duration, displace bool) bool {
+	e = e&^checkBits | checkOf(hash)
+	for {
+		s, old := t.find(hash, now)
+		if s != nil && old.time() > e.time() {
+			return true
+		}
+		if s == nil {
+			if s, old = t.vacancy(hash, now); old.lives(now) && !displace {
+				return false
+			}
+		}
+		if s.entry.CompareAndSwap(uint64(old), uint64(e)) {
+			s.hash.Store(hash)
+			return true
+		}
+	}
+}
+
+// vacancy returns the first free slot for a hash, or else the one that was used longest ago.
+func (t *table) vacancy(hash uint64, now time.Duration) (best *slot, old entry) {
+	for i := range uint64(window) {
+		s := t.slot(hash, i)
+		e := entry(s.entry.Load())
+		if !e.lives(now) {
+			return s, e
+		}
+		if best == nil || e.time() < old.time() {
+			best, old = s, e
+		}
+	}
+	return best, old
+}
+
+// all yields the hashes and entries that live.
+func (t *table) all(now time.Duration) iter.Seq2[uint64, entry] {
+	return func(yield func(uint64, entry) bool) {
+		for i := range t.slots {
+			if hash, e := t.slots[i].load(now); e != 0 && !yield(hash, e) {
+				return
+			}
+		}
+	}
+}
+
+func (t *table) putAll(from *table, now time.Duration) {
+	for hash, e := range from.all(now) {
+		t.put(hash, e, now, true)
+	}
+}
+
+// hashKey is the secret of a table. It moves with the device, which hash/maphash would not allow.
+type hashKey [8]uint64
+
+const hashKeySize = 8 * len(hashKey{})
+
+func newHashKey() hashKey {
+	var b [hashKeySize]byte
+	rand.Read(b[:])
+	return decodeHashKey(b[:])
+}
+
+func decodeHashKey(b []byte) (k hashKey) {
+	for i := range k {
+		k[i] = be.Uint64(b[8*i:])
+	}
+	return k
+}
+
+// hash is the same for both directions of a flow. It is NH, the universal hash of UMAC (RFC 4418 §5.2.2), on words of 64
+// bits, folded by one more keyed multiplication. No hash is ever shown, so all that an outsider can do is guess 64 bits.
+func (k *hashKey) hash(p *Packet, d Direction, why purpose) uint64 {
+	device, other, ports := &p.Src, &p.Dst, uint64(p.SrcPort)<<16|uint64(p.DstPort)
+	if d == ToDevice {
+		device, other, ports = other, device, uint64(p.DstPort)<<16|uint64(p.SrcPort)
+	}
+	rest := ports | uint64(p.echo)<<32 | uint64(p.Protocol)<<48 | uint64(why)<<56
+	if p.kind == fragment {
+		rest |= 1 << 63
+	}
+	a, b := device.As16(), other.As16()
+	hi, lo := bits.Mul64(be.Uint64(a[:])+k[0], be.Uint64(a[8:])+k[1])
+	hi2, lo2 := bits.Mul64(be.Uint64(b[:])+k[2], be.Uint64(b[8:])+k[3])
+	hi3, lo3 := bits.Mul64(rest+k[4], k[5])
+	lo, carry := bits.Add64(lo, lo2, 0)
+	hi, _ = bits.Add64(hi, hi2, carry)
+	lo, carry = bits.Add64(lo, lo3, 0)
+	hi, _ = bits.Add64(hi, hi3, carry)
+	hi, lo = bits.Mul64(hi^k[6], lo^k[7])
+	return hi ^ lo
+}
