@@ -149,6 +149,9 @@ func (m *importedSessions) dropUnder(id *clusterIdentity) {
 
 // likelyIdentity returns the key of p's session, or the current key if there is none.
 func (g *Gateway) likelyIdentity(p *peer) *clusterIdentity {
+	if p.trunk != nil {
+		return g.trunks.identity
+	}
 	if kp := p.current.Load(); kp != nil {
 		return kp.identity
 	}

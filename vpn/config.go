@@ -15,7 +15,7 @@ const defaultMTU = 1420
 type Config struct {
 	PrivateKey    Key               // the cluster's first WireGuard key
 	ClusterKeys   []ClusterKey      // unless nil, these instead; see SetClusterKeys
-	GatewayKey    Key               // this gateway's own private key, for pinholes; zero: none are answered
+	GatewayKey    Key               // this gateway's own private key, for pinholes and trunks; zero: there are none
 	Port          uint16            // UDP; 0: any
 	Bind          conn.Bind         // nil: the fastest of this system
 	TUN           wgtun.Device      // where the packets of devices go, and packets for devices come from

@@ -185,6 +185,7 @@ func (r *receiver) fromTrunk(from *trunk, m []byte, now time.Duration) {
 		g.count.badPacket.Add(1)
 		return
 	}
+	from.rxBytes.Add(uint64(n))
 	if last.trunk != from || last.packet != p {
 		last.peer, last.trunk, last.packet = nil, from, p
 		last.hop = g.fromGateway(from, &last.packet, now)
@@ -265,13 +266,6 @@ func withRoom(packet []byte) []byte {
 	b := make([]byte, headerSize+len(packet)+paddingMultiple+tagSize)
 	copy(b[headerSize:], packet)
 	return b
-}
-
-// deliverFromTrunk is fromTrunk for a packet that another gateway has sent some other way. It copies the packet.
-func (g *Gateway) deliverFromTrunk(from *trunk, packet []byte) {
-	r, now := &receiver{g: g}, g.now()
-	r.fromTrunk(from, withRoom(packet)[:headerSize+len(packet)+tagSize], now)
-	r.flush(now)
 }
 
 // Send sends an IP packet of this gateway's own to the device that has its destination, at whichever gateway. It copies the

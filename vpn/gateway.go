@@ -44,6 +44,7 @@ type Gateway struct {
 	incarnation        uint64
 	allowed            allowedIPs
 	routes             routes
+	trunks             trunkTable
 	indices            indexTable
 	schedule           *schedule
 	events             *eventQueue
@@ -160,6 +161,7 @@ func (g *Gateway) open() (err error) {
 		return err
 	}
 	clear(g.cfg.GatewayKey[:])
+	g.openTrunks()
 	if g.receive, g.port, err = g.cfg.Bind.Open(g.cfg.Port); err != nil {
 		return &PortError{g.cfg.Port, err}
 	}
@@ -265,6 +267,7 @@ func (g *Gateway) Close() error {
 	for _, p := range g.allPeers() {
 		g.endSession(p, true)
 	}
+	g.SetTrunks()
 	g.staticSecrets.erase()
 	g.imports.clear()
 	g.pinholes.drop(g.pinholes.devices()...)
@@ -314,6 +317,12 @@ func (g *Gateway) send(messages [][]byte, to *endpoint) bool {
 		g.count.fenced.Add(uint64(len(messages)))
 		return false
 	}
+	g.sendUnfenced(messages, to)
+	return true
+}
+
+// sendUnfenced sends sealed messages straight to an address, in batches.
+func (g *Gateway) sendUnfenced(messages [][]byte, to *endpoint) {
 	for len(messages) > 0 {
 		n := min(len(messages), g.batch)
 		if to.single.Load() {
@@ -332,7 +341,6 @@ func (g *Gateway) send(messages [][]byte, to *endpoint) bool {
 		}
 		messages = messages[n:]
 	}
-	return true
 }
 
 // tooLarge reports whether the kernel may have refused a batch because its segments exceed the path's MTU: segmentation

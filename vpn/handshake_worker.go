@@ -199,7 +199,11 @@ func (g *Gateway) handleHandshake(d *handshakeMessage) {
 	case kind == typeInitiation && d.pinhole:
 		g.handlePinholeInitiation(d)
 	case kind == typeResponse && d.pinhole:
-		g.handlePinholeResponse(d)
+		if p := g.answeredTrunk(m); p != nil {
+			g.finishTrunk(p, m, newEndpoint(d.from))
+		} else {
+			g.handlePinholeResponse(d)
+		}
 	case kind == typeInitiation:
 		g.handleInitiation(d)
 	case kind == typeResponse:

@@ -34,6 +34,10 @@ func (h *pendingHandshakes) remove(index uint32) {
 
 // initiate makes and sends an initiation.
 func (g *Gateway) initiate(q initiationRequest) {
+	if q.peer != nil && q.peer.trunk != nil {
+		g.initiateTrunk(q.peer)
+		return
+	}
 	if q.peer != nil && (q.peer.dead.Load() || g.fenced()) {
 		g.retrySoon(q.peer)
 		return
@@ -249,7 +253,7 @@ func (g *Gateway) cancelHandshake(p *peer) {
 // handleResponse finishes our handshake. The device is at the address that the response came from.
 func (g *Gateway) handleResponse(m []byte, from *endpoint) {
 	p := g.pending.get(le.Uint32(m[8:]))
-	if p == nil {
+	if p == nil || p.trunk != nil {
 		g.count.badHandshake.Add(1)
 		return
 	}

@@ -37,7 +37,7 @@ type peer struct {
 
 	mu             sync.Mutex // guards the fields below
 	previous, next *keypair
-	twins          []*keypair // of the last keypair that a response made; see RepeatResponse
+	twins          []*keypair // of the last keypair that a response made; see RepeatResponse. Of a trunk: its former keys
 	pending        *outgoing  // our initiation that has no response yet
 	target         *endpoint  // where Initiate sends to; nil: the confirmed address
 	candidate      *endpoint  // unconfirmed address from which messages under imported keys came last

@@ -35,6 +35,10 @@ func (g *Gateway) handlePinholeInitiation(d *handshakeMessage) {
 		g.count.badHandshake.Add(1)
 		return
 	}
+	if t := g.trunks.index.Load().byKey[in.device]; t != nil {
+		g.answerTrunk(t, in, newEndpoint(d.from))
+		return
+	}
 	generation := g.generation.Load()
 	device, ok := g.cfg.Lookup(in.device)
 	if !ok {

@@ -154,7 +154,7 @@ func (r *receiver) transport(m []byte, from conn.Endpoint, now time.Duration) {
 		r.finishRun(now)
 		r.run = kp
 	}
-	if r.reroute != nil {
+	if r.reroute != nil && kp.peer.trunk == nil {
 		if to, err := g.endpointOf(kp.peer.key, r.reroute(kp.peer.key)); err == nil {
 			from, r.injected = to, false
 		}
@@ -198,11 +198,19 @@ func (r *receiver) open(kp *keypair, m []byte, now time.Duration) (*keypair, []b
 
 // finishRun does once per run of messages what every authenticated message requires.
 func (r *receiver) finishRun(now time.Duration) {
-	g, kp := r.g, r.run
-	if kp == nil {
+	switch {
+	case r.run == nil:
 		return
+	case r.run.peer.trunk != nil:
+		r.g.heardTrunk(r.run.peer, r.data, now)
+	default:
+		r.heardDevice(now)
 	}
-	p := kp.peer
+	r.run, r.from, r.bytes, r.count, r.data = nil, nil, 0, 0, false
+}
+
+func (r *receiver) heardDevice(now time.Duration) {
+	g, kp, p := r.g, r.run, r.run.peer
 	g.count.rxPackets.Add(r.count)
 	g.count.rxBytes.Add(r.bytes)
 	p.rxBytes.Add(r.bytes)
@@ -221,7 +229,6 @@ func (r *receiver) finishRun(now time.Duration) {
 	if current := p.current.Load(); current != nil && current.initiator && now-current.created > rekeyOnReceive && !p.rekeyRequested.Swap(true) {
 		g.requestHandshake(p, now)
 	}
-	r.run, r.from, r.bytes, r.count, r.data = nil, nil, 0, 0, false
 }
 
 // flush ends a batch.

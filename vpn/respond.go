@@ -192,6 +192,10 @@ func (g *Gateway) installNext(p *peer, in incoming, kp *keypair, m []byte, from 
 // confirmKeypair makes the next keypair the current one: a packet under it proves that the device has the keys.
 func (g *Gateway) confirmKeypair(kp *keypair, from *endpoint) {
 	p := kp.peer
+	if p.trunk != nil {
+		g.confirmTrunk(kp)
+		return
+	}
 	if !kp.imported.Load() {
 		g.sendLastKeepalive(p, from)
 	}

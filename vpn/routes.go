@@ -56,17 +56,29 @@ type Owner struct {
 	Gateway  PartnerID // zero: none does
 }
 
+// cloneRatio is for how many prefixes a copy of the whole table costs as much as a copy of the paths to one device.
+const cloneRatio = 100
+
 // SetOwners applies changes, in their order. A session here that is not paused goes before them.
 func (g *Gateway) SetOwners(changes ...Owner) {
 	r := &g.routes
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	t := r.owners.Load()
+	cloned := len(changes) > t.Size()/cloneRatio
+	if cloned {
+		t = t.Clone()
+	}
 	for _, c := range changes {
 		for _, prefix := range canonical(c.Prefixes) {
-			if c.Gateway == (PartnerID{}) {
+			switch none := c.Gateway == (PartnerID{}); {
+			case none && cloned:
+				t.Delete(prefix)
+			case none:
 				t = t.DeletePersist(prefix)
-			} else {
+			case cloned:
+				t.Insert(prefix, g.trunkTo(c.Gateway))
+			default:
 				t = t.InsertPersist(prefix, g.trunkTo(c.Gateway))
 			}
 		}

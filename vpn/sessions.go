@@ -259,7 +259,7 @@ func (g *Gateway) endSession(p *peer, dropped bool) {
 	p.dead.Store(true)
 	g.knownSources.move(p.endpoint.Load(), nil)
 	current := p.current.Swap(nil)
-	if current != nil {
+	if current != nil && p.trunk == nil {
 		g.confirmed.Add(-1)
 	}
 	g.eraseKeypairs(current, p.previous, p.next)

@@ -197,6 +197,10 @@ func (g *Gateway) fireTimers(p *peer, now time.Duration) {
 	if p.dead.Load() {
 		return
 	}
+	if p.trunk != nil {
+		g.fireTrunkTimers(p, now)
+		return
+	}
 	if due(&p.timers.keepalive, now) {
 		g.sendKeepalive(p)
 		if p.timers.anotherKeepalive.Swap(false) && p.timers.keepalive.Load() == 0 {

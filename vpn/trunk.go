@@ -1,24 +1,191 @@
 package vpn
 
 import (
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"gatemesh/vpn/filter"
 )
 
-// PENDING(trunk): this file is the contract. Its bodies are placeholders.
+// Trunk is another member of the cluster, as far as the tunnel to it is concerned.
+type Trunk struct {
+	ID          PartnerID
+	Key         Key              // public half of its gateway key
+	Alive       bool             // false: packets for it are dropped
+	Incarnation uint64           // of its engine. With another one it has lost its keys, and its clock may have gone back
+	Addrs       []netip.AddrPort // at which its WireGuard port may be reached, the most likely first
 
-// trunk is the tunnel to another gateway.
+	// Detour takes a packet to it by another way while WireGuard's datagrams do not arrive, and reports whether there was
+	// room. See [Gateway.FromDetour]. The packet path calls it: it must not block, and must copy what it keeps.
+	Detour func(packet []byte) bool
+}
+
+// trunk is the tunnel to another gateway. Its times are on the engine's clock.
 type trunk struct {
-	id PartnerID
+	id     PartnerID
+	member atomic.Pointer[trunkMember] // nil: the gateway is none, or not known yet
+
+	awaited     atomic.Int64 // when the first packet was sent since the gateway was last heard; 0: none
+	nextAttempt atomic.Int64 // before which no handshake is started
+
+	rxBytes, txBytes, detoured, dropped atomic.Uint64 // see TrunkStats
+}
+
+// trunkMember is a Trunk with its session. It does not change.
+type trunkMember struct {
+	Trunk
+	peer *peer
+}
+
+// trunkTable finds trunks. Readers take no lock: each change publishes a new trunkIndex.
+type trunkTable struct {
+	identity *clusterIdentity // of the gateway key; nil: there is none
+	index    atomic.Pointer[trunkIndex]
+
+	mu   sync.Mutex // serializes SetTrunks, and guards the field below
+	byID map[PartnerID]*trunk
+}
+
+// trunkIndex has the trunks of members.
+type trunkIndex struct {
+	byKey  map[Key]*trunk
+	byExit map[filter.Exit]*trunk // only those that are alive
+}
+
+// openTrunks makes trunks possible if there is a gateway key, and keeps the keys of gateways from counting as those of devices.
+func (g *Gateway) openTrunks() {
+	t := &g.trunks
+	t.byID = map[PartnerID]*trunk{}
+	t.index.Store(new(trunkIndex))
+	if g.pinholes.identity == nil {
+		return
+	}
+	t.identity = &clusterIdentity{identity: g.pinholes.identity}
+	lookup := g.cfg.Lookup
+	g.cfg.Lookup = func(k Key) (Device, bool) {
+		if t.index.Load().byKey[k] != nil || k == t.identity.public {
+			return Device{}, false
+		}
+		return lookup(k)
+	}
 }
 
 // trunkTo returns the trunk to a gateway. It is the same one for as long as the engine lives, also while the gateway is
 // down or not known yet; its packets are dropped then. It is not for the packet path.
-func (g *Gateway) trunkTo(id PartnerID) *trunk { return &trunk{id: id} }
+func (g *Gateway) trunkTo(id PartnerID) *trunk {
+	g.trunks.mu.Lock()
+	defer g.trunks.mu.Unlock()
+	return g.trunks.to(id)
+}
+
+// to is trunkTo with mu held.
+func (t *trunkTable) to(id PartnerID) *trunk {
+	if t.byID[id] == nil {
+		t.byID[id] = &trunk{id: id}
+	}
+	return t.byID[id]
+}
 
 // trunkOf returns the trunk to the living gateway with that exit, or nil. It takes no lock.
-func (g *Gateway) trunkOf(filter.Exit) *trunk { return nil }
+func (g *Gateway) trunkOf(e filter.Exit) *trunk { return g.trunks.index.Load().byExit[e] }
 
-// sendTrunk is sendRun for another gateway.
-func (t *transmitter) sendTrunk(to *trunk, buffers [][]byte, sizes []int, now time.Duration) {}
+// SetTrunks replaces the gateways that have a trunk to this one. The keys of all others are erased before it returns. No
+// datagram is sent before there is a packet. A device with the key of one of these gateways counts as unknown.
+func (g *Gateway) SetTrunks(members ...Trunk) {
+	if added := g.setTrunks(members); len(added) > 0 {
+		g.Refresh(added...)
+	}
+}
+
+func (g *Gateway) setTrunks(members []Trunk) (added []Key) {
+	table := &g.trunks
+	table.mu.Lock()
+	defer table.mu.Unlock()
+	old, index := table.index.Load(), &trunkIndex{byKey: map[Key]*trunk{}, byExit: map[filter.Exit]*trunk{}}
+	gone := maps.Clone(table.byID)
+	for _, m := range members {
+		if table.identity == nil || index.byKey[m.Key] != nil || m.Key == table.identity.public {
+			continue
+		}
+		t := table.to(m.ID)
+		g.setMember(t, m)
+		delete(gone, m.ID)
+		if index.byKey[m.Key] = t; old.byKey[m.Key] == nil {
+			added = append(added, m.Key)
+		}
+		if m.Alive {
+			index.byExit[filter.ExitOf(m.ID)] = t
+		}
+	}
+	table.index.Store(index)
+	for _, t := range gone {
+		g.endTrunk(t)
+	}
+	return added
+}
+
+// setMember is called with the table's lock held.
+func (g *Gateway) setMember(t *trunk, m Trunk) {
+	m.Addrs = slices.Clone(m.Addrs)
+	old := t.member.Load()
+	if old == nil || old.Key != m.Key {
+		g.endTrunk(t)
+		old = &trunkMember{peer: &peer{staticKey: newStaticKey(m.Key), trunk: t}}
+	}
+	p := old.peer
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	restarted := m.Alive && !old.Alive || m.Incarnation != old.Incarnation
+	if restarted {
+		// The keys are only doubted, not erased: they may be newer than this news, and then the other end uses them.
+		p.heard.Store(0)
+		p.mergeReceived(p.clockReset+1, Timestamp{})
+	}
+	if restarted || !slices.Equal(m.Addrs, old.Addrs) {
+		p.attempts = 0
+		t.nextAttempt.Store(0)
+	}
+	t.member.Store(&trunkMember{m, p})
+}
+
+func (g *Gateway) endTrunk(t *trunk) {
+	if m := t.member.Swap(nil); m != nil {
+		g.endSession(m.peer, true)
+	}
+}
+
+// TrunkStats is the state of a trunk. Bytes are those of the packets inside, since New.
+type TrunkStats struct {
+	Up      bool // the gateway is a member, and alive
+	Direct  bool // packets travel as WireGuard's datagrams, or would as far as is known; false: by the detour
+	RxBytes uint64
+	TxBytes uint64
+
+	DetourBytes uint64 // of TxBytes
+	Dropped     uint64 // packets: the gateway was down, the detour full, or they were a trunk's own datagrams
+}
+
+// TrunkStats returns the state of the trunk to a gateway.
+func (g *Gateway) TrunkStats(id PartnerID) TrunkStats {
+	t, now := g.trunkTo(id), g.now()
+	s := TrunkStats{RxBytes: t.rxBytes.Load(), TxBytes: t.txBytes.Load(), DetourBytes: t.detoured.Load(), Dropped: t.dropped.Load()}
+	m := t.member.Load()
+	if s.Up = m != nil && m.Alive; !s.Up {
+		return s
+	}
+	p, reaches := m.peer, g.Reaches(id)
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	switch {
+	case t.carries(p, now):
+		s.Direct = true
+	case p.attempts > 1 && now-time.Duration(t.nextAttempt.Load()) < trunkIdle: // handshakes fail
+	default:
+		s.Direct = reaches || p.attempts == 0 && p.endpoint.Load() != nil
+	}
+	return s
+}

@@ -62,7 +62,9 @@ func (g *Gateway) reportUnknownIndex(m []byte, from conn.Endpoint, now time.Dura
 		g.count.unknownIndexDropped.Add(1)
 		return
 	}
-	g.cfg.Unknown(le.Uint32(m[4:]), Route{Addr: addr, Local: from.SrcIP()}, m)
+	if !g.isTrunkAddr(addr) { // else it is under a trunk's former keys, and says nothing about a device
+		g.cfg.Unknown(le.Uint32(m[4:]), Route{Addr: addr, Local: from.SrcIP()}, m)
+	}
 }
 
 // reportStrayResponse passes the source of a handshake message that nobody awaits to Config.StrayResponse, if it is one.

@@ -101,6 +101,8 @@ type Table struct {
 	turnover    uint64                   // see Turnover
 	oldest      time.Time                // rows with an earlier handshake are ignored
 	subscribers []func(Session)
+	moves       []cluster.Key // see TakeMoves
+	moved       chan struct{} // capacity 1; nil: nobody takes moves
 }
 
 // NewTable returns an empty table. incarnation must be greater than at the last start, such as a stamp taken now.
@@ -318,6 +320,7 @@ func (t *Table) writerOf(at writer) *writerRows {
 	if old != nil {
 		for k := range old.rows {
 			t.recount(k, 1)
+			t.noteMove(k)
 		}
 	}
 	return c
@@ -350,6 +353,7 @@ func (t *Table) setRow(c *writerRows, s Session, seq uint64) {
 	t.recount(s.Device, 1)
 	if t.owner(s.Device) != was {
 		t.turnover++
+		t.noteMove(s.Device)
 	}
 }
 
@@ -365,6 +369,7 @@ func (t *Table) removeRow(r *row) {
 		t.devices[r.Device] = rest
 	}
 	t.recount(r.Device, 1)
+	t.noteMove(r.Device)
 }
 
 // link inserts a row by seq, nearly always at the end.

@@ -288,6 +288,9 @@ type Peer struct {
 	Draining bool
 	ReadOnly bool // its disk is nearly full
 
+	Port        uint16 // of WireGuard
+	Incarnation uint64 // of its engine
+
 	ClockKnown  bool
 	ClockOffset time.Duration // by which its wall clock is ahead of ours
 }
@@ -299,7 +302,7 @@ func (m *Manager) Peer(id cluster.Node) Peer {
 	return Peer{
 		Alive: m.peers.isAlive(id), Reported: reported,
 		Sessions: r.Sessions, Serving: r.Serving, Draining: r.Draining, ReadOnly: r.ReadOnly,
-		ClockKnown: known, ClockOffset: offset,
+		Port: r.Port, Incarnation: r.Incarnation, ClockKnown: known, ClockOffset: offset,
 	}
 }
 

@@ -1,0 +1,49 @@
+package placement
+
+import "gatemesh/cluster"
+
+// Move says who owns a device whose owner may have changed.
+type Move struct {
+	Device cluster.Key
+	Owner  cluster.Node // zero: nobody
+}
+
+// WatchMoves returns a channel that receives a value when TakeMoves has something: at first all devices, then those that
+// got an owner, another one or none, by whichever gateway's row or by its expiry. It is for one caller.
+func (t *Table) WatchMoves() <-chan struct{} {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.moved = make(chan struct{}, 1)
+	for k := range t.devices {
+		t.noteMove(k)
+	}
+	return t.moved
+}
+
+// noteMove needs mu.
+func (t *Table) noteMove(k cluster.Key) {
+	if t.moved == nil {
+		return
+	}
+	if t.moves = append(t.moves, k); len(t.moves) == 1 {
+		select {
+		case t.moved <- struct{}{}:
+		default:
+		}
+	}
+}
+
+// TakeMoves returns the moves since the last call, each with the present owner. A device may appear several times.
+func (t *Table) TakeMoves() []Move {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	moves := make([]Move, len(t.moves))
+	for i, k := range t.moves {
+		moves[i].Device = k
+		if r := t.owner(k); r != nil {
+			moves[i].Owner = r.Owner
+		}
+	}
+	t.moves = nil
+	return moves
+}

@@ -1,0 +1,216 @@
+package vpn
+
+import (
+	"slices"
+	"time"
+)
+
+// A trunk's handshake is WireGuard's, under both gateway keys. Unlike a device and its gateway, the two ends often begin at the
+// same moment. So each sends under the keys that were confirmed last, and opens under a few former ones, which it keeps as
+// twins: it does not matter which keys the other end has chosen.
+
+const (
+	trunkRetry    = 500 * time.Millisecond // after the first initiation; doubles up to RekeyTimeout
+	maxFormerKeys = 4
+)
+
+// trunkPSK is no secret. It keeps a handshake that one end takes for a pinhole's from making a trunk at the other.
+var trunkPSK = hash([]byte("gatemesh trunk v1"), nil)
+
+// dueAtTrunk is stale for a trunk. The responder follows later: after crossed handshakes both ends may be one.
+func (kp *keypair) dueAtTrunk(now time.Duration) bool {
+	return kp.stale(now) || now-kp.created > RekeyAfterTime+newHandshakeAfter
+}
+
+// requestTrunk asks a worker to start a handshake, unless it is too soon. The packet path may call it.
+func (g *Gateway) requestTrunk(p *peer, now time.Duration) {
+	if int64(now) >= p.trunk.nextAttempt.Load() {
+		g.queueInitiation(p, false)
+	}
+}
+
+// initiateTrunk sends an initiation: the first to the most likely address, later ones to all. The next packet repeats it.
+func (g *Gateway) initiateTrunk(p *peer) {
+	defer p.queued.Store(false)
+	member, now := p.trunk.member.Load(), g.now()
+	if member == nil || int64(now) < p.trunk.nextAttempt.Load() {
+		return
+	}
+	targets := g.trunkTargets(member)
+	p.mu.Lock()
+	if p.attempts == 0 {
+		targets = targets[:min(len(targets), 1)]
+	}
+	p.trunk.nextAttempt.Store(int64(now + min(trunkRetry<<min(p.attempts, 4), RekeyTimeout)))
+	p.attempts++
+	p.mu.Unlock()
+	if len(targets) == 0 {
+		return
+	}
+	m, _, err := g.makeInitiation(p, targets[0])
+	if err != nil {
+		g.cfg.Log.Debug("make initiation of trunk", "error", err)
+		return
+	}
+	g.schedule.at(p, now+2*RekeyTimeout) // to forget it
+	for _, to := range targets {
+		g.sendUnfenced([][]byte{m[:]}, to)
+	}
+}
+
+// trunkTargets returns where a gateway may be, beginning with where it was last.
+func (g *Gateway) trunkTargets(m *trunkMember) (targets []*endpoint) {
+	addrs := m.Addrs
+	if at := m.peer.endpoint.Load(); at != nil {
+		addrs = slices.Insert(slices.Clone(addrs), 0, at.addr)
+	}
+	for i, addr := range addrs {
+		if ep, err := g.parseEndpoint(addr); err == nil && !slices.Contains(addrs[:i], addr) {
+			targets = append(targets, newEndpoint(ep))
+		}
+	}
+	return targets
+}
+
+// answerTrunk responds to an initiation that names the key of another gateway.
+func (g *Gateway) answerTrunk(t *trunk, in *incoming, from *endpoint) {
+	member := t.member.Load()
+	if member == nil || member.Key != in.device {
+		return
+	}
+	m, err := g.acceptTrunk(member.peer, in, from)
+	if err != nil {
+		g.countRefused(err)
+		return
+	}
+	g.sendUnfenced([][]byte{m}, from)
+}
+
+// acceptTrunk authenticates an initiation, and makes the next keypair and the response. Its timestamp counts only when the
+// keys are confirmed, as after the reset of a device's clock.
+func (g *Gateway) acceptTrunk(p *peer, in *incoming, from *endpoint) ([]byte, error) {
+	id, now := g.trunks.identity, g.now()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.dead.Load() {
+		return nil, errDead
+	}
+	if err := p.ensureSecret(id); err != nil {
+		return nil, err
+	}
+	ts, err := in.openTimestamp(&p.secret)
+	if err != nil {
+		return nil, err
+	}
+	if err := p.checkTimestamp(ts, Device{}, now); err != nil {
+		return nil, err
+	}
+	local, err := g.indices.reserve()
+	if err != nil {
+		return nil, err
+	}
+	m, k, err := in.respond(p.public, &trunkPSK, local)
+	if err != nil {
+		g.indices.release(local)
+		return nil, err
+	}
+	p.noteUnconfirmed(ts)
+	g.eraseKeypairs(p.next)
+	p.next, p.nextTimestamp, p.candidate, p.lastInitiation = newKeypair(p, id, &k, now, false), ts, from, now
+	g.indices.put(p.next)
+	g.schedule.at(p, now+RejectAfterTime)
+	g.putMACs(p, m[:])
+	return m[:], nil
+}
+
+// answeredTrunk returns the peer of the trunk whose initiation a message claims to answer, or nil.
+func (g *Gateway) answeredTrunk(m []byte) *peer {
+	if messageType(m) != typeResponse {
+		return nil
+	}
+	if p := g.awaitingPeer(m); p != nil && p.trunk != nil && checkMAC1(&g.trunks.identity.mac1Key, m) {
+		return p
+	}
+	return nil
+}
+
+// finishTrunk handles the response to our initiation, and confirms the keys at once.
+func (g *Gateway) finishTrunk(p *peer, m []byte, from *endpoint) {
+	id, now := g.trunks.identity, g.now()
+	p.mu.Lock()
+	out := p.pending
+	var k keys
+	err := errHandshake
+	if out != nil && out.local == le.Uint32(m[8:]) && !out.timedOut(now) {
+		k, err = id.finish(*out, &trunkPSK, m)
+	}
+	if err != nil {
+		p.mu.Unlock()
+		g.count.badHandshake.Add(1)
+		return
+	}
+	g.pending.remove(out.local)
+	out.erase()
+	p.pending = nil
+	kp := newKeypair(p, id, &k, now, true)
+	g.indices.put(kp)
+	g.useAtTrunk(p, kp, from, now)
+	p.mu.Unlock()
+	g.sendTrunkKeepalive(p, now)
+}
+
+// confirmTrunk is confirmKeypair for a trunk.
+func (g *Gateway) confirmTrunk(kp *keypair) {
+	p := kp.peer
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.next == kp {
+		p.next = nil
+		p.confirmTimestamp(p.nextTimestamp)
+		kp.confirmed.Store(true)
+		g.useAtTrunk(p, kp, p.candidate, g.now())
+	}
+}
+
+// useAtTrunk makes kp, which the other gateway has, the current keypair. Called with p.mu held.
+func (g *Gateway) useAtTrunk(p *peer, kp *keypair, at *endpoint, now time.Duration) {
+	g.setEndpoint(p, at)
+	if old := p.current.Swap(kp); old != nil {
+		p.twins = append(p.twins, old)
+	}
+	if len(p.twins) > maxFormerKeys {
+		g.eraseKeypairs(p.twins[0])
+		p.twins = slices.Delete(p.twins, 0, 1)
+	}
+	p.attempts = 0
+	g.heardTrunk(p, false, now)
+	g.schedule.at(p, kp.created+RejectAfterTime)
+}
+
+// fireTrunkTimers is fireTimers for a trunk, whose peer lasts for as long as the gateway is a member.
+func (g *Gateway) fireTrunkTimers(p *peer, now time.Duration) {
+	if due(&p.timers.keepalive, now) {
+		g.sendTrunkKeepalive(p, now)
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	retired := p.expire(now)
+	g.eraseKeypairs(retired[:]...)
+	at := earliest(p.timers.next(), p.nextExpiry())
+	p.twins = slices.DeleteFunc(p.twins, func(kp *keypair) bool {
+		if kp.expired(now) {
+			g.eraseKeypairs(kp)
+			return true
+		}
+		at = earliest(at, kp.created+RejectAfterTime)
+		return false
+	})
+	if p.pending != nil && p.pending.timedOut(now) {
+		g.cancelHandshake(p)
+	} else if p.pending != nil {
+		at = earliest(at, p.pending.created+2*RekeyTimeout)
+	}
+	if at != 0 {
+		g.schedule.at(p, at)
+	}
+}
