@@ -21,6 +21,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/datadir"
 	"gatemesh/node/membership"
+	"gatemesh/node/network"
 	"gatemesh/node/replication"
 	"gatemesh/node/service"
 	"gatemesh/node/session"
@@ -45,6 +46,7 @@ type Node struct {
 	service    *service.Service
 	pool       *poolRouter
 	virtual    *vip.Keeper
+	trunks     *network.Trunks
 
 	runCtx    context.Context    // ends when Run is to end
 	endRun    context.CancelFunc // ends runCtx
@@ -338,6 +340,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		peers.Handle(kind, h)
 	}
 	n.sessions.Attach(engine, peers)
+	followers := n.followNetworks(engine, peers)
 	if err := n.membership.Start(ctx, peers, engine.Port()); err != nil {
 		return err
 	}
@@ -375,6 +378,9 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	g.Go(func() error { return n.restartAfterImport(ctx, imports, setup) })
 	g.Go(func() error { return web.follow(ctx) })
 	g.Go(func() error { return web.serve(ctx, n.serveAdmin) })
+	for _, run := range followers {
+		g.Go(func() error { return run(ctx) })
+	}
 	g.Go(func() error { return n.runNext(ctx) })
 	g.Go(func() error { return n.becomeReady(ctx, joined, follow) })
 	return nil
@@ -441,6 +447,7 @@ func (n *Node) onMeshEvent(e mesh.Event) {
 	}
 	n.events.PublishMember(e)
 	n.sessions.OnPeer(e)
+	n.trunks.OnMeshEvent(e)
 	if e.Kind != mesh.Heartbeat {
 		n.membership.OnMeshEvent(e)
 	}

@@ -1,0 +1,185 @@
+package network
+
+import (
+	"context"
+	"net/netip"
+	"slices"
+	"sync"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/vpn"
+)
+
+// OwnersConfig is what Owners needs. All fields are required.
+type OwnersConfig struct {
+	Self   cluster.Node
+	Table  *placement.Table
+	Lookup vpn.LookupFunc
+	Set    func(...vpn.Owner) // the engine's SetOwners
+}
+
+// Owners tells the engine which other gateway serves an address. It keeps the prefixes of all devices that have an owner, so
+// that a failover reads nothing from the store.
+type Owners struct {
+	cfg     OwnersConfig
+	changed chan struct{} // capacity 1
+
+	mu       sync.Mutex // guards the fields below
+	edited   []cluster.Key
+	gateways []cluster.Node // see SetRoutable
+
+	// Only Run uses these.
+	devices  map[cluster.Key]*ownedDevice
+	routable []cluster.Node
+}
+
+type ownedDevice struct {
+	owner    cluster.Node
+	via      cluster.Node   // to which the engine routes the prefixes; zero: none
+	prefixes []netip.Prefix // nil: not read yet, or the device may not connect
+}
+
+// NewOwners returns an Owners that knows no gateways.
+func NewOwners(cfg OwnersConfig) *Owners {
+	return &Owners{cfg: cfg, changed: make(chan struct{}, 1), devices: map[cluster.Key]*ownedDevice{}}
+}
+
+// SetRoutable names the other gateways that have a trunk. The devices of all others are unreachable. It keeps the slice.
+func (o *Owners) SetRoutable(gateways []cluster.Node) {
+	slices.SortFunc(gateways, func(a, b cluster.Node) int { return slices.Compare(a[:], b[:]) })
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.gateways = gateways
+	wake(o.changed)
+}
+
+// OnChange is for [cluster.Store.Subscribe].
+func (o *Owners) OnChange(refs []cluster.Ref) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for _, ref := range refs {
+		if ref.Kind != "device" {
+			continue
+		}
+		if k, err := cluster.ParseKey(ref.ID); err == nil {
+			o.edited = append(o.edited, k)
+			wake(o.changed)
+		}
+	}
+}
+
+// Run works until ctx ends, then returns nil.
+func (o *Owners) Run(ctx context.Context) error {
+	moved := o.cfg.Table.WatchMoves()
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-moved:
+		case <-o.changed:
+		}
+		o.update()
+	}
+}
+
+// routeChanges are applied together, removals first: a prefix may have passed from one device to another.
+type routeChanges struct{ removed, added []vpn.Owner }
+
+// update applies all that has changed. Devices that are known go before those that must be read.
+func (o *Owners) update() {
+	o.mu.Lock()
+	edited, gateways := o.edited, o.gateways
+	o.edited = nil
+	o.mu.Unlock()
+	var c routeChanges
+	var unread []cluster.Key
+	regrouped := !slices.Equal(gateways, o.routable)
+	o.routable = gateways
+	review := func(k cluster.Key, d *ownedDevice) {
+		if o.route(&c, d); d.prefixes == nil && len(gateways) > 0 { // a gateway that is alone needs none
+			unread = append(unread, k)
+		}
+	}
+	for _, m := range o.cfg.Table.TakeMoves() {
+		switch d := o.devices[m.Device]; {
+		case d == nil && m.Owner.IsZero(), d != nil && d.owner == m.Owner:
+		case d == nil:
+			o.devices[m.Device] = &ownedDevice{owner: m.Owner}
+			review(m.Device, o.devices[m.Device])
+		case m.Owner.IsZero():
+			c.remove(d)
+			delete(o.devices, m.Device)
+		default:
+			d.owner = m.Owner
+			review(m.Device, d)
+		}
+	}
+	if regrouped {
+		for k, d := range o.devices {
+			review(k, d)
+		}
+	}
+	o.apply(c)
+	o.read(append(unread, edited...))
+}
+
+// read looks up the prefixes of devices, and routes them anew if they have changed.
+func (o *Owners) read(keys []cluster.Key) {
+	var c routeChanges
+	for _, k := range keys {
+		d := o.devices[k]
+		if d == nil {
+			continue
+		}
+		if device, _ := o.cfg.Lookup(k); !slices.Equal(device.Addresses, d.prefixes) {
+			c.remove(d)
+			d.prefixes = device.Addresses
+			o.route(&c, d)
+		}
+	}
+	if len(c.removed) > 0 {
+		o.keepShared(&c)
+	}
+	o.apply(c)
+}
+
+// keepShared adds the routes again that removals would take from other devices. The news that a device has lost a prefix may
+// come after another one was read with it.
+func (o *Owners) keepShared(c *routeChanges) {
+	removed := map[netip.Prefix]bool{}
+	for _, r := range c.removed {
+		for _, p := range r.Prefixes {
+			removed[p] = true
+		}
+	}
+	for _, d := range o.devices {
+		if !d.via.IsZero() && slices.ContainsFunc(d.prefixes, func(p netip.Prefix) bool { return removed[p] }) {
+			c.added = append(c.added, vpn.Owner{Prefixes: d.prefixes, Gateway: d.via})
+		}
+	}
+}
+
+// route makes a device's route follow its owner. One that has moved here keeps it: its session goes before the route, and
+// until there is one, no sender gets an ICMP error.
+func (o *Owners) route(c *routeChanges, d *ownedDevice) {
+	switch {
+	case d.owner == o.cfg.Self || d.prefixes == nil:
+	case !slices.Contains(o.routable, d.owner):
+		c.remove(d)
+	case d.via != d.owner:
+		d.via, c.added = d.owner, append(c.added, vpn.Owner{Prefixes: d.prefixes, Gateway: d.owner})
+	}
+}
+
+func (c *routeChanges) remove(d *ownedDevice) {
+	if !d.via.IsZero() {
+		d.via, c.removed = cluster.Node{}, append(c.removed, vpn.Owner{Prefixes: d.prefixes})
+	}
+}
+
+func (o *Owners) apply(c routeChanges) {
+	if changes := append(c.removed, c.added...); len(changes) > 0 {
+		o.cfg.Set(changes...)
+	}
+}

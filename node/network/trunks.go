@@ -1,0 +1,280 @@
+package network
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/netip"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/mesh"
+	"gatemesh/vpn"
+)
+
+const (
+	// downGrace is how long packets for the devices of a dead gateway are dropped in silence. Successors claim them meanwhile,
+	// and an ICMP error would end connections that are being opened.
+	downGrace = 5 * time.Second
+
+	resolveInterval = time.Minute // at least, between two lookups of a gateway's public name
+	resolveTimeout  = 5 * time.Second
+	maxResolved     = 4
+)
+
+// TrunksConfig is what Trunks needs. All fields are required.
+type TrunksConfig struct {
+	Self   cluster.Node
+	Store  *cluster.Store
+	Engine *vpn.Gateway
+	Mesh   *mesh.Mesh
+	Log    *slog.Logger
+
+	// Report returns the WireGuard port and the engine's incarnation in a gateway's last heartbeat; 0: there was none.
+	Report func(cluster.Node) (port uint16, incarnation uint64)
+	// Resolve is [net.Resolver.LookupNetIP].
+	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
+	// Routable is told the gateways to which packets are to be routed. It must not block.
+	Routable func([]cluster.Node)
+}
+
+// Trunks tells the engine which gateways have a trunk to this one, and carries the packets that take the mesh instead.
+type Trunks struct {
+	cfg     TrunksConfig
+	changed chan struct{} // capacity 1
+
+	mu      sync.Mutex // guards the fields below
+	stale   bool       // members have changed in the store
+	sighted map[cluster.Node]sighting
+	named   map[cluster.Node][]netip.AddrPort // what public names resolve to
+}
+
+// sighting is what the mesh has said of a gateway.
+type sighting struct {
+	alive       bool
+	down        time.Time // since when it is not
+	addr        netip.Addr
+	port        uint16
+	incarnation uint64
+}
+
+// NewTrunks must be called before the mesh runs.
+func NewTrunks(cfg TrunksConfig) *Trunks {
+	t := &Trunks{
+		cfg: cfg, changed: make(chan struct{}, 1), stale: true,
+		sighted: map[cluster.Node]sighting{}, named: map[cluster.Node][]netip.AddrPort{},
+	}
+	cfg.Store.Subscribe(t.onChange)
+	cfg.Mesh.Handle(kindDetour, func(_ context.Context, from mesh.ID, payload []byte) ([]byte, error) {
+		packets, err := splitDetour(payload)
+		cfg.Engine.FromDetour(from, packets)
+		return nil, err
+	})
+	return t
+}
+
+func (t *Trunks) onChange(refs []cluster.Ref) {
+	if slices.ContainsFunc(refs, func(r cluster.Ref) bool { return r.Kind == "gateway" || r.Kind == "admission" }) {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		t.stale = true
+		wake(t.changed)
+	}
+}
+
+// OnMeshEvent follows the other gateways. TrunksConfig.Report must know of the event already. It does not block.
+func (t *Trunks) OnMeshEvent(e mesh.Event) {
+	id := cluster.Node(e.Member.ID)
+	port, incarnation := t.cfg.Report(id)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	s := t.sighted[id]
+	switch e.Kind {
+	case mesh.Up:
+		s.alive, s.addr = true, e.Member.Addr.Addr().Unmap()
+	case mesh.Down, mesh.Left:
+		s.alive, s.down = false, time.Now()
+	case mesh.Heartbeat:
+		if port != 0 {
+			s.addr, s.port, s.incarnation = e.Member.Addr.Addr().Unmap(), port, incarnation
+		}
+	default:
+	}
+	if s != t.sighted[id] {
+		t.sighted[id] = s
+		wake(t.changed)
+	}
+}
+
+// trunkEnd is a member that has trunks, with the goroutines that work for it.
+type trunkEnd struct {
+	cluster.Gateway
+	detour *detour
+	stop   context.CancelFunc
+}
+
+// Run works until ctx ends, then returns nil. It fails if the store cannot be read.
+func (t *Trunks) Run(ctx context.Context) error {
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error {
+		ends := map[cluster.Node]*trunkEnd{}
+		for {
+			if err := t.readMembers(ctx, g, ends); err != nil {
+				return fmt.Errorf("read gateways for trunks: %w", err)
+			}
+			select {
+			case <-t.apply(ends):
+			case <-t.changed:
+			case <-ctx.Done():
+				return nil
+			}
+		}
+	})
+	return g.Wait()
+}
+
+// readMembers brings ends in line with the store, if that has changed.
+func (t *Trunks) readMembers(ctx context.Context, g *errgroup.Group, ends map[cluster.Node]*trunkEnd) error {
+	t.mu.Lock()
+	stale := t.stale
+	t.stale = false
+	t.mu.Unlock()
+	if !stale {
+		return nil
+	}
+	gateways, err := t.cfg.Store.Gateways()
+	if err != nil {
+		return err
+	}
+	members := map[cluster.Node]bool{}
+	for _, gw := range gateways {
+		_, admitted, err := t.cfg.Store.Admitted(gw.Node)
+		if err != nil {
+			return err
+		}
+		if !admitted || gw.Node == t.cfg.Self || !gw.HasGatewayKey() || gw.Format < cluster.NetworksFormat {
+			continue
+		}
+		if members[gw.Node] = true; ends[gw.Node] == nil {
+			ends[gw.Node] = t.start(ctx, g, gw.Node)
+		}
+		ends[gw.Node].Gateway = gw
+	}
+	for id, end := range ends {
+		if !members[id] {
+			end.stop()
+			delete(ends, id)
+		}
+	}
+	return nil
+}
+
+func (t *Trunks) start(ctx context.Context, g *errgroup.Group, id cluster.Node) *trunkEnd {
+	ctx, stop := context.WithCancel(ctx)
+	used := make(chan struct{}, 1)
+	d := newDetour(func(ctx context.Context, batch []byte) error {
+		wake(used)
+		_, err := t.cfg.Mesh.Call(ctx, mesh.ID(id), kindDetour, batch)
+		return err
+	})
+	g.Go(func() error { d.run(ctx); return nil })
+	g.Go(func() error { t.resolveWhenUsed(ctx, id, used); return nil })
+	return &trunkEnd{detour: d, stop: stop}
+}
+
+// apply tells the engine, and returns when the next downGrace ends; nil: none runs.
+func (t *Trunks) apply(ends map[cluster.Node]*trunkEnd) (again <-chan time.Time) {
+	var trunks []vpn.Trunk
+	var routable []cluster.Node
+	wait := 2 * downGrace
+	t.mu.Lock()
+	for id, end := range ends {
+		s := t.sighted[id]
+		trunks = append(trunks, vpn.Trunk{
+			ID: id, Key: end.WireGuard, Alive: s.alive, Incarnation: s.incarnation,
+			Addrs: append(trunkAddrs(s, end.Public), t.named[id]...), Detour: end.detour.put,
+		})
+		if s.alive {
+			routable = append(routable, id)
+		} else if left := time.Until(s.down.Add(downGrace)); left > 0 {
+			routable, wait = append(routable, id), min(wait, left)
+		}
+	}
+	t.mu.Unlock()
+	t.cfg.Engine.SetTrunks(trunks...)
+	t.cfg.Routable(routable)
+	if wait > downGrace {
+		return nil
+	}
+	return time.After(wait)
+}
+
+// trunkAddrs returns where a gateway's WireGuard port may be: at its mesh address, and where devices find it.
+func trunkAddrs(s sighting, public string) (addrs []netip.AddrPort) {
+	if s.port != 0 {
+		addrs = append(addrs, netip.AddrPortFrom(s.addr, s.port))
+	}
+	if at, err := netip.ParseAddrPort(public); err == nil {
+		addrs = append(addrs, at)
+	}
+	return addrs
+}
+
+// resolveWhenUsed looks up a gateway's public name while packets take the mesh, and its mesh address does not answer.
+func (t *Trunks) resolveWhenUsed(ctx context.Context, id cluster.Node, used <-chan struct{}) {
+	var last time.Time
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-used:
+		}
+		if time.Since(last) < resolveInterval || t.cfg.Engine.Reaches(id) {
+			continue
+		}
+		last = time.Now()
+		addrs, err := t.resolve(ctx, id)
+		if err != nil {
+			t.cfg.Log.Debug("public address of gateway not resolved", "gateway", id, "err", err)
+			continue
+		}
+		t.mu.Lock()
+		t.named[id] = addrs
+		t.mu.Unlock()
+		wake(t.changed)
+	}
+}
+
+// resolve returns nothing unless the gateway's public address has a name.
+func (t *Trunks) resolve(ctx context.Context, id cluster.Node) (addrs []netip.AddrPort, err error) {
+	gw, err := t.cfg.Store.Gateway(id)
+	if err != nil {
+		return nil, err
+	}
+	host, service, _ := net.SplitHostPort(gw.Public)
+	port, _ := strconv.ParseUint(service, 10, 16)
+	if a, _ := netip.ParseAddr(host); a.IsValid() || port == 0 {
+		return nil, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
+	defer cancel()
+	found, err := t.cfg.Resolve(ctx, "ip", host)
+	for _, a := range found[:min(len(found), maxResolved)] {
+		addrs = append(addrs, netip.AddrPortFrom(a.Unmap(), uint16(port)))
+	}
+	return addrs, err
+}
+
+// wake signals a channel of capacity 1. It does not block.
+func wake(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}
