@@ -66,8 +66,9 @@ func (h hop) filtered(f *policy, p *filter.Packet, now time.Duration) hop {
 // fromDevice decides about a packet of a device.
 func (g *Gateway) fromDevice(from *peer, p *filter.Packet, now time.Duration) hop {
 	f := g.routes.policy.Load()
+	about, isError := p.About()
 	switch {
-	case g.allowed.lookup(p.Src) != from:
+	case g.allowed.lookup(p.Src) != from, isError && g.allowed.lookup(about) != from:
 		return hop{kind: badSource}
 	case !f.Pass(p, filter.FromDevice, &from.flows, now):
 		return hop{}

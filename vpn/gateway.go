@@ -50,6 +50,8 @@ type Gateway struct {
 	events             *eventQueue
 	initiations        *initiationQueue
 	imports            *importedSessions
+	importedFlows      importedFlows
+	dueFlows           dueFlows
 	unknownIndices     *unknownIndexLimiter
 	handshakes         *handshakeQueue
 	identities         clusterIdentities

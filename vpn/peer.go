@@ -26,10 +26,11 @@ type peer struct {
 	reportHeardFrom atomic.Int64 // from when on HeardWhilePaused is reported, on the engine's clock; 0: not paused; written under mu
 	heard           atomic.Int64 // when the last authenticated message came in or the device was taken over, on the engine's clock; 0: never
 
-	timers  timers
-	flows   filter.Flows
-	rxBytes atomic.Uint64
-	txBytes atomic.Uint64
+	timers    timers
+	flows     filter.Flows
+	successor flowSuccessor
+	rxBytes   atomic.Uint64
+	txBytes   atomic.Uint64
 
 	sentHandshake  atomic.Int64 // when the last initiation or response was sent, on the engine's clock; 0: never
 	rekeyRequested atomic.Bool  // the current keypair's last-minute handshake (rekeyOnReceive) was requested

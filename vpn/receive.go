@@ -220,6 +220,7 @@ func (r *receiver) heardDevice(now time.Duration) {
 	p.heard.Store(int64(now))
 	g.reportHeard(p, now)
 	g.imports.noteAccepted(kp)
+	g.dueFlows.note(p)
 	p.timers.anyReceived()
 	if r.data {
 		if at := p.timers.dataReceived(now); at != 0 {

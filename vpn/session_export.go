@@ -75,6 +75,7 @@ func (g *Gateway) Export(k Key, to uint64, final bool) ([]byte, error) {
 		g.forwardOrDrop(p, b[headerSize:])
 	}
 	g.count.exports.Add(1)
+	g.dueFlows.direct(p, to, !final)
 	b := s.encode()
 	s.erase()
 	return b, nil

@@ -168,6 +168,7 @@ func (g *Gateway) assignAddresses(p *peer, changed bool) {
 
 // route routes the device's addresses to p, also if another peer had them. Called with p.mu held.
 func (g *Gateway) route(p *peer) {
+	g.importedFlows.giveTo(p, g.now()) // first: packets may follow at once
 	p.routed = true
 	g.allowed.insert(p, p.addresses)
 }

@@ -172,7 +172,7 @@ func (g *Gateway) runTimers(ctx context.Context) error {
 		now := g.now()
 		p, next := g.schedule.pop(now)
 		if p == nil {
-			next = earliest(next, g.imports.expire(now))
+			next = earliest(next, earliest(g.imports.expire(now), g.importedFlows.expire(now)))
 		}
 		if p != nil {
 			g.fireTimers(p, now)
@@ -230,6 +230,7 @@ func (g *Gateway) fireTimers(p *peer, now time.Duration) {
 		g.endSession(p, false)
 		return
 	}
+	p.flows.Tidy(now)
 	p.mu.Lock()
 	at := earliest(p.timers.next(), p.nextExpiry())
 	p.mu.Unlock()

@@ -157,6 +157,7 @@ func (g *Gateway) sendData(p *peer, kp *keypair, messages [][]byte, bytes int, d
 	g.count.txPackets.Add(uint64(len(messages)))
 	g.count.txBytes.Add(uint64(bytes))
 	p.txBytes.Add(uint64(bytes))
+	g.dueFlows.note(p)
 	p.timers.anySent()
 	if data {
 		if at := p.timers.dataSent(now); at != 0 {

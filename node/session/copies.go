@@ -167,6 +167,7 @@ func (m *Manager) copyLoop(ctx context.Context) error {
 	defer tick.Stop()
 	var calls errgroup.Group // no error is returned
 	defer func() { _ = calls.Wait() }()
+	var gettingFlows sync.Map
 	var known []successor
 	var holders []vip.Status
 	for {
@@ -176,6 +177,7 @@ func (m *Manager) copyLoop(ctx context.Context) error {
 		case <-m.copies.wakeup:
 		case <-tick.C:
 			m.sendMinCounters()
+			m.copyDueFlows(ctx, &gettingFlows, &calls)
 		}
 		candidates := m.peers.successorCandidates()
 		if now := m.cfg.Virtual.All(); !slices.Equal(candidates, known) || !slices.EqualFunc(now, holders, vip.Status.Equal) {

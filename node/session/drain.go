@@ -279,10 +279,12 @@ func (m *Manager) transferTo(ctx context.Context, to successor, keys []cluster.K
 		if ctx.Err() != nil || !m.mayTransferAny() {
 			return
 		}
+		m.copyFlows(ctx, to, batch...) // most of them, while the devices are still served
 		paused, request := m.pauseAndExport(to, batch)
 		if len(paused) == 0 {
 			continue
 		}
+		request.Flows = m.lastFlows(to, paused)
 		m.flushProxies(request.Routes)
 		taken, err := m.requestTransfer(ctx, to.Node, request)
 		for i, k := range paused {

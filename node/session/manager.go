@@ -131,6 +131,7 @@ func (m *Manager) Attach(engine *vpn.Gateway, network *mesh.Mesh) {
 	network.Handle(kindInitiation, m.onInitiation)
 	network.Handle(kindTransfer, m.onTransfer)
 	network.Handle(kindMinCounters, m.onMinCounters)
+	network.Handle(kindFlows, m.onFlows)
 	network.Handle(kindPaths, m.onPathReport)
 	network.Handle(kindCall, m.onCall)
 	network.Handle(kindAlarm, alarmHandler(m.raiseAlarm))

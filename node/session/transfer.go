@@ -34,6 +34,7 @@ type transferRequest struct {
 	Epochs  []uint64   `cbor:"3,keyasint,omitempty"` // of the sender's table rows, which may arrive later; for each export if Final
 	Routes  []rowRoute `cbor:"4,keyasint,omitempty"` // of the same rows; older builds send none
 	Spread  bool       `cbor:"5,keyasint,omitempty"` // the sender keeps other devices: this is no drain
+	Flows   []byte     `cbor:"6,keyasint,omitempty"` // a chunk of vpn.Gateway.ExportFlows; older builds ignore it
 }
 
 // rowRoute is the route in a table row.
@@ -90,6 +91,9 @@ func (m *Manager) onTransfer(_ context.Context, from mesh.ID, payload []byte) ([
 	}
 	if !m.Ready() || m.Has(Draining) {
 		return nil, errors.New("does not accept devices now")
+	}
+	if err := m.engine.ImportFlows(r.Flows); err != nil {
+		m.log.Debug("flows refused", "err", err)
 	}
 	taken := make([]bool, len(r.Exports))
 	var sessions []placement.Session

@@ -1,0 +1,246 @@
+package vpn
+
+import (
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"gatemesh/vpn/filter"
+)
+
+// A device's flows follow its session: the gateway that was given the last export gets all of them, and then what changes.
+//
+// The format of a chunk. The length is little endian, the piece is that of [filter.Flows.Copies].
+//
+//	(device 32 │ length 2 │ piece)…
+const (
+	flowRecordHeader = 34
+	minFlowChunk     = flowRecordHeader + filter.MinCopy
+	maxFlowChunk     = 1 << 16
+
+	// A copy lasts as long as a silent device can be taken over. Each export renews it.
+	flowCopyLifetime = eraseAfter + time.Minute
+	flowCopySweep    = time.Minute
+)
+
+// flowSuccessor says where the flows of a peer are copied to.
+type flowSuccessor struct {
+	incarnation uint64      // 0: nowhere; guarded by dueFlows.mu
+	lacksAll    bool        // guarded by dueFlows.mu
+	noted       atomic.Bool // the packet path need not report another change
+}
+
+// dueFlows are the peers whose successors lack flows.
+type dueFlows struct {
+	mu    sync.Mutex // taken after a peer's
+	peers map[*peer]struct{}
+}
+
+// note notes that p's flows may have changed. The packet path calls it once per run; it takes a lock at most once between
+// two copies.
+func (d *dueFlows) note(p *peer) {
+	if p.flows.Changed() && !p.successor.noted.Load() {
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		d.add(p)
+	}
+}
+
+// add is called with mu held.
+func (d *dueFlows) add(p *peer) {
+	p.successor.noted.Store(true)
+	if p.successor.incarnation == 0 {
+		return
+	}
+	if d.peers == nil {
+		d.peers = map[*peer]struct{}{}
+	}
+	d.peers[p] = struct{}{}
+}
+
+// direct makes to the successor of p. It is to get all flows if it is a new one, or if again is set.
+func (d *dueFlows) direct(p *peer, to uint64, again bool) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	s := &p.successor
+	s.lacksAll = s.lacksAll || again || s.incarnation != to
+	s.incarnation = to
+	d.add(p)
+}
+
+// list returns the peers that are due for a successor.
+func (d *dueFlows) list(to uint64) (peers []*peer) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for p := range d.peers {
+		if p.dead.Load() {
+			delete(d.peers, p)
+		} else if p.successor.incarnation == to {
+			peers = append(peers, p)
+		}
+	}
+	return peers
+}
+
+// take removes p, unless it has another successor meanwhile.
+func (d *dueFlows) take(p *peer, to uint64) (all, ok bool) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	s := &p.successor
+	if s.incarnation != to {
+		return false, false
+	}
+	delete(d.peers, p)
+	s.noted.Store(false)
+	all, s.lacksAll = s.lacksAll, false
+	return all, true
+}
+
+// lost notes that flows of these peers may not have arrived.
+func (d *dueFlows) lost(peers []*peer) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, p := range peers {
+		p.successor.lacksAll = true
+		d.add(p)
+	}
+}
+
+// FlowsDue reports whether ExportFlows may have something for that incarnation.
+func (g *Gateway) FlowsDue(to uint64) bool { return len(g.dueFlows.list(to)) > 0 }
+
+// ExportFlows passes to send the flows that incarnation to lacks: of the devices that are named, whose successor it
+// becomes; if none is, of those that were last exported to it.
+//
+// A chunk has at most size bytes, which must be at least 112. It is a secret, for ImportFlows; send must not keep it. The
+// first error of send ends the call and is returned; what was not sent stays due.
+func (g *Gateway) ExportFlows(to uint64, size int, send func(chunk []byte) error, devices ...Key) error {
+	var peers []*peer
+	if len(devices) == 0 {
+		peers = g.dueFlows.list(to)
+	}
+	for _, k := range devices {
+		if p := g.peer(k); p != nil {
+			g.dueFlows.direct(p, to, false)
+			peers = append(peers, p)
+		}
+	}
+	size = min(max(size, minFlowChunk), maxFlowChunk)
+	var chunk []byte
+	var inChunk []*peer
+	for _, p := range peers {
+		all, ok := g.dueFlows.take(p, to)
+		if !ok {
+			continue
+		}
+		for piece := range p.flows.Copies(all, size-flowRecordHeader, g.now()) {
+			if len(chunk)+flowRecordHeader+len(piece) > size {
+				if err := send(chunk); err != nil {
+					g.dueFlows.lost(append(inChunk, p))
+					return err
+				}
+				chunk, inChunk = chunk[:0], inChunk[:0]
+			}
+			chunk = append(le.AppendUint16(append(chunk, p.key[:]...), uint16(len(piece))), piece...)
+			inChunk = append(inChunk, p)
+		}
+	}
+	if len(chunk) == 0 {
+		return nil
+	}
+	err := send(chunk)
+	if err != nil {
+		g.dueFlows.lost(inChunk)
+	}
+	return err
+}
+
+// ImportFlows keeps the flows in a chunk of another gateway's ExportFlows until their devices are served here, after
+// TakeOver or any handshake. It skips devices that are not enrolled, and stops at what is malformed.
+func (g *Gateway) ImportFlows(chunk []byte) error {
+	for len(chunk) > 0 {
+		if len(chunk) < flowRecordHeader || len(chunk) < flowRecordHeader+int(le.Uint16(chunk[32:])) {
+			return fmt.Errorf("import flows: %w", errMalformed)
+		}
+		k, piece := Key(chunk), chunk[flowRecordHeader:][:le.Uint16(chunk[32:])]
+		chunk = chunk[flowRecordHeader+len(piece):]
+		flows := g.importedFlows.renew(k, g.now(), false)
+		if flows == nil {
+			if _, ok := g.cfg.Lookup(k); !ok {
+				continue
+			}
+			if flows = g.importedFlows.renew(k, g.now(), true); flows == nil {
+				return fmt.Errorf("import flows: %w", errFull)
+			}
+			wake(g.schedule.wake)
+		}
+		if err := flows.Merge(piece, g.now()); err != nil {
+			return fmt.Errorf("import flows: %w", err)
+		}
+	}
+	return nil
+}
+
+// importedFlows are the flows of devices that other gateways serve.
+type importedFlows struct {
+	mu       sync.Mutex // taken after a peer's
+	byDevice map[Key]*flowCopy
+	sweepAt  time.Duration
+}
+
+type flowCopy struct {
+	filter.Flows
+	until time.Duration
+}
+
+// renew returns the copy of a device, which lasts anew; nil: there is none, and it is not to be created or has no room.
+func (m *importedFlows) renew(k Key, now time.Duration, create bool) *filter.Flows {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	c := m.byDevice[k]
+	if c == nil {
+		if !create || len(m.byDevice) >= maxImportedSessions {
+			return nil
+		}
+		if m.byDevice == nil {
+			m.byDevice = map[Key]*flowCopy{}
+		}
+		c = new(flowCopy)
+		m.byDevice[k] = c
+	}
+	c.until = now + flowCopyLifetime
+	return &c.Flows
+}
+
+// giveTo gives p the flows that were copied here. The copy stays until p has keys: a handshake may fail, and the owner
+// go on. Called with p.mu held.
+func (m *importedFlows) giveTo(p *peer, now time.Duration) {
+	m.mu.Lock()
+	c := m.byDevice[p.key]
+	if p.current.Load() != nil {
+		delete(m.byDevice, p.key)
+	}
+	m.mu.Unlock()
+	if c != nil {
+		p.flows.Adopt(&c.Flows, now)
+	}
+}
+
+// expire removes the copies that were not renewed, and returns when to call it again; 0: there are none.
+func (m *importedFlows) expire(now time.Duration) (next time.Duration) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if now >= m.sweepAt {
+		m.sweepAt = now + flowCopySweep
+		for k, c := range m.byDevice {
+			if c.Tidy(now); now >= c.until {
+				delete(m.byDevice, k)
+			}
+		}
+	}
+	if len(m.byDevice) == 0 {
+		return 0
+	}
+	return m.sweepAt
+}
