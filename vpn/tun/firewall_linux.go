@@ -20,6 +20,10 @@ import (
 // is taken to be as its administrator wants it. It reads nftables, and so iptables-nft but not iptables-legacy, and
 // needs CAP_NET_ADMIN.
 func BlockingChains(name string, pools []netip.Prefix) (chains []string, err error) {
+	return blockingChains(name, pools, false)
+}
+
+func blockingChains(name string, pools []netip.Prefix, routed bool) (chains []string, err error) {
 	s, err := openRuleset()
 	if err != nil {
 		return nil, err
@@ -33,7 +37,7 @@ func BlockingChains(name string, pools []netip.Prefix) (chains []string, err err
 		}
 		for _, c := range forward {
 			passes := func(uplink port) bool {
-				p := probe{devices: pool, tunnel: tunnel, uplink: uplink, protocol: unix.IPPROTO_TCP}
+				p := probe{devices: pool, tunnel: tunnel, uplink: uplink, protocol: unix.IPPROTO_TCP, routed: routed}
 				there, _ := s.drops(c, p, false)
 				p.reply = true
 				back, _ := s.drops(c, p, false)
@@ -85,34 +89,49 @@ func uplinks(v4 bool, tunnel string) (ways []port, err error) {
 // left in t.notOpened.
 func (t *Kernel) ensureFirewall(c Config) (changed bool, _ error) {
 	if c.OpenFirewall {
-		changed, t.notOpened = openFirewall(c.Name, c.Addresses)
+		changed, t.notOpened = openFirewall(c)
 	}
 	return changed, nil
 }
 
 // openFirewall accepts packets from an interface, and replies to it, in each chain that would drop them: what one chain
 // accepts, the next can still drop, so a table of our own would not do.
-func openFirewall(name string, pools []netip.Prefix) (changed bool, err error) {
+func openFirewall(cfg Config) (changed bool, err error) {
 	s, err := openRuleset()
 	if err != nil {
 		return false, err
 	}
 	defer s.close()
-	tunnel := portOf(name)
+	tracked, untracked := cfg.sources()
+	ways := directions(portOf(cfg.Name))
 	for _, c := range s.forwardChains() {
-		for _, reply := range []bool{false, true} {
-			opened, failure := s.openChain(c, probe{tunnel: tunnel, reply: reply}, pools)
+		for _, p := range ways {
+			pools := tracked
+			if p.routed {
+				pools = untracked
+			}
+			opened, failure := s.openChain(c, p, pools)
 			changed, err = changed || opened && failure == nil, cmp.Or(err, failure)
 		}
 	}
 	return changed, cmp.Or(err, s.err)
 }
 
+// directions returns a probe for each rule that openFirewall may add to a chain.
+func directions(tunnel port) []probe {
+	return []probe{
+		{tunnel: tunnel},
+		{tunnel: tunnel, reply: true},
+		{tunnel: tunnel, routed: true},
+		{tunnel: tunnel, reply: true, routed: true},
+	}
+}
+
 // openChain keeps the rule for the direction of p in a base chain for as long as a pool needs it: before the rule that
 // drops the rest, and behind those that forbid something in particular. It reports whether the chain was closed. Chains
 // below are left alone, because input and prohibitions may lead there too.
 func (s *ruleset) openChain(c *nftables.Chain, p probe, pools []netip.Prefix) (opened bool, err error) {
-	rules, comment := s.rules(c.Table, c.Name), acceptComment(p.tunnel.name, p.reply)
+	rules, comment := s.rules(c.Table, c.Name), p.comment()
 	end, closedAt := 0, map[int][]probe{} // the rule accepts all pools, so it goes behind what any of them has to pass
 	for _, p.devices = range pools {
 		if all, at := s.drops(c, p, true); all {
@@ -134,9 +153,9 @@ func (s *ruleset) openChain(c *nftables.Chain, p probe, pools []netip.Prefix) (o
 	case own >= 0 && !slices.ContainsFunc(rules[own:end], forbids):
 		return false, nil
 	case end < len(rules):
-		return own < 0, s.accept(c, p.tunnel.name, p.reply, rules[end].Handle)
+		return own < 0, s.accept(c, p, rules[end].Handle)
 	}
-	return own < 0, s.accept(c, p.tunnel.name, p.reply, 0)
+	return own < 0, s.accept(c, p, 0)
 }
 
 // closeFirewall removes the rules of openFirewall.
@@ -147,27 +166,38 @@ func closeFirewall(name string) error {
 	}
 	defer s.close()
 	for _, c := range s.forwardChains() {
-		err = cmp.Or(err, s.remove(c, acceptComment(name, false)), s.remove(c, acceptComment(name, true)))
+		for _, p := range directions(port{name: name}) {
+			err = cmp.Or(err, s.remove(c, p.comment()))
+		}
 	}
 	return cmp.Or(err, s.err)
 }
 
-func acceptComment(name string, reply bool) string {
-	if reply {
-		return "gatemesh: replies to " + name
+// comment returns that of the rule which accepts the direction of p.
+func (p probe) comment() string {
+	switch {
+	case p.routed && p.reply:
+		return "gatemesh: routed to " + p.tunnel.name
+	case p.routed:
+		return "gatemesh: routed from " + p.tunnel.name
+	case p.reply:
+		return "gatemesh: replies to " + p.tunnel.name
 	}
-	return "gatemesh: from " + name
+	return "gatemesh: from " + p.tunnel.name
 }
 
 // accept puts the rule for one direction before the rule with a handle; 0: at the end.
-func (s *ruleset) accept(c *nftables.Chain, name string, reply bool, before uint64) error {
-	comment := acceptComment(name, reply)
+func (s *ruleset) accept(c *nftables.Chain, p probe, before uint64) error {
+	name, comment := p.tunnel.name, p.comment()
 	if err := s.remove(c, comment); err != nil { // one in the wrong place
 		return err
 	}
 	key, state := expr.MetaKeyIIFNAME, []expr.Any(nil)
-	if reply {
-		key, state = expr.MetaKeyOIFNAME, isReply(c)
+	if p.reply {
+		key = expr.MetaKeyOIFNAME
+	}
+	if p.reply || p.routed {
+		state = inState(c, p)
 	}
 	r := &nftables.Rule{Table: c.Table, Chain: c, Position: before, UserData: commentData(comment), Exprs: slices.Concat(
 		[]expr.Any{&expr.Meta{Key: key, Register: 1}, &expr.Cmp{Register: 1, Data: append([]byte(name), 0)}},
@@ -182,18 +212,21 @@ func (s *ruleset) accept(c *nftables.Chain, name string, reply bool, before uint
 	return s.commit(c)
 }
 
-// isReply returns the match for established and related packets. A chain of iptables-nft gets it in the form of
-// iptables, which refuses the whole table, to Docker and ufw too, once it holds a `ct state` of nftables.
-func isReply(c *nftables.Chain) []expr.Any {
-	const states = expr.CtStateBitESTABLISHED | expr.CtStateBitRELATED
+// inState returns the match for untracked packets, or for established and related ones. A chain of iptables-nft gets it in
+// the form of iptables, which refuses the whole table, to Docker and ufw too, once it holds a `ct state` of nftables.
+func inState(c *nftables.Chain, p probe) []expr.Any {
+	related := expr.CtStateBitRELATED
+	if p.routed {
+		related = 0
+	}
 	if c.Name == "FORWARD" && c.Table.Family != nftables.TableFamilyINet {
 		var info xt.ConntrackMtinfo3
-		info.MatchFlags, info.StateMask = uint16(xt.ConntrackState), uint16(states)
+		info.MatchFlags, info.StateMask = uint16(xt.ConntrackState), uint16(p.xtState()|related)
 		return []expr.Any{&expr.Match{Name: "conntrack", Rev: 3, Info: &info}}
 	}
 	return []expr.Any{
 		&expr.Ct{Key: expr.CtKeySTATE, Register: 1},
-		&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: 4, Mask: native32(states), Xor: native32(0)},
+		&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: 4, Mask: native32(p.state() | related), Xor: native32(0)},
 		&expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: native32(0)},
 	}
 }

@@ -41,3 +41,28 @@ func Peers(within netip.Prefix) (all []Use, err error) {
 	}
 	return all, err
 }
+
+// ReadHostUse reads all routing tables, without the interface with the name own, and the connections as far as the kernel
+// lists them.
+func ReadHostUse(own string) (h HostUse, err error) {
+	routes, names, err := otherRoutes(netlink.FAMILY_ALL, own)
+	h.Local = NameServers()
+	for _, r := range routes {
+		h.Local = appendUse(h.Local, "next hop", r.Gw)
+		for _, hop := range r.MultiPath {
+			h.Local = appendUse(h.Local, "next hop", hop.Gw)
+		}
+		dst, _ := prefixOf(r.Dst)
+		if _, counts := routeOverlap(r, dst); !counts {
+			continue
+		}
+		onLink := r.Type == unix.RTN_UNICAST && r.Gw == nil && r.Via == nil && len(r.MultiPath) == 0
+		if u := (Use{dst, routeText(r, dst, names)}); onLink || r.Type == unix.RTN_LOCAL {
+			h.Local = append(h.Local, u)
+		} else {
+			h.Remote = append(h.Remote, u)
+		}
+	}
+	h.Peers, _ = Peers(netip.PrefixFrom(netip.IPv4Unspecified(), 0))
+	return h, err
+}

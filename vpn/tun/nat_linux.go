@@ -2,6 +2,7 @@ package tun
 
 import (
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -21,6 +22,11 @@ const nftTimeout = 30 * time.Second
 // nat is the nft table of one interface:
 //
 //	table inet gatemesh0 {
+//		chain prerouting { # only with Networks.Routed or Kept
+//			type filter hook prerouting priority raw;
+//			ip daddr { 10.99.0.0/24 } iifname "gatemesh0" fib daddr type != local notrack
+//			ip saddr { 10.99.0.0/24 } fib daddr oifname "gatemesh0" notrack
+//		}
 //		chain forward {
 //			type filter hook forward priority mangle;
 //			oifname "gatemesh0" tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu
@@ -38,6 +44,9 @@ type nat struct {
 	name  string // of the interface
 	table string
 	nft   knftables.Interface
+
+	written []*knftables.Rule // by the last ensure that succeeded
+	sources []netip.Prefix    // that those masquerade
 }
 
 // tableOf returns the name of an interface's table.
@@ -81,18 +90,60 @@ func (n *nat) rules(masquerade []netip.Prefix) (rules []*knftables.Rule) {
 	return rules
 }
 
+// networkRules returns the further rules for networks, by chain.
+func (n *nat) networkRules(networks Networks) (rules []*knftables.Rule) {
+	tunnel := quoted(n.name)
+	for _, r := range []struct {
+		chain, what, field string
+		prefixes           []netip.Prefix
+		rest               string
+	}{
+		{"postrouting", "NAT of branches", "saddr", networks.tunnelled(), "oifname != " + tunnel + " masquerade"},
+		{"prerouting", "sources of the host", "saddr", networks.Kept, "iifname " + tunnel + " drop"},
+		{"prerouting", "to routed networks", "daddr", networks.Routed, "iifname " + tunnel + " fib daddr type != local notrack"},
+		{"prerouting", "from routed networks", "saddr", networks.Routed, "fib daddr oifname " + tunnel + " notrack"},
+	} {
+		for _, family := range []string{"ip", "ip6"} {
+			var set []string // nft merges overlaps in a set without a name
+			for _, p := range r.prefixes {
+				if p.Addr().Is4() == (family == "ip") {
+					set = append(set, p.String())
+				}
+			}
+			if len(set) > 0 {
+				rule := knftables.Concat(family, r.field, "{", strings.Join(set, ", "), "}", r.rest)
+				comment := fmt.Sprintf("%s %.8x", r.what, sha256.Sum256([]byte(rule)))
+				rules = append(rules, &knftables.Rule{Chain: r.chain, Comment: &comment, Rule: rule})
+			}
+		}
+	}
+	return rules
+}
+
 // ensure writes the table unless it is as wanted.
 func (n *nat) ensure(c Config) (changed bool, err error) {
-	rules := n.rules(c.Masquerade)
+	rules := append(n.rules(c.Masquerade), n.networkRules(c.Networks)...)
 	if n.holds(rules) {
 		return false, nil
+	}
+	if !n.holds(n.written) {
+		n.sources = nil
 	}
 	if err := n.install(rules); err != nil {
 		return false, err
 	}
-	var devices untranslated // without the host's own peers: a stateful firewall needs their flows
+	sources := c.Networks.tunnelled() // without the host's own peers: a stateful firewall needs their flows
 	for _, p := range c.Masquerade {
-		devices = append(devices, subtract(p.Masked(), c.Outside)...)
+		sources = append(sources, subtract(p.Masked(), c.Outside)...)
+	}
+	devices := untranslated{all: sources}
+	for _, p := range sources {
+		if !slices.Contains(n.sources, p) {
+			devices.fresh = append(devices.fresh, p)
+		}
+	}
+	if n.written, n.sources = rules, sources; len(devices.fresh) == 0 {
+		return true, nil
 	}
 	// NAT is decided at a flow's first packet, so one that began without the table would stay unanswered while it tries.
 	for _, family := range []netlink.InetFamily{netlink.FAMILY_V4, netlink.FAMILY_V6} {
@@ -103,14 +154,14 @@ func (n *nat) ensure(c Config) (changed bool, err error) {
 	return true, nil
 }
 
-// untranslated selects the flows that lead out of these prefixes without NAT.
-type untranslated []netip.Prefix
+// untranslated selects the flows that lead from a fresh prefix out of all prefixes without NAT.
+type untranslated struct{ all, fresh []netip.Prefix }
 
 // MatchConntrackFlow implements netlink.CustomConntrackFilter.
 func (u untranslated) MatchConntrackFlow(f *netlink.ConntrackFlow) bool {
 	src, _ := netip.AddrFromSlice(f.Forward.SrcIP)
 	dst, _ := netip.AddrFromSlice(f.Forward.DstIP)
-	return withinAny(src.Unmap(), u) && !withinAny(dst.Unmap(), u) &&
+	return withinAny(src.Unmap(), u.fresh) && !withinAny(dst.Unmap(), u.all) &&
 		f.Reverse.DstIP.Equal(f.Forward.SrcIP) && f.Reverse.SrcIP.Equal(f.Forward.DstIP)
 }
 
@@ -126,8 +177,11 @@ func (n *nat) holds(rules []*knftables.Rule) bool {
 		return false
 	}
 	var have []*nftables.Rule
-	for _, name := range []string{"forward", "postrouting"} {
+	for _, name := range []string{"forward", "postrouting", "prerouting"} {
 		chain, err := s.conn.ListChain(table, name)
+		if err != nil && name == "prerouting" { // it exists only with rules
+			continue
+		}
 		if err != nil || chain.Policy == nil || *chain.Policy != nftables.ChainPolicyAccept {
 			return false
 		}
@@ -154,6 +208,14 @@ func (n *nat) install(rules []*knftables.Rule) error {
 		Hook:     knftables.PtrTo(knftables.PostroutingHook),
 		Priority: knftables.PtrTo(knftables.SNATPriority),
 	})
+	if slices.ContainsFunc(rules, func(r *knftables.Rule) bool { return r.Chain == "prerouting" }) {
+		tx.Add(&knftables.Chain{
+			Name:     "prerouting",
+			Type:     knftables.PtrTo(knftables.FilterType),
+			Hook:     knftables.PtrTo(knftables.PreroutingHook),
+			Priority: knftables.PtrTo(knftables.RawPriority),
+		})
+	}
 	for _, r := range rules {
 		tx.Add(r)
 	}

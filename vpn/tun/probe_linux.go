@@ -18,6 +18,7 @@ type probe struct {
 	uplink   port // the other interface
 	protocol byte // 0: any
 	reply    bool // to a device within its connection; otherwise the first packet from it
+	routed   bool // conntrack does not see it, see Networks.Routed
 }
 
 // port is an interface. Zero fields are not known.
@@ -189,8 +190,19 @@ func (p probe) family() nftables.TableFamily {
 	return nftables.TableFamilyIPv6
 }
 
-// state returns the state of the connection. nftables and iptables have the same bits for it.
+// xtState is state for iptables, which has the same bits but one (xt_conntrack.h XT_CONNTRACK_STATE_UNTRACKED).
+func (p probe) xtState() uint32 {
+	if p.routed {
+		return 1 << 8
+	}
+	return p.state()
+}
+
+// state returns the state of the connection.
 func (p probe) state() uint32 {
+	if p.routed {
+		return expr.CtStateBitUNTRACKED
+	}
 	if p.reply {
 		return expr.CtStateBitESTABLISHED
 	}
@@ -207,7 +219,7 @@ func (p probe) matches(m *expr.Match) match {
 		if xt.ConntrackFlags(info.MatchFlags)&^xt.ConntrackStateAlias != xt.ConntrackState || info.StateMask&snat != 0 {
 			return maybe
 		}
-		return always.invertedIf(uint32(info.StateMask)&p.state() == 0).invertedIf(info.InvertFlags != 0)
+		return always.invertedIf(uint32(info.StateMask)&p.xtState() == 0).invertedIf(info.InvertFlags != 0)
 	}
 	return maybe
 }

@@ -12,3 +12,6 @@ func NextHops(string) ([]Use, error) { return nil, nil }
 
 // Peers returns nothing: only Linux has a kernel data plane.
 func Peers(netip.Prefix) ([]Use, error) { return nil, nil }
+
+// ReadHostUse returns nothing: there is no kernel data plane that could take it away.
+func ReadHostUse(string) (HostUse, error) { return HostUse{}, nil }

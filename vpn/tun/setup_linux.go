@@ -33,6 +33,18 @@ func (t *Kernel) SetPrefixes(addresses, masquerade []netip.Prefix, outside ...ne
 	return nil
 }
 
+// SetNetworks is SetPrefixes for Config.Networks. It keeps n.
+func (t *Kernel) SetNetworks(n Networks) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.want.Networks = n
+	defer t.wake() // Watch tries again after a failure, and looks at the firewall
+	if _, err := t.reconcile(); err != nil {
+		return fmt.Errorf("set networks of TUN: %w", err)
+	}
+	return nil
+}
+
 // reconcile makes the host match t.want and names the parts that differed. It writes nothing where nothing differs. A
 // part that fails stops no other; the error is the first. The caller holds t.mu.
 func (t *Kernel) reconcile() (changed []string, err error) {
@@ -144,20 +156,24 @@ func (t *Kernel) ensureRoutes(c Config) (changed bool, err error) {
 	}
 	t.routes = c.routes()
 	for dst, source := range want { // before the stale ones go, so that no packet finds neither
-		err = cmp.Or(err, t.addRoute(dst, source))
+		failure := t.addRoute(dst, source)
+		if errors.Is(failure, errReplaced) && withinAny(dst.Addr(), c.Networks.Branches) {
+			continue // the host's route goes before a branch, and is no reason to give up all devices
+		}
+		changed, err = true, cmp.Or(err, failure)
 	}
 	for _, r := range stale {
 		if failure := netlink.RouteDel(&r); failure != nil && !errors.Is(failure, unix.ESRCH) {
 			err = cmp.Or(err, fmt.Errorf("remove route %s from %s: %w", r.Dst, c.Name, failure))
 		}
 	}
-	return len(want) > 0, err
+	return changed, err
 }
 
 // routes maps the destinations that lead to the interface to the gateway's address there; zero: it has none.
 func (c Config) routes() map[netip.Prefix]netip.Addr {
 	all := map[netip.Prefix]netip.Addr{}
-	for _, p := range c.Masquerade {
+	for _, p := range slices.Concat(c.Networks.tunnelled(), c.Masquerade) {
 		var source netip.Addr // the host's own would not be among the allowed IPs of a device
 		if i := slices.IndexFunc(c.Addresses, func(a netip.Prefix) bool { return a.Addr().Is4() == p.Addr().Is4() }); i >= 0 {
 			source = c.Addresses[i].Addr()
@@ -177,6 +193,8 @@ func (c Config) routes() map[netip.Prefix]netip.Addr {
 	return all
 }
 
+var errReplaced = errors.New("has replaced")
+
 func (t *Kernel) addRoute(dst netip.Prefix, source netip.Addr) error {
 	r := &netlink.Route{LinkIndex: t.link.Attrs().Index, Dst: ipNet(dst), Protocol: unix.RTPROT_KERNEL}
 	if dst.Addr().Is4() {
@@ -185,7 +203,7 @@ func (t *Kernel) addRoute(dst netip.Prefix, source netip.Addr) error {
 		r.Priority = 256 // IP6_RT_PRIO_ADDRCONF
 	}
 	if err := netlink.RouteAdd(r); errors.Is(err, unix.EEXIST) {
-		return fmt.Errorf("another route to %s has replaced that of %s", dst, t.want.Name)
+		return fmt.Errorf("another route to %s %w that of %s", dst, errReplaced, t.want.Name)
 	} else if err != nil {
 		return fmt.Errorf("add route %s to %s: %w", dst, t.want.Name, err)
 	}

@@ -59,7 +59,7 @@ func (t trace) follow(chain string) (all outcomes, last int) {
 }
 
 func (t trace) rule(r *nftables.Rule) outcomes {
-	if t.general && hasComment(r, acceptComment(t.tunnel.name, t.reply)) {
+	if t.general && hasComment(r, t.comment()) {
 		return continued
 	}
 	var b registers

@@ -53,6 +53,9 @@ type Config struct {
 	// the interface, also after its own routes have changed.
 	Outside []netip.Prefix
 
+	// Networks are those behind devices, and those that are not masqueraded.
+	Networks Networks
+
 	// OpenFirewall permits rules in the host's own firewall, where it would drop packets from the interface or the
 	// replies to them. Close removes them.
 	OpenFirewall bool
@@ -75,6 +78,7 @@ type Host struct {
 
 	OpenFirewall bool     // as configured
 	Blocking     []string // see [BlockingChains]; read only
+	Stateful     []string // chains that would block routed networks, whose flows are not tracked; read only
 	FirewallErr  error    // why the firewall could not be read or opened
 }
 
@@ -122,6 +126,7 @@ func (c Config) withoutIPv6() Config {
 	is6 := func(p netip.Prefix) bool { return p.Addr().Is6() }
 	c.Addresses = slices.DeleteFunc(slices.Clone(c.Addresses), is6)
 	c.Masquerade = slices.DeleteFunc(slices.Clone(c.Masquerade), is6)
+	c.Networks.Branches = ofFamily(c.Networks.Branches, netip.Addr.Is4)
 	return c
 }
 

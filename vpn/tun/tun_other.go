@@ -25,6 +25,9 @@ func Available() error { return ErrUnsupported }
 // SetPrefixes returns ErrUnsupported.
 func (*Kernel) SetPrefixes(_, _ []netip.Prefix, _ ...netip.Prefix) error { return ErrUnsupported }
 
+// SetNetworks returns ErrUnsupported.
+func (*Kernel) SetNetworks(Networks) error { return ErrUnsupported }
+
 // Watch returns at once.
 func (*Kernel) Watch(context.Context, func(Host)) {}
 

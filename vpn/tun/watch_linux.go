@@ -181,7 +181,10 @@ func (t *Kernel) Host() Host { return *t.host.Load() }
 func (t *Kernel) survey(fault error) {
 	c := t.possible()
 	h := Host{Interface: c.Name, Fault: fault, IPv6Disabled: !ipv6Enabled(c.Name), OpenFirewall: c.OpenFirewall}
-	h.Blocking, h.FirewallErr = BlockingChains(c.Name, c.Addresses)
+	tracked, untracked := c.sources()
+	if h.Blocking, h.FirewallErr = BlockingChains(c.Name, tracked); h.FirewallErr == nil && len(untracked) > 0 {
+		h.Stateful, h.FirewallErr = blockingChains(c.Name, untracked, true)
+	}
 	h.FirewallErr = cmp.Or(h.FirewallErr, t.notOpened)
 	routes := routes6()
 	h.NoIPv6Route = routes != nil

@@ -1,0 +1,257 @@
+package network
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/vpn"
+)
+
+// ExitsConfig is what Exits needs. All fields are required.
+type ExitsConfig struct {
+	Self  cluster.Node
+	Store *cluster.Store
+	Probe func(context.Context, netip.AddrPort) error // see [Probe]
+	Log   *slog.Logger
+}
+
+// Exits probes the networks that this gateway offers, and tells the engine by which gateways each network is reached.
+type Exits struct {
+	cfg     ExitsConfig
+	changed chan struct{} // capacity 1: the store
+	set     func(vpn.PartnerID, []vpn.Network)
+
+	mu       sync.Mutex // guards the fields below, and orders the calls of set
+	networks []cluster.Network
+	gateways map[cluster.Node]cluster.Gateway
+	peers    map[cluster.Node]exitPeer // those that are alive
+	probes   map[string]*probe         // by network
+	fitness  Fitness
+	report   exitReport // is replaced, never changed
+}
+
+type exitPeer struct {
+	report exitReport
+	rtt    time.Duration // see steadyRTT
+}
+
+// probe is the probe of one network at this gateway.
+type probe struct {
+	to      netip.AddrPort
+	stop    context.CancelFunc // nil: not started yet
+	history probeHistory
+	err     error // of the last miss
+}
+
+// NewExits returns Exits that do nothing before Attach.
+func NewExits(cfg ExitsConfig) *Exits {
+	return &Exits{
+		cfg: cfg, changed: make(chan struct{}, 1), fitness: Reluctant,
+		peers: map[cluster.Node]exitPeer{}, probes: map[string]*probe{},
+	}
+}
+
+// Attach gives the engine its first routes, by [vpn.Gateway.SetNetworks]. Call it before the engine and the mesh run.
+func (x *Exits) Attach(set func(vpn.PartnerID, []vpn.Network)) error {
+	x.set = set
+	x.cfg.Store.Subscribe(func(refs []cluster.Ref) {
+		if slices.ContainsFunc(refs, changesNetworks) {
+			wake(x.changed)
+		}
+	})
+	return x.read()
+}
+
+// changesNetworks reports whether Store.Networks or Store.Gateways may differ after a change.
+func changesNetworks(r cluster.Ref) bool {
+	return r.Kind == cluster.KindNetwork || r.Kind == "gateway" || r.Kind == "admission" ||
+		r == cluster.Ref{Kind: "setting", ID: cluster.SettingPool}
+}
+
+// Run follows the store and probes until ctx ends.
+func (x *Exits) Run(ctx context.Context) error {
+	var probes sync.WaitGroup
+	defer probes.Wait()
+	for {
+		x.mu.Lock()
+		for name, p := range x.probes {
+			if p.stop == nil {
+				var running context.Context
+				running, p.stop = context.WithCancel(ctx)
+				probes.Go(func() { x.probeLoop(running, name, p) })
+			}
+		}
+		x.mu.Unlock()
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-x.changed:
+		}
+		if err := x.read(); err != nil && ctx.Err() == nil {
+			x.cfg.Log.Error("follow networks", "err", err)
+		}
+	}
+}
+
+func (x *Exits) read() error {
+	networks, err1 := x.cfg.Store.Networks()
+	gateways, err2 := x.cfg.Store.Gateways()
+	if err := cmp.Or(err1, err2); err != nil {
+		return fmt.Errorf("read networks: %w", err)
+	}
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.networks, x.gateways = networks, map[cluster.Node]cluster.Gateway{}
+	for _, g := range gateways {
+		x.gateways[g.Node] = g
+	}
+	was := x.probes
+	x.probes = map[string]*probe{}
+	for _, n := range networks {
+		switch p := was[n.Name]; {
+		case !n.Probe.IsValid() || !slices.Contains(n.Via, x.cfg.Self):
+		case p != nil && p.to == n.Probe:
+			x.probes[n.Name] = p
+			delete(was, n.Name)
+		default:
+			x.probes[n.Name] = &probe{to: n.Probe, history: newProbeHistory()}
+		}
+	}
+	for p := range maps.Values(was) {
+		p.stop()
+	}
+	x.publish()
+	return nil
+}
+
+func (x *Exits) probeLoop(ctx context.Context, name string, p *probe) {
+	tick := time.NewTicker(probeInterval)
+	defer tick.Stop()
+	for {
+		attempt, cancel := context.WithTimeout(ctx, probeInterval)
+		err := x.cfg.Probe(attempt, p.to)
+		if cancel(); ctx.Err() != nil {
+			return
+		}
+		x.onProbe(name, p, err)
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick.C:
+		}
+	}
+}
+
+func (x *Exits) onProbe(name string, p *probe, err error) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	was := p.history.reach
+	if p.history, p.err = p.history.after(err == nil), cmp.Or(err, p.err); p.history.reach == was {
+		return
+	}
+	x.publish()
+	if p.history.reach == unreached {
+		x.cfg.Log.Warn("probe of a network fails", "network", name, "err", err)
+	} else if was == unreached {
+		x.cfg.Log.Info("probe of a network is answered again", "network", name)
+	}
+}
+
+// Heartbeat takes the fitness of this gateway, and returns what the others are to know: at most 1281 bytes, read only.
+func (x *Exits) Heartbeat(f Fitness) []byte {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if f != x.fitness {
+		x.fitness = f
+		x.publish()
+	}
+	return x.report
+}
+
+// OnPeer takes an event of the mesh, and with a heartbeat what the peer's Heartbeat has returned. It keeps report.
+func (x *Exits) OnPeer(e mesh.Event, report []byte) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	id := cluster.Node(e.Member.ID)
+	was := x.peers[id]
+	var is exitPeer
+	switch e.Kind {
+	case mesh.Heartbeat:
+		is = exitPeer{report, steadyRTT(was.rtt, e.Member.RTT)}
+		x.peers[id] = is
+	case mesh.Down, mesh.Left:
+		delete(x.peers, id)
+	default:
+		return
+	}
+	if !bytes.Equal(is.report, was.report) || len(is.report) > 0 && is.rtt != was.rtt {
+		x.publish()
+	}
+}
+
+// publish renews this gateway's report and the engine's routes. The caller holds x.mu.
+func (x *Exits) publish() {
+	x.report = nil
+	if slices.ContainsFunc(x.networks, func(n cluster.Network) bool { return slices.Contains(n.Via, x.cfg.Self) }) {
+		x.report = exitReport{byte(x.fitness)}
+		for _, name := range slices.Sorted(maps.Keys(x.probes)) {
+			x.report = x.report.with(name, x.probes[name].history.reach)
+		}
+	}
+	var routes []vpn.Network
+	for _, n := range x.networks {
+		routes = append(routes, routesOf(n.Prefixes, orderExits(x.candidates(n)))...)
+	}
+	x.set(vpn.PartnerID(x.cfg.Self), routes)
+}
+
+// candidates returns the gateways of a network, in the order of Via. The caller holds x.mu.
+func (x *Exits) candidates(n cluster.Network) []candidate {
+	all := make([]candidate, len(n.Via))
+	for i, id := range n.Via {
+		g, distance := x.gateways[id], 2
+		peer, alive := x.peers[id]
+		if id == x.cfg.Self {
+			peer, alive, distance = exitPeer{report: x.report}, true, 0
+		} else if g.Site != "" && g.Site == x.gateways[x.cfg.Self].Site {
+			distance = 1
+		}
+		all[i] = candidate{
+			node: id, alive: alive, fitness: peer.report.fitness(), reach: peer.report.reach(n.Name),
+			distance: distance, rtt: peer.rtt, mesh: g.Mesh, masquerades: n.Routed && !CanRoute(g),
+		}
+	}
+	return all
+}
+
+// CanRoute reports whether a gateway can leave packets their source. In userspace it makes connections of its own.
+func CanRoute(g cluster.Gateway) bool { return g.Dataplane != "userspace" }
+
+// Describe returns how the gateways of a network are, as seen from here, in the order of Via. Their names are left empty.
+func (x *Exits) Describe(n cluster.Network) []api.Exit {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	all := x.candidates(n)
+	exits, out := orderExits(all), make([]api.Exit, len(all))
+	for i, c := range all {
+		out[i] = api.Exit{
+			ID: c.node.String(), Health: c.health(),
+			Rank: 1 + slices.IndexFunc(exits, func(e candidate) bool { return e.node == c.node }),
+		}
+		if p := x.probes[n.Name]; c.node == x.cfg.Self && p != nil && p.err != nil && c.reach != reached {
+			out[i].Problem = p.err.Error()
+		}
+	}
+	return out
+}
