@@ -36,7 +36,7 @@ type Overlap struct {
 
 // AllPrefixes returns the prefixes as they were written: those in effect, then the shadowed ones.
 func (n Network) AllPrefixes() []netip.Prefix {
-	all := slices.Clone(n.Prefixes)
+	all := append([]netip.Prefix{}, n.Prefixes...)
 	for _, o := range n.Shadowed {
 		all = append(all, o.Prefix)
 	}

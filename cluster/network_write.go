@@ -1,7 +1,9 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -9,7 +11,7 @@ import (
 
 // Limits of networks.
 const (
-	maxNamedNetworks   = 256
+	MaxNamedNetworks   = 256
 	MaxNetworkPrefixes = 32 // of one network
 	MaxVia             = 64 // gateways that offer one network
 )
@@ -89,57 +91,104 @@ func (n Network) check() error {
 // AddNetwork adds a network. Errors: *ExistsError with the field "network", *NameError, *NetworkError, *LimitError,
 // *OldFormatError.
 func (s *Store) AddNetwork(ctx context.Context, n Network) error {
-	if err := n.check(); err != nil {
-		return err
-	}
 	return s.update(ctx, func(t *tx) error {
-		r := networkRef(n.Name)
-		e, err := t.entity(r)
-		if err != nil {
-			return err
+		if _, err := t.network(n.Name); !errors.Is(err, ErrNotFound) {
+			return cmp.Or[error](err, &ExistsError{Field: KindNetwork, Value: n.Name, ID: n.Name})
 		}
-		if e.alive() {
-			return &ExistsError{Field: KindNetwork, Value: n.Name, ID: n.Name}
-		}
-		if err := s.checkNetwork(t, Network{}, n); err != nil {
-			return err
-		}
-		if err := t.write(r, cell{generation: nextGeneration(e.generation(), t.time)}); err != nil {
-			return err
-		}
-		return t.put(r, fieldValue, n.encode())
+		return s.editNetworks(t, NetworkEdits{Put: []Network{n}})
 	})
 }
 
 // EditNetwork lets edit change a network, but for its name. edit gets the shadowed prefixes among Prefixes. It may be
-// called several times and must not do anything else. Errors: ErrNotFound (wrapped), and those of AddNetwork.
-func (s *Store) EditNetwork(ctx context.Context, name string, edit func(*Network)) error {
+// called several times and must not do anything else. Errors: ErrNotFound (wrapped), those of edit and of AddNetwork.
+func (s *Store) EditNetwork(ctx context.Context, name string, edit func(*Network) error) error {
 	return s.update(ctx, func(t *tx) error {
-		was, err := t.network(name)
+		n, err := t.network(name)
 		if err != nil {
 			return err
 		}
-		n := decodeNetwork(name, was.encode()) // a deep copy
-		edit(&n)
-		if err := n.check(); err != nil {
+		if err := edit(&n); err != nil {
 			return err
 		}
-		if err := s.checkNetwork(t, was, n); err != nil {
-			return err
-		}
-		return t.putChanged(networkRef(name), map[string][]byte{fieldValue: n.encode()})
+		return s.editNetworks(t, NetworkEdits{Put: []Network{n}})
 	})
 }
 
 // RemoveNetwork deletes a network. It returns an error that wraps ErrNotFound.
 func (s *Store) RemoveNetwork(ctx context.Context, name string) error {
-	return s.update(ctx, func(t *tx) error {
+	return s.ApplyNetworks(ctx, NetworkEdits{Remove: []string{name}})
+}
+
+// NetworkEdits are changes that are checked as a whole, so that a prefix can pass from one network to another.
+type NetworkEdits struct {
+	Put    []Network // are added, or replace those of their names
+	Remove []string
+}
+
+// ApplyNetworks makes the edits in one transaction. Errors are those of AddNetwork and RemoveNetwork.
+func (s *Store) ApplyNetworks(ctx context.Context, edits NetworkEdits) error {
+	if len(edits.Put)+len(edits.Remove) == 0 {
+		return nil
+	}
+	return s.update(ctx, func(t *tx) error { return s.editNetworks(t, edits) })
+}
+
+// TryNetworks returns what ApplyNetworks would, and changes nothing.
+func (s *Store) TryNetworks(ctx context.Context, edits NetworkEdits) error {
+	if len(edits.Put)+len(edits.Remove) == 0 {
+		return nil
+	}
+	passed := errors.New("only tried")
+	err := s.submit(ctx, newRequest(func(t *tx) error { return cmp.Or(s.editNetworks(t, edits), passed) }))
+	if errors.Is(err, passed) {
+		return nil
+	}
+	return err
+}
+
+func (s *Store) editNetworks(t *tx, edits NetworkEdits) (err error) {
+	if len(edits.Put) > MaxNamedNetworks {
+		return &LimitError{What: "number of networks", Got: len(edits.Put), Max: MaxNamedNetworks}
+	}
+	for _, name := range edits.Remove {
 		if _, err := t.network(name); err != nil {
 			return err
 		}
 		r := networkRef(name)
-		return t.write(r, cell{generation: t.entities[r].generation() + 1})
-	})
+		if err := t.write(r, cell{generation: t.entities[r].generation() + 1}); err != nil {
+			return err
+		}
+	}
+	was := make([]Network, len(edits.Put))
+	for i, n := range edits.Put {
+		if was[i], err = t.putNetwork(n); err != nil {
+			return err
+		}
+	}
+	for i, n := range edits.Put {
+		if err := s.checkNetwork(t, was[i], n); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// putNetwork writes a network, and returns what it was; zero: it is new.
+func (t *tx) putNetwork(n Network) (was Network, err error) {
+	if err := n.check(); err != nil {
+		return was, err
+	}
+	r := networkRef(n.Name)
+	e, err := t.entity(r)
+	if err != nil {
+		return was, err
+	}
+	if e.alive() {
+		was = decodeNetwork(n.Name, e.value(fieldValue))
+	} else if err := t.write(r, cell{generation: nextGeneration(e.generation(), t.time)}); err != nil {
+		return was, err
+	}
+	return was, t.putChanged(r, map[string][]byte{fieldValue: n.encode()})
 }
 
 func (t *tx) network(name string) (Network, error) {
@@ -163,8 +212,8 @@ func (s *Store) checkNetwork(t *tx, was, n Network) error {
 		return err
 	}
 	others := filter(all, func(o Network) bool { return o.Name != n.Name })
-	if len(others) >= maxNamedNetworks && was.Name == "" {
-		return &LimitError{What: "number of networks", Got: len(others) + 1, Max: maxNamedNetworks}
+	if len(others) >= MaxNamedNetworks && was.Name == "" {
+		return &LimitError{What: "number of networks", Got: len(others) + 1, Max: MaxNamedNetworks}
 	}
 	pool, err := s.PoolInUse()
 	if err != nil {

@@ -17,6 +17,7 @@ import (
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
+	"gatemesh/node/network"
 	"gatemesh/node/vip"
 )
 
@@ -91,6 +92,8 @@ type Config struct {
 	Link    vip.OpenFunc
 	Host    string // the same for gateways that die together
 	Now     func() time.Time
+
+	ProbeExit func(context.Context, netip.AddrPort) error // see network.Probe
 }
 
 // Started tells how a gateway came to its cluster.
@@ -129,6 +132,9 @@ func (c *Config) Validate() error {
 	}
 	if c.Probe == nil {
 		c.Probe = probeNetwork
+	}
+	if c.ProbeExit == nil {
+		c.ProbeExit = network.Probe
 	}
 	if c.Host == "" {
 		c.Host = thisHost()

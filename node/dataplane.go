@@ -17,6 +17,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/network"
 	"gatemesh/node/service"
 	"gatemesh/node/session"
 	"gatemesh/vpn"
@@ -28,6 +29,7 @@ type dataplane struct {
 	cfg    *Config
 	self   cluster.Node
 	pool   *poolRouter
+	routes *network.Host
 	mtu    int          // bytes
 	kind   string       // DataplaneTUN or DataplaneUserspace
 	device wgtun.Device // the first one
@@ -37,8 +39,8 @@ type dataplane struct {
 }
 
 // openDataplane opens a TUN device where that is configured and permitted, or else the user space.
-func openDataplane(cfg *Config, self cluster.Node, pool *poolRouter, mtu int) (*dataplane, error) {
-	d := &dataplane{cfg: cfg, self: self, pool: pool, mtu: mtu, kind: cfg.Dataplane, device: cfg.TUN}
+func openDataplane(cfg *Config, self cluster.Node, pool *poolRouter, routes *network.Host, mtu int) (*dataplane, error) {
+	d := &dataplane{cfg: cfg, self: self, pool: pool, routes: routes, mtu: mtu, kind: cfg.Dataplane, device: cfg.TUN}
 	if cfg.TUN != nil {
 		return d, nil
 	}
@@ -81,6 +83,7 @@ func (d *dataplane) openTUN() (wgtun.Device, error) {
 	if err != nil {
 		return nil, err
 	}
+	d.routes.Attach(k)
 	d.kernel.Store(k)
 	return k, nil
 }

@@ -6,6 +6,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/network"
+	"gatemesh/node/session"
 	"gatemesh/vpn"
 )
 
@@ -23,6 +24,18 @@ func (n *Node) followNetworks(engine *vpn.Gateway, peers *mesh.Mesh) (runs []fun
 			return p.Port, p.Incarnation
 		},
 	})
-	runs = append(runs, owners.Run, n.trunks.Run)
+	runs = append(runs, owners.Run, n.trunks.Run, n.exits.Run, n.host.Run)
 	return runs
+}
+
+// reportExit is [session.Config.Exit]. A fence lasts seconds at most, which flows survive better than another exit.
+func (n *Node) reportExit(fenced bool) []byte {
+	fitness := network.Fit
+	switch {
+	case n.membership.Silenced() || n.sessions.Has(session.DataplaneLost|session.HostBroken|session.Isolated):
+		fitness = network.Unfit
+	case fenced || n.sessions.Has(session.Starting|session.DataplaneDown|session.Draining|session.Stopping):
+		fitness = network.Reluctant
+	}
+	return n.exits.Heartbeat(fitness)
 }

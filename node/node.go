@@ -46,6 +46,8 @@ type Node struct {
 	service    *service.Service
 	pool       *poolRouter
 	virtual    *vip.Keeper
+	exits      *network.Exits
+	host       *network.Host
 	trunks     *network.Trunks
 
 	runCtx    context.Context    // ends when Run is to end
@@ -73,7 +75,8 @@ func New(cfg Config) (*Node, error) {
 	if err := n.open(); err != nil {
 		return nil, errors.Join(err, n.Close())
 	}
-	n.pool = newPoolRouter(n.store, n.log)
+	n.pool, n.host = newPoolRouter(n.store, n.log), network.NewHost(n.self, n.store, n.log)
+	n.exits = network.NewExits(network.ExitsConfig{Self: n.self, Store: n.store, Probe: cfg.ProbeExit, Log: n.log})
 	n.membership = membership.New(membership.Config{
 		Data: cfg.Data, Dir: n.dir, Identity: n.key, Store: n.store, Listen: cfg.Mesh, Version: cfg.Version,
 		Network: cfg.Network, LAN: cfg.LAN, MeshPublic: cfg.MeshPublic, Now: cfg.Now, Log: n.log,
@@ -99,7 +102,7 @@ func New(cfg Config) (*Node, error) {
 			return own.Capacity, own.Standby
 		},
 		Silenced: n.membership.Silenced, Publish: n.events.Publish, EventsWanted: n.events.Wanted,
-		Probe: cfg.Probe, Resolve: cfg.Resolve,
+		Exit: n.reportExit, Probe: cfg.Probe, Resolve: cfg.Resolve,
 	})
 	n.access = access.New(access.Config{
 		Self: n.self, Store: n.store, Keys: n.membership.GossipKeys, Spread: func(ctx context.Context) { n.service.Spread(ctx) },
@@ -314,7 +317,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	if err != nil {
 		return err
 	}
-	plane, err := openDataplane(&n.cfg, n.self, n.pool, setup.mtu)
+	plane, err := openDataplane(&n.cfg, n.self, n.pool, n.host, setup.mtu)
 	if err != nil {
 		return err
 	}
@@ -340,6 +343,9 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		peers.Handle(kind, h)
 	}
 	n.sessions.Attach(engine, peers)
+	if err := n.exits.Attach(engine.SetNetworks); err != nil {
+		return err
+	}
 	followers := n.followNetworks(engine, peers)
 	if err := n.membership.Start(ctx, peers, engine.Port()); err != nil {
 		return err
@@ -354,7 +360,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	n.service.Start(service.Running{
 		Cluster: joined, Dataplane: plane.kind, Host: plane.host,
 		Engine: engine, Mesh: peers, Replication: replicas,
-		CheckPool: n.checkPool, PoolState: n.pool.standing, MTU: setup.mtu,
+		CheckPool: n.checkPool, PoolState: n.pool.standing, Exits: n.exits.Describe, CheckRoutes: n.host.Check, MTU: setup.mtu,
 		CheckImport:  func(port uint16, pool cluster.Pool) error { return n.checkImport(port, pool, engine.Port()) },
 		CheckRestart: func() []api.Check { return n.checkRestart(setup) },
 		Admin:        web.describe, CheckAdmin: web.check, Authority: web.authority,
@@ -447,6 +453,7 @@ func (n *Node) onMeshEvent(e mesh.Event) {
 	}
 	n.events.PublishMember(e)
 	n.sessions.OnPeer(e)
+	n.exits.OnPeer(e, n.sessions.Peer(id).Exit)
 	n.trunks.OnMeshEvent(e)
 	if e.Kind != mesh.Heartbeat {
 		n.membership.OnMeshEvent(e)

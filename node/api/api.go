@@ -36,6 +36,7 @@ type Service interface {
 	Setups
 	Overviews
 	Authorities
+	Networks
 }
 
 // WebService is what a gateway offers over HTTPS: the Service, and what only a browser needs.

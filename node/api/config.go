@@ -21,6 +21,7 @@ type Configs interface {
 // documents.
 type Config struct {
 	Settings map[string]string `json:"settings"`
+	Networks []NewNetwork      `json:"networks,omitzero"` // by name; nil: keep them
 	Devices  []ConfigDevice    `json:"devices"`
 }
 

@@ -32,6 +32,7 @@ func serviceRoutes(mux *router, s Service) {
 	deviceRoutes(mux, s)
 	conflictRoutes(mux, s)
 	gatewayRoutes(mux, s)
+	networkRoutes(mux, s)
 	doctorRoutes(mux, s)
 	backupRoutes(mux, s)
 	batchRoutes(mux, s)

@@ -138,6 +138,7 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 		}},
 		{"Devices", []*cli.Command{deviceCommand(), addressCommand(), importCommand()}},
 		{"Gateways", []*cli.Command{gatewayCommand(), tokenCommand(), keyCommand(), certificateCommand(), poolCommand()}},
+		{"Networks", []*cli.Command{networkCommand()}},
 		{"Cluster", []*cli.Command{
 			clusterCommand(), configCommand(), userCommand(), apiTokenCommand(), directoryCommand(),
 			auditCommand(), conflictsCommand(), syncCommand(),

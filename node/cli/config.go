@@ -45,7 +45,7 @@ func configCommand() *cli.Command {
 				Flags: []cli.Flag{
 					&cli.BoolFlag{Name: "dry-run", Usage: "show the changes without making them"},
 					mergeFlag,
-					&cli.BoolFlag{Name: "remove", Usage: "remove devices that are not in the file"},
+					&cli.BoolFlag{Name: "remove", Usage: "remove devices and networks that are not in the file"},
 					jsonFlag,
 				},
 				Action: configApply,
@@ -61,7 +61,17 @@ const configFormat = 1
 type configFile struct {
 	Format   int            `toml:"format"`
 	Settings map[string]any `toml:"settings"`
+	Networks []networkTable `toml:"network,omitempty"` // nil: unchanged
 	Devices  []deviceTable  `toml:"device"`
+}
+
+// networkTable is an [api.NewNetwork].
+type networkTable struct {
+	Name     string         `toml:"name"`
+	Prefixes []netip.Prefix `toml:"prefixes"`
+	Via      []string       `toml:"via"`
+	Probe    string         `toml:"probe,omitempty"`
+	Routed   bool           `toml:"routed,omitempty"`
 }
 
 type deviceTable struct {
@@ -91,6 +101,7 @@ func (t *deviceTable) details() map[string]*any {
 }
 
 var configKeys = slices.Concat(slices.Sorted(maps.Keys(new(deviceTable).details())),
+	[]string{"network", "prefixes", "via", "probe", "routed"},
 	[]string{"format", "settings", "device", "name", "key", "addresses", "exact-addresses", "networks", "enabled", "preshared-key"})
 
 func configExport(c *cli.Context) error {
@@ -127,6 +138,9 @@ func toFile(cfg api.Config) configFile {
 		if n, err := strconv.Atoi(v); err == nil {
 			f.Settings[name] = n
 		}
+	}
+	for _, n := range cfg.Networks {
+		f.Networks = append(f.Networks, networkTable(n))
 	}
 	for _, d := range cfg.Devices {
 		t := deviceTable{Name: d.Name, Key: d.Key, Addresses: d.Addresses, Exact: d.Exact, Enabled: d.Enabled}
@@ -169,6 +183,12 @@ func fromFile(b []byte, where string, settings []string) (cfg api.Config, err er
 		default:
 			return cfg, fmt.Errorf("%s:%d: %s is neither text nor a number", where, lineOf(b, name), name)
 		}
+	}
+	if f.Networks != nil {
+		cfg.Networks = []api.NewNetwork{}
+	}
+	for _, t := range f.Networks {
+		cfg.Networks = append(cfg.Networks, api.NewNetwork(t))
 	}
 	for _, t := range f.Devices {
 		d := api.ConfigDevice{Name: t.Name, Key: t.Key, Addresses: t.Addresses, Exact: t.Exact, Enabled: t.Enabled, PresharedKey: t.PresharedKey}

@@ -27,6 +27,10 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 		s.audit(ctx, "show", "preshared keys of all devices")
 	}
 	out := api.Config{Settings: map[string]string{}, Devices: []api.ConfigDevice{}}
+	networks, err := s.configNetworks()
+	if out.Networks = networks; err != nil {
+		return out, err
+	}
 	for _, x := range cluster.AdminSettings {
 		v, err := s.store.AdminSetting(x.Name)
 		if err != nil {
@@ -76,6 +80,11 @@ func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (api.Confi
 	if err != nil {
 		return out, configError(err)
 	}
+	networks, err := s.planNetworks(ctx, a)
+	if err != nil {
+		return out, err
+	}
+	changes = append(changes, networks.changes...)
 	var removed []string
 	for _, e := range edits {
 		changes = append(changes, describeEdit(e))
@@ -90,6 +99,9 @@ func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (api.Confi
 	if len(removed) > 0 && !a.Remove {
 		return out, api.Errorf(api.Invalid, "add --merge to keep them, or --remove to remove them",
 			"%d devices are not in the file: %s", len(removed), nameFew(removed))
+	}
+	if err := s.store.ApplyNetworks(ctx, networks.NetworkEdits); err != nil {
+		return out, networkError("", err)
 	}
 	done, err := s.store.ApplyDevices(ctx, edits, settings)
 	if err != nil && done > 0 {

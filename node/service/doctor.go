@@ -44,6 +44,7 @@ func (s *Service) clusterChecks() []api.Check {
 // gatewayChecks returns the other standing checks.
 func (s *Service) gatewayChecks(r *Running) []api.Check {
 	all := []api.Check{s.membership.CheckAddress(), r.PoolState(), s.checkClocks(r)}
+	all = append(all, s.checkNetworks(r)...)
 	all = append(all, s.cfg.Access.CheckDirectories()...)
 	if s.sessions.Has(session.Isolated) {
 		all = append(all, api.Check{

@@ -66,6 +66,9 @@ type Running struct {
 	CheckPool func(netip.Prefix) error // why this host cannot route a further prefix
 	PoolState func() api.Check         // how the pool fits this host
 
+	Exits       func(cluster.Network) []api.Exit // how the gateways of a network are
+	CheckRoutes func() []api.Check               // which networks this host does not carry
+
 	MTU          int                                        // of the data plane, in bytes
 	CheckImport  func(port uint16, pool cluster.Pool) error // why this host cannot take a server's port or networks
 	CheckRestart func() []api.Check                         // warns while port or MTU are not the cluster's

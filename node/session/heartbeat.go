@@ -30,6 +30,8 @@ type loadReport struct {
 	Host uint64 `cbor:"16,keyasint,omitempty"` // see Config.Host
 	Rx   uint64 `cbor:"17,keyasint,omitempty"` // bytes from devices, in this Incarnation
 	Tx   uint64 `cbor:"18,keyasint,omitempty"`
+
+	Exit []byte `cbor:"27,keyasint,omitempty"` // see Config.Exit
 }
 
 // steeredCount is how many devices that From passed on were confirmed by the reporting gateway since its process began.
@@ -40,6 +42,9 @@ type steeredCount struct {
 
 // maxSteeredCounts bounds the gateways in a report: a heartbeat has room for 4 KiB.
 const maxSteeredCounts = 128
+
+// minSteeredCount is the least size of an encoded steeredCount in bytes.
+const minSteeredCount = 21
 
 var errReport = errors.New("load report is out of bounds")
 
@@ -87,9 +92,11 @@ func (m *Manager) Heartbeat() []byte {
 	sessions := m.engine.Count()
 	m.conditions.set(full, isFull(m.Has(full), sessions, capacity))
 	traffic := m.engine.Stats()
+	exit, steered := m.cfg.Exit(until.IsZero()), m.steering.steeredCounts()
+	steered = steered[:min(len(steered), maxSteeredCounts-len(exit)/minSteeredCount)]
 	return loadReport{
 		Sessions: sessions, Capacity: capacity, Serving: m.Ready(), Draining: m.Has(Draining),
-		Steered: m.steering.steeredCounts(), Incarnation: m.engine.Incarnation(), ReadOnly: m.store.Room().ReadOnly,
+		Steered: steered, Exit: exit, Incarnation: m.engine.Incarnation(), ReadOnly: m.store.Room().ReadOnly,
 		Standby: standby, Full: m.Has(full), Clock: m.now().UnixMicro(), Port: m.engine.Port(),
 		Virtual: m.cfg.Virtual.Heartbeat(), Host: m.cfg.Host, Rx: traffic.RxBytes, Tx: traffic.TxBytes,
 	}.encode()

@@ -33,6 +33,9 @@ type Config struct {
 	Publish      func(api.Event)                     // must not block
 	EventsWanted func() bool                         // false: nobody receives events, so they need not be made
 
+	// Exit returns at most 2 KiB for a heartbeat, which arrive as Peer.Exit. fenced says that no datagram may leave now.
+	Exit func(fenced bool) []byte
+
 	// Probe reports whether this host receives from the network towards some devices; true if it cannot tell.
 	Probe func(ctx context.Context, toward []netip.Addr) bool
 	// Resolve is [net.Resolver.LookupNetIP], for the endpoints of devices.

@@ -291,6 +291,8 @@ type Peer struct {
 	Port        uint16 // of WireGuard
 	Incarnation uint64 // of its engine
 
+	Exit []byte // see Config.Exit; read only
+
 	ClockKnown  bool
 	ClockOffset time.Duration // by which its wall clock is ahead of ours
 }
@@ -302,7 +304,7 @@ func (m *Manager) Peer(id cluster.Node) Peer {
 	return Peer{
 		Alive: m.peers.isAlive(id), Reported: reported,
 		Sessions: r.Sessions, Serving: r.Serving, Draining: r.Draining, ReadOnly: r.ReadOnly,
-		Port: r.Port, Incarnation: r.Incarnation, ClockKnown: known, ClockOffset: offset,
+		Port: r.Port, Incarnation: r.Incarnation, Exit: r.Exit, ClockKnown: known, ClockOffset: offset,
 	}
 }
 

@@ -31,7 +31,11 @@ var resolverFiles = []string{
 }
 
 // NameServers returns the host's IPv4 name servers, except those on loopback. It skips files that it cannot read.
-func NameServers() (all []Use) {
+func NameServers() []Use {
+	return slices.DeleteFunc(nameServers(), func(u Use) bool { return u.Prefix.Addr().Is6() })
+}
+
+func nameServers() (all []Use) {
 	for _, path := range resolverFiles {
 		if f, err := os.Open(path); err == nil {
 			text, _ := io.ReadAll(io.LimitReader(f, 16<<10))
@@ -55,10 +59,10 @@ func appendNameServers(all []Use, conf string) []Use {
 	return all
 }
 
-// appendUse appends the Use of an address if it is new and could be in a pool.
+// appendUse appends the Use of an address if it is new and could be in a pool or a branch.
 func appendUse(all []Use, what string, ip []byte) []Use {
 	a, _ := netip.AddrFromSlice(ip)
-	if a = a.Unmap(); !a.Is4() || !a.IsGlobalUnicast() || slices.Contains(all, UseOf(what, a)) {
+	if a = a.Unmap(); !a.IsGlobalUnicast() || slices.Contains(all, UseOf(what, a)) {
 		return all
 	}
 	return append(all, UseOf(what, a))

@@ -22,7 +22,7 @@ func NextHops(own string) (all []Use, err error) {
 	return all, err
 }
 
-// Peers returns the other hosts within an IPv4 prefix to which a TCP or UDP socket is connected. With an error it
+// Peers returns the other hosts within a prefix to which a TCP or UDP socket is connected. With an error it
 // returns those that it has found: a kernel may lack the module tcp_diag or udp_diag.
 func Peers(within netip.Prefix) (all []Use, err error) {
 	for _, list := range []func(uint8) ([]*netlink.Socket, error){netlink.SocketDiagTCP, netlink.SocketDiagUDP} {
@@ -46,7 +46,7 @@ func Peers(within netip.Prefix) (all []Use, err error) {
 // lists them.
 func ReadHostUse(own string) (h HostUse, err error) {
 	routes, names, err := otherRoutes(netlink.FAMILY_ALL, own)
-	h.Local = NameServers()
+	h.Local = nameServers()
 	for _, r := range routes {
 		h.Local = appendUse(h.Local, "next hop", r.Gw)
 		for _, hop := range r.MultiPath {
@@ -63,6 +63,9 @@ func ReadHostUse(own string) (h HostUse, err error) {
 			h.Remote = append(h.Remote, u)
 		}
 	}
-	h.Peers, _ = Peers(netip.PrefixFrom(netip.IPv4Unspecified(), 0))
+	for _, unspecified := range []netip.Addr{netip.IPv4Unspecified(), netip.IPv6Unspecified()} {
+		peers, _ := Peers(netip.PrefixFrom(unspecified, 0))
+		h.Peers = append(h.Peers, peers...)
+	}
 	return h, err
 }

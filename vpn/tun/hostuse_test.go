@@ -19,7 +19,7 @@ func FuzzNameServers(f *testing.F) {
 	f.Add(resolvConf)
 	f.Fuzz(func(t *testing.T, conf string) {
 		for _, u := range appendNameServers(nil, conf) {
-			if !u.Prefix.Addr().Is4() || !u.Prefix.IsSingleIP() {
+			if !u.Prefix.Addr().IsGlobalUnicast() || !u.Prefix.IsSingleIP() {
 				t.Error(u.Prefix)
 			}
 		}

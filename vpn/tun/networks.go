@@ -57,5 +57,5 @@ func (c Config) sources() (tracked, untracked []netip.Prefix) {
 type HostUse struct {
 	Local  []Use // its addresses, the networks on its links, its routers and name servers
 	Remote []Use // its other routes, but for the default
-	Peers  []Use // the IPv4 hosts to which it has connections
+	Peers  []Use // the hosts to which it has connections
 }

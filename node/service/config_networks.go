@@ -1,0 +1,90 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+// configNetworks returns the networks for a document; nil: there are none.
+func (s *Service) configNetworks() (all []api.NewNetwork, err error) {
+	gateways, err := s.store.Gateways()
+	if err != nil {
+		return nil, err
+	}
+	networks, err := s.store.Networks()
+	for _, n := range networks {
+		all = append(all, definitionOf(n, gateways))
+	}
+	return all, err
+}
+
+// networkPlan is what a document changes of the networks.
+type networkPlan struct {
+	cluster.NetworkEdits
+	changes []api.ConfigChange
+}
+
+// planNetworks returns the checked edits that lead to the networks of a document.
+func (s *Service) planNetworks(ctx context.Context, a api.ConfigApply) (plan networkPlan, err error) {
+	if a.Config.Networks == nil {
+		return plan, nil
+	}
+	gateways, err := s.store.Gateways()
+	if err != nil {
+		return plan, err
+	}
+	omitted, err := s.configNetworks()
+	if err != nil {
+		return plan, err
+	}
+	for i, want := range a.Config.Networks {
+		same := func(n api.NewNetwork) bool { return n.Name == want.Name }
+		if slices.ContainsFunc(a.Config.Networks[:i], same) {
+			return plan, api.Errorf(api.Invalid, "names are unique", "network %.70q is in the file twice", want.Name)
+		}
+		n, err := parseNetwork(want, gateways)
+		if err != nil {
+			return plan, err
+		}
+		c := api.ConfigChange{What: api.Added, Object: "network " + n.Name}
+		if j := slices.IndexFunc(omitted, same); j >= 0 {
+			c.What, c.Fields = api.Changed, changedFields(omitted[j], definitionOf(n, gateways))
+			if omitted = slices.Delete(omitted, j, j+1); len(c.Fields) == 0 {
+				continue
+			}
+		}
+		if err := checkRouted(n, gateways); err != nil {
+			return plan, err
+		}
+		plan.Put, plan.changes = append(plan.Put, n), append(plan.changes, c)
+	}
+	for _, n := range omitted {
+		if !a.Merge {
+			plan.Remove = append(plan.Remove, n.Name)
+			plan.changes = append(plan.changes, api.ConfigChange{What: api.Removed, Object: "network " + n.Name})
+		}
+	}
+	if len(plan.Remove) > 0 && !a.Remove && !a.DryRun {
+		return plan, api.Errorf(api.Invalid, "add --merge to keep them, or --remove to remove them",
+			"%d networks are not in the file: %s", len(plan.Remove), nameFew(plan.Remove))
+	}
+	return plan, networkError("", s.store.TryNetworks(ctx, plan.NetworkEdits))
+}
+
+func changedFields(was, is api.NewNetwork) (fields []string) {
+	field := func(name string, was, is any) {
+		if a, b := fmt.Sprint(was), fmt.Sprint(is); a != b {
+			fields = append(fields, fmt.Sprintf("%s: %s → %s", name, cmp.Or(a, "none"), cmp.Or(b, "none")))
+		}
+	}
+	field("prefixes", was.Prefixes, is.Prefixes)
+	field("via", was.Via, is.Via)
+	field("probe", was.Probe, is.Probe)
+	field("routed", was.Routed, is.Routed)
+	return fields
+}

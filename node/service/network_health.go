@@ -1,0 +1,128 @@
+package service
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"slices"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/vpn/tun"
+)
+
+func (s *Service) describeNetworks(r *Running) ([]api.Network, error) {
+	networks, err := s.store.Networks()
+	if err != nil || len(networks) == 0 {
+		return []api.Network{}, err
+	}
+	gateways, err1 := s.store.Gateways()
+	pool, err2 := s.store.PoolInUse()
+	devices := pool.All()
+	for _, b := range s.store.Branches() {
+		devices = append(devices, b.Networks...)
+	}
+	all := make([]api.Network, len(networks))
+	for i, n := range networks {
+		d := api.Network{NewNetwork: definitionOf(n, gateways), Exits: r.Exits(n), Routes: lanRoutes(n, gateways, devices)}
+		for j := range d.Exits {
+			d.Exits[j].Gateway = d.Via[j]
+		}
+		d.Problems = networkProblems(n, d.Exits)
+		all[i] = d
+	}
+	return all, cmp.Or(err1, err2)
+}
+
+// lanRoutes returns the way back from a routed network to the addresses of devices.
+func lanRoutes(n cluster.Network, gateways []cluster.Gateway, devices []netip.Prefix) []api.LANRoute {
+	var virtual, own []netip.Addr
+	for _, id := range n.Via {
+		g := gatewayOf(id, gateways)
+		virtual = append(virtual, g.Virtual...)
+		for _, at := range g.Mesh {
+			own = append(own, at.Addr())
+		}
+	}
+	within := func(all []netip.Addr) []netip.Addr {
+		return slices.DeleteFunc(slices.Clone(all), func(a netip.Addr) bool {
+			return !slices.ContainsFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Contains(a) })
+		})
+	}
+	hops := slices.Concat(within(virtual), virtual, within(own)) // the network may lie beyond a router
+	routes := []api.LANRoute{}
+	for _, to := range devices {
+		if !n.Routed || !slices.ContainsFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Addr().Is4() == to.Addr().Is4() }) {
+			continue
+		}
+		route := api.LANRoute{To: to}
+		if i := slices.IndexFunc(hops, func(a netip.Addr) bool { return a.Is4() == to.Addr().Is4() }); i >= 0 {
+			route.Via = hops[i]
+		}
+		routes = append(routes, route)
+	}
+	return routes
+}
+
+// networkProblems leaves out gateways that are down while another carries the network: other checks name those.
+func networkProblems(n cluster.Network, exits []api.Exit) []api.Check {
+	all := []api.Check{}
+	add := func(result, hint, format string, args ...any) {
+		text := fmt.Sprintf("network %q ", n.Name) + fmt.Sprintf(format, args...)
+		all = append(all, api.Check{Name: "networks", Result: result, Text: text, Hint: hint})
+	}
+	set := "`gatemesh network set " + n.Name
+	for _, o := range n.Shadowed {
+		add(api.Fail, "change it with "+set+" --prefixes`, or remove it", "has %s without effect: it overlaps %s (%s)",
+			o.Prefix, o.With, o.Other)
+	}
+	if len(exits) == 0 {
+		add(api.Fail, "name others with "+set+" --via`", "is unreachable: its gateways have left the cluster")
+	} else if !slices.ContainsFunc(exits, func(e api.Exit) bool { return e.Rank > 0 }) {
+		add(api.Fail, "start one of them, or name others with "+set+" --via`", "is unreachable: none of its gateways carries packets")
+	}
+	for _, e := range exits {
+		switch {
+		case e.Health == api.ExitProbeFails && e.Rank > 0:
+			add(api.Warn, "check the probed host, or choose another with "+set+" --probe`",
+				"answers the probe of no gateway, so all are used: %s", cmp.Or(e.Problem, "see `gatemesh doctor` at "+e.Gateway))
+			return all
+		case e.Health == api.ExitProbeFails:
+			add(api.Warn, "check the way from that host to "+n.Probe.Addr().String(),
+				"does not answer the probe of gateway %s, which is not used", e.Gateway)
+		case e.Health == api.ExitMasquerades:
+			add(api.Warn, "start it as root with --dataplane tun, or take it out with "+set+" --via`",
+				"is routed, but gateway %s runs in userspace and would masquerade", e.Gateway)
+		}
+	}
+	return all
+}
+
+// checkNetworks reports on the networks as this gateway sees them, and on what its host does not carry.
+func (s *Service) checkNetworks(r *Running) []api.Check {
+	networks, err := s.describeNetworks(r)
+	if err != nil {
+		return []api.Check{{Name: "networks", Result: api.Fail, Text: err.Error()}}
+	}
+	var all []api.Check
+	for _, n := range networks {
+		all = append(all, n.Problems...)
+	}
+	if len(all) == 0 && len(networks) > 0 {
+		all = append(all, api.Check{Name: "networks", Result: api.OK, Text: "each has a gateway that carries it"})
+	}
+	host, _ := r.Host()
+	return slices.Concat(all, r.CheckRoutes(), checkStateful(host))
+}
+
+// checkStateful reports a firewall that lets devices through, but not to or from routed networks.
+func checkStateful(h tun.Host) []api.Check {
+	if len(h.Stateful) == 0 || len(h.Blocking) > 0 {
+		return nil
+	}
+	return []api.Check{{
+		Name: "firewall", Result: api.Warn,
+		Text: "the firewall drops the packets of routed networks, which are not tracked: chain " + nameFew(h.Stateful),
+		Hint: "start with `gatemesh up --open-firewall`, or accept `ct state untracked` from and to " + h.Interface + " in that chain",
+	}}
+}

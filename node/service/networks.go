@@ -1,0 +1,159 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"net/netip"
+	"slices"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/network"
+)
+
+// ListNetworks implements [api.Networks].
+func (s *Service) ListNetworks(context.Context) ([]api.Network, error) {
+	r, err := s.started()
+	if err != nil {
+		return nil, err
+	}
+	return s.describeNetworks(r)
+}
+
+// ShowNetwork implements [api.Networks].
+func (s *Service) ShowNetwork(ctx context.Context, name string) (api.Network, error) {
+	all, err := s.ListNetworks(ctx)
+	if i := slices.IndexFunc(all, func(n api.Network) bool { return n.Name == name }); i >= 0 {
+		return all[i], nil
+	}
+	return api.Network{}, cmp.Or(err, networkError(name, cluster.ErrNotFound))
+}
+
+// AddNetwork implements [api.Networks].
+func (s *Service) AddNetwork(ctx context.Context, want api.NewNetwork) (api.Network, error) {
+	gateways, err := s.startedGateways()
+	if err != nil {
+		return api.Network{}, err
+	}
+	n, err := parseNetwork(want, gateways)
+	if err = cmp.Or(err, checkRouted(n, gateways)); err == nil {
+		err = s.store.AddNetwork(ctx, n)
+	}
+	if err != nil {
+		return api.Network{}, networkError(want.Name, err)
+	}
+	s.log.Info("network added", "name", n.Name)
+	return s.ShowNetwork(ctx, n.Name)
+}
+
+// ChangeNetwork implements [api.Networks].
+func (s *Service) ChangeNetwork(ctx context.Context, name string, c api.NetworkChange) (api.Network, error) {
+	gateways, err := s.startedGateways()
+	if err != nil {
+		return api.Network{}, err
+	}
+	err = s.store.EditNetwork(ctx, name, func(n *cluster.Network) (err error) {
+		want := definitionOf(*n, gateways)
+		want.Prefixes, want.Via = *cmp.Or(c.Prefixes, &want.Prefixes), *cmp.Or(c.Via, &want.Via)
+		want.Probe, want.Routed = *cmp.Or(c.Probe, &want.Probe), *cmp.Or(c.Routed, &want.Routed)
+		if *n, err = parseNetwork(want, gateways); err != nil || c.Via == nil && c.Routed == nil {
+			return err
+		}
+		return checkRouted(*n, gateways)
+	})
+	if err != nil {
+		return api.Network{}, networkError(name, err)
+	}
+	s.log.Info("network changed", "name", name)
+	return s.ShowNetwork(ctx, name)
+}
+
+// RemoveNetwork implements [api.Networks].
+func (s *Service) RemoveNetwork(ctx context.Context, name string, force bool) error {
+	if _, err := s.started(); err != nil {
+		return err
+	}
+	if err := s.store.RemoveNetwork(ctx, name); err != nil {
+		return networkError(name, err)
+	}
+	s.log.Info("network removed", "name", name)
+	return nil
+}
+
+func (s *Service) startedGateways() ([]cluster.Gateway, error) {
+	if _, err := s.started(); err != nil {
+		return nil, err
+	}
+	return s.store.Gateways()
+}
+
+func parseNetwork(want api.NewNetwork, gateways []cluster.Gateway) (cluster.Network, error) {
+	n := cluster.Network{Name: want.Name, Prefixes: want.Prefixes, Routed: want.Routed}
+	for _, ref := range want.Via {
+		g, err := cluster.MatchGateway(gateways, ref)
+		if err != nil {
+			return n, gatewayError(ref, err)
+		}
+		if !slices.Contains(n.Via, g.Node) {
+			n.Via = append(n.Via, g.Node)
+		}
+	}
+	if a, err := netip.ParseAddr(want.Probe); err == nil {
+		n.Probe = netip.AddrPortFrom(a, 0)
+	} else if n.Probe, _ = netip.ParseAddrPort(want.Probe); n.Probe.Port() == 0 && want.Probe != "" {
+		return n, api.Errorf(api.Invalid, "give an address for ping, such as 10.99.0.5, or for TCP 10.99.0.5:443 or [fd99::5]:443",
+			"probe %.60q is not an address", want.Probe)
+	}
+	return n, nil
+}
+
+// definitionOf is the inverse of parseNetwork. A gateway has its ID where its name would be ambiguous.
+func definitionOf(n cluster.Network, gateways []cluster.Gateway) api.NewNetwork {
+	out := api.NewNetwork{Name: n.Name, Prefixes: n.AllPrefixes(), Via: []string{}, Routed: n.Routed}
+	for _, id := range n.Via {
+		ref := gatewayOf(id, gateways).Name
+		if g, _ := cluster.MatchGateway(gateways, ref); g.Node != id {
+			ref = id.String()
+		}
+		out.Via = append(out.Via, ref)
+	}
+	if n.Probe.Port() != 0 {
+		out.Probe = n.Probe.String()
+	} else if n.Probe.IsValid() {
+		out.Probe = n.Probe.Addr().String()
+	}
+	return out
+}
+
+// gatewayOf returns the zero Gateway if there is none.
+func gatewayOf(id cluster.Node, gateways []cluster.Gateway) cluster.Gateway {
+	if i := slices.IndexFunc(gateways, func(g cluster.Gateway) bool { return g.Node == id }); i >= 0 {
+		return gateways[i]
+	}
+	return cluster.Gateway{}
+}
+
+func checkRouted(n cluster.Network, gateways []cluster.Gateway) error {
+	for _, id := range n.Via {
+		if g := gatewayOf(id, gateways); n.Routed && !network.CanRoute(g) {
+			return api.Errorf(api.Invalid, "use --masquerade, or start that gateway as root with --dataplane tun",
+				"network %q cannot be routed via gateway %s, which runs in userspace and can only masquerade", n.Name, g.Name)
+		}
+	}
+	return nil
+}
+
+// networkError turns an error of the store into one for the administrator.
+func networkError(name string, err error) error {
+	if refused, ok := errors.AsType[*cluster.NetworkError](err); ok {
+		return api.Errorf(api.Invalid, refused.Advice, "%v", err)
+	}
+	if _, ok := errors.AsType[*cluster.ExistsError](err); ok {
+		return api.Errorf(api.Exists, "choose another name, or change it with `gatemesh network set`", "%v", err)
+	}
+	if errors.Is(err, cluster.ErrNotFound) {
+		return api.Errorf(api.NotFound, "`gatemesh network list` lists them", "no network is called %.70q", name)
+	}
+	return deviceError(name, err)
+}
