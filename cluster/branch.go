@@ -68,30 +68,24 @@ type obstacle struct {
 	reason string // as in BranchError
 }
 
-// neverBehindDevices are the ranges that routers do not forward (RFC 6890).
-var neverBehindDevices = []obstacle{
-	{netip.MustParsePrefix("0.0.0.0/8"), "overlaps 0.0.0.0/8, which is not for hosts"},
-	{netip.MustParsePrefix("127.0.0.0/8"), "overlaps the loopback addresses"},
-	{netip.MustParsePrefix("169.254.0.0/16"), "overlaps the link-local addresses"},
-	{netip.MustParsePrefix("224.0.0.0/4"), "overlaps the multicast addresses"},
-	{netip.MustParsePrefix("255.255.255.255/32"), "has the broadcast address"},
-	{netip.MustParsePrefix("::/127"), "overlaps the loopback addresses"},
-	{netip.MustParsePrefix("::ffff:0:0/96"), "overlaps the IPv4-mapped addresses"},
-	{netip.MustParsePrefix("fe80::/10"), "overlaps the link-local addresses"},
-	{netip.MustParsePrefix("ff00::/8"), "overlaps the multicast addresses"},
-}
-
 // obstacleTo returns why no device can have a network; "": one can.
 func obstacleTo(network netip.Prefix, obstacles []obstacle) string {
-	if network.Bits() == 0 {
-		return "is the default route"
+	if reason := unfitPrefix(network); reason != "" {
+		return reason
 	}
-	for _, list := range [][]obstacle{neverBehindDevices, obstacles} {
-		if i := slices.IndexFunc(list, func(o obstacle) bool { return o.prefix.Overlaps(network) }); i >= 0 {
-			return list[i].reason
-		}
+	if i := slices.IndexFunc(obstacles, func(o obstacle) bool { return o.prefix.Overlaps(network) }); i >= 0 {
+		return obstacles[i].reason
 	}
 	return ""
+}
+
+func networkObstacles(networks []Network) (all []obstacle) {
+	for _, n := range networks {
+		for _, q := range n.Prefixes {
+			all = append(all, obstacle{q, fmt.Sprintf("overlaps %s of network %q", q, n.Name)})
+		}
+	}
+	return all
 }
 
 func poolObstacles(p Pool) (all []obstacle) {
@@ -151,6 +145,9 @@ func settleBranches(claims []branchClaim, obstacles []obstacle) *branchTable {
 }
 
 func (t *branchTable) overlapping(p netip.Prefix) (Branch, netip.Prefix, bool) {
+	if t == nil {
+		return Branch{}, netip.Prefix{}, false
+	}
 	if network, key, ok := t.holders.LookupPrefixLPM(p); ok {
 		return t.byKey[key], network, true
 	}

@@ -32,11 +32,14 @@ func (s *Store) Branches() []Branch { return s.branches.table.Load().all }
 // Branch returns a device's entry in Branches, or the zero value. It reads nothing.
 func (s *Store) Branch(key Key) Branch { return s.branches.table.Load().byKey[key] }
 
-// BranchOverlapping returns a branch with a routed network that overlaps p, and that network. It reads nothing, takes no
-// lock and does not allocate if p lies within the network.
+// BranchOverlapping returns a branch with a routed network that overlaps p, and that network. It reads nothing and
+// takes no lock.
 func (s *Store) BranchOverlapping(p netip.Prefix) (Branch, netip.Prefix, bool) {
 	return s.branches.table.Load().overlapping(p)
 }
+
+// BranchAt returns the key of the device behind which an address lies. It is cheap enough for the packet path.
+func (s *Store) BranchAt(a netip.Addr) (Key, bool) { return s.branches.table.Load().holders.Lookup(a) }
 
 // loadBranches builds the index when the store is opened.
 func (s *Store) loadBranches() error {
@@ -84,7 +87,7 @@ func (x *branchIndex) follow(t *tx) (stale bool) {
 		switch kind := r.kind(); {
 		case r.isDevice():
 			stale = x.note(Key(r.id()), t.shown(r)) || stale
-		case kind == kindGateway, kind == kindAdmission, r == settingRef(SettingPool), r == settingRef(settingULA):
+		case kind == KindNetwork, kind == kindGateway, kind == kindAdmission, r == settingRef(SettingPool), r == settingRef(settingULA):
 			stale = stale || len(x.claims) > 0
 		}
 	}
@@ -125,5 +128,9 @@ func (s *Store) branchObstacles() ([]obstacle, error) {
 		err1 = nil
 	}
 	gateways, err2 := s.Gateways()
-	return slices.Concat(poolObstacles(pool), gatewayObstacles(gateways)), cmp.Or(err1, err2)
+	networks, err3 := s.Networks()
+	if errors.Is(err3, ErrNoPool) {
+		err3 = nil
+	}
+	return slices.Concat(poolObstacles(pool), networkObstacles(networks), gatewayObstacles(gateways)), cmp.Or(err1, err2, err3)
 }

@@ -118,7 +118,11 @@ func (w *DesiredDevice) addressCells(e *entity) map[string][]byte {
 			fields[field] = []byte{} // the addresses of a family are replaced together
 		}
 	}
-	if len(w.Networks) > 0 || w.Networks != nil && e != nil {
+	var has []netip.Prefix
+	if e != nil {
+		has = splitPrefixes(e.value(fieldNetworks))
+	}
+	if w.Networks != nil && !slices.Equal(w.Networks, has) { // an unchanged claim keeps its age
 		fields[fieldNetworks] = []byte(joinPrefixes(w.Networks, " "))
 	}
 	return fields

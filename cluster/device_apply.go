@@ -166,9 +166,13 @@ const editsPerWrite = 128
 
 // ApplyDevices applies edits in order, and settings together with the first of them. Few edits are one transaction,
 // many are several. It returns how many edits were applied. Errors: ErrDevicesChanged, ErrPoolFull, ErrNoPool,
-// *AddressError, and those of SetSettings.
+// *AddressError, and those of SetSettings and CheckBranches.
 func (s *Store) ApplyDevices(ctx context.Context, edits []DeviceEdit, settings map[string][]byte) (done int, err error) {
-	return s.applyEdits(ctx, scopeOf(edits), edits, settings)
+	err = s.claiming(ctx, edits, settings, func() (err error) {
+		done, err = s.applyEdits(ctx, scopeOf(edits), edits, settings)
+		return err
+	})
+	return done, err
 }
 
 // editScope is what all edits of a plan name, whichever transaction they are in.
@@ -309,6 +313,7 @@ func (t *tx) applyDesired(old *Device, w DesiredDevice, created time.Time) error
 	if w.PresharedKey != nil && fields[fieldPSK] == nil {
 		fields[fieldPSK] = []byte{}
 	}
+	delete(fields, fieldNetworks)
 	maps.Copy(fields, w.addressCells(e))
 	if err := t.putChanged(deviceRef(w.Key), fields); err != nil {
 		return err

@@ -32,6 +32,11 @@ type DeviceFile struct {
 	IPv4Only   bool           `cbor:"7,keyasint,omitempty"`
 	NoBackups  bool           `cbor:"8,keyasint,omitempty"`
 	DNS        string         `cbor:"9,keyasint,omitempty"` // for ParseDNS; "": the setting device-dns
+	// AllowCluster adds the pool and all networks to AllowedIPs.
+	AllowCluster bool `cbor:"10,keyasint,omitempty"`
+
+	// Routes is a hash of the networks on which the file's allowed IPs depend; 0: they depend on none.
+	Routes uint64 `cbor:"11,keyasint,omitempty"`
 
 	// KeyInUse is the cluster's public key in the device's last handshake, or else in its first file; zero: the cluster's
 	// first key. It is written by SetKeysInUse, not with the file.
@@ -98,6 +103,11 @@ func (t *tx) putDeviceFile(key Key, f DeviceFile) error {
 	if f.Endpoint == "" && (f.ClusterKey == Key{} || t.entities[deviceRef(key)].get(fieldFile) != nil) {
 		return nil
 	}
+	if f.AllowCluster {
+		if err := t.needAllowCluster(); err != nil {
+			return err
+		}
+	}
 	b, err := encoder.Marshal(f)
 	if err != nil {
 		return fmt.Errorf("encode device file: %w", err)
@@ -132,5 +142,26 @@ func ParseDNS(s string) ([]string, error) {
 	return all, nil
 }
 
-// ParseAllowedIPs reads the setting device-allowed-ips: at most 1024 prefixes, written as for ParseHosts.
-func ParseAllowedIPs(s string) ([]netip.Prefix, error) { return parsePrefixes(s, 1024) }
+// allowCluster is the word among allowed IPs that stands for the pool and the networks behind gateways and devices.
+const allowCluster = "cluster"
+
+// ParseAllowedIPs reads the setting device-allowed-ips: at most 1024 prefixes, written as for ParseHosts, and perhaps the
+// word "cluster".
+func ParseAllowedIPs(s string) (prefixes []netip.Prefix, cluster bool, err error) {
+	words := splitList(s)
+	others := filter(words, func(word string) bool { return word != allowCluster })
+	prefixes, err = parsePrefixes(strings.Join(others, ","), 1024)
+	return prefixes, len(others) < len(words), err
+}
+
+func checkAllowedIPs(s string) error {
+	if _, _, err := ParseAllowedIPs(s); err != nil {
+		return fmt.Errorf("is %q; %w", s, err)
+	}
+	return nil
+}
+
+// needAllowCluster returns an *OldFormatError while a member would write files for all destinations instead.
+func (t *tx) needAllowCluster() error {
+	return t.needFormat(fmt.Sprintf("%q among allowed IPs", allowCluster), NetworksFormat)
+}

@@ -33,6 +33,9 @@ func (s *Store) TakeDevice(ctx context.Context, key Key) (RemovedDevice, error) 
 				r.fields[c.field] = slices.Clone(c.value)
 			}
 		}
+		if len(r.Networks) > 0 { // without sinceMark: who has taken them meanwhile keeps them
+			r.fields[fieldNetworks] = []byte(joinPrefixes(r.Networks, " "))
+		}
 		return t.removeDevice(key)
 	})
 	if err != nil {

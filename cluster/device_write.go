@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -33,24 +34,31 @@ func (s *Store) AddDevice(ctx context.Context, name string, key Key) (Device, er
 	return s.AddDeviceWithFile(ctx, name, key, DeviceFile{}, nil)
 }
 
-// AddDeviceWithFile is AddDevice, SetDeviceFile and SetDetails in one transaction.
-func (s *Store) AddDeviceWithFile(ctx context.Context, name string, key Key, f DeviceFile, details map[string]string) (Device, error) {
+// AddDeviceWithFile is AddDevice, SetDeviceFile, SetDetails and SetBranchNetworks in one transaction.
+func (s *Store) AddDeviceWithFile(
+	ctx context.Context, name string, key Key, f DeviceFile, details map[string]string, networks ...netip.Prefix,
+) (d Device, err error) {
 	if err := checkName(name); err != nil {
 		return Device{}, err
 	}
 	if err := validKey(key); err != nil {
 		return Device{}, err
 	}
-	created := s.clock.now()
-	return s.updateDevice(ctx, f, func(t *tx) (Device, error) {
+	w, created := DesiredDevice{Name: name, Key: key, Networks: networks}, s.clock.now()
+	add := func(t *tx) (Device, error) {
 		d, err := t.addDevice(name, key, created)
 		if err != nil {
 			return d, err
 		}
-		err = t.putDetails(key, details)
-		d.Details = detailsOf(t.entities[deviceRef(key)])
+		err = cmp.Or(t.putChanged(deviceRef(key), w.addressCells(nil)), t.putDetails(key, details))
+		d.Details, d.Networks = detailsOf(t.entities[deviceRef(key)]), networks
 		return d, err
+	}
+	err = s.claiming(ctx, []DeviceEdit{{New: &w}}, nil, func() (err error) {
+		d, err = s.updateDevice(ctx, f, add)
+		return err
 	})
+	return d, err
 }
 
 // updateDevice is update for transactions that return a device. It records f as the file of that device.

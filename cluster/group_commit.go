@@ -78,7 +78,7 @@ func (p *pipeline) apply(r *request) {
 		p.base = s.db.NewTransaction(false)
 	}
 	t := newTx(p.reader(), g.writes, *s.replica.Load())
-	t.mayWrite = s.mayWrite
+	t.mayWrite, t.branches = s.mayWrite, s.branches.table.Load()
 	err := s.perform(r, t)
 	size := t.mine.bytes()
 	if err == nil && (len(t.mine) > maxEntries || size > maxBytes) {

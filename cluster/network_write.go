@@ -229,6 +229,12 @@ func (s *Store) checkNetwork(t *tx, was, n Network) error {
 				"an address can be in one place only: choose another range, or change that one first",
 			}
 		}
+		if b, network, found := t.branches.overlapping(p); found {
+			return &NetworkError{
+				n.Name, fmt.Sprintf("cannot have %s, which overlaps %s behind device %q", p, network, b.Name),
+				fmt.Sprintf("choose another range, or change that one first with `gatemesh device set %s --networks`", b.Name),
+			}
+		}
 	}
 	return nil
 }

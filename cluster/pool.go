@@ -246,6 +246,9 @@ func (t *tx) growPool(value string) error {
 	if o, found, err := t.overlappingNetwork(prefix); err != nil || found {
 		return cmp.Or[error](err, &PoolError{value, fmt.Sprintf("overlaps %s (%s)", o.With, o.Other)})
 	}
+	if b, network, found := t.branches.overlapping(prefix); found {
+		return &PoolError{value, fmt.Sprintf("overlaps %s behind device %q", network, b.Name)}
+	}
 	for _, a := range was.notForDevices(prefix) {
 		if name, err := nameAt(t, a); err == nil {
 			return &PoolError{value, fmt.Sprintf("needs %s for itself, the address of device %q", a, name)}

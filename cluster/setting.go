@@ -65,7 +65,7 @@ var AdminSettings = []AdminSetting{
 		SettingAuditLevel, AuditAll, "", "changes that the audit log records: all, security or off",
 		oneOf(AuditAll, AuditSecurity, AuditOff),
 	},
-	{SettingDeviceAllowedIPs, "", "all", "destinations that new devices route through the tunnel", parses(ParseAllowedIPs)},
+	{SettingDeviceAllowedIPs, "", "all", "destinations that new devices route through the tunnel; cluster: the pool and all networks", checkAllowedIPs},
 	{SettingDeviceDNS, "", "none", "resolvers and search domains of new devices", parses(ParseDNS)},
 	{SettingDeviceMTU, "", "auto", "MTU in the configuration of new devices", orNone(between(1280, 1420))},
 	{SettingGatewayMTU, "", "default", "MTU of the gateways, from their next start", orNone(between(minGatewayMTU, maxGatewayMTU))},
@@ -234,6 +234,11 @@ func (t *tx) setSettings(values map[string][]byte) error {
 		}
 		if e.get(fieldValue) != nil && t.isUnchanged(settingRef(name), fieldValue, values[name]) {
 			continue
+		}
+		if name == SettingDeviceAllowedIPs && slices.Contains(splitList(string(values[name])), allowCluster) {
+			if err := t.needAllowCluster(); err != nil {
+				return err
+			}
 		}
 		if name == SettingPool {
 			if err := t.growPool(string(values[name])); err != nil {

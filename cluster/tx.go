@@ -19,6 +19,7 @@ type tx struct {
 	futureLimit uint64
 	stampLimit  uint64                              // of local writes; lower after the wall clock was set back
 	mayWrite    func(what string, format int) error // checks the data format; nil: allowed
+	branches    *branchTable                        // as committed; nil: unknown
 	understood  int                                 // the newest format that mayWrite has allowed
 
 	seq         uint64          // of local writes; 0 before the first

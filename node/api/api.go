@@ -216,7 +216,8 @@ type Device struct {
 	Name          string         `json:"name"`
 	ID            string         `json:"id"` // public key
 	Addresses     []string       `json:"addresses"`
-	Networks      []netip.Prefix `json:"networks,omitempty"` // behind it; not carried yet
+	Networks      []netip.Prefix `json:"networks,omitempty"` // behind it
+	Unrouted      []string       `json:"unrouted,omitempty"` // those of them that are not routed, each with the reason
 	Gateway       string         `json:"gateway"`            // name of its gateway; "" if not connected
 	Endpoint      string         `json:"endpoint"`           // "" if not connected
 	LastHandshake *time.Time     `json:"last_handshake"`     // nil: unknown to all running gateways
@@ -224,7 +225,7 @@ type Device struct {
 	RxBytes       uint64         `json:"rx_bytes"`           // received from the device
 	TxBytes       uint64         `json:"tx_bytes"`           // sent to the device
 	Enabled       bool           `json:"enabled"`
-	Problems      []string       `json:"problems"` // ClockWentBack, UsedTwice (Status says more), ExpiresSoon, FileProblems
+	Problems      []string       `json:"problems"` // ClockWentBack, UsedTwice (Status says more), ExpiresSoon, NetworkUnrouted, FileProblems
 
 	Conflicts []string `json:"conflicts,omitempty"` // IDs of those about it
 
@@ -245,6 +246,8 @@ const (
 	ClockWentBack = "clock went back" // its handshakes are refused as replays
 	UsedTwice     = "used twice"      // two machines have its key
 	ExpiresSoon   = "expires soon"    // within ExpiryWarning
+
+	NetworkUnrouted = "network not routed" // see Device.Unrouted
 )
 
 // ExpiryWarning is how long before a device expires the gateways warn of it.
@@ -256,8 +259,9 @@ func ExpiryText(at time.Time) string { return at.Local().Format("2006-01-02 15:0
 // NewDevice describes a device to add.
 type NewDevice struct {
 	Name      string            `json:"name"`
-	PublicKey string            `json:"public_key"`        // base64; the client makes the key pair and keeps the private key
-	Details   map[string]string `json:"details,omitempty"` // as in a ConfigDevice
+	PublicKey string            `json:"public_key"`         // base64; the client makes the key pair and keeps the private key
+	Details   map[string]string `json:"details,omitempty"`  // as in a ConfigDevice
+	Networks  []netip.Prefix    `json:"networks,omitempty"` // behind it; for administrators only
 	File      FileOptions       `json:"file,omitzero"`
 }
 
@@ -272,6 +276,8 @@ type DeviceChange struct {
 	Name    *string           `json:"name,omitempty"`
 	Enabled *bool             `json:"enabled,omitempty"`
 	Details map[string]string `json:"details,omitempty"` // as in a ConfigDevice
+	// Networks replaces those behind the device; an empty list clears them. It is for administrators only.
+	Networks []netip.Prefix `json:"networks,omitzero"`
 	// ResetClock makes all gateways forget the timestamps of the device's handshakes.
 	ResetClock bool `json:"reset_clock,omitempty"`
 }

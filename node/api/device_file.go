@@ -25,6 +25,8 @@ type FileOptions struct {
 	MTU        *int           `json:"mtu,omitempty"`         // inside the tunnel, in bytes; 0: the setting device-mtu
 	IPv4Only   *bool          `json:"ipv4_only,omitempty"`
 	NoBackups  *bool          `json:"no_backup_gateways,omitempty"`
+	// AllowCluster adds the pool and the networks behind gateways and devices to AllowedIPs. The two are replaced together.
+	AllowCluster bool `json:"allow_cluster,omitempty"`
 }
 
 // Check returns an error if no device could use these destinations or this MTU.
@@ -53,6 +55,8 @@ type Enrolment struct {
 	MTU          int             `json:"mtu"`           // inside the tunnel, in bytes; 0: the device chooses
 	IPv4Only     bool            `json:"ipv4_only"`     // IPv6 addresses and destinations are to be left out
 	Backups      []BackupGateway `json:"backup_gateways"`
+	// FollowsNetworks says that AllowedIPs were worked out from the cluster's networks, and replace those of an old file.
+	FollowsNetworks bool `json:"follows_networks,omitempty"`
 	// Text is all of it as a file for wg-quick and the apps, with KeyPlaceholder for the private key.
 	Text string `json:"text,omitempty"`
 }
@@ -79,9 +83,10 @@ const (
 	FileNamesFormer  = "file names former gateway" // one that was evicted or removed, or has left
 	FileOldEndpoint  = "file has old endpoint"     // a gateway's public address has changed
 	FileLacksBackups = "file lacks backups"        // it names fewer than two living gateways, and a new one would name more
+	FileOldRoutes    = "file has old routes"       // networks have changed, and its allowed IPs depend on them
 	FileOldKey       = "uses old key"              // not the cluster's current WireGuard key, by its last handshake
 	FileRetiredKey   = "uses retired key"          // so it is not answered
 )
 
 // FileProblems lists them.
-var FileProblems = []string{FileNamesFormer, FileOldEndpoint, FileLacksBackups, FileOldKey, FileRetiredKey}
+var FileProblems = []string{FileNamesFormer, FileOldEndpoint, FileLacksBackups, FileOldRoutes, FileOldKey, FileRetiredKey}

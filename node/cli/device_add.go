@@ -28,7 +28,7 @@ var namesFlag = &cli.StringFlag{Name: "file", Usage: "`FILE` with one name on ea
 
 func deviceAddCommand() *cli.Command {
 	own := []cli.Flag{
-		namesFlag,
+		namesFlag, networksFlag,
 		&cli.StringFlag{Name: "out", Value: "devices", Usage: "`DIR` that gets a file NAME.conf for each device"},
 		&cli.BoolFlag{Name: "resume", Usage: "finish the command that was interrupted after it had filled --out"},
 	}
@@ -67,13 +67,16 @@ func deviceAdd(c *cli.Context) (err error) {
 	if b.File, err = parseFileOptions(c); err != nil {
 		return err
 	}
+	networks, err := parseNetworks(c, len(b.Devices))
 	switch {
+	case err != nil:
+		return err
 	case c.Bool("qr") && c.Bool("json"):
 		return usagef("--qr cannot be used with --json")
 	case c.NArg() == 1 && !c.IsSet("file") && !c.IsSet("out"):
-		err = addOne(c, api.NewDevice{Name: b.Devices[0].Name, Details: b.Details, File: b.File})
-	case c.Bool("qr") || c.IsSet("public-key"):
-		return usagef("--qr and --public-key are for one device, without --file and --out")
+		err = addOne(c, api.NewDevice{Name: b.Devices[0].Name, Details: b.Details, Networks: networks, File: b.File})
+	case c.Bool("qr") || c.IsSet("public-key") || networks != nil:
+		return usagef("--networks, --qr and --public-key are for one device, without --file and --out")
 	default:
 		err = ask(c, func(s api.Service) error { return addBatch(c, s, b, dir) })
 	}
@@ -99,6 +102,9 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 		} else if added {
 			warnOfAddress(c, s)
 			err = printFile(c, d.Name, wgquick.Text(e, file))
+		}
+		if err == nil && len(d.Networks) > 0 {
+			tellOfOldRoutes(c, s)
 		}
 		if err == nil || isFinal(err) || c.IsSet("public-key") {
 			return err

@@ -36,7 +36,7 @@ var publicKeyFlag = &cli.StringFlag{
 func fileFlags(own ...cli.Flag) []cli.Flag {
 	return append(own,
 		&cli.StringFlag{Name: "endpoint", Usage: "`HOST:PORT` to connect to, such as a virtual address; else a gateway's public address"},
-		&cli.StringFlag{Name: "allowed-ips", Usage: "`PREFIXES` destinations routed through the tunnel; else the setting device-allowed-ips"},
+		&cli.StringFlag{Name: "allowed-ips", Usage: "`PREFIXES` destinations routed through the tunnel; cluster: the pool and all networks; else the setting device-allowed-ips"},
 		&cli.StringFlag{Name: "dns", Usage: "`LIST` resolvers and search domains, or none; else the setting device-dns"},
 		&cli.IntFlag{Name: "mtu", Usage: "`BYTES` MTU inside the tunnel, such as 1280 for a narrow path; else the setting device-mtu"},
 		&cli.BoolFlag{Name: "ipv4-only", Usage: "leave IPv6 out, for a device that has it switched off"},
@@ -47,7 +47,7 @@ func fileFlags(own ...cli.Flag) []cli.Flag {
 
 func deviceFileCommand() *cli.Command {
 	return &cli.Command{
-		Name: "file", Usage: "renew a device's configuration after gateways have changed", ArgsUsage: "NAME",
+		Name: "file", Usage: "renew a device's configuration after gateways or networks have changed", ArgsUsage: "NAME",
 		Description: "The device keeps its key and stays connected. Options stay as they were last given.\n" +
 			"No gateway has the private key: --update and --from take it from the old file, along with your own lines.\n" +
 			"If that file is out of reach, `gatemesh device rekey` makes a complete one.",
@@ -75,6 +75,10 @@ func parseFileOptions(c *cli.Context) (api.FileOptions, error) {
 	}
 	if c.IsSet("allowed-ips") {
 		for f := range strings.SplitSeq(c.String("allowed-ips"), ",") {
+			if strings.TrimSpace(f) == "cluster" {
+				o.AllowCluster = true
+				continue
+			}
 			p, err := netip.ParsePrefix(strings.TrimSpace(f))
 			if err != nil {
 				return o, usagef("--allowed-ips: %q is not a prefix", strings.TrimSpace(f))
@@ -173,6 +177,7 @@ func deviceFile(c *cli.Context) error {
 		case was != "" && was != e.Endpoint && options.Endpoint == nil:
 			fmt.Fprintf(c.App.ErrWriter, "The endpoint is now %s.\nhint: --endpoint %q brings the old one back\n", e.Endpoint, was)
 		}
+		tellOfDroppedRoutes(c, old, e)
 		if path := c.String("update"); path != "" {
 			return replaceFile(c, path, wgquick.Text(e, old))
 		}
@@ -221,7 +226,7 @@ func combine(old wgquick.File, o api.FileOptions) (wgquick.File, api.FileOptions
 		old.Interface = old.Interface.With("MTU", "")
 	}
 	is6 := func(s string) bool { return strings.Contains(s, ":") }
-	if o.AllowedIPs != nil {
+	if o.AllowedIPs != nil || o.AllowCluster {
 		old.Peer = old.Peer.With("AllowedIPs", "")
 	} else if o.IPv4Only != nil && *o.IPv4Only {
 		allowed := slices.DeleteFunc(strings.Split(old.Peer.Get("AllowedIPs"), ","), is6)

@@ -35,7 +35,7 @@ func deviceSetCommand() *cli.Command {
 		Name: "set", Usage: "change the expiry, note or other details of devices", ArgsUsage: "NAME...",
 		Description: expiresHelp + "\nAn expired device that is renewed connects again with the file that it has.\n" +
 			"What is in that file, such as DNS and MTU, is changed by `gatemesh device file`.",
-		Flags: slices.Concat([]cli.Flag{namesFlag}, detailFlags, callFlags), Action: deviceSet,
+		Flags: slices.Concat([]cli.Flag{namesFlag, networksFlag}, detailFlags, callFlags), Action: deviceSet,
 	}
 }
 
@@ -48,13 +48,27 @@ func deviceSet(c *cli.Context) error {
 	if change.Details, err = parseDetails(c); err != nil {
 		return err
 	}
-	if len(change.Details) == 0 {
+	networks, err := parseNetworks(c, len(devices))
+	if err != nil {
+		return err
+	}
+	if len(change.Details) == 0 && networks == nil {
 		return usagef("nothing to change: give a flag such as --expires or --note")
 	}
 	for _, d := range devices {
 		change.Devices = append(change.Devices, d.Name)
 	}
-	if err := ask(c, func(s api.Service) error { return s.SetDetails(c.Context, change) }); err != nil {
+	err = ask(c, func(s api.Service) error {
+		if networks == nil {
+			return s.SetDetails(c.Context, change)
+		}
+		_, err := s.ChangeDevice(c.Context, devices[0].Name, api.DeviceChange{Networks: networks, Details: change.Details})
+		if err == nil {
+			tellOfOldRoutes(c, s)
+		}
+		return err
+	})
+	if err != nil {
 		return err
 	}
 	tellExpiry(c, change.Details)

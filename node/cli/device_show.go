@@ -46,7 +46,10 @@ func deviceText(d api.Device, now time.Time) string {
 	row("id", d.ID)
 	row("addresses", dash(strings.Join(d.Addresses, ", ")))
 	if len(d.Networks) > 0 {
-		row("networks", wgquick.Join(d.Networks, false)+" (not carried yet)")
+		row("networks", wgquick.Join(d.Networks, false))
+	}
+	for _, text := range d.Unrouted {
+		row("not routed", text)
 	}
 	row("enabled", strconv.FormatBool(d.Enabled))
 	if d.Expired {

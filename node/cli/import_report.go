@@ -58,11 +58,8 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 	isServer := func(dns string) bool {
 		return slices.ContainsFunc(r.Server.Addresses, func(own netip.Prefix) bool { return own.Addr().String() == dns })
 	}
-	var routers, askServer []string
+	var askServer []string
 	for _, p := range r.Server.Peers {
-		if len(p.Networks) > 0 {
-			routers = append(routers, p.Name)
-		}
 		if slices.ContainsFunc(p.Client.DNS, isServer) || len(p.Client.DNS) == 0 && slices.ContainsFunc(r.Server.Defaults.DNS, isServer) {
 			askServer = append(askServer, p.Name)
 		}
@@ -73,9 +70,6 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 	if slices.ContainsFunc(r.Hooks, importer.Hook.Urgent) {
 		add(nil, "Clients may reach more than before, because the hooks marked with ! are not run.")
 	}
-	if len(routers) > 0 {
-		add(routers, "Networks behind clients are kept, but not carried yet. These clients lose them for now, and keep their own addresses:")
-	}
 	if plan.Capacity > 0 {
 		add(nil, "A gateway serves only %d devices unless it has a --capacity. If this one has none, it gets %d; give that to every other one.",
 			node.DefaultCapacity, plan.Capacity)
@@ -83,8 +77,6 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 	if !r.Masquerades {
 		add(nil, "Gateways masquerade (NAT), which the server's files do not: other hosts will see a gateway's address in place of a client's.")
 	}
-	add(nil, "From the second gateway on, traffic between clients works only if one gateway serves both, and other hosts reach "+
-		"a client only through the gateway that serves it. That may hit any client.")
 	if len(askServer) > 0 {
 		add(askServer, "Every gateway has the server's address inside the tunnel, so run its services on each. These clients ask a DNS resolver there:")
 	} else if len(r.Server.Addresses) > 0 {
@@ -164,7 +156,7 @@ func (r *importReport) writeDevices(b *strings.Builder) error {
 		note(p.PresharedKey != "", "preshared key")
 		note(p.Keepalive > 0, "keepalive %d s", p.Keepalive)
 		note(p.Endpoint != "", "called at %s", p.Endpoint)
-		note(len(p.Networks) > 0, "not carried yet: %s", wgquick.Join(p.Networks, false))
+		note(len(p.Networks) > 0, "networks %s", wgquick.Join(p.Networks, false))
 		note(p.Note != "", "note %q", p.Note)
 		rows = append(rows, table.Row{p.Name, p.PublicKey[:keyLength], dash(strings.Join(addresses, " ")), strings.Join(also, "; ")})
 	}

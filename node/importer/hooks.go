@@ -171,7 +171,7 @@ var explanations = []struct {
 		"this translates only some packets; gatemesh masquerades all that devices send, so they may reach more than before",
 	},
 	{regexp.MustCompile(`^iptables .* -j TCPMSS --clamp-mss-to-pmtu$`), Covered, "gatemesh fits the segment size of TCP to the tunnel by itself"},
-	{regexp.MustCompile(inForward + fromTunnel + toTunnel + accept), Manual, "traffic between clients is not carried yet"},
+	{regexp.MustCompile(inForward + fromTunnel + toTunnel + accept), Manual, "for traffic between clients; " + hereFirewall},
 	{regexp.MustCompile(inForward + `(` + toOther + `)?(` + fromTunnel + `)+(` + toOther + `)?` + accept), Manual, hereFirewall},
 	{regexp.MustCompile(inForward + `(` + fromOther + `|` + toTunnel + `)*` + replies + accept), Manual, hereFirewall},
 	{
@@ -189,7 +189,7 @@ var explanations = []struct {
 	{regexp.MustCompile(`^firewall-cmd .*--(add|change)-interface`), Restricts, "the zone says what clients may reach: give it to gatemesh0 on each gateway"},
 	{regexp.MustCompile(`^nft add table (\w+ )?[\w%-]+$|^nft add chain `), Manual, "needed only for those of its rules that you keep"},
 	{regexp.MustCompile(`^ip( -[46])? route (add|replace) POOL dev %i$`), Covered, "gatemesh routes the devices' addresses by itself"},
-	{regexp.MustCompile(`^ip( -[46])? route (add|replace) \S+( via \S+)? dev %i$`), Manual, "networks behind a client are not carried yet"},
+	{regexp.MustCompile(`^ip( -[46])? route (add|replace) \S+( via \S+)? dev %i$`), Manual, "gatemesh routes the networks in a client's AllowedIPs by itself; any other needs `gatemesh device set NAME --networks`"},
 }
 
 var undoes = regexp.MustCompile(`^(iptables (-t \w+ )?-[DFX]|(nft|ufw( route)?|ip( -[46])? \w+|tc \w+) (del|delete|flush)|firewall-cmd .*--remove|sysctl .*forward\w*=0|echo 0 > /proc/sys/net)\b`)

@@ -77,6 +77,9 @@ func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (api.Confi
 		return out, err
 	}
 	edits, err := s.changedDevices(a, settings)
+	if err == nil {
+		err = s.store.CheckBranches(edits, settings)
+	}
 	if err != nil {
 		return out, configError(err)
 	}

@@ -21,7 +21,7 @@ func (s *Service) PlanDevices(_ context.Context, b api.DeviceBatch) (plan api.De
 	if err := s.store.ChooseAddresses(want); err != nil {
 		return plan, batchError(b, err)
 	}
-	if plan.Common, err = s.commonEnrolment(want[0].File); err != nil {
+	if plan.Common, err = s.commonEnrolment(want[0].File, nil); err != nil {
 		return plan, err
 	}
 	gateways, err := s.store.Gateways()
@@ -76,7 +76,7 @@ func (s *Service) parseBatch(b api.DeviceBatch) ([]cluster.DesiredDevice, error)
 	if n := len(b.Devices); n == 0 || n > api.MaxBatch {
 		return nil, api.Errorf(api.Invalid, "", "%d devices; give 1 to %d at once", n, api.MaxBatch)
 	}
-	file, gateways, err := s.planCommonFile(cluster.Key{}, b.File)
+	file, gateways, err := s.planCommonFile(cluster.Key{}, b.File, nil)
 	if err != nil {
 		return nil, err
 	}

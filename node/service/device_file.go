@@ -3,6 +3,7 @@ package service
 import (
 	"cmp"
 	"context"
+	"net/netip"
 	"strconv"
 
 	"gatemesh/cluster"
@@ -23,7 +24,7 @@ func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOpt
 	if err != nil {
 		return api.Enrolment{}, deviceError(ref, err)
 	}
-	f, err := s.planFile(d.Key, d.Key, o)
+	f, err := s.planFile(d.Key, d.Key, o, d.Networks)
 	if err == nil {
 		err = s.store.SetDeviceFile(ctx, d.Key, f)
 	}
@@ -33,15 +34,15 @@ func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOpt
 	return s.enrolment(ctx, d)
 }
 
-// planFile returns the next file of a device whose key was old, and will be key.
-func (s *Service) planFile(old, key cluster.Key, o api.FileOptions) (cluster.DeviceFile, error) {
-	f, gateways, err := s.planCommonFile(old, o)
+// planFile returns the next file of a device whose key was old, and will be key. own is the networks behind it.
+func (s *Service) planFile(old, key cluster.Key, o api.FileOptions, own []netip.Prefix) (cluster.DeviceFile, error) {
+	f, gateways, err := s.planCommonFile(old, o, own)
 	f.Backups = gateways.backups(key, f)
 	return f, err
 }
 
 // planCommonFile is planFile but for the choice of backups among the gateways, which differs between devices.
-func (s *Service) planCommonFile(old cluster.Key, o api.FileOptions) (cluster.DeviceFile, fileGateways, error) {
+func (s *Service) planCommonFile(old cluster.Key, o api.FileOptions, own []netip.Prefix) (cluster.DeviceFile, fileGateways, error) {
 	r, err := s.started()
 	if err != nil {
 		return cluster.DeviceFile{}, nil, err
@@ -65,14 +66,16 @@ func (s *Service) planCommonFile(old cluster.Key, o api.FileOptions) (cluster.De
 	if f.Endpoint, f.Gateway = gateways.endpoint(f); f.Endpoint == "" {
 		f.Endpoint, f.Gateway = s.defaultEndpoint(r)
 	}
-	return f, gateways, nil
+	routes, err := s.clusterRoutes(gateways)
+	f.Routes = routes.mark(f, own)
+	return f, gateways, err
 }
 
 // withOptions returns f with the options that are set, or an *api.Error if no device could use the result.
 func withOptions(f cluster.DeviceFile, o api.FileOptions) (cluster.DeviceFile, error) {
 	f.MTU, f.IPv4Only, f.NoBackups = *cmp.Or(o.MTU, &f.MTU), *cmp.Or(o.IPv4Only, &f.IPv4Only), *cmp.Or(o.NoBackups, &f.NoBackups)
-	if o.AllowedIPs != nil {
-		f.AllowedIPs = o.AllowedIPs
+	if o.AllowedIPs != nil || o.AllowCluster {
+		f.AllowedIPs, f.AllowCluster = o.AllowedIPs, o.AllowCluster
 	}
 	f.DNS = *cmp.Or(o.DNS, &f.DNS)
 	if _, err := cluster.ParseDNS(f.DNS); err != nil {
@@ -92,17 +95,13 @@ func withOptions(f cluster.DeviceFile, o api.FileOptions) (cluster.DeviceFile, e
 
 // withDefaults returns f with the cluster's settings where the administrator chose nothing.
 func (s *Service) withDefaults(f cluster.DeviceFile) (cluster.DeviceFile, error) {
-	allowed, err1 := s.store.AdminSetting(cluster.SettingDeviceAllowedIPs)
 	dns, err2 := s.store.AdminSetting(cluster.SettingDeviceDNS)
 	mtu, err3 := s.store.AdminSetting(cluster.SettingDeviceMTU)
-	if len(f.AllowedIPs) == 0 {
-		f.AllowedIPs, _ = cluster.ParseAllowedIPs(allowed) // checked when it was set
-	}
 	if f.MTU == 0 {
 		f.MTU, _ = strconv.Atoi(mtu) // 0 if empty
 	}
 	f.DNS = cmp.Or(f.DNS, dns)
-	return f, cmp.Or(err1, err2, err3)
+	return f, cmp.Or(err2, err3)
 }
 
 // enrolment returns what a device needs to connect, by its recorded file.
@@ -115,7 +114,7 @@ func (s *Service) enrolment(ctx context.Context, d cluster.Device) (api.Enrolmen
 		return api.Enrolment{}, api.Errorf(api.Unavailable, "see `gatemesh gateway list`, then `gatemesh device rekey` with --endpoint",
 			"device %s has no valid endpoint", d.Name)
 	}
-	e, err := s.commonEnrolment(f)
+	e, err := s.commonEnrolment(f, d.Networks)
 	if err != nil {
 		return e, err
 	}
@@ -129,13 +128,25 @@ func (s *Service) enrolment(ctx context.Context, d cluster.Device) (api.Enrolmen
 	return e, err
 }
 
-// commonEnrolment returns what all devices with the same options have in their files.
-func (s *Service) commonEnrolment(f cluster.DeviceFile) (api.Enrolment, error) {
-	f, err := s.withDefaults(f)
+// commonEnrolment returns what all devices with the same options and networks have in their files.
+func (s *Service) commonEnrolment(f cluster.DeviceFile, own []netip.Prefix) (api.Enrolment, error) {
+	gateways, err := s.fileGateways()
+	if err != nil {
+		return api.Enrolment{}, err
+	}
+	routes, err := s.clusterRoutes(gateways)
+	if err != nil {
+		return api.Enrolment{}, err
+	}
+	if len(own) > 0 {
+		f.DNS = cmp.Or(f.DNS, "none") // a router keeps its resolver, and without resolvconf wg-quick fails on this line
+	}
+	f, err = s.withDefaults(f)
 	dns, _ := cluster.ParseDNS(f.DNS) // replicated unchecked: what is invalid stays out of the file
 	return api.Enrolment{
 		PublicKey: cluster.KeyString(f.ClusterKey), Endpoint: f.Endpoint,
-		AllowedIPs: f.AllowedIPs, Keepalive: deviceKeepalive, DNS: dns, MTU: f.MTU, IPv4Only: f.IPv4Only,
+		AllowedIPs: routes.allowedIPs(f, own), FollowsNetworks: f.Routes != 0,
+		Keepalive: deviceKeepalive, DNS: dns, MTU: f.MTU, IPv4Only: f.IPv4Only,
 	}, err
 }
 
@@ -151,14 +162,17 @@ func backupsOf(f cluster.DeviceFile, gateways []cluster.Gateway) (all []api.Back
 }
 
 // withFile adds to a device what its last file says, and what is wrong with that.
-func withFile(d api.Device, f cluster.DeviceFile, gateways fileGateways, names map[cluster.Node]string) api.Device {
-	if problem := gateways.problem(f); problem != "" && d.Enabled && !d.Expired {
+func withFile(d api.Device, f cluster.DeviceFile, v deviceView) api.Device {
+	if problem := v.gateways.problem(f); problem != "" && d.Enabled && !d.Expired {
 		d.Problems = append(d.Problems, problem)
+	}
+	if v.routes.outdated(f, d.Networks) && d.Enabled && !d.Expired {
+		d.Problems = append(d.Problems, api.FileOldRoutes)
 	}
 	if f.Endpoint != "" {
 		d.File = &api.DeviceFile{Endpoint: f.Endpoint, Backups: []string{}, NoBackups: f.NoBackups}
 		for _, b := range f.Backups {
-			d.File.Backups = append(d.File.Backups, gatewayName(b.Node, names))
+			d.File.Backups = append(d.File.Backups, gatewayName(b.Node, v.names))
 		}
 	}
 	return d

@@ -30,6 +30,9 @@ func newIndexedDevice(d cluster.Device, f cluster.DeviceFile) *indexedDevice {
 	for _, a := range d.Addresses {
 		text = a.AppendTo(append(text, '\n'))
 	}
+	for _, network := range d.Networks {
+		text = network.AppendTo(append(text, '\n'))
+	}
 	return &indexedDevice{d, f, cluster.KeyString(d.Key), string(text)}
 }
 

@@ -60,6 +60,7 @@ func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error
 type deviceView struct {
 	names     map[cluster.Node]string
 	gateways  fileGateways
+	routes    clusterRoutes
 	keys      cluster.WireGuardKeys
 	stats     session.Stats
 	conflicts map[cluster.Key][]string
@@ -69,14 +70,16 @@ func (s *Service) deviceView(stats session.Stats, conflicts conflictIndex) (devi
 	names, err1 := s.store.GatewayNames()
 	gateways, err2 := s.fileGateways()
 	keys, err3 := s.store.WireGuardKeys()
-	return deviceView{names, gateways, keys, stats, conflicts.byDevice}, cmp.Or(err1, err2, err3)
+	routes, err4 := s.clusterRoutes(gateways)
+	return deviceView{names, gateways, routes, keys, stats, conflicts.byDevice}, cmp.Or(err1, err2, err3, err4)
 }
 
 // devices describes devices in full.
 func (s *Service) devices(some []*indexedDevice, v deviceView) []api.Device {
 	out := make([]api.Device, len(some))
 	for i, d := range some {
-		out[i] = withFile(withKey(s.device(d.Device, v.names, v.stats), d.file, v.keys), d.file, v.gateways, v.names)
+		out[i] = withFile(withKey(s.device(d.Device, v.names, v.stats), d.file, v.keys), d.file, v)
+		out[i] = withBranch(out[i], s.store.Branch(d.Key))
 		out[i].Conflicts = v.conflicts[d.Key]
 	}
 	return out
@@ -99,11 +102,14 @@ func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.Enrolment
 }
 
 func (s *Service) addDevice(ctx context.Context, key cluster.Key, d api.NewDevice) (cluster.Device, error) {
-	f, err := s.planFile(key, key, d.File)
+	if err := mayRouteToDevice(ctx); err != nil && len(d.Networks) > 0 {
+		return cluster.Device{}, err
+	}
+	f, err := s.planFile(key, key, d.File, d.Networks)
 	if err != nil {
 		return cluster.Device{}, err
 	}
-	added, err := s.store.AddDeviceWithFile(once(ctx, 0), d.Name, key, f, d.Details)
+	added, err := s.store.AddDeviceWithFile(once(ctx, 0), d.Name, key, f, d.Details, d.Networks...)
 	if errors.Is(err, cluster.ErrRepeated) {
 		added, err = s.store.Device(key)
 	}
@@ -122,9 +128,15 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 	if _, err := cluster.NormalDetails(c.Details); err != nil { // before anything is changed
 		return api.Device{}, deviceError(ref, err)
 	}
+	if err := mayRouteToDevice(ctx); err != nil && c.Networks != nil {
+		return api.Device{}, err
+	}
 	d, err := s.findOnce(ctx, ref)
 	if errors.Is(err, cluster.ErrRepeated) && c.Name != nil { // it has its new name
 		d, err = s.store.FindDevice(*c.Name)
+	}
+	if err == nil && c.Networks != nil { // first: it is the likeliest to be refused
+		err = s.setNetworks(ctx, d, c.Networks)
 	}
 	if err == nil && c.Name != nil && *c.Name != d.Name {
 		err = done(s.store.RenameDevice(once(ctx, 0), d.Key, *c.Name))
@@ -156,7 +168,7 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 	d, err := s.findOnce(ctx, ref)
 	var f cluster.DeviceFile
 	if err == nil {
-		f, err = s.planFile(d.Key, key, k.File)
+		f, err = s.planFile(d.Key, key, k.File, d.Networks)
 	}
 	if err == nil {
 		d, err = s.store.RekeyDeviceWithFile(once(ctx, 0), d.Key, key, f)
@@ -239,6 +251,7 @@ func deviceError(ref string, err error) error {
 	var name *cluster.NameError
 	var detail *cluster.DetailError
 	var pool *cluster.PoolError
+	var branch *cluster.BranchError
 	switch {
 	case err == nil:
 		return nil
@@ -255,6 +268,8 @@ func deviceError(ref string, err error) error {
 		return api.Errorf(api.Invalid, "", "%v", err)
 	case errors.Is(err, cluster.ErrTooLarge):
 		return api.Errorf(api.Invalid, "make it smaller", "%v", err)
+	case errors.As(err, &branch):
+		return api.Errorf(api.Invalid, "name a range of hosts that is nowhere else, such as 10.20.0.0/16; or change what is in its way first", "%v", err)
 	case errors.As(err, &pool):
 		return api.Errorf(api.Invalid, "choose another prefix", "%v", err)
 	case errors.Is(err, cluster.ErrPoolFull):

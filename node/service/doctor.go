@@ -38,7 +38,7 @@ func (s *Service) standingChecks(r *Running) []api.Check {
 
 // clusterChecks returns the standing checks in which all gateways come to the same result.
 func (s *Service) clusterChecks() []api.Check {
-	return slices.Concat(s.checkWireGuardKeys(), s.checkImported(), s.membership.CheckReverted(), s.checkDevices(), s.checkDependents())
+	return slices.Concat(s.checkWireGuardKeys(), s.checkImported(), s.membership.CheckReverted(), s.checkDevices(), s.checkBranches(), s.checkDependents())
 }
 
 // gatewayChecks returns the other standing checks.

@@ -64,6 +64,7 @@ type callees struct {
 	wakeup    chan struct{}           // capacity 1
 	byKey     map[cluster.Key]*callee // of callLoop
 	byAddress sync.Map                // netip.Addr inside the tunnel to *callee
+	byBranch  sync.Map                // cluster.Key to *callee, for the networks behind it
 	changed   sync.Map                // set of cluster.Key
 }
 
@@ -72,6 +73,7 @@ func (all *callees) put(k cluster.Key, c *callee) {
 	old := all.byKey[k]
 	if old != nil {
 		delete(all.byKey, k)
+		all.byBranch.Delete(k)
 		for _, a := range old.addresses {
 			all.byAddress.CompareAndDelete(a, old)
 		}
@@ -84,6 +86,7 @@ func (all *callees) put(k cluster.Key, c *callee) {
 		c = old
 	}
 	all.byKey[k] = c
+	all.byBranch.Store(k, c)
 	for _, a := range c.addresses {
 		all.byAddress.Store(a, c)
 	}
@@ -100,6 +103,9 @@ func (m *Manager) DevicesChanged(devices []cluster.Key) {
 // OnWanted is the engine's [vpn.Config.Wanted].
 func (m *Manager) OnWanted(a netip.Addr) bool {
 	v, _ := m.callees.byAddress.Load(a)
+	if k, behind := m.store.BranchAt(a); behind {
+		v, _ = m.callees.byBranch.Load(k)
+	}
 	c, ok := v.(*callee)
 	if ok && !c.wanted.Swap(true) {
 		wake(m.callees.wakeup)

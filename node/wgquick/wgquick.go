@@ -20,12 +20,14 @@ const (
 	titleComment  = "# gatemesh: "
 	keyComment    = "# PrivateKey = the private key of "
 	backupComment = "# backup gateway "
+	branchComment = "# branch: "
 )
 
 // File is a device's configuration without its backup gateways.
 type File struct {
 	Interface Section // [Interface]
 	Peer      Section // the cluster's [Peer]
+	branch    bool    // it was written for a device with networks behind it
 }
 
 // Section is the lines below a heading. Keys ignore case, and # begins a comment, as in wg(8).
@@ -93,6 +95,8 @@ func Parse(text string) (f File, err error) {
 		line = strings.TrimSpace(line)
 		begins := func(comment string) bool { return strings.HasPrefix(line, comment) }
 		switch key, _ := splitLine(line); {
+		case begins(branchComment):
+			f.branch = true
 		case line == "" || begins(titleComment) || begins(keyComment) || begins(backupComment):
 		case strings.EqualFold(key, "[Interface]"):
 			current = &f.Interface
@@ -114,8 +118,14 @@ func Parse(text string) (f File, err error) {
 }
 
 // Text writes the configuration of a device. Addresses, the peers' keys and endpoints are those of e; whatever else
-// old has, stays. Without a private key the user adds it on the device.
+// old has, stays, unless it follows from networks. Without a private key the user adds it on the device.
 func Text(e api.Enrolment, old File) string {
+	if e.FollowsNetworks || old.branch {
+		old.Peer = old.Peer.With("AllowedIPs", "")
+	}
+	if len(e.Device.Networks) > 0 && !old.branch {
+		old.Interface = old.Interface.With("DNS", "")
+	}
 	iface := old.Interface.With("Address", Join(hostPrefixes(e.Device.Addresses), e.IPv4Only))
 	if iface.Get("PrivateKey") == "" {
 		iface = slices.Insert(iface, 0, keyComment+e.Device.ID)
@@ -130,13 +140,23 @@ func Text(e api.Enrolment, old File) string {
 	peer := old.Peer.With("PublicKey", e.PublicKey).With("PresharedKey", e.PresharedKey).
 		withDefault("AllowedIPs", cmp.Or(Join(e.AllowedIPs, e.IPv4Only), Join(everything, e.IPv4Only))).
 		With("Endpoint", oneLine(e.Endpoint)).withDefault("PersistentKeepalive", keepalive)
-	text := fmt.Sprintf("%s%s\n[Interface]\n%s\n[Peer]\n%s", titleComment, oneLine(e.Device.Name), iface, peer)
+	text := fmt.Sprintf("%s%s\n%s[Interface]\n%s\n[Peer]\n%s", titleComment, oneLine(e.Device.Name), branchAdvice(e.Device.Networks), iface, peer)
 	for _, b := range e.Backups { // no AllowedIPs line: wg(8) refuses an empty one
 		peer = Section{}.With("PublicKey", b.PublicKey).With("PresharedKey", e.PresharedKey).
 			With("Endpoint", oneLine(b.Endpoint)).With("PersistentKeepalive", keepalive)
 		text += fmt.Sprintf("\n%s%s\n[Peer]\n%s", backupComment, oneLine(b.Name), peer)
 	}
 	return text
+}
+
+// branchAdvice returns comments on what a router needs besides the file. They are no PostUp lines, which only wg-quick takes.
+func branchAdvice(networks []netip.Prefix) string {
+	if len(networks) == 0 {
+		return ""
+	}
+	return branchComment + "this device is the router for " + Join(networks, false) + ".\n" +
+		branchComment + "let it forward between them and the tunnel, without NAT. On Linux:\n" +
+		branchComment + "  sysctl -w net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1\n"
 }
 
 // Template returns [api.Enrolment.Text].

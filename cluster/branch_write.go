@@ -1,0 +1,117 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"math"
+	"net/netip"
+	"slices"
+)
+
+// SetBranchNetworks replaces the networks behind a device; none clears them. Errors: ErrNotFound (wrapped), *BranchError,
+// *LimitError, *OldFormatError.
+func (s *Store) SetBranchNetworks(ctx context.Context, key Key, networks []netip.Prefix) error {
+	d, err := s.Device(key)
+	if err != nil {
+		return err
+	}
+	w := DesiredDevice{Name: d.Name, Key: key, Networks: append([]netip.Prefix{}, networks...)}
+	return s.claiming(ctx, []DeviceEdit{{Old: &d, New: &w}}, nil, func() error {
+		return s.update(ctx, func(t *tx) error {
+			e, err := t.aliveDevice(key)
+			if err != nil {
+				return err
+			}
+			return t.putChanged(deviceRef(key), w.addressCells(e))
+		})
+	})
+}
+
+// claimsNetworks reports whether an edit gives a device networks that have to be checked. An import takes what it finds.
+func (e DeviceEdit) claimsNetworks() bool {
+	return e.New != nil && !e.imported && len(e.New.Networks) > 0 && (e.Old == nil || e.New.ChangesNetworks(e.Old))
+}
+
+// claiming calls write unless CheckBranches refuses. Of two requests for one network at this gateway, one is refused.
+func (s *Store) claiming(ctx context.Context, edits []DeviceEdit, settings map[string][]byte, write func() error) error {
+	if !slices.ContainsFunc(edits, DeviceEdit.claimsNetworks) {
+		return write()
+	}
+	select {
+	case s.branches.writing <- struct{}{}:
+		defer func() { <-s.branches.writing }()
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+	if err := s.CheckBranches(edits, settings); err != nil {
+		return err
+	}
+	return write()
+}
+
+// CheckBranches returns why ApplyDevices would refuse the networks that edits give to devices: a *BranchError, *LimitError
+// or *OldFormatError. It writes nothing.
+func (s *Store) CheckBranches(edits []DeviceEdit, settings map[string][]byte) error {
+	claiming := filter(edits, DeviceEdit.claimsNetworks)
+	if len(claiming) == 0 {
+		return nil
+	}
+	if err := s.mayWrite("a network behind a device", NetworksFormat); err != nil {
+		return err
+	}
+	obstacles, err := s.branchObstacles()
+	if err != nil {
+		return err
+	}
+	if prefix, err := ParsePool(string(settings[SettingPool])); err == nil {
+		obstacles = append(obstacles, poolObstacles(Pool{Prefixes: []netip.Prefix{prefix}})...)
+	}
+	table := settleBranches(s.branches.claimsAfter(edits), obstacles)
+	for _, e := range claiming {
+		if n := len(e.New.Networks); n > MaxNetworks {
+			return &LimitError{What: fmt.Sprintf("number of networks of device %q", e.New.Name), Got: n, Max: MaxNetworks}
+		}
+		for _, network := range e.New.Networks {
+			if reason := unfitPrefix(network); reason != "" { // settling forgives host bits
+				return &BranchError{e.New.Name, network, reason}
+			}
+		}
+		if unusable := table.byKey[e.New.Key].Unusable; len(unusable) > 0 {
+			return unusable[0]
+		}
+	}
+	return nil
+}
+
+// claimsAfter returns all claims as edits would leave them.
+func (x *branchIndex) claimsAfter(edits []DeviceEdit) []branchClaim {
+	x.mu.Lock()
+	claims := maps.Clone(x.claims)
+	x.mu.Unlock()
+	for _, e := range edits {
+		switch {
+		case e.Old != nil && (e.New == nil || e.New.ChangesNetworks(e.Old)):
+			delete(claims, e.Old.Key)
+		case e.Old == nil && claims[e.New.Key].name == e.New.Name: // a request that is repeated
+			delete(claims, e.New.Key)
+		}
+	}
+	all := slices.Collect(maps.Values(claims))
+	for _, e := range filter(edits, DeviceEdit.claimsNetworks) {
+		all = append(all, branchClaim{e.New.Key, e.New.Name, e.New.Networks, math.MaxUint64})
+	}
+	return all
+}
+
+// ImportedBranches returns what would become of the networks behind the devices of an import, in a cluster that has nothing
+// else. Of two that overlap, the store may choose the other one.
+func (im *Import) ImportedBranches() []Branch {
+	var claims []branchClaim
+	for _, d := range im.Devices {
+		if len(d.Networks) > 0 {
+			claims = append(claims, branchClaim{key: d.Key, name: d.Name, networks: d.Networks})
+		}
+	}
+	return settleBranches(claims, poolObstacles(im.Pool)).all
+}

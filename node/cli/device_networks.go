@@ -1,0 +1,73 @@
+package cli
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/urfave/cli/v2"
+
+	"gatemesh/node/api"
+	"gatemesh/node/wgquick"
+)
+
+var networksFlag = &cli.StringFlag{Name: "networks", Usage: "`PREFIXES` that lie behind the device, as behind a branch's router; or none"}
+
+// parseNetworks reads networksFlag, for so many devices. It returns nil if the flag was not given.
+func parseNetworks(c *cli.Context, devices int) ([]netip.Prefix, error) {
+	switch {
+	case !c.IsSet("networks"):
+		return nil, nil
+	case devices > 1:
+		return nil, usagef("--networks is for one device: a network can be behind only one")
+	case c.String("networks") == "none":
+		return []netip.Prefix{}, nil
+	}
+	var networks []netip.Prefix
+	for f := range strings.SplitSeq(c.String("networks"), ",") {
+		p, err := netip.ParsePrefix(strings.TrimSpace(f))
+		if err != nil {
+			return nil, usagef("--networks: %.60q is not a prefix such as 10.20.0.0/16", strings.TrimSpace(f))
+		}
+		if !slices.Contains(networks, p) {
+			networks = append(networks, p)
+		}
+	}
+	return networks, nil
+}
+
+// tellOfOldRoutes names the devices whose files do not fit the networks any more. The change is made, so it does not fail.
+func tellOfOldRoutes(c *cli.Context, s api.Service) {
+	devices, _ := s.ListDevices(c.Context)
+	var names []string
+	for _, d := range devices {
+		if slices.Contains(d.Problems, api.FileOldRoutes) {
+			names = append(names, d.Name)
+		}
+	}
+	if len(names) == 0 {
+		return
+	}
+	const few = 5
+	if n := len(names); n > few {
+		names = append(names[:few], fmt.Sprintf("and %d more, which `gatemesh device list` marks", n-few))
+	}
+	fmt.Fprintf(c.App.ErrWriter, "These devices have other networks in their files: %s.\n"+
+		"hint: renew each with `gatemesh device file NAME --update FILE`, and load it on the device\n", strings.Join(names, ", "))
+}
+
+// tellOfDroppedRoutes names the destinations that an old file had and its successor lacks. They may have been added by hand.
+func tellOfDroppedRoutes(c *cli.Context, old wgquick.File, e api.Enrolment) {
+	var dropped []string
+	for f := range strings.SplitSeq(old.Peer.Get("AllowedIPs"), ",") {
+		p, err := netip.ParsePrefix(strings.TrimSpace(f))
+		covers := func(q netip.Prefix) bool { return q.Bits() <= p.Bits() && q.Contains(p.Addr()) }
+		if err == nil && e.FollowsNetworks && !slices.ContainsFunc(e.AllowedIPs, covers) {
+			dropped = append(dropped, p.String())
+		}
+	}
+	if list := strings.Join(dropped, ","); list != "" {
+		fmt.Fprintf(c.App.ErrWriter, "AllowedIPs no longer has all of %s.\nhint: if that is not meant, give --allowed-ips cluster,%[1]s\n", list)
+	}
+}

@@ -1,0 +1,57 @@
+package service
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+// mayRouteToDevice refuses all but administrators: a network behind a device draws the traffic of others to it.
+func mayRouteToDevice(ctx context.Context) error {
+	if role := api.CallerOf(ctx).Role; role != "" && role != api.RoleAdmin { // "": the control socket
+		return api.Errorf(api.Forbidden, "it needs the role admin", "the role %s may not set the networks behind a device", role)
+	}
+	return nil
+}
+
+// setNetworks replaces the networks behind a device.
+func (s *Service) setNetworks(ctx context.Context, d cluster.Device, networks []netip.Prefix) error {
+	if err := done(s.store.SetBranchNetworks(once(ctx, 4), d.Key, networks)); err != nil {
+		return err
+	}
+	s.log.Info("networks behind device set", "device", d.Name, "networks", networks)
+	return nil
+}
+
+// withBranch adds to a device which of its networks are not routed.
+func withBranch(d api.Device, b cluster.Branch) api.Device {
+	for _, e := range b.Unusable {
+		d.Unrouted = append(d.Unrouted, fmt.Sprint(e.Network, " ", e.Reason))
+	}
+	if len(d.Unrouted) > 0 {
+		d.Problems = append(d.Problems, api.NetworkUnrouted)
+	}
+	return d
+}
+
+// checkBranches reports the networks behind devices that are not routed.
+func (s *Service) checkBranches() (all []api.Check) {
+	for _, b := range s.store.Branches() {
+		if len(b.Unusable) == 0 {
+			continue
+		}
+		c := api.Check{
+			Name: "branches", Result: api.Warn, Text: b.Unusable[0].Error() + ", and is not routed",
+			Hint: fmt.Sprintf("remove what is in its way, or change it with `gatemesh device set %s --networks LIST`", b.Name),
+		}
+		if len(all) == maxDeviceChecks {
+			c.Text, c.Hint = "further devices have networks that are not routed", "`gatemesh device list` marks them"
+			return append(all, c)
+		}
+		all = append(all, c)
+	}
+	return all
+}

@@ -1,0 +1,139 @@
+package service
+
+import (
+	"cmp"
+	"encoding/binary"
+	"hash/fnv"
+	"net/netip"
+	"slices"
+
+	"go4.org/netipx"
+
+	"gatemesh/cluster"
+)
+
+// clusterRoutes is what the word "cluster" stands for among the allowed IPs of a device's file. Its methods decide which
+// destinations a file sends into the tunnel.
+type clusterRoutes struct {
+	pool     []netip.Prefix
+	networks []netip.Prefix // behind gateways and devices
+	gateways []netip.Addr   // to which devices send their datagrams
+	hash     uint64
+
+	setting        []netip.Prefix // device-allowed-ips
+	settingCluster bool           // and whether it has the word
+}
+
+func (s *Service) clusterRoutes(gateways fileGateways) (r clusterRoutes, err error) {
+	pool, err1 := s.store.PoolInUse()
+	networks, err2 := s.store.Networks()
+	setting, err3 := s.store.AdminSetting(cluster.SettingDeviceAllowedIPs)
+	r.pool = pool.All()
+	r.setting, r.settingCluster, _ = cluster.ParseAllowedIPs(setting) // checked when it was set
+	for _, n := range networks {
+		r.networks = append(r.networks, n.Prefixes...)
+	}
+	for _, b := range s.store.Branches() {
+		r.networks = append(r.networks, b.Networks...)
+	}
+	for _, g := range gateways {
+		r.gateways = append(append(r.gateways, g.ip), g.Virtual...)
+	}
+	r.hash = hashPrefixes(0, r.allowedIPs(cluster.DeviceFile{AllowCluster: true}, nil))
+	return r, cmp.Or(err1, err2, err3)
+}
+
+func isDefaultRoute(p netip.Prefix) bool { return p.Bits() == 0 }
+
+// chosen returns the destinations of a file by its options, else by the setting. own is the networks behind the device.
+// A branch gets the cluster unasked, and never the whole internet.
+func (r clusterRoutes) chosen(f cluster.DeviceFile, own []netip.Prefix) (prefixes []netip.Prefix, withCluster bool) {
+	switch {
+	case f.AllowCluster || len(f.AllowedIPs) > 0:
+		return f.AllowedIPs, f.AllowCluster
+	case len(own) > 0:
+		return slices.DeleteFunc(slices.Clone(r.setting), isDefaultRoute), true
+	}
+	return r.setting, r.settingCluster
+}
+
+// allowedIPs returns the line AllowedIPs of a file; none: all destinations.
+//
+// A default route stays whole. wg-quick, NetworkManager and OpenWrt let the device's own routes go before it and keep the
+// tunnel's datagrams out of it. With pieces of it wg-quick does neither, and a gateway that joins later would be
+// sought inside the tunnel.
+func (r clusterRoutes) allowedIPs(f cluster.DeviceFile, own []netip.Prefix) []netip.Prefix {
+	chosen, withCluster := r.chosen(f, own)
+	if !withCluster && len(own) == 0 {
+		return chosen
+	}
+	if withCluster {
+		chosen = slices.Concat(chosen, r.networks, r.pool)
+	}
+	var outside, inside netipx.IPSetBuilder
+	for _, p := range own {
+		if !slices.ContainsFunc(r.pool, p.Overlaps) && !isDefaultRoute(p) { // an import may have left such
+			outside.AddPrefix(p)
+		}
+	}
+	endpoint, _ := parseEndpoint(f.Endpoint)
+	for _, a := range append([]netip.Addr{endpoint}, r.gateways...) {
+		if a.IsValid() && !slices.ContainsFunc(r.pool, func(p netip.Prefix) bool { return p.Contains(a) }) {
+			outside.Add(a)
+		}
+	}
+	for _, p := range chosen {
+		inside.AddPrefix(p)
+	}
+	inside.RemoveSet(setOf(&outside))
+	for _, p := range chosen {
+		if isDefaultRoute(p) {
+			inside.AddPrefix(p)
+		}
+	}
+	left := setOf(&inside).Prefixes()
+	if !slices.ContainsFunc(left, func(p netip.Prefix) bool { return p.Addr().Is4() || !f.IPv4Only }) {
+		return r.pool // an empty line would mean all
+	}
+	return left
+}
+
+func setOf(b *netipx.IPSetBuilder) *netipx.IPSet {
+	set, _ := b.IPSet() // the error is about invalid prefixes, which it has left out
+	return set
+}
+
+// mark returns [cluster.DeviceFile.Routes] for a file that is written now.
+func (r clusterRoutes) mark(f cluster.DeviceFile, own []netip.Prefix) uint64 {
+	switch _, withCluster := r.chosen(f, own); {
+	case withCluster:
+		return hashPrefixes(r.hash, own)
+	case len(own) > 0:
+		return hashPrefixes(0, own)
+	}
+	return 0
+}
+
+// outdated reports whether networks have changed since a file was written, so that a new one would have other routes.
+func (r clusterRoutes) outdated(f cluster.DeviceFile, own []netip.Prefix) bool {
+	if f.Routes != 0 {
+		return f.Routes != hashPrefixes(r.hash, own) && f.Routes != hashPrefixes(0, own)
+	}
+	if len(own) == 0 || f.Endpoint == "" {
+		return false
+	}
+	// It was written before the device became a branch, or by another server.
+	overlapsOwn := func(p netip.Prefix) bool { return slices.ContainsFunc(own, p.Overlaps) }
+	return len(f.AllowedIPs) == 0 || slices.ContainsFunc(f.AllowedIPs, overlapsOwn)
+}
+
+// hashPrefixes is never 0.
+func hashPrefixes(seed uint64, prefixes []netip.Prefix) uint64 {
+	b := binary.BigEndian.AppendUint64(nil, seed)
+	for _, p := range prefixes {
+		b = append(p.AppendTo(b), ' ')
+	}
+	h := fnv.New64a()
+	h.Write(b)
+	return h.Sum64() | 1
+}
