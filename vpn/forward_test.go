@@ -1,0 +1,127 @@
+package vpn
+
+import (
+	"bytes"
+	"net/netip"
+	"testing"
+
+	"golang.zx2c4.com/wireguard/conn"
+
+	"gatemesh/vpn/filter"
+	"gatemesh/vpn/vpntest"
+)
+
+func udpPacket(src, dst string, from, to byte, size int) []byte {
+	payload := append([]byte{0, from, 0, to, 0, 0, 0, 0}, make([]byte, size)...)
+	return vpntest.Packet(netip.MustParseAddr(src), netip.MustParseAddr(dst), filter.UDP, payload)
+}
+
+func openPolicy() filter.Policy {
+	return filter.Policy{
+		Devices: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/24")}, Inner: []netip.Addr{netip.MustParseAddr("10.0.0.1")},
+		BetweenDevices: true, WithNetworks: true,
+	}
+}
+
+func TestNextHop(t *testing.T) {
+	g := idle(t)
+	self, near, far := PartnerID{1}, PartnerID{2}, PartnerID{3}
+	anna, _ := live(t, g, netip.MustParseAddr("10.0.0.2"))
+	ben, _ := live(t, g, netip.MustParseAddr("10.0.0.3"))
+	prefix := netip.MustParsePrefix
+	policy := openPolicy()
+	g.SetFilter(filter.Compile(policy), false)
+	g.SetOwners(Owner{[]netip.Prefix{prefix("10.0.0.3/32"), prefix("10.0.0.4/32")}, far})
+	exits := func(ids ...PartnerID) { g.SetNetworks(self, []Network{{prefix("10.99.0.0/24"), ids}}) }
+	by := func(id PartnerID) hop { return hop{kind: toTrunk, trunk: g.trunkTo(id)} }
+	check := func(what string, from any, src, dst string, port byte, want hop) {
+		t.Helper()
+		var p filter.Packet
+		p.Parse(udpPacket(src, dst, port, 7, 0))
+		var got hop
+		switch from := from.(type) {
+		case *peer:
+			got = g.fromDevice(from, &p, g.now())
+		case PartnerID:
+			got = g.fromGateway(g.trunkTo(from), &p, g.now())
+		default:
+			got = g.fromHost(&p, g.now())
+		}
+		if got != want {
+			t.Errorf("%s: %+v, want %+v", what, got, want)
+		}
+	}
+	check("a session here goes before a route", anna, "10.0.0.2", "10.0.0.3", 1, hop{kind: toPeer, peer: ben})
+	check("a device elsewhere", anna, "10.0.0.2", "10.0.0.4", 1, by(far))
+	check("a device without a session", anna, "10.0.0.2", "10.0.0.5", 1, hop{kind: unreachable})
+	check("another's source", anna, "10.0.0.3", "192.0.2.9", 1, hop{kind: badSource})
+	check("anything else", anna, "10.0.0.2", "192.0.2.9", 1, hop{kind: toTUN})
+	check("from the LAN", nil, "192.0.2.9", "10.0.0.4", 1, by(far))
+	check("a LAN host that poses as a device", nil, "10.0.0.4", "10.0.0.2", 1, hop{kind: badSource})
+	check("a device that has moved on", near, "192.0.2.9", "10.0.0.4", 1, by(far))
+	check("never back", far, "192.0.2.9", "10.0.0.4", 1, hop{kind: unreachable})
+	check("metadata by a trunk", far, "10.0.0.4", "169.254.169.254", 1, hop{})
+
+	exits(far)
+	check("the only exit", anna, "10.0.0.2", "10.99.0.5", 1, by(far))
+	exits(self, near, far)
+	check("a standing flow stays", anna, "10.0.0.2", "10.99.0.5", 1, by(far))
+	check("a new one takes the nearest", anna, "10.0.0.2", "10.99.0.5", 2, hop{kind: toTUN})
+	exits(near)
+	check("its exit is gone", anna, "10.0.0.2", "10.99.0.5", 1, by(near))
+	exits()
+	check("no exit", anna, "10.0.0.2", "10.99.0.5", 1, hop{kind: unreachable})
+
+	g.Pause(ben.key)
+	check("a paused session yields", anna, "10.0.0.2", "10.0.0.3", 1, by(far))
+	g.Unpause(ben.key)
+	g.SetFilter(filter.Compile(policy), true)
+	check("hairpin", anna, "10.0.0.2", "10.0.0.3", 1, hop{kind: toTUN})
+	check("and back from the host", nil, "10.0.0.2", "10.0.0.3", 1, hop{kind: toPeer, peer: ben})
+	policy.BetweenDevices = false
+	g.SetFilter(filter.Compile(policy), false)
+	check("denied at the source", anna, "10.0.0.2", "10.0.0.4", 1, hop{})
+	check("and at the destination", far, "10.0.0.4", "10.0.0.2", 1, hop{})
+}
+
+type sendFuncBind struct {
+	discardBind
+	send func([][]byte)
+}
+
+func (b sendFuncBind) Send(messages [][]byte, _ conn.Endpoint) error {
+	b.send(messages)
+	return nil
+}
+
+// Merged datagrams lie side by side, so a packet that came without padding has no room for any.
+func TestForwardingInPlaceDoesNotAllocate(t *testing.T) {
+	g := idle(t)
+	_, anna := live(t, g, netip.MustParseAddr("10.0.0.2"))
+	_, ben := live(t, g, netip.MustParseAddr("10.0.0.3"))
+	g.SetFilter(filter.Compile(openPolicy()), false)
+	packet, arrived := udpPacket("10.0.0.2", "10.0.0.3", 1, 7, 101), 0
+	g.cfg.Bind = sendFuncBind{discardBind{g.cfg.Bind}, func(messages [][]byte) {
+		for _, m := range messages {
+			if plain, result := ben.opener.open(m); result == opened && bytes.Equal(plain, packet) {
+				arrived++
+			}
+		}
+	}}
+	size := headerSize + len(packet) + tagSize
+	r, merged := &receiver{g: g}, make([]byte, 8*size)
+	from := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}
+	allocations := testing.AllocsPerRun(99, func() {
+		for i := range 8 {
+			copy(merged[i*size+headerSize:], packet)
+			anna.sealer.seal(merged[i*size:], len(packet))
+		}
+		for i := range 8 {
+			r.datagram(merged[i*size:][:size], size, from, g.now())
+		}
+		r.flush(g.now())
+	})
+	if allocations != 0 || arrived != 800 {
+		t.Errorf("%v allocations, %d of 800 packets arrived", allocations, arrived)
+	}
+}
