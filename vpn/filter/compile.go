@@ -2,7 +2,6 @@ package filter
 
 import (
 	"cmp"
-	"maps"
 	"net/netip"
 	"slices"
 )
@@ -70,7 +69,7 @@ type compiler struct {
 func Compile(p Policy) *Filter {
 	c := &compiler{words: (len(p.Rules) + 63) / 64, labels: map[netip.Prefix]*label{}}
 	f := &Filter{
-		betweenDevices: p.BetweenDevices, withNetworks: p.WithNetworks,
+		memo: newMemo(), betweenDevices: p.BetweenDevices, withNetworks: p.WithNetworks,
 		portless: c.noRules(), naming: c.noRules(), guarded: map[netip.AddrPort]bool{},
 	}
 	var guarded []netip.Addr
@@ -161,7 +160,7 @@ func (c *compiler) classify(f *Filter) {
 	drafts := map[*class]draft{f.nowhere: {class: f.nowhere}}
 	classes := map[origin]*class{}
 	var byLength [129][]netip.Prefix
-	for p := range maps.Keys(c.labels) {
+	for p := range c.labels {
 		byLength[p.Bits()] = append(byLength[p.Bits()], p)
 	}
 	for _, same := range byLength {
@@ -171,7 +170,11 @@ func (c *compiler) classify(f *Filter) {
 				d := c.derive(drafts[o.around], o.label)
 				classes[o], drafts[d.class] = d.class, d
 			}
-			f.classes.Insert(p, classes[o])
+			k := classes[o]
+			f.classes.Insert(p, k)
+			if (k.traits^o.around.traits)&isDevice != 0 {
+				f.devices.Insert(p, k.traits&isDevice != 0)
+			}
 		}
 	}
 }

@@ -5,7 +5,8 @@
 //	          a device's Flows ◄─┘
 //
 // [Compile] sorts addresses into classes. A class has one bit for each rule that it is a source of, and one for each that
-// it is a destination of; a port has such bits, too. A rule allows a flow if all three have its bit.
+// it is a destination of; a port has such bits, too. A rule allows a flow if all three have its bit. That a packet has
+// passed is remembered for a second.
 //
 // A packet passes if it could begin a flow ([Filter.Explain]). Else it passes as an answer, if the opposite direction is
 // allowed now, so that a rule that is taken away stops standing flows:

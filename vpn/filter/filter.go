@@ -20,9 +20,11 @@ const (
 
 func (d Direction) opposite() Direction { return d ^ 1 }
 
-// Filter is a compiled Policy. It does not change; its methods do not lock, and allocate only to let Flows grow. A nil
+// Filter is a compiled Policy. Its rules do not change; its methods do not lock, and allocate only to let Flows grow. A nil
 // Filter passes all.
 type Filter struct {
+	memo      memo
+	devices   bart.Fast[bool] // what classes says too, but small: the engine asks for each packet
 	classes   bart.Table[*class]
 	nowhere   *class // of an invalid address
 	protocols [256]*portRules
@@ -215,6 +217,18 @@ func (f *Filter) Pass(p *Packet, d Direction, flows *Flows, now time.Duration) b
 	if f == nil {
 		return true
 	}
+	row, mark := f.memo.locate(p, d, flows, now)
+	if remembers(row, mark) {
+		return true
+	}
+	passes := f.pass(p, d, flows, now)
+	if passes && p.kind != icmpError {
+		remember(row, mark)
+	}
+	return passes
+}
+
+func (f *Filter) pass(p *Packet, d Direction, flows *Flows, now time.Duration) bool {
 	if p.kind == misleading {
 		return false
 	}
@@ -286,4 +300,10 @@ func (f *Filter) Guards(p *Packet) bool {
 }
 
 // IsDevice reports whether an address is that of a device, or lies behind one.
-func (f *Filter) IsDevice(a netip.Addr) bool { return f != nil && f.classOf(a).traits&isDevice != 0 }
+func (f *Filter) IsDevice(a netip.Addr) bool {
+	if f == nil {
+		return false
+	}
+	is, _ := f.devices.Lookup(a)
+	return is
+}

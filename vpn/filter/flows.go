@@ -110,7 +110,7 @@ func (t *Flows) find(p *Packet, d Direction, why purpose, now time.Duration) (*s
 	if tab == nil {
 		return nil, 0
 	}
-	return tab.find(tab.key.hash(p, d, why), now)
+	return tab.find(tab.key.hash(p, d, uint64(why)), now)
 }
 
 // update replaces an entry, unless somebody else was faster.
@@ -126,7 +126,7 @@ func (t *Flows) put(p *Packet, d Direction, why purpose, e entry) {
 			t.table.CompareAndSwap(nil, newTable(newHashKey(), minSlots))
 			continue
 		}
-		stored = t.store(tab, tab.key.hash(p, d, why), e, e.time())
+		stored = t.store(tab, tab.key.hash(p, d, uint64(why)), e, e.time())
 	}
 	t.changed.Store(true)
 }

@@ -4,9 +4,11 @@ import (
 	"crypto/rand"
 	"iter"
 	"math/bits"
+	"net/netip"
 	"runtime"
 	"sync/atomic"
 	"time"
+	"unsafe"
 )
 
 const (
@@ -178,19 +180,19 @@ func decodeHashKey(b []byte) (k hashKey) {
 
 // hash is the same for both directions of a flow. It is NH, the universal hash of UMAC (RFC 4418 §5.2.2), on words of 64
 // bits, folded by one more keyed multiplication. No hash is ever shown, so all that an outsider can do is guess 64 bits.
-func (k *hashKey) hash(p *Packet, d Direction, why purpose) uint64 {
+func (k *hashKey) hash(p *Packet, d Direction, salt uint64) uint64 {
 	device, other, ports := &p.Src, &p.Dst, uint64(p.SrcPort)<<16|uint64(p.DstPort)
 	if d == ToDevice {
 		device, other, ports = other, device, uint64(p.DstPort)<<16|uint64(p.SrcPort)
 	}
-	rest := ports | uint64(p.echo)<<32 | uint64(p.Protocol)<<48 | uint64(why)<<56
+	rest := ports | uint64(p.echo)<<32 | uint64(p.Protocol)<<48
 	if p.kind == fragment {
 		rest |= 1 << 63
 	}
-	a, b := device.As16(), other.As16()
-	hi, lo := bits.Mul64(be.Uint64(a[:])+k[0], be.Uint64(a[8:])+k[1])
-	hi2, lo2 := bits.Mul64(be.Uint64(b[:])+k[2], be.Uint64(b[8:])+k[3])
-	hi3, lo3 := bits.Mul64(rest+k[4], k[5])
+	a, b := halves(device), halves(other)
+	hi, lo := bits.Mul64(a[0]+k[0], a[1]+k[1])
+	hi2, lo2 := bits.Mul64(b[0]+k[2], b[1]+k[3])
+	hi3, lo3 := bits.Mul64(rest+k[4], salt+k[5])
 	lo, carry := bits.Add64(lo, lo2, 0)
 	hi, _ = bits.Add64(hi, hi2, carry)
 	lo, carry = bits.Add64(lo, lo3, 0)
@@ -198,3 +200,7 @@ func (k *hashKey) hash(p *Packet, d Direction, why purpose) uint64 {
 	hi, lo = bits.Mul64(hi^k[6], lo^k[7])
 	return hi ^ lo
 }
+
+// halves returns the two halves of As16 as numbers. As16 itself would cost more than all the rest of the hash. TestHalves
+// holds the layout of netip.Addr that this relies on.
+func halves(a *netip.Addr) *[2]uint64 { return (*[2]uint64)(unsafe.Pointer(a)) }

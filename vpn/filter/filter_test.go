@@ -1,0 +1,221 @@
+package filter
+
+import (
+	"net/netip"
+	"testing"
+	"time"
+
+	"gatemesh/vpn/vpntest"
+)
+
+const start = time.Hour
+
+type family struct{ anna, bob, inner, gateway, server, router, linkLocal, everybody netip.Addr }
+
+var families = []family{
+	{
+		addr("100.64.0.2"), addr("100.64.0.3"), addr("100.64.0.1"), addr("10.9.0.1"),
+		addr("10.9.0.5"), addr("10.9.0.254"), addr("169.254.169.254"), addr("255.255.255.255"),
+	},
+	{addr("fd00::2"), addr("fd00::3"), addr("fd00::1"), addr("fd09::1"), addr("fd09::5"), addr("fd09::fe"), addr("fe80::1"), addr("ff02::1")},
+}
+
+const meshPort = 7946
+
+// office lets anna ping the server, and reach its ports 443 and 5000.
+func office() Policy {
+	p := Policy{
+		Devices: prefixes("100.64.0.0/16", "fd00::/64"),
+		Sets:    []Set{{Prefixes: prefixes("100.64.0.2/32", "fd00::2/128")}, {Prefixes: prefixes("10.9.0.5/32", "fd09::5/128")}},
+		Rules:   []Rule{{From: 0, To: 1, Ports: []Ports{{TCP, 443, 443}, {UDP, 5000, 5000}, {Protocol: ICMP}}}},
+	}
+	for _, f := range families {
+		p.Inner, p.Guarded = append(p.Inner, f.inner), append(p.Guarded, netip.AddrPortFrom(f.gateway, meshPort))
+	}
+	return p
+}
+
+// trick is a packet of anna's, and whether it passes in the office, and where all is allowed by default.
+type trick struct {
+	name         string
+	packet       []byte
+	office, open bool
+}
+
+func (f family) tricks() []trick {
+	web, ssh := tcp(f.anna, f.server, 40000, 443, tcpSYN), tcp(f.anna, f.server, 40000, 22, tcpSYN)
+	mesh := tcp(f.anna, f.gateway, 40000, meshPort, tcpSYN)
+	all := []trick{
+		{"allowed port", web, true, true},
+		{"other port", ssh, false, true},
+		{"guarded port", mesh, false, false},
+		{"guarded port, as an answer", tcp(f.anna, f.gateway, 40000, meshPort, tcpACK), false, false},
+		{"guarded port, by broadcast", udp(f.anna, f.everybody, 40000, meshPort), false, false},
+		{"other port, by broadcast", udp(f.anna, f.everybody, 40000, 5353), false, true},
+		{"link-local, as an answer", tcp(f.anna, f.linkLocal, 40000, 80, tcpACK), false, false},
+		{"first fragment", fragmentOf(web, 0, 24), true, true},
+		{"first fragment, other port", fragmentOf(ssh, 0, 24), false, true},
+		{"first fragment, guarded", fragmentOf(mesh, 0, 24), false, false},
+		{"tiny fragment", fragmentOf(web, 0, 8), false, true},
+		{"tiny fragment, guarded", fragmentOf(mesh, 0, 0), false, false},
+		{"fragment over the flags", fragmentOf(web, 1, 16), false, true},
+		{"later fragment", fragmentOf(ssh, 3, 16), true, true},
+		{"later fragment, other host", fragmentOf(mesh, 3, 16), false, true},
+		{"later fragment, link-local", fragmentOf(udp(f.anna, f.linkLocal, 1, 1), 3, 16), false, false},
+		{"DNS inside", udp(f.anna, f.inner, 40000, 53), true, true},
+		{"SSH inside", tcp(f.anna, f.inner, 40000, 22, tcpSYN), false, true},
+		{"error inside", tooBig(f.anna, f.inner, udp(f.inner, f.anna, 9, 9)), false, true},
+	}
+	if f.anna.Is4() {
+		return append(all, []trick{
+			{"options", withOptions(web, 1, 1, 1, 0), true, true},
+			{"options that look like ports", withOptions(ssh, 148, 4, 443>>8, 443&0xff), false, true},
+			{"options, guarded", withOptions(mesh, 148, 4, 0, 0), false, false},
+			{"loose source route", withOptions(web, 1, 131, 7, 4, 169, 254, 169, 254), false, false},
+			{"strict source route", withOptions(web, 137, 7, 4, 169, 254, 169, 254, 0), false, false},
+			{"option without end", withOptions(web, 7, 0, 131, 3), false, false},
+		}...)
+	}
+	return append(all, []trick{
+		{"options", extended(extended(web, destinationOptions, 0), hopByHop, 0), true, true},
+		{"options, other port", extended(ssh, destinationOptions, 0), false, true},
+		{"options, guarded", extended(mesh, hopByHop, 0), false, false},
+		{"routing header", extended(extended(web, routingHeader, 1), hopByHop, 0), false, false},
+		{"options behind the fragment header", extended(extended(web, destinationOptions, 0), fragmentHeader, 1), false, false},
+		{"two fragment headers", extended(fragmentOf(web, 3, 8), fragmentHeader, 1), false, false},
+		{"chain without end", vpntest.Packet(f.anna, f.server, destinationOptions, []byte{TCP, 1, 0, 0, 0, 0, 0, 0}), false, false},
+		{"ICMP of IPv4", vpntest.Packet(f.anna, f.server, ICMP, []byte{128, 0, 0, 0, 0, 0, 0, 0}), false, true},
+	}...)
+}
+
+func TestNothingGetsRoundRulesAndGuards(t *testing.T) {
+	p := office()
+	strict := Compile(p)
+	p.BetweenDevices, p.WithNetworks = true, true
+	open := Compile(p)
+	for _, f := range families {
+		for _, c := range f.tricks() {
+			p := parsed(t, c.packet)
+			inOffice, inOpen := strict.Pass(p, FromDevice, new(Flows), start), open.Pass(p, FromDevice, new(Flows), start)
+			if inOffice != c.office || inOpen != c.open || open.Guards(p) == c.open {
+				t.Errorf("%s from %v: passes %v and %v, guarded %v", c.name, f.anna, inOffice, inOpen, open.Guards(p))
+			}
+		}
+	}
+}
+
+func TestAnswers(t *testing.T) {
+	for _, f := range families {
+		filter, flows, now := Compile(office()), new(Flows), start
+		check := func(what string, b []byte, d Direction, want bool) {
+			t.Helper()
+			if got := filter.Pass(parsed(t, b), d, flows, now); got != want {
+				t.Errorf("%s, at %v: passes %v", what, f.anna, got)
+			}
+		}
+		for flags, want := range map[byte]bool{
+			tcpSYN | tcpACK: true, tcpACK: true, tcpRST: true, tcpFIN | tcpACK: true,
+			tcpSYN: false, tcpSYN | tcpFIN: false, tcpSYN | 0xc8: false, tcpSYN | tcpACK | tcpRST: false,
+		} {
+			check("TCP", tcp(f.server, f.anna, 443, 22, flags), ToDevice, want)
+		}
+		check("TCP from another port", tcp(f.server, f.anna, 444, 22, tcpACK), ToDevice, false)
+		check("error about TCP", tooBig(f.router, f.anna, tcp(f.anna, f.server, 1, 443, 0)), ToDevice, true)
+		check("error about TCP to another port", tooBig(f.router, f.anna, tcp(f.anna, f.server, 1, 22, 0)), ToDevice, false)
+		check("error to somebody else", tooBig(f.router, f.bob, tcp(f.anna, f.server, 1, 443, 0)), ToDevice, false)
+
+		query, answer := udp(f.anna, f.server, 40000, 5000), udp(f.server, f.anna, 5000, 40000)
+		ping := vpntest.EchoRequest(f.anna, f.server, 7, 1, nil)
+		answers := func(when string, want bool) {
+			t.Helper()
+			check("UDP "+when, answer, ToDevice, want)
+			check("echo "+when, vpntest.EchoReply(ping), ToDevice, want)
+			check("error about UDP "+when, tooBig(f.router, f.anna, query), ToDevice, want)
+			check("error about an echo "+when, tooBig(f.router, f.anna, ping), ToDevice, want)
+			check("first fragment "+when, fragmentOf(answer, 0, 16), ToDevice, want)
+			check("later fragment "+when, fragmentOf(answer, 2, 8), ToDevice, want)
+		}
+		flows.Pin(parsed(t, answer), ToDevice, 1, now)
+		answers("unasked", false)
+		check("query", query, FromDevice, true)
+		check("ping", ping, FromDevice, true)
+		check("later fragment without a first", fragmentOf(answer, 2, 8), ToDevice, false)
+		check("UDP to another port", udp(f.server, f.anna, 5000, 40001), ToDevice, false)
+		check("ping back", vpntest.EchoRequest(f.server, f.anna, 7, 1, nil), ToDevice, false)
+		check("other echo", vpntest.EchoReply(vpntest.EchoRequest(f.anna, f.server, 8, 1, nil)), ToDevice, false)
+		for range 5 {
+			answers("in time", true)
+			now += 149 * time.Second
+		}
+		filter = Compile(Policy{})
+		answers("without the rule", false)
+		filter, now = Compile(office()), now+shortLife
+		answers("too late", false)
+	}
+}
+
+func TestDefaultsNeedNoFlows(t *testing.T) {
+	p, f := office(), families[0]
+	p.WithNetworks = true
+	var flows Flows
+	for _, b := range [][]byte{udp(f.anna, f.server, 1, 5000), udp(f.bob, f.inner, 1, 53), vpntest.EchoRequest(f.bob, f.router, 1, 1, nil)} {
+		if !Compile(p).Pass(parsed(t, b), FromDevice, &flows, start) || flows.table.Load() != nil {
+			t.Errorf("%x is denied or recorded", b)
+		}
+	}
+}
+
+func TestMetadataIsLinkLocal(t *testing.T) {
+	f, anna := Compile(Policy{Devices: prefixes("100.64.0.0/16"), WithNetworks: true}), families[0].anna
+	for _, a := range []netip.Addr{addr("fd00:ec2::254"), addr("100.100.100.200"), addr("168.63.129.16")} {
+		if f.Explain(anna, a, TCP, 80) != (Decision{Reason: ByLinkLocal}) || !f.Explain(anna, a, UDP, 53).Allowed {
+			t.Errorf("%v is open, or its resolver is not", a)
+		}
+	}
+}
+
+func TestPassDoesNotAllocate(t *testing.T) {
+	filter, flows, now := Compile(office()), new(Flows), start
+	var packets [][]byte
+	for _, f := range families {
+		query := udp(f.anna, f.server, 40000, 5000)
+		packets = append(packets, query, udp(f.server, f.anna, 5000, 40000), tooBig(f.router, f.anna, query))
+		for _, c := range f.tricks() {
+			packets = append(packets, c.packet)
+		}
+	}
+	if n := testing.AllocsPerRun(20, func() {
+		now += refreshAfter
+		for _, b := range packets {
+			var p Packet
+			p.Parse(b)
+			filter.Pass(&p, FromDevice, flows, now)
+			filter.Pass(&p, ToDevice, flows, now)
+			filter.Guards(&p)
+			filter.IsDevice(p.Dst)
+			flows.Pin(&p, FromDevice, flows.Exit(&p, now)+1, now)
+		}
+	}); n != 0 {
+		t.Errorf("%v allocations", n)
+	}
+}
+
+func BenchmarkPacket(b *testing.B) {
+	filter, flows := Compile(office()), new(Flows)
+	for i, f := range families {
+		packet := udp(f.anna, f.server, 40000, 5000)
+		p := parsed(b, packet)
+		for name, step := range map[string]func(){
+			"parse":      func() { p.Parse(packet) },
+			"first":      func() { filter.pass(p, FromDevice, flows, start) },
+			"remembered": func() { filter.Pass(p, FromDevice, flows, start) },
+			"is device":  func() { filter.IsDevice(p.Dst) },
+		} {
+			b.Run([]string{"IPv4/", "IPv6/"}[i]+name, func(b *testing.B) {
+				for b.Loop() {
+					step()
+				}
+			})
+		}
+	}
+}

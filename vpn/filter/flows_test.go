@@ -1,0 +1,173 @@
+package filter
+
+import (
+	"net/netip"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+)
+
+// numbered returns a packet of UDP flow number i.
+func numbered(i int) *Packet {
+	return &Packet{Src: families[0].anna, Dst: netip.AddrFrom4([4]byte{10, 9, 0, byte(i >> 16)}), SrcPort: uint16(i), Protocol: UDP, kind: following}
+}
+
+// known counts the open ones of n flows from number first on.
+func known(t *Flows, first, n int, now time.Duration) (count int) {
+	for i := range n {
+		if t.isOpen(numbered(first+i), FromDevice, now) {
+			count++
+		}
+	}
+	return count
+}
+
+func TestHalves(t *testing.T) {
+	for _, a := range []netip.Addr{addr("1.2.3.4"), addr("1:2:3:4:5:6:7:8")} {
+		if b := a.As16(); *halves(&a) != [2]uint64{be.Uint64(b[:]), be.Uint64(b[8:])} {
+			t.Errorf("%v: %x", a, *halves(&a))
+		}
+	}
+}
+
+func TestPins(t *testing.T) {
+	for _, f := range families {
+		var flows Flows
+		now := start
+		check := func(what string, b []byte, want Exit) {
+			t.Helper()
+			if got := flows.Exit(parsed(t, b), now); got != want {
+				t.Errorf("%s, at %v: exit %d, want %d", what, f.anna, got, want)
+			}
+		}
+		segment := func(port uint16, flags byte) []byte { return tcp(f.anna, f.server, port, 443, flags) }
+		for port := range uint16(3) {
+			flows.Pin(parsed(t, segment(port, tcpSYN)), FromDevice, 7, now)
+		}
+		check("established", segment(1, tcpACK), 7)
+		for _, flags := range []byte{tcpACK, tcpFIN | tcpACK, tcpACK} {
+			check("closing", segment(2, flags), 7)
+		}
+		query, answer := udp(f.server, f.anna, 9, 10), udp(f.anna, f.server, 10, 9)
+		flows.Pin(parsed(t, query), ToDevice, 7, now)
+		flows.Pin(parsed(t, query), ToDevice, 8, now)
+		flows.Pin(parsed(t, tooBig(f.router, f.anna, answer)), ToDevice, 9, now)
+		check("answer", answer, 8)
+		check("error", tooBig(f.anna, f.server, query), 8)
+		check("first fragment", fragmentOf(answer, 0, 16), 8)
+		check("later fragment", fragmentOf(answer, 2, 8), 8)
+		now += shortLife
+		check("silent UDP", answer, 0)
+		check("never established", segment(0, tcpACK), 0)
+		check("closed", segment(2, tcpACK), 0)
+		for range 3 {
+			now += 23 * time.Hour
+			check("silent TCP", segment(1, tcpACK), 7)
+		}
+	}
+}
+
+func TestFlowsGrowToABoundAndShrink(t *testing.T) {
+	var flows Flows
+	const n = 30000
+	var wg sync.WaitGroup
+	for part := range 4 {
+		wg.Go(func() {
+			for i := part; i < n; i += 4 {
+				flows.open(numbered(i), FromDevice, start)
+			}
+		})
+	}
+	wg.Wait()
+	if got, others := known(&flows, 0, n, start), known(&flows, n, n, start); got < n-3 || others != 0 { // a window may fill by chance
+		t.Errorf("%d of %d flows are known, and %d others", got, n, others)
+	}
+	for i := range 2 * maxSlots {
+		flows.open(numbered(n+i), FromDevice, start)
+	}
+	now := start + time.Minute
+	for i := range 100 {
+		flows.open(numbered(1<<20+i), FromDevice, now)
+	}
+	if got, slots := known(&flows, 1<<20, 100, now), len(flows.table.Load().slots); got != 100 || slots != maxSlots {
+		t.Errorf("after a flood: %d of 100 new flows are known, %d slots", got, slots)
+	}
+	now = start + shortLife
+	flows.Tidy(now)
+	if got, slots := known(&flows, 1<<20, 100, now), len(flows.table.Load().slots); got != 100 || slots != 512 {
+		t.Errorf("tidied: %d of 100 flows are known, %d slots", got, slots)
+	}
+}
+
+func TestAllFlowsTogetherAreBounded(t *testing.T) {
+	sharedSlots.Add(2 * maxSharedSlots)
+	defer sharedSlots.Add(-2 * maxSharedSlots)
+	var flows Flows
+	for i := range 4 * ownSlots {
+		flows.open(numbered(i), FromDevice, start)
+	}
+	if slots := len(flows.table.Load().slots); slots != ownSlots {
+		t.Errorf("%d slots", slots)
+	}
+}
+
+func TestCopies(t *testing.T) {
+	var owner, copied, successor Flows
+	now, skew := start+9*time.Hour, -10*time.Hour
+	send := func(all bool) (flows int) {
+		for piece := range owner.Copies(all, 200, now) {
+			if err := copied.Merge(piece, now+skew); err != nil || len(piece) > 200 {
+				t.Fatalf("%d bytes: %v", len(piece), err)
+			}
+			flows += (len(piece) - hashKeySize) / flowSize
+		}
+		return flows
+	}
+	segment := parsed(t, tcp(families[0].anna, families[0].server, 1, 443, tcpACK))
+	owner.Pin(segment, FromDevice, 7, start)
+	for i := range 100 {
+		owner.open(numbered(i), FromDevice, now)
+	}
+	if !owner.Changed() || send(false) != 101 || owner.Changed() || send(false) != 0 || send(true) != 101 {
+		t.Error("not each flow is copied once")
+	}
+	for range 100 {
+		now += time.Second
+		owner.open(numbered(0), FromDevice, now)
+	}
+	if n := send(false); n != 1 {
+		t.Errorf("%d flows have changed, want the one in use", n)
+	}
+	successor.open(numbered(500), FromDevice, now+skew) // under a key of its own
+	successor.Adopt(&copied, now+skew)
+	if n, e := known(&successor, 0, 200, now+skew), successor.Exit(segment, now+skew); n != 100 || e != 7 {
+		t.Errorf("%d flows, exit %d", n, e)
+	}
+	if n := known(&successor, 0, 200, now+skew+80*time.Second); n != 1 {
+		t.Errorf("%d flows outlive the silence", n)
+	}
+}
+
+func FuzzMerge(f *testing.F) {
+	var flows Flows
+	flows.open(numbered(1), FromDevice, start)
+	flows.Pin(numbered(2), FromDevice, 7, start)
+	for piece := range flows.Copies(true, 1000, start) {
+		f.Add(slices.Clone(piece))
+	}
+	f.Fuzz(func(t *testing.T, piece []byte) {
+		var flows, again Flows
+		if err := flows.Merge(piece, start); err != nil && flows.table.Load() != nil {
+			t.Fatalf("changed in spite of %v", err)
+		}
+		for b := range flows.Copies(true, len(piece), start) {
+			if err := again.Merge(b, start); err != nil {
+				t.Fatal(err)
+			}
+		}
+		for b := range flows.Copies(true, len(piece), start+longLife) {
+			t.Fatalf("%x lives for ever", b)
+		}
+	})
+}

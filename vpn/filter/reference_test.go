@@ -1,0 +1,192 @@
+package filter
+
+import (
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"pgregory.net/rapid"
+
+	"gatemesh/vpn/vpntest"
+)
+
+// reference reads a Policy as its documentation does, rule by rule.
+type reference struct {
+	Policy
+	used map[flow]time.Duration
+}
+
+type flow struct {
+	device, other netip.AddrPort
+	protocol      uint8
+}
+
+// longest returns the length of the longest prefix that contains a; -1: none does.
+func longest(a netip.Addr, lists ...[]netip.Prefix) int {
+	n := -1
+	for _, p := range slices.Concat(lists...) {
+		if p.Contains(a) {
+			n = max(n, p.Bits())
+		}
+	}
+	return n
+}
+
+// host is an address, and whether it counts as a device.
+type host struct {
+	netip.Addr
+	device bool
+}
+
+func (r *reference) host(a netip.Addr) host {
+	return host{a, longest(a, r.Devices) > longest(a, r.Outside) && !slices.Contains(r.Inner, a)}
+}
+
+func (r *reference) has(s Set, h host) bool {
+	internet := !h.device && longest(h.Addr, public) >= 0 && !slices.Contains(r.Inner, h.Addr) &&
+		longest(h.Addr, private, anyHost, linkLocal, metadata, s.Except) < 0
+	return longest(h.Addr, s.Prefixes) >= 0 || s.Devices && h.device || s.Internet && internet
+}
+
+func (r *reference) explain(src, dst host, protocol uint8, port uint16) Decision {
+	dns := hasPorts(protocol) && port == 53
+	d := Decision{Allowed: r.WithNetworks, Reason: ByNetworks}
+	switch {
+	case slices.Contains(r.Inner, dst.Addr) && !dst.device && (dns || protocol == ICMP):
+		return Decision{Allowed: true, Reason: ByInner}
+	case hasPorts(protocol) && slices.ContainsFunc(r.Guarded, func(g netip.AddrPort) bool {
+		return g.Port() == port && (g.Addr() == dst.Addr || longest(dst.Addr, anyHost) >= 0)
+	}):
+		d = Decision{Reason: ByGuard}
+	case dst.IsLinkLocalUnicast(), longest(dst.Addr, metadata) >= 0 && !dst.device && !dns:
+		d = Decision{Reason: ByLinkLocal}
+	case src.device && dst.device:
+		d = Decision{Allowed: r.BetweenDevices, Reason: ByDevices}
+	}
+	for i, rule := range r.Rules {
+		if rule.From == 0 { // the empty set
+			continue
+		}
+		ports := len(rule.Ports) == 0 || slices.ContainsFunc(rule.Ports, func(p Ports) bool {
+			return p.Protocol == protocol && (!hasPorts(protocol) || p.First <= port && port <= p.Last)
+		})
+		if ports && (rule.Names || !d.guarded()) && r.has(r.Sets[rule.From], src) && r.has(r.Sets[rule.To], dst) {
+			return Decision{Allowed: true, Reason: ByRule, Rule: i}
+		}
+	}
+	return d
+}
+
+// pass takes opens for a bare SYN or an echo request.
+func (r *reference) pass(f flow, d Direction, opens bool, now time.Duration) bool {
+	src, dst, from, to := host{f.device.Addr(), true}, r.host(f.other.Addr()), f.device.Port(), f.other.Port()
+	if d == ToDevice {
+		src, dst, from, to = dst, src, to, from
+	}
+	forth, back := r.explain(src, dst, f.protocol, to), r.explain(dst, src, f.protocol, from)
+	if forth.Allowed {
+		if !back.Allowed && (opens || f.protocol != ICMP) {
+			r.used[f] = now
+		}
+		return true
+	}
+	at, known := r.used[f]
+	if forth.guarded() || opens || !back.Allowed || f.protocol != TCP && (!known || now-at >= shortLife) {
+		return false
+	}
+	r.used[f] = now
+	return true
+}
+
+func (f flow) packet(d Direction, opens bool) []byte {
+	src, dst := f.device, f.other
+	if d == ToDevice {
+		src, dst = dst, src
+	}
+	switch {
+	case f.protocol == TCP:
+		return tcp(src.Addr(), dst.Addr(), src.Port(), dst.Port(), map[bool]byte{true: tcpSYN, false: tcpACK}[opens])
+	case f.protocol == UDP:
+		return udp(src.Addr(), dst.Addr(), src.Port(), dst.Port())
+	case f.protocol != ICMP:
+		return vpntest.Packet(src.Addr(), dst.Addr(), f.protocol, nil)
+	case opens:
+		return vpntest.EchoRequest(src.Addr(), dst.Addr(), 1, 1, nil)
+	}
+	return vpntest.EchoReply(vpntest.EchoRequest(dst.Addr(), src.Addr(), 1, 1, nil))
+}
+
+var (
+	somePorts     = rapid.SampledFrom([]uint16{0, 52, 53, 54, 443, 65534, 65535})
+	someProtocols = rapid.SampledFrom([]uint8{TCP, UDP, ICMP, 47})
+	someFamilies  = rapid.SampledFrom([][]string{
+		{"100.64.0.1", "100.64.0.2", "100.64.1.2", "10.9.0.5", "8.8.8.8", "8.8.4.4", "169.254.0.1", "100.100.100.200", "224.0.0.1"},
+		{"fd00::1", "fd00::2", "fd00::1:2", "fd09::5", "2001:db8::1", "2001:db8:1::1", "fe80::1", "fd00:ec2::254", "::1"},
+	})
+)
+
+func somePolicy(t *rapid.T, addrs *rapid.Generator[netip.Addr]) Policy {
+	prefixes := rapid.SliceOfN(rapid.Custom(func(t *rapid.T) netip.Prefix {
+		a := addrs.Draw(t, "address")
+		return netip.PrefixFrom(a, a.BitLen()*rapid.SampledFrom([]int{8, 8, 7, 4, 2, 0}).Draw(t, "eighths")/8)
+	}), 0, 3)
+	p := Policy{
+		Devices: prefixes.Draw(t, "devices"), Outside: prefixes.Draw(t, "outside"), Inner: []netip.Addr{addr("100.64.0.1"), addr("fd00::1")},
+		BetweenDevices: rapid.Bool().Draw(t, "between"), WithNetworks: rapid.Bool().Draw(t, "networks"),
+		Sets: []Set{{}},
+	}
+	for range rapid.IntRange(0, 3).Draw(t, "guarded") {
+		p.Guarded = append(p.Guarded, netip.AddrPortFrom(addrs.Draw(t, "gateway"), somePorts.Draw(t, "port")))
+	}
+	for range 4 {
+		p.Sets = append(p.Sets, Set{prefixes.Draw(t, "set"), rapid.Bool().Draw(t, "devices"), rapid.Bool().Draw(t, "internet"), prefixes.Draw(t, "except")})
+	}
+	ports := rapid.SliceOfN(rapid.Custom(func(t *rapid.T) Ports {
+		return Ports{someProtocols.Draw(t, "protocol"), somePorts.Draw(t, "first"), somePorts.Draw(t, "last")}
+	}), 0, 3)
+	for range rapid.IntRange(0, 6).Draw(t, "rules") {
+		idle := make([]Rule, rapid.SampledFrom([]int{0, 0, 0, 0, 0, 0, 0, 63, 63, 63, 63, 4100}).Draw(t, "idle")) // push it into other words
+		p.Rules = append(append(p.Rules, idle...), Rule{
+			rapid.IntRange(1, 4).Draw(t, "from"), rapid.IntRange(1, 4).Draw(t, "to"), ports.Draw(t, "ports"), rapid.Bool().Draw(t, "names"),
+		})
+	}
+	return p
+}
+
+func TestAgainstReference(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		family := someFamilies.Draw(t, "family")
+		addrs, devices := rapid.Map(rapid.SampledFrom(family), addr), rapid.Map(rapid.SampledFrom(family[1:]), addr)
+		var some []flow
+		for range 5 {
+			f, ports := flow{protocol: someProtocols.Draw(t, "protocol")}, somePorts
+			if !hasPorts(f.protocol) {
+				ports = rapid.Just[uint16](0)
+			}
+			f.device = netip.AddrPortFrom(devices.Draw(t, "device"), ports.Draw(t, "port"))
+			f.other = netip.AddrPortFrom(addrs.Draw(t, "other"), ports.Draw(t, "port"))
+			some = append(some, f)
+		}
+		r, flows, now := reference{used: map[flow]time.Duration{}}, new(Flows), start
+		for range 2 { // flows outlast a policy
+			r.Policy = somePolicy(t, addrs)
+			filter := Compile(r.Policy)
+			for range 30 {
+				f, d := rapid.SampledFrom(some).Draw(t, "flow"), Direction(rapid.IntRange(0, 1).Draw(t, "direction"))
+				src, dst := r.host(f.device.Addr()), r.host(f.other.Addr())
+				got, want := filter.Explain(src.Addr, dst.Addr, f.protocol, f.other.Port()), r.explain(src, dst, f.protocol, f.other.Port())
+				if got != want || filter.IsDevice(dst.Addr) != dst.device {
+					t.Fatalf("%v: %+v, want %+v; a device: want %v", f, got, want, dst.device)
+				}
+				opens := (f.protocol == TCP || f.protocol == ICMP) && rapid.Bool().Draw(t, "opens")
+				now += rapid.SampledFrom([]time.Duration{0, 0, 0, refreshAfter, 3 * refreshAfter}).Draw(t, "pause")
+				var p Packet
+				p.Parse(f.packet(d, opens))
+				if got := filter.Pass(&p, d, flows, now); got != r.pass(f, d, opens, now) {
+					t.Fatalf("%+v in direction %d passes: %v", p, d, got)
+				}
+			}
+		}
+	})
+}
