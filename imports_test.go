@@ -24,7 +24,8 @@ var mayImport = map[string][]string{
 	"node": {
 		"node/service", "node/session", "node/vip", "node/membership", "node/replication", "node/datadir", "node/api",
 		"node/admin", "node/access", "node/certificate", "node/network", "+node/directory/directorytest",
-		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/tun", "+cluster/placement", "+node/nodetest", "+node/labtest", "+vpn/vpntest",
+		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/filter", "vpn/tun",
+		"+cluster/placement", "+node/nodetest", "+node/labtest", "+vpn/vpntest",
 	},
 	"node/service": {
 		"node/wgquick", "node/agefile", "node/network",

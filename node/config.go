@@ -35,7 +35,7 @@ const (
 const (
 	DataplaneAuto      = "auto"      // a TUN device if this user may open one, otherwise userspace
 	DataplaneTUN       = "tun"       // through a TUN device and the kernel's routing
-	DataplaneUserspace = "userspace" // through connections that this process opens, without privileges
+	DataplaneUserspace = "userspace" // through sockets that this process opens, without privileges
 )
 
 // Config is what a gateway is started with. Zero fields mean what the comments say.

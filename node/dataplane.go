@@ -21,10 +21,11 @@ import (
 	"gatemesh/node/service"
 	"gatemesh/node/session"
 	"gatemesh/vpn"
+	"gatemesh/vpn/filter"
 	"gatemesh/vpn/tun"
 )
 
-// dataplane is what the packets of devices leave this gateway by: a TUN device, or connections in user space.
+// dataplane is what the packets of devices leave this gateway by: a TUN device, or sockets in user space.
 type dataplane struct {
 	cfg    *Config
 	self   cluster.Node
@@ -34,8 +35,9 @@ type dataplane struct {
 	kind   string       // DataplaneTUN or DataplaneUserspace
 	device wgtun.Device // the first one
 
-	kernel   atomic.Pointer[tun.Kernel] // the current TUN device; nil: none of the kernel
-	reported tun.Host                   // what onHost saw last
+	engine   atomic.Pointer[vpn.Gateway] // nil until it runs
+	kernel   atomic.Pointer[tun.Kernel]  // the current TUN device; nil: none of the kernel
+	reported tun.Host                    // what onHost saw last
 }
 
 // openDataplane opens a TUN device where that is configured and permitted, or else the user space.
@@ -64,13 +66,25 @@ func openDataplane(cfg *Config, self cluster.Node, pool *poolRouter, routes *net
 func (d *dataplane) openUserspace() (wgtun.Device, error) {
 	dialer := &net.Dialer{Timeout: 10 * time.Second}
 	dev, err := d.pool.openUserspace(tun.UserspaceConfig{
-		MTU: d.mtu, Dial: dialer.DialContext, Routed: tun.HostRoutes,
+		MTU: d.mtu, Dial: dialer.DialContext, Routed: tun.HostRoutes, Guards: d.guards, Branch: d.branchOf,
 		Log: d.cfg.Log.With("component", "userspace"),
 	})
 	if err != nil {
 		return nil, fmt.Errorf("open userspace stack: %w", err)
 	}
 	return dev, nil
+}
+
+// guards is tun.UserspaceConfig.Guards.
+func (d *dataplane) guards(protocol uint8, src netip.Addr, dst netip.AddrPort) bool {
+	engine := d.engine.Load()
+	return engine == nil || engine.Guards(&filter.Packet{Src: src, Dst: dst.Addr(), DstPort: dst.Port(), Protocol: protocol})
+}
+
+// branchOf is tun.UserspaceConfig.Branch.
+func (d *dataplane) branchOf(src netip.Addr) string {
+	b, _, _ := d.pool.store.BranchOverlapping(netip.PrefixFrom(src, src.BitLen()))
+	return b.Name
 }
 
 func (d *dataplane) openTUN() (wgtun.Device, error) {
@@ -117,6 +131,7 @@ const (
 //	   ▲                               │ open again                        │
 //	   └───────────────────────────────┴───────────────────────────────────┘
 func (d *dataplane) run(ctx context.Context, engine *vpn.Gateway, sessions *session.Manager, events *service.Events) error {
+	d.engine.Store(engine)
 	pause, log := reopenMin, d.cfg.Log
 	for {
 		started := time.Now()

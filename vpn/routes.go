@@ -50,6 +50,12 @@ func (g *Gateway) SetFilter(f *filter.Filter, hairpin bool) {
 	g.routes.policy.Store(&policy{f, hairpin})
 }
 
+// Guards is [filter.Filter.Guards] of the current rules, and true while there are none.
+func (g *Gateway) Guards(p *filter.Packet) bool {
+	f := g.routes.policy.Load().Filter
+	return f == nil || f.Guards(p)
+}
+
 // Owner says which other gateway serves the addresses of a device, or the networks behind it.
 type Owner struct {
 	Prefixes []netip.Prefix

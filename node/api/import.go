@@ -27,7 +27,7 @@ type ImportPlan struct {
 	Settings  map[string]string `json:"settings"`           // of the cluster
 	Capacity  int               `json:"capacity"`           // that a gateway needs to serve all clients; 0: the default will do
 	Warnings  []string          `json:"warnings"`           // what gateways cannot do as the server did
-	Userspace string            `json:"userspace"`          // why this gateway forwards only TCP; "": it forwards all
+	Userspace string            `json:"userspace"`          // why this gateway has no TUN interface; "": it has one
 	Obstacle  *Error            `json:"obstacle,omitempty"` // of a dry run: why the import would be refused now
 }
 

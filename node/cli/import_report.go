@@ -65,7 +65,8 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 		}
 	}
 	if plan.Userspace != "" {
-		add(nil, "This gateway forwards only TCP, so all clients lose DNS, ping and other UDP, and cannot reach each other: %s.", plan.Userspace)
+		add(nil, "This gateway has no TUN interface, so clients lose its services at the tunnel's address, "+
+			"and nothing behind it can connect to them: %s.", plan.Userspace)
 	}
 	if slices.ContainsFunc(r.Hooks, importer.Hook.Urgent) {
 		add(nil, "Clients may reach more than before, because the hooks marked with ! are not run.")

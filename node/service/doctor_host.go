@@ -59,9 +59,19 @@ func CheckHost(kernel, openFirewall bool) []api.Check {
 
 func hostChecks(h tun.Host, kernel bool) []api.Check {
 	if !kernel {
-		return []api.Check{{Name: "forwarding", Result: api.OK, Text: "not needed: the userspace data plane opens connections itself"}}
+		return []api.Check{checkUserspace(tun.CheckEcho())}
 	}
 	return []api.Check{CheckForwarding(h), CheckFirewall(h)}
+}
+
+// checkUserspace tells what the userspace data plane carries. echo is the result of tun.CheckEcho.
+func checkUserspace(echo error) api.Check {
+	c := api.Check{Name: "forwarding", Result: api.OK, Text: "not needed: the userspace data plane carries TCP, UDP and ping itself"}
+	if echo != nil {
+		c.Result, c.Hint = api.Warn, tun.EchoHint
+		c.Text = "the userspace data plane carries TCP and UDP, but no ping: " + echo.Error()
+	}
+	return c
 }
 
 // CheckForwarding tells whether the host is set up for devices. A host without IPv6 is in order.

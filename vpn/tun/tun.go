@@ -1,8 +1,8 @@
 // Package tun is where the packets of devices leave a gateway: by an interface of the kernel, with routes, forwarding
-// and NAT (Linux, as root), or by TCP connections that this process makes itself (anywhere, without privileges).
+// and NAT (Linux, as root), or by sockets of this process, for TCP, UDP and echo (anywhere, without privileges).
 //
 //	devices ◄─► gateway ◄─► Kernel    ◄─► routes, nft ◄─► networks of the host
-//	devices ◄─► gateway ◄─► Userspace ◄─► connections ◄─► networks of the host
+//	devices ◄─► gateway ◄─► Userspace ◄─► sockets     ◄─► networks of the host
 //
 // Both are a tun.Device of the wireguard module. A Kernel is also a [MultiQueue]: it exchanges super-packets, up to 64
 // KB that stand for many packets of one flow. [BatchWriter] merges packets into them, [Splitter] takes them apart.

@@ -11,6 +11,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/tun"
@@ -31,6 +32,18 @@ const (
 	userspaceQueue = 2048 // packets to devices; more are dropped, and TCP sends them again
 )
 
+// What devices can use of the host, in all and for one source address. The quotas of sockets shrink to fit the process.
+const (
+	mostConns, connsEach       = 4096, 256     // TCP; each needs a socket and two buffers
+	mostDials, dialsEach       = 1024, 64      // of these, being made; beyond the first SYNs are dropped, and repeated
+	mostMappings, mappingsEach = 8192, 512     // ports that send UDP; each needs a socket and a goroutine
+	mostPings, pingsEach       = 1024, 128     // the same for identifiers of echo requests
+	mostFlows, flowsEach       = 1 << 16, 4096 // the peers of both
+
+	dialTimeout = 10 * time.Second
+	connIdle    = 2*time.Hour + 4*time.Minute // without data in either direction; RFC 5382 REQ-5
+)
+
 // UserspaceConfig is what NewUserspace needs.
 type UserspaceConfig struct {
 	// MTU inside the tunnel in bytes, 1280 to 65535. 0: 1420.
@@ -47,7 +60,15 @@ type UserspaceConfig struct {
 	// Routed reports whether Dial has a route to an IPv6 address, as [HostRoutes] does. It must not block. nil: to all.
 	Routed func(netip.Addr) bool
 
-	// Log receives failed connections, at level Debug. nil: none.
+	// Guards reports whether the rules keep a link-local or translated IPv4 destination closed to a source. The protocol is
+	// 1 for echo requests. It must not block. nil: the first kind is closed, the second open.
+	Guards func(protocol uint8, src netip.Addr, dst netip.AddrPort) bool
+
+	// Branch names the device behind which a source lies, or returns "". The hosts behind one device get half of the
+	// connections and flows at most. It must not block. nil: there are none.
+	Branch func(netip.Addr) string
+
+	// Log receives failed connections at level Debug, and one warning if the host permits no echo requests. nil: none.
 	Log *slog.Logger
 }
 
@@ -57,8 +78,8 @@ type UserspaceConfig struct {
 //	device ─► gateway ─► Write ─► stack ─► proxiedConn ─► Dial ─► host's network
 //	device ◄─ gateway ◄─ Read ◄── stack ◄─ proxiedConn ◄───────── host's network
 //
-// It forwards nothing but TCP. UDP is answered with "port unreachable", so that applications fall back to TCP at once.
-// Only the gateway's own addresses answer echo requests.
+// UDP and echo requests are reassembled by the stack and leave by sockets of the host, see translator. Other protocols are
+// answered with "protocol unreachable". Nothing can begin in the host's network.
 //
 // Write never blocks. Any goroutine may call Write, and one goroutine at a time Read.
 type Userspace struct {
@@ -66,8 +87,13 @@ type Userspace struct {
 	own    atomic.Pointer[[]netip.Addr]
 	dial   func(ctx context.Context, network, address string) (net.Conn, error)
 	routed func(netip.Addr) bool
+	guards func(protocol uint8, src netip.Addr, dst netip.AddrPort) bool
 	log    *slog.Logger
-	limits userspaceLimits
+
+	dialTimeout, connIdle time.Duration
+	conns, dials          *quota // conns includes dials
+	udp, echo             *translator
+	warnOfEcho            sync.Once
 
 	stack  *stack.Stack
 	link   *channel.Endpoint
@@ -76,19 +102,18 @@ type Userspace struct {
 	cancel context.CancelFunc
 	wg     sync.WaitGroup // connections
 
-	mu       sync.Mutex                // guards the fields below
-	closed   bool                      // no further connections
-	conns    int                       // including those that are being dialed
-	byDevice map[netip.Addr]deviceLoad // by address of the device
+	mu     sync.Mutex // guards closed
+	closed bool       // no further connections
 
 	dialed, refused, failed atomic.Uint64
 }
 
-// UserspaceStats are counters since NewUserspace, except Open.
+// UserspaceStats are counters since NewUserspace, except Open and Flows.
 type UserspaceStats struct {
 	Open    int    // current connections, including those that are being dialed
+	Flows   int    // current flows of UDP and echo
 	Dialed  uint64 // successful connections
-	Refused uint64 // destination not allowed, or too many connections or dials
+	Refused uint64 // destination not allowed, or too many connections, dials or flows
 	Failed  uint64 // destination did not answer, or the device disappeared
 }
 
@@ -105,19 +130,22 @@ func NewUserspace(c UserspaceConfig) (*Userspace, error) {
 	if c.Dial == nil {
 		c.Dial = new(net.Dialer).DialContext
 	}
+	if c.Branch == nil {
+		c.Branch = func(netip.Addr) string { return "" }
+	}
 	if c.Log == nil {
 		c.Log = slog.New(slog.DiscardHandler)
 	}
 	u := &Userspace{
-		mtu:      c.MTU,
-		dial:     c.Dial,
-		routed:   c.Routed,
-		log:      c.Log,
-		limits:   defaultUserspaceLimits,
-		link:     channel.New(userspaceQueue, uint32(c.MTU), ""),
-		events:   make(chan tun.Event, 1),
-		byDevice: make(map[netip.Addr]deviceLoad),
+		mtu:    c.MTU,
+		dial:   c.Dial,
+		routed: c.Routed,
+		guards: c.Guards,
+		log:    c.Log,
+		link:   channel.New(userspaceQueue, uint32(c.MTU), ""),
+		events: make(chan tun.Event, 1),
 	}
+	u.setLimits(c.Branch)
 	u.ctx, u.cancel = context.WithCancel(context.Background())
 	u.stack = stack.New(stack.Options{
 		NetworkProtocols: []stack.NetworkProtocolFactory{
@@ -125,7 +153,9 @@ func NewUserspace(c UserspaceConfig) (*Userspace, error) {
 			ipv4.NewProtocolWithOptions(ipv4.Options{AllowExternalLoopbackTraffic: true}),
 			ipv6.NewProtocolWithOptions(ipv6.Options{AllowExternalLoopbackTraffic: true}),
 		},
-		TransportProtocols: []stack.TransportProtocolFactory{tcp.NewProtocol, udp.NewProtocol, icmp.NewProtocol4, icmp.NewProtocol6},
+		TransportProtocols: []stack.TransportProtocolFactory{
+			tcp.NewProtocol, udp.NewProtocol, icmp.NewProtocol4, icmp.NewProtocol6, newEcho6Protocol,
+		},
 	})
 	u.own.Store(new([]netip.Addr))
 	if err := cmp.Or(u.configure(), u.SetAddresses(c.Addresses)); err != nil {
@@ -135,6 +165,16 @@ func NewUserspace(c UserspaceConfig) (*Userspace, error) {
 	}
 	u.events <- tun.EventUp
 	return u, nil
+}
+
+func (u *Userspace) setLimits(branch func(netip.Addr) string) {
+	u.dialTimeout, u.connIdle = dialTimeout, connIdle
+	u.conns, u.dials = newQuota(mostConns, connsEach, branch), newQuota(mostDials, dialsEach, branch)
+	flows := newQuota(mostFlows, flowsEach, branch)
+	u.udp = newTranslator(openUDP, u.toDevice, newQuota(mostMappings, mappingsEach, branch), flows)
+	u.echo = newTranslator(openEcho, u.toDevice, newQuota(mostPings, pingsEach, branch), flows)
+	u.echo.echo = true
+	fitDescriptors(descriptorLimit(), u.conns, u.udp.sockets, u.echo.sockets)
 }
 
 // configure makes the stack accept packets for any address and send from any.
@@ -161,8 +201,11 @@ func (u *Userspace) configure() error {
 		{Destination: header.IPv4EmptySubnet, NIC: userspaceNIC},
 		{Destination: header.IPv6EmptySubnet, NIC: userspaceNIC},
 	})
-	forwarder := tcp.NewForwarder(u.stack, stackBuffer, u.limits.handshakes, u.handleSYN)
+	forwarder := tcp.NewForwarder(u.stack, stackBuffer, mostDials, u.handleSYN)
 	u.stack.SetTransportProtocolHandler(tcp.ProtocolNumber, forwarder.HandlePacket)
+	u.stack.SetTransportProtocolHandler(udp.ProtocolNumber, u.handleUDP)
+	u.stack.SetTransportProtocolHandler(icmp.ProtocolNumber4, u.handleEcho)
+	u.stack.SetTransportProtocolHandler(protocolEcho6, u.handleEcho)
 	return nil
 }
 
@@ -181,7 +224,7 @@ func (u *Userspace) SetAddresses(addresses []netip.Addr) error {
 		if a.Is4() {
 			protocol = header.IPv4ProtocolNumber
 		}
-		address := tcpip.ProtocolAddress{Protocol: protocol, AddressWithPrefix: tcpip.AddrFromSlice(a.AsSlice()).WithPrefix()}
+		address := tcpip.ProtocolAddress{Protocol: protocol, AddressWithPrefix: toStack(a).WithPrefix()}
 		switch err := u.stack.AddProtocolAddress(userspaceNIC, address, stack.AddressProperties{}); err.(type) {
 		case nil, *tcpip.ErrDuplicateAddress:
 		default:
@@ -191,7 +234,7 @@ func (u *Userspace) SetAddresses(addresses []netip.Addr) error {
 	addresses = slices.Clone(addresses)
 	for _, a := range *u.own.Swap(&addresses) {
 		if !slices.Contains(addresses, a) {
-			_ = u.stack.RemoveAddress(userspaceNIC, tcpip.AddrFromSlice(a.AsSlice())) // fails only if it is gone
+			_ = u.stack.RemoveAddress(userspaceNIC, toStack(a)) // fails only if it is gone
 		}
 	}
 	return nil
@@ -224,61 +267,23 @@ func (u *Userspace) Write(bufs [][]byte, offset int) (int, error) {
 		return 0, os.ErrClosed
 	}
 	for _, b := range bufs {
-		packet := b[offset:]
-		protocol, ok := u.protocol(packet)
-		if !ok {
+		packet, _, dst, ok := ParseIP(b[offset:])
+		if !ok || dst.Is4() && packet[9] == protocolEcho6 {
 			continue
 		}
-		p := stack.NewPacketBuffer(stack.PacketBufferOptions{Payload: buffer.MakeWithData(packet)})
-		u.link.InjectInbound(protocol, p)
+		view := buffer.NewViewWithData(packet)
+		if dst.Is6() && !slices.Contains(*u.own.Load(), dst) && !relabelEcho6(view.AsSlice()) {
+			view.Release()
+			continue
+		}
+		p := stack.NewPacketBuffer(stack.PacketBufferOptions{Payload: buffer.MakeWithView(view)})
+		u.link.InjectInbound(byFamily(dst, header.IPv4ProtocolNumber, header.IPv6ProtocolNumber), p)
 		p.DecRef()
 	}
 	return len(bufs), nil
 }
 
-// protocol returns the protocol of a packet, and false if the stack must not get it: in promiscuous mode it would
-// answer IPv6 echo requests to any address.
-func (u *Userspace) protocol(packet []byte) (tcpip.NetworkProtocolNumber, bool) {
-	if len(packet) == 0 {
-		return 0, false
-	}
-	switch packet[0] >> 4 {
-	case header.IPv4Version:
-		return header.IPv4ProtocolNumber, true
-	case header.IPv6Version:
-		if len(packet) < header.IPv6MinimumSize {
-			return 0, false
-		}
-		ip := header.IPv6(packet)
-		payload := packet[header.IPv6MinimumSize:]
-		echo := ip.TransportProtocol() == header.ICMPv6ProtocolNumber && len(payload) > 0 && header.ICMPv6Type(payload[0]) == header.ICMPv6EchoRequest
-		return header.IPv6ProtocolNumber, !echo || slices.Contains(*u.own.Load(), netip.AddrFrom16(ip.DestinationAddress().As16()))
-	}
-	return 0, false
-}
-
-// Refuses reports whether a valid IPv6 packet is a SYN or ICMPv6 to an address without a route. The stack refuses UDP.
-func (u *Userspace) Refuses(packet []byte) bool {
-	ip, segment := header.IPv6(packet), header.TCP(packet[header.IPv6MinimumSize:])
-	syn := ip.TransportProtocol() == header.TCPProtocolNumber && len(segment) >= header.TCPMinimumSize &&
-		segment.Flags().Contains(header.TCPFlagSyn)
-	if u.routed == nil || !syn && ip.TransportProtocol() != header.ICMPv6ProtocolNumber {
-		return false
-	}
-	dst := fromStack(ip.DestinationAddress())
-	return forwardable(dst, *u.own.Load()) && !u.routed(dst)
-}
-
-// HostRoutes reports whether this host has a route and a source address for a destination. It sends nothing.
-func HostRoutes(dst netip.Addr) bool {
-	c, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(netip.AddrPortFrom(dst, 9)))
-	if err == nil {
-		c.Close()
-	}
-	return err == nil
-}
-
-// Close ends all connections and Read, and waits for them. It may be called more than once.
+// Close ends all connections, flows and Read, and waits for them. It may be called more than once.
 func (u *Userspace) Close() error {
 	u.mu.Lock()
 	first := !u.closed
@@ -288,6 +293,8 @@ func (u *Userspace) Close() error {
 		return nil
 	}
 	u.cancel()
+	u.udp.close()
+	u.echo.close()
 	u.stack.Close()
 	u.wg.Wait()
 	u.stack.Wait()
@@ -298,10 +305,9 @@ func (u *Userspace) Close() error {
 
 // Stats may be called at any time.
 func (u *Userspace) Stats() UserspaceStats {
-	u.mu.Lock()
-	open := u.conns
-	u.mu.Unlock()
-	return UserspaceStats{Open: open, Dialed: u.dialed.Load(), Refused: u.refused.Load(), Failed: u.failed.Load()}
+	return UserspaceStats{
+		Open: u.conns.inUse(), Flows: u.udp.flows.inUse(), Dialed: u.dialed.Load(), Refused: u.refused.Load(), Failed: u.failed.Load(),
+	}
 }
 
 // File returns nil: there is no descriptor.

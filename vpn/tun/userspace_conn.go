@@ -16,25 +16,6 @@ import (
 	"gvisor.dev/gvisor/pkg/waiter"
 )
 
-// userspaceLimits limit the resources that devices can use.
-type userspaceLimits struct {
-	conns      int           // of all devices; each needs a descriptor and two buffers
-	perDevice  int           // of one device address
-	handshakes int           // connections being made; further SYNs are dropped, and devices repeat them
-	dials      int           // of these, of one device address; further SYNs are refused
-	dial       time.Duration // until a destination answers
-	idle       time.Duration // without data in either direction
-}
-
-var defaultUserspaceLimits = userspaceLimits{
-	conns:      4096,
-	perDevice:  256,
-	handshakes: 1024,
-	dials:      64,
-	dial:       10 * time.Second,
-	idle:       2*time.Hour + 4*time.Minute, // RFC 5382 REQ-5
-}
-
 const (
 	spliceBuffer     = 16 << 10  // bytes, each direction
 	stackBuffer      = 256 << 10 // bytes, each direction, of the stack to the device; at the beginning
@@ -42,38 +23,37 @@ const (
 	mostStackBuffer  = 1 << 20 // at most
 )
 
-// deviceLoad counts the connections of a device address.
-type deviceLoad struct {
-	conns   int // including those that are being dialed
-	dialing int // being dialed
-}
-
 // handleSYN handles a device's SYN: it refuses it with RST, or dials the destination and then completes the device's
 // handshake, so that the device sees the same as without a gateway. The stack calls it in its own goroutine.
 func (u *Userspace) handleSYN(r *tcp.ForwarderRequest) {
 	id := r.ID()
 	device := fromStack(id.RemoteAddress)
 	destination := netip.AddrPortFrom(fromStack(id.LocalAddress), id.LocalPort)
-	if !forwardable(destination.Addr(), *u.own.Load()) || !u.reserve(device) {
+	var release, endDial func()
+	if u.permits(protocolTCP, device, destination) {
+		release, endDial = u.reserve(device)
+	}
+	if release == nil {
 		u.refused.Add(1)
 		r.Complete(true)
 		return
 	}
-	defer u.release(device)
+	defer u.wg.Done()
+	defer release()
 	c, err := u.connect(r, destination)
-	u.endDial(device)
+	endDial()
 	if err != nil {
 		u.failed.Add(1)
 		u.log.Debug("connection not made", "device", device, "destination", destination, "error", err)
 		return
 	}
 	u.dialed.Add(1)
-	c.run(u.ctx, u.limits.idle)
+	c.run(u.ctx, u.connIdle)
 }
 
 // connect dials the destination and then completes or refuses the device's handshake.
 func (u *Userspace) connect(r *tcp.ForwarderRequest, destination netip.AddrPort) (c proxiedConn, err error) {
-	ctx, cancel := context.WithTimeout(u.ctx, u.limits.dial)
+	ctx, cancel := context.WithTimeout(u.ctx, u.dialTimeout)
 	host, err := u.dial(ctx, "tcp", destination.String())
 	cancel()
 	if err != nil {
@@ -90,58 +70,22 @@ func (u *Userspace) connect(r *tcp.ForwarderRequest, destination netip.AddrPort)
 	return proxiedConn{device: gonet.NewTCPConn(&queue, endpoint), endpoint: endpoint, host: host}, nil
 }
 
-// reserve counts a connection, unless a limit is reached.
-func (u *Userspace) reserve(device netip.Addr) bool {
+// reserve counts a connection, in u.wg too, and its dial. It returns nil if a limit is reached.
+func (u *Userspace) reserve(device netip.Addr) (release, endDial func()) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	l := u.byDevice[device]
-	if u.closed || u.conns >= u.limits.conns || l.conns >= u.limits.perDevice || l.dialing >= u.limits.dials {
-		return false
+	if u.closed {
+		return nil, nil
 	}
-	u.conns++
-	u.byDevice[device] = deviceLoad{l.conns + 1, l.dialing + 1}
+	if endDial = u.dials.take(device); endDial == nil {
+		return nil, nil
+	}
+	if release = u.conns.take(device); release == nil {
+		endDial()
+		return nil, nil
+	}
 	u.wg.Add(1)
-	return true
-}
-
-// endDial notes that a connection is not being dialed any more.
-func (u *Userspace) endDial(device netip.Addr) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	l := u.byDevice[device]
-	u.byDevice[device] = deviceLoad{l.conns, l.dialing - 1}
-}
-
-func (u *Userspace) release(device netip.Addr) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	u.conns--
-	if l := u.byDevice[device]; l.conns > 1 {
-		u.byDevice[device] = deviceLoad{l.conns - 1, l.dialing}
-	} else {
-		delete(u.byDevice, device)
-	}
-	u.wg.Done()
-}
-
-// forwardable reports whether devices may connect to dst through the host. They may not reach the host itself or its
-// link, in any notation, nor the gateway's inner addresses.
-func forwardable(dst netip.Addr, own []netip.Addr) bool {
-	for _, a := range own {
-		if dst == a {
-			return false
-		}
-	}
-	dst = dst.Unmap()
-	switch {
-	case !dst.IsValid(), dst.IsUnspecified(), dst.IsLoopback(), dst.IsMulticast(), dst.IsLinkLocalUnicast():
-		return false
-	case dst.Is4():
-		b := dst.As4()
-		return b[0] != 0 && b != [4]byte{255, 255, 255, 255} // RFC 1122 section 3.2.1.3
-	}
-	b := dst.As16()
-	return [12]byte(b[:12]) != [12]byte{} // ::/96, IPv4-compatible, RFC 4291 section 2.5.5.1
+	return release, endDial
 }
 
 // proxiedConn is a device's connection with the host's connection that replaces it.
@@ -225,3 +169,5 @@ func fromStack(a tcpip.Address) netip.Addr {
 	addr, _ := netip.AddrFromSlice(a.AsSlice())
 	return addr
 }
+
+func toStack(a netip.Addr) tcpip.Address { return tcpip.AddrFromSlice(a.AsSlice()) }

@@ -5,7 +5,6 @@ import (
 	"context"
 	"encoding/binary"
 	"errors"
-	"fmt"
 	"io"
 	"net"
 	"net/netip"
@@ -282,7 +281,7 @@ func TestUserspaceReset(t *testing.T) {
 	})
 	t.Run("by idleness", func(t *testing.T) {
 		inUserspace(t, nil, func(u *Userspace, d *testDevice, l *net.TCPListener) {
-			u.limits.idle = 50 * time.Millisecond
+			u.connIdle = 50 * time.Millisecond
 			device, host := connectDevice(t, d, l, server4)
 			if _, err := host.Read(make([]byte, 1)); !errors.Is(err, syscall.ECONNRESET) {
 				t.Errorf("host reads %v, want a reset", err)
@@ -341,12 +340,17 @@ func TestForwardable(t *testing.T) {
 		"2001:db8::1":            true,
 		"fd00:64::2":             true,
 		"64:ff9b::c000:201":      true,
-		"::ffff:192.0.2.1":       true,
+		"::ffff:192.0.2.1":       false,
+		"64:ff9b::7f00:1":        false,
+		"64:ff9b::a9fe:a9fe":     false,
+		"64:ff9b::a00:1":         false,
+		"64:ff9b::6440:1":        false,
+		"64:ff9b::":              false,
 		"0.0.0.0":                false,
 		"0.1.2.3":                false,
 		"127.0.0.1":              false,
 		"127.255.255.254":        false,
-		"169.254.169.254":        false,
+		"169.254.169.254":        true,
 		"224.0.0.1":              false,
 		"239.255.255.250":        false,
 		"255.255.255.255":        false,
@@ -371,7 +375,7 @@ func TestForwardable(t *testing.T) {
 
 func TestUserspaceLimits(t *testing.T) {
 	inUserspace(t, nil, func(u *Userspace, d *testDevice, l *net.TCPListener) {
-		u.limits.perDevice = 2
+		u.conns.each = 2
 		connectDevice(t, d, l, server4)
 		device, host := connectDevice(t, d, l, server4)
 		if _, err := d.dial(server4); err == nil {
@@ -383,7 +387,7 @@ func TestUserspaceLimits(t *testing.T) {
 		if _, err := d.dial(server6); err != nil { // comes from the device's other address
 			t.Fatal(err)
 		}
-		u.limits.conns = 3
+		u.conns.all = 3
 		if _, err := d.dial(server6); err == nil {
 			t.Fatal("fourth connection where there may be three")
 		}
@@ -415,7 +419,7 @@ func TestUserspaceDialTimeout(t *testing.T) {
 	t.Run("timeout", func(t *testing.T) {
 		_, ended, change := silence()
 		inUserspace(t, change, func(u *Userspace, d *testDevice, _ *net.TCPListener) {
-			u.limits.dial = 20 * time.Millisecond
+			u.dialTimeout = 20 * time.Millisecond
 			if _, err := d.dial(server4); err == nil {
 				t.Error("connected to a host that does not answer")
 			}
@@ -498,56 +502,6 @@ func tcpSYN(from netip.Addr, to netip.AddrPort) []byte {
 	return b
 }
 
-// Only the gateway's own addresses answer echo requests; UDP is answered with "port unreachable".
-func TestUserspaceOtherProtocols(t *testing.T) {
-	u, err := NewUserspace(UserspaceConfig{Addresses: []netip.Addr{gateway4, gateway6}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer u.Close()
-	for _, test := range []struct {
-		name     string
-		from, to netip.Addr
-		udp      bool
-		want     string
-	}{
-		{"echo to the gateway", device4, gateway4, false, "echo reply"},
-		{"echo to the gateway", device6, gateway6, false, "echo reply"},
-		{"echo to another", device4, server4.Addr(), false, ""},
-		{"echo to another", device6, server6.Addr(), false, ""},
-		{"UDP to another", device4, server4.Addr(), true, "port unreachable"},
-		{"UDP to another", device6, server6.Addr(), true, "port unreachable"},
-	} {
-		_, family := networkOf(test.from)
-		packet := echoRequest(test.from, test.to)
-		if test.udp {
-			packet = udpPacket(test.from, test.to)
-		}
-		// A request to the gateway marks the end of what there is to read.
-		end := echoRequest(device4, gateway4)
-		u.Write([][]byte{packet, end}, 0)
-		if got := kindOf(readPacket(t, u)); test.want != "" && got != test.want {
-			t.Errorf("%s, %s: answered by %q, want %q", test.name, family, got, test.want)
-		} else if test.want == "" && got != "echo reply" {
-			t.Errorf("%s, %s: answered by %q", test.name, family, got)
-		}
-		if test.want != "" {
-			readPacket(t, u)
-		} else if n := u.link.NumQueued(); n > 0 {
-			t.Errorf("%s, %s: answered", test.name, family)
-		}
-	}
-}
-
-func readPacket(t *testing.T, u *Userspace) []byte {
-	t.Helper()
-	bufs, sizes := [][]byte{make([]byte, 1<<16)}, []int{0}
-	if n, err := u.Read(bufs, sizes, 0); n != 1 || err != nil {
-		t.Fatal(n, err)
-	}
-	return bufs[0][:sizes[0]]
-}
-
 func echoRequest(from, to netip.Addr) []byte {
 	body := []byte{8, 0, 0, 0, 0, 1, 0, 1, 'e', 'c', 'h', 'o'}
 	if from.Is6() {
@@ -583,25 +537,6 @@ func innerPacket(from, to netip.Addr, protocol uint8, body []byte) []byte {
 	return append(b, body...)
 }
 
-// kindOf names the ICMP messages that matter here.
-func kindOf(packet []byte) string {
-	var kind [3]byte
-	if packet[0]>>4 == 4 {
-		ip := header.IPv4(packet)
-		kind = [3]byte{ip.Protocol(), ip.Payload()[0], ip.Payload()[1]}
-	} else {
-		ip := header.IPv6(packet)
-		kind = [3]byte{ip.NextHeader(), ip.Payload()[0], ip.Payload()[1]}
-	}
-	switch kind {
-	case [3]byte{1, 0, 0}, [3]byte{58, 129, 0}:
-		return "echo reply"
-	case [3]byte{1, 3, 3}, [3]byte{58, 1, 4}:
-		return "port unreachable"
-	}
-	return fmt.Sprint(kind)
-}
-
 func TestNewUserspaceErrors(t *testing.T) {
 	for _, c := range []UserspaceConfig{
 		{MTU: 1279},
@@ -628,6 +563,8 @@ func FuzzUserspace(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
+	open := func(netip.AddrPort) (socket, error) { return newFakeSocket(true), nil }
+	u.udp.open, u.echo.open = open, open
 	d := newTestDevice(f, u, 1420, nil, device4, device6) // takes the answers
 	f.Cleanup(func() { u.Close(); d.stop() })
 	f.Add([]byte{})
@@ -637,12 +574,35 @@ func FuzzUserspace(f *testing.F) {
 	f.Add(echoRequest(device4, gateway4))
 	f.Add(echoRequest(device6, gateway6))
 	f.Add(udpPacket(device6, server6.Addr()))
+	f.Add(udpPacket(device4, server4.Addr()))
+	f.Add(echoRequest(device4, server4.Addr()))
+	f.Add(echoRequest(device6, server6.Addr()))
 	f.Add(binary.BigEndian.AppendUint64([]byte{0x60, 0, 0, 0, 0, 8, 44, 64, 39: 1}, 0)) // fragment header
 	f.Fuzz(func(t *testing.T, packet []byte) {
-		if n, err := u.Write([][]byte{packet}, 0); n != 1 || err != nil {
+		if n, err := u.Write([][]byte{packet, withChecksums(packet)}, 0); n != 2 || err != nil {
 			t.Errorf("wrote %d, %v", n, err)
 		}
 	})
+}
+
+// withChecksums returns a copy of a packet that the checksums do not stop, as far as it has any.
+func withChecksums(b []byte) []byte {
+	packet, src, dst, ok := ParseIP(bytes.Clone(b))
+	if !ok {
+		return nil
+	}
+	protocol, at := packet[6], ipv6Header
+	if src.Is4() {
+		protocol, at = packet[9], min(len(packet), max(ipv4Header, int(packet[0]&15)*4))
+		le.PutUint16(packet[10:], 0)
+		le.PutUint16(packet[10:], ^fold(sum(packet[:at], 0)))
+	}
+	offsets := map[uint8]int{protocolTCP: tcpChecksum, protocolUDP: udpChecksum, icmpOf(src): icmpChecksum}
+	if offset, ok := offsets[protocol]; ok && at+offset+2 <= len(packet) {
+		le.PutUint16(packet[at+offset:], 0)
+		le.PutUint16(packet[at+offset:], ^messageSum(src, dst, protocol, packet[at:]))
+	}
+	return packet
 }
 
 // BenchmarkUserspace measures one device's download and upload through the stack:
@@ -700,8 +660,8 @@ func TestUserspaceDialsPerDevice(t *testing.T) {
 	if send.Max > 1<<20 || receive.Max > 1<<20 || send.Default > 256<<10 || receive.Default > 256<<10 {
 		t.Errorf("%+v, %+v", send, receive)
 	}
-	if u.limits.dials*4 > u.limits.handshakes || u.limits.dials >= u.limits.perDevice {
-		t.Errorf("%+v", u.limits)
+	if dialsEach*4 > mostDials || dialsEach >= u.conns.each {
+		t.Errorf("%d dials of %d connections", dialsEach, u.conns.each)
 	}
 
 	other := device4.Next()
@@ -725,22 +685,22 @@ func TestUserspaceDialsPerDevice(t *testing.T) {
 		}
 		return got
 	}
-	connect(device4, u.limits.dials+10)
+	connect(device4, dialsEach+10)
 	if got := resets(10); got[device4] != 10 {
 		t.Errorf("%v", got)
 	}
 	connect(other, 3)
-	for range u.limits.dials + 3 {
+	for range dialsEach + 3 {
 		<-begun
 	}
 	close(release)
-	if got := resets(u.limits.dials + 3); got[device4] != u.limits.dials || got[other] != 3 {
+	if got := resets(dialsEach + 3); got[device4] != dialsEach || got[other] != 3 {
 		t.Errorf("%v", got)
 	}
 	u.Close() // waits for conversations
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if len(u.byDevice) != 0 || u.refused.Load() != 10 || u.failed.Load() != uint64(u.limits.dials+3) {
-		t.Errorf("%v, %d refused, %d failed", u.byDevice, u.refused.Load(), u.failed.Load())
+	if len(u.conns.byAddr) != 0 || u.refused.Load() != 10 || u.failed.Load() != uint64(dialsEach+3) {
+		t.Errorf("%v, %d refused, %d failed", u.conns.byAddr, u.refused.Load(), u.failed.Load())
 	}
 }

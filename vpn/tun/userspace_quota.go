@@ -1,0 +1,70 @@
+package tun
+
+import (
+	"net/netip"
+	"sync"
+)
+
+// quota shares something that is scarce, such as sockets, among the sources of packets. An address has a fixed limit.
+// A branch has any number of addresses, so together they get more only while they hold less than is left for the others.
+type quota struct {
+	all, each int                     // limits: in all, and for one address
+	branchOf  func(netip.Addr) string // see UserspaceConfig.Branch
+
+	mu       sync.Mutex // guards the fields below
+	used     int
+	byAddr   map[netip.Addr]int
+	byBranch map[string]int // under "": all that lies behind none
+}
+
+func newQuota(all, each int, branchOf func(netip.Addr) string) *quota {
+	return &quota{all: all, each: each, branchOf: branchOf, byAddr: map[netip.Addr]int{}, byBranch: map[string]int{}}
+}
+
+// take counts one for a source, and returns the function that gives it back; nil: a limit is reached.
+func (q *quota) take(src netip.Addr) (release func()) {
+	branch := q.branchOf(src)
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if left := q.all - q.used; left <= 0 || q.byAddr[src] >= q.each || branch != "" && q.byBranch[branch] >= left {
+		return nil
+	}
+	q.used++
+	q.byAddr[src]++
+	q.byBranch[branch]++
+	return func() {
+		q.mu.Lock()
+		defer q.mu.Unlock()
+		q.used--
+		decrement(q.byAddr, src)
+		decrement(q.byBranch, branch)
+	}
+}
+
+func decrement[K comparable](counts map[K]int, key K) {
+	if counts[key]--; counts[key] == 0 {
+		delete(counts, key)
+	}
+}
+
+func (q *quota) inUse() int {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.used
+}
+
+// fitDescriptors lowers quotas of sockets in proportion, so that they leave a quarter of the process's descriptors to the
+// store and the mesh.
+func fitDescriptors(descriptors int, sockets ...*quota) {
+	wanted, room := 0, descriptors/4*3
+	for _, q := range sockets {
+		wanted += q.all
+	}
+	if wanted <= room {
+		return
+	}
+	for _, q := range sockets {
+		q.all = q.all * room / wanted
+		q.each = min(q.each, q.all/2)
+	}
+}

@@ -1,0 +1,202 @@
+//go:build unix
+
+package tun
+
+import (
+	"cmp"
+	"errors"
+	"math"
+	"math/rand/v2"
+	"net/netip"
+	"os"
+	"runtime"
+	"sync"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+)
+
+var noRouteErrors = []error{unix.ENETUNREACH, unix.EHOSTUNREACH, unix.EHOSTDOWN, unix.EADDRNOTAVAIL, unix.EAFNOSUPPORT}
+
+func isRefusal(err error) bool { return errors.Is(err, unix.ECONNREFUSED) }
+
+// forbidBroadcast undoes what package net does to every UDP socket. A broadcast would reach the host's own services, too.
+func forbidBroadcast(fd uintptr) error {
+	return unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_BROADCAST, 0)
+}
+
+func reportRefusals(syscall.Conn) {}
+
+// awaitDatagram returns when a read would not wait, or with the socket's pending error.
+func awaitDatagram(raw syscall.RawConn) (err error) {
+	failed := raw.Read(func(fd uintptr) bool {
+		for err = unix.EINTR; err == unix.EINTR; {
+			_, _, err = unix.Recvfrom(int(fd), make([]byte, 1), unix.MSG_PEEK)
+		}
+		return err != unix.EAGAIN
+	})
+	return cmp.Or(failed, err)
+}
+
+// descriptorLimit returns how many files this process may open.
+func descriptorLimit() int {
+	var limit unix.Rlimit
+	if unix.Getrlimit(unix.RLIMIT_NOFILE, &limit) != nil {
+		return math.MaxInt32
+	}
+	return int(min(limit.Cur, math.MaxInt32))
+}
+
+// unixSocket is an unconnected socket for datagrams of any protocol. On Linux it keeps their TTL and receives ICMP errors.
+type unixSocket struct {
+	file *os.File
+	raw  syscall.RawConn
+	ttl  uint8 // as it was set last; guarded by the lock of raw.Write
+}
+
+func openUnix(family netip.Addr, kind, protocol int) (*unixSocket, error) {
+	syscall.ForkLock.RLock()
+	fd, err := unix.Socket(byFamily(family, unix.AF_INET, unix.AF_INET6), kind, protocol)
+	if err == nil {
+		unix.CloseOnExec(fd)
+	}
+	syscall.ForkLock.RUnlock()
+	if err != nil {
+		return nil, routeError(os.NewSyscallError("socket", err))
+	}
+	if err := errors.Join(unix.SetNonblock(fd, true), prepareSocket(fd, family)); err != nil {
+		unix.Close(fd)
+		return nil, err
+	}
+	s := &unixSocket{file: os.NewFile(uintptr(fd), "socket")}
+	s.raw, _ = s.file.SyscallConn() // fails only without a file
+	return s, nil
+}
+
+func (s *unixSocket) send(data []byte, to netip.AddrPort, ttl uint8) (err error) {
+	var address unix.Sockaddr
+	if to.Addr().Is4() {
+		address = &unix.SockaddrInet4{Addr: to.Addr().As4(), Port: int(to.Port())}
+	} else {
+		address = &unix.SockaddrInet6{Addr: to.Addr().As16(), Port: int(to.Port())}
+	}
+	failed := s.raw.Write(func(fd uintptr) bool {
+		if ttl != s.ttl && setTTL(int(fd), to.Addr(), ttl) == nil {
+			s.ttl = ttl
+		}
+		// The first error may be that of an earlier datagram, to another peer.
+		if err = unix.Sendto(int(fd), data, 0, address); err != nil && err != unix.EAGAIN {
+			err = unix.Sendto(int(fd), data, 0, address)
+		}
+		return true
+	})
+	return routeError(cmp.Or(failed, err))
+}
+
+func (s *unixSocket) receive(arrived func(arrival)) {
+	for {
+		var b *[1 << 16]byte
+		var a arrival
+		err := s.raw.Read(func(fd uintptr) (ok bool) {
+			b = datagrams.Get().(*[1 << 16]byte)
+			if a, ok = readUnix(int(fd), b[:]); !ok {
+				datagrams.Put(b)
+			}
+			return ok
+		})
+		if err != nil {
+			return
+		}
+		if a.peer.IsValid() {
+			arrived(a) // outside raw.Read, for which close waits
+		}
+		datagrams.Put(b)
+	}
+}
+
+// readUnix returns false if nothing waits, and an arrival without a peer for what is of no use.
+func readUnix(fd int, b []byte) (arrival, bool) {
+	n, from, err := unix.Recvfrom(fd, b, 0)
+	if err == nil {
+		return arrival{peer: addrPortOf(from), data: b[:n]}, true
+	}
+	a, ok := readProblem(fd, b)
+	return a, ok || err != unix.EAGAIN
+}
+
+func addrPortOf(address unix.Sockaddr) netip.AddrPort {
+	switch a := address.(type) {
+	case *unix.SockaddrInet4:
+		return netip.AddrPortFrom(netip.AddrFrom4(a.Addr), uint16(a.Port))
+	case *unix.SockaddrInet6:
+		return netip.AddrPortFrom(netip.AddrFrom16(a.Addr), uint16(a.Port))
+	}
+	return netip.AddrPort{}
+}
+
+func (s *unixSocket) close() { s.file.Close() }
+
+// echoSocket sends echo requests under one identifier.
+type echoSocket struct {
+	*unixSocket
+	shared bool   // it receives the ICMP messages of the whole host. A ping socket of Linux has an identifier of the kernel's
+	id     uint16 // if shared
+	free   func() // gives id back
+}
+
+// echoIDs are the identifiers of the shared echo sockets of this process.
+var echoIDs sync.Map
+
+// openEcho opens a ping socket, which Linux and macOS have, or else a raw one.
+func openEcho(first netip.AddrPort) (socket, error) {
+	protocol := int(icmpOf(first.Addr()))
+	s, err := openUnix(first.Addr(), unix.SOCK_DGRAM, protocol)
+	if err == nil && runtime.GOOS == "linux" {
+		return &echoSocket{unixSocket: s, free: func() {}}, nil
+	}
+	if err != nil {
+		s, err = openUnix(first.Addr(), unix.SOCK_RAW, protocol)
+	}
+	if errors.Is(err, os.ErrPermission) {
+		return nil, errNoEcho
+	}
+	if err != nil {
+		return nil, err
+	}
+	for {
+		id := uint16(rand.Uint32())
+		if _, taken := echoIDs.LoadOrStore(id, nil); !taken {
+			return &echoSocket{s, true, id, sync.OnceFunc(func() { echoIDs.Delete(id) })}, nil
+		}
+	}
+}
+
+func (s *echoSocket) send(data []byte, to netip.AddrPort, ttl uint8) error {
+	be.PutUint16(data[echoID:], s.id)
+	setICMPChecksum(to.Addr(), to.Addr(), data) // that of IPv6 needs the source, and is made again by the kernel
+	return s.unixSocket.send(data, to, ttl)
+}
+
+func (s *echoSocket) receive(arrived func(arrival)) {
+	s.unixSocket.receive(func(a arrival) {
+		peer := a.peer.Addr()
+		want := echoReplyOf(peer)
+		if a.problem.from.IsValid() {
+			want = echoRequestOf(peer)
+		} else if s.shared && peer.Is4() && len(a.data) > 0 {
+			a.data = a.data[min(len(a.data), int(a.data[0]&15)*4):] // the IP header
+			if messageSum(peer, peer, protocolICMP, a.data) != 0xffff {
+				return
+			}
+		}
+		if len(a.data) >= icmpHeader && a.data[0] == want && (!s.shared || be.Uint16(a.data[echoID:]) == s.id) {
+			a.peer = netip.AddrPortFrom(peer, 0)
+			arrived(a)
+		}
+	})
+}
+
+func (s *echoSocket) close() {
+	s.unixSocket.close()
+	s.free()
+}
