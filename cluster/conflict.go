@@ -47,7 +47,7 @@ func isListed(r ref, field string) bool {
 	case kindUser:
 		return field == fieldPassword || field == fieldRole || field == fieldTOTP
 	case kindGateway:
-		return len(r.id()) == len(Node{}) && (field == "name" || field == "public" || field == "capacity")
+		return len(r.id()) == len(Node{}) && (field == "name" || field == "public" || field == "capacity" || field == fieldSite)
 	}
 	return false
 }

@@ -75,6 +75,8 @@ var AdminSettings = []AdminSetting{
 	{SettingLoginHours, "12", "", "hours after which a person has to log in again", between(1, 720)},
 	{SettingMaxInstances, "", "none", "maximum number of gateways that serve devices", orNone(between(1, MaxInstances))},
 	{SettingOwnDevices, "5", "", "devices that each person may add for themselves", between(0, 100)},
+	{SettingPolicy, LeastLoaded, "", "how gateways share devices: least-loaded, round-robin or weighted", oneOf(Policies...)},
+	{SettingPreferences, "", "none", "gateways and sites that tagged devices prefer; see `gatemesh policy`", parses(ParsePreferences)},
 	{SettingPool, "", "", "prefix from which new devices get addresses; the others keep theirs", checkPool},
 }
 
@@ -237,6 +239,11 @@ func (t *tx) setSettings(values map[string][]byte) error {
 		}
 		if name == SettingDeviceAllowedIPs && slices.Contains(splitList(string(values[name])), allowCluster) {
 			if err := t.needAllowCluster(); err != nil {
+				return err
+			}
+		}
+		if name == SettingPolicy || name == SettingPreferences {
+			if err := t.needFormat("a policy", NetworksFormat); err != nil {
 				return err
 			}
 		}

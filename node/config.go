@@ -51,6 +51,7 @@ type Config struct {
 	Login     *membership.Login      // gets a token from the member at Join; nil: no login
 	Capacity  int                    // devices that it serves at most; 0: DefaultCapacity
 	Standby   bool                   // takes devices only while no active gateway has room
+	Site      string                 // where it stands, such as berlin; "": nowhere in particular
 	Pool      netip.Prefix           // IPv4 addresses for devices of a new cluster; zero: DefaultPool
 	Dataplane string                 // one of the constants above; "": DataplaneAuto
 	Socket    string                 // path of the control socket; "": SocketName in Data
@@ -149,6 +150,9 @@ func (c *Config) Validate() error {
 		return membership.ErrKey
 	}
 	if err := membership.CheckCapacity(c.Capacity); err != nil {
+		return err
+	}
+	if err := membership.CheckSite(c.Site); err != nil {
 		return err
 	}
 	if c.Name != "" {

@@ -81,7 +81,7 @@ func New(cfg Config) (*Node, error) {
 		Data: cfg.Data, Dir: n.dir, Identity: n.key, Store: n.store, Listen: cfg.Mesh, Version: cfg.Version,
 		Network: cfg.Network, LAN: cfg.LAN, MeshPublic: cfg.MeshPublic, Now: cfg.Now, Log: n.log,
 		Key: cfg.Key, Join: cfg.Join, Token: cfg.Token, Login: cfg.Login, Pool: cfg.Pool,
-		Flags:     membership.Advertised{Name: cfg.Name, Public: cfg.Public, Capacity: cfg.Capacity, Standby: cfg.Standby},
+		Flags:     membership.Advertised{Name: cfg.Name, Public: cfg.Public, Capacity: cfg.Capacity, Standby: cfg.Standby, Site: cfg.Site},
 		CheckPool: n.checkFirstPool,
 		// Not called before Run.
 		CheckCode:       func(ctx context.Context, u cluster.User, code string) error { return n.access.CheckCode(ctx, u, code) },

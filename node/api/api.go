@@ -11,6 +11,7 @@ type Service interface {
 	Clusters
 	Gateways
 	Administration
+	Policies
 	Monitors
 	Doctors
 	Devices
@@ -124,6 +125,7 @@ type Status struct {
 	Pool      string `json:"pool"`
 	Version   string `json:"version"`
 	Role      string `json:"role"`     // Active or Standby
+	Site      string `json:"site"`     // of this gateway; "": none
 	Protocol  string `json:"protocol"` // protocol versions that it speaks: "1", "1-2"
 	Format    int    `json:"format"`   // newest data format that it understands
 	// Virtual lists the virtual addresses of the living gateways.
@@ -183,6 +185,7 @@ type Gateway struct {
 	Hostname  string    `json:"hostname"`
 	Started   time.Time `json:"started"`
 	Role      string    `json:"role"` // Active or Standby
+	Site      string    `json:"site"` // "": none
 
 	Addresses  []string   `json:"addresses"`   // where other gateways may reach it
 	Holds      []string   `json:"holds"`       // virtual addresses
@@ -239,6 +242,8 @@ type Device struct {
 
 	File  *DeviceFile `json:"file"`  // nil: none was recorded, as by earlier versions
 	Reach *Reach      `json:"reach"` // nil: not connected
+
+	Preference *Preference `json:"preference,omitempty"` // that counts for it; nil: none, or it is in a list
 }
 
 // Problems of a device.

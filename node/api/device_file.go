@@ -82,7 +82,7 @@ type DeviceFile struct {
 const (
 	FileNamesFormer  = "file names former gateway" // one that was evicted or removed, or has left
 	FileOldEndpoint  = "file has old endpoint"     // a gateway's public address has changed
-	FileLacksBackups = "file lacks backups"        // it names fewer than two living gateways, and a new one would name more
+	FileLacksBackups = "file lacks backups"        // it names fewer than two living gateways, or one site only; a new one would name more
 	FileOldRoutes    = "file has old routes"       // networks have changed, and its allowed IPs depend on them
 	FileOldKey       = "uses old key"              // not the cluster's current WireGuard key, by its last handshake
 	FileRetiredKey   = "uses retired key"          // so it is not answered

@@ -33,6 +33,7 @@ type GatewayChange struct {
 	Name     *string `json:"name,omitempty"`
 	Public   *string `json:"public,omitempty"` // host:port for devices
 	Capacity *int    `json:"capacity,omitempty"`
+	Site     *string `json:"site,omitempty"` // "": none
 }
 
 // RoleChange is the wanted role.

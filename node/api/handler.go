@@ -33,6 +33,7 @@ func serviceRoutes(mux *router, s Service) {
 	conflictRoutes(mux, s)
 	gatewayRoutes(mux, s)
 	networkRoutes(mux, s)
+	policyRoutes(mux, s)
 	doctorRoutes(mux, s)
 	backupRoutes(mux, s)
 	batchRoutes(mux, s)

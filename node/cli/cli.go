@@ -137,7 +137,7 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 			upCommand(), setupLinkCommand(), statusCommand(), doctorCommand(), monitorCommand(), drainCommand(), adoptionCodeCommand(),
 		}},
 		{"Devices", []*cli.Command{deviceCommand(), addressCommand(), importCommand()}},
-		{"Gateways", []*cli.Command{gatewayCommand(), tokenCommand(), keyCommand(), certificateCommand(), poolCommand()}},
+		{"Gateways", []*cli.Command{gatewayCommand(), policyCommand(), tokenCommand(), keyCommand(), certificateCommand(), poolCommand()}},
 		{"Networks", []*cli.Command{networkCommand()}},
 		{"Cluster", []*cli.Command{
 			clusterCommand(), configCommand(), userCommand(), apiTokenCommand(), directoryCommand(),
@@ -171,7 +171,7 @@ func flagError(c *cli.Context, err error, _ bool) error {
 		for _, f := range c.Command.Flags {
 			names = append(names, f.Names()[0])
 		}
-		if near := nearest(name, names); near != "" {
+		if near := api.Nearest(name, names); near != "" {
 			return usagef("unknown flag --%s; did you mean --%s?", name, near)
 		}
 		return usagef("unknown flag --%s", name)

@@ -67,6 +67,9 @@ func deviceText(d api.Device, now time.Time) string {
 		row("keepalive", fmt.Sprintf("%d s", d.Keepalive))
 	}
 	row("gateway", dash(d.Gateway)+deviceMarks(d))
+	if p := d.Preference; p != nil {
+		row("prefers", preferenceText(*p, d.Gateway))
+	}
 	if d.Since != nil {
 		row("since", ago(d.Since, now))
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"time"
 
@@ -21,13 +22,14 @@ func gatewayCommand() *cli.Command {
 		Subcommands: []*cli.Command{
 			{Name: "list", Aliases: []string{"ls"}, Usage: "list gateways", Flags: listFlags(verboseFlag), Action: gatewayList},
 			{
-				Name: "set", Usage: "change a gateway's name, public address or capacity", ArgsUsage: "NAME",
+				Name: "set", Usage: "change a gateway's name, public address, capacity or site", ArgsUsage: "NAME",
 				Description: "It can be run at any gateway. The change takes effect at once and survives restarts, until that gateway is\n" +
 					"started with another value for the same flag.",
 				Flags: []cli.Flag{
 					&cli.StringFlag{Name: "public", Usage: "`HOST:PORT` address that devices connect to"},
 					&cli.StringFlag{Name: "name", Usage: "`NEWNAME` new name"},
 					&cli.IntFlag{Name: "capacity", Usage: "`N` devices to serve at most"},
+					&cli.StringFlag{Name: "site", Usage: "`SITE` where it stands, or none"},
 					jsonFlag,
 				},
 				Action: gatewaySet,
@@ -62,14 +64,24 @@ func gatewayList(c *cli.Context) error {
 }
 
 func gatewayTable(w io.Writer, gateways []api.Gateway) error {
+	header := table.Row{"name", "state", "sessions", "role", "public", "mesh", "system", "version", "id"}
+	const siteColumn = 4
+	sites := slices.ContainsFunc(gateways, func(g api.Gateway) bool { return g.Site != "" })
+	if sites {
+		header = slices.Insert(header, siteColumn, "site")
+	}
 	rows := make([]table.Row, 0, len(gateways))
 	for _, g := range gateways {
-		rows = append(rows, table.Row{
+		row := table.Row{
 			g.Name, state(g) + via(g), fmt.Sprintf("%d/%d", g.Sessions, g.Capacity), g.Role, dash(g.Public) + holding(g), dash(g.Mesh),
 			g.OS + "/" + g.Arch, dash(g.Version), g.ID,
-		})
+		}
+		if sites {
+			row = slices.Insert(row, siteColumn, any(dash(g.Site)))
+		}
+		rows = append(rows, row)
 	}
-	return printTable(w, table.Row{"name", "state", "sessions", "role", "public", "mesh", "system", "version", "id"}, rows)
+	return printTable(w, header, rows)
 }
 
 // gatewayDetails shows everything about each gateway, as a block.
@@ -83,10 +95,10 @@ func gatewayDetails(w io.Writer, gateways []api.Gateway) error {
 		if g.Admitted != nil {
 			admitted = fmt.Sprintf("by %s, %s", dash(g.AdmittedBy), ago(g.Admitted, now))
 		}
-		_, err := fmt.Fprintf(w, "name         %s\nid           %s\nstate        %s\nrole         %s\nsessions     %d of %d\npublic       %s\n"+
-			"mesh         %s\nhost         %s\nsystem       %s, %s\nversion      %s (protocol %s, data format %d)\n"+
+		_, err := fmt.Fprintf(w, "name         %s\nid           %s\nstate        %s\nrole         %s\nsite         %s\nsessions     %d of %d\n"+
+			"public       %s\nmesh         %s\nhost         %s\nsystem       %s, %s\nversion      %s (protocol %s, data format %d)\n"+
 			"admitted     %s\nstarted      %s\nround trip   %s\nclock        %s\n",
-			g.Name, g.ID, stateSince(g, now), g.Role, g.Sessions, g.Capacity, dash(g.Public)+holding(g),
+			g.Name, g.ID, stateSince(g, now), g.Role, dash(g.Site), g.Sessions, g.Capacity, dash(g.Public)+holding(g),
 			dash(strings.Join(g.Addresses, ", ")), dash(g.Hostname), g.OS, g.Arch, dash(g.Version), protocol(g), g.Format,
 			admitted, ago(started(g), now), milliseconds(g.RoundTrip, ""),
 			milliseconds(g.ClockOffset, "ahead of this gateway's"))
@@ -175,8 +187,15 @@ func gatewaySet(c *cli.Context) error {
 		i := c.Int("capacity")
 		ch.Capacity = &i
 	}
+	if c.IsSet("site") {
+		s := c.String("site")
+		if s == "none" {
+			s = ""
+		}
+		ch.Site = &s
+	}
 	if ch == (api.GatewayChange{}) {
-		return usagef("missing --public, --name or --capacity")
+		return usagef("missing --public, --name, --capacity or --site")
 	}
 	return ask(c, func(s api.Service) error {
 		g, err := s.ChangeGateway(c.Context, name, ch)

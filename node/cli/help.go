@@ -6,6 +6,8 @@ import (
 	"strings"
 
 	"github.com/urfave/cli/v2"
+
+	"gatemesh/node/api"
 )
 
 // programName is what the program is called in its help.
@@ -141,5 +143,5 @@ func suggest(word string, commands []*cli.Command) string {
 	if m := meant[word]; slices.Contains(names, m) {
 		return m
 	}
-	return nearest(word, names)
+	return api.Nearest(word, names)
 }

@@ -42,6 +42,9 @@ func statusText(st api.Status, o api.Overview) string {
 	row("cluster", "%s", st.Cluster)
 	row("gateway", "%s", st.Gateway)
 	row("role", "%s", st.Role)
+	if st.Site != "" {
+		row("site", "%s", st.Site)
+	}
 	row("state", "%s", stateText(st))
 	row("gateways", "%s", gatewaysText(st))
 	if o.CanLoseOne {

@@ -11,7 +11,6 @@ import (
 	"gatemesh/node/api"
 
 	"github.com/pelletier/go-toml/v2"
-	"github.com/xrash/smetrics"
 )
 
 // maxTOML bounds a configuration file, in bytes.
@@ -63,7 +62,7 @@ func decodeTOML(b []byte, where string, v any, keys []string) error {
 
 func unknownKey(where string, line int, key string, keys []string) error {
 	hint := "the keys are " + strings.Join(keys, ", ")
-	if near := nearest(key, keys); near != "" {
+	if near := api.Nearest(key, keys); near != "" {
 		hint = fmt.Sprintf("did you mean %q?", near)
 	}
 	return api.Hintf(hint, "%s:%d: unknown key %q", where, line, key)
@@ -78,15 +77,4 @@ func lineOf(b []byte, key string) int {
 		}
 	}
 	return 0
-}
-
-// nearest returns the word that a mistyped one was meant to be; "" if none is near.
-func nearest(word string, all []string) string {
-	best, found := min(max(2, len(word)/3), len(word)/2)+1, ""
-	for _, w := range all {
-		if d := smetrics.WagnerFischer(word, w, 1, 1, 1); d < best {
-			best, found = d, w
-		}
-	}
-	return found
 }

@@ -18,7 +18,7 @@ func TestNearest(t *testing.T) {
 	for word, want := range map[string]string{
 		"nmae": "name", "lisen": "listen", "data-plane": "dataplane", "Listen": "listen", "something": "", "may": "", "": "",
 	} {
-		if got := nearest(word, keys); got != want {
+		if got := api.Nearest(word, keys); got != want {
 			t.Errorf("nearest to %q is %q, want %q", word, got, want)
 		}
 	}

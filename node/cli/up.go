@@ -57,6 +57,7 @@ func upCommand() *cli.Command {
 				Name: "standby", Usage: "serve devices only while no active gateway has room",
 				EnvVars: env("STANDBY"),
 			},
+			&cli.StringFlag{Name: "site", Usage: "`NAME` where it stands; devices stay at a site while that has room", Value: "none", EnvVars: env("SITE")},
 			&cli.StringFlag{Name: "pool", Usage: "`PREFIX` address pool for devices; only when a cluster is created", DefaultText: node.DefaultPool, EnvVars: env("POOL")},
 			&cli.StringFlag{Name: "dataplane", Usage: "`MODE` auto, tun or userspace", Value: node.DefaultDataplane, EnvVars: env("DATAPLANE")},
 			&cli.BoolFlag{
@@ -158,6 +159,9 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 	}
 	if s := given.value("mesh-public", "none"); s != "none" {
 		cfg.MeshPublic = s
+	}
+	if s := given.value("site", "none"); s != "none" {
+		cfg.Site = s
 	}
 	if err := readVirtual(given, &cfg); err != nil {
 		return cfg, err

@@ -4,6 +4,7 @@ import (
 	"net/netip"
 	"strings"
 
+	"gatemesh/cluster"
 	"gatemesh/node/api"
 )
 
@@ -33,6 +34,14 @@ func CheckMeshPublic(address string) error {
 		return api.Errorf(api.Invalid, hint, "public mesh address %.80q is not HOST:PORT", address)
 	case notIP == nil && (!ip.IsGlobalUnicast() || ip.Zone() != ""):
 		return api.Errorf(api.Invalid, hint, "other gateways cannot reach %q", address)
+	}
+	return nil
+}
+
+// CheckSite returns an *api.Error if a gateway cannot have a site. "" is none, which it can.
+func CheckSite(site string) error {
+	if err := cluster.CheckSite(site); err != nil && site != "" {
+		return api.Errorf(api.Invalid, "use small letters, digits, '-', '_' and '.', 32 at most", "%v", err)
 	}
 	return nil
 }

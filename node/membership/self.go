@@ -24,6 +24,7 @@ type Advertised struct {
 	Public   string `json:"public,omitempty"` // host:port for devices
 	Capacity int    `json:"capacity,omitempty"`
 	Standby  bool   `json:"standby,omitempty"`
+	Site     string `json:"site,omitempty"`
 }
 
 // lastApplied is what a gateway remembers of its last start, in its own entry.
@@ -41,6 +42,7 @@ func mergeThreeWay(flags, own, stored Advertised, last lastApplied) (merged Adve
 	merged.Public = mergeField(flags.Public, last.Flags.Public, own.Public, stored.Public, &now.Wrote.Public)
 	merged.Capacity = mergeField(flags.Capacity, last.Flags.Capacity, own.Capacity, stored.Capacity, &now.Wrote.Capacity)
 	merged.Standby = mergeField(flags.Standby, last.Flags.Standby, own.Standby, stored.Standby, &now.Wrote.Standby)
+	merged.Site = mergeField(flags.Site, last.Flags.Site, own.Site, stored.Site, &now.Wrote.Site)
 	return merged, now
 }
 
@@ -63,7 +65,7 @@ func (m *Manager) Self() Advertised {
 }
 
 func advertisedBy(g cluster.Gateway) Advertised {
-	return Advertised{g.Name, g.Public, g.Capacity, g.Standby}
+	return Advertised{g.Name, g.Public, g.Capacity, g.Standby, g.Site}
 }
 
 func lastAppliedBy(g cluster.Gateway) (t lastApplied) {
@@ -93,7 +95,7 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 		text, _ := json.Marshal(now) // a struct of texts and numbers always encodes
 		*g = cluster.Gateway{
 			Node: m.self, Name: merged.Name, Public: merged.Public, Capacity: merged.Capacity, Standby: merged.Standby,
-			Told: string(text), Mesh: addrs, OS: runtime.GOOS, Arch: runtime.GOARCH,
+			Site: merged.Site, Told: string(text), Mesh: addrs, OS: runtime.GOOS, Arch: runtime.GOARCH,
 			Hostname: host, Version: m.cfg.Version, Format: cluster.Format,
 			Started: m.started.UTC().Truncate(time.Second), WireGuard: gatewayKey,
 			Admin: g.Admin, Dataplane: g.Dataplane, Virtual: g.Virtual, // package node writes these
@@ -137,7 +139,8 @@ func (m *Manager) applyOwnEntry() error {
 	if is.Standby {
 		role = "standby"
 	}
-	m.log.Info("settings of this gateway changed", "name", is.Name, "public", is.Public, "capacity", is.Capacity, "role", role)
+	m.log.Info("settings of this gateway changed", "name", is.Name, "public", is.Public, "capacity", is.Capacity, "role", role,
+		"site", is.Site)
 	if is.Standby != was.Standby {
 		m.cfg.RoleChanged(is.Standby)
 	}

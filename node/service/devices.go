@@ -53,7 +53,9 @@ func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error
 	if err != nil {
 		return api.Device{}, err
 	}
-	return s.devices([]*indexedDevice{newIndexedDevice(d, f)}, v)[0], nil
+	out := s.devices([]*indexedDevice{newIndexedDevice(d, f)}, v)[0]
+	out.Preference, err = s.preferenceOf(ctx, d)
+	return out, err
 }
 
 // deviceView is what the descriptions of all devices have in common.

@@ -98,8 +98,8 @@ func (all fileGateways) candidates(f cluster.DeviceFile) (some []placement.Candi
 }
 
 // backups chooses the backup gateways of a file. The gateway of its endpoint is the first: once the device is served
-// elsewhere, nothing else holds the path to it open. The device's successors follow, living ones first. A single
-// gateway is no backup for itself.
+// elsewhere, nothing else holds the path to it open. The device's successors follow, living ones first, and not all of
+// one site. A single gateway is no backup for itself.
 func (all fileGateways) backups(device cluster.Key, f cluster.DeviceFile) (chosen []cluster.BackupGateway) {
 	ranked := placement.Successors(device, cluster.Node{}, all.candidates(f))
 	if len(all) == 1 || slices.Equal(ranked, []cluster.Node{f.Gateway}) {
@@ -107,10 +107,26 @@ func (all fileGateways) backups(device cluster.Key, f cluster.DeviceFile) (chose
 	}
 	placement.Prefer(ranked, func(n cluster.Node) bool { return all.byNode(n).alive })
 	placement.Prefer(ranked, func(n cluster.Node) bool { return n == f.Gateway })
-	for _, n := range ranked[:min(len(ranked), cluster.MaxBackups)] {
+	site := func(n cluster.Node) string { return all.byNode(n).Site }
+	for _, n := range placement.Backups(ranked, cluster.MaxBackups, site, func(n cluster.Node) bool { return all.byNode(n).alive }) {
 		chosen = append(chosen, cluster.BackupGateway{Node: n, Endpoint: all.byNode(n).Public})
 	}
 	return chosen
+}
+
+// namesOneSite reports whether all backup gateways of a file are at one site, although it could name a living one elsewhere.
+func (all fileGateways) namesOneSite(f cluster.DeviceFile) bool {
+	if len(f.Backups) == 0 {
+		return false
+	}
+	site := all.byNode(f.Backups[0].Node).Site
+	if site == "" || slices.ContainsFunc(f.Backups, func(b cluster.BackupGateway) bool { return all.byNode(b.Node).Site != site }) {
+		return false
+	}
+	return slices.ContainsFunc(all.candidates(f), func(c placement.Candidate) bool {
+		g := all.byNode(c.Node)
+		return g.alive && g.Site != site
+	})
 }
 
 // problem returns the gravest reason to replace a file, one of [api.FileProblems], or "".
@@ -134,7 +150,7 @@ func (all fileGateways) problem(f cluster.DeviceFile) string {
 	switch {
 	case moved:
 		return api.FileOldEndpoint
-	case living < 2 && len(slices.DeleteFunc(all.candidates(f), dead)) >= 2:
+	case living < 2 && len(slices.DeleteFunc(all.candidates(f), dead)) >= 2, all.namesOneSite(f):
 		return api.FileLacksBackups
 	}
 	return ""

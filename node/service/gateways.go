@@ -64,7 +64,7 @@ func gatewayName(id cluster.Node, names map[cluster.Node]string) string {
 // gateway returns what the store, the heartbeats of a gateway and the mesh know of it.
 func (s *Service) gateway(r *Running, g cluster.Gateway, members map[cluster.Node]mesh.Member) api.Gateway {
 	out := api.Gateway{
-		Name: g.Name, ID: g.Node.String(), State: api.Failed, Capacity: g.Capacity, Public: g.Public,
+		Name: g.Name, ID: g.Node.String(), State: api.Failed, Capacity: g.Capacity, Public: g.Public, Site: g.Site,
 		Version: g.Version, OS: g.OS, Arch: g.Arch, Hostname: g.Hostname, Started: g.Started,
 		Role: roleOf(g.Standby), Addresses: []string{}, Format: max(1, g.Format), Holds: s.heldBy(g.Node),
 	}
@@ -163,7 +163,13 @@ func (s *Service) ChangeGateway(ctx context.Context, ref string, c api.GatewayCh
 		if c.Capacity != nil {
 			g.Capacity = *c.Capacity
 		}
+		if c.Site != nil {
+			g.Site = *c.Site
+		}
 	})
+	if err == nil && c.Name != nil {
+		err = s.renamePreferred(ctx, g.Name, *c.Name)
+	}
 	if err != nil {
 		return api.Gateway{}, err
 	}
@@ -193,6 +199,11 @@ func (s *Service) checkChange(g cluster.Gateway, c api.GatewayChange) error {
 	}
 	if c.Public != nil {
 		if err := membership.CheckPublic(*c.Public); err != nil {
+			return err
+		}
+	}
+	if c.Site != nil {
+		if err := membership.CheckSite(*c.Site); err != nil {
 			return err
 		}
 	}

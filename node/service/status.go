@@ -25,7 +25,7 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 		Gateways: 1, Devices: s.store.CountDevices(), Sessions: r.Engine.Count(), Dataplane: r.Dataplane,
 		PublicKey: cluster.KeyString(public), Version: s.cfg.Version,
 		AuthFailures: r.Engine.Stats().Forged, Disk: s.disk(), Duplicates: s.membership.Duplicates(),
-		Role: roleOf(own.Standby), Protocol: protocolText(), Format: cluster.Format, Older: []string{}, Admin: r.Admin(),
+		Site: own.Site, Role: roleOf(own.Standby), Protocol: protocolText(), Format: cluster.Format, Older: []string{}, Admin: r.Admin(),
 		Problems: slices.DeleteFunc(s.standingChecks(r), func(c api.Check) bool { return c.Result == api.OK }),
 	}
 	state, reason := s.sessions.State()

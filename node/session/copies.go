@@ -170,6 +170,8 @@ func (m *Manager) copyLoop(ctx context.Context) error {
 	var gettingFlows sync.Map
 	var known []successor
 	var holders []vip.Status
+	var sites *policy
+	var overflow placement.Overflow
 	for {
 		select {
 		case <-ctx.Done():
@@ -180,8 +182,9 @@ func (m *Manager) copyLoop(ctx context.Context) error {
 			m.copyDueFlows(ctx, &gettingFlows, &calls)
 		}
 		candidates := m.peers.successorCandidates()
-		if now := m.cfg.Virtual.All(); !slices.Equal(candidates, known) || !slices.EqualFunc(now, holders, vip.Status.Equal) {
-			known, holders = candidates, now
+		now, p, o := m.cfg.Virtual.All(), m.policies.current.Load(), m.overflowOf(m.self)
+		if !slices.Equal(candidates, known) || !slices.EqualFunc(now, holders, vip.Status.Equal) || p != sites || o != overflow {
+			known, holders, sites, overflow = candidates, now, p, o
 			for _, s := range m.table.OwnedBy(m.self) {
 				m.copies.ensureCopy(s.Device, m.successorOf(s.Device, candidates))
 			}

@@ -195,22 +195,33 @@ func (m *Manager) isTransferred(k cluster.Key) bool {
 
 // mayTransferAny reports whether this gateway may transfer devices at all.
 func (m *Manager) mayTransferAny() bool {
-	return m.Has(evacuating|leavingProxies|spreading) || m.isStandby()
+	return m.Has(evacuating|leavingProxies|spreading|returning) || m.isStandby()
 }
 
-// drainLoop transfers devices while this gateway evacuates, spreads, or is a standby. Each device is paused, exported,
-// taken over by its successor at once, and dropped when the successor has heard it; meanwhile packets for it are
+// drainLoop transfers devices while this gateway evacuates, spreads, has guests, or is a standby. Each device is paused,
+// exported, taken over by its successor at once, and dropped when the successor has heard it; meanwhile packets for it are
 // forwarded. The next round has the devices that were not taken, came back, or made new keys.
 func (m *Manager) drainLoop(ctx context.Context) error {
 	timer := time.NewTimer(drainPause)
 	defer timer.Stop()
 	var spread time.Time // last round
+	var guestsDue <-chan time.Time
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-m.drainWakeup:
 		case <-timer.C:
+		case <-m.guests.wakeup:
+			if guestsDue == nil {
+				guestsDue = time.After(spreadInterval)
+			}
+			continue
+		case <-guestsDue:
+			if guestsDue = nil; m.Has(evacuating) || m.returnGuests(ctx) {
+				wake(m.guests.wakeup)
+			}
+			continue
 		}
 		switch {
 		case m.Has(evacuating):

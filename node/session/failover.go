@@ -331,6 +331,7 @@ func (m *Manager) takeOverBatch(sessions []placement.Session, cause string) {
 		taken = append(taken, s.Device)
 		delete(m.ownership, s.Device) // active, by the claim
 		m.endpoints.put(s.Device, s.Endpoint, true)
+		m.checkPreferred(s.Device)
 		m.copies.scheduleCopyAt(s.Device, begin.Add(copyAfterTakeover))
 	}
 	for _, s := range withoutKeys {

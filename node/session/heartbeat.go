@@ -7,6 +7,7 @@ import (
 	"github.com/fxamacker/cbor/v2"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
 	"gatemesh/node/vip"
 )
 
@@ -31,7 +32,8 @@ type loadReport struct {
 	Rx   uint64 `cbor:"17,keyasint,omitempty"` // bytes from devices, in this Incarnation
 	Tx   uint64 `cbor:"18,keyasint,omitempty"`
 
-	Exit []byte `cbor:"27,keyasint,omitempty"` // see Config.Exit
+	Overflow placement.Overflow `cbor:"23,keyasint,omitempty"`
+	Exit     []byte             `cbor:"27,keyasint,omitempty"` // see Config.Exit
 }
 
 // steeredCount is how many devices that From passed on were confirmed by the reporting gateway since its process began.
@@ -63,7 +65,7 @@ func decodeReport(b []byte) (r loadReport, err error) {
 	if r.Sessions < 0 || r.Sessions > 1<<30 || r.Capacity < 0 || r.Capacity > 1<<30 || len(r.Steered) > maxSteeredCounts {
 		return loadReport{}, errReport
 	}
-	if !vip.ValidClaims(r.Virtual) {
+	if !vip.ValidClaims(r.Virtual) || r.Overflow > placement.MaxOverflow {
 		return loadReport{}, errReport
 	}
 	return r, nil
@@ -99,6 +101,7 @@ func (m *Manager) Heartbeat() []byte {
 		Steered: steered, Exit: exit, Incarnation: m.engine.Incarnation(), ReadOnly: m.store.Room().ReadOnly,
 		Standby: standby, Full: m.Has(full), Clock: m.now().UnixMicro(), Port: m.engine.Port(),
 		Virtual: m.cfg.Virtual.Heartbeat(), Host: m.cfg.Host, Rx: traffic.RxBytes, Tx: traffic.TxBytes,
+		Overflow: m.nextOverflow(sessions),
 	}.encode()
 }
 

@@ -161,7 +161,7 @@ func (m *Manager) factsOf(n knock, row placement.Session, p partition) knockFact
 	return f
 }
 
-// haveCalled has a device called by a gateway with an open path: by its owner, or else by the least loaded one.
+// haveCalled has a device called by a gateway with an open path: by its owner, or else as the policy says.
 func (m *Manager) haveCalled(row placement.Session) {
 	now, open, own := m.now(), m.OpenPaths(row.Device), m.ownLoad()
 	if row.Owner == m.self && slices.Contains(open, m.self) && !own.Draining {
@@ -170,7 +170,8 @@ func (m *Manager) haveCalled(row placement.Session) {
 	}
 	own.Pending = m.steering.answering(now)
 	loads := slices.DeleteFunc(append(m.peers.peerLoads(now), own), func(l placement.Load) bool { return !slices.Contains(open, l.Node) })
-	switch caller, ok := placement.LeastLoaded(loads); {
+	wish := m.policies.wish(row.Device, m.homeOf(row), func(cluster.Node) bool { return true })
+	switch caller, ok := m.steering.caller(wish, loads); {
 	case !ok:
 	case caller == m.self:
 		m.call(row.Device, m.self)

@@ -69,6 +69,8 @@ type Manager struct {
 	symptoms     *symptoms
 	alarms       alarms
 	expiries     *expiries
+	policies     *policies
+	guests       guests
 	forwarder    *forwarder
 	moves        *moveLog
 	misrouted    *misroutedQueue
@@ -101,6 +103,8 @@ func New(cfg Config) *Manager {
 		copies:       newSessionCopies(),
 		symptoms:     newSymptoms(),
 		expiries:     newExpiries(),
+		policies:     newPolicies(),
+		guests:       guests{wakeup: make(chan struct{}, 1), given: map[gift]time.Time{}},
 		forwarder:    newForwarder(),
 		moves:        newMoveLog(cfg.Self, cfg.Now),
 		misrouted:    newMisroutedQueue(),
@@ -158,6 +162,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	g.Go(func() error { return m.callLoop(ctx) })
 	g.Go(func() error { return m.expiryLoop(ctx) })
 	g.Go(func() error { return m.expiryNewsLoop(ctx) })
+	g.Go(func() error { return m.policyLoop(ctx) })
 	g.Go(func() error { return m.copyLoop(ctx) })
 	g.Go(func() error { return m.holderLoop(ctx) })
 	g.Go(func() error { return m.drainLoop(ctx) })

@@ -136,6 +136,7 @@ func (m *Manager) onConfirmed(row placement.Session, e vpn.Event, takenOver bool
 		wake(m.drainWakeup)
 	}
 	m.copies.scheduleCopy(e.Device)
+	m.checkPreferred(e.Device)
 }
 
 // onSessionEnded cleans up after the engine ended a session. owned reports whether the table still names this gateway as

@@ -22,11 +22,13 @@ func (m *Manager) reaches(row placement.Session) func(cluster.Node) bool {
 // successors returns the candidates in the order in which they take over the device of a row.
 func (m *Manager) successors(row placement.Session, candidates []placement.Candidate) []cluster.Node {
 	ranked, front := placement.Successors(row.Device, row.Owner, candidates), m.firstSuccessor(row)
-	if row.Roaming == placement.Fixed { // it may have another client by now
-		open := m.paths.gateways(row.Device)
-		placement.Prefer(ranked, func(n cluster.Node) bool { return slices.Contains(open, n) })
+	paths := m.paths.gateways(row.Device)
+	open := func(n cluster.Node) bool { return slices.Contains(paths, n) }
+	placement.Prefer(ranked, open) // also if its client follows nobody: it may have another one by now
+	if site := m.policies.current.Load().siteOf(row.Owner); site != nil {
+		placement.Site{Has: site, Overflow: m.overflowOf(row.Owner)}.First(row.Device, ranked, candidates, open)
 	}
-	return placement.Prefer(placement.Prefer(ranked, m.reaches(row)), func(n cluster.Node) bool { return n == front })
+	return placement.Prefer(ranked, func(n cluster.Node) bool { return n == front })
 }
 
 // servingCandidates returns the gateways that take devices.

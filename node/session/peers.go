@@ -23,7 +23,8 @@ type peers struct {
 	lost      map[cluster.Node]bool // went down without leaving, and have not synced since
 	returning map[cluster.Node]bool // were down, are alive, and have not synced yet
 	synced    map[cluster.Node]bool
-	leads     map[cluster.Node]time.Duration // of their clocks, as last heard
+	leads     map[cluster.Node]time.Duration      // of their clocks, as last heard
+	overflows map[cluster.Node]placement.Overflow // as last heard
 	fence     fence[cluster.Node]
 
 	suspended time.Duration // of the host since its boot, as of the last heartbeat
@@ -35,6 +36,7 @@ type peers struct {
 type peerState struct {
 	loadReport
 	received time.Time // by the monotonic clock
+	takes    time.Time // since when it takes devices without a break, by the same clock; zero: it does not
 	estimate placement.PeerLoad
 	clock    clockSkew
 }
@@ -45,6 +47,7 @@ func newPeers(self cluster.Node) *peers {
 		self: self, suspended: total, loads: map[cluster.Node]*peerState{}, syncedChanged: make(chan struct{}),
 		alive: map[cluster.Node]bool{}, down: map[cluster.Node]bool{}, lost: map[cluster.Node]bool{},
 		returning: map[cluster.Node]bool{}, synced: map[cluster.Node]bool{}, leads: map[cluster.Node]time.Duration{},
+		overflows: map[cluster.Node]placement.Overflow{},
 	}
 }
 
@@ -82,7 +85,12 @@ func (p *peers) onMeshEvent(e mesh.Event, now time.Time) {
 			l = &peerState{}
 			p.loads[id] = l
 		}
-		l.loadReport, l.received = r, time.Now()
+		if !r.Serving || r.Draining {
+			l.takes = time.Time{}
+		} else if l.takes.IsZero() || r.Incarnation != l.Incarnation {
+			l.takes = time.Now()
+		}
+		l.loadReport, l.received, p.overflows[id] = r, time.Now(), r.Overflow
 		l.estimate.Report(now.Add(-e.Member.RTT/2), r.Sessions, r.steeredFrom(p.self))
 		l.clock.observe(r.Clock, now, e.Member.RTT)
 		p.leads[id], _ = l.clock.offset()
@@ -158,6 +166,22 @@ func (p *peers) accepts(id cluster.Node) bool {
 func (p *peers) takesDevices(id cluster.Node) bool {
 	l := p.loads[id]
 	return p.alive[id] && l != nil && l.Serving && !l.Draining
+}
+
+// takesSince returns since when a peer has taken devices without a break; zero: it does not take them.
+func (p *peers) takesSince(id cluster.Node) time.Time {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if l := p.loads[id]; l != nil {
+		return l.takes
+	}
+	return time.Time{}
+}
+
+func (p *peers) overflow(id cluster.Node) placement.Overflow {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.overflows[id]
 }
 
 // report returns the last load report of a peer, and false if there is none.

@@ -102,8 +102,8 @@ func (m *Manager) answerAtPinhole(k cluster.Key, answered netip.AddrPort) {
 	}
 }
 
-// place chooses the gateway for a new device, by load among those that it holds a path open to. At a first connect the
-// paths open only while the answer is under way, so its file has to tell which they will be.
+// place chooses the gateway for a new device, by the policy among those that it holds a path open to. At a first connect
+// the paths open only while the answer is under way, so its file has to tell which they will be. m.steering.mu is held.
 func (m *Manager) place(k cluster.Key, own placement.Load, now time.Time, r *rand.Rand) (target cluster.Node, here bool) {
 	open := m.OpenPaths(k)
 	if len(open) == 0 || !m.paths.settled(k, time.Now()) {
@@ -118,11 +118,12 @@ func (m *Manager) place(k cluster.Key, own placement.Load, now time.Time, r *ran
 			open = append(open, b.Node)
 		}
 	}
-	peers := m.peers.peerLoads(now)
+	reaches := func(n cluster.Node) bool { return len(open) == 0 || slices.Contains(open, n) }
+	wish := m.policies.wish(k, m.self, func(n cluster.Node) bool { return n == m.self || reaches(n) || m.CanProxy(n) })
 	if len(open) > 0 {
-		peers = placement.Reaching(own, peers, func(n cluster.Node) bool { return slices.Contains(open, n) })
+		wish.Reaches = reaches
 	}
-	return placement.Choose(own, peers, r)
+	return m.steering.placer.Place(wish, own, m.peers.peerLoads(now), r)
 }
 
 // lives reports whether a gateway is this one or is alive.

@@ -100,7 +100,9 @@ func (m *Manager) placeReachably(
 	switch {
 	case here:
 	case m.Pinned(last) && m.Ready():
-		worth := func(l placement.Load) bool { return l.Node == target && placement.WorthProxying(own, l) }
+		preferred := m.policies.preferred(last.Device)
+		wanted := preferred != nil && preferred(target) && !preferred(m.self)
+		worth := func(l placement.Load) bool { return l.Node == target && (wanted || placement.WorthProxying(own, l)) }
 		here = !m.CanProxy(target) || !slices.ContainsFunc(m.peers.peerLoads(now), worth)
 	case !m.CanProxy(target) && placement.ActiveHasRoom(own, nil):
 		here = last.RoamingAt(from) != placement.Follows && !m.hasPinhole(last.Device, target)

@@ -31,6 +31,9 @@ func (m *Manager) spread(ctx context.Context) {
 	m.conditions.set(spreading, true)
 	own, peers := m.ownLoad(), m.peers.peerLoads(m.now())
 	own.Sessions = min(own.Sessions, m.table.Count(m.self)) // not those that it has just given away
+	if site := m.policies.current.Load().siteOf(m.self); site != nil {
+		peers = within(site, peers) // nothing is owed to the others
+	}
 	for _, to := range m.linkedSuccessors() {
 		at, isNew := admitted[to.Node]
 		if !isNew || m.store.Now().Sub(at) < spreadAfter || !m.CanProxy(to.Node) {
@@ -59,15 +62,16 @@ func (m *Manager) newcomers() map[cluster.Node]time.Time {
 	return admitted
 }
 
-// give transfers up to n devices that connected before a time. Those with the least traffic go first, for they have the
-// fewest connections to lose.
+// give transfers up to n devices that connected before a time and prefer no other gateway. Those with the least traffic
+// go first, for they have the fewest connections to lose.
 func (m *Manager) give(ctx context.Context, to successor, n int, before time.Time) {
 	sessions := map[cluster.Key]vpn.Session{}
 	for _, s := range m.engine.Sessions() {
 		sessions[s.Device] = s
 	}
 	devices := m.activeDevices(func(row placement.Session) bool {
-		return sessions[row.Device].Confirmed && !row.Claimed && row.Since.Before(before)
+		preferred := m.policies.preferred(row.Device)
+		return sessions[row.Device].Confirmed && !row.Claimed && row.Since.Before(before) && (preferred == nil || preferred(to.Node))
 	})
 	if len(devices) == 0 {
 		return

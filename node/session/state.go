@@ -20,6 +20,7 @@ const (
 	full           // see isFull
 	leavingProxies // it has devices that must leave their proxy
 	spreading      // a gateway may have joined that is to get some of its devices
+	returning      // it is giving devices to gateways that they prefer
 
 	evacuating = DataplaneLost | HostBroken | Surplus | Draining // all devices move to other gateways
 )

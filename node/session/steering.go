@@ -57,6 +57,7 @@ type handshakeRequest struct {
 	successor    cluster.Node            // that this gateway transferred the device to; zero: none
 	accepts      func(cluster.Node) bool // whether a gateway takes devices
 	moveToActive bool                    // its owner is a standby gateway, and an active one has room
+	comesHome    bool                    // see Manager.comesHome
 }
 
 // steering decides which gateway answers an initiation. It remembers its decisions, and which devices are being answered
@@ -70,6 +71,7 @@ type steering struct {
 	steeredConfirmed  map[cluster.Node]uint64 // devices confirmed here, by the gateway that passed them on
 	lastExpiry        time.Time
 	rnd               *rand.Rand
+	placer            *placement.Placer
 }
 
 // pendingHandshake is a device that was answered and has not confirmed yet.
@@ -85,6 +87,7 @@ func newSteering(self cluster.Node, seed uint64) *steering {
 		pendingHandshakes: map[cluster.Key]pendingHandshake{},
 		steeredConfirmed:  map[cluster.Node]uint64{},
 		rnd:               rand.New(rand.NewPCG(seed, 0)),
+		placer:            placement.NewPlacer(self),
 	}
 }
 
@@ -95,7 +98,7 @@ func newSteering(self cluster.Node, seed uint64) *steering {
 //	passed on, retried, and the target was silent ───► here
 //	passed on, target accepts devices ───────────────► the same target
 //	answered here, no other owner since ─────────────► here
-//	owner accepts devices, need not move to active ──► the owner
+//	owner accepts devices, need not move ────────────► the owner
 //	otherwise ───────────────────────────────────────► place
 func (s *steering) decide(request handshakeRequest, place func(answering int, r *rand.Rand) (cluster.Node, bool)) destination {
 	s.mu.Lock()
@@ -124,7 +127,7 @@ func (s *steering) decide(request handshakeRequest, place func(answering int, r 
 		}
 	case decided && d.target == s.self && !(request.ownedElsewhere(s.self) && request.owner.Epoch > d.epoch):
 		epoch = d.epoch
-	case request.ownedElsewhere(s.self) && !request.moveToActive:
+	case request.ownedElsewhere(s.self) && !request.moveToActive && !request.comesHome:
 		target = request.owner.Owner
 	default:
 		if t, here := place(len(s.pendingHandshakes), s.rnd); !here {
@@ -133,6 +136,13 @@ func (s *steering) decide(request handshakeRequest, place func(answering int, r 
 	}
 	s.remember(request.device, target, epoch, request.from, request.now)
 	return destination{gateway: target, remote: target != s.self}
+}
+
+// caller chooses the gateway that calls a device.
+func (s *steering) caller(w placement.Wish, loads []placement.Load) (cluster.Node, bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.placer.Caller(w, loads)
 }
 
 // remember records a decision. s.mu is held.
@@ -287,7 +297,7 @@ func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool
 	accepts := func(n cluster.Node) bool { return m.peers.accepts(n) && (m.CanProxy(n) || !m.Pinned(last)) }
 	request := handshakeRequest{
 		device: device, from: from, now: now, owner: owner, owned: owned, successor: to, accepts: accepts,
-		moveToActive: owned && m.shouldMoveToActive(owner.Owner, now),
+		moveToActive: owned && m.shouldMoveToActive(owner.Owner, now), comesHome: owned && m.comesHome(device, owner.Owner),
 	}
 	d := m.steering.decide(request, func(answering int, r *rand.Rand) (cluster.Node, bool) {
 		own := m.ownLoad()

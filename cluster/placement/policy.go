@@ -1,0 +1,116 @@
+package placement
+
+import (
+	"bytes"
+	"cmp"
+	"math/rand/v2"
+	"slices"
+
+	"gatemesh/cluster"
+)
+
+// maxCredit bounds the turns that a gateway can be ahead or behind because devices had no path to it or to the others.
+const maxCredit = 8
+
+// Group is a set of gateways, such as those of a site.
+type Group func(cluster.Node) bool
+
+// Wish is what decides on the gateway of a device besides the loads.
+type Wish struct {
+	Policy  string  // one of cluster.Policies; any other means cluster.LeastLoaded
+	Groups  []Group // the first one that has an active gateway with room gets the device; without one, any gateway
+	Reaches Group   // see Reaching; nil: all
+}
+
+// narrow deletes the loads outside the group that gets the device.
+func (w Wish) narrow(loads []Load) []Load {
+	for _, in := range w.Groups {
+		if slices.ContainsFunc(loads, func(l Load) bool { return in(l.Node) && !l.Standby && l.hasRoom() }) {
+			return slices.DeleteFunc(loads, func(l Load) bool { return !in(l.Node) })
+		}
+	}
+	return loads
+}
+
+// Placer applies policies at one gateway. It remembers whose turn it is, and has no clock and no lock. Each gateway deals
+// out the devices that come to it, so the shares are right without any agreement.
+type Placer struct {
+	self   cluster.Node
+	credit map[cluster.Node]float64 // turns that a gateway is owed
+}
+
+// NewPlacer returns the Placer of a gateway.
+func NewPlacer(self cluster.Node) *Placer {
+	return &Placer{self: self, credit: map[cluster.Node]float64{}}
+}
+
+// Place is Choose for a wish, with the same promises about draining, full and standby gateways. It changes peers.
+func (p *Placer) Place(w Wish, own Load, peers []Load, rnd *rand.Rand) (target cluster.Node, here bool) {
+	loads := w.narrow(append(peers, own))
+	peers = loads
+	if last := len(loads) - 1; loads[last].Node == own.Node {
+		peers = loads[:last]
+	} else {
+		own.Draining = true // for this device
+	}
+	if w.Reaches != nil {
+		peers = Reaching(own, slices.Clone(peers), w.Reaches)
+	}
+	if n, ok := p.turn(w.Policy, loads, append(peers, own)); ok {
+		return n, n == own.Node
+	}
+	return Choose(own, peers, rnd)
+}
+
+// Caller is LeastLoaded for a wish. It changes loads.
+func (p *Placer) Caller(w Wish, loads []Load) (cluster.Node, bool) {
+	loads = w.narrow(loads)
+	if n, ok := p.turn(w.Policy, loads, loads); ok {
+		return n, true
+	}
+	return LeastLoaded(loads)
+}
+
+// turn returns which of some gateways is next, and false if the policy takes no turns or none of them has room. It is the
+// smooth weighted round-robin of nginx: all earn their share of each device, and the one with the most credit pays for it.
+// One that is not among some, or has no room, keeps its credit; the latter earns none, so it gets no burst afterwards.
+func (p *Placer) turn(policy string, all, some []Load) (cluster.Node, bool) {
+	if policy != cluster.RoundRobin && policy != cluster.Weighted {
+		return cluster.Node{}, false
+	}
+	standby := !slices.ContainsFunc(all, func(l Load) bool { return !l.Standby && l.hasRoom() })
+	weight := func(l Load) float64 {
+		switch {
+		case l.Standby != standby || !l.hasRoom():
+			return 0
+		case policy == cluster.Weighted:
+			return float64(l.Capacity)
+		}
+		return 1
+	}
+	some = slices.DeleteFunc(slices.Clone(some), func(l Load) bool { return weight(l) == 0 })
+	if len(some) == 0 {
+		return cluster.Node{}, false
+	}
+	var total float64
+	for _, l := range all {
+		total += weight(l)
+	}
+	for _, l := range all {
+		p.credit[l.Node] = min(p.credit[l.Node]+weight(l)/total, maxCredit)
+	}
+	next := slices.MinFunc(some, func(a, b Load) int {
+		return cmp.Or(cmp.Compare(p.credit[b.Node], p.credit[a.Node]), p.compareFromSelf(a.Node, b.Node))
+	}).Node
+	p.credit[next] = max(p.credit[next]-1, -maxCredit)
+	return next, true
+}
+
+// compareFromSelf orders gateways in a circle that begins with this one, so that not all begin their turns with the same.
+func (p *Placer) compareFromSelf(a, b cluster.Node) int {
+	wraps := func(n cluster.Node) bool { return bytes.Compare(n[:], p.self[:]) < 0 }
+	if wraps(a) != wraps(b) {
+		return bytes.Compare(b[:], a[:])
+	}
+	return bytes.Compare(a[:], b[:])
+}

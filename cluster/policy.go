@@ -1,0 +1,165 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+// Settings that decide which gateway serves a device.
+const (
+	SettingPolicy = "policy"
+	// SettingPreferences is for ParsePreferences. They are one cell because their order counts: two edits in a partition
+	// end in one of the two lists and a conflict.
+	SettingPreferences = "policy-preferences"
+)
+
+// Values of SettingPolicy: how devices that connect are shared among gateways.
+const (
+	LeastLoaded = "least-loaded" // to one with little load for its capacity
+	RoundRobin  = "round-robin"  // to each in turn
+	Weighted    = "weighted"     // in turn, in proportion to the capacities
+)
+
+// Policies lists them, the default first.
+var Policies = []string{LeastLoaded, RoundRobin, Weighted}
+
+const (
+	maxPreferences = 256
+	sitePrefix     = "site:"
+)
+
+var gatewayNameText = regexp.MustCompile(`^[A-Za-z0-9_.-]{1,63}$`)
+
+// CheckSite returns why a text is not the name of a site. "none" is the word for no site.
+func CheckSite(site string) error {
+	if CheckTag(site) != nil || site == "none" {
+		return fmt.Errorf("%.40q is not a valid site name", site)
+	}
+	return nil
+}
+
+// Preference says where the devices with a tag are served if possible. It names a gateway or a site, so it also holds for
+// a gateway that is set up anew under its old name.
+type Preference struct {
+	Tag           string
+	Gateway, Site string // one of them
+}
+
+// NewPreference reads a target, which is GATEWAY or site:SITE.
+func NewPreference(tag, target string) (Preference, error) {
+	if site, ok := strings.CutPrefix(target, sitePrefix); ok {
+		return Preference{Tag: tag, Site: site}, cmp.Or(CheckTag(tag), CheckSite(site))
+	}
+	if !gatewayNameText.MatchString(target) {
+		return Preference{}, fmt.Errorf("%.80q is neither a gateway's name nor site:SITE", target)
+	}
+	return Preference{Tag: tag, Gateway: target}, CheckTag(tag)
+}
+
+// Target returns what NewPreference reads.
+func (p Preference) Target() string {
+	if p.Site != "" {
+		return sitePrefix + p.Site
+	}
+	return p.Gateway
+}
+
+// Includes reports whether a gateway is preferred. The zero Preference includes none.
+func (p Preference) Includes(g Gateway) bool {
+	return p.Gateway != "" && p.Gateway == g.Name || p.Site != "" && p.Site == g.Site
+}
+
+// Preferences are in the order of their precedence, with one for a tag at most.
+type Preferences []Preference
+
+// ParsePreferences reads a list such as "branch=gwa, sales=site:berlin".
+func ParsePreferences(s string) (all Preferences, err error) {
+	fields := splitList(s)
+	if len(fields) > maxPreferences {
+		return nil, fmt.Errorf("%d preferences are more than %d", len(fields), maxPreferences)
+	}
+	for _, f := range fields {
+		tag, target, ok := strings.Cut(f, "=")
+		if !ok || all.Index(tag) >= 0 {
+			return nil, fmt.Errorf("%.80q is not TAG=GATEWAY or TAG=site:SITE, or names a tag twice", f)
+		}
+		p, err := NewPreference(tag, target)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, p)
+	}
+	return all, nil
+}
+
+func (all Preferences) String() string {
+	texts := make([]string, len(all))
+	for i, p := range all {
+		texts[i] = p.Tag + "=" + p.Target()
+	}
+	return strings.Join(texts, ", ")
+}
+
+// Index returns the position of the preference for a tag, or -1.
+func (all Preferences) Index(tag string) int {
+	return slices.IndexFunc(all, func(p Preference) bool { return p.Tag == tag })
+}
+
+// For returns the first preference for any of the tags of a device; zero: there is none.
+func (all Preferences) For(tags Tags) Preference {
+	if i := slices.IndexFunc(all, func(p Preference) bool { return tags.Has(p.Tag) }); i >= 0 {
+		return all[i]
+	}
+	return Preference{}
+}
+
+// Preferences returns the value of SettingPreferences.
+func (s *Store) Preferences() (Preferences, error) {
+	text, err := s.AdminSetting(SettingPreferences)
+	if err != nil {
+		return nil, err
+	}
+	return ParsePreferences(text)
+}
+
+// EditPreferences stores what edit makes of the preferences, in one transaction. edit may be called several times and must
+// not do anything else. It may fail with an *OldFormatError or a *LimitError.
+func (s *Store) EditPreferences(ctx context.Context, edit func(Preferences) Preferences) error {
+	return s.update(ctx, func(t *tx) error {
+		text, _, err := readSetting(t, SettingPreferences)
+		if err != nil {
+			return err
+		}
+		all, err := ParsePreferences(string(text))
+		if err != nil {
+			return err
+		}
+		was := all.String()
+		if all = edit(all); len(all) > maxPreferences {
+			return &LimitError{What: "the number of preferences", Got: len(all), Max: maxPreferences}
+		} else if all.String() == was {
+			return nil
+		}
+		return t.setSettings(map[string][]byte{SettingPreferences: []byte(all.String())})
+	})
+}
+
+// Members returns the entries of the gateways that belong to the cluster, as Gateways sorts them. Unlike Gateways it
+// leaves out those that have left.
+func (s *Store) Members() ([]Gateway, error) {
+	gateways, err := s.Gateways()
+	admitted, err2 := s.Admissions()
+	return filter(gateways, func(g Gateway) bool {
+		return slices.ContainsFunc(admitted, func(a Admission) bool { return NodeOf(a.Key) == g.Node })
+	}), cmp.Or(err, err2)
+}
+
+// SitesCount reports whether all members know of sites. Until then they count nowhere, for all gateways must come to the
+// same successors.
+func SitesCount(members []Gateway) bool {
+	return !slices.ContainsFunc(members, func(g Gateway) bool { return g.Format < NetworksFormat })
+}

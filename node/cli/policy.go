@@ -1,0 +1,122 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/urfave/cli/v2"
+
+	"gatemesh/node/api"
+)
+
+func policyCommand() *cli.Command {
+	tag := &cli.StringFlag{Name: "tag", Usage: "`TAG` of the devices"}
+	return &cli.Command{
+		Name: "policy", Usage: "choose which gateway serves a device",
+		Subcommands: []*cli.Command{
+			{Name: "show", Aliases: []string{"list", "ls"}, Usage: "show policy, preferences and sites", Flags: listFlags(), Action: policyShow},
+			{
+				Name: "set", Usage: "choose how gateways share the devices that connect", ArgsUsage: "POLICY",
+				Description: "least-loaded: by load for the capacity. round-robin: each gateway in turn. weighted: in turn, in\n" +
+					"proportion to the capacities (`gatemesh gateway set NAME --capacity N`). Connected devices stay where they are.",
+				Flags: []cli.Flag{jsonFlag}, Action: policySet,
+			},
+			{
+				Name: "prefer", Usage: "have the devices with a tag served by a gateway or at a site", ArgsUsage: "GATEWAY|site:SITE",
+				Description: "Connected devices move there. Other gateways serve them while it is down, drains or is full; they return\n" +
+					"30 s after it is back. If several tags of a device have a preference, the first in `gatemesh policy show` counts.",
+				Flags: []cli.Flag{
+					tag, &cli.BoolFlag{Name: "force", Usage: "although the tag, the gateway or the site does not exist yet"}, jsonFlag,
+				},
+				Action: policyPrefer,
+			},
+			{Name: "remove", Aliases: []string{"rm"}, Usage: "remove the preference of a tag", Flags: []cli.Flag{tag, jsonFlag}, Action: policyRemove},
+		},
+	}
+}
+
+func policyShow(c *cli.Context) error {
+	if err := noArgs(c); err != nil {
+		return err
+	}
+	return list(c, func(ctx context.Context, s api.Service) (api.Policy, error) { return s.ShowPolicy(ctx) }, printPolicy)
+}
+
+func printPolicy(w io.Writer, p api.Policy) error {
+	var b strings.Builder
+	row := func(name, text string) { fmt.Fprintf(&b, "%-10s %s\n", name, text) }
+	row("policy", p.Policy)
+	for _, x := range p.Preferences {
+		text := fmt.Sprintf("%s, for the tag %s", x.Prefer, x.Tag)
+		if x.Problem != "" {
+			text += "; but " + x.Problem
+		}
+		row("prefer", text)
+	}
+	for _, s := range p.Sites {
+		row("site", s.Name+": "+strings.Join(s.Gateways, ", "))
+	}
+	_, err := io.WriteString(w, b.String())
+	return err
+}
+
+// preferenceText says what a device prefers, and why it is not there. gateway serves it; "": none.
+func preferenceText(p api.Preference, gateway string) string {
+	text := fmt.Sprintf("%s, by its tag %s", p.Prefer, p.Tag)
+	switch {
+	case slices.Contains(p.Gateways, gateway):
+	case p.Problem != "":
+		text += "; but " + p.Problem
+	case gateway != "":
+		text += "; it moves once it can be reached from there, and that has worked for 30 s"
+	}
+	return text
+}
+
+func policySet(c *cli.Context) error {
+	name, err := oneArg(c)
+	if err != nil {
+		return err
+	}
+	return changePolicy(c, func(s api.Service) (api.Policy, error) { return s.SetPolicy(c.Context, api.PolicyChange{Policy: name}) })
+}
+
+func policyPrefer(c *cli.Context) error {
+	target, err := oneArg(c)
+	if err != nil {
+		return err
+	}
+	if c.String("tag") == "" {
+		return usagef("missing --tag")
+	}
+	return changePolicy(c, func(s api.Service) (api.Policy, error) {
+		return s.Prefer(c.Context, c.String("tag"), api.NewPreference{Prefer: target, Force: c.Bool("force")})
+	})
+}
+
+func policyRemove(c *cli.Context) error {
+	if err := noArgs(c); err != nil {
+		return err
+	}
+	if c.String("tag") == "" {
+		return usagef("missing --tag")
+	}
+	return changePolicy(c, func(s api.Service) (api.Policy, error) { return s.RemovePreference(c.Context, c.String("tag")) })
+}
+
+// changePolicy prints the policy after a change.
+func changePolicy(c *cli.Context, change func(api.Service) (api.Policy, error)) error {
+	return ask(c, func(s api.Service) error {
+		p, err := change(s)
+		if err != nil {
+			return err
+		}
+		if c.Bool("json") {
+			return printJSON(c.App.Writer, p)
+		}
+		return printPolicy(c.App.Writer, p)
+	})
+}

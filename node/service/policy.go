@@ -1,0 +1,240 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+// ShowPolicy implements [api.Policies].
+func (s *Service) ShowPolicy(ctx context.Context) (api.Policy, error) {
+	out := api.Policy{Preferences: []api.Preference{}, Sites: []api.Site{}}
+	gateways, err := s.memberGateways(ctx)
+	if err != nil {
+		return out, err
+	}
+	preferences, err := s.store.Preferences()
+	if err != nil {
+		return out, err
+	}
+	for _, p := range preferences {
+		out.Preferences = append(out.Preferences, describePreference(p, gateways))
+	}
+	sites := map[string][]string{}
+	for _, g := range gateways {
+		sites[g.Site] = append(sites[g.Site], g.Name)
+	}
+	delete(sites, "")
+	for _, name := range slices.Sorted(maps.Keys(sites)) {
+		out.Sites = append(out.Sites, api.Site{Name: name, Gateways: sites[name]})
+	}
+	out.Policy, err = s.store.AdminSetting(cluster.SettingPolicy)
+	return out, err
+}
+
+// memberGateways is ListGateways without those that have left the cluster.
+func (s *Service) memberGateways(ctx context.Context) ([]api.Gateway, error) {
+	all, err := s.ListGateways(ctx)
+	return slices.DeleteFunc(all, func(g api.Gateway) bool { return g.Admitted == nil }), err
+}
+
+// describePreference says what a preference comes to among gateways.
+func describePreference(p cluster.Preference, gateways []api.Gateway) api.Preference {
+	out := api.Preference{Tag: p.Tag, Prefer: p.Target(), Gateways: []string{}}
+	var problems []string
+	for _, g := range gateways {
+		if !p.Includes(cluster.Gateway{Name: g.Name, Site: g.Site}) {
+			continue
+		}
+		out.Gateways = append(out.Gateways, g.Name)
+		if why := whyTakesNone(g); why != "" {
+			problems = append(problems, g.Name+" "+why)
+		}
+	}
+	switch {
+	case len(out.Gateways) == 0 && p.Site != "":
+		out.Problem = fmt.Sprintf("no gateway is at the site %q", p.Site)
+	case len(out.Gateways) == 0:
+		out.Problem = fmt.Sprintf("no gateway is called %q", p.Gateway)
+	case len(problems) == len(out.Gateways):
+		out.Problem = nameFew(problems)
+	}
+	return out
+}
+
+// whyTakesNone returns why a gateway gets no devices that prefer it; "": it does.
+func whyTakesNone(g api.Gateway) string {
+	switch {
+	case g.State != api.Alive:
+		return "is down"
+	case g.Draining:
+		return "drains"
+	case !g.Serving:
+		return "serves no devices"
+	case g.Role == api.Standby:
+		return "is a standby"
+	case g.Sessions >= g.Capacity:
+		return "is full"
+	}
+	return ""
+}
+
+// preferenceOf returns the preference that counts for a device; nil: none.
+func (s *Service) preferenceOf(ctx context.Context, d cluster.Device) (*api.Preference, error) {
+	all, err := s.store.Preferences()
+	p := all.For(d.Tags)
+	if p.Tag == "" {
+		return nil, err
+	}
+	gateways, err := s.memberGateways(ctx)
+	out := describePreference(p, gateways)
+	return &out, err
+}
+
+// SetPolicy implements [api.Policies].
+func (s *Service) SetPolicy(ctx context.Context, c api.PolicyChange) (api.Policy, error) {
+	if !slices.Contains(cluster.Policies, c.Policy) {
+		hint := api.DidYouMean(c.Policy, cluster.Policies, "use "+strings.Join(cluster.Policies, ", "))
+		return api.Policy{}, api.Errorf(api.Invalid, hint, "there is no policy %.40q", c.Policy)
+	}
+	if _, err := s.ChangeSettings(ctx, map[string]string{cluster.SettingPolicy: c.Policy}); err != nil {
+		return api.Policy{}, err
+	}
+	return s.ShowPolicy(ctx)
+}
+
+// Prefer implements [api.Policies].
+func (s *Service) Prefer(ctx context.Context, tag string, want api.NewPreference) (api.Policy, error) {
+	if _, err := s.started(); err != nil {
+		return api.Policy{}, err
+	}
+	members, err := s.store.Members()
+	if err != nil {
+		return api.Policy{}, err
+	}
+	if g, err := cluster.MatchGateway(members, want.Prefer); err == nil {
+		want.Prefer = g.Name
+	} else if !errors.Is(err, cluster.ErrNotFound) {
+		return api.Policy{}, gatewayError(want.Prefer, err)
+	}
+	p, err := cluster.NewPreference(tag, want.Prefer)
+	if err != nil {
+		return api.Policy{}, api.Errorf(api.Invalid, "write `gatemesh policy prefer GATEWAY --tag TAG`, or site:SITE for GATEWAY", "%v", err)
+	}
+	if !want.Force {
+		if err := cmp.Or(checkPreferred(p, members), s.checkTagged(tag)); err != nil {
+			return api.Policy{}, err
+		}
+	}
+	return s.editPreferences(ctx, func(all cluster.Preferences) cluster.Preferences {
+		if i := all.Index(tag); i >= 0 {
+			return slices.Replace(all, i, i+1, p)
+		}
+		return append(all, p)
+	})
+}
+
+// checkPreferred returns an *api.Error if a preference names nothing that exists.
+func checkPreferred(p cluster.Preference, members []cluster.Gateway) error {
+	if slices.ContainsFunc(members, p.Includes) {
+		return nil
+	}
+	var targets []string
+	for _, g := range members {
+		if targets = append(targets, g.Name); g.Site == "" {
+			continue
+		}
+		site := cluster.Preference{Site: g.Site}.Target()
+		if targets = append(targets, site); g.Site == p.Gateway {
+			return api.Errorf(api.NotFound, fmt.Sprintf("did you mean %q?", site), "no gateway is called %q", p.Gateway)
+		}
+	}
+	hint := api.DidYouMean(p.Target(), targets, "`gatemesh gateway list` lists them; --force is for one that is still to come")
+	return api.Errorf(api.NotFound, hint, "%s", describePreference(p, nil).Problem)
+}
+
+// checkTagged returns an *api.Error if no device has a tag.
+func (s *Service) checkTagged(tag string) error {
+	devices, err := s.index.read()
+	if err != nil || slices.ContainsFunc(devices, func(d *indexedDevice) bool { return d.Tags.Has(tag) }) {
+		return err
+	}
+	tags := map[string]bool{}
+	for _, d := range devices {
+		for _, t := range d.Tags.List() {
+			tags[t] = true
+		}
+	}
+	hint := api.DidYouMean(tag, slices.Sorted(maps.Keys(tags)), "give it to one with `gatemesh device set NAME --tag "+tag+"`, or add --force")
+	return api.Errorf(api.NotFound, hint, "no device has the tag %q", tag)
+}
+
+// RemovePreference implements [api.Policies].
+func (s *Service) RemovePreference(ctx context.Context, tag string) (api.Policy, error) {
+	if _, err := s.started(); err != nil {
+		return api.Policy{}, err
+	}
+	var tags []string
+	p, err := s.editPreferences(ctx, func(all cluster.Preferences) cluster.Preferences {
+		tags = []string{}
+		for _, p := range all {
+			tags = append(tags, p.Tag)
+		}
+		return slices.DeleteFunc(all, func(p cluster.Preference) bool { return p.Tag == tag })
+	})
+	if err == nil && tags != nil && !slices.Contains(tags, tag) { // nil: the request was carried out before
+		hint := api.DidYouMean(tag, tags, "`gatemesh policy show` lists them")
+		return p, api.Errorf(api.NotFound, hint, "the tag %.40q has no preference", tag)
+	}
+	return p, err
+}
+
+func (s *Service) editPreferences(ctx context.Context, edit func(cluster.Preferences) cluster.Preferences) (api.Policy, error) {
+	if err := done(s.store.EditPreferences(once(ctx, 0), edit)); err != nil {
+		return api.Policy{}, deviceError("", err)
+	}
+	return s.ShowPolicy(ctx)
+}
+
+// renamePreferred has preferences follow a gateway that gets another name.
+func (s *Service) renamePreferred(ctx context.Context, was, is string) error {
+	return s.store.EditPreferences(ctx, func(all cluster.Preferences) cluster.Preferences {
+		for i := range all {
+			if all[i].Gateway == was {
+				all[i].Gateway = is
+			}
+		}
+		return all
+	})
+}
+
+// checkPolicy warns of preferences and sites that have no effect.
+func (s *Service) checkPolicy(ctx context.Context) (all []api.Check) {
+	policy, err := s.ShowPolicy(ctx)
+	members, err2 := s.store.Members()
+	if err = cmp.Or(err, err2); err != nil {
+		return []api.Check{{Name: "policy", Result: api.Fail, Text: err.Error()}}
+	}
+	warn := func(text, hint string) {
+		all = append(all, api.Check{Name: "policy", Result: api.Warn, Text: text, Hint: hint})
+	}
+	for _, p := range policy.Preferences {
+		text := fmt.Sprintf("devices with the tag %s prefer %s, but %s", p.Tag, p.Prefer, p.Problem)
+		if len(p.Gateways) == 0 {
+			warn(text, fmt.Sprintf("`gatemesh policy prefer GATEWAY --tag %s`, or `gatemesh policy remove --tag %[1]s`", p.Tag))
+		} else if p.Problem != "" {
+			warn(text, "other gateways serve them until that has changed")
+		}
+	}
+	if len(policy.Sites) > 0 && !cluster.SitesCount(members) {
+		warn("sites have no effect until all gateways are updated", "`gatemesh gateway list` shows their versions")
+	}
+	return all
+}
