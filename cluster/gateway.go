@@ -36,6 +36,7 @@ type Gateway struct {
 	Admin     string       // URL of its web page; "": it has none
 	Dataplane string       // the one that it uses; "": not reported
 	Virtual   []netip.Addr // addresses that it holds in turn with others
+	DNS       string       // [address]:port at which it answers for the cluster's public name; "": it does not
 
 	Site string // where it stands, such as berlin; "": nowhere in particular
 }
@@ -80,6 +81,7 @@ var gatewayFields = []struct {
 		fieldVirtual, func(g *Gateway) string { return joinAddrs(g.Virtual) },
 		func(g *Gateway, v string) { g.Virtual = splitAddrs(v, netip.ParseAddr) },
 	},
+	{fieldDNS, func(g *Gateway) string { return g.DNS }, func(g *Gateway, v string) { g.DNS = v }},
 	{fieldSite, func(g *Gateway) string { return g.Site }, func(g *Gateway, v string) { g.Site = v }},
 }
 
@@ -88,6 +90,7 @@ const (
 	fieldAdmin     = "admin"
 	fieldDataplane = "dataplane"
 	fieldVirtual   = "virtual"
+	fieldDNS       = "dns"
 	fieldSite      = "site"
 
 	roleActive  = "active"
@@ -176,7 +179,7 @@ func (s *Store) EditGateway(ctx context.Context, n Node, edit func(*Gateway)) er
 			if err := checkLength("gateway's "+f.name, len(v), 4<<10); err != nil {
 				return err
 			}
-			optional := f.name == fieldAdmin || f.name == fieldDataplane || f.name == fieldVirtual || f.name == fieldSite
+			optional := slices.Contains([]string{fieldAdmin, fieldDataplane, fieldVirtual, fieldSite, fieldDNS}, f.name)
 			if c := e.get(f.name); c != nil && string(c.value) == v || c == nil && v == "" && optional {
 				continue
 			}

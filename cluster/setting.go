@@ -68,6 +68,10 @@ var AdminSettings = []AdminSetting{
 	{SettingDeviceAllowedIPs, "", "all", "destinations that new devices route through the tunnel; cluster: the pool and all networks", checkAllowedIPs},
 	{SettingDeviceDNS, "", "none", "resolvers and search domains of new devices", parses(ParseDNS)},
 	{SettingDeviceMTU, "", "auto", "MTU in the configuration of new devices", orNone(between(1280, 1420))},
+	{SettingDNS, "off", "", "whether gateways answer DNS queries inside the tunnel: on or off", oneOf("on", "off")},
+	{SettingDNSDomain, defaultDomain, "", "domain in which devices and gateways have their names", parses(parseOwnDomain)},
+	{SettingDNSPublicName, "", "none", "NAME[:PORT] of the cluster in new device files; see `gatemesh dns`", orNone(checkPublicName)},
+	{SettingDNSResolvers, "", "host", "who is asked about other names: [DOMAIN=]ADDRESS[:PORT], …", parses(ParseResolvers)},
 	{SettingGatewayMTU, "", "default", "MTU of the gateways, from their next start", orNone(between(minGatewayMTU, maxGatewayMTU))},
 	{SettingGatewayPort, "", "default", "UDP port of gateways without --listen, from their next start", orNone(between(1, 65535))},
 	{SettingJoinHosts, "", "any", "prefixes from which gateways may join", parses(ParseHosts)},
@@ -244,6 +248,11 @@ func (t *tx) setSettings(values map[string][]byte) error {
 		}
 		if name == SettingPolicy || name == SettingPreferences {
 			if err := t.needFormat("a policy", NetworksFormat); err != nil {
+				return err
+			}
+		}
+		if name == SettingDNS && string(values[name]) == "on" { // at an older gateway a device would have no resolver
+			if err := t.needFormat("the name server inside the tunnel", NetworksFormat); err != nil {
 				return err
 			}
 		}

@@ -71,6 +71,8 @@ type Config struct {
 	Virtual []netip.Prefix
 	// VirtualHook is a program with arguments, see vip.Config.Hook; nil: none.
 	VirtualHook []string
+	// DNS is the [address]:port at which it answers for the cluster's public name, UDP and TCP; "": it does not.
+	DNS string
 
 	// Admin is the [address]:port of the web page and the API, TCP; "": there is none.
 	Admin string
@@ -90,6 +92,7 @@ type Config struct {
 	Control net.Listener                                        // instead of the control socket
 	Probe   func(ctx context.Context, toward []netip.Addr) bool // see session.Config
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
+	DialDNS func(ctx context.Context, network, address string) (net.Conn, error) // to resolvers
 	Link    vip.OpenFunc
 	Host    string // the same for gateways that die together
 	Now     func() time.Time
@@ -186,7 +189,7 @@ func (c *Config) Validate() error {
 			return api.Hintf("the default is "+DefaultPool, "pool %s: %w", c.Pool, err)
 		}
 	}
-	return cmp.Or(c.validateVirtual(), c.validateAdmin())
+	return cmp.Or(c.validateVirtual(), c.validateAdmin(), c.validateDNS())
 }
 
 // listenPort returns the UDP port for devices, or fallback if none was given. The socket is bound to all addresses.

@@ -278,6 +278,10 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	if err := n.prepareVirtual(ctx); err != nil {
 		return err
 	}
+	outside, err := n.listenDNS()
+	if err != nil {
+		return err
+	}
 	joined, err := n.membership.Join(ctx)
 	if err != nil {
 		return err
@@ -357,9 +361,13 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	if err != nil {
 		return err
 	}
+	names, err := n.openDNS(ctx, outside, engine, peers)
+	if err != nil {
+		return err
+	}
 	n.service.Start(service.Running{
 		Cluster: joined, Dataplane: plane.kind, Host: plane.host,
-		Engine: engine, Mesh: peers, Replication: replicas,
+		Engine: engine, Mesh: peers, Replication: replicas, DNS: names,
 		CheckPool: n.checkPool, PoolState: n.pool.standing, Exits: n.exits.Describe, CheckRoutes: n.host.Check, MTU: setup.mtu,
 		CheckImport:  func(port uint16, pool cluster.Pool) error { return n.checkImport(port, pool, engine.Port()) },
 		CheckRestart: func() []api.Check { return n.checkRestart(setup) },
@@ -387,6 +395,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	for _, run := range followers {
 		g.Go(func() error { return run(ctx) })
 	}
+	g.Go(func() error { return names.Run(ctx) })
 	g.Go(func() error { return n.runNext(ctx) })
 	g.Go(func() error { return n.becomeReady(ctx, joined, follow) })
 	return nil

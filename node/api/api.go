@@ -27,6 +27,7 @@ type Service interface {
 	Evictions
 	Tokens
 	Settings
+	NameServers
 	Resets
 	Users
 	Adoptions

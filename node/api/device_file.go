@@ -51,6 +51,7 @@ type Enrolment struct {
 	Endpoint     string          `json:"endpoint"`      // host:port
 	AllowedIPs   []netip.Prefix  `json:"allowed_ips"`   // none: all destinations
 	DNS          []string        `json:"dns"`           // resolvers and search domains
+	InsideDNS    bool            `json:"inside_dns"`    // they are the cluster's own, which only the tunnel leads to
 	Keepalive    int             `json:"keepalive"`     // seconds, for all peers
 	MTU          int             `json:"mtu"`           // inside the tunnel, in bytes; 0: the device chooses
 	IPv4Only     bool            `json:"ipv4_only"`     // IPv6 addresses and destinations are to be left out

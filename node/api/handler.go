@@ -25,6 +25,7 @@ func Handler(s Service, log *slog.Logger) http.Handler {
 
 func serviceRoutes(mux *router, s Service) {
 	routeGet(mux, "GET /v1/status", s.Status)
+	routeGet(mux, "GET /v1/dns", s.DNS)
 	routeGet(mux, "GET /v1/key", s.ClusterKey)
 	routeGet(mux, "GET /v1/sync", s.SyncStatus)
 	route(mux, "POST /v1/sync/{ref}", func(ctx context.Context, ref string, _ none) (Resynced, error) { return s.Resync(ctx, ref) })

@@ -130,6 +130,7 @@ var rules = map[string]struct {
 	"POST /v1/keys/{ref}/retire":       {admins, "End an old WireGuard key"},
 	"GET /v1/settings":                 {viewers, "List settings"},
 	"PATCH /v1/settings":               {admins, "Change settings"},
+	"GET /v1/dns":                      {viewers, "Show the name servers, and ask the resolvers"},
 	"GET /v1/config":                   {admins, "Get devices and settings as one document"},
 	"POST /v1/config":                  {admins, "Apply such a document"},
 	"GET /v1/pool":                     {admins, "Get the settings for further gateways"},

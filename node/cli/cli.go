@@ -140,7 +140,7 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 		{"Gateways", []*cli.Command{gatewayCommand(), policyCommand(), tokenCommand(), keyCommand(), certificateCommand(), poolCommand()}},
 		{"Networks", []*cli.Command{networkCommand()}},
 		{"Cluster", []*cli.Command{
-			clusterCommand(), configCommand(), userCommand(), apiTokenCommand(), directoryCommand(),
+			clusterCommand(), dnsCommand(), configCommand(), userCommand(), apiTokenCommand(), directoryCommand(),
 			auditCommand(), conflictsCommand(), syncCommand(),
 			resyncCommand(), backupCommand(), restoreCommand(),
 		}},

@@ -52,6 +52,7 @@ func upCommand() *cli.Command {
 				Name: "virtual-address-hook", Usage: "`COMMAND` has a cloud lead a virtual address here; gets address and interface",
 				Value: "none", EnvVars: env("VIRTUAL_ADDRESS_HOOK"),
 			},
+			&cli.StringFlag{Name: "dns", Usage: "`[ADDR]:PORT` UDP and TCP address that answers for the cluster's public name", Value: "none", EnvVars: env("DNS")},
 			&cli.StringFlag{Name: "capacity", Usage: "`N` devices to serve at most", Value: strconv.Itoa(node.DefaultCapacity), EnvVars: env("CAPACITY")},
 			&cli.BoolFlag{
 				Name: "standby", Usage: "serve devices only while no active gateway has room",
@@ -162,6 +163,9 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 	}
 	if s := given.value("site", "none"); s != "none" {
 		cfg.Site = s
+	}
+	if s := given.value("dns", "none"); s != "none" {
+		cfg.DNS = s
 	}
 	if err := readVirtual(given, &cfg); err != nil {
 		return cfg, err

@@ -155,6 +155,9 @@ func (s *Service) changedSettings(ctx context.Context, want map[string]string) (
 			})
 		}
 	}
+	if err := s.running.Load().DNS.CheckSettings(settings); err != nil {
+		return nil, nil, err
+	}
 	if prefix, ok := settings[cluster.SettingPool]; ok {
 		return settings, changes, s.checkNewPool(ctx, string(prefix))
 	}

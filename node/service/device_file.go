@@ -64,6 +64,11 @@ func (s *Service) planCommonFile(old cluster.Key, o api.FileOptions, own []netip
 	}
 	f.ClusterKey = current
 	if f.Endpoint, f.Gateway = gateways.endpoint(f); f.Endpoint == "" {
+		if f.Endpoint, err = s.publicEndpoint(); err != nil {
+			return f, nil, err
+		}
+	}
+	if f.Endpoint == "" {
 		f.Endpoint, f.Gateway = s.defaultEndpoint(r)
 	}
 	routes, err := s.clusterRoutes(gateways)
@@ -143,11 +148,15 @@ func (s *Service) commonEnrolment(f cluster.DeviceFile, own []netip.Prefix) (api
 	}
 	f, err = s.withDefaults(f)
 	dns, _ := cluster.ParseDNS(f.DNS) // replicated unchecked: what is invalid stays out of the file
-	return api.Enrolment{
+	e := api.Enrolment{
 		PublicKey: cluster.KeyString(f.ClusterKey), Endpoint: f.Endpoint,
 		AllowedIPs: routes.allowedIPs(f, own), FollowsNetworks: f.Routes != 0,
 		Keepalive: deviceKeepalive, DNS: dns, MTU: f.MTU, IPv4Only: f.IPv4Only,
-	}, err
+	}
+	if err != nil || f.DNS != "" {
+		return e, err
+	}
+	return s.withInsideServer(e)
 }
 
 func backupsOf(f cluster.DeviceFile, gateways []cluster.Gateway) (all []api.BackupGateway) {

@@ -21,6 +21,7 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 		return nil, err
 	}
 	all := []api.Check{CheckDirectory(s.cfg.Data), s.checkDisk(), s.checkDataplane(r)}
+	all = append(all, r.DNS.Probe(ctx)...) // first: it finds loops
 	all = append(all, s.standingChecks(r)...)
 	seen, lan := s.checkLAN(ctx)
 	all = append(all, s.checkGateways(r, seen)...)
@@ -54,7 +55,7 @@ func (s *Service) gatewayChecks(r *Running) []api.Check {
 			Hint: "check what this host receives: cable, switch, firewall; it resumes by itself",
 		})
 	}
-	return slices.Concat(all, hostChecks(r.Host()), s.checkRelays(r), s.checkVirtual(), r.CheckRestart(), r.CheckAdmin())
+	return slices.Concat(all, hostChecks(r.Host()), s.checkRelays(r), s.checkVirtual(), r.CheckRestart(), r.CheckAdmin(), r.DNS.Check())
 }
 
 // CheckDirectory checks that other users of the host cannot read the secrets in a data directory. It may be missing.

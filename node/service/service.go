@@ -17,6 +17,7 @@ import (
 	"gatemesh/node/access"
 	"gatemesh/node/api"
 	"gatemesh/node/datadir"
+	"gatemesh/node/dns"
 	"gatemesh/node/membership"
 	"gatemesh/node/replication"
 	"gatemesh/node/session"
@@ -62,6 +63,7 @@ type Running struct {
 	Engine      *vpn.Gateway
 	Mesh        *mesh.Mesh
 	Replication *replication.Monitor
+	DNS         *dns.Server
 
 	CheckPool func(netip.Prefix) error // why this host cannot route a further prefix
 	PoolState func() api.Check         // how the pool fits this host

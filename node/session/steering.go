@@ -372,6 +372,9 @@ func (m *Manager) ownLoad() placement.Load {
 	}
 }
 
+// Loads returns the loads of all gateways that live, this one's last.
+func (m *Manager) Loads() []placement.Load { return append(m.peers.peerLoads(m.now()), m.ownLoad()) }
+
 func (m *Manager) isStandby() bool {
 	_, standby := m.cfg.Offer()
 	return standby

@@ -140,6 +140,9 @@ func Text(e api.Enrolment, old File) string {
 	peer := old.Peer.With("PublicKey", e.PublicKey).With("PresharedKey", e.PresharedKey).
 		withDefault("AllowedIPs", cmp.Or(Join(e.AllowedIPs, e.IPv4Only), Join(everything, e.IPv4Only))).
 		With("Endpoint", oneLine(e.Endpoint)).withDefault("PersistentKeepalive", keepalive)
+	if e.InsideDNS && len(dns) > 0 && old.Interface.Get("DNS") == "" {
+		peer = withRoute(peer, dns[0])
+	}
 	text := fmt.Sprintf("%s%s\n%s[Interface]\n%s\n[Peer]\n%s", titleComment, oneLine(e.Device.Name), branchAdvice(e.Device.Networks), iface, peer)
 	for _, b := range e.Backups { // no AllowedIPs line: wg(8) refuses an empty one
 		peer = Section{}.With("PublicKey", b.PublicKey).With("PresharedKey", e.PresharedKey).
@@ -157,6 +160,17 @@ func branchAdvice(networks []netip.Prefix) string {
 	return branchComment + "this device is the router for " + Join(networks, false) + ".\n" +
 		branchComment + "let it forward between them and the tunnel, without NAT. On Linux:\n" +
 		branchComment + "  sysctl -w net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1\n"
+}
+
+// withRoute returns a peer whose allowed IPs cover an address.
+func withRoute(peer Section, address string) Section {
+	allowed, host := peer.Get("AllowedIPs"), hostPrefixes([]string{address})
+	for s := range strings.SplitSeq(allowed, ",") {
+		if p, _ := netip.ParsePrefix(strings.TrimSpace(s)); len(host) == 0 || p.Overlaps(host[0]) {
+			return peer
+		}
+	}
+	return peer.With("AllowedIPs", allowed+", "+host[0].String())
 }
 
 // Template returns [api.Enrolment.Text].

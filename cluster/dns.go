@@ -1,0 +1,168 @@
+package cluster
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"net/netip"
+	"regexp"
+	"strconv"
+	"strings"
+)
+
+// Settings of the name servers.
+const (
+	SettingDNS           = "dns"             // "on" or "off": the one inside the tunnel
+	SettingDNSDomain     = "dns-domain"      // below which devices and gateways have their names
+	SettingDNSResolvers  = "dns-resolvers"   // for ParseResolvers; empty: those of each gateway's host
+	SettingDNSPublicName = "dns-public-name" // NAME or NAME:PORT; empty: the cluster has none
+)
+
+const (
+	maxResolvers      = 64
+	maxDomain         = 253 - 1 - MaxName // bytes; there is room for one more label
+	dnsPort           = 53
+	defaultDomain     = "gatemesh.internal"
+	defaultDevicePort = 51820
+)
+
+// DNS is the settings of the name servers. Domains are in lower case, without the final dot.
+type DNS struct {
+	Inside     bool
+	Domain     string
+	Resolvers  []Resolver
+	PublicName string // "": none
+	PublicPort uint16 // at which the gateways of that name serve devices
+}
+
+// Resolver is a name server that is asked about a domain and all below it.
+type Resolver struct {
+	Domain string // "": about whatever no other is asked
+	Addr   netip.AddrPort
+}
+
+// String returns the form that ParseResolvers reads.
+func (r Resolver) String() string {
+	text := r.Addr.String()
+	if r.Addr.Port() == dnsPort {
+		text = r.Addr.Addr().String()
+	}
+	return strings.TrimPrefix(r.Domain+"="+text, "=")
+}
+
+// DNS returns the settings of the name servers, as they would be after changes, which may be nil. They are replicated
+// unchecked: an invalid one counts as not set.
+func (s *Store) DNS(changes map[string][]byte) (d DNS, err error) {
+	value := func(name string) string {
+		if v, ok := changes[name]; ok {
+			return string(v)
+		}
+		v, failed := s.AdminSetting(name)
+		err = cmp.Or(err, failed)
+		return v
+	}
+	domain, _ := parseDomain(value(SettingDNSDomain))
+	d.Inside, d.Domain = value(SettingDNS) == "on", cmp.Or(domain, defaultDomain)
+	d.Resolvers, _ = ParseResolvers(value(SettingDNSResolvers))
+	d.PublicName, d.PublicPort, _ = parsePublicName(value(SettingDNSPublicName))
+	port, _ := parsePort(value(SettingGatewayPort))
+	d.PublicPort = cmp.Or(d.PublicPort, port, defaultDevicePort)
+	return d, err
+}
+
+// domainSyntax ends in a label that begins with a letter, so that an address is none.
+var domainSyntax = regexp.MustCompile(`^(\w([\w-]{0,61}\w)?\.)*[a-zA-Z]([\w-]{0,61}\w)?$`)
+
+func parseDomain(s string) (string, error) {
+	if s = strings.TrimSuffix(s, "."); len(s) > maxDomain || !domainSyntax.MatchString(s) {
+		return "", fmt.Errorf("%.80q is not a domain such as corp.example.org", s)
+	}
+	return strings.ToLower(s), nil
+}
+
+// parseOwnDomain is parseDomain for a domain that devices have to send to a name server.
+func parseOwnDomain(s string) (string, error) {
+	domain, err := parseDomain(s)
+	switch last := domain[strings.LastIndex(domain, ".")+1:]; last {
+	case "local", "localhost", "invalid", "onion": // RFC 6761, 6762, 7686
+		return "", fmt.Errorf("many devices ask no name server about .%s; use a domain such as %s", last, defaultDomain)
+	}
+	return domain, err
+}
+
+func parsePort(s string) (uint16, error) {
+	n, err := strconv.ParseUint(s, 10, 16)
+	if err != nil || n == 0 {
+		return 0, fmt.Errorf("%.20q is not a port", s)
+	}
+	return uint16(n), nil
+}
+
+// parsePublicName returns port 0 for a name without one.
+func parsePublicName(s string) (name string, port uint16, err error) {
+	s, text, hasPort := strings.Cut(s, ":")
+	if name, err = parseOwnDomain(s); err == nil && hasPort {
+		port, err = parsePort(text)
+	}
+	if err != nil || !strings.Contains(name, ".") {
+		return "", 0, errors.New("use a name such as vpn.example.org, with :PORT unless devices use the cluster's gateway-port")
+	}
+	return name, port, nil
+}
+
+func checkPublicName(s string) error {
+	if _, _, err := parsePublicName(s); err != nil {
+		return fmt.Errorf("is %.80q; %w", s, err)
+	}
+	return nil
+}
+
+// ParseResolvers reads at most 64 entries of the form [DOMAIN=]ADDRESS[:PORT], separated by commas or spaces.
+func ParseResolvers(s string) (all []Resolver, err error) {
+	for _, f := range splitList(s) {
+		var r Resolver
+		if domain, address, ok := strings.Cut(f, "="); ok {
+			if r.Domain, err = parseDomain(domain); err != nil {
+				return nil, err
+			}
+			f = address
+		}
+		if r.Addr, err = parseResolver(f); err != nil {
+			return nil, err
+		}
+		all = append(all, r)
+	}
+	if len(all) > maxResolvers {
+		return nil, fmt.Errorf("%d resolvers are more than %d", len(all), maxResolvers)
+	}
+	return all, nil
+}
+
+func parseResolver(s string) (netip.AddrPort, error) {
+	at, err := netip.ParseAddrPort(s)
+	if err != nil {
+		a, _ := netip.ParseAddr(s)
+		at = netip.AddrPortFrom(a, dnsPort)
+	}
+	switch a := at.Addr().Unmap(); {
+	case !a.IsValid() || a.IsUnspecified() || a.IsMulticast() || a.Zone() != "" || at.Port() == 0:
+		return at, fmt.Errorf("%.80q is not a resolver such as 10.0.0.53 or corp.example.org=10.0.0.53:5353", s)
+	case a.IsLinkLocalUnicast() && at.Port() != dnsPort: // clouds hand out credentials at other ports
+		return at, fmt.Errorf("at link-local address %s only port 53 can be asked", a)
+	default:
+		return netip.AddrPortFrom(a, at.Port()), nil
+	}
+}
+
+// InnerAddresses returns the addresses that every gateway has inside the tunnel; those for new devices come first.
+func (p Pool) InnerAddresses() (all []netip.Addr) {
+	seen := map[netip.Addr]bool{}
+	for _, prefix := range p.All() {
+		for _, own := range p.Gateway(prefix) {
+			if !seen[own.Addr()] {
+				seen[own.Addr()], all = true, append(all, own.Addr())
+			}
+		}
+	}
+	return all
+}

@@ -1,0 +1,40 @@
+package api
+
+import (
+	"context"
+	"net/http"
+	"net/netip"
+)
+
+// NameServers describes the cluster's name servers. They are changed through [Settings].
+type NameServers interface {
+	// DNS asks each resolver, and so takes up to 2 s.
+	DNS(ctx context.Context) (DNS, error)
+}
+
+// DNS is the state of both name servers, as this gateway sees it.
+type DNS struct {
+	Inside    bool         `json:"inside"`    // the gateways answer inside the tunnel
+	Domain    string       `json:"domain"`    // of devices and gateways
+	Addresses []netip.Addr `json:"addresses"` // at which devices ask
+	Resolvers []string     `json:"resolvers"` // [DOMAIN=]ADDRESS[:PORT]; where none applies, each gateway asks its host's
+
+	PublicName      string       `json:"public_name"`      // "": none
+	PublicPort      uint16       `json:"public_port"`      // in the files of devices
+	PublicAddresses []netip.Addr `json:"public_addresses"` // to which it leads now, best first
+	Servers         []NameServer `json:"servers"`
+	Records         []string     `json:"records"` // lines for the parent zone's file
+
+	Checks []Check `json:"checks"`
+}
+
+// NameServer is a gateway that answers for the public name.
+type NameServer struct {
+	Gateway string `json:"gateway"` // its name
+	Listen  string `json:"listen"`  // its --dns
+}
+
+// DNS implements [NameServers].
+func (c *Client) DNS(ctx context.Context) (DNS, error) {
+	return call[DNS](ctx, c, http.MethodGet, "/v1/dns", nil)
+}

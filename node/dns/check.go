@@ -1,0 +1,208 @@
+package dns
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/miekg/dns"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+const checkName = "dns"
+
+// CheckSettings returns an *api.Error if the name servers could not work after changes of settings.
+func (s *Server) CheckSettings(changes map[string][]byte) error {
+	next, err := s.cfg.Store.DNS(changes)
+	gateways, err2 := s.cfg.Store.Gateways()
+	pool, err3 := s.pool()
+	if err = cmp.Or(err, err2, err3); err != nil {
+		return err
+	}
+	changed := func(name string) bool { _, ok := changes[name]; return ok }
+	if changed(cluster.SettingDNSResolvers) || changed(cluster.SettingDNSDomain) {
+		for _, r := range next.Resolvers {
+			if err := checkResolver(r, next, pool.InnerAddresses(), gateways); err != nil {
+				return err
+			}
+		}
+	}
+	if !changed(cluster.SettingDNSPublicName) || next.PublicName == "" {
+		return nil
+	}
+	var problems []*api.Error
+	for _, g := range gateways {
+		if p := leftOut(g, next); p != nil {
+			problems = append(problems, p)
+		}
+	}
+	if len(problems) > 0 && len(problems) == len(gateways) {
+		return problems[0]
+	}
+	return nil
+}
+
+func checkResolver(r cluster.Resolver, d cluster.DNS, inner []netip.Addr, gateways []cluster.Gateway) error {
+	const hint = "name a resolver that finds answers elsewhere; without any, each gateway asks that of its host"
+	if r.Addr.Port() == port && slices.Contains(inner, r.Addr.Addr()) {
+		return api.Errorf(api.Invalid, hint, "resolver %s is the cluster's own name server in the tunnel: that is a loop", r)
+	}
+	if within(r.Domain+".", d.Domain+".") {
+		return api.Errorf(api.Invalid, "choose another --domain", "resolver %s would never be asked: the gateways answer for %s", r, d.Domain)
+	}
+	for _, g := range gateways {
+		if listensAt(g, r.Addr) && (d.PublicName == "" || r.Domain != d.PublicName) {
+			return api.Errorf(api.Invalid, hint, "resolver %s is gateway %s, which answers for the cluster's public name only", r, g.Name)
+		}
+	}
+	return nil
+}
+
+// listensAt reports whether an address leads to the outside server of a gateway.
+func listensAt(g cluster.Gateway, at netip.AddrPort) bool {
+	a := at.Addr()
+	if listen, err := netip.ParseAddrPort(g.DNS); err == nil && !listen.Addr().IsUnspecified() {
+		return listen == at
+	}
+	public, _, _ := publicHost(g)
+	own := a == public || a.IsLoopback() || slices.Contains(g.Virtual, a) ||
+		slices.ContainsFunc(g.Mesh, func(m netip.AddrPort) bool { return m.Addr() == a })
+	return own && strings.HasSuffix(g.DNS, fmt.Sprintf(":%d", at.Port()))
+}
+
+// leftOut returns why the public name cannot lead to a gateway, or nil.
+func leftOut(g cluster.Gateway, d cluster.DNS) *api.Error {
+	switch _, name, port := publicHost(g); {
+	case name != "" && within(name, d.PublicName+"."):
+		return api.Errorf(api.Invalid, "give it its own with `gatemesh gateway set "+g.Name+" --public ADDRESS:PORT`",
+			"%s cannot lead to gateway %s, whose public address is that name", d.PublicName, g.Name)
+	case port != d.PublicPort:
+		return api.Errorf(api.Invalid, "a name has no port: use one port at all gateways, and give it as `--public-name NAME:PORT`",
+			"%s:%d cannot lead to gateway %s, whose public port is %d", d.PublicName, d.PublicPort, g.Name, port)
+	}
+	return nil
+}
+
+// Check returns the problems that are known without asking anybody.
+func (s *Server) Check() (all []api.Check) {
+	v := s.view.Load()
+	if v.Inside {
+		resolvers := v.forwarder.all()
+		if !slices.ContainsFunc(resolvers, func(r *resolver) bool { return r.domain == "." }) {
+			all = append(all, api.Check{
+				Name: checkName, Result: api.Fail, Text: "this host names no resolver in " + s.host.path + "; devices cannot look up other names",
+				Hint: "choose some with `gatemesh dns set --resolvers`",
+			})
+		}
+		for _, r := range resolvers {
+			if r.health().loops {
+				all = append(all, api.Check{
+					Name: checkName, Result: api.Fail, Text: r.String() + " passes queries back to the cluster: that is a loop", Hint: loopHint,
+				})
+			}
+		}
+	}
+	return append(all, s.checkPublic(v)...)
+}
+
+// checkPublic reports whether the public name is answered, and leads to all gateways.
+func (s *Server) checkPublic(v *view) (all []api.Check) {
+	warn := func(text, hint string) {
+		all = append(all, api.Check{Name: checkName, Result: api.Warn, Text: text, Hint: hint})
+	}
+	if v.PublicName == "" {
+		if s.cfg.Outside != nil {
+			warn("--dns has no name to answer for", "use `gatemesh dns set --public-name NAME`, or start with --dns none")
+		}
+		return all
+	}
+	alive, serving := map[cluster.Node]bool{}, 0
+	for _, l := range s.cfg.Loads() {
+		alive[l.Node] = true
+	}
+	for _, g := range v.gateways {
+		if p := leftOut(g, v.DNS); p != nil {
+			warn(p.Message, p.Hint)
+		}
+		if g.DNS != "" && alive[g.Node] {
+			serving++
+		}
+	}
+	const hint = "start two gateways or more with `gatemesh up --dns ADDRESS:53`; `gatemesh dns show` prints the records for your zone"
+	if serving == 0 {
+		warn("no running gateway answers for "+v.PublicName+", which new device files name", hint)
+	} else if serving == 1 && len(v.gateways) > 1 {
+		warn("only one running gateway answers for "+v.PublicName, hint)
+	}
+	return all
+}
+
+// Probe asks every resolver that is in use, and returns how that went. Loops are left to Check, which knows of them then.
+func (s *Server) Probe(ctx context.Context) []api.Check {
+	v := s.view.Load()
+	if !v.Inside {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, attemptWait)
+	defer cancel()
+	resolvers := v.forwarder.all()
+	all := make([]api.Check, len(resolvers))
+	var wg sync.WaitGroup
+	for i, r := range resolvers {
+		wg.Go(func() {
+			c := api.Check{Name: checkName, Result: api.Warn}
+			switch code, err := v.forwarder.probe(ctx, r); {
+			case err != nil:
+				c.Text = fmt.Sprintf("%s does not answer: %v", r, err)
+				c.Hint = "if other gateways reach it, name its network with `gatemesh network add`; " +
+					"one at or behind a device needs gateways that run as root"
+			case r.health().loops:
+				return
+			case code != dns.RcodeSuccess && code != dns.RcodeNameError:
+				c.Text, c.Hint = fmt.Sprintf("%s answers %s", r, dns.RcodeToString[code]), "let it resolve names for the gateways' addresses"
+			default:
+				c.Result, c.Text = api.OK, r.String()+" answers"
+			}
+			all[i] = c
+		})
+	}
+	wg.Wait()
+	return slices.DeleteFunc(all, func(c api.Check) bool { return c.Name == "" })
+}
+
+// Status describes both servers. It takes up to 2 s.
+func (s *Server) Status(ctx context.Context) (api.DNS, error) {
+	if err := s.catchUp(); err != nil {
+		return api.DNS{}, err
+	}
+	v := s.view.Load()
+	out := api.DNS{
+		Inside: v.Inside, Domain: v.Domain, Addresses: v.inside.inner, Resolvers: []string{},
+		PublicName: v.PublicName, PublicAddresses: []netip.Addr{}, Servers: []api.NameServer{}, Records: []string{},
+		Checks: append([]api.Check{}, s.Probe(ctx)...),
+	}
+	out.Checks = append(out.Checks, s.Check()...)
+	for _, r := range v.Resolvers {
+		out.Resolvers = append(out.Resolvers, r.String())
+	}
+	for _, g := range v.gateways {
+		if g.DNS != "" {
+			out.Servers = append(out.Servers, api.NameServer{Gateway: g.Name, Listen: g.DNS})
+		}
+	}
+	if z := s.publicZone(); z.name != "" {
+		out.PublicPort, out.PublicAddresses = v.PublicPort, append(out.PublicAddresses, z.addresses...)
+		for _, server := range z.servers {
+			if out.Records = append(out.Records, server.delegation(z.name).String()); server.glue.IsValid() {
+				out.Records = append(out.Records, server.address(server.name).String())
+			}
+		}
+	}
+	return out, nil
+}

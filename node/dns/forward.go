@@ -1,0 +1,217 @@
+package dns
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/miekg/dns"
+	"golang.org/x/sync/singleflight"
+
+	"gatemesh/cluster"
+)
+
+const (
+	attemptWait = 2 * time.Second  // for one resolver
+	forwardWait = 4 * time.Second  // for all; stub resolvers give up after 5 s
+	healthLife  = 30 * time.Second // for which a resolver's failure is held against it
+
+	maxCached     = 4096 // answers
+	maxCachedSize = 2048 // bytes of one
+	maxCachedLife = 300  // seconds
+)
+
+// forwarder asks resolvers. Equal questions wait for one answer, so a query that comes back in a loop goes no further.
+type forwarder struct {
+	chosen   []*resolver        // by the cluster
+	host     func() []*resolver // asked where none of those is
+	exchange exchangeFunc
+	log      *slog.Logger
+
+	asking singleflight.Group
+
+	mu    sync.Mutex // guards cache
+	cache map[question]cachedAnswer
+}
+
+func (s *Server) newForwarder(chosen []cluster.Resolver) *forwarder {
+	f := &forwarder{host: s.host.get, exchange: s.exchange, log: s.cfg.Log, cache: map[question]cachedAnswer{}}
+	for _, r := range chosen {
+		f.chosen = append(f.chosen, &resolver{domain: r.Domain + ".", addr: r.Addr})
+	}
+	return f
+}
+
+// exchangeFunc asks one resolver.
+type exchangeFunc func(context.Context, *resolver, question) (*dns.Msg, error)
+
+// question is all that resolvers learn of a query.
+type question struct {
+	name      string
+	kind      uint16
+	dnssec    bool // DO: signatures are wanted
+	unchecked bool // CD: also those that are wrong
+}
+
+func (r *request) question() question {
+	return question{r.name, r.kind, r.edns != nil && r.edns.Do(), r.CheckingDisabled}
+}
+
+// message returns a query with a random ID.
+func (q question) message() *dns.Msg {
+	m := new(dns.Msg).SetQuestion(q.name, q.kind).SetEdns0(maxDatagram, q.dnssec)
+	m.CheckingDisabled, m.AuthenticatedData = q.unchecked, true
+	return m
+}
+
+type cachedAnswer struct {
+	answer      *dns.Msg // read only
+	from, until time.Time
+}
+
+// cached returns nil unless the answer is known.
+func (f *forwarder) cached(r *request) *dns.Msg {
+	f.mu.Lock()
+	c := f.cache[r.question()]
+	f.mu.Unlock()
+	if now := time.Now(); now.Before(c.until) {
+		return r.forwarded(c.answer, now.Sub(c.from))
+	}
+	return nil
+}
+
+func (f *forwarder) remember(q question, m *dns.Msg) {
+	life := lifetime(m)
+	if life == 0 || m.Len() > maxCachedSize {
+		return
+	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if len(f.cache) >= maxCached {
+		for random := range f.cache {
+			delete(f.cache, random)
+			break
+		}
+	}
+	now := time.Now()
+	f.cache[q] = cachedAnswer{m, now, now.Add(life)}
+}
+
+// lifetime returns for how long an answer may be repeated. RFC 2308, section 5.
+func lifetime(m *dns.Msg) time.Duration {
+	seconds, known := uint32(maxCachedLife), len(m.Answer) > 0 && m.Rcode == dns.RcodeSuccess
+	for _, rr := range slices.Concat(m.Answer, m.Ns, m.Extra) {
+		if soa, ok := rr.(*dns.SOA); ok {
+			seconds, known = min(seconds, soa.Minttl), true
+		}
+		if h := rr.Header(); h.Rrtype != dns.TypeOPT {
+			seconds = min(seconds, h.Ttl)
+		}
+	}
+	if !known {
+		return 0
+	}
+	return time.Duration(seconds) * time.Second
+}
+
+// forward returns a resolver's answer, or SERVFAIL.
+func (f *forwarder) forward(ctx context.Context, r *request) *dns.Msg {
+	q := r.question()
+	key := q.name + string([]byte{byte(q.kind >> 8), byte(q.kind), bit(q.dnssec), bit(q.unchecked)})
+	m, _, _ := f.asking.Do(key, func() (any, error) { return f.ask(ctx, q), nil })
+	return r.forwarded(m.(*dns.Msg), 0)
+}
+
+func bit(b bool) byte {
+	if b {
+		return 1
+	}
+	return 0
+}
+
+// ask tries one resolver after the other, and those that were silent once more if there is time. nil: all have failed.
+func (f *forwarder) ask(ctx context.Context, q question) *dns.Msg {
+	ctx, cancel := context.WithTimeout(ctx, forwardWait)
+	defer cancel()
+	for next := byHealth(f.resolversFor(q.name), time.Now()); len(next) > 0 && ctx.Err() == nil; next = next[1:] {
+		r, began := next[0], time.Now()
+		if r.health().loops && f.loops(ctx, r) {
+			continue
+		}
+		m, err := f.try(ctx, r, q)
+		if err == nil && (m.Rcode == dns.RcodeSuccess || m.Rcode == dns.RcodeNameError) {
+			f.remember(q, m)
+			return m
+		}
+		if silent := time.Since(began) >= attemptWait; !f.loops(ctx, r) && silent {
+			next = append(next, r)
+		}
+	}
+	return nil
+}
+
+// try asks one resolver, and notes whether it answers.
+func (f *forwarder) try(ctx context.Context, r *resolver, q question) (*dns.Msg, error) {
+	ctx, cancel := context.WithTimeout(ctx, attemptWait)
+	defer cancel()
+	m, err := f.exchange(ctx, r, q)
+	r.update(func(h *health) {
+		if h.failed = (time.Time{}); err != nil {
+			h.failed = time.Now()
+		}
+	})
+	return m, err
+}
+
+// resolversFor returns those with the longest domain that a name lies in. A name is never told to others.
+func (f *forwarder) resolversFor(name string) (best []*resolver) {
+	for _, r := range f.chosen {
+		switch {
+		case !within(name, r.domain):
+		case len(best) == 0 || len(r.domain) > len(best[0].domain):
+			best = append(best[:0], r)
+		case r.domain == best[0].domain:
+			best = append(best, r)
+		}
+	}
+	if len(best) == 0 {
+		return f.host()
+	}
+	return best
+}
+
+// all returns the resolvers that are in use.
+func (f *forwarder) all() []*resolver {
+	if slices.ContainsFunc(f.chosen, func(r *resolver) bool { return r.domain == "." }) {
+		return f.chosen
+	}
+	return slices.Concat(f.chosen, f.host())
+}
+
+// forwarded returns the reply that passes on a resolver's answer of some age; for nil: SERVFAIL.
+func (r *request) forwarded(answer *dns.Msg, age time.Duration) *dns.Msg {
+	m := r.reply(dns.RcodeServerFailure)
+	if m.RecursionAvailable = true; answer == nil {
+		return m
+	}
+	aged := func(records []dns.RR) (copies []dns.RR) {
+		for _, rr := range records {
+			if rr.Header().Rrtype == dns.TypeOPT {
+				continue
+			}
+			rr = dns.Copy(rr)
+			h := rr.Header()
+			if h.Ttl -= uint32(age.Seconds()); strings.EqualFold(h.Name, r.name) {
+				h.Name = r.Question[0].Name
+			}
+			copies = append(copies, rr)
+		}
+		return copies
+	}
+	m.Rcode, m.Answer, m.Ns, m.Extra = answer.Rcode, aged(answer.Answer), aged(answer.Ns), append(aged(answer.Extra), m.Extra...)
+	m.AuthenticatedData = answer.AuthenticatedData && (r.AuthenticatedData || r.question().dnssec) // RFC 6840, section 5.8
+	return m
+}

@@ -1,0 +1,131 @@
+package dns
+
+import (
+	"context"
+	"net/netip"
+	"slices"
+	"sync"
+
+	"github.com/miekg/dns"
+	"gvisor.dev/gvisor/pkg/tcpip/header"
+)
+
+// Limits of the queries that wait for a resolver. Each has a socket.
+const (
+	maxWaiting       = 1024
+	maxWaitingOfEach = 64 // source address
+)
+
+// waitingQuery came over UDP, and is to be forwarded.
+type waitingQuery struct {
+	*request
+	answer datagram // without its payload
+}
+
+// query is a [vpn.QueryFunc].
+func (s *Server) query(answer, packet []byte) []byte {
+	protocol, d := parsePacket(packet)
+	if protocol == header.TCPProtocolNumber {
+		select {
+		case s.segments <- slices.Clone(packet):
+		default: // TCP sends it again
+		}
+		return nil
+	}
+	r := parse(d.payload)
+	if r == nil {
+		return nil
+	}
+	back := datagram{from: d.to, to: d.from}
+	m := s.answerAtOnce(r)
+	if m == nil && s.waiting.take(d.from.Addr()) {
+		s.queries <- waitingQuery{r, back} // it has room for all that may wait
+		return nil
+	}
+	if m == nil {
+		m = r.forwarded(nil, 0)
+	}
+	back.payload = pack(m, r.datagramSize())
+	return back.appendTo(answer)
+}
+
+// answerAtOnce returns nil if a resolver has to be asked.
+func (s *Server) answerAtOnce(r *request) (m *dns.Msg) {
+	switch v := s.view.Load(); {
+	case r.fault != 0:
+		m = r.reply(r.fault)
+	case v.inside.hosts == nil: // switched off meanwhile
+		m = r.reply(dns.RcodeRefused)
+	case isProbe(r.name):
+		m = answerProbe(r)
+	default:
+		if m = v.inside.answer(r); m == nil {
+			return v.forwarder.cached(r)
+		}
+	}
+	m.RecursionAvailable = true
+	return m
+}
+
+// forwardLoop forwards the queries that came over UDP.
+func (s *Server) forwardLoop(ctx context.Context) error {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case q := <-s.queries:
+			wg.Go(func() {
+				defer s.waiting.release(q.answer.to.Addr())
+				q.answer.payload = pack(s.view.Load().forwarder.forward(ctx, q.request), q.datagramSize())
+				s.cfg.Engine.Send(q.answer.appendTo(nil))
+			})
+		}
+	}
+}
+
+// answerInside answers a query that came over TCP.
+func (s *Server) answerInside(ctx context.Context, from netip.Addr, r *request) *dns.Msg {
+	if m := s.answerAtOnce(r); m != nil {
+		return m
+	}
+	if !s.waiting.take(from) {
+		return r.forwarded(nil, 0)
+	}
+	defer s.waiting.release(from)
+	return s.view.Load().forwarder.forward(ctx, r)
+}
+
+// quota limits how much all sources together, and each of them, have of something.
+type quota struct {
+	most, mostOfEach int
+
+	mu     sync.Mutex // guards the fields below
+	used   int
+	usedBy map[netip.Addr]int
+}
+
+func newQuota(most, mostOfEach int) *quota {
+	return &quota{most: most, mostOfEach: mostOfEach, usedBy: map[netip.Addr]int{}}
+}
+
+func (q *quota) take(source netip.Addr) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.used >= q.most || q.usedBy[source] >= q.mostOfEach {
+		return false
+	}
+	q.used++
+	q.usedBy[source]++
+	return true
+}
+
+func (q *quota) release(source netip.Addr) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.used--
+	if q.usedBy[source]--; q.usedBy[source] == 0 {
+		delete(q.usedBy, source)
+	}
+}

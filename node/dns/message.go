@@ -1,0 +1,138 @@
+package dns
+
+import (
+	"net/netip"
+	"strings"
+
+	"github.com/miekg/dns"
+)
+
+const (
+	port        = 53
+	headerSize  = 12
+	maxDatagram = 1232 // bytes of a message that no path has to fragment
+	ttl         = 5    // seconds, of own answers: devices are renamed, and gateways fail
+)
+
+// request is a message that deserves an answer.
+type request struct {
+	dns.Msg
+	name  string   // of its question
+	kind  uint16   // the same
+	edns  *dns.OPT // nil: none
+	fault int      // the code with which it is turned down; 0: none
+}
+
+// parse returns nil for what gets no answer: answers, and what is shorter than a header. It keeps nothing of b.
+func parse(b []byte) *request {
+	const responseBit = 0x80
+	if len(b) < headerSize || b[2]&responseBit != 0 {
+		return nil
+	}
+	r := new(request)
+	_ = r.Unpack(b[:headerSize]) // a header alone always unpacks
+	switch counts := [8]byte(b[4:]); {
+	case r.Opcode != dns.OpcodeQuery:
+		r.fault = dns.RcodeNotImplemented
+	case len(b) > maxDatagram, counts != [8]byte{1: 1} && counts != [8]byte{1: 1, 7: 1}, r.Unpack(b) != nil, !r.hasQuestion():
+		r.Question, r.fault = nil, dns.RcodeFormatError
+	default:
+		r.name, r.kind, r.edns = strings.ToLower(r.Question[0].Name), r.Question[0].Qtype, r.IsEdns0()
+		if r.edns != nil && r.edns.Version() != 0 {
+			r.fault = dns.RcodeBadVers
+		} else if r.Question[0].Qclass != dns.ClassINET || r.kind == dns.TypeAXFR || r.kind == dns.TypeIXFR {
+			r.fault = dns.RcodeRefused
+		}
+	}
+	return r
+}
+
+// hasQuestion is needed because Unpack accepts a message that ends before its question does.
+func (r *request) hasQuestion() bool { return len(r.Question) == 1 && r.Question[0].Qclass != 0 }
+
+// reply returns an answer without records. The question keeps its case: resolvers use that against forgery.
+func (r *request) reply(code int) *dns.Msg {
+	m := new(dns.Msg).SetRcode(&r.Msg, code)
+	m.Compress = true
+	if r.edns != nil {
+		m.SetEdns0(maxDatagram, r.edns.Do())
+	}
+	return m
+}
+
+// authoritative returns the answer about a name of a zone, given all records of that name. Without any it does not exist.
+func (r *request) authoritative(zone string, records []dns.RR) *dns.Msg {
+	m := r.reply(dns.RcodeSuccess)
+	m.Authoritative = true
+	if len(records) == 0 {
+		m.Rcode = dns.RcodeNameError
+	}
+	for _, rr := range records {
+		if r.kind == rr.Header().Rrtype || r.kind == dns.TypeANY {
+			m.Answer = append(m.Answer, rr)
+		}
+	}
+	if len(m.Answer) == 0 {
+		m.Ns = []dns.RR{soa(zone)} // says how long that may be remembered, RFC 2308
+	}
+	return m
+}
+
+// owner returns the header of a record about the name that was asked for.
+func (r *request) owner(kind uint16) dns.RR_Header { return headerOf(r.Question[0].Name, kind) }
+
+func headerOf(name string, kind uint16) dns.RR_Header {
+	return dns.RR_Header{Name: name, Rrtype: kind, Class: dns.ClassINET, Ttl: ttl}
+}
+
+// addressRecords returns A and AAAA records.
+func addressRecords(name string, addresses []netip.Addr) []dns.RR {
+	records := make([]dns.RR, len(addresses))
+	for i, a := range addresses {
+		if a.Is4() {
+			records[i] = &dns.A{Hdr: headerOf(name, dns.TypeA), A: a.AsSlice()}
+		} else {
+			records[i] = &dns.AAAA{Hdr: headerOf(name, dns.TypeAAAA), AAAA: a.AsSlice()}
+		}
+	}
+	return records
+}
+
+// soa is as short as one can be. Its serial and intervals mean nothing: no zone is transferred.
+func soa(zone string) dns.RR {
+	return &dns.SOA{Hdr: headerOf(zone, dns.TypeSOA), Ns: zone, Mbox: ".", Serial: 1, Refresh: 3600, Retry: 600, Expire: 86400, Minttl: ttl}
+}
+
+// datagramSize returns how many bytes the sender takes over UDP.
+func (r *request) datagramSize() int {
+	if r.edns == nil {
+		return dns.MinMsgSize
+	}
+	return min(max(int(r.edns.UDPSize()), dns.MinMsgSize), maxDatagram)
+}
+
+// pack returns m in at most limit bytes, which hold a header. If it does not fit, it loses its records and tells the sender
+// to ask over TCP.
+func pack(m *dns.Msg, limit int) []byte {
+	b, err := m.Pack()
+	if err == nil && len(b) <= limit {
+		return b
+	}
+	short := dns.Msg{MsgHdr: m.MsgHdr, Question: m.Question}
+	if short.Truncated = err == nil; err != nil {
+		short.Rcode = dns.RcodeServerFailure
+	}
+	if edns := m.IsEdns0(); edns != nil {
+		short.Extra = []dns.RR{edns}
+	}
+	if b, err = short.Pack(); err != nil || len(b) > limit { // the question had a compressed name
+		short.Question, short.Extra, short.Rcode = nil, nil, dns.RcodeFormatError
+		b, _ = short.Pack() // a header alone always packs
+	}
+	return b
+}
+
+// within reports whether a name is a domain or lies below it.
+func within(name, domain string) bool {
+	return domain == "." || strings.HasSuffix(name, domain) && dns.IsSubDomain(domain, name)
+}

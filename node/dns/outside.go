@@ -1,0 +1,188 @@
+package dns
+
+import (
+	"context"
+	"errors"
+	"net"
+	"net/netip"
+	"runtime"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/miekg/dns"
+	"golang.org/x/net/ipv4"
+	"golang.org/x/net/ipv6"
+
+	"gatemesh/cluster"
+)
+
+const (
+	zoneLife     = 100 * time.Millisecond // for which loads are not looked at again
+	lookupEvery  = 30 * time.Second       // host names in public addresses are looked up again
+	lookupWait   = 5 * time.Second
+	socketBuffer = 1 << 20 // bytes
+)
+
+// Sockets are where the outside server listens.
+type Sockets struct {
+	UDP net.PacketConn
+	TCP net.Listener
+}
+
+// outside is the state of the outside server.
+type outside struct {
+	lookup chan struct{} // capacity 1: gateways have changed
+
+	mu       sync.Mutex // guards the fields below
+	resolved map[string][]netip.Addr
+	zone     *publicZone
+	of       *view // that zone was made of
+	made     time.Time
+}
+
+// publicZone returns the zone as it is now.
+func (s *Server) publicZone() *publicZone {
+	o, v := &s.outside, s.view.Load()
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.of == v && time.Since(o.made) < zoneLife {
+		return o.zone
+	}
+	z := &publicZone{name: v.inside.public, servers: nameServers(v.inside.public, v.gateways)}
+	addresses := map[cluster.Node][]netip.Addr{}
+	var own []netip.Addr
+	for _, g := range v.gateways {
+		a, name, port := publicHost(g)
+		all := o.resolved[name]
+		if a.IsValid() {
+			all = []netip.Addr{a}
+		}
+		if port == v.PublicPort && !a.IsLoopback() {
+			addresses[g.Node] = all
+		}
+		if g.Node == s.cfg.Self && len(g.Mesh) > 0 {
+			own = append(slices.Clip(all), g.Mesh[0].Addr().Unmap())
+		}
+	}
+	if z.addresses = rankAddresses(s.cfg.Loads(), addresses); len(z.addresses) == 0 {
+		z.addresses = own[:min(len(own), 1)] // wg refuses a whole file for a name that does not resolve
+	}
+	o.zone, o.of, o.made = z, v, time.Now()
+	return z
+}
+
+// lookupLoop keeps the addresses of gateways whose public address is a host name: the zone's own name cannot be an alias.
+func (s *Server) lookupLoop(ctx context.Context) error {
+	for {
+		o, v := &s.outside, s.view.Load()
+		resolved := map[string][]netip.Addr{}
+		var again <-chan time.Time
+		for _, g := range v.gateways {
+			if _, name, _ := publicHost(g); name != "" && v.inside.public != "" && !within(name, v.inside.public) {
+				resolved[name], again = s.lookUp(ctx, name), time.After(lookupEvery)
+			}
+		}
+		o.mu.Lock()
+		o.resolved = resolved
+		o.mu.Unlock()
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-o.lookup:
+		case <-again:
+		}
+	}
+}
+
+// lookUp returns the addresses of a host that devices can use; after a failure those that it had.
+func (s *Server) lookUp(ctx context.Context, name string) (usable []netip.Addr) {
+	ctx, cancel := context.WithTimeout(ctx, lookupWait)
+	defer cancel()
+	all, err := s.cfg.Resolve(ctx, "ip", name[:len(name)-1])
+	if err != nil {
+		s.cfg.Log.Debug("cannot look up a gateway's public address", "name", name, "err", err)
+		return s.outside.resolved[name] // only this goroutine writes it
+	}
+	for _, a := range all {
+		if a.IsGlobalUnicast() { // /etc/hosts often gives a host's own name as 127.0.1.1
+			usable = append(usable, a.Unmap())
+		}
+	}
+	return usable
+}
+
+func (s *Server) answerOutside(_ context.Context, _ netip.Addr, r *request) *dns.Msg {
+	return s.publicZone().answer(r)
+}
+
+// subscriber returns what counts as one source: an IPv4 address, or an IPv6 network of 64 bits.
+func subscriber(a netip.Addr) netip.Addr {
+	return netip.PrefixFrom(a, min(a.BitLen(), 64)).Masked().Addr()
+}
+
+// serveUDP answers until ctx ends, and closes the socket then.
+func (s *Server) serveUDP(ctx context.Context, c net.PacketConn) {
+	context.AfterFunc(ctx, func() { c.Close() })
+	b := make([]byte, maxDatagram+1)
+	serveOne := func() error {
+		n, from, err := c.ReadFrom(b)
+		if answer := s.publicZone().answerDatagram(b[:n]); answer != nil && err == nil {
+			_, _ = c.WriteTo(answer, from) // a source that cannot be answered is forged, or asks again
+		}
+		return err
+	}
+	if u, ok := c.(udpConn); ok {
+		_ = u.SetReadBuffer(socketBuffer) // the system's limit will do
+		control := askForDestination(u)
+		serveOne = func() error {
+			n, size, _, from, err := u.ReadMsgUDPAddrPort(b, control)
+			if err != nil {
+				return err
+			}
+			if answer := s.publicZone().answerDatagram(b[:n]); answer != nil {
+				_, _, _ = u.WriteMsgUDPAddrPort(answer, asSource(control[:size]), from)
+			}
+			return nil
+		}
+	}
+	for ctx.Err() == nil {
+		if err := serveOne(); errors.Is(err, net.ErrClosed) { // others are about one datagram
+			return
+		}
+	}
+}
+
+// udpConn is a socket of the operating system.
+type udpConn interface {
+	net.PacketConn
+	SetReadBuffer(bytes int) error
+	ReadMsgUDPAddrPort(b, control []byte) (n, controlSize, flags int, from netip.AddrPort, err error)
+	WriteMsgUDPAddrPort(b, control []byte, to netip.AddrPort) (n, controlSize int, err error)
+}
+
+// askForDestination has a socket at all addresses of the host tell which one was asked. It returns the buffer for that; nil
+// if there is no need, or the system cannot send from a chosen address on a socket of both IP versions.
+func askForDestination(c udpConn) []byte {
+	if !addrOf(c.LocalAddr()).IsUnspecified() || runtime.GOOS != "linux" {
+		return nil
+	}
+	if ipv6.NewPacketConn(c).SetControlMessage(ipv6.FlagDst, true) != nil {
+		_ = ipv4.NewPacketConn(c).SetControlMessage(ipv4.FlagDst, true) // the host has no IPv6
+	}
+	return ipv6.NewControlMessage(ipv6.FlagDst)
+}
+
+// asSource returns the control message that sends from the destination in a received one.
+func asSource(control []byte) []byte {
+	var v4 ipv4.ControlMessage
+	var v6 ipv6.ControlMessage
+	if v6.Parse(control) == nil && v6.Dst != nil {
+		if v4.Dst = v6.Dst.To4(); v4.Dst == nil {
+			return (&ipv6.ControlMessage{Src: v6.Dst}).Marshal()
+		}
+	} else if v4.Parse(control) != nil {
+		return nil
+	}
+	return (&ipv4.ControlMessage{Src: v4.Dst}).Marshal()
+}

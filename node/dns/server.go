@@ -1,0 +1,270 @@
+package dns
+
+import (
+	"cmp"
+	"context"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/mesh"
+	"gatemesh/vpn"
+)
+
+// Engine carries the packets of devices, as [vpn.Gateway] does.
+type Engine interface {
+	SetResolver([]netip.Addr, vpn.QueryFunc)
+	Send(packet []byte)
+}
+
+// Mesh reaches other gateways, as [mesh.Mesh] does.
+type Mesh interface {
+	Handle(kind string, fn mesh.Handler)
+	Call(ctx context.Context, to mesh.ID, kind string, payload []byte) ([]byte, error)
+}
+
+// Config is what a Server needs. All fields are required but Outside and Dial.
+type Config struct {
+	Self    cluster.Node
+	Store   *cluster.Store
+	Engine  Engine
+	Mesh    Mesh                    // must not run yet
+	Outside *Sockets                // Run closes them; nil: there is no outside server
+	Loads   func() []placement.Load // of all gateways that live
+	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
+	Dial    func(ctx context.Context, network, address string) (net.Conn, error) // to resolvers; nil: a net.Dialer's
+	Log     *slog.Logger
+}
+
+// Server is both name servers of a gateway. While they are off it holds no device and does nothing.
+type Server struct {
+	cfg     Config
+	view    atomic.Pointer[view]
+	host    hostResolvers
+	outside outside
+
+	waiting  *quota // queries that wait for a resolver
+	queries  chan waitingQuery
+	segments chan []byte // TCP packets of devices
+
+	wakeup   chan struct{} // capacity 1
+	applying sync.Mutex    // held while the view is renewed; taken before mu
+	mu       sync.Mutex    // guards changes
+	changes  changes
+}
+
+// view is what the store says. It is read only.
+type view struct {
+	cluster.DNS
+	gateways  []cluster.Gateway
+	networks  []cluster.Network
+	inside    insideZone // without hosts while the inside server is off
+	forwarder *forwarder
+}
+
+// changes are those of the store that the view lacks.
+type changes struct {
+	devices map[string]struct{} // keys in base64
+	others  bool
+}
+
+// New returns a Server that answers devices at once, as far as it can without Run.
+func New(cfg Config) (*Server, error) {
+	if cfg.Dial == nil {
+		cfg.Dial = new(net.Dialer).DialContext
+	}
+	s := &Server{
+		cfg: cfg, host: hostResolvers{path: resolvConf}, outside: outside{lookup: make(chan struct{}, 1)},
+		waiting: newQuota(maxWaiting, maxWaitingOfEach), queries: make(chan waitingQuery, maxWaiting),
+		segments: make(chan []byte, segmentQueue), wakeup: make(chan struct{}, 1),
+	}
+	s.view.Store(new(view))
+	cfg.Mesh.Handle(kindQuery, s.onQuery)
+	cfg.Store.Subscribe(s.onChange)
+	if err := s.readView(); err != nil {
+		return nil, fmt.Errorf("read names: %w", err)
+	}
+	return s, nil
+}
+
+// Run follows the store and answers queries until ctx ends.
+func (s *Server) Run(ctx context.Context) error {
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error { return s.followLoop(ctx) })
+	g.Go(func() error { return s.forwardLoop(ctx) })
+	g.Go(func() error { return s.segmentLoop(ctx) })
+	if o := s.cfg.Outside; o != nil {
+		g.Go(func() error { return s.lookupLoop(ctx) })
+		g.Go(func() error { s.serveUDP(ctx, o.UDP); return nil })
+		g.Go(func() error { serveTCP(ctx, o.TCP, subscriber, s.answerOutside); return nil })
+	}
+	return g.Wait()
+}
+
+// onChange is called by the store after each commit. It does not block.
+func (s *Server) onChange(refs []cluster.Ref) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, ref := range refs {
+		switch ref.Kind {
+		case "device":
+			if s.changes.devices == nil {
+				s.changes.devices = map[string]struct{}{}
+			}
+			s.changes.devices[ref.ID] = struct{}{}
+		case "setting", "gateway", "admission", cluster.KindNetwork:
+			s.changes.others = true
+		default:
+			continue
+		}
+		wake(s.wakeup)
+	}
+}
+
+func wake(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}
+
+func (s *Server) followLoop(ctx context.Context) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-s.wakeup:
+		}
+		if err := s.catchUp(); err != nil && ctx.Err() == nil {
+			s.cfg.Log.Error("cannot read names; trying again", "err", err)
+			sleep(ctx, time.Second)
+		}
+	}
+}
+
+// catchUp brings the view up to date. After an error the changes are still to be applied.
+func (s *Server) catchUp() error {
+	s.applying.Lock()
+	defer s.applying.Unlock()
+	s.mu.Lock()
+	c := s.changes
+	s.changes = changes{}
+	s.mu.Unlock()
+	err := s.apply(c)
+	if err != nil {
+		refs := []cluster.Ref{{Kind: "setting"}}
+		for id := range c.devices {
+			refs = append(refs, cluster.Ref{Kind: "device", ID: id})
+		}
+		s.onChange(refs)
+	}
+	return err
+}
+
+func (s *Server) apply(c changes) error {
+	z := &s.view.Load().inside
+	if z.hosts != nil && len(c.devices) > 0 {
+		for id := range c.devices {
+			if err := s.readDevice(z.hosts, id); err != nil {
+				return err
+			}
+		}
+		pool, err := s.pool() // an earlier prefix ends with its last device
+		c.others = c.others || err != nil || !slices.Equal(pool.All(), z.pool)
+	}
+	if !c.others {
+		return nil
+	}
+	return s.readView()
+}
+
+func (s *Server) readDevice(into *hosts, id string) error {
+	key, _ := base64.StdEncoding.DecodeString(id) // cluster.ParseKey would cost an X25519
+	if len(key) != len(cluster.Key{}) {
+		return nil
+	}
+	d, err := s.cfg.Store.Device(cluster.Key(key))
+	if err != nil && !errors.Is(err, cluster.ErrNotFound) {
+		return err
+	}
+	into.set(cluster.Key(key), deviceHost(d))
+	return nil
+}
+
+// pool returns the prefixes in use; none while the cluster's data has not arrived.
+func (s *Server) pool() (cluster.Pool, error) {
+	p, err := s.cfg.Store.PoolInUse()
+	if errors.Is(err, cluster.ErrNoPool) {
+		return cluster.Pool{}, nil
+	}
+	return p, err
+}
+
+// readView reads all but the devices, and those too when the inside server is switched on.
+func (s *Server) readView() error {
+	store, old, v := s.cfg.Store, s.view.Load(), new(view)
+	var errs [4]error
+	var pool cluster.Pool
+	v.DNS, errs[0] = store.DNS(nil)
+	v.gateways, errs[1] = store.Gateways()
+	v.networks, errs[2] = store.Networks()
+	pool, errs[3] = s.pool()
+	if err := cmp.Or(errs[:]...); err != nil {
+		return err
+	}
+	for i, g := range v.gateways {
+		if g.Format < cluster.NetworksFormat { // it was downgraded
+			v.gateways[i].DNS = ""
+		}
+	}
+	v.inside = insideZone{domain: v.Domain + ".", inner: pool.InnerAddresses(), pool: pool.All()}
+	if v.PublicName != "" {
+		v.inside.public = v.PublicName + "."
+	}
+	if v.forwarder = old.forwarder; v.forwarder == nil || v.Inside != old.Inside || !slices.Equal(v.Resolvers, old.Resolvers) {
+		v.forwarder = s.newForwarder(v.Resolvers)
+	}
+	var answered []netip.Addr
+	if v.Inside {
+		if err := s.readHosts(v, old); err != nil {
+			return err
+		}
+		answered = v.inside.inner
+	}
+	s.view.Store(v)
+	s.cfg.Engine.SetResolver(answered, s.query)
+	wake(s.outside.lookup)
+	return nil
+}
+
+// readHosts gives a new view the devices of the old one, or else of the store, and its own gateways.
+func (s *Server) readHosts(v, old *view) error {
+	all := old.inside.hosts
+	if all == nil {
+		all = new(hosts)
+		if err := s.cfg.Store.ScanDevices(func(d cluster.Device, _ cluster.DeviceFile) { all.set(d.Key, deviceHost(d)) }); err != nil {
+			return err
+		}
+	}
+	for _, g := range old.gateways {
+		if !slices.ContainsFunc(v.gateways, func(o cluster.Gateway) bool { return o.Node == g.Node }) {
+			all.set(gatewayID(g.Node), nil)
+		}
+	}
+	for _, g := range v.gateways {
+		all.set(gatewayID(g.Node), gatewayHost(g))
+	}
+	v.inside.hosts = all
+	return nil
+}

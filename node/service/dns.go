@@ -1,0 +1,63 @@
+package service
+
+import (
+	"context"
+	"net"
+	"net/netip"
+	"slices"
+	"strconv"
+
+	"gatemesh/node/api"
+)
+
+// DNS implements [api.NameServers].
+func (s *Service) DNS(ctx context.Context) (api.DNS, error) {
+	r, err := s.started()
+	if err != nil {
+		return api.DNS{}, err
+	}
+	return r.DNS.Status(ctx)
+}
+
+// publicEndpoint returns the cluster's public name with its port; "" if it has none.
+func (s *Service) publicEndpoint() (string, error) {
+	d, err := s.store.DNS(nil)
+	if err != nil || d.PublicName == "" {
+		return "", err
+	}
+	return net.JoinHostPort(d.PublicName, strconv.Itoa(int(d.PublicPort))), nil
+}
+
+// withInsideServer returns e with the cluster's own name server, if that is on.
+func (s *Service) withInsideServer(e api.Enrolment) (api.Enrolment, error) {
+	d, err := s.store.DNS(nil)
+	if err != nil || !d.Inside {
+		return e, err
+	}
+	pool, err := s.store.PoolInUse()
+	if err != nil {
+		return e, err
+	}
+	return withResolver(e, pool.InnerAddresses(), d.Domain), nil
+}
+
+// withResolver returns e with the first inner address of each IP version that e leads into the tunnel, and a search domain.
+// If it leads none there, it gains the first.
+func withResolver(e api.Enrolment, inner []netip.Addr, domain string) api.Enrolment {
+	var chosen []netip.Addr
+	for _, a := range inner {
+		routed := len(e.AllowedIPs) == 0 || slices.ContainsFunc(e.AllowedIPs, func(p netip.Prefix) bool { return p.Contains(a) })
+		if routed && (a.Is4() || !e.IPv4Only) && !slices.ContainsFunc(chosen, func(b netip.Addr) bool { return b.Is4() == a.Is4() }) {
+			chosen = append(chosen, a)
+		}
+	}
+	if len(chosen) == 0 && len(inner) > 0 {
+		chosen = inner[:1]
+		e.AllowedIPs = append(slices.Clip(e.AllowedIPs), netip.PrefixFrom(inner[0], inner[0].BitLen()))
+	}
+	for _, a := range chosen {
+		e.DNS = append(e.DNS, a.String())
+	}
+	e.DNS, e.InsideDNS = append(e.DNS, domain), true
+	return e
+}
