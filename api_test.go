@@ -460,6 +460,8 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 		"POST /v1/reset":                   {"", "{}", atTheEnd},
 		"POST /v1/restore":                 {"", backup.String(), 200},
 		"POST /v1/restore/encrypted":       {"", `{"file":"bm8gYmFja3Vw","passphrase":` + password + `}`, 400},
+		"PATCH /v1/rules":                  {"", `{"add":[{"from":"` + me + `-kept","to":"any:icmp"}]}`, 200},
+		"GET /v1/rules/test":               {"", "", 400},
 		"PATCH /v1/settings":               {"", `{"device-mtu":"1380"}`, 200},
 		"POST /v1/sync/{ref}":              {"gwb", "", 404},
 		"DELETE /v1/tokens/{ref}":          {token.ID, "", 200},

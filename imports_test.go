@@ -30,7 +30,7 @@ var mayImport = map[string][]string{
 	"node/service": {
 		"node/wgquick", "node/agefile", "node/network", "node/dns",
 		"node/access", "node/directory", "node/session", "node/membership", "node/vip", "node/replication", "node/datadir", "node/api",
-		"cluster", "cluster/placement", "mesh", "mesh/discovery", "vpn", "vpn/tun",
+		"cluster", "cluster/placement", "mesh", "mesh/discovery", "vpn", "vpn/filter", "vpn/tun",
 	},
 	"node/session":         {"node/api", "node/vip", "cluster", "cluster/placement", "mesh", "vpn", "+vpn/vpntest"},
 	"node/network":         {"node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/filter", "vpn/tun"},

@@ -181,7 +181,7 @@ func yesNo(b bool) string {
 // PublicSetting reports whether the value of a setting may be shown. All others count as secrets.
 func PublicSetting(name string) bool {
 	_, ok := FindAdminSetting(name)
-	return ok || name == settingULA || name == SettingImport
+	return ok || name == settingULA || name == SettingImport || name == SettingFirstDefaults || isDefault(name)
 }
 
 // auditText returns a value as the audit log shows it: "" for none, "set" for secrets, unknown fields and binary
@@ -205,8 +205,10 @@ func auditText(r ref, field string, c *cell) string {
 		if field == fieldFile {
 			c = &cell{value: []byte(decodeDeviceFile(c.value).endpoints())}
 		}
-		text = field == fieldName || field == fieldFile || field == fieldKeyInUse || field == fieldCreated || field == fieldClockReset
+		text = field == fieldRuleID || field == fieldName || field == fieldFile || field == fieldKeyInUse || field == fieldCreated || field == fieldClockReset
 	case kindGateway, KindNetwork:
+		text = true
+	case KindRule, KindExpectation:
 		text = true
 	case kindUser:
 		text = field == fieldRole || field == fieldCreated

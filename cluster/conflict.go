@@ -44,6 +44,8 @@ func isListed(r ref, field string) bool {
 		return r.isDevice() && (field == fieldName || field == fieldPSK || isDetail(field) || isOff(field))
 	case kindSetting, KindNetwork:
 		return field == fieldValue
+	case KindRule, KindExpectation:
+		return field == fieldExpect || field == DetailNote
 	case kindUser:
 		return field == fieldPassword || field == fieldRole || field == fieldTOTP
 	case kindGateway:

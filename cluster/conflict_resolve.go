@@ -149,7 +149,7 @@ func sideOf(r ref, c *cell) ConflictSide {
 		s.Text = fmt.Sprint(c.rank%2 == 0)
 	case r.kind() == kindDevice && c.field == fieldNetworks:
 		s.Text = joinPrefixes(splitPrefixes(c.value), " ")
-	case r.kind() == kindDevice && isDetail(c.field):
+	case r.kind() == kindDevice && isDetail(c.field), c.field == DetailNote:
 		s.Text = detailText(c)
 	case r.kind() == kindDevice && c.field == fieldPSK, r.kind() == kindUser && c.field != fieldRole:
 		s.Text, s.Secret = "", true

@@ -43,6 +43,7 @@ type Device struct {
 	PresharedKey Key            // zero: none
 	Enabled      bool
 	Created      time.Time // to the millisecond
+	RuleID       string    // by which rules name it; "": none ever has
 	Details
 
 	expiryMark string // see fieldExpired
@@ -53,7 +54,7 @@ func deviceRef(k Key) ref { return refOf(kindDevice, k[:]) }
 // claimedDevice builds a Device from its entity, with all addresses that it claims.
 func claimedDevice(key Key, e *entity) Device {
 	d := Device{Key: key, Name: string(e.value(fieldName)), Created: parseTime(string(e.value(fieldCreated))), Enabled: enabled(e)}
-	d.Details, d.expiryMark = detailsOf(e), expiryMark(e)
+	d.Details, d.RuleID, d.expiryMark = detailsOf(e), ruleIDOf(e), expiryMark(e)
 	if psk := e.value(fieldPSK); len(psk) == len(Key{}) {
 		d.PresharedKey = Key(psk)
 	}

@@ -3,6 +3,7 @@ package cluster
 import (
 	"bytes"
 	"context"
+	"slices"
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
@@ -56,11 +57,12 @@ func (s *Store) MarkExpired(ctx context.Context, keys []Key) error {
 	})
 }
 
-// DevicesWith returns the keys of the devices that have a detail, some perhaps twice. It passes over all devices, but
+// DevicesWith returns the keys of the devices that have one of the details, some perhaps twice. It passes over all devices, but
 // decodes only those.
-func (s *Store) DevicesWith(detail string) (keys []Key, err error) {
+func (s *Store) DevicesWith(details ...string) (keys []Key, err error) {
 	note := func(r ref, e *entity) {
-		if r.isDevice() && e.alive() && len(e.value(detail)) > 0 {
+		has := func(detail string) bool { return len(e.value(detail)) > 0 }
+		if r.isDevice() && e.alive() && slices.ContainsFunc(details, has) {
 			keys = append(keys, Key(r.id()))
 		}
 	}
@@ -69,7 +71,7 @@ func (s *Store) DevicesWith(detail string) (keys []Key, err error) {
 		defer it.Close()
 		for it.Rewind(); it.Valid(); it.Next() {
 			err := it.Item().Value(func(b []byte) error {
-				if !bytes.Contains(b, []byte(detail)) {
+				if !slices.ContainsFunc(details, func(detail string) bool { return bytes.Contains(b, []byte(detail)) }) {
 					return nil
 				}
 				e, err := decodeEntity(b)

@@ -224,7 +224,7 @@ func readDevice(r snapshot, key Key) (Device, error) {
 	if err != nil {
 		return Device{}, err
 	}
-	d.Enabled, d.Details, d.expiryMark = enabled(e), detailsOf(e), expiryMark(e)
+	d.Enabled, d.Details, d.RuleID, d.expiryMark = enabled(e), detailsOf(e), ruleIDOf(e), expiryMark(e)
 	d.Exact, d.Networks = isExact(e), splitPrefixes(e.value(fieldNetworks))
 	if len(w.PSK) == len(Key{}) {
 		d.PresharedKey = Key(w.PSK)

@@ -359,7 +359,7 @@ func (t *tx) rekeyDevice(old, key Key) (Device, error) {
 		return Device{}, err
 	}
 	fields := map[string][]byte{}
-	for _, f := range append([]string{fieldName, fieldCreated, fieldPSK}, detailNames...) {
+	for _, f := range append([]string{fieldName, fieldCreated, fieldPSK, fieldRuleID}, detailNames...) {
 		if c := e.get(f); c != nil {
 			fields[f] = c.value
 		}

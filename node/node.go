@@ -355,6 +355,10 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		return err
 	}
 	n.pool.update(ctx) // before the first device is added
+	rules, err := n.newRules(engine, peers)
+	if err != nil {
+		return err
+	}
 	follow := newReconciler(n, engine)
 	n.store.Subscribe(follow.onChange)
 	web, err := n.openAdmin(ctx, peers, plane.kind)
@@ -367,7 +371,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	}
 	n.service.Start(service.Running{
 		Cluster: joined, Dataplane: plane.kind, Host: plane.host,
-		Engine: engine, Mesh: peers, Replication: replicas, DNS: names,
+		Engine: engine, Mesh: peers, Replication: replicas, Rules: rules, DNS: names,
 		CheckPool: n.checkPool, PoolState: n.pool.standing, Exits: n.exits.Describe, CheckRoutes: n.host.Check, MTU: setup.mtu,
 		CheckImport:  func(port uint16, pool cluster.Pool) error { return n.checkImport(port, pool, engine.Port()) },
 		CheckRestart: func() []api.Check { return n.checkRestart(setup) },
@@ -380,6 +384,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	g.Go(func() error { return peers.Run(ctx) })
 	g.Go(func() error { return plane.run(ctx, engine, n.sessions, n.events) })
 	g.Go(func() error { return n.pool.run(ctx) })
+	g.Go(func() error { return rules.Run(ctx) })
 	g.Go(func() error { return tracker.run(ctx, engine) })
 	g.Go(func() error { return follow.run(ctx) })
 	g.Go(func() error { return n.sessions.Run(ctx) })

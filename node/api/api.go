@@ -16,6 +16,7 @@ type Service interface {
 	Doctors
 	Devices
 	DeviceBatches
+	Rules
 	Imports
 	Conflicts
 	Addresses
@@ -86,8 +87,8 @@ type Devices interface {
 // UndoTime is how long a removed device can be restored.
 const UndoTime = 10 * time.Minute
 
-// DeviceQuery selects devices. Page.Search looks at name, note, owner, addresses and the beginning of the key. Page.Sort
-// is one of DeviceSorts; the default is name.
+// DeviceQuery selects devices. Page.Search looks at name, note, owner, tags, addresses and the beginning of the key; a word
+// such as tag:branch is that very tag. Page.Sort is one of DeviceSorts; the default is name.
 type DeviceQuery struct {
 	Page
 	State   string `query:"state"`   // one of DeviceStates; "": any
@@ -233,6 +234,7 @@ type Device struct {
 
 	Conflicts []string `json:"conflicts,omitempty"` // IDs of those about it
 
+	Tags    []string   `json:"tags,omitempty"`
 	Owner   string     `json:"owner"` // name of the person who added it as their own; "": nobody
 	Note    string     `json:"note"`
 	Expires *time.Time `json:"expires"` // nil: never

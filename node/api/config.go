@@ -23,6 +23,13 @@ type Config struct {
 	Settings map[string]string `json:"settings"`
 	Networks []NewNetwork      `json:"networks,omitzero"` // by name; nil: keep them
 	Devices  []ConfigDevice    `json:"devices"`
+	Rules    *ConfigRules      `json:"rules,omitempty"` // nil: there are none, and no defaults; to apply: they stay
+}
+
+// ConfigRules are the defaults, rules and expectations in a [Config]. Devices have the names of that document.
+type ConfigRules struct {
+	Defaults RuleDefaults `json:"defaults"` // "": unchanged
+	Rules    []NewRule    `json:"rules"`
 }
 
 // ConfigDevice is a device in a [Config].
@@ -35,7 +42,7 @@ type ConfigDevice struct {
 	// Exact says that it has Addresses and no others, however many of each IP version they are.
 	Exact    bool           `json:"exact_addresses,omitempty"`
 	Networks []netip.Prefix `json:"networks,omitzero"` // behind it; nil: keep them
-	// Details are its further fields as text, such as "note" and "expires". One that is missing is kept; "": none.
+	// Details are its further fields as text, such as "note", "tags" and "expires". One that is missing is kept; "": none.
 	Details map[string]string `json:"details,omitempty"`
 }
 
@@ -43,9 +50,10 @@ type ConfigDevice struct {
 type ConfigApply struct {
 	Config Config `json:"config"` // settings that it omits stay as they are
 	DryRun bool   `json:"dry_run"`
-	Remove bool   `json:"remove"` // remove devices that are not in Config; without it such a document is refused, unless DryRun is set
-	// Merge keeps the devices that are not in Config, and the key of one that Config names without a key.
+	Remove bool   `json:"remove"` // remove devices and rules that are not in Config; without it such a document is refused, unless DryRun is set
+	// Merge keeps the devices and rules that are not in Config, and the key of one that Config names without a key.
 	Merge bool `json:"merge,omitempty"`
+	Force bool `json:"force,omitempty"` // also if that locks the caller out, or removes a network that rules name
 }
 
 // ConfigApplied lists what was changed, or with DryRun what would be.

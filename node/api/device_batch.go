@@ -55,8 +55,11 @@ func (p DevicePlan) Enrolment(i int) Enrolment {
 
 // DetailChange gives several devices the same details.
 type DetailChange struct {
-	Devices []string          `json:"devices"` // refs, see Devices
-	Details map[string]string `json:"details"` // as in a ConfigDevice
+	Devices []string          `json:"devices"`         // refs, see Devices
+	Details map[string]string `json:"details"`         // as in a ConfigDevice
+	Tag     []string          `json:"tag,omitempty"`   // added to the tags that each has
+	Untag   []string          `json:"untag,omitempty"` // taken from them
+	Force   bool              `json:"force,omitempty"` // also if that locks the caller out
 }
 
 // PlanDevices implements [DeviceBatches].

@@ -38,6 +38,7 @@ func serviceRoutes(mux *router, s Service) {
 	doctorRoutes(mux, s)
 	backupRoutes(mux, s)
 	batchRoutes(mux, s)
+	ruleRoutes(mux, s)
 	importRoutes(mux, s)
 	configRoutes(mux, s)
 	auditRoutes(mux, s)

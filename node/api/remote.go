@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"log/slog"
+	"net"
 	"net/http"
 	"net/netip"
 	"slices"
@@ -39,8 +40,9 @@ type Caller struct {
 	Expires time.Time `json:"expires"`
 	TOTP    bool      `json:"totp"` // the user has switched one-time codes on
 
-	Address netip.Addr `json:"-"` // that the request came from
-	Origin  string     `json:"-"` // that it was sent to: https://HOST[:PORT]
+	Address netip.Addr     `json:"-"` // that the request came from
+	Local   netip.AddrPort `json:"-"` // at which it arrived
+	Origin  string         `json:"-"` // that it was sent to: https://HOST[:PORT]
 }
 
 type callerKey struct{}
@@ -117,6 +119,9 @@ func authorize(op Operation, next http.Handler, a Authenticator, identify func(c
 		}
 		from, _ := netip.ParseAddrPort(r.RemoteAddr) // always an address, over TCP
 		c.Address, c.Origin = from.Addr().Unmap(), "https://"+r.Host
+		if at, ok := r.Context().Value(http.LocalAddrContextKey).(net.Addr); ok {
+			c.Local, _ = netip.ParseAddrPort(at.String())
+		}
 		ctx, cancel := context.WithCancel(identify(WithCaller(r.Context(), c), c))
 		defer cancel()
 		if op.Stream {

@@ -85,7 +85,7 @@ func (e *statusError) Unwrap() error { return e.err }
 
 // report writes the error of the command at path as people read it and returns the exit status.
 func report(stderr io.Writer, err error, path []*cli.Command) int {
-	if !errors.Is(err, errDiffers) { // what differs was printed
+	if !errors.Is(err, errDiffers) && !errors.Is(err, errDenied) { // the command has printed why
 		fmt.Fprintf(stderr, "gatemesh: %s\n", api.HideSecrets(err.Error()))
 	}
 	hint, status := "", exitError
@@ -138,7 +138,7 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 		}},
 		{"Devices", []*cli.Command{deviceCommand(), addressCommand(), importCommand()}},
 		{"Gateways", []*cli.Command{gatewayCommand(), policyCommand(), tokenCommand(), keyCommand(), certificateCommand(), poolCommand()}},
-		{"Networks", []*cli.Command{networkCommand()}},
+		{"Networks", []*cli.Command{networkCommand(), ruleCommand()}},
 		{"Cluster", []*cli.Command{
 			clusterCommand(), dnsCommand(), configCommand(), userCommand(), apiTokenCommand(), directoryCommand(),
 			auditCommand(), conflictsCommand(), syncCommand(),

@@ -22,10 +22,10 @@ var mergeFlag = &cli.BoolFlag{Name: "merge", Usage: "add and change only; keep a
 
 func configCommand() *cli.Command {
 	return &cli.Command{
-		Name: "config", Usage: "keep devices and settings in a TOML file",
+		Name: "config", Usage: "keep devices, rules and settings in a TOML file",
 		Subcommands: []*cli.Command{
 			{
-				Name: "export", Usage: "print devices and settings as TOML",
+				Name: "export", Usage: "print devices, rules and settings as TOML",
 				Flags: []cli.Flag{
 					&cli.StringFlag{Name: "out", Usage: "`FILE` write to this file"},
 					&cli.BoolFlag{Name: "secrets", Usage: "include the devices' preshared keys"},
@@ -38,14 +38,15 @@ func configCommand() *cli.Command {
 				Flags:       []cli.Flag{mergeFlag, jsonFlag}, Action: configDiff,
 			},
 			{
-				Name: "apply", Usage: "change devices and settings to match a file", ArgsUsage: "FILE|-",
+				Name: "apply", Usage: "change devices, rules and settings to match a file", ArgsUsage: "FILE|-",
 				Description: "Devices are matched by key, else by name. Settings and fields that the file omits stay as they are,\n" +
 					"but without --merge a device needs its key, and is enabled unless the file says otherwise.\n" +
-					"If the file omits devices, --merge keeps them and --remove removes them.",
+					"If the file omits devices, or its [rules] omit some, --merge keeps them and --remove removes them.",
 				Flags: []cli.Flag{
 					&cli.BoolFlag{Name: "dry-run", Usage: "show the changes without making them"},
 					mergeFlag,
-					&cli.BoolFlag{Name: "remove", Usage: "remove devices and networks that are not in the file"},
+					&cli.BoolFlag{Name: "remove", Usage: "remove devices, networks and rules that are not in the file"},
+					&cli.BoolFlag{Name: "force", Usage: "also if that locks you out, or removes a network that rules name"},
 					jsonFlag,
 				},
 				Action: configApply,
@@ -62,6 +63,7 @@ type configFile struct {
 	Format   int            `toml:"format"`
 	Settings map[string]any `toml:"settings"`
 	Networks []networkTable `toml:"network,omitempty"` // nil: unchanged
+	Rules    *rulesTable    `toml:"rules,omitempty"`   // nil: unchanged
 	Devices  []deviceTable  `toml:"device"`
 }
 
@@ -87,6 +89,7 @@ type deviceTable struct {
 	CallAt       any             `toml:"call-at,omitempty"`
 	Keepalive    any             `toml:"keepalive,omitempty"`
 	Owner        any             `toml:"owner,omitempty"`
+	Tags         any             `toml:"tags,omitempty"`
 }
 
 // details returns the fields that hold [api.ConfigDevice.Details]. They take text, and TOML's numbers and dates.
@@ -97,10 +100,11 @@ func (t *deviceTable) details() map[string]*any {
 		"call-at":   &t.CallAt,
 		"keepalive": &t.Keepalive,
 		"owner":     &t.Owner,
+		"tags":      &t.Tags,
 	}
 }
 
-var configKeys = slices.Concat(slices.Sorted(maps.Keys(new(deviceTable).details())),
+var configKeys = slices.Concat(slices.Sorted(maps.Keys(new(deviceTable).details())), ruleKeys,
 	[]string{"network", "prefixes", "via", "probe", "routed"},
 	[]string{"format", "settings", "device", "name", "key", "addresses", "exact-addresses", "networks", "enabled", "preshared-key"})
 
@@ -129,7 +133,7 @@ func configExport(c *cli.Context) error {
 }
 
 func toFile(cfg api.Config) configFile {
-	f := configFile{Format: configFormat, Settings: map[string]any{}}
+	f := configFile{Format: configFormat, Settings: map[string]any{}, Rules: toRulesTable(cfg.Rules)}
 	for name, v := range cfg.Settings {
 		if v == "" { // never set
 			continue
@@ -154,6 +158,9 @@ func toFile(cfg api.Config) configFile {
 			if text, ok := d.Details[name]; ok {
 				*field = text
 			}
+		}
+		if tags := d.Details["tags"]; tags != "" {
+			t.Tags = strings.Split(tags, ",")
 		}
 		f.Devices = append(f.Devices, t)
 	}
@@ -200,7 +207,8 @@ func fromFile(b []byte, where string, settings []string) (cfg api.Config, err er
 		}
 		cfg.Devices = append(cfg.Devices, d)
 	}
-	return cfg, nil
+	cfg.Rules, err = f.Rules.rules(where)
+	return cfg, err
 }
 
 // detailTexts returns the details that a file gives for a device.
@@ -213,6 +221,15 @@ func (t *deviceTable) detailTexts() (map[string]string, error) {
 			texts[name] = v.Format(time.RFC3339)
 		case string, int64, fmt.Stringer:
 			texts[name] = fmt.Sprint(v)
+		case []any:
+			if name != "tags" {
+				return nil, fmt.Errorf("%s must be text in quotes", name)
+			}
+			var tags []string
+			for _, tag := range v {
+				tags = append(tags, fmt.Sprint(tag))
+			}
+			texts[name] = strings.Join(tags, ",")
 		default:
 			return nil, fmt.Errorf("%s must be text in quotes", name)
 		}
@@ -251,7 +268,9 @@ func applyFile(c *cli.Context, dryRun bool) (out api.ConfigApplied, err error) {
 				cfg.Devices[i].Enabled = &yes
 			}
 		}
-		out, err = s.ApplyConfig(c.Context, api.ConfigApply{Config: cfg, DryRun: dryRun, Remove: c.Bool("remove"), Merge: merge})
+		out, err = s.ApplyConfig(c.Context, api.ConfigApply{
+			Config: cfg, DryRun: dryRun, Remove: c.Bool("remove"), Merge: merge, Force: c.Bool("force"),
+		})
 		return err
 	})
 	return out, err

@@ -26,7 +26,8 @@ func deviceCommand() *cli.Command {
 			deviceAddCommand(),
 			{
 				Name: "list", Aliases: []string{"ls"}, Usage: "list devices", ArgsUsage: "[WORD...]", Action: deviceList,
-				Description: "Each WORD must be in a device's name, note, owner, addresses or networks, or begin its key.",
+				Description: "Each WORD must be in a device's name, note, owner, tags, addresses or networks, or begin its key.\n" +
+					"tag:branch is that very tag.",
 				Flags: listFlags(
 					&cli.StringFlag{Name: "state", Usage: "`STATE` only those that are: " + strings.Join(api.DeviceStates, ", ")},
 					&cli.StringFlag{Name: "gateway", Usage: "`NAME` only those that this gateway serves"},
@@ -109,13 +110,17 @@ func deviceList(c *cli.Context) error {
 	})
 }
 
-// printDevices has columns for networks, expiry and note only if some device has one.
+// printDevices has columns for tags, networks, expiry and note only if some device has one.
 func printDevices(w io.Writer, devices []api.Device, now time.Time) error {
 	const maxNote = 32 // columns
 	expiries := slices.ContainsFunc(devices, func(d api.Device) bool { return d.Expires != nil })
 	notes := slices.ContainsFunc(devices, func(d api.Device) bool { return d.Note != "" })
 	branches := slices.ContainsFunc(devices, func(d api.Device) bool { return len(d.Networks) > 0 })
-	row := func(r table.Row, networks, expires, note, id string) table.Row {
+	tagged := slices.ContainsFunc(devices, func(d api.Device) bool { return len(d.Tags) > 0 })
+	row := func(r table.Row, tags, networks, expires, note, id string) table.Row {
+		if tagged {
+			r = append(r, tags)
+		}
 		if branches {
 			r = append(r, networks)
 		}
@@ -138,10 +143,11 @@ func printDevices(w io.Writer, devices []api.Device, now time.Time) error {
 		rows = append(rows, row(table.Row{
 			d.Name, dash(firstOf(d.Addresses)), state + deviceMarks(d), dash(d.Endpoint), ago(d.LastHandshake, now),
 			bytesText(d.RxBytes), bytesText(d.TxBytes),
-		}, dash(text.Snip(wgquick.Join(d.Networks, false), maxNote, "…")), expiryText(d), dash(text.Snip(d.Note, maxNote, "…")), d.ID))
+		}, dash(strings.Join(d.Tags, ",")), dash(text.Snip(wgquick.Join(d.Networks, false), maxNote, "…")),
+			expiryText(d), dash(text.Snip(d.Note, maxNote, "…")), d.ID))
 	}
 	header := table.Row{"name", "address", "gateway", "endpoint", "handshake", "received", "sent"}
-	return printTable(w, row(header, "networks", "expires", "note", "id"), rows)
+	return printTable(w, row(header, "tags", "networks", "expires", "note", "id"), rows)
 }
 
 func needsFile(d api.Device) bool {

@@ -28,7 +28,7 @@ var namesFlag = &cli.StringFlag{Name: "file", Usage: "`FILE` with one name on ea
 
 func deviceAddCommand() *cli.Command {
 	own := []cli.Flag{
-		namesFlag, networksFlag,
+		namesFlag, tagFlag, networksFlag,
 		&cli.StringFlag{Name: "out", Value: "devices", Usage: "`DIR` that gets a file NAME.conf for each device"},
 		&cli.BoolFlag{Name: "resume", Usage: "finish the command that was interrupted after it had filled --out"},
 	}
@@ -63,6 +63,9 @@ func deviceAdd(c *cli.Context) (err error) {
 	}
 	if b.Details, err = parseDetails(c); err != nil {
 		return err
+	}
+	if c.IsSet("tag") {
+		b.Details["tags"] = strings.Join(c.StringSlice("tag"), ",")
 	}
 	if b.File, err = parseFileOptions(c); err != nil {
 		return err

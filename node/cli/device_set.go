@@ -30,12 +30,17 @@ var callFlags = []cli.Flag{
 	&cli.StringFlag{Name: "call-at", Usage: "`HOST:PORT` at which the device is called while it is not connected; '': nowhere"},
 }
 
+var (
+	tagFlag   = &cli.StringSliceFlag{Name: "tag", Usage: "`TAG` by which rules and policies select the device; several with commas"}
+	untagFlag = &cli.StringSliceFlag{Name: "untag", Usage: "`TAG` to take away"}
+)
+
 func deviceSetCommand() *cli.Command {
 	return &cli.Command{
-		Name: "set", Usage: "change the expiry, note or other details of devices", ArgsUsage: "NAME...",
+		Name: "set", Usage: "change the tags, expiry, note or other details of devices", ArgsUsage: "NAME...",
 		Description: expiresHelp + "\nAn expired device that is renewed connects again with the file that it has.\n" +
 			"What is in that file, such as DNS and MTU, is changed by `gatemesh device file`.",
-		Flags: slices.Concat([]cli.Flag{namesFlag, networksFlag}, detailFlags, callFlags), Action: deviceSet,
+		Flags: slices.Concat([]cli.Flag{namesFlag, tagFlag, untagFlag, networksFlag}, detailFlags, callFlags, []cli.Flag{lockOutFlag}), Action: deviceSet,
 	}
 }
 
@@ -44,7 +49,7 @@ func deviceSet(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	var change api.DetailChange
+	change := api.DetailChange{Tag: c.StringSlice("tag"), Untag: c.StringSlice("untag"), Force: c.Bool("force")}
 	if change.Details, err = parseDetails(c); err != nil {
 		return err
 	}
@@ -52,21 +57,24 @@ func deviceSet(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	if len(change.Details) == 0 && networks == nil {
+	details := len(change.Details)+len(change.Tag)+len(change.Untag) > 0
+	if !details && networks == nil {
 		return usagef("nothing to change: give a flag such as --expires or --note")
 	}
 	for _, d := range devices {
 		change.Devices = append(change.Devices, d.Name)
 	}
 	err = ask(c, func(s api.Service) error {
-		if networks == nil {
-			return s.SetDetails(c.Context, change)
-		}
-		_, err := s.ChangeDevice(c.Context, devices[0].Name, api.DeviceChange{Networks: networks, Details: change.Details})
-		if err == nil {
+		if networks != nil {
+			if _, err := s.ChangeDevice(c.Context, devices[0].Name, api.DeviceChange{Networks: networks}); err != nil {
+				return err
+			}
 			tellOfOldRoutes(c, s)
 		}
-		return err
+		if !details {
+			return nil
+		}
+		return s.SetDetails(c.Context, change)
 	})
 	if err != nil {
 		return err

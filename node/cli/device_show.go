@@ -43,6 +43,9 @@ func deviceText(d api.Device, now time.Time) string {
 	if d.Note != "" {
 		row("note", d.Note)
 	}
+	if len(d.Tags) > 0 {
+		row("tags", strings.Join(d.Tags, ", "))
+	}
 	row("id", d.ID)
 	row("addresses", dash(strings.Join(d.Addresses, ", ")))
 	if len(d.Networks) > 0 {

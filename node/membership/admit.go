@@ -93,6 +93,11 @@ func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
 	if last, err := m.store.ImportState(); err != nil || last != (cluster.ImportState{}) && c.Format < cluster.ImportFormat {
 		return errOrRefusal(err, "the joining gateway is too old for a cluster that has imported a server", "update it first")
 	}
+	if c.Format < cluster.NetworksFormat {
+		if rules, err := m.store.Rulebook(); err != nil || rules.Restricts() {
+			return errOrRefusal(err, "the joining gateway is too old to enforce this cluster's rules", "update it first")
+		}
+	}
 	limit, err := m.checkJoinRules(c)
 	if err != nil {
 		return err

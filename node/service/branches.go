@@ -19,7 +19,9 @@ func mayRouteToDevice(ctx context.Context) error {
 
 // setNetworks replaces the networks behind a device.
 func (s *Service) setNetworks(ctx context.Context, d cluster.Device, networks []netip.Prefix) error {
-	if err := done(s.store.SetBranchNetworks(once(ctx, 4), d.Key, networks)); err != nil {
+	d.Networks = networks
+	write := func() error { return done(s.store.SetBranchNetworks(once(ctx, 4), d.Key, networks)) }
+	if err := s.changingDevices(ctx, true, []cluster.Device{d}, write); err != nil {
 		return err
 	}
 	s.log.Info("networks behind device set", "device", d.Name, "networks", networks)

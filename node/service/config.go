@@ -38,6 +38,11 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 		}
 		out.Settings[x.Name] = v
 	}
+	rules, err := s.configRules()
+	if err != nil {
+		return out, err
+	}
+	out.Rules = rules
 	for d, err := range s.store.Devices() {
 		if err != nil {
 			return out, err
@@ -95,27 +100,53 @@ func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (api.Confi
 			removed = append(removed, e.Old.Name)
 		}
 	}
-	if a.DryRun {
-		out.Changes = append(out.Changes, changes...)
-		return out, nil
+	rules, err := s.planConfigRules(a, edits)
+	if err != nil {
+		return out, err
 	}
-	if len(removed) > 0 && !a.Remove {
-		return out, api.Errorf(api.Invalid, "add --merge to keep them, or --remove to remove them",
-			"%d devices are not in the file: %s", len(removed), nameFew(removed))
+	ruleChanges, removedRules := rules.describe()
+	changes = append(changes, ruleChanges...)
+	if err := cmp.Or(checkRemovals(a, "devices", removed), checkRemovals(a, "rules", removedRules)); err != nil {
+		return out, err
 	}
-	if err := s.store.ApplyNetworks(ctx, networks.NetworkEdits); err != nil {
-		return out, networkError("", err)
+	if err := checkUnnamed(rules.rules, rules.rules.With(rules.change).Rules, networks.Remove...); err != nil && !a.Force && !a.DryRun {
+		return out, err
 	}
+	err = s.keepingExpectations(ctx, a.Force || a.DryRun, foreseeConfig(networks.NetworkEdits, edits, rules), func() error {
+		if a.DryRun {
+			return nil
+		}
+		if err := s.store.ApplyNetworks(ctx, networks.NetworkEdits); err != nil {
+			return networkError("", err)
+		}
+		return configError(s.writeConfig(ctx, a, edits, settings))
+	})
+	if err != nil {
+		return out, err
+	}
+	if out.Changes = append(out.Changes, changes...); !a.DryRun {
+		s.log.Info("configuration applied", "changes", len(changes))
+	}
+	return out, nil
+}
+
+func checkRemovals(a api.ConfigApply, what string, names []string) error {
+	if len(names) == 0 || a.Remove || a.DryRun {
+		return nil
+	}
+	return api.Errorf(api.Invalid, "add --merge to keep them, or --remove to remove them",
+		"%d %s are not in the file: %s", len(names), what, nameFew(names))
+}
+
+func (s *Service) writeConfig(ctx context.Context, a api.ConfigApply, edits []cluster.DeviceEdit, settings map[string][]byte) error {
 	done, err := s.store.ApplyDevices(ctx, edits, settings)
+	if err == nil {
+		err = s.applyConfigRules(ctx, a)
+	}
 	if err != nil && done > 0 {
 		err = fmt.Errorf("after %d of %d devices: %w", done, len(edits), err)
 	}
-	if err != nil {
-		return out, configError(err)
-	}
-	out.Changes = append(out.Changes, changes...)
-	s.log.Info("configuration applied", "changes", len(changes))
-	return out, nil
+	return err
 }
 
 // nameFew joins up to five names with commas.

@@ -13,13 +13,16 @@ import (
 )
 
 // PlanDevices implements [api.DeviceBatches].
-func (s *Service) PlanDevices(_ context.Context, b api.DeviceBatch) (plan api.DevicePlan, err error) {
+func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.DevicePlan, err error) {
 	want, err := s.parseBatch(b)
 	if err != nil {
 		return plan, err
 	}
 	if err := s.store.ChooseAddresses(want); err != nil {
 		return plan, batchError(b, err)
+	}
+	if err := s.addingDevices(ctx, want, func() error { return nil }); err != nil {
+		return plan, err
 	}
 	if plan.Common, err = s.commonEnrolment(want[0].File, nil); err != nil {
 		return plan, err
@@ -62,7 +65,7 @@ func (s *Service) AddDevices(ctx context.Context, b api.DeviceBatch) error {
 	if !bytes.Equal(b.Gateways, hashGateways(want)) {
 		return api.Errorf(api.Invalid, "plan again", "the gateways have changed since the files were written")
 	}
-	if err := s.store.AddDevices(ctx, want); errors.Is(err, cluster.ErrDevicesChanged) {
+	if err := s.addingDevices(ctx, want, func() error { return s.store.AddDevices(ctx, want) }); errors.Is(err, cluster.ErrDevicesChanged) {
 		return api.Errorf(api.Exists, "plan again", "%v", err)
 	} else if err != nil {
 		return configError(err)
@@ -130,17 +133,40 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) error {
 	if _, err := s.started(); err != nil {
 		return err
 	}
-	var keys []cluster.Key
+	var devices []cluster.Device
 	for _, ref := range c.Devices {
 		d, err := s.store.FindDevice(ref)
 		if err != nil {
 			return deviceError(ref, err)
 		}
-		keys = append(keys, d.Key)
+		devices = append(devices, d)
 	}
-	err := s.store.SetDetails(ctx, keys, c.Details)
+	err := s.setDetails(ctx, devices, c)
 	if errors.Is(err, cluster.ErrNotFound) {
 		return api.Errorf(api.NotFound, "it was removed meanwhile; repeat the command without it", "%v", err)
 	}
 	return deviceError("", err)
+}
+
+// setDetails checks the tags of all devices before it changes any.
+func (s *Service) setDetails(ctx context.Context, devices []cluster.Device, c api.DetailChange) (err error) {
+	keys, after := make([]cluster.Key, len(devices)), make([]cluster.Device, len(devices))
+	for i, d := range devices {
+		if after[i], err = retagged(d, c.Details, c.Tag, c.Untag); err != nil {
+			return err
+		}
+		keys[i] = d.Key
+	}
+	_, sets := c.Details[cluster.DetailTags]
+	edits := len(c.Tag)+len(c.Untag) > 0
+	write := func() error {
+		if err := s.store.SetDetails(ctx, keys, c.Details); err != nil || !edits {
+			return err
+		}
+		return s.store.ChangeTags(ctx, keys, c.Tag, c.Untag)
+	}
+	if !sets && !edits {
+		return write()
+	}
+	return s.changingDevices(ctx, c.Force, after, write)
 }

@@ -26,7 +26,7 @@ type indexedDevice struct {
 
 func newIndexedDevice(d cluster.Device, f cluster.DeviceFile) *indexedDevice {
 	d.PresharedKey = cluster.Key{}
-	text := append(make([]byte, 0, 128), strings.ToLower(d.Name+"\n"+d.Note+"\n"+d.Owner)...)
+	text := append(make([]byte, 0, 128), strings.ToLower(d.Name+"\n"+d.Note+"\n"+d.Owner+"\n"+string(d.Tags))...)
 	for _, a := range d.Addresses {
 		text = a.AppendTo(append(text, '\n'))
 	}

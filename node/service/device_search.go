@@ -102,9 +102,12 @@ func checkQuery(q api.DeviceQuery, words []string, order string) error {
 	return nil
 }
 
-// matches reports whether each word, in lower case, is in the device's text or begins its key.
+// matches reports whether each word, in lower case, is in the device's text, begins its key, or is tag: and one of its tags.
 func (d *indexedDevice) matches(words []string) bool {
 	for _, w := range words {
+		if tag, ok := strings.CutPrefix(w, "tag:"); ok && d.Tags.Has(tag) {
+			continue
+		}
 		if !strings.Contains(d.text, w) && (len(w) < minKeyWord || len(w) > len(d.id) || !strings.EqualFold(d.id[:len(w)], w)) {
 			return false
 		}

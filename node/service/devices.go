@@ -111,7 +111,12 @@ func (s *Service) addDevice(ctx context.Context, key cluster.Key, d api.NewDevic
 	if err != nil {
 		return cluster.Device{}, err
 	}
-	added, err := s.store.AddDeviceWithFile(once(ctx, 0), d.Name, key, f, d.Details, d.Networks...)
+	var added cluster.Device
+	want := cluster.DesiredDevice{Name: d.Name, Key: key, Details: d.Details, Networks: d.Networks}
+	err = s.addingDevices(ctx, []cluster.DesiredDevice{want}, func() (err error) {
+		added, err = s.store.AddDeviceWithFile(once(ctx, 0), d.Name, key, f, d.Details, d.Networks...)
+		return err
+	})
 	if errors.Is(err, cluster.ErrRepeated) {
 		added, err = s.store.Device(key)
 	}
@@ -147,7 +152,7 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 		err = done(s.store.EnableDevice(once(ctx, 1), d.Key, *c.Enabled))
 	}
 	if err == nil && len(c.Details) > 0 {
-		err = done(s.store.SetDetails(once(ctx, 3), []cluster.Key{d.Key}, c.Details))
+		err = done(s.setDetails(once(ctx, 3), []cluster.Device{d}, api.DetailChange{Details: c.Details}))
 	}
 	if err == nil && c.ResetClock {
 		err = done(s.store.ResetDeviceClock(once(ctx, 2), d.Key))
@@ -231,7 +236,7 @@ func (s *Service) device(d cluster.Device, names map[cluster.Node]string, stats 
 	out.RxBytes, out.TxBytes = v.RxBytes, v.TxBytes
 	out.Problems = append([]string{}, v.Problems...)
 	out.Note, out.Owner, out.Expired = d.Note, d.Owner, s.sessions.Expired(d)
-	out.CallAt, out.Keepalive = d.Endpoint, int(d.Keepalive)
+	out.CallAt, out.Keepalive, out.Tags = d.Endpoint, int(d.Keepalive), d.Tags.List()
 	if !d.Expires.IsZero() {
 		out.Expires = &d.Expires
 	}

@@ -40,7 +40,10 @@ func (s *Service) standingChecks(r *Running) []api.Check {
 
 // clusterChecks returns the standing checks in which all gateways come to the same result.
 func (s *Service) clusterChecks() []api.Check {
-	return slices.Concat(s.checkWireGuardKeys(), s.checkImported(), s.membership.CheckReverted(), s.checkDevices(), s.checkBranches(), s.checkDependents())
+	return slices.Concat(
+		s.checkWireGuardKeys(), s.checkImported(), s.membership.CheckReverted(), s.checkDevices(), s.checkBranches(), s.checkRules(),
+		s.checkDependents(),
+	)
 }
 
 // gatewayChecks returns the other standing checks.

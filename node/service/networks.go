@@ -38,7 +38,7 @@ func (s *Service) AddNetwork(ctx context.Context, want api.NewNetwork) (api.Netw
 	}
 	n, err := parseNetwork(want, gateways)
 	if err = cmp.Or(err, checkRouted(n, gateways)); err == nil {
-		err = s.store.AddNetwork(ctx, n)
+		err = s.changingNetworks(ctx, cluster.NetworkEdits{Put: []cluster.Network{n}}, func() error { return s.store.AddNetwork(ctx, n) })
 	}
 	if err != nil {
 		return api.Network{}, networkError(want.Name, err)
@@ -53,7 +53,7 @@ func (s *Service) ChangeNetwork(ctx context.Context, name string, c api.NetworkC
 	if err != nil {
 		return api.Network{}, err
 	}
-	err = s.store.EditNetwork(ctx, name, func(n *cluster.Network) (err error) {
+	edit := func(n *cluster.Network) (err error) {
 		want := definitionOf(*n, gateways)
 		want.Prefixes, want.Via = *cmp.Or(c.Prefixes, &want.Prefixes), *cmp.Or(c.Via, &want.Via)
 		want.Probe, want.Routed = *cmp.Or(c.Probe, &want.Probe), *cmp.Or(c.Routed, &want.Routed)
@@ -61,8 +61,12 @@ func (s *Service) ChangeNetwork(ctx context.Context, name string, c api.NetworkC
 			return err
 		}
 		return checkRouted(*n, gateways)
-	})
-	if err != nil {
+	}
+	var edits cluster.NetworkEdits
+	if c.Prefixes != nil {
+		edits.Put = []cluster.Network{{Name: name, Prefixes: *c.Prefixes}}
+	}
+	if err := s.changingNetworks(ctx, edits, func() error { return s.store.EditNetwork(ctx, name, edit) }); err != nil {
 		return api.Network{}, networkError(name, err)
 	}
 	s.log.Info("network changed", "name", name)
@@ -71,10 +75,17 @@ func (s *Service) ChangeNetwork(ctx context.Context, name string, c api.NetworkC
 
 // RemoveNetwork implements [api.Networks].
 func (s *Service) RemoveNetwork(ctx context.Context, name string, force bool) error {
-	if _, err := s.started(); err != nil {
+	c, err := s.rules()
+	if err != nil {
 		return err
 	}
-	if err := s.store.RemoveNetwork(ctx, name); err != nil {
+	if _, exists := c.Networks[name]; exists && !force {
+		err = checkUnnamed(c, c.Rules, name)
+	}
+	if err == nil {
+		err = s.changingNetworks(ctx, cluster.NetworkEdits{Remove: []string{name}}, func() error { return s.store.RemoveNetwork(ctx, name) })
+	}
+	if err != nil {
 		return networkError(name, err)
 	}
 	s.log.Info("network removed", "name", name)

@@ -19,6 +19,7 @@ import (
 	"gatemesh/node/datadir"
 	"gatemesh/node/dns"
 	"gatemesh/node/membership"
+	"gatemesh/node/network"
 	"gatemesh/node/replication"
 	"gatemesh/node/session"
 	"gatemesh/node/vip"
@@ -63,6 +64,7 @@ type Running struct {
 	Engine      *vpn.Gateway
 	Mesh        *mesh.Mesh
 	Replication *replication.Monitor
+	Rules       *network.Rules
 	DNS         *dns.Server
 
 	CheckPool func(netip.Prefix) error // why this host cannot route a further prefix
@@ -95,6 +97,7 @@ type Service struct {
 	demoting  sync.Mutex                // held from counting the administrators until one is none
 	adding    chan struct{}             // capacity 1; full during AddDevices and Import
 	scrypt    chan struct{}             // capacity 1; full while a passphrase is turned into a key
+	ruling    chan struct{}             // capacity 1; full from checking a change against the expectations until it is written
 	removed   removedDevices
 
 	dependents atomic.Pointer[dependents] // the last count; nil: none yet
@@ -115,7 +118,7 @@ var _ api.WebService = (*Service)(nil)
 func New(cfg Config) *Service {
 	s := &Service{
 		cfg: cfg, self: cfg.Self, store: cfg.Store, membership: cfg.Membership, sessions: cfg.Sessions, log: cfg.Log,
-		adding: make(chan struct{}, 1), scrypt: make(chan struct{}, 1),
+		adding: make(chan struct{}, 1), scrypt: make(chan struct{}, 1), ruling: make(chan struct{}, 1),
 	}
 	s.index.store, s.exposure.dear = cfg.Store, true
 	cfg.Store.Subscribe(s.index.onChange)

@@ -1,0 +1,268 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/dgraph-io/badger/v4"
+)
+
+// Ref.Kind of rules and of expectations. They are not in formats: one can be removed whatever the other gateways understand.
+const (
+	KindRule        = "rule"
+	KindExpectation = "expectation"
+)
+
+// Limits of a Rulebook.
+const (
+	MaxRules        = 4000
+	MaxExpectations = 500
+)
+
+const (
+	fieldEnds   = "ends"   // From, a space, and To
+	fieldExpect = "expect" // Rule.Expect
+	// fieldRuleID is written to a device when a rule first names it. It goes with a new key and comes back with a restore,
+	// and no other device gets it, whether that takes the name or the old key.
+	fieldRuleID = "rule-id"
+)
+
+// Verdict is what happens to a flow.
+type Verdict string
+
+// The verdicts.
+const (
+	Allow Verdict = "allow"
+	Deny  Verdict = "deny"
+)
+
+// Rule allows the flows from one end to the other. With Expect it is an expectation, which allows nothing: it says what
+// the rules must decide about these flows.
+type Rule struct {
+	// ID is 32 hex digits that follow from the ends, so the same rule written at two gateways is one rule.
+	ID       string
+	From, To Selector // only To has ports
+	Note     string
+	Expect   Verdict
+}
+
+// NewRule returns a rule or, with a verdict, an expectation. The devices of its ends must have been looked up.
+func NewRule(from, to Selector, note string, expect Verdict) (Rule, error) {
+	r := Rule{From: from, To: to, Note: note, Expect: expect}
+	if err := new(Details).parseNote(note); err != nil {
+		return r, fmt.Errorf("note: %w", err)
+	}
+	switch {
+	case len(from.Ports) > 0:
+		return r, errors.New("only the destination has ports")
+	case expect != "" && expect != Allow && expect != Deny:
+		return r, fmt.Errorf("%.20q is neither allow nor deny", expect)
+	}
+	h := sha256.New()
+	for _, s := range []Selector{from, to} {
+		if s.Kind == SelectDevice && s.Device == "" {
+			return r, fmt.Errorf("device %q: %w", s.Name, ErrNotFound)
+		}
+		if s.Device != "" {
+			s.Name = ""
+		}
+		fmt.Fprintln(h, r.kind(), s)
+	}
+	r.ID = hex.EncodeToString(h.Sum(nil)[:16])
+	return r, nil
+}
+
+func (r Rule) kind() string {
+	if r.Expect != "" {
+		return KindExpectation
+	}
+	return KindRule
+}
+
+func isRuleID(s string) bool { return len(s) == 32 && strings.Trim(s, "0123456789abcdef") == "" }
+
+// RuleIDOrNew returns the RuleID that a device has once a rule names it. It is the same at every gateway.
+func (d Device) RuleIDOrNew() string {
+	sum := sha256.Sum256(append(d.Key[:], formatTime(d.Created)...))
+	return cmp.Or(d.RuleID, hex.EncodeToString(sum[:16]))
+}
+
+func ruleIDOf(e *entity) string {
+	if id := string(e.value(fieldRuleID)); isRuleID(id) {
+		return id
+	}
+	return ""
+}
+
+// SelectableDevices returns the keys of the devices that may have Tags or a RuleID.
+func (s *Store) SelectableDevices() ([]Key, error) { return s.DevicesWith(DetailTags, fieldRuleID) }
+
+// Rulebook is what administrators have said about flows.
+type Rulebook struct {
+	Defaults
+	Rules, Expectations []Rule   // the oldest first
+	Unreadable          []string // IDs of those that this version cannot read; they allow nothing
+}
+
+// Restricts reports whether a gateway that enforces nothing would let pass more than an administrator wants.
+func (b Rulebook) Restricts() bool {
+	return len(b.Rules) > 0 || b.Devices == Deny || b.Networks == Deny
+}
+
+// Rulebook returns defaults, rules and expectations of one committed state.
+func (s *Store) Rulebook() (b Rulebook, err error) {
+	created := map[string]uint64{}
+	err = s.view(func(txn *badger.Txn) error {
+		read := func(kind string, into *[]Rule) error {
+			return eachOf(txn, kind, func(id []byte, e *entity) error {
+				if !e.alive() {
+					return nil
+				}
+				if r, ok := decodeRule(kind, id, e); ok {
+					*into, created[r.ID] = append(*into, r), e.generation()
+				} else {
+					b.Unreadable = append(b.Unreadable, hex.EncodeToString(id))
+				}
+				return nil
+			})
+		}
+		b.Defaults, err = readDefaults(snapshot{txn})
+		return cmp.Or(err, read(KindRule, &b.Rules), read(KindExpectation, &b.Expectations))
+	})
+	for _, rules := range [][]Rule{b.Rules, b.Expectations} {
+		slices.SortStableFunc(rules, func(a, b Rule) int { return cmp.Compare(created[a.ID], created[b.ID]) })
+	}
+	return b, err
+}
+
+// decodeRule refuses a rule with a field that it does not know: that may narrow what the rule allows.
+func decodeRule(kind string, id []byte, e *entity) (Rule, bool) {
+	known := []string{"", fieldEnds, fieldExpect, DetailNote}
+	if slices.ContainsFunc(e.cells, func(c cell) bool { return !slices.Contains(known, c.field) }) {
+		return Rule{}, false
+	}
+	a, b, _ := strings.Cut(string(e.value(fieldEnds)), " ")
+	from, err1 := ParseSelector(a)
+	to, err2 := ParseSelector(b)
+	r, err3 := NewRule(from, to, detailsOf(e).Note, Verdict(e.value(fieldExpect)))
+	return r, cmp.Or(err1, err2, err3) == nil && r.kind() == kind && r.ID == hex.EncodeToString(id)
+}
+
+// RuleChange is a change of the Rulebook.
+type RuleChange struct {
+	Put      []Rule   // of NewRule; one that exists gets the note and the verdict
+	Remove   []string // IDs
+	Defaults          // "": unchanged
+	Named    []Key    // the devices that Put names and that have no RuleID yet
+}
+
+// With returns the Rulebook after a change.
+func (b Rulebook) With(c RuleChange) Rulebook {
+	put, removed := map[string]Rule{}, map[string]bool{}
+	for _, r := range c.Put {
+		put[r.ID] = r
+	}
+	for _, id := range c.Remove {
+		removed[id] = true
+	}
+	after := Rulebook{Defaults: b.Defaults.with(c.Defaults)}
+	after.Unreadable = filter(b.Unreadable, func(id string) bool { return !removed[id] })
+	for _, r := range slices.Concat(b.Rules, b.Expectations, c.Put) {
+		if removed[r.ID] {
+			continue
+		}
+		if is, ok := put[r.ID]; ok {
+			r, removed[r.ID] = is, true // not a second time
+		}
+		if r.Expect == "" {
+			after.Rules = append(after.Rules, r)
+		} else {
+			after.Expectations = append(after.Expectations, r)
+		}
+	}
+	return after
+}
+
+// ChangeRules makes a change. A large one takes several transactions, in an order in which no flow stops that is allowed
+// before and after. Errors: *OldFormatError, ErrNotFound (wrapped) for a device.
+func (s *Store) ChangeRules(ctx context.Context, c RuleChange) error {
+	const perWrite = 32 // fits with the longest ends and notes, and their audit records
+	var steps []func(*tx) error
+	for _, key := range c.Named {
+		steps = append(steps, func(t *tx) error { return t.putRuleID(key) })
+	}
+	for _, r := range c.Put {
+		steps = append(steps, func(t *tx) error { return t.putRule(r) })
+	}
+	if c.Defaults != (Defaults{}) {
+		steps = append(steps, func(t *tx) error { return t.putDefaults(c.Defaults) })
+	}
+	for _, id := range c.Remove {
+		steps = append(steps, func(t *tx) error { return t.removeRule(id) })
+	}
+	for some := range slices.Chunk(steps, perWrite) {
+		err := s.update(ctx, func(t *tx) error {
+			for _, step := range some {
+				if err := step(t); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (t *tx) putRuleID(key Key) error {
+	e, err := t.aliveDevice(key)
+	if err != nil {
+		return err
+	}
+	return t.putChanged(deviceRef(key), map[string][]byte{fieldRuleID: []byte(claimedDevice(key, e).RuleIDOrNew())})
+}
+
+func (t *tx) putRule(r Rule) error {
+	id, err := hex.DecodeString(r.ID)
+	if err != nil {
+		return err
+	}
+	at := refOf(r.kind(), id)
+	e, err := t.entity(at)
+	if err = cmp.Or(err, t.needFormat("a rule", NetworksFormat)); err != nil {
+		return err
+	}
+	if !e.alive() {
+		if err := t.write(at, cell{generation: nextGeneration(e.generation(), t.time)}); err != nil {
+			return err
+		}
+	}
+	return t.putChanged(at, map[string][]byte{
+		fieldEnds: fmt.Append(nil, r.From, r.To), fieldExpect: []byte(r.Expect), DetailNote: []byte(r.Note),
+	})
+}
+
+func (t *tx) removeRule(text string) error {
+	id, err := hex.DecodeString(text)
+	if err != nil {
+		return err
+	}
+	for _, at := range []ref{refOf(KindRule, id), refOf(KindExpectation, id)} {
+		e, err := t.entity(at)
+		if err == nil && e.alive() {
+			err = t.write(at, cell{generation: e.generation() + 1})
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}

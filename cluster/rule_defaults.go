@@ -1,0 +1,88 @@
+package cluster
+
+import "cmp"
+
+// Settings that make up the Defaults. Administrators change them with the rules, not as AdminSettings.
+const (
+	// SettingFirstDefaults is written when a cluster is created. It gives the cluster FirstDefaults until an administrator
+	// sets others or imports a server, whose clients go on as they were.
+	SettingFirstDefaults   = "first-defaults"
+	settingDefaultDevices  = "default-devices"
+	settingDefaultNetworks = "default-networks"
+)
+
+// Defaults say what happens to flows that no rule allows. A cluster that was upgraded or has imported a server has the zero
+// value until an administrator sets one: it is as before there were rules.
+type Defaults struct {
+	Devices  Verdict // between devices, and the networks behind them
+	Networks Verdict // between those and what lies behind gateways
+}
+
+// FirstDefaults are those of a new cluster.
+var FirstDefaults = Defaults{Devices: Deny, Networks: Allow}
+
+// AsBefore reports whether there are no defaults.
+func (d Defaults) AsBefore() bool { return d == Defaults{} }
+
+// with returns the defaults after some were set. A first one leaves the other as things were: allowed.
+func (d Defaults) with(set Defaults) Defaults {
+	if set.AsBefore() {
+		return d
+	}
+	return Defaults{cmp.Or(set.Devices, d.Devices, Allow), cmp.Or(set.Networks, d.Networks, Allow)}
+}
+
+func isDefault(setting string) bool {
+	return setting == settingDefaultDevices || setting == settingDefaultNetworks
+}
+
+// readDefaults takes what it cannot read for Deny.
+func readDefaults(r reader) (d Defaults, err error) {
+	read := func(name string) (v Verdict) {
+		value, ok, failed := readSetting(r, name)
+		err = cmp.Or(err, failed)
+		switch {
+		case !ok:
+			return ""
+		case Verdict(value) == Allow:
+			return Allow
+		}
+		return Deny
+	}
+	if read(SettingFirstDefaults) != "" && read(SettingImport) == "" {
+		d = FirstDefaults
+	}
+	d = d.with(Defaults{read(settingDefaultDevices), read(settingDefaultNetworks)})
+	return d, err
+}
+
+// putDefaults stores both, so that a later import changes neither. A Deny raises the rank of its cell: it wins over an
+// Allow that is written elsewhere at the same time.
+func (t *tx) putDefaults(set Defaults) error {
+	was, err := readDefaults(t)
+	if err != nil {
+		return err
+	}
+	is := was.with(set)
+	if was.AsBefore() || is.Devices == Deny && was.Devices != Deny || is.Networks == Deny && was.Networks != Deny {
+		if err := t.needFormat("a default", NetworksFormat); err != nil {
+			return err
+		}
+	}
+	return cmp.Or(t.putDefault(settingDefaultDevices, is.Devices), t.putDefault(settingDefaultNetworks, is.Networks))
+}
+
+func (t *tx) putDefault(name string, v Verdict) error {
+	e, err := t.entity(settingRef(name))
+	if err != nil || t.isUnchanged(settingRef(name), fieldValue, []byte(v)) {
+		return err
+	}
+	c := cell{field: fieldValue, value: []byte(v)}
+	if v == Deny {
+		c.rank = 1
+		if old := e.get(fieldValue); old != nil {
+			c.rank += old.rank
+		}
+	}
+	return t.write(settingRef(name), c)
+}

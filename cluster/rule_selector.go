@@ -1,0 +1,204 @@
+package cluster
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// SelectorKind says how a [Selector] chooses addresses. It is the word that people write.
+type SelectorKind string
+
+// The kinds of selectors.
+const (
+	SelectDevice   SelectorKind = "device"  // and the networks behind it
+	SelectTag      SelectorKind = "tag"     // likewise for all devices that have it
+	SelectNetwork  SelectorKind = "network" // behind gateways
+	SelectPrefix   SelectorKind = "prefix"
+	SelectDevices  SelectorKind = "devices"
+	SelectGateways SelectorKind = "gateways"
+	SelectInternet SelectorKind = "internet"
+	SelectAny      SelectorKind = "any"
+)
+
+var selectorWords = []SelectorKind{SelectDevices, SelectGateways, SelectInternet, SelectAny}
+
+// Limits of a selector.
+const (
+	maxSelector = 1024 // bytes
+	maxPorts    = 64   // ports and ranges
+)
+
+// Selector is one end of a rule.
+type Selector struct {
+	Kind   SelectorKind
+	Name   string       // of the tag or network; of a device, the one that it had when the rule was written
+	Device string       // its RuleID; "": the name was not looked up yet
+	Prefix netip.Prefix // of SelectPrefix
+	Ports  []Ports      // sorted; none: all protocols
+}
+
+// Ports are destination ports of one protocol. ICMP has all of them.
+type Ports struct {
+	Protocol    string // "tcp", "udp" or "icmp"
+	First, Last uint16
+}
+
+func (p Ports) isAll() bool { return p.First == 0 && p.Last == 65535 }
+
+// ParseSelector reads anna, device:anna, tag:branch, network:servers, 10.0.0.0/8, fd00::1, devices, gateways, internet or
+// any. Ports may follow a colon, as in tcp/443,8000-8100,udp/53,icmp. They always begin with a protocol, so no IPv6
+// address reads as one with a port; before ports it stands in brackets.
+func ParseSelector(text string) (s Selector, err error) {
+	if len(text) > maxSelector {
+		return s, fmt.Errorf("it is longer than %d bytes", maxSelector)
+	}
+	if s, ok, err := parseAddressSelector(text); ok {
+		return s, err
+	}
+	host, ports, hasPorts := strings.Cut(text, ":")
+	switch kind := SelectorKind(host); {
+	case strings.HasPrefix(text, "["):
+		host, ports, hasPorts = strings.Cut(text, "]:")
+		if host = host[1:]; !hasPorts {
+			host = strings.TrimSuffix(host, "]")
+		}
+		var ok bool
+		if s, ok, err = parseAddressSelector(host); !ok || !hasPorts && !strings.HasSuffix(text, "]") {
+			err = errors.New("want an address or prefix in the brackets, as in [fd00::5]:tcp/443")
+		}
+	case hasPorts && (kind == SelectDevice || kind == SelectTag || kind == SelectNetwork):
+		host, ports, hasPorts = strings.Cut(ports, ":")
+		s, err = parseNamedSelector(kind, host)
+	case strings.Contains(text, "::") || strings.Count(text, ":") > 6:
+		err = errors.New("before ports an IPv6 address stands in brackets, as in [fd00::5]:tcp/443")
+	case strings.Contains(ports, ":"):
+		err = fmt.Errorf("%.40q is none of device, tag and network", host)
+	case slices.Contains(selectorWords, kind):
+		s.Kind = kind
+	default:
+		var ok bool
+		if s, ok, err = parseAddressSelector(host); !ok && strings.Contains(host, "/") {
+			err = errors.New("want a prefix such as 10.99.0.0/24, or ports after a colon as in any:tcp/443")
+		} else if !ok {
+			s, err = parseNamedSelector(SelectDevice, host)
+		}
+	}
+	if err == nil && hasPorts {
+		s.Ports, err = parsePorts(ports)
+	}
+	return s, err
+}
+
+// parseAddressSelector reports whether the text is an address or a prefix at all.
+func parseAddressSelector(text string) (s Selector, ok bool, err error) {
+	p, err := netip.ParsePrefix(text)
+	if a, notAddr := netip.ParseAddr(text); notAddr == nil && a.Zone() == "" {
+		p, err = netip.PrefixFrom(a, a.BitLen()), nil
+	}
+	switch {
+	case err != nil:
+		return s, false, nil //nolint:nilerr // it is something else
+	case p.Addr().Is4In6():
+		return s, true, fmt.Errorf("write it as IPv4: %s", p.Addr().Unmap())
+	case p != p.Masked():
+		return s, true, fmt.Errorf("it has host bits: write %s or %s", p.Masked(), p.Addr())
+	}
+	return Selector{Kind: SelectPrefix, Prefix: p}, true, nil
+}
+
+func parseNamedSelector(kind SelectorKind, name string) (Selector, error) {
+	s := Selector{Kind: kind, Name: name}
+	if kind == SelectTag {
+		return s, CheckTag(name)
+	}
+	if name, id, bound := strings.Cut(name, "@"); bound && kind == SelectDevice && isRuleID(id) {
+		s.Name, s.Device = name, id
+	}
+	if checkName(s.Name) != nil {
+		return s, fmt.Errorf("%.64q cannot be the name of a %s", name, kind)
+	}
+	return s, nil
+}
+
+func parsePorts(text string) (all []Ports, err error) {
+	numbered := "" // the protocol to which a bare number belongs
+	for item := range strings.SplitSeq(text, ",") {
+		if item == "tcp" || item == "udp" || item == "icmp" {
+			all, numbered = append(all, Ports{item, 0, 65535}), ""
+			continue
+		}
+		if protocol, rest, ok := strings.Cut(item, "/"); ok {
+			numbered, item = protocol, rest
+		}
+		from, to, isRange := strings.Cut(item, "-")
+		if !isRange {
+			to = from
+		}
+		first, err1 := strconv.ParseUint(from, 10, 16)
+		last, err2 := strconv.ParseUint(to, 10, 16)
+		if numbered != "tcp" && numbered != "udp" {
+			return nil, errors.New("want ports with their protocol, such as tcp/443,8000-8100, udp/53 or icmp")
+		}
+		if err1 != nil || err2 != nil || first == 0 || first > last {
+			return nil, fmt.Errorf("%.20q is neither a port from 1 to 65535 nor a range such as 8000-8100", item)
+		}
+		all = append(all, Ports{numbered, uint16(first), uint16(last)})
+	}
+	if len(all) > maxPorts {
+		return nil, fmt.Errorf("it has more than %d ports and ranges", maxPorts)
+	}
+	slices.SortFunc(all, func(a, b Ports) int {
+		return cmp.Or(strings.Compare(a.Protocol, b.Protocol), cmp.Compare(a.First, b.First), cmp.Compare(a.Last, b.Last))
+	})
+	return slices.Compact(all), nil
+}
+
+// String returns the shortest text that ParseSelector reads as s.
+func (s Selector) String() string {
+	text := string(s.Kind)
+	switch s.Kind {
+	case SelectDevice:
+		text += ":" + s.Name
+		if s.Device != "" {
+			text += "@" + s.Device
+		} else if bare, err := ParseSelector(s.Name + ":tcp"); err == nil && bare.Kind == SelectDevice && bare.Name == s.Name && bare.Ports != nil {
+			text = s.Name
+		}
+	case SelectTag, SelectNetwork:
+		text += ":" + s.Name
+	case SelectPrefix:
+		if text = s.Prefix.String(); s.Prefix.IsSingleIP() {
+			text = s.Prefix.Addr().String()
+		}
+		if s.Prefix.Addr().Is6() && len(s.Ports) > 0 {
+			text = "[" + text + "]"
+		}
+	default:
+	}
+	if len(s.Ports) > 0 {
+		text += ":" + portsText(s.Ports)
+	}
+	return text
+}
+
+func portsText(all []Ports) string {
+	items := make([]string, len(all))
+	for i, p := range all {
+		switch {
+		case p.isAll():
+			items[i] = p.Protocol
+			continue
+		case i == 0 || all[i-1].Protocol != p.Protocol || all[i-1].isAll():
+			items[i] = p.Protocol + "/"
+		}
+		if items[i] += strconv.Itoa(int(p.First)); p.Last != p.First {
+			items[i] += "-" + strconv.Itoa(int(p.Last))
+		}
+	}
+	return strings.Join(items, ",")
+}

@@ -1,0 +1,111 @@
+package api
+
+import (
+	"context"
+	"net/http"
+)
+
+// Rules decides which flows pass between devices and networks. An end of a rule is a device's name, tag:NAME,
+// network:NAME, an address or prefix, devices, gateways, internet or any. A destination may go on with ports, as in
+// [fd00::5]:tcp/443,8000-8100,udp/53,icmp.
+type Rules interface {
+	ListRules(ctx context.Context) (Rulebook, error)
+	// ChangeRules refuses a change after which an expectation no longer holds.
+	ChangeRules(ctx context.Context, c RuleChange) (RulesChanged, error)
+	// TestRules says what this gateway decides about new flows.
+	TestRules(ctx context.Context, t RuleTest) (RuleVerdict, error)
+}
+
+// Verdicts about flows.
+const (
+	Allow = "allow"
+	Deny  = "deny"
+)
+
+// RuleDefaults say what happens to flows that no rule allows: Allow or Deny.
+type RuleDefaults struct {
+	Devices  string `json:"devices,omitempty"`  // between devices, and the networks behind them
+	Networks string `json:"networks,omitempty"` // between those and what lies behind gateways
+}
+
+// Rulebook is defaults, rules and expectations.
+type Rulebook struct {
+	// Defaults are empty in a cluster that was upgraded or imported, until one is set: all but link-local addresses passes.
+	Defaults     RuleDefaults `json:"defaults"`
+	Rules        []Rule       `json:"rules"` // the oldest first
+	Expectations []Rule       `json:"expectations"`
+}
+
+// NewRule allows flows that begin at From, and their answers. With Expect it is an expectation, which allows nothing and
+// has the ends of a [RuleTest].
+type NewRule struct {
+	From   string `json:"from"`
+	To     string `json:"to"`
+	Expect string `json:"expect,omitempty"` // Allow or Deny
+	Note   string `json:"note,omitempty"`
+}
+
+// Rule is a rule or an expectation.
+type Rule struct {
+	ID string `json:"id"`
+	NewRule
+	Problem string `json:"problem,omitempty"` // why it has no effect, or does not hold
+}
+
+// RuleChange changes the Rulebook.
+type RuleChange struct {
+	Add      []NewRule    `json:"add,omitempty"`     // one that exists gets the note and the verdict
+	Remove   []string     `json:"remove,omitempty"`  // beginnings of IDs
+	Defaults RuleDefaults `json:"defaults,omitzero"` // "": unchanged
+	// Force accepts a tag that no device has yet, and a change that locks the caller out.
+	Force bool `json:"force,omitempty"`
+}
+
+// RulesChanged is the result of a [RuleChange].
+type RulesChanged struct {
+	Added    []Rule       `json:"added"`
+	Defaults RuleDefaults `json:"defaults"`
+}
+
+// RuleTest describes flows.
+type RuleTest struct {
+	From string `query:"from"` // a device, a tag or an address
+	To   string `query:"to"`   // a device, a gateway or an address, with :443 for TCP, :udp/53 or :icmp
+}
+
+// RuleVerdict is the answer to a [RuleTest].
+type RuleVerdict struct {
+	Allowed bool          `json:"allowed"` // all of them
+	Flows   []FlowVerdict `json:"flows"`   // one for each IP version and reason
+}
+
+// FlowVerdict is the decision about one flow.
+type FlowVerdict struct {
+	From    string `json:"from"` // address
+	To      string `json:"to"`   // address and port
+	Allowed bool   `json:"allowed"`
+	Why     string `json:"why"`
+	Rule    string `json:"rule"`  // ID of the one that allows it; "": none
+	Alike   int    `json:"alike"` // further flows with the same decision
+}
+
+// ListRules implements [Rules].
+func (c *Client) ListRules(ctx context.Context) (Rulebook, error) {
+	return call[Rulebook](ctx, c, http.MethodGet, "/v1/rules", nil)
+}
+
+// ChangeRules implements [Rules].
+func (c *Client) ChangeRules(ctx context.Context, change RuleChange) (RulesChanged, error) {
+	return call[RulesChanged](ctx, c, http.MethodPatch, "/v1/rules", change)
+}
+
+// TestRules implements [Rules].
+func (c *Client) TestRules(ctx context.Context, t RuleTest) (RuleVerdict, error) {
+	return call[RuleVerdict](ctx, c, http.MethodGet, "/v1/rules/test?"+encodeQuery(t), nil)
+}
+
+func ruleRoutes(mux *router, s Rules) {
+	routeGet(mux, "GET /v1/rules", s.ListRules)
+	routeBody(mux, "PATCH /v1/rules", s.ChangeRules)
+	routeQuery(mux, "GET /v1/rules/test", s.TestRules)
+}

@@ -1,0 +1,279 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/jedib0t/go-pretty/v6/table"
+	"github.com/urfave/cli/v2"
+
+	"gatemesh/node/api"
+)
+
+const endsHelp = "An end is a device's NAME (with the networks behind it), tag:NAME, network:NAME, an address, a prefix,\n" +
+	"devices, gateways, internet or any. --to may go on with ports: network:servers:tcp/443,8000-8100,udp/53,icmp.\n" +
+	"Before ports an IPv6 address stands in brackets: [fd00::/64]:tcp/22. Answers pass by themselves.\n" +
+	"Link-local addresses open only to a prefix among them; a gateway's mesh and admin ports only to a rule that\n" +
+	"lists that very port with gateways or with one address."
+
+const asBefore = "This cluster is as before there were rules: devices reach each other and all networks.\n" +
+	"`gatemesh rule default --devices deny` or `--networks deny` puts rules into effect."
+
+var (
+	ruleNoteFlag = &cli.StringFlag{Name: "note", Usage: "`TEXT` one line that says why"}
+	lockOutFlag  = &cli.BoolFlag{Name: "force", Usage: "also if that locks you out"}
+	flowFlags    = []cli.Flag{
+		&cli.StringFlag{Name: "from", Usage: "`SOURCE` a device, tag:NAME or an address"},
+		&cli.StringFlag{Name: "to", Usage: "`HOST:PORT` a device or an address, and 443, udp/53 or icmp"},
+	}
+)
+
+func ruleCommand() *cli.Command {
+	return &cli.Command{
+		Name: "rule", Usage: "say who may reach what",
+		Description: "Rules only allow, so their order does not matter. What none allows, two defaults decide.",
+		Subcommands: []*cli.Command{
+			{
+				Name: "allow", Usage: "allow flows from one end to another", Description: endsHelp, Action: ruleAdd(""),
+				Flags: []cli.Flag{
+					&cli.StringFlag{Name: "from", Usage: "`END` at which the flows begin"},
+					&cli.StringFlag{Name: "to", Usage: "`END[:PORTS]` to which they lead"},
+					ruleNoteFlag, &cli.BoolFlag{Name: "force", Usage: "also with a tag that no device has yet"}, jsonFlag,
+				},
+			},
+			{Name: "list", Aliases: []string{"ls"}, Usage: "list defaults, rules and expectations", Flags: []cli.Flag{jsonFlag}, Action: ruleList},
+			{
+				Name: "remove", Aliases: removeAliases, Usage: "remove rules; their standing flows stop", ArgsUsage: "ID...",
+				Flags: []cli.Flag{lockOutFlag}, Action: ruleRemove,
+			},
+			{
+				Name: "default", Usage: "show or set what happens to flows that no rule allows", Action: ruleDefault,
+				Flags: []cli.Flag{
+					&cli.StringFlag{Name: "devices", Usage: "`VERDICT` allow or deny between devices, and the networks behind them"},
+					&cli.StringFlag{Name: "networks", Usage: "`VERDICT` allow or deny between those and what lies behind gateways, the internet too"},
+					lockOutFlag,
+				},
+			},
+			{
+				Name: "test", Usage: "say what decides about a flow, and why", Action: ruleTest,
+				Description: "--to may also name a gateway. The exit status is 0 if it is allowed, 1 if it is denied, 2 after an error.",
+				Flags:       append(slices.Clone(flowFlags), jsonFlag),
+			},
+			expectCommand(),
+		},
+	}
+}
+
+// expectCommand takes its flags before and after the verdict.
+func expectCommand() *cli.Command {
+	flags := append(slices.Clone(flowFlags), ruleNoteFlag, &cli.BoolFlag{Name: "force", Usage: "also with a tag that no device has yet"}, jsonFlag)
+	return &cli.Command{
+		Name: "expect", Usage: "keep a test beside the rules", Flags: flags,
+		Description: "A change of rules, defaults, tags or networks after which it would not hold is refused.",
+		Subcommands: []*cli.Command{
+			{Name: api.Allow, Usage: "expect that a flow is allowed", Flags: flags, Action: ruleAdd(api.Allow)},
+			{Name: api.Deny, Usage: "expect that a flow is denied", Flags: flags, Action: ruleAdd(api.Deny)},
+			{Name: "list", Aliases: []string{"ls"}, Usage: "list expectations", Flags: []cli.Flag{jsonFlag}, Action: expectList},
+			{Name: "remove", Aliases: removeAliases, Usage: "remove expectations", ArgsUsage: "ID...", Action: ruleRemove},
+		},
+	}
+}
+
+// givenAt returns the command, this one or one above it, after whose name a flag stands.
+func givenAt(c *cli.Context, flag string) *cli.Context {
+	for _, at := range c.Lineage() {
+		if at.Command != nil && at.IsSet(flag) {
+			return at
+		}
+	}
+	return c
+}
+
+func flowEnds(c *cli.Context) (from, to string, err error) {
+	if from, to = givenAt(c, "from").String("from"), givenAt(c, "to").String("to"); from == "" || to == "" {
+		return from, to, usagef("give both --from and --to")
+	}
+	return from, to, noArgs(c)
+}
+
+func ruleAdd(expect string) cli.ActionFunc {
+	return func(c *cli.Context) error {
+		from, to, err := flowEnds(c)
+		if err != nil {
+			return err
+		}
+		change := api.RuleChange{
+			Add:   []api.NewRule{{From: from, To: to, Expect: expect, Note: givenAt(c, "note").String("note")}},
+			Force: givenAt(c, "force").Bool("force"),
+		}
+		return ask(c, func(s api.Service) error {
+			out, err := s.ChangeRules(c.Context, change)
+			if err != nil {
+				return err
+			}
+			added := out.Added[0]
+			warnOfRule(c.App.ErrWriter, added, out.Defaults)
+			if givenAt(c, "json").Bool("json") {
+				return printJSON(c.App.Writer, added)
+			}
+			_, err = fmt.Fprintln(c.App.Writer, shortRuleID(added))
+			return err
+		})
+	}
+}
+
+func shortRuleID(r api.Rule) string { return r.ID[:min(len(r.ID), 8)] }
+
+func warnOfRule(w io.Writer, r api.Rule, d api.RuleDefaults) {
+	if r.Problem == "" {
+		return
+	}
+	fmt.Fprintf(w, "warning: %s\n", r.Problem)
+	switch {
+	case r.Expect != "":
+	case d == api.RuleDefaults{}:
+		fmt.Fprintln(w, asBefore)
+	case strings.Contains(r.Problem, "defaults"):
+		fmt.Fprintf(w, "hint: they are --devices %s --networks %s; `gatemesh rule default` changes them\n", d.Devices, d.Networks)
+	}
+}
+
+func ruleRemove(c *cli.Context) error {
+	if c.NArg() == 0 {
+		return usagef("missing ID")
+	}
+	return ask(c, func(s api.Service) error {
+		_, err := s.ChangeRules(c.Context, api.RuleChange{Remove: c.Args().Slice(), Force: c.Bool("force")})
+		return err
+	})
+}
+
+func ruleDefault(c *cli.Context) error {
+	if err := noArgs(c); err != nil {
+		return err
+	}
+	want := api.RuleDefaults{Devices: c.String("devices"), Networks: c.String("networks")}
+	for _, flag := range []string{"devices", "networks"} {
+		if v := c.String(flag); c.IsSet(flag) && v != api.Allow && v != api.Deny {
+			return usagef("invalid --%s %.20q; use allow or deny", flag, v)
+		}
+	}
+	return ask(c, func(s api.Service) error {
+		if want != (api.RuleDefaults{}) {
+			out, err := s.ChangeRules(c.Context, api.RuleChange{Defaults: want, Force: c.Bool("force")})
+			if err != nil {
+				return err
+			}
+			return printDefaults(c.App.Writer, out.Defaults)
+		}
+		b, err := s.ListRules(c.Context)
+		if err != nil {
+			return err
+		}
+		return printDefaults(c.App.Writer, b.Defaults)
+	})
+}
+
+func printDefaults(w io.Writer, d api.RuleDefaults) error {
+	text := fmt.Sprintf("Without a rule: %s between devices, %s between devices and networks.", d.Devices, d.Networks)
+	if d == (api.RuleDefaults{}) {
+		text = asBefore
+	}
+	_, err := fmt.Fprintln(w, text)
+	return err
+}
+
+// withRulebook calls show, or with --json prints what part returns.
+func withRulebook(c *cli.Context, part func(api.Rulebook) any, show func(io.Writer, api.Rulebook) error) error {
+	if err := noArgs(c); err != nil {
+		return err
+	}
+	return ask(c, func(s api.Service) error {
+		b, err := s.ListRules(c.Context)
+		switch {
+		case err != nil:
+			return err
+		case givenAt(c, "json").Bool("json"):
+			return printJSON(c.App.Writer, part(b))
+		}
+		return show(c.App.Writer, b)
+	})
+}
+
+func ruleList(c *cli.Context) error {
+	return withRulebook(c, func(b api.Rulebook) any { return b }, func(w io.Writer, b api.Rulebook) error {
+		err := printDefaults(w, b.Defaults)
+		for _, rules := range [][]api.Rule{b.Rules, b.Expectations} {
+			if err == nil && len(rules) > 0 {
+				fmt.Fprintln(w)
+				err = printRules(w, rules, rules[0].Expect != "")
+			}
+		}
+		return err
+	})
+}
+
+func expectList(c *cli.Context) error {
+	return withRulebook(c, func(b api.Rulebook) any { return b.Expectations }, func(w io.Writer, b api.Rulebook) error {
+		return printRules(w, b.Expectations, true)
+	})
+}
+
+func printRules(w io.Writer, rules []api.Rule, expectations bool) error {
+	row := func(id, from, to, expect, problem, note string) table.Row {
+		if expectations {
+			return table.Row{id, from, to, expect, problem, note}
+		}
+		return table.Row{id, from, to, problem, note}
+	}
+	rows := make([]table.Row, len(rules))
+	for i, r := range rules {
+		rows[i] = row(shortRuleID(r), dash(r.From), dash(r.To), r.Expect, dash(r.Problem), dash(r.Note))
+	}
+	return printTable(w, row("id", "from", "to", "expected", "problem", "note"), rows)
+}
+
+var errDenied = errors.New("the flow is denied")
+
+func ruleTest(c *cli.Context) error {
+	from, to, err := flowEnds(c)
+	if err != nil {
+		return err
+	}
+	var v api.RuleVerdict
+	err = ask(c, func(s api.Service) (err error) {
+		if v, err = s.TestRules(c.Context, api.RuleTest{From: from, To: to}); err != nil {
+			return err
+		}
+		if c.Bool("json") {
+			return printJSON(c.App.Writer, v)
+		}
+		_, err = io.WriteString(c.App.Writer, verdictText(v))
+		return err
+	})
+	switch {
+	case err != nil:
+		return &statusError{err, exitUsage}
+	case !v.Allowed:
+		return errDenied
+	}
+	return nil
+}
+
+func verdictText(v api.RuleVerdict) string {
+	var b strings.Builder
+	for _, f := range v.Flows {
+		verdict, more := api.Deny, ""
+		if f.Allowed {
+			verdict = api.Allow
+		}
+		if f.Alike > 0 {
+			more = fmt.Sprintf(" and %d more", f.Alike)
+		}
+		fmt.Fprintf(&b, "%-5s  from %s%s to %s: %s\n", verdict, f.From, more, f.To, f.Why)
+	}
+	return b.String()
+}

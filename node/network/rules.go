@@ -1,0 +1,222 @@
+package network
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/vpn/filter"
+)
+
+const (
+	rulesPause        = 25 * time.Millisecond // between two updates, however many devices are being tagged
+	rulesHostInterval = 3 * time.Second       // between looks at the host's addresses, and between tries after an error
+)
+
+// RulesConfig is what Rules needs. All fields are required.
+type RulesConfig struct {
+	Store     *cluster.Store
+	SetFilter func(f *filter.Filter, hairpin bool) // that of the engine
+	Host      func() (OwnHost, error)
+	Log       *slog.Logger
+}
+
+// Rules keeps the engine's filter in line with the store and the host. It holds the tagged and named devices in memory, and
+// reads only what has changed.
+type Rules struct {
+	cfg    RulesConfig
+	wakeup chan struct{} // capacity 1
+
+	updating sync.Mutex // guards the fields below; taken before mu
+	current  *CompiledRules
+	host     OwnHost
+	gateways []cluster.Gateway
+
+	mu    sync.Mutex // guards stale
+	stale staleRules
+}
+
+// staleRules says what has changed since the last update.
+type staleRules struct {
+	all                bool
+	rulebook, networks bool
+	host               bool // or the gateways
+	devices            map[cluster.Key]struct{}
+}
+
+// NewRules gives the engine its first filter.
+func NewRules(cfg RulesConfig) (*Rules, error) {
+	r := &Rules{cfg: cfg, wakeup: make(chan struct{}, 1), current: RuleState{}.Compile(), stale: staleRules{all: true}}
+	cfg.Store.Subscribe(r.onChange)
+	_, err := r.Current()
+	return r, err
+}
+
+// onChange is called by the store before a write is acknowledged. It does not block.
+func (r *Rules) onChange(refs []cluster.Ref) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, ref := range refs {
+		switch ref.Kind {
+		case "device":
+			if r.stale.devices == nil {
+				r.stale.devices = map[cluster.Key]struct{}{}
+			}
+			if key, err := cluster.ParseKey(ref.ID); err == nil {
+				r.stale.devices[key] = struct{}{}
+			}
+		case cluster.KindRule, cluster.KindExpectation:
+			r.stale.rulebook = true
+		case "setting":
+			r.stale.rulebook, r.stale.networks = true, true
+		case cluster.KindNetwork, cluster.KindBranch:
+			r.stale.networks = true
+		case "gateway", "admission":
+			r.stale.host = true
+		default:
+			continue
+		}
+		select {
+		case r.wakeup <- struct{}{}:
+		default:
+		}
+	}
+}
+
+// Run follows changes until ctx ends.
+func (r *Rules) Run(ctx context.Context) error {
+	tick := time.NewTicker(rulesHostInterval)
+	defer tick.Stop()
+	for failed := false; ; {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-tick.C:
+			if !failed && !r.hostHasChanged() {
+				continue
+			}
+		case <-r.wakeup:
+		}
+		_, err := r.Current()
+		if err != nil && !failed && ctx.Err() == nil {
+			r.cfg.Log.Error("rules cannot be read: no packet of a device passes", "err", err)
+		}
+		failed = err != nil
+		select {
+		case <-ctx.Done():
+		case <-time.After(rulesPause):
+		}
+	}
+}
+
+// hostHasChanged asks the host. While that gives no answer, the last one holds.
+func (r *Rules) hostHasChanged() bool {
+	r.updating.Lock()
+	defer r.updating.Unlock()
+	is, err := r.cfg.Host()
+	was := r.host
+	if err != nil || slices.Equal(is.Addresses, was.Addresses) && slices.Equal(is.Ports, was.Ports) && slices.Equal(is.Outside, was.Outside) {
+		return false
+	}
+	r.host = is
+	return true
+}
+
+// Current returns what the engine enforces, after it has applied all changes that the store has acknowledged. If the
+// store cannot be read, it has the engine deny everything.
+func (r *Rules) Current() (*CompiledRules, error) {
+	r.updating.Lock()
+	defer r.updating.Unlock()
+	stale := r.swapStale(staleRules{})
+	state, differs, err := r.read(r.current.RuleState, stale)
+	if err != nil {
+		r.swapStale(staleRules{all: true})
+		closed := cluster.Rulebook{Defaults: cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny}}
+		r.cfg.SetFilter(RuleState{Rulebook: closed, Layout: r.current.Layout}.Compile().filter, false)
+		return nil, fmt.Errorf("read rules: %w", err)
+	}
+	if differs {
+		r.current = state.Compile()
+		r.cfg.SetFilter(r.current.filter, state.AsBefore())
+	}
+	return r.current, nil
+}
+
+func (r *Rules) swapStale(next staleRules) (last staleRules) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	last, r.stale = r.stale, next
+	return last
+}
+
+// read returns a state with the stale parts read again, and whether it may differ.
+func (r *Rules) read(s RuleState, stale staleRules) (_ RuleState, differs bool, err error) {
+	store, keys := r.cfg.Store, slices.Collect(maps.Keys(stale.devices))
+	if stale.all {
+		s = RuleState{}
+		if keys, err = store.SelectableDevices(); err != nil {
+			return s, false, err
+		}
+	}
+	devices := make([]cluster.Device, len(keys))
+	for i, key := range keys {
+		if devices[i], err = store.Device(key); err != nil && !errors.Is(err, cluster.ErrNotFound) {
+			return s, false, err
+		}
+		devices[i].Key = key
+	}
+	s, differs = s.WithDevices(devices...)
+	layout, err := r.readLayout(stale.all || stale.host)
+	if err != nil {
+		return s, false, err
+	}
+	stale.networks = stale.networks || !slices.Equal(layout.Pool, s.Pool) // the pool goes before networks
+	s.Layout, differs = layout, differs || !layout.equal(s.Layout)
+	if stale.all || stale.rulebook {
+		s.Rulebook, err = store.Rulebook()
+	}
+	if err == nil && (stale.all || stale.networks) {
+		s.Networks, s.Branches, err = readRanges(store)
+	}
+	return s, differs || stale.all || stale.rulebook || stale.networks, err
+}
+
+// readLayout reads the pool each time: which of its prefixes are in use, and where devices are, changes with devices.
+func (r *Rules) readLayout(gateways bool) (l Layout, err error) {
+	if gateways {
+		if r.gateways, err = r.cfg.Store.Gateways(); err != nil {
+			return l, err
+		}
+		if host, err := r.cfg.Host(); err == nil {
+			r.host = host
+		} else if r.host.Ports == nil {
+			return l, err
+		}
+	}
+	pool, err := r.cfg.Store.PoolInUse()
+	own := r.host
+	own.Outside = slices.DeleteFunc(slices.Clone(own.Outside), func(hole netip.Prefix) bool {
+		_, err := r.cfg.Store.DeviceIn(hole) // a device does not escape the rules because some host needs its address
+		return !errors.Is(err, cluster.ErrNotFound)
+	})
+	return layoutOf(pool, r.gateways, own), err
+}
+
+func readRanges(store *cluster.Store) (map[string][]netip.Prefix, map[cluster.Key][]netip.Prefix, error) {
+	networks, branches := map[string][]netip.Prefix{}, map[cluster.Key][]netip.Prefix{}
+	all, err := store.Networks()
+	for _, n := range all {
+		networks[n.Name] = n.Prefixes
+	}
+	for _, b := range store.Branches() {
+		branches[b.Key] = b.Networks
+	}
+	return networks, branches, err
+}

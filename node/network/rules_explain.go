@@ -1,0 +1,194 @@
+package network
+
+import (
+	"errors"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+
+	"gatemesh/cluster"
+	"gatemesh/vpn/filter"
+)
+
+// CompiledRules is a RuleState and its filter. It does not change.
+type CompiledRules struct {
+	RuleState
+	// Broken returns the expectations that do not hold, the oldest first. The slice is shared.
+	Broken func() []Breach
+
+	filter   *filter.Filter
+	selected selection
+	origins  []int
+}
+
+// Compile resolves and compiles the rules.
+func (s RuleState) Compile() *CompiledRules {
+	c := &CompiledRules{RuleState: s, selected: s.selection()}
+	var p filter.Policy
+	p, c.origins = s.policy(c.selected)
+	c.filter, c.Broken = filter.Compile(p), sync.OnceValue(c.breaches)
+	return c
+}
+
+// Tags returns those that some device has, sorted.
+func (c *CompiledRules) Tags() []string { return slices.Sorted(maps.Keys(c.selected.byTag)) }
+
+// Exists reports whether the device, tag or network of a selector does.
+func (c *CompiledRules) Exists(s cluster.Selector) bool {
+	switch s.Kind {
+	case cluster.SelectDevice, cluster.SelectTag:
+		return len(c.selected.keys(s)) > 0
+	case cluster.SelectNetwork:
+		_, ok := c.Networks[s.Name]
+		return ok
+	default:
+		return true
+	}
+}
+
+// Text returns a selector as people write it. A device has its present name; one that is gone keeps its ID, so that the
+// text does not come to mean another.
+func (c *CompiledRules) Text(s cluster.Selector) string {
+	if keys := c.selected.keys(s); s.Kind == cluster.SelectDevice && len(keys) > 0 {
+		s.Name, s.Device = c.Selectable[keys[0]].Name, ""
+	}
+	return s.String()
+}
+
+// IsDevice reports whether an address is that of a device, or lies behind one.
+func (c *CompiledRules) IsDevice(a netip.Addr) bool { return c.filter.IsDevice(a) }
+
+// Outcome is the decision about a new flow.
+type Outcome struct {
+	From, To netip.Addr
+	Port     cluster.Ports // one port, or ICMP
+	Allowed  bool
+	Reason   filter.Reason
+	Rule     cluster.Rule // the first that allows it, if that is the Reason
+	Alike    int          // further flows between other addresses with the same decision
+}
+
+// CheckFlow returns why the ends of a test or an expectation do not describe flows that can be counted.
+func CheckFlow(from, to cluster.Selector) error {
+	single := func(s cluster.Selector) bool { return s.Kind == cluster.SelectDevice || s.Prefix.IsSingleIP() }
+	switch {
+	case !single(from) && from.Kind != cluster.SelectTag:
+		return errors.New("the source must be a device, a tag or one address")
+	case !single(to):
+		return errors.New("the destination must be a device or one address")
+	case len(to.Ports) != 1 || to.Ports[0].Protocol != "icmp" && to.Ports[0].First != to.Ports[0].Last:
+		return errors.New("the destination needs one port, or icmp")
+	}
+	return nil
+}
+
+// Test decides about the flows between the addresses of two ends, which are those of devices and not the networks behind
+// them. It returns one Outcome for each IP version and decision; none if there are no flows, or CheckFlow refuses.
+func (c *CompiledRules) Test(from, to cluster.Selector) []Outcome {
+	if CheckFlow(from, to) != nil {
+		return nil
+	}
+	type class struct {
+		filter.Decision
+		is4 bool
+	}
+	var all []Outcome
+	index, port, sources := map[class]int{}, to.Ports[0], c.addresses(from)
+	for _, dst := range c.addresses(to) {
+		for _, src := range sources {
+			if src.Is4() != dst.Is4() || src == dst {
+				continue
+			}
+			d := c.filter.Explain(src, dst, protocolNumbers[port.Protocol], port.First)
+			if i, ok := index[class{d, src.Is4()}]; ok {
+				if all[i].Alike++; src.Less(all[i].From) { // the same example each time
+					all[i].From, all[i].To = src, dst
+				}
+				continue
+			}
+			o := Outcome{From: src, To: dst, Port: port, Allowed: d.Allowed, Reason: d.Reason}
+			if d.Reason == filter.ByRule {
+				o.Rule = c.Rules[c.origins[d.Rule]]
+			}
+			index[class{d, src.Is4()}], all = len(all), append(all, o)
+		}
+	}
+	slices.SortFunc(all, func(a, b Outcome) int { return a.From.Compare(b.From) })
+	return all
+}
+
+func (c *CompiledRules) addresses(s cluster.Selector) (all []netip.Addr) {
+	if s.Kind == cluster.SelectPrefix {
+		return []netip.Addr{s.Prefix.Addr()}
+	}
+	for _, key := range c.selected.keys(s) {
+		all = append(all, c.Selectable[key].Addresses...)
+	}
+	return all
+}
+
+// Allows reports whether a TCP connection may begin.
+func (c *CompiledRules) Allows(from netip.Addr, to netip.AddrPort) bool {
+	return c.filter.Explain(from, to.Addr(), filter.TCP, to.Port()).Allowed
+}
+
+// Breach is an expectation that does not hold, and a flow that shows it.
+type Breach struct {
+	Expectation cluster.Rule
+	Outcome
+}
+
+func (c *CompiledRules) breaches() (all []Breach) {
+	for _, e := range c.Expectations {
+		outcomes := c.Test(e.From, e.To)
+		if i := slices.IndexFunc(outcomes, func(o Outcome) bool { return o.Allowed != (e.Expect == cluster.Allow) }); i >= 0 {
+			all = append(all, Breach{e, outcomes[i]})
+		}
+	}
+	return all
+}
+
+// Effect says what a rule adds to the defaults.
+type Effect int
+
+// The effects of a rule.
+const (
+	Opens         Effect = iota
+	NeverAsked           // neither end is a device, and only the flows of devices are filtered
+	AllowedAnyway        // by the defaults
+)
+
+// Effect returns that of a rule.
+func (c *CompiledRules) Effect(r cluster.Rule) Effect {
+	fromDevices, fromOthers := c.sides(r.From)
+	toDevices, toOthers := c.sides(r.To)
+	_, names := c.named(r.To)
+	switch {
+	case !fromDevices && !toDevices:
+		return NeverAsked
+	case names, fromDevices && toDevices && c.Devices == cluster.Deny,
+		(fromDevices && toOthers || fromOthers && toDevices) && c.Defaults.Networks == cluster.Deny:
+		return Opens
+	}
+	return AllowedAnyway
+}
+
+// sides reports whether a selector may have devices, and other addresses.
+func (c *CompiledRules) sides(s cluster.Selector) (devices, others bool) {
+	switch s.Kind {
+	case cluster.SelectDevice, cluster.SelectTag, cluster.SelectDevices:
+		return true, false
+	case cluster.SelectAny:
+		return true, true
+	case cluster.SelectPrefix:
+		if s.Prefix.IsSingleIP() {
+			return c.IsDevice(s.Prefix.Addr()), !c.IsDevice(s.Prefix.Addr())
+		}
+		all := slices.Concat(append(slices.Collect(maps.Values(c.Branches)), c.Pool)...)
+		covers := func(p netip.Prefix) bool { return p.Overlaps(s.Prefix) && p.Bits() <= s.Prefix.Bits() }
+		return slices.ContainsFunc(all, s.Prefix.Overlaps), !slices.ContainsFunc(all, covers)
+	default:
+		return false, true
+	}
+}

@@ -1,0 +1,317 @@
+package network
+
+import (
+	"maps"
+	"net/netip"
+	"net/url"
+	"slices"
+	"strconv"
+
+	"gatemesh/cluster"
+	"gatemesh/vpn/filter"
+)
+
+// RuleState is the rules and all that they refer to. Copies share its maps and slices, which are read only.
+type RuleState struct {
+	cluster.Rulebook
+	Selectable map[cluster.Key]Selectable
+	Branches   map[cluster.Key][]netip.Prefix
+	Networks   map[string][]netip.Prefix
+	Layout
+}
+
+// Selectable is a device that has tags, or that a rule has named.
+type Selectable struct {
+	Name, RuleID string
+	Tags         cluster.Tags
+	Addresses    []netip.Addr
+}
+
+func (d Selectable) equal(o Selectable) bool {
+	return d.Name == o.Name && d.RuleID == o.RuleID && d.Tags == o.Tags && slices.Equal(d.Addresses, o.Addresses)
+}
+
+// selectableOf returns the zero value for a device that no rule can select.
+func selectableOf(d cluster.Device) Selectable {
+	if d.Tags == "" && d.RuleID == "" {
+		return Selectable{}
+	}
+	return Selectable{d.Name, d.RuleID, d.Tags, d.Addresses}
+}
+
+// WithDevices returns the state after devices have changed, and whether that differs. One that is gone has only its key.
+func (s RuleState) WithDevices(devices ...cluster.Device) (_ RuleState, differs bool) {
+	for _, d := range devices {
+		is := selectableOf(d)
+		if is.equal(s.Selectable[d.Key]) {
+			continue
+		}
+		if !differs {
+			was := s.Selectable
+			s.Selectable, differs = make(map[cluster.Key]Selectable, len(was)+1), true
+			maps.Copy(s.Selectable, was)
+		}
+		if s.Selectable[d.Key] = is; is.equal(Selectable{}) {
+			delete(s.Selectable, d.Key)
+		}
+	}
+	return s, differs
+}
+
+// WithNetworks returns the state after networks were edited.
+func (s RuleState) WithNetworks(edits cluster.NetworkEdits) RuleState {
+	for _, name := range edits.Remove {
+		s.Networks = withEntry(s.Networks, name, nil)
+	}
+	for _, n := range edits.Put {
+		s.Networks = withEntry(s.Networks, n.Name, n.Prefixes)
+	}
+	return s
+}
+
+// WithBranch returns the state after the networks behind a device have changed.
+func (s RuleState) WithBranch(key cluster.Key, prefixes []netip.Prefix) RuleState {
+	s.Branches = withEntry(s.Branches, key, prefixes)
+	return s
+}
+
+func withEntry[K comparable](m map[K][]netip.Prefix, key K, prefixes []netip.Prefix) map[K][]netip.Prefix {
+	if len(m[key]) == 0 && len(prefixes) == 0 {
+		return m
+	}
+	changed := map[K][]netip.Prefix{}
+	maps.Copy(changed, m)
+	if changed[key] = prefixes; len(prefixes) == 0 {
+		delete(changed, key)
+	}
+	return changed
+}
+
+// Layout says which addresses belong to devices and which to gateways.
+type Layout struct {
+	Pool, Outside []netip.Prefix   // as Devices and Outside of [filter.Policy]
+	Inner         []netip.Addr     // likewise
+	Gateways      []netip.Addr     // all that they are known to have and that are routable, Inner too
+	Guarded       []netip.AddrPort // their mesh and admin ports
+}
+
+func (l Layout) equal(o Layout) bool {
+	return slices.Equal(l.Pool, o.Pool) && slices.Equal(l.Outside, o.Outside) && slices.Equal(l.Inner, o.Inner) &&
+		slices.Equal(l.Gateways, o.Gateways) && slices.Equal(l.Guarded, o.Guarded)
+}
+
+// OwnHost is what only this gateway knows of itself.
+type OwnHost struct {
+	Addresses []netip.Addr   // of all interfaces
+	Ports     []uint16       // at which it listens for gateways and administrators
+	Outside   []netip.Prefix // parts of the pool that it keeps outside the tunnel
+}
+
+// selfAddresses lead to the host itself on some systems, whatever its interfaces have.
+var selfAddresses = []netip.Addr{
+	netip.IPv4Unspecified(), netip.IPv6Unspecified(), netip.MustParseAddr("127.0.0.1"), netip.IPv6Loopback(),
+}
+
+func layoutOf(pool cluster.Pool, gateways []cluster.Gateway, own OwnHost) Layout {
+	l := Layout{Pool: pool.All(), Outside: own.Outside}
+	for _, p := range l.Pool {
+		inner, _ := pool.Local(p)
+		l.Inner = append(l.Inner, inner...)
+	}
+	guard := func(addresses []netip.Addr, ports []uint16) {
+		for _, a := range slices.Concat(addresses, l.Inner) {
+			if a = a.Unmap().WithZone(""); a.IsGlobalUnicast() {
+				l.Gateways = append(l.Gateways, a)
+			}
+			for _, port := range ports {
+				l.Guarded = append(l.Guarded, netip.AddrPortFrom(a, port))
+			}
+		}
+	}
+	guard(slices.Concat(own.Addresses, selfAddresses), own.Ports)
+	for _, g := range gateways {
+		guard(listensAt(g))
+	}
+	slices.SortFunc(l.Gateways, netip.Addr.Compare)
+	slices.SortFunc(l.Guarded, netip.AddrPort.Compare)
+	l.Gateways, l.Guarded = slices.Compact(l.Gateways), slices.Compact(l.Guarded)
+	return l
+}
+
+// listensAt returns the addresses in a gateway's entry, and its mesh and admin ports. Host names are not looked up.
+func listensAt(g cluster.Gateway) (addresses []netip.Addr, ports []uint16) {
+	addresses = slices.Clone(g.Virtual)
+	for _, at := range g.Mesh {
+		addresses, ports = append(addresses, at.Addr()), append(ports, at.Port())
+	}
+	if at, err := netip.ParseAddrPort(g.Public); err == nil {
+		addresses = append(addresses, at.Addr())
+	}
+	if admin, err := url.Parse(g.Admin); err == nil && admin.Host != "" {
+		if a, err := netip.ParseAddr(admin.Hostname()); err == nil {
+			addresses = append(addresses, a)
+		}
+		port, err := strconv.ParseUint(admin.Port(), 10, 16)
+		if err != nil {
+			port = 443
+		}
+		ports = append(ports, uint16(port))
+	}
+	return addresses, ports
+}
+
+// selection has the keys of the devices that rules can select.
+type selection struct{ byTag, byRuleID map[string][]cluster.Key }
+
+func (s RuleState) selection() selection {
+	x := selection{map[string][]cluster.Key{}, map[string][]cluster.Key{}}
+	for key, d := range s.Selectable {
+		for _, tag := range d.Tags.List() {
+			x.byTag[tag] = append(x.byTag[tag], key)
+		}
+		if d.RuleID != "" { // two have it if a device got a new key on both sides of a partition
+			x.byRuleID[d.RuleID] = append(x.byRuleID[d.RuleID], key)
+		}
+	}
+	return x
+}
+
+func (x selection) keys(s cluster.Selector) []cluster.Key {
+	switch s.Kind {
+	case cluster.SelectTag:
+		return x.byTag[s.Name]
+	case cluster.SelectDevice:
+		return x.byRuleID[s.Device]
+	default:
+		return nil
+	}
+}
+
+// policy resolves the rules. origins has, for each rule of the policy, its index in s.Rules.
+func (s RuleState) policy(x selection) (p filter.Policy, origins []int) {
+	p = filter.Policy{
+		Devices: slices.Clone(s.Pool), Outside: s.Outside, Inner: s.Inner,
+		BetweenDevices: s.Devices != cluster.Deny, WithNetworks: s.Defaults.Networks != cluster.Deny, Guarded: s.guarded(),
+	}
+	for _, networks := range s.Branches {
+		p.Devices = append(p.Devices, networks...)
+	}
+	sets := map[string]int{}
+	set := func(end cluster.Selector) int {
+		end.Ports = nil
+		text := end.String()
+		if _, ok := sets[text]; !ok {
+			sets[text], p.Sets = len(p.Sets), append(p.Sets, s.set(end, x))
+		}
+		return sets[text]
+	}
+	for i, r := range s.Rules {
+		from, to := set(r.From), set(r.To)
+		p.Rules, origins = append(p.Rules, filter.Rule{From: from, To: to, Ports: filterPorts(r.To.Ports)}), append(origins, i)
+		if ports, ok := s.named(r.To); ok {
+			p.Rules, origins = append(p.Rules, filter.Rule{From: from, To: to, Ports: ports, Names: true}), append(origins, i)
+		}
+	}
+	return p, origins
+}
+
+func (s RuleState) guarded() []netip.AddrPort {
+	if s.AsBefore() {
+		return nil
+	}
+	return s.Guarded
+}
+
+func (s RuleState) set(end cluster.Selector, x selection) (set filter.Set) {
+	switch end.Kind {
+	case cluster.SelectDevice, cluster.SelectTag:
+		for _, key := range x.keys(end) {
+			set.Prefixes = append(appendSingles(set.Prefixes, s.Selectable[key].Addresses), s.Branches[key]...)
+		}
+	case cluster.SelectNetwork:
+		set.Prefixes = s.Networks[end.Name]
+	case cluster.SelectPrefix:
+		set.Prefixes = []netip.Prefix{end.Prefix}
+	case cluster.SelectDevices:
+		set.Devices = true
+	case cluster.SelectGateways:
+		set.Prefixes = appendSingles(nil, s.Gateways)
+	case cluster.SelectInternet:
+		set.Internet, set.Except = true, appendSingles(nil, s.Gateways)
+		for _, prefixes := range s.Networks {
+			set.Except = append(set.Except, prefixes...)
+		}
+	case cluster.SelectAny:
+		set.Prefixes = []netip.Prefix{netip.PrefixFrom(netip.IPv4Unspecified(), 0), netip.PrefixFrom(netip.IPv6Unspecified(), 0)}
+	}
+	return set
+}
+
+func appendSingles(prefixes []netip.Prefix, addresses []netip.Addr) []netip.Prefix {
+	for _, a := range addresses {
+		prefixes = append(prefixes, netip.PrefixFrom(a, a.BitLen()))
+	}
+	return prefixes
+}
+
+var protocolNumbers = map[string]uint8{"icmp": filter.ICMP, "tcp": filter.TCP, "udp": filter.UDP}
+
+func filterPorts(ports []cluster.Ports) (all []filter.Ports) {
+	for _, p := range ports {
+		all = append(all, filter.Ports{Protocol: protocolNumbers[p.Protocol], First: p.First, Last: p.Last})
+	}
+	return all
+}
+
+var linkLocalRanges = []netip.Prefix{netip.MustParsePrefix("169.254.0.0/16"), netip.MustParsePrefix("fe80::/10")}
+
+// named returns what a destination opens that is closed to all others, and whether there is any: link-local addresses
+// by a prefix among them, and a guarded port by its very number, at the gateways or at one address.
+func (s RuleState) named(to cluster.Selector) (ports []filter.Ports, ok bool) {
+	var guarded []uint16
+	for _, at := range s.guarded() {
+		if to.Kind == cluster.SelectGateways || to.Prefix.Contains(at.Addr()) {
+			guarded = append(guarded, at.Port())
+		}
+	}
+	if to.Kind == cluster.SelectGateways || to.Prefix.IsSingleIP() {
+		ports = slices.DeleteFunc(filterPorts(to.Ports), func(p filter.Ports) bool {
+			return p.First != p.Last || !slices.Contains(guarded, p.First)
+		})
+	}
+	within := func(p netip.Prefix) bool { return p.Contains(to.Prefix.Addr()) && p.Bits() <= to.Prefix.Bits() }
+	if !slices.ContainsFunc(linkLocalRanges, within) {
+		return ports, len(ports) > 0
+	}
+	if len(guarded) == 0 {
+		return filterPorts(to.Ports), true
+	}
+	ports = append(ports, withoutPorts(filterPorts(to.Ports), guarded)...)
+	return ports, len(ports) > 0
+}
+
+// withoutPorts cuts ports out of TCP and UDP. No ranges stand for all of these two and of ICMP.
+func withoutPorts(ranges []filter.Ports, ports []uint16) []filter.Ports {
+	if len(ranges) == 0 {
+		for _, protocol := range []uint8{filter.ICMP, filter.TCP, filter.UDP} {
+			ranges = append(ranges, filter.Ports{Protocol: protocol, Last: 65535})
+		}
+	}
+	for _, port := range ports {
+		var rest []filter.Ports
+		for _, r := range ranges {
+			if r.Protocol == filter.ICMP || port < r.First || port > r.Last {
+				rest = append(rest, r)
+				continue
+			}
+			if port > r.First {
+				rest = append(rest, filter.Ports{Protocol: r.Protocol, First: r.First, Last: port - 1})
+			}
+			if port < r.Last {
+				rest = append(rest, filter.Ports{Protocol: r.Protocol, First: port + 1, Last: r.Last})
+			}
+		}
+		ranges = rest
+	}
+	return ranges
+}

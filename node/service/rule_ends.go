@@ -1,0 +1,140 @@
+package service
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"regexp"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/network"
+)
+
+// ruleEnds reads the ends of rules, and binds the names of devices to the devices that have them now.
+type ruleEnds struct {
+	rules *network.CompiledRules
+	find  func(name string) (cluster.Device, error) // its errors are for the administrator
+
+	named   []cluster.Device // those that were found, each with its RuleID
+	unnamed []cluster.Key    // those of them whose RuleID is not stored yet
+}
+
+func (s *Service) ruleEnds(c *network.CompiledRules) *ruleEnds {
+	return &ruleEnds{rules: c, find: s.deviceCalled}
+}
+
+// deviceCalled is FindDevice by the name alone: a mistyped name must not pass for the beginning of a key.
+func (s *Service) deviceCalled(name string) (cluster.Device, error) {
+	d, err := s.store.FindDevice(name)
+	switch {
+	case errors.As(err, new(*cluster.AmbiguousError)):
+		return d, api.Errorf(api.Ambiguous, "rename one of them; see `gatemesh conflicts`", "several devices are called %q", name)
+	case err == nil && d.Name == name, err != nil && !errors.Is(err, cluster.ErrNotFound):
+		return d, err
+	}
+	devices, err := s.index.read()
+	c, err2 := s.rules()
+	if err = cmp.Or(err, err2); err != nil {
+		return d, err
+	}
+	names := []string{"devices", "gateways", "internet", "any"}
+	for _, d := range devices {
+		names = append(names, d.Name)
+	}
+	hint := api.DidYouMean(name, names, "`gatemesh device list` lists them")
+	for _, kind := range []cluster.SelectorKind{cluster.SelectTag, cluster.SelectNetwork} {
+		if other := (cluster.Selector{Kind: kind, Name: name}); c.Exists(other) {
+			hint = fmt.Sprintf("did you mean %q?", other)
+		}
+	}
+	return d, api.Errorf(api.NotFound, hint, "no device is called %q", name)
+}
+
+func (e *ruleEnds) parse(which, text string) (cluster.Selector, error) {
+	end, err := cluster.ParseSelector(text)
+	if err != nil {
+		const hint = "write a device's name, tag:NAME, network:NAME, an address, a prefix, devices, gateways, internet or any"
+		return end, api.Errorf(api.Invalid, hint, "%s %.80q: %v", which, text, err)
+	}
+	if end.Kind != cluster.SelectDevice || end.Device != "" {
+		return end, nil
+	}
+	d, err := e.find(end.Name)
+	if err != nil {
+		return end, err
+	}
+	if d.RuleID == "" {
+		e.unnamed = append(e.unnamed, d.Key)
+	}
+	d.RuleID = d.RuleIDOrNew()
+	end.Device, e.named = d.RuleID, append(e.named, d)
+	return end, nil
+}
+
+// ofRule reads the ends of a rule.
+func (e *ruleEnds) ofRule(fromText, toText string) (from, to cluster.Selector, err error) {
+	if from, err = e.parse("from", fromText); err != nil {
+		return from, to, err
+	}
+	if len(from.Ports) > 0 {
+		return from, to, api.Errorf(api.Invalid, "give them with --to; answers pass by themselves", "from %q: only the destination has ports", fromText)
+	}
+	to, err = e.parse("to", toText)
+	return from, to, err
+}
+
+// barePort matches an end that has a port without a protocol, and cannot be an IPv6 address.
+var barePort = regexp.MustCompile(`^(\[.*\]|(?:device:|network:|tag:)?[^:]+):(\d+)$`)
+
+// ofFlow reads the ends of a test or an expectation, in which a bare port is one of TCP.
+func (e *ruleEnds) ofFlow(fromText, toText string) (from, to cluster.Selector, err error) {
+	if from, to, err = e.ofRule(fromText, barePort.ReplaceAllString(toText, "$1:tcp/$2")); err != nil {
+		return from, to, err
+	}
+	if err := network.CheckFlow(from, to); err != nil {
+		return from, to, api.Errorf(api.Invalid, "write it like --from anna --to 10.99.0.5:443, [fd00::5]:udp/53 or printer:icmp",
+			"from %s to %s: %v", fromText, toText, err)
+	}
+	return from, to, nil
+}
+
+// checkExists refuses a tag or a network that does not exist. orForce ends the hint for a tag.
+func (e *ruleEnds) checkExists(end cluster.Selector, orForce string) error {
+	switch {
+	case e.rules.Exists(end):
+	case end.Kind == cluster.SelectTag:
+		hint := fmt.Sprintf("give it to one with `gatemesh device set NAME --tag %s`%s", end.Name, orForce)
+		return api.Errorf(api.NotFound, api.DidYouMean(end.Name, e.rules.Tags(), hint), "no device has the tag %q", end.Name)
+	case end.Kind == cluster.SelectNetwork:
+		names := slices.Sorted(maps.Keys(e.rules.Networks))
+		return api.Errorf(api.NotFound, api.DidYouMean(end.Name, names, "`gatemesh network list` lists them"), "no network is called %q", end.Name)
+	}
+	return nil
+}
+
+// withGatewayAddress replaces a gateway's name at the beginning of a destination, unless a device has that name.
+func (s *Service) withGatewayAddress(to string) (string, error) {
+	name, port, _ := strings.Cut(to, ":")
+	if d, err := s.store.FindDevice(name); err == nil && d.Name == name {
+		return to, nil
+	}
+	gateways, err := s.store.Gateways()
+	for _, g := range gateways {
+		if g.Name == name && len(g.Mesh) > 0 {
+			return withPort(g.Mesh[0].Addr().WithZone(""), port), nil
+		}
+	}
+	return to, err
+}
+
+func withPort(a netip.Addr, port string) string {
+	if a.Is6() {
+		return fmt.Sprintf("[%s]:%s", a, port)
+	}
+	return fmt.Sprintf("%s:%s", a, port)
+}
