@@ -1,0 +1,125 @@
+package vpn
+
+import (
+	"errors"
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"gatemesh/vpn/filter"
+	"gatemesh/vpn/vpntest"
+)
+
+var flowDevice, flowServer = benchAddr(64, 1, false), benchAddr(99, 1, false)
+
+// flowOwner is a gateway that serves flowDevice, which may send to anybody and gets only answers.
+type flowOwner struct {
+	*Gateway
+	device *peer
+	far    *keypair
+	rules  *filter.Filter
+}
+
+func newFlowOwner(tb testing.TB) flowOwner {
+	o := flowOwner{Gateway: idle(tb)}
+	o.device, o.far = live(tb, o.Gateway, flowDevice)
+	discardEdges(o.Gateway)
+	o.rules = filter.Compile(filter.Policy{Sets: []filter.Set{{Devices: true}, {Prefixes: []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0")}}}, Rules: []filter.Rule{{To: 1}}})
+	o.SetFilter(o.rules, false)
+	return o
+}
+
+func (o flowOwner) receive(packet []byte) {
+	b := withRoom(packet)
+	m, _ := sealPacket(o.far, b, len(packet), defaultMTU)
+	r := &receiver{g: o.Gateway}
+	r.datagram(b, len(m), &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}, o.now())
+	r.flush(o.now())
+}
+
+func (o flowOwner) ping(first, n int) {
+	for id := range n {
+		o.receive(vpntest.EchoRequest(flowDevice, flowServer, uint16(first+id), 0, nil))
+	}
+}
+
+// answered counts the pings of the first n whose replies pass by these flows.
+func (o flowOwner) answered(flows *filter.Flows, n int) (count int) {
+	for id := range n {
+		var p filter.Packet
+		p.Parse(vpntest.EchoReply(vpntest.EchoRequest(flowDevice, flowServer, uint16(id), 0, nil)))
+		if o.rules.Pass(&p, filter.ToDevice, flows, o.now()) {
+			count++
+		}
+	}
+	return count
+}
+
+func TestFlowsAreCopiedWhenDue(t *testing.T) {
+	o := newFlowOwner(t)
+	k := o.device.key
+	a, b := idle(t, Device{Key: k}), idle(t, Device{Key: k})
+	copyTo := func(to *Gateway, want int) {
+		t.Helper()
+		if err := o.ExportFlows(to.incarnation, 300, to.ImportFlows); err != nil {
+			t.Fatal(err)
+		}
+		p := &peer{staticKey: o.device.staticKey}
+		to.importedFlows.giveTo(p, to.now())
+		if got := o.answered(&p.flows, 200); got != want || o.FlowsDue(to.incarnation) {
+			t.Errorf("the successor knows %d flows, want %d; still due: %v", got, want, o.FlowsDue(to.incarnation))
+		}
+	}
+	o.ping(0, 50)
+	copyTo(a, 0)
+	for _, to := range []*Gateway{a, b} {
+		if _, err := o.Export(k, to.incarnation, false); err != nil {
+			t.Fatal(err)
+		}
+		copyTo(to, 50)
+	}
+	if o.ping(0, 50); o.FlowsDue(b.incarnation) {
+		t.Error("flows are due that have not changed")
+	}
+	o.ping(50, 50)
+	copyTo(a, 50)
+	lost := errors.New("lost")
+	if err := o.ExportFlows(b.incarnation, 300, func([]byte) error { return lost }); !errors.Is(err, lost) {
+		t.Errorf("%v", err)
+	}
+	copyTo(b, 100)
+	if next := b.importedFlows.expire(b.now() + flowCopyLifetime + time.Second); next != 0 {
+		t.Error("the copy stays for ever")
+	}
+}
+
+func TestDeviceReportsErrorsOnlyAboutItself(t *testing.T) {
+	o := newFlowOwner(t)
+	for i, about := range []netip.Addr{flowDevice, flowDevice.Next()} {
+		quote := vpntest.Packet(flowServer, about, filter.TCP, make([]byte, 8))
+		o.receive(vpntest.Packet(flowDevice, flowServer, filter.ICMP, append([]byte{3, 4, 0, 0, 0, 0, 2, 64}, quote...)))
+		if s := o.Stats(); s.BadSource != uint64(i) || s.Denied != 0 {
+			t.Errorf("about %v: %+v", about, s)
+		}
+	}
+}
+
+func FuzzImportFlows(f *testing.F) {
+	o := newFlowOwner(f)
+	o.ping(0, 3)
+	k := Key{1}
+	_ = o.ExportFlows(1, 1000, func(chunk []byte) error {
+		f.Add(slices.Concat(k[:], chunk[len(k):], chunk)) // the second device is not enrolled
+		return nil
+	}, o.device.key)
+	g := idle(f, Device{Key: k})
+	f.Fuzz(func(t *testing.T, chunk []byte) {
+		_ = g.ImportFlows(chunk)
+		for held := range g.importedFlows.byDevice {
+			if held != k {
+				t.Fatalf("flows of %v are kept", held)
+			}
+		}
+	})
+}
