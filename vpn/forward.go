@@ -66,18 +66,19 @@ func (h hop) filtered(f *policy, p *filter.Packet, now time.Duration) hop {
 // fromDevice decides about a packet of a device.
 func (g *Gateway) fromDevice(from *peer, p *filter.Packet, now time.Duration) hop {
 	f := g.routes.policy.Load()
-	about, isError := p.About()
-	switch {
-	case g.allowed.lookup(p.Src) != from, isError && g.allowed.lookup(about) != from:
+	if about, isError := p.About(); g.allowed.lookup(p.Src) != from || isError && g.allowed.lookup(about) != from {
 		return hop{kind: badSource}
-	case !f.Pass(p, filter.FromDevice, &from.flows, now):
+	}
+	passes, forDevice := f.Judge(p, filter.FromDevice, &from.flows, now)
+	switch {
+	case !passes:
 		return hop{}
 	case p.DstPort == dnsPort && slices.Contains(g.routes.resolver.Load().addresses, p.Dst):
 		return hop{kind: toResolver}
 	}
 	h := g.deviceHop(p.Dst)
 	switch {
-	case h.kind == unreachable && !f.IsDevice(p.Dst):
+	case h.kind == unreachable && !forDevice:
 		return g.exitHop(&from.flows, p, now)
 	case f.hairpin:
 		return hop{kind: toTUN}
@@ -128,11 +129,17 @@ func (g *Gateway) fromGateway(from *trunk, p *filter.Packet, now time.Duration) 
 
 // fromHost decides about a packet of the TUN.
 func (g *Gateway) fromHost(p *filter.Packet, now time.Duration) hop {
-	f := g.routes.policy.Load()
-	if !f.hairpin && f.IsDevice(p.Src) { // it would have that device's rights
+	f, h := g.routes.policy.Load(), g.deviceHop(p.Dst)
+	switch {
+	case f.hairpin:
+		return h.filtered(f, p, now)
+	case h.kind == toPeer && f.Pass(p, filter.FromNetwork, &h.peer.flows, now):
+	case f.IsDevice(p.Src): // it would have that device's rights
 		return hop{kind: badSource}
+	case h.kind == toPeer:
+		return hop{}
 	}
-	return g.deviceHop(p.Dst).filtered(f, p, now)
+	return h
 }
 
 // decision spares the packets that follow one of the same flow all lookups. It lasts until the batch ends, so that a

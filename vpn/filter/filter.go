@@ -16,6 +16,7 @@ type Direction uint8
 const (
 	FromDevice Direction = iota
 	ToDevice
+	FromNetwork // for Pass and Judge: ToDevice, but denied if the source claims to be a device
 )
 
 func (d Direction) opposite() Direction { return d ^ 1 }
@@ -24,7 +25,7 @@ func (d Direction) opposite() Direction { return d ^ 1 }
 // Filter passes all.
 type Filter struct {
 	memo      memo
-	devices   bart.Fast[bool] // what classes says too, but small: the engine asks for each packet
+	devices   bart.Fast[bool] // what classes says too, but small and fast
 	classes   bart.Table[*class]
 	nowhere   *class // of an invalid address
 	protocols [256]*portRules
@@ -214,18 +215,35 @@ func firstCommon(used uint64, a, b, c, d []uint64) int {
 
 // Pass decides about a packet, and records in the device's flows what lets the answers pass.
 func (f *Filter) Pass(p *Packet, d Direction, flows *Flows, now time.Duration) bool {
+	passes, _ := f.Judge(p, d, flows, now)
+	return passes
+}
+
+// Judge is Pass and, at no further cost, IsDevice of the packet's other end.
+func (f *Filter) Judge(p *Packet, d Direction, flows *Flows, now time.Duration) (passes, device bool) {
 	if f == nil {
-		return true
+		return true, false
 	}
 	row, mark := f.memo.locate(p, d, flows, now)
-	if remembers(row, mark) {
-		return true
+	for i := range row {
+		if difference := row[i].Load() ^ mark; difference&^withDevice == 0 {
+			return true, difference != 0
+		}
 	}
-	passes := f.pass(p, d, flows, now)
-	if passes && p.kind != icmpError {
+	other := p.Src
+	if d == FromDevice {
+		other = p.Dst
+	}
+	if device = f.IsDevice(other); device {
+		if d == FromNetwork {
+			return false, true
+		}
+		mark |= withDevice
+	}
+	if passes = f.pass(p, min(d, ToDevice), flows, now); passes && p.kind != icmpError {
 		remember(row, mark)
 	}
-	return passes
+	return passes, device
 }
 
 func (f *Filter) pass(p *Packet, d Direction, flows *Flows, now time.Duration) bool {

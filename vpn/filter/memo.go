@@ -18,6 +18,8 @@ type memo struct {
 const (
 	memoRows = 1 << 13 // 256 KiB
 	tickBits = 30      // 2^30 ns
+
+	withDevice = memoRows // the bit above the time: the other end is a device
 )
 
 func newMemo() memo { return memo{newHashKey(), new([memoRows][4]atomic.Uint64)} }
@@ -25,13 +27,9 @@ func newMemo() memo { return memo{newHashKey(), new([memoRows][4]atomic.Uint64)}
 // locate returns the row of a packet and what stands for it there. The quote of an ICMP error does not count.
 func (m *memo) locate(p *Packet, d Direction, flows *Flows, now time.Duration) (row *[4]atomic.Uint64, mark uint64) {
 	tick := uint64(now >> tickBits)
-	how := uint64(d) | uint64(p.kind)<<1 | uint64(p.flags)<<4 | tick/memoRows<<6
+	how := uint64(d) | uint64(p.kind)<<2 | uint64(p.flags)<<5 | tick/memoRows<<7
 	hash := m.key.hash(p, d, how<<48^uint64(uintptr(unsafe.Pointer(flows)))) // other Flows have yet to record it
-	return &m.rows[hash%memoRows], hash&^(memoRows-1) | tick%memoRows
-}
-
-func remembers(row *[4]atomic.Uint64, mark uint64) bool {
-	return row[0].Load() == mark || row[1].Load() == mark || row[2].Load() == mark || row[3].Load() == mark
+	return &m.rows[hash%memoRows], hash&^(2*memoRows-1) | tick%memoRows
 }
 
 // remember takes the first place that is not of this second.

@@ -183,8 +183,15 @@ func TestAgainstReference(t *testing.T) {
 				now += rapid.SampledFrom([]time.Duration{0, 0, 0, refreshAfter, 3 * refreshAfter}).Draw(t, "pause")
 				var p Packet
 				p.Parse(f.packet(d, opens))
-				if got := filter.Pass(&p, d, flows, now); got != r.pass(f, d, opens, now) {
-					t.Fatalf("%+v in direction %d passes: %v", p, d, got)
+				asked := d
+				if d == ToDevice && rapid.Bool().Draw(t, "from a network") {
+					asked = FromNetwork
+				}
+				passes := (asked != FromNetwork || !dst.device) && r.pass(f, d, opens, now)
+				for range 2 { // the second time from memory
+					if got, device := filter.Judge(&p, asked, flows, now); got != passes || device != dst.device {
+						t.Fatalf("%+v in direction %d passes: %v, with a device: %v", p, asked, got, device)
+					}
 				}
 			}
 		}
