@@ -200,6 +200,23 @@ type Gateway struct {
 	Protocol    uint       `json:"protocol"`        // spoken with this gateway; 0: not connected
 	Relay       string     `json:"relay"`           // name of the gateway through which this one reaches it; "": none
 	Format      int        `json:"format"`          // newest data format that it understands
+	Trunk       Trunk      `json:"trunk"`
+}
+
+// States of a trunk.
+const (
+	TrunkDirect = "direct" // WireGuard between the two gateways
+	TrunkMesh   = "mesh"   // over their mesh connection, because WireGuard does not get through
+	TrunkNone   = "none"   // it is this gateway, is not alive, or has an earlier version
+)
+
+// Trunk is the tunnel in which the gateway that answers exchanges packets with another one. It counts since it started.
+type Trunk struct {
+	State     string `json:"state"` // TrunkDirect, TrunkMesh or TrunkNone
+	RxBytes   uint64 `json:"rx_bytes"`
+	TxBytes   uint64 `json:"tx_bytes"`
+	MeshBytes uint64 `json:"mesh_bytes"` // of TxBytes
+	Dropped   uint64 `json:"dropped"`    // packets
 }
 
 // Drain starts or ends a drain.

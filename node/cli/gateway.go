@@ -97,16 +97,24 @@ func gatewayDetails(w io.Writer, gateways []api.Gateway) error {
 		}
 		_, err := fmt.Fprintf(w, "name         %s\nid           %s\nstate        %s\nrole         %s\nsite         %s\nsessions     %d of %d\n"+
 			"public       %s\nmesh         %s\nhost         %s\nsystem       %s, %s\nversion      %s (protocol %s, data format %d)\n"+
-			"admitted     %s\nstarted      %s\nround trip   %s\nclock        %s\n",
+			"admitted     %s\nstarted      %s\nround trip   %s\nclock        %s\ntrunk        %s\n",
 			g.Name, g.ID, stateSince(g, now), g.Role, dash(g.Site), g.Sessions, g.Capacity, dash(g.Public)+holding(g),
 			dash(strings.Join(g.Addresses, ", ")), dash(g.Hostname), g.OS, g.Arch, dash(g.Version), protocol(g), g.Format,
 			admitted, ago(started(g), now), milliseconds(g.RoundTrip, ""),
-			milliseconds(g.ClockOffset, "ahead of this gateway's"))
+			milliseconds(g.ClockOffset, "ahead of this gateway's"), trunkText(g.Trunk))
 		if err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+func trunkText(t api.Trunk) string {
+	way := map[string]string{api.TrunkDirect: "direct", api.TrunkMesh: "over the mesh"}[t.State]
+	if way == "" || t.RxBytes+t.TxBytes == 0 {
+		return dash(way)
+	}
+	return fmt.Sprintf("%s, %s received, %s sent", way, bytesText(t.RxBytes), bytesText(t.TxBytes))
 }
 
 func started(g api.Gateway) *time.Time {

@@ -1,6 +1,7 @@
 package labtest
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -20,7 +21,8 @@ const EchoPort = 7
 // a TCP echo.
 type Host struct {
 	*Node
-	streams int // so far
+	streams int        // so far
+	inner   netip.Addr // to which streams go; invalid: its address on the LAN
 }
 
 // Host makes a host. It has no route but to the LAN: gateways must masquerade.
@@ -31,6 +33,9 @@ func (l *Lab) Host(name string) *Host {
 	h.Echo(netip.AddrPortFrom(h.LAN, EchoPort))
 	return h
 }
+
+// AsHost returns the client as the far end of streams, at its first address inside the tunnel.
+func (c *Client) AsHost() *Host { return &Host{Node: c.Node, inner: c.Config.Addresses[0].Addr()} }
 
 // Echo sends back whatever arrives by TCP at an address of the node, until the
 // test ends.
@@ -124,7 +129,7 @@ func (n *Node) Stream(host *Host, d time.Duration, flags ...string) (s Stream, e
 	port := host.listenForStream()
 	ctx, cancel := context.WithTimeout(context.Background(), d+runLimit)
 	defer cancel()
-	args := []string{"iperf3", "-J", "-c", host.LAN.String(), "-p", port, "-t", strconv.Itoa(max(1, int(d.Seconds())))}
+	args := []string{"iperf3", "-J", "-c", cmp.Or(host.inner, host.LAN).String(), "-p", port, "-t", strconv.Itoa(max(1, int(d.Seconds())))}
 	out, err := output(n.Command(ctx, append(args, flags...)...), "")
 	var report struct {
 		Error string

@@ -27,6 +27,7 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 	all = append(all, s.checkGateways(r, seen)...)
 	all = append(all, s.checkReach(ctx, r)...)
 	all = append(all, s.checkProxies()...)
+	all = append(all, s.checkTrunks(r)...)
 	all = append(all, s.checkPolicy(ctx)...)
 	all = append(all, s.checkVersions(), s.checkReplicas(r))
 	all = append(all, lan...)

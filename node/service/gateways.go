@@ -68,6 +68,7 @@ func (s *Service) gateway(r *Running, g cluster.Gateway, members map[cluster.Nod
 		Version: g.Version, OS: g.OS, Arch: g.Arch, Hostname: g.Hostname, Started: g.Started,
 		Role: roleOf(g.Standby), Addresses: []string{}, Format: max(1, g.Format), Holds: s.heldBy(g.Node),
 	}
+	out.Trunk = trunkOf(r.Engine.TrunkStats(g.Node))
 	if g.Format >= cluster.PeopleFormat { // a downgraded gateway leaves them in its entry
 		out.Admin, out.Dataplane = g.Admin, g.Dataplane
 	}

@@ -1,0 +1,63 @@
+package network
+
+import (
+	"bytes"
+	"context"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+// A flood must leave the connection to heartbeats, and still use it.
+func TestDetourFollowsTheLink(t *testing.T) {
+	for _, link := range []struct {
+		rate, least int // bytes per second: of the link, and to arrive
+		roundTrip   time.Duration
+	}{{125_000, 75_000, 20 * time.Millisecond}, {100_000_000, 2_500_000, 20 * time.Millisecond}} {
+		synctest.Test(t, func(t *testing.T) {
+			var arrived atomic.Int64
+			d := newDetour(func(_ context.Context, batch []byte) error {
+				busy := time.Duration(len(batch)) * time.Second / time.Duration(link.rate)
+				if _, err := splitDetour(batch); err != nil || busy > 150*time.Millisecond {
+					t.Errorf("a batch takes the link for %v: %v", busy, err)
+				}
+				time.Sleep(busy + link.roundTrip)
+				arrived.Add(int64(len(batch)))
+				return nil
+			})
+			go d.run(t.Context())
+			packet := make([]byte, 1400)
+			for range 300 {
+				for n := 0; d.put(packet); n++ {
+					if n > 2*detourQueue/len(packet) {
+						t.Fatal("the queue has no end")
+					}
+				}
+				time.Sleep(10 * time.Millisecond)
+			}
+			if rate := int(arrived.Load() / 3); rate < link.least {
+				t.Errorf("%d of %d bytes per second arrive", rate, link.rate)
+			}
+			time.Sleep(5 * time.Second)
+		})
+	}
+}
+
+func FuzzSplitDetour(f *testing.F) {
+	f.Add(append([]byte{0, 20}, make([]byte, 20)...))
+	f.Add([]byte{0, 0, 255, 255, 1})
+	f.Fuzz(func(t *testing.T, batch []byte) {
+		packets, err := splitDetour(batch)
+		if err != nil || len(batch) > maxBatch {
+			return
+		}
+		d := newDetour(nil)
+		for _, p := range packets {
+			d.put(p)
+		}
+		if again := d.take(nil, maxBatch); !bytes.Equal(again, batch) {
+			t.Errorf("%x became %x", batch, again)
+		}
+	})
+}

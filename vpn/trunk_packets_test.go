@@ -1,0 +1,74 @@
+package vpn
+
+import (
+	"net/netip"
+	"testing"
+
+	"golang.zx2c4.com/wireguard/conn"
+
+	"gatemesh/vpn/vpntest"
+)
+
+// countingBind counts what is sent, and sends nothing.
+type countingBind struct {
+	conn.Bind
+	calls, messages int
+}
+
+func (b *countingBind) Send(messages [][]byte, _ conn.Endpoint) error {
+	b.calls, b.messages = b.calls+1, b.messages+len(messages)
+	return nil
+}
+
+func TestTrunkKeepsBatchesAndAllocatesNothing(t *testing.T) {
+	const batch, runs = 8, 200
+	g := idle(t)
+	here, there := netip.MustParseAddr("10.0.0.9"), netip.MustParseAddr("10.0.0.10")
+	_, device := live(t, g, here)
+	bind := &countingBind{Bind: g.cfg.Bind}
+	g.cfg.Bind, g.batch = bind, batch
+	g.SetFilter(nil, false)
+	g.SetOwners(Owner{[]netip.Prefix{netip.PrefixFrom(there, 32)}, PartnerID{2}})
+
+	to := g.trunkTo(PartnerID{2})
+	g.setMember(to, Trunk{Key: Key{9}, Alive: true})
+	p := to.member.Load().peer
+	kp := newKeypair(p, nil, &keys{send: Key{1}, receive: Key{2}, local: 1 << 19, remote: 7}, g.now(), true)
+	gateway := newKeypair(nil, nil, &keys{send: Key{2}, receive: Key{1}, local: 7, remote: 1 << 19}, g.now(), false)
+	g.indices.put(kp)
+	from := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}
+	g.useAtTrunk(p, kp, newEndpoint(from), g.now())
+
+	r, buffers := &receiver{g: g}, makeBuffers(batch)
+	pass := func(sender *keypair, packet []byte) {
+		for _, b := range buffers {
+			copy(b[headerSize:], packet)
+			m, _ := sealPacket(sender, b, len(packet), defaultMTU)
+			r.datagram(b, len(m), from, g.now())
+		}
+		r.flush(g.now())
+	}
+	up, down := vpntest.Packet(here, there, 17, make([]byte, 1000)), vpntest.Packet(there, here, 17, make([]byte, 1000))
+	n := testing.AllocsPerRun(runs-1, func() {
+		pass(device, up)
+		pass(gateway, down)
+	})
+	if n != 0 || bind.calls != 2*runs || bind.messages != 2*runs*batch {
+		t.Errorf("%v allocations, %d messages in %d calls", n, bind.messages, bind.calls)
+	}
+}
+
+// BenchmarkSetOwners is the failover of 10,000 of 20,000 devices.
+func BenchmarkSetOwners(b *testing.B) {
+	g, all := idle(b), make([]Owner, 20_000)
+	for i := range all {
+		all[i] = Owner{[]netip.Prefix{
+			netip.PrefixFrom(netip.AddrFrom4([4]byte{100, 64, byte(i >> 8), byte(i)}), 32),
+			netip.PrefixFrom(netip.AddrFrom16([16]byte{0: 0xfd, 14: byte(i >> 8), 15: byte(i)}), 128),
+		}, PartnerID{1}}
+	}
+	g.SetOwners(all...)
+	for b.Loop() {
+		g.SetOwners(all[:10_000]...)
+	}
+}

@@ -1,0 +1,243 @@
+package vpn_test
+
+import (
+	"net/netip"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/vpn"
+	"gatemesh/vpn/vpntest"
+)
+
+// site is a gateway with a gateway key and a network behind it, whose detour takes 1 ms.
+type site struct {
+	*gateway
+	id              vpn.PartnerID
+	private, public vpn.Key
+	lan             netip.Addr
+	got             atomic.Int64 // packets that reached its TUN
+	strays          atomic.Int64 // calls of Config.Unknown
+}
+
+func (w *world) site(n byte) *site {
+	s := &site{id: vpn.PartnerID{n}, lan: netip.AddrFrom4([4]byte{10, 99, n, 5})}
+	s.private, s.public = vpntest.NewKey()
+	s.start(w, 0)
+	return s
+}
+
+func (s *site) start(w *world, clock time.Duration) {
+	s.gateway = w.gateway(netip.AddrFrom4([4]byte{192, 0, 2, s.id[0]}).String(), func(c *vpn.Config) {
+		c.GatewayKey, c.Now = s.private, func() time.Time { return time.Now().Add(clock) }
+		c.Unknown = func(uint32, vpn.Route, []byte) { s.strays.Add(1) }
+	})
+	s.tun.Handle(func([]byte) { s.got.Add(1) })
+}
+
+// meet gives s a trunk to another site, at that one's address unless others are given.
+func (s *site) meet(o *site, addrs ...netip.AddrPort) {
+	if addrs == nil {
+		addrs = []netip.AddrPort{o.addr}
+	}
+	far := o.Gateway
+	s.SetOwners(vpn.Owner{Prefixes: []netip.Prefix{netip.PrefixFrom(o.lan, 24)}, Gateway: o.id})
+	s.SetTrunks(vpn.Trunk{ID: o.id, Key: o.public, Alive: true, Incarnation: o.Incarnation(), Addrs: addrs, Detour: func(p []byte) bool {
+		p = slices.Clone(p)
+		time.AfterFunc(time.Millisecond, func() { far.FromDetour(s.id, [][]byte{p}) })
+		return true
+	}})
+}
+
+func (w *world) twoSites() (a, b *site) {
+	a, b = w.site(1), w.site(2)
+	a.meet(b)
+	b.meet(a)
+	return a, b
+}
+
+const trunkPacket = 100 // bytes
+
+// flow sends n packets in each direction, a pause apart, and returns how many were lost and how many took the detour.
+func flow(n int, pause time.Duration, directions ...[2]*site) (lost, detoured int) {
+	count := func(sign int) {
+		for _, d := range directions {
+			lost -= sign * int(d[1].got.Load())
+			detoured += sign * int(d[0].TrunkStats(d[1].id).DetourBytes) / trunkPacket
+		}
+	}
+	count(-1)
+	for range n {
+		for _, d := range directions {
+			d[0].tun.Inject(vpntest.Packet(d[0].lan, d[1].lan, 17, make([]byte, trunkPacket-20)))
+			lost++
+		}
+		time.Sleep(pause)
+	}
+	time.Sleep(10 * time.Millisecond)
+	synctest.Wait()
+	count(1)
+	return lost, detoured
+}
+
+func oneWay(a, b *site) [][2]*site   { return [][2]*site{{a, b}} }
+func bothWays(a, b *site) [][2]*site { return [][2]*site{{a, b}, {b, a}} }
+
+func wantFlow(t *testing.T, what string, n int, pause time.Duration, directions [][2]*site, maxLost, maxDetoured int) {
+	t.Helper()
+	if lost, detoured := flow(n, pause, directions...); lost < 0 || lost > maxLost || detoured > maxDetoured {
+		t.Errorf("%s: %d packets lost and %d detoured, want at most %d and %d", what, lost, detoured, maxLost, maxDetoured)
+	}
+}
+
+func TestTrunkCarries(t *testing.T) {
+	bubble(t, func(t *testing.T, w *world) {
+		a, b := w.twoSites()
+		datagrams := func() int { return w.dataFrom(a.addr.Addr()) + w.dataFrom(b.addr.Addr()) + w.count(a.addr.Addr(), 1) }
+		if time.Sleep(time.Minute); datagrams() != 0 {
+			t.Error("a trunk without packets sends")
+		}
+		wantFlow(t, "from the first packet on", 100, time.Millisecond, oneWay(a, b), 0, 3)
+
+		a.SetSendDeadline(time.Time{})
+		a.SetPartitionSuspected(true)
+		a.Refresh()
+		a.Drop(b.public)
+		a.Pause(b.public)
+		if err := a.SetClusterKeys(); err != nil {
+			t.Fatal(err)
+		}
+		wantFlow(t, "after all that ends a device's session", 30, 100*time.Millisecond, oneWay(a, b), 0, 0)
+		if s := a.TrunkStats(b.id); !s.Direct || s.TxBytes != 130*trunkPacket || b.TrunkStats(a.id).RxBytes != s.TxBytes {
+			t.Errorf("%+v", s)
+		}
+		time.Sleep(time.Second)
+		before := datagrams()
+		for _, s := range []*site{a, b} {
+			if n := s.Count() + len(s.Sessions()) + len(s.happened(vpn.Confirmed)); n != 0 || s.Stats() != (vpn.Stats{}) {
+				t.Errorf("the trunk counts as a device: %d, %+v", n, s.Stats())
+			}
+		}
+		if time.Sleep(time.Hour); datagrams() != before {
+			t.Error("a trunk that has become idle sends")
+		}
+		wantFlow(t, "after an hour", 100, time.Millisecond, oneWay(b, a), 0, 3)
+	})
+}
+
+func TestTrunkRekeys(t *testing.T) {
+	for name, directions := range map[string]func(a, b *site) [][2]*site{"one way": oneWay, "crossed handshakes": bothWays} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				w := newWorld(t)
+				w.net.SetFaults(vpntest.Faults{Latency: 150 * time.Millisecond}) // so that packets are always under way
+				a, b := w.twoSites()
+				lost, _ := flow(10, 100*time.Millisecond, directions(a, b)...)
+				more, detoured := flow(4500, 100*time.Millisecond, directions(a, b)...)
+				last, _ := flow(1, time.Second, directions(a, b)...)
+				initiations := w.count(a.addr.Addr(), 1) + w.count(b.addr.Addr(), 1)
+				if lost += more + last; lost != 0 || detoured != 0 || initiations < 4 || initiations > 8 {
+					t.Errorf("%d packets lost, %d detoured, %d initiations", lost, detoured, initiations)
+				}
+			})
+		})
+	}
+}
+
+func TestTrunkAfterRestart(t *testing.T) {
+	bubble(t, func(t *testing.T, w *world) {
+		a, b := w.twoSites()
+		flow(10, 10*time.Millisecond, bothWays(a, b)...)
+		recorded := w.messages(b.addr.Addr(), 1)[0]
+		restart := func(clock time.Duration) {
+			b.kill()
+			b.start(w, clock)
+			b.meet(a)
+		}
+		restart(-time.Hour)
+		a.meet(b)
+		wantFlow(t, "to a gateway that has lost its keys", 100, time.Millisecond, oneWay(a, b), 0, 3)
+
+		restart(-2 * time.Hour)
+		a.meet(b, netip.MustParseAddrPort("192.0.2.99:1")) // only b can begin
+		w.net.Send(recorded.From, recorded.To, recorded.Payload)
+		time.Sleep(50 * time.Millisecond)
+		w.net.Router(b.addr.Addr(), vpntest.Symmetric)
+		wantFlow(t, "from one whose clock went back, after a replay", 100, time.Millisecond, oneWay(b, a), 0, 3)
+	})
+	bubble(t, func(t *testing.T, w *world) {
+		a, b := w.twoSites()
+		flow(10, 10*time.Millisecond, oneWay(a, b)...)
+		b.kill()
+		b.start(w, 0)
+		b.meet(a)
+		wantFlow(t, "without the news", 30, 100*time.Millisecond, oneWay(a, b), 10, 20)
+		if b.strays.Load() != 0 {
+			t.Error("messages under the former keys were taken for a device's")
+		}
+	})
+}
+
+func TestTrunkWithoutDirectWay(t *testing.T) {
+	const pause = 100 * time.Millisecond
+	bubble(t, func(t *testing.T, w *world) {
+		a, b := w.twoSites()
+		flow(10, pause, bothWays(a, b)...)
+		w.net.Deafen(b.addr.Addr(), true)
+		wantFlow(t, "one direction fails", 30, pause, bothWays(a, b), 21, 60)
+		before := w.count(a.addr.Addr(), 1)
+		wantFlow(t, "by the detour", 600, pause, bothWays(a, b), 0, 1200)
+		if n := w.count(a.addr.Addr(), 1) - before; n > 15 || a.TrunkStats(b.id).Direct {
+			t.Errorf("%d initiations in a minute, %+v", n, a.TrunkStats(b.id))
+		}
+		w.net.Deafen(b.addr.Addr(), false)
+		wantFlow(t, "it works again", 200, pause, bothWays(a, b), 0, 102)
+	})
+	bubble(t, func(t *testing.T, w *world) {
+		a, b := w.site(1), w.site(2)
+		w.net.Router(b.addr.Addr(), vpntest.Symmetric)
+		a.meet(b)
+		b.meet(a, netip.MustParseAddrPort("10.0.0.1:51820"), a.addr)
+		wantFlow(t, "to a gateway behind a NAT, which needs the second address", 50, pause, oneWay(a, b), 0, 7)
+	})
+}
+
+func TestTrunkIsForMembers(t *testing.T) {
+	bubble(t, func(t *testing.T, w *world) {
+		a, b := w.twoSites()
+		flow(10, 10*time.Millisecond, oneWay(b, a)...)
+		impostor := w.client(1, a.addr, func(c *vpntest.ClientConfig, d *vpn.Device) { c.PrivateKey, d.Key = b.private, b.public })
+		if impostor.Ping(inner4, time.Second); a.Count() != 0 {
+			t.Error("a gateway's key was served as a device")
+		}
+		impostor.Close()
+
+		a.SetTrunks()
+		if lost, _ := flow(30, 100*time.Millisecond, bothWays(a, b)...); lost != 60 {
+			t.Errorf("%d packets passed to or from a gateway that is no member", 60-lost)
+		}
+		// Its key is still enrolled, so a answers it as a pinhole.
+		if _, open := a.Pinhole(b.public); open || b.TrunkStats(a.id).Direct {
+			t.Error("a pinhole was taken for a trunk")
+		}
+	})
+}
+
+func TestTrunkTakesNoDatagramOfItsOwn(t *testing.T) {
+	bubble(t, func(t *testing.T, w *world) {
+		a, b := w.twoSites()
+		far6 := netip.MustParseAddrPort("[2001:db8::2]:51820")
+		a.meet(b, b.addr, far6)
+		for _, to := range []netip.Addr{b.addr.Addr(), far6.Addr()} {
+			a.SetOwners(vpn.Owner{Prefixes: []netip.Prefix{netip.PrefixFrom(to, to.BitLen())}, Gateway: b.id})
+			a.tun.Inject(vpntest.Packet(to.Prev(), to, 17, []byte{51820 >> 8, 51820 & 255, 51820 >> 8, 51820 & 255, 0, 8, 0, 0}))
+			a.tun.Inject(vpntest.Packet(to.Prev(), to, 17, []byte{51820 >> 8, 51820 & 255, 0, 53, 0, 8, 0, 0}))
+		}
+		time.Sleep(time.Second)
+		if s := a.TrunkStats(b.id); s.Dropped != 2 || b.got.Load() != 2 {
+			t.Errorf("%d packets arrived, %+v", b.got.Load(), s)
+		}
+	})
+}
