@@ -12,6 +12,7 @@ import (
 	"io"
 	"maps"
 	"net/http"
+	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -406,6 +407,8 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 	if err := cmp.Or(err1, err2, err3, socket.Backup(ctx, &backup)); err != nil {
 		g.t.Fatal(err)
 	}
+	kept := api.NewNetwork{Name: "kept", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.98.0.0/24")}, Via: []string{"gwa"}}
+	_, _ = socket.AddNetwork(ctx, kept) // it exists after the first role
 	device := func(name string) string {
 		return fmt.Sprintf(`{"name":"%s-%s","public_key":%q}`, me, name, randomKey())
 	}
@@ -457,6 +460,10 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 		"DELETE /v1/me/devices/{ref}":      {me + "-kept", "", 404}, // not the caller's own
 		"PUT /v1/me/password":              {"", `{"old":` + password + `,"new":` + password + `}`, 200},
 		"PUT /v1/me/totp":                  {"", `{"password":` + password + `,"secret":"` + strings.Repeat("A", 32) + `","code":"no"}`, 400},
+		"POST /v1/networks":                {"", `{"name":"lan","prefixes":["10.99.0.0/24"],"via":["gwa"],"routed":false}`, 200},
+		"GET /v1/networks/{ref}":           {"kept", "", 200},
+		"PATCH /v1/networks/{ref}":         {"lan", `{"prefixes":["10.99.0.0/16"]}`, 200},
+		"DELETE /v1/networks/{ref}":        {"lan", "", 200},
 		"POST /v1/reset":                   {"", "{}", atTheEnd},
 		"POST /v1/restore":                 {"", backup.String(), 200},
 		"POST /v1/restore/encrypted":       {"", `{"file":"bm8gYmFja3Vw","passphrase":` + password + `}`, 400},

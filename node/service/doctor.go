@@ -23,6 +23,7 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 	all := []api.Check{CheckDirectory(s.cfg.Data), s.checkDisk(), s.checkDataplane(r)}
 	all = append(all, r.DNS.Probe(ctx)...) // first: it finds loops
 	all = append(all, s.standingChecks(r)...)
+	all = append(all, s.checkNetworkConflicts()...)
 	seen, lan := s.checkLAN(ctx)
 	all = append(all, s.checkGateways(r, seen)...)
 	all = append(all, s.checkReach(ctx, r)...)

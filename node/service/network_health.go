@@ -115,6 +115,20 @@ func (s *Service) checkNetworks(r *Running) []api.Check {
 	return slices.Concat(all, r.CheckRoutes(), checkStateful(host))
 }
 
+// checkNetworkConflicts reports networks that were defined on both sides of a partition. It passes over all device names.
+func (s *Service) checkNetworkConflicts() (all []api.Check) {
+	conflicts, _ := s.store.Conflicts() // checkNetworks reports a store that cannot be read
+	for _, c := range conflicts {
+		if c.Ref.Kind == cluster.KindNetwork {
+			all = append(all, api.Check{
+				Name: "networks", Result: api.Warn, Hint: "see `gatemesh conflicts`",
+				Text: fmt.Sprintf("network %q was changed at two gateways that did not see each other; one change is lost", c.Ref.ID),
+			})
+		}
+	}
+	return all
+}
+
 // checkStateful reports a firewall that lets devices through, but not to or from routed networks.
 func checkStateful(h tun.Host) []api.Check {
 	if len(h.Stateful) == 0 || len(h.Blocking) > 0 {

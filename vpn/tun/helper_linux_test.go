@@ -35,7 +35,7 @@ import (
 const helperVariable = "GATEMESH_TUN_HELPER"
 
 type tunOrder struct {
-	Do     string // open, prefixes, close, close locked, dial, serve, advertise, blocking, overlap
+	Do     string // open, prefixes, networks, use, close, close locked, dial, serve, advertise, blocking, overlap
 	ID     string // of the TUN
 	Config Config
 	Device []netip.Addr   // open: addresses of the device
@@ -108,6 +108,11 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		return a, err
 	case "prefixes":
 		return a, h.tuns[o.ID].SetPrefixes(o.Config.Addresses, o.Config.Masquerade)
+	case "networks":
+		return a, h.tuns[o.ID].SetNetworks(o.Config.Networks)
+	case "use":
+		use, err := ReadHostUse("")
+		return tunAnswer{Text: fmt.Sprint(use.Local, "\n", use.Remote)}, err
 	case "close":
 		x := h.tuns[o.ID]
 		if x.stock != nil {

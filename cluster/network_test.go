@@ -1,0 +1,122 @@
+package cluster
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"reflect"
+	"strings"
+	"testing"
+	"time"
+)
+
+func testNetwork(name, prefixes string, via ...int) Network {
+	n := Network{Name: name, Prefixes: splitPrefixes([]byte(prefixes))}
+	for _, i := range via {
+		n.Via = append(n.Via, memberNode(i))
+	}
+	return n
+}
+
+func newNetworkCrew(t *testing.T, n int) *crew {
+	c := newCrew(t, n)
+	var old *OldFormatError
+	if err := c.all[0].AddNetwork(t.Context(), testNetwork("early", "10.9.0.0/24", 0)); !errors.As(err, &old) {
+		t.Fatalf("before all understand networks: %v", err)
+	}
+	for _, s := range c.all {
+		check(t, s.PutGateway(t.Context(), Gateway{Node: s.node, Format: Format}))
+	}
+	converge(t, c.all...)
+	return c
+}
+
+func TestNetworkRefused(t *testing.T) {
+	s := newNetworkCrew(t, 1).all[0]
+	check(t, s.AddNetwork(t.Context(), testNetwork("servers", "10.99.0.0/24 fd99::/64", 0)))
+	for prefixes, want := range map[string]string{
+		"10.99.0.128/25":          `overlaps network "servers" (10.99.0.0/24)`,
+		"fd99::/48":               `overlaps network "servers" (fd99::/64)`,
+		"10.0.0.0/16":             "overlaps the address pool (10.0.0.0/24)",
+		"0.0.0.0/0":               "default route",
+		"::/0":                    "default route",
+		"128.0.0.0/1":             "link-local",
+		"127.0.0.0/24":            "loopback",
+		"ff02::/16":               "multicast",
+		"10.1.0.1/24":             "want 10.1.0.0/24",
+		"10.1.0.0/16 10.1.2.0/24": "which overlap",
+		"":                        "at least 1",
+	} {
+		if err := s.AddNetwork(t.Context(), testNetwork("other", prefixes, 0)); !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%s: %v, want %s", prefixes, err, want)
+		}
+	}
+	err := s.SetSettings(t.Context(), map[string][]byte{SettingPool: []byte("10.99.0.0/16")})
+	if !strings.Contains(fmt.Sprint(err), `overlaps network "servers"`) {
+		t.Errorf("the pool grows into a network: %v", err)
+	}
+
+	moved := NetworkEdits{Put: []Network{testNetwork("new", "fd99::/64", 0), testNetwork("servers", "10.99.0.0/24", 0)}}
+	for i, apply := range []func() error{
+		func() error { return s.TryNetworks(t.Context(), moved) }, func() error { return s.ApplyNetworks(t.Context(), moved) },
+	} {
+		check(t, apply())
+		if all, _ := s.Networks(); len(all) != i+1 {
+			t.Errorf("a prefix passes to another network, step %d: %v", i, all)
+		}
+	}
+}
+
+func TestNetworksAfterPartition(t *testing.T) {
+	c := newNetworkCrew(t, 3)
+	a, b := c.all[0], c.all[1]
+	check(t, a.AddNetwork(t.Context(), testNetwork("z-first", "10.99.0.0/24", 0, 2)))
+	check(t, a.AddNetwork(t.Context(), testNetwork("same", "10.1.0.0/24", 0)))
+	check(t, a.SetSettings(t.Context(), map[string][]byte{SettingPool: []byte("10.77.0.0/16")}))
+	c.clock.move(time.Second)
+	check(t, b.AddNetwork(t.Context(), testNetwork("second", "10.99.0.0/16 10.98.0.0/24 10.77.1.0/24", 1)))
+	check(t, b.AddNetwork(t.Context(), testNetwork("same", "10.2.0.0/24", 1)))
+	check(t, b.Evict(t.Context(), memberNode(2)))
+	converge(t, a, b)
+	want := func(text string) {
+		t.Helper()
+		for _, s := range []*Store{a, b} {
+			all, err := s.Networks()
+			check(t, err)
+			got := ""
+			for _, n := range all {
+				got += fmt.Sprintln(n.Name, n.Prefixes, len(n.Via), n.Shadowed)
+			}
+			if got != text {
+				t.Errorf("got\n%swant\n%s", got, text)
+			}
+		}
+	}
+	const same, pool = "same [10.2.0.0/24] 1 []\n", "{10.77.1.0/24 the address pool 10.77.0.0/16}"
+	want(same + `second [10.98.0.0/24] 1 [{10.99.0.0/16 network "z-first" 10.99.0.0/24} ` + pool + "]\nz-first [10.99.0.0/24] 1 []\n")
+	if lost := sameConflicts(t, a, b); len(lost) != 1 || lost[0].Ref != (Ref{KindNetwork, "same"}) {
+		t.Errorf("conflicts: %+v", lost)
+	}
+
+	check(t, a.EditNetwork(t.Context(), "second", func(n *Network) error { n.Routed = true; return nil }))
+	check(t, a.RemoveNetwork(t.Context(), "z-first"))
+	converge(t, a, b)
+	want(same + "second [10.99.0.0/16 10.98.0.0/24] 1 [" + pool + "]\n")
+}
+
+func FuzzDecodeNetwork(f *testing.F) {
+	n := testNetwork("n", "10.99.0.0/24 fd99::/64 0.0.0.0/0", 0)
+	n.Probe, n.Routed = netip.MustParseAddrPort("[fd99::5]:0"), true
+	f.Add(n.encode())
+	f.Fuzz(func(t *testing.T, value []byte) {
+		n := decodeNetwork("n", value)
+		if again := decodeNetwork("n", n.encode()); !reflect.DeepEqual(again, n) {
+			t.Errorf("%v becomes %v", n, again)
+		}
+		for _, p := range n.Prefixes {
+			if unfitPrefix(p) != "" {
+				t.Error(p)
+			}
+		}
+	})
+}

@@ -1,0 +1,117 @@
+package network
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"net/netip"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/vpn/tun"
+)
+
+func TestOrderExits(t *testing.T) {
+	for want, all := range map[string][]candidate{
+		"dcba": {{fitness: Fit, distance: 2, rtt: 9}, {fitness: Fit, distance: 2, rtt: 5}, {fitness: Fit, distance: 1, rtt: 7}, {fitness: Fit}},
+		"cab":  {{fitness: Reluctant}, {fitness: Fit, reach: doubtful}, {fitness: Fit, distance: 2}, {fitness: Fit, reach: unreached}, {}},
+		"ba":   {{fitness: Fit, masquerades: true}, {fitness: Fit, distance: 2}},
+		"ab":   {{fitness: Fit, reach: unreached}, {fitness: Fit, reach: unreached}, {reach: reached}},
+	} {
+		for i := range all {
+			all[i].node[0] = byte('a' + i)
+		}
+		var got []byte
+		for _, c := range orderExits(all) {
+			got = append(got, c.node[0])
+		}
+		if string(got) != want {
+			t.Errorf("%s, want %s", got, want)
+		}
+	}
+}
+
+func TestExitsOwnAddress(t *testing.T) {
+	mesh := []netip.AddrPort{netip.MustParseAddrPort("192.0.2.2:7946"), netip.MustParseAddrPort("10.99.0.2:7946")}
+	routes := routesOf([]netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}, []candidate{{}, {node: cluster.Node{2}, mesh: mesh}})
+	if len(routes) != 2 || routes[1].Prefix.String() != "10.99.0.2/32" || len(routes[1].Exits) != 1 || routes[1].Exits[0][0] != 2 {
+		t.Error(routes)
+	}
+}
+
+func TestSteadyRTT(t *testing.T) {
+	var steady time.Duration
+	for _, step := range [][2]time.Duration{{1, 1}, {3, 1}, {40, 40}, {49, 40}, {31, 40}, {20, 20}} {
+		if steady = steadyRTT(steady, step[0]*time.Millisecond); steady != step[1]*time.Millisecond {
+			t.Errorf("after %d ms: %v", step[0], steady)
+		}
+	}
+}
+
+func TestProbeHistory(t *testing.T) {
+	for answers, want := range map[string]string{"+-+--+-+++": "0000111110", "-----+----+++": "1112211112110"} {
+		h, got := newProbeHistory(), ""
+		for _, a := range answers {
+			h = h.after(a == '+')
+			got += fmt.Sprint(h.reach)
+		}
+		if got != want {
+			t.Errorf("%s: %s, want %s", answers, got, want)
+		}
+	}
+}
+
+func TestProbe(t *testing.T) {
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	to := netip.MustParseAddrPort(l.Addr().String())
+	open := Probe(ctx, to)
+	if l.Close(); open != nil || Probe(ctx, to) == nil {
+		t.Errorf("an open port: %v; or a closed one passes", open)
+	}
+	if err := Probe(ctx, netip.AddrPortFrom(to.Addr(), 0)); err != nil && strings.Contains(err.Error(), "may not send") {
+		t.Skip("NOT TESTED:", err)
+	} else if err != nil {
+		t.Error(err)
+	}
+}
+
+func FuzzExitReport(f *testing.F) {
+	f.Add([]byte(exitReport{byte(Fit)}.with("servers", doubtful)))
+	f.Add([]byte{2, 1})
+	f.Fuzz(func(t *testing.T, b []byte) {
+		if r := exitReport(b); r.fitness() > Fit || r.reach("servers") > unreached {
+			t.Error(b)
+		}
+	})
+}
+
+func TestPlanBranches(t *testing.T) {
+	uses := func(text string) (all []tun.Use) {
+		for f := range strings.FieldsSeq(text) {
+			all = append(all, tun.Use{Prefix: netip.MustParsePrefix(f), Text: f})
+		}
+		return all
+	}
+	branches := []cluster.Branch{{Name: "br1", Networks: []netip.Prefix{netip.MustParsePrefix("10.20.0.0/16")}}}
+	var plan hostPlan
+	for _, step := range []struct{ what, local, remote, peers, kept string }{
+		{"a peer from before", "", "10.0.0.0/8", "10.20.0.7/32", "[10.20.0.7/32]"},
+		{"a peer through the tunnel", "", "", "10.20.0.7/32 10.20.0.8/32", "[10.20.0.7/32]"},
+		{"it has hung up", "192.0.2.0/24", "", "10.20.0.8/32", "[]"},
+		{"parts", "10.20.0.53/32", "10.20.7.0/24", "", "[10.20.0.53/32 10.20.7.0/24]"},
+		{"the same route", "", "10.20.0.0/16", "", "[10.20.0.0/16]"},
+		{"the host's LAN", "10.0.0.0/8 10.20.0.1/32", "", "", "[10.20.0.0/16]"},
+	} {
+		plan = planBranches(branches, tun.HostUse{Local: uses(step.local), Remote: uses(step.remote), Peers: uses(step.peers)}, plan)
+		if fmt.Sprint(plan.Kept) != step.kept || (plan.check(nil) == nil) != (step.kept == "[]") {
+			t.Errorf("%s: the host keeps %v, and says %v", step.what, plan.Kept, plan.check(nil))
+		}
+	}
+}
