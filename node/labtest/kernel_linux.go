@@ -12,6 +12,9 @@ import (
 //go:embed kernel.sh
 var kernelScript string
 
+//go:embed branch.sh
+var branchScript string
+
 // bootLimit ends the wait for an emulated machine.
 const bootLimit = 3 * time.Minute
 
@@ -34,5 +37,17 @@ func (h *Home) Kernel(release string, conf Config) (up func()) {
 		}
 		defer conn.Close()
 		_, _ = io.Copy(io.Discard, conn) // ends when the tunnel is up
+	}
+}
+
+// Branch boots an emulated router in a home with a NAT, like Kernel. It gives a device's file to wg-quick as it is, and runs
+// the sysctl command in its comments. The home's machine becomes the host 10.20.0.2 and fd20::2 of the LAN behind that router.
+func (h *Home) Branch(release, file string) {
+	h.lab.tb.Helper()
+	env := []string{"RELEASE=" + release, "DIR=" + filepath.Join(h.lab.dir, h.Name+"-branch"), "CONF=" + file}
+	p := h.Start("qemu", env, "sh", "-euc", branchScript)
+	h.lab.Eventually(bootLimit, h.Name+": the router has booted", func() bool { return p.Ended() || strings.Contains(p.Log(), "router ready") })
+	if p.Ended() {
+		h.lab.tb.Fatalf("%s: the router has ended:\n%s", h.Name, p.Log())
 	}
 }

@@ -1,0 +1,160 @@
+package cluster
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+)
+
+func setBehind(t *testing.T, s *Store, device int, networks string) error {
+	return s.SetBranchNetworks(t.Context(), testKey(device), splitPrefixes([]byte(networks)))
+}
+
+// wantBranches compares the routed networks of all branches, and after "!" the others.
+func wantBranches(t *testing.T, want string, stores ...*Store) {
+	t.Helper()
+	for i, s := range stores {
+		var all []string
+		for _, b := range s.Branches() {
+			text := strings.TrimSpace(b.Name + " " + joinPrefixes(b.Networks, " "))
+			for _, e := range b.Unusable {
+				text += " !" + e.Network.String()
+			}
+			all = append(all, text)
+		}
+		if got := strings.Join(all, "; "); got != want {
+			t.Errorf("store %d has the branches %q, want %q", i, got, want)
+		}
+	}
+}
+
+func twoRouters(t *testing.T, s *Store) *Store {
+	withPool(t, s, "10.0.0.0/24")
+	add(t, s, "br1", testKey(1))
+	add(t, s, "br2", testKey(2))
+	return s
+}
+
+func TestBranchRefusals(t *testing.T) {
+	s := twoRouters(t, openReplica(t, 0))
+	check(t, setBehind(t, s, 1, "10.20.0.0/16 fd20::/48"))
+	check(t, s.PutGateway(t.Context(), Gateway{
+		Node: testNode(0), Name: "gw", Public: "192.0.2.1:51820", Mesh: []netip.AddrPort{netip.MustParseAddrPort("[fd01::1]:7946")},
+	}))
+	servers := Network{Name: "servers", Prefixes: splitPrefixes([]byte("10.99.0.0/24")), Via: []Node{testNode(0)}}
+	check(t, s.AddNetwork(t.Context(), servers))
+	for network, reason := range map[string]string{
+		"10.20.7.0/24":   `"br2" overlaps 10.20.0.0/16 of device "br1"`,
+		"10.16.0.0/12":   `"br2" overlaps 10.20.0.0/16 of device "br1"`,
+		"fd20::/64":      `overlaps fd20::/48 of device "br1"`,
+		"10.99.0.0/16":   `of network "servers"`,
+		"10.0.0.128/25":  "the address pool 10.0.0.0/24",
+		"::/0":           "default route",
+		"169.254.0.0/24": "link-local",
+		"10.30.0.1/24":   "host bits",
+		"192.0.2.0/24":   "192.0.2.1, an address of gateway gw",
+		"fd01::/64":      "fd01::1, an address of gateway gw",
+	} {
+		if err := setBehind(t, s, 2, "10.31.0.0/24 "+network); !errors.As(err, new(*BranchError)) || !strings.Contains(err.Error(), reason) {
+			t.Errorf("%s: %v, want %q", network, err, reason)
+		}
+	}
+	servers.Name, servers.Prefixes = "late", splitPrefixes([]byte("10.20.1.0/24"))
+	for _, err := range []error{setPool(t, s, "10.20.9.0/24"), s.AddNetwork(t.Context(), servers)} {
+		if !strings.Contains(fmt.Sprint(err), `10.20.0.0/16 behind device "br1"`) {
+			t.Errorf("taking a part of a branch: %v", err)
+		}
+	}
+	wantBranches(t, "br1 10.20.0.0/16 fd20::/48", s)
+}
+
+func TestOneOfManyGetsNetwork(t *testing.T) {
+	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
+	var wg sync.WaitGroup
+	for i := range 8 {
+		wg.Go(func() {
+			_, _ = s.AddDeviceWithFile(t.Context(), fmt.Sprint("br", i), testKey(i), DeviceFile{}, nil, netip.MustParsePrefix("10.20.0.0/16"))
+		})
+	}
+	if wg.Wait(); s.CountDevices() != 1 || len(s.Branches()) != 1 {
+		t.Errorf("%d devices were added: %v", s.CountDevices(), s.Branches())
+	}
+}
+
+func TestOlderBranchWins(t *testing.T) {
+	a, b := twoRouters(t, openReplica(t, 0)), openReplica(t, 1)
+	converge(t, a, b)
+	check(t, setBehind(t, a, 2, "10.20.0.0/16"))
+	b.clock.see(a.clock.nextWithin(^uint64(0)))
+	check(t, setBehind(t, b, 1, "10.20.5.0/24 10.21.0.0/24"))
+	converge(t, a, b)
+	const settled = "br1 10.21.0.0/24 !10.20.5.0/24; br2 10.20.0.0/16"
+	wantBranches(t, settled, a, b)
+
+	// Neither a new key, nor writing the same again, nor a backup makes the claim younger.
+	_, err := a.RekeyDevice(t.Context(), testKey(2), testKey(3))
+	check(t, err)
+	check(t, setBehind(t, a, 3, "10.20.0.0/16"))
+	converge(t, a, b)
+	restored := openReplica(t, 2)
+	_, err = restored.Restore(t.Context(), bytes.NewReader(backupOf(t, b)))
+	check(t, err)
+	wantBranches(t, settled, a, b, restored)
+
+	var told []Ref
+	a.Subscribe(func(refs []Ref) { told = append(told, refs...) })
+	removed, err := a.TakeDevice(t.Context(), testKey(3))
+	check(t, err)
+	for _, kind := range []string{KindBranch, kindDevice} {
+		if !slices.Contains(told, Ref{kind, KeyString(testKey(1))}) {
+			t.Errorf("subscribers were not told of the %s that has won: %v", kind, told)
+		}
+	}
+	check(t, a.RestoreDevice(t.Context(), removed))
+	wantBranches(t, "br1 10.20.5.0/24 10.21.0.0/24; br2 !10.20.0.0/16", a)
+}
+
+func TestBranchYieldsToCluster(t *testing.T) {
+	a, b := twoRouters(t, openReplica(t, 0)), openReplica(t, 1)
+	converge(t, a, b)
+	check(t, setBehind(t, a, 1, "10.20.0.0/24 10.21.0.0/24 10.22.0.0/24 10.23.0.0/24"))
+	check(t, setPool(t, b, "10.20.0.0/24"))
+	check(t, b.AddNetwork(t.Context(), Network{Name: "n", Prefixes: splitPrefixes([]byte("10.21.0.0/25")), Via: []Node{testNode(1)}}))
+	check(t, b.PutGateway(t.Context(), Gateway{Node: testNode(1), Name: "gw", Public: "10.22.0.1:1"}))
+	converge(t, a, b)
+	wantBranches(t, "br1 10.23.0.0/24 !10.20.0.0/24 !10.21.0.0/24 !10.22.0.0/24", a, b)
+	check(t, a.RemoveNetwork(t.Context(), "n"))
+	wantBranches(t, "br1 10.21.0.0/24 10.23.0.0/24 !10.20.0.0/24 !10.22.0.0/24", a)
+}
+
+// An import keeps what cannot be routed, and that stands in nobody's way. One plan may swap networks.
+func TestBranchesOfPlans(t *testing.T) {
+	cfg := Config{Dir: t.TempDir(), Node: testNode(0)}
+	s, stop := start(t, cfg)
+	twoRouters(t, s)
+	apply := func(imported bool, networks ...string) error {
+		var edits []DeviceEdit
+		for i, text := range networks {
+			d, err := s.Device(testKey(i + 1))
+			check(t, err)
+			w := DesiredDevice{Name: d.Name, Key: d.Key, Enabled: true, Networks: splitPrefixes([]byte(text))}
+			edits = append(edits, DeviceEdit{&d, &w, imported})
+		}
+		_, err := s.ApplyDevices(t.Context(), edits, nil)
+		return err
+	}
+	check(t, apply(false, "10.1.0.0/16", "10.2.0.0/16"))
+	check(t, apply(false, "10.2.0.0/16", "10.1.0.0/16"))
+	if err := apply(false, "10.3.0.0/16", "10.3.0.0/24"); !errors.As(err, new(*BranchError)) {
+		t.Errorf("overlap within a plan: %v", err)
+	}
+	check(t, apply(true, "0.0.0.0/0 10.2.0.1/16"))
+	check(t, apply(false, "0.0.0.0/0 10.2.0.1/16", "10.4.0.0/16"))
+	stop()
+	wantBranches(t, "br1 10.2.0.0/16 !0.0.0.0/0; br2 10.4.0.0/16", open(t, cfg))
+}
