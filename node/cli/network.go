@@ -170,6 +170,9 @@ func printNetwork(c *cli.Context, done string, request func(api.Service) (api.Ne
 			text = fmt.Sprintf("%s network %s: %s via %s, %s\n", done, n.Name, networkPrefixes(n), strings.Join(n.Via, ", "), networkMode(n))
 		}
 		_, err = fmt.Fprint(c.App.Writer, text, lanRoutesText(n.Routes))
+		if done != "" {
+			tellOfOldRoutes(c, s)
+		}
 		return err
 	})
 }
