@@ -31,15 +31,13 @@ func (f *fleet) setBehind(name string, networks ...netip.Prefix) {
 	time.Sleep(250 * time.Millisecond)
 }
 
+// wantLAN pings from the LAN. In the other direction a gateway's host would answer for any address.
 func (f *fleet) wantLAN(when string, reached bool, router, laptop *nodetest.Device) {
 	f.t.Helper()
-	for _, host := range branchHosts {
-		if got := laptop.Ping(host, 100*time.Millisecond); got != reached {
-			f.t.Errorf("%s: the laptop reaches %s: %v", when, host, got)
+	for _, a := range succeeds(f.last().ShowDevice(f.t.Context(), laptop.Name)).Addresses {
+		if got := router.Ping(netip.MustParseAddr(a), 100*time.Millisecond); got != reached {
+			f.t.Errorf("%s: the LAN reaches %s: %v", when, a, got)
 		}
-	}
-	if got := router.Ping(laptop.Inner, 100*time.Millisecond); got != reached {
-		f.t.Errorf("%s: the LAN reaches the laptop: %v", when, got)
 	}
 }
 

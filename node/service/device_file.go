@@ -71,7 +71,11 @@ func (s *Service) planCommonFile(old cluster.Key, o api.FileOptions, own []netip
 	if f.Endpoint == "" {
 		f.Endpoint, f.Gateway = s.defaultEndpoint(r)
 	}
-	routes, err := s.clusterRoutes(gateways)
+	var coming []netip.Prefix
+	if s.store.Branch(old).Key != old { // it is being added
+		coming = own
+	}
+	routes, err := s.clusterRoutes(gateways, coming...)
 	f.Routes = routes.mark(f, own)
 	return f, gateways, err
 }

@@ -24,11 +24,12 @@ type clusterRoutes struct {
 	settingCluster bool           // and whether it has the word
 }
 
-func (s *Service) clusterRoutes(gateways fileGateways) (r clusterRoutes, err error) {
+// clusterRoutes returns the routes as they will be once a branch with the coming networks has been added.
+func (s *Service) clusterRoutes(gateways fileGateways, coming ...netip.Prefix) (r clusterRoutes, err error) {
 	pool, err1 := s.store.PoolInUse()
 	networks, err2 := s.store.Networks()
 	setting, err3 := s.store.AdminSetting(cluster.SettingDeviceAllowedIPs)
-	r.pool = pool.All()
+	r.pool, r.networks = pool.All(), slices.Clone(coming)
 	r.setting, r.settingCluster, _ = cluster.ParseAllowedIPs(setting) // checked when it was set
 	for _, n := range networks {
 		r.networks = append(r.networks, n.Prefixes...)
