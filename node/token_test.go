@@ -49,7 +49,7 @@ func (x newcomer) join(token membership.JoinToken, at *nodetest.Gateway, member 
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
 	_, _, err := mesh.Join(ctx, mesh.JoinConfig{
-		Key: x.key, Credential: token.Credential(member), Name: "newcomer", Network: x.net,
+		Key: x.key, Credential: token.Credential(member), Name: "newcomer", Network: x.net, Format: cluster.Format,
 	}, netip.AddrPortFrom(at.Addr, 7946))
 	return err
 }

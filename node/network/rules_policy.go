@@ -76,7 +76,7 @@ func (s RuleState) WithBranch(key cluster.Key, prefixes []netip.Prefix) RuleStat
 }
 
 func withEntry[K comparable](m map[K][]netip.Prefix, key K, prefixes []netip.Prefix) map[K][]netip.Prefix {
-	if len(m[key]) == 0 && len(prefixes) == 0 {
+	if slices.Equal(m[key], prefixes) {
 		return m
 	}
 	changed := map[K][]netip.Prefix{}

@@ -1,0 +1,116 @@
+package cluster
+
+import (
+	"errors"
+	"reflect"
+	"testing"
+)
+
+var selectorTexts = map[string]string{ // what is written, and how it is shown; "": refused
+	"anna": "anna", "device:anna:icmp": "anna:icmp", "device:any": "device:any", "device:tag:tcp": "device:tag:tcp",
+	"device:10.0.0.1": "device:10.0.0.1", "tag:tcp": "tag:tcp", "gateways:tcp/8443": "gateways:tcp/8443",
+	"network:servers:udp/53,tcp/3389,443,443,icmp": "network:servers:icmp,tcp/443,3389,udp/53",
+	"any:tcp,tcp/8000-8100":                        "any:tcp,tcp/8000-8100",
+	"10.0.0.5/32:tcp/1":                            "10.0.0.5:tcp/1", "fd00::5:443": "fd00::5:443", "[fd00::/64]": "fd00::/64", "[fd00::5]:udp/53": "[fd00::5]:udp/53",
+
+	"": "", "anna:": "", "anna:443": "", "anna:tcp/0": "", "anna:tcp/65536": "", "anna:tcp/2-1": "", "anna:icmp/8": "", "anna:icmp,80": "",
+	"tag:": "", "tag:Big": "", "group:x:tcp": "", "10.0.0.5/24": "", "10.0.0.0/33": "", "fd00::5:tcp/443": "", "[fd00::5": "", "[anna]": "",
+	"fe80::1%eth0": "", "::ffff:10.0.0.1": "", "anna@1": "", "an na": "",
+}
+
+func TestParseSelector(t *testing.T) {
+	for text, want := range selectorTexts {
+		if s, err := ParseSelector(text); (err != nil) != (want == "") || err == nil && s.String() != want {
+			t.Errorf("%q is read as %q, %v; want %q", text, s, err, want)
+		}
+	}
+}
+
+// A selector is stored as its text, which must mean the same when it is read again.
+func FuzzParseSelector(f *testing.F) {
+	for text := range selectorTexts {
+		f.Add(text)
+	}
+	f.Fuzz(func(t *testing.T, text string) {
+		s, err := ParseSelector(text)
+		if err != nil {
+			return
+		}
+		if again, err := ParseSelector(s.String()); err != nil || !reflect.DeepEqual(again, s) {
+			t.Errorf("%q is %#v, but its text %q is %#v, %v", text, s, s, again, err)
+		}
+	})
+}
+
+func allowAll(from string) Rule {
+	return must(NewRule(must(ParseSelector(from)), Selector{Kind: SelectAny}, "", ""))
+}
+
+func TestRuleIDStaysWithItsDevice(t *testing.T) {
+	s, ctx := withPool(t, openReplica(t, 0), "10.0.0.0/24"), t.Context()
+	id := add(t, s, "anna", testKey(0)).RuleIDOrNew()
+	check(t, s.ChangeRules(ctx, RuleChange{Put: []Rule{allowAll("anna@" + id)}, Named: []Key{testKey(0)}}))
+	check(t, s.RenameDevice(ctx, testKey(0), "berta"))
+	must(s.RekeyDevice(ctx, testKey(0), testKey(1)))
+	check(t, s.RestoreDevice(ctx, must(s.TakeDevice(ctx, testKey(1)))))
+	if d := must(s.Device(testKey(1))); d.RuleID != id {
+		t.Errorf("the device has the ID %q, want %q", d.RuleID, id)
+	}
+	if d := add(t, s, "anna", testKey(0)); d.RuleID != "" {
+		t.Errorf("who takes its old name and key has the ID %q", d.RuleID)
+	}
+	sound(t, s)
+}
+
+// In each round the less strict side writes last.
+func TestPartitionEndsStrict(t *testing.T) {
+	a, b, ctx, keys := withPool(t, openReplica(t, 0), "10.0.0.0/24"), openReplica(t, 1), t.Context(), []Key{testKey(0)}
+	add(t, a, "anna", keys[0])
+	check(t, a.ChangeTags(ctx, keys, []string{"admin", "staff"}, nil))
+	converge(t, a, b)
+	check(t, a.ChangeTags(ctx, keys, nil, []string{"admin"}))
+	check(t, a.ChangeRules(ctx, RuleChange{Put: []Rule{allowAll("tag:staff")}, Defaults: Defaults{Devices: Deny}}))
+	for _, tag := range []string{"x", "y", "z"} {
+		check(t, b.ChangeTags(ctx, keys, []string{tag}, nil))
+	}
+	check(t, b.ChangeRules(ctx, RuleChange{Put: []Rule{allowAll("tag:staff")}, Defaults: Defaults{Networks: Deny}}))
+	converge(t, a, b)
+	for _, s := range []*Store{a, b} {
+		book, tags := must(s.Rulebook()), must(s.Device(keys[0])).Tags
+		if tags != "staff" || book.Defaults != (Defaults{Deny, Deny}) || len(book.Rules) != 1 || len(must(s.Conflicts())) == 0 {
+			t.Errorf("tags %q, %+v, conflicts %+v", tags, book, must(s.Conflicts()))
+		}
+	}
+}
+
+func TestDefaultsOfNewAndImportedClusters(t *testing.T) {
+	s := openReplica(t, 0)
+	set := func(name, value string, want Defaults) {
+		t.Helper()
+		check(t, s.SetSettings(t.Context(), map[string][]byte{name: []byte(value)}))
+		if got := must(s.Rulebook()).Defaults; got != want {
+			t.Errorf("after %s = %s: %+v, want %+v", name, value, got, want)
+		}
+	}
+	set(SettingJoins, "on", Defaults{})
+	set(SettingFirstDefaults, "on", FirstDefaults)
+	set(SettingImport, importBegun, Defaults{})
+	set(settingDefaultNetworks, "maybe", Defaults{Allow, Deny})
+}
+
+func TestRulesBesideOtherVersions(t *testing.T) {
+	s, ctx, old, narrowed := openReplica(t, 0), t.Context(), allowAll("tag:a"), allowAll("tag:b")
+	check(t, s.ChangeRules(ctx, RuleChange{Put: []Rule{old, narrowed}}))
+	id := must(ParseNode(narrowed.ID))
+	check(t, s.update(ctx, func(t *tx) error { return t.put(refOf(KindRule, id[:]), "until", []byte("noon")) }))
+	check(t, s.Admit(ctx, memberAdmission(1)))
+	for _, c := range []RuleChange{{Put: []Rule{allowAll("tag:c")}}, {Defaults: Defaults{Devices: Deny}}} {
+		if err := s.ChangeRules(ctx, c); !errors.As(err, new(*OldFormatError)) {
+			t.Errorf("%+v beside an older gateway: %v", c, err)
+		}
+	}
+	check(t, s.ChangeRules(ctx, RuleChange{Remove: []string{old.ID}}))
+	if b := must(s.Rulebook()); len(b.Rules) != 0 || len(b.Unreadable) != 1 {
+		t.Errorf("%+v", b)
+	}
+}

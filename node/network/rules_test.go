@@ -1,0 +1,99 @@
+package network
+
+import (
+	"fmt"
+	"net/netip"
+	"strings"
+	"testing"
+
+	"gatemesh/cluster"
+)
+
+var rulesPool = cluster.Pool{Prefixes: []netip.Prefix{netip.MustParsePrefix("100.64.0.0/10")}, ULA: netip.MustParsePrefix("fd00::/64")}
+
+// ruleState has a gateway, a network, and a branch with the tag branch. Each rule is "FROM TO".
+func ruleState(tb testing.TB, d cluster.Defaults, rules ...string) RuleState {
+	other := cluster.Gateway{Mesh: []netip.AddrPort{netip.MustParseAddrPort("203.0.113.2:7946")}, Admin: "https://vpn.example.org"}
+	own := OwnHost{Addresses: []netip.Addr{netip.MustParseAddr("172.17.0.1"), netip.MustParseAddr("169.254.3.3")}, Ports: []uint16{8443}}
+	s := RuleState{Rulebook: cluster.Rulebook{Defaults: d}, Layout: layoutOf(rulesPool, []cluster.Gateway{other}, own)}
+	s, _ = s.WithDevices(cluster.Device{
+		Key: cluster.Key{1}, Addresses: []netip.Addr{netip.MustParseAddr("100.64.0.9")}, Details: cluster.Details{Tags: "branch"},
+	})
+	s = s.WithBranch(cluster.Key{1}, []netip.Prefix{netip.MustParsePrefix("10.20.0.0/16")})
+	s = s.WithNetworks(cluster.NetworkEdits{Put: []cluster.Network{{Name: "dmz", Prefixes: []netip.Prefix{netip.MustParsePrefix("9.9.9.0/24")}}}})
+	for _, text := range rules {
+		from, to, _ := strings.Cut(text, " ")
+		s.Rules = append(s.Rules, cluster.Rule{From: mustSelector(tb, from), To: mustSelector(tb, to)})
+	}
+	return s
+}
+
+func mustSelector(tb testing.TB, text string) cluster.Selector {
+	s, err := cluster.ParseSelector(text)
+	if err != nil {
+		tb.Fatal(err)
+	}
+	return s
+}
+
+func TestRulePolicy(t *testing.T) {
+	open, closed := cluster.Defaults{Devices: cluster.Allow, Networks: cluster.Allow}, cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny}
+	for _, c := range []struct {
+		defaults           cluster.Defaults
+		to, allows, denies string
+	}{
+		{cluster.Defaults{}, "any", "100.64.0.9:icmp 100.64.0.1:tcp/8443 203.0.113.2:tcp/7946", "169.254.169.254:tcp/80"},
+		{cluster.FirstDefaults, "tag:nobody", "8.8.8.8:udp/53 172.17.0.1:tcp/22", "100.64.0.9:icmp 10.20.0.1:icmp"},
+		{open, "any:tcp/8443,7946,443,80", "172.17.0.1:tcp/443", "172.17.0.1:tcp/8443 127.0.0.1:tcp/8443 203.0.113.2:tcp/443 " +
+			"203.0.113.2:udp/7946 100.64.0.1:tcp/7946 169.254.169.254:tcp/80"},
+		{open, "gateways:tcp/8000-9000,7946", "203.0.113.2:tcp/7946", "100.64.0.1:tcp/8443 203.0.113.2:udp/7946"},
+		{open, "172.17.0.0/24:tcp/8443", "172.17.0.2:tcp/8443", "172.17.0.1:tcp/8443"},
+		{open, "172.17.0.1:tcp/8443", "172.17.0.1:tcp/8443", "100.64.0.1:tcp/8443"},
+		{open, "169.254.0.0/16", "169.254.169.254:tcp/80 169.254.3.3:icmp", "169.254.3.3:tcp/8443"},
+		{open, "169.0.0.0/8", "169.1.1.1:icmp", "169.254.169.254:tcp/80"},
+		{closed, "tag:branch:udp/53", "100.64.0.9:udp/53 10.20.3.4:udp/53", "100.64.0.8:udp/53 100.64.0.9:tcp/53"},
+		{closed, "internet", "8.8.8.8:icmp", "9.9.9.9:icmp 10.1.1.1:icmp 203.0.113.2:tcp/22 100.64.0.9:icmp"},
+		{closed, "network:dmz", "9.9.9.9:icmp", "8.8.8.8:icmp"},
+		{closed, "network:gone", "100.64.0.1:icmp", "9.9.9.9:icmp"},
+	} {
+		rules := ruleState(t, c.defaults, "devices "+c.to).Compile()
+		for want, flows := range map[bool]string{true: c.allows, false: c.denies} {
+			for to := range strings.FieldsSeq(flows) {
+				if got := rules.Test(mustSelector(t, "100.64.0.7"), mustSelector(t, to)); len(got) != 1 || got[0].Allowed != want {
+					t.Errorf("%+v and a rule to %s: to %s: %+v", c.defaults, c.to, to, got)
+				}
+			}
+		}
+	}
+}
+
+func TestRulesIgnoreUntaggedDevices(t *testing.T) {
+	s, d := ruleState(t, cluster.FirstDefaults), cluster.Device{Key: cluster.Key{2}, Name: "new"}
+	if _, differs := s.WithDevices(d); differs {
+		t.Error("an untagged device changes the state")
+	}
+	if after, differs := s.WithDevices(cluster.Device{Key: cluster.Key{1}}); !differs || len(after.Selectable) != 0 || len(s.Selectable) != 1 {
+		t.Errorf("removal: %v; before %v, after %v", differs, s.Selectable, after.Selectable)
+	}
+}
+
+// BenchmarkRulesCompile is what one change costs with 20,000 tagged devices and 1,000 rules.
+func BenchmarkRulesCompile(b *testing.B) {
+	var rules []string
+	for i := range 1000 {
+		rules = append(rules, fmt.Sprintf("tag:t%d tag:t%d:tcp/%d", i%200, i*7%200, i+1))
+	}
+	devices := make([]cluster.Device, 20_000)
+	for i := range devices {
+		high, low := byte(i>>8), byte(i)
+		devices[i] = cluster.Device{
+			Key: cluster.Key{2, high, low}, Details: cluster.Details{Tags: cluster.Tags(fmt.Sprint("t", i%200))},
+			Addresses: []netip.Addr{netip.AddrFrom4([4]byte{100, 65, high, low}), netip.AddrFrom16([16]byte{0: 0xfd, 9: low, 12: high})},
+		}
+	}
+	s, _ := ruleState(b, cluster.FirstDefaults, rules...).WithDevices(devices...)
+	for b.Loop() {
+		changed, _ := s.WithDevices(cluster.Device{Key: devices[0].Key})
+		changed.Compile()
+	}
+}

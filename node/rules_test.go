@@ -1,0 +1,118 @@
+package node_test
+
+import (
+	"crypto/ed25519"
+	"net/netip"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+)
+
+func (f *fleet) changeRules(at *nodetest.Gateway, c api.RuleChange) api.RulesChanged {
+	f.t.Helper()
+	out, err := at.ChangeRules(f.t.Context(), c)
+	if err != nil {
+		f.t.Fatal(err)
+	}
+	return out
+}
+
+func TestRules(t *testing.T) {
+	// The pings of a client have one identifier, so they are one flow.
+	withFleet(t, "hold at other gateways, for standing flows", 3, 2, func(f *fleet) {
+		ctx, from, to := f.t.Context(), f.devices[0], f.devices[1]
+		var writer *nodetest.Gateway
+		for _, g := range f.gateways {
+			if g != from.At(f.t, f.gateways...) && g != to.At(f.t, f.gateways...) {
+				writer = g
+			}
+		}
+		expect := func(when string, want bool) {
+			f.t.Helper()
+			time.Sleep(300 * time.Millisecond)
+			if got := from.Ping(to.Inner, time.Second); got != want {
+				f.t.Fatalf("%s: ping answered: %v", when, got)
+			}
+		}
+		retag := func(c api.DetailChange, when string, want bool) {
+			f.t.Helper()
+			c.Devices = []string{from.Name}
+			if err := writer.SetDetails(ctx, c); err != nil {
+				f.t.Fatal(err)
+			}
+			expect(when, want)
+		}
+		expect("new cluster", false)
+		rule := f.changeRules(writer, api.RuleChange{Add: []api.NewRule{{From: "tag:desk", To: to.Name + ":icmp"}}, Force: true}).Added[0]
+		expect("nobody has the tag", false)
+		retag(api.DetailChange{Tag: []string{"desk"}}, "tagged", true)
+		if to.Ping(from.Inner, time.Second) {
+			f.t.Error("the rule allows the other direction, too")
+		}
+		retag(api.DetailChange{Untag: []string{"desk"}}, "untagged", false)
+		retag(api.DetailChange{Tag: []string{"desk"}}, "tagged again", true)
+		f.changeRules(writer, api.RuleChange{Remove: []string{rule.ID}})
+		expect("rule removed", false)
+		f.changeRules(writer, api.RuleChange{Defaults: api.RuleDefaults{Devices: api.Allow}})
+		expect("default turned round", true)
+	})
+
+	withFleet(t, "a merge that breaks an expectation is reported", 2, 2, func(f *fleet) {
+		a, b := f.gateways[0], f.gateways[1]
+		f.Net.Cut(f.sides(a))
+		f.changeRules(a, api.RuleChange{Add: []api.NewRule{{From: "d1", To: "d2:22", Expect: api.Deny}}})
+		f.changeRules(b, api.RuleChange{Add: []api.NewRule{{From: "d1", To: "devices"}}})
+		f.heal()
+		f.Wait("both report it", time.Minute, func() bool {
+			n := 0
+			for _, g := range f.gateways {
+				s, _ := g.Status(f.t.Context())
+				for _, c := range s.Problems {
+					if strings.Contains(c.Text, "(deny from d1 to d2:tcp/22) is broken") {
+						n++
+					}
+				}
+			}
+			return n == 2
+		})
+	})
+
+	withFleet(t, "a gateway that enforces none cannot join", 1, 0, func(f *fleet) {
+		g := f.gateways[0]
+		_, key, _ := ed25519.GenerateKey(nil)
+		join := func() error {
+			_, _, err := mesh.Join(f.t.Context(), mesh.JoinConfig{
+				Key: key, Credential: mintToken(f.t, g, api.NewToken{}).Credential(idOf(f.t, g)), Name: "old",
+				Network: f.Net.Host(netip.MustParseAddr("192.0.2.77")), Format: cluster.NetworksFormat - 1,
+			}, netip.AddrPortFrom(g.Addr, 7946))
+			return err
+		}
+		if err := join(); err == nil || !strings.Contains(err.Error(), "too old to enforce") {
+			f.t.Errorf("a new cluster: %v", err)
+		}
+		f.changeRules(g, api.RuleChange{Defaults: api.RuleDefaults{Devices: api.Allow}})
+		if err := join(); err != nil {
+			f.t.Errorf("a cluster that allows all: %v", err)
+		}
+	})
+
+	withFleet(t, "who would lock themselves out is warned", 1, 1, func(f *fleet) {
+		g := f.gateways[0]
+		rule := f.changeRules(g, api.RuleChange{Add: []api.NewRule{{From: "d1", To: "gateways:tcp/8443"}}}).Added[0]
+		f.changeRules(g, api.RuleChange{Defaults: api.RuleDefaults{Networks: api.Deny}})
+		ctx := api.WithCaller(f.t.Context(), api.Caller{Address: f.devices[0].Inner, Local: netip.AddrPortFrom(nodetest.Inner, 8443)})
+		change := api.RuleChange{Remove: []string{rule.ID}}
+		if _, err := g.ChangeRules(ctx, change); err == nil || !strings.Contains(err.Error(), "lock you out") {
+			f.t.Errorf("without force: %v", err)
+		}
+		change.Force = true
+		if _, err := g.ChangeRules(ctx, change); err != nil {
+			f.t.Errorf("with force: %v", err)
+		}
+	})
+}
