@@ -42,10 +42,11 @@ func (s *Service) deviceCalled(name string) (cluster.Device, error) {
 	if err = cmp.Or(err, err2); err != nil {
 		return d, err
 	}
-	names := []string{"devices", "gateways", "internet", "any"}
+	names := make([]string, 0, len(devices))
 	for _, d := range devices {
 		names = append(names, d.Name)
 	}
+	names = append(names, "devices", "gateways", "internet") // not "any": that is near to many names, and allows everything
 	hint := api.DidYouMean(name, names, "`gatemesh device list` lists them")
 	for _, kind := range []cluster.SelectorKind{cluster.SelectTag, cluster.SelectNetwork} {
 		if other := (cluster.Selector{Kind: kind, Name: name}); c.Exists(other) {
