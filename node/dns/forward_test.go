@@ -1,0 +1,230 @@
+package dns
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/miekg/dns"
+
+	"gatemesh/cluster"
+)
+
+// upstream is the resolvers of a test.
+type upstream struct {
+	mu    sync.Mutex
+	asked []string // network, address and name; without probes
+}
+
+// connect has serve answer all that s asks, with any number of messages. For an address that ends in .9 there is no route.
+func connect(s *Server, serve func(network, address string, q *dns.Msg) []*dns.Msg) *upstream {
+	u := new(upstream)
+	s.cfg.Dial = func(_ context.Context, network, address string) (net.Conn, error) {
+		if strings.HasSuffix(address, ".9:53") {
+			return nil, errors.New("no route")
+		}
+		near, far := net.Pipe()
+		go func() {
+			var b []byte
+			if network == "udp" {
+				b, _ = readDatagram(far)
+			} else {
+				b, _ = readMessage(far, maxDatagram)
+			}
+			q := new(dns.Msg)
+			if q.Unpack(b) != nil {
+				return
+			}
+			if name := q.Question[0].Name; !isProbe(name) {
+				u.mu.Lock()
+				u.asked = append(u.asked, network+" "+strings.TrimSuffix(address, ":53")+" "+name)
+				u.mu.Unlock()
+			}
+			for _, m := range serve(network, address, q) {
+				if b, _ = m.Pack(); network == "udp" {
+					_, _ = far.Write(b)
+				} else {
+					_ = writeMessage(far, b)
+				}
+			}
+		}()
+		return near, nil
+	}
+	return u
+}
+
+func (u *upstream) want(t *testing.T, asked ...string) {
+	t.Helper()
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if !slices.Equal(u.asked, asked) {
+		t.Errorf("asked %q, want %q", u.asked, asked)
+	}
+	u.asked = nil
+}
+
+func answerWith(q *dns.Msg, addresses ...string) *dns.Msg {
+	m := new(dns.Msg).SetReply(q)
+	m.Answer = addressRecords(q.Question[0].Name, ips(addresses...))
+	return m
+}
+
+func wantAnswer(t *testing.T, s *Server, name, want string, took time.Duration) *dns.Msg {
+	t.Helper()
+	begin := time.Now()
+	m := s.answerInside(t.Context(), ip("100.64.0.4"), parse(query(name, dns.TypeA)))
+	if got := summary(pack(m, dns.MinMsgSize)); got != want || time.Since(begin) != took {
+		t.Errorf("%s: %s after %v, want %s after %v", name, got, time.Since(begin), want, took)
+	}
+	return m
+}
+
+func TestForward(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := testServer("10.0.0.9,10.0.0.1,10.0.0.2,corp.test=10.0.1.1,lab.corp.test=10.0.2.1:5353,dead.test=10.0.0.1")
+		u := connect(s, func(network, address string, q *dns.Msg) []*dns.Msg {
+			m := answerWith(q, "192.0.2.7")
+			switch name := q.Question[0].Name; {
+			case address == "10.0.0.1:53":
+				return nil
+			case name == "refused.corp.test.":
+				m.Rcode = dns.RcodeRefused
+			case name == "old.corp.test." && q.IsEdns0() != nil:
+				m.Rcode, m.Question, m.Answer = dns.RcodeFormatError, nil, nil
+			case name == "forged.corp.test.":
+				id, other := answerWith(q, "6.6.6.6"), answerWith(q, "6.6.6.6")
+				id.Id, other.Question[0].Name = q.Id+1, "other.test."
+				return []*dns.Msg{id, other, q, m}
+			case name == "long.corp.test.":
+				m = answerWith(q, slices.Repeat([]string{"192.0.2.7"}, 100)...) // over UDP, too
+			}
+			return []*dns.Msg{m}
+		})
+		const found = "NOERROR 192.0.2.7"
+		wantAnswer(t, s, "a.test.", found, attemptWait+probeWait)
+		wantAnswer(t, s, "notcorp.test.", found, 0)
+		u.want(t, "udp 10.0.0.1 a.test.", "udp 10.0.0.2 a.test.", "udp 10.0.0.2 notcorp.test.")
+
+		time.Sleep((ttl - 1) * time.Second)
+		if h := wantAnswer(t, s, "A.test.", found, 0).Answer[0].Header(); h.Ttl != 1 || h.Name != "A.test." {
+			t.Errorf("from the cache: %v", h)
+		}
+		u.want(t)
+		time.Sleep(time.Second)
+		wantAnswer(t, s, "a.test.", found, 0)
+		u.want(t, "udp 10.0.0.2 a.test.")
+
+		wantAnswer(t, s, "x.Lab.corp.test.", found, 0)
+		wantAnswer(t, s, "refused.corp.test.", "SERVFAIL", 0)
+		wantAnswer(t, s, "forged.corp.test.", found, 0)
+		u.want(t, "udp 10.0.2.1:5353 x.lab.corp.test.", "udp 10.0.1.1 refused.corp.test.", "udp 10.0.1.1 forged.corp.test.")
+		wantAnswer(t, s, "old.corp.test.", found, 0)
+		if m := wantAnswer(t, s, "long.corp.test.", "NOERROR truncated", 0); len(m.Answer) != 100 {
+			t.Errorf("%d records of 100", len(m.Answer))
+		}
+		u.want(t, "udp 10.0.1.1 old.corp.test.", "udp 10.0.1.1 old.corp.test.", "udp 10.0.1.1 long.corp.test.", "tcp 10.0.1.1 long.corp.test.")
+		wantAnswer(t, s, "x.dead.test.", "SERVFAIL", forwardWait)
+		u.want(t, "udp 10.0.0.1 x.dead.test.", "udp 10.0.0.1 x.dead.test.")
+	})
+}
+
+func TestCacheIsBounded(t *testing.T) {
+	f := testServer("").view.Load().forwarder
+	for i := range maxCached + 10 {
+		q := question{name: fmt.Sprintf("%d.test.", i), kind: dns.TypeA}
+		f.remember(q, answerWith(q.message(), "192.0.2.7"))
+	}
+	if len(f.cache) != maxCached {
+		t.Errorf("%d answers are kept", len(f.cache))
+	}
+	if life := lifetime(answerWith(question{name: "test."}.message())); life != 0 {
+		t.Errorf("an empty answer without SOA is kept for %v", life)
+	}
+}
+
+// TestLoop has the host's stub resolver pass queries to the inside server, as on a host that is a device itself.
+func TestLoop(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var log bytes.Buffer
+		s := testServer("")
+		s.view.Load().forwarder.log, s.host.path = slog.New(slog.NewTextHandler(&log, nil)), filepath.Join(t.TempDir(), "resolv.conf")
+		if err := os.WriteFile(s.host.path, []byte("# nameserver 10.0.0.1\nnameserver\t127.0.0.53 # stub\nsearch lan\n"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		mended := time.Now().Add(2 * healthLife)
+		u := connect(s, func(_, _ string, q *dns.Msg) []*dns.Msg {
+			if time.Now().After(mended) {
+				return []*dns.Msg{answerWith(q, "192.0.2.7")}
+			}
+			m := s.answerInside(t.Context(), ip("100.64.0.8"), parse(query(q.Question[0].Name, q.Question[0].Qtype)))
+			m.Id = q.Id
+			return []*dns.Msg{m}
+		})
+		wantAnswer(t, s, "a.test.", "SERVFAIL", attemptWait)
+		wantAnswer(t, s, "b.test.", "SERVFAIL", 0)
+		time.Sleep(healthLife)
+		wantAnswer(t, s, "c.test.", "SERVFAIL", 0)
+		u.want(t, "udp 127.0.0.53 a.test.")
+		if checks := append(s.Probe(t.Context()), s.Check()...); len(checks) != 1 || !strings.Contains(checks[0].Text, "127.0.0.53 of this host passes") {
+			t.Errorf("checks: %v", checks)
+		}
+		if n := strings.Count(log.String(), "DNS loop"); n != 1 {
+			t.Errorf("logged %d times:\n%s", n, &log)
+		}
+		time.Sleep(healthLife)
+		wantAnswer(t, s, "a.test.", "NOERROR 192.0.2.7", 0)
+		if checks := s.Check(); len(checks) != 0 {
+			t.Errorf("after the loop was ended: %v", checks)
+		}
+	})
+}
+
+func TestOtherGatewaysAskChosenResolversOnly(t *testing.T) {
+	s := testServer("10.0.0.2")
+	connect(s, func(_, _ string, q *dns.Msg) []*dns.Msg { return []*dns.Msg{answerWith(q, "192.0.2.7")} })
+	for address, want := range map[string]string{"10.0.0.2:53": "NOERROR 192.0.2.7", "169.254.169.254:80": "none", "": "none"} {
+		if b, _ := s.onQuery(t.Context(), [16]byte{}, append([]byte(address+" "), query("a.test.", dns.TypeA)...)); summary(b) != want {
+			t.Errorf("%q: %s", address, summary(b))
+		}
+	}
+}
+
+func TestCheckResolver(t *testing.T) {
+	gateways := []cluster.Gateway{{Public: "192.0.2.1:51820", DNS: ":53"}, {Public: "192.0.2.2:51820", DNS: "10.0.0.2:5353"}, {Public: "192.0.2.3:1"}}
+	for text, ok := range map[string]bool{
+		"100.64.0.1": false, "192.0.2.1": false, "10.0.0.2:5353": false, "x.mesh.test=10.0.0.53": false,
+		"192.0.2.1:153": true, "192.0.2.2:5353": true, "192.0.2.3": true, "vpn.example.org=192.0.2.1": true,
+	} {
+		r, _ := cluster.ParseResolvers(text)
+		if err := checkResolver(r[0], cluster.DNS{Domain: "mesh.test", PublicName: "vpn.example.org"}, ips("100.64.0.1"), gateways); (err == nil) != ok {
+			t.Errorf("%s: %v", text, err)
+		}
+	}
+}
+
+// FuzzResolversAnswer: whatever a resolver sends, the device gets a valid answer of the size that it takes.
+func FuzzResolversAnswer(f *testing.F) {
+	r := parse(query("a.test.", dns.TypeA))
+	asked := r.question().message()
+	asked.Id = 1
+	f.Add(pack(answerWith(asked, "192.0.2.7", "2001:db8::7"), maxDatagram))
+	f.Fuzz(func(t *testing.T, b []byte) {
+		if m := answerTo(asked, b); m != nil {
+			b = pack(r.forwarded(m, lifetime(m)), r.datagramSize())
+			if len(b) < headerSize || len(b) > dns.MinMsgSize || uint16(b[0])<<8|uint16(b[1]) != r.Id {
+				t.Fatalf("%x", b)
+			}
+		}
+	})
+}
