@@ -2,26 +2,21 @@ package dns
 
 import (
 	"context"
-	"errors"
 	"net"
 	"net/netip"
-	"runtime"
 	"slices"
 	"sync"
 	"time"
 
 	"github.com/miekg/dns"
-	"golang.org/x/net/ipv4"
-	"golang.org/x/net/ipv6"
 
 	"gatemesh/cluster"
 )
 
 const (
-	zoneLife     = 100 * time.Millisecond // for which loads are not looked at again
-	lookupEvery  = 30 * time.Second       // host names in public addresses are looked up again
-	lookupWait   = 5 * time.Second
-	socketBuffer = 1 << 20 // bytes
+	zoneLife    = 100 * time.Millisecond // for which loads are not looked at again
+	lookupEvery = 30 * time.Second       // host names in public addresses are looked up again
+	lookupWait  = 5 * time.Second
 )
 
 // Sockets are where the outside server listens.
@@ -119,70 +114,4 @@ func (s *Server) answerOutside(_ context.Context, _ netip.Addr, r *request) *dns
 // subscriber returns what counts as one source: an IPv4 address, or an IPv6 network of 64 bits.
 func subscriber(a netip.Addr) netip.Addr {
 	return netip.PrefixFrom(a, min(a.BitLen(), 64)).Masked().Addr()
-}
-
-// serveUDP answers until ctx ends, and closes the socket then.
-func (s *Server) serveUDP(ctx context.Context, c net.PacketConn) {
-	context.AfterFunc(ctx, func() { c.Close() })
-	b := make([]byte, maxDatagram+1)
-	serveOne := func() error {
-		n, from, err := c.ReadFrom(b)
-		if answer := s.publicZone().answerDatagram(b[:n]); answer != nil && err == nil {
-			_, _ = c.WriteTo(answer, from) // a source that cannot be answered is forged, or asks again
-		}
-		return err
-	}
-	if u, ok := c.(udpConn); ok {
-		_ = u.SetReadBuffer(socketBuffer) // the system's limit will do
-		control := askForDestination(u)
-		serveOne = func() error {
-			n, size, _, from, err := u.ReadMsgUDPAddrPort(b, control)
-			if err != nil {
-				return err
-			}
-			if answer := s.publicZone().answerDatagram(b[:n]); answer != nil {
-				_, _, _ = u.WriteMsgUDPAddrPort(answer, asSource(control[:size]), from)
-			}
-			return nil
-		}
-	}
-	for ctx.Err() == nil {
-		if err := serveOne(); errors.Is(err, net.ErrClosed) { // others are about one datagram
-			return
-		}
-	}
-}
-
-// udpConn is a socket of the operating system.
-type udpConn interface {
-	net.PacketConn
-	SetReadBuffer(bytes int) error
-	ReadMsgUDPAddrPort(b, control []byte) (n, controlSize, flags int, from netip.AddrPort, err error)
-	WriteMsgUDPAddrPort(b, control []byte, to netip.AddrPort) (n, controlSize int, err error)
-}
-
-// askForDestination has a socket at all addresses of the host tell which one was asked. It returns the buffer for that; nil
-// if there is no need, or the system cannot send from a chosen address on a socket of both IP versions.
-func askForDestination(c udpConn) []byte {
-	if !addrOf(c.LocalAddr()).IsUnspecified() || runtime.GOOS != "linux" {
-		return nil
-	}
-	if ipv6.NewPacketConn(c).SetControlMessage(ipv6.FlagDst, true) != nil {
-		_ = ipv4.NewPacketConn(c).SetControlMessage(ipv4.FlagDst, true) // the host has no IPv6
-	}
-	return ipv6.NewControlMessage(ipv6.FlagDst)
-}
-
-// asSource returns the control message that sends from the destination in a received one.
-func asSource(control []byte) []byte {
-	var v4 ipv4.ControlMessage
-	var v6 ipv6.ControlMessage
-	if v6.Parse(control) == nil && v6.Dst != nil {
-		if v4.Dst = v6.Dst.To4(); v4.Dst == nil {
-			return (&ipv6.ControlMessage{Src: v6.Dst}).Marshal()
-		}
-	} else if v4.Parse(control) != nil {
-		return nil
-	}
-	return (&ipv4.ControlMessage{Src: v4.Dst}).Marshal()
 }

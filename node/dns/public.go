@@ -156,7 +156,7 @@ func (z *publicZone) answerDatagram(query []byte) []byte {
 		room := limit - r.reply(dns.RcodeSuccess).Len()
 		m.Answer = m.Answer[:min(len(m.Answer), max(1, room/size))]
 	}
-	if len(m.Answer) == 0 && m.Len() > limit {
+	if len(m.Ns) > 0 && m.Len() > limit {
 		m.Ns = nil
 	}
 	return pack(m, limit)

@@ -6,6 +6,7 @@ import (
 	"io"
 	"net"
 	"net/netip"
+	"runtime"
 	"slices"
 	"testing"
 	"time"
@@ -111,6 +112,33 @@ func TestRankAddresses(t *testing.T) {
 		}
 		if got := fmt.Sprint(rankAddresses(loads, addresses)); got != want {
 			t.Errorf("%s, want %s", got, want)
+		}
+	}
+}
+
+// TestAnswersFromTheAddressAsked uses connected sockets, which take nothing from another address.
+func TestAnswersFromTheAddressAsked(t *testing.T) {
+	if runtime.GOOS != "linux" {
+		t.Skip("other systems choose the address")
+	}
+	socket, err := net.ListenPacket("udp", ":0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	s, done := testServer(""), make(chan struct{})
+	s.cfg.Loads = func() []placement.Load { return nil }
+	go func() { defer close(done); s.serveUDP(t.Context(), socket) }()
+	t.Cleanup(func() { <-done })
+	for _, a := range ips("127.0.0.1", "127.0.0.2", "::1") {
+		c, err := net.DialUDP("udp", nil, &net.UDPAddr{IP: a.AsSlice(), Port: socket.LocalAddr().(*net.UDPAddr).Port})
+		if err != nil {
+			t.Skip(err) // the host has no IPv6
+		}
+		defer c.Close()
+		_ = c.SetDeadline(time.Now().Add(10 * time.Second))
+		_, _ = c.Write(query("example.org.", dns.TypeA))
+		if b, err := readDatagram(c); summary(b) != "REFUSED" {
+			t.Errorf("%s: %s, %v", a, summary(b), err)
 		}
 	}
 }
