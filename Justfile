@@ -38,6 +38,10 @@ nat-churn time="30m":
 kernel-client release:
     go test -count=1 -timeout 30m -v -run TestLabKernelClient ./node -lab.kernel {{release}}
 
+# the same as a branch router with a LAN behind it; it also needs wg-quick
+kernel-branch release:
+    go test -count=1 -timeout 30m -v -run TestLabKernelBranch ./node -lab.kernel {{release}}
+
 # a stock server under 50 pinging clients is imported (root); add -lab.kernel RELEASE for the kernel's client
 import-server *flags:
     go test -count=1 -timeout 30m -v -run TestLabImport ./node -lab.full {{flags}}
