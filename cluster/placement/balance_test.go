@@ -10,7 +10,7 @@ import (
 	"gatemesh/cluster"
 )
 
-// simulation runs gateways that place devices with Choose and PeerLoad, on a clock of its own. Reports are made every
+// simulation runs gateways that place devices with Placer and PeerLoad, on a clock of its own. Reports are made every
 // 200 ms and arrive late. A device that is sent elsewhere counts there after the redirect.
 type simulation struct {
 	rnd       *rand.Rand
@@ -23,10 +23,13 @@ type simulation struct {
 	delay     func(*rand.Rand) time.Duration // of a report; nil: reports are never delivered
 	paths     func() []cluster.Node          // that a new device holds open; nil: every gateway reaches it
 	unreached int                            // devices sent to a gateway without a path
+	policy    string
+	groups    func(entry int) []Group // of a Wish; nil: none
 }
 
 type simGateway struct {
 	node      cluster.Node
+	placer    *Placer
 	capacity  int
 	sessions  int
 	counted   []uint64 // devices taken from each peer
@@ -63,7 +66,7 @@ func simulate(seed uint64, capacities ...int) *simulation {
 	}
 	for i, c := range capacities {
 		s.gateways = append(s.gateways, &simGateway{
-			node: testNode(i), capacity: c,
+			node: testNode(i), placer: NewPlacer(testNode(i)), capacity: c,
 			counted: make([]uint64, len(capacities)), peerLoads: make([]PeerLoad, len(capacities)), sent: make([]time.Duration, len(capacities)),
 		})
 	}
@@ -121,7 +124,11 @@ func (s *simulation) arrive(at time.Duration, entry int) {
 			open := s.paths()
 			reaches = func(n cluster.Node) bool { return slices.Contains(open, n) }
 		}
-		target, here := Choose(own, Reaching(own, peers, reaches), s.rnd)
+		wish := Wish{Policy: s.policy, Reaches: reaches}
+		if s.groups != nil {
+			wish.Groups = s.groups(entry)
+		}
+		target, here := g.placer.Place(wish, own, peers, s.rnd)
 		if here {
 			g.sessions++
 			return

@@ -119,3 +119,20 @@ func TestFileProblem(t *testing.T) {
 		t.Errorf("a file of an earlier version: problem %q", got)
 	}
 }
+
+func TestBackupGatewaysOutliveASite(t *testing.T) {
+	all := gatewaysOf("a b c d e f")
+	for i, site := range []string{"berlin", "berlin", "berlin", "berlin", "munich", "paris"} {
+		all[i].Site = site
+	}
+	for device := range byte(50) {
+		f := fileAtA
+		f.Backups = all.backups(cluster.Key{device}, f)
+		if b := f.Backups; len(b) != 3 || b[0].Node[0] != 'a' || b[1].Node[0] > 'd' || b[2].Node[0] < 'e' || all.problem(f) != "" {
+			t.Fatalf("backups %v, problem %q", b, all.problem(f))
+		}
+		if f.Backups = f.Backups[:2]; all.problem(f) != api.FileLacksBackups {
+			t.Fatalf("a file that names one site has the problem %q", all.problem(f))
+		}
+	}
+}
