@@ -100,8 +100,10 @@ func (g *Gateway) Start(change ...func(*node.Config)) {
 		Network: g.w.Net.Host(g.Addr), LAN: g.w.Net.LAN(g.Addr),
 		Bind: g.w.Internet.Bind(g.Addr), TUN: vpntest.NewEchoTUN(0),
 		Dataplane: node.DataplaneUserspace, Control: newNoListener(), Link: g.openLink,
-		Probe:   func(context.Context, []netip.Addr) bool { return g.w.Internet.Receives(g.Addr) },
-		DialDNS: func(context.Context, string, string) (net.Conn, error) { return nil, errors.New("the world has no resolvers") },
+		Probe: func(context.Context, []netip.Addr) bool { return g.w.Internet.Receives(g.Addr) },
+		DialDNS: func(context.Context, string, string) (net.Conn, error) {
+			return nil, errors.New("the world has no resolvers")
+		},
 		Resolve: g.w.resolve, Host: g.Addr.String(),
 		Now: func() time.Time { return time.Now().Add(g.skew) },
 		Log: slog.New(slog.NewTextHandler(testWriter{g.w, g.Name}, nil)),
