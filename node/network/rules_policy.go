@@ -263,8 +263,6 @@ func filterPorts(ports []cluster.Ports) (all []filter.Ports) {
 	return all
 }
 
-var linkLocalRanges = []netip.Prefix{netip.MustParsePrefix("169.254.0.0/16"), netip.MustParsePrefix("fe80::/10")}
-
 // named returns what a destination opens that is closed to all others, and whether there is any: link-local addresses
 // by a prefix among them, and a guarded port by its very number, at the gateways or at one address.
 func (s RuleState) named(to cluster.Selector) (ports []filter.Ports, ok bool) {
@@ -279,8 +277,7 @@ func (s RuleState) named(to cluster.Selector) (ports []filter.Ports, ok bool) {
 			return p.First != p.Last || !slices.Contains(guarded, p.First)
 		})
 	}
-	within := func(p netip.Prefix) bool { return p.Contains(to.Prefix.Addr()) && p.Bits() <= to.Prefix.Bits() }
-	if !slices.ContainsFunc(linkLocalRanges, within) {
+	if !filter.IsLinkLocal(to.Prefix) {
 		return ports, len(ports) > 0
 	}
 	if len(guarded) == 0 {
