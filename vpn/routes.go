@@ -8,6 +8,7 @@ import (
 	"github.com/gaissmai/bart"
 
 	"gatemesh/vpn/filter"
+	"gatemesh/vpn/tun"
 )
 
 // routes is what the packet path knows beyond the devices that are served here. Readers take no lock: each change
@@ -45,9 +46,11 @@ func (r *routes) init() {
 }
 
 // SetFilter replaces the rules, for standing flows too. With hairpin, packets from one device to another pass through the
-// TUN, and so through the host's firewall. Before the first call all packets pass, by hairpin.
+// TUN, and so through the host's firewall, unless it is the userspace stack, which sends nothing back. Before the first call
+// all packets pass, by hairpin.
 func (g *Gateway) SetFilter(f *filter.Filter, hairpin bool) {
-	g.routes.policy.Store(&policy{f, hairpin})
+	_, userspace := g.tun().(*tun.Userspace)
+	g.routes.policy.Store(&policy{f, hairpin && !userspace})
 }
 
 // Guards is [filter.Filter.Guards] of the current rules, and true while there are none.
