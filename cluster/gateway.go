@@ -36,6 +36,7 @@ type Gateway struct {
 	Admin     string       // URL of its web page; "": it has none
 	Dataplane string       // the one that it uses; "": not reported
 	Virtual   []netip.Addr // addresses that it holds in turn with others
+	Further   []netip.Addr // its host's addresses beside those of Mesh; the rules guard its ports there, too
 	DNS       string       // [address]:port at which it answers for the cluster's public name; "": it does not
 
 	Site string // where it stands, such as berlin; "": nowhere in particular
@@ -82,6 +83,10 @@ var gatewayFields = []struct {
 		func(g *Gateway, v string) { g.Virtual = splitAddrs(v, netip.ParseAddr) },
 	},
 	{fieldDNS, func(g *Gateway) string { return g.DNS }, func(g *Gateway, v string) { g.DNS = v }},
+	{
+		fieldFurther, func(g *Gateway) string { return joinAddrs(g.Further) },
+		func(g *Gateway, v string) { g.Further = splitAddrs(v, netip.ParseAddr) },
+	},
 	{fieldSite, func(g *Gateway) string { return g.Site }, func(g *Gateway, v string) { g.Site = v }},
 }
 
@@ -91,6 +96,7 @@ const (
 	fieldDataplane = "dataplane"
 	fieldVirtual   = "virtual"
 	fieldDNS       = "dns"
+	fieldFurther   = "further"
 	fieldSite      = "site"
 
 	roleActive  = "active"
@@ -179,7 +185,7 @@ func (s *Store) EditGateway(ctx context.Context, n Node, edit func(*Gateway)) er
 			if err := checkLength("gateway's "+f.name, len(v), 4<<10); err != nil {
 				return err
 			}
-			optional := slices.Contains([]string{fieldAdmin, fieldDataplane, fieldVirtual, fieldSite, fieldDNS}, f.name)
+			optional := slices.Contains([]string{fieldAdmin, fieldDataplane, fieldVirtual, fieldSite, fieldFurther, fieldDNS}, f.name)
 			if c := e.get(f.name); c != nil && string(c.value) == v || c == nil && v == "" && optional {
 				continue
 			}

@@ -21,7 +21,7 @@ func (n *Node) newRules(engine *vpn.Gateway, peers *mesh.Mesh) (*network.Rules, 
 		h.Addresses, err = n.hostAddresses()
 		return h, err
 	}
-	return network.NewRules(network.RulesConfig{Store: n.store, SetFilter: engine.SetFilter, Host: host, Log: n.log})
+	return network.NewRules(network.RulesConfig{Store: n.store, Self: n.self, SetFilter: engine.SetFilter, Host: host, Log: n.log})
 }
 
 // hostAddresses returns those of all interfaces, also of loopback and of bridges for containers.

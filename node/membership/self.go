@@ -98,7 +98,7 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 			Site: merged.Site, Told: string(text), Mesh: addrs, OS: runtime.GOOS, Arch: runtime.GOARCH,
 			Hostname: host, Version: m.cfg.Version, Format: cluster.Format,
 			Started: m.started.UTC().Truncate(time.Second), WireGuard: gatewayKey,
-			Admin: g.Admin, Dataplane: g.Dataplane, Virtual: g.Virtual, DNS: g.DNS, // package node writes these
+			Admin: g.Admin, Dataplane: g.Dataplane, Virtual: g.Virtual, DNS: g.DNS, Further: g.Further, // package node writes these
 		}
 	})
 	if err != nil {

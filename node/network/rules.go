@@ -23,6 +23,7 @@ const (
 // RulesConfig is what Rules needs. All fields are required.
 type RulesConfig struct {
 	Store     *cluster.Store
+	Self      cluster.Node
 	SetFilter func(f *filter.Filter, hairpin bool) // that of the engine
 	Host      func() (OwnHost, error)
 	Log       *slog.Logger
@@ -95,6 +96,7 @@ func (r *Rules) Run(ctx context.Context) error {
 	tick := time.NewTicker(rulesHostInterval)
 	defer tick.Stop()
 	for failed := false; ; {
+		r.publishAddresses(ctx)
 		select {
 		case <-ctx.Done():
 			return nil
@@ -112,6 +114,23 @@ func (r *Rules) Run(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 		case <-time.After(rulesPause):
+		}
+	}
+}
+
+// publishAddresses keeps the host's further addresses in this gateway's entry: a device reaches them through any other
+// gateway of that LAN. If the store takes no writes it says so itself, and the next update tries again.
+func (r *Rules) publishAddresses(ctx context.Context) {
+	r.updating.Lock()
+	gateways, host := r.gateways, r.host
+	r.updating.Unlock()
+	for _, g := range gateways {
+		if g.Node != r.cfg.Self {
+			continue
+		}
+		pool, err := r.cfg.Store.PoolInUse()
+		if further := furtherAddresses(g, host.Addresses, pool); err == nil && !slices.Equal(further, g.Further) {
+			_ = r.cfg.Store.EditGateway(ctx, g.Node, func(stored *cluster.Gateway) { stored.Further = further })
 		}
 	}
 }

@@ -130,12 +130,36 @@ func layoutOf(pool cluster.Pool, gateways []cluster.Gateway, own OwnHost) Layout
 	}
 	guard(slices.Concat(own.Addresses, selfAddresses), own.Ports)
 	for _, g := range gateways {
-		guard(listensAt(g))
+		addresses, ports := listensAt(g)
+		guard(addresses, ports)
+		for _, a := range g.Further { // not among Gateways: at another site a private one may be somebody else's
+			for _, port := range ports {
+				l.Guarded = append(l.Guarded, netip.AddrPortFrom(a, port))
+			}
+		}
 	}
 	slices.SortFunc(l.Gateways, netip.Addr.Compare)
 	slices.SortFunc(l.Guarded, netip.AddrPort.Compare)
 	l.Gateways, l.Guarded = slices.Compact(l.Gateways), slices.Compact(l.Guarded)
 	return l
+}
+
+// furtherAddresses returns those of a gateway's host that other gateways may reach, and would not know otherwise.
+func furtherAddresses(g cluster.Gateway, host []netip.Addr, pool cluster.Pool) (further []netip.Addr) {
+	const most = 64 // fit a field of the store
+	known, _ := listensAt(g)
+	for _, p := range pool.All() {
+		inner, _ := pool.Local(p)
+		known = append(known, inner...)
+	}
+	for _, a := range host {
+		if a = a.Unmap(); a.IsGlobalUnicast() && !slices.Contains(known, a) {
+			further = append(further, a)
+		}
+	}
+	slices.SortFunc(further, netip.Addr.Compare)
+	further = slices.Compact(further)
+	return further[:min(len(further), most)]
 }
 
 // listensAt returns the addresses in a gateway's entry, and its mesh and admin ports. Host names are not looked up.
