@@ -1,0 +1,51 @@
+package labtest
+
+import (
+	"errors"
+	"net/netip"
+
+	"github.com/vishvananda/netlink"
+)
+
+// A Segment is a further LAN, which only those reach who are plugged into it.
+type Segment struct {
+	name     string // of its bridge, and of its members' interfaces
+	prefixes []netip.Prefix
+	network  int
+	lab      *Lab
+}
+
+// Segment makes a LAN with one prefix or more.
+func (l *Lab) Segment(name string, prefixes ...netip.Prefix) *Segment {
+	l.tb.Helper()
+	snooping := false
+	bridge := &netlink.Bridge{LinkAttrs: netlink.NewLinkAttrs(), MulticastSnooping: &snooping}
+	bridge.Name = name
+	if err := errors.Join(l.sw.nl.LinkAdd(bridge), l.sw.nl.LinkSetUp(bridge)); err != nil {
+		l.tb.Fatalf("make bridge %s: %v", name, err)
+	}
+	s := &Segment{name, prefixes, 1 << len(l.bridges), l}
+	l.bridges[s.network] = bridge.Index
+	return s
+}
+
+// Plug connects a node, and returns its addresses: the n-th of each prefix.
+func (s *Segment) Plug(node *Node, n int) (addresses []netip.Addr) {
+	s.lab.tb.Helper()
+	err := node.Sysctl("net/ipv6/conf/default/accept_dad", "0") // no neighbour is found before the link-local address is usable
+	for i, p := range s.prefixes {
+		a := p.Addr()
+		for range n {
+			a = a.Next()
+		}
+		if addresses = append(addresses, a); i == 0 {
+			err = errors.Join(err, s.lab.plug(node, s.network, s.name, netip.PrefixFrom(a, p.Bits())))
+		} else {
+			err = errors.Join(err, node.AddAddress(s.name, netip.PrefixFrom(a, p.Bits())))
+		}
+	}
+	if err != nil {
+		s.lab.tb.Fatalf("connect %s to %s: %v", node.Name, s.name, err)
+	}
+	return addresses
+}
