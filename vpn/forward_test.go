@@ -6,8 +6,10 @@ import (
 	"testing"
 
 	"golang.zx2c4.com/wireguard/conn"
+	wgtun "golang.zx2c4.com/wireguard/tun"
 
 	"gatemesh/vpn/filter"
+	"gatemesh/vpn/tun"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -82,6 +84,26 @@ func TestNextHop(t *testing.T) {
 	g.SetFilter(filter.Compile(policy), false)
 	check("denied at the source", anna, "10.0.0.2", "10.0.0.4", 1, hop{})
 	check("and at the destination", far, "10.0.0.4", "10.0.0.2", 1, hop{})
+}
+
+func TestNoHairpinInUserspace(t *testing.T) {
+	g := idle(t)
+	u, err := tun.NewUserspace(tun.UserspaceConfig{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	g.tun().Close()
+	g.dev.Store(new(wgtun.Device(u)))
+	anna, _ := live(t, g, netip.MustParseAddr("10.0.0.2"))
+	ben, _ := live(t, g, netip.MustParseAddr("10.0.0.3"))
+	g.SetFilter(filter.Compile(openPolicy()), true)
+	for dst, want := range map[string]hop{"10.0.0.3": {kind: toPeer, peer: ben}, "10.0.0.4": {kind: unreachable}} {
+		var p filter.Packet
+		p.Parse(udpPacket("10.0.0.2", dst, 1, 7, 0))
+		if got := g.fromDevice(anna, &p, g.now()); got != want {
+			t.Errorf("to %s: %+v, want %+v", dst, got, want)
+		}
+	}
 }
 
 type sendFuncBind struct {
