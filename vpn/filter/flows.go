@@ -62,6 +62,11 @@ func (t *Flows) Exit(p *Packet, now time.Duration) Exit {
 	s, e := t.find(p, FromDevice, forPin, now)
 	if s != nil {
 		t.keepPin(s, e, p, FromDevice, e.exit(), now)
+	} else if p.flags&firstFragment != 0 { // the others must not follow another flow
+		rest := p.laterFragments()
+		if s, other := t.find(&rest, FromDevice, forPin, now); other.exit() != 0 {
+			t.update(s, other, newEntry(now, 0, 0))
+		}
 	}
 	return e.exit()
 }

@@ -57,6 +57,9 @@ func TestPins(t *testing.T) {
 		check("error", tooBig(f.anna, f.server, query), 8)
 		check("first fragment", fragmentOf(answer, 0, 16), 8)
 		check("later fragment", fragmentOf(answer, 2, 8), 8)
+		unpinned := udp(f.anna, f.server, 11, 9)
+		check("first fragment of another flow", fragmentOf(unpinned, 0, 16), 0)
+		check("its later fragment", fragmentOf(unpinned, 2, 8), 0)
 		now += shortLife
 		check("silent UDP", answer, 0)
 		check("never established", segment(0, tcpACK), 0)
