@@ -119,6 +119,17 @@ func TestOlderBranchWins(t *testing.T) {
 	wantBranches(t, "br1 10.20.5.0/24 10.21.0.0/24; br2 !10.20.0.0/16", a)
 }
 
+func TestLostBranchNetworksAreListed(t *testing.T) {
+	a, b := twoRouters(t, openReplica(t, 0)), openReplica(t, 1)
+	converge(t, a, b)
+	check(t, setBehind(t, a, 1, "10.20.0.0/16"))
+	check(t, setBehind(t, b, 1, "10.21.0.0/16"))
+	converge(t, a, b)
+	if lost := sameConflicts(t, a, b); len(lost) != 1 {
+		t.Errorf("conflicts: %+v", lost)
+	}
+}
+
 func TestBranchYieldsToCluster(t *testing.T) {
 	a, b := twoRouters(t, openReplica(t, 0)), openReplica(t, 1)
 	converge(t, a, b)

@@ -41,7 +41,7 @@ type wireLostWrite struct {
 func isListed(r ref, field string) bool {
 	switch r.kind() {
 	case kindDevice:
-		return r.isDevice() && (field == fieldName || field == fieldPSK || isDetail(field) || isOff(field))
+		return r.isDevice() && (field == fieldName || field == fieldPSK || field == fieldNetworks || isDetail(field) || isOff(field))
 	case kindSetting, KindNetwork:
 		return field == fieldValue
 	case KindRule, KindExpectation:

@@ -67,6 +67,15 @@ func TestNetworkRefused(t *testing.T) {
 	}
 }
 
+func TestNetworkViaFormerGateway(t *testing.T) {
+	c := newNetworkCrew(t, 2)
+	check(t, c.all[1].Leave(t.Context()))
+	converge(t, c.all...)
+	if err := c.all[0].AddNetwork(t.Context(), testNetwork("n", "10.99.0.0/24", 0, 1)); !errors.As(err, new(*NetworkError)) {
+		t.Errorf("got %v", err)
+	}
+}
+
 func TestNetworksAfterPartition(t *testing.T) {
 	c := newNetworkCrew(t, 3)
 	a, b := c.all[0], c.all[1]

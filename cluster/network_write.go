@@ -211,6 +211,9 @@ func (s *Store) checkNetwork(t *tx, was, n Network) error {
 	if err != nil {
 		return err
 	}
+	if slices.ContainsFunc(all, func(o Network) bool { return o.Name == n.Name && len(o.Via) < len(n.Via) }) {
+		return &NetworkError{n.Name, "names a gateway that has left the cluster", "name only members with --via"}
+	}
 	others := filter(all, func(o Network) bool { return o.Name != n.Name })
 	if len(others) >= MaxNamedNetworks && was.Name == "" {
 		return &LimitError{What: "number of networks", Got: len(others) + 1, Max: MaxNamedNetworks}
