@@ -89,7 +89,7 @@ func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (api.Confi
 		return out, configError(err)
 	}
 	networks, err := s.planNetworks(ctx, a)
-	if err != nil {
+	if err = cmp.Or(err, checkApart(networks.Put, edits, settings)); err != nil {
 		return out, err
 	}
 	changes = append(changes, networks.changes...)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"net/netip"
 	"slices"
 
 	"gatemesh/cluster"
@@ -74,6 +75,30 @@ func (s *Service) planNetworks(ctx context.Context, a api.ConfigApply) (plan net
 			"%d networks are not in the file: %s", len(plan.Remove), nameFew(plan.Remove))
 	}
 	return plan, networkError("", s.store.TryNetworks(ctx, plan.NetworkEdits))
+}
+
+// checkApart refuses networks that overlap the new pool or the new branches of the same document. The store sees that only
+// once the networks are written.
+func checkApart(networks []cluster.Network, edits []cluster.DeviceEdit, settings map[string][]byte) error {
+	check := func(with string, others ...netip.Prefix) error {
+		for _, other := range others {
+			for _, n := range networks {
+				if i := slices.IndexFunc(n.Prefixes, other.Overlaps); i >= 0 {
+					return api.Errorf(api.Invalid, "an address can be in one place only: choose another range",
+						"network %q cannot have %s, which overlaps %s (%s)", n.Name, n.Prefixes[i], with, other)
+				}
+			}
+		}
+		return nil
+	}
+	pool, _ := cluster.ParsePool(string(settings[cluster.SettingPool])) // zero, which overlaps nothing, if it stays
+	err := check("the address pool", pool)
+	for _, e := range edits {
+		if err == nil && e.New != nil && (e.Old == nil || e.New.ChangesNetworks(e.Old)) {
+			err = check(fmt.Sprintf("a network behind device %q", e.New.Name), e.New.Networks...)
+		}
+	}
+	return err
 }
 
 func changedFields(was, is api.NewNetwork) (fields []string) {

@@ -29,7 +29,8 @@ func (s *Service) configRules() (*api.ConfigRules, error) {
 }
 
 // planConfigRules returns what differs between the rules of a configuration and those of the cluster, once edits are made.
-// A file may name tags and networks that do not exist, as the rules do from which it was exported.
+// A file may name tags and networks that do not exist, as the rules do from which it was exported. Its defaults are in the
+// plan even if they hold already: those of a new cluster are not stored, and an import would lift them.
 func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit) (*rulePlan, error) {
 	c, err := s.rules()
 	if err != nil {
@@ -46,9 +47,6 @@ func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit)
 	p.find = findAfter(edits, s.deviceCalled)
 	if err := cmp.Or(p.setDefaults(want.Defaults), p.add(want.Rules)); err != nil {
 		return nil, err
-	}
-	if c.With(p.change).Defaults == c.Defaults {
-		p.change.Defaults = cluster.Defaults{}
 	}
 	have, wanted := map[string]cluster.Rule{}, map[string]bool{}
 	for _, r := range p.change.Put {
