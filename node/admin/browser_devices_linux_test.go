@@ -114,6 +114,48 @@ func TestBrowserTwoAdministrators(t *testing.T) {
 	anna.see("at the desk of bert")
 }
 
+func TestBrowserNetworks(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("berlin")
+	g.AddDevice("till")
+	p := s.user(g, "anna", "admin")
+	p.click("Devices", "Actions for till", "Edit", "More options")
+	p.fill("Tags", "shop, north")
+	p.fill("Networks behind it", "10.20.0.0/16")
+	p.click("Save")
+	p.see("Saved till.", "shop", "10.20.0.0/16")
+
+	p.click("Networks", "Add network")
+	p.fill("Network name", "servers")
+	p.fill("Prefixes", "10.20.1.0/24")
+	p.click("berlin", "Add network")
+	p.inspect("overlaps")
+	p.fill("Prefixes", "10.77.0.0/24")
+	p.click("Add network")
+	p.see("berlin: healthy")
+
+	p.click("Change defaults")
+	p.choose("Devices and networks", "deny")
+	p.click("Save")
+	p.see("Saved the defaults.")
+	p.fill("Source", "till")
+	p.fill("Destination and port", "10.77.0.5:443")
+	p.click("Test")
+	p.see("Denied")
+	p.click("Add rule")
+	p.fill("From", "tag:shop")
+	p.fill("To", "network:servers:tcp/443")
+	p.click("Add rule")
+	p.see("Added the rule.")
+	p.click("Test")
+	p.inspect("Allowed", "network:servers:tcp/443")
+
+	p.click("Remove servers", "Remove network", "Remove anyway")
+	p.see("No networks")
+	p.click("Remove tag:shop to network:servers:tcp/443", "Remove rule")
+	p.see("No rules")
+}
+
 func TestBrowserBackup(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")

@@ -13,7 +13,7 @@ import (
 
 // routes are all pages.
 var routes = []string{
-	"", "devices", "devices/till", "invitations", "gateways", "me", "account",
+	"", "devices", "devices/till", "invitations", "gateways", "networks", "me", "account",
 	"settings/cluster", "settings/users", "settings/directory", "settings/tokens", "settings/keys", "settings/backup",
 	"settings/conflicts", "settings/audit", "settings/health",
 }
@@ -31,13 +31,13 @@ func TestBrowserRoles(t *testing.T) {
 	)
 	for _, want := range []struct{ role, navigation, buttons string }{
 		{"user", "My devices", everybody},
-		{"operator", "Overview, Devices, My devices, All devices, Invitations", everybody + ", Copy public key, " + devices},
+		{"operator", "Overview, Devices, Networks, My devices, All devices, Invitations", everybody + ", Copy public key, Test, " + devices},
 		{
-			"viewer", "Overview, Devices, Gateways, Settings, My devices, Cluster, Keys, Conflicts, Audit log, Health",
-			everybody + ", Copy public key, " + reading,
+			"viewer", "Overview, Devices, Gateways, Networks, Settings, My devices, Cluster, Keys, Conflicts, Audit log, Health",
+			everybody + ", Copy public key, Test, " + reading,
 		},
 		{
-			"admin", "Overview, Devices, Gateways, Settings, My devices, All devices, Invitations, " +
+			"admin", "Overview, Devices, Gateways, Networks, Settings, My devices, All devices, Invitations, " +
 				"Cluster, Users, Directory, API tokens, Keys, Backup, Conflicts, Audit log, Health",
 			"", // TestBrowserTour uses them
 		},

@@ -227,7 +227,15 @@ func routeEdit[In, Out, Thing any](mux *router, pattern string, edit func(contex
 	})
 }
 
-// compareFields returns an error with the code Stale if thing does not have the values of a JSON object.
+// mayOmit reports whether the JSON of a type lacks a field while that is empty.
+func mayOmit(t reflect.Type, field string) bool {
+	return t.Kind() == reflect.Struct && slices.ContainsFunc(reflect.VisibleFields(t), func(f reflect.StructField) bool {
+		return strings.HasPrefix(f.Tag.Get("json"), field+",omit")
+	})
+}
+
+// compareFields returns an error with the code Stale if thing does not have the values of a JSON object. A field that is
+// omitted counts as null.
 func compareFields(expect string, thing any) error {
 	var want, have map[string]any
 	if len(expect) > maxParameter || json.Unmarshal([]byte(expect), &want) != nil {
@@ -243,7 +251,7 @@ func compareFields(expect string, thing any) error {
 	stale := Errorf(Stale, "look at the new value, then repeat your change if it is still right", "somebody else has changed it meanwhile")
 	for _, field := range slices.Sorted(maps.Keys(want)) {
 		current, known := have[field]
-		if !known {
+		if !known && !mayOmit(reflect.TypeOf(thing), field) {
 			return Errorf(Invalid, "", "the parameter expect has an unknown field")
 		}
 		if !reflect.DeepEqual(want[field], current) {

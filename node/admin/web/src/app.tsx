@@ -12,6 +12,7 @@ import { Gateways } from "./gateways"
 import { Invitations } from "./invitations"
 import { goneSince, knownGateways, overview, pageOf, useLive } from "./live"
 import { Login } from "./login"
+import { Networks } from "./networks"
 import { OverviewPage } from "./overview"
 import { Invited, OwnDevices } from "./own"
 import { link, route } from "./route"
@@ -49,6 +50,7 @@ function currentPage() {
   if (section == "devices") return ref ? <DevicePage key={ref} id={ref} /> : <Devices />
   if (section == "invitations" && may.operate()) return <Invitations />
   if (section == "gateways" && may.view()) return <Gateways />
+  if (section == "networks") return <Networks />
   if (section == "settings" && may.view()) return <Settings />
   return <NoPage />
 }
@@ -112,6 +114,7 @@ function Sidebar({ onSkip }: { onSkip: () => void }) {
         {may.watch() && item("", "overview", "Overview", o?.alarms?.length, true)}
         {may.watch() && item("devices", "devices", "Devices", o?.status.devices)}
         {may.view() && item("gateways", "gateways", "Gateways", o?.gateways?.length)}
+        {may.watch() && item("networks", "networks", "Networks")}
         {may.view() && item("settings", "settings", "Settings", o?.conflicts, true)}
         {item("me", "phone", "My devices")}
       </nav>

@@ -36,7 +36,9 @@ async function check(v: Values, s: Submission) {
 
 export const Backup = () => (
   <div class="columns">
-    <Card title="Make a backup" lead="One encrypted file with the devices, settings, users and the cluster's secrets.">
+    <Card
+      title="Make a backup"
+      lead="One encrypted file with the devices, networks, rules, settings, users and the cluster's secrets.">
       <Form submit="Download backup" run={backUp}>
         <NewPassword label="Passphrase" />
       </Form>

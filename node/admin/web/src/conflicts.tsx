@@ -9,7 +9,7 @@ import type { Conflict, Side } from "./types"
 import { Card, Empty, Loaded, Pager, pageSize } from "./ui"
 
 const reasons: Record<string, string> = {
-  overwritten: "Two gateways changed it at once. The newer value counts until you choose.",
+  overwritten: "Two gateways changed it at once. One value counts until you choose.",
   deleted: "It was changed at one gateway while another removed it. To have it back, add it again.",
   readdressed: "Two devices got one address, so this one has another now. It needs a new file.",
   "same name": "Several devices got this name. Rename or remove all but one.",

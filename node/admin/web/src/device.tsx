@@ -3,7 +3,7 @@ import { may, path, post, remove, send } from "./api"
 import { ConflictCard } from "./conflicts"
 import { attempt, close, Menu, type MenuItem, notify, show } from "./dialog"
 import { DetailFields, Rekey, renewFile } from "./enrol"
-import { confirm, expecting, Field, More } from "./form"
+import { confirm, expecting, Field, listOf, More } from "./form"
 import { bytes, capital, endOfDay, lastDay, moment, names } from "./format"
 import { useRead } from "./live"
 import { go, route } from "./route"
@@ -27,6 +27,9 @@ export function DeviceState({ device: d }: { device: Device }) {
 
 export const Marks = ({ device: d }: { device: Device }) => (
   <>
+    {d.tags?.map(t => (
+      <Badge>{t}</Badge>
+    ))}
     {!!d.conflicts?.length && <Badge tone="warn">conflict</Badge>}
     {d.reach?.dependent && <Badge tone="warn">at risk</Badge>}
     {d.problems?.map(p => (
@@ -41,7 +44,17 @@ const edit = (d: Device) =>
     <>
       <Field label="Device name" name="name" required maxLength={63} defaultValue={d.name} hint="Its file keeps working." />
       <DetailFields of={d} />
+      <Field label="Tags" name="tags" defaultValue={d.tags?.join(", ")} hint="Separated by commas. Rules can name them." />
       <More>
+        {may.administer() && (
+          <Field
+            label="Networks behind it"
+            name="networks"
+            placeholder="10.20.0.0/16, fd20::/48"
+            defaultValue={d.networks?.join(", ")}
+            hint="For the router of a branch. Renew its file afterwards."
+          />
+        )}
         <Field
           label="Keepalive"
           name="keepalive"
@@ -68,13 +81,20 @@ const edit = (d: Device) =>
           expires: lastDay(d.expires),
           keepalive: String(d.keepalive),
           call_at: d.call_at,
+          tags: d.tags?.join(", ") ?? "",
+          networks: d.networks?.join(", ") ?? "",
         }
-        const changed = (Object.keys(was) as (keyof typeof was)[]).filter(f => v[f] != was[f])
+        const changed = (Object.keys(was) as (keyof typeof was)[]).filter(f => f in v && v[f] != was[f])
         if (!changed.length) return close()
-        const { name, ...details } = Object.fromEntries(
-          changed.map(f => [f.replace("_", "-"), f == "expires" ? endOfDay(v[f]) : v[f]]),
+        const { name, networks, ...details } = Object.fromEntries(
+          changed.map(f => [f.replace("_", "-"), f == "expires" ? endOfDay(v[f]) : f == "tags" ? listOf(v[f]).join() : v[f]]),
         )
-        await send("PATCH", url(d) + expecting(Object.fromEntries(changed.map(f => [f, d[f]])), s), { name, details })
+        const read = Object.fromEntries(changed.map(f => [f, d[f] ?? null]))
+        await send("PATCH", url(d) + expecting(read, s), {
+          name,
+          details,
+          networks: networks == null ? undefined : listOf(networks),
+        })
         return `Saved ${v.name}.`
       },
     },
@@ -119,6 +139,7 @@ function explain(d: Device, problem: string): [string, MenuItem] {
   if (problem == "clock went back") return ["Its handshakes are refused as replays.", ["Accept its clock", resetClock]]
   if (problem == "used twice")
     return ["Two machines have its key, and disturb each other.", ["Replace its key", () => show(<Rekey device={d} />)]]
+  if (problem == "network not routed") return [d.unrouted?.join("; ") + ".", ["Edit device", () => edit(d)]]
   if (problem.startsWith("expire"))
     return [`Its access ${d.expired ? "ended" : "ends"} on ${moment(d.expires!)}.`, ["Extend access", () => edit(d)]]
   return ["The device needs a new file.", ["Renew its file", () => renewFile(d)]]
@@ -203,7 +224,8 @@ function Details({ device: d }: { device: Device }) {
             <Facts
               of={{
                 Addresses: d.addresses?.map(a => <div>{a}</div>),
-                Networks: d.networks?.join(", "),
+                "Networks behind it": d.networks?.join(", "),
+                Tags: d.tags?.join(", "),
                 "Public key": (
                   <span class="inline">
                     <code>{d.id}</code>

@@ -74,7 +74,7 @@ const columns = (): (Column<Device> | false)[] => [
       <>
         <a href={deviceLink(d.id)}>{d.name}</a>
         <Marks device={d} />
-        <small>{[d.addresses?.[0], d.owner, d.note].filter(s => s).join(" · ")}</small>
+        <small>{[d.addresses?.[0], d.networks?.join(", "), d.owner, d.note].filter(s => s).join(" · ")}</small>
       </>
     ),
   },
@@ -120,7 +120,7 @@ export function Devices() {
   const empty =
     f.q || f.state || f.gateway ? (
       <Empty icon="search" title="No device matches">
-        <p>The search looks at names, notes, owners, addresses and keys.</p>
+        <p>The search looks at names, notes, owners, tags, addresses and keys.</p>
         <button onClick={() => narrow(everything)}>Show all devices</button>
       </Empty>
     ) : (

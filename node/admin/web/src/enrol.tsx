@@ -3,7 +3,7 @@ import { useRef, useState } from "preact/hooks"
 import { asRefusal, path, post, Refusal } from "./api"
 import { Dialog, Done, show, useUnsaved } from "./dialog"
 import { download, fileName, type KeyPair, keyPairIn, newKeyPair, withKey, zip } from "./files"
-import { chosenFile, confirm, Field, Form, FormDialog, Lines, More, Tick, type Values } from "./form"
+import { chosenFile, confirm, Field, Form, FormDialog, Lines, listOf, More, Tick, type Values } from "./form"
 import { count, endOfDay, lastDay } from "./format"
 import { useRead } from "./live"
 import { deviceLink, rename, route } from "./route"
@@ -66,7 +66,7 @@ const FileFields = () => (
 )
 
 const fileOptionsOf = (v: Values): FileOptions => ({
-  allowed_ips: v.allowed_ips ? v.allowed_ips.split(/[\s,]+/).filter(p => p) : undefined,
+  allowed_ips: v.allowed_ips ? listOf(v.allowed_ips) : undefined,
   endpoint: v.endpoint || undefined,
   dns: v.dns || undefined,
   mtu: +v.mtu || undefined,
@@ -204,7 +204,7 @@ export const renewFile = (d: Device) =>
   confirm(
     `Renew the file of ${d.name}`,
     <>
-      <p>The new file names the present gateways. The device keeps its key and stays connected.</p>
+      <p>The new file names the present gateways and networks. The device keeps its key and stays connected.</p>
       <Field
         label="Its present file"
         name="file"

@@ -37,6 +37,9 @@ export function valuesOf(form: HTMLFormElement) {
   return values
 }
 
+/** Returns the items of a field that takes a list. */
+export const listOf = (text: string) => text.split(/[\s,]+/).filter(s => s)
+
 export function Form(p: FormProps) {
   const form = useRef<HTMLFormElement>(null),
     seen = useRef<Submission["seen"]>({})

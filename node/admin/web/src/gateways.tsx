@@ -60,12 +60,13 @@ const edit = (g: Gateway) =>
         defaultValue={String(g.capacity)}
         hint="Devices that it serves at most."
       />
+      <Field label="Site" name="site" defaultValue={g.site} hint="Gateways that stand at one place have the same. Empty: none." />
     </>,
     {
       submit: "Save",
       async run(v, s) {
-        const want = { name: v.name, public: v.public, capacity: +v.capacity }
-        const changed = (["name", "public", "capacity"] as const).filter(f => want[f] != g[f])
+        const want = { name: v.name, public: v.public, capacity: +v.capacity, site: v.site }
+        const changed = (["name", "public", "capacity", "site"] as const).filter(f => want[f] != g[f])
         const pick = (from: typeof want) => Object.fromEntries(changed.map(f => [f, from[f]]))
         if (!changed.length) return close()
         await send("PATCH", url(g) + expecting(pick(g), s), pick(want))
@@ -172,6 +173,7 @@ function GatewayCard({ gateway: g }: { gateway: Gateway }) {
         <div class="inline">
           <h2>{g.name}</h2>
           <GatewayState gateway={g} />
+          {g.site && <Badge>site {g.site}</Badge>}
           {isOwn(g) && <Badge>you are here</Badge>}
         </div>
         {may.administer() && (
@@ -210,6 +212,7 @@ function GatewayCard({ gateway: g }: { gateway: Gateway }) {
             "Data path": g.dataplane,
             "Data format": g.format,
             "Reached through": g.relay,
+            Trunk: { direct: "direct", mesh: "over the mesh" }[g.trunk.state],
             "Round trip": g.round_trip_ms != null && duration(g.round_trip_ms),
             Clock: offset != null && `${duration(Math.abs(offset))} ${offset < 0 ? "behind" : "ahead"}`,
             Admitted: g.admitted && (

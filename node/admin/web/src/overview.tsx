@@ -174,6 +174,7 @@ const GatewayTable = ({ o }: { o: Overview }) => (
             {g.name}
             <small>
               <GatewayState gateway={g} />
+              {g.site && " · " + g.site}
             </small>
           </>
         ),

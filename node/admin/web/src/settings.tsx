@@ -66,6 +66,15 @@ const known: Record<string, { label: string; choices?: string[]; warning?: strin
     label: "UDP port",
     warning: "Devices whose file has the old port cannot reach a gateway that has restarted.",
   },
+  dns: {
+    label: "Names inside the tunnel",
+    choices: ["on", "off"],
+    warning: "While it is off, devices whose file names the gateways for DNS resolve nothing.",
+  },
+  "dns-domain": { label: "Domain" },
+  "dns-resolvers": { label: "Resolvers" },
+  "dns-public-name": { label: "One name for all gateways" },
+  policy: { label: "Policy", choices: ["least-loaded", "round-robin", "weighted"] },
   joins: { label: "New gateways", choices: ["on", "off"] },
   "join-hosts": { label: "Join only from" },
   "max-instances": { label: "Most serving gateways" },
@@ -81,7 +90,8 @@ const labelOf = (s: Setting) => known[s.name]?.label ?? capital(s.name.replaceAl
 /** A setting is shown in the first group that its name matches. */
 const groups: [string, RegExp][] = [
   ["Devices", /device|pool/],
-  ["Gateways", /^(gateway|join|max-instances)/],
+  ["Gateways", /^(gateway|join|max-instances|policy|preferences)/],
+  ["Names", /^dns/],
   ["Web page", /^(admin|login)/],
   ["Audit log", /^audit/],
   ["Other", /./],

@@ -155,6 +155,7 @@ export interface Device {
   id: string
   addresses: Array<string> | null
   networks?: Array<string> | null
+  unrouted?: Array<string> | null
   gateway: string
   endpoint: string
   last_handshake: string | null
@@ -164,6 +165,7 @@ export interface Device {
   enabled: boolean
   problems: Array<string> | null
   conflicts?: Array<string> | null
+  tags?: Array<string> | null
   owner: string
   note: string
   expires: string | null
@@ -172,6 +174,7 @@ export interface Device {
   keepalive: number
   file: DeviceFile | null
   reach: Reach | null
+  preference?: Preference | null
 }
 
 export interface DeviceBatch {
@@ -226,10 +229,12 @@ export interface Enrolment {
   endpoint: string
   allowed_ips: Array<string> | null
   dns: Array<string> | null
+  inside_dns: boolean
   keepalive: number
   mtu: number
   ipv4_only: boolean
   backup_gateways: Array<BackupGateway> | null
+  follows_networks?: boolean
   text?: string
 }
 
@@ -244,6 +249,14 @@ export interface Eviction {
   exposed: Array<Exposure> | null
   passwords: Array<string> | null
   files: Array<string> | null
+}
+
+export interface Exit {
+  gateway: string
+  id: string
+  health: string
+  rank: number
+  problem?: string
 }
 
 export interface Exposure {
@@ -268,6 +281,16 @@ export interface FileOptions {
   mtu?: number | null
   ipv4_only?: boolean | null
   no_backup_gateways?: boolean | null
+  allow_cluster?: boolean
+}
+
+export interface FlowVerdict {
+  from: string
+  to: string
+  allowed: boolean
+  why: string
+  rule: string
+  alike: number
 }
 
 export interface Gateway {
@@ -289,6 +312,7 @@ export interface Gateway {
   hostname: string
   started: string
   role: string
+  site: string
   addresses: Array<string> | null
   holds: Array<string> | null
   admitted_by: string
@@ -299,6 +323,7 @@ export interface Gateway {
   protocol: number
   relay: string
   format: number
+  trunk: Trunk
 }
 
 export interface Invitation {
@@ -347,6 +372,11 @@ export interface KeyWait {
   name: string
   id: string
   present: boolean
+}
+
+export interface LANRoute {
+  to: string
+  via: string
 }
 
 export interface LDAP {
@@ -438,6 +468,17 @@ export interface Move {
   gap_ms: number | null
 }
 
+export interface Network {
+  name: string
+  prefixes: Array<string> | null
+  via: Array<string> | null
+  probe?: string
+  routed: boolean
+  exits: Array<Exit> | null
+  routes: Array<LANRoute> | null
+  problems: Array<Check> | null
+}
+
 export interface OIDC {
   name: string
   issuer: string
@@ -466,6 +507,13 @@ export interface OwnDeviceList {
   devices: Array<Device> | null
   limit: number
   invited: string
+}
+
+export interface Preference {
+  tag: string
+  prefer: string
+  gateways: Array<string> | null
+  problem: string
 }
 
 export interface Problem {
@@ -506,6 +554,31 @@ export interface RoleChanged {
   warning: string
 }
 
+export interface Rule {
+  id: string
+  from: string
+  to: string
+  expect?: string
+  note?: string
+  problem?: string
+}
+
+export interface RuleDefaults {
+  devices?: string
+  networks?: string
+}
+
+export interface RuleVerdict {
+  allowed: boolean
+  flows: Array<FlowVerdict> | null
+}
+
+export interface Rulebook {
+  defaults: RuleDefaults
+  rules: Array<Rule> | null
+  expectations: Array<Rule> | null
+}
+
 export interface Setting {
   name: string
   value: string
@@ -543,6 +616,7 @@ export interface Status {
   pool: string
   version: string
   role: string
+  site: string
   protocol: string
   format: number
   virtual_addresses: Array<VirtualAddress> | null
@@ -605,6 +679,14 @@ export interface Traffic {
   gateway: string
   rx: number
   tx: number
+}
+
+export interface Trunk {
+  state: string
+  rx_bytes: number
+  tx_bytes: number
+  mesh_bytes: number
+  dropped: number
 }
 
 export interface User {

@@ -13,6 +13,7 @@ const icons = {
   overview: "M3 12h4l3-8 4 16 3-8h4",
   devices: "M5 5h14v11H5zM2 19.5h20",
   gateways: "M4 4h16v6.5H4zM4 13.5h16V20H4zM7.5 7.25h.01M7.5 16.75h.01",
+  networks: "M9 3.5h6v5H9zM3 15.5h6v5H3zM15 15.5h6v5h-6zM12 8.5V12m-6 3.5V12h12v3.5",
   settings: "M4 7h9m4 0h3M4 17h3m4 0h9M13 7a2 2 0 1 0 4 0 2 2 0 0 0-4 0M7 17a2 2 0 1 0 4 0 2 2 0 0 0-4 0",
   phone: "M7 3h10v18H7zM11 17.5h2",
   ok: ring + "M8.5 12.3l2.4 2.4 4.6-5",
