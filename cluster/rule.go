@@ -200,7 +200,7 @@ func (s *Store) ChangeRules(ctx context.Context, c RuleChange) error {
 	for _, r := range c.Put {
 		steps = append(steps, func(t *tx) error { return t.putRule(r) })
 	}
-	if c.Defaults != (Defaults{}) {
+	if c.Defaults != (Defaults{}) || len(c.Put) > 0 { // else an import could leave the rules without effect
 		steps = append(steps, func(t *tx) error { return t.putDefaults(c.Defaults) })
 	}
 	for _, id := range c.Remove {

@@ -5,7 +5,7 @@ import "cmp"
 // Settings that make up the Defaults. Administrators change them with the rules, not as AdminSettings.
 const (
 	// SettingFirstDefaults is written when a cluster is created. It gives the cluster FirstDefaults until an administrator
-	// sets others or imports a server, whose clients go on as they were.
+	// sets others, or imports a server before there is a rule: its clients go on as they were.
 	SettingFirstDefaults   = "first-defaults"
 	settingDefaultDevices  = "default-devices"
 	settingDefaultNetworks = "default-networks"
@@ -64,6 +64,9 @@ func (t *tx) putDefaults(set Defaults) error {
 		return err
 	}
 	is := was.with(set)
+	if is.AsBefore() {
+		return nil
+	}
 	if was.AsBefore() || is.Devices == Deny && was.Devices != Deny || is.Networks == Deny && was.Networks != Deny {
 		if err := t.needFormat("a default", NetworksFormat); err != nil {
 			return err

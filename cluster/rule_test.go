@@ -96,6 +96,11 @@ func TestDefaultsOfNewAndImportedClusters(t *testing.T) {
 	set(SettingFirstDefaults, "on", FirstDefaults)
 	set(SettingImport, importBegun, Defaults{})
 	set(settingDefaultNetworks, "maybe", Defaults{Allow, Deny})
+
+	s = openReplica(t, 0)
+	set(SettingFirstDefaults, "on", FirstDefaults)
+	check(t, s.ChangeRules(t.Context(), RuleChange{Put: []Rule{allowAll("tag:a")}}))
+	set(SettingImport, importBegun, FirstDefaults)
 }
 
 func TestRulesBesideOtherVersions(t *testing.T) {
