@@ -34,7 +34,7 @@ var mayImport = map[string][]string{
 	},
 	"node/session":         {"node/api", "node/vip", "cluster", "cluster/placement", "mesh", "vpn", "+vpn/vpntest"},
 	"node/network":         {"node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/filter", "vpn/tun"},
-	"node/dns":             {"node/api", "cluster", "cluster/placement", "mesh", "vpn"},
+	"node/dns":             {"node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/tun"},
 	"node/replication":     {"node/api", "cluster", "mesh"},
 	"node/vip":             {"node/api", "cluster"},
 	"node/access":          {"node/api", "node/directory", "node/membership", "cluster"},

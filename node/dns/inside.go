@@ -19,7 +19,8 @@ const (
 // waitingQuery came over UDP, and is to be forwarded.
 type waitingQuery struct {
 	*request
-	answer datagram // without its payload
+	answer  datagram // without its payload
+	release func()   // gives its place back
 }
 
 // query is a [vpn.QueryFunc].
@@ -38,11 +39,11 @@ func (s *Server) query(answer, packet []byte) []byte {
 	}
 	back := datagram{from: d.to, to: d.from}
 	m := s.answerAtOnce(r)
-	if m == nil && s.waiting.take(d.from.Addr()) {
-		s.queries <- waitingQuery{r, back} // it has room for all that may wait
-		return nil
-	}
 	if m == nil {
+		if release := s.waiting.Take(d.from.Addr()); release != nil {
+			s.queries <- waitingQuery{r, back, release} // it has room for all that may wait
+			return nil
+		}
 		m = r.forwarded(nil, 0)
 	}
 	back.payload = pack(m, r.datagramSize())
@@ -77,7 +78,7 @@ func (s *Server) forwardLoop(ctx context.Context) error {
 			return nil
 		case q := <-s.queries:
 			wg.Go(func() {
-				defer s.waiting.release(q.answer.to.Addr())
+				defer q.release()
 				q.answer.payload = pack(s.view.Load().forwarder.forward(ctx, q.request), q.datagramSize())
 				s.cfg.Engine.Send(q.answer.appendTo(nil))
 			})
@@ -90,42 +91,20 @@ func (s *Server) answerInside(ctx context.Context, from netip.Addr, r *request) 
 	if m := s.answerAtOnce(r); m != nil {
 		return m
 	}
-	if !s.waiting.take(from) {
+	release := s.waiting.Take(from)
+	if release == nil {
 		return r.forwarded(nil, 0)
 	}
-	defer s.waiting.release(from)
+	defer release()
 	return s.view.Load().forwarder.forward(ctx, r)
 }
 
-// quota limits how much all sources together, and each of them, have of something.
-type quota struct {
-	most, mostOfEach int
-
-	mu     sync.Mutex // guards the fields below
-	used   int
-	usedBy map[netip.Addr]int
-}
-
-func newQuota(most, mostOfEach int) *quota {
-	return &quota{most: most, mostOfEach: mostOfEach, usedBy: map[netip.Addr]int{}}
-}
-
-func (q *quota) take(source netip.Addr) bool {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	if q.used >= q.most || q.usedBy[source] >= q.mostOfEach {
-		return false
+// branchOf names the branch behind which an address lies, for quotas; "": none.
+func (s *Server) branchOf(a netip.Addr) string {
+	if key, ok := s.cfg.Store.BranchAt(a); ok {
+		return string(key[:])
 	}
-	q.used++
-	q.usedBy[source]++
-	return true
+	return ""
 }
 
-func (q *quota) release(source netip.Addr) {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	q.used--
-	if q.usedBy[source]--; q.usedBy[source] == 0 {
-		delete(q.usedBy, source)
-	}
-}
+func noBranch(netip.Addr) string { return "" }

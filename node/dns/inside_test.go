@@ -14,6 +14,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
 	"gatemesh/cluster"
+	"gatemesh/vpn/tun"
 )
 
 var (
@@ -31,7 +32,7 @@ func ips(all ...string) (out []netip.Addr) {
 // testServer returns an inside server without a store. Resolvers are given as in the setting.
 func testServer(resolvers string) *Server {
 	s := &Server{
-		cfg: Config{Log: slog.New(slog.DiscardHandler)}, waiting: newQuota(maxWaiting, maxWaitingOfEach),
+		cfg: Config{Log: slog.New(slog.DiscardHandler)}, waiting: tun.NewQuota(maxWaiting, maxWaitingOfEach, noBranch),
 		queries: make(chan waitingQuery, maxWaiting), segments: make(chan []byte, segmentQueue),
 	}
 	v := &view{inside: insideZone{
@@ -201,7 +202,7 @@ func FuzzPacket(f *testing.F) {
 		case segment := <-s.segments:
 			stack.receive(segment)
 		case q := <-s.queries:
-			s.waiting.release(q.answer.to.Addr())
+			q.release()
 			pack(s.view.Load().forwarder.forward(context.Background(), q.request), q.datagramSize())
 		default:
 		}

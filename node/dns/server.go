@@ -20,6 +20,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
 	"gatemesh/vpn"
+	"gatemesh/vpn/tun"
 )
 
 // Engine carries the packets of devices, as [vpn.Gateway] does.
@@ -54,7 +55,7 @@ type Server struct {
 	host    hostResolvers
 	outside outside
 
-	waiting  *quota // queries that wait for a resolver
+	waiting  *tun.Quota // queries that wait for a resolver
 	queries  chan waitingQuery
 	segments chan []byte // TCP packets of devices
 
@@ -86,9 +87,10 @@ func New(cfg Config) (*Server, error) {
 	}
 	s := &Server{
 		cfg: cfg, host: hostResolvers{path: resolvConf}, outside: outside{lookup: make(chan struct{}, 1)},
-		waiting: newQuota(maxWaiting, maxWaitingOfEach), queries: make(chan waitingQuery, maxWaiting),
+		queries:  make(chan waitingQuery, maxWaiting),
 		segments: make(chan []byte, segmentQueue), wakeup: make(chan struct{}, 1),
 	}
+	s.waiting = tun.NewQuota(maxWaiting, maxWaitingOfEach, s.branchOf)
 	s.view.Store(new(view))
 	cfg.Mesh.Handle(kindQuery, s.onQuery)
 	cfg.Store.Subscribe(s.onChange)
@@ -107,7 +109,7 @@ func (s *Server) Run(ctx context.Context) error {
 	if o := s.cfg.Outside; o != nil {
 		g.Go(func() error { return s.lookupLoop(ctx) })
 		g.Go(func() error { s.serveUDP(ctx, o.UDP); return nil })
-		g.Go(func() error { serveTCP(ctx, o.TCP, subscriber, s.answerOutside); return nil })
+		g.Go(func() error { serveTCP(ctx, o.TCP, subscriber, noBranch, s.answerOutside); return nil })
 	}
 	return g.Wait()
 }

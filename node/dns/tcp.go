@@ -20,6 +20,8 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/network/ipv6"
 	"gvisor.dev/gvisor/pkg/tcpip/stack"
 	"gvisor.dev/gvisor/pkg/tcpip/transport/tcp"
+
+	"gatemesh/vpn/tun"
 )
 
 // Limits of TCP, for each of the two servers. RFC 7766, section 6.2.
@@ -37,11 +39,11 @@ const (
 type answerFunc func(ctx context.Context, from netip.Addr, r *request) *dns.Msg
 
 // serveTCP answers the connections of a listener until ctx ends, and closes it then.
-func serveTCP(ctx context.Context, l net.Listener, source func(netip.Addr) netip.Addr, answer answerFunc) {
+func serveTCP(ctx context.Context, l net.Listener, source func(netip.Addr) netip.Addr, branchOf func(netip.Addr) string, answer answerFunc) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	context.AfterFunc(ctx, func() { l.Close() })
-	conns := newQuota(maxConns, maxConnsOfEach)
+	conns := tun.NewQuota(maxConns, maxConnsOfEach, branchOf)
 	for ctx.Err() == nil {
 		c, err := l.Accept()
 		if err != nil {
@@ -49,12 +51,13 @@ func serveTCP(ctx context.Context, l net.Listener, source func(netip.Addr) netip
 			continue
 		}
 		from := source(addrOf(c.RemoteAddr()))
-		if !conns.take(from) {
+		release := conns.Take(from)
+		if release == nil {
 			c.Close()
 			continue
 		}
 		wg.Go(func() {
-			defer conns.release(from)
+			defer release()
 			defer c.Close()
 			defer context.AfterFunc(ctx, func() { c.Close() })()
 			serveConn(c, func(r *request) *dns.Msg { return answer(ctx, from, r) })
@@ -119,7 +122,7 @@ func (s *Server) segmentLoop(ctx context.Context) error {
 	defer t.close()
 	var wg sync.WaitGroup
 	defer wg.Wait()
-	wg.Go(func() { serveTCP(ctx, t.listener, netip.Addr.Unmap, s.answerInside) })
+	wg.Go(func() { serveTCP(ctx, t.listener, netip.Addr.Unmap, s.branchOf, s.answerInside) })
 	wg.Go(func() { t.sendAll(ctx, s.cfg.Engine.Send) })
 	for {
 		t.receive(packet)

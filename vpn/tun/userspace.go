@@ -91,7 +91,7 @@ type Userspace struct {
 	log    *slog.Logger
 
 	dialTimeout, connIdle time.Duration
-	conns, dials          *quota // conns includes dials
+	conns, dials          *Quota // conns includes dials
 	udp, echo             *translator
 	warnOfEcho            sync.Once
 
@@ -169,10 +169,10 @@ func NewUserspace(c UserspaceConfig) (*Userspace, error) {
 
 func (u *Userspace) setLimits(branch func(netip.Addr) string) {
 	u.dialTimeout, u.connIdle = dialTimeout, connIdle
-	u.conns, u.dials = newQuota(mostConns, connsEach, branch), newQuota(mostDials, dialsEach, branch)
-	flows := newQuota(mostFlows, flowsEach, branch)
-	u.udp = newTranslator(openUDP, u.toDevice, newQuota(mostMappings, mappingsEach, branch), flows)
-	u.echo = newTranslator(openEcho, u.toDevice, newQuota(mostPings, pingsEach, branch), flows)
+	u.conns, u.dials = NewQuota(mostConns, connsEach, branch), NewQuota(mostDials, dialsEach, branch)
+	flows := NewQuota(mostFlows, flowsEach, branch)
+	u.udp = newTranslator(openUDP, u.toDevice, NewQuota(mostMappings, mappingsEach, branch), flows)
+	u.echo = newTranslator(openEcho, u.toDevice, NewQuota(mostPings, pingsEach, branch), flows)
 	u.echo.echo = true
 	fitDescriptors(descriptorLimit(), u.conns, u.udp.sockets, u.echo.sockets)
 }

@@ -77,10 +77,10 @@ func (u *Userspace) reserve(device netip.Addr) (release, endDial func()) {
 	if u.closed {
 		return nil, nil
 	}
-	if endDial = u.dials.take(device); endDial == nil {
+	if endDial = u.dials.Take(device); endDial == nil {
 		return nil, nil
 	}
-	if release = u.conns.take(device); release == nil {
+	if release = u.conns.Take(device); release == nil {
 		endDial()
 		return nil, nil
 	}

@@ -48,7 +48,7 @@ type translator struct {
 	echo           bool
 	open           func(first netip.AddrPort) (socket, error)
 	toDevice       toDeviceFunc
-	sockets, flows *quota
+	sockets, flows *Quota
 
 	wg       sync.WaitGroup // one goroutine for each mapping
 	mu       sync.Mutex     // guards the fields below, and the flows of mappings
@@ -59,7 +59,7 @@ type translator struct {
 // toDeviceFunc sends a message, all that follows an IP header, to a device. It does not block, and keeps nothing.
 type toDeviceFunc func(src, dst netip.Addr, protocol uint8, message []byte)
 
-func newTranslator(open func(netip.AddrPort) (socket, error), toDevice toDeviceFunc, sockets, flows *quota) *translator {
+func newTranslator(open func(netip.AddrPort) (socket, error), toDevice toDeviceFunc, sockets, flows *Quota) *translator {
 	return &translator{open: open, toDevice: toDevice, sockets: sockets, flows: flows, mappings: map[netip.AddrPort]*mapping{}}
 }
 
@@ -111,7 +111,7 @@ func (n *translator) outbound(device, peer netip.AddrPort) (*mapping, error) {
 	defer n.mu.Unlock()
 	m := n.mappings[device]
 	if m == nil || m.flows[peer] == nil {
-		release := n.flows.take(device.Addr())
+		release := n.flows.Take(device.Addr())
 		if release == nil {
 			return nil, errQuota
 		}
@@ -135,7 +135,7 @@ func (n *translator) addMapping(device, first netip.AddrPort) (*mapping, error) 
 	if n.closed {
 		return nil, errQuota
 	}
-	release := n.sockets.take(device.Addr())
+	release := n.sockets.Take(device.Addr())
 	if release == nil {
 		return nil, errQuota
 	}

@@ -65,7 +65,7 @@ func withNAT(t *testing.T, f func(t *testing.T, n *testNAT)) {
 			return n.opened[len(n.opened)-1], nil
 		}
 		toDevice := func(_, _ netip.Addr, _ uint8, _ []byte) { n.delivered <- struct{}{} }
-		n.translator = newTranslator(open, toDevice, newQuota(3, 2, noBranch), newQuota(6, 4, noBranch))
+		n.translator = newTranslator(open, toDevice, NewQuota(3, 2, noBranch), NewQuota(6, 4, noBranch))
 		f(t, n)
 		n.close()
 		if n.sockets.inUse() != 0 || n.flows.inUse() != 0 || len(n.flows.byAddr) != 0 || len(n.mappings) != 0 {
@@ -167,7 +167,7 @@ func TestTranslatorLimits(t *testing.T) {
 }
 
 func TestQuotaOfBranches(t *testing.T) {
-	q := newQuota(4096, 256, func(a netip.Addr) string {
+	q := NewQuota(4096, 256, func(a netip.Addr) string {
 		if b := a.As4(); b[0] == 10 {
 			return fmt.Sprint(b[1])
 		}
@@ -176,7 +176,7 @@ func TestQuotaOfBranches(t *testing.T) {
 	var releases []func()
 	takeAll := func(address func(i int) netip.Addr) (n int) {
 		for i := range 1 << 14 {
-			if release := q.take(address(i)); release != nil {
+			if release := q.Take(address(i)); release != nil {
 				releases = append(releases, release)
 				n++
 			}
@@ -200,7 +200,7 @@ func TestQuotaOfBranches(t *testing.T) {
 
 func TestFitDescriptors(t *testing.T) {
 	for descriptors, want := range map[int][4]int{1 << 20: {4000, 256, 8000, 512}, 1000: {250, 125, 500, 250}} {
-		a, b := newQuota(4000, 256, noBranch), newQuota(8000, 512, noBranch)
+		a, b := NewQuota(4000, 256, noBranch), NewQuota(8000, 512, noBranch)
 		fitDescriptors(descriptors, a, b)
 		if got := [4]int{a.all, a.each, b.all, b.each}; got != want {
 			t.Errorf("%d descriptors: %v, want %v", descriptors, got, want)

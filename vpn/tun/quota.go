@@ -5,9 +5,9 @@ import (
 	"sync"
 )
 
-// quota shares something that is scarce, such as sockets, among the sources of packets. An address has a fixed limit.
+// Quota shares something that is scarce, such as sockets, among the sources of packets. An address has a fixed limit.
 // A branch has any number of addresses, so together they get more only while they hold less than is left for the others.
-type quota struct {
+type Quota struct {
 	all, each int                     // limits: in all, and for one address
 	branchOf  func(netip.Addr) string // see UserspaceConfig.Branch
 
@@ -17,12 +17,13 @@ type quota struct {
 	byBranch map[string]int // under "": all that lies behind none
 }
 
-func newQuota(all, each int, branchOf func(netip.Addr) string) *quota {
-	return &quota{all: all, each: each, branchOf: branchOf, byAddr: map[netip.Addr]int{}, byBranch: map[string]int{}}
+// NewQuota returns a Quota with limits in all and for each address. branchOf is as [UserspaceConfig.Branch].
+func NewQuota(all, each int, branchOf func(netip.Addr) string) *Quota {
+	return &Quota{all: all, each: each, branchOf: branchOf, byAddr: map[netip.Addr]int{}, byBranch: map[string]int{}}
 }
 
-// take counts one for a source, and returns the function that gives it back; nil: a limit is reached.
-func (q *quota) take(src netip.Addr) (release func()) {
+// Take counts one for a source, and returns the function that gives it back; nil: a limit is reached.
+func (q *Quota) Take(src netip.Addr) (release func()) {
 	branch := q.branchOf(src)
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -47,7 +48,7 @@ func decrement[K comparable](counts map[K]int, key K) {
 	}
 }
 
-func (q *quota) inUse() int {
+func (q *Quota) inUse() int {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return q.used
@@ -55,7 +56,7 @@ func (q *quota) inUse() int {
 
 // fitDescriptors lowers quotas of sockets in proportion, so that they leave a quarter of the process's descriptors to the
 // store and the mesh.
-func fitDescriptors(descriptors int, sockets ...*quota) {
+func fitDescriptors(descriptors int, sockets ...*Quota) {
 	wanted, room := 0, descriptors/4*3
 	for _, q := range sockets {
 		wanted += q.all
