@@ -82,7 +82,7 @@ func Probe(ctx context.Context, to netip.AddrPort) error {
 func ping(ctx context.Context, to netip.Addr) error {
 	c, addr, err := listenICMP(to)
 	if err != nil {
-		return fmt.Errorf("this process may not send ICMP: %w", err)
+		return fmt.Errorf("this user may not ping, but may probe a TCP port: %w", err)
 	}
 	defer c.Close()
 	defer context.AfterFunc(ctx, func() { c.Close() })()

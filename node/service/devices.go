@@ -276,7 +276,7 @@ func deviceError(ref string, err error) error {
 	case errors.Is(err, cluster.ErrTooLarge):
 		return api.Errorf(api.Invalid, "make it smaller", "%v", err)
 	case errors.As(err, &branch):
-		return api.Errorf(api.Invalid, "name a range of hosts that is nowhere else, such as 10.20.0.0/16; or change what is in its way first", "%v", err)
+		return api.Errorf(api.Invalid, "name the range of the device's own LAN; if that lies elsewhere too, renumber one of the two", "%v", err)
 	case errors.As(err, &pool):
 		return api.Errorf(api.Invalid, "choose another prefix", "%v", err)
 	case errors.Is(err, cluster.ErrPoolFull):

@@ -109,10 +109,11 @@ func (s *Service) ChangeRules(ctx context.Context, want api.RuleChange) (out api
 	if err := s.keepingExpectations(ctx, want.Force, p.foresee, write); err != nil {
 		return out, err
 	}
-	s.log.Info("rules changed", "added", len(p.change.Put), "removed", len(p.change.Remove), "defaults", want.Defaults)
 	if c, err = s.rules(); err != nil {
 		return out, err
 	}
+	s.log.Info("rules changed", "added", len(p.change.Put), "removed", len(p.change.Remove),
+		"devices", c.Defaults.Devices, "networks", c.Defaults.Networks)
 	return api.RulesChanged{Added: describeRules(c, p.change.Put), Defaults: ruleDefaults(c.Defaults)}, nil
 }
 
