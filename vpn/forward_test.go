@@ -92,6 +92,7 @@ func TestNoHairpinInUserspace(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	defer u.Close()
 	g.tun().Close()
 	g.dev.Store(new(wgtun.Device(u)))
 	anna, _ := live(t, g, netip.MustParseAddr("10.0.0.2"))
