@@ -239,7 +239,7 @@ func sweepNow() {
 	for dir, remove := range remove {
 		entries, _ := os.ReadDir(dir) // a directory that is not there holds nothing
 		for _, e := range entries {
-			if !alive(e.Name()) {
+			if (dir == socketDir || strings.HasPrefix(e.Name(), namePrefix)) && !alive(e.Name()) { // /tmp/gm-old is not ours
 				_ = remove(e.Name()) // another process may sweep at the same time
 			}
 		}
