@@ -129,7 +129,8 @@ func TestTranslatorEndsDNSWithLastAnswer(t *testing.T) {
 		for range 2 { // glibc asks for A and AAAA from one port
 			n.forward(devicePort, serverPort(53), nil, 64)
 		}
-		if !n.answers(serverPort(53)) || !n.answers(serverPort(53)) || n.sockets.inUse() != 0 {
+		first, second := n.answers(serverPort(53)), n.answers(serverPort(53))
+		if !first || !second || n.sockets.inUse() != 0 {
 			t.Errorf("an answer is lost, or %d sockets stay open", n.sockets.inUse())
 		}
 	})
