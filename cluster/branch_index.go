@@ -32,14 +32,16 @@ func (s *Store) Branches() []Branch { return s.branches.table.Load().all }
 // Branch returns a device's entry in Branches, or the zero value. It reads nothing.
 func (s *Store) Branch(key Key) Branch { return s.branches.table.Load().byKey[key] }
 
-// BranchOverlapping returns a branch with a routed network that overlaps p, and that network. It reads nothing and
-// takes no lock.
-func (s *Store) BranchOverlapping(p netip.Prefix) (Branch, netip.Prefix, bool) {
-	return s.branches.table.Load().overlapping(p)
-}
-
 // BranchAt returns the key of the device behind which an address lies. It is cheap enough for the packet path.
 func (s *Store) BranchAt(a netip.Addr) (Key, bool) { return s.branches.table.Load().holders.Lookup(a) }
+
+// BranchID is BranchAt for quotas: the key as a string, or "".
+func (s *Store) BranchID(a netip.Addr) string {
+	if key, ok := s.BranchAt(a); ok {
+		return string(key[:])
+	}
+	return ""
+}
 
 // loadBranches builds the index when the store is opened.
 func (s *Store) loadBranches() error {

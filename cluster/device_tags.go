@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"regexp"
 	"slices"
@@ -63,7 +64,7 @@ func (t Tags) With(add, remove []string) (Tags, error) {
 
 func (d *Details) parseTags(s string) error {
 	tags, err := Tags("").With(splitList(s), nil)
-	if e, ok := err.(*DetailError); ok { //nolint:errorlint // With wraps nothing
+	if e, ok := errors.AsType[*DetailError](err); ok {
 		return e.Err
 	}
 	d.Tags = tags

@@ -43,7 +43,7 @@ func CheckSite(site string) error {
 }
 
 // Preference says where the devices with a tag are served if possible. It names a gateway or a site, so it also holds for
-// a gateway that is set up anew under its old name.
+// a gateway that is set up again under its old name.
 type Preference struct {
 	Tag           string
 	Gateway, Site string // one of them

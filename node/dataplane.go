@@ -66,7 +66,7 @@ func openDataplane(cfg *Config, self cluster.Node, pool *poolRouter, routes *net
 func (d *dataplane) openUserspace() (wgtun.Device, error) {
 	dialer := &net.Dialer{Timeout: 10 * time.Second}
 	dev, err := d.pool.openUserspace(tun.UserspaceConfig{
-		MTU: d.mtu, Dial: dialer.DialContext, Routed: tun.HostRoutes, Guards: d.guards, Branch: d.branchOf,
+		MTU: d.mtu, Dial: dialer.DialContext, Routed: tun.HostRoutes, Guards: d.guards, Branch: d.pool.store.BranchID,
 		Log: d.cfg.Log.With("component", "userspace"),
 	})
 	if err != nil {
@@ -79,12 +79,6 @@ func (d *dataplane) openUserspace() (wgtun.Device, error) {
 func (d *dataplane) guards(protocol uint8, src netip.Addr, dst netip.AddrPort) bool {
 	engine := d.engine.Load()
 	return engine == nil || engine.Guards(&filter.Packet{Src: src, Dst: dst.Addr(), DstPort: dst.Port(), Protocol: protocol})
-}
-
-// branchOf is tun.UserspaceConfig.Branch.
-func (d *dataplane) branchOf(src netip.Addr) string {
-	b, _, _ := d.pool.store.BranchOverlapping(netip.PrefixFrom(src, src.BitLen()))
-	return b.Name
 }
 
 func (d *dataplane) openTUN() (wgtun.Device, error) {

@@ -89,6 +89,6 @@ func TestLabKernelBranch(t *testing.T) {
 	use("at first", standing)
 	gws[0].Kill()
 	use("after the kill", standing)
-	use("connected anew", connect())
+	use("new connection", connect())
 	t.Logf("served by: %v", ownerNames(gws[1]))
 }

@@ -194,7 +194,7 @@ type flowCopy struct {
 	until time.Duration
 }
 
-// renew returns the copy of a device, which lasts anew; nil: there is none, and it is not to be created or has no room.
+// renew returns the copy of a device, with its full lifetime; nil: there is none, and it is not to be created or has no room.
 func (m *importedFlows) renew(k Key, now time.Duration, create bool) *filter.Flows {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -99,12 +99,4 @@ func (s *Server) answerInside(ctx context.Context, from netip.Addr, r *request) 
 	return s.view.Load().forwarder.forward(ctx, r)
 }
 
-// branchOf names the branch behind which an address lies, for quotas; "": none.
-func (s *Server) branchOf(a netip.Addr) string {
-	if key, ok := s.cfg.Store.BranchAt(a); ok {
-		return string(key[:])
-	}
-	return ""
-}
-
 func noBranch(netip.Addr) string { return "" }

@@ -90,7 +90,7 @@ func New(cfg Config) (*Server, error) {
 		queries:  make(chan waitingQuery, maxWaiting),
 		segments: make(chan []byte, segmentQueue), wakeup: make(chan struct{}, 1),
 	}
-	s.waiting = tun.NewQuota(maxWaiting, maxWaitingOfEach, s.branchOf)
+	s.waiting = tun.NewQuota(maxWaiting, maxWaitingOfEach, cfg.Store.BranchID)
 	s.view.Store(new(view))
 	cfg.Mesh.Handle(kindQuery, s.onQuery)
 	cfg.Store.Subscribe(s.onChange)

@@ -122,7 +122,7 @@ func (s *Server) segmentLoop(ctx context.Context) error {
 	defer t.close()
 	var wg sync.WaitGroup
 	defer wg.Wait()
-	wg.Go(func() { serveTCP(ctx, t.listener, netip.Addr.Unmap, s.branchOf, s.answerInside) })
+	wg.Go(func() { serveTCP(ctx, t.listener, netip.Addr.Unmap, s.cfg.Store.BranchID, s.answerInside) })
 	wg.Go(func() { t.sendAll(ctx, s.cfg.Engine.Send) })
 	for {
 		t.receive(packet)

@@ -124,7 +124,7 @@ func (o *Owners) update() {
 	o.read(append(unread, edited...))
 }
 
-// read looks up the prefixes of devices, and routes them anew if they have changed.
+// read looks up the prefixes of devices, and routes them again if they have changed.
 func (o *Owners) read(keys []cluster.Key) {
 	var c routeChanges
 	for _, k := range keys {

@@ -5,9 +5,11 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"strings"
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/vpn"
 	"gatemesh/vpn/tun"
 )
 
@@ -138,5 +140,37 @@ func checkStateful(h tun.Host) []api.Check {
 		Name: "firewall", Result: api.Warn,
 		Text: "the firewall drops the packets of routed networks, which are not tracked: chain " + nameFew(h.Stateful),
 		Hint: "start with `gatemesh up --open-firewall`, or accept `ct state untracked` from and to " + h.Interface + " in that chain",
+	}}
+}
+
+func trunkOf(s vpn.TrunkStats) api.Trunk {
+	t := api.Trunk{State: api.TrunkNone, RxBytes: s.RxBytes, TxBytes: s.TxBytes, MeshBytes: s.DetourBytes, Dropped: s.Dropped}
+	if s.Direct {
+		t.State = api.TrunkDirect
+	} else if s.Up {
+		t.State = api.TrunkMesh
+	}
+	return t
+}
+
+// checkTrunks warns of gateways to which packets have taken the mesh, and still would.
+func (s *Service) checkTrunks(r *Running) []api.Check {
+	gateways, err := s.store.Gateways()
+	if err != nil {
+		return []api.Check{{Name: "trunks", Result: api.Fail, Text: err.Error()}}
+	}
+	var names []string
+	for _, g := range gateways {
+		if t := trunkOf(r.Engine.TrunkStats(g.Node)); t.State == api.TrunkMesh && t.MeshBytes > 0 {
+			names = append(names, g.Name)
+		}
+	}
+	if len(names) == 0 {
+		return nil
+	}
+	return []api.Check{{
+		Name: "trunks", Result: api.Warn,
+		Text: fmt.Sprintf("packets for %s take the mesh connection, which is slow: WireGuard gets no answer", strings.Join(names, ", ")),
+		Hint: "let UDP pass to the port of --listen, at the mesh address or the --public address of either gateway",
 	}}
 }

@@ -162,18 +162,11 @@ func checkPreferred(p cluster.Preference, members []cluster.Gateway) error {
 
 // checkTagged returns an *api.Error if no device has a tag.
 func (s *Service) checkTagged(tag string) error {
-	devices, err := s.index.read()
-	if err != nil || slices.ContainsFunc(devices, func(d *indexedDevice) bool { return d.Tags.Has(tag) }) {
+	c, err := s.rules()
+	if err != nil {
 		return err
 	}
-	tags := map[string]bool{}
-	for _, d := range devices {
-		for _, t := range d.Tags.List() {
-			tags[t] = true
-		}
-	}
-	hint := api.DidYouMean(tag, slices.Sorted(maps.Keys(tags)), "give it to one with `gatemesh device set NAME --tag "+tag+"`, or add --force")
-	return api.Errorf(api.NotFound, hint, "no device has the tag %q", tag)
+	return s.ruleEnds(c).checkExists(cluster.Selector{Kind: cluster.SelectTag, Name: tag}, ", or add --force")
 }
 
 // RemovePreference implements [api.Policies].

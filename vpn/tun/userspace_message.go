@@ -44,7 +44,7 @@ func byFamily[T any](a netip.Addr, ipv4, ipv6 T) T {
 	return ipv6
 }
 
-// message returns the ICMP message about a packet from src to dst, whose IP header it makes anew.
+// message returns the ICMP message about a packet from src to dst, whose IP header it rebuilds.
 func (p problem) message(src, dst netip.Addr, protocol uint8, about []byte) []byte {
 	ip := byFamily(src, ipv4Header, ipv6Header)
 	quoted := about[:min(len(about), byFamily(src, mostQuoted4, mostQuoted6)-2*ip-icmpHeader)]

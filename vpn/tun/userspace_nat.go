@@ -41,7 +41,7 @@ type arrival struct {
 }
 
 // translator is a NAT for the UDP datagrams or the echo requests of devices, like Linux's masquerade. Whatever a device sends
-// from one port leaves by one socket, and only those to whom it has sent may answer (RFC 4787: endpoint-independent
+// from one port leaves by one socket, and only the peers that it has sent to may answer (RFC 4787: endpoint-independent
 // mapping, address and port-dependent filtering), so that STUN and hole punching work. Unlike Linux it does not keep the
 // device's port: devices could take those of the host's services.
 type translator struct {
