@@ -33,14 +33,15 @@ type gateway struct {
 type device struct{ private, public [32]byte }
 
 var candidates = map[string]candidate{
-	"gatemesh":     {"gatemesh", (*lab).startGatemesh},
+	"gatemesh":     {"gatemesh", func(l *lab, core int, d []device) (*gateway, error) { return l.startGatemesh("gatemesh", core, d) }},
+	"last":         {"last", func(l *lab, core int, d []device) (*gateway, error) { return l.startGatemesh("last", core, d) }},
 	"wireguard-go": {"wireguard-go", func(l *lab, core int, d []device) (*gateway, error) { return l.startPlain("wireguard-go", core, d) }},
 	"fork":         {"fork", func(l *lab, core int, d []device) (*gateway, error) { return l.startPlain("fork", core, d) }},
 	"openvpn":      {"openvpn", (*lab).startOpenVPN},
 }
 
 // names lists them in the order of the table.
-func names() []string { return []string{"gatemesh", "wireguard-go", "fork", "openvpn"} }
+func names() []string { return []string{"gatemesh", "last", "wireguard-go", "fork", "openvpn"} }
 
 func text(key [32]byte) string { return base64.StdEncoding.EncodeToString(key[:]) }
 
@@ -108,12 +109,12 @@ func (l *lab) connect(g *gateway, d device) error {
 }
 
 // startGatemesh runs `gatemesh up` and enrols the devices, unless the directory of that number has them already.
-func (l *lab) startGatemesh(core int, devices []device) (*gateway, error) {
-	data := filepath.Join(l.dir, fmt.Sprintf("data-%d", len(devices)))
+func (l *lab) startGatemesh(program string, core int, devices []device) (*gateway, error) {
+	data := filepath.Join(l.dir, fmt.Sprintf("%s-%d", program, len(devices)))
 	if err := os.MkdirAll(data, 0o700); err != nil {
 		return nil, err
 	}
-	p, err := l.start(gatewayNS, core, nil, filepath.Join(l.dir, "gatemesh"), "up", "--data", data, "--name", "peers",
+	p, err := l.start(gatewayNS, core, nil, filepath.Join(l.dir, program), "up", "--data", data, "--name", "peers",
 		"--public", fmt.Sprintf("%s:%d", gatewayOuter, gatewayPort), "--dataplane", "tun", "--capacity", "100000")
 	if err != nil {
 		return nil, err
@@ -121,12 +122,12 @@ func (l *lab) startGatemesh(core int, devices []device) (*gateway, error) {
 	if err := l.until(p, "gateway ready", func() bool { return strings.Contains(p.text(), "gateway ready") }); err != nil {
 		return nil, err
 	}
-	first, ok := l.enrolled[len(devices)]
+	first, ok := l.enrolled[data]
 	if !ok {
 		if first, err = l.enrol(filepath.Join(data, "gatemesh.sock"), devices); err != nil {
 			return nil, fmt.Errorf("enrol: %w", err)
 		}
-		l.enrolled[len(devices)] = first
+		l.enrolled[data] = first
 	}
 	key, err := base64.StdEncoding.DecodeString(first.PublicKey)
 	if err != nil || len(key) != 32 {

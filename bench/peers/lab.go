@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -73,11 +74,11 @@ type lab struct {
 	dir      string
 	lock     *os.File
 	started  []*process
-	devices  map[int][]device      // by their number
-	enrolled map[int]api.Enrolment // by number of devices that a data directory of gatemesh has: the first one's
+	devices  map[int][]device         // by their number
+	enrolled map[string]api.Enrolment // by data directory of gatemesh: its first device's
 }
 
-func newLab(ctx context.Context) (l *lab, err error) {
+func newLab(ctx context.Context, o options) (l *lab, err error) {
 	lock, err := os.OpenFile("/run/lock/"+gatewayNS, os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {
 		return nil, fmt.Errorf("lock: %w", err)
@@ -86,7 +87,7 @@ func newLab(ctx context.Context) (l *lab, err error) {
 		lock.Close()
 		return nil, &hintError{errors.New("another run has the namespaces " + clientNS + " and " + gatewayNS), "wait for its end"}
 	}
-	l = &lab{ctx: ctx, lock: lock, devices: map[int][]device{}, enrolled: map[int]api.Enrolment{}}
+	l = &lab{ctx: ctx, lock: lock, devices: map[int][]device{}, enrolled: map[string]api.Enrolment{}}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, l.close())
@@ -113,7 +114,7 @@ func newLab(ctx context.Context) (l *lab, err error) {
 			return l, err
 		}
 	}
-	return l, l.build()
+	return l, l.build(o)
 }
 
 // devicesOf returns the same devices for the same number.
@@ -126,12 +127,22 @@ func (l *lab) devicesOf(n int) []device {
 	return l.devices[n]
 }
 
-// build builds the WireGuard programs: gatemesh of this repository, the others of this module's versions.
-func (l *lab) build() error {
+// build builds the WireGuard programs that are needed and not given: gatemesh of this repository, the others of this
+// module's versions.
+func (l *lab) build(o options) error {
 	for name, pkg := range map[string]string{
-		"gatemesh": "gatemesh", "wireguard-go": "golang.zx2c4.com/wireguard", "fork": "github.com/tailscale/wireguard-go",
+		"gatemesh": "gatemesh", "last": "", "wireguard-go": "golang.zx2c4.com/wireguard", "fork": "github.com/tailscale/wireguard-go",
 	} {
-		cmd := exec.CommandContext(l.ctx, "go", "build", "-trimpath", "-o", filepath.Join(l.dir, name), pkg)
+		if name != "wireguard-go" && !slices.Contains(o.only, name) { // that one is also the client
+			continue
+		}
+		if given := o.programs[name]; given != "" {
+			if _, err := l.run("", "cp", given, filepath.Join(l.dir, name)); err != nil {
+				return err
+			}
+			continue
+		}
+		cmd := exec.CommandContext(l.ctx, "go", "build", "-o", filepath.Join(l.dir, name), pkg)
 		if pkg == "gatemesh" { // with the versions of its own module
 			cmd.Dir = filepath.Join("..", "..")
 		}

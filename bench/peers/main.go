@@ -23,6 +23,7 @@ type options struct {
 	only       []string
 	parts      string
 	json       string
+	programs   map[string]string // given instead of built, by the name of the gateway
 }
 
 func main() {
@@ -50,16 +51,22 @@ func exit(err error) {
 
 func parse() (o options) {
 	short := flag.Bool("short", false, "one round of runs of one second")
-	only := flag.String("only", strings.Join(names(), ","), "gateways to measure; the first one is what ratios are of")
+	only := flag.String("only", "", "gateways to measure, of "+strings.Join(names(), ",")+"; the first one is what ratios are of")
+	program := flag.String("program", "", "the gatemesh `program` to measure, instead of building this repository")
+	last := flag.String("last", "", "an earlier gatemesh `program`, which is measured as \"last\"")
 	flag.StringVar(&o.parts, "parts", "traffic,handshakes", "what to measure")
-	flag.IntVar(&o.rounds, "rounds", 4, "rounds; an even number balances the order")
+	flag.IntVar(&o.rounds, "rounds", 6, "rounds; an even number balances the order")
 	flag.IntVar(&o.seconds, "seconds", 3, "length of one iperf3 run")
 	flag.IntVar(&o.handshakes, "handshakes", 5000, "handshakes of one run, beside the first one of each device")
 	flag.DurationVar(&o.settle, "settle", 3*time.Second, "rest before memory is read")
 	flag.StringVar(&o.json, "json", "", "file for all samples; -: stdout, instead of the table")
 	flag.Parse()
 	o.devices = []int{1000, 10000}
-	o.only = strings.Split(*only, ",")
+	o.programs = map[string]string{"gatemesh": *program, "last": *last}
+	o.only = slices.DeleteFunc(names(), func(name string) bool { return name == "last" && *last == "" })
+	if *only != "" {
+		o.only = strings.Split(*only, ",")
+	}
 	if *short {
 		o.rounds, o.seconds, o.handshakes = 1, 1, 2000
 	}
@@ -73,13 +80,16 @@ func run(ctx context.Context, o options) (err error) {
 			return &hintError{fmt.Errorf("no gateway is called %q", name), "-only takes some of " + strings.Join(names(), ",")}
 		}
 	}
+	if slices.Contains(o.only, "last") && o.programs["last"] == "" {
+		return &hintError{errors.New("there is no earlier program"), "name it with -last"}
+	}
 	if o.rounds < 1 || o.seconds < 1 || o.handshakes < 1 {
 		return &hintError{errors.New("nothing to measure"), "-rounds, -seconds and -handshakes are at least 1"}
 	}
 	if err := check(o.only); err != nil {
 		return err
 	}
-	l, err := newLab(ctx)
+	l, err := newLab(ctx, o)
 	if err != nil {
 		return err
 	}
