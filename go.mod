@@ -53,6 +53,8 @@ require (
 	sigs.k8s.io/knftables v0.0.22
 )
 
+require github.com/cloudflare/circl v1.6.5
+
 require (
 	filippo.io/hpke v0.4.0 // indirect
 	github.com/Azure/go-ntlmssp v0.1.1 // indirect

@@ -2,6 +2,7 @@ package vpn
 
 import (
 	"net/netip"
+	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -62,8 +63,12 @@ func (a *allowedIPs) remove(p *peer, prefixes []netip.Prefix) {
 	a.table.Store(t)
 }
 
-// canonical returns the valid prefixes, masked, IPv4-mapped ones as IPv4.
+// canonical returns the valid prefixes, masked, IPv4-mapped ones as IPv4. If all are so already, it returns
+// its argument.
 func canonical(prefixes []netip.Prefix) []netip.Prefix {
+	if !slices.ContainsFunc(prefixes, func(p netip.Prefix) bool { return !p.IsValid() || p.Addr().Is4In6() || p != p.Masked() }) {
+		return prefixes
+	}
 	out := make([]netip.Prefix, 0, len(prefixes))
 	for _, p := range prefixes {
 		if p.Addr().Is4In6() && p.Bits() >= 96 {

@@ -60,7 +60,7 @@ func (v *victim) hear(m []byte) {
 	r := &receiver{g: v.Gateway}
 	r.datagram(buffer, copy(buffer, m), intruder, v.now())
 	r.flush(v.now())
-	for d := v.handshakes.take(); d != nil; d = v.handshakes.take() {
+	for d := v.takeHandshake(); d != nil; d = v.takeHandshake() {
 		v.handleHandshake(d)
 	}
 }
@@ -77,7 +77,7 @@ func (v *victim) response() []byte {
 	if _, err := in.openTimestamp(&v.asked.secret); err != nil {
 		v.t.Fatal(err)
 	}
-	m, _, err := in.respond(v.asked.to.public, new(Key), 77)
+	m, _, err := in.respond(v.asked.to.key, new(Key), 77)
 	if err != nil {
 		v.t.Fatal(err)
 	}

@@ -66,7 +66,7 @@ func (g *Gateway) SetClusterKeys(keys ...ClusterKey) error {
 	g.identities.mu.Lock()
 	defer g.identities.mu.Unlock()
 	if len(keys) == 0 {
-		keys = []ClusterKey{{Private: Key(newEphemeral().Bytes())}} // that no device knows
+		keys = []ClusterKey{{Private: newEphemeral().scalar}} // that no device knows
 	}
 	var before, after []*clusterIdentity
 	if list := g.identities.list.Load(); list != nil {

@@ -42,9 +42,7 @@ func newCookies(id *identity) *cookies {
 	if err != nil {
 		panic(err) // the length is right
 	}
-	private := id.private.Bytes() // a copy
-	defer clear(private)
-	secret := hmac((*[32]byte)(private), []byte(labelSecrets), nil)
+	secret := hmac(&id.scalar, []byte(labelSecrets), nil)
 	return &cookies{aead: aead, key: secret}
 }
 

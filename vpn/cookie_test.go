@@ -118,8 +118,9 @@ func TestDevicesAreAuthenticatedBeforeSteering(t *testing.T) {
 	if s := g.Stats(); s.BadHandshake != 3 || s.UnknownDevice != 0 || len(g.allPeers()) != 0 {
 		t.Errorf("%+v", s)
 	}
+	g.staticSecrets.young[public].secret[0]++ // a new one would differ
 	d, ok := g.staticSecrets.get(public)
-	if p, err := g.newPeer(Device{Key: public}, g.identities.current()); !ok || err != nil || p.staticKey != d.staticKey || p.secret != d.secret || p.secret == [32]byte{} {
+	if p, err := g.newPeer(Device{Key: public}, g.identities.current()); !ok || err != nil || p.secret != d.secret || p.secret == [32]byte{} {
 		t.Error("what was derived was not kept")
 	}
 }

@@ -12,6 +12,7 @@ import "net/netip"
 type fairQueue struct {
 	limit   int // messages; set once
 	size    int
+	grown   bool                         // its maps have become large, and maps never shrink
 	sources map[netip.Addr]*source       // that have messages waiting
 	longest priorityQueue[*source]       // the same
 	turns   []*source                    // the same sources; the next one first
@@ -69,6 +70,7 @@ func (q *fairQueue) push(d *handshakeMessage) bool {
 	q.longest.fix(s)
 	q.newest[d.sender()] = d
 	q.size++
+	q.grown = q.grown || q.size > 256
 	if full {
 		q.shift(q.longest[0]) // it has two or more
 	}
@@ -98,6 +100,9 @@ func (q *fairQueue) pop() *handshakeMessage {
 	} else {
 		q.longest.remove(s)
 		delete(q.sources, s.addr)
+	}
+	if q.size == 0 && q.grown {
+		*q = newFairQueue(q.limit)
 	}
 	return d
 }

@@ -116,7 +116,7 @@ func TestSenderHasOnePlaceUnderLoad(t *testing.T) {
 	if !q.underLoad(1) || !q.underLoad(loadLatch) || q.underLoad(1+loadLatch) {
 		t.Fatal("not under load for a second")
 	}
-	for q.take() != nil {
+	for taken(q) != nil {
 	}
 	q.put(&q.regular, from(attacker, 1), 2)
 	q.put(&q.regular, from(device, 2), 2)
@@ -125,7 +125,7 @@ func TestSenderHasOnePlaceUnderLoad(t *testing.T) {
 			t.Fatal("the newer one did not take the older one's place")
 		}
 	}
-	if a, b, c := q.take(), q.take(), q.take(); number(a) != 1002 || number(b) != 2 || c != nil {
+	if a, b, c := taken(q), taken(q), taken(q); number(a) != 1002 || number(b) != 2 || c != nil {
 		t.Errorf("got %v, %v, %v", a, b, c)
 	}
 	if got := q.timeLoaded(loadLatch / 2); got != loadLatch/2-1 {
@@ -142,16 +142,16 @@ func TestSenderHasOnePlaceUnderLoad(t *testing.T) {
 // TestNoQueueStarves fills all of them.
 func TestNoQueueStarves(t *testing.T) {
 	q := newHandshakeQueue()
-	for i, queue := range []*fairQueue{&q.priority, &q.regular, &q.steered} {
+	for i, queue := range []*fairQueue{&q.priority, &q.regular, &q.steered, &q.spare} {
 		for j := range uint32(1000) {
 			q.put(queue, from(netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, byte(i), byte(j >> 8), byte(j)}), 1), 0), 1)
 		}
 	}
 	got := map[byte]int{}
-	for range 800 {
-		got[q.take().addr.Addr().As4()[1]]++
+	for range 850 {
+		got[taken(q).addr.Addr().As4()[1]]++
 	}
-	if want := map[byte]int{0: 600, 1: 100, 2: 100}; !maps.Equal(got, want) {
+	if want := map[byte]int{0: 600, 1: 100, 2: 100, 3: 50}; !maps.Equal(got, want) {
 		t.Errorf("%v, want %v", got, want)
 	}
 }
@@ -161,5 +161,82 @@ func TestWorkersLeaveAProcessor(t *testing.T) {
 		if got := workers(processors); got != want {
 			t.Errorf("%d workers on %d processors, want %d", got, processors, want)
 		}
+	}
+}
+
+func taken(q *handshakeQueue) *handshakeMessage {
+	d, _ := q.take(2)
+	return d
+}
+
+// knock is an initiation from the nth port of one address.
+func knock(n int) *handshakeMessage {
+	d := from(netip.AddrPortFrom(netip.MustParseAddr("203.0.113.1"), uint16(n)), 0)
+	d.size = initiationSize
+	le.PutUint32(d.bytes[:], typeInitiation)
+	return d
+}
+
+// TestStormIsNoFlood has initiations arrive three times as fast as a worker takes them.
+func TestStormIsNoFlood(t *testing.T) {
+	for _, c := range []struct {
+		forged int // of ten
+		loaded bool
+	}{{0, false}, {4, false}, {6, true}, {10, true}} {
+		q := newHandshakeQueue()
+		for n := range 30_000 {
+			q.put(&q.regular, knock(n), 1)
+			if n%3 == 2 && taken(q) != nil && n/3%10 >= c.forged {
+				q.authentic()
+			}
+			if n == 3*loadThreshold && q.underLoad(1) != c.loaded {
+				t.Errorf("%d of ten are forged: under load early: %v", c.forged, !c.loaded)
+			}
+		}
+		if q.underLoad(1) != c.loaded {
+			t.Errorf("%d of ten are forged: under load: %v", c.forged, !c.loaded)
+		}
+	}
+}
+
+func TestOldFloodIsForgotten(t *testing.T) {
+	q := newHandshakeQueue()
+	for n := range loadThreshold / 2 {
+		q.put(&q.regular, knock(n), 1)
+	}
+	for taken(q) != nil {
+	}
+	for n := range 2 * loadThreshold {
+		q.put(&q.regular, knock(n), 1)
+	}
+	if q.underLoad(1) {
+		t.Error("a storm needs cookies for what came before it")
+	}
+}
+
+// TestAuthenticFloodNeedsCookies comes from somebody who has a device's key, and forges its sources.
+func TestAuthenticFloodNeedsCookies(t *testing.T) {
+	q := newHandshakeQueue()
+	for n := range queueSize + 1 {
+		if q.underLoad(1) {
+			t.Fatalf("under load with %d waiting", n)
+		}
+		q.put(&q.spare, knock(n), 1)
+	}
+	if !q.underLoad(1) {
+		t.Error("not under load with a full queue")
+	}
+
+	q = newHandshakeQueue() // of a slow machine
+	for n := range loadThreshold {
+		q.put(&q.regular, knock(n), 1)
+	}
+	fresh, late := knock(loadThreshold), 2+maxWait
+	q.put(&q.regular, fresh, 2)
+	if d, expired := q.take(late); d != fresh || expired != loadThreshold {
+		t.Errorf("%d have expired", expired)
+	}
+	if q.put(&q.regular, knock(0), late); !q.underLoad(late) {
+		t.Error("not under load although initiations expire")
 	}
 }

@@ -349,7 +349,7 @@ func TestResponseHeldBackCompletesNothing(t *testing.T) {
 				t.Fatal(err)
 			}
 			var psk Key
-			response, _, err := in.respond(k.to.public, &psk, 9)
+			response, _, err := in.respond(k.to.key, &psk, 9)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -95,7 +95,7 @@ func FuzzDatagram(f *testing.F) {
 			}
 			r.datagram(buffer, size, from, g.now())
 			r.flush(g.now())
-			for d := g.handshakes.take(); d != nil; d = g.handshakes.take() {
+			for d := g.takeHandshake(); d != nil; d = g.takeHandshake() {
 				g.handleHandshake(d)
 			}
 		}

@@ -1,22 +1,15 @@
 package vpn
 
 import (
-	"crypto/ecdh"
 	"errors"
-	"fmt"
 	"time"
 )
 
-// Reasons to drop a handshake message. Each is counted, and nothing is answered.
-var (
-	errHandshake = errors.New("handshake message does not authenticate")
-	errLowOrder  = errors.New("public key of low order")
-)
+var errHandshake = errors.New("handshake message does not authenticate")
 
 // identity is a static key of ours with the values derived from it.
 type identity struct {
-	private *ecdh.PrivateKey
-	public  Key
+	privateKey
 	mac1Key [32]byte // of mac1 in messages to us
 }
 
@@ -24,37 +17,23 @@ func newIdentity(private Key) (*identity, error) {
 	if private == (Key{}) {
 		return nil, errors.New("private key is zero")
 	}
-	k, err := ecdh.X25519().NewPrivateKey(private[:])
-	if err != nil {
-		return nil, fmt.Errorf("parse private key: %w", err)
-	}
-	id := &identity{private: k, public: Key(k.PublicKey().Bytes())}
-	id.mac1Key = mac1Key(id.public)
-	return id, nil
+	k := newPrivateKey(private, useCIRCL)
+	return &identity{k, mac1Key(k.public)}, nil
 }
 
 // staticKey is a device's static key with the values derived from it.
 type staticKey struct {
 	key       Key
-	public    *ecdh.PublicKey
 	mac1Key   [32]byte // of mac1 in messages to it
 	cookieKey [32]byte // of cookie replies from it
 }
 
 func newStaticKey(key Key) *staticKey {
-	return &staticKey{key: key, public: parsePublic(key[:]), mac1Key: mac1Key(key), cookieKey: hash([]byte(labelCookie), key[:])}
+	return &staticKey{key: key, mac1Key: mac1Key(key), cookieKey: hash([]byte(labelCookie), key[:])}
 }
 
 // shared computes the static shared secret. It costs one X25519.
-func (id *identity) shared(r *staticKey) (secret [32]byte, err error) {
-	shared, err := id.private.ECDH(r.public)
-	if err != nil {
-		return secret, errLowOrder
-	}
-	secret = [32]byte(shared)
-	clear(shared)
-	return secret, nil
-}
+func (id *identity) shared(r *staticKey) (secret [32]byte, err error) { return id.dh(r.key) }
 
 // keys is the result of a handshake.
 type keys struct {
@@ -67,7 +46,7 @@ type keys struct {
 type incoming struct {
 	symmetric
 	device    Key
-	ephemeral *ecdh.PublicKey
+	ephemeral Key
 	sender    uint32
 	timestamp [28]byte  // sealed
 	verified  Timestamp // after authentication; zero before
@@ -75,15 +54,15 @@ type incoming struct {
 
 // openInitiation decrypts the device's key in an initiation whose length, type and mac1 are right. It costs one X25519.
 func (id *identity) openInitiation(m []byte) (*incoming, error) {
-	in := &incoming{symmetric: newSymmetric(id.public), ephemeral: parsePublic(m[8:40]), sender: le.Uint32(m[4:]), timestamp: [28]byte(m[88:116])}
+	in := &incoming{symmetric: newSymmetric(id.public), ephemeral: Key(m[8:40]), sender: le.Uint32(m[4:]), timestamp: [28]byte(m[88:116])}
 	in.mixHash(m[8:40])
 	in.mixKey(m[8:40])
-	secret, err := id.private.ECDH(in.ephemeral)
+	secret, err := id.dh(in.ephemeral)
 	if err != nil {
-		return nil, errLowOrder
+		return nil, err
 	}
-	key := in.mixDH(secret)
-	clear(secret)
+	key := in.mixDH(secret[:])
+	clear(secret[:])
 	if !in.open(&key, in.device[:], m[40:88]) {
 		return nil, errHandshake
 	}
@@ -100,21 +79,22 @@ func (in *incoming) openTimestamp(static *[32]byte) (ts Timestamp, err error) {
 }
 
 // respond makes the response, without macs, and the keys. It uses up the state of in and costs three X25519.
-func (in *incoming) respond(device *ecdh.PublicKey, psk *Key, local uint32) (m [responseSize]byte, k keys, err error) {
+func (in *incoming) respond(device Key, psk *Key, local uint32) (m [responseSize]byte, k keys, err error) {
 	ephemeral := newEphemeral()
+	defer ephemeral.erase()
 	le.PutUint32(m[:], typeResponse)
 	le.PutUint32(m[4:], local)
 	le.PutUint32(m[8:], in.sender)
-	copy(m[12:44], ephemeral.PublicKey().Bytes())
+	copy(m[12:44], ephemeral.public[:])
 	in.mixHash(m[12:44])
 	in.mixKey(m[12:44])
-	for _, public := range []*ecdh.PublicKey{in.ephemeral, device} {
-		secret, err := ephemeral.ECDH(public)
+	for _, public := range []Key{in.ephemeral, device} {
+		secret, err := ephemeral.dh(public)
 		if err != nil {
-			return m, k, errLowOrder
+			return m, k, err
 		}
-		in.mixKey(secret)
-		clear(secret)
+		in.mixKey(secret[:])
+		clear(secret[:])
 	}
 	key := in.mixPSK(psk)
 	in.seal(&key, m[44:44], nil)
@@ -126,11 +106,16 @@ func (in *incoming) respond(device *ecdh.PublicKey, psk *Key, local uint32) (m [
 // outgoing is an initiation of ours that waits for its response.
 type outgoing struct {
 	symmetric
-	ephemeral *ecdh.PrivateKey
+	ephemeral privateKey
 	local     uint32
 	created   time.Duration // since start
 	identity  *identity
 	other     *outgoing // the same under another of the cluster's keys; nil: none
+}
+
+func (out *outgoing) erase() {
+	out.symmetric.erase()
+	out.ephemeral.erase()
 }
 
 // timedOut reports whether a response comes too late. Usually the next initiation has replaced this one by then, but
@@ -146,15 +131,15 @@ func (id *identity) initiate(r *staticKey, secret *[32]byte, local uint32, ts Ti
 	out = &outgoing{symmetric: newSymmetric(r.key), ephemeral: newEphemeral(), local: local, identity: id}
 	le.PutUint32(m[:], typeInitiation)
 	le.PutUint32(m[4:], local)
-	copy(m[8:40], out.ephemeral.PublicKey().Bytes())
+	copy(m[8:40], out.ephemeral.public[:])
 	out.mixHash(m[8:40])
 	out.mixKey(m[8:40])
-	es, err := out.ephemeral.ECDH(r.public)
+	es, err := out.ephemeral.dh(r.key)
 	if err != nil {
-		return m, nil, errLowOrder
+		return m, nil, err
 	}
-	key := out.mixDH(es)
-	clear(es)
+	key := out.mixDH(es[:])
+	clear(es[:])
 	out.seal(&key, m[40:40], id.public[:])
 	key = out.mixDH(secret[:])
 	out.seal(&key, m[88:88], ts[:])
@@ -164,16 +149,16 @@ func (id *identity) initiate(r *staticKey, secret *[32]byte, local uint32, ts Ti
 // finish authenticates a response, whose length, type and mac1 are right, and makes the keys. out is a copy of the
 // state, because a forged response must not use it up. It costs two X25519.
 func (id *identity) finish(out outgoing, psk *Key, m []byte) (k keys, err error) {
-	public := parsePublic(m[12:44])
+	defer out.erase()
 	out.mixHash(m[12:44])
 	out.mixKey(m[12:44])
-	for _, private := range []*ecdh.PrivateKey{out.ephemeral, id.private} {
-		secret, err := private.ECDH(public)
+	for _, private := range []*privateKey{&out.ephemeral, &id.privateKey} {
+		secret, err := private.dh(Key(m[12:44]))
 		if err != nil {
-			return k, errLowOrder
+			return k, err
 		}
-		out.mixKey(secret)
-		clear(secret)
+		out.mixKey(secret[:])
+		clear(secret[:])
 	}
 	key := out.mixPSK(psk)
 	if !out.open(&key, nil, m[44:60]) {

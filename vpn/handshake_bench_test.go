@@ -72,7 +72,7 @@ func BenchmarkAnswer(b *testing.B) {
 	}
 	respond := func(b *testing.B, g *Gateway, m []byte) {
 		g.enqueue(m, &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}, false)
-		g.handleHandshake(g.handshakes.take())
+		g.handleHandshake(g.takeHandshake())
 	}
 	b.Run("first", func(b *testing.B) {
 		g, k := gateway(b)
@@ -194,14 +194,14 @@ func BenchmarkRefuse(b *testing.B) {
 		g, f := gateway(b)
 		for b.Loop() {
 			g.enqueue(f.Next([16]byte{}), from, false)
-			g.handleHandshake(g.handshakes.take())
+			g.handleHandshake(g.takeHandshake())
 		}
 	})
 	b.Run("known key", func(b *testing.B) {
 		g, f := gateway(b, name)
 		for b.Loop() {
 			g.enqueue(f.Next([16]byte{}), from, false)
-			g.handleHandshake(g.handshakes.take())
+			g.handleHandshake(g.takeHandshake())
 		}
 		if g.Stats().BadHandshake == 0 {
 			b.Errorf("%+v", g.Stats())

@@ -9,9 +9,12 @@ import (
 )
 
 const (
-	queueSize     = 4096          // handshake messages that wait in each queue
-	loadThreshold = queueSize / 4 // regular initiations waiting from which on cookies are required
-	loadLatch     = time.Second   // how long cookies stay required at least
+	priorityQueueSize = 4096
+	queueSize         = 1 << 15                    // of the other queues: all devices of a large site may knock at once
+	maxWait           = RekeyTimeout - time.Second // of a message; a little later its sender has given it up
+	loadThreshold     = 1024                       // initiations waiting from which on a flood makes cookies required
+	floodDoubt        = 64                         // handshakeQueue.doubt from which on they count as a flood
+	loadLatch         = time.Second                // how long cookies stay required at least
 )
 
 // handshakeMessage is a received handshake message that waits for a worker. Its length fits its type, and mac1 is
@@ -21,6 +24,7 @@ type handshakeMessage struct {
 	size     int
 	from     conn.Endpoint
 	addr     netip.AddrPort // of from
+	queued   time.Duration  // when, on the engine's clock
 	injected bool           // passed here by another gateway: not to be steered again
 	pinhole  bool           // addressed to the gateway key
 }
@@ -42,11 +46,15 @@ func (d *handshakeMessage) sender() sender {
 //	priority  answers to our own messages; few initiations from each known address of a device   three turns of four
 //	regular   other initiations; under load only with a valid cookie                             ┐ the rest, and turns
 //	steered   initiations that another gateway has passed here                                   ┘ that priority leaves
+//	spare     like regular, but to the gateway key: a device can do without them for a while     before all, one turn of 17
 //
-// The gateway is under load for one second when loadThreshold regular initiations wait, and for another second whenever
-// as many were rejected. It counts messages instead of measuring the waiting time, because cookies only help against
-// high rates. The threshold is high: waiting that long takes about 0.15 s per worker, but a cookie delays a device by 5
-// s.
+// A cookie delays a device by 5 s, and helps only against forged initiations. After a power cut thousands of authentic
+// ones arrive at once, and are better off waiting. So the length of the queues does not tell load. The gateway is under
+// load for one second
+//
+//   - when loadThreshold initiations wait and most of the recent ones were not authentic or repeated their sender;
+//   - when a queue is full;
+//   - whenever loadThreshold were rejected: asked for a cookie, replaced, or dropped after maxWait.
 //
 // Under load, and always in priority, a newer initiation replaces the one that waits from the same address and port: a
 // device needs only one answer, and nobody gets more than one place, not even behind the address of a NAT. So an
@@ -56,20 +64,21 @@ type handshakeQueue struct {
 	wake        chan struct{} // capacity 1: a message waits for a worker
 	wakeCookies chan struct{} // capacity 1: an initiation waits for a cookie reply
 
-	mu                         sync.Mutex // guards the fields below
-	priority, regular, steered fairQueue
-	needCookie                 fairQueue // get a cookie reply
-	turn                       uint
-	loadedUntil                time.Duration // on the engine's clock; 0: never under load
-	rejected                   int           // regular initiations without a place since loadedUntil was set
-	loadedTime                 time.Duration // sum of all time under load
+	mu                                sync.Mutex // guards the fields below
+	priority, regular, steered, spare fairQueue
+	needCookie                        fairQueue // get a cookie reply
+	turn                              uint
+	doubt                             int           // by how many the suspect initiations outnumber the authentic ones, since nothing waited
+	loadedUntil                       time.Duration // on the engine's clock; 0: never under load
+	rejected                          int           // regular initiations without a place since loadedUntil was set
+	loadedTime                        time.Duration // sum of all time under load
 }
 
 func newHandshakeQueue() *handshakeQueue {
 	return &handshakeQueue{
 		wake: make(chan struct{}, 1), wakeCookies: make(chan struct{}, 1),
-		priority: newFairQueue(queueSize), regular: newFairQueue(queueSize), steered: newFairQueue(queueSize),
-		needCookie: newFairQueue(cookieQueue),
+		priority: newFairQueue(priorityQueueSize), regular: newFairQueue(queueSize), steered: newFairQueue(queueSize),
+		spare: newFairQueue(queueSize), needCookie: newFairQueue(cookieQueue),
 	}
 }
 
@@ -104,6 +113,8 @@ func (g *Gateway) enqueue(m []byte, from conn.Endpoint, injected bool) {
 			g.count.badCookie.Add(1)
 		}
 		queue, full = &g.handshakes.needCookie, &g.count.cookiesHeld
+	case pinhole:
+		queue = &g.handshakes.spare
 	}
 	replaced, dropped := g.handshakes.put(queue, d, now)
 	switch {
@@ -140,15 +151,21 @@ func (q *handshakeQueue) underLoad(now time.Duration) bool {
 func (q *handshakeQueue) put(queue *fairQueue, d *handshakeMessage, now time.Duration) (replaced, dropped bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+	d.queued = now
+	unproven := queue == &q.regular || queue == &q.spare
+	if unproven && queue.newest[d.sender()] != nil {
+		q.suspect()
+	}
 	one := now < q.loadedUntil || queue == &q.priority && messageType(d.message()) == typeInitiation
 	replaced = one && queue.replace(d)
-	if queue == &q.needCookie || replaced && queue == &q.regular {
+	if queue == &q.needCookie || replaced && unproven {
 		q.rejected++
 	}
 	if !replaced {
 		dropped = !queue.push(d)
 	}
-	if q.regular.size >= loadThreshold || q.rejected >= loadThreshold {
+	flood := q.regular.size+q.spare.size >= loadThreshold && q.doubt >= floodDoubt
+	if flood || dropped && unproven || q.rejected >= loadThreshold {
 		q.loadedTime += now + loadLatch - max(now, q.loadedUntil)
 		q.loadedUntil, q.rejected = now+loadLatch, 0
 	}
@@ -160,29 +177,63 @@ func (q *handshakeQueue) put(queue *fairQueue, d *handshakeMessage, now time.Dur
 	return replaced, dropped
 }
 
-// take returns the next message for a worker; nil: none waits.
-func (q *handshakeQueue) take() *handshakeMessage {
+// suspect counts an initiation as forged. Called with mu held.
+func (q *handshakeQueue) suspect() { q.doubt = min(q.doubt+1, 2*floodDoubt) }
+
+// authentic notes that an initiation which was taken has proven to be a device's new one.
+func (q *handshakeQueue) authentic() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.turn++
-	order := [3]*fairQueue{&q.priority, &q.regular, &q.steered}
-	switch q.turn % 8 {
-	case 0:
-		order = [3]*fairQueue{&q.regular, &q.steered, &q.priority}
-	case 4:
-		order = [3]*fairQueue{&q.steered, &q.regular, &q.priority}
-	case 1, 3, 5, 7:
-		order[1], order[2] = order[2], order[1]
-	}
-	for _, queue := range order {
-		if d := queue.pop(); d != nil {
-			if q.priority.size+q.regular.size+q.steered.size > 0 {
-				wake(q.wake)
+	q.doubt = max(q.doubt-2, 0) // take has suspected it
+}
+
+// take returns the next message for a worker; nil: none waits. expired counts those that have waited for too long.
+func (q *handshakeQueue) take(now time.Duration) (d *handshakeMessage, expired uint64) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for _, queue := range q.nextTurn() {
+		for d = queue.pop(); d != nil && now-d.queued > maxWait; d = queue.pop() {
+			expired++
+			if queue == &q.regular {
+				q.rejected++
 			}
-			return d
+		}
+		if d != nil {
+			break
 		}
 	}
-	return nil
+	if q.priority.size+q.regular.size+q.steered.size+q.spare.size == 0 {
+		q.doubt = 0
+		return d, expired
+	}
+	if messageType(d.message()) == typeInitiation && !d.injected {
+		q.suspect()
+	}
+	wake(q.wake)
+	return d, expired
+}
+
+// nextTurn returns the queues in the order in which they are asked. Called with mu held.
+func (q *handshakeQueue) nextTurn() [4]*fairQueue {
+	q.turn = (q.turn + 1) % 17
+	switch {
+	case q.turn == 0:
+		return [4]*fairQueue{&q.spare, &q.priority, &q.regular, &q.steered}
+	case q.turn%8 == 0:
+		return [4]*fairQueue{&q.regular, &q.steered, &q.priority, &q.spare}
+	case q.turn%8 == 4:
+		return [4]*fairQueue{&q.steered, &q.regular, &q.priority, &q.spare}
+	case q.turn%2 == 1:
+		return [4]*fairQueue{&q.priority, &q.steered, &q.regular, &q.spare}
+	}
+	return [4]*fairQueue{&q.priority, &q.regular, &q.steered, &q.spare}
+}
+
+// takeHandshake is take that counts what it drops.
+func (g *Gateway) takeHandshake() *handshakeMessage {
+	d, expired := g.handshakes.take(g.now())
+	g.count.queueFull.Add(expired)
+	return d
 }
 
 // takeNeedCookie returns the next initiation to answer with a cookie; nil: none waits.

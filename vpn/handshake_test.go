@@ -61,7 +61,7 @@ func (p *pair) handshake(tb testing.TB) (device, gateway keys) {
 	if _, err := in.openTimestamp(&p.secret); err != nil {
 		tb.Fatal(err)
 	}
-	r, gateway, err := in.respond(p.toDevice.public, &p.psk, 0x0a0b0c0d)
+	r, gateway, err := in.respond(p.toDevice.key, &p.psk, 0x0a0b0c0d)
 	if err != nil {
 		tb.Fatal(err)
 	}
@@ -146,7 +146,7 @@ func TestEveryBitOfAResponseCounts(t *testing.T) {
 	m, out := p.initiation(t, stamp(time.Now()))
 	in, _ := p.gateway.openInitiation(m[:])
 	in.openTimestamp(&p.secret)
-	r, _, err := in.respond(p.toDevice.public, &p.psk, 1)
+	r, _, err := in.respond(p.toDevice.key, &p.psk, 1)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -185,28 +185,19 @@ func TestAnotherDeviceCannotPoseAsThisOne(t *testing.T) {
 
 func TestPointsOfLowOrder(t *testing.T) {
 	p := newPair(t)
-	for _, text := range []string{ // RFC 7748 §6.1, https://cr.yp.to/ecdh.html
-		"0000000000000000000000000000000000000000000000000000000000000000",
-		"0100000000000000000000000000000000000000000000000000000000000000",
-		"e0eb7a7c3b41b8ae1656e3faf19fc46ada098deb9c32b1fd866205165f49b800",
-		"5f9c95bca3508c24b1d0b1559c83ef5b04445cc4581c8e86d8224eddd09f1157",
-		"ecffffffffffffffffffffffffffffffffffffffffffffffffffffffffffff7f",
-		"edffffffffffffffffffffffffffffffffffffffffffffffffffffffffffff7f",
-		"eeffffffffffffffffffffffffffffffffffffffffffffffffffffffffffff7f",
-	} {
-		point, _ := hex.DecodeString(text)
-		if _, _, err := p.gateway.newRemote(Key(point)); !errors.Is(err, errLowOrder) {
-			t.Errorf("static key %s: %v", text, err)
+	for _, point := range lowOrder() {
+		if _, _, err := p.gateway.newRemote(point); !errors.Is(err, errLowOrder) {
+			t.Errorf("static key %x: %v", point, err)
 		}
 		m, out := p.initiation(t, stamp(time.Now()))
-		copy(m[8:], point)
+		copy(m[8:], point[:])
 		if _, err := p.gateway.openInitiation(m[:]); !errors.Is(err, errLowOrder) {
-			t.Errorf("ephemeral key %s of an initiation: %v", text, err)
+			t.Errorf("ephemeral key %x of an initiation: %v", point, err)
 		}
 		var r [responseSize]byte
-		copy(r[12:], point)
+		copy(r[12:], point[:])
 		if _, err := p.device.finish(*out, &p.psk, r[:]); !errors.Is(err, errLowOrder) {
-			t.Errorf("ephemeral key %s of a response: %v", text, err)
+			t.Errorf("ephemeral key %x of a response: %v", point, err)
 		}
 	}
 }
@@ -260,7 +251,7 @@ func FuzzHandshake(f *testing.F) {
 	m, out := p.initiation(f, stamp(time.Unix(1, 0)))
 	in, _ := p.gateway.openInitiation(m[:])
 	in.openTimestamp(&p.secret)
-	r, _, _ := in.respond(p.toDevice.public, &p.psk, 1)
+	r, _, _ := in.respond(p.toDevice.key, &p.psk, 1)
 	f.Add(m[:])
 	f.Add(r[:])
 	f.Add(bytes.Repeat([]byte{0xff}, initiationSize))
@@ -295,7 +286,7 @@ func (id *identity) newRemote(key Key) (r *staticKey, secret [32]byte, err error
 func ForgeInitiation(responder, device Key, at time.Time) []byte {
 	id, _ := newIdentity(responder)
 	_, secret, _ := id.newRemote(device)
-	m, _, _ := (&identity{public: device}).initiate(newStaticKey(id.public), &secret, 1, stamp(at))
+	m, _, _ := (&identity{privateKey: privateKey{public: device}}).initiate(newStaticKey(id.public), &secret, 1, stamp(at))
 	putMAC1(&id.mac1Key, m[:])
 	return m[:]
 }

@@ -185,7 +185,7 @@ func (g *Gateway) handshakeWorker(ctx context.Context) error {
 				g.initiate(q)
 			}
 		case <-g.handshakes.wake:
-			if d := g.handshakes.take(); d != nil {
+			if d := g.takeHandshake(); d != nil {
 				g.handleHandshake(d)
 			}
 		}

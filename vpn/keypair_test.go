@@ -345,7 +345,7 @@ func BenchmarkRespond(b *testing.B) {
 		if _, err := in.openTimestamp(&p.secret); err != nil {
 			b.Fatal(err)
 		}
-		r, k, err := in.respond(p.toDevice.public, &p.psk, 1)
+		r, k, err := in.respond(p.toDevice.key, &p.psk, 1)
 		if err != nil {
 			b.Fatal(err)
 		}
@@ -371,7 +371,7 @@ func BenchmarkFinish(b *testing.B) {
 	m, out := p.initiation(b, stamp(time.Now()))
 	in, _ := p.gateway.openInitiation(m[:])
 	in.openTimestamp(&p.secret)
-	r, _, _ := in.respond(p.toDevice.public, &p.psk, 1)
+	r, _, _ := in.respond(p.toDevice.key, &p.psk, 1)
 	b.ReportAllocs()
 	for b.Loop() {
 		if _, err := p.device.finish(*out, &p.psk, r[:]); err != nil {

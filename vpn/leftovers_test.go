@@ -67,6 +67,28 @@ func TestRemovedDeviceLeavesNoSecret(t *testing.T) {
 	}
 }
 
+// TestEndedSessionLeavesItsSecret saves a device that returns one X25519, unless it was removed.
+func TestEndedSessionLeavesItsSecret(t *testing.T) {
+	g := idle(t)
+	g.cfg.Bind = &recorder{Bind: g.cfg.Bind}
+	k, enrolled := newScriptedDevice(t, g), true
+	g.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, enrolled }
+	g.handleHandshake(k.initiation(t))
+	g.Drop(k.public)
+	if kept, _ := g.staticSecrets.get(k.public); kept.secret != k.secret {
+		t.Error("the secret is not kept")
+	}
+	g.handleHandshake(k.initiation(t))
+	if g.peer(k.public) == nil {
+		t.Fatal("the device has not returned")
+	}
+	enrolled = false
+	g.Refresh(k.public)
+	if _, kept := g.staticSecrets.get(k.public); kept {
+		t.Error("the secret of a removed device is kept")
+	}
+}
+
 func TestClosingErasesSecrets(t *testing.T) {
 	var r staticSecretCache
 	var all []*cachedSecret

@@ -203,7 +203,7 @@ func TestSlowSteeringDoesNotStopData(t *testing.T) {
 			go other.Ping(inner4, 30*time.Second)
 		}
 		time.Sleep(time.Second)
-		for range 5000 { // overfill the queue
+		for range 40_000 { // overfill the queue
 			g.Inject(c.key, w.messages(c.addr.Addr(), 1)[0].Payload, vpn.Route{Addr: c.addr})
 		}
 		if lost := c.pings(20); lost != 0 {

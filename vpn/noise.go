@@ -2,8 +2,6 @@ package vpn
 
 import (
 	"crypto/cipher"
-	"crypto/ecdh"
-	"crypto/rand"
 	"crypto/subtle"
 
 	"golang.org/x/crypto/blake2s"
@@ -156,21 +154,4 @@ func putMAC1(key *[32]byte, m []byte) [macSize]byte {
 	sum := mac(key[:], m[:at])
 	copy(m[at:], sum[:])
 	return sum
-}
-
-func newEphemeral() *ecdh.PrivateKey {
-	k, err := ecdh.X25519().GenerateKey(rand.Reader)
-	if err != nil {
-		panic(err) // crypto/rand does not fail
-	}
-	return k
-}
-
-// parsePublic parses a received point. It does not tell points of low order; ECDH with them fails.
-func parsePublic(b []byte) *ecdh.PublicKey {
-	k, err := ecdh.X25519().NewPublicKey(b)
-	if err != nil {
-		panic(err) // all strings of 32 bytes are points
-	}
-	return k
 }

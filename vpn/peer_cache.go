@@ -7,20 +7,19 @@ import (
 )
 
 // maxCachedSecrets is the size of each of the cache's two generations.
-const maxCachedSecrets = 4096
+const maxCachedSecrets = 1 << 14
 
-// staticSecretCache keeps the static shared secrets of devices whose initiations failed authentication or were passed
-// to another gateway, so that the next initiation which names the device costs one X25519 less. That makes a flood with
-// the keys of enrolled devices no more expensive than one with unknown keys, and no device has to be blocked for what
-// others send in its name. It holds the secrets used last, in two generations, until Refresh finds that the device is
-// gone.
+// staticSecretCache keeps the static shared secrets of devices without a session: it has ended, as in a power cut, or
+// their initiations failed authentication or were passed to another gateway. The next initiation which names such a
+// device costs one X25519 less. That makes a flood with the keys of enrolled devices no more expensive than one with
+// unknown keys, and no device has to be blocked for what others send in its name. The cache holds the secrets used
+// last, in two generations, until Refresh finds that the device is gone.
 type staticSecretCache struct {
 	mu         sync.Mutex // guards the fields below and what they point to
 	young, old map[Key]*cachedSecret
 }
 
 type cachedSecret struct {
-	*staticKey
 	secret [32]byte
 	of     *clusterIdentity
 }
@@ -51,7 +50,7 @@ func (r *staticSecretCache) put(p *peer) {
 	if d := r.young[p.key]; d != nil {
 		d.secret, d.of = p.secret, p.secretOf
 	} else {
-		r.insert(p.key, &cachedSecret{p.staticKey, p.secret, p.secretOf})
+		r.insert(p.key, &cachedSecret{p.secret, p.secretOf})
 	}
 }
 

@@ -51,6 +51,7 @@ func (g *Gateway) handlePinholeInitiation(d *handshakeMessage) {
 		g.countRefused(err)
 		return
 	}
+	g.handshakes.authentic()
 	// The fence does not apply: no other gateway has this key, and an isolated one learns here that devices reach it.
 	if err := g.cfg.Bind.Send([][]byte{response}, d.from); err != nil {
 		g.sendFailed(newEndpoint(d.from), err)
@@ -74,7 +75,7 @@ func (t *pinholeTable) respond(in *incoming, d Device, from netip.AddrPort, now 
 	if err != nil {
 		return nil, err
 	}
-	m, k, err := in.respond(static.public, &d.PresharedKey, 0)
+	m, k, err := in.respond(static.key, &d.PresharedKey, 0)
 	if err != nil {
 		return nil, err
 	}

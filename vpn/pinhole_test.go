@@ -61,7 +61,7 @@ func (s *sparePeer) deliver(m []byte, from netip.AddrPort) []byte {
 	if len(r.out) > 0 {
 		s.tb.Fatal("a packet of a pinhole went to the TUN")
 	}
-	if d := s.g.handshakes.take(); d != nil {
+	if d := s.g.takeHandshake(); d != nil {
 		s.g.handleHandshake(d)
 	}
 	if d := s.g.handshakes.takeNeedCookie(); d != nil {

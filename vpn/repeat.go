@@ -104,7 +104,7 @@ func (g *Gateway) makeTwin(p *peer) []byte {
 		return nil
 	}
 	in := p.response.initiation
-	m, k, err := in.respond(p.public, &p.psk, local)
+	m, k, err := in.respond(p.key, &p.psk, local)
 	if err != nil {
 		g.indices.release(local)
 		return nil

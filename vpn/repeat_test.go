@@ -21,7 +21,7 @@ func TestCopiesOfResponseKeepApart(t *testing.T) {
 			v := newVictim(t)
 			k := v.scriptedDevice.identity.public
 			v.enqueue(v.initiation(), intruder, c.injected)
-			v.handleHandshake(v.handshakes.take())
+			v.handleHandshake(v.takeHandshake())
 			v.RepeatResponse(k, c.to)
 			var sent [3]uint64
 			for i, d := range []time.Duration{c.after - 1, 1, time.Second} {

@@ -36,6 +36,9 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 		}
 		return
 	}
+	if !d.injected {
+		g.handshakes.authentic()
+	}
 	from := newEndpoint(d.from)
 	if !d.injected && !g.cfg.Steer(in.device, from.route(), m) {
 		g.count.initiationsSteered.Add(1)
@@ -119,7 +122,7 @@ func (g *Gateway) acceptInitiation(id *clusterIdentity, in *incoming, p *peer, d
 		return nil, nil, err
 	}
 	unanswered := *in
-	m, k, err := in.respond(p.public, &psk, local)
+	m, k, err := in.respond(p.key, &psk, local)
 	clear(psk[:])
 	if err != nil {
 		g.indices.release(local)

@@ -150,6 +150,8 @@ func TestScale(t *testing.T) {
 	c.AdvanceClock(eraseAfter)
 	n, took = c.sweepAll()
 	t.Logf("end of %d devices took %v", n, took)
+	bar("gone, static secret kept", each(), 350)
+	c.staticSecrets.erase()
 	bar("gone", each(), 200)
 	if n := len(c.Sessions()); n != 0 {
 		t.Errorf("%d sessions are left", n)

@@ -89,14 +89,10 @@ func (g *Gateway) peer(k Key) *peer {
 
 // newPeer makes the state of a device. It costs one X25519 unless the secret is cached.
 func (g *Gateway) newPeer(d Device, id *clusterIdentity) (*peer, error) {
-	p := &peer{}
-	if lately, ok := g.staticSecrets.get(d.Key); ok {
-		p.staticKey, p.secret, p.secretOf = lately.staticKey, lately.secret, lately.of
-	} else {
-		p.staticKey = newStaticKey(d.Key)
-		if err := p.ensureSecret(id); err != nil {
-			return nil, err
-		}
+	kept, _ := g.staticSecrets.get(d.Key)
+	p := &peer{staticKey: newStaticKey(d.Key), secret: kept.secret, secretOf: kept.of}
+	if err := p.ensureSecret(id); err != nil {
+		return nil, err
 	}
 	p.setDevice(d)
 	return p, nil
@@ -211,14 +207,14 @@ func (g *Gateway) refresh(keys ...Key) {
 		if !ok {
 			g.imports.drop(k)
 			g.pinholes.drop(k)
-			g.staticSecrets.drop(k)
+			if p := g.peer(k); p != nil {
+				g.endSession(p, true)
+			}
+			g.staticSecrets.drop(k) // last: the end of a session leaves its secret there
+			continue
 		}
 		p := g.peer(k)
 		if p == nil {
-			continue
-		}
-		if !ok {
-			g.endSession(p, true)
 			continue
 		}
 		p.mu.Lock()
@@ -257,6 +253,9 @@ func (g *Gateway) endSession(p *peer, dropped bool) {
 		gone.Dropped, gone.Initiator = dropped, gone.Initiator || p.handshake.IsZero()
 		g.events.put(&queuedEvent{Event: gone})
 		g.keepUsage(p)
+	}
+	if p.trunk == nil {
+		g.staticSecrets.put(p)
 	}
 	p.dead.Store(true)
 	g.knownSources.move(p.endpoint.Load(), nil)

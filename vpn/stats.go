@@ -34,7 +34,7 @@ type Stats struct {
 	BadCookie           uint64 // initiations under load whose mac2 was not made with a valid cookie; a cookie reply follows
 	CookiesHeld         uint64 // cookie replies not sent because there were too many
 	Replaced            uint64 // handshake messages replaced by a newer one of the same sender
-	QueueFull           uint64 // handshake messages dropped because too many of their source waited
+	QueueFull           uint64 // handshake messages dropped because too many waited, or they had waited for too long
 	BadHandshake        uint64 // handshake messages that do not authenticate, or answer nothing
 	UnknownDevice       uint64 // initiations of devices that Lookup did not find
 	StaleTimestamp      uint64 // initiations refused as replays

@@ -109,7 +109,7 @@ func (g *Gateway) acceptTrunk(p *peer, in *incoming, from *endpoint) ([]byte, er
 	if err != nil {
 		return nil, err
 	}
-	m, k, err := in.respond(p.public, &trunkPSK, local)
+	m, k, err := in.respond(p.key, &trunkPSK, local)
 	if err != nil {
 		g.indices.release(local)
 		return nil, err

@@ -1,0 +1,68 @@
+package vpn
+
+import (
+	"crypto/ecdh"
+	"crypto/rand"
+	"errors"
+	"runtime"
+
+	"github.com/cloudflare/circl/dh/x25519"
+)
+
+// useCIRCL chooses the faster of two libraries for X25519 (RFC 7748), which is most of a handshake's cost. CIRCL has
+// assembly for amd64 and needs 0.6 of the time of crypto/ecdh there. Its portable code is no faster with 64 bits, and
+// slower with 32. BenchmarkX25519 compares them.
+const useCIRCL = runtime.GOARCH == "amd64"
+
+var errLowOrder = errors.New("public key of low order")
+
+// privateKey is an X25519 key with its public half.
+type privateKey struct {
+	scalar, public Key
+	parsed         *ecdh.PrivateKey // nil: CIRCL computes
+}
+
+// newPrivateKey costs one X25519.
+func newPrivateKey(scalar Key, circl bool) (k privateKey) {
+	k.scalar = scalar
+	if circl {
+		x25519.KeyGen((*x25519.Key)(&k.public), (*x25519.Key)(&k.scalar))
+		return k
+	}
+	parsed, err := ecdh.X25519().NewPrivateKey(append([]byte(nil), scalar[:]...)) // a copy, so that only this path allocates
+	if err != nil {
+		panic(err) // the length is right; only a FIPS-only build refuses the curve of the protocol
+	}
+	k.parsed, k.public = parsed, Key(parsed.PublicKey().Bytes())
+	return k
+}
+
+func newEphemeral() privateKey {
+	var scalar Key
+	rand.Read(scalar[:])
+	defer clear(scalar[:])
+	return newPrivateKey(scalar, useCIRCL)
+}
+
+// dh returns the secret that k shares with a public key, or errLowOrder. It costs one X25519.
+func (k *privateKey) dh(public Key) (secret [32]byte, err error) {
+	if k.parsed == nil {
+		if !x25519.Shared((*x25519.Key)(&secret), (*x25519.Key)(&k.scalar), (*x25519.Key)(&public)) {
+			return [32]byte{}, errLowOrder
+		}
+		return secret, nil
+	}
+	point, err := ecdh.X25519().NewPublicKey(append([]byte(nil), public[:]...))
+	if err != nil {
+		panic(err) // all strings of 32 bytes are points
+	}
+	shared, err := k.parsed.ECDH(point)
+	if err != nil {
+		return secret, errLowOrder
+	}
+	defer clear(shared)
+	return [32]byte(shared), nil
+}
+
+// erase overwrites the key. The copy inside crypto/ecdh is out of reach.
+func (k *privateKey) erase() { *k = privateKey{} }
