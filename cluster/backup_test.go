@@ -53,8 +53,8 @@ func TestBackup(t *testing.T) {
 		t.Error("the states differ")
 	}
 	sound(t, to)
-	if c, err := to.Timestamp(testKey(1)); err != nil || c != (Received{}) {
-		t.Errorf("the clock of one disk came along: %v %v", c, err)
+	if a, err := to.Access(testKey(1)); err != nil || a.Received != (Received{}) {
+		t.Errorf("the clock of one disk came along: %v %v", a.Received, err)
 	}
 }
 

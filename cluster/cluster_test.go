@@ -259,6 +259,7 @@ func same(t testing.TB, all ...*Store) {
 // sound fails unless the heads, hashes, counters and indices of a store match its entities.
 func sound(t testing.TB, s *Store) {
 	t.Helper()
+	soundAccess(t, s)
 	got := contents(t, s)
 	want := map[string][]byte{}
 	cells := map[replicaID]uint64{}

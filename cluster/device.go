@@ -117,8 +117,7 @@ func ownerOfAddress(r reader, a netip.Addr) (Key, error) {
 	return keeper, nil
 }
 
-// Device returns a device, or an error that wraps ErrNotFound. It is three point reads, mostly from memory: it runs for
-// every handshake.
+// Device returns a device, or an error that wraps ErrNotFound. It is three point reads, mostly from memory.
 func (s *Store) Device(key Key) (d Device, err error) {
 	err = s.view(func(txn *badger.Txn) error {
 		d, err = readDevice(snapshot{txn}, key)

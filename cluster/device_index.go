@@ -208,21 +208,26 @@ func (d Device) encode() ([]byte, error) {
 
 // readDevice returns a committed device, or an error that wraps ErrNotFound.
 func readDevice(r snapshot, key Key) (Device, error) {
+	d, _, err := readDeviceAndEntity(r, key)
+	return d, err
+}
+
+func readDeviceAndEntity(r snapshot, key Key) (Device, *entity, error) {
 	b, err := r.get(viewKey(key))
 	if err != nil {
-		return Device{}, err
+		return Device{}, nil, err
 	}
 	if b == nil {
-		return Device{}, fmt.Errorf("device %s: %w", KeyString(key), ErrNotFound)
+		return Device{}, nil, fmt.Errorf("device %s: %w", KeyString(key), ErrNotFound)
 	}
 	var w wireDevice
 	if err := decoder.Unmarshal(b, &w); err != nil {
-		return Device{}, fmt.Errorf("decode device: %w", err)
+		return Device{}, nil, fmt.Errorf("decode device: %w", err)
 	}
 	d := Device{Key: key, Name: w.Name, Created: parseTime(w.Created)}
 	e, err := readShown(r, deviceRef(key))
 	if err != nil {
-		return Device{}, err
+		return Device{}, nil, err
 	}
 	d.Enabled, d.Details, d.RuleID, d.expiryMark = enabled(e), detailsOf(e), ruleIDOf(e), expiryMark(e)
 	d.Exact, d.Networks = isExact(e), splitPrefixes(e.value(fieldNetworks))
@@ -235,5 +240,5 @@ func readDevice(r snapshot, key Key) (Device, error) {
 			d.Addresses = append(d.Addresses, a)
 		}
 	}
-	return d, nil
+	return d, e, nil
 }

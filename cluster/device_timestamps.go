@@ -7,8 +7,6 @@ import (
 	"encoding/binary"
 	"maps"
 	"slices"
-
-	"github.com/dgraph-io/badger/v4"
 )
 
 // timestampsPerWrite limits one transaction of SaveTimestamps, and so how long other writes wait for it.
@@ -92,22 +90,18 @@ func (t *tx) saveTimestamps(keys []Key, clocks map[Key]Received) error {
 	return nil
 }
 
-// Timestamp returns the stored TAI64N of a device, zero if there is none since the last reset of its clock.
-func (s *Store) Timestamp(k Key) (received Received, err error) {
-	err = s.view(func(txn *badger.Txn) error {
-		b, err := snapshot{txn}.get(timestampKey(k))
-		if err != nil {
-			return err
-		}
-		e, err := readEntity(snapshot{txn}, deviceRef(k)) // earlier versions could not read a wireDevice with the reset
-		if err != nil {
-			return err
-		}
-		if c := e.get(fieldClockReset); c != nil {
-			received.Reset = c.rank
-		}
-		received = received.Max(decodeReceived(b))
-		return nil
-	})
-	return received, err
+// readTimestamp returns the stored TAI64N of a device, zero if there is none since the last reset of its clock.
+func readTimestamp(r snapshot, k Key) (received Received, err error) {
+	b, err := r.get(timestampKey(k))
+	if err != nil {
+		return received, err
+	}
+	e, err := readEntity(r, deviceRef(k)) // earlier versions could not read a wireDevice with the reset
+	if err != nil {
+		return received, err
+	}
+	if c := e.get(fieldClockReset); c != nil {
+		received.Reset = c.rank
+	}
+	return received.Max(decodeReceived(b)), nil
 }

@@ -25,7 +25,9 @@ func TestSaveTimestamps(t *testing.T) {
 	s = open(t, cfg)
 	want := func(device int, n byte) {
 		t.Helper()
-		if c, err := s.Timestamp(testKey(device)); err != nil || c != taiOf(n) {
+		txn := s.db.NewTransaction(false)
+		defer txn.Discard()
+		if c, err := readTimestamp(snapshot{txn}, testKey(device)); err != nil || c != taiOf(n) {
 			t.Errorf("device %d: %x, %v, want %d", device, c, err, n)
 		}
 	}

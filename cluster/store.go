@@ -86,6 +86,7 @@ type Store struct {
 	stateHash        uint64
 	incoming         incomingDeltas
 	addressConflicts addressConflicts
+	access           accessCache
 	idempotency      idempotencyLog
 	pipeline         pipeline
 	// Number of listed conflicts, and of entities with held cells.
@@ -197,6 +198,7 @@ func (s *Store) load(now func() time.Time) error {
 func (s *Store) remember(group overlay) {
 	devices := uint64(s.devices.Load()) //nolint:gosec // a count
 	for k, v := range group {
+		s.access.note(k, v)
 		switch k[0] {
 		case atHead:
 			s.heads[replicaID([]byte(k[1:]))] = decodeHead(v)

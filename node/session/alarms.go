@@ -176,8 +176,9 @@ func (m *Manager) refreshAlarm(a *Alarm) bool {
 		return false
 	}
 	a.Name = d.Name
-	received, _, err := m.timestamps(d.Key)
-	return a.Problem != api.ClockWentBack || err != nil || !received.After(a.Received)
+	received, _ := m.table.Timestamps(d.Key)
+	saved, err := m.store.Access(d.Key)
+	return a.Problem != api.ClockWentBack || err != nil || !received.Max(saved.Received).After(a.Received)
 }
 
 // endAlarms removes the alarms whose cause is gone.

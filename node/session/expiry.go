@@ -170,14 +170,16 @@ func (x *expiries) advance(now, started time.Time) (ended []cluster.Key, wait ti
 }
 
 // Expired reports whether this gateway refuses a device because of its expiry.
-func (m *Manager) Expired(d cluster.Device) bool {
-	if d.Expires.IsZero() {
+func (m *Manager) Expired(d cluster.Device) bool { return m.hasExpired(d.Key, d.Expires) }
+
+func (m *Manager) hasExpired(k cluster.Key, expires time.Time) bool {
+	if expires.IsZero() {
 		return false
 	}
 	m.expiries.mu.Lock()
-	e := m.expiries.all[d.Key]
+	e := m.expiries.all[k]
 	m.expiries.mu.Unlock()
-	return d.ExpiredAt(m.now()) || e.stage == expired && e.at.Equal(d.Expires)
+	return !m.now().Before(expires) || e.stage == expired && e.at.Equal(expires)
 }
 
 // allowed reports whether a device may connect now.

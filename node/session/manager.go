@@ -5,6 +5,7 @@ import (
 	"errors"
 	"log/slog"
 	"net/netip"
+	"slices"
 	"sync"
 	"time"
 
@@ -182,28 +183,23 @@ func (m *Manager) Run(ctx context.Context) error {
 
 // Lookup is the engine's [vpn.LookupFunc]: it returns a device that may connect, with the timestamps that reveal replays.
 func (m *Manager) Lookup(k vpn.Key) (vpn.Device, bool) {
-	d, err := m.store.Device(k)
+	a, err := m.store.Access(k)
 	if err != nil {
 		if !errors.Is(err, cluster.ErrNotFound) {
 			m.log.Error("read device", "err", err)
 		}
 		return vpn.Device{}, false
 	}
-	if !m.allowed(d) {
+	if !a.Enabled || m.hasExpired(k, a.Expires) {
 		return vpn.Device{}, false
 	}
-	out := vpn.Device{Key: k, PresharedKey: d.PresharedKey, Keepalive: time.Duration(d.Keepalive) * time.Second}
-	for _, a := range d.Addresses {
-		out.Addresses = append(out.Addresses, netip.PrefixFrom(a, a.BitLen()))
-	}
-	out.Addresses = append(out.Addresses, m.store.Branch(k).Networks...)
-	received, sent, err := m.timestamps(k)
-	if err != nil {
-		m.log.Error("read timestamps of device", "err", err)
-		return vpn.Device{}, false
-	}
-	out.ClockReset, out.Received, out.Sent = received.Reset, received.Timestamp, sent
-	return out, true
+	received, sent := m.table.Timestamps(k)
+	received = received.Max(a.Received) // of earlier runs of all gateways
+	return vpn.Device{
+		Key: k, PresharedKey: a.PresharedKey, Keepalive: time.Duration(a.Keepalive) * time.Second,
+		Addresses:  append(slices.Clip(a.Addresses), m.store.Branch(k).Networks...),
+		ClockReset: received.Reset, Received: received.Timestamp, Sent: sent,
+	}, true
 }
 
 // wake signals a channel of capacity 1. It does not block.

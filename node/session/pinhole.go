@@ -107,16 +107,11 @@ func (m *Manager) answerAtPinhole(k cluster.Key, answered netip.AddrPort) {
 func (m *Manager) place(k cluster.Key, own placement.Load, now time.Time, r *rand.Rand) (target cluster.Node, here bool) {
 	open := m.OpenPaths(k)
 	if len(open) == 0 || !m.paths.settled(k, time.Now()) {
-		file, err := m.store.DeviceFile(k)
-		if err != nil {
-			m.log.Debug("read device file", "err", err)
-		}
-		if len(file.Backups) == 0 {
+		a, _ := m.store.Access(k) // it may just have been removed
+		if len(a.Backups) == 0 {
 			open = nil // the first few paths say nothing about the rest
 		}
-		for _, b := range file.Backups {
-			open = append(open, b.Node)
-		}
+		open = append(open, a.Backups...)
 	}
 	reaches := func(n cluster.Node) bool { return len(open) == 0 || slices.Contains(open, n) }
 	wish := m.policies.wish(k, m.self, func(n cluster.Node) bool { return n == m.self || reaches(n) || m.CanProxy(n) })

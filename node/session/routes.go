@@ -87,8 +87,8 @@ func (m *Manager) hasPinhole(k cluster.Key, gateway cluster.Node) bool {
 	if _, open := m.paths.address(k, gateway); open {
 		return true
 	}
-	file, err := m.store.DeviceFile(k)
-	return err == nil && file.Names(gateway)
+	a, err := m.store.Access(k)
+	return err == nil && slices.Contains(a.Backups, gateway)
 }
 
 // placeReachably is place, but keeps a device here that might not hear the target, or is not worth passing on. last is its

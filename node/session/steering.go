@@ -356,7 +356,7 @@ func (m *Manager) onInitiation(_ context.Context, from mesh.ID, payload []byte) 
 
 // canServe reports whether this gateway can answer a device that another one passed on.
 func (m *Manager) canServe(device cluster.Key) bool {
-	if _, err := m.store.Device(device); err != nil || !m.Ready() {
+	if _, err := m.store.Access(device); err != nil || !m.Ready() {
 		return false
 	}
 	owner, owned := m.table.Owner(device)

@@ -3,9 +3,6 @@ package session
 import (
 	"context"
 	"time"
-
-	"gatemesh/cluster"
-	"gatemesh/vpn"
 )
 
 const (
@@ -16,13 +13,6 @@ const (
 	rowLife        = 7 * 24 * time.Hour
 	expireInterval = time.Minute
 )
-
-// timestamps returns the greatest TAI64N that any gateway has received from a device, and sent to it.
-func (m *Manager) timestamps(k cluster.Key) (received cluster.Received, sent vpn.Timestamp, err error) {
-	received, sent = m.table.Timestamps(k)
-	saved, err := m.store.Timestamp(k) // of earlier runs of all gateways
-	return received.Max(saved), sent, err
-}
 
 // timestampLoop saves the greatest TAI64N timestamp that any gateway received from each device. So an old initiation is
 // still refused after a restart of all gateways. It also expires rows of the session table, and alarms.

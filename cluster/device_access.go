@@ -1,0 +1,118 @@
+package cluster
+
+import (
+	"net/netip"
+	"sync"
+	"time"
+
+	"github.com/dgraph-io/badger/v4"
+)
+
+// maxCachedAccess bounds the accessCache. An entry takes some 250 bytes.
+const maxCachedAccess = 1 << 15
+
+// Access is what a handshake needs to know of a device. Its slices are shared: read only.
+type Access struct {
+	PresharedKey Key            // zero: none
+	Addresses    []netip.Prefix // Device.Addresses, each as a prefix of full length
+	Backups      []Node         // the backup gateways of its last file
+	Received     Received       // see SaveTimestamps; without a timestamp if there is none since the last reset
+	Expires      time.Time      // zero: never
+	Keepalive    uint16         // in seconds; 0: never
+	Enabled      bool
+}
+
+// Access returns what a handshake needs to know of a device, or an error that wraps ErrNotFound. Only the first call
+// after a change of the device reads the database. A change shows here before subscribers or its writer learn of it.
+func (s *Store) Access(key Key) (Access, error) {
+	a, version, ok := s.access.get(key)
+	if ok {
+		return a, nil
+	}
+	err := s.view(func(txn *badger.Txn) (err error) {
+		a, err = readAccess(snapshot{txn}, key)
+		return err
+	})
+	if err == nil {
+		s.access.put(key, a, version)
+	}
+	return a, err
+}
+
+func readAccess(r snapshot, key Key) (Access, error) {
+	d, e, err := readDeviceAndEntity(r, key)
+	if err != nil {
+		return Access{}, err
+	}
+	a := Access{PresharedKey: d.PresharedKey, Expires: d.Expires, Keepalive: d.Keepalive, Enabled: d.Enabled}
+	a.Addresses = make([]netip.Prefix, len(d.Addresses))
+	for i, addr := range d.Addresses {
+		a.Addresses[i] = netip.PrefixFrom(addr, addr.BitLen())
+	}
+	for _, b := range fileOf(e).Backups {
+		a.Backups = append(a.Backups, b.Node)
+	}
+	a.Received, err = readTimestamp(r, key)
+	return a, err
+}
+
+// accessCache keeps the Access of devices that were asked for. When it is full, a new entry displaces a random one.
+type accessCache struct {
+	mu      sync.Mutex // guards the fields below and the entries
+	entries map[Key]*Access
+	version uint64 // grows with each change of a device
+}
+
+// get also returns the version for put.
+func (c *accessCache) get(key Key) (a Access, version uint64, ok bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if e := c.entries[key]; e != nil {
+		return *e, c.version, true
+	}
+	return a, c.version, false
+}
+
+// put keeps what was read after a get, unless a commit may have made it stale meanwhile.
+func (c *accessCache) put(key Key, a Access, version uint64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if version != c.version {
+		return
+	}
+	if c.entries == nil {
+		c.entries = map[Key]*Access{}
+	}
+	if len(c.entries) >= maxCachedAccess {
+		for other := range c.entries {
+			delete(c.entries, other)
+			break
+		}
+	}
+	c.entries[key] = &a
+}
+
+// note follows a committed write to the database; a nil value is a deletion. It ignores keys that readAccess does not read.
+func (c *accessCache) note(at string, value []byte) {
+	id := at[1:]
+	switch at[0] {
+	case atView, atTimestamp:
+	case atEntity, atHeld:
+		if !ref(id).isDevice() {
+			return
+		}
+		id = string(ref(id).id())
+	default:
+		return
+	}
+	var key Key
+	copy(key[:], id)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.version++
+	if e := c.entries[key]; e != nil && at[0] == atTimestamp && value != nil { // each handshake saves one
+		e.Received = e.Received.Max(decodeReceived(value))
+		return
+	}
+	delete(c.entries, key)
+}

@@ -1,0 +1,87 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"reflect"
+	"slices"
+	"testing"
+
+	"github.com/dgraph-io/badger/v4"
+)
+
+// soundAccess compares what Access has kept with the database. Then it asks for all devices, for its next call.
+func soundAccess(t testing.TB, s *Store) {
+	t.Helper()
+	s.access.mu.Lock()
+	keys := slices.Collect(maps.Keys(s.access.entries))
+	s.access.mu.Unlock()
+	for d, err := range s.Devices() {
+		check(t, err)
+		keys = append(keys, d.Key)
+	}
+	for _, k := range keys {
+		got, err := s.Access(k)
+		check(t, s.view(func(txn *badger.Txn) error {
+			if want, wantErr := readAccess(snapshot{txn}, k); !reflect.DeepEqual(got, want) || (err == nil) != (wantErr == nil) {
+				t.Errorf("access of %s: %+v, %v; stored: %+v, %v", KeyString(k), got, err, want, wantErr)
+			}
+			return nil
+		}))
+	}
+}
+
+func TestAccessFollowsChanges(t *testing.T) {
+	s := open(t, Config{Dir: t.TempDir(), Node: testNode(0), Log: quiet})
+	withPool(t, s, "10.0.0.0/24")
+	ctx, k := context.Background(), testKey(0)
+	add(t, s, "d0", k)
+	var seen Access // by a subscriber, as the engine is one
+	var seenErr error
+	s.Subscribe(func([]Ref) { seen, seenErr = s.Access(k) })
+	soundAccess(t, s)
+
+	check(t, s.SaveTimestamps(ctx, map[Key]Received{k: taiOf(5)}))
+	if a, _, kept := s.access.get(k); !kept || a.Received != taiOf(5) {
+		t.Errorf("after a handshake: %+v, kept: %v", a, kept)
+	}
+	check(t, s.ResetDeviceClock(ctx, k))
+	if seen.Received.Reset == 0 || seen.Received.Timestamp != [12]byte{} {
+		t.Errorf("after a reset: %+v", seen)
+	}
+	check(t, s.SaveTimestamps(ctx, map[Key]Received{k: taiOf(6)})) // from before the reset
+	soundAccess(t, s)
+	check(t, s.SetDeviceFile(ctx, k, DeviceFile{Endpoint: "a:1", Backups: []BackupGateway{{testNode(1), "b:1"}}}))
+	if !slices.Equal(seen.Backups, []Node{testNode(1)}) || !seen.Enabled {
+		t.Errorf("with a new file: %+v", seen)
+	}
+	check(t, s.RemoveDevice(ctx, k))
+	if !errors.Is(seenErr, ErrNotFound) {
+		t.Errorf("after its removal: %+v, %v", seen, seenErr)
+	}
+}
+
+// TestAccessKeepsNoStaleRead has a commit overtake a reader.
+func TestAccessKeepsNoStaleRead(t *testing.T) {
+	var c accessCache
+	k := testKey(0)
+	for _, written := range [][]byte{viewKey(k), timestampKey(k), entityKey(deviceRef(k)), heldKey(deviceRef(k))} {
+		_, version, _ := c.get(k)
+		c.note(string(written), []byte{})
+		c.put(k, Access{Enabled: true}, version)
+		if _, _, kept := c.get(k); kept {
+			t.Fatalf("kept across a write of %q", written[0])
+		}
+	}
+}
+
+func TestAccessIsBounded(t *testing.T) {
+	var c accessCache
+	for i := range maxCachedAccess + 10 {
+		c.put(Key{byte(i), byte(i >> 8)}, Access{}, 0)
+	}
+	if len(c.entries) != maxCachedAccess {
+		t.Errorf("%d are kept", len(c.entries))
+	}
+}
