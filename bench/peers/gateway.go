@@ -2,12 +2,12 @@ package main
 
 import (
 	"encoding/base64"
-	"errors"
 	"fmt"
 	"net/netip"
 	"os"
 	"path/filepath"
 	"strings"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -62,7 +62,7 @@ func (l *lab) startPlain(program string, core int, devices []device) (*gateway, 
 	var conf strings.Builder
 	fmt.Fprintf(&conf, "[Interface]\nPrivateKey = %s\nListenPort = %d\n", text(private), gatewayPort)
 	for i, d := range devices {
-		fmt.Fprintf(&conf, "[Peer]\nPublicKey = %s\nAllowedIPs = %s/32\nEndpoint = %s:%d\n", text(d.public), innerOf(i), clientOuter, clientPort)
+		fmt.Fprintf(&conf, "[Peer]\nPublicKey = %s\nAllowedIPs = %s/32\nEndpoint = %s:%d\n", text(d.public), innerOf(i), clientOuter, clientPort+i)
 	}
 	if err := l.setUp(gatewayNS, gatewayTUN, conf.String(), netip.PrefixFrom(innerOf(-1), 16)); err != nil {
 		return nil, err
@@ -99,8 +99,8 @@ func (l *lab) connect(g *gateway, d device) error {
 	if _, err := l.wireguard(clientNS, clientTUN, "wireguard-go", -1); err != nil {
 		return fmt.Errorf("client: %w", err)
 	}
-	conf := fmt.Sprintf("[Interface]\nPrivateKey = %s\nListenPort = %d\n[Peer]\nPublicKey = %s\nEndpoint = %s:%d\nAllowedIPs = %s/32\n",
-		text(d.private), clientPort, text(g.public), gatewayOuter, gatewayPort, g.inner)
+	conf := fmt.Sprintf("[Interface]\nPrivateKey = %s\nListenPort = %d\n[Peer]\nPublicKey = %s\nEndpoint = %s\nAllowedIPs = %s/32\n",
+		text(d.private), clientPort, text(g.public), outerOf(0), g.inner)
 	if err := l.setUp(clientNS, clientTUN, conf, netip.PrefixFrom(g.address, 32)); err != nil {
 		return err
 	}
@@ -108,52 +108,72 @@ func (l *lab) connect(g *gateway, d device) error {
 	return err
 }
 
-// startGatemesh runs `gatemesh up` and enrols the devices, unless the directory of that number has them already.
+// startGatemesh runs one gateway and enrols the devices, unless the directory of that number has them already.
 func (l *lab) startGatemesh(program string, core int, devices []device) (*gateway, error) {
 	data := filepath.Join(l.dir, fmt.Sprintf("%s-%d", program, len(devices)))
+	p, err := l.up(program, 0, core, data, nil)
+	if err == nil {
+		err = l.ready(p)
+	}
+	if err != nil {
+		return nil, err
+	}
+	files, err := l.enrol(data, devices, func(int) api.FileOptions { return api.FileOptions{} })
+	if err != nil {
+		return nil, err
+	}
+	return &gateway{process: p, public: parseKey(files[0].PublicKey), inner: clusterInner, address: addressOf(files[0])}, nil
+}
+
+// clusterInner is the address that every gateway of gatemesh has in the tunnel.
+var clusterInner = netip.MustParseAddr("100.64.0.1")
+
+// up starts the i-th gateway of a cluster.
+func (l *lab) up(program string, i, core int, data string, env []string) (*process, error) {
 	if err := os.MkdirAll(data, 0o700); err != nil {
 		return nil, err
 	}
-	p, err := l.start(gatewayNS, core, nil, filepath.Join(l.dir, program), "up", "--data", data, "--name", "peers",
-		"--public", fmt.Sprintf("%s:%d", gatewayOuter, gatewayPort), "--dataplane", "tun", "--capacity", "100000")
-	if err != nil {
-		return nil, err
-	}
-	if err := l.until(p, "gateway ready", func() bool { return strings.Contains(p.text(), "gateway ready") }); err != nil {
-		return nil, err
-	}
-	first, ok := l.enrolled[data]
-	if !ok {
-		if first, err = l.enrol(filepath.Join(data, "gatemesh.sock"), devices); err != nil {
-			return nil, fmt.Errorf("enrol: %w", err)
-		}
-		l.enrolled[data] = first
-	}
-	key, err := base64.StdEncoding.DecodeString(first.PublicKey)
-	if err != nil || len(key) != 32 {
-		return nil, errors.New("the public key of the cluster is none")
-	}
-	address, err := netip.ParseAddr(first.Device.Addresses[0])
-	if err != nil {
-		return nil, err
-	}
-	return &gateway{process: p, public: [32]byte(key), inner: netip.MustParseAddr("100.64.0.1"), address: address}, nil
+	return l.start(namespaces[i], core, env, filepath.Join(l.dir, program), "up", "--data", data, "--name", namespaces[i],
+		"--public", outerOf(i).String(), "--dataplane", "tun", "--capacity", "100000")
 }
 
-// enrol adds devices over the socket, as `gatemesh device add` does, and returns what the first one got.
-func (l *lab) enrol(socket string, devices []device) (first api.Enrolment, err error) {
-	client := api.NewClient(socket)
+func (l *lab) ready(p *process) error {
+	return l.until(p, "gateway ready", func() bool { return strings.Contains(p.text(), "gateway ready") })
+}
+
+func clientOf(data string) *api.Client { return api.NewClient(filepath.Join(data, "gatemesh.sock")) }
+
+// enrol adds devices as `gatemesh device add` does, once for each data directory, and returns what they got.
+func (l *lab) enrol(data string, devices []device, file func(i int) api.FileOptions) ([]api.Enrolment, error) {
+	if files := l.enrolled[data]; files != nil {
+		return files, nil
+	}
+	client, files := clientOf(data), make([]api.Enrolment, len(devices))
 	defer client.Close()
 	group, ctx := errgroup.WithContext(l.ctx)
 	group.SetLimit(128)
 	for i, d := range devices {
-		group.Go(func() error {
-			e, err := client.AddDevice(ctx, api.NewDevice{Name: fmt.Sprintf("d%d", i), PublicKey: text(d.public)})
-			if i == 0 {
-				first = e
-			}
+		group.Go(func() (err error) {
+			files[i], err = client.AddDevice(ctx, api.NewDevice{Name: fmt.Sprintf("d%d", i), PublicKey: text(d.public), File: file(i)})
 			return err
 		})
 	}
-	return first, group.Wait()
+	if err := group.Wait(); err != nil {
+		return nil, fmt.Errorf("enrol: %w", err)
+	}
+	l.enrolled[data] = files
+	time.Sleep(settleWrites)
+	return files, nil
+}
+
+// settleWrites keeps the aftermath of an enrolment out of the first measurement.
+const settleWrites = 2 * time.Second
+
+func addressOf(file api.Enrolment) netip.Addr { return netip.MustParseAddr(file.Device.Addresses[0]) }
+
+// parseKey is for keys that a gateway has given. With a wrong one no handshake succeeds.
+func parseKey(text string) (key [32]byte) {
+	b, _ := base64.StdEncoding.DecodeString(text)
+	copy(key[:], b)
+	return key
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -26,15 +27,22 @@ const (
 	clientNS      = "pf-c"
 	gatewayNS     = "pf-g"
 	clientOuter   = "10.99.0.1"
-	gatewayOuter  = "10.99.0.2"
 	gatewayPort   = 51820
-	clientPort    = 51821 // of the client, or of all devices that a load plays
+	clientPort    = 51821 // of the first device; each further one has the next
 	clientTUN     = "pf-client"
 	gatewayTUN    = "pf-gateway"
 	wireguardPath = "/var/run/wireguard"
 	stepLimit     = 60 * time.Second // of one command
 	readyLimit    = 30 * time.Second // of a gateway
 )
+
+// namespaces has those of the gateways of a cluster. A single gateway runs in the first.
+var namespaces = []string{gatewayNS, "pf-g2", "pf-g3"}
+
+// outerOf is where devices reach the i-th gateway.
+func outerOf(i int) netip.AddrPort {
+	return netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 99, byte(i), 2}), gatewayPort)
+}
 
 // hintError is an error with advice.
 type hintError struct {
@@ -50,7 +58,7 @@ func check(gateways []string) error {
 	if os.Geteuid() != 0 {
 		return &hintError{errors.New("network namespaces need root"), "run it with sudo"}
 	}
-	programs := map[string]string{"ip": "iproute2", "iperf3": "iperf3", "wg": "wireguard-tools", "taskset": "util-linux", "ping": "iputils-ping"}
+	programs := map[string]string{"ip": "iproute2", "iperf3": "iperf3", "wg": "wireguard-tools", "taskset": "util-linux", "ping": "iputils-ping", "sysctl": "procps"}
 	for _, g := range gateways {
 		if g == "openvpn" {
 			programs["openvpn"] = "openvpn"
@@ -68,14 +76,14 @@ func check(gateways []string) error {
 	return nil
 }
 
-// lab is the two namespaces with the programs. Only the main goroutine uses it.
+// lab is the namespaces with the programs. Only the main goroutine uses it.
 type lab struct {
 	ctx      context.Context
 	dir      string
 	lock     *os.File
 	started  []*process
-	devices  map[int][]device         // by their number
-	enrolled map[string]api.Enrolment // by data directory of gatemesh: its first device's
+	devices  map[int][]device           // by their number
+	enrolled map[string][]api.Enrolment // by data directory of gatemesh
 }
 
 func newLab(ctx context.Context, o options) (l *lab, err error) {
@@ -87,7 +95,7 @@ func newLab(ctx context.Context, o options) (l *lab, err error) {
 		lock.Close()
 		return nil, &hintError{errors.New("another run has the namespaces " + clientNS + " and " + gatewayNS), "wait for its end"}
 	}
-	l = &lab{ctx: ctx, lock: lock, devices: map[int][]device{}, enrolled: map[string]api.Enrolment{}}
+	l = &lab{ctx: ctx, lock: lock, devices: map[int][]device{}, enrolled: map[string][]api.Enrolment{}}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, l.close())
@@ -96,7 +104,7 @@ func newLab(ctx context.Context, o options) (l *lab, err error) {
 	if l.dir, err = os.MkdirTemp("", "peers-"); err != nil {
 		return l, err
 	}
-	for _, ns := range []string{clientNS, gatewayNS} {
+	for _, ns := range append([]string{clientNS}, namespaces...) {
 		if err := removeNS(ns); err != nil { // of a run that was killed
 			return l, err
 		}
@@ -104,13 +112,19 @@ func newLab(ctx context.Context, o options) (l *lab, err error) {
 			return l, err
 		}
 	}
-	for _, args := range []string{
-		"link add veth0 netns pf-c type veth peer name veth0 netns pf-g",
-		"-n pf-c addr add " + clientOuter + "/24 dev veth0", "-n pf-g addr add " + gatewayOuter + "/24 dev veth0",
-		"-n pf-c link set veth0 up", "-n pf-g link set veth0 up", "-n pf-c link set lo up", "-n pf-g link set lo up",
-		"-n pf-g route add default via " + clientOuter,
-	} {
-		if _, err := l.run("", "ip", strings.Fields(args)...); err != nil {
+	commands := []string{"-n pf-c link set lo up", "netns exec pf-c sysctl -qw net.ipv4.ip_forward=1"}
+	for i, ns := range namespaces {
+		fill := strings.NewReplacer("NS", ns, "#", strconv.Itoa(i))
+		for _, command := range []string{
+			"link add veth# netns pf-c type veth peer name veth0 netns NS",
+			"-n pf-c addr add 10.99.#.1/24 dev veth#", "-n NS addr add 10.99.#.2/24 dev veth0",
+			"-n pf-c link set veth# up", "-n NS link set veth0 up", "-n NS link set lo up", "-n NS route add default via 10.99.#.1",
+		} {
+			commands = append(commands, fill.Replace(command))
+		}
+	}
+	for _, command := range commands {
+		if _, err := l.run("", "ip", strings.Fields(command)...); err != nil {
 			return l, err
 		}
 	}
@@ -166,7 +180,10 @@ func removeNS(ns string) error {
 // close ends all processes and removes everything.
 func (l *lab) close() error {
 	l.stopAll()
-	err := errors.Join(removeNS(clientNS), removeNS(gatewayNS))
+	err := removeNS(clientNS)
+	for _, ns := range namespaces {
+		err = errors.Join(err, removeNS(ns))
+	}
 	if l.dir != "" {
 		err = errors.Join(err, os.RemoveAll(l.dir))
 	}

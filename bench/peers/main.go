@@ -54,7 +54,7 @@ func parse() (o options) {
 	only := flag.String("only", "", "gateways to measure, of "+strings.Join(names(), ",")+"; the first one is what ratios are of")
 	program := flag.String("program", "", "the gatemesh `program` to measure, instead of building this repository")
 	last := flag.String("last", "", "an earlier gatemesh `program`, which is measured as \"last\"")
-	flag.StringVar(&o.parts, "parts", "traffic,handshakes", "what to measure")
+	flag.StringVar(&o.parts, "parts", "traffic,handshakes,powercut", "what to measure; a power cut's name is a part, too")
 	flag.IntVar(&o.rounds, "rounds", 6, "rounds; an even number balances the order")
 	flag.IntVar(&o.seconds, "seconds", 3, "length of one iperf3 run")
 	flag.IntVar(&o.handshakes, "handshakes", 5000, "handshakes of one run, beside the first one of each device")
@@ -118,7 +118,17 @@ func (l *lab) round(c candidate, round int, o options, r *result) {
 			r.failed(c.name, round, fmt.Errorf("traffic: %w", err))
 		}
 	}
-	if c.name == "openvpn" || !strings.Contains(o.parts, "handshakes") { // OpenVPN has a different handshake
+	if c.name == "openvpn" { // it has a different handshake
+		return
+	}
+	for _, cut := range powerCuts {
+		if c.name != "fork" && (slices.Contains(strings.Split(o.parts, ","), "powercut") || strings.Contains(o.parts, cut.name)) {
+			if err := l.powerCut(c, cut, slices.Max(o.devices), add); err != nil {
+				r.failed(c.name, round, fmt.Errorf("%s: %w", cut.name, err))
+			}
+		}
+	}
+	if !strings.Contains(o.parts, "handshakes") {
 		return
 	}
 	for _, n := range o.devices {

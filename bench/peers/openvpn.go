@@ -36,13 +36,13 @@ func (l *lab) startOpenVPN(core int, _ []device) (*gateway, error) {
 		}
 	}
 	p, err := l.start(gatewayNS, core, nil, l.openvpn("gateway", gatewayTUN, prints["client"],
-		"--tls-server", "--dh", "none", "--local", gatewayOuter, "--lport", fmt.Sprint(openvpnPort),
+		"--tls-server", "--dh", "none", "--local", outerOf(0).Addr().String(), "--lport", fmt.Sprint(openvpnPort),
 		"--ifconfig", openvpnGateway.String(), openvpnClient.String())...)
 	if err != nil {
 		return nil, err
 	}
 	c, err := l.start(clientNS, -1, nil, l.openvpn("client", clientTUN, prints["gateway"],
-		"--tls-client", "--nobind", "--remote", gatewayOuter, fmt.Sprint(openvpnPort),
+		"--tls-client", "--nobind", "--remote", outerOf(0).Addr().String(), fmt.Sprint(openvpnPort),
 		"--ifconfig", openvpnClient.String(), openvpnGateway.String())...)
 	if err != nil {
 		return nil, err

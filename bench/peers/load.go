@@ -1,0 +1,141 @@
+package main
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/netip"
+	"os"
+	"os/exec"
+	"strconv"
+	"syscall"
+	"time"
+)
+
+// loadCommand is the first argument of the child that plays the devices.
+const loadCommand = "load"
+
+// job is the message from the parent to that child. It waits for a go-ahead before each phase, and answers with an outcome.
+type job struct {
+	Devices []playedDevice // each gets a port of its own
+	Server  [32]byte       // the public key that all knock at
+	Inner   netip.Addr     // of the gateway, in the tunnel
+	Phases  []int          // handshakes of each, the devices in turn; none: one phase, a power cut
+}
+
+type playedDevice struct {
+	Private [32]byte
+	To      netip.AddrPort // where it knocks
+	Address netip.Addr     // in the tunnel
+	Backups []backup       // its router lets in only these and To
+}
+
+type backup struct {
+	Public [32]byte
+	To     netip.AddrPort
+}
+
+type outcome struct {
+	Done, Cookies int
+	Seconds       float64   // of the phase
+	Waits         []float64 // of a power cut: for each device, seconds from its turn to knock until a ping was answered
+}
+
+// loadChild is a process of this program in the client's namespace.
+type loadChild struct {
+	cmd *exec.Cmd
+	in  io.WriteCloser
+	out *json.Decoder
+}
+
+// startLoad starts the child, on one core if core is not negative, and waits until it has made all initiations.
+func (l *lab) startLoad(j job, core int) (*loadChild, error) {
+	self, err := os.Executable()
+	if err != nil {
+		return nil, err
+	}
+	args := []string{"netns", "exec", clientNS}
+	if core >= 0 {
+		args = append(args, "taskset", "-c", strconv.Itoa(core))
+	}
+	cmd := exec.CommandContext(l.ctx, "ip", append(args, self, loadCommand)...)
+	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	cmd.Stderr = os.Stderr
+	in, err1 := cmd.StdinPipe()
+	out, err2 := cmd.StdoutPipe()
+	if err := errors.Join(err1, err2); err != nil {
+		return nil, err
+	}
+	if err := cmd.Start(); err != nil {
+		return nil, err
+	}
+	c := &loadChild{cmd, in, json.NewDecoder(out)}
+	var ready outcome
+	if err := errors.Join(json.NewEncoder(in).Encode(j), c.out.Decode(&ready)); err != nil {
+		c.end()
+		return nil, fmt.Errorf("prepare load: %w", err)
+	}
+	return c, nil
+}
+
+func (c *loadChild) end() {
+	_ = c.cmd.Process.Kill()
+	_ = c.cmd.Wait()
+}
+
+// phase runs the next phase, and returns the CPU time of the gateways in it.
+func (c *loadChild) phase(gateways ...*process) (got outcome, cpu time.Duration, err error) {
+	before, err := totalCPU(gateways)
+	if err != nil {
+		return got, 0, err
+	}
+	if _, err := io.WriteString(c.in, "true\n"); err != nil {
+		return got, 0, err
+	}
+	if err := c.out.Decode(&got); err != nil {
+		return got, 0, fmt.Errorf("load: %w", err)
+	}
+	time.Sleep(bookkeeping)
+	after, err := totalCPU(gateways)
+	return got, after - before, err
+}
+
+func totalCPU(processes []*process) (sum time.Duration, err error) {
+	for _, p := range processes {
+		cpu, err := p.cpu()
+		if err != nil {
+			return 0, err
+		}
+		sum += cpu
+	}
+	return sum, nil
+}
+
+// runLoad is the main function of the child.
+func runLoad() error {
+	in, out := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)
+	var j job
+	if err := in.Decode(&j); err != nil {
+		return err
+	}
+	phases, err := preparePhases(j)
+	if err != nil {
+		return err
+	}
+	if err := out.Encode(outcome{}); err != nil { // ready
+		return err
+	}
+	for _, phase := range phases {
+		var goAhead bool
+		if err := in.Decode(&goAhead); err != nil {
+			return err
+		}
+		got, err := phase()
+		if err := errors.Join(err, out.Encode(got)); err != nil {
+			return err
+		}
+	}
+	_, err = io.Copy(io.Discard, os.Stdin) // the ports stay open
+	return err
+}

@@ -1,0 +1,185 @@
+package main
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"runtime/debug"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/vpn/vpntest"
+)
+
+const (
+	window       = 64               // concurrent handshakes: few enough that no gateway regards them as a flood
+	retryAfter   = 5 * time.Second  // a stock client's wait for a response; a player gives up then
+	timestampGap = time.Millisecond // between two initiations of one device
+	knockTime    = 2 * time.Second  // within which all devices knock after a power cut
+	pingInterval = time.Second
+)
+
+// player is a device as far as a measurement needs one.
+type player struct {
+	playedDevice
+	conn *net.UDPConn
+}
+
+// knock is an initiation that was made beforehand.
+type knock struct {
+	to         netip.AddrPort
+	index      uint32
+	initiation []byte
+	handshake  *vpntest.Handshake
+}
+
+// preparePhases opens the ports and makes all initiations.
+func preparePhases(j job) (phases []func() (outcome, error), err error) {
+	debug.SetGCPercent(400) // the player shares the machine with what it measures
+	players := make([]player, len(j.Devices))
+	for i, d := range j.Devices {
+		conn, err := net.ListenUDP("udp4", &net.UDPAddr{IP: net.ParseIP(clientOuter), Port: clientPort + i})
+		if err != nil {
+			return nil, fmt.Errorf("open the port of device %d, one of `ulimit -n`: %w", i, err)
+		}
+		players[i] = player{d, conn}
+	}
+	now, made := time.Now(), 0
+	prepare := func(p player, server backup) knock {
+		k := knock{to: server.To, index: uint32(made)}
+		i, failed := vpntest.NewInitiator(p.Private, server.Public)
+		if failed == nil {
+			k.initiation, k.handshake, failed = i.Initiate(k.index, now.Add(time.Duration(made/len(players))*timestampGap))
+		}
+		made, err = made+1, errors.Join(err, failed)
+		return k
+	}
+	for _, n := range j.Phases {
+		knocks := make([]knock, n)
+		for i := range knocks {
+			p := players[made%len(players)]
+			knocks[i] = prepare(p, backup{j.Server, p.To})
+		}
+		phases = append(phases, func() (outcome, error) { return shake(players, knocks) })
+	}
+	if len(j.Phases) > 0 {
+		return phases, err
+	}
+	knocks := make([][]knock, len(players))
+	for i, p := range players {
+		for _, server := range append([]backup{{j.Server, p.To}}, p.Backups...) {
+			knocks[i] = append(knocks[i], prepare(p, server))
+		}
+	}
+	return append(phases, func() (outcome, error) { return bootAll(players, knocks, j.Inner) }), err
+}
+
+// shake keeps a window of concurrent handshakes until all are done.
+func shake(players []player, knocks []knock) (outcome, error) {
+	var next, done, cookies atomic.Int64
+	var group errgroup.Group
+	begin := time.Now()
+	for range window {
+		group.Go(func() error {
+			for i := next.Add(1) - 1; i < int64(len(knocks)); i = next.Add(1) - 1 {
+				p := players[int(knocks[i].index)%len(players)]
+				took, err := p.connect(knocks[i:i+1], netip.Addr{}, time.Now(), &cookies)
+				if err != nil {
+					return err
+				}
+				if took < retryAfter {
+					done.Add(1)
+				}
+			}
+			return nil
+		})
+	}
+	err := group.Wait()
+	return outcome{Done: int(done.Load()), Cookies: int(cookies.Load()), Seconds: time.Since(begin).Seconds()}, err
+}
+
+// bootAll has the devices knock at even intervals, whatever became of the earlier ones.
+func bootAll(players []player, knocks [][]knock, inner netip.Addr) (outcome, error) {
+	var cookies atomic.Int64
+	var group errgroup.Group
+	waits, begin := make([]float64, len(players)), time.Now()
+	for i, p := range players {
+		turn := begin.Add(knockTime * time.Duration(i) / time.Duration(len(players)))
+		time.Sleep(time.Until(turn))
+		group.Go(func() error {
+			took, err := p.connect(knocks[i], inner, turn, &cookies)
+			waits[i] = took.Seconds()
+			return err
+		})
+	}
+	err := group.Wait()
+	return outcome{Cookies: int(cookies.Load()), Waits: waits}, err
+}
+
+// connect sends the initiations, the cluster's first, and confirms their responses. It returns the time from begin until
+// a ping to inner was answered, or, without that address, until the response came; retryAfter: never.
+func (p player) connect(knocks []knock, inner netip.Addr, begin time.Time, cookies *atomic.Int64) (time.Duration, error) {
+	for _, k := range knocks {
+		if _, err := p.conn.WriteToUDPAddrPort(k.initiation, k.to); err != nil {
+			return 0, err
+		}
+	}
+	var (
+		took, main, open = retryAfter, knocks[0].index, slices.Clone(knocks)
+		session          *vpntest.Session // with the cluster
+		gateway          netip.AddrPort   // that it was heard from
+		ping             []byte           // nil: a keepalive
+		buf              = make([]byte, 256)
+	)
+	if inner.IsValid() {
+		ping = vpntest.EchoRequest(p.Address, inner, 1, 1, nil)
+	}
+	for (len(open) > 0 || took == retryAfter) && time.Since(begin) < retryAfter {
+		err := p.conn.SetReadDeadline(time.Now().Add(min(pingInterval, retryAfter-time.Since(begin))))
+		n, from, readErr := p.conn.ReadFromUDPAddrPort(buf)
+		m := buf[:n]
+		switch {
+		case errors.Is(readErr, os.ErrDeadlineExceeded):
+			if session != nil && took == retryAfter {
+				_, err = p.conn.WriteToUDPAddrPort(session.Seal(nil, ping), gateway)
+			}
+		case readErr != nil:
+			err = readErr
+		case n < 12 || !slices.ContainsFunc(knocks, func(k knock) bool { return k.to == from }): // the router drops it
+		case m[0] == 2:
+			index := binary.LittleEndian.Uint32(m[8:])
+			i := slices.IndexFunc(open, func(k knock) bool { return k.index == index })
+			if i < 0 { // a repeated response
+				continue
+			}
+			s, content := open[i].handshake.Finish(m), []byte(nil)
+			if open = slices.Delete(open, i, i+1); s == nil {
+				return 0, errors.New("a response does not authenticate")
+			}
+			if index == main {
+				session, gateway, content = s, from, ping
+			}
+			if _, err = p.conn.WriteToUDPAddrPort(s.Seal(nil, content), from); index == main && ping == nil {
+				took = time.Since(begin)
+			}
+		case m[0] == 3:
+			index := binary.LittleEndian.Uint32(m[4:])
+			open = slices.DeleteFunc(open, func(k knock) bool { return k.index == index })
+			if cookies.Add(1); index == main {
+				return retryAfter, nil
+			}
+		case m[0] == 4 && session != nil && n == vpntest.SealedSize(len(ping)) && binary.LittleEndian.Uint32(m[4:]) == main:
+			took = min(took, time.Since(begin))
+		}
+		if err != nil {
+			return 0, err
+		}
+	}
+	return took, nil
+}

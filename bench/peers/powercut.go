@@ -1,0 +1,142 @@
+package main
+
+import (
+	"fmt"
+	"net/netip"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"gatemesh/node/api"
+)
+
+// powerCut is a site whose devices all boot at once, behind a router that lets in only what they have sent to.
+type powerCut struct {
+	name    string
+	knocked int  // gateways that the files name, in turn
+	backups bool // the files name backup gateways: three more handshakes for each device
+}
+
+var powerCuts = []powerCut{
+	{"cut at 3", 3, false},
+	{"cut at 1", 1, false}, // two thirds are steered, and reached through a proxy
+	{"cut with backups", 3, true},
+}
+
+const (
+	servedWithin = 2 * time.Second
+	probeTime    = 4 * time.Second // until gateways that are connected know that they can be each other's proxy
+)
+
+// powerCut measures how long devices wait at three gateways that have just started, or at one wireguard-go.
+func (l *lab) powerCut(c candidate, cut powerCut, n int, add func(string, float64)) error {
+	defer l.stopAll()
+	start := l.clusterJob
+	if c.name == "wireguard-go" {
+		if cut != powerCuts[0] {
+			return nil
+		}
+		start = l.plainJob
+	}
+	j, gateways, err := start(c, cut, l.devicesOf(n))
+	if err != nil {
+		return err
+	}
+	child, err := l.startLoad(j, -1)
+	if err != nil {
+		return err
+	}
+	defer child.end()
+	got, cpu, err := child.phase(gateways...)
+	if err != nil {
+		return err
+	}
+	slices.Sort(got.Waits)
+	served, _ := slices.BinarySearch(got.Waits, servedWithin.Seconds())
+	add(cut.name+", served in 2 s, %", 100*float64(served)/float64(n))
+	add(cut.name+", p50, ms", 1000*got.Waits[n/2])
+	add(cut.name+", p99, ms", 1000*got.Waits[n*99/100])
+	add(cut.name+", cookies", float64(got.Cookies))
+	add(cut.name+", CPU, s", cpu.Seconds())
+	for _, p := range gateways {
+		_ = p.cmd.Process.Kill() // a drain would call devices that are gone
+	}
+	return nil
+}
+
+func (l *lab) plainJob(c candidate, _ powerCut, devices []device) (job, []*process, error) {
+	g, err := c.start(l, -1, devices)
+	if err != nil {
+		return job{}, nil, err
+	}
+	j := job{Server: g.public, Inner: g.inner}
+	for i, d := range devices {
+		j.Devices = append(j.Devices, playedDevice{Private: d.private, To: outerOf(0), Address: innerOf(i)})
+	}
+	return j, []*process{g.process}, nil
+}
+
+func (l *lab) clusterJob(c candidate, cut powerCut, devices []device) (job, []*process, error) {
+	data := func(i int) string { return filepath.Join(l.dir, fmt.Sprintf("%s-%v-%d", c.name, cut.backups, i)) }
+	gateways, err := l.startCluster(c.name, data)
+	if err != nil {
+		return job{}, nil, err
+	}
+	files, err := l.enrol(data(0), devices, func(int) api.FileOptions { return api.FileOptions{NoBackups: new(!cut.backups)} })
+	if err == nil {
+		err = l.untilEqual(gateways, data, len(devices))
+	}
+	if err != nil {
+		return job{}, nil, err
+	}
+	time.Sleep(probeTime)
+	j := job{Server: parseKey(files[0].PublicKey), Inner: clusterInner}
+	for i, d := range devices {
+		played := playedDevice{Private: d.private, To: outerOf(i % cut.knocked), Address: addressOf(files[i])}
+		for _, b := range files[i].Backups {
+			played.Backups = append(played.Backups, backup{parseKey(b.PublicKey), netip.MustParseAddrPort(b.Endpoint)})
+		}
+		j.Devices = append(j.Devices, played)
+	}
+	return j, gateways, nil
+}
+
+// startCluster starts a gateway in each namespace, with the data directories that data names.
+func (l *lab) startCluster(program string, data func(int) string) (gateways []*process, err error) {
+	var env []string
+	for i := range namespaces {
+		p, err := l.up(program, i, -1, data(i), env)
+		if err != nil {
+			return nil, err
+		}
+		if gateways = append(gateways, p); i > 0 || l.enrolled[data(0)] != nil { // or the others have joined before
+			continue
+		}
+		if err := l.ready(p); err != nil {
+			return nil, err
+		}
+		client := clientOf(data(0))
+		key, err := client.ClusterKey(l.ctx)
+		client.Close()
+		if err != nil {
+			return nil, err
+		}
+		env = []string{"GATEMESH_KEY=" + key.Key, "GATEMESH_JOIN=" + outerOf(0).Addr().String()}
+	}
+	return gateways, l.untilEqual(gateways, data, 0)
+}
+
+// untilEqual waits until each gateway is ready, sees all others, and has that many devices or more.
+func (l *lab) untilEqual(gateways []*process, data func(int) string, devices int) error {
+	for i, p := range gateways {
+		client := clientOf(data(i))
+		err := l.until(p, "the cluster is complete", func() bool {
+			s, err := client.Status(l.ctx)
+			return err == nil && s.Ready && s.Gateways == len(gateways) && s.Devices >= devices
+		})
+		if client.Close(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
