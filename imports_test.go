@@ -71,7 +71,8 @@ var mayImport = map[string][]string{
 	"vpn/tun":           {"+vpn", "+vpn/vpntest"},
 	"vpn/filter":        {"vpn/tun", "+vpn/vpntest"},
 	"vpn/udp":           {},
-	"vpn/vpntest":       {"vpn"},
+	"vpn/client":        {"+vpn/vpntest"},
+	"vpn/vpntest":       {"vpn", "vpn/client"},
 	"bench":             {"+node", "+node/service", "+node/api", "+node/membership", "+mesh/meshtest", "+vpn", "+vpn/vpntest"},
 }
 

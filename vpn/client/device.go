@@ -1,0 +1,206 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"sync"
+	"time"
+)
+
+// maxDatagram holds a message with the largest packet that a gateway sends.
+const maxDatagram = 1536
+
+// Conn is a device's own socket; [*net.UDPConn] is one.
+type Conn interface {
+	ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error)
+	WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error)
+	Close() error
+}
+
+// Config is what a device's file says.
+type Config struct {
+	Key          KeyPair
+	Peers        []Peer        // the first carries all packets; the others are spare peers, without allowed IPs
+	PresharedKey [32]byte      // for all peers; zero: none
+	Keepalive    time.Duration // for all peers; 0: none
+	// Receive gets each packet of the first peer, with its padding, in the goroutine of Run. It must not keep it.
+	Receive func(packet []byte)
+}
+
+// Peer is a [Peer] section.
+type Peer struct {
+	Key      [32]byte
+	Endpoint netip.AddrPort
+}
+
+// Stats counts what has happened between a device and its first peer.
+type Stats struct {
+	Retries    int   // initiations that were repeated for lack of a response
+	Cookies    int   // cookie replies
+	Handshakes int   // that were completed, whoever began them
+	SendError  error // the last one of the socket; nil: none
+}
+
+// Device is a WireGuard client without an interface. Its methods may be called from several goroutines.
+type Device struct {
+	conn Conn
+	cfg  Config
+	mac1 [32]byte // of messages to the device
+
+	mu    sync.Mutex // guards the fields below, and the peers
+	up    bool
+	peers []*peer
+	timer *time.Timer // nil until a peer has a deadline
+	wake  time.Time   // when it fires; zero: never
+	out   []byte      // the message that is being sent
+}
+
+// New returns a device that is silent and deaf until Up. It computes what it can of the first handshakes now, so that a
+// storm of them measures the gateways rather than this process.
+func New(conn Conn, cfg Config) (*Device, error) {
+	if len(cfg.Peers) == 0 {
+		return nil, errors.New("a device needs a peer")
+	}
+	d := &Device{conn: conn, cfg: cfg, mac1: labelled("mac1----", cfg.Key.Public)}
+	for _, c := range cfg.Peers {
+		i, err := newInitiator(cfg.Key, c.Key, cfg.PresharedKey)
+		if err != nil {
+			return nil, err
+		}
+		p := &peer{device: d, keys: i, endpoint: c.Endpoint}
+		p.prepare()
+		d.peers = append(d.peers, p)
+	}
+	return d, nil
+}
+
+// Run reads the socket until ctx ends or the socket fails. Then the device is silent, and the socket closed.
+func (d *Device) Run(ctx context.Context) error {
+	defer d.conn.Close()
+	defer context.AfterFunc(ctx, func() { _ = d.conn.Close() })()
+	defer d.down()
+	buf := make([]byte, maxDatagram)
+	for failures := 0; ; {
+		n, from, err := d.conn.ReadFromUDPAddrPort(buf)
+		switch {
+		case ctx.Err() != nil:
+			return nil
+		case err == nil:
+			failures = 0
+			if packet := d.receive(buf[:n], from); len(packet) > 0 && d.cfg.Receive != nil {
+				d.cfg.Receive(packet)
+			}
+		case errors.Is(err, net.ErrClosed) || failures == 100:
+			return fmt.Errorf("read a device's socket: %w", err)
+		default: // Windows reports ICMP errors and oversized datagrams here
+			failures++
+		}
+	}
+}
+
+// Up switches the device on, as wg-quick does. With a keepalive, it knocks at all peers at once. A packet that is not
+// nil waits for the first handshake.
+func (d *Device) Up(packet []byte) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.up = true
+	now := time.Now()
+	for i, p := range d.peers {
+		if i == 0 && packet != nil {
+			p.send(packet, now)
+		} else if d.cfg.Keepalive > 0 {
+			p.send(nil, now)
+		}
+	}
+}
+
+func (d *Device) down() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.up = false
+	if d.timer != nil {
+		d.timer.Stop()
+	}
+}
+
+// Send sends an IP packet to the first peer, or copies it and lets it wait for a handshake.
+func (d *Device) Send(packet []byte) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.up {
+		d.peers[0].send(packet, time.Now())
+	}
+}
+
+// Stats returns the counts since New.
+func (d *Device) Stats() Stats {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.peers[0].stats
+}
+
+// receive handles a datagram, and returns the packet in it if that is for Config.Receive.
+func (d *Device) receive(m []byte, from netip.AddrPort) []byte {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if !d.up || len(m) < transportSize {
+		return nil
+	}
+	now := time.Now()
+	switch kind := le.Uint32(m); {
+	case kind == typeTransport:
+		for i, p := range d.peers {
+			if packet := p.onTransport(m, from, now); i == 0 && packet != nil {
+				return packet
+			}
+		}
+	case kind == typeResponse && len(m) == ResponseSize && d.addressed(m):
+		for _, p := range d.peers {
+			p.onResponse(m, from, now)
+		}
+	case kind == typeCookie && len(m) == cookieSize:
+		for _, p := range d.peers {
+			p.onCookie(m, now)
+		}
+	case kind == typeInitiation && len(m) == InitiationSize && d.addressed(m):
+		if c := openCall(&d.cfg.Key, m); c != nil {
+			for _, p := range d.peers {
+				p.onCall(c, from, now)
+			}
+		}
+	}
+	return nil
+}
+
+// addressed checks mac1 of a handshake message.
+func (d *Device) addressed(m []byte) bool {
+	at := len(m) - 2*macSize
+	return mac(d.mac1[:], m[:at]) == [macSize]byte(m[at:])
+}
+
+// wakeBy has the timer fire at that time or earlier. Most deadlines only move away, so packets seldom touch the timer.
+func (d *Device) wakeBy(at time.Time) {
+	if at.IsZero() || !d.wake.IsZero() && !at.Before(d.wake) {
+		return
+	}
+	if d.wake = at; d.timer == nil {
+		d.timer = time.AfterFunc(time.Until(at), d.onTimer)
+	} else {
+		d.timer.Reset(time.Until(at))
+	}
+}
+
+func (d *Device) onTimer() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if !d.up {
+		return
+	}
+	d.wake = time.Time{}
+	for _, p := range d.peers {
+		p.onTimer(time.Now())
+	}
+}

@@ -1,0 +1,328 @@
+package client_test
+
+import (
+	"bytes"
+	"context"
+	"encoding/binary"
+	"net"
+	"net/netip"
+	"runtime"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"golang.zx2c4.com/wireguard/conn"
+	"golang.zx2c4.com/wireguard/device"
+
+	"gatemesh/vpn/client"
+	"gatemesh/vpn/vpntest"
+)
+
+var (
+	serverAt, deviceAt = netip.MustParseAddrPort("192.0.2.1:51820"), netip.MustParseAddrPort("192.0.2.2:4000")
+	spareAt            = netip.MustParseAddrPort("192.0.2.3:51820")
+	serverIP, deviceIP = netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.0.0.2")
+)
+
+// socket makes a Bind a client.Conn.
+type socket struct {
+	*vpntest.Bind
+	receive conn.ReceiveFunc
+}
+
+func (s socket) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) {
+	sizes, from := make([]int, 1), make([]conn.Endpoint, 1)
+	if _, err := s.receive([][]byte{b}, sizes, from); err != nil {
+		return 0, netip.AddrPort{}, err
+	}
+	return sizes[0], from[0].(*vpntest.Endpoint).AddrPort, nil
+}
+
+func (s socket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
+	return len(b), s.Send([][]byte{b}, &vpntest.Endpoint{AddrPort: to})
+}
+
+// pair is a device whose peers are wireguard-go's.
+type pair struct {
+	*client.Device
+	internet      *vpntest.Internet
+	server, spare *vpntest.Client
+	serverBind    *vpntest.Bind
+	serverKey     [32]byte
+	received      atomic.Int32
+
+	mu   sync.Mutex
+	seen []sighting
+}
+
+type sighting struct {
+	vpntest.Datagram
+	at time.Time
+}
+
+func withPair(t *testing.T, keepalive time.Duration, test func(*testing.T, *pair)) {
+	synctest.Test(t, func(t *testing.T) {
+		p, key, preshared := &pair{internet: vpntest.NewInternet(1)}, client.NewKeyPair(), [32]byte{1, 2, 3}
+		p.internet.SetFaults(vpntest.Faults{Latency: time.Millisecond})
+		p.internet.Tap(func(d vpntest.Datagram) {
+			p.mu.Lock()
+			defer p.mu.Unlock()
+			p.seen = append(p.seen, sighting{d, time.Now()})
+		})
+		cfg := client.Config{Key: key, PresharedKey: preshared, Keepalive: keepalive, Receive: func([]byte) { p.received.Add(1) }}
+		stock := func(bind *vpntest.Bind, at netip.AddrPort) *vpntest.Client {
+			private, public := vpntest.NewKey()
+			cfg.Peers = append(cfg.Peers, client.Peer{Key: public, Endpoint: at})
+			return vpntest.NewClient(t, vpntest.ClientConfig{
+				Bind: bind, Port: at.Port(), PrivateKey: private, PeerKey: key.Public, PresharedKey: preshared, Addresses: []netip.Addr{serverIP},
+			})
+		}
+		p.serverBind = p.internet.Bind(serverAt.Addr())
+		p.server, p.spare = stock(p.serverBind, serverAt), stock(p.internet.Bind(spareAt.Addr()), spareAt)
+		defer p.server.Close()
+		defer p.spare.Close()
+		p.serverKey = cfg.Peers[0].Key
+		bind := p.internet.Bind(deviceAt.Addr())
+		receive, _, err := bind.Open(deviceAt.Port())
+		if err == nil {
+			p.Device, err = client.New(socket{bind, receive[0]}, cfg)
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		ctx, stop := context.WithCancel(t.Context())
+		ended := make(chan error)
+		go func() { ended <- p.Run(ctx) }()
+		defer func() {
+			if stop(); <-ended != nil {
+				t.Error("Run has failed")
+			}
+		}()
+		test(t, p)
+	})
+}
+
+// ping reports whether exactly one answer comes.
+func (p *pair) ping() bool {
+	before := p.received.Load()
+	p.Send(vpntest.EchoRequest(deviceIP, serverIP, 1, 1, []byte("odd")))
+	time.Sleep(100 * time.Millisecond)
+	return p.received.Load() == before+1
+}
+
+func (p *pair) sent(from, to netip.AddrPort, kind int) []sighting {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return slices.DeleteFunc(slices.Clone(p.seen), func(s sighting) bool { return s.From != from || s.To != to || s.Type() != kind })
+}
+
+func TestRekeysWithoutLoss(t *testing.T) {
+	withPair(t, 25*time.Second, func(t *testing.T, p *pair) {
+		if p.ping() || len(p.seen) > 0 {
+			t.Fatal("it sends before Up")
+		}
+		p.Up(nil)
+		for i := range 610 {
+			if !p.ping() {
+				t.Fatalf("ping %d is lost", i)
+			}
+			time.Sleep(900 * time.Millisecond)
+		}
+		if s := p.Stats(); s != (client.Stats{Handshakes: 6}) {
+			t.Errorf("%+v, want a handshake every 120 s", s)
+		}
+		// The spare peer gets a keepalive every 25 s, and the first after 120 s sets a rekey off.
+		if knocks, keepalives := len(p.sent(deviceAt, spareAt, 1)), len(p.sent(deviceAt, spareAt, 4)); knocks != 5 || keepalives != 25+4 {
+			t.Errorf("%d initiations and %d keepalives to the spare peer", knocks, keepalives)
+		}
+	})
+}
+
+func TestRetriesEveryFiveSeconds(t *testing.T) {
+	withPair(t, 0, func(t *testing.T, p *pair) {
+		p.internet.Down(serverAt.Addr(), true)
+		p.Up(vpntest.EchoRequest(deviceIP, serverIP, 1, 1, nil))
+		time.Sleep(12 * time.Second)
+		p.internet.Down(serverAt.Addr(), false)
+		time.Sleep(time.Minute)
+		knocks := p.sent(deviceAt, serverAt, 1)
+		if len(knocks) != 4 || p.Stats().Retries != 3 || p.received.Load() != 1 {
+			t.Fatalf("%d initiations, %+v, %d answers", len(knocks), p.Stats(), p.received.Load())
+		}
+		for i := range 3 {
+			if gap := knocks[i+1].at.Sub(knocks[i].at); gap < 5*time.Second || gap > 5334*time.Millisecond {
+				t.Errorf("%v between initiations", gap)
+			}
+		}
+		if m := p.sent(deviceAt, serverAt, 4); len(m) != 2 || m[1].at.Sub(m[0].at).Round(time.Second) != 10*time.Second {
+			t.Errorf("%d messages, want the ping, and a keepalive 10 s after its answer", len(m))
+		}
+
+		p.internet.Down(serverAt.Addr(), true)
+		p.ping()
+		at := time.Now()
+		time.Sleep(5 * time.Minute)
+		if knocks = p.sent(deviceAt, serverAt, 1)[4:]; len(knocks) != 20 || knocks[0].at.Sub(at).Round(time.Second) != 15*time.Second {
+			t.Errorf("%d initiations, want 20 from 15 s after the ping", len(knocks))
+		}
+	})
+}
+
+func TestUsesCookie(t *testing.T) {
+	withPair(t, 0, func(t *testing.T, p *pair) {
+		var checker device.CookieChecker
+		checker.Init(p.serverKey)
+		p.internet.Cut(serverAt.Addr(), deviceAt.Addr(), true)
+		p.Up(vpntest.EchoRequest(deviceIP, serverIP, 1, 1, nil))
+		first, source := p.sent(deviceAt, serverAt, 1)[0].Payload, []byte("source")
+		reply, err := checker.CreateReply(first, binary.LittleEndian.Uint32(first[4:]), source)
+		m, err2 := binary.Append(nil, binary.LittleEndian, reply)
+		if err != nil || err2 != nil {
+			t.Fatal(err, err2)
+		}
+		p.internet.Send(spareAt, deviceAt, m)
+		time.Sleep(4 * time.Second)
+		if n := len(p.sent(deviceAt, serverAt, 1)); n != 1 || p.Stats().Cookies != 1 {
+			t.Fatalf("%d initiations within 4 s, %+v", n, p.Stats())
+		}
+		time.Sleep(2 * time.Second)
+		if second := p.sent(deviceAt, serverAt, 1)[1].Payload; checker.CheckMAC2(first, source) || !checker.CheckMAC2(second, source) {
+			t.Error("only the second initiation should have the cookie")
+		}
+	})
+}
+
+func TestAnswersCallAndRoams(t *testing.T) {
+	withPair(t, 0, func(t *testing.T, p *pair) {
+		p.Up(nil)
+		moved, attacker := netip.MustParseAddrPort("192.0.2.9:9"), netip.MustParseAddrPort("192.0.2.66:66")
+		p.serverBind.Move(moved)
+		p.server.SetEndpoint(t, deviceAt)
+		p.server.Ping(deviceIP, time.Second)
+		if p.received.Load() != 1 || !p.ping() || p.Stats().Handshakes != 1 || len(p.sent(deviceAt, moved, 1)) > 0 {
+			t.Fatalf("%d packets, %+v", p.received.Load(), p.Stats())
+		}
+		for _, s := range append(p.sent(moved, deviceAt, 1), p.sent(moved, deviceAt, 4)...) {
+			p.internet.Send(attacker, deviceAt, s.Payload)
+			s.Payload[8]++
+			p.internet.Send(attacker, deviceAt, s.Payload)
+		}
+		time.Sleep(time.Second)
+		if p.received.Load() != 2 || !p.ping() || len(p.sent(deviceAt, attacker, 2)) > 0 {
+			t.Fatal("it takes a replay or a forgery")
+		}
+		p.serverBind.Move(serverAt)
+		if p.ping() {
+			t.Fatal("it is answered at the old address")
+		}
+		if p.server.Ping(deviceIP, time.Second); !p.ping() {
+			t.Error("it does not follow a packet")
+		}
+		before := p.received.Load()
+		p.spare.SetEndpoint(t, deviceAt)
+		if p.spare.Ping(deviceIP, time.Second); len(p.sent(spareAt, deviceAt, 4)) == 0 || p.received.Load() != before {
+			t.Error("it should answer a spare peer's call, and drop its packets")
+		}
+	})
+}
+
+// FuzzReceive sends any datagram to a device that waits for a response, with the index and mac1 that get it furthest.
+func FuzzReceive(f *testing.F) {
+	for kind, size := range []int{0, 148, 92, 64, 32} {
+		f.Add(append([]byte{byte(kind), 0, 0, 0}, make([]byte, size)...)[:size])
+	}
+	key, server := client.NewKeyPair(), client.NewKeyPair()
+	var macs device.CookieGenerator
+	macs.Init(key.Public)
+	f.Fuzz(func(t *testing.T, m []byte) {
+		c := &scripted{}
+		d, err := client.New(c, client.Config{
+			Key: key, Peers: []client.Peer{{Key: server.Public}}, Receive: func([]byte) { t.Error("a packet came") },
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		d.Up([]byte{1})
+		if c.incoming = bytes.Clone(m); len(m) >= 64 {
+			copy(c.incoming[4:], c.sent[0][4:8])
+			copy(c.incoming[8:], c.sent[0][4:8])
+			macs.AddMacs(c.incoming)
+		}
+		if _ = d.Run(t.Context()); len(c.sent) != 1 || d.Stats() != (client.Stats{}) {
+			t.Errorf("%d datagrams sent, %+v", len(c.sent), d.Stats())
+		}
+	})
+}
+
+// scripted is a socket that receives one datagram, and is closed then.
+type scripted struct {
+	incoming []byte
+	sent     [][]byte
+}
+
+func (s *scripted) ReadFromUDPAddrPort(b []byte) (n int, from netip.AddrPort, err error) {
+	if s.incoming == nil {
+		return 0, from, net.ErrClosed
+	}
+	n, s.incoming = copy(b, s.incoming), nil
+	return n, from, nil
+}
+
+func (s *scripted) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error) {
+	s.sent = append(s.sent, bytes.Clone(b))
+	return len(b), nil
+}
+
+func (s *scripted) Close() error { return nil }
+
+// BenchmarkFootprint reports what one more device costs before its first handshake, beside wireguard-go's on real sockets,
+// and on a socket in memory that reads one datagram at a time, which is the least that it can cost.
+func BenchmarkFootprint(b *testing.B) {
+	stock := func(bind func() conn.Bind) func(*testing.B) {
+		return func(b *testing.B) {
+			private, public := vpntest.NewKey()
+			vpntest.NewClient(b, vpntest.ClientConfig{Bind: bind(), PrivateKey: private, PeerKey: [32]byte{9, public[0]}})
+		}
+	}
+	internet := vpntest.NewInternet(1)
+	for _, kind := range []struct {
+		name string
+		add  func(*testing.B)
+	}{
+		{"light", func(b *testing.B) {
+			c, err := net.ListenUDP("udp4", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1)})
+			if err != nil {
+				b.Fatal(err)
+			}
+			d, err := client.New(c, client.Config{Key: client.NewKeyPair(), Peers: []client.Peer{{Key: [32]byte{9}}}})
+			if err != nil {
+				b.Fatal(err)
+			}
+			go d.Run(b.Context())
+		}},
+		{"wireguard-go-least", stock(func() conn.Bind { v := internet.Bind(deviceAt.Addr()); v.Queue = 1; return v })},
+		{"wireguard-go", stock(conn.NewDefaultBind)},
+	} {
+		b.Run(kind.name, func(b *testing.B) {
+			used := func() (bytes, goroutines float64) {
+				time.Sleep(200 * time.Millisecond) // for goroutines to take their buffers
+				runtime.GC()
+				var m runtime.MemStats
+				runtime.ReadMemStats(&m)
+				return float64(m.HeapAlloc + m.StackInuse), float64(runtime.NumGoroutine())
+			}
+			const n = 50
+			bytes, goroutines := used()
+			for range n {
+				kind.add(b)
+			}
+			bytesAfter, goroutinesAfter := used()
+			b.ReportMetric((bytesAfter-bytes)/n/1000, "kB/device")
+			b.ReportMetric((goroutinesAfter-goroutines)/n, "goroutines/device")
+			b.ReportMetric(0, "ns/op")
+		})
+	}
+}
