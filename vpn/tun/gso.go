@@ -29,7 +29,7 @@ func (s *Splitter) Begin(b []byte) error {
 			if int(h.checksumStart) < ipv4Header || field+2 > len(p) {
 				return errVnet
 			}
-			finishChecksum(p[h.checksumStart:], int(h.checksumOff))
+			finishChecksum(p[h.checksumStart:], int(h.checksumOff), 0)
 		}
 		s.packet, s.done = p, 0
 		return nil
@@ -37,9 +37,10 @@ func (s *Splitter) Begin(b []byte) error {
 	return s.super(h, p)
 }
 
-// finishChecksum replaces the sum of the pseudo header at b[field:] with the checksum of b.
-func finishChecksum(b []byte, field int) {
-	c := ^fold(sum(b, 0))
+// finishChecksum replaces the sum of the pseudo header at b[field:] with the checksum of b and of what follows it, whose
+// sum is rest.
+func finishChecksum(b []byte, field int, rest uint64) {
+	c := ^fold(sum(b, rest))
 	if c == 0 && field == udpChecksum {
 		c = 1<<16 - 1 // RFC 768: 0 is no checksum
 	}
@@ -100,7 +101,7 @@ func (s *Splitter) Next(b []byte) {
 	}
 	payload := s.packet[s.headers+s.done:][:len(b)-s.headers]
 	copy(b, s.packet[:s.headers])
-	copy(b[s.headers:], payload)
+	rest := copySum(b[s.headers:], payload)
 	last := s.headers+s.done+len(payload) == len(s.packet)
 	if b[0]>>4 == 4 {
 		be.PutUint16(b[2:], uint16(len(b)))
@@ -126,7 +127,7 @@ func (s *Splitter) Next(b []byte) {
 	}
 	// finishChecksum replaces the sum of the pseudo header.
 	le.PutUint16(t[field:], fold(s.pseudo+uint64(be16(len(t)))))
-	finishChecksum(t, field)
+	finishChecksum(b[s.ip:s.headers], field, rest)
 	s.id++
 	s.done += len(payload)
 	if last {

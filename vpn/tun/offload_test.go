@@ -123,7 +123,7 @@ func (s shape) build() []byte {
 		addresses = ip[12:20]
 	}
 	le.PutUint16(transport[field:], fold(pseudoSum(addresses, s.protocol, len(transport))))
-	finishChecksum(transport, field)
+	finishChecksum(transport, field, 0)
 	if s.noChecksum && s.protocol == protocolUDP {
 		be.PutUint16(transport[field:], 0)
 	}
