@@ -9,6 +9,8 @@ import (
 
 	"golang.org/x/sys/unix"
 	"golang.zx2c4.com/wireguard/tun"
+
+	"gatemesh/vpn/poll"
 )
 
 const (
@@ -128,11 +130,10 @@ func hasVnet(f *os.File) (is bool) {
 type kernelQueue struct {
 	raw syscall.RawConn
 
-	readv  func(fd uintptr) bool // of the poller
-	try    func(fd uintptr)
+	reader *poll.Reader
 	buffer []byte
 	n      int
-	errno  error
+	errno  syscall.Errno
 }
 
 func newQueue(f *os.File) (*kernelQueue, error) {
@@ -141,16 +142,17 @@ func newQueue(f *os.File) (*kernelQueue, error) {
 		return nil, err
 	}
 	q := &kernelQueue{raw: raw}
-	q.readv = func(fd uintptr) bool {
-		for {
-			q.n, q.errno = unix.Read(int(fd), q.buffer)
-			if q.errno != unix.EINTR {
-				return q.errno != unix.EAGAIN
-			}
-		}
-	}
-	q.try = func(fd uintptr) { q.readv(fd) }
+	q.reader = poll.NewReader(raw, q.read)
 	return q, nil
+}
+
+// read is a poll.ReadFunc.
+func (q *kernelQueue) read(fd uintptr) (packets, bytes int, ok bool) {
+	q.n, q.errno = poll.Call(unix.SYS_READ, fd, unsafe.Pointer(unsafe.SliceData(q.buffer)), uintptr(len(q.buffer)), 0)
+	if q.errno != 0 {
+		return 0, 0, q.errno != unix.EAGAIN
+	}
+	return 1, q.n, true
 }
 
 // ReadSuper implements Queue.
@@ -158,17 +160,19 @@ func (q *kernelQueue) ReadSuper(b []byte, wait bool) (int, error) {
 	q.buffer = b
 	var err error
 	if wait {
-		err = q.raw.Read(q.readv)
+		err = q.reader.Wait()
 	} else {
-		err = q.raw.Control(q.try)
+		err = q.reader.Try()
 	}
 	switch {
 	case err != nil:
 		return 0, os.ErrClosed
 	case q.errno == unix.EAGAIN:
 		return 0, nil
+	case q.errno != 0:
+		return 0, queueError("read", q.errno)
 	}
-	return max(q.n, 0), queueError("read", q.errno)
+	return q.n, nil
 }
 
 // Writer implements Queue. The function that it returns writes to the TUN device.
@@ -177,12 +181,8 @@ func (q *kernelQueue) Writer() func(*[VnetSize]byte, [][]byte) error {
 	var n int
 	var errno syscall.Errno
 	writev := func(fd uintptr) bool {
-		for {
-			_, _, errno = unix.Syscall(unix.SYS_WRITEV, fd, uintptr(unsafe.Pointer(&vectors)), uintptr(n))
-			if errno != unix.EINTR {
-				return errno != unix.EAGAIN
-			}
-		}
+		_, errno = poll.Call(unix.SYS_WRITEV, fd, unsafe.Pointer(&vectors), uintptr(n), 0)
+		return errno != unix.EAGAIN
 	}
 	try := func(fd uintptr) { writev(fd) }
 	return func(header *[VnetSize]byte, pieces [][]byte) error {

@@ -10,6 +10,8 @@ import (
 
 	"golang.org/x/sys/unix"
 	"golang.zx2c4.com/wireguard/conn"
+
+	"gatemesh/vpn/poll"
 )
 
 // receiver reads one socket. It belongs to one goroutine.
@@ -21,9 +23,9 @@ type receiver struct {
 	control   [maxBuffers]controlBuffer
 	endpoints [1 << endpointBits]*Endpoint // cache by hash
 
-	recvmmsg func(fd uintptr) bool // for the poller
-	want, n  int
-	errno    syscall.Errno
+	reader  *poll.Reader
+	want, n int
+	errno   syscall.Errno
 }
 
 // mmsghdr is struct mmsghdr (linux/socket.h).
@@ -42,15 +44,20 @@ const endpointBits = 8
 
 func newReceiver(s *socket) *receiver {
 	r := &receiver{socket: s}
-	r.recvmmsg = func(fd uintptr) bool {
-		for {
-			n, _, errno := unix.RawSyscall6(unix.SYS_RECVMMSG, fd, uintptr(unsafe.Pointer(&r.messages)), uintptr(r.want), unix.MSG_DONTWAIT, 0, 0)
-			if r.n, r.errno = int(n), errno; errno != unix.EINTR {
-				return errno != unix.EAGAIN
-			}
-		}
-	}
+	r.reader = poll.NewReader(s.raw, r.recvmmsg)
 	return r
+}
+
+// recvmmsg is a poll.ReadFunc.
+func (r *receiver) recvmmsg(fd uintptr) (packets, bytes int, ok bool) {
+	r.n, r.errno = poll.Call(unix.SYS_RECVMMSG, fd, unsafe.Pointer(&r.messages), uintptr(r.want), unix.MSG_DONTWAIT)
+	if r.errno != 0 {
+		return 0, 0, r.errno != unix.EAGAIN
+	}
+	for i := range r.n {
+		bytes += int(r.messages[i].n)
+	}
+	return r.n, bytes, true
 }
 
 // Receive implements Socket.
@@ -65,7 +72,7 @@ func (r *receiver) Receive(batch []Segments) (int, error) {
 		m.SetIovlen(1)
 		m.SetControllen(len(r.control[i].bytes()))
 	}
-	if err := r.socket.raw.Read(r.recvmmsg); err != nil {
+	if err := r.reader.Wait(); err != nil {
 		return 0, err
 	}
 	if r.errno != 0 {

@@ -13,6 +13,8 @@ import (
 	"unsafe"
 
 	"golang.org/x/sys/unix"
+
+	"gatemesh/vpn/poll"
 )
 
 // socket is a socket of one address family. Any goroutine may send.
@@ -45,12 +47,8 @@ const maxPayload = 1<<16 - 1 - 20 - 8
 func newSendCall() *sendCall {
 	x := new(sendCall)
 	x.sendmsg = func(fd uintptr) bool {
-		for {
-			_, _, errno := unix.Syscall(unix.SYS_SENDMSG, fd, uintptr(unsafe.Pointer(&x.header)), unix.MSG_DONTWAIT)
-			if x.errno = errno; errno != unix.EINTR {
-				return errno != unix.EAGAIN
-			}
-		}
+		_, x.errno = poll.Call(unix.SYS_SENDMSG, fd, unsafe.Pointer(&x.header), unix.MSG_DONTWAIT, 0)
+		return x.errno != unix.EAGAIN
 	}
 	x.try = func(fd uintptr) { x.sendmsg(fd) }
 	return x
