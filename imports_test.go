@@ -20,7 +20,7 @@ import (
 // our packages may know. "+" before a name: in its tests only.
 var mayImport = map[string][]string{
 	".":        {"node/cli", "+node/api"},
-	"node/cli": {"node", "node/wgquick", "node/agefile", "node/api", "node/importer", "node/membership", "node/datadir", "node/health"},
+	"node/cli": {"bench", "node", "node/wgquick", "node/agefile", "node/api", "node/importer", "node/membership", "node/datadir", "node/health"},
 	"node": {
 		"node/service", "node/session", "node/vip", "node/membership", "node/replication", "node/datadir", "node/api",
 		"node/admin", "node/access", "node/certificate", "node/network", "node/dns", "+node/directory/directorytest",
@@ -74,7 +74,7 @@ var mayImport = map[string][]string{
 	"vpn/poll":          {},
 	"vpn/client":        {"+vpn/vpntest"},
 	"vpn/vpntest":       {"vpn", "vpn/client"},
-	"bench":             {"+node", "+node/service", "+node/api", "+node/membership", "+mesh/meshtest", "+vpn", "+vpn/vpntest"},
+	"bench":             {"node/api", "vpn/client", "+node", "+node/service", "+node/membership", "+mesh/meshtest", "+vpn", "+vpn/vpntest"},
 }
 
 // TestImports holds the arrows between the packages, and fails for a package

@@ -58,6 +58,7 @@ func TestMain(m *testing.M) {
 // Beside testscript's own, a script has the commands
 //
 //	ready SOCKET [TEXT]  wait until the gateway behind SOCKET takes devices, and its status in JSON has TEXT
+//	appears FILE RE      wait until FILE has a match of RE
 //	saved FILE RE        set the variable SAVED to the first match of RE in FILE
 //
 // the condition [root], and free ports in $PORT1 … $PORT6.
@@ -91,8 +92,9 @@ func TestScripts(t *testing.T) {
 			return false, fmt.Errorf("unknown condition %q", cond)
 		},
 		Cmds: map[string]func(*testscript.TestScript, bool, []string){
-			"ready": ready,
-			"saved": saved,
+			"ready":   ready,
+			"appears": appears,
+			"saved":   saved,
 		},
 	})
 }
@@ -137,6 +139,19 @@ func ready(ts *testscript.TestScript, neg bool, args []string) {
 		last = out.String() + errs.String()
 	}
 	ts.Fatalf("the gateway at %s is not ready: %s", args[0], last)
+}
+
+func appears(ts *testscript.TestScript, neg bool, args []string) {
+	if neg || len(args) != 2 {
+		ts.Fatalf("usage: appears FILE RE")
+	}
+	var text []byte
+	for deadline := time.Now().Add(30 * time.Second); time.Now().Before(deadline); time.Sleep(20 * time.Millisecond) {
+		if text, _ = os.ReadFile(ts.MkAbs(args[0])); regexp.MustCompile(args[1]).Match(text) {
+			return
+		}
+	}
+	ts.Fatalf("%s has nothing like %s: %s", args[0], args[1], text)
 }
 
 func saved(ts *testscript.TestScript, neg bool, args []string) {

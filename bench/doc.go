@@ -1,5 +1,10 @@
 // Package bench measures whole gateways from the outside.
 //
+// It is the load generator behind `gatemesh bench`, see docs/bench.md. [Start] starts a cluster of child processes and
+// [Reach] finds a running one. [Run] then adds devices by the API, measures with them over UDP, and removes them again.
+//
+// Its test files have Go benchmarks:
+//
 //	connect_test.go    a complete gateway on loopback: add a device, replicate it, first reply
 //	gateway_test.go    the engine between two edges in memory: packets, sessions
 //	handshake_test.go  the same: handshakes as responder

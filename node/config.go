@@ -86,6 +86,8 @@ type Config struct {
 	AdminCert, AdminKey string
 	// AdminDomain is a name for which the directory at AdminACME issues one; "": none, and Let's Encrypt.
 	AdminDomain, AdminACME string
+	// NoLAN keeps the gateway from announcing itself on the LAN, and from looking for others there.
+	NoLAN bool
 
 	// Tests replace the machine with these. Zero fields mean the machine.
 	Network mesh.Network
@@ -148,6 +150,9 @@ func (c *Config) Validate() error {
 	}
 	if c.Host == "" {
 		c.Host = thisHost()
+	}
+	if c.NoLAN {
+		c.LAN = discovery.Empty{}
 	}
 	if c.Now == nil {
 		c.Now = time.Now

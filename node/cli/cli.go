@@ -144,7 +144,7 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 			historyCommand(), alertCommand(), auditCommand(), conflictsCommand(), syncCommand(),
 			resyncCommand(), backupCommand(), restoreCommand(),
 		}},
-		{"Other", []*cli.Command{metricsCommand(), diagnosticsCommand(), versionCommand()}},
+		{"Other", []*cli.Command{benchCommand(), metricsCommand(), diagnosticsCommand(), versionCommand()}},
 	} {
 		for _, c := range group.commands {
 			c.Category = group.category

@@ -68,6 +68,7 @@ func usageLine(path []*cli.Command, c *cli.Command) string {
 
 // writeCommands lists commands by category, in the order in which they are defined.
 func writeCommands(b *strings.Builder, commands []*cli.Command) {
+	commands = shown(commands)
 	for len(commands) > 0 {
 		category := commands[0].Category
 		var rows [][2]string
@@ -84,6 +85,11 @@ func writeCommands(b *strings.Builder, commands []*cli.Command) {
 		first := commands[0].Category
 		commands = slices.DeleteFunc(slices.Clone(commands), func(c *cli.Command) bool { return c.Category == first })
 	}
+}
+
+// shown leaves out the commands that only the program itself calls.
+func shown(commands []*cli.Command) []*cli.Command {
+	return slices.DeleteFunc(slices.Clone(commands), func(c *cli.Command) bool { return c.Hidden })
 }
 
 // oldNames are spellings of earlier versions. They go on working and are not shown.
@@ -137,7 +143,7 @@ var meant = map[string]string{
 // suggest returns the command that a word was meant to be; "" if none is near.
 func suggest(word string, commands []*cli.Command) string {
 	var names []string
-	for _, c := range commands {
+	for _, c := range shown(commands) {
 		names = append(names, c.Name)
 	}
 	if m := meant[word]; slices.Contains(names, m) {

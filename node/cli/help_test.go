@@ -44,7 +44,7 @@ func commandsPage(app *cli.App) string {
 	for _, c := range app.Commands {
 		fmt.Fprintf(&b, "\n## %s\n", c.Name)
 		writeHelp(&b, app, []*cli.Command{c})
-		for _, s := range c.Subcommands {
+		for _, s := range shown(c.Subcommands) {
 			fmt.Fprintf(&b, "\n### %s %s\n", c.Name, s.Name)
 			writeHelp(&b, app, []*cli.Command{c, s})
 		}

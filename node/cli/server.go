@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"crypto/x509"
 	"fmt"
 	"os"
@@ -38,12 +39,22 @@ func hasFlag(c *cli.Context, f *cli.StringFlag) bool {
 
 // newClient returns a client of the gateway that the command is for.
 func newClient(c *cli.Context) (*api.Client, error) {
+	dial, err := newDialer(c)
+	if err != nil {
+		return nil, err
+	}
+	return dial("")
+}
+
+// newDialer returns a function that makes clients of the gateway that the command is for. With --server it also takes the
+// URL of another gateway in place of "", which gets the same token and trust.
+func newDialer(c *cli.Context) (func(url string) (*api.Client, error), error) {
 	if !isRemote(c) {
 		if c.String(tokenFlag.Name) != "" {
 			return nil, usagef("--token needs --server")
 		}
 		path, err := socketPath(c)
-		return api.NewClient(path), err
+		return func(string) (*api.Client, error) { return api.NewClient(path), nil }, err
 	}
 	if hasFlag(c, socketFlag) {
 		return nil, usagef("use --server or --socket, not both")
@@ -60,7 +71,10 @@ func newClient(c *cli.Context) (*api.Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	return api.NewRemoteClient(c.String(serverFlag.Name), strings.TrimSpace(token), trust)
+	server := c.String(serverFlag.Name)
+	return func(url string) (*api.Client, error) {
+		return api.NewRemoteClient(cmp.Or(url, server), strings.TrimSpace(token), trust)
+	}, nil
 }
 
 func readTrust(value string) (t api.Trust, err error) {

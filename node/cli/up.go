@@ -166,6 +166,7 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 		Dataplane: given.value("dataplane", node.DefaultDataplane),
 		Socket:    given.c.String(socketFlag.Name),
 		Version:   Version(),
+		NoLAN:     given.c.Command.Name == benchGateway,
 	}
 	if cfg.Log, err = newLog(given.c.App.ErrWriter, given.value("log", "text"), given.forThisStart("debug") == "true"); err != nil {
 		return cfg, err

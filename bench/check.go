@@ -1,0 +1,111 @@
+package bench
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"gatemesh/node/api"
+)
+
+// spareFiles is what a run needs beside the devices' sockets: connections to gateways, pipes, the report.
+const spareFiles = removers + 64
+
+// CheckFiles returns an error if this process may not open a socket for each of that many devices.
+func CheckFiles(devices int) error {
+	if limit := fileLimit(); devices+spareFiles > limit {
+		return api.Hintf(fmt.Sprintf("raise the limit with `ulimit -n %d`, which may need root, or use fewer", devices+spareFiles),
+			"%s need a socket each, but the limit of %d open files leaves room for %d", count(devices, "device"), limit, max(0, limit-spareFiles))
+	}
+	return nil
+}
+
+// Describe says what a run would do to a cluster that is in use.
+func Describe(cfg Config, c *Cluster) string {
+	var b strings.Builder
+	fmt.Fprintf(&b, "Gateway %s is in a cluster of %s with %s, of which %d are connected. There this run would:\n",
+		c.status.Gateway, count(c.status.Gateways, "gateway"), count(c.status.Devices, "device"), c.status.Sessions)
+	step := func(format string, args ...any) { fmt.Fprintf(&b, "  - "+format+"\n", args...) }
+	step("add %s with the tag %s", count(cfg.Devices, "device"), tag)
+	switch cfg.Kind {
+	case Connect:
+		step("have them knock within %s, which may delay the handshakes of other devices", span(cfg.Window))
+	case Traffic:
+		step("have them send %s for %s, and get as much back", bitRate(cfg.Rate), span(cfg.Duration))
+	case Failover:
+		step("connect them, and ask you to stop a gateway; it stops none itself")
+	case Drain:
+		step("connect them, drain %s, and undo that", targetText(cfg.Target))
+		step("so move all other devices of that gateway too, which ends their open connections")
+	case Writes:
+		step("change their notes for %s as fast as the cluster allows, with an audit record for each change", span(cfg.Duration))
+	}
+	step("remove its devices again; history and audit log keep their traces")
+	return b.String()
+}
+
+func targetText(name string) string {
+	if name == "" {
+		return "one gateway (--target chooses it)"
+	}
+	return "gateway " + name
+}
+
+// check refuses a run that cannot work in this cluster.
+func (r *run) check(ctx context.Context) (err error) {
+	if r.members, err = r.api.gateways(ctx); err != nil {
+		return err
+	}
+	if !r.Ping.IsValid() {
+		pool, err := netip.ParsePrefix(r.cluster.status.Pool)
+		if err != nil || !pool.Addr().Is4() {
+			return api.Hintf("name an address that answers pings with --ping", "the cluster's pool %.50q is no IPv4 prefix", r.cluster.status.Pool)
+		}
+		r.Ping = pool.Addr().Next()
+	}
+	return checkRoom(r.Config, r.members)
+}
+
+func takesDevices(g api.Gateway) bool { return g.State == api.Alive && g.Serving && !g.Draining }
+
+// checkRoom returns an error unless the gateways can serve the run's devices beside their own, and without any gateway
+// that the run may take away.
+func checkRoom(cfg Config, gateways []api.Gateway) error {
+	if cfg.Kind == Writes {
+		return nil
+	}
+	const list = "`gatemesh gateway list` shows their state"
+	serving := slices.DeleteFunc(slices.Clone(gateways), func(g api.Gateway) bool { return !takesDevices(g) })
+	room, largest := 0, 0
+	for _, g := range serving {
+		if room += g.Capacity - g.Sessions; cfg.Target == "" || cfg.Target == g.Name {
+			largest = max(largest, g.Capacity)
+		}
+	}
+	without := ""
+	switch takesOne := cfg.Kind == Failover || cfg.Kind == Drain; {
+	case len(serving) == 0:
+		return api.Hintf(list, "no gateway takes devices")
+	case takesOne && len(serving) == 1:
+		return api.Hintf(list, "%s needs two gateways that take devices, and only %s does", cfg.Kind, serving[0].Name)
+	case takesOne && !slices.ContainsFunc(serving, func(g api.Gateway) bool { return cfg.Target == "" || g.Name == cfg.Target }):
+		return api.Hintf("--target takes one of "+names(serving), "no gateway called %.64q takes devices", cfg.Target)
+	case takesOne:
+		room, without = room-largest, " once one of them is gone"
+	}
+	if cfg.Devices > room {
+		return api.Hintf("use fewer, or raise it with `gatemesh gateway set NAME --capacity N`",
+			"--devices %d: the gateways' capacity has room for only %d%s", cfg.Devices, max(0, room), without)
+	}
+	return nil
+}
+
+func names(gateways []api.Gateway) string {
+	var all []string
+	for _, g := range gateways {
+		all = append(all, g.Name)
+	}
+	return strings.Join(all, ", ")
+}

@@ -1,0 +1,169 @@
+package bench
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"gatemesh/node/api"
+)
+
+const (
+	// noAnswer is when a run gives up if no device has heard anything: each stock client has tried twice by then.
+	noAnswer  = 6 * time.Second
+	pingAgain = 500 * time.Millisecond // a device has keys, and its first ping is lost
+	gentleGap = 2 * time.Millisecond   // between the knocks of a run that is not about them
+)
+
+// connect measures a storm of handshakes.
+func (r *run) connect(ctx context.Context) error {
+	f, res := &r.fleet, &r.result
+	r.begin(ctx)
+	if err := r.storm(ctx, r.Window); err != nil {
+		return err
+	}
+	r.end(ctx)
+	r.countDevices(r.owners(ctx, f.devices), false)
+	var cookies, retries int
+	var last time.Duration
+	for _, d := range f.devices {
+		s := d.Stats()
+		cookies, retries, last = cookies+min(s.Cookies, 1), retries+min(s.Retries, 1), max(last, d.read().served)
+	}
+	served, times := int(f.served.Load()), f.untilServed.summary("until_served", "time until served")
+	res.Title = fmt.Sprintf("%s knocking within %s", count(r.Devices, "device"), span(r.Window))
+	res.Summary = fmt.Sprintf("%s served", share(served, r.Devices, "device"))
+	res.figure("served", "served", float64(served), fmt.Sprintf("%d of %d", served, r.Devices))
+	if served > 0 {
+		res.Summary += fmt.Sprintf(": half within %s of their first try, 99 %% within %s", ms(times.Median), ms(times.P99))
+		took := last - r.meter.began.Sub(f.epoch)
+		res.figure("last_served_s", "the last was served after", took.Seconds(), span(took))
+	}
+	res.Summary += "."
+	res.figure("cookies", "were asked for a cookie", float64(cookies), fmt.Sprint(cookies))
+	res.figure("retries", "had to try again, 5 s later", float64(retries), fmt.Sprint(retries))
+	res.Times = Distributions{times}
+	res.Timeline = r.timeline("devices served per second", &f.serving, r.meter.ended.Sub(f.epoch))
+	return r.unserved()
+}
+
+// storm switches the devices on, evenly within window, and returns when all are served or given up. It fails only if
+// there is nothing to measure.
+func (r *run) storm(ctx context.Context, window time.Duration) error {
+	f, began := &r.fleet, time.Now()
+	r.Progress.show(func() string { return fmt.Sprintf("connecting: %d of %d devices served", f.served.Load(), r.Devices) })
+	r.meter.pace(ctx, int64(r.Devices), float64(window)/float64(r.Devices), false, func() func(int64) {
+		packet := make([]byte, MinSize)
+		return func(i int64) {
+			d := f.devices[i]
+			d.mu.Lock()
+			d.knocked = f.now()
+			d.mu.Unlock()
+			d.Up(f.ping(d, packet))
+		}
+	})
+	packet, heard := make([]byte, MinSize), false
+	for end := time.Now().Add(r.Timeout); time.Now().Before(end) && ctx.Err() == nil; {
+		if until(ctx, min(pingAgain, time.Until(end)), func() bool { return int(f.served.Load()) == r.Devices }) {
+			return nil
+		}
+		for _, d := range those(f.devices, func(d record) bool { return d.served == 0 }) {
+			s := d.Stats()
+			if heard = heard || s.Handshakes+s.Cookies > 0; s.Handshakes > 0 {
+				d.Send(f.ping(d, packet))
+			}
+		}
+		if !heard && f.served.Load() == 0 && r.lastLost() == "" && time.Since(began) > noAnswer {
+			break
+		}
+	}
+	if ctx.Err() != nil || f.served.Load() > 0 || r.lastLost() != "" {
+		return ctx.Err()
+	}
+	return f.whyNobody()
+}
+
+// whyNobody explains why no device is served although the gateways run.
+func (f *fleet) whyNobody() error {
+	if slices.ContainsFunc(f.devices, func(d *fleetDevice) bool { return d.Stats().Handshakes > 0 }) {
+		return api.Hintf("name the gateways' address inside the tunnel with --ping; after an import it is the old server's",
+			"the devices have connected, but %s does not answer their pings", f.target)
+	}
+	const hint = "let UDP pass to that port in all firewalls on the way, or name another address of the gateway with --endpoint"
+	if err := f.devices[0].Stats().SendError; err != nil {
+		return api.Hintf(hint, "UDP cannot be sent to the gateway at %s: %w", f.endpoint, err)
+	}
+	return api.Hintf(hint, "no handshake was answered: UDP does not get through to the gateway at %s, or not back", f.endpoint)
+}
+
+// unserved returns an error if the storm has left devices out.
+func (r *run) unserved() error {
+	if missing := r.Devices - int(r.fleet.served.Load()); missing > 0 {
+		return r.shortfall("%s not served within %s", share(missing, r.Devices, "device"), span(r.Timeout))
+	}
+	return nil
+}
+
+// shortfall is the error of a run whose result is bad.
+func (r *run) shortfall(format string, args ...any) error {
+	hint := "`" + r.Command + " doctor` and `history` say what is wrong in the cluster"
+	if r.cluster.own != nil {
+		hint = "unless a gateway has died, this machine is too small for the load: use fewer --devices"
+	}
+	return api.Hintf(hint, format, args...)
+}
+
+// connectAll connects the devices for a run that is about something else, and returns those that are served.
+func (r *run) connectAll(ctx context.Context) ([]*fleetDevice, error) {
+	err := r.storm(ctx, time.Duration(r.Devices)*gentleGap)
+	served := those(r.fleet.devices, func(d record) bool { return d.served > 0 })
+	if err != nil || len(served) == 0 {
+		return nil, cmp.Or(err, r.unserved())
+	}
+	if len(served) < r.Devices {
+		r.note("%v; the run goes on without them", r.unserved())
+	}
+	return served, nil
+}
+
+// owners returns the names of the gateways that serve devices, by the devices' IDs; nil if the cluster does not say.
+// The gateway that is asked learns of a session a moment after the device has it.
+func (r *run) owners(ctx context.Context, devices []*fleetDevice) (owners map[string]string) {
+	served := those(devices, func(d record) bool { return d.served > 0 })
+	until(ctx, time.Second, func() bool {
+		listed, err := r.api.devices(context.WithoutCancel(ctx), r.name)
+		if err != nil {
+			return true
+		}
+		owners = map[string]string{}
+		for _, d := range listed {
+			owners[d.ID] = d.Gateway
+		}
+		return !slices.ContainsFunc(served, func(d *fleetDevice) bool { return owners[d.id] == "" })
+	})
+	return owners
+}
+
+// countDevices adds to the result how many of the devices each gateway serves at the end, or has served before.
+func (r *run) countDevices(owners map[string]string, before bool) {
+	for i := range r.result.Gateways {
+		switch g := &r.result.Gateways[i]; {
+		case owners == nil:
+		case before:
+			g.Before = new(servedBy(g.Name, owners))
+		default:
+			g.Devices = new(servedBy(g.Name, owners))
+		}
+	}
+}
+
+func servedBy(gateway string, owners map[string]string) (n int) {
+	for _, name := range owners {
+		if name == gateway {
+			n++
+		}
+	}
+	return n
+}

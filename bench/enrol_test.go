@@ -1,0 +1,132 @@
+package bench
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"io"
+	"maps"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"gatemesh/node/api"
+)
+
+// fakeGateway keeps devices, and fails in ways that a real one cannot be made to at the right moment.
+type fakeGateway struct {
+	adding   func() // is called before a batch is stored
+	removing func() // and instead of a removal, which is acknowledged all the same; nil: it is made
+
+	mu      sync.Mutex
+	devices map[string]api.Device
+}
+
+func (g *fakeGateway) listen(t *testing.T) (socket string) {
+	mux := http.NewServeMux()
+	handle := func(pattern string, f func(*http.Request, api.DeviceBatch) any) {
+		mux.HandleFunc(pattern, func(w http.ResponseWriter, r *http.Request) {
+			var b api.DeviceBatch
+			if _ = json.NewDecoder(r.Body).Decode(&b); r.URL.Path == "/v1/batch" {
+				g.adding()
+			}
+			g.mu.Lock()
+			defer g.mu.Unlock()
+			_ = json.NewEncoder(w).Encode(f(r, b))
+		})
+	}
+	handle("GET /v1/status", func(*http.Request, api.DeviceBatch) any { return api.Status{Gateway: "gwa", Pool: "10.0.0.0/8"} })
+	handle("GET /v1/gateways", func(*http.Request, api.DeviceBatch) any { return []api.Gateway{} })
+	handle("GET /v1/devices", func(*http.Request, api.DeviceBatch) any { return slices.Collect(maps.Values(g.devices)) })
+	handle("POST /v1/batch/plan", func(_ *http.Request, b api.DeviceBatch) any {
+		return api.DevicePlan{Batch: b, Backups: make([][]api.BackupGateway, len(b.Devices))}
+	})
+	handle("POST /v1/batch", func(_ *http.Request, b api.DeviceBatch) any {
+		for _, d := range b.Devices {
+			g.devices[d.PublicKey] = api.Device{Name: d.Name, ID: d.PublicKey, Tags: []string{tag}}
+		}
+		g.devices["stranger"] = api.Device{Name: b.Devices[0].Name + "0000", ID: "stranger", Tags: []string{tag}}
+		return nil
+	})
+	handle("DELETE /v1/devices/{id}", func(r *http.Request, _ api.DeviceBatch) any {
+		if g.removing != nil {
+			g.removing()
+		} else {
+			delete(g.devices, r.PathValue("id"))
+		}
+		return nil
+	})
+	dir, err := os.MkdirTemp("", "gm") // a unix socket's path is short
+	if err != nil {
+		t.Fatal(err)
+	}
+	socket = filepath.Join(dir, "s")
+	l, err := net.Listen("unix", socket)
+	if err != nil {
+		t.Fatal(err)
+	}
+	server := &http.Server{Handler: mux}
+	go server.Serve(l)
+	t.Cleanup(func() { _, _ = server.Close(), os.RemoveAll(dir) })
+	return socket
+}
+
+func (g *fakeGateway) run(ctx context.Context, t *testing.T, devices int) (left []string, err error) {
+	g.devices = map[string]api.Device{}
+	socket := g.listen(t)
+	c, err := Reach(ctx, func(string) (*api.Client, error) { return api.NewClient(socket), nil }, false)
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, err = Run(ctx, c, Config{Kind: Writes, Devices: devices, Timeout: time.Second, Command: "gatemesh", Progress: NewProgress(io.Discard, 0)})
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return slices.Collect(maps.Keys(g.devices)), err
+}
+
+func TestInterruptWhileAdding(t *testing.T) {
+	ctx, interrupt := context.WithCancel(t.Context())
+	batches, stored := 0, make(chan struct{})
+	g := &fakeGateway{adding: func() {
+		batches++
+		interrupt()
+		time.Sleep(300 * time.Millisecond) // long enough for a run that does not wait to find nothing to remove
+		close(stored)
+	}}
+	left, err := g.run(ctx, t, perBatch+1)
+	<-stored
+	if !errors.Is(err, errInterrupted) || batches != 1 || !slices.Equal(left, []string{"stranger"}) {
+		t.Errorf("%v, %d batches, %d devices are left, want only the stranger", err, batches, len(left))
+	}
+}
+
+func TestLostRemovalIsRepeated(t *testing.T) {
+	ctx, interrupt := context.WithCancel(t.Context())
+	g := &fakeGateway{adding: interrupt}
+	g.removing = func() { g.removing = nil }
+	if left, err := g.run(ctx, t, 3); !errors.Is(err, errInterrupted) || !slices.Equal(left, []string{"stranger"}) {
+		t.Errorf("%v, %v are left", err, left)
+	}
+}
+
+func TestRemovalsThatNeverHoldEnd(t *testing.T) {
+	ctx, interrupt := context.WithCancel(t.Context())
+	g := &fakeGateway{adding: interrupt, removing: func() {}}
+	if _, err := g.run(ctx, t, 3); !errors.Is(err, errListed) {
+		t.Error(err)
+	}
+}
+
+func TestUnansweredBatchIsTold(t *testing.T) {
+	g := &fakeGateway{adding: func() { panic(http.ErrAbortHandler) }}
+	_, err := g.run(t.Context(), t, 3)
+	if e, ok := errors.AsType[*api.Error](err); !ok || !strings.Contains(e.Message, "gwa fell silent") || !strings.Contains(e.Hint, "bench clean bench-") {
+		t.Error(err)
+	}
+}

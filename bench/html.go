@@ -1,0 +1,169 @@
+package bench
+
+import (
+	"fmt"
+	"html"
+	"math"
+	"slices"
+	"strings"
+)
+
+// pageHead has the colours of the web page. Its policy lets the file load nothing and run nothing.
+const pageHead = `<!doctype html>
+<html lang="en">
+<meta charset="utf-8">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'">
+<style>
+:root { color-scheme: light dark; --ground: #f7f7f5; --sheet: #fff; --line: #e7e7e2; --text: #1a1c1f; --soft: #61666c;
+  --accent: #0b6e5f; --accent-weak: #e3f2ee; --warn: #8f5200; --warn-weak: #fcf2e0; --fail: #b3261e; --fail-weak: #fcecea }
+@media (prefers-color-scheme: dark) {
+  :root { --ground: #111315; --sheet: #191c1f; --line: #2a2e33; --text: #e9ebed; --soft: #9ea5ac;
+    --accent: #4cc3ae; --accent-weak: #17302c; --warn: #f0b35a; --warn-weak: #30271a; --fail: #f59089; --fail-weak: #35201f }
+}
+* { box-sizing: border-box; margin: 0; print-color-adjust: exact }
+body { background: var(--ground); color: var(--text); font: 14px/1.5 Inter, system-ui, sans-serif; font-variant-numeric: tabular-nums;
+  max-width: 920px; margin: auto; padding: 32px 16px; display: grid; grid-template-columns: minmax(0, 1fr); gap: 16px }
+h1 { font-size: 24px; line-height: 1.25; letter-spacing: -.02em; font-weight: 620; margin: 4px 0 8px }
+h2 { font-size: 15px; font-weight: 600; margin-bottom: 8px }
+h1, p, dd { overflow-wrap: anywhere }
+h2::first-letter { text-transform: uppercase }
+header p, footer, dt, th, .note { color: var(--soft); font-weight: 400 }
+section, dl div { background: var(--sheet); border: 1px solid var(--line); border-radius: 10px; padding: 14px 16px; overflow-x: auto }
+dl { display: grid; grid-template-columns: repeat(auto-fit, minmax(200px, 1fr)); gap: 12px }
+dd { font-size: 18px; font-weight: 600 }
+.warn, .fail { padding: 12px 16px; border-radius: 10px }
+.warn { background: var(--warn-weak); color: var(--warn) }
+.fail { background: var(--fail-weak); color: var(--fail) }
+table { border-collapse: collapse; width: 100% }
+th, td { text-align: left; padding: 5px 16px 5px 0; white-space: nowrap }
+tr + tr td { border-top: 1px solid var(--line) }
+.events td:last-child { white-space: normal; width: 100% }
+.bars td { border: 0 !important; padding-block: 2px; text-align: right }
+.bars td:last-child { width: 100%; padding-right: 0 }
+.bars i { display: block; height: 14px; border-radius: 3px; background: var(--accent) }
+svg { display: block; width: 100%; min-width: 560px; font-size: 12px }
+svg text { fill: var(--soft) }
+svg line { stroke: var(--line) }
+svg .event { stroke: var(--warn); stroke-dasharray: 4 3 }
+svg path { fill: var(--accent-weak); stroke: var(--accent); stroke-width: 1.5; stroke-linejoin: round }
+</style>
+`
+
+// page writes HTML. It takes no template: that package keeps the linker from dropping unused methods of the whole program.
+type page struct{ strings.Builder }
+
+// printf escapes all strings among args.
+func (p *page) printf(format string, args ...any) {
+	units := strings.NewReplacer(" %", "&nbsp;%", " ms", "&nbsp;ms", " Mbit", "&nbsp;Mbit") // stay with their numbers
+	for i, a := range args {
+		if s, ok := a.(string); ok {
+			args[i] = units.Replace(html.EscapeString(printable(s)))
+		}
+	}
+	fmt.Fprintf(p, format, args...)
+}
+
+// HTML returns the result as a page that needs no other file.
+func (r *Result) HTML() string {
+	var p page
+	p.WriteString(pageHead)
+	p.printf("<title>gatemesh bench %s</title>\n<header><p>gatemesh bench %[1]s</p><h1>%s</h1><p>%s, at %s.</p></header>\n",
+		r.Kind, r.Summary, r.Title, r.place())
+	if r.Failure != "" {
+		p.printf("<p class=fail>This run failed: %s.</p>\n", r.Failure)
+	}
+	if r.Generator.Bottleneck != "" {
+		p.printf("<p class=warn>%s</p>\n", r.Generator.Bottleneck)
+	}
+	p.printf("<dl>")
+	for _, row := range r.figureTable()[1:] {
+		p.printf("<div><dt>%s</dt><dd>%s</dd></div>", row[0], row[1])
+	}
+	p.printf("</dl>\n")
+	p.histogram(r.Times[0])
+	p.table("times", r.timeTable())
+	p.timeline(r.Timeline, r.Events)
+	p.table("events", r.eventTable())
+	p.table("gateways", r.gatewayTable())
+	for _, d := range r.Times[1:] {
+		p.histogram(d)
+	}
+	for _, note := range r.Notes {
+		if note != r.Generator.Bottleneck {
+			p.printf("<p class=note>%s</p>\n", note)
+		}
+	}
+	p.printf("<footer>Measured for %s from %s. Gateway version %s.</footer>\n</html>\n", ms(1000*r.Seconds), r.Started.Format("2006-01-02 15:04:05 MST"), r.Version)
+	return p.String()
+}
+
+func (p *page) table(name string, t table) {
+	if len(t) < 2 {
+		return
+	}
+	p.printf("<section><h2>%s</h2><table class=%[1]s>\n", name)
+	for i, row := range t {
+		if row == nil {
+			continue
+		}
+		p.printf("<tr>")
+		for _, cell := range row {
+			p.printf("<%s>%s</%[1]s>", []string{"th", "td"}[min(i, 1)], cell)
+		}
+		p.printf("</tr>\n")
+	}
+	p.printf("</table></section>\n")
+}
+
+func (p *page) histogram(d Distribution) {
+	if d.Count == 0 {
+		return
+	}
+	p.printf("<section><h2>%s</h2><table class=bars>\n", d.Label)
+	for _, b := range d.Histogram {
+		width := math.Ceil(400*float64(b.Count)/float64(d.tallest())) / 4 // so that one among millions is seen
+		p.printf("<tr><td>%s</td><td>%d</td><td><i style=\"width: %g%%\"></i></td></tr>\n", b.label(), b.Count, width)
+	}
+	p.printf("</table></section>\n")
+}
+
+// timeline draws a rate, with a dashed line at each event.
+func (p *page) timeline(t Timeline, events []Event) {
+	if len(t.PerSecond) < 2 {
+		return
+	}
+	const left, right, top, bottom = 56.0, 836.0, 10.0, 190.0
+	seconds, most := t.Step*float64(len(t.PerSecond)), max(1, slices.Max(t.PerSecond))
+	rateStep := roundStep(most / 4)
+	most = math.Ceil(most/rateStep) * rateStep
+	x := func(at float64) float64 { return left + (right-left)*min(at/seconds, 1) }
+	y := func(rate float64) float64 { return bottom - (bottom-top)*rate/most }
+	p.printf("<section><h2>%s</h2><svg viewBox=\"0 0 860 215\" role=img aria-label=\"%[1]s\">\n", t.Label)
+	for rate := 0.0; rate <= most; rate += rateStep {
+		p.printf("<line x1=%g x2=%g y1=%.1f y2=%.1[3]f /><text x=%g y=%.1f text-anchor=end>%s</text>\n", left, right, y(rate), left-8, y(rate)+4, digits(rate))
+	}
+	for at, step := 0.0, roundStep(seconds/8); at <= seconds; at += step {
+		p.printf("<text x=%.1f y=%g text-anchor=middle>%s s</text>\n", x(at), bottom+18, digits(at))
+	}
+	p.printf("<path d=\"M%g %g", left, bottom)
+	for i, rate := range t.PerSecond {
+		p.printf("V%.1fH%.1f", y(rate), x(float64(i+1)*t.Step))
+	}
+	p.printf("V%g\" />\n", bottom)
+	for _, e := range events {
+		p.printf("<line class=event x1=%.1f x2=%.1[1]f y1=%g y2=%g><title>%s</title></line>\n", x(e.At), top, bottom, e.Text)
+	}
+	p.printf("</svg></section>\n")
+}
+
+// roundStep returns the least of 1, 2 and 5 times a power of ten that is not below v.
+func roundStep(v float64) float64 {
+	unit := math.Pow(10, math.Floor(math.Log10(v)))
+	for _, factor := range []float64{1, 2, 5} {
+		if factor*unit >= v {
+			return factor * unit
+		}
+	}
+	return 10 * unit
+}

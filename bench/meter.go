@@ -1,0 +1,166 @@
+package bench
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"runtime"
+	"runtime/metrics"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"gatemesh/node/api"
+)
+
+const (
+	// tooLate is when a ping is left out. Catching up would send a burst that nobody asked for.
+	tooLate = 100 * time.Millisecond
+	// harmlessLag is how long the generator may wait for a core before the times that it measures are its own.
+	harmlessLag = 20 * time.Millisecond
+)
+
+// loadMeter measures what a run costs, and whether the generator keeps up with it.
+type loadMeter struct {
+	began, ended time.Time
+	before       usage
+	late         histogram // how long after their time packets were sent
+	due, skipped atomic.Int64
+}
+
+// usage is what the processes have used since they started.
+type usage struct {
+	generator time.Duration
+	gateways  map[string]time.Duration // by name, of those that tell
+	waits     *metrics.Float64Histogram
+}
+
+// pace calls a sender with each number below n, gap nanoseconds after the last, until ctx ends. It uses half of the
+// cores, each with a sender of its own: the answers need the others. If mayskip, it leaves out what is too late.
+func (m *loadMeter) pace(ctx context.Context, n int64, gap float64, mayskip bool, newSender func() func(i int64)) {
+	began, workers := time.Now(), int64(max(1, runtime.GOMAXPROCS(0)/2))
+	var all sync.WaitGroup
+	for first := range workers {
+		all.Go(func() {
+			send := newSender()
+			for i := first; i < n && ctx.Err() == nil; {
+				late := time.Since(began) - time.Duration(float64(i)*gap)
+				if late < 0 {
+					time.Sleep(min(-late, tooLate))
+					continue
+				}
+				if m.due.Add(1); mayskip && late > tooLate {
+					m.skipped.Add(1)
+				} else {
+					m.late.add(late)
+					send(i)
+				}
+				i += workers
+			}
+		})
+	}
+	all.Wait()
+}
+
+func (r *run) usage(ctx context.Context) usage {
+	waits := []metrics.Sample{{Name: "/sched/latencies:seconds"}}
+	metrics.Read(waits)
+	u := usage{ownCPU(), map[string]time.Duration{}, waits[0].Value.Float64Histogram()}
+	var mu sync.Mutex
+	var all sync.WaitGroup
+	for i, d := range r.cluster.doors {
+		all.Go(func() {
+			var text bytes.Buffer
+			_ = r.api.askAt(ctx, i, quickAnswer, func(ctx context.Context, s *api.Client) error { // it may be dead, or out of reach
+				return s.Metrics(ctx, api.MetricsQuery{}, &text)
+			})
+			_, value, _ := strings.Cut(text.String(), "\nprocess_cpu_seconds_total ")
+			value, _, _ = strings.Cut(value, "\n")
+			if seconds, err := strconv.ParseFloat(value, 64); err == nil && seconds >= 0 && seconds < 1e9 {
+				mu.Lock()
+				defer mu.Unlock()
+				u.gateways[d.gateway] = time.Duration(seconds * 1e9)
+			}
+		})
+	}
+	all.Wait()
+	return u
+}
+
+// begin starts the measurement.
+func (r *run) begin(ctx context.Context) {
+	runtime.GC() // of what the preparation has left
+	r.meter = loadMeter{before: r.usage(ctx)}
+	r.meter.began = time.Now()
+}
+
+// end ends the measurement, and adds to the result what all kinds of runs have.
+func (r *run) end(ctx context.Context) {
+	r.meter.ended = time.Now()
+	r.Progress.show(func() string { return "collecting the results" })
+	m, res, after := &r.meter, &r.result, r.usage(context.WithoutCancel(ctx))
+	elapsed := m.ended.Sub(m.began)
+	res.Kind, res.Started, res.Seconds, res.Devices = r.Kind, m.began.Truncate(time.Second), elapsed.Seconds(), r.Devices
+	res.Own, res.Version = r.cluster.own != nil, r.cluster.status.Version
+	res.Generator = Generator{
+		System: runtime.GOOS + "/" + runtime.GOARCH, Cores: runtime.GOMAXPROCS(0), CPU: (after.generator - m.before.generator).Seconds(),
+		Lag: milliseconds(max(m.late.quantile(0.99), longWait(m.before.waits, after.waits))),
+	}
+	if skipped := m.skipped.Load(); skipped > 0 {
+		res.Generator.Unsent = 100 * float64(skipped) / float64(m.due.Load())
+	}
+	for _, g := range r.members {
+		load := Gateway{Name: g.Name}
+		if before, ok := m.before.gateways[g.Name]; ok && after.gateways[g.Name] >= max(before, 1) { // else it has died or restarted
+			load.CPU = new((after.gateways[g.Name] - before).Seconds())
+		}
+		res.Gateways = append(res.Gateways, load)
+	}
+	if res.Generator.Bottleneck = bottleneck(res); res.Generator.Bottleneck != "" {
+		res.Notes = append(res.Notes, res.Generator.Bottleneck)
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, e := range r.events {
+		res.Events = append(res.Events, Event{max(0, e.at.Sub(m.began)).Round(time.Millisecond).Seconds(), e.text})
+	}
+}
+
+// longWait returns how long one in a hundred goroutines has at least waited for a core, between two readings.
+func longWait(before, after *metrics.Float64Histogram) time.Duration {
+	var all, longer uint64
+	for i := range after.Counts {
+		all += after.Counts[i] - before.Counts[i]
+	}
+	for i := len(after.Counts) - 1; i > 0; i-- {
+		if longer += after.Counts[i] - before.Counts[i]; longer > all/100 {
+			return time.Duration(after.Buckets[i] * 1e9)
+		}
+	}
+	return 0
+}
+
+// bottleneck says why a result shows the limits of the generator or its machine rather than of the gateways; "": it does not.
+func bottleneck(r *Result) string {
+	g, all := r.Generator, r.Generator.CPU
+	for _, gateway := range r.Gateways {
+		if r.Own && gateway.CPU != nil {
+			all += *gateway.CPU
+		}
+	}
+	advice := " Use less load, or a machine with more cores."
+	if r.Own {
+		advice = " It shares " + count(g.Cores, "core") + " with the gateways: use less load, or run it beside a real cluster (--server)."
+	}
+	switch available := r.Seconds * float64(g.Cores); {
+	case g.Unsent >= 1:
+		return fmt.Sprintf("The generator was the bottleneck: it could not send %s of the pings in time, and left them out.", percent(g.Unsent)) + advice
+	case all >= 0.85*available:
+		return "The generator's machine was the bottleneck: its cores were busy nearly all the time." + advice
+	case g.Lag >= milliseconds(harmlessLag):
+		return fmt.Sprintf("The generator was a bottleneck: it waited %s and more for a core, which is part of the longer times.", ms(g.Lag)) + advice
+	}
+	return ""
+}

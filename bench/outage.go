@@ -1,0 +1,243 @@
+package bench
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"math"
+	"slices"
+	"sync"
+	"time"
+
+	"gatemesh/node/api"
+)
+
+const (
+	minInterval = 10 * time.Millisecond  // between the pings of a device, unless the Config names another
+	minPingGap  = 200 * time.Microsecond // and between any two pings
+	calm        = time.Second            // before the gateway goes
+	forPerson   = 5 * time.Minute        // to stop a gateway
+	forDrain    = 2 * time.Minute
+)
+
+// outage is what the devices have seen of a gateway that went.
+type outage struct {
+	gateway      string
+	moved        int          // devices that it has served
+	silent       int          // devices, of any gateway, that got no answers in the end
+	gaps, others Distribution // of its devices and of the others, without the silent ones
+	pings        *pings
+	stopped      time.Duration // the pings
+}
+
+// failover measures how long devices go without answers when their gateway dies.
+func (r *run) failover(ctx context.Context) error {
+	cause, verb := r.askToStop, "is stopped"
+	if r.cluster.own != nil {
+		cause, verb = r.kill, "is killed"
+	}
+	o, err := r.outage(ctx, verb, cause)
+	if err != nil {
+		return err
+	}
+	r.result.Summary = fmt.Sprintf("%s of %s served again", share(o.gaps.Count, o.moved, "device"), o.gateway)
+	if o.gaps.Count > 0 {
+		r.result.Summary += fmt.Sprintf(": half after at most %s without an answer, the last after %s", ms(o.gaps.Median), ms(o.gaps.Max))
+	}
+	r.result.Summary += "."
+	return r.judge(o)
+}
+
+func (r *run) kill(_ context.Context, target api.Gateway) (string, error) {
+	r.mu.Lock()
+	r.killed = target.Name
+	r.mu.Unlock()
+	r.note("killed gateway %s", target.Name)
+	r.cluster.own.kill(target.Name)
+	return target.Name, nil
+}
+
+// askToStop waits until a person has stopped a gateway, whichever that is.
+func (r *run) askToStop(ctx context.Context, target api.Gateway) (string, error) {
+	r.mu.Lock()
+	r.lost = ""
+	r.mu.Unlock()
+	r.Progress.say("Stop gateway %s on host %s now: `kill -9` its process, or cut its power or network. Ctrl-C there would drain it instead.",
+		target.Name, target.Hostname)
+	r.Progress.show(func() string { return "waiting for you to stop gateway " + target.Name })
+	if !until(ctx, forPerson, func() bool { return r.lastLost() != "" }) {
+		return "", cmp.Or(ctx.Err(), error(api.Hintf("run it again, and stop one when it says so", "no gateway has stopped within %s", span(forPerson))))
+	}
+	return r.lastLost(), nil
+}
+
+// drain measures what devices lose when their gateway is drained.
+func (r *run) drain(ctx context.Context) (err error) {
+	var drained api.Drained
+	var took time.Duration
+	var asked api.Gateway
+	defer func() {
+		if asked.ID != "" {
+			err = r.undrain(context.WithoutCancel(ctx), asked, err)
+		}
+	}()
+	o, err := r.outage(ctx, "is drained", func(ctx context.Context, target api.Gateway) (string, error) {
+		if r.cluster.own == nil {
+			r.Progress.say("if this run is killed, end the drain with: %s", r.undrainCommand(target))
+		}
+		r.note("draining gateway %s", target.Name)
+		r.Progress.show(func() string { return "waiting for the drain" })
+		began := time.Now()
+		asked = target
+		// Were it cancelled, the request could reach the gateway after the one that undoes it.
+		err := r.api.ask(context.WithoutCancel(ctx), forDrain, func(ctx context.Context, s *api.Client) (err error) {
+			drained, err = s.Drain(ctx, api.Drain{Gateway: target.ID})
+			return err
+		})
+		if code := refusal(err); code == api.Forbidden || code == api.Unauthenticated {
+			asked = api.Gateway{}
+		}
+		took = time.Since(began)
+		return target.Name, err
+	})
+	if err != nil {
+		return err
+	}
+	res := &r.result
+	res.Summary = fmt.Sprintf("The drain of %s moved %s in %s, and %d of %d pings were lost.", o.gateway, count(drained.Moved, "device"), span(took),
+		o.pings.lost(), o.pings.sent.Load())
+	res.figure("drain_s", "the drain took", took.Seconds(), span(took))
+	res.figure("moved", "devices moved", float64(drained.Moved), fmt.Sprint(drained.Moved))
+	res.figure("left", "left behind", float64(drained.Left), fmt.Sprint(drained.Left))
+	for _, l := range drained.LeftBehind {
+		res.Notes = append(res.Notes, fmt.Sprintf("%s left behind: %s.", count(len(l.Devices)+l.Unnamed, "device"), l.Reason))
+	}
+	return r.judge(o)
+}
+
+func (r *run) undrainCommand(g api.Gateway) string { return r.Command + " drain --undo " + g.ID }
+
+// undrain ends a drain. It returns the run's error unless it fails itself.
+func (r *run) undrain(ctx context.Context, g api.Gateway, earlier error) error {
+	if r.cluster.own != nil {
+		return earlier
+	}
+	err := r.api.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error {
+		_, err := s.Drain(ctx, api.Drain{Gateway: g.ID, Undo: true})
+		return err
+	})
+	if err != nil {
+		r.tell(earlier)
+		return api.Hintf("end that with `"+r.undrainCommand(g)+"`, or restart it", "gateway %s may still be drained: %w", g.Name, err)
+	}
+	r.Progress.say("gateway %s takes devices again", g.Name)
+	return earlier
+}
+
+// outage has all devices ping while cause takes a gateway away, and until they are served again. cause returns the name
+// of the gateway once that serves no more.
+func (r *run) outage(ctx context.Context, verb string, cause func(context.Context, api.Gateway) (string, error)) (o outage, err error) {
+	devices, err := r.connectAll(ctx)
+	if err != nil {
+		return o, err
+	}
+	f, interval := &r.fleet, cmp.Or(r.Interval, max(minInterval, time.Duration(len(devices))*minPingGap))
+	r.begin(ctx)
+	o.pings = f.countPings()
+	pinging, stop := context.WithCancel(ctx)
+	var pinger sync.WaitGroup
+	defer pinger.Wait()
+	defer stop()
+	pinger.Go(func() { r.sendPings(pinging, devices, math.MaxInt64, float64(interval)/float64(len(devices)), MinSize) })
+	r.Progress.show(func() string { return "pinging" })
+	if err := sleep(ctx, max(calm, interval)); err != nil {
+		return o, err
+	}
+	before := r.owners(ctx, devices)
+	gateways, err := r.api.gateways(ctx)
+	if err != nil {
+		return o, err
+	}
+	target, err := chooseTarget(gateways, before, r.Target, r.cluster.asked())
+	if err != nil {
+		return o, err
+	}
+	if o.gateway, err = cause(ctx, target); err != nil {
+		return o, err
+	}
+	gone := f.now()
+	r.Progress.show(func() string {
+		return fmt.Sprintf("pinging: %s without answers", count(len(silent(devices, gone)), "device"))
+	})
+	until(ctx, r.Timeout, func() bool { return len(silent(devices, gone)) == 0 })
+	settling := f.now()
+	if err := sleep(ctx, settleTime(interval)); err != nil {
+		return o, err
+	}
+	stop()
+	pinger.Wait()
+	o.stopped = f.now()
+	r.end(ctx)
+	o.pings.await()
+	o.sortDevices(devices, before, settling)
+	r.countDevices(before, true)
+	r.countDevices(r.owners(ctx, devices), false)
+	r.result.Title = fmt.Sprintf("%s pinging every %s while %s %s", count(len(devices), "device"), span(interval), o.gateway, verb)
+	r.reportOutage(o, interval)
+	return o, nil
+}
+
+// chooseTarget returns the gateway that is to go: the one that is named, or the one with most of the run's devices. The
+// gateway that is asked comes last, since it may be the only one at which the devices can be removed.
+func chooseTarget(gateways []api.Gateway, owners map[string]string, named, asked string) (api.Gateway, error) {
+	gateways = slices.DeleteFunc(slices.Clone(gateways), func(g api.Gateway) bool {
+		return !takesDevices(g) || servedBy(g.Name, owners) == 0 || named != "" && g.Name != named
+	})
+	if len(gateways) == 0 {
+		return api.Gateway{}, api.Hintf("use more --devices, or another --target", "%s serves none of the run's devices", cmp.Or(named, "the cluster"))
+	}
+	weight := func(g api.Gateway) int {
+		if g.Name == asked {
+			return 0
+		}
+		return servedBy(g.Name, owners)
+	}
+	return slices.MaxFunc(gateways, func(a, b api.Gateway) int { return weight(a) - weight(b) }), nil
+}
+
+// sortDevices tells the gateway's devices from the others, and those with an answer since some time from the silent.
+func (o *outage) sortDevices(devices []*fleetDevice, owners map[string]string, since time.Duration) {
+	var gaps, others histogram
+	for _, d := range devices {
+		h := &others
+		if owners[d.id] == o.gateway {
+			h = &gaps
+			o.moved++
+		}
+		if seen := d.read(); seen.answered < since {
+			o.silent++
+		} else {
+			h.add(seen.gap)
+		}
+	}
+	o.gaps, o.others = gaps.summary("gap", "longest gap, devices of "+o.gateway), others.summary("gap_others", "longest gap, other devices")
+}
+
+func (r *run) reportOutage(o outage, interval time.Duration) {
+	res := &r.result
+	res.figure("affected", "devices of "+o.gateway, float64(o.moved), fmt.Sprint(o.moved))
+	res.figure("silent", "without answers in the end", float64(o.silent), fmt.Sprint(o.silent))
+	res.figure("interval_ms", "", milliseconds(interval), "")
+	o.pings.report(res)
+	res.Times = Distributions{o.gaps, o.others, o.pings.roundTrips.summary("round_trip", "round trip")}
+	res.Timeline = r.timeline("answers per second", &o.pings.answers, o.stopped)
+	res.Notes = append(res.Notes, fmt.Sprintf("A gap is the time between two answers to a device, so %s (--interval) is no interruption.", span(interval)))
+}
+
+// judge returns an error if devices were without service in the end.
+func (r *run) judge(o outage) error {
+	if o.silent > 0 {
+		return r.shortfall("%s still without answers %s after gateway %s went", share(o.silent, r.Devices, "device"), span(r.Timeout), o.gateway)
+	}
+	return r.unserved()
+}

@@ -1,0 +1,239 @@
+package bench
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"os/exec"
+	"os/signal"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+
+	"gatemesh/node/api"
+)
+
+const (
+	startTimeout = 30 * time.Second
+	orphanStop   = 3 * time.Second // for a gateway whose run is gone to stop in good order
+	minCapacity  = 1024            // as a gateway has by default
+)
+
+// processes are the gateways of a run's own cluster.
+type processes struct {
+	dir string
+	all []*process
+}
+
+type process struct {
+	name, data string
+	mesh       string
+	cmd        *exec.Cmd
+	log        lastWords
+	ended      chan struct{} // closed once the process has, after which log may be read
+}
+
+func (p *process) socket() string { return filepath.Join(p.data, "s") }
+
+// Start starts a cluster with room for that many devices at each gateway. command must run `gatemesh up` with the flags
+// that follow it, inside [Tethered]. The caller closes the cluster.
+func Start(ctx context.Context, command []string, gateways, devices int, progress *Progress) (_ *Cluster, err error) {
+	progress.show(func() string { return "starting " + count(gateways, "gateway") })
+	defer progress.show(nil)
+	dir, err := os.MkdirTemp("", "gatemesh-bench-")
+	if err != nil {
+		return nil, api.Hintf("TMPDIR names another place", "make a directory for the gateways: %w", err)
+	}
+	c := &Cluster{own: &processes{dir: dir}, dial: func(path string) (*api.Client, error) { return api.NewClient(path), nil }}
+	defer func() {
+		if ctx.Err() != nil && err != nil {
+			err = errInterrupted
+		}
+		if err != nil {
+			err = errors.Join(err, c.Close())
+		}
+	}()
+	command = append(slices.Clip(command), "--dataplane", "userspace", "--admin", "off", "--capacity", strconv.Itoa(max(devices, minCapacity)))
+	if err := c.own.startAll(ctx, command, gateways); err != nil {
+		return nil, err
+	}
+	for _, p := range slices.Backward(c.own.all) {
+		c.doors = slices.Insert(c.doors, 0, door{p.name, p.socket()})
+		err := p.await(ctx, func(s *api.Client) bool {
+			all, _ := s.ListGateways(ctx)
+			c.status, _ = s.Status(ctx)
+			unready := func(g api.Gateway) bool {
+				return !takesDevices(g) || g.ID != c.status.ID && g.Trunk.State != api.TrunkDirect
+			}
+			return c.status.Ready && len(all) == gateways && !slices.ContainsFunc(all, unready)
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	return c, nil
+}
+
+// startAll starts a gateway that creates the cluster, and then those that join it.
+func (ps *processes) startAll(ctx context.Context, command []string, gateways int) error {
+	ports, err := freePorts(2 * gateways)
+	if err != nil {
+		return err
+	}
+	// What configures this machine's real gateway, or tells systemd of it, is not for these.
+	env := slices.DeleteFunc(os.Environ(), func(v string) bool {
+		return strings.HasPrefix(v, "GATEMESH_") || strings.HasPrefix(v, "NOTIFY_SOCKET=")
+	})
+	for i := range gateways {
+		p := &process{name: fmt.Sprint("gw", i+1), mesh: "127.0.0.1:" + ports[2*i], ended: make(chan struct{})}
+		p.data = filepath.Join(ps.dir, p.name)
+		p.cmd = exec.Command(command[0], slices.Concat(command[1:], []string{ //nolint:gosec // this program
+			"--name", p.name, "--data", p.data, "--socket", p.socket(), "--mesh", p.mesh,
+			"--listen", ":" + ports[2*i+1], "--public", "127.0.0.1:" + ports[2*i+1],
+		})...)
+		p.cmd.Env = env
+		if err := p.start(); err != nil {
+			return fmt.Errorf("start a gateway: %w", err)
+		}
+		if ps.all = append(ps.all, p); i > 0 {
+			continue
+		}
+		var key api.ClusterKey
+		if err := p.await(ctx, func(s *api.Client) bool { key, _ = s.ClusterKey(ctx); return key.Key != "" }); err != nil {
+			return err
+		}
+		env = append(slices.Clip(env), "GATEMESH_KEY="+key.Key, "GATEMESH_JOIN="+p.mesh)
+	}
+	return nil
+}
+
+func (p *process) start() error {
+	p.cmd.Stderr = &p.log
+	p.cmd.SysProcAttr = ownGroup() // Ctrl-C is for the run, which ends its gateways when it needs them no more
+	// Nothing is written to this pipe. The system closes it when this process ends, however that happens.
+	if _, err := p.cmd.StdinPipe(); err != nil {
+		return err
+	}
+	if err := p.cmd.Start(); err != nil {
+		return err
+	}
+	go func() {
+		_ = p.cmd.Wait() // its log says more
+		close(p.ended)
+	}()
+	return nil
+}
+
+// await asks a gateway that is starting until it is ready.
+func (p *process) await(ctx context.Context, ready func(*api.Client) bool) error {
+	s, ended := api.NewClient(p.socket()), false
+	defer s.Close()
+	done := until(ctx, startTimeout, func() bool {
+		select {
+		case <-p.ended:
+			ended = true
+		default:
+		}
+		return ended || ready(s)
+	})
+	if done && !ended {
+		return nil
+	}
+	p.kill()
+	return api.Hintf("try again, or have TMPDIR name a short path with room for its data", "gateway %s did not start: %s", p.name, p.log.reason())
+}
+
+// kill ends the process at once, and returns when it is gone.
+func (p *process) kill() {
+	_ = p.cmd.Process.Kill() // it may have ended
+	<-p.ended
+}
+
+// kill kills the gateway of that name, and deletes its data, which it can do no more if this process is killed next.
+func (ps *processes) kill(name string) {
+	p := ps.all[slices.IndexFunc(ps.all, func(p *process) bool { return p.name == name })]
+	p.kill()
+	_ = os.RemoveAll(p.data) // close tries again
+}
+
+func (ps *processes) close() error {
+	for _, p := range ps.all {
+		_ = p.cmd.Process.Kill() // all at once, or the last ones take over all devices
+	}
+	for _, p := range ps.all {
+		<-p.ended
+	}
+	return os.RemoveAll(ps.dir)
+}
+
+// freePorts returns different ports that are free for TCP and UDP just now.
+func freePorts(n int) (ports []string, err error) {
+	for tries := 0; len(ports) < n && tries < n+100; tries++ {
+		var l net.Listener
+		if l, err = net.Listen("tcp4", "127.0.0.1:0"); err != nil {
+			break
+		}
+		defer l.Close()
+		port := strconv.Itoa(l.Addr().(*net.TCPAddr).Port)
+		var c net.PacketConn
+		if c, err = net.ListenPacket("udp", ":"+port); err == nil {
+			ports, err = append(ports, port), c.Close()
+		}
+	}
+	if len(ports) < n {
+		return nil, api.Hintf("the loopback interface must be up", "find free ports for the gateways: %w", err)
+	}
+	return ports, nil
+}
+
+// lastWords keeps the end of a log.
+type lastWords struct{ text []byte }
+
+func (w *lastWords) Write(b []byte) (int, error) {
+	const keep = 4096
+	w.text = append(w.text, b...)
+	w.text = w.text[max(0, len(w.text)-keep):]
+	return len(b), nil
+}
+
+// reason returns the error with which the program has ended, or else its last line.
+func (w *lastWords) reason() string {
+	lines := bytes.Split(bytes.TrimSpace(w.text), []byte("\n"))
+	for _, line := range lines {
+		if reason, ok := bytes.CutPrefix(line, []byte("gatemesh: ")); ok {
+			return string(reason)
+		}
+	}
+	return string(lines[len(lines)-1])
+}
+
+// Tethered runs a gateway in a process that Start has started, and ends it when tether, its standard input, ends. It
+// makes the data directory, and deletes it afterwards: so it deletes none that was there.
+func Tethered(ctx context.Context, tether io.Reader, data string, gateway func(context.Context) error) error {
+	if err := os.Mkdir(data, 0o700); err != nil {
+		return err
+	}
+	remove := func() {
+		_ = os.RemoveAll(data)            // nobody is there to be told
+		_ = os.Remove(filepath.Dir(data)) // succeeds for the last gateway
+	}
+	defer remove()
+	signal.Ignore(syscall.SIGPIPE) // its log leads to the run, too
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	go func() { // a read cannot be interrupted; the process ends without it
+		_, _ = io.Copy(io.Discard, tether)
+		stop()
+		time.Sleep(orphanStop)
+		remove()
+		os.Exit(1)
+	}()
+	return gateway(ctx)
+}

@@ -1,0 +1,181 @@
+package bench
+
+import (
+	"bytes"
+	"context"
+	"math"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"pgregory.net/rapid"
+
+	"gatemesh/node/api"
+	"gatemesh/vpn/vpntest"
+)
+
+func TestHistogram(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		var h histogram
+		var all []time.Duration
+		for _, n := range rapid.SliceOfN(rapid.Int64Range(0, MaxDuration.Microseconds()), 1, 200).Draw(t, "µs") {
+			all = append(all, time.Duration(n)*time.Microsecond)
+			h.add(all[len(all)-1])
+		}
+		slices.Sort(all)
+		for _, q := range []float64{0.5, 0.9, 0.99, 1} {
+			want := all[int(math.Ceil(q*float64(len(all))))-1]
+			if got := h.quantile(q); got < want || got > want+max(want/100, time.Microsecond) {
+				t.Fatalf("quantile %v is %v, want %v", q, got, want)
+			}
+		}
+		sum := 0
+		for _, b := range h.summary("", "").Histogram {
+			outside := func(d time.Duration) bool { return milliseconds(d) < b.From || milliseconds(d) >= b.To }
+			if sum += b.Count; b.Count != len(slices.DeleteFunc(slices.Clone(all), outside)) {
+				t.Fatalf("%+v", b)
+			}
+		}
+		if sum != len(all) {
+			t.Fatalf("the bins hold %d of %d", sum, len(all))
+		}
+	})
+}
+
+// TestAnswersAreCounted has a device ping every 10 ms. Each answer takes 2 ms and comes twice, but for five that are lost.
+func TestAnswersAreCounted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := &fleet{epoch: time.Now(), target: netip.MustParseAddr("10.0.0.1")}
+		d := &fleetDevice{address: netip.MustParseAddr("10.0.0.2"), record: record{knocked: time.Second}}
+		time.Sleep(time.Second)
+		early := vpntest.EchoReply(f.ping(d, make([]byte, MinSize)))
+		time.Sleep(time.Second)
+		p := f.countPings()
+		f.receive(d, early)
+		for i := range 20 {
+			request := f.ping(d, make([]byte, MaxSize))
+			time.Sleep(2 * time.Millisecond)
+			if f.receive(d, request); i < 10 || i >= 15 {
+				f.receive(d, vpntest.EchoReply(request))
+				f.receive(d, vpntest.EchoReply(request))
+			}
+			time.Sleep(8 * time.Millisecond)
+		}
+		if p.answered.Load() != 15 || d.gap != 60*time.Millisecond || p.roundTrips.max != 2*time.Millisecond {
+			t.Errorf("%d answers, gap %v, round trip %v", p.answered.Load(), d.gap, p.roundTrips.max)
+		}
+		if f.served.Load() != 1 || f.untilServed.max != time.Second {
+			t.Errorf("%d served after %v", f.served.Load(), f.untilServed.max)
+		}
+		if step, rates := p.answers.rates(p.from, f.now()); step != tick || !slices.Equal(rates, []float64{100, 100, 100, 100, 100, 0, 0, 50, 100, 100}) {
+			t.Errorf("%v in steps of %v", rates, step)
+		}
+	})
+}
+
+func FuzzAnswer(f *testing.F) {
+	address := netip.MustParseAddr("10.0.0.1")
+	f.Add(vpntest.EchoReply((&fleet{epoch: time.Now(), target: address}).ping(&fleetDevice{address: address}, make([]byte, MinSize))))
+	f.Fuzz(func(t *testing.T, packet []byte) {
+		all, d := &fleet{epoch: time.Now().Add(-time.Second)}, &fleetDevice{}
+		p := all.countPings()
+		p.from = 1
+		d.sent.Store(1)
+		all.receive(d, packet)
+		if all.receive(d, packet); p.answered.Load() > 1 || p.roundTrips.max > all.now() {
+			t.Errorf("%d answers to one ping, after %v", p.answered.Load(), p.roundTrips.max)
+		}
+	})
+}
+
+func TestSlowGeneratorSaysSo(t *testing.T) {
+	for cost, want := range map[time.Duration]string{0: "", 100 * time.Millisecond: "could not send"} {
+		synctest.Test(t, func(t *testing.T) {
+			r := &run{Config: Config{Progress: NewProgress(new(bytes.Buffer), 0)}, cluster: &Cluster{}}
+			r.begin(t.Context())
+			r.meter.pace(t.Context(), 100_000, 1e5, true, func() func(int64) { return func(int64) { time.Sleep(cost) } })
+			r.end(t.Context())
+			g := r.result.Generator
+			if (g.Unsent > 0) != (cost > 0) || !strings.Contains(g.Bottleneck, want) || r.result.Seconds < 9.99 || r.result.Seconds > 10.3 {
+				t.Errorf("%v for a ping: %v s, %+v", cost, r.result.Seconds, g)
+			}
+		})
+	}
+	gateways := []Gateway{{CPU: new(7.0)}, {CPU: new(7.0)}, {}}
+	for _, c := range []struct {
+		Result
+		want string
+	}{
+		{Result{Gateways: gateways, Generator: Generator{CPU: 4, Lag: 19}}, ""},
+		{Result{Gateways: gateways, Generator: Generator{CPU: 4}, Own: true}, "busy nearly all the time"},
+		{Result{Generator: Generator{CPU: 18}}, "busy nearly all the time"},
+		{Result{Generator: Generator{Lag: 30}}, "waited 30 ms"},
+	} {
+		c.Seconds, c.Generator.Cores = 10, 2
+		if got := bottleneck(&c.Result); !strings.Contains(got, c.want) || c.want == "" && got != "" {
+			t.Errorf("%+v: %q", c.Generator, got)
+		}
+	}
+}
+
+func TestRoomWithoutTheTarget(t *testing.T) {
+	gateways := []api.Gateway{
+		{Name: "a", State: api.Alive, Serving: true, Capacity: 100, Sessions: 10},
+		{Name: "b", State: api.Alive, Serving: true, Capacity: 50, Sessions: 5},
+		{Name: "drained", State: api.Alive, Serving: true, Draining: true, Capacity: 1000},
+		{Name: "dead", State: api.Failed, Serving: true, Capacity: 1000},
+	}
+	for _, c := range []Config{{Kind: Connect, Devices: 135}, {Kind: Drain, Devices: 35}, {Kind: Failover, Devices: 85, Target: "b"}} {
+		fits := checkRoom(c, gateways)
+		if c.Devices++; fits != nil || checkRoom(c, gateways) == nil {
+			t.Errorf("%+v: one less should just fit: %v", c, fits)
+		}
+	}
+	if checkRoom(Config{Kind: Drain, Devices: 1, Target: "drained"}, gateways) == nil {
+		t.Error("it would undo somebody's drain")
+	}
+	owners := map[string]string{"1": "a", "2": "a", "3": "b", "4": "drained", "5": "drained", "6": "drained"}
+	for asked, want := range map[string]string{"a": "b", "b": "a"} {
+		if g, err := chooseTarget(gateways, owners, "", asked); g.Name != want {
+			t.Errorf("asking %s it chooses %q, %v", asked, g.Name, err)
+		}
+	}
+}
+
+func TestHostileTextIsHarmless(t *testing.T) {
+	const evil = "\"><script>\x1b[2J%s"
+	var h histogram
+	h.add(time.Millisecond)
+	r := &Result{
+		Kind: evil, Title: evil, Summary: evil, Failure: evil, Version: evil, Notes: []string{evil + "."}, Figures: Figures{{evil, 1, evil, evil}},
+		Times: Distributions{h.summary(evil, evil), new(histogram).summary("", "")}, Timeline: Timeline{evil, 1, []float64{0, 0}},
+		Gateways: []Gateway{{Name: evil}}, Generator: Generator{System: evil, Bottleneck: evil}, Events: []Event{{1, evil}}, Own: true,
+	}
+	for _, bad := range []string{"<script", "\x1b", "%!", "NaN", "src=", "href="} {
+		if strings.Contains(r.HTML(), bad) {
+			t.Errorf("the page has %q", bad)
+		}
+	}
+	if strings.Contains(r.Text(), "\x1b") {
+		t.Error("the text has an escape sequence")
+	}
+}
+
+func TestProgress(t *testing.T) {
+	for width, want := range map[int]string{0: "note\nworking\nworking\n", 5: "\rwork\r    \rnote\n" + strings.Repeat("\rwork", 15) + "\r    \r"} {
+		synctest.Test(t, func(t *testing.T) {
+			var out bytes.Buffer
+			p := NewProgress(&out, width)
+			p.show(func() string { return "working" })
+			p.say("note")
+			ctx, stop := context.WithTimeout(t.Context(), 3100*time.Millisecond)
+			defer stop()
+			if p.Run(ctx); out.String() != want {
+				t.Errorf("%q", out.String())
+			}
+		})
+	}
+}

@@ -1,0 +1,101 @@
+package bench
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"math"
+	"time"
+)
+
+// linger is how long the answers to the last pings are awaited before they count as lost.
+const linger = time.Second
+
+// traffic measures how much of a steady load comes back, and how soon.
+func (r *run) traffic(ctx context.Context) error {
+	devices, err := r.connectAll(ctx)
+	if err != nil {
+		return err
+	}
+	f, res, bits := &r.fleet, &r.result, float64(8*r.Size)
+	gap := 1e9 * bits / r.Rate
+	r.begin(ctx)
+	p := f.countPings()
+	r.Progress.show(func() string {
+		elapsed := f.now() - p.from
+		return fmt.Sprintf("sending: %.0f of %.0f s, %s come back", elapsed.Seconds(), r.Duration.Seconds(),
+			bitRate(float64(p.answered.Load())*bits/elapsed.Seconds()))
+	})
+	r.sendPings(ctx, devices, int64(math.Ceil(float64(r.Duration)/gap)), gap, r.Size)
+	stopped := f.now()
+	elapsed := r.Duration
+	if ctx.Err() != nil {
+		elapsed = max(stopped-p.from, time.Millisecond)
+	}
+	r.end(ctx)
+	p.await()
+	r.countDevices(r.owners(ctx, devices), false)
+
+	sent, answered := float64(p.sent.Load())/elapsed.Seconds(), float64(p.answered.Load())/elapsed.Seconds()
+	times := p.roundTrips.summary("round_trip", "round trip")
+	res.Title = fmt.Sprintf("%s sending %s in pings of %d bytes for %s", count(len(devices), "device"), bitRate(r.Rate), r.Size, span(elapsed))
+	res.Summary = fmt.Sprintf("%s of %s came back.", bitRate(answered*bits), bitRate(sent*bits))
+	if times.Count > 0 {
+		res.Summary += fmt.Sprintf(" Half of the round trips took at most %s, 99 %% at most %s.", ms(times.Median), ms(times.P99))
+	}
+	res.figure("sent_bps", "sent", sent*bits, fmt.Sprintf("%s, %.0f packets/s", bitRate(sent*bits), sent))
+	res.figure("answered_bps", "came back", answered*bits, fmt.Sprintf("%s, %.0f packets/s", bitRate(answered*bits), answered))
+	p.report(res)
+	res.Times = Distributions{times}
+	res.Timeline = r.timeline("answers per second", &p.answers, stopped)
+	since := stopped - settleTime(time.Duration(gap*float64(len(devices))))
+	if ctx.Err() == nil && len(silent(devices, max(p.from, since))) == len(devices) {
+		return r.shortfall("in the end no device got answers")
+	}
+	return cmp.Or(ctx.Err(), r.unserved())
+}
+
+// countPings begins to count the pings that are sent from now on.
+func (f *fleet) countPings() *pings {
+	p := &pings{from: f.now()}
+	f.pings.Store(p)
+	return p
+}
+
+// sendPings has the devices in turn send n pings of that size, gap nanoseconds apart, or fewer if ctx ends.
+func (r *run) sendPings(ctx context.Context, devices []*fleetDevice, n int64, gap float64, size int) {
+	p := r.fleet.pings.Load()
+	r.meter.pace(ctx, n, gap, true, func() func(int64) {
+		packet := make([]byte, size)
+		return func(i int64) {
+			d := devices[i%int64(len(devices))]
+			p.sent.Add(1)
+			d.Send(r.fleet.ping(d, packet))
+		}
+	})
+}
+
+// await waits for the answers that are still under way. It does so also after Ctrl-C, or they would count as lost.
+func (p *pings) await() {
+	until(context.Background(), linger, func() bool { return p.lost() == 0 })
+}
+
+func (p *pings) lost() int { return int(p.sent.Load() - p.answered.Load()) }
+
+func (p *pings) report(res *Result) {
+	sent, lost := int(p.sent.Load()), p.lost()
+	text := fmt.Sprintf("%d of %d", lost, sent)
+	if lost > 0 {
+		text += " (" + percent(100*float64(lost)/float64(sent)) + ")"
+	}
+	res.figure("pings_sent", "", float64(sent), "")
+	res.figure("pings_lost", "pings lost", float64(lost), text)
+}
+
+// settleTime is a time in which a device that is served and pings at that interval certainly has an answer.
+func settleTime(interval time.Duration) time.Duration { return max(2*time.Second, 3*interval) }
+
+// silent returns the devices that have no answer to any ping from some time on.
+func silent(devices []*fleetDevice, since time.Duration) []*fleetDevice {
+	return those(devices, func(d record) bool { return d.answered < since })
+}

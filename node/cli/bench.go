@@ -1,0 +1,198 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/signal"
+	"slices"
+	"sync"
+	"syscall"
+
+	"github.com/urfave/cli/v2"
+
+	"gatemesh/bench"
+	"gatemesh/node/api"
+)
+
+// benchGateway is the hidden command that a run starts its own gateways with.
+const benchGateway = "own-gateway"
+
+func benchCommand() *cli.Command {
+	kind := func(name, usage, description string, flags ...cli.Flag) *cli.Command {
+		return &cli.Command{Name: name, Usage: usage, Description: description, Flags: slices.Concat(flags, benchFlags(name)), Action: benchRun}
+	}
+	return &cli.Command{
+		Name: "bench", Usage: "measure a cluster with many WireGuard devices",
+		Description: "It starts gateways of its own on this machine, without privileges, and deletes them afterwards. With --running,\n" +
+			"--socket or --server it loads a running cluster instead: it says what it would do there, and does it with --yes.\n" +
+			"The devices that it adds are removed again, also after Ctrl-C. See docs/bench.md.",
+		Subcommands: []*cli.Command{
+			kind(bench.Connect, "how soon devices are served that all connect at once",
+				"As after a power cut. A device is served when its first ping is answered through the tunnel.",
+				devicesFlag(300), spanFlag("window", "1s", "within which all devices knock")),
+			kind(bench.Traffic, "throughput, loss and round-trip time",
+				"The devices ping their gateways at a steady rate, so the same load goes each way. Raise --rate until pings are lost.",
+				devicesFlag(100), spanFlag("duration", "10s", "of the load"),
+				&cli.Float64Flag{Name: "rate", Value: 100, Usage: "`MBIT` megabits a second that all devices send together"},
+				&cli.IntFlag{Name: "size", Value: 1280, Usage: "`BYTES` of each packet"}),
+			kind(bench.Failover, "how long devices are cut off when their gateway dies",
+				"It kills one of its own gateways while all devices ping. In a running cluster it asks you to stop one.",
+				outageFlags()...),
+			kind(bench.Drain, "what devices lose when their gateway is drained",
+				"It drains a gateway while all devices ping, and undoes that afterwards.", outageFlags()...),
+			kind(bench.Writes, "changes per second, and how soon all gateways have one",
+				"It changes the notes of devices: for half of the time one after the other, then with all writers at once.",
+				&cli.IntFlag{Name: "writers", Value: 128, Usage: "`N` requests at a time"}, spanFlag("duration", "10s", "of the load")),
+			{
+				Name: "clean", Usage: "remove the devices of a run that was killed", ArgsUsage: "RUN", Action: benchClean,
+				Description: "RUN is the name that the run has printed, with which the names of its devices begin: bench-abcdef.",
+			},
+			{Name: benchGateway, Hidden: true, Flags: upCommand().Flags, Action: func(c *cli.Context) error {
+				return bench.Tethered(c.Context, os.Stdin, c.String("data"), func(ctx context.Context) error {
+					c.Context = ctx
+					return up(c)
+				})
+			}},
+		},
+	}
+}
+
+func benchRun(c *cli.Context) (err error) {
+	cfg, err := benchConfig(c)
+	if err != nil {
+		return err
+	}
+	if err := bench.CheckFiles(cfg.Devices); err != nil {
+		return err
+	}
+	report := c.String("report")
+	if err := checkWritable(report); err != nil {
+		return api.Hintf("name a file in a directory that you may write to", "--report: %w", err)
+	}
+	var result *bench.Result
+	err = withProgress(c, func(ctx context.Context, p *bench.Progress) (err error) {
+		cfg.Progress = p
+		cluster, err := benchCluster(ctx, c, cfg)
+		if err != nil {
+			return err
+		}
+		result, err = bench.Run(ctx, cluster, cfg)
+		return errors.Join(err, cluster.Close())
+	})
+	if result != nil {
+		err = errors.Join(err, printBenchResult(c, result, report))
+	}
+	return err
+}
+
+// withProgress runs f, which has something to undo: neither a closed terminal nor a closed pipe ends the process.
+func withProgress(c *cli.Context, f func(context.Context, *bench.Progress) error) error {
+	signal.Ignore(syscall.SIGPIPE)
+	ctx := c.Context
+	if !signal.Ignored(syscall.SIGHUP) { // as by nohup
+		var stop func()
+		ctx, stop = signal.NotifyContext(ctx, syscall.SIGHUP)
+		defer stop()
+	}
+	p := bench.NewProgress(c.App.ErrWriter, terminalWidth(c.App.ErrWriter))
+	showing, stop := context.WithCancel(context.WithoutCancel(ctx))
+	var shown sync.WaitGroup
+	defer shown.Wait()
+	defer stop()
+	shown.Go(func() { p.Run(showing) })
+	return f(ctx, p)
+}
+
+// namesCluster reports whether a run is for a running cluster. --gateways overrides the environment.
+func namesCluster(c *cli.Context) bool {
+	inEnvironment := c.String(serverFlag.Name) != "" || c.String(socketFlag.Name) != ""
+	return c.Bool("running") || hasFlag(c, serverFlag) || hasFlag(c, socketFlag) || inEnvironment && !c.IsSet("gateways")
+}
+
+func benchCluster(ctx context.Context, c *cli.Context, cfg bench.Config) (*bench.Cluster, error) {
+	if !namesCluster(c) {
+		program, err := os.Executable()
+		if err != nil {
+			return nil, fmt.Errorf("find this program to start gateways: %w", err)
+		}
+		return bench.Start(ctx, []string{program, "bench", benchGateway}, c.Int("gateways"), cfg.Devices, cfg.Progress)
+	}
+	cluster, err := reachCluster(ctx, c)
+	if err != nil || c.Bool("yes") {
+		return cluster, err
+	}
+	fmt.Fprint(c.App.ErrWriter, bench.Describe(cfg, cluster))
+	own := "leave --running, --server and --socket out"
+	if !c.Bool("running") && !hasFlag(c, serverFlag) && !hasFlag(c, socketFlag) {
+		own = "the environment names this one, so add --gateways 3"
+	}
+	return nil, api.Hintf("add --yes to do that; for a cluster of its own "+own, "nothing was done: this cluster is not the benchmark's own")
+}
+
+func reachCluster(ctx context.Context, c *cli.Context) (*bench.Cluster, error) {
+	dial, err := newDialer(c)
+	if err != nil {
+		return nil, err
+	}
+	return bench.Reach(ctx, dial, isRemote(c))
+}
+
+// checkWritable fails now rather than after the run, and leaves what is at path as it is.
+func checkWritable(path string) error {
+	if path == "" {
+		return nil
+	}
+	_, missing := os.Lstat(path)
+	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE, 0o666) //nolint:gosec // the user names it
+	if err != nil {
+		return err
+	}
+	if err = f.Close(); missing != nil {
+		err = cmp.Or(err, os.Remove(path))
+	}
+	return err
+}
+
+func printBenchResult(c *cli.Context, r *bench.Result, report string) (err error) {
+	if c.Bool("json") {
+		err = printJSON(c.App.Writer, r)
+	} else {
+		fmt.Fprintln(c.App.ErrWriter)
+		_, err = fmt.Fprint(c.App.Writer, r.Text())
+	}
+	switch {
+	case report != "":
+		if err := os.WriteFile(report, []byte(r.HTML()), 0o666); err != nil { //nolint:gosec // it has no secrets
+			return fmt.Errorf("write the report: %w", err)
+		}
+		fmt.Fprintf(c.App.ErrWriter, "\nThe report is in %s; open it in a browser.\n", report)
+	case !c.Bool("json") && r.Failure == "":
+		fmt.Fprintln(c.App.ErrWriter, "\nFor a page with charts add --report bench.html.")
+	}
+	return err
+}
+
+func benchClean(c *cli.Context) error {
+	run, err := oneArg(c)
+	if err != nil {
+		return err
+	}
+	if !bench.IsRun(run) {
+		return usagef("%.64q is not the name of a run, such as bench-abcdef", run)
+	}
+	var removed int
+	err = withProgress(c, func(ctx context.Context, p *bench.Progress) error {
+		cluster, err := reachCluster(ctx, c)
+		if err == nil {
+			removed, err = bench.Clean(ctx, cluster, run, p)
+		}
+		return err
+	})
+	if err == nil {
+		_, err = fmt.Fprintln(c.App.Writer, "removed", count(removed, "device"))
+	}
+	return err
+}
