@@ -25,7 +25,7 @@ func CheckFiles(devices int) error {
 // Describe says what a run would do to a cluster that is in use.
 func Describe(cfg Config, c *Cluster) string {
 	var b strings.Builder
-	fmt.Fprintf(&b, "Gateway %s is in a cluster of %s with %s, of which %d are connected. There this run would:\n",
+	fmt.Fprintf(&b, "Gateway %s is in a cluster of %s with %s, %d connected. There this run would:\n",
 		c.status.Gateway, count(c.status.Gateways, "gateway"), count(c.status.Devices, "device"), c.status.Sessions)
 	step := func(format string, args ...any) { fmt.Fprintf(&b, "  - "+format+"\n", args...) }
 	step("add %s with the tag %s", count(cfg.Devices, "device"), tag)

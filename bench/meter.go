@@ -112,6 +112,10 @@ func (r *run) end(ctx context.Context) {
 		res.Generator.Unsent = 100 * float64(skipped) / float64(m.due.Load())
 	}
 	for _, g := range r.members {
+		if g.State != api.Alive {
+			res.Notes = append(res.Notes, fmt.Sprintf("Gateway %s took no part: it had %s before the run.", g.Name, g.State))
+			continue
+		}
 		load := Gateway{Name: g.Name}
 		if before, ok := m.before.gateways[g.Name]; ok && after.gateways[g.Name] >= max(before, 1) { // else it has died or restarted
 			load.CPU = new((after.gateways[g.Name] - before).Seconds())

@@ -70,11 +70,6 @@ func (r *run) writes(ctx context.Context) error {
 	res.figure("writes", "", float64(w.done.Load()), "")
 	res.figure("writes_failed", "changes failed", float64(w.failed.Load()), fmt.Sprintf("%d of %d", w.failed.Load(), w.failed.Load()+w.done.Load()))
 	res.Timeline = r.timeline("changes per second", &w.times, stopped.Sub(r.fleet.epoch))
-	for _, g := range r.members {
-		if g.State != api.Alive {
-			res.Notes = append(res.Notes, fmt.Sprintf("Gateway %s has %s before the run, and was not waited for.", g.Name, g.State))
-		}
-	}
 	if last := w.lastFailure.Load(); last != nil {
 		return r.shortfall("%s failed, the last with: %v", count(int(w.failed.Load()), "change"), *last)
 	}

@@ -2,11 +2,11 @@ package client
 
 import (
 	"crypto/cipher"
-	"crypto/ecdh"
 	"crypto/hmac"
 	"crypto/rand"
 	"hash"
 
+	"github.com/cloudflare/circl/dh/x25519"
 	"golang.org/x/crypto/blake2s"
 	"golang.org/x/crypto/chacha20poly1305"
 )
@@ -14,7 +14,7 @@ import (
 // KeyPair is an X25519 key.
 type KeyPair struct {
 	Public  [32]byte
-	private *ecdh.PrivateKey
+	private x25519.Key
 }
 
 // NewKeyPair returns a random key.
@@ -26,14 +26,18 @@ func NewKeyPair() KeyPair {
 
 // KeyPairOf returns the pair of a private key.
 func KeyPairOf(private [32]byte) KeyPair {
-	k := must(ecdh.X25519().NewPrivateKey(private[:]))
-	return KeyPair{[32]byte(k.PublicKey().Bytes()), k}
+	k := KeyPair{private: private}
+	x25519.KeyGen((*x25519.Key)(&k.Public), &k.private)
+	return k
 }
 
 // shared returns the secret with a public key, or nil if that is of low order.
 func (k *KeyPair) shared(public []byte) []byte {
-	secret, _ := k.private.ECDH(must(ecdh.X25519().NewPublicKey(public)))
-	return secret
+	var secret x25519.Key
+	if !x25519.Shared(&secret, &k.private, (*x25519.Key)(public)) {
+		return nil
+	}
+	return secret[:]
 }
 
 // noise is the symmetric state of Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s.
