@@ -3,6 +3,9 @@ package vpn
 import (
 	"context"
 	"log/slog"
+	"runtime"
+	"slices"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -30,8 +33,9 @@ func (g *Gateway) movePackets(ctx context.Context, group *errgroup.Group) {
 			level = slog.LevelInfo // the kernel is too old
 		}
 	}
+	offers := g.startHelpers(ctx, group, min(runtime.GOMAXPROCS(0)-1, maxHelpers))
 	for _, q := range queues {
-		group.Go(func() error { return g.transmitSupers(ctx, q) })
+		group.Go(func() error { return g.transmitSupers(ctx, q, offers) })
 	}
 	if len(queues) == 0 {
 		group.Go(func() error { return g.transmit(ctx) })
@@ -42,7 +46,7 @@ func (g *Gateway) movePackets(ctx context.Context, group *errgroup.Group) {
 		sockets, families = bind.SegmentSockets()
 	}
 	for i, s := range sockets {
-		group.Go(func() error { return g.receiveSegments(ctx, s, writerOf(queues, i/families, mergesUDP)) })
+		group.Go(func() error { return g.receiveSegments(ctx, s, writerOf(queues, i/families, mergesUDP), offers) })
 	}
 	if len(sockets) == 0 {
 		for i, receive := range g.receive {
@@ -61,8 +65,8 @@ func writerOf(queues []tun.Queue, i int, udp bool) *tun.BatchWriter {
 }
 
 // receiveSegments is receiveFrom for a socket that merges datagrams.
-func (g *Gateway) receiveSegments(ctx context.Context, socket udp.Socket, out *tun.BatchWriter) error {
-	batch := udp.NewSegments()
+func (g *Gateway) receiveSegments(ctx context.Context, socket udp.Socket, out *tun.BatchWriter, offers chan<- *part) error {
+	batch, t := udp.NewSegments(), &team{offers: offers}
 	r := &receiver{g: g, super: out}
 	pause := backoff{log: g.cfg.Log}
 	for {
@@ -75,21 +79,40 @@ func (g *Gateway) receiveSegments(ctx context.Context, socket udp.Socket, out *t
 		}
 		pause.succeeded()
 		now := g.now()
-		for _, s := range batch[:n] {
-			for b := s.Buffer[:s.N]; len(b) > 0; {
-				m := b[:min(s.Size, len(b))]
-				b = b[len(m):]
-				r.datagram(m, len(m), s.From, now)
-			}
-		}
-		r.flush(now)
+		r.receiveBatch(t, batch[:n], now)
+		t.worked(now, g.now())
+	}
+}
+
+// receiveBatch handles the buffers of one read.
+func (r *receiver) receiveBatch(t *team, batch []udp.Segments, now time.Duration) {
+	bytes := 0
+	for i := range batch {
+		bytes += batch[i].N
+	}
+	if t.shares() && bytes >= minShared {
+		r.receiveShared(t, batch, now)
+		return
+	}
+	for i := range batch {
+		r.segments(&batch[i], now)
+	}
+	r.flush(now)
+}
+
+// segments handles the datagrams of one buffer.
+func (r *receiver) segments(s *udp.Segments, now time.Duration) {
+	for b := s.Buffer[:s.N]; len(b) > 0; {
+		m := b[:min(s.Size, len(b))]
+		b = b[len(m):]
+		r.datagram(m, len(m), s.From, now)
 	}
 }
 
 // transmitSupers is transmit for a queue of super-packets. Packets that are available at once are sent together.
-func (g *Gateway) transmitSupers(ctx context.Context, q tun.Queue) error {
+func (g *Gateway) transmitSupers(ctx context.Context, q tun.Queue, offers chan<- *part) error {
 	in := make([]byte, tun.VnetSize+1<<16)
-	t := &superTransmitter{transmitter: transmitter{g: g}, buffer: make([]byte, sealBuffer)}
+	t := &superTransmitter{transmitter: transmitter{g: g, team: team{offers: offers}}, buffer: make([]byte, sealBuffer)}
 	pause := backoff{log: g.cfg.Log}
 	for {
 		n, err := q.ReadSuper(in, len(t.sizes) == 0)
@@ -116,6 +139,7 @@ type superTransmitter struct {
 	used     int
 	packets  [][]byte
 	sizes    []int
+	began    time.Duration // when the first packet was read
 }
 
 // take splits a packet with its vnet header.
@@ -129,6 +153,9 @@ func (t *superTransmitter) take(b []byte) {
 		if t.used+room > len(t.buffer) {
 			t.flush()
 		}
+		if t.used == 0 {
+			t.began = t.g.now()
+		}
 		slot := t.buffer[t.used : t.used+room : t.used+room]
 		t.splitter.Next(slot[headerSize:][:n])
 		t.packets, t.sizes = append(t.packets, slot), append(t.sizes, n)
@@ -138,6 +165,15 @@ func (t *superTransmitter) take(b []byte) {
 
 // flush seals and sends the collected packets.
 func (t *superTransmitter) flush() {
+	if t.used == 0 {
+		return
+	}
 	t.sendBatch(t.packets, t.sizes, t.g.now())
+	t.team.worked(t.began, t.g.now())
 	t.packets, t.sizes, t.used = t.packets[:0], t.sizes[:0], 0
+	size := sealBuffer
+	if t.team.shares() {
+		size = maxParts * partSize
+	}
+	t.buffer = slices.Grow(t.buffer[:0], size)[:size]
 }

@@ -52,20 +52,40 @@ func (kp *keypair) stale(now time.Duration) bool {
 	return kp.sealer.next.Load()+counterMargin > kp.sealer.limit.Load() || kp.initiator && now-kp.created > RekeyAfterTime
 }
 
-// erase overwrites both keys, after packets that are being sealed or opened.
+// erase overwrites both keys, after packets that are being sealed or opened. A part erases its own copy when it has run.
 func (kp *keypair) erase() {
 	kp.sealer.erase()
 	kp.opener.erase()
 }
 
+// keyMutex is a mutex that counts how often somebody had to wait for it.
+type keyMutex struct {
+	sync.Mutex
+	waits atomic.Uint32
+}
+
+func (m *keyMutex) Lock() {
+	if !m.TryLock() {
+		m.waits.Add(1)
+		m.Mutex.Lock()
+	}
+}
+
+// countWaits moves the waits so far to a counter of the gateway.
+func (m *keyMutex) countWaits(to *atomic.Uint64) {
+	if m.waits.Load() != 0 {
+		to.Add(uint64(m.waits.Swap(0)))
+	}
+}
+
 // sealer is the sending half of a keypair. One mutex covers choosing a counter, sealing with it and erasing the key, so
 // that no counter is used twice.
 type sealer struct {
-	remote uint32        // receiver index in messages to the device
 	next   atomic.Uint64 // counter of the next message; written under mu
 	limit  atomic.Uint64 // first counter that this gateway must not use; written under mu
+	remote uint32        // receiver index in messages to the device
 
-	mu             sync.Mutex  // guards the fields below
+	mu             keyMutex    // guards the fields below
 	aead           cipher.AEAD // nil: erased
 	nonce          [chacha20poly1305.NonceSize]byte
 	counters       counterRange
@@ -83,12 +103,34 @@ func (s *sealer) seal(b []byte, n int) ([]byte, bool) {
 		return nil, false
 	}
 	s.next.Store(counter + 1)
-	le.PutUint32(b, typeTransport)
-	le.PutUint32(b[4:], s.remote)
-	le.PutUint64(b[8:], counter)
+	s.putHeader(b, counter)
 	le.PutUint64(s.nonce[4:], counter)
 	s.aead.Seal(b[headerSize:headerSize], s.nonce[:], b[headerSize:headerSize+n], nil)
 	return b[:headerSize+n+tagSize], true
+}
+
+func (s *sealer) putHeader(b []byte, counter uint64) {
+	le.PutUint32(b, typeTransport)
+	le.PutUint32(b[4:], s.remote)
+	le.PutUint64(b[8:], counter)
+}
+
+// reserve gives each message a header with a counter of its own, and copies the key, with which the caller seals each
+// once. It does nothing and returns false where seal would refuse one of them.
+func (s *sealer) reserve(messages [][]byte, key *Key) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	first, raw := s.next.Load(), aeadKey(s.aead)
+	end := first + uint64(len(messages))
+	if raw == nil || s.stopped || end > s.limit.Load() {
+		return false
+	}
+	s.next.Store(end)
+	for i, m := range messages {
+		s.putHeader(m, first+uint64(i))
+	}
+	*key = *raw
+	return true
 }
 
 // exportKey returns the key with the next subrange of its counters, which this gateway never uses from now on. If stop
@@ -135,11 +177,11 @@ func (s *sealer) erase() {
 
 // opener is the receiving half of a keypair.
 type opener struct {
-	mu         sync.Mutex  // guards the fields below
-	aead       cipher.AEAD // nil: erased
+	mu         keyMutex // guards the fields below
 	nonce      [chacha20poly1305.NonceSize]byte
-	minCounter uint64 // lower ones are refused
-	top        uint64 // one above the greatest accepted counter
+	aead       cipher.AEAD // nil: erased
+	minCounter uint64      // lower ones are refused
+	top        uint64      // one above the greatest accepted counter
 	window     window
 }
 
@@ -167,11 +209,32 @@ func (o *opener) open(m []byte) ([]byte, openResult) {
 	if err != nil {
 		return nil, forged
 	}
-	if counter < o.minCounter || !o.window.ValidateCounter(counter, RejectAfterMessages) {
+	if !o.fresh(counter) {
 		return nil, replayed
 	}
-	o.top = max(o.top, counter+1)
 	return plain, opened
+}
+
+// accept is the rest of open for a message that has proven authentic under a copy of the key.
+func (o *opener) accept(m []byte) openResult {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	switch {
+	case o.aead == nil:
+		return erased
+	case !o.fresh(le.Uint64(m[8:])):
+		return replayed
+	}
+	return opened
+}
+
+// fresh reports whether the counter of an authentic message is new, and records it. Called with mu held.
+func (o *opener) fresh(counter uint64) bool {
+	if counter < o.minCounter || !o.window.ValidateCounter(counter, RejectAfterMessages) {
+		return false
+	}
+	o.top = max(o.top, counter+1)
+	return true
 }
 
 // authentic reports whether a transport message was sealed under this key. It destroys the message.

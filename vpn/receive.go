@@ -137,7 +137,13 @@ func (r *receiver) transport(m []byte, from conn.Endpoint, now time.Duration) {
 		}
 		return
 	}
-	kp, plain, result := r.open(kp, m, now)
+	kp, result := r.open(kp, m, now)
+	r.opened(kp, m, result, from, now)
+}
+
+// opened counts a message that did not open, or routes its packet.
+func (r *receiver) opened(kp *keypair, m []byte, result openResult, from conn.Endpoint, now time.Duration) {
+	g := r.g
 	switch result {
 	case opened:
 	case erased:
@@ -165,7 +171,7 @@ func (r *receiver) transport(m []byte, from conn.Endpoint, now time.Duration) {
 	if !kp.confirmed.Load() {
 		g.confirmKeypair(kp, newEndpoint(unmapEndpoint(from)))
 	}
-	if len(plain) == 0 {
+	if len(m) == keepaliveSize {
 		return
 	}
 	r.data = true
@@ -178,7 +184,7 @@ func (r *receiver) transport(m []byte, from conn.Endpoint, now time.Duration) {
 
 // open opens m in place under kp or another keypair with the same receiver index. A failed attempt destroys the
 // message, so all but the last are made on a copy.
-func (r *receiver) open(kp *keypair, m []byte, now time.Duration) (*keypair, []byte, openResult) {
+func (r *receiver) open(kp *keypair, m []byte, now time.Duration) (*keypair, openResult) {
 	for next := kp.nextSameIndex(); next != nil; kp, next = next, next.nextSameIndex() {
 		if kp.expired(now) {
 			continue
@@ -186,14 +192,15 @@ func (r *receiver) open(kp *keypair, m []byte, now time.Duration) (*keypair, []b
 		r.spare = append(r.spare[:0], m...)
 		plain, result := kp.opener.open(r.spare)
 		if result == opened || result == replayed {
-			return kp, m[headerSize : headerSize+copy(m[headerSize:], plain)], result
+			copy(m[headerSize:], plain)
+			return kp, result
 		}
 	}
 	if kp.expired(now) {
-		return kp, nil, erased
+		return kp, erased
 	}
-	plain, result := kp.opener.open(m)
-	return kp, plain, result
+	_, result := kp.opener.open(m)
+	return kp, result
 }
 
 // finishRun does once per run of messages what every authenticated message requires.
@@ -206,6 +213,7 @@ func (r *receiver) finishRun(now time.Duration) {
 	default:
 		r.heardDevice(now)
 	}
+	r.run.opener.mu.countWaits(&r.g.count.lockWaits)
 	r.run, r.from, r.bytes, r.count, r.data = nil, nil, 0, 0, false
 }
 

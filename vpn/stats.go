@@ -64,6 +64,9 @@ type Stats struct {
 	UnknownIndexDropped uint64 // of UnknownIndex, not reported because there were too many
 	RequestsDropped     uint64 // initiations not sent because too many waited for a worker
 
+	Helped    uint64 // transport messages that were sealed or opened on another core, for a saturated one
+	LockWaits uint64 // times that a goroutine waited for a key of a session, because another one was using it
+
 	UnderLoad time.Duration // time during which unknown addresses needed a cookie
 }
 
@@ -81,6 +84,7 @@ type counters struct {
 	exports, imports, importsRefused, takenOver                                            atomic.Uint64
 	forwarded, paused, transportInjected, unknownIndexDropped                              atomic.Uint64
 	sendErrors, receiveErrors, readErrors, writeErrors                                     atomic.Uint64
+	helped, lockWaits                                                                      atomic.Uint64
 }
 
 // Stats returns the counters. It may be called at any time.
@@ -104,5 +108,6 @@ func (g *Gateway) Stats() Stats {
 		Forwarded: c.forwarded.Load(), Paused: c.paused.Load(), TransportInjected: c.transportInjected.Load(), UnknownIndexDropped: c.unknownIndexDropped.Load(),
 		Fenced: c.fenced.Load(), SendErrors: c.sendErrors.Load(), ReceiveErrors: c.receiveErrors.Load(),
 		ReadErrors: c.readErrors.Load(), WriteErrors: c.writeErrors.Load(), RequestsDropped: c.requestsDropped.Load(),
+		Helped: c.helped.Load(), LockWaits: c.lockWaits.Load(),
 	}
 }

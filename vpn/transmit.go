@@ -20,8 +20,9 @@ const (
 
 // transmitter is the state of one transmitting goroutine.
 type transmitter struct {
-	g   *Gateway
-	out [][]byte // sealed messages of the current run
+	g    *Gateway
+	out  [][]byte // sealed messages of the current run
+	team team
 	unreachables
 }
 
@@ -115,6 +116,10 @@ func (t *transmitter) sendRun(p *peer, buffers [][]byte, sizes []int, now time.D
 		return
 	}
 	kp := p.current.Load()
+	if t.team.shares() && kp.usable(now) && worthSharing(sizes) {
+		n := t.sendShared(p, kp, buffers, sizes, now)
+		buffers, sizes = buffers[n:], sizes[n:]
+	}
 	bytes := 0
 	t.out = t.out[:0]
 	for i, b := range buffers {
@@ -140,11 +145,16 @@ func (t *transmitter) sendRun(p *peer, buffers [][]byte, sizes []int, now time.D
 	}
 }
 
-// sealPacket pads the packet of n bytes at b[headerSize:], as far as b has room, and seals it in place.
+// sealPacket pads the packet of n bytes at b[headerSize:] and seals it in place.
 func sealPacket(kp *keypair, b []byte, n, mtu int) ([]byte, bool) {
+	return kp.sealer.seal(b, pad(b, n, mtu))
+}
+
+// pad pads the packet of n bytes at b[headerSize:], as far as b has room beside the tag, and returns its new size.
+func pad(b []byte, n, mtu int) int {
 	size := min(padded(n, mtu), len(b)-headerSize-tagSize)
 	clear(b[headerSize+n : headerSize+size])
-	return kp.sealer.seal(b, size)
+	return size
 }
 
 // sendData sends transport messages to the confirmed address and does once for all of them what every authenticated
@@ -163,6 +173,9 @@ func (g *Gateway) sendData(p *peer, kp *keypair, messages [][]byte, bytes int, d
 		if at := p.timers.dataSent(now); at != 0 {
 			g.schedule.at(p, at)
 		}
+	}
+	if kp != nil {
+		kp.sealer.mu.countWaits(&g.count.lockWaits)
 	}
 	if kp == nil || kp.stale(now) {
 		g.requestHandshake(p, now)

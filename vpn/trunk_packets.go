@@ -64,6 +64,7 @@ func (t *transmitter) sendTrunk(to *trunk, buffers [][]byte, sizes []int, now ti
 			to.awaited.Store(int64(now))
 		}
 		g.sendSealed(m.peer, t.out)
+		kp.sealer.mu.countWaits(&g.count.lockWaits)
 	}
 	if detoured+dropped > 0 {
 		to.detoured.Add(detoured)

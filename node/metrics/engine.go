@@ -33,6 +33,8 @@ func (out sink) packets(s vpn.Stats) {
 	out.count("forwarded_packets_total", "Packets passed to the gateway that a device was just handed over to.", s.Forwarded)
 	out.count("unreachable_errors_total", "ICMP errors about packets for an address without a session.", s.Unreachable)
 	out.count("ignored_strays_total", "Messages of unknown sessions whose owner was not looked for: too many came.", s.UnknownIndexDropped)
+	out.count("helped_packets_total", "Transport messages that were sealed or opened on another core, for a saturated one.", s.Helped)
+	out.count("lock_waits_total", "Times that one core waited for a key of a session that another was using.", s.LockWaits)
 	out.count("pinhole_keepalives_total", "Keepalives of devices that have this gateway as a backup.", s.PinholeKeepalives)
 }
 

@@ -1,0 +1,343 @@
+package vpn
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"net/netip"
+	"runtime"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+	"golang.org/x/sync/errgroup"
+	"golang.zx2c4.com/wireguard/conn"
+	wgtun "golang.zx2c4.com/wireguard/tun"
+
+	"gatemesh/vpn/udp"
+	"gatemesh/vpn/vpntest"
+)
+
+const (
+	heavySize = 1420 // of the packets of a heavy device
+	perPart   = partSize / (headerSize + heavySize + tagSize)
+)
+
+var heavyAddr = netip.MustParseAddr("10.0.0.9")
+
+// helpedTeam returns a team that shares with n helpers whatever its load; with 0 it never does.
+func helpedTeam(tb testing.TB, g *Gateway, n int) team {
+	ctx, cancel := context.WithCancel(context.Background())
+	var group errgroup.Group
+	tb.Cleanup(func() { cancel(); group.Wait() })
+	return team{offers: g.startHelpers(ctx, &group, n), load: load{shares: true}}
+}
+
+type writeFuncTUN struct {
+	wgtun.Device
+	write func(packet []byte)
+}
+
+func (t writeFuncTUN) Write(packets [][]byte, offset int) (int, error) {
+	for _, p := range packets {
+		t.write(p[offset:])
+	}
+	runtime.Gosched() // helpers get their turn on one core, too
+	return len(packets), nil
+}
+
+// numbered is a packet that carries n at both ends.
+func numbered(src, dst string, n, size int) []byte {
+	p := udpPacket(src, dst, 1, 7, size-28)
+	be.PutUint32(p[28:], uint32(n))
+	be.PutUint32(p[size-4:], uint32(n))
+	return p
+}
+
+// fillBuffer seals a buffer's worth of packets, numbered from n.
+func fillBuffer(s *udp.Segments, far *keypair, n int, from conn.Endpoint) {
+	s.Size, s.N, s.From = headerSize+heavySize+tagSize, 0, from
+	for i := range perPart {
+		b := s.Buffer[s.N:][:s.Size]
+		sealPacket(far, b, copy(b[headerSize:], numbered("10.0.0.9", "192.168.0.1", n+i, heavySize)), defaultMTU)
+		s.N += s.Size
+	}
+}
+
+// nextKeys gives a device an unconfirmed keypair, and returns its far end.
+func nextKeys(g *Gateway, p *peer) *keypair {
+	local, _ := g.indices.reserve()
+	a, _ := vpntest.NewKey()
+	b, _ := vpntest.NewKey()
+	kp := newKeypair(p, g.identities.current(), &keys{send: b, receive: a, local: local, remote: 7}, g.now(), false)
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	g.eraseKeypairs(p.next)
+	p.next = kp
+	g.indices.put(kp)
+	return newKeypair(nil, nil, &keys{send: a, receive: b, local: 7, remote: local}, g.now(), true)
+}
+
+// roughUpload receives batches with replays, forgeries, new addresses and new keys, the same in each call. It returns
+// what the gateway has made of them.
+func roughUpload(t *testing.T, helpers int) (story []string, stats Stats) {
+	g := idle(t)
+	p, far := live(t, g, heavyAddr)
+	discardEdges(g)
+	var dev wgtun.Device = writeFuncTUN{g.tun(), func(packet []byte) {
+		n := int(be.Uint32(packet[28:]))
+		story = append(story, fmt.Sprint(n, bytes.Equal(packet, numbered("10.0.0.9", "192.168.0.1", n, heavySize))))
+	}}
+	g.dev.Store(&dev)
+	r, team, batch := &receiver{g: g}, helpedTeam(t, g, helpers), udp.NewSegments()
+	random, port := rand.New(rand.NewPCG(1, 2)), uint16(9)
+	from := func(port uint16) conn.Endpoint {
+		return &vpntest.Endpoint{AddrPort: netip.AddrPortFrom(netip.MustParseAddr("203.0.113.1"), port)}
+	}
+	for round := range 40 {
+		next := far
+		if round%4 == 3 {
+			next = nextKeys(g, p)
+		}
+		for i := range batch {
+			if i == round%len(batch) {
+				far = next
+			}
+			s := &batch[i]
+			fillBuffer(s, far, (round*len(batch)+i)*perPart, from(port))
+			switch at := random.IntN(perPart) * s.Size; random.IntN(10) {
+			case 0: // it must not move the replay window
+				le.PutUint64(s.Buffer[at+8:], 1<<40)
+			case 1:
+				copy(s.Buffer[at:][:s.Size], s.Buffer)
+			case 2: // it must not move the device
+				s.N, s.From = copy(s.Buffer, batch[max(i, 1)-1].Buffer[:s.N]), from(666)
+			case 3:
+				port++
+				s.From = from(port)
+			case 4:
+				s.Buffer[at] = 9
+			case 5:
+				s.N -= s.Size - 5
+			}
+		}
+		r.receiveBatch(&team, batch, g.now())
+		story = append(story, fmt.Sprint(p.endpoint.Load().addr, p.current.Load().local == far.sealer.remote))
+	}
+	for _, part := range team.parts {
+		if *part.key != (Key{}) {
+			t.Error("a part has kept its key")
+		}
+	}
+	return story, g.Stats()
+}
+
+func TestHelpersChangeNothingInAnUpload(t *testing.T) {
+	want, alone := roughUpload(t, 0)
+	got, helped := roughUpload(t, 3)
+	if alone.Helped != 0 || helped.Helped == 0 || alone.Forged == 0 || alone.Replayed == 0 || alone.Malformed == 0 || len(want) < 10000 {
+		t.Fatalf("%d packets; alone %+v; helped %d", len(want), alone, helped.Helped)
+	}
+	helped.Helped = 0
+	if diff := cmp.Diff(alone, helped); diff != "" || !slices.Equal(got, want) {
+		t.Error(diff, cmp.Diff(want, got))
+	}
+}
+
+// A message that was opened under a copy of the key counts only if the keys still exist.
+func TestErasedKeysAcceptNothing(t *testing.T) {
+	g := idle(t)
+	p, far := live(t, g, heavyAddr)
+	written := 0
+	var dev wgtun.Device = writeFuncTUN{g.tun(), func([]byte) { written++; g.endSession(p, true) }}
+	g.dev.Store(&dev)
+	team, batch := helpedTeam(t, g, 3), udp.NewSegments()
+	for i := range batch {
+		fillBuffer(&batch[i], far, 0, p.endpoint.Load())
+	}
+	(&receiver{g: g}).receiveBatch(&team, batch, g.now())
+	if s := g.Stats(); written != perPart || s.Expired != uint64((len(batch)-1)*perPart) {
+		t.Errorf("%d packets written; %+v", written, s)
+	}
+}
+
+func TestHelpersLeaveProxiedMessagesAlone(t *testing.T) {
+	p := newIdleProxy(t)
+	_, far := live(t, p.g, heavyAddr)
+	team, batch := helpedTeam(t, p.g, 3), udp.NewSegments()
+	far.sealer.aead = newAEAD(&Key{1}) // the owner has drawn the same index
+	for i := range batch {
+		fillBuffer(&batch[i], far, 0, proxiedAddr)
+	}
+	p.sent = nil
+	(&receiver{g: p.g}).receiveBatch(&team, batch, p.g.now())
+	if len(p.sent) != len(batch)*perPart {
+		t.Errorf("%d messages were passed on", len(p.sent))
+	}
+}
+
+// download is a transmitter with helpers, whose device checks what it gets.
+type download struct {
+	transmitter
+	peer    *peer
+	buffers [][]byte
+	sizes   []int
+	sent    int
+	got     []int
+	onSend  func()
+}
+
+func newDownload(t *testing.T) *download {
+	g := idle(t)
+	p, far := live(t, g, heavyAddr)
+	d := &download{transmitter: transmitter{g: g, team: helpedTeam(t, g, 3)}, peer: p, onSend: runtime.Gosched}
+	for range maxParts * perPart {
+		d.buffers, d.sizes = append(d.buffers, make([]byte, headerSize+heavySize+tagSize)), append(d.sizes, 0)
+	}
+	g.cfg.Bind = sendFuncBind{discardBind{g.cfg.Bind}, func(messages [][]byte) {
+		for _, m := range messages {
+			plain, result := far.opener.open(m) // it refuses a counter that was used before
+			if result != opened {
+				t.Errorf("message %d: result %d", le.Uint64(m[8:]), result)
+			} else if len(plain) > 0 {
+				n := int(be.Uint32(plain[28:]))
+				if want := d.packet(n); !bytes.Equal(plain, append(want, make([]byte, padded(len(want), defaultMTU)-len(want))...)) {
+					t.Errorf("packet %d has changed", n)
+				}
+				d.got = append(d.got, n)
+			}
+		}
+		if len(messages[0]) > keepaliveSize {
+			d.onSend()
+		}
+	}}
+	return d
+}
+
+func (d *download) packet(n int) []byte {
+	return numbered("192.168.0.1", "10.0.0.9", n, heavySize-n%47/46*(n%1000))
+}
+
+func (d *download) batch() {
+	for i, b := range d.buffers {
+		d.sizes[i] = copy(b[headerSize:], d.packet(d.sent))
+		d.sent++
+	}
+	d.sendBatch(d.buffers, d.sizes, d.g.now())
+}
+
+// check requires that the device has got the first n packets, in order.
+func (d *download) check(t *testing.T, n int) {
+	t.Helper()
+	if len(d.got) != n || !slices.IsSorted(d.got) || n > 0 && d.got[n-1] != n-1 {
+		t.Errorf("%d packets of %d; sorted: %v", len(d.got), n, slices.IsSorted(d.got))
+	}
+}
+
+func TestHelpersKeepADownloadInOrder(t *testing.T) {
+	d := newDownload(t)
+	var keepalives sync.WaitGroup
+	for range 20 {
+		keepalives.Go(func() { d.g.sendKeepalive(d.peer) })
+		d.batch()
+	}
+	keepalives.Wait()
+	if d.check(t, d.sent); d.g.Stats().Helped == 0 {
+		t.Error("no helper has sealed")
+	}
+}
+
+func TestHelpersKeepToTheCounters(t *testing.T) {
+	d := newDownload(t)
+	s := &d.peer.current.Load().sealer
+	s.setStopped(true)
+	d.batch()
+	d.check(t, 0)
+
+	const left = 2*perPart + 7
+	d.sent = 0
+	s.setStopped(false)
+	s.next.Store(s.limit.Load() - left)
+	d.batch()
+	if d.check(t, left); s.next.Load() != s.limit.Load() {
+		t.Errorf("counter %d, limit %d", s.next.Load(), s.limit.Load())
+	}
+}
+
+func TestHelpersKeepToTheSendDeadline(t *testing.T) {
+	d := newDownload(t)
+	d.onSend = func() { d.g.SetSendDeadline(time.Time{}) }
+	d.batch()
+	d.check(t, perPart)
+}
+
+func TestLockWaitsAreCounted(t *testing.T) {
+	g := idle(t)
+	p, far := live(t, g, heavyAddr)
+	discardEdges(g)
+	kp := p.current.Load()
+	m, _ := far.sealer.seal(make([]byte, keepaliveSize), 0)
+	for mu, use := range map[*keyMutex]func(){
+		&kp.sealer.mu: func() { g.sendKeepalive(p) },
+		&kp.opener.mu: func() {
+			(&receiver{g: g}).receiveBatch(new(team), []udp.Segments{{Buffer: m, N: len(m), Size: len(m), From: p.endpoint.Load()}}, g.now())
+		},
+	} {
+		var user sync.WaitGroup
+		mu.Lock()
+		user.Go(use)
+		for end := time.Now().Add(10 * time.Second); mu.waits.Load() == 0 && time.Now().Before(end); {
+			runtime.Gosched()
+		}
+		mu.Unlock()
+		user.Wait()
+	}
+	if g.sendKeepalive(p); g.Stats().LockWaits != 2 {
+		t.Errorf("%d waits", g.Stats().LockWaits)
+	}
+}
+
+// heavyUpload returns a function that receives a full batch of one device. It opens the same messages each time.
+func heavyUpload(tb testing.TB, helpers int) (*Gateway, func()) {
+	g := idle(tb)
+	p, far := live(tb, g, heavyAddr)
+	discardEdges(g)
+	r, team, batch, sealed := &receiver{g: g}, helpedTeam(tb, g, helpers), udp.NewSegments(), udp.NewSegments()
+	for i := range sealed {
+		fillBuffer(&sealed[i], far, 0, p.endpoint.Load())
+		batch[i].N, batch[i].Size, batch[i].From = sealed[i].N, sealed[i].Size, sealed[i].From
+	}
+	return g, func() {
+		for i := range batch {
+			copy(batch[i].Buffer, sealed[i].Buffer)
+		}
+		if whole := p.current.Load().opener.window.whole; whole != nil {
+			whole.Reset()
+		}
+		r.receiveBatch(&team, batch, g.now())
+	}
+}
+
+func TestSharingDoesNotAllocate(t *testing.T) {
+	g, receive := heavyUpload(t, 1)
+	if n := testing.AllocsPerRun(20, receive); n != 0 || g.Stats().RxPackets != 21*maxParts*perPart {
+		t.Errorf("%v allocations; %+v", n, g.Stats())
+	}
+}
+
+// BenchmarkHeavyUpload is a full batch of one device between edges that cost one copy. A helper needs an idle core.
+func BenchmarkHeavyUpload(b *testing.B) {
+	for _, helpers := range []int{0, 1, 3} {
+		b.Run(fmt.Sprint("helpers=", helpers), func(b *testing.B) {
+			g, receive := heavyUpload(b, helpers)
+			b.SetBytes(maxParts * perPart * heavySize)
+			for b.Loop() {
+				receive()
+			}
+			b.ReportMetric(float64(g.Stats().LockWaits)/float64(b.N), "lock-waits/op")
+		})
+	}
+}
