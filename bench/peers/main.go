@@ -9,6 +9,7 @@ import (
 	"os/signal"
 	"runtime"
 	"slices"
+	"strconv"
 	"strings"
 	"syscall"
 	"time"
@@ -60,8 +61,15 @@ func parse() (o options) {
 	flag.IntVar(&o.handshakes, "handshakes", 5000, "handshakes of one run, beside the first one of each device")
 	flag.DurationVar(&o.settle, "settle", 3*time.Second, "rest before memory is read")
 	flag.StringVar(&o.json, "json", "", "file for all samples; -: stdout, instead of the table")
-	flag.Parse()
 	o.devices = []int{1000, 10000}
+	flag.Func("devices", "measure handshakes and power cuts with this `number`, instead of 1,000 and 10,000", func(text string) error {
+		n, err := strconv.Atoi(text)
+		if o.devices = []int{n}; err != nil || n < 2*window || n > 1<<16-clientPort {
+			return fmt.Errorf("not between %d and %d", 2*window, 1<<16-clientPort)
+		}
+		return nil
+	})
+	flag.Parse()
 	o.programs = map[string]string{"gatemesh": *program, "last": *last}
 	o.only = slices.DeleteFunc(names(), func(name string) bool { return name == "last" && *last == "" })
 	if *only != "" {
