@@ -4,26 +4,12 @@ import (
 	"net/netip"
 	"slices"
 	"sync"
-	"sync/atomic"
-
-	"github.com/gaissmai/bart"
 )
 
-// allowedIPs finds the device that has an inner address (whitepaper §2, cryptokey routing). Readers take no lock: each
-// change publishes a new table, which shares all but the changed path with the old one.
+// allowedIPs finds the device that has an inner address (whitepaper §2, cryptokey routing). Readers take no lock.
 type allowedIPs struct {
-	table atomic.Pointer[bart.Table[*peer]]
-	mu    sync.Mutex // serializes writers
-}
-
-// lookup returns the device with the longest prefix that contains addr, or nil.
-func (a *allowedIPs) lookup(addr netip.Addr) *peer {
-	t := a.table.Load()
-	if t == nil {
-		return nil
-	}
-	p, _ := t.Lookup(addr)
-	return p
+	prefixTable[peer]
+	mu sync.Mutex // serializes writers
 }
 
 // insert assigns the prefixes to p, also if others have them.
@@ -35,32 +21,22 @@ func (a *allowedIPs) insertFree(p *peer, prefixes []netip.Prefix) { a.put(p, pre
 func (a *allowedIPs) put(p *peer, prefixes []netip.Prefix, take bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	t := a.table.Load()
-	if t == nil {
-		t = new(bart.Table[*peer])
-	}
 	for _, prefix := range prefixes {
-		if owner, ok := t.Get(prefix); !ok || take && owner != p {
-			t = t.InsertPersist(prefix, p)
+		if take || a.get(prefix) == nil {
+			a.set(prefix, p)
 		}
 	}
-	a.table.Store(t)
 }
 
 // remove removes those of the prefixes that p still has.
 func (a *allowedIPs) remove(p *peer, prefixes []netip.Prefix) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	t := a.table.Load()
-	if t == nil {
-		return
-	}
 	for _, prefix := range prefixes {
-		if owner, ok := t.Get(prefix); ok && owner == p {
-			t = t.DeletePersist(prefix)
+		if a.get(prefix) == p {
+			a.set(prefix, nil)
 		}
 	}
-	a.table.Store(t)
 }
 
 // canonical returns the valid prefixes, masked, IPv4-mapped ones as IPv4. If all are so already, it returns

@@ -45,7 +45,7 @@ const (
 func (g *Gateway) deviceHop(dst netip.Addr) hop {
 	p := g.allowed.lookup(dst)
 	if p == nil || p.paused.Load() && !p.transferred.Load() { // a transfer keeps its packets in order by itself
-		if t, ok := g.routes.owners.Load().Lookup(dst); ok {
+		if t := g.routes.owners.lookup(dst); t != nil {
 			return hop{kind: toTrunk, trunk: t}
 		}
 	}

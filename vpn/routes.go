@@ -11,11 +11,10 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// routes is what the packet path knows beyond the devices that are served here. Readers take no lock: each change
-// publishes a new table.
+// routes is what the packet path knows beyond the devices that are served here. Readers take no lock.
 type routes struct {
 	policy   atomic.Pointer[policy]
-	owners   atomic.Pointer[bart.Table[*trunk]] // addresses of devices at other gateways
+	owners   prefixTable[trunk] // addresses of devices at other gateways
 	networks atomic.Pointer[bart.Table[[]exit]]
 	resolver atomic.Pointer[resolver]
 
@@ -40,7 +39,6 @@ type resolver struct {
 
 func (r *routes) init() {
 	r.policy.Store(&policy{hairpin: true})
-	r.owners.Store(new(bart.Table[*trunk]))
 	r.networks.Store(new(bart.Table[[]exit]))
 	r.resolver.Store(new(resolver))
 }
@@ -65,34 +63,23 @@ type Owner struct {
 	Gateway  PartnerID // zero: none does
 }
 
-// cloneRatio is for how many prefixes a copy of the whole table costs as much as a copy of the paths to one device.
-const cloneRatio = 100
-
-// SetOwners applies changes, in their order. A session here that is not paused goes before them.
+// SetOwners applies changes. Of several for one prefix, packets see only the last. A session here that is not paused goes
+// before them.
 func (g *Gateway) SetOwners(changes ...Owner) {
+	last := make(map[netip.Prefix]*trunk, len(changes))
 	r := &g.routes
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	t := r.owners.Load()
-	cloned := len(changes) > t.Size()/cloneRatio
-	if cloned {
-		t = t.Clone()
-	}
 	for _, c := range changes {
 		for _, prefix := range canonical(c.Prefixes) {
-			switch none := c.Gateway == (PartnerID{}); {
-			case none && cloned:
-				t.Delete(prefix)
-			case none:
-				t = t.DeletePersist(prefix)
-			case cloned:
-				t.Insert(prefix, g.trunkTo(c.Gateway))
-			default:
-				t = t.InsertPersist(prefix, g.trunkTo(c.Gateway))
+			if last[prefix] = nil; c.Gateway != (PartnerID{}) {
+				last[prefix] = g.trunkTo(c.Gateway)
 			}
 		}
 	}
-	r.owners.Store(t)
+	for prefix, t := range last {
+		r.owners.set(prefix, t)
+	}
 }
 
 // Network is a range of addresses behind gateways.
