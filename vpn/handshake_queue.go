@@ -236,6 +236,18 @@ func (g *Gateway) takeHandshake() *handshakeMessage {
 	return d
 }
 
+// Waiting returns how many initiations from unknown addresses wait for a worker: most are sessions to come. It returns 0
+// during a flood.
+func (g *Gateway) Waiting() int {
+	q, now := g.handshakes, g.now()
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.doubt >= floodDoubt || now < q.loadedUntil {
+		return 0
+	}
+	return q.regular.size
+}
+
 // takeNeedCookie returns the next initiation to answer with a cookie; nil: none waits.
 func (q *handshakeQueue) takeNeedCookie() *handshakeMessage {
 	q.mu.Lock()

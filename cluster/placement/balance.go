@@ -25,7 +25,7 @@ const (
 type Load struct {
 	Node     cluster.Node
 	Sessions int           // reported
-	Pending  int           // devices sent to it that are not in its report yet
+	Pending  int           // devices on their way to it that are not in its report yet
 	Growth   float64       // sessions per second that it gets from others
 	Age      time.Duration // of the report
 	Capacity int           // maximum number of sessions that it wants; 0 or less: none
@@ -153,6 +153,9 @@ type PeerLoad struct {
 	counted  uint64    // devices from us that the report includes
 	sent     uint64    // devices that we sent, in the same count
 
+	told   int // see Told, with the devices sent since
+	toldAt time.Time
+
 	recent, before int       // devices sent in the current and the previous window of MaxLoadAge
 	windowStart    time.Time // start of the current window
 }
@@ -162,7 +165,12 @@ func (o *PeerLoad) Sent(at time.Time) {
 	o.moveWindow(at)
 	o.sent++
 	o.recent++
+	o.told++
 }
+
+// Told takes what the peer itself counts when it places a device: its sessions and those about to begin. Without
+// it each gateway would seem to itself the most loaded one in a storm, and all would pass their devices to each other.
+func (o *PeerLoad) Told(at time.Time, load int) { o.told, o.toldAt = load, at }
 
 // moveWindow starts a new window when the current one is over.
 func (o *PeerLoad) moveWindow(at time.Time) {
@@ -199,6 +207,10 @@ func (o *PeerLoad) Load(n cluster.Node, capacity int, draining bool, at time.Tim
 	if o.sent > o.counted {
 		o.moveWindow(at)
 		l.Pending = min(int(o.sent-o.counted), o.recent+o.before) //nolint:gosec // few
+	}
+	if !o.toldAt.IsZero() {
+		grown := max(o.growth, 0) * min(max(o.toldAt.Sub(o.at), 0), growthHorizon).Seconds() // expected adds it
+		l.Pending = max(l.Pending, o.told-o.sessions-int(grown))
 	}
 	return l
 }

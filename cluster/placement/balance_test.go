@@ -32,6 +32,7 @@ type simGateway struct {
 	placer    *Placer
 	capacity  int
 	sessions  int
+	answering int      // devices that were sent here and have not confirmed
 	counted   []uint64 // devices taken from each peer
 	peerLoads []PeerLoad
 	sent      []time.Duration // when the last report reaches each peer
@@ -100,10 +101,13 @@ func (s *simulation) send(i int) {
 		if i == j {
 			continue
 		}
-		made, sessions, counted := s.wall(), g.sessions, g.counted[j]
+		made, sessions, counted, load := s.wall(), g.sessions, g.counted[j], g.sessions+g.answering
 		// A stream delivers in order.
 		g.sent[j] = max(g.sent[j], s.now+s.delay(s.rnd))
-		s.at(g.sent[j], func() { peer.peerLoads[i].Report(made, sessions, counted) })
+		s.at(g.sent[j], func() {
+			peer.peerLoads[i].Report(made, sessions, counted)
+			peer.peerLoads[i].Told(made, load)
+		})
 	}
 }
 
@@ -112,7 +116,7 @@ func (s *simulation) arrive(at time.Duration, entry int) {
 	s.at(at, func() {
 		s.arrivals++
 		g := s.gateways[entry]
-		own := Load{Node: g.node, Sessions: g.sessions, Capacity: g.capacity}
+		own := Load{Node: g.node, Sessions: g.sessions + g.answering, Capacity: g.capacity}
 		var peers []Load
 		for i, p := range s.gateways {
 			if i != entry {
@@ -143,7 +147,12 @@ func (s *simulation) arrive(at time.Duration, entry int) {
 			return // it never appears there
 		}
 		late := 30*time.Millisecond + time.Duration(s.rnd.Int64N(int64(120*time.Millisecond)))
+		s.at(s.now+late/10, func() {
+			s.gateways[i].answering++
+			s.gateways[i].peerLoads[entry].Told(s.wall(), own.Sessions)
+		})
 		s.at(s.now+late, func() {
+			s.gateways[i].answering--
 			s.gateways[i].sessions++
 			s.gateways[i].counted[entry]++
 		})
@@ -192,6 +201,10 @@ func TestPlacement(t *testing.T) {
 		{"60 devices in 1 s at one gateway", equalGateways(3, 1024), func(s *simulation) { uniform(s, 60, second, 1) }, 1.05, 1},
 		{"1,000 devices in 1 s at three entries", equalGateways(3, 1024), func(s *simulation) { uniform(s, 1000, second, 3) }, 1.05, 1},
 		{"1,000 devices in 1 s at one gateway", equalGateways(3, 1024), func(s *simulation) { uniform(s, 1000, second, 1) }, 1.05, 1},
+		{"a power cut: 10,000 in 2 s at three entries", equalGateways(3, 8192), func(s *simulation) {
+			s.delay = func(*rand.Rand) time.Duration { return 5 * time.Millisecond }
+			uniform(s, 10_000, 2*second, 3)
+		}, 1.03, 0.3},
 		{"16 gateways, 10 s, everywhere", equalGateways(16, 1024), func(s *simulation) { uniform(s, 10_000, 10*second, 16) }, 1.05, 0.45},
 		{"16 gateways, 10 s, one gateway", equalGateways(16, 1024), func(s *simulation) { uniform(s, 10_000, 10*second, 1) }, 1.10, 1},
 		{"a 16th gateway that is empty", equalGateways(16, 4096), func(s *simulation) {

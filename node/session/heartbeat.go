@@ -35,6 +35,7 @@ type loadReport struct {
 	Overflow placement.Overflow `cbor:"23,keyasint,omitempty"`
 	Exit     []byte             `cbor:"27,keyasint,omitempty"` // see Config.Exit
 	Uplink   []byte             `cbor:"31,keyasint,omitempty"` // see Config.Uplink
+	Arriving int                `cbor:"40,keyasint,omitempty"` // see Manager.arriving
 }
 
 // steeredCount is how many devices that From passed on were confirmed by the reporting gateway since its process began.
@@ -42,6 +43,9 @@ type steeredCount struct {
 	From cluster.Node `cbor:"1,keyasint"`
 	N    uint64       `cbor:"2,keyasint"`
 }
+
+// maxLoad bounds the numbers of devices that another gateway tells.
+const maxLoad = 1 << 30
 
 // maxSteeredCounts bounds the gateways in a report: a heartbeat has room for 4 KiB.
 const maxSteeredCounts = 128
@@ -63,7 +67,7 @@ func decodeReport(b []byte) (r loadReport, err error) {
 	if err := cbor.Unmarshal(b, &r); err != nil {
 		return loadReport{}, err
 	}
-	if r.Sessions < 0 || r.Sessions > 1<<30 || r.Capacity < 0 || r.Capacity > 1<<30 || len(r.Steered) > maxSteeredCounts {
+	if min(r.Sessions, r.Capacity, r.Arriving) < 0 || max(r.Sessions, r.Capacity, r.Arriving) > maxLoad || len(r.Steered) > maxSteeredCounts {
 		return loadReport{}, errReport
 	}
 	if !vip.ValidClaims(r.Virtual) || r.Overflow > placement.MaxOverflow {
@@ -102,7 +106,7 @@ func (m *Manager) Heartbeat() []byte {
 		Steered: steered, Exit: exit, Incarnation: m.engine.Incarnation(), ReadOnly: m.store.Room().ReadOnly,
 		Standby: standby, Full: m.Has(full), Clock: m.now().UnixMicro(), Port: m.engine.Port(),
 		Virtual: m.cfg.Virtual.Heartbeat(), Host: m.cfg.Host, Rx: traffic.RxBytes, Tx: traffic.TxBytes,
-		Overflow: m.nextOverflow(sessions), Uplink: uplink,
+		Overflow: m.nextOverflow(sessions), Uplink: uplink, Arriving: m.arriving(),
 	}.encode()
 }
 

@@ -92,6 +92,7 @@ func (p *peers) onMeshEvent(e mesh.Event, now time.Time) {
 		}
 		l.loadReport, l.received, p.overflows[id] = r, time.Now(), r.Overflow
 		l.estimate.Report(now.Add(-e.Member.RTT/2), r.Sessions, r.steeredFrom(p.self))
+		l.estimate.Told(now.Add(-e.Member.RTT/2), r.Sessions+r.Arriving)
 		l.clock.observe(r.Clock, now, e.Member.RTT)
 		p.leads[id], _ = l.clock.offset()
 	case mesh.Stalled: // the fence notices by itself, in onHeartbeat
@@ -132,6 +133,15 @@ func (p *peers) countSteered(id cluster.Node, now time.Time) {
 	defer p.mu.Unlock()
 	if l := p.loads[id]; l != nil {
 		l.estimate.Sent(now)
+	}
+}
+
+// noteLoad takes the load that a peer has told with an initiation; 0: none.
+func (p *peers) noteLoad(id cluster.Node, load int, now time.Time) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if l := p.loads[id]; l != nil && load > 0 {
+		l.estimate.Told(now, load)
 	}
 }
 

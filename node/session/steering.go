@@ -274,13 +274,15 @@ type steeredInitiation struct {
 	Returned   bool           `cbor:"4,keyasint,omitempty"`
 	Local      netip.Addr     `cbor:"5,keyasint"`           // that the device sent it to
 	Channel    uint32         `cbor:"6,keyasint,omitempty"` // through which it may be answered; 0: none
+	Load       int            `cbor:"7,keyasint,omitempty"` // of the sender: sessions and arriving devices; 0: not told
 }
 
 // initiationSize is the length of a handshake initiation (WireGuard whitepaper, section 5.4.2).
 const initiationSize = 148
 
 func (i *steeredInitiation) valid() bool {
-	return len(i.Initiation) == initiationSize && i.Initiation[0] == 1 && i.From.IsValid() && i.From.Port() != 0
+	return len(i.Initiation) == initiationSize && i.Initiation[0] == 1 && i.From.IsValid() && i.From.Port() != 0 &&
+		i.Load >= 0 && i.Load <= maxLoad
 }
 
 // Steer is the engine's [vpn.SteerFunc]: it returns whether this gateway answers an initiation, and otherwise passes it
@@ -301,7 +303,7 @@ func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool
 	}
 	d := m.steering.decide(request, func(answering int, r *rand.Rand) (cluster.Node, bool) {
 		own := m.ownLoad()
-		own.Sessions += answering
+		own.Sessions += answering + m.engine.Waiting()
 		return m.placeReachably(last, from, own, now, r)
 	})
 	if !d.remote {
@@ -327,6 +329,7 @@ func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool
 
 // sendInitiation does not block.
 func (m *Manager) sendInitiation(to mesh.ID, i steeredInitiation) error {
+	i.Load = m.engine.Count() + m.arriving()
 	b, err := cbor.Marshal(i)
 	if err != nil {
 		return err
@@ -340,6 +343,7 @@ func (m *Manager) onInitiation(_ context.Context, from mesh.ID, payload []byte) 
 	if err := cbor.Unmarshal(payload, &i); err != nil || !i.valid() {
 		return nil, errors.New("not an initiation")
 	}
+	m.peers.noteLoad(cluster.Node(from), i.Load, m.now())
 	if i.Returned {
 		m.count.add(&m.count.Returned)
 		owner, _ := m.table.Owner(i.Device)
@@ -366,6 +370,9 @@ func (m *Manager) canServe(device cluster.Key) bool {
 	capacity, _ := m.cfg.Offer()
 	return owned && owner.Owner == m.self || m.engine.Count() < capacity && !m.Has(Draining)
 }
+
+// arriving returns how many devices wait for their answer here, or have not confirmed it.
+func (m *Manager) arriving() int { return m.steering.answering(m.now()) + m.engine.Waiting() }
 
 // ownLoad is this gateway's load, for placement.
 func (m *Manager) ownLoad() placement.Load {
