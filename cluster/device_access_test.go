@@ -85,3 +85,18 @@ func TestAccessIsBounded(t *testing.T) {
 		t.Errorf("%d are kept", len(c.entries))
 	}
 }
+
+// TestTimestampsFollowUncommittedWrites saves timestamps of devices whose Access is kept, but about to change.
+func TestTimestampsFollowUncommittedWrites(t *testing.T) {
+	var c accessCache
+	removed, newer := testKey(0), testKey(1)
+	c.put(removed, Access{}, 0)
+	c.put(newer, Access{}, 0)
+	writes := overlay{string(viewKey(removed)): nil, string(timestampKey(removed)): nil, string(viewKey(newer)): {1}, string(timestampKey(newer)): taiOf(9).encode()}
+	for _, t1 := range []*tx{newTx(nil, writes, replicaID{}), newTx(layered{over: writes}, nil, replicaID{})} {
+		check(t, t1.saveTimestamps([]Key{removed, newer}, map[Key]Received{removed: taiOf(5), newer: taiOf(5)}, &c))
+		if len(t1.mine) != 0 {
+			t.Errorf("written: %q", t1.mine)
+		}
+	}
+}

@@ -64,7 +64,7 @@ func (s *Store) ResetDeviceClock(ctx context.Context, key Key) error {
 // Removing a device removes its timestamp.
 func (s *Store) SaveTimestamps(ctx context.Context, clocks map[Key]Received) error {
 	for keys := range slices.Chunk(slices.Collect(maps.Keys(clocks)), timestampsPerWrite) {
-		r := newRequest(func(t *tx) error { return t.saveTimestamps(keys, clocks) })
+		r := newRequest(func(t *tx) error { return t.saveTimestamps(keys, clocks, &s.access) })
 		r.local = false // not replicated
 		if err := s.submit(ctx, r); err != nil {
 			return err
@@ -73,8 +73,14 @@ func (s *Store) SaveTimestamps(ctx context.Context, clocks map[Key]Received) err
 	return nil
 }
 
-func (t *tx) saveTimestamps(keys []Key, clocks map[Key]Received) error {
+func (t *tx) saveTimestamps(keys []Key, clocks map[Key]Received, cache *accessCache) error {
 	for _, k := range keys {
+		if a, _, ok := cache.get(k); ok && !t.uncommitted(viewKey(k)) && !t.uncommitted(timestampKey(k)) {
+			if c := clocks[k]; c.After(a.Received) {
+				t.set(timestampKey(k), c.encode())
+			}
+			continue
+		}
 		device, err := t.get(viewKey(k))
 		if err != nil {
 			return err

@@ -53,6 +53,15 @@ func (t *tx) get(key []byte) ([]byte, error) {
 	return t.read.get(key)
 }
 
+// uncommitted reports whether t sees a write of a key that has not been published.
+func (t *tx) uncommitted(key []byte) bool {
+	committing, _ := t.read.(layered)
+	_, mine := t.mine[string(key)]
+	_, group := t.group[string(key)]
+	_, earlier := committing.over[string(key)]
+	return mine || group || earlier
+}
+
 func (t *tx) set(key, value []byte) { t.mine[string(key)] = value }
 func (t *tx) delete(key []byte)     { t.mine[string(key)] = nil }
 

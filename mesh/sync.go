@@ -52,11 +52,13 @@ func (m *Mesh) Progress(state string) (all []Progress) {
 }
 
 const (
-	bulkTimeout  = 30 * time.Second // of one write
-	digestPeriod = 5 * time.Second
-	spreadDelay  = 100 * time.Millisecond
-	ackTimeout   = 30 * time.Second // for the peer to acknowledge a delta
-	maxMerges    = 4                // concurrent merges into one state
+	bulkTimeout   = 30 * time.Second // of one write
+	digestPeriod  = 5 * time.Second
+	spreadDelay   = 100 * time.Millisecond
+	ackTimeout    = 30 * time.Second      // for the peer to acknowledge a delta
+	maxMerges     = 4                     // concurrent merges into one state
+	deltaInterval = 10 * time.Millisecond // between two deltas to one peer, after deltaBurst of them
+	deltaBurst    = 64
 )
 
 // syncConns returns the bulk connections of all links.

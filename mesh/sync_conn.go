@@ -7,6 +7,8 @@ import (
 	mrand "math/rand/v2"
 	"sync"
 	"time"
+
+	"golang.org/x/time/rate"
 )
 
 // syncConn synchronizes states over one bulk connection.
@@ -211,7 +213,8 @@ type deltaStream struct {
 }
 
 // write sends digests and deltas. Deltas of several states take turns, part by part, so that a
-// small state does not wait for a large one.
+// small state does not wait for a large one. A delta costs more than most changes, so in a storm of
+// them it waits for more.
 func (x *syncConn) write() error {
 	var streams []*deltaStream
 	defer func() {
@@ -221,6 +224,7 @@ func (x *syncConn) write() error {
 	}()
 	period := time.NewTimer(digestPeriod/2 + mrand.N(digestPeriod))
 	defer period.Stop()
+	pace := rate.NewLimiter(rate.Every(deltaInterval), deltaBurst)
 	for {
 		begun, err := x.beginDeltas()
 		if err != nil {
@@ -235,6 +239,8 @@ func (x *syncConn) write() error {
 			}
 			if streams = streams[1:]; more {
 				streams = append(streams, s)
+			} else if len(streams) == 0 {
+				time.Sleep(pace.Reserve().Delay())
 			}
 			continue
 		}

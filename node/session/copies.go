@@ -2,6 +2,7 @@ package session
 
 import (
 	"context"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -142,6 +143,13 @@ func (c *sessionCopies) takeDue(now time.Time, may func(cluster.Key) bool) (keys
 	return keys
 }
 
+// dropDue gives up the copies that are due.
+func (c *sessionCopies) dropDue(now time.Time) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	maps.DeleteFunc(c.due, func(_ cluster.Key, a attempt) bool { return !now.Before(a.at) })
+}
+
 // copyAnswered records whether a successor took a copy.
 func (c *sessionCopies) copyAnswered(k cluster.Key, to successor, taken bool) {
 	c.mu.Lock()
@@ -172,7 +180,8 @@ func (m *Manager) copyLoop(ctx context.Context) error {
 	var holders []vip.Status
 	var sites *policy
 	var overflow placement.Overflow
-	for {
+	pace := newPace()
+	for pace.Wait(ctx) == nil {
 		select {
 		case <-ctx.Done():
 			return nil
@@ -196,6 +205,7 @@ func (m *Manager) copyLoop(ctx context.Context) error {
 		}
 		m.copyDue(ctx, candidates, &calls)
 	}
+	return nil
 }
 
 // successorOf returns the first successor of a device of this gateway; zero: there is none.
@@ -218,6 +228,10 @@ func (m *Manager) successorOf(device cluster.Key, candidates []successor) succes
 // copyDue starts to send the copies that are due, to all successors at once. A successor that has not answered the last
 // call gets nothing new, and holds up no other.
 func (m *Manager) copyDue(ctx context.Context, candidates []successor, calls *errgroup.Group) {
+	if len(candidates) == 0 { // when one comes, copyLoop goes through all sessions
+		m.copies.dropDue(time.Now())
+		return
+	}
 	due := map[successor][]cluster.Key{}
 	idle := func(k cluster.Key) bool { return !m.copies.callInFlight(m.successorOf(k, candidates).Node) }
 	for _, k := range m.copies.takeDue(time.Now(), idle) {

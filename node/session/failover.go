@@ -82,11 +82,13 @@ func (q *failoverQueue) hasPending() bool {
 // retryKeepalives schedules further keepalives to devices. It keeps the slice.
 func (q *failoverQueue) retryKeepalives(now time.Time, devices ...cluster.Key) {
 	q.mu.Lock()
+	defer q.mu.Unlock()
+	if len(q.retries) == 0 { // else failoverLoop is ticking
+		wake(q.wakeup)
+	}
 	for _, after := range keepaliveRetries {
 		q.retries = append(q.retries, keepaliveRetry{devices, now.Add(after)})
 	}
-	q.mu.Unlock()
-	wake(q.wakeup)
 }
 
 // recallAt has a device recalled, silent or not, if recalls are wanted then. It replaces an earlier time.
