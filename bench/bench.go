@@ -86,6 +86,9 @@ func Run(ctx context.Context, c *Cluster, cfg Config) (*Result, error) {
 	r := &run{Config: cfg, name: "bench-" + strings.ToLower(rand.Text()[:6]), cluster: c, api: c.newCaller()}
 	defer r.api.close()
 	r.fleet.epoch = time.Now()
+	if c.own == nil {
+		defer context.AfterFunc(ctx, func() { r.Progress.say("undoing what this run has changed; a second Ctrl-C gives that up") })()
+	}
 	err := r.check(ctx)
 	if err == nil {
 		err = r.measure(ctx)

@@ -26,7 +26,7 @@ func CheckFiles(devices int) error {
 func Describe(cfg Config, c *Cluster) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "Gateway %s is in a cluster of %s with %s, %d connected. There this run would:\n",
-		c.status.Gateway, count(c.status.Gateways, "gateway"), count(c.status.Devices, "device"), c.status.Sessions)
+		printable(c.status.Gateway), count(c.status.Gateways, "gateway"), count(c.status.Devices, "device"), c.status.Sessions)
 	step := func(format string, args ...any) { fmt.Fprintf(&b, "  - "+format+"\n", args...) }
 	step("add %s with the tag %s", count(cfg.Devices, "device"), tag)
 	switch cfg.Kind {
@@ -38,7 +38,7 @@ func Describe(cfg Config, c *Cluster) string {
 		step("connect them, and ask you to stop a gateway; it stops none itself")
 	case Drain:
 		step("connect them, drain %s, and undo that", targetText(cfg.Target))
-		step("so move all other devices of that gateway too, which ends their open connections")
+		step("move that gateway's real devices too, which ends their open connections")
 	case Writes:
 		step("change their notes for %s as fast as the cluster allows, with an audit record for each change", span(cfg.Duration))
 	}
@@ -58,6 +58,12 @@ func (r *run) check(ctx context.Context) (err error) {
 	if r.members, err = r.api.gateways(ctx); err != nil {
 		return err
 	}
+	if r.Kind == Writes { // not every role that may change devices may ask this
+		return r.api.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error {
+			_, err := s.SyncStatus(ctx)
+			return err
+		})
+	}
 	if !r.Ping.IsValid() {
 		pool, err := netip.ParsePrefix(r.cluster.status.Pool)
 		if err != nil || !pool.Addr().Is4() {
@@ -73,9 +79,6 @@ func takesDevices(g api.Gateway) bool { return g.State == api.Alive && g.Serving
 // checkRoom returns an error unless the gateways can serve the run's devices beside their own, and without any gateway
 // that the run may take away.
 func checkRoom(cfg Config, gateways []api.Gateway) error {
-	if cfg.Kind == Writes {
-		return nil
-	}
 	const list = "`gatemesh gateway list` shows their state"
 	serving := slices.DeleteFunc(slices.Clone(gateways), func(g api.Gateway) bool { return !takesDevices(g) })
 	room, largest := 0, 0

@@ -118,11 +118,15 @@ func refusal(err error) api.Code {
 	return ""
 }
 
+// gateways is impatient at first, so that the others soon tell of a gateway that has frozen.
 func (c *caller) gateways(ctx context.Context) (all []api.Gateway, err error) {
-	err = c.ask(ctx, quickAnswer, func(ctx context.Context, s *api.Client) (err error) {
+	list := func(ctx context.Context, s *api.Client) (err error) {
 		all, err = s.ListGateways(ctx)
 		return err
-	})
+	}
+	if err = c.ask(ctx, time.Second, list); err != nil {
+		err = c.ask(ctx, quickAnswer, list)
+	}
 	return all, err
 }
 

@@ -37,7 +37,11 @@ func (r *run) connect(ctx context.Context) error {
 	res.Summary = fmt.Sprintf("%s served", share(served, r.Devices, "device"))
 	res.figure("served", "served", float64(served), fmt.Sprintf("%d of %d", served, r.Devices))
 	if served > 0 {
-		res.Summary += fmt.Sprintf(": half within %s of their first try, 99 %% within %s", ms(times.Median), ms(times.P99))
+		half := "half"
+		if served < r.Devices {
+			half = "half of these"
+		}
+		res.Summary += fmt.Sprintf(": %s within %s of their first try, 99 %% within %s", half, ms(times.Median), ms(times.P99))
 		took := last - r.meter.began.Sub(f.epoch)
 		res.figure("last_served_s", "the last was served after", took.Seconds(), span(took))
 	}
@@ -108,9 +112,9 @@ func (r *run) unserved() error {
 
 // shortfall is the error of a run whose result is bad.
 func (r *run) shortfall(format string, args ...any) error {
-	hint := "`" + r.Command + " doctor` and `history` say what is wrong in the cluster"
+	hint := "see what is wrong in the cluster with `" + r.Command + " doctor`"
 	if r.cluster.own != nil {
-		hint = "unless a gateway has died, this machine is too small for the load: use fewer --devices"
+		hint = "unless a gateway has died, the load is probably too much for this machine: try less"
 	}
 	return api.Hintf(hint, format, args...)
 }

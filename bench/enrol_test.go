@@ -43,6 +43,7 @@ func (g *fakeGateway) listen(t *testing.T) (socket string) {
 	}
 	handle("GET /v1/status", func(*http.Request, api.DeviceBatch) any { return api.Status{Gateway: "gwa", Pool: "10.0.0.0/8"} })
 	handle("GET /v1/gateways", func(*http.Request, api.DeviceBatch) any { return []api.Gateway{} })
+	handle("GET /v1/sync", func(*http.Request, api.DeviceBatch) any { return api.Sync{} })
 	handle("GET /v1/devices", func(*http.Request, api.DeviceBatch) any { return slices.Collect(maps.Values(g.devices)) })
 	handle("POST /v1/batch/plan", func(_ *http.Request, b api.DeviceBatch) any {
 		return api.DevicePlan{Batch: b, Backups: make([][]api.BackupGateway, len(b.Devices))}

@@ -55,10 +55,9 @@ type page struct{ strings.Builder }
 
 // printf escapes all strings among args.
 func (p *page) printf(format string, args ...any) {
-	units := strings.NewReplacer(" %", "&nbsp;%", " ms", "&nbsp;ms", " Mbit", "&nbsp;Mbit") // stay with their numbers
 	for i, a := range args {
 		if s, ok := a.(string); ok {
-			args[i] = units.Replace(html.EscapeString(printable(s)))
+			args[i] = glueUnits(html.EscapeString(printable(s)))
 		}
 	}
 	fmt.Fprintf(p, format, args...)

@@ -38,8 +38,8 @@ type usage struct {
 }
 
 // pace calls a sender with each number below n, gap nanoseconds after the last, until ctx ends. It uses half of the
-// cores, each with a sender of its own: the answers need the others. If mayskip, it leaves out what is too late.
-func (m *loadMeter) pace(ctx context.Context, n int64, gap float64, mayskip bool, newSender func() func(i int64)) {
+// cores, each with a sender of its own: the answers need the others. If maySkip, it leaves out what is too late.
+func (m *loadMeter) pace(ctx context.Context, n int64, gap float64, maySkip bool, newSender func() func(i int64)) {
 	began, workers := time.Now(), int64(max(1, runtime.GOMAXPROCS(0)/2))
 	var all sync.WaitGroup
 	for first := range workers {
@@ -51,7 +51,7 @@ func (m *loadMeter) pace(ctx context.Context, n int64, gap float64, mayskip bool
 					time.Sleep(min(-late, tooLate))
 					continue
 				}
-				if m.due.Add(1); mayskip && late > tooLate {
+				if m.due.Add(1); maySkip && late > tooLate {
 					m.skipped.Add(1)
 				} else {
 					m.late.add(late)

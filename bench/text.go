@@ -10,7 +10,8 @@ import (
 
 const (
 	barWidth  = 40
-	textWidth = 100
+	textWidth = 80
+	noBreak   = "\u00a0"
 )
 
 // table is rows of cells. The first is its head, which may be nil.
@@ -137,16 +138,19 @@ func (t table) text() string {
 	return "\n" + b.String()
 }
 
+// glueUnits puts a space that does not break between numbers and their units.
+func glueUnits(s string) string {
+	return strings.NewReplacer(" %", noBreak+"%", " ms", noBreak+"ms", " Mbit", noBreak+"Mbit").Replace(s)
+}
+
 // wrap breaks a paragraph into lines.
-func wrap(paragraph string) string {
-	var b strings.Builder
+func wrap(paragraph string) (lines string) {
 	line := ""
-	for word := range strings.FieldsSeq(printable(paragraph)) {
-		if line != "" && len(line)+len(word) >= textWidth && len(word) > 3 { // a unit stays with its number
-			b.WriteString(line + "\n")
-			line = ""
+	for word := range strings.SplitSeq(glueUnits(printable(paragraph)), " ") {
+		if word = strings.ReplaceAll(word, noBreak, " "); line != "" && len(line)+len(word) >= textWidth {
+			lines, line = lines+line+"\n", ""
 		}
 		line = strings.TrimPrefix(line+" "+word, " ")
 	}
-	return b.String() + line + "\n"
+	return lines + line + "\n"
 }
