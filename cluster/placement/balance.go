@@ -25,7 +25,8 @@ const (
 type Load struct {
 	Node     cluster.Node
 	Sessions int           // reported
-	Pending  int           // devices on their way to it that are not in its report yet
+	Pending  int           // devices sent to it that are not in its report yet
+	Arriving int           // further ones that may become sessions; they count for the balance, but fill no gateway
 	Growth   float64       // sessions per second that it gets from others
 	Age      time.Duration // of the report
 	Capacity int           // maximum number of sessions that it wants; 0 or less: none
@@ -76,7 +77,7 @@ func Choose(own Load, peers []Load, rnd *rand.Rand) (target cluster.Node, here b
 	if away {
 		return peers[best].Node, false
 	}
-	share := float64(own.Sessions) / float64(own.Capacity)
+	share := own.share()
 	if peers[best].share()+share/32 < share {
 		return peers[best].Node, false
 	}
@@ -122,7 +123,7 @@ func Owed(own Load, peers []Load, to cluster.Node) int {
 }
 
 // share returns the expected load relative to the capacity.
-func (l Load) share() float64 { return l.expected() / float64(l.Capacity) }
+func (l Load) share() float64 { return (l.expected() + float64(l.Arriving)) / float64(l.Capacity) }
 
 // draw returns the index of a random peer with room, weighted by capacity, or -1. It considers only the given role
 // and neither self nor index but.
@@ -210,7 +211,7 @@ func (o *PeerLoad) Load(n cluster.Node, capacity int, draining bool, at time.Tim
 	}
 	if !o.toldAt.IsZero() {
 		grown := max(o.growth, 0) * min(max(o.toldAt.Sub(o.at), 0), growthHorizon).Seconds() // expected adds it
-		l.Pending = max(l.Pending, o.told-o.sessions-int(grown))
+		l.Arriving = max(o.told-o.sessions-l.Pending-int(grown), 0)
 	}
 	return l
 }

@@ -303,7 +303,7 @@ func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool
 	}
 	d := m.steering.decide(request, func(answering int, r *rand.Rand) (cluster.Node, bool) {
 		own := m.ownLoad()
-		own.Sessions += answering + m.engine.Waiting()
+		own.Sessions += answering
 		return m.placeReachably(last, from, own, now, r)
 	})
 	if !d.remote {
@@ -378,7 +378,7 @@ func (m *Manager) arriving() int { return m.steering.answering(m.now()) + m.engi
 func (m *Manager) ownLoad() placement.Load {
 	capacity, standby := m.cfg.Offer()
 	return placement.Load{
-		Node: m.self, Sessions: m.engine.Count(), Capacity: capacity, Standby: standby,
+		Node: m.self, Sessions: m.engine.Count(), Arriving: m.engine.Waiting(), Capacity: capacity, Standby: standby,
 		Draining: !m.Ready() || m.Has(Draining),
 	}
 }
