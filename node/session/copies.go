@@ -2,7 +2,6 @@ package session
 
 import (
 	"context"
-	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -143,11 +142,20 @@ func (c *sessionCopies) takeDue(now time.Time, may func(cluster.Key) bool) (keys
 	return keys
 }
 
-// dropDue gives up the copies that are due.
+// dropDue gives up the copies that are due, so that ensureCopy schedules them again. While a call is in flight it does
+// nothing: its answer would pass for that to the newer keys.
 func (c *sessionCopies) dropDue(now time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	maps.DeleteFunc(c.due, func(_ cluster.Key, a attempt) bool { return !now.Before(a.at) })
+	if len(c.inFlight) > 0 {
+		return
+	}
+	for k, a := range c.due {
+		if !now.Before(a.at) {
+			delete(c.due, k)
+			delete(c.copied, k)
+		}
+	}
 }
 
 // copyAnswered records whether a successor took a copy.

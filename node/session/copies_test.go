@@ -55,3 +55,24 @@ func TestSessionCopies(t *testing.T) {
 	due(false) // given up
 	x.forget(k)
 }
+
+// TestCopyOutlastsTheLackOfSuccessors has a device rekey while its old keys are being copied, and the successor pause.
+func TestCopyOutlastsTheLackOfSuccessors(t *testing.T) {
+	c, k, now := newSessionCopies(), cluster.Key{1}, time.Now()
+	all := func(cluster.Key) bool { return true }
+	var to successor
+	to.Node[0] = 1
+	c.scheduleCopy(k)
+	c.takeDue(now, all)
+	c.beginCall(to.Node)
+	c.scheduleCopy(k)
+	c.dropDue(now)
+	c.copyAnswered(k, to, true)
+	c.endCall(to.Node)
+	if c.dropDue(now); len(c.due) != 0 {
+		t.Error("a copy waits for nobody")
+	}
+	if c.ensureCopy(k, to); len(c.takeDue(now, all)) != 1 {
+		t.Error("the new keys are not copied")
+	}
+}
