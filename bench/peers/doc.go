@@ -2,6 +2,7 @@
 // machine, as root. It is a module of its own, to keep the fork out of the main module's dependencies.
 //
 //	just peers                                  # everything
+//	just peers -last PROGRAM -parts powercut    # beside an earlier build
 //	cd bench/peers && go run . -short           # one quick round, three minutes
 //
 // A gateway and a client run in a network namespace each, connected by a veth pair:
@@ -12,4 +13,7 @@
 // All gateways have the same client, except OpenVPN, which has its own. Each round measures every gateway once, every
 // other round in reverse order, so that slow changes of the machine affect all of them. The result is the CPU time of
 // the gateway's process, which other load disturbs less than elapsed time. Ratios are computed within a round.
+//
+// For handshakes a child plays the devices, each from a port of its own. For a power cut they knock at three gateways, in
+// pf-g, pf-g2 and pf-g3. There the result is the time until a ping is answered, and all share the machine's cores.
 package main

@@ -37,9 +37,9 @@ type backup struct {
 }
 
 type outcome struct {
-	Done, Cookies int
+	Done, Cookies int       // initiations that got a response; that got a cookie instead
 	Seconds       float64   // of the phase
-	Waits         []float64 // of a power cut: for each device, seconds from its turn to knock until a ping was answered
+	Waits         []float64 // of a power cut: for each device, seconds from its turn to knock until a ping was answered; 5: not by then
 }
 
 // loadChild is a process of this program in the client's namespace.

@@ -39,6 +39,9 @@ type knock struct {
 	handshake  *vpntest.Handshake
 }
 
+// counts are those of an outcome, while it is made.
+type counts struct{ responses, cookies atomic.Int64 }
+
 // preparePhases opens the ports and makes all initiations.
 func preparePhases(j job) (phases []func() (outcome, error), err error) {
 	debug.SetGCPercent(400) // the player shares the machine with what it measures
@@ -82,49 +85,46 @@ func preparePhases(j job) (phases []func() (outcome, error), err error) {
 
 // shake keeps a window of concurrent handshakes until all are done.
 func shake(players []player, knocks []knock) (outcome, error) {
-	var next, done, cookies atomic.Int64
+	var next atomic.Int64
+	var count counts
 	var group errgroup.Group
 	begin := time.Now()
 	for range window {
 		group.Go(func() error {
 			for i := next.Add(1) - 1; i < int64(len(knocks)); i = next.Add(1) - 1 {
 				p := players[int(knocks[i].index)%len(players)]
-				took, err := p.connect(knocks[i:i+1], netip.Addr{}, time.Now(), &cookies)
-				if err != nil {
+				if _, err := p.connect(knocks[i:i+1], netip.Addr{}, time.Now(), &count); err != nil {
 					return err
-				}
-				if took < retryAfter {
-					done.Add(1)
 				}
 			}
 			return nil
 		})
 	}
 	err := group.Wait()
-	return outcome{Done: int(done.Load()), Cookies: int(cookies.Load()), Seconds: time.Since(begin).Seconds()}, err
+	return outcome{Done: int(count.responses.Load()), Cookies: int(count.cookies.Load()), Seconds: time.Since(begin).Seconds()}, err
 }
 
 // bootAll has the devices knock at even intervals, whatever became of the earlier ones.
 func bootAll(players []player, knocks [][]knock, inner netip.Addr) (outcome, error) {
-	var cookies atomic.Int64
+	var count counts
 	var group errgroup.Group
 	waits, begin := make([]float64, len(players)), time.Now()
 	for i, p := range players {
 		turn := begin.Add(knockTime * time.Duration(i) / time.Duration(len(players)))
 		time.Sleep(time.Until(turn))
 		group.Go(func() error {
-			took, err := p.connect(knocks[i], inner, turn, &cookies)
+			took, err := p.connect(knocks[i], inner, turn, &count)
 			waits[i] = took.Seconds()
 			return err
 		})
 	}
 	err := group.Wait()
-	return outcome{Cookies: int(cookies.Load()), Waits: waits}, err
+	return outcome{Done: int(count.responses.Load()), Cookies: int(count.cookies.Load()), Waits: waits}, err
 }
 
 // connect sends the initiations, the cluster's first, and confirms their responses. It returns the time from begin until
 // a ping to inner was answered, or, without that address, until the response came; retryAfter: never.
-func (p player) connect(knocks []knock, inner netip.Addr, begin time.Time, cookies *atomic.Int64) (time.Duration, error) {
+func (p player) connect(knocks []knock, inner netip.Addr, begin time.Time, count *counts) (time.Duration, error) {
 	for _, k := range knocks {
 		if _, err := p.conn.WriteToUDPAddrPort(k.initiation, k.to); err != nil {
 			return 0, err
@@ -162,7 +162,7 @@ func (p player) connect(knocks []knock, inner netip.Addr, begin time.Time, cooki
 			if open = slices.Delete(open, i, i+1); s == nil {
 				return 0, errors.New("a response does not authenticate")
 			}
-			if index == main {
+			if count.responses.Add(1); index == main {
 				session, gateway, content = s, from, ping
 			}
 			if _, err = p.conn.WriteToUDPAddrPort(s.Seal(nil, content), from); index == main && ping == nil {
@@ -171,7 +171,7 @@ func (p player) connect(knocks []knock, inner netip.Addr, begin time.Time, cooki
 		case m[0] == 3:
 			index := binary.LittleEndian.Uint32(m[4:])
 			open = slices.DeleteFunc(open, func(k knock) bool { return k.index == index })
-			if cookies.Add(1); index == main {
+			if count.cookies.Add(1); index == main {
 				return retryAfter, nil
 			}
 		case m[0] == 4 && session != nil && n == vpntest.SealedSize(len(ping)) && binary.LittleEndian.Uint32(m[4:]) == main:

@@ -56,6 +56,7 @@ func (l *lab) powerCut(c candidate, cut powerCut, n int, add func(string, float6
 	add(cut.name+", served in 2 s, %", 100*float64(served)/float64(n))
 	add(cut.name+", p50, ms", 1000*got.Waits[n/2])
 	add(cut.name+", p99, ms", 1000*got.Waits[n*99/100])
+	add(cut.name+", answered in 5 s, %", 100*float64(got.Done)/float64(n*(1+len(j.Devices[0].Backups))))
 	add(cut.name+", cookies", float64(got.Cookies))
 	add(cut.name+", CPU, s", cpu.Seconds())
 	for _, p := range gateways {
