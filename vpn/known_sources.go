@@ -38,10 +38,10 @@ func (s *knownSources) has(addr netip.AddrPort) bool {
 }
 
 // hasPriority reports whether an initiation from that address is handled before others.
-// Devices whose proxy this gateway is count as known.
+// Devices whose proxy this gateway is count as known, and so do other gateways.
 func (g *Gateway) hasPriority(addr netip.AddrPort, now time.Duration) bool {
 	s := g.knownSources
-	if !s.has(addr) && g.channels.uplinksOf(addr).inUse == nil {
+	if !s.has(addr) && g.channels.uplinksOf(addr).inUse == nil && g.channels.partnerAt(addr) == nil {
 		return false
 	}
 	slot := maphash.Comparable(s.seed, addr) % prioritySlots

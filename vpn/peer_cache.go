@@ -4,6 +4,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"time"
 )
 
 // maxCachedSecrets is the size of each of the cache's two generations.
@@ -20,8 +21,9 @@ type staticSecretCache struct {
 }
 
 type cachedSecret struct {
-	secret [32]byte
-	of     *clusterIdentity
+	secret  [32]byte
+	of      *clusterIdentity
+	steered time.Duration // see noteSteered
 }
 
 func (r *staticSecretCache) get(k Key) (d cachedSecret, ok bool) {
@@ -50,8 +52,20 @@ func (r *staticSecretCache) put(p *peer) {
 	if d := r.young[p.key]; d != nil {
 		d.secret, d.of = p.secret, p.secretOf
 	} else {
-		r.insert(p.key, &cachedSecret{p.secret, p.secretOf})
+		r.insert(p.key, &cachedSecret{secret: p.secret, of: p.secretOf})
 	}
+}
+
+// noteSteered reports whether an initiation of a device that was just put is the first one in a second to be passed on.
+func (r *staticSecretCache) noteSteered(k Key, now time.Duration) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	d := r.young[k]
+	if d == nil || now-d.steered < time.Second {
+		return false
+	}
+	d.steered = now
+	return true
 }
 
 // insert is called with mu held.

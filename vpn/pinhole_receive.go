@@ -24,7 +24,8 @@ const pinholeBit = 1 << (slotBits - 1)
 
 // addressed reports whether a handshake message is an initiation to the gateway key, or a response that it awaits.
 func (t *pinholeTable) addressed(m []byte) bool {
-	r, _ := t.resumed(m)
+	r, state := t.resumed(m)
+	state.erase()
 	return t.identity != nil && (r != nil || messageType(m) == typeInitiation) && checkMAC1(&t.identity.mac1Key, m)
 }
 

@@ -117,6 +117,7 @@ func (t *pinholeTable) resumed(m []byte) (r *resumption, state outgoing) {
 // handlePinholeResponse opens a pinhole, and confirms its keys by the only message that is ever sealed with them here.
 func (g *Gateway) handlePinholeResponse(d *handshakeMessage) {
 	r, state := g.pinholes.resumed(d.message())
+	defer state.erase()
 	if r == nil || d.addr != r.addr {
 		g.count.badHandshake.Add(1)
 		return

@@ -36,17 +36,20 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 		}
 		return
 	}
-	if !d.injected {
-		g.handshakes.authentic()
-	}
 	from := newEndpoint(d.from)
 	if !d.injected && !g.cfg.Steer(in.device, from.route(), m) {
 		g.count.initiationsSteered.Add(1)
 		p.mu.Lock()
 		g.staticSecrets.put(p)
 		p.mu.Unlock()
+		if g.staticSecrets.noteSteered(in.device, g.now()) { // it leaves no timestamp here, so a replay would pass again
+			g.handshakes.authentic()
+		}
 		g.refreshIfChanged(in.device, generation)
 		return
+	}
+	if !d.injected {
+		g.handshakes.authentic()
 	}
 	if g.fenced() { // an initiation that cannot be answered must not use up its timestamp
 		g.count.fenced.Add(1)
