@@ -15,6 +15,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/idle"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/health"
@@ -126,11 +127,12 @@ func up(c *cli.Context) error {
 
 // run runs a gateway, and again after a reset or an import.
 func run(ctx context.Context, cfg *node.Config, systemd *health.Systemd) error {
-	var notifier sync.WaitGroup
-	defer notifier.Wait()
+	var background sync.WaitGroup
+	defer background.Wait()
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
-	notifier.Go(func() { systemd.Run(ctx) })
+	background.Go(func() { systemd.Run(ctx) })
+	background.Go(func() { idle.ReturnMemory(ctx) })
 	for {
 		n, err := node.New(*cfg)
 		if err != nil {
