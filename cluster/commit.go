@@ -7,8 +7,6 @@ import (
 	"maps"
 	"slices"
 	"time"
-
-	"gatemesh/cluster/disk"
 )
 
 const (
@@ -57,8 +55,7 @@ func (s *Store) Run(ctx context.Context) error {
 	defer p.closeBase()
 	timer := time.NewTimer(s.wait())
 	defer timer.Stop()
-	look := time.NewTicker(disk.CheckInterval)
-	defer look.Stop()
+	look := s.volume.NextCheck()
 	for {
 		var err error
 		select {
@@ -75,9 +72,10 @@ func (s *Store) Run(ctx context.Context) error {
 			}
 		case <-s.raise:
 			p.apply(newRequest(nil))
-		case <-look.C:
+		case <-look:
 			_ = s.volume.Check() // writes report it
 			s.volume.GrowBallast()
+			look = s.volume.NextCheck()
 		case <-timer.C:
 		}
 		if err == nil {

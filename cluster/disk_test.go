@@ -129,7 +129,7 @@ func TestBallast(t *testing.T) {
 		}
 		return info.Size()
 	}
-	const want = uint64(24 << 20) // the smallest ballast
+	const want = uint64(4 << 20) // 2 %
 	s.volume.GrowBallast()
 	if got := size(); got != int64(want) {
 		t.Skipf("ballast of %d bytes, want %d: this disk gives none", got, want)

@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
+	badgeroptions "github.com/dgraph-io/badger/v4/options"
 )
 
 // closeTimeout ends the wait for Badger to close: it never returns once its directory is gone.
@@ -55,6 +56,7 @@ func Open(dir string, measure func(string) (free, total uint64, err error), log 
 		}
 		return nil, nil, damageError(dir, err)
 	}
+	v.compactor = startCompactor(db, log)
 	_ = v.Check() // sets the mode; writes report it
 	return db, v, nil
 }
@@ -85,13 +87,8 @@ func damageError(dir string, err error) error {
 // Close closes the database in dir. Without room for that it leaves the database open: every acknowledged write is in
 // its logs, which the next Open reads as after a crash.
 func (v *Volume) Close(db *badger.DB, dir string) error {
-	if !v.freeForClose() {
-		free, _, _ := v.measure(dir)
-		v.log.Warn("no room to close the store; its logs are replayed at the next start", "free", free, "dir", dir)
-		return nil
-	}
 	done := make(chan error, 1)
-	go func() { done <- db.Close() }()
+	go func() { done <- v.close(db, dir) }()
 	timeout := time.NewTimer(closeTimeout)
 	defer timeout.Stop()
 	select {
@@ -105,7 +102,18 @@ func (v *Volume) Close(db *badger.DB, dir string) error {
 	}
 }
 
-// options sizes Badger for a gateway.
+func (v *Volume) close(db *badger.DB, dir string) error {
+	v.compactor.stop()
+	if !v.freeForClose() {
+		free, _, _ := v.measure(dir)
+		v.log.Warn("no room to close the store; its logs are replayed at the next start", "free", free, "dir", dir)
+		return nil
+	}
+	return db.Close()
+}
+
+// options sizes Badger for a gateway. Tables that are not compressed are read where the kernel keeps them, so they need
+// no caches, each of which has a ticker.
 func options(dir string, log *slog.Logger) badger.Options {
 	return badger.DefaultOptions(dir).
 		WithInMemory(dir == "").
@@ -113,9 +121,10 @@ func options(dir string, log *slog.Logger) badger.Options {
 		WithMemTableSize(8 << 20).
 		WithNumMemtables(2).
 		WithValueLogFileSize(16 << 20).
-		WithBlockCacheSize(4 << 20).
-		WithIndexCacheSize(4 << 20).
-		WithNumCompactors(2).
+		WithCompression(badgeroptions.None).
+		WithBlockCacheSize(0).
+		WithNumCompactors(0). // see compactor
+		WithNumLevelZeroTables(maxNewTables).
 		WithDetectConflicts(false).
 		WithMetricsEnabled(false).
 		WithLogger(badgerLog{log})

@@ -2,7 +2,14 @@ package disk
 
 import (
 	"log/slog"
+	"os"
+	"path/filepath"
+	"runtime"
 	"testing"
+	"testing/synctest"
+
+	"github.com/dgraph-io/badger/v4"
+	badgeroptions "github.com/dgraph-io/badger/v4/options"
 )
 
 // TestSync checks the option on which durability rests. Killing a process would not reveal its absence, only a power
@@ -11,4 +18,85 @@ func TestSync(t *testing.T) {
 	if !options("x", slog.Default()).SyncWrites {
 		t.Error("acknowledged writes are not synced")
 	}
+}
+
+// write commits as a store does, until that many logs were full. Keys repeat.
+func write(t *testing.T, db *badger.DB, v *Volume, logs int) {
+	t.Helper()
+	value := make([]byte, 64<<10)
+	for i := range logs * int(db.Opts().MemTableSize) / len(value) {
+		if err := v.Check(); err != nil {
+			t.Fatal(err)
+		}
+		if err := db.Update(func(txn *badger.Txn) error { return txn.Set([]byte{'k', byte(i % 100)}, value) }); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// Without compaction Badger would hold up writes for good, and keep every value that was overwritten.
+func TestCompaction(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		db, v, err := Open("", nil, slog.Default())
+		if err != nil {
+			t.Fatal(err)
+		}
+		write(t, db, v, db.Opts().NumLevelZeroTablesStall+db.Opts().NumMemtables+4)
+		synctest.Wait()
+		_ = v.Check()
+		synctest.Wait()
+		var size int64
+		for _, l := range db.Levels() {
+			size += l.Size
+		}
+		if n := db.Levels()[0].NumTables; n > maxNewTables || size > 40<<20 {
+			t.Errorf("%d new tables, and %d bytes for 6.4 MB", n, size)
+		}
+		if err := v.Close(db, ""); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+// Earlier versions compressed their tables, and had a larger ballast. Each version reads what the other wrote.
+func TestEarlierOptions(t *testing.T) {
+	dir := t.TempDir()
+	use := func(db *badger.DB, had []string, add string) {
+		t.Helper()
+		err := db.Update(func(txn *badger.Txn) error {
+			for _, key := range had {
+				if _, err := txn.Get([]byte(key)); err != nil {
+					return err
+				}
+			}
+			return txn.Set([]byte(add), nil)
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	earlier := func(had []string, add string) {
+		db, err := badger.Open(options(dir, slog.Default()).WithCompression(badgeroptions.Snappy).WithBlockCacheSize(4 << 20))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer db.Close()
+		use(db, had, add)
+	}
+	earlier(nil, "a")
+	if err := os.WriteFile(filepath.Join(dir, BallastFile), make([]byte, 3<<20), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	db, v, err := Open(dir, func(string) (free, total uint64, err error) { return 90 << 20, 100 << 20, nil }, slog.Default())
+	if err != nil {
+		t.Fatal(err)
+	}
+	use(db, []string{"a"}, "b")
+	if v.GrowBallast(); v.ballast() != 2<<20 && runtime.GOOS == "linux" {
+		t.Errorf("ballast of %d bytes on 100 MB", v.ballast())
+	}
+	if err := v.Close(db, dir); err != nil {
+		t.Fatal(err)
+	}
+	earlier([]string{"a", "b"}, "c")
 }

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"sync/atomic"
 	"time"
+
+	"gatemesh/idle"
 )
 
 // On a full volume the kernel kills the process at a write to a sparse memory-mapped file, and again at every start,
@@ -22,13 +24,12 @@ import (
 const (
 	// BallastFile is the name of the ballast in the store's directory.
 	BallastFile = "BALLAST"
-	// CheckInterval is how often free space is to be checked.
+	// CheckInterval is how often free space is to be checked while there is little; see [Volume.NextCheck].
 	CheckInterval = time.Second
 
-	minBallast  = 24 << 20
-	maxBallast  = 256 << 20
+	maxBallast  = 64 << 20 // for opening with three full logs
 	maxMinFree  = 64 << 20 // one table, and compaction, which writes tables before it removes others
-	openReserve = 4 << 20  // for opening, in addition to the logs that it rewrites
+	openReserve = 2 << 20  // for opening, in addition to the logs that it rewrites
 )
 
 // Room is the free space of a store's volume.
@@ -46,6 +47,7 @@ type Volume struct {
 	measure             func(dir string) (free, total uint64, err error)
 	minFree, resumeFree uint64
 	ballastSize         uint64
+	compactor           *compactor
 
 	free     atomic.Uint64
 	readOnly atomic.Bool
@@ -72,7 +74,7 @@ func newVolume(dir string, measure func(string) (free, total uint64, err error),
 
 // limitsOf returns the free space below which writes stop, and the size of the ballast.
 func limitsOf(total uint64) (minFree, ballast uint64) {
-	return min(maxMinFree, total/4), min(max(total/20, minBallast), total/8, maxBallast)
+	return min(maxMinFree, total/4), min(total/50, maxBallast)
 }
 
 // nextReadOnly returns the mode after a measurement. Between the two marks it stays as it was.
@@ -80,8 +82,25 @@ func nextReadOnly(was bool, free, minFree, resumeFree uint64) bool {
 	return free < minFree || was && free < resumeFree
 }
 
-// Check measures the free space. It returns a *ReadOnlyError if nothing may be written now.
+// Check measures the free space. It returns a *ReadOnlyError if nothing may be written now; otherwise it has new tables
+// compacted in the background. It must be called before each write, and at NextCheck.
 func (v *Volume) Check() error {
+	err := v.checkSpace()
+	if err == nil {
+		v.compactor.look()
+	}
+	return err
+}
+
+// NextCheck returns when to call Check without a write.
+func (v *Volume) NextCheck() <-chan time.Time {
+	if v.dir != "" && v.free.Load() < 4*v.minFree {
+		return time.After(CheckInterval)
+	}
+	return idle.After(idle.Period)
+}
+
+func (v *Volume) checkSpace() error {
 	if v.dir == "" {
 		return nil
 	}
@@ -119,9 +138,12 @@ func (v *Volume) Room() Room {
 	return Room{ReadOnly: v.readOnly.Load(), Free: v.free.Load(), Needed: v.resumeFree}
 }
 
-// GrowBallast gives the ballast its full size once there is room for it.
+// GrowBallast gives the ballast its full size once there is room for it. It cuts the larger one of an earlier version.
 func (v *Volume) GrowBallast() {
-	if has := v.ballast(); v.dir != "" && has < v.ballastSize && v.free.Load() >= v.resumeFree+v.ballastSize-has {
+	if v.dir == "" {
+		return
+	}
+	if has := v.ballast(); has > v.ballastSize || has < v.ballastSize && v.free.Load() >= v.resumeFree+v.ballastSize-has {
 		v.resizeBallast(v.ballastSize)
 	}
 }

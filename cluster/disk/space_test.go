@@ -15,6 +15,9 @@ func TestModeLaw(t *testing.T) {
 		if ballast+back > total/2 {
 			t.Fatalf("volume of %d: ballast %d and mark %d leave too little", total, ballast, back)
 		}
+		if ballast > total/50 {
+			t.Fatalf("volume of %d: ballast of %d", total, ballast)
+		}
 		was := rapid.Bool().Draw(t, "was")
 		free := rapid.Uint64Range(0, total).Draw(t, "free")
 		now := nextReadOnly(was, free, low, back)
