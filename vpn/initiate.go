@@ -301,7 +301,7 @@ func (g *Gateway) complete(p *peer, out *outgoing, kp *keypair, from *endpoint) 
 	p.heard.Store(int64(kp.created))
 	erase := kp.created + eraseAfter
 	p.timers.erase.Store(int64(erase))
-	g.schedule.at(p, kp.created+RejectAfterTime)
+	g.schedule.at(p, g.eraseAt(kp.created+RejectAfterTime))
 	p.rxBytes.Add(responseSize)
 	g.count.responsesReceived.Add(1)
 	g.markConfirmed(p, from)

@@ -61,6 +61,7 @@ type pinholeTable struct {
 	cookies  *cookies
 	started  time.Time
 	wake     chan struct{} // capacity 1: an event must not wait
+	filled   chan struct{} // capacity 1: needsSweep may have become true
 
 	mu       sync.Mutex // guards the fields below and what they point to
 	byDevice map[Key]*pinhole
@@ -74,7 +75,7 @@ type pinholeTable struct {
 // newPinholeTable returns a table that stays empty if the key is zero.
 func newPinholeTable(private Key) (t *pinholeTable, err error) {
 	t = &pinholeTable{
-		wake: make(chan struct{}, 1), byDevice: map[Key]*pinhole{}, byIndex: map[uint32]*pinhole{},
+		wake: make(chan struct{}, 1), filled: make(chan struct{}, 1), byDevice: map[Key]*pinhole{}, byIndex: map[uint32]*pinhole{},
 		resuming: map[uint32]*resumption{}, started: time.Now(),
 	}
 	if private == (Key{}) {
@@ -110,13 +111,16 @@ func (g *Gateway) ClosePinhole(k Key, addr netip.AddrPort) {
 
 // watchPinholes closes silent pinholes, resumes former ones, and passes events to Config.Pinhole, until ctx is done.
 func (g *Gateway) watchPinholes(ctx context.Context) error {
-	sweep := time.NewTicker(PinholeDelay)
-	defer sweep.Stop()
-	for {
+	var sweep <-chan time.Time
+	for began := time.Now(); ; {
+		if sweep == nil && g.pinholes.needsSweep() {
+			sweep = time.After(PinholeDelay - time.Since(began)%PinholeDelay)
+		}
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-sweep.C:
+		case <-sweep:
+			sweep = nil
 			g.pinholes.expire(g.now())
 			if strays := g.pinholes.takeStrays(); len(strays) > 0 && g.cfg.StrayPinholes != nil {
 				g.cfg.StrayPinholes(strays)
@@ -126,12 +130,21 @@ func (g *Gateway) watchPinholes(ctx context.Context) error {
 					g.cfg.Log.Debug("resume pinhole", "to", addr, "error", err)
 				}
 			}
+		case <-g.pinholes.filled:
+			continue
 		case <-g.pinholes.wake:
 		}
 		for _, e := range g.pinholes.takeEvents() {
 			g.cfg.Pinhole(e)
 		}
 	}
+}
+
+// needsSweep reports whether the table holds anything.
+func (t *pinholeTable) needsSweep() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return len(t.byDevice)+len(t.changed)+len(t.former)+len(t.resuming)+len(t.strays) > 0
 }
 
 func (t *pinholeTable) takeEvents() []PinholeEvent {

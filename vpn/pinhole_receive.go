@@ -126,7 +126,9 @@ func (t *pinholeTable) recordTimestamp(d Device, secret *[32]byte, ts Timestamp,
 	}
 	h.noteAnswered(ts)
 	h.secret, h.lastInitiation = *secret, now
-	t.byDevice[d.Key] = h
+	if t.byDevice[d.Key] = h; len(t.byDevice) == 1 {
+		wake(t.filled)
+	}
 	return h, nil
 }
 

@@ -30,6 +30,7 @@ func (g *Gateway) ResumePinhole(k Key, addr netip.AddrPort) {
 	}
 	if t.identity != nil && len(t.former) < maxRequests {
 		t.former[k] = addr
+		wake(t.filled)
 	}
 }
 
@@ -38,6 +39,7 @@ func (g *Gateway) ResumePinhole(k Key, addr netip.AddrPort) {
 func (t *pinholeTable) noteStray(from netip.AddrPort) {
 	if len(t.former) == 0 && len(t.strays) < resumeBatch && time.Since(t.started) < RejectAfterTime {
 		t.strays = append(t.strays, from)
+		wake(t.filled)
 	}
 }
 

@@ -187,7 +187,7 @@ func (g *Gateway) installNext(p *peer, in incoming, kp *keypair, m []byte, from 
 	p.timers.anyReceived()
 	erase := kp.created + eraseAfter
 	p.timers.erase.Store(int64(erase))
-	g.schedule.at(p, kp.created+RejectAfterTime)
+	g.schedule.at(p, g.eraseAt(kp.created+RejectAfterTime))
 	e := p.event(Answered, g.cfg.Now())
 	e.setRoute(from)
 	e.Initiator = false

@@ -232,11 +232,23 @@ func (g *Gateway) fireTimers(p *peer, now time.Duration) {
 	}
 	p.flows.Tidy(now)
 	p.mu.Lock()
-	at := earliest(p.timers.next(), p.nextExpiry())
+	at := earliest(p.timers.next(), g.eraseAt(p.nextExpiry()))
 	p.mu.Unlock()
 	if at != 0 {
 		g.schedule.at(p, at)
 	}
+}
+
+// crowd is the number of devices from which a wake-up for each expired key would show in an idle gateway.
+const crowd = 1000
+
+// eraseAt returns when to erase keys that expire at some time: in a crowd, with all others of that second. They are not
+// used meanwhile.
+func (g *Gateway) eraseAt(expiry time.Duration) time.Duration {
+	if g.confirmed.Load() < crowd {
+		return expiry
+	}
+	return (expiry + time.Second - 1).Truncate(time.Second)
 }
 
 // schedulePersistent sets p's next persistent keepalive to one interval after since, or to none. Called with p.mu held.

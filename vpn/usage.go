@@ -26,11 +26,7 @@ type endedUsage struct {
 // regularly after the first call. The slice belongs to the caller.
 func (g *Gateway) TakeUsage(least uint64) []Usage {
 	var live []Usage
-	for _, p := range g.allPeers() {
-		taken := p.takenRx.Load() + p.takenTx.Load()
-		if taken > 0 && p.rxBytes.Load()+p.txBytes.Load()-taken < least {
-			continue
-		}
+	for _, p := range g.peersWithUsage(least) {
 		p.mu.Lock()
 		if !p.since.IsZero() && !p.dead.Load() {
 			live = append(live, g.usageOf(p))
@@ -42,6 +38,18 @@ func (g *Gateway) TakeUsage(least uint64) []Usage {
 	ended := g.ended.list
 	g.ended.list, g.ended.wanted = nil, true
 	return append(ended, live...)
+}
+
+// peersWithUsage returns those that are new or have carried at least that many bytes. Idle ones cost no garbage.
+func (g *Gateway) peersWithUsage(least uint64) (peers []*peer) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	for _, p := range g.peers {
+		if taken := p.takenRx.Load() + p.takenTx.Load(); taken == 0 || p.rxBytes.Load()+p.txBytes.Load()-taken >= least {
+			peers = append(peers, p)
+		}
+	}
+	return peers
 }
 
 // usageOf takes what p has carried. Called with p.mu held.

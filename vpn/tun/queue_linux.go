@@ -42,11 +42,9 @@ func create(name string, mtu int) (tun.Device, *queueSet, error) {
 		device, err := tun.CreateTUN(name, mtu)
 		return device, q, err
 	}
-	file := os.NewFile(uintptr(fd), cloneDevice)
-	device, err := tun.CreateTUNFromFile(file, mtu)
+	device, _, err := tun.CreateUnmonitoredTUNFromFD(fd) // a monitored one polls each second; see watchLink
 	if err != nil {
-		file.Close()
-		return nil, nil, err
+		return nil, nil, err // fd belongs to a file of the module
 	}
 	for range MaxQueues() - 1 {
 		fd, err := unix.Open(cloneDevice, unix.O_RDWR|unix.O_CLOEXEC|unix.O_NONBLOCK, 0)

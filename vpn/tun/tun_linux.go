@@ -117,6 +117,9 @@ func (t *Kernel) open(c Config, ns *namespace, others []neighbour, inherited []s
 	if t.link, err = netlink.LinkByName(name); err != nil {
 		return fmt.Errorf("find interface %s: %w", name, err)
 	}
+	if err := netlink.LinkSetMTU(t.link, c.MTU); err != nil {
+		return fmt.Errorf("set MTU of %s: %w", name, err)
+	}
 	c.Name = name
 	t.want = c
 	if c.family(netip.Addr.Is6) && !ipv6Enabled(name) {
