@@ -54,6 +54,10 @@ browser:
 page-figures:
     GATEMESH_TEST_ALL=1 go test -count=1 -timeout 30m -v -run 'TestPageAtScale|TestLoginFlood' ./node/admin -lab.full
 
+# wake-ups, CPU, memory and disk of idle gateways, with 0 to 10,000 devices (root); add -lab.last PROGRAM to compare
+idle *flags:
+    go test -count=1 -timeout 15m -v -run 'TestLabIdle$' ./node -lab.full {{flags}}
+
 # alerts in 100 kills, the history's sums, a cut uplink, and the history of 10,000 devices (root)
 monitoring-figures:
     go test -count=1 -timeout 60m -v -run 'TestLab(Alerts|History|Uplink)$' ./node -lab.full && go test -run='^$' -bench NinetyDays ./node/history -devices 10000

@@ -9,6 +9,8 @@ import (
 	"net/netip"
 	"slices"
 	"time"
+
+	"gatemesh/idle"
 )
 
 const (
@@ -118,8 +120,22 @@ func (f *hostFollower) sourcesToMembers() (sources []netip.Addr) {
 
 // watchAddr keeps Addr and Addrs true while the host changes.
 func (m *Mesh) watchAddr(ctx context.Context) error {
-	for sleep(ctx, addrCheckInterval) == nil {
-		own, changed := m.follower.check()
+	var host *idle.Host // nil: the addresses are read each time
+	if m.cfg.Network == System {
+		host = idle.WatchHost()
+		defer host.Close()
+	}
+	for wait, quiet := addrCheckInterval, 0; sleep(ctx, wait) == nil; quiet++ {
+		own, changed := m.Addrs(), false
+		if host.Changed() {
+			quiet = 0
+		}
+		if quiet <= addrChecks {
+			own, changed = m.follower.check()
+		}
+		if wait = addrCheckInterval; quiet > addrChecks && m.Resting() && !own.Missing {
+			wait = idle.Until(idle.Period)
+		}
 		m.mu.Lock()
 		changed = changed || own != m.own
 		m.own = own

@@ -140,6 +140,10 @@ func (o supersededTimeout) ReconnectTimeout(member *serf.Member, timeout time.Du
 func (m *Mesh) runGossip(ctx context.Context) error {
 	release := context.AfterFunc(ctx, m.transport.stop)
 	defer release()
+	select {
+	case <-m.Awake():
+	case <-ctx.Done():
+	}
 	for ctx.Err() == nil {
 		if err := m.runSerf(ctx); err != nil {
 			return err
@@ -151,6 +155,10 @@ func (m *Mesh) runGossip(ctx context.Context) error {
 // runSerf runs one instance of serf until ctx ends or the address of this gateway changes.
 func (m *Mesh) runSerf(ctx context.Context) error {
 	m.resetGossip()
+	select {
+	case <-m.addrChanged: // during the rest
+	default:
+	}
 	// serf sends events with its locks held. The buffer takes those that arrive after the loop
 	// below has ended.
 	events := make(chan serf.Event, 1024)

@@ -3,6 +3,8 @@ package mesh
 import (
 	"context"
 	"time"
+
+	"gatemesh/idle"
 )
 
 // heartbeat is the body of kindHeartbeat.
@@ -34,20 +36,23 @@ const maxLateness = 50 * time.Millisecond
 func (m *Mesh) runHeartbeats(ctx context.Context) error {
 	var seq uint64
 	last := time.Now()
-	due := last
+	due, interval, awake := last, heartbeatInterval, m.Awake()
 	timer := time.NewTimer(0)
 	defer timer.Stop()
+	defer m.rest.beat() // installLink must not wait for a loop that has ended
 	for {
 		select {
 		case <-timer.C:
 		case <-m.witnessed:
 		case <-m.beatNow:
 			due = time.Time{}
+		case <-awake:
+			awake, due = nil, time.Time{}
 		case <-ctx.Done():
 			return ctx.Err()
 		}
 		now := time.Now()
-		switch gap := now.Sub(last); {
+		switch gap := now.Sub(last) - (interval - heartbeatInterval); { // as if it had not rested
 		case gap > stallGap:
 			m.onStall(gap, now)
 		case gap > heartbeatInterval+maxLateness:
@@ -57,9 +62,16 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 		m.mu.Lock()
 		m.lastTick = now
 		m.mu.Unlock()
-		if !now.Before(due) {
+		if m.Resting() {
+			m.sendHeartbeats(seq) // to no link, but the caller counts on being asked
+			interval = idle.Until(idle.Period)
+			timer.Reset(interval)
+			continue
+		}
+		if interval = heartbeatInterval; !now.Before(due) {
 			seq++
 			m.sendHeartbeats(seq)
+			m.rest.beat()
 			due = now.Add(heartbeatInterval)
 		}
 		wait := min(m.checkPeers(now), due.Sub(now))

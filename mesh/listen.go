@@ -142,6 +142,7 @@ func (m *Mesh) serveConn(ctx context.Context, s *unauthenticatedConn) {
 		return
 	}
 	if first == hasLabel {
+		m.Wake()
 		m.transport.takeStream(s)
 		return
 	}

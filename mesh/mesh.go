@@ -77,6 +77,10 @@ type Config struct {
 	// and must not block. If it is nil, heartbeats are empty.
 	Heartbeat func() []byte
 
+	// Rest says that this is the only gateway. Until another one shows up, or [Mesh.Wake] is called,
+	// Heartbeat and Advertise are called only every [idle.Period], and gossip does not run.
+	Rest bool
+
 	// KnownAddrs returns every address at which a member was ever seen. The mesh keeps dialing
 	// them. It is called every few seconds and may read from disk. It may be nil.
 	KnownAddrs func() []netip.AddrPort
@@ -152,6 +156,7 @@ type Mesh struct {
 	leaveRequests chan chan error          // handled by the goroutine that calls serf
 	pruneNames    chan string              // names that serf shall forget
 	keyring       *memberlist.Keyring      // of serf
+	rest          *rest
 
 	connects    chan []netip.AddrPort // addresses to dial now
 	sightings   chan netip.AddrPort   // addresses to dial once
@@ -223,7 +228,7 @@ func New(cfg Config) (*Mesh, error) {
 		beatNow:   make(chan struct{}, 1),
 		sightings: make(chan netip.AddrPort, maxDials), done: make(chan struct{}),
 		peers: map[ID]*peer{}, gossipNodes: map[string]gossipNode{},
-		idAt: map[netip.AddrPort]ID{}, dialing: map[netip.AddrPort]int{},
+		idAt: map[netip.AddrPort]ID{}, dialing: map[netip.AddrPort]int{}, rest: newRest(cfg.Rest),
 	}
 	for _, name := range m.stateNames {
 		m.mergeSlots[name] = make(chan struct{}, maxMerges)
@@ -318,7 +323,7 @@ func (m *Mesh) Leave(ctx context.Context) error {
 	m.mu.Lock()
 	running := m.state == running
 	m.mu.Unlock()
-	if !running {
+	if !running || m.Resting() { // there is nobody to tell
 		return nil
 	}
 	left := make(chan error, 1)

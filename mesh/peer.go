@@ -146,6 +146,8 @@ func (m *Mesh) isPeerAddr(a netip.Addr) bool {
 // installLink makes l, on which this gateway sent the hello ours, the link to its peer. It returns
 // false if the caller must close l: the existing link is better, or this gateway is leaving.
 func (m *Mesh) installLink(l *link, ours hello) bool {
+	m.Wake()
+	<-m.rest.beating // what a resting heartbeat has allowed must end before the peer learns anything
 	now := time.Now()
 	m.mu.Lock()
 	p := m.peer(l.id)

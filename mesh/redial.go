@@ -8,6 +8,8 @@ import (
 	"net/netip"
 	"slices"
 	"time"
+
+	"gatemesh/idle"
 )
 
 const (
@@ -21,6 +23,7 @@ const (
 	higherIDDelay      = time.Second            // lets the gateway with the lower ID dial first
 	rejoinMin          = 2 * time.Second
 	rejoinMax          = 5 * time.Second
+	restingRejoin      = 10 * idle.Period
 	maxDials           = 32
 	maxSeeds           = 64
 	maxAddrs           = 4096 // entries of maps by address
@@ -60,9 +63,16 @@ func (m *Mesh) redial(ctx context.Context) error {
 	var seeds []netip.AddrPort
 	timer := time.NewTimer(0)
 	defer timer.Stop()
+	var awake <-chan struct{} // nil: it does not rest
+	if m.Resting() {
+		awake = m.Awake()
+	}
 	for {
 		select {
 		case addrs := <-m.connects:
+			if len(addrs) > 0 {
+				m.Wake()
+			}
 			for _, a := range addrs {
 				if len(seeds) < maxSeeds && !slices.Contains(seeds, a) {
 					seeds = append(seeds, a)
@@ -73,6 +83,8 @@ func (m *Mesh) redial(ctx context.Context) error {
 		case a := <-m.sightings:
 			m.dialAddr(ctx, a)
 			continue
+		case <-awake:
+			awake, rejoin = nil, time.Now().Add(rejoinMin)
 		case <-m.dialDue:
 		case <-timer.C:
 		case <-ctx.Done():
@@ -84,6 +96,9 @@ func (m *Mesh) redial(ctx context.Context) error {
 			first = false
 			m.joinMissing()
 			rejoin = now.Add(rejoinMin + mrand.N(rejoinMax-rejoinMin))
+			if m.Resting() {
+				rejoin = now.Add(idle.Until(restingRejoin))
+			}
 		}
 		next := m.dialPeers(ctx, now)
 		if next.IsZero() || rejoin.Before(next) {
@@ -246,6 +261,7 @@ func (m *Mesh) redialSoon(p *peer, now time.Time) {
 // onDatagram is called for each datagram of the cluster. Its source is not authenticated, so it
 // only triggers a dial.
 func (m *Mesh) onDatagram(a netip.AddrPort) {
+	m.Wake()
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if p := m.peers[m.idAt[a]]; p != nil {

@@ -5,8 +5,10 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
+	"slices"
 
 	"gatemesh/cluster"
+	"gatemesh/idle"
 	"gatemesh/mesh"
 	"gatemesh/node/membership"
 	"gatemesh/node/network"
@@ -20,7 +22,14 @@ func (n *Node) followNetworks(engine *vpn.Gateway, peers *mesh.Mesh) []func(cont
 	owners := network.NewOwners(network.OwnersConfig{
 		Self: n.self, Table: n.sessions.Table(), Lookup: n.sessions.Lookup, Set: engine.SetOwners,
 	})
-	n.store.Subscribe(owners.OnChange)
+	runOwners := func(ctx context.Context) error {
+		select {
+		case <-ctx.Done():
+		case <-peers.Awake(): // a single gateway owns all devices
+		}
+		n.store.Subscribe(owners.OnChange)
+		return owners.Run(ctx)
+	}
 	n.trunks = network.NewTrunks(network.TrunksConfig{
 		Self: n.self, Store: n.store, Engine: engine, Mesh: peers, Log: n.log, Resolve: n.cfg.Resolve, Routable: owners.SetRoutable,
 		Report: func(id cluster.Node) (uint16, uint64) {
@@ -28,7 +37,7 @@ func (n *Node) followNetworks(engine *vpn.Gateway, peers *mesh.Mesh) []func(cont
 			return p.Port, p.Incarnation
 		},
 	})
-	return []func(context.Context) error{owners.Run, n.trunks.Run, n.exits.Run, n.uplink.Run, n.host.Run}
+	return []func(context.Context) error{runOwners, n.trunks.Run, n.exits.Run, n.uplink.Run, n.host.Run}
 }
 
 // reportExit is [session.Config.Exit]. A fence lasts seconds at most, which flows survive better than another exit.
@@ -45,6 +54,7 @@ func (n *Node) reportExit(fenced bool) []byte {
 
 // newRules gives the engine its filter. The engine must not run yet.
 func (n *Node) newRules(engine *vpn.Gateway, peers *mesh.Mesh) (*network.Rules, error) {
+	addresses := n.hostAddresses()
 	host := func() (h network.OwnHost, err error) {
 		h.Ports, h.Outside = []uint16{peers.Addrs().Local.Port()}, n.pool.outside()
 		if _, port, err := membership.SplitPort(n.cfg.Admin); err == nil && n.cfg.Admin != "" {
@@ -53,14 +63,30 @@ func (n *Node) newRules(engine *vpn.Gateway, peers *mesh.Mesh) (*network.Rules, 
 		if port := n.cfg.healthPort(); port != 0 {
 			h.Ports = append(h.Ports, port)
 		}
-		h.Addresses, err = n.hostAddresses()
+		h.Addresses, err = addresses()
 		return h, err
 	}
 	return network.NewRules(network.RulesConfig{Store: n.store, Self: n.self, SetFilter: engine.SetFilter, Host: host, Log: n.log})
 }
 
-// hostAddresses returns those of all interfaces, also of loopback and of bridges for containers.
-func (n *Node) hostAddresses() (all []netip.Addr, err error) {
+// hostAddresses returns a function for one goroutine at a time, which calls readAddresses only after a change of the host.
+func (n *Node) hostAddresses() func() ([]netip.Addr, error) {
+	if n.cfg.Bind != nil { // a test's network
+		return n.readAddresses
+	}
+	host := idle.WatchHost()
+	n.onClose("host", func() error { host.Close(); return nil })
+	var known []netip.Addr
+	return func() (_ []netip.Addr, err error) {
+		if host.Changed() || known == nil {
+			known, err = n.readAddresses()
+		}
+		return slices.Clone(known), err
+	}
+}
+
+// readAddresses returns those of all interfaces, also of loopback and of bridges for containers.
+func (n *Node) readAddresses() (all []netip.Addr, err error) {
 	if n.cfg.Bind != nil && n.cfg.Network != nil { // a test's network
 		for _, p := range n.cfg.Network.Addrs() {
 			all = append(all, p.Addr())

@@ -244,6 +244,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		States:  map[string]mesh.State{replication.State: n.store, "sessions": n.sessions.Table()},
 		Secrets: n.membership.Secrets, Admit: n.membership.Admit, Accept: n.membership.Accept,
 		Adoption: n.membership.Adoption(), Login: n.membership.AcceptLogin, KnownAddrs: n.membership.KnownAddresses,
+		Rest:      n.isAlone() && len(n.cfg.Virtual) == 0, // a virtual address lasts only while heartbeats renew it
 		Heartbeat: n.sessions.Heartbeat, Events: n.onMeshEvent, Log: n.log.With("component", "mesh"),
 	})
 	if err != nil {
@@ -298,7 +299,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	if err != nil {
 		return err
 	}
-	follow := newReconciler(n, engine)
+	follow := newReconciler(n, engine, peers)
 	n.store.Subscribe(follow.onChange)
 	web, err := n.openAdmin(ctx, peers, plane.kind)
 	if err != nil {
@@ -369,14 +370,20 @@ func (n *Node) reportStart(
 		"listen", engine.Port(), "mesh", peers.Addr(), "public", own.Public, "created", joined.Created, "joined", joined.Joined)
 }
 
+// isAlone reports whether the cluster has no other gateway.
+func (n *Node) isAlone() bool {
+	all, err := n.store.Admissions()
+	return err == nil && len(all) < 2
+}
+
 // readyWait bounds how long a gateway waits for the state of a peer before it serves devices. Alone it serves, too.
 const readyWait = 2 * time.Second
 
 // becomeReady begins to serve devices once this gateway knows what the others know.
 func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster, follow *reconciler) error {
 	wait := readyWait
-	if all, err := n.store.Admissions(); err == nil && len(all) < 2 {
-		wait = 0 // there is no other gateway
+	if n.isAlone() {
+		wait = 0
 	}
 	n.uplink.WaitJudged(ctx) // or it would get devices, only to hand them back
 	if err := n.sessions.WaitSynced(ctx, wait); err != nil {

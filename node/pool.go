@@ -15,12 +15,13 @@ import (
 	wgtun "golang.zx2c4.com/wireguard/tun"
 
 	"gatemesh/cluster"
+	"gatemesh/idle"
 	"gatemesh/node/api"
 	"gatemesh/vpn/tun"
 )
 
 const (
-	nameServerInterval = 3 * time.Second        // between looks at the name servers, which DHCP may bring late
+	nameServerInterval = idle.Period            // between looks at the name servers, which DHCP may bring late
 	hostRouteInterval  = time.Minute            // between looks at the routes, of which a host may have very many
 	poolPause          = 100 * time.Millisecond // between two updates, however many devices are being added
 	maxPeers           = 128                    // kept outside the tunnel; each costs up to 24 routes
@@ -227,7 +228,7 @@ func (r *poolRouter) run(ctx context.Context) error {
 	var tick <-chan time.Time
 	r.mu.Lock()
 	if r.name != "" {
-		tick = time.Tick(nameServerInterval)
+		tick = idle.After(nameServerInterval)
 	}
 	r.mu.Unlock()
 	for {
@@ -235,6 +236,7 @@ func (r *poolRouter) run(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-tick:
+			tick = idle.After(nameServerInterval)
 			r.mu.Lock()
 			due := r.hostIsStale() || !r.applied
 			r.mu.Unlock()

@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/idle"
+	"gatemesh/mesh"
 	"gatemesh/node/membership"
 	"gatemesh/node/service"
 	"gatemesh/node/session"
@@ -22,6 +24,7 @@ type reconciler struct {
 	self       cluster.Node
 	store      *cluster.Store
 	engine     *vpn.Gateway
+	mesh       *mesh.Mesh
 	sessions   *session.Manager
 	membership *membership.Manager
 	events     *service.Events
@@ -34,9 +37,9 @@ type reconciler struct {
 	instances bool // members or settings have changed
 }
 
-func newReconciler(n *Node, engine *vpn.Gateway) *reconciler {
+func newReconciler(n *Node, engine *vpn.Gateway, peers *mesh.Mesh) *reconciler {
 	return &reconciler{
-		self: n.self, store: n.store, engine: engine, sessions: n.sessions, membership: n.membership, events: n.events,
+		self: n.self, store: n.store, engine: engine, mesh: peers, sessions: n.sessions, membership: n.membership, events: n.events,
 		log: n.log, wakeup: make(chan struct{}, 1), devices: map[cluster.Key]struct{}{},
 	}
 }
@@ -68,19 +71,18 @@ func (r *reconciler) take() (devices []cluster.Key, instances bool) {
 		devices = append(devices, k)
 	}
 	instances = r.instances
-	clear(r.devices)
+	r.devices = map[cluster.Key]struct{}{} // clear would keep the room that an import took
 	r.instances = false
 	return devices, instances
 }
 
 func (r *reconciler) run(ctx context.Context) error {
-	tick := time.NewTicker(time.Minute)
-	defer tick.Stop()
-	for {
+	for tick := idle.After(time.Minute); ; {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-tick.C:
+		case <-tick:
+			tick = idle.After(time.Minute)
 			r.countInstances()
 		case <-r.wakeup:
 			devices, instances := r.take()
@@ -103,6 +105,9 @@ func (r *reconciler) countInstances() {
 	if err = cmp.Or(err, err2); err != nil {
 		r.log.Error("count instances", "err", err)
 		return
+	}
+	if len(admissions) > 1 {
+		r.mesh.Wake()
 	}
 	members := make([]cluster.Instance, len(admissions))
 	for i, a := range admissions {

@@ -110,7 +110,7 @@ func (t *Table) RisenTimestamps() map[cluster.Key]cluster.Received {
 		}
 		out[k] = received
 	}
-	clear(t.risen)
+	t.risen = map[cluster.Key]struct{}{} // clear would keep the room that a storm took
 	return out
 }
 

@@ -17,13 +17,15 @@ import (
 	"github.com/pion/mdns/v2"
 	"golang.org/x/net/ipv4"
 	"golang.org/x/net/ipv6"
+
+	"gatemesh/idle"
 )
 
 const (
 	mdnsService       = "_gatemesh._tcp"
 	txtKey            = "h"                    // of the TXT record that holds a beacon
 	queryInterval     = 500 * time.Millisecond // while receiving
-	interfaceInterval = time.Second            // how often the interfaces are checked
+	interfaceInterval = time.Second            // how often the interfaces are checked while receiving
 )
 
 // MDNS is multicast DNS service discovery (RFC 6762, RFC 6763) on all interfaces. It works beside
@@ -40,11 +42,13 @@ func (mdnsLAN) Open(name string, port uint16, log *slog.Logger) (Conn, error) {
 		name: name, port: port, log: log, cancel: cancel,
 		seen: make(chan announcement, 64), ended: make(chan struct{}),
 	}
+	host := idle.WatchHost()
 	if err := c.open(); err != nil {
+		host.Close()
 		cancel()
 		return nil, err
 	}
-	go c.follow(ctx)
+	go c.follow(ctx, host)
 	return c, nil
 }
 
@@ -230,18 +234,20 @@ func (c *mdnsConn) Close() error {
 }
 
 // follow restarts mDNS when the interfaces change, until ctx ends.
-func (c *mdnsConn) follow(ctx context.Context) {
+func (c *mdnsConn) follow(ctx context.Context, host *idle.Host) {
 	defer close(c.ended)
-	tick := time.NewTicker(interfaceInterval)
-	defer tick.Stop()
-	for {
+	defer host.Close()
+	for period := interfaceInterval; ; {
 		select {
-		case <-tick.C:
+		case <-idle.After(period):
 		case <-ctx.Done():
 			return
 		}
 		c.mu.Lock()
-		if c.closed || slices.Equal(interfaces(), c.interfaces) {
+		if period = idle.Period; c.browsing {
+			period = interfaceInterval
+		}
+		if c.closed || !host.Changed() || slices.Equal(interfaces(), c.interfaces) {
 			c.mu.Unlock()
 			continue
 		}

@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/idle"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 )
@@ -156,6 +157,8 @@ func (h *History) recordLoop(ctx context.Context) error {
 		period := idlePeriod
 		if h.pass(false) {
 			period = busyPeriod
+		} else if h.recorder.engine.Count() == 0 {
+			period = idle.Until(idle.Period)
 		}
 		now := h.cfg.Now()
 		timer.Reset(min(period, now.Truncate(FineStep).Add(FineStep).Sub(now)))

@@ -6,10 +6,13 @@ import (
 	"encoding/binary"
 	"fmt"
 	"os"
+	"path/filepath"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
+	"time"
 )
 
 // Goroutines returns how many goroutines a process of the given Go program has, the runtime's own included. They are
@@ -110,6 +113,46 @@ func offset(f *elf.File, structure, field string) (int64, error) {
 			return at, nil
 		}
 	}
+}
+
+// Footprint is what a process has cost the machine so far, more exactly than [Usage]. Threads that have ended do not count.
+type Footprint struct {
+	CPU              time.Duration
+	Switches         int64 // of context, voluntary or not
+	Anonymous, Files int64 // resident bytes now. Those of files are the page cache's
+}
+
+// Resident is all bytes in memory.
+func (f Footprint) Resident() int64 { return f.Anonymous + f.Files }
+
+// Footprint adds up the kernel's accounts of all threads.
+func (p *Process) Footprint() (f Footprint) {
+	dir := fmt.Sprintf("/proc/%d/", p.cmd.Process.Pid)
+	threads, _ := filepath.Glob(dir + "task/*")
+	for _, thread := range threads {
+		var ran time.Duration
+		text, _ := os.ReadFile(thread + "/schedstat")
+		_, _ = fmt.Sscan(string(text), &ran)
+		f.CPU += ran
+		f.Switches += sumOf(thread+"/status", "voluntary_ctxt_switches:", "nonvoluntary_ctxt_switches:")
+	}
+	f.Anonymous, f.Files = sumOf(dir+"status", "RssAnon:")<<10, sumOf(dir+"status", "RssFile:", "RssShmem:")<<10
+	if f.CPU == 0 || f.Anonymous == 0 {
+		p.lab.tb.Fatalf("%s: the kernel has no accounts of it", p.Name)
+	}
+	return f
+}
+
+// sumOf adds the numbers that follow some names in a file.
+func sumOf(path string, names ...string) (sum int64) {
+	text, _ := os.ReadFile(path)
+	for line := range strings.Lines(string(text)) {
+		if f := strings.Fields(line); len(f) > 1 && slices.Contains(names, f[0]) {
+			n, _ := strconv.ParseInt(f[1], 10, 64)
+			sum += n
+		}
+	}
+	return sum
 }
 
 // Files counts the open files of a process; of one that has ended it is zero.

@@ -12,12 +12,13 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/idle"
 	"gatemesh/vpn/filter"
 )
 
 const (
 	rulesPause        = 25 * time.Millisecond // between two updates, however many devices are being tagged
-	rulesHostInterval = 3 * time.Second       // between looks at the host's addresses, and between tries after an error
+	rulesHostInterval = idle.Period           // between looks at the host's addresses, and between tries after an error
 )
 
 // RulesConfig is what Rules needs. All fields are required.
@@ -93,14 +94,14 @@ func (r *Rules) onChange(refs []cluster.Ref) {
 
 // Run follows changes until ctx ends.
 func (r *Rules) Run(ctx context.Context) error {
-	tick := time.NewTicker(rulesHostInterval)
-	defer tick.Stop()
-	for failed := false; ; {
-		r.publishAddresses(ctx)
+	tick := idle.After(rulesHostInterval)
+	for failed, published := false, false; ; {
+		published = published || r.publishAddresses(ctx)
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-tick.C:
+		case <-tick:
+			tick = idle.After(rulesHostInterval)
 			if !failed && !r.hostHasChanged() {
 				continue
 			}
@@ -110,7 +111,7 @@ func (r *Rules) Run(ctx context.Context) error {
 		if err != nil && !failed && ctx.Err() == nil {
 			r.cfg.Log.Error("rules cannot be read: no packet of a device passes", "err", err)
 		}
-		failed = err != nil
+		failed, published = err != nil, false
 		select {
 		case <-ctx.Done():
 		case <-time.After(rulesPause):
@@ -119,8 +120,8 @@ func (r *Rules) Run(ctx context.Context) error {
 }
 
 // publishAddresses keeps the host's further addresses in this gateway's entry: a device reaches them through any other
-// gateway of that LAN. If the store takes no writes it says so itself, and the next update tries again.
-func (r *Rules) publishAddresses(ctx context.Context) {
+// gateway of that LAN. If the store takes no writes it says so itself, and the next tick tries again.
+func (r *Rules) publishAddresses(ctx context.Context) (done bool) {
 	r.updating.Lock()
 	gateways, host := r.gateways, r.host
 	r.updating.Unlock()
@@ -130,9 +131,11 @@ func (r *Rules) publishAddresses(ctx context.Context) {
 		}
 		pool, err := r.cfg.Store.PoolInUse()
 		if further := furtherAddresses(g, host.Addresses, pool); err == nil && !slices.Equal(further, g.Further) {
-			_ = r.cfg.Store.EditGateway(ctx, g.Node, func(stored *cluster.Gateway) { stored.Further = further })
+			err = r.cfg.Store.EditGateway(ctx, g.Node, func(stored *cluster.Gateway) { stored.Further = further })
 		}
+		return err == nil
 	}
+	return false
 }
 
 // hostHasChanged asks the host. While that gives no answer, the last one holds.

@@ -61,6 +61,10 @@ func (m *Monitor) Run(ctx context.Context) error {
 
 // watch raises and resolves alerts, and repairs replicas that differ without a reason.
 func (m *Monitor) watch(ctx context.Context) {
+	select {
+	case <-ctx.Done():
+	case <-m.cfg.Mesh.Awake():
+	}
 	tick := time.NewTicker(lagInterval)
 	defer tick.Stop()
 	repaired := map[cluster.Node]time.Time{}

@@ -73,6 +73,7 @@ func (s *symptoms) expire(now time.Time) {
 	defer s.mu.Unlock()
 	maps.DeleteFunc(s.refusals, func(_ cluster.Key, r refusals) bool { return now.Sub(r.at) > maxRetryGap })
 	maps.DeleteFunc(s.turns, func(_ cluster.Key, t turns) bool { return now.Sub(t.at) > vpn.RejectAfterTime })
+	s.refusals, s.turns = shrunk(s.refusals), shrunk(s.turns)
 }
 
 type alarms struct {

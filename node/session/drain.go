@@ -80,7 +80,7 @@ func (m *Manager) Shutdown(ctx context.Context) {
 		}
 	}
 	m.logLeftBehind()
-	if err := m.saveTimestamps(ctx); err != nil {
+	if err := m.saveTimestamps(ctx, m.table.RisenTimestamps()); err != nil {
 		m.log.Warn("cannot save the devices' timestamps", "err", err)
 	}
 }

@@ -169,6 +169,13 @@ func (x *expiries) advance(now, started time.Time) (ended []cluster.Key, wait ti
 	return ended, x.next.Sub(now)
 }
 
+// any reports whether a device has an expiry.
+func (x *expiries) any() bool {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	return len(x.all) > 0
+}
+
 // Expired reports whether this gateway refuses a device because of its expiry.
 func (m *Manager) Expired(d cluster.Device) bool { return m.hasExpired(d.Key, d.Expires) }
 
@@ -213,11 +220,15 @@ func (m *Manager) expiryLoop(ctx context.Context) error {
 			m.engine.Refresh(ended...)
 			continue
 		}
+		var due <-chan time.Time
+		if x.any() {
+			due = time.After(min(wait, clockCheck))
+		}
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-x.wakeup:
-		case <-time.After(min(wait, clockCheck)):
+		case <-due:
 		}
 	}
 }

@@ -1,6 +1,10 @@
 package session
 
-import "time"
+import (
+	"time"
+
+	"gatemesh/idle"
+)
 
 // No datagram leaves for a device unless this gateway's heartbeat ran within the last fenceLease. That is less than the
 // silence after which other gateways take its devices over (mesh: 600 ms), so it has stopped sending by then.
@@ -9,6 +13,9 @@ const (
 	fencePause  = 150 * time.Millisecond // after a gap longer than the lease: first read what waits in the sockets
 	fenceGap    = time.Second            // after a longer gap, first sync with all peers,
 	fenceResync = 3 * time.Second        // for at most this long
+
+	// restLease takes the place of fenceLease while the mesh rests: there is no gateway that could take over.
+	restLease = 2 * idle.Period
 )
 
 // fence decides until when datagrams may leave. It has no clock, and its owner serializes the calls.

@@ -87,10 +87,13 @@ func (r loadReport) steeredFrom(from cluster.Node) uint64 {
 }
 
 // Heartbeat returns the payload of a heartbeat. The mesh calls it for each, which extends the time for which datagrams may
-// leave, see fence.
+// leave, see fence. While the mesh rests it is called only every few seconds, and after refreshHeartbeat.
 func (m *Manager) Heartbeat() []byte {
 	until, asleep := m.peers.onHeartbeat(time.Now())
 	m.engine.AdvanceClock(asleep)
+	if m.mesh.Resting() {
+		until = time.Now().Add(restLease)
+	}
 	if m.cfg.Silenced() {
 		until = time.Time{}
 	}
@@ -108,6 +111,13 @@ func (m *Manager) Heartbeat() []byte {
 		Virtual: m.cfg.Virtual.Heartbeat(), Host: m.cfg.Host, Rx: traffic.RxBytes, Tx: traffic.TxBytes,
 		Overflow: m.nextOverflow(sessions), Uplink: uplink, Arriving: m.arriving(),
 	}.encode()
+}
+
+// refreshHeartbeat has what Heartbeat decides follow a change while heartbeats are seconds apart. It does not block.
+func (m *Manager) refreshHeartbeat() {
+	if m.mesh != nil && m.mesh.Resting() {
+		m.mesh.HeartbeatNow()
+	}
 }
 
 // isFull reports whether a gateway has no room. A full one stays full until a twentieth of its capacity is free: each

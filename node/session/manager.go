@@ -82,6 +82,7 @@ type Manager struct {
 	misrouted    *misroutedQueue
 	holderWakeup chan struct{} // capacity 1
 	drainWakeup  chan struct{} // capacity 1
+	rowWritten   chan struct{} // capacity 1: by OnEvent
 
 	channelRequests channelRequests
 	announcements   announcements
@@ -117,6 +118,7 @@ func New(cfg Config) *Manager {
 		misrouted:    newMisroutedQueue(),
 		holderWakeup: make(chan struct{}, 1),
 		drainWakeup:  make(chan struct{}, 1),
+		rowWritten:   make(chan struct{}, 1),
 		ownership:    map[cluster.Key]ownership{},
 		endpoints:    newEndpointIndex(),
 		partition:    partitionWatch{probe: make(chan struct{}, 1)},
@@ -166,19 +168,23 @@ func (m *Manager) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return m.failoverLoop(ctx) })
 	g.Go(func() error { return m.probeLoop(ctx) })
-	g.Go(func() error { return m.reportLoop(ctx) })
 	g.Go(func() error { return m.knockLoop(ctx) })
 	g.Go(func() error { return m.callLoop(ctx) })
 	g.Go(func() error { return m.expiryLoop(ctx) })
 	g.Go(func() error { return m.expiryNewsLoop(ctx) })
 	g.Go(func() error { return m.policyLoop(ctx) })
-	g.Go(func() error { return m.copyLoop(ctx) })
 	g.Go(func() error { return m.holderLoop(ctx) })
 	g.Go(func() error { return m.drainLoop(ctx) })
-	g.Go(func() error { return m.channelLoop(ctx) })
 	g.Go(func() error { return m.misroutedLoop(ctx) })
 	g.Go(func() error { return m.timestampLoop(ctx) })
 	g.Go(func() error { return m.moveLoop(ctx) })
+	select {
+	case <-ctx.Done():
+	case <-m.mesh.Awake(): // a single gateway has no use for these
+		g.Go(func() error { return m.reportLoop(ctx) })
+		g.Go(func() error { return m.copyLoop(ctx) })
+		g.Go(func() error { return m.channelLoop(ctx) })
+	}
 	return g.Wait()
 }
 

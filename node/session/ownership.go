@@ -84,6 +84,7 @@ func (m *Manager) OnEvent(e vpn.Event) {
 	if e.Kind == vpn.Answered {
 		m.answerAtPinhole(e.Device, e.Endpoint)
 	}
+	defer wake(m.rowWritten)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	owner, owned := m.table.Owner(e.Device)
@@ -135,7 +136,9 @@ func (m *Manager) onConfirmed(row placement.Session, e vpn.Event, takenOver bool
 	if m.Has(evacuating) {
 		wake(m.drainWakeup)
 	}
-	m.copies.scheduleCopy(e.Device)
+	if !m.mesh.Resting() { // the first successor gets all sessions anyway
+		m.copies.scheduleCopy(e.Device)
+	}
 	m.checkPreferred(e.Device)
 }
 

@@ -16,6 +16,7 @@ const (
 // of a dead gateway; or when ctx ends. None of that waits for the disk or the network. Run must have been called.
 func (m *Manager) Ping(ctx context.Context) {
 	for time.Since(m.peers.lastHeartbeat()) > pingFresh {
+		m.refreshHeartbeat()
 		select {
 		case <-ctx.Done():
 			return

@@ -109,6 +109,7 @@ func (m *Manager) Set(c Condition, on bool) (changed bool) {
 		wake(m.drainWakeup)
 	}
 	if changed {
+		m.refreshHeartbeat()
 		m.announce()
 	}
 	return changed
@@ -117,6 +118,7 @@ func (m *Manager) Set(c Condition, on bool) (changed bool) {
 // SilencedChanged is to be called when the answer of Config.Silenced has changed. It does not block.
 func (m *Manager) SilencedChanged() {
 	wake(m.failover.wakeup)
+	m.refreshHeartbeat()
 	m.announce()
 }
 

@@ -3,6 +3,7 @@ package session
 import (
 	"context"
 	"errors"
+	"maps"
 	"math/rand/v2"
 	"net/netip"
 	"sync"
@@ -245,6 +246,23 @@ func (s *steering) steeredCounts() []steeredCount {
 		out = append(out, steeredCount{from, n})
 	}
 	return out
+}
+
+// tidy frees what a storm of handshakes has left.
+func (s *steering) tidy(now time.Time) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.expire(now)
+	s.decisions, s.pendingHandshakes = shrunk(s.decisions), shrunk(s.pendingHandshakes)
+}
+
+// shrunk returns a copy of a map with few entries: a map keeps the room that a crowd took.
+func shrunk[K comparable, V any](m map[K]V) map[K]V {
+	const few = 512
+	if len(m) > few {
+		return m
+	}
+	return maps.Collect(maps.All(m))
 }
 
 // expire deletes old decisions and pending handshakes, at most once a second. s.mu is held.

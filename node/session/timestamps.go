@@ -3,6 +3,9 @@ package session
 import (
 	"context"
 	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/idle"
 )
 
 const (
@@ -17,23 +20,29 @@ const (
 // timestampLoop saves the greatest TAI64N timestamp that any gateway received from each device. So an old initiation is
 // still refused after a restart of all gateways. It also expires rows of the session table, and alarms.
 func (m *Manager) timestampLoop(ctx context.Context) error {
-	tick := time.NewTicker(timestampInterval)
-	defer tick.Stop()
-	expire := time.NewTicker(expireInterval)
-	defer expire.Stop()
-	failed := false
-	for {
+	tick, expire := idle.After(timestampInterval), idle.After(expireInterval)
+	var written, awake <-chan struct{} // nil: tick comes soon enough
+	for failed := false; ; {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-expire.C:
+		case <-expire:
+			expire = idle.After(expireInterval)
 			m.table.Expire(m.now().Add(-rowLife))
 			m.symptoms.expire(time.Now())
+			m.steering.tidy(m.now())
 			continue
-		case <-tick.C:
+		case <-written:
+		case <-awake:
+		case <-tick:
 		}
+		tick, written, awake = idle.After(timestampInterval), nil, nil
 		m.endAlarms()
-		err := m.saveTimestamps(ctx)
+		timestamps := m.table.RisenTimestamps()
+		if len(timestamps) == 0 && m.mesh.Resting() {
+			tick, written, awake = idle.After(idle.Period), m.rowWritten, m.mesh.Awake()
+		}
+		err := m.saveTimestamps(ctx, timestamps)
 		if err != nil && !failed && ctx.Err() == nil {
 			m.log.Error("cannot save the devices' timestamps", "err", err)
 		}
@@ -41,8 +50,7 @@ func (m *Manager) timestampLoop(ctx context.Context) error {
 	}
 }
 
-func (m *Manager) saveTimestamps(ctx context.Context) error {
-	timestamps := m.table.RisenTimestamps()
+func (m *Manager) saveTimestamps(ctx context.Context, timestamps map[cluster.Key]cluster.Received) error {
 	if len(timestamps) == 0 {
 		return nil
 	}

@@ -1,0 +1,80 @@
+package mesh_test
+
+import (
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"gatemesh/idle"
+	"gatemesh/mesh"
+	"gatemesh/mesh/meshtest"
+)
+
+// A single gateway is seldom asked for a heartbeat, and takes that for no stall. Before its first peer is up it has been
+// asked as one that does not rest, and from then on it is like any other.
+func TestRest(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		n, began := meshtest.NewNetwork(1), time.Now()
+		var a *gateway
+		var resting, awake atomic.Int64
+		a = build(t, n, "a", 1, func(c *mesh.Config) {
+			c.Rest = true
+			c.Heartbeat = func() []byte {
+				if a.mesh.Resting() {
+					resting.Add(1)
+				} else if awake.Load() > 0 {
+					awake.Add(1)
+				} else {
+					time.Sleep(100 * time.Millisecond) // a link would be up by now
+					if a.count(mesh.Up, nil, began) > 0 {
+						t.Error("a peer is up before the first heartbeat after the rest")
+					}
+					awake.Add(1)
+				}
+				return nil
+			}
+		})
+		a.launch()
+		time.Sleep(time.Hour + idle.Period/2)
+		if got, want := resting.Load(), int64(time.Hour/idle.Period); got < want || got > want+2 || awake.Load() > 0 {
+			t.Errorf("%d heartbeats in an hour of rest, want %d; %d others", got, want, awake.Load())
+		}
+
+		b := start(t, n, "b", 2)
+		b.mesh.Connect(addrs(a))
+		within(t, time.Second, "meshed", func() bool { return meshed(a, b) })
+		was := awake.Load()
+		time.Sleep(10 * time.Second)
+		if got := awake.Load() - was; got < 49 || got > 51 {
+			t.Errorf("%d heartbeats in 10 s with a peer", got)
+		}
+		if a.count(mesh.Stalled, nil, began)+a.count(mesh.Down, nil, began)+b.count(mesh.Down, nil, began) > 0 {
+			t.Error("the rest was taken for a fault")
+		}
+		closeAll(a, b)
+	})
+}
+
+func TestStalledAtRest(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		const freeze = 20 * time.Second
+		var frozen atomic.Bool
+		began := time.Now()
+		a := start(t, meshtest.NewNetwork(1), "a", 1, func(c *mesh.Config) {
+			c.Rest = true
+			c.Heartbeat = func() []byte {
+				if frozen.CompareAndSwap(true, false) {
+					time.Sleep(freeze)
+				}
+				return nil
+			}
+		})
+		time.Sleep(time.Minute)
+		frozen.Store(true)
+		time.Sleep(time.Minute)
+		if s := a.told(mesh.Stalled, nil, began); len(s) != 1 || s[0].Gap < freeze || s[0].Gap > freeze+heartbeatInterval {
+			t.Errorf("stalled %+v", s)
+		}
+		a.close()
+	})
+}
