@@ -3,7 +3,6 @@ package cluster
 import (
 	"context"
 	"encoding/binary"
-	"maps"
 	"net/netip"
 	"slices"
 	"strings"
@@ -37,7 +36,7 @@ func (t *tx) audit(by Actor) error {
 	if err != nil || level == AuditOff {
 		return err
 	}
-	for _, r := range slices.Sorted(maps.Keys(t.refs)) {
+	for _, r := range sortedKeys(t.refs) {
 		rec := auditRecordOf(r, t.shownBefore[r], t.shown(r))
 		if rec.Action == "" || level == AuditSecurity && rec.Level != AuditSecurity {
 			continue
@@ -154,13 +153,14 @@ func fieldChanges(r ref, was, is *entity) (all []FieldChange) {
 	if r.kind() == kindDevice && was.alive() && is.alive() && enabled(was) != enabled(is) {
 		all = append(all, FieldChange{"enabled", yesNo(enabled(was)), yesNo(enabled(is))})
 	}
-	fields := map[string]struct{}{}
+	fields := make([]string, 0, 16)
 	for _, e := range []*entity{was, is} {
 		for i := range e.cells {
-			fields[e.cells[i].field] = struct{}{}
+			fields = append(fields, e.cells[i].field)
 		}
 	}
-	for _, f := range slices.Sorted(maps.Keys(fields)) {
+	slices.Sort(fields)
+	for _, f := range slices.Compact(fields) {
 		a, b := was.get(f), is.get(f)
 		if f == "" || f == fieldTold && r.kind() == kindGateway || strings.HasPrefix(f, fieldOff) || f == fieldUsedTOTP ||
 			a != nil && b != nil && string(a.value) == string(b.value) {

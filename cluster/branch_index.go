@@ -83,14 +83,15 @@ func (x *branchIndex) note(key Key, e *entity) bool {
 	return true
 }
 
-// follow notes the claims in a committed transaction, and reports whether branches have to be settled again.
-func (x *branchIndex) follow(t *tx) (stale bool) {
-	for r := range t.refs {
-		switch kind := r.kind(); {
+// follow notes the claims of a commit, and reports whether branches have to be settled again.
+func (x *branchIndex) follow(changes []changedEntity) (stale bool) {
+	for _, c := range changes {
+		switch r, kind := c.ref, c.ref.kind(); {
 		case r.isDevice():
-			stale = x.note(Key(r.id()), t.shown(r)) || stale
+			stale = x.note(Key(r.id()), c.shown) || stale
+		case len(x.claims) == 0:
 		case kind == KindNetwork, kind == kindGateway, kind == kindAdmission, r == settingRef(SettingPool), r == settingRef(settingULA):
-			stale = stale || len(x.claims) > 0
+			stale = true
 		}
 	}
 	return stale
@@ -112,15 +113,16 @@ func (s *Store) settleBranches() (changed []Key, err error) {
 	return changed, nil
 }
 
-// publishBranches settles the branches after a commit, and adds those that differ to changed.
-func (s *Store) publishBranches(changed map[ref]struct{}) {
+// publishBranches settles the branches after a commit, and returns those that differ.
+func (s *Store) publishBranches() (changed []Ref) {
 	keys, err := s.settleBranches()
 	if err != nil && !errors.Is(err, ErrClosed) {
 		s.log.Error("settle the networks behind devices", "err", err)
 	}
 	for _, key := range keys {
-		changed[deviceRef(key)], changed[refOf(KindBranch, key[:])] = struct{}{}, struct{}{}
+		changed = append(changed, deviceRef(key).public(), refOf(KindBranch, key[:]).public())
 	}
+	return changed
 }
 
 // branchObstacles returns what goes before all branches, as committed.

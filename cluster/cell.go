@@ -6,9 +6,8 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"encoding/hex"
-	"fmt"
 	"slices"
-	"strings"
+	"sort"
 	"time"
 
 	"github.com/fxamacker/cbor/v2"
@@ -21,6 +20,7 @@ const (
 	maxID    = 128      // bytes of an id
 	maxField = 64       // bytes of a field's name
 	maxCell  = MaxValue + 4<<10
+	maxArray = 8192 // elements of an array in CBOR
 
 	// maxEntity limits in bytes what a local write may make of an entity: a quarter of what a commit can hold, so
 	// that it still fits one after several gateways have added to it during a partition.
@@ -35,7 +35,7 @@ var (
 		IndefLength:      cbor.IndefLengthForbidden,
 		TagsMd:           cbor.TagsForbidden,
 		MaxNestedLevels:  8,
-		MaxArrayElements: 8192,
+		MaxArrayElements: maxArray,
 		MaxMapPairs:      64,
 	}.DecMode())
 )
@@ -129,61 +129,6 @@ type cell struct {
 	raw        []byte
 }
 
-// wireCell is a cell in CBOR. Unknown keys are preserved in cell.raw.
-type wireCell struct {
-	Field      string `cbor:"1,keyasint"`
-	Generation uint64 `cbor:"2,keyasint,omitempty"`
-	Rank       uint64 `cbor:"3,keyasint,omitempty"`
-	Time       uint64 `cbor:"4,keyasint"`
-	Replica    []byte `cbor:"5,keyasint"`
-	Seq        uint64 `cbor:"6,keyasint"`
-	Supersedes []byte `cbor:"7,keyasint,omitempty"`
-	Value      []byte `cbor:"8,keyasint,omitempty"`
-}
-
-// encoded returns the cell with its encoding in raw.
-func (c cell) encoded() (cell, error) {
-	w := wireCell{
-		Field: c.field, Generation: c.generation, Rank: c.rank, Time: c.stamp.time,
-		Replica: c.stamp.replica[:], Seq: c.seq, Value: c.value,
-	}
-	for _, s := range c.supersedes {
-		w.Supersedes = s.append(w.Supersedes)
-	}
-	raw, err := encoder.Marshal(w)
-	if err != nil {
-		return cell{}, fmt.Errorf("encode cell: %w", err)
-	}
-	c.raw = raw
-	return c, nil
-}
-
-// decodeCell reads a cell. It keeps raw.
-func decodeCell(raw []byte) (cell, error) {
-	var w wireCell
-	if len(raw) > maxCell {
-		return cell{}, fmt.Errorf("cell of %d bytes: %w", len(raw), ErrInvalidPart)
-	}
-	if err := decoder.Unmarshal(raw, &w); err != nil {
-		return cell{}, fmt.Errorf("%w: cell: %w", ErrInvalidPart, err)
-	}
-	switch {
-	case len(w.Field) > maxField, len(w.Value) > MaxValue,
-		len(w.Replica) != len(replicaID{}), len(w.Supersedes)%stampSize != 0 || len(w.Supersedes) > 4*maxSupersedes*stampSize,
-		w.Seq == 0, max(w.Generation, w.Rank, w.Time, w.Seq) >= maxCount,
-		w.Field == "" && w.Generation == 0:
-		return cell{}, fmt.Errorf("%w: cell out of bounds", ErrInvalidPart)
-	}
-	c := cell{
-		field: w.Field, generation: w.Generation, rank: w.Rank,
-		stamp: stamp{w.Time, replicaID(w.Replica)}, seq: w.Seq, value: w.Value, raw: raw,
-	}
-	for b := range slices.Chunk(w.Supersedes, stampSize) {
-		c.supersedes = append(c.supersedes, stamp{binary.BigEndian.Uint64(b), replicaID(b[8:])})
-	}
-	return c, nil
-}
-
 // compare orders the cells of one field; the greatest wins.
 func (c *cell) compare(o *cell) int {
 	return cmp.Or(
@@ -197,10 +142,8 @@ func (c *cell) compare(o *cell) int {
 // hash returns 64 bits of the SHA-256 of a cell and its entity. The hash of a state is the exclusive or of its cells'
 // hashes.
 func (c *cell) hash(r ref) uint64 {
-	h := sha256.New()
-	h.Write([]byte(r))
-	h.Write(c.raw)
-	return binary.BigEndian.Uint64(h.Sum(nil))
+	sum := sha256.Sum256(append(append(make([]byte, 0, 512), r...), c.raw...))
+	return binary.BigEndian.Uint64(sum[:])
 }
 
 // Kinds of entities that this version knows.
@@ -236,7 +179,7 @@ func (r ref) kind() string { return string(r[1 : 1+r[0]]) }
 func (r ref) id() []byte   { return []byte(r[2+r[0]:]) }
 
 // isDevice reports whether it refers to a device that this version can show.
-func (r ref) isDevice() bool { return r.kind() == kindDevice && len(r.id()) == len(Key{}) }
+func (r ref) isDevice() bool { return r.kind() == kindDevice && int(r[1+r[0]]) == len(Key{}) }
 
 // public returns the Ref that subscribers get.
 func (r ref) public() Ref {
@@ -268,9 +211,8 @@ func (e *entity) get(field string) *cell {
 }
 
 func (e *entity) find(field string) (int, bool) {
-	return slices.BinarySearchFunc(e.cells, field, func(c cell, f string) int {
-		return strings.Compare(c.field, f)
-	})
+	i := sort.Search(len(e.cells), func(i int) bool { return e.cells[i].field >= field }) // package slices copies cells
+	return i, i < len(e.cells) && e.cells[i].field == field
 }
 
 // value returns the value of a field, nil if there is none.
@@ -330,29 +272,3 @@ func (e *entity) size() (n int) {
 
 // clone returns a copy whose cells may be replaced.
 func (e *entity) clone() *entity { return &entity{slices.Clone(e.cells)} }
-
-// encode returns the stored form.
-func (e *entity) encode() ([]byte, error) {
-	raws := make([]cbor.RawMessage, len(e.cells))
-	for i := range e.cells {
-		raws[i] = e.cells[i].raw
-	}
-	return encoder.Marshal(raws)
-}
-
-// decodeEntity reads the stored form. It keeps b.
-func decodeEntity(b []byte) (*entity, error) {
-	var raws []cbor.RawMessage
-	if err := decoder.Unmarshal(b, &raws); err != nil {
-		return nil, fmt.Errorf("decode entity: %w", err)
-	}
-	e := &entity{cells: make([]cell, len(raws))}
-	for i, raw := range raws {
-		c, err := decodeCell(raw)
-		if err != nil {
-			return nil, fmt.Errorf("decode entity: %w", err)
-		}
-		e.cells[i] = c
-	}
-	return e, nil
-}

@@ -29,10 +29,7 @@ func someCells(t *rapid.T) []cell {
 		if len(c.field) > 4 {
 			c.rank = rapid.Uint64Range(0, 3).Draw(t, "rank")
 		}
-		var err error
-		if cells[i], err = c.encoded(); err != nil {
-			t.Fatal(err)
-		}
+		cells[i] = c.encoded()
 	}
 	return cells
 }
@@ -45,28 +42,22 @@ func merged(cells ...cell) *entity {
 	return e
 }
 
-func (e *entity) hash(t *rapid.T) string {
-	b, err := e.encode()
-	if err != nil {
-		t.Fatal(err)
-	}
-	return hex.EncodeToString(b)
-}
+func (e *entity) hash() string { return hex.EncodeToString(e.encode()) }
 
 // TestMergeLaws: the same cells in any order, number and grouping give one state.
 func TestMergeLaws(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		cells := someCells(t)
-		want := merged(cells...).hash(t)
-		if got := merged(rapid.Permutation(cells).Draw(t, "order")...).hash(t); got != want {
+		want := merged(cells...).hash()
+		if got := merged(rapid.Permutation(cells).Draw(t, "order")...).hash(); got != want {
 			t.Fatal("not commutative")
 		}
-		if got := merged(append(cells, cells...)...).hash(t); got != want {
+		if got := merged(append(cells, cells...)...).hash(); got != want {
 			t.Fatal("not idempotent")
 		}
 		cut := rapid.IntRange(0, len(cells)).Draw(t, "cut")
 		left, right := merged(cells[:cut]...), merged(cells[cut:]...)
-		if got := merged(append(right.clone().cells, left.cells...)...).hash(t); got != want {
+		if got := merged(append(right.clone().cells, left.cells...)...).hash(); got != want {
 			t.Fatal("not associative")
 		}
 	})
@@ -115,9 +106,7 @@ func TestUnknownKeysStay(t *testing.T) {
 	check(t, err)
 	c, err := decodeCell(raw)
 	check(t, err)
-	b, err := merged(c).encode()
-	check(t, err)
-	e, err := decodeEntity(b)
+	e, err := decodeEntity(merged(c).encode())
 	check(t, err)
 	if !bytes.Equal(e.cells[0].raw, raw) {
 		t.Error("the cell was changed")
@@ -151,8 +140,7 @@ func TestEditsSurviveABadClock(t *testing.T) {
 			c.supersedes = old.history()
 			c.stamp.time = max(c.stamp.time, old.stamp.time+1)
 		}
-		c, err := c.encoded()
-		check(t, err)
+		c = c.encoded()
 		if taken, _ := e.merge(c); !taken {
 			lost++
 		}

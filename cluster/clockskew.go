@@ -20,7 +20,7 @@ const maxClockLead = 24 * time.Hour
 // futureLimit returns the hybrid time above which cells are held back.
 func futureLimit(now time.Time) uint64 { return wallTime(now.Add(maxClockLead)) }
 
-func heldKey(r ref) []byte { return append([]byte{atHeld}, r...) }
+func heldKey(r ref) []byte { return keyAt(atHeld, r) }
 
 // canHold reports whether cells from the future are held back. They are not where gateways describe themselves and
 // each other: the mesh needs that at once.
@@ -83,22 +83,17 @@ func (t *tx) holdBack(r ref, was *entity, c cell, taken bool) {
 }
 
 // storeHeld writes the shown copy of an entity, or deletes it when nothing is held any more.
-func (t *tx) storeHeld(r ref) error {
+func (t *tx) storeHeld(r ref) {
 	h := t.held[r]
 	if h == nil {
-		return nil
+		return
 	}
 	if !t.entities[r].hasFuture(t.futureLimit) {
 		t.held[r] = nil
 		t.delete(heldKey(r))
-		return nil
+		return
 	}
-	b, err := h.encode()
-	if err != nil {
-		return err
-	}
-	t.set(heldKey(r), b)
-	return nil
+	t.set(heldKey(r), h.encode())
 }
 
 // restoreShown writes the shown entity in a new generation if the stored one is from the future.

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"time"
 )
@@ -24,7 +23,6 @@ type request struct {
 	local  bool            // to be pushed to other gateways
 	actor  *Actor          // logged as the author; nil: not logged
 	done   chan error      // buffered 1
-	tx     *tx             // of the last run, if it succeeded
 }
 
 // abandon reports that the writes of the last run are lost.
@@ -161,6 +159,9 @@ func (s *Store) flush(o overlay) error {
 func (s *Store) send(o overlay, done chan<- error) error {
 	txn := s.db.NewTransaction(true)
 	for k, v := range o {
+		if v != nil && (k[0] == atHeld || k[0] == atAddressConflict) {
+			s.irregular.Store(true)
+		}
 		var err error
 		if v == nil {
 			err = txn.Delete([]byte(k))
@@ -180,20 +181,14 @@ func (s *Store) send(o overlay, done chan<- error) error {
 func (s *Store) publish(g *group) {
 	s.commits.Add(1)
 	s.remember(g.writes)
-	changed := map[ref]struct{}{}
-	push, stale := false, false
-	for i, r := range g.done {
-		if g.failed[i] != nil || r.tx == nil {
-			continue
-		}
-		maps.Copy(changed, r.tx.refs)
-		push = push || (r.local && len(r.tx.refs) > 0) || r.tx.seq > 0 // a merge may add conflicts
-		stale = s.branches.follow(r.tx) || stale
+	changed := make([]Ref, len(g.changes))
+	for i, c := range g.changes {
+		changed[i] = c.ref.public()
 	}
-	if stale {
-		s.publishBranches(changed)
+	if s.branches.follow(g.changes) {
+		changed = append(changed, s.publishBranches()...)
 	}
-	if push {
+	if g.push {
 		select {
 		case s.changed <- struct{}{}:
 		default:
@@ -206,20 +201,12 @@ func (s *Store) publish(g *group) {
 }
 
 // notify calls the subscribers with what changed.
-func (s *Store) notify(changed map[ref]struct{}) {
-	if len(changed) == 0 {
-		return
-	}
-	refs := make([]Ref, 0, len(changed))
-	for r := range changed {
-		if k := r.kind(); k != kindAudit && k != kindAuditCut { // no subscriber depends on them
-			refs = append(refs, r.public())
-		}
-	}
+func (s *Store) notify(refs []Ref) {
 	if len(refs) == 0 {
 		return
 	}
 	slices.SortFunc(refs, compareRefs)
+	refs = slices.Compact(refs)
 	s.mu.Lock()
 	subscribers := s.subscribers
 	s.mu.Unlock()

@@ -120,9 +120,7 @@ func (t *tx) listConflict(l placedCell) error {
 	if len(l.cell.raw) > maxLost {
 		bare := l.cell
 		bare.value = nil
-		if bare, err = bare.encoded(); err != nil {
-			return err
-		}
+		bare = bare.encoded()
 		w.Cell, w.Omitted = bare.raw, true
 	}
 	value, err := encoder.Marshal(w)

@@ -312,10 +312,9 @@ func wirePartOf(t *testing.T, w wirePart, fields map[string]int) []byte {
 	seq := uint64(0)
 	for _, f := range slices.Sorted(maps.Keys(fields)) {
 		seq++
-		c, err := cell{
+		c := cell{
 			field: f, stamp: stamp{1, newReplicaID(testNode(50), 1)}, seq: seq, value: make([]byte, fields[f]),
 		}.encoded()
-		check(t, err)
 		w.Cells = append(w.Cells, wirePlacedCell{Kind: "setting", ID: []byte("large"), Cell: c.raw})
 	}
 	b, err := encoder.Marshal(w)
@@ -504,8 +503,7 @@ func FuzzPart(f *testing.F) {
 			all[r.ref].merge(r.cell)
 		}
 		for r, e := range all {
-			b, err := e.encode()
-			check(t, err)
+			b := e.encode()
 			back, err := decodeEntity(b)
 			check(t, err)
 			for i := range e.cells {

@@ -117,11 +117,22 @@ func ownerOfAddress(r reader, a netip.Addr) (Key, error) {
 	return keeper, nil
 }
 
-// Device returns a device, or an error that wraps ErrNotFound. It is three point reads, mostly from memory.
+// Device returns a device, or an error that wraps ErrNotFound. It is one point read, at most three.
 func (s *Store) Device(key Key) (d Device, err error) {
 	err = s.view(func(txn *badger.Txn) error {
-		d, err = readDevice(snapshot{txn}, key)
-		return err
+		if s.irregular.Load() { // after txn has begun: it is set before the commit that causes it
+			d, err = readDevice(snapshot{txn}, key)
+			return err
+		}
+		e, err := readEntity(snapshot{txn}, deviceRef(key))
+		if err != nil {
+			return err
+		}
+		if !e.alive() {
+			return fmt.Errorf("device %s: %w", KeyString(key), ErrNotFound)
+		}
+		d = claimedDevice(key, e)
+		return nil
 	})
 	return d, err
 }

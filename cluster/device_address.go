@@ -49,7 +49,6 @@ func addressFields(e *entity) (fields []string) {
 			fields = append(fields, e.cells[i].field)
 		}
 	}
-	slices.Sort(fields)
 	return fields
 }
 
@@ -64,9 +63,11 @@ func addressOf(e *entity, field string) netip.Addr {
 
 // addressesOf returns all addresses that a device claims, IPv4 first.
 func addressesOf(e *entity) (all []netip.Addr) {
-	for _, field := range addressFields(e) {
-		if a := addressOf(e, field); a.IsValid() && !slices.Contains(all, a) {
-			all = append(all, a)
+	for i := range e.cells {
+		if field := e.cells[i].field; isAddressField(field) {
+			if a := addressOf(e, field); a.IsValid() && !slices.Contains(all, a) {
+				all = append(slices.Grow(all, max(1, len(families)-len(all))), a)
+			}
 		}
 	}
 	return all

@@ -139,10 +139,14 @@ func (d Details) Texts() map[string]string {
 }
 
 // detailsOf returns the details of a device. Cells are replicated unchecked, so it skips invalid ones.
-func detailsOf(e *entity) (d Details) {
-	for name, x := range details {
+func detailsOf(e *entity) Details {
+	if !slices.ContainsFunc(e.cells, func(c cell) bool { return isDetail(c.field) }) {
+		return Details{} // without the allocation of d
+	}
+	var d Details
+	for _, name := range detailNames {
 		if v := e.value(name); len(v) > 0 {
-			_ = x.parse(&d, string(v))
+			_ = details[name].parse(&d, string(v))
 		}
 	}
 	return d

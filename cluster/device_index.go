@@ -30,15 +30,15 @@ func (l keyList) encode() []byte {
 
 func compareKeys(a, b Key) int { return bytes.Compare(a[:], b[:]) }
 
-func nameKey(name string) []byte { return append([]byte{atName}, name...) }
+func nameKey(name string) []byte { return keyAt(atName, name) }
 
-func addressKey(a netip.Addr) []byte { return append([]byte{atAddress}, a.AsSlice()...) }
+func addressKey(a netip.Addr) []byte { return keyAt(atAddress, a.AsSlice()) }
 
 func addressConflictKey(a netip.Addr) []byte {
-	return append([]byte{atAddressConflict}, a.AsSlice()...)
+	return keyAt(atAddressConflict, a.AsSlice())
 }
 
-func missingAddressKey(k Key) []byte { return append([]byte{atMissingAddress}, k[:]...) }
+func missingAddressKey(k Key) []byte { return keyAt(atMissingAddress, k[:]) }
 
 // missesAddress reports whether a device lacks an address of a family.
 func missesAddress(e *entity) bool {
@@ -102,28 +102,24 @@ func (t *tx) reindexAddresses(key Key, was, is []netip.Addr) error {
 		return nil
 	}
 	for _, a := range slices.Concat(was, is) {
-		update := t.addToIndex
-		if !slices.Contains(is, a) {
+		update, released := t.addToIndex, !slices.Contains(is, a)
+		if released {
 			update = t.removeFromIndex
 		}
 		claims, err := update(addressKey(a), key)
 		if err != nil {
 			return err
 		}
-		t.indexAddressConflict(a, claims)
+		if len(claims) > 1 {
+			t.set(addressConflictKey(a), []byte{})
+		} else if released { // only that can end a conflict
+			t.delete(addressConflictKey(a))
+		}
+		for _, k := range claims {
+			t.refs[deviceRef(k)] = struct{}{}
+		}
 	}
 	return nil
-}
-
-func (t *tx) indexAddressConflict(a netip.Addr, claims keyList) {
-	if len(claims) > 1 {
-		t.set(addressConflictKey(a), []byte{})
-	} else {
-		t.delete(addressConflictKey(a))
-	}
-	for _, k := range claims {
-		t.refs[deviceRef(k)] = struct{}{}
-	}
 }
 
 // addToIndex adds a key to an index entry and returns the entry.
@@ -166,7 +162,7 @@ type wireDevice struct {
 	Addresses [][]byte
 }
 
-func viewKey(k Key) []byte { return append([]byte{atView}, k[:]...) }
+func viewKey(k Key) []byte { return keyAt(atView, k[:]) }
 
 // updateView stores the wireDevice of a device, or deletes it with the device.
 func (t *tx) updateView(r ref) error {

@@ -12,7 +12,7 @@ import (
 // timestampsPerWrite limits one transaction of SaveTimestamps, and so how long other writes wait for it.
 const timestampsPerWrite = 2048
 
-func timestampKey(k Key) []byte { return append([]byte{atTimestamp}, k[:]...) }
+func timestampKey(k Key) []byte { return keyAt(atTimestamp, k[:]) }
 
 // Received is the greatest TAI64N received from a device since a reset of its clock. Copies merge by maximum and the
 // reset counts first, so no copy from before a reset can undo it.

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"net/netip"
 	"slices"
 	"strings"
@@ -102,7 +101,7 @@ func (t *tx) createDevice(key Key, fields map[string][]byte) (Device, error) {
 	if err := t.write(r, cell{generation: nextGeneration(e.generation(), t.time)}); err != nil {
 		return Device{}, err
 	}
-	for _, f := range slices.Sorted(maps.Keys(fields)) {
+	for _, f := range sortedKeys(fields) {
 		if err := t.put(r, f, fields[f]); err != nil {
 			return Device{}, err
 		}
@@ -233,7 +232,7 @@ func (t *tx) isUnchanged(r ref, field string, value []byte) bool {
 
 // putChanged writes those fields of an entity that differ. The transaction must have read it.
 func (t *tx) putChanged(r ref, fields map[string][]byte) error {
-	for _, f := range slices.Sorted(maps.Keys(fields)) {
+	for _, f := range sortedKeys(fields) {
 		if t.isUnchanged(r, f, fields[f]) {
 			continue
 		}

@@ -78,7 +78,7 @@ func (m *tombstone) capBelow(v vector) {
 	}
 }
 
-func tombstoneKey(r ref) []byte { return append([]byte{atTombstone}, r...) }
+func tombstoneKey(r ref) []byte { return keyAt(atTombstone, r) }
 
 // isTombstone reports whether an entity is deleted. Edits without a generation count, too: once the vector covers
 // them, they belong to an entity that was deleted and purged.
@@ -89,10 +89,14 @@ func (e *entity) isTombstone() bool {
 	return len(e.cells) > 0 && !slices.ContainsFunc(e.cells, func(c cell) bool { return c.generation == 0 })
 }
 
-// reindexTombstone updates the index of tombstones.
+// reindexTombstone updates the index of tombstones. It precedes storeHeld, which forgets whether cells were held.
 func (t *tx) reindexTombstone(r ref) error {
+	is := t.entities[r].isTombstone()
+	if !is && t.held[r] == nil && !t.shownBefore[r].isTombstone() {
+		return nil
+	}
 	was, err := t.get(tombstoneKey(r))
-	switch is := t.entities[r].isTombstone(); {
+	switch {
 	case is && was == nil:
 		t.set(tombstoneKey(r), []byte{})
 	case !is && was != nil:
@@ -168,6 +172,9 @@ func (s *Store) AcknowledgeTombstones(ctx context.Context, maxAbsence time.Durat
 // purgeTombstones deletes the tombstones that all members have. Only the committer calls it.
 func (s *Store) purgeTombstones() error {
 	cut, err := s.purgeable()
+	if err == nil && len(cut) > 0 { // a request that is applied but not yet committed may have revived an entity
+		err = s.pipeline.drain()
+	}
 	for err == nil && len(cut) > 0 {
 		var gone []ref
 		err = s.eachTombstone(func(m tombstone) bool {

@@ -25,6 +25,7 @@ type pipeline struct {
 	store      *Store
 	send       func(o overlay, done chan<- error) error // [Store.send], replaced in tests of failures
 	base       *badger.Txn                              // committed state before the group in committing; nil: not open
+	tx         *tx                                      // empty between two requests
 	next       *group
 	committing *group     // nil: none
 	committed  chan error // buffered 1: result of committing
@@ -37,12 +38,26 @@ type pipeline struct {
 type group struct {
 	writes  overlay
 	bytes   int
-	done    []*request // in the order in which they were applied
-	failed  []error    // result of each
-	ceiling uint64     // of the clock, committed with the group
+	done    []*request      // in the order in which they were applied
+	failed  []error         // result of each
+	ceiling uint64          // of the clock, committed with the group
+	changes []changedEntity // in the order of the requests
+	push    bool            // other gateways lack some of them
+}
+
+// changedEntity is an entity as a transaction has left it for readers.
+type changedEntity struct {
+	ref   ref
+	shown *entity
 }
 
 func newGroup() *group { return &group{writes: overlay{}} }
+
+// successor returns an empty group with room for as much as g has, unless that is much.
+func (g *group) successor() *group {
+	n := len(g.done)
+	return &group{writes: make(overlay, min(len(g.writes), 4*maxGroup)), done: make([]*request, 0, n), failed: make([]error, 0, n)}
+}
 
 // inlet returns the channel for the next request, nil while none can be accepted.
 func (p *pipeline) inlet() <-chan *request {
@@ -77,7 +92,9 @@ func (p *pipeline) apply(r *request) {
 	if p.base == nil {
 		p.base = s.db.NewTransaction(false)
 	}
-	t := newTx(p.reader(), g.writes, *s.replica.Load())
+	t := p.tx
+	defer t.reset()
+	t.read, t.group, t.replica = p.reader(), g.writes, *s.replica.Load()
 	t.mayWrite, t.branches = s.mayWrite, s.branches.table.Load()
 	err := s.perform(r, t)
 	size := t.mine.bytes()
@@ -95,7 +112,12 @@ func (p *pipeline) apply(r *request) {
 	}
 	maps.Copy(g.writes, t.mine)
 	g.bytes += size
-	r.tx = t
+	g.push = g.push || r.local && len(t.refs) > 0 || t.seq > 0 // a merge may add conflicts
+	for at := range t.refs {
+		if k := at.kind(); k != kindAudit && k != kindAuditCut { // no subscriber depends on them
+			g.changes = append(g.changes, changedEntity{at, t.shown(at)})
+		}
+	}
 }
 
 // reader returns the state that next builds on.
@@ -123,7 +145,7 @@ func (p *pipeline) commit() error {
 	if p.base == nil { // opened later, it would wait for this group
 		p.base = p.store.db.NewTransaction(false)
 	}
-	p.committing, p.next, p.last = g, newGroup(), len(g.done)
+	p.committing, p.next, p.last = g, g.successor(), len(g.done)
 	ceiling, raised := p.store.clock.ceilingFor()
 	if raised {
 		g.writes[string(metaCeiling)] = number(ceiling)

@@ -34,7 +34,7 @@ func WithIdempotencyKey(ctx context.Context, id IdempotencyKey) context.Context 
 	return context.WithValue(ctx, idempotencyContextKey{}, id)
 }
 
-func idempotencyKey(id IdempotencyKey) []byte { return append([]byte{atIdempotency}, id[:]...) }
+func idempotencyKey(id IdempotencyKey) []byte { return keyAt(atIdempotency, id[:]) }
 
 // idempotent wraps a transaction so that it runs once per key.
 func (s *Store) idempotent(ctx context.Context, run func(*tx) error) func(*tx) error {

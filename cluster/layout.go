@@ -53,10 +53,16 @@ var (
 	metaAdmissionsVersion = []byte("mepoch")   // raised when an admission changes
 )
 
-func entityKey(r ref) []byte { return append([]byte{atEntity}, r...) }
+// keyAt returns a key of the database, made with one allocation.
+func keyAt[T ~string | ~[]byte](at byte, rest T) []byte {
+	return append(append(make([]byte, 0, 1+len(rest)), at), rest...)
+}
+
+func entityKey(r ref) []byte { return keyAt(atEntity, r) }
 
 func dotKey(r ref, c *cell) []byte {
-	b := append([]byte{atDot}, c.stamp.replica[:]...)
+	b := make([]byte, 0, 1+len(c.stamp.replica)+8+len(r)+len(c.field))
+	b = append(append(b, atDot), c.stamp.replica[:]...)
 	b = binary.BigEndian.AppendUint64(b, c.seq)
 	b = append(b, r...)
 	return append(b, c.field...)
@@ -78,7 +84,7 @@ func cutDot(b []byte) (a replicaID, seq uint64, r ref, field string, ok bool) {
 	return a, seq, r, string(b), ok
 }
 
-func headKey(a replicaID) []byte { return append([]byte{atHead}, a[:]...) }
+func headKey(a replicaID) []byte { return keyAt(atHead, a[:]) }
 
 // head is how much this store has of a replica's writes.
 type head struct {
@@ -94,7 +100,7 @@ func decodeHead(b []byte) head {
 }
 
 func (h head) encode() []byte {
-	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(nil, h.seq), h.cells)
+	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(make([]byte, 0, 16), h.seq), h.cells)
 }
 
 // reader reads one state of the store. It returns nil for a missing key. The slice is valid as long as the state.

@@ -3,7 +3,6 @@ package cluster
 import (
 	"context"
 	"fmt"
-	"maps"
 	"net/netip"
 	"slices"
 	"strconv"
@@ -243,7 +242,7 @@ func (s *Store) SetSettings(ctx context.Context, values map[string][]byte) error
 }
 
 func (t *tx) setSettings(values map[string][]byte) error {
-	for _, name := range slices.Sorted(maps.Keys(values)) {
+	for _, name := range sortedKeys(values) {
 		e, err := t.entity(settingRef(name))
 		if err != nil {
 			return err

@@ -62,6 +62,9 @@ type Store struct {
 	stopOnce sync.Once
 	running  atomic.Bool
 	cloned   atomic.Bool // another replica has writes of our incarnation that we did not make
+	// irregular says that cells were held back or an address was contested since the store was opened. Until then a
+	// device follows from its entity alone.
+	irregular atomic.Bool
 
 	confirmed atomic.Bool // tokens may be used, see ConfirmTokens
 
@@ -121,7 +124,7 @@ func Open(cfg Config) (*Store, error) {
 		closing: make(chan struct{}), stopped: make(chan struct{}),
 		heads: map[replicaID]head{}, addressConflicts: addressConflicts{}, nodes: map[Node]struct{}{},
 	}
-	s.pipeline = pipeline{store: s, send: s.send, next: newGroup(), committed: make(chan error, 1)}
+	s.pipeline = pipeline{store: s, send: s.send, tx: newTx(nil, nil, replicaID{}), next: newGroup(), committed: make(chan error, 1)}
 	s.newIncarnation()
 	if err := s.load(cfg.Now); err != nil {
 		_ = db.Close()
@@ -170,6 +173,7 @@ func (s *Store) load(now func() time.Time) error {
 		s.fullSync.restoredFromBackup = restored != nil
 		heads, err := readHeads(txn)
 		s.heads = heads
+		s.irregular.Store(hasPrefix(txn, atHeld) || hasPrefix(txn, atAddressConflict))
 		return errors.Join(err, eachHeld(txn, func(ref, *entity, *entity) { s.held++ }))
 	})
 	if err != nil {

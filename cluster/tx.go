@@ -1,9 +1,9 @@
 package cluster
 
 import (
+	"cmp"
 	"encoding/binary"
 	"fmt"
-	"maps"
 	"net/netip"
 	"slices"
 )
@@ -28,6 +28,8 @@ type tx struct {
 	entities    map[ref]*entity
 	held        map[ref]*entity         // as readers get it, if it has held cells
 	refs        map[ref]struct{}        // changed entities
+	heads       map[replicaID]txHead    // that were read; finish writes the changed ones
+	hashes      uint64                  // exclusive or of the hashes of the cells that came and went
 	losses      []placedCell            // writes that were overwritten without having been seen
 	rolledBack  map[Node]struct{}       // members whose disk was rolled back; may be nil
 	allocated   map[netip.Addr]struct{} // addresses allocated so far; may be nil
@@ -36,11 +38,34 @@ type tx struct {
 	allocatesIn *Pool                   // as it was at the first allocation; nil: there was none
 }
 
+// txHead is a head as a transaction has it.
+type txHead struct {
+	head
+	changed bool
+}
+
 func newTx(read source, group overlay, a replicaID) *tx {
-	return &tx{
-		read: read, group: group, mine: overlay{}, replica: a,
-		shownBefore: map[ref]*entity{}, entities: map[ref]*entity{}, held: map[ref]*entity{}, refs: map[ref]struct{}{},
+	t := &tx{}
+	t.reset()
+	t.read, t.group, t.replica = read, group, a
+	return t
+}
+
+// reset empties t for the next transaction. It keeps the maps of a small one: making them was a third of a small write's work.
+func (t *tx) reset() {
+	*t = tx{
+		mine: emptied(t.mine), heads: emptied(t.heads), refs: emptied(t.refs),
+		shownBefore: emptied(t.shownBefore), entities: emptied(t.entities), held: emptied(t.held),
 	}
+}
+
+// emptied returns m without entries, or a new map if m is nil or has grown: that would stay slow to clear and to range over.
+func emptied[M ~map[K]V, K comparable, V any](m M) M {
+	if m == nil || len(m) > 8 {
+		return M{}
+	}
+	clear(m)
+	return m
 }
 
 func (t *tx) get(key []byte) ([]byte, error) {
@@ -74,9 +99,12 @@ func (t *tx) entity(r ref) (*entity, error) {
 	if err != nil {
 		return nil, err
 	}
+	if len(e.cells) == 0 && r.isDevice() {
+		e.cells = make([]cell, 0, 6) // generation, name, time of creation, two addresses, file
+	}
 	t.entities[r] = e
 	t.shownBefore[r] = e.clone()
-	if !r.canHold() {
+	if !r.canHold() || len(e.cells) == 0 {
 		return e, nil
 	}
 	b, err := t.get(heldKey(r))
@@ -130,20 +158,38 @@ func (t *tx) account(r ref, c *cell, n int) error {
 	}
 	h.cells += uint64(n) //nolint:gosec // n is 1 or -1, and what is counted out was counted in
 	t.setHead(c.stamp.replica, h)
-	sum, err := readNumber(t, metaStateHash)
-	if err != nil {
-		return err
-	}
-	t.setNumber(metaStateHash, sum^c.hash(r))
+	t.hashes ^= c.hash(r)
 	return nil
 }
 
 func (t *tx) head(a replicaID) (head, error) {
+	if h, ok := t.heads[a]; ok {
+		return h.head, nil
+	}
 	b, err := t.get(headKey(a))
-	return decodeHead(b), err
+	if err != nil {
+		return head{}, err
+	}
+	t.heads[a] = txHead{head: decodeHead(b)}
+	return decodeHead(b), nil
 }
 
-func (t *tx) setHead(a replicaID, h head) { t.set(headKey(a), h.encode()) }
+func (t *tx) setHead(a replicaID, h head) { t.heads[a] = txHead{h, true} }
+
+// storeAccounts writes the heads and the state hash.
+func (t *tx) storeAccounts() error {
+	for a, h := range t.heads {
+		if h.changed {
+			t.set(headKey(a), h.encode())
+		}
+	}
+	if t.hashes == 0 {
+		return nil
+	}
+	sum, err := readNumber(t, metaStateHash)
+	t.setNumber(metaStateHash, sum^t.hashes)
+	return err
+}
 
 func (t *tx) setNumber(key []byte, n uint64) { t.set(key, binary.BigEndian.AppendUint64(nil, n)) }
 
@@ -194,9 +240,7 @@ func (t *tx) write(r ref, c cell) error {
 		t.setHead(t.replica, h)
 	}
 	c.seq = t.seq
-	if c, err = c.encoded(); err != nil {
-		return err
-	}
+	c = c.encoded()
 	if n := e.size() + len(c.raw); n > maxEntity && !c.isEviction(r) { // full or not, it can be evicted
 		return fmt.Errorf("%s of %d bytes %w: at most %d", r.kind(), n, ErrTooLarge, maxEntity)
 	}
@@ -208,20 +252,16 @@ func (t *tx) write(r ref, c cell) error {
 
 // finish writes the entities, indices and views.
 func (t *tx) finish() error {
-	for _, r := range slices.Sorted(maps.Keys(t.refs)) {
-		if err := t.store(r); err != nil {
-			return err
-		}
+	for _, r := range sortedKeys(t.refs) {
+		t.store(r)
 		if err := t.raiseAdmissionsVersion(r); err != nil {
 			return err
 		}
-		if err := t.storeHeld(r); err != nil {
-			return err
-		}
-		if err := t.countConflicts(r); err != nil {
-			return err
-		}
 		if err := t.reindexTombstone(r); err != nil {
+			return err
+		}
+		t.storeHeld(r)
+		if err := t.countConflicts(r); err != nil {
 			return err
 		}
 		if r.isDevice() {
@@ -237,19 +277,24 @@ func (t *tx) finish() error {
 			}
 		}
 	}
-	return nil
+	return t.storeAccounts()
 }
 
 // store writes an entity, or deletes it if it has no cells.
-func (t *tx) store(r ref) error {
-	if len(t.entities[r].cells) == 0 {
-		t.delete(entityKey(r))
-		return nil
+func (t *tx) store(r ref) {
+	var b []byte
+	if e := t.entities[r]; len(e.cells) > 0 {
+		b = e.encode()
 	}
-	b, err := t.entities[r].encode()
-	if err != nil {
-		return fmt.Errorf("encode entity: %w", err)
+	t.mine[string(atEntity)+string(r)] = b
+}
+
+// sortedKeys returns the keys of a map in order, with one allocation at most.
+func sortedKeys[K cmp.Ordered, V any](m map[K]V) []K {
+	keys := make([]K, 0, len(m))
+	for k := range m {
+		keys = append(keys, k)
 	}
-	t.set(entityKey(r), b)
-	return nil
+	slices.Sort(keys)
+	return keys
 }
