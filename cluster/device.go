@@ -120,21 +120,32 @@ func ownerOfAddress(r reader, a netip.Addr) (Key, error) {
 // Device returns a device, or an error that wraps ErrNotFound. It is one point read, at most three.
 func (s *Store) Device(key Key) (d Device, err error) {
 	err = s.view(func(txn *badger.Txn) error {
-		if s.irregular.Load() { // after txn has begun: it is set before the commit that causes it
-			d, err = readDevice(snapshot{txn}, key)
-			return err
-		}
-		e, err := readEntity(snapshot{txn}, deviceRef(key))
-		if err != nil {
-			return err
-		}
-		if !e.alive() {
-			return fmt.Errorf("device %s: %w", KeyString(key), ErrNotFound)
-		}
-		d = claimedDevice(key, e)
-		return nil
+		d, _, err = s.deviceReader()(snapshot{txn}, key)
+		return err
 	})
 	return d, err
+}
+
+// deviceReader reads a committed device and its entity, or returns an error that wraps ErrNotFound.
+type deviceReader func(snapshot, Key) (Device, *entity, error)
+
+// deviceReader returns the quickest one that is right for the snapshots that have been opened so far.
+func (s *Store) deviceReader() deviceReader {
+	if s.irregular.Load() {
+		return readDeviceAndEntity
+	}
+	return readRegularDevice
+}
+
+func readRegularDevice(r snapshot, key Key) (Device, *entity, error) {
+	e, err := readEntity(r, deviceRef(key))
+	if err != nil {
+		return Device{}, nil, err
+	}
+	if !e.alive() {
+		return Device{}, nil, fmt.Errorf("device %s: %w", KeyString(key), ErrNotFound)
+	}
+	return claimedDevice(key, e), e, nil
 }
 
 // Devices yields all devices by name, then key, of one committed state. Close waits until the sequence has ended.

@@ -30,7 +30,7 @@ func (s *Store) Access(key Key) (Access, error) {
 		return a, nil
 	}
 	err := s.view(func(txn *badger.Txn) (err error) {
-		a, err = readAccess(snapshot{txn}, key)
+		a, err = readAccess(snapshot{txn}, key, s.deviceReader())
 		return err
 	})
 	if err == nil {
@@ -39,8 +39,8 @@ func (s *Store) Access(key Key) (Access, error) {
 	return a, err
 }
 
-func readAccess(r snapshot, key Key) (Access, error) {
-	d, e, err := readDeviceAndEntity(r, key)
+func readAccess(r snapshot, key Key, read deviceReader) (Access, error) {
+	d, e, err := read(r, key)
 	if err != nil {
 		return Access{}, err
 	}

@@ -24,7 +24,7 @@ func soundAccess(t testing.TB, s *Store) {
 	for _, k := range keys {
 		got, err := s.Access(k)
 		check(t, s.view(func(txn *badger.Txn) error {
-			if want, wantErr := readAccess(snapshot{txn}, k); !reflect.DeepEqual(got, want) || (err == nil) != (wantErr == nil) {
+			if want, wantErr := readAccess(snapshot{txn}, k, readDeviceAndEntity); !reflect.DeepEqual(got, want) || (err == nil) != (wantErr == nil) {
 				t.Errorf("access of %s: %+v, %v; stored: %+v, %v", KeyString(k), got, err, want, wantErr)
 			}
 			return nil

@@ -165,14 +165,30 @@ func checkDesired(want []DesiredDevice, pool Pool) error {
 const editsPerWrite = 128
 
 // ApplyDevices applies edits in order, and settings together with the first of them. Few edits are one transaction,
-// many are several. It returns how many edits were applied. Errors: ErrDevicesChanged, ErrPoolFull, ErrNoPool,
-// *AddressError, and those of SetSettings and CheckBranches.
+// many are several, and many additions in a row may overtake each other. It returns how many edits were applied. Errors:
+// ErrDevicesChanged, ErrPoolFull, ErrNoPool, *AddressError, and those of SetSettings and CheckBranches.
 func (s *Store) ApplyDevices(ctx context.Context, edits []DeviceEdit, settings map[string][]byte) (done int, err error) {
 	err = s.claiming(ctx, edits, settings, func() (err error) {
-		done, err = s.applyEdits(ctx, scopeOf(edits), edits, settings)
+		for scope := scopeOf(edits); err == nil && (done < len(edits) || len(settings) > 0); settings = nil {
+			rest, n := edits[done:], 0
+			if many := leadingAdditions(rest); many > editsPerWrite && len(settings) == 0 {
+				n, err = s.applyAtOnce(ctx, scope, rest[:many])
+			} else {
+				n, err = s.applyEdits(ctx, scope, rest[:min(len(rest), editsPerWrite)], settings)
+			}
+			done += n
+		}
 		return err
 	})
 	return done, err
+}
+
+// leadingAdditions counts those without networks: of two claims to a network the earlier one holds.
+func leadingAdditions(edits []DeviceEdit) (n int) {
+	for n < len(edits) && edits[n].Old == nil && !edits[n].claimsNetworks() {
+		n++
+	}
+	return n
 }
 
 // editScope is what all edits of a plan name, whichever transaction they are in.

@@ -195,3 +195,27 @@ func TestChangedMeanwhile(t *testing.T) {
 		t.Error("something of a refused plan was written")
 	}
 }
+
+// Additions go to the disk together, but not before the removals that make room for them. After a failure the count is right.
+func TestApplyManyAdditions(t *testing.T) {
+	const room = 1021 // of a /22
+	s := withPool(t, openReplica(t, 0), "10.0.0.0/22")
+	apply := func(from, n int) (int, error) {
+		want := make([]DesiredDevice, n)
+		for i := range want {
+			want[i] = DesiredDevice{Name: fmt.Sprint("d", from+i), Key: benchKey(from + i), Enabled: true}
+		}
+		edits, err := PlanDevices(devices(t, s), want, must(s.Pool()))
+		check(t, err)
+		return s.ApplyDevices(t.Context(), edits, map[string][]byte{"round": fmt.Append(nil, from)})
+	}
+	done, err := apply(0, room+500)
+	had := s.CountDevices()
+	if !errors.Is(err, ErrPoolFull) || done != had || done < room-editsPerWrite {
+		t.Fatalf("%d edits done, %d devices: %v", done, had, err)
+	}
+	if done, err = apply(10_000, room); err != nil || done != had+room || s.CountDevices() != room {
+		t.Fatalf("%d edits done, %d devices: %v", done, s.CountDevices(), err)
+	}
+	sound(t, s)
+}

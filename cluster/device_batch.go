@@ -85,27 +85,36 @@ func (s *Store) AddDevices(ctx context.Context, want []DesiredDevice) error {
 	return s.applyIndependent(ctx, edits)
 }
 
-// applyIndependent is ApplyDevices for edits whose order does not matter, so that one transaction is prepared while
-// another goes to the disk. The last edit is applied only after all others. When it fails, no write is under way.
+// applyIndependent is ApplyDevices for edits whose order does not matter, but the last is applied only after all others.
 func (s *Store) applyIndependent(ctx context.Context, edits []DeviceEdit) error {
-	var g errgroup.Group
-	var failed atomic.Bool // a cancelled write might still be committed
-	g.SetLimit(2)
 	scope, last := scopeOf(edits), max(len(edits)-1, 0)
-	for some := range slices.Chunk(edits[:last], editsPerWrite/2) { // these fit with notes and endpoints, too
-		g.Go(func() (err error) {
-			if !failed.Load() {
-				_, err = s.applyEdits(ctx, scope, some, nil)
-				failed.CompareAndSwap(false, err != nil)
-			}
-			return err
-		})
-	}
-	if err := g.Wait(); err != nil {
+	if _, err := s.applyAtOnce(ctx, scope, edits[:last]); err != nil {
 		return err
 	}
 	_, err := s.applyEdits(ctx, scope, edits[last:], nil)
 	return err
+}
+
+// applyAtOnce is applyEdits in any order, so that transactions are prepared while others go to the disk. When it fails, no
+// write is under way.
+func (s *Store) applyAtOnce(ctx context.Context, scope editScope, edits []DeviceEdit) (done int, err error) {
+	var g errgroup.Group
+	var applied atomic.Int64
+	var failed atomic.Bool // a cancelled write might still be committed
+	g.SetLimit(4)
+	for some := range slices.Chunk(edits, editsPerWrite/2) { // these fit with notes and endpoints, too
+		g.Go(func() error {
+			if failed.Load() {
+				return nil
+			}
+			n, err := s.applyEdits(ctx, scope, some, nil)
+			applied.Add(int64(n))
+			failed.CompareAndSwap(false, err != nil)
+			return err
+		})
+	}
+	err = g.Wait()
+	return int(applied.Load()), err
 }
 
 // SetDetails writes the given details of devices; "" removes one. Many devices take several transactions. Errors:

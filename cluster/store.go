@@ -63,7 +63,7 @@ type Store struct {
 	running  atomic.Bool
 	cloned   atomic.Bool // another replica has writes of our incarnation that we did not make
 	// irregular says that cells were held back or an address was contested since the store was opened. Until then a
-	// device follows from its entity alone.
+	// device follows from its entity alone. It is set before the commit that causes it.
 	irregular atomic.Bool
 
 	confirmed atomic.Bool // tokens may be used, see ConfirmTokens
