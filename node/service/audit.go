@@ -6,9 +6,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
-	"slices"
 	"strconv"
-	"strings"
 	"time"
 
 	"gatemesh/cluster"
@@ -56,28 +54,14 @@ func (s *Service) ListAudit(_ context.Context, q api.AuditQuery) ([]api.AuditRec
 	if err != nil {
 		return nil, err
 	}
-	out := []api.AuditRecord{}
-	for r, err := range s.store.AuditRecords() {
-		var fault cluster.AuditFault
-		if errors.As(err, &fault) {
-			continue // VerifyAudit reports it
-		}
-		if err != nil {
-			return nil, err
-		}
-		outside := r.Time.Before(q.Since) || !q.Until.IsZero() && r.Time.After(q.Until)
-		if outside || q.Level == cluster.AuditSecurity && r.Level != cluster.AuditSecurity {
-			continue
-		}
-		out = append(out, auditRecord(r, names))
-	}
-	slices.SortStableFunc(out, func(a, b api.AuditRecord) int {
-		return cmp.Or(a.Time.Compare(b.Time), strings.Compare(a.Origin, b.Origin))
+	found, err := s.store.SearchAudit(cluster.AuditQuery{
+		Since: q.Since, Until: q.Until, Security: q.Level == cluster.AuditSecurity, Last: q.Last,
 	})
-	if q.Last > 0 {
-		out = out[max(0, len(out)-q.Last):]
+	out := make([]api.AuditRecord, len(found))
+	for i, r := range found {
+		out[i] = auditRecord(r, names)
 	}
-	return out, nil
+	return out, err
 }
 
 func auditRecord(r cluster.AuditRecord, names map[cluster.Node]string) api.AuditRecord {
