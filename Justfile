@@ -109,3 +109,11 @@ mutations:
 # a cluster of the last release's program and this build (root)
 versions program:
     go test -count=1 -v -run 'TestLabLastRelease$' ./node -lab.last {{program}}
+
+# `config apply` and `device list` with 20,000 devices, real commands; add -last PROGRAM to compare with another build
+many-devices *flags:
+    go test -run='^$' -bench ManyDevices -benchtime 7x -timeout 30m . {{flags}}
+
+# durable writes of 128 writers beside those of one; for another build, copy cluster/writers_bench_test.go into its source
+writers:
+    go test -run='^$' -bench Writers -benchtime 9x ./cluster

@@ -354,13 +354,20 @@ func sound(t testing.TB, s *Store) {
 	if s.CountDevices() != int(devices) {
 		t.Errorf("CountDevices is %d, want %d", s.CountDevices(), devices)
 	}
-	check(t, s.ScanDevices(func(d Device, f DeviceFile) {
+	var scanned sync.Mutex // guards devices
+	scan := func(d Device, f *DeviceFile) {
+		scanned.Lock()
+		defer scanned.Unlock()
 		devices--
+		if stored, err := viewedDevice(s, d.Key); err != nil || fmt.Sprint(d) != fmt.Sprint(stored) {
+			t.Errorf("ScanDevices has %v, its view %v: %v", d, stored, err)
+		}
 		want, _ := s.Device(d.Key)
-		if file, _ := s.DeviceFile(d.Key); fmt.Sprint(d, f) != fmt.Sprint(want, file) {
+		if file, _ := s.DeviceFile(d.Key); fmt.Sprint(d, *f) != fmt.Sprint(want, file) {
 			t.Errorf("ScanDevices has %v with %v, want %v with %v", d, f, want, file)
 		}
-	}))
+	}
+	check(t, s.ScanDevices(scan, scan, scan))
 	if devices != 0 {
 		t.Errorf("ScanDevices misses %d devices", int64(devices))
 	}
@@ -399,3 +406,12 @@ func (c *fakeClock) set(at time.Time) {
 var wallStart = time.Date(2026, 11, 20, 12, 0, 0, 0, time.UTC)
 
 func addr(s string) netip.Addr { return netip.MustParseAddr(s) }
+
+// viewedDevice is Device as it is in a store that is irregular.
+func viewedDevice(s *Store, key Key) (d Device, err error) {
+	err = s.view(func(txn *badger.Txn) error {
+		d, err = readDevice(snapshot{txn}, key)
+		return err
+	})
+	return d, err
+}

@@ -2,50 +2,77 @@ package cluster
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/dgraph-io/badger/v4"
+	"golang.org/x/sync/errgroup"
 )
 
-// ScanDevices calls fn with every device of one committed state and its file, in no useful order. It reads in the order of
-// the disk, and so is several times faster than Devices with DeviceFile. The slices in the files are shared: read only.
-func (s *Store) ScanDevices(fn func(Device, DeviceFile)) error {
+// ScanDevices calls a function with every device of one committed state and its file, in no useful order. Of several
+// functions each gets its share in a goroutine of its own. It reads in the order of the disk, and so is several times
+// faster than Devices with DeviceFile. The files are shared: read only.
+func (s *Store) ScanDevices(fns ...func(Device, *DeviceFile)) error {
 	return s.view(func(txn *badger.Txn) error {
-		held := map[ref]*entity{}
-		if err := eachHeld(txn, func(r ref, _, shown *entity) { held[r] = shown }); err != nil {
+		scan := deviceScan{txn: txn, held: map[ref]*entity{}, contested: hasPrefix(txn, atAddressConflict)}
+		if err := eachHeld(txn, func(r ref, _, shown *entity) { scan.held[r] = shown }); err != nil {
 			return err
 		}
-		contested := hasPrefix(txn, atAddressConflict)
-		files := map[[2]string]DeviceFile{} // most devices have one of a few
-		it := txn.NewIterator(keysOnly([]byte(string(atEntity) + kindPrefix(kindDevice))))
-		defer it.Close()
-		for it.Rewind(); it.Valid(); it.Next() {
-			r := ref(it.Item().Key()[1:])
-			e, err := held[r], error(nil)
-			if e == nil {
-				err = it.Item().Value(func(b []byte) error { e, err = decodeEntity(b); return err })
-			}
-			if err != nil {
+		var g errgroup.Group
+		for i, fn := range fns {
+			g.Go(func() error { return scan.share(256*i/len(fns), 256*(i+1)/len(fns), fn) })
+		}
+		return g.Wait()
+	})
+}
+
+// deviceScan is what the shares of a ScanDevices have in common. It is read only.
+type deviceScan struct {
+	txn       *badger.Txn
+	held      map[ref]*entity // as readers get them
+	contested bool            // some address is claimed twice
+}
+
+// share calls fn with the devices whose keys begin with a byte of at least from and below to.
+func (s deviceScan) share(from, to int, fn func(Device, *DeviceFile)) error {
+	prefix := append(keyAt(atEntity, kindPrefix(kindDevice)), byte(len(Key{})))
+	it := s.txn.NewIterator(keysOnly(prefix))
+	defer it.Close()
+	files := map[[2]string]*DeviceFile{} // most devices have one of a few
+	var stored entity
+	for it.Seek(append(slices.Clip(prefix), byte(from))); it.Valid(); it.Next() {
+		at := it.Item().Key()
+		if len(at) != len(prefix)+len(Key{}) {
+			continue
+		}
+		key, e := Key(at[len(prefix):]), s.held[ref(at[1:])]
+		if int(key[0]) >= to {
+			break
+		}
+		if e == nil {
+			e = &stored // valid until Next
+			if err := it.Item().Value(e.decode); err != nil {
 				return fmt.Errorf("read devices: %w", err)
 			}
-			if !r.isDevice() || !e.alive() {
-				continue
-			}
-			d := claimedDevice(Key(r.id()), e)
-			if contested {
-				if d, err = deviceOf(snapshot{txn}, d.Key, e); err != nil {
-					return err
-				}
-			}
-			cells := [2]string{string(e.value(fieldFile)), string(e.value(fieldKeyInUse))}
-			f, ok := files[cells]
-			if !ok {
-				f = fileOf(e)
-				files[cells] = f
-			}
-			fn(d, f)
 		}
-		return nil
-	})
+		if !e.alive() {
+			continue
+		}
+		d := claimedDevice(key, e)
+		if s.contested {
+			var err error
+			if d, err = deviceOf(snapshot{s.txn}, key, e); err != nil {
+				return err
+			}
+		}
+		file, inUse := e.value(fieldFile), e.value(fieldKeyInUse)
+		f, ok := files[[2]string{string(file), string(inUse)}]
+		if !ok {
+			f = new(fileOf(e))
+			files[[2]string{string(file), string(inUse)}] = f
+		}
+		fn(d, f)
+	}
+	return nil
 }
 
 func hasPrefix(txn *badger.Txn, prefix byte) bool {

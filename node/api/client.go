@@ -12,7 +12,6 @@ import (
 	"net"
 	"net/http"
 	"net/url"
-	"strconv"
 	"strings"
 )
 
@@ -82,9 +81,7 @@ func (c *Client) SearchDevices(ctx context.Context, q DeviceQuery) ([]Device, in
 	if err != nil {
 		return nil, 0, err
 	}
-	total, _ := strconv.Atoi(resp.Header.Get(TotalHeader))
-	page, err := answer[[]Device](resp)
-	return page, total, err
+	return readDevices(resp)
 }
 
 // RestoreDevice implements [Devices].

@@ -230,5 +230,5 @@ func replyWith(w http.ResponseWriter, v any, err error) error {
 func reply(w http.ResponseWriter, status int, v any) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(status)
-	_ = json.NewEncoder(w).Encode(v) // the client went away
+	_ = WriteJSON(w, v) // the client went away
 }

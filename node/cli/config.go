@@ -255,11 +255,16 @@ func applyFile(c *cli.Context, dryRun bool) (out api.ConfigApplied, err error) {
 		return out, err
 	}
 	err = ask(c, func(s api.Service) error {
-		is, err := s.Config(c.Context, false)
+		settings, err := s.ListSettings(c.Context)
 		if err != nil {
 			return err
 		}
-		cfg, err := fromFile(b, path, slices.Sorted(maps.Keys(is.Settings)))
+		var names []string
+		for _, x := range settings {
+			names = append(names, x.Name)
+		}
+		slices.Sort(names)
+		cfg, err := fromFile(b, path, names)
 		if err != nil {
 			return err
 		}

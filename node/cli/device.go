@@ -8,7 +8,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/jedib0t/go-pretty/v6/text"
 	"github.com/urfave/cli/v2"
 
@@ -113,11 +112,13 @@ func deviceList(c *cli.Context) error {
 // printDevices has columns for tags, networks, expiry and note only if some device has one.
 func printDevices(w io.Writer, devices []api.Device, now time.Time) error {
 	const maxNote = 32 // columns
-	expiries := slices.ContainsFunc(devices, func(d api.Device) bool { return d.Expires != nil })
-	notes := slices.ContainsFunc(devices, func(d api.Device) bool { return d.Note != "" })
-	branches := slices.ContainsFunc(devices, func(d api.Device) bool { return len(d.Networks) > 0 })
-	tagged := slices.ContainsFunc(devices, func(d api.Device) bool { return len(d.Tags) > 0 })
-	row := func(r table.Row, tags, networks, expires, note, id string) table.Row {
+	var tagged, branches, expiries, notes bool
+	for i := range devices {
+		d := &devices[i]
+		tagged, branches = tagged || len(d.Tags) > 0, branches || len(d.Networks) > 0
+		expiries, notes = expiries || d.Expires != nil, notes || d.Note != ""
+	}
+	endRow := func(r []string, tags, networks, expires, note, id string) []string {
 		if tagged {
 			r = append(r, tags)
 		}
@@ -132,7 +133,9 @@ func printDevices(w io.Writer, devices []api.Device, now time.Time) error {
 		}
 		return append(r, id)
 	}
-	rows := make([]table.Row, 0, len(devices))
+	header := []string{"name", "address", "gateway", "endpoint", "handshake", "received", "sent"}
+	header = endRow(header, "tags", "networks", "expires", "note", "id")
+	cells := make([]string, 0, len(devices)*len(header))
 	for _, d := range devices {
 		state := dash(d.Gateway)
 		if !d.Enabled {
@@ -140,14 +143,12 @@ func printDevices(w io.Writer, devices []api.Device, now time.Time) error {
 		} else if d.Expired {
 			state = "expired"
 		}
-		rows = append(rows, row(table.Row{
-			d.Name, dash(firstOf(d.Addresses)), state + deviceMarks(d), dash(d.Endpoint), ago(d.LastHandshake, now),
-			bytesText(d.RxBytes), bytesText(d.TxBytes),
-		}, dash(strings.Join(d.Tags, ",")), dash(text.Snip(wgquick.Join(d.Networks, false), maxNote, "…")),
-			expiryText(d), dash(text.Snip(d.Note, maxNote, "…")), d.ID))
+		cells = append(cells, d.Name, dash(firstOf(d.Addresses)), state+deviceMarks(d), dash(d.Endpoint), ago(d.LastHandshake, now),
+			bytesText(d.RxBytes), bytesText(d.TxBytes))
+		cells = endRow(cells, dash(strings.Join(d.Tags, ",")), dash(text.Snip(wgquick.Join(d.Networks, false), maxNote, "…")),
+			expiryText(d), dash(text.Snip(d.Note, maxNote, "…")), d.ID)
 	}
-	header := table.Row{"name", "address", "gateway", "endpoint", "handshake", "received", "sent"}
-	return printTable(w, row(header, "tags", "networks", "expires", "note", "id"), rows)
+	return printLongTable(w, header, cells)
 }
 
 func needsFile(d api.Device) bool {

@@ -2,11 +2,11 @@ package cli
 
 import (
 	"bytes"
-	"encoding/json"
 	"fmt"
 	"io"
 	"os"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -14,16 +14,14 @@ import (
 	"github.com/jedib0t/go-pretty/v6/text"
 	"github.com/urfave/cli/v2"
 	"golang.org/x/term"
+
+	"gatemesh/node/api"
 )
 
 var jsonFlag = &cli.BoolFlag{Name: "json", Usage: "print JSON"}
 
 // printJSON writes v for programs.
-func printJSON(w io.Writer, v any) error {
-	e := json.NewEncoder(w)
-	e.SetIndent("", "  ")
-	return e.Encode(v)
-}
+func printJSON(w io.Writer, v any) error { return api.WriteJSON(&indenter{w: w}, v) }
 
 // printTable writes rows for people, in columns without lines. On a terminal that is too narrow for all columns the
 // last ones are left out.
@@ -94,7 +92,7 @@ func terminalWidth(w io.Writer) int {
 // bytesText writes a number of bytes as people read it.
 func bytesText(n uint64) string {
 	if n < 1000 {
-		return fmt.Sprintf("%d B", n)
+		return strconv.FormatUint(n, 10) + " B"
 	}
 	f, unit := float64(n), ""
 	for _, unit = range []string{"kB", "MB", "GB", "TB", "PB", "EB"} {

@@ -256,7 +256,7 @@ func (s *Server) readHosts(v, old *view) error {
 	all := old.inside.hosts
 	if all == nil {
 		all = new(hosts)
-		if err := s.cfg.Store.ScanDevices(func(d cluster.Device, _ cluster.DeviceFile) { all.set(d.Key, deviceHost(d)) }); err != nil {
+		if err := s.cfg.Store.ScanDevices(func(d cluster.Device, _ *cluster.DeviceFile) { all.set(d.Key, deviceHost(d)) }); err != nil {
 			return err
 		}
 	}

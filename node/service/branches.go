@@ -28,15 +28,14 @@ func (s *Service) setNetworks(ctx context.Context, d cluster.Device, networks []
 	return nil
 }
 
-// withBranch adds to a device which of its networks are not routed.
-func withBranch(d api.Device, b cluster.Branch) api.Device {
+// addBranch adds to a device which of its networks are not routed.
+func addBranch(d *api.Device, b cluster.Branch) {
 	for _, e := range b.Unusable {
 		d.Unrouted = append(d.Unrouted, fmt.Sprint(e.Network, " ", e.Reason))
 	}
 	if len(d.Unrouted) > 0 {
 		d.Problems = append(d.Problems, api.NetworkUnrouted)
 	}
-	return d
 }
 
 // checkBranches reports the networks behind devices that are not routed.

@@ -43,10 +43,7 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 		return out, err
 	}
 	out.Rules = rules
-	for d, err := range s.store.Devices() {
-		if err != nil {
-			return out, err
-		}
+	err = s.store.ScanDevices(func(d cluster.Device, _ *cluster.DeviceFile) {
 		c := api.ConfigDevice{Name: d.Name, Key: cluster.KeyString(d.Key), Enabled: &d.Enabled, Details: d.Texts()}
 		c.Exact, c.Networks = d.Exact, d.Networks
 		for _, a := range d.Addresses {
@@ -57,11 +54,11 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 			c.PresharedKey = &text
 		}
 		out.Devices = append(out.Devices, c)
-	}
+	})
 	slices.SortFunc(out.Devices, func(a, b api.ConfigDevice) int {
 		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.Key, b.Key))
 	})
-	return out, nil
+	return out, err
 }
 
 func pskText(k cluster.Key) string {
@@ -197,13 +194,13 @@ func (s *Service) changedSettings(ctx context.Context, want map[string]string) (
 
 // changedDevices returns the edits that lead to the given devices, once the settings are changed.
 func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte) ([]cluster.DeviceEdit, error) {
-	var have []cluster.Device
-	for d, err := range s.store.Devices() {
-		if err != nil {
-			return nil, err
-		}
-		have = append(have, d)
+	have := make([]cluster.Device, 0, s.store.CountDevices())
+	if err := s.store.ScanDevices(func(d cluster.Device, _ *cluster.DeviceFile) { have = append(have, d) }); err != nil {
+		return nil, err
 	}
+	slices.SortFunc(have, func(a, b cluster.Device) int { // removals are listed in this order
+		return cmp.Or(strings.Compare(a.Name, b.Name), bytes.Compare(a.Key[:], b.Key[:]))
+	})
 	want := a.Config.Devices
 	if a.Merge {
 		var err error

@@ -132,7 +132,7 @@ func (s *Service) enrolment(ctx context.Context, d cluster.Device) (api.Enrolmen
 		e.PresharedKey = cluster.KeyString(d.PresharedKey)
 	}
 	gateways, err := s.store.Gateways()
-	e.Device, e.Backups = s.device(d, nil, session.Stats{}), backupsOf(f, gateways)
+	e.Device, e.Backups = s.device(newIndexedDevice(d, nil), nil, session.Stats{}), backupsOf(f, gateways)
 	e.Text = wgquick.Template(e)
 	return e, err
 }
@@ -174,12 +174,12 @@ func backupsOf(f cluster.DeviceFile, gateways []cluster.Gateway) (all []api.Back
 	return all
 }
 
-// withFile adds to a device what its last file says, and what is wrong with that.
-func withFile(d api.Device, f cluster.DeviceFile, v deviceView) api.Device {
-	if problem := v.gateways.problem(f); problem != "" && d.Enabled && !d.Expired {
+// addFile adds to a device what its last file says, and what is wrong with that. problem is that of its gateways.
+func addFile(d *api.Device, f *cluster.DeviceFile, problem string, v *deviceView) {
+	if problem != "" && d.Enabled && !d.Expired {
 		d.Problems = append(d.Problems, problem)
 	}
-	if v.routes.outdated(f, d.Networks) && d.Enabled && !d.Expired {
+	if v.routes.outdated(*f, d.Networks) && d.Enabled && !d.Expired {
 		d.Problems = append(d.Problems, api.FileOldRoutes)
 	}
 	if f.Endpoint != "" {
@@ -188,7 +188,6 @@ func withFile(d api.Device, f cluster.DeviceFile, v deviceView) api.Device {
 			d.File.Backups = append(d.File.Backups, gatewayName(b.Node, v.names))
 		}
 	}
-	return d
 }
 
 // fileGateways returns the members of the cluster as they are now. Suspended gateways are none.

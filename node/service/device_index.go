@@ -19,21 +19,22 @@ const (
 // indexedDevice is a device of the store, prepared for searches. It is read only.
 type indexedDevice struct {
 	cluster.Device // without its preshared key
-	file           cluster.DeviceFile
+	file           *cluster.DeviceFile
 	id             string // its key in base64
-	text           string // what a search looks at, in lower case
+	addresses      []string
 }
 
-func newIndexedDevice(d cluster.Device, f cluster.DeviceFile) *indexedDevice {
+func newIndexedDevice(d cluster.Device, f *cluster.DeviceFile) *indexedDevice {
 	d.PresharedKey = cluster.Key{}
-	text := append(make([]byte, 0, 128), strings.ToLower(d.Name+"\n"+d.Note+"\n"+d.Owner+"\n"+string(d.Tags))...)
-	for _, a := range d.Addresses {
-		text = a.AppendTo(append(text, '\n'))
+	return &indexedDevice{d, f, cluster.KeyString(d.Key), addressTexts(d)}
+}
+
+func addressTexts(d cluster.Device) []string {
+	texts := make([]string, len(d.Addresses))
+	for i, a := range d.Addresses {
+		texts[i] = a.String()
 	}
-	for _, network := range d.Networks {
-		text = network.AppendTo(append(text, '\n'))
-	}
-	return &indexedDevice{d, f, cluster.KeyString(d.Key), string(text)}
+	return texts
 }
 
 func byName(a, b *indexedDevice) int {
@@ -43,7 +44,7 @@ func byName(a, b *indexedDevice) int {
 	return slices.Compare(a.Key[:], b.Key[:])
 }
 
-// deviceIndex keeps all devices in memory while somebody reads them: about 700 bytes each.
+// deviceIndex keeps all devices in memory while somebody reads them: about 500 bytes each.
 type deviceIndex struct {
 	store *cluster.Store
 
@@ -83,8 +84,7 @@ func (x *deviceIndex) read() (devices []*indexedDevice, err error) {
 	x.used = time.Now()
 	switch changed := x.swapChanged(map[string]struct{}{}); { // first: what changes from now on is read again
 	case changed == nil:
-		err = x.store.ScanDevices(func(d cluster.Device, f cluster.DeviceFile) { devices = append(devices, newIndexedDevice(d, f)) })
-		slices.SortFunc(devices, byName)
+		devices, err = x.readAll()
 	case len(changed) > 0:
 		devices, err = x.with(changed)
 	default:
@@ -96,6 +96,34 @@ func (x *deviceIndex) read() (devices []*indexedDevice, err error) {
 	}
 	x.devices = devices
 	return devices, nil
+}
+
+// readAll reads the store on two cores.
+func (x *deviceIndex) readAll() ([]*indexedDevice, error) {
+	var a, b []*indexedDevice
+	into := func(half *[]*indexedDevice) func(cluster.Device, *cluster.DeviceFile) {
+		return func(d cluster.Device, f *cluster.DeviceFile) { *half = append(*half, newIndexedDevice(d, f)) }
+	}
+	if err := x.store.ScanDevices(into(&a), into(&b)); err != nil {
+		return nil, err
+	}
+	var sorting sync.WaitGroup
+	sorting.Go(func() { slices.SortFunc(a, byName) })
+	slices.SortFunc(b, byName)
+	sorting.Wait()
+	return mergeByName(a, b), nil
+}
+
+// mergeByName returns the devices of two sorted lists in a new one.
+func mergeByName(a, b []*indexedDevice) []*indexedDevice {
+	merged := make([]*indexedDevice, 0, len(a)+len(b))
+	for _, d := range a {
+		for ; len(b) > 0 && byName(b[0], d) < 0; b = b[1:] {
+			merged = append(merged, b[0])
+		}
+		merged = append(merged, d)
+	}
+	return append(merged, b...)
 }
 
 // with returns a copy of x.devices in which some are read again.
@@ -114,19 +142,11 @@ func (x *deviceIndex) with(changed map[string]struct{}) ([]*indexedDevice, error
 		if err = cmp.Or(err, err2); err != nil {
 			return nil, err
 		}
-		read = append(read, newIndexedDevice(d, f))
+		read = append(read, newIndexedDevice(d, &f))
 	}
 	slices.SortFunc(read, byName)
-	merged := make([]*indexedDevice, 0, len(x.devices)+len(read))
-	for _, d := range x.devices {
-		for ; len(read) > 0 && byName(read[0], d) < 0; read = read[1:] {
-			merged = append(merged, read[0])
-		}
-		if _, old := changed[d.id]; !old {
-			merged = append(merged, d)
-		}
-	}
-	return append(merged, read...), nil
+	kept := slices.DeleteFunc(slices.Clone(x.devices), func(d *indexedDevice) bool { _, old := changed[d.id]; return old })
+	return mergeByName(kept, read), nil
 }
 
 // dropIfIdle frees the memory if nobody has read for indexIdle.

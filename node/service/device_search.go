@@ -66,7 +66,7 @@ func (s *Service) SearchDevices(ctx context.Context, q api.DeviceQuery) ([]api.D
 	return s.devices(found[from:to], v), len(found), nil
 }
 
-// firstDevices returns the first n devices by name. It does without the index, which takes 30 µs for each device to build:
+// firstDevices returns the first n devices by name. It does without the index, which takes 2 µs for each device to build:
 // a page that has just been opened need not wait for that.
 func (s *Service) firstDevices(n int) (first []*indexedDevice, err error) {
 	var devices []cluster.Device
@@ -83,7 +83,7 @@ func (s *Service) firstDevices(n int) (first []*indexedDevice, err error) {
 		if err != nil {
 			return nil, err
 		}
-		first = append(first, newIndexedDevice(d, f))
+		first = append(first, newIndexedDevice(d, &f))
 	}
 	return first, nil
 }
@@ -102,17 +102,24 @@ func checkQuery(q api.DeviceQuery, words []string, order string) error {
 	return nil
 }
 
-// matches reports whether each word, in lower case, is in the device's text, begins its key, or is tag: and one of its tags.
+// matches reports whether each word, in lower case, is contained in the device, begins its key, or is tag: and one of its tags.
 func (d *indexedDevice) matches(words []string) bool {
 	for _, w := range words {
 		if tag, ok := strings.CutPrefix(w, "tag:"); ok && d.Tags.Has(tag) {
 			continue
 		}
-		if !strings.Contains(d.text, w) && (len(w) < minKeyWord || len(w) > len(d.id) || !strings.EqualFold(d.id[:len(w)], w)) {
+		if !d.contains(w) && (len(w) < minKeyWord || len(w) > len(d.id) || !strings.EqualFold(d.id[:len(w)], w)) {
 			return false
 		}
 	}
 	return true
+}
+
+// contains reports whether a word, in lower case, is in the device's name, note, owner, tags, addresses or networks.
+func (d *indexedDevice) contains(word string) bool {
+	has := func(s string) bool { return strings.Contains(strings.ToLower(s), word) }
+	return has(d.Name) || has(d.Note) || has(d.Owner) || has(string(d.Tags)) || slices.ContainsFunc(d.addresses, has) ||
+		slices.ContainsFunc(d.Networks, func(p netip.Prefix) bool { return has(p.String()) })
 }
 
 // stateFilter returns whether a device is in one of [api.DeviceStates].
@@ -141,7 +148,7 @@ func (s *Service) stateFilter(
 		if e.devices[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) || v.keys.Index(d.file.KeyInUse) != 0 {
 			return true
 		}
-		return d.Enabled && !s.sessions.Expired(d.Device) && (d.ExpiredAt(soon) || v.gateways.problem(d.file) != "")
+		return d.Enabled && !s.sessions.Expired(d.Device) && (d.ExpiredAt(soon) || v.gateways.problem(*d.file) != "")
 	}, err
 }
 

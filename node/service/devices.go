@@ -53,7 +53,7 @@ func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error
 	if err != nil {
 		return api.Device{}, err
 	}
-	out := s.devices([]*indexedDevice{newIndexedDevice(d, f)}, v)[0]
+	out := s.devices([]*indexedDevice{newIndexedDevice(d, &f)}, v)[0]
 	out.Preference, err = s.preferenceOf(ctx, d)
 	return out, err
 }
@@ -79,10 +79,19 @@ func (s *Service) deviceView(stats session.Stats, conflicts conflictIndex) (devi
 // devices describes devices in full.
 func (s *Service) devices(some []*indexedDevice, v deviceView) []api.Device {
 	out := make([]api.Device, len(some))
+	problems := map[*cluster.DeviceFile]string{} // most devices share one of a few files
 	for i, d := range some {
-		out[i] = withFile(withKey(s.device(d.Device, v.names, v.stats), d.file, v.keys), d.file, v)
-		out[i] = withBranch(out[i], s.store.Branch(d.Key))
-		out[i].Conflicts = v.conflicts[d.Key]
+		problem, ok := problems[d.file]
+		if !ok {
+			problem = v.gateways.problem(*d.file)
+			problems[d.file] = problem
+		}
+		o := &out[i]
+		*o = s.device(d, v.names, v.stats)
+		addKey(o, d.file, v.keys)
+		addFile(o, d.file, problem, &v)
+		addBranch(o, s.store.Branch(d.Key))
+		o.Conflicts = v.conflicts[d.Key]
 	}
 	return out
 }
@@ -222,25 +231,22 @@ func parseDeviceKey(s string) (cluster.Key, error) {
 }
 
 // device returns a device of the store together with its session.
-func (s *Service) device(d cluster.Device, names map[cluster.Node]string, stats session.Stats) api.Device {
-	out := api.Device{Name: d.Name, ID: cluster.KeyString(d.Key), Enabled: d.Enabled, Addresses: []string{}, Networks: d.Networks}
-	for _, a := range d.Addresses {
-		out.Addresses = append(out.Addresses, a.String())
-	}
+func (s *Service) device(d *indexedDevice, names map[cluster.Node]string, stats session.Stats) api.Device {
+	out := api.Device{Name: d.Name, ID: d.id, Enabled: d.Enabled, Addresses: d.addresses, Networks: d.Networks}
 	v := s.sessions.Device(d.Key, stats)
 	if v.Connected {
 		out.Gateway, out.Endpoint = names[v.Gateway], v.Endpoint.String()
 		out.Reach = s.sessions.Reach(d.Key, func(n cluster.Node) string { return gatewayName(n, names) })
 	}
 	if !v.Since.IsZero() {
-		out.Since = &v.Since
+		out.Since = new(v.Since)
 	}
 	out.RxBytes, out.TxBytes = v.RxBytes, v.TxBytes
 	out.Problems = append([]string{}, v.Problems...)
-	out.Note, out.Owner, out.Expired = d.Note, d.Owner, s.sessions.Expired(d)
+	out.Note, out.Owner, out.Expired = d.Note, d.Owner, s.sessions.Expired(d.Device)
 	out.CallAt, out.Keepalive, out.Tags = d.Endpoint, int(d.Keepalive), d.Tags.List()
 	if !d.Expires.IsZero() {
-		out.Expires = &d.Expires
+		out.Expires = new(d.Expires)
 	}
 	if d.Enabled && !out.Expired && d.ExpiredAt(s.cfg.Now().Add(api.ExpiryWarning)) {
 		out.Problems = append(out.Problems, api.ExpiresSoon)

@@ -52,7 +52,7 @@ func (s *Service) knownPeople(k *diagnostics.Known) error {
 
 // knownDevices adds the devices, which are often named after people.
 func (s *Service) knownDevices(k *diagnostics.Known) error {
-	err := s.store.ScanDevices(func(d cluster.Device, _ cluster.DeviceFile) {
+	err := s.store.ScanDevices(func(d cluster.Device, _ *cluster.DeviceFile) {
 		k.Names = append(k.Names, d.Name, d.Owner)
 		knownHosts(k, d.Endpoint)
 	})

@@ -28,15 +28,14 @@ func (s *Service) currentKey() (cluster.Key, error) {
 	return keys[0].Public, nil
 }
 
-// withKey marks a device that does not use the current key.
-func withKey(d api.Device, f cluster.DeviceFile, keys cluster.WireGuardKeys) api.Device {
+// addKey marks a device that does not use the current key.
+func addKey(d *api.Device, f *cluster.DeviceFile, keys cluster.WireGuardKeys) {
 	switch i := keys.Index(f.KeyInUse); {
 	case i < 0:
 		d.Problems = append(d.Problems, api.FileRetiredKey)
 	case i > 0:
 		d.Problems = append(d.Problems, api.FileOldKey)
 	}
-	return d
 }
 
 // wireGuardKeys returns the valid keys, the current one first. It reads all devices if there are old keys.
@@ -63,7 +62,7 @@ func (s *Service) wireGuardKeys() ([]api.Key, error) {
 		return nil, err
 	}
 	for _, d := range devices {
-		for _, i := range oldKeysOf(d.file, keys) {
+		for _, i := range oldKeysOf(*d.file, keys) {
 			out[i].Devices = append(out[i].Devices, d.Name)
 		}
 	}
