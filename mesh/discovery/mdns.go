@@ -19,13 +19,14 @@ import (
 	"golang.org/x/net/ipv6"
 
 	"gatemesh/idle"
+	"gatemesh/mesh"
 )
 
 const (
 	mdnsService       = "_gatemesh._tcp"
 	txtKey            = "h"                    // of the TXT record that holds a beacon
 	queryInterval     = 500 * time.Millisecond // while receiving
-	interfaceInterval = time.Second            // how often the interfaces are checked while receiving
+	interfaceInterval = time.Second            // how often the interfaces are checked while receiving or offline
 )
 
 // MDNS is multicast DNS service discovery (RFC 6762, RFC 6763) on all interfaces. It works beside
@@ -70,6 +71,7 @@ type mdnsConn struct {
 	mu         sync.Mutex // guards the fields below
 	closed     bool
 	browsing   bool // Receive was called
+	offline    bool // the host had no routable address when mdns was started
 	beacon     []byte
 	mdns       *mdns.Conn // nil if no interface is usable
 	interfaces []string   // interfaces and addresses when mdns was started
@@ -78,6 +80,7 @@ type mdnsConn struct {
 // open starts mDNS on the current interfaces. The caller holds c.mu or is the only one that has c.
 func (c *mdnsConn) open() error {
 	c.interfaces = interfaces()
+	c.offline = !slices.ContainsFunc(mesh.System.Addrs(), func(p netip.Prefix) bool { return p.Addr().IsGlobalUnicast() })
 	conn, err := c.dial(false)
 	if err != nil {
 		// Without a network, gateways on the same host still find each other.
@@ -244,7 +247,7 @@ func (c *mdnsConn) follow(ctx context.Context, host *idle.Host) {
 			return
 		}
 		c.mu.Lock()
-		if period = idle.Period; c.browsing {
+		if period = idle.Period; c.browsing || c.offline {
 			period = interfaceInterval
 		}
 		if c.closed || !host.Changed() || slices.Equal(interfaces(), c.interfaces) {
