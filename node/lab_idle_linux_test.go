@@ -106,12 +106,16 @@ func TestLabIdle(t *testing.T) {
 	if !labtest.Full() {
 		t.Skip("runs with -lab.full")
 	}
-	const batch, batchBoot, window = 500, 4 * time.Second, time.Minute // a process has too few sockets for both fleets
+	const batch, batchBoot, window = 500, 4 * time.Second, 40 * time.Second // a process has too few sockets for both fleets
 	lab := newLab(t)
 	silent, keepalive := make([]vpntest.IdleDevice, idleDevices), make([]vpntest.IdleDevice, idleDevices)
 	builds := []idlers{startIdlers(t, lab, "this", "", silent, keepalive)}
 	if *lastRelease != "" {
 		builds = append(builds, startIdlers(t, lab, "last", *lastRelease, silent, keepalive))
+	}
+	was := readings{}
+	for _, b := range builds {
+		was.take(b.empty) // for minutes: some of what it does comes only once in each
 	}
 	var answered atomic.Int64
 	booted := time.Now().Add(vpntest.IdleRekey)
@@ -127,22 +131,41 @@ func TestLabIdle(t *testing.T) {
 		t.Errorf("%d handshakes were answered, want %d; is the machine busy?", got, want)
 	}
 
-	var finish []func(*labtest.Table)
 	for _, b := range builds {
-		finish = append(finish, b.measure(t, lab))
+		was.take(b.one, b.enrolled, b.silent, b.keepalive, b.active, b.standby)
 	}
 	lab.Observe(window)
 	var table labtest.Table
 	table.Row("build", "gateway", "wake-ups/s", "% of a core", "resident MB", "anonymous", "of files", "KB/device", "for being connected")
-	for _, f := range finish {
-		f(&table)
+	for _, b := range builds {
+		b.report(t, lab, was, &table)
 	}
 	t.Log(&table)
 }
 
-// measure begins a measurement. The function ends it, and holds this build to the targets.
-func (i idlers) measure(t *testing.T, lab *labtest.Lab) func(*labtest.Table) {
-	rows := []struct {
+// readings are the footprints with which measurements begin.
+type readings map[*labtest.Gateway]reading
+
+type reading struct {
+	labtest.Footprint
+	at time.Time
+}
+
+func (r readings) take(gateways ...*labtest.Gateway) {
+	for _, g := range gateways {
+		r[g] = reading{g.Process.Footprint(), time.Now()}
+	}
+}
+
+// report ends the measurements, and holds this build to the targets.
+func (i idlers) report(t *testing.T, lab *labtest.Lab, began readings, table *labtest.Table) {
+	require := func(ok bool, format string, args ...any) {
+		if i.build == "this" {
+			lab.Require(ok, format, args...)
+		}
+	}
+	one, enrolled := i.one.Process.Footprint(), i.enrolled.Process.Footprint()
+	for n, r := range []struct {
 		name    string
 		gateway *labtest.Gateway
 	}{
@@ -153,43 +176,31 @@ func (i idlers) measure(t *testing.T, lab *labtest.Lab) func(*labtest.Table) {
 		{"10,000 with keepalives", i.keepalive},
 		{"the same, active of two", i.active},
 		{"its standby", i.standby},
-	}
-	was, begin := map[*labtest.Gateway]labtest.Footprint{}, time.Now()
-	for _, r := range rows {
-		was[r.gateway] = r.gateway.Process.Footprint()
-	}
-	require := func(ok bool, format string, args ...any) {
-		if i.build == "this" {
-			lab.Require(ok, format, args...)
+	} {
+		is, was := r.gateway.Process.Footprint(), began[r.gateway]
+		took := time.Since(was.at).Seconds()
+		wakeups, cpu := float64(is.Switches-was.Switches)/took, 100*(is.CPU-was.CPU).Seconds()/took
+		resident, each, connected := float64(is.Resident())/1e6, 0.0, 0.0
+		if n > 1 {
+			each, connected = float64(is.Resident()-one.Resident())/1e3/idleDevices, float64(is.Resident()-enrolled.Resident())/1e3/idleDevices
+		}
+		table.Row(i.build, r.name, wakeups, fmt.Sprintf("%.3f", cpu), resident, float64(is.Anonymous)/1e6, float64(is.Files)/1e6, each, connected)
+		switch r.gateway {
+		case i.empty:
+			require(wakeups <= 10 && cpu <= 0.1, "%s: %.1f wake-ups/s and %.3f %% of a core, at most 10 and 0.1", r.name, wakeups, cpu)
+		case i.one:
+			require(resident <= 20, "%s: %.1f MB resident, at most 20", r.name, resident)
+		case i.silent, i.keepalive:
+			require(cpu <= 1, "%s: %.2f %% of a core, at most 1", r.name, cpu)
+			require(each <= 3, "%s: %.2f KB each, at most 3", r.name, each)
 		}
 	}
-	return func(table *labtest.Table) {
-		took, one, enrolled := time.Since(begin).Seconds(), i.one.Process.Footprint(), i.enrolled.Process.Footprint()
-		for n, r := range rows {
-			is, was := r.gateway.Process.Footprint(), was[r.gateway]
-			wakeups, cpu := float64(is.Switches-was.Switches)/took, 100*(is.CPU-was.CPU).Seconds()/took
-			resident, each, connected := float64(is.Resident())/1e6, 0.0, 0.0
-			if n > 1 {
-				each, connected = float64(is.Resident()-one.Resident())/1e3/idleDevices, float64(is.Resident()-enrolled.Resident())/1e3/idleDevices
-			}
-			table.Row(i.build, r.name, wakeups, fmt.Sprintf("%.3f", cpu), resident, float64(is.Anonymous)/1e6, float64(is.Files)/1e6, each, connected)
-			switch r.gateway {
-			case i.empty:
-				require(wakeups <= 10 && cpu <= 0.1, "%s: %.1f wake-ups/s and %.3f %% of a core, at most 10 and 0.1", r.name, wakeups, cpu)
-			case i.one:
-				require(resident <= 20, "%s: %.1f MB resident, at most 20", r.name, resident)
-			case i.silent, i.keepalive:
-				require(cpu <= 1, "%s: %.2f %% of a core, at most 1", r.name, cpu)
-				require(each <= 3, "%s: %.2f KB each, at most 3", r.name, each)
-			}
-		}
-		blocks, apparent, ballast := dataSize(t, i.empty.Data)
-		_, volume, err := disk.Measure(i.empty.Data)
-		if err != nil {
-			t.Fatal(err)
-		}
-		t.Logf("%s build's empty data directory: %.2f MB in blocks, %.1f MB apparent, and a ballast of %.0f MB on %.0f MB",
-			i.build, float64(blocks)/1e6, float64(apparent)/1e6, float64(ballast)/1e6, float64(volume)/1e6)
-		require(max(blocks, apparent) <= 64e6 && uint64(ballast) <= volume/50, "at most 64 MB, and a ballast of at most 2 %%")
+	blocks, apparent, ballast := dataSize(t, i.empty.Data)
+	_, volume, err := disk.Measure(i.empty.Data)
+	if err != nil {
+		t.Fatal(err)
 	}
+	t.Logf("%s build's empty data directory: %.2f MB in blocks, %.1f MB apparent, and a ballast of %.0f MB on %.0f MB",
+		i.build, float64(blocks)/1e6, float64(apparent)/1e6, float64(ballast)/1e6, float64(volume)/1e6)
+	require(max(blocks, apparent) <= 64e6 && uint64(ballast) <= volume/50, "at most 64 MB, and a ballast of at most 2 %%")
 }
