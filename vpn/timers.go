@@ -239,13 +239,13 @@ func (g *Gateway) fireTimers(p *peer, now time.Duration) {
 	}
 }
 
-// crowd is the number of devices from which a wake-up for each expired key would show in an idle gateway.
-const crowd = 1000
+// manyDevices is the number of devices from which a wake-up for each expired key would show in an idle gateway.
+const manyDevices = 1000
 
-// eraseAt returns when to erase keys that expire at some time: in a crowd, with all others of that second. They are not
+// eraseAt returns when to erase keys that expire at some time: among many, with all others of that second. They are not
 // used meanwhile.
 func (g *Gateway) eraseAt(expiry time.Duration) time.Duration {
-	if g.confirmed.Load() < crowd {
+	if g.confirmed.Load() < manyDevices {
 		return expiry
 	}
 	return (expiry + time.Second - 1).Truncate(time.Second)
