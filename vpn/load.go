@@ -4,6 +4,7 @@ import "time"
 
 const (
 	loadPeriod = 10 * time.Millisecond // over which a goroutine's load is judged
+	minStreak  = 3                     // saturated periods in a row; fewer are a burst, or the goroutine was preempted
 	minRest    = 100 * time.Millisecond
 	maxRest    = 64 * minRest
 )
@@ -24,6 +25,7 @@ type load struct {
 
 	began  time.Duration // the period
 	sum    effort
+	streak int
 	rest   time.Duration // after the last failure
 	resume time.Duration // when that ends
 }
@@ -45,6 +47,9 @@ func (l *load) add(e effort, now time.Duration) {
 	default:
 		l.rest = max(l.rest-period, 0)
 	}
-	l.shares = s.busy+saved >= period*4/5 && now >= l.resume // reading takes most of the last fifth
+	if l.streak = min(l.streak+1, minStreak); s.busy+saved < period*4/5 { // reading takes most of the last fifth
+		l.streak = 0
+	}
+	l.shares = l.streak == minStreak && now >= l.resume
 	l.began, l.sum = now, effort{}
 }

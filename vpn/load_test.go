@@ -112,7 +112,7 @@ func TestSimulatedHeavyDevice(t *testing.T) {
 	}{
 		{"a light device", machine{helpers: 3}, 0.1, 0.09, 0, true},
 		{"half a core", machine{helpers: 3}, 0.5, 0.49, 0, true},
-		{"more than a core", machine{helpers: 3}, 1.3, 1.29, 1, true},
+		{"more than a core", machine{helpers: 3}, 1.2, 1.19, 1, true},
 		{"one idle core", machine{helpers: 1}, 3, 1.5, 1, false},
 		{"three idle cores", machine{helpers: 3}, 3, 1.65, 1, false},
 		{"no idle core", machine{helpers: 3, crowded: always}, 3, 0.99, 0.01, false},

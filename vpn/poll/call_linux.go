@@ -7,8 +7,9 @@ import (
 	"unsafe"
 )
 
-// maxUnpolled is how long after the poller last woke a Reader calls are still hidden from the scheduler.
-const maxUnpolled = 2 * time.Millisecond
+// maxUnpolled is how long after the poller last woke a Reader calls are still hidden from the scheduler. The
+// monitor thread would not poll the network sooner either.
+const maxUnpolled = 10 * time.Millisecond
 
 var (
 	start  = time.Now()

@@ -152,8 +152,8 @@ func (s *super) join(in *super, p []byte) bool {
 	}
 	if s.protocol == protocolTCP {
 		a, b := first[s.ip:s.headers], p[s.ip:s.headers]
-		if in.seq-uint32(in.gso) != s.seq || string(a[8:13]) != string(b[8:13]) || (a[13]^b[13])&^tcpPSH != 0 ||
-			string(a[14:16]) != string(b[14:16]) || string(a[18:]) != string(b[18:]) {
+		if in.seq-uint32(in.gso) != s.seq || [5]byte(a[8:]) != [5]byte(b[8:]) || (a[13]^b[13])&^tcpPSH != 0 ||
+			[2]byte(a[14:]) != [2]byte(b[14:]) || string(a[18:]) != string(b[18:]) {
 			return false
 		}
 	}
@@ -166,9 +166,9 @@ func (s *super) join(in *super, p []byte) bool {
 // sameNetwork compares addresses, ports and all parts of the IP header that a super-packet has only once.
 func sameNetwork(a, b []byte, ip int) bool {
 	if ip == ipv4Header {
-		return a[1] == b[1] && a[6] == b[6] && string(a[8:10]) == string(b[8:10]) && string(a[12:24]) == string(b[12:24])
+		return a[1] == b[1] && a[6] == b[6] && [2]byte(a[8:]) == [2]byte(b[8:]) && [12]byte(a[12:]) == [12]byte(b[12:])
 	}
-	return string(a[:4]) == string(b[:4]) && string(a[6:44]) == string(b[6:44])
+	return [4]byte(a) == [4]byte(b) && string(a[6:44]) == string(b[6:44])
 }
 
 // finish completes the headers in the first piece and returns the vnet header.

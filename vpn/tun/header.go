@@ -123,6 +123,10 @@ func sum(b []byte, acc uint64) uint64 {
 		acc, carry = bits.Add64(acc, le.Uint64(b), carry)
 		b = b[8:]
 	}
+	if len(b) >= 4 {
+		acc, carry = bits.Add64(acc, uint64(le.Uint32(b)), carry)
+		b = b[4:]
+	}
 	var last uint64
 	for i, c := range b {
 		last |= uint64(c) << (8 * i)
