@@ -337,7 +337,9 @@ func BenchmarkHeavyUpload(b *testing.B) {
 			for b.Loop() {
 				receive()
 			}
-			b.ReportMetric(float64(g.Stats().LockWaits)/float64(b.N), "lock-waits/op")
+			s := g.Stats()
+			b.ReportMetric(100*float64(s.Helped)/float64(s.RxPackets), "%helped")
+			b.ReportMetric(float64(s.LockWaits)/float64(b.N), "lock-waits/op")
 		})
 	}
 }

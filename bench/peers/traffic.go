@@ -25,6 +25,7 @@ var flows = []flow{
 	{"udp 400M up", "-u -l 1300 -b 400M"},
 	{"udp 100M down", "-u -l 1300 -b 100M -R"},
 	{"udp 400M down", "-u -l 1300 -b 400M -R"},
+	{"udp 100M up even", evenly},
 }
 
 const tries = 10 // to reach the gateway through the tunnel, a second each
@@ -59,6 +60,9 @@ func (l *lab) traffic(c candidate, o options, add func(string, float64)) error {
 		if err := l.flow(g, f, o.seconds, add); err != nil {
 			return fmt.Errorf("%s: %w\n%s", f.metric, err, g.text())
 		}
+	}
+	if err := l.delays(g, add); err != nil {
+		return err
 	}
 	return rest(g, "rss, one client after load, MB", time.Second, add)
 }
