@@ -158,3 +158,16 @@ func TestScale(t *testing.T) {
 	}
 	runtime.KeepAlive(c)
 }
+
+// Among many devices, the keys that expire within a second are erased together, and never early.
+func TestEraseAt(t *testing.T) {
+	const expiry = time.Hour + time.Millisecond
+	var g Gateway
+	if at := g.eraseAt(expiry); at != expiry {
+		t.Errorf("among few: %v", at)
+	}
+	g.confirmed.Store(manyDevices)
+	if at, none := g.eraseAt(expiry), g.eraseAt(0); at != time.Hour+time.Second || none != 0 {
+		t.Errorf("among many: %v, and %v without keys", at, none)
+	}
+}
