@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/idle"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 )
@@ -109,6 +110,10 @@ func (m *Manager) rotateKeys(ctx context.Context) error {
 	tick := time.NewTicker(keyCheckInterval)
 	defer tick.Stop()
 	for late := false; ; {
+		due := tick.C
+		if m.mesh.Resting() { // with others, the members must not all be late at the same moment
+			due = idle.After(keyCheckInterval.Truncate(idle.Period))
+		}
 		if err := m.rotateStep(ctx, late); err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
 			m.log.Warn("key rotation failed", "err", err)
 		}
@@ -117,7 +122,7 @@ func (m *Manager) rotateKeys(ctx context.Context) error {
 			return nil
 		case <-m.keysChanged:
 			late = false
-		case <-tick.C:
+		case <-due:
 			late = true
 		}
 	}

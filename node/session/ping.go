@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/idle"
 )
 
 const (
@@ -15,8 +16,11 @@ const (
 // Ping returns once the gateway has shown that it sends heartbeats, can change who owns a device, and would take over those
 // of a dead gateway; or when ctx ends. None of that waits for the disk or the network. Run must have been called.
 func (m *Manager) Ping(ctx context.Context) {
-	for time.Since(m.peers.lastHeartbeat()) > pingFresh {
-		m.refreshHeartbeat()
+	fresh := pingFresh
+	if m.mesh.Resting() {
+		fresh += idle.Period
+	}
+	for time.Since(m.peers.lastHeartbeat()) > fresh {
 		select {
 		case <-ctx.Done():
 			return
