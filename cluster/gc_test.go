@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"testing"
 	"time"
 
@@ -593,4 +594,29 @@ func joined(t *testing.T, s *Store, written map[replicaID]map[uint64][]placedCel
 		}
 		return nil
 	}))
+}
+
+// A request that did not fit its group is applied while that is committed. A purge at that moment must see it.
+func TestPurgeSparesRevived(t *testing.T) {
+	c := newCrew(t, 1)
+	s := c.all[0]
+	add(t, s, "phone", testKey(0))
+	c.remove(s, 0)
+	revive := newRequest(func(t *tx) error {
+		_, err := t.addDevice("phone", testKey(0), wallStart)
+		return err
+	})
+	var once sync.Once
+	s.Subscribe(func([]Ref) { // in the committer, after the acknowledgement
+		once.Do(func() {
+			s.pipeline.apply(newRequest(nil))
+			s.pipeline.deferred = revive
+		})
+	})
+	c.round(s)
+	check(t, <-revive.done)
+	c.want("revived", 0)
+	if _, err := s.Device(testKey(0)); err != nil {
+		t.Errorf("an acknowledged device is lost: %v", err)
+	}
 }
