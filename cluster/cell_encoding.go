@@ -30,7 +30,7 @@ type wireCell struct {
 	Value      []byte `cbor:"8,keyasint,omitempty"`
 }
 
-// encoded returns the cell with its encoding in raw: what encoder makes of a wireCell, in a third of the time.
+// encoded returns the cell with its encoding in raw: what encoder makes of a wireCell, without reflection.
 func (c cell) encoded() cell {
 	const others = 96 // bytes of keys, numbers and the replica, at most
 	b := append(make([]byte, 0, others+len(c.field)+len(c.supersedes)*stampSize+len(c.value)), cborMap<<5)
@@ -159,7 +159,7 @@ func (e *entity) decode(b []byte) error {
 	return nil
 }
 
-// plainReader reads cells as this version writes them, without a copy and ten times as fast as the library. It gives up at
+// plainReader reads cells as this version writes them, without reflection or a copy. It gives up at
 // anything else, so the library alone says what is an error.
 type plainReader struct {
 	rest   []byte

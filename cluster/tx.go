@@ -51,7 +51,7 @@ func newTx(read source, group overlay, a replicaID) *tx {
 	return t
 }
 
-// reset empties t for the next transaction. It keeps the maps of a small one: making them was a third of a small write's work.
+// reset empties t for the next transaction. It keeps the maps of a small one, which are most of what a small write allocates.
 func (t *tx) reset() {
 	*t = tx{
 		mine: emptied(t.mine), heads: emptied(t.heads), refs: emptied(t.refs),

@@ -2,8 +2,8 @@ package cli
 
 import "io"
 
-// indenter indents the compact JSON that it gets by two spaces a level. It writes the same bytes as json.Indent in a third
-// of the time, because it checks nothing.
+// indenter indents the compact JSON that it gets by two spaces a level. It writes the same bytes as json.Indent, but piece
+// by piece, and checks nothing.
 type indenter struct {
 	w     io.Writer
 	buf   []byte

@@ -12,7 +12,7 @@ import (
 	"github.com/jedib0t/go-pretty/v6/text"
 )
 
-// printLongTable is printTable for thousands of rows, in a twentieth of the time. cells has one row after the other.
+// printLongTable is printTable for thousands of rows, without the library's copies of each cell. cells has one row after the other.
 func printLongTable(w io.Writer, header, cells []string) error {
 	const gap = 2
 	columns := len(header)

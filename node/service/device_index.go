@@ -44,7 +44,7 @@ func byName(a, b *indexedDevice) int {
 	return slices.Compare(a.Key[:], b.Key[:])
 }
 
-// deviceIndex keeps all devices in memory while somebody reads them: about 500 bytes each.
+// deviceIndex keeps all devices in memory while somebody reads them: about 600 bytes each.
 type deviceIndex struct {
 	store *cluster.Store
 

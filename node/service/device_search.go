@@ -66,7 +66,7 @@ func (s *Service) SearchDevices(ctx context.Context, q api.DeviceQuery) ([]api.D
 	return s.devices(found[from:to], v), len(found), nil
 }
 
-// firstDevices returns the first n devices by name. It does without the index, which takes 2 µs for each device to build:
+// firstDevices returns the first n devices by name. It does without the index, which takes some µs for each device to build:
 // a page that has just been opened need not wait for that.
 func (s *Service) firstDevices(n int) (first []*indexedDevice, err error) {
 	var devices []cluster.Device
