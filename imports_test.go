@@ -63,7 +63,7 @@ var mayImport = map[string][]string{
 	"node/labtest":      {},
 	"cluster":           {"cluster/disk"},
 	"cluster/disk":      {},
-	"idle":              {},
+	"node/idle":         {},
 	"cluster/placement": {"cluster"},
 	"mesh":              {"+mesh/meshtest"},
 	"mesh/discovery":    {"mesh", "+mesh/meshtest"},
@@ -116,7 +116,7 @@ func TestImports(t *testing.T) {
 				return err
 			}
 			ours, ok := strings.CutPrefix(name, "gatemesh/")
-			if !ok || test && ours == pkg || ours == "idle" { // which every package may know
+			if !ok || test && ours == pkg || ours == "node/idle" { // which every package may know
 				continue
 			}
 			if !slices.Contains(allowed, ours) && !(test && slices.Contains(allowed, "+"+ours)) {

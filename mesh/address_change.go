@@ -10,7 +10,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/idle"
+	"gatemesh/node/idle"
 )
 
 const (

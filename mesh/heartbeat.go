@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	"gatemesh/idle"
+	"gatemesh/node/idle"
 )
 
 // heartbeat is the body of kindHeartbeat.

@@ -9,7 +9,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/idle"
+	"gatemesh/node/idle"
 )
 
 const (

@@ -5,9 +5,9 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/idle"
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
+	"gatemesh/node/idle"
 )
 
 // A single gateway is seldom asked for a heartbeat, and takes that for no stall. Before its first peer is up it has been

@@ -8,8 +8,8 @@ import (
 	"slices"
 
 	"gatemesh/cluster"
-	"gatemesh/idle"
 	"gatemesh/mesh"
+	"gatemesh/node/idle"
 	"gatemesh/node/membership"
 	"gatemesh/node/network"
 	"gatemesh/node/session"

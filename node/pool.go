@@ -15,8 +15,8 @@ import (
 	wgtun "golang.zx2c4.com/wireguard/tun"
 
 	"gatemesh/cluster"
-	"gatemesh/idle"
 	"gatemesh/node/api"
+	"gatemesh/node/idle"
 	"gatemesh/vpn/tun"
 )
 

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/idle"
 	"gatemesh/mesh"
+	"gatemesh/node/idle"
 	"gatemesh/node/membership"
 	"gatemesh/node/service"
 	"gatemesh/node/session"

@@ -10,7 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"gatemesh/idle"
+	"gatemesh/node/idle"
 )
 
 // On a full volume the kernel kills the process at a write to a sparse memory-mapped file, and again at every start,

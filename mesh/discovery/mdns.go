@@ -18,8 +18,8 @@ import (
 	"golang.org/x/net/ipv4"
 	"golang.org/x/net/ipv6"
 
-	"gatemesh/idle"
 	"gatemesh/mesh"
+	"gatemesh/node/idle"
 )
 
 const (

@@ -15,10 +15,10 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"gatemesh/idle"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/health"
+	"gatemesh/node/idle"
 	"gatemesh/node/membership"
 )
 

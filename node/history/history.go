@@ -13,9 +13,9 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
-	"gatemesh/idle"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/idle"
 )
 
 const (

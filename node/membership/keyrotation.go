@@ -9,9 +9,9 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/idle"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/idle"
 )
 
 // The gossip key and the cluster key can be replaced while the cluster runs. The valid keys are in the store. Each

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/idle"
+	"gatemesh/node/idle"
 	"gatemesh/vpn/filter"
 )
 

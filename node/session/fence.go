@@ -3,7 +3,7 @@ package session
 import (
 	"time"
 
-	"gatemesh/idle"
+	"gatemesh/node/idle"
 )
 
 // No datagram leaves for a device unless this gateway's heartbeat ran within the last fenceLease. That is less than the

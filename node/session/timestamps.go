@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/idle"
+	"gatemesh/node/idle"
 )
 
 const (
