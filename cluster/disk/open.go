@@ -48,7 +48,11 @@ func Open(dir string, measure func(string) (free, total uint64, err error), log 
 			return nil, nil, err
 		}
 	}
-	db, err := openBadger(options(dir, log))
+	o := options(dir, log)
+	if listedNewTables(dir) >= manyNewTables {
+		o = o.WithNumCompactors(2) // ours starts too late
+	}
+	db, err := openBadger(o)
 	v.restoreBallast(had)
 	if err != nil {
 		if strings.Contains(err.Error(), "Another process is using this Badger database") {
@@ -56,9 +60,25 @@ func Open(dir string, measure func(string) (free, total uint64, err error), log 
 		}
 		return nil, nil, damageError(dir, err)
 	}
-	v.compactor = startCompactor(db, log)
+	v.compactor = startCompactor(db, v.spare, log)
 	_ = v.Check() // sets the mode; writes report it
 	return db, v, nil
+}
+
+// listedNewTables returns how many tables of level 0 the manifest lists; 0 if it cannot be read.
+func listedNewTables(dir string) (n int) {
+	if dir == "" {
+		return 0
+	}
+	f, err := os.Open(filepath.Join(dir, badger.ManifestFilename))
+	if err != nil {
+		return 0
+	}
+	defer f.Close()
+	if m, _, err := badger.ReplayManifestFile(f, 0, badger.DefaultOptions(dir)); err == nil && len(m.Levels) > 0 {
+		n = len(m.Levels[0].Tables)
+	}
+	return n
 }
 
 // openBadger turns Badger's panics at damaged files into errors.
@@ -87,6 +107,7 @@ func damageError(dir string, err error) error {
 // Close closes the database in dir. Without room for that it leaves the database open: every acknowledged write is in
 // its logs, which the next Open reads as after a crash.
 func (v *Volume) Close(db *badger.DB, dir string) error {
+	v.compactor.stop() // on a slow disk that takes longer than closeTimeout
 	done := make(chan error, 1)
 	go func() { done <- v.close(db, dir) }()
 	timeout := time.NewTimer(closeTimeout)
@@ -103,7 +124,6 @@ func (v *Volume) Close(db *badger.DB, dir string) error {
 }
 
 func (v *Volume) close(db *badger.DB, dir string) error {
-	v.compactor.stop()
 	if !v.freeForClose() {
 		free, _, _ := v.measure(dir)
 		v.log.Warn("no room to close the store; its logs are replayed at the next start", "free", free, "dir", dir)

@@ -1,12 +1,15 @@
 package disk
 
 import (
+	"errors"
 	"log/slog"
 	"os"
 	"path/filepath"
 	"runtime"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/dgraph-io/badger/v4"
 	badgeroptions "github.com/dgraph-io/badger/v4/options"
@@ -99,4 +102,59 @@ func TestEarlierOptions(t *testing.T) {
 		t.Fatal(err)
 	}
 	earlier([]string{"a", "b"}, "c")
+}
+
+// crowd leaves a store with that many tables of level 0, of 1 MB each.
+func crowd(t *testing.T, dir string, tables int) {
+	t.Helper()
+	for i := range tables {
+		db, err := badger.Open(options(dir, slog.Default()))
+		if err != nil {
+			t.Fatal(err)
+		}
+		err = db.Update(func(txn *badger.Txn) error { return txn.Set([]byte{'k', byte(i)}, make([]byte, 1_000_000)) })
+		if err := errors.Join(err, db.Close()); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// A compaction on a full volume would kill the process, at every start.
+func TestCompactionNeedsRoom(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir()
+		crowd(t, dir, manyNewTables-1)
+		var free atomic.Uint64
+		free.Store(9 << 20)
+		db, v, err := Open(dir, func(string) (uint64, uint64, error) { return free.Load(), 32 << 20, nil }, slog.Default())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer v.Close(db, dir)
+		time.Sleep(2 * compactRetry)
+		if n := v.compactor.newTables(); n != manyNewTables-1 || v.Check() != nil {
+			t.Fatalf("%d new tables: %v", n, v.Check())
+		}
+		free.Store(30 << 20)
+		_ = v.Check()
+		if time.Sleep(2 * compactRetry); v.compactor.newTables() != 0 {
+			t.Error("not compacted although there is room")
+		}
+	})
+}
+
+// With too many new tables Badger's Open would wait for a compaction that starts only afterwards.
+func TestOverdueCompactionAtOpen(t *testing.T) {
+	dir := t.TempDir()
+	crowd(t, dir, manyNewTables)
+	db, v, err := Open(dir, nil, slog.Default())
+	if err != nil {
+		t.Fatal(err)
+	}
+	if db.Opts().NumCompactors == 0 {
+		t.Error("Badger opens without compactors")
+	}
+	if err := v.Close(db, dir); err != nil {
+		t.Error(err)
+	}
 }

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"io/fs"
 	"log/slog"
+	"math"
 	"os"
 	"path/filepath"
 	"strings"
@@ -49,8 +50,8 @@ type Volume struct {
 	ballastSize         uint64
 	compactor           *compactor
 
-	free     atomic.Uint64
-	readOnly atomic.Bool
+	free, needed atomic.Uint64 // see Room
+	readOnly     atomic.Bool
 }
 
 func newVolume(dir string, measure func(string) (free, total uint64, err error), log *slog.Logger) *Volume {
@@ -69,6 +70,7 @@ func newVolume(dir string, measure func(string) (free, total uint64, err error),
 	v.free.Store(free)
 	v.minFree, v.ballastSize = limitsOf(total)
 	v.resumeFree = v.minFree + v.minFree/4
+	v.needed.Store(v.resumeFree)
 	return v
 }
 
@@ -110,16 +112,30 @@ func (v *Volume) checkSpace() error {
 	}
 	v.free.Store(free)
 	was := v.readOnly.Load()
-	now := nextReadOnly(was, free, v.minFree, v.resumeFree)
+	minFree, needed := v.minFree, v.resumeFree
+	if v.compactor.newTables() >= manyNewTables {
+		minFree = max(minFree, v.compactor.room()+v.minFree/4)
+		needed = minFree + v.minFree/4
+	}
+	now := nextReadOnly(was, free, minFree, needed)
+	v.needed.Store(needed)
 	v.readOnly.Store(now)
 	switch {
 	case now && !was:
 		v.log.Error("disk nearly full: changes are refused, devices are still served",
-			"free", free, "needed", v.resumeFree, "dir", v.dir)
+			"free", free, "needed", needed, "dir", v.dir)
 	case was && !now:
 		v.log.Info("disk has room again: changes are accepted", "free", free, "dir", v.dir)
 	}
 	return v.Refusal()
+}
+
+// spare returns what a compaction may use of the free space at the last Check. The rest is for a log and its table.
+func (v *Volume) spare() uint64 {
+	if v.dir == "" {
+		return math.MaxUint64
+	}
+	return max(v.free.Load(), v.minFree/4) - v.minFree/4
 }
 
 // ReadOnly reports whether writes were refused at the last Check.
@@ -130,12 +146,12 @@ func (v *Volume) Refusal() error {
 	if !v.readOnly.Load() {
 		return nil
 	}
-	return &ReadOnlyError{Dir: v.dir, Free: v.free.Load(), Needed: v.resumeFree}
+	return &ReadOnlyError{Dir: v.dir, Free: v.free.Load(), Needed: v.needed.Load()}
 }
 
 // Room returns what the last Check found.
 func (v *Volume) Room() Room {
-	return Room{ReadOnly: v.readOnly.Load(), Free: v.free.Load(), Needed: v.resumeFree}
+	return Room{ReadOnly: v.readOnly.Load(), Free: v.free.Load(), Needed: v.needed.Load()}
 }
 
 // GrowBallast gives the ballast its full size once there is room for it. It cuts the larger one of an earlier version.
