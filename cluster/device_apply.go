@@ -165,16 +165,16 @@ func checkDesired(want []DesiredDevice, pool Pool) error {
 const editsPerWrite = 128
 
 // ApplyDevices applies edits in order, and settings together with the first of them. Few edits are one transaction,
-// many are several, and many additions in a row may overtake each other. It returns how many edits were applied. Errors:
+// many are several. It returns how many edits were applied. Errors:
 // ErrDevicesChanged, ErrPoolFull, ErrNoPool, *AddressError, and those of SetSettings and CheckBranches.
 func (s *Store) ApplyDevices(ctx context.Context, edits []DeviceEdit, settings map[string][]byte) (done int, err error) {
 	err = s.claiming(ctx, edits, settings, func() (err error) {
 		for scope := scopeOf(edits); err == nil && (done < len(edits) || len(settings) > 0); settings = nil {
 			rest, n := edits[done:], 0
 			if many := leadingAdditions(rest); many > editsPerWrite && len(settings) == 0 {
-				n, err = s.applyAtOnce(ctx, scope, rest[:many])
+				n, err = s.applyOverlapping(ctx, scope, rest[:many])
 			} else {
-				n, err = s.applyEdits(ctx, scope, rest[:min(len(rest), editsPerWrite)], settings)
+				n, err = s.applyEdits(ctx, scope, rest[:untilManyAdditions(rest)], settings, nil)
 			}
 			done += n
 		}
@@ -189,6 +189,14 @@ func leadingAdditions(edits []DeviceEdit) (n int) {
 		n++
 	}
 	return n
+}
+
+// untilManyAdditions counts the edits before the next long row of additions, but at least those of one transaction.
+func untilManyAdditions(edits []DeviceEdit) (n int) {
+	for n < len(edits) && (n == 0 || leadingAdditions(edits[n:]) <= editsPerWrite) {
+		n += editsPerWrite
+	}
+	return min(n, len(edits))
 }
 
 // editScope is what all edits of a plan name, whichever transaction they are in.
@@ -213,11 +221,14 @@ func scopeOf(edits []DeviceEdit) editScope {
 	return scope
 }
 
-// applyEdits is ApplyDevices for some edits of a plan.
-func (s *Store) applyEdits(ctx context.Context, scope editScope, edits []DeviceEdit, settings map[string][]byte) (done int, err error) {
-	for n := editsPerWrite; done < len(edits) || len(settings) > 0; {
+// applyEdits is ApplyDevices for some edits of a plan. The committer calls prepared, unless it is nil, when it has applied
+// the last of them in memory.
+func (s *Store) applyEdits(
+	ctx context.Context, scope editScope, edits []DeviceEdit, settings map[string][]byte, prepared func(),
+) (done int, err error) {
+	for n := min(editsPerWrite, max(len(edits), 1)); done < len(edits) || len(settings) > 0; {
 		some := edits[done:min(done+n, len(edits))]
-		created := s.clock.now()
+		created, last := s.clock.now(), done+len(some) == len(edits)
 		err := s.update(ctx, func(t *tx) error {
 			t.reserved = scope.addresses
 			if slices.ContainsFunc(some, DeviceEdit.needsLayout) {
@@ -232,6 +243,9 @@ func (s *Store) applyEdits(ctx context.Context, scope editScope, edits []DeviceE
 				if err := t.edit(e, scope.devices, created); err != nil {
 					return err
 				}
+			}
+			if last && prepared != nil {
+				prepared()
 			}
 			return nil
 		})

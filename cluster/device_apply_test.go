@@ -214,6 +214,12 @@ func TestApplyManyAdditions(t *testing.T) {
 	if !errors.Is(err, ErrPoolFull) || done != had || done < room-editsPerWrite {
 		t.Fatalf("%d edits done, %d devices: %v", done, had, err)
 	}
+	other := withPool(t, openReplica(t, 1), "10.0.0.0/22") // in a pool so full, any other order gives other addresses
+	s, other = other, s
+	_, _ = apply(0, room+500)
+	if !slices.EqualFunc(devices(t, s), devices(t, other), func(a, b Device) bool { return a.Key == b.Key && a.Addresses[0] == b.Addresses[0] }) {
+		t.Error("one file gives two clusters different devices or addresses")
+	}
 	if done, err = apply(10_000, room); err != nil || done != had+room || s.CountDevices() != room {
 		t.Fatalf("%d edits done, %d devices: %v", done, s.CountDevices(), err)
 	}

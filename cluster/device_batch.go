@@ -82,39 +82,45 @@ func (s *Store) AddDevices(ctx context.Context, want []DesiredDevice) error {
 			return err
 		}
 	}
-	return s.applyIndependent(ctx, edits)
+	return s.applyLastAlone(ctx, edits)
 }
 
-// applyIndependent is ApplyDevices for edits whose order does not matter, but the last is applied only after all others.
-func (s *Store) applyIndependent(ctx context.Context, edits []DeviceEdit) error {
+// applyLastAlone is ApplyDevices that begins the last edit only when all others are durable.
+func (s *Store) applyLastAlone(ctx context.Context, edits []DeviceEdit) error {
 	scope, last := scopeOf(edits), max(len(edits)-1, 0)
-	if _, err := s.applyAtOnce(ctx, scope, edits[:last]); err != nil {
+	if _, err := s.applyOverlapping(ctx, scope, edits[:last]); err != nil {
 		return err
 	}
-	_, err := s.applyEdits(ctx, scope, edits[last:], nil)
+	_, err := s.applyEdits(ctx, scope, edits[last:], nil, nil)
 	return err
 }
 
-// applyAtOnce is applyEdits in any order, so that transactions are prepared while others go to the disk. When it fails, no
-// write is under way.
-func (s *Store) applyAtOnce(ctx context.Context, scope editScope, edits []DeviceEdit) (done int, err error) {
+// applyOverlapping is applyEdits that prepares transactions while earlier ones go to the disk. They keep their order, which
+// decides who gets an address that two devices draw.
+func (s *Store) applyOverlapping(ctx context.Context, scope editScope, edits []DeviceEdit) (done int, err error) {
 	var g errgroup.Group
-	var applied atomic.Int64
-	var failed atomic.Bool // a cancelled write might still be committed
+	var durable atomic.Int64
 	g.SetLimit(4)
 	for some := range slices.Chunk(edits, editsPerWrite/2) { // these fit with notes and endpoints, too
-		g.Go(func() error {
-			if failed.Load() {
-				return nil
+		outcome := make(chan bool, 1)
+		tell := func(ok bool) {
+			select {
+			case outcome <- ok:
+			default:
 			}
-			n, err := s.applyEdits(ctx, scope, some, nil)
-			applied.Add(int64(n))
-			failed.CompareAndSwap(false, err != nil)
+		}
+		g.Go(func() error {
+			n, err := s.applyEdits(ctx, scope, some, nil, func() { tell(true) })
+			durable.Add(int64(n))
+			tell(err == nil)
 			return err
 		})
+		if !<-outcome {
+			break
+		}
 	}
 	err = g.Wait()
-	return int(applied.Load()), err
+	return int(durable.Load()), err
 }
 
 // SetDetails writes the given details of devices; "" removes one. Many devices take several transactions. Errors:

@@ -39,6 +39,7 @@ func (s deviceScan) share(from, to int, fn func(Device, *DeviceFile)) error {
 	defer it.Close()
 	files := map[[2]string]*DeviceFile{} // most devices have one of a few
 	var stored entity
+	var value []byte // that its cells point into
 	for it.Seek(append(slices.Clip(prefix), byte(from))); it.Valid(); it.Next() {
 		at := it.Item().Key()
 		if len(at) != len(prefix)+len(Key{}) {
@@ -50,7 +51,11 @@ func (s deviceScan) share(from, to int, fn func(Device, *DeviceFile)) error {
 		}
 		if e == nil {
 			e = &stored // valid until Next
-			if err := it.Item().Value(e.decode); err != nil {
+			var err error
+			if value, err = it.Item().ValueCopy(value); err == nil {
+				err = e.decode(value)
+			}
+			if err != nil {
 				return fmt.Errorf("read devices: %w", err)
 			}
 		}

@@ -145,7 +145,7 @@ func (s *Store) beginImport(ctx context.Context, im *Import) error {
 	if slices.ContainsFunc(edits, func(e DeviceEdit) bool { return e.Old != nil }) { // one may free an address for another
 		_, err = s.ApplyDevices(ctx, edits, nil)
 	} else {
-		err = s.applyIndependent(ctx, edits)
+		err = s.applyLastAlone(ctx, edits)
 	}
 	return err
 }
