@@ -73,7 +73,11 @@ func appendDevices(devices []Device, r io.Reader) ([]Device, error) {
 	var some []Device
 	decode := func(b []byte) error {
 		clear(some[:cap(some)]) // the decoder would reuse the slices in them
-		err := fastjson.Unmarshal(b, &some)
+		unmarshal := fastjson.Unmarshal
+		if len(b) > 4*step { // it has no limit for nesting, and would overflow the stack
+			unmarshal = json.Unmarshal
+		}
+		err := unmarshal(b, &some)
 		if err == nil {
 			devices = append(devices, some...)
 		}
