@@ -15,15 +15,18 @@ const (
 // ReturnMemory gives garbage back to the system until ctx ends. Left alone, the runtime lets the heap grow to twice what
 // is in use, which includes room that was never touched, and stays near that size. A process needs only one ReturnMemory.
 func ReturnMemory(ctx context.Context) {
-	heap := []metrics.Sample{{Name: "/gc/heap/allocs:bytes"}, {Name: "/gc/scan/heap:bytes"}}
+	heap := []metrics.Sample{{Name: "/gc/heap/allocs:bytes"}, {Name: "/gc/scan/heap:bytes"}, {Name: "/gc/cycles/automatic:gc-cycles"}}
 	var last collection
+	var cycles uint64
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-After(Period):
 		}
-		if metrics.Read(heap); last.isDueAgain(heap[0].Value.Uint64(), time.Now()) {
+		metrics.Read(heap)
+		busy := heap[2].Value.Uint64() != cycles // the process would take the memory back at once
+		if cycles = heap[2].Value.Uint64(); !busy && last.isDueAgain(heap[0].Value.Uint64(), time.Now()) {
 			debug.FreeOSMemory()
 			metrics.Read(heap)
 			last = collection{time.Now(), heap[0].Value.Uint64(), heap[1].Value.Uint64()}

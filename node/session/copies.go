@@ -175,6 +175,7 @@ func (c *sessionCopies) forget(k cluster.Key) {
 	defer c.mu.Unlock()
 	delete(c.due, k)
 	delete(c.copied, k)
+	delete(c.unsure, k)
 }
 
 // copyLoop copies sessions to their successors. It sends nothing while there is no successor, or nothing has changed.

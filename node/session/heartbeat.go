@@ -120,6 +120,15 @@ func (m *Manager) refreshHeartbeat() {
 	}
 }
 
+// catchUpAfterSleep has the engine's clock advanced before new keys are made: the next heartbeat of a resting gateway would
+// add the host's sleep to their age, too.
+func (m *Manager) catchUpAfterSleep() {
+	if m.mesh.Resting() && m.peers.hasSlept(time.Now()) {
+		m.mesh.HeartbeatNow()
+		time.Sleep(20 * time.Millisecond)
+	}
+}
+
 // isFull reports whether a gateway has no room. A full one stays full until a twentieth of its capacity is free: each
 // change gives devices of other gateways another successor, and so costs copies.
 func isFull(was bool, sessions, capacity int) bool {

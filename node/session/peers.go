@@ -118,6 +118,16 @@ func (p *peers) onHeartbeat(now time.Time) (until time.Time, asleep time.Duratio
 	return p.fence.onHeartbeat(now, alive), asleep
 }
 
+// hasSlept reports whether the host was suspended since the last heartbeat.
+func (p *peers) hasSlept(now time.Time) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if total, known := suspended(); known {
+		return total-p.suspended >= fenceLease
+	}
+	return slept(monotonicAndWall(p.fence.last, now)) > 0
+}
+
 // hasReturned reports, once, whether a peer that has just synced had been down.
 func (p *peers) hasReturned(id cluster.Node) bool {
 	p.mu.Lock()

@@ -306,6 +306,7 @@ func (i *steeredInitiation) valid() bool {
 // Steer is the engine's [vpn.SteerFunc]: it returns whether this gateway answers an initiation, and otherwise passes it
 // on.
 func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool {
+	m.catchUpAfterSleep()
 	if m.Has(Isolated) {
 		m.assess() // this initiation ends it
 	}
