@@ -68,7 +68,7 @@ var mayImport = map[string][]string{
 	"mesh":              {"+mesh/meshtest"},
 	"mesh/discovery":    {"mesh", "+mesh/meshtest"},
 	"mesh/meshtest":     {"mesh", "mesh/discovery"},
-	"vpn":               {"vpn/filter", "vpn/tun", "vpn/udp", "+vpn/vpntest"},
+	"vpn":               {"vpn/filter", "vpn/poll", "vpn/tun", "vpn/udp", "+vpn/vpntest"},
 	"vpn/tun":           {"vpn/poll", "+vpn", "+vpn/vpntest"},
 	"vpn/filter":        {"vpn/tun", "+vpn/vpntest"},
 	"vpn/udp":           {"vpn/poll"},

@@ -23,6 +23,10 @@ import (
 // sealBuffer has room for the packets of one read from the TUN, and at least for one packet, when they are sealed.
 const sealBuffer = 2 << 16
 
+// maxSealed bounds the packets of a batch. Small ones would wait too long, and their counters be too far ahead of another
+// queue's for the device's replay window.
+const maxSealed = 512
+
 // movePackets starts the goroutines that move packets.
 func (g *Gateway) movePackets(ctx context.Context, group *errgroup.Group) {
 	var queues []tun.Queue
@@ -150,7 +154,7 @@ func (t *superTransmitter) take(b []byte) {
 	}
 	for n := t.splitter.Size(); n > 0; n = t.splitter.Size() {
 		room := headerSize + padded(n, t.g.cfg.MTU) + tagSize
-		if t.used+room > len(t.buffer) {
+		if t.used+room > len(t.buffer) || len(t.sizes) == maxSealed {
 			t.flush()
 		}
 		if t.used == 0 {

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"golang.zx2c4.com/wireguard/conn"
+
+	"gatemesh/vpn/poll"
 )
 
 // Inject answers an initiation of device k that another gateway has received and passed here: by that route, and without
@@ -176,7 +178,10 @@ func (r *initiationQueue) cancel(k Key) {
 
 // handshakeWorker handles handshake messages and requests until ctx is done.
 func (g *Gateway) handshakeWorker(ctx context.Context) error {
-	for {
+	for handled := 1; ; handled++ {
+		if handled%128 == 0 { // forged initiations cause no system call
+			poll.WakeMonitor()
+		}
 		select {
 		case <-ctx.Done():
 			return nil

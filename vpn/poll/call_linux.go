@@ -42,3 +42,7 @@ func Call(trap, fd uintptr, p unsafe.Pointer, n, flags uintptr) (int, syscall.Er
 		}
 	}
 }
+
+// WakeMonitor makes an ordinary system call. A goroutine that computes for long after a hidden call needs that, or nothing
+// preempts it or polls the network.
+func WakeMonitor() { syscall.Syscall(syscall.SYS_GETPID, 0, 0, 0) }
