@@ -10,6 +10,7 @@ import (
 	"runtime"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -52,6 +53,11 @@ type Config struct {
 	Progress *Progress
 }
 
+// interval returns the time between the pings of each of that many devices, for Failover and Drain.
+func (c Config) interval(devices int) time.Duration {
+	return cmp.Or(c.Interval, max(minInterval, time.Duration(devices)*minPingGap))
+}
+
 // run is one run.
 type run struct {
 	Config
@@ -65,6 +71,8 @@ type run struct {
 
 	ids    []string // public keys of the devices that a gateway was asked to add
 	unsure bool     // it has not answered
+
+	full atomic.Pointer[error] // a gateway's disk has become nearly full; nil: none has
 
 	mu     sync.Mutex // guards the fields below
 	events []event
@@ -87,6 +95,8 @@ func Run(ctx context.Context, c *Cluster, cfg Config) (*Result, error) {
 	defer r.api.close()
 	r.fleet.epoch = time.Now()
 	if c.own == nil {
+		r.Progress.say("loading the cluster of gateway %s, which has %s and %s", c.status.Gateway,
+			count(c.status.Gateways, "gateway"), count(c.status.Devices, "device"))
 		defer context.AfterFunc(ctx, func() { r.Progress.say("undoing what this run has changed; a second Ctrl-C gives that up") })()
 	}
 	err := r.check(ctx)

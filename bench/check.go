@@ -1,6 +1,7 @@
 package bench
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net/netip"
@@ -29,20 +30,24 @@ func Describe(cfg Config, c *Cluster) string {
 		printable(c.status.Gateway), count(c.status.Gateways, "gateway"), count(c.status.Devices, "device"), c.status.Sessions)
 	step := func(format string, args ...any) { fmt.Fprintf(&b, "  - "+format+"\n", args...) }
 	step("add %s with the tag %s", count(cfg.Devices, "device"), tag)
+	if cfg.Kind == Failover || cfg.Kind == Drain {
+		step("connect them, and have them send %.0f pings a second", float64(cfg.Devices)/cfg.interval(cfg.Devices).Seconds())
+	}
 	switch cfg.Kind {
 	case Connect:
 		step("have them knock within %s, which may delay the handshakes of other devices", span(cfg.Window))
 	case Traffic:
-		step("have them send %s for %s, and get as much back", bitRate(cfg.Rate), span(cfg.Duration))
+		step("have them send %s (%.0f pings a second) for %s, and get as much back", bitRate(cfg.Rate), cfg.Rate/float64(8*cfg.Size), span(cfg.Duration))
 	case Failover:
-		step("connect them, and ask you to stop a gateway; it stops none itself")
+		step("ask you to stop a gateway; it stops none itself")
 	case Drain:
-		step("connect them, drain %s, and undo that", targetText(cfg.Target))
+		step("drain %s, and undo that", targetText(cfg.Target))
 		step("move that gateway's real devices too, which ends their open connections")
 	case Writes:
 		step("change their notes for %s as fast as the cluster allows, with an audit record for each change", span(cfg.Duration))
 	}
 	step("remove its devices again; history and audit log keep their traces")
+	step("fill the gateway's list of the last 1,000 removals with them: a real device that drops off it cannot be restored")
 	return b.String()
 }
 
@@ -58,7 +63,11 @@ func (r *run) check(ctx context.Context) (err error) {
 	if r.members, err = r.api.gateways(ctx); err != nil {
 		return err
 	}
-	if r.Kind == Writes { // not every role that may change devices may ask this
+	if r.Kind == Writes {
+		if err := checkDisks(r.members); err != nil {
+			return err
+		}
+		// Not every role that may change devices may ask this.
 		return r.api.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error {
 			_, err := s.SyncStatus(ctx)
 			return err
@@ -71,7 +80,25 @@ func (r *run) check(ctx context.Context) (err error) {
 		}
 		r.Ping = pool.Addr().Next()
 	}
-	return checkRoom(r.Config, r.members)
+	return cmp.Or(checkRoom(r.Config, r.members), r.checkDoor(r.Target))
+}
+
+// checkDoor refuses to have a person stop the only gateway at which the run can remove its devices.
+func (r *run) checkDoor(target string) error {
+	if r.Kind != Failover || r.cluster.own != nil || len(r.cluster.doors) > 1 || target != r.cluster.asked() {
+		return nil
+	}
+	return api.Hintf("use --server, another --target or more --devices", "gateway %s cannot be the one to stop: this run can ask no other", target)
+}
+
+// checkDisks returns an error if a gateway refuses changes for lack of room.
+func checkDisks(gateways []api.Gateway) error {
+	for _, g := range gateways {
+		if g.State == api.Alive && g.ReadOnly {
+			return api.Hintf("make room there first", "the disk of gateway %s is nearly full", g.Name)
+		}
+	}
+	return nil
 }
 
 func takesDevices(g api.Gateway) bool { return g.State == api.Alive && g.Serving && !g.Draining }

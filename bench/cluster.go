@@ -44,7 +44,7 @@ func Reach(ctx context.Context, dial func(address string) (*api.Client, error), 
 	gateways, err := first.ListGateways(ctx)
 	c.doors = []door{{c.status.Gateway, ""}}
 	for _, g := range gateways {
-		if others && g.Admin != "" && g.ID != c.status.ID {
+		if others && g.State == api.Alive && g.Admin != "" && g.ID != c.status.ID {
 			c.doors = append(c.doors, door{g.Name, g.Admin})
 		}
 	}
@@ -118,6 +118,11 @@ func refusal(err error) api.Code {
 	return ""
 }
 
+// denied reports whether asking again is of no use.
+func denied(err error) bool {
+	return refusal(err) == api.Forbidden || refusal(err) == api.Unauthenticated
+}
+
 // gateways is impatient at first, so that the others soon tell of a gateway that has frozen.
 func (c *caller) gateways(ctx context.Context) (all []api.Gateway, err error) {
 	list := func(ctx context.Context, s *api.Client) (err error) {
@@ -173,6 +178,9 @@ func (r *run) watch(ctx context.Context) {
 			r.note("the cluster answers again")
 		}
 		answers = err == nil
+		if full := checkDisks(gateways); full != nil {
+			r.full.Store(&full)
+		}
 		for _, g := range gateways {
 			was := states[g.ID]
 			switch states[g.ID] = g.State; {

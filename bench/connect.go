@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"sync"
 	"time"
 
 	"gatemesh/node/api"
@@ -46,6 +47,7 @@ func (r *run) connect(ctx context.Context) error {
 		res.figure("last_served_s", "the last was served after", took.Seconds(), span(took))
 	}
 	res.Summary += "."
+	res.figure("knocking_s", "from the first knock to the last", f.knocking().Seconds(), span(f.knocking()))
 	res.figure("cookies", "were asked for a cookie", float64(cookies), fmt.Sprint(cookies))
 	res.figure("retries", "had to try again, 5 s later", float64(retries), fmt.Sprint(retries))
 	res.Times = Distributions{times}
@@ -58,19 +60,18 @@ func (r *run) connect(ctx context.Context) error {
 func (r *run) storm(ctx context.Context, window time.Duration) error {
 	f, began := &r.fleet, time.Now()
 	r.Progress.show(func() string { return fmt.Sprintf("connecting: %d of %d devices served", f.served.Load(), r.Devices) })
-	r.meter.pace(ctx, int64(r.Devices), float64(window)/float64(r.Devices), false, func() func(int64) {
-		packet := make([]byte, MinSize)
-		return func(i int64) {
-			d := f.devices[i]
-			d.mu.Lock()
-			d.knocked = f.now()
-			d.mu.Unlock()
-			d.Up(f.ping(d, packet))
-		}
+	storming, stop := context.WithCancel(ctx)
+	var knocker sync.WaitGroup
+	defer knocker.Wait()
+	defer stop()
+	knocker.Go(func() {
+		defer stop()
+		r.knock(storming, window)
+		_ = sleep(storming, r.Timeout) // the storm ends either way
 	})
 	packet, heard := make([]byte, MinSize), false
-	for end := time.Now().Add(r.Timeout); time.Now().Before(end) && ctx.Err() == nil; {
-		if until(ctx, min(pingAgain, time.Until(end)), func() bool { return int(f.served.Load()) == r.Devices }) {
+	for storming.Err() == nil {
+		if until(storming, pingAgain, func() bool { return int(f.served.Load()) == r.Devices }) {
 			return nil
 		}
 		for _, d := range those(f.devices, func(d record) bool { return d.served == 0 }) {
@@ -87,6 +88,32 @@ func (r *run) storm(ctx context.Context, window time.Duration) error {
 		return ctx.Err()
 	}
 	return f.whyNobody()
+}
+
+// knock switches the devices on, evenly within window unless the generator is late.
+func (r *run) knock(ctx context.Context, window time.Duration) {
+	f := &r.fleet
+	r.meter.pace(ctx, int64(r.Devices), float64(window)/float64(r.Devices), false, func() func(int64) {
+		packet := make([]byte, MinSize)
+		return func(i int64) {
+			d := f.devices[i]
+			d.mu.Lock()
+			d.knocked = f.now()
+			d.mu.Unlock()
+			d.Up(f.ping(d, packet))
+		}
+	})
+}
+
+// knocking returns the time from the first knock to the last.
+func (f *fleet) knocking() time.Duration {
+	first, last := f.now(), time.Duration(0)
+	for _, d := range f.devices {
+		if at := d.read().knocked; at > 0 {
+			first, last = min(first, at), max(last, at)
+		}
+	}
+	return max(0, last-first)
 }
 
 // whyNobody explains why no device is served although the gateways run.

@@ -26,8 +26,11 @@ const (
 
 	perBatch = 1000
 	removers = 32
-	retryFor = 10 * time.Second // with a cluster at which no device can be removed; it may be restarting
+	retryGap = 200 * time.Millisecond
 )
+
+// retryFor is how long a cluster may fail to undo anything; it may be restarting. Tests shorten it.
+var retryFor = 10 * time.Second
 
 var errListed = errors.New("the cluster still lists them")
 
@@ -117,9 +120,9 @@ func (r *run) cleanUp(ctx context.Context) error {
 	switch {
 	case err != nil:
 		return api.Hintf("remove them with `"+r.cleanCommand()+"`", "%w", err)
-	case r.unsure:
+	case r.unsure || r.cluster.current.Load() != 0 && removed < len(r.ids):
 		return api.Hintf("when it is back, remove them with `"+r.cleanCommand()+"`",
-			"gateway %s fell silent while it added devices, and may have some that the others lack", r.cluster.doors[0].gateway)
+			"gateway %s fell silent, and may have devices of this run that the others lack", r.cluster.doors[0].gateway)
 	}
 	r.Progress.say("removed %s", count(removed, "device"))
 	return nil
@@ -142,9 +145,13 @@ func Clean(ctx context.Context, c *Cluster, name string, progress *Progress) (in
 func (r *run) remove(ctx context.Context, match func(api.Device) bool) (int, error) {
 	var removed atomic.Int64
 	r.Progress.show(func() string { return fmt.Sprintf("removing devices: %d so far", removed.Load()) })
-	ids, within := r.ids, min(retryFor, cmp.Or(r.Timeout, retryFor))
-	for advanced, fewest := time.Now(), math.MaxInt; ; {
+	ids, most := r.ids, len(r.ids)
+	var advanced time.Time
+	for fewest, done := math.MaxInt, -1; ; {
 		failure := r.cluster.removeEach(ctx, ids, &removed)
+		if failure == nil && len(ids) > 0 {
+			_ = r.api.awaitCopies(ctx) // an operator may not ask; if the gateway has died, the list is another's
+		}
 		listed, err := r.api.devices(ctx, r.name)
 		if err == nil {
 			ids = nil
@@ -160,8 +167,12 @@ func (r *run) remove(ctx context.Context, match func(api.Device) bool) (int, err
 				advanced, fewest = time.Now(), len(ids)
 			}
 		}
-		code := refusal(cmp.Or(failure, err))
-		if code == api.Forbidden || code == api.Unauthenticated || time.Since(advanced) > within || sleep(ctx, 200*time.Millisecond) != nil {
+		// Removals beyond the number of devices are repeated ones, which do not hold.
+		most = max(most, len(ids))
+		if n := min(int(removed.Load()), most); n > done {
+			advanced, done = time.Now(), n
+		}
+		if denied(cmp.Or(failure, err)) || time.Since(advanced) > retryFor || sleep(ctx, retryGap) != nil {
 			return int(removed.Load()), fmt.Errorf("up to %s of %s could not be removed: %w", count(len(ids), "device"), r.name,
 				cmp.Or(failure, err, ctx.Err(), errListed))
 		}

@@ -13,6 +13,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -23,6 +24,7 @@ import (
 type fakeGateway struct {
 	adding   func() // is called before a batch is stored
 	removing func() // and instead of a removal, which is acknowledged all the same; nil: it is made
+	draining func(undo bool) (ok bool)
 
 	mu      sync.Mutex
 	devices map[string]api.Device
@@ -63,6 +65,14 @@ func (g *fakeGateway) listen(t *testing.T) (socket string) {
 		}
 		return nil
 	})
+	mux.HandleFunc("POST /v1/drain", func(w http.ResponseWriter, r *http.Request) {
+		var d api.Drain
+		_ = json.NewDecoder(r.Body).Decode(&d)
+		if !g.draining(d.Undo) {
+			w.WriteHeader(http.StatusBadGateway)
+		}
+		_ = json.NewEncoder(w).Encode(api.Drained{})
+	})
 	dir, err := os.MkdirTemp("", "gm") // a unix socket's path is short
 	if err != nil {
 		t.Fatal(err)
@@ -85,7 +95,7 @@ func (g *fakeGateway) run(ctx context.Context, t *testing.T, devices int) (left 
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, err = Run(ctx, c, Config{Kind: Writes, Devices: devices, Timeout: time.Second, Command: "gatemesh", Progress: NewProgress(io.Discard, 0)})
+	_, err = Run(ctx, c, Config{Kind: Writes, Devices: devices, Command: "gatemesh", Progress: NewProgress(io.Discard, 0)})
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return slices.Collect(maps.Keys(g.devices)), err
@@ -117,10 +127,39 @@ func TestLostRemovalIsRepeated(t *testing.T) {
 }
 
 func TestRemovalsThatNeverHoldEnd(t *testing.T) {
+	defer func(was time.Duration) { retryFor = was }(retryFor)
+	retryFor = retryGap
 	ctx, interrupt := context.WithCancel(t.Context())
 	g := &fakeGateway{adding: interrupt, removing: func() {}}
 	if _, err := g.run(ctx, t, 3); !errors.Is(err, errListed) {
 		t.Error(err)
+	}
+}
+
+// TestInterruptedDrain has a drain fail once it is undone, and the next undoing fail at both doors.
+func TestInterruptedDrain(t *testing.T) {
+	ctx, interrupt := context.WithCancel(t.Context())
+	var drains, undos atomic.Int32
+	undone := make(chan struct{})
+	socket := (&fakeGateway{draining: func(undo bool) bool {
+		if !undo {
+			drains.Add(1)
+			interrupt()
+			<-undone
+			return false
+		}
+		n := undos.Add(1)
+		if n == 1 {
+			close(undone)
+		}
+		return n != 2 && n != 3
+	}}).listen(t)
+	c := &Cluster{doors: make([]door, 2), dial: func(string) (*api.Client, error) { return api.NewClient(socket), nil }}
+	r := &run{Config: Config{Progress: NewProgress(io.Discard, 0)}, cluster: c, api: c.newCaller()}
+	defer r.api.close()
+	_, _ = r.askDrain(ctx, api.Gateway{})
+	if err := r.undrain(t.Context(), api.Gateway{}, nil); err != nil || drains.Load() != 1 || undos.Load() != 4 {
+		t.Errorf("%v after %d drains and %d undoings", err, drains.Load(), undos.Load())
 	}
 }
 

@@ -163,6 +163,8 @@ func bottleneck(r *Result) string {
 		return fmt.Sprintf("The generator was the bottleneck: it could not send %s of the pings in time, and left them out.", percent(g.Unsent)) + advice
 	case all >= 0.85*available:
 		return "The generator's machine was the bottleneck: its cores were busy nearly all the time." + advice
+	case g.Lag >= milliseconds(harmlessLag) && r.Kind == Connect:
+		return fmt.Sprintf("The generator was a bottleneck: it was %s and more late, which thins the storm and may lengthen the times.", ms(g.Lag)) + advice
 	case g.Lag >= milliseconds(harmlessLag):
 		return fmt.Sprintf("The generator was a bottleneck: it waited %s and more for a core, which is part of the longer times.", ms(g.Lag)) + advice
 	}

@@ -45,7 +45,23 @@ func (r *run) failover(ctx context.Context) error {
 		r.result.Summary += fmt.Sprintf(": half after at most %s without an answer, the last after %s", ms(o.gaps.Median), ms(o.gaps.Max))
 	}
 	r.result.Summary += "."
-	return r.judge(o)
+	gateways, _ := r.api.gateways(ctx) // without them the result stands as it is
+	return cmp.Or(r.judge(o), r.judgeCause(o, gateways))
+}
+
+// judgeCause returns an error if the run has measured no failover.
+func (r *run) judgeCause(o outage, gateways []api.Gateway) error {
+	const again = "run it again, and `kill -9` the gateway that it names"
+	switch i := slices.IndexFunc(gateways, func(g api.Gateway) bool { return g.Name == o.gateway }); {
+	case o.moved == 0:
+		return api.Hintf(again, "no failover was measured: gateway %s served none of the run's devices", o.gateway)
+	case i < 0 || r.cluster.own != nil:
+	case gateways[i].State == api.Left:
+		return api.Hintf(again, "no failover was measured: gateway %s has stopped in good order", o.gateway)
+	case gateways[i].State == api.Alive:
+		r.result.Notes = append(r.result.Notes, fmt.Sprintf("Gateway %s is up again. Unless it was killed and has restarted, this was no failover.", o.gateway))
+	}
+	return nil
 }
 
 func (r *run) kill(_ context.Context, target api.Gateway) (string, error) {
@@ -89,12 +105,9 @@ func (r *run) drain(ctx context.Context) (err error) {
 		r.Progress.show(func() string { return "waiting for the drain" })
 		began := time.Now()
 		asked = target
-		// Were it cancelled, the request could reach the gateway after the one that undoes it.
-		err := r.api.ask(context.WithoutCancel(ctx), forDrain, func(ctx context.Context, s *api.Client) (err error) {
-			drained, err = s.Drain(ctx, api.Drain{Gateway: target.ID})
-			return err
-		})
-		if code := refusal(err); code == api.Forbidden || code == api.Unauthenticated {
+		var err error
+		drained, err = r.askDrain(ctx, target)
+		if denied(err) {
 			asked = api.Gateway{}
 		}
 		took = time.Since(began)
@@ -115,6 +128,35 @@ func (r *run) drain(ctx context.Context) (err error) {
 	return r.judge(o)
 }
 
+// askDrain returns when the request has, also if ctx ends: were it cancelled, it could reach the gateway after the last
+// one that undoes it. The end of ctx undoes the drain meanwhile, and no further gateway is asked.
+func (r *run) askDrain(ctx context.Context, g api.Gateway) (drained api.Drained, err error) {
+	undone := make(chan struct{})
+	stop := context.AfterFunc(ctx, func() {
+		defer close(undone)
+		c := r.cluster.newCaller()
+		defer c.close()
+		_ = c.endDrain(context.WithoutCancel(ctx), g) // undrain repeats it
+	})
+	err = r.api.ask(ctx, forDrain, func(ctx context.Context, s *api.Client) (err error) {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), forDrain)
+		defer cancel()
+		drained, err = s.Drain(ctx, api.Drain{Gateway: g.ID})
+		return err
+	})
+	if !stop() {
+		<-undone
+	}
+	return drained, err
+}
+
+func (c *caller) endDrain(ctx context.Context, g api.Gateway) error {
+	return c.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error {
+		_, err := s.Drain(ctx, api.Drain{Gateway: g.ID, Undo: true})
+		return err
+	})
+}
+
 func (r *run) undrainCommand(g api.Gateway) string { return r.Command + " drain --undo " + g.ID }
 
 // undrain ends a drain. It returns the run's error unless it fails itself.
@@ -122,10 +164,11 @@ func (r *run) undrain(ctx context.Context, g api.Gateway, earlier error) error {
 	if r.cluster.own != nil {
 		return earlier
 	}
-	err := r.api.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error {
-		_, err := s.Drain(ctx, api.Drain{Gateway: g.ID, Undo: true})
-		return err
-	})
+	err := r.api.endDrain(ctx, g)
+	for failed := time.Now(); err != nil && !denied(err) && time.Since(failed) < retryFor; {
+		time.Sleep(retryGap)
+		err = r.api.endDrain(ctx, g)
+	}
 	if err != nil {
 		r.tell(earlier)
 		return api.Hintf("end that with `"+r.undrainCommand(g)+"`, or restart it", "gateway %s may still be drained: %w", g.Name, err)
@@ -141,7 +184,7 @@ func (r *run) outage(ctx context.Context, verb string, cause func(context.Contex
 	if err != nil {
 		return o, err
 	}
-	f, interval := &r.fleet, cmp.Or(r.Interval, max(minInterval, time.Duration(len(devices))*minPingGap))
+	f, interval := &r.fleet, r.interval(len(devices))
 	r.begin(ctx)
 	o.pings = f.countPings()
 	pinging, stop := context.WithCancel(ctx)
@@ -159,7 +202,7 @@ func (r *run) outage(ctx context.Context, verb string, cause func(context.Contex
 		return o, err
 	}
 	target, err := chooseTarget(gateways, before, r.Target, r.cluster.asked())
-	if err != nil {
+	if err := cmp.Or(err, r.checkDoor(target.Name)); err != nil {
 		return o, err
 	}
 	if o.gateway, err = cause(ctx, target); err != nil {
@@ -217,7 +260,7 @@ func (o *outage) sortDevices(devices []*fleetDevice, owners map[string]string, s
 		if seen := d.read(); seen.answered < since {
 			o.silent++
 		} else {
-			h.add(seen.gap)
+			h.add(max(seen.gap, o.stopped-seen.heard))
 		}
 	}
 	o.gaps, o.others = gaps.summary("gap", "longest gap, devices of "+o.gateway), others.summary("gap_others", "longest gap, other devices")

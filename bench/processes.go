@@ -24,6 +24,7 @@ const (
 	startTimeout = 30 * time.Second
 	orphanStop   = 3 * time.Second // for a gateway whose run is gone to stop in good order
 	minCapacity  = 1024            // as a gateway has by default
+	dirPrefix    = "gatemesh-bench-"
 )
 
 // processes are the gateways of a run's own cluster.
@@ -47,7 +48,7 @@ func (p *process) socket() string { return filepath.Join(p.data, "s") }
 func Start(ctx context.Context, command []string, gateways, devices int, progress *Progress) (_ *Cluster, err error) {
 	progress.show(func() string { return "starting " + count(gateways, "gateway") })
 	defer progress.show(nil)
-	dir, err := os.MkdirTemp("", "gatemesh-bench-")
+	dir, err := os.MkdirTemp("", dirPrefix)
 	if err != nil {
 		return nil, api.Hintf("TMPDIR names another place", "make a directory for the gateways: %w", err)
 	}
@@ -215,8 +216,12 @@ func (w *lastWords) reason() string {
 }
 
 // Tethered runs a gateway in a process that Start has started, and ends it when tether, its standard input, ends. It
-// makes the data directory, and deletes it afterwards: so it deletes none that was there.
+// makes the data directory, and deletes it afterwards: so it deletes none that was there. That must be in the directory
+// of a run, which goes with its last gateway.
 func Tethered(ctx context.Context, tether io.Reader, data string, gateway func(context.Context) error) error {
+	if !strings.HasPrefix(filepath.Base(filepath.Dir(data)), dirPrefix) || data != filepath.Clean(data) {
+		return fmt.Errorf("%q is not in the directory of a run", data)
+	}
 	if err := os.Mkdir(data, 0o700); err != nil {
 		return err
 	}

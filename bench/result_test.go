@@ -3,6 +3,7 @@ package bench
 import (
 	"bytes"
 	"context"
+	"io"
 	"math"
 	"net/netip"
 	"slices"
@@ -92,14 +93,14 @@ func FuzzAnswer(f *testing.F) {
 }
 
 func TestSlowGeneratorSaysSo(t *testing.T) {
-	for cost, want := range map[time.Duration]string{0: "", 100 * time.Millisecond: "could not send"} {
+	for _, cost := range []time.Duration{0, 100 * time.Millisecond} {
 		synctest.Test(t, func(t *testing.T) {
 			r := &run{Config: Config{Progress: NewProgress(new(bytes.Buffer), 0)}, cluster: &Cluster{}}
 			r.begin(t.Context())
 			r.meter.pace(t.Context(), 100_000, 1e5, true, func() func(int64) { return func(int64) { time.Sleep(cost) } })
 			r.end(t.Context())
 			g := r.result.Generator
-			if (g.Unsent > 0) != (cost > 0) || !strings.Contains(g.Bottleneck, want) || r.result.Seconds < 9.99 || r.result.Seconds > 10.3 {
+			if (g.Unsent > 0) != (cost > 0) || strings.Contains(g.Bottleneck, "could not send") != (cost > 0) || r.result.Seconds < 9.99 || r.result.Seconds > 10.3 {
 				t.Errorf("%v for a ping: %v s, %+v", cost, r.result.Seconds, g)
 			}
 		})
@@ -113,6 +114,7 @@ func TestSlowGeneratorSaysSo(t *testing.T) {
 		{Result{Gateways: gateways, Generator: Generator{CPU: 4}, Own: true}, "busy nearly all the time"},
 		{Result{Generator: Generator{CPU: 18}}, "busy nearly all the time"},
 		{Result{Generator: Generator{Lag: 30}}, "waited 30 ms"},
+		{Result{Kind: Connect, Generator: Generator{Lag: 30}}, "thins the storm"},
 	} {
 		c.Seconds, c.Generator.Cores = 10, 2
 		if got := bottleneck(&c.Result); !strings.Contains(got, c.want) || c.want == "" && got != "" {
@@ -161,6 +163,44 @@ func TestHostileTextIsHarmless(t *testing.T) {
 	}
 	if strings.Contains(r.Text(), "\x1b") {
 		t.Error("the text has an escape sequence")
+	}
+}
+
+func TestBlockedOutputHoldsNobodyUp(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		unread, out := io.Pipe()
+		defer unread.Close()
+		p := NewProgress(out, 0)
+		go p.Run(t.Context())
+		for range 100 {
+			p.say("%1000s", "")
+			synctest.Wait()
+		}
+		if p.queue.Len() > maxQueued+1001 {
+			t.Errorf("%d bytes wait", p.queue.Len())
+		}
+	})
+}
+
+func TestNoFailoverIsTold(t *testing.T) {
+	for _, c := range []struct {
+		state        string
+		moved, notes int
+		fails        bool
+	}{{api.Failed, 1, 0, false}, {api.Failed, 0, 0, true}, {api.Left, 1, 0, true}, {api.Alive, 1, 1, false}} {
+		r := &run{cluster: &Cluster{}}
+		err := r.judgeCause(outage{gateway: "a", moved: c.moved}, []api.Gateway{{Name: "a", State: c.state}})
+		if (err != nil) != c.fails || len(r.result.Notes) != c.notes {
+			t.Errorf("%+v: %v, %q", c, err, r.result.Notes)
+		}
+	}
+}
+
+func TestTrailingGapCounts(t *testing.T) {
+	o := outage{stopped: 3 * time.Second}
+	o.sortDevices([]*fleetDevice{{record: record{heard: time.Second, answered: time.Second, gap: time.Millisecond}}}, nil, 1)
+	if o.gaps.Max != 2000 {
+		t.Errorf("%v ms", o.gaps.Max)
 	}
 }
 

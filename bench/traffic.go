@@ -28,15 +28,20 @@ func (r *run) traffic(ctx context.Context) error {
 	})
 	r.sendPings(ctx, devices, int64(math.Ceil(float64(r.Duration)/gap)), gap, r.Size)
 	stopped := f.now()
-	elapsed := r.Duration
+	elapsed := max(r.Duration, stopped-p.from)
 	if ctx.Err() != nil {
 		elapsed = max(stopped-p.from, time.Millisecond)
 	}
 	r.end(ctx)
 	p.await()
+	f.pings.Store(nil)
+	answering := elapsed // a gateway with a backlog answers for longer than it is asked
+	for _, d := range devices {
+		answering = max(answering, d.read().heard-p.from)
+	}
 	r.countDevices(r.owners(ctx, devices), false)
 
-	sent, answered := float64(p.sent.Load())/elapsed.Seconds(), float64(p.answered.Load())/elapsed.Seconds()
+	sent, answered := float64(p.sent.Load())/elapsed.Seconds(), float64(p.answered.Load())/answering.Seconds()
 	times := p.roundTrips.summary("round_trip", "round trip")
 	res.Title = fmt.Sprintf("%s sending %s in pings of %d bytes for %s", count(len(devices), "device"), bitRate(r.Rate), r.Size, span(elapsed))
 	res.Summary = fmt.Sprintf("%s of %s came back.", bitRate(answered*bits), bitRate(sent*bits))
@@ -48,11 +53,26 @@ func (r *run) traffic(ctx context.Context) error {
 	p.report(res)
 	res.Times = Distributions{times}
 	res.Timeline = r.timeline("answers per second", &p.answers, stopped)
-	since := stopped - settleTime(time.Duration(gap*float64(len(devices))))
-	if ctx.Err() == nil && len(silent(devices, max(p.from, since))) == len(devices) {
-		return r.shortfall("in the end no device got answers")
+	if gone := r.probe(ctx, devices, max(p.from, stopped-linger)); gone > 0 && ctx.Err() == nil {
+		return r.shortfall("%s still without answers %s after the load", share(gone, r.Devices, "device"), span(r.Timeout))
 	}
 	return cmp.Or(ctx.Err(), r.unserved())
+}
+
+// probe pings the devices that are silent since some time, and returns how many stay so. Under load that may have
+// been mere loss, or not their turn.
+func (r *run) probe(ctx context.Context, devices []*fleetDevice, since time.Duration) int {
+	r.Progress.show(func() string { return "waiting for devices without answers" })
+	packet := make([]byte, MinSize)
+	for end := time.Now().Add(r.Timeout); ; {
+		if devices = silent(devices, since); len(devices) == 0 || ctx.Err() != nil || time.Now().After(end) {
+			return len(devices)
+		}
+		for _, d := range devices {
+			d.Send(r.fleet.ping(d, packet))
+		}
+		until(ctx, pingAgain, func() bool { return len(silent(devices, since)) == 0 })
+	}
 }
 
 // countPings begins to count the pings that are sent from now on.

@@ -41,7 +41,7 @@ func (r *run) writes(ctx context.Context) error {
 	})
 	for i, id := range r.ids {
 		writers.Go(func() {
-			for time.Since(began) < r.Duration/2 && ctx.Err() == nil {
+			for time.Since(began) < r.Duration/2 && r.mayWrite(ctx) {
 				r.write(ctx, callers[i], id, &w, &w.together)
 			}
 		})
@@ -58,15 +58,20 @@ func (r *run) writes(ctx context.Context) error {
 	} else {
 		copyErr = fmt.Errorf("wait until all gateways have the changes: %w", copyErr)
 	}
+	if full := r.full.Load(); full != nil {
+		return *full
+	}
 	if last := w.lastFailure.Load(); last != nil {
 		return r.shortfall("%s failed, the last with: %v", count(int(w.failed.Load()), "change"), *last)
 	}
 	return cmp.Or(ctx.Err(), copyErr)
 }
 
+func (r *run) mayWrite(ctx context.Context) bool { return ctx.Err() == nil && r.full.Load() == nil }
+
 func (r *run) writeAlone(ctx context.Context, w *writeCounts) {
 	r.Progress.show(func() string { return "writing one at a time: " + count(int(w.done.Load()), "change") })
-	for end := time.Now().Add(r.Duration / 2); time.Now().Before(end) && ctx.Err() == nil; {
+	for end := time.Now().Add(r.Duration / 2); time.Now().Before(end) && r.mayWrite(ctx); {
 		if began := time.Now(); r.write(ctx, r.api, r.ids[0], w, &w.alone) && r.api.awaitCopies(ctx) == nil {
 			w.everywhere.add(time.Since(began))
 		}

@@ -50,7 +50,7 @@ func benchCommand() *cli.Command {
 				Name: "clean", Usage: "remove the devices of a run that was killed", ArgsUsage: "RUN", Action: benchClean,
 				Description: "RUN is the name that the run has printed, with which the names of its devices begin: bench-abcdef.",
 			},
-			{Name: benchGateway, Hidden: true, Flags: upCommand().Flags, Action: func(c *cli.Context) error {
+			{Name: benchGateway, Usage: "run one of a benchmark's own gateways", Hidden: true, Flags: upCommand().Flags, Action: func(c *cli.Context) error {
 				return bench.Tethered(c.Context, os.Stdin, c.String("data"), func(ctx context.Context) error {
 					c.Context = ctx
 					return up(c)

@@ -14,6 +14,13 @@ const (
 	maxBenchWriters  = 1024
 )
 
+// Limits at a running cluster, where each change leaves an audit record and real devices share the gateways.
+const (
+	maxRunningWriters = 256
+	maxRunningWrites  = time.Minute
+	maxRunningPings   = 50_000 // a second, in a run that is not about traffic
+)
+
 func devicesFlag(n int) cli.Flag {
 	return &cli.IntFlag{Name: "devices", Value: n, Usage: "`N` WireGuard devices, each with a UDP port of its own"}
 }
@@ -91,8 +98,23 @@ func benchConfig(c *cli.Context) (cfg bench.Config, err error) {
 		return cfg, usagef("--gateways is for a cluster of its own, not with --running, --server or --socket")
 	case c.String(tokenFlag.Name) != "" && !namesCluster(c):
 		return cfg, usagef("--token needs --server")
+	case namesCluster(c):
+		return cfg, checkRunning(c, cfg)
 	}
 	return cfg, nil
+}
+
+// checkRunning refuses what is too much for a running cluster, or may be meant for another.
+func checkRunning(c *cli.Context, cfg bench.Config) error {
+	switch {
+	case c.Bool("running") && isRemote(c):
+		return usagef("--running is for this machine's gateway, but --server or GATEMESH_SERVER names another; use only one")
+	case cfg.Kind == bench.Writes && (cfg.Devices > maxRunningWriters || cfg.Duration > maxRunningWrites):
+		return usagef("at a running cluster use at most --writers %d and --duration %.0fs", maxRunningWriters, maxRunningWrites.Seconds())
+	case cfg.Interval > 0 && float64(cfg.Devices)/cfg.Interval.Seconds() > maxRunningPings:
+		return usagef("--devices and --interval make more than %d pings a second, the limit at a running cluster", maxRunningPings)
+	}
+	return nil
 }
 
 func readBenchSpans(c *cli.Context, cfg *bench.Config) (err error) {
