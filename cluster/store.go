@@ -127,7 +127,7 @@ func Open(cfg Config) (*Store, error) {
 	s.pipeline = pipeline{store: s, send: s.send, tx: newTx(nil, nil, replicaID{}), next: newGroup(), committed: make(chan error, 1)}
 	s.newIncarnation()
 	if err := s.load(cfg.Now); err != nil {
-		_ = db.Close()
+		_ = volume.Close(db, cfg.Dir)
 		return nil, err
 	}
 	return s, nil
