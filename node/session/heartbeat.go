@@ -91,7 +91,7 @@ func (r loadReport) steeredFrom(from cluster.Node) uint64 {
 func (m *Manager) Heartbeat() []byte {
 	until, asleep := m.peers.onHeartbeat(time.Now())
 	m.engine.AdvanceClock(asleep)
-	if m.mesh.Resting() {
+	if m.resting() {
 		until = time.Now().Add(restLease)
 	}
 	if m.cfg.Silenced() {
@@ -113,9 +113,12 @@ func (m *Manager) Heartbeat() []byte {
 	}.encode()
 }
 
+// resting is [mesh.Mesh.Resting]; false before Attach.
+func (m *Manager) resting() bool { return m.mesh != nil && m.mesh.Resting() }
+
 // refreshHeartbeat has what Heartbeat decides follow a change while heartbeats are seconds apart. It does not block.
 func (m *Manager) refreshHeartbeat() {
-	if m.mesh != nil && m.mesh.Resting() {
+	if m.resting() {
 		m.mesh.HeartbeatNow()
 	}
 }
@@ -123,7 +126,7 @@ func (m *Manager) refreshHeartbeat() {
 // catchUpAfterSleep has the engine's clock advanced before new keys are made: the next heartbeat of a resting gateway would
 // add the host's sleep to their age, too.
 func (m *Manager) catchUpAfterSleep() {
-	if m.mesh.Resting() && m.peers.hasSlept(time.Now()) {
+	if m.resting() && m.peers.hasSlept(time.Now()) {
 		m.mesh.HeartbeatNow()
 		time.Sleep(20 * time.Millisecond)
 	}

@@ -136,7 +136,7 @@ func (m *Manager) onConfirmed(row placement.Session, e vpn.Event, takenOver bool
 	if m.Has(evacuating) {
 		wake(m.drainWakeup)
 	}
-	if !m.mesh.Resting() { // the first successor gets all sessions anyway
+	if !m.resting() { // the first successor gets all sessions anyway
 		m.copies.scheduleCopy(e.Device)
 	}
 	m.checkPreferred(e.Device)

@@ -17,7 +17,7 @@ const (
 // of a dead gateway; or when ctx ends. None of that waits for the disk or the network. Run must have been called.
 func (m *Manager) Ping(ctx context.Context) {
 	fresh := pingFresh
-	if m.mesh.Resting() {
+	if m.resting() {
 		fresh += idle.Period
 	}
 	for time.Since(m.peers.lastHeartbeat()) > fresh {
