@@ -21,7 +21,7 @@ const (
 	growthSmoothing = 500 * time.Millisecond
 )
 
-// Load is what is known about a gateway's load. For the local gateway, Pending, Growth and Age are zero.
+// Load is what is known about a gateway's load. For the local gateway, Arriving, Growth and Age are zero.
 type Load struct {
 	Node     cluster.Node
 	Sessions int           // reported

@@ -393,11 +393,12 @@ func (m *Manager) canServe(device cluster.Key) bool {
 // arriving returns how many devices wait for their answer here, or have not confirmed it.
 func (m *Manager) arriving() int { return m.steering.answering(m.now()) + m.engine.Waiting() }
 
-// ownLoad is this gateway's load, for placement.
+// ownLoad is this gateway's load, for placement. Unlike that of a peer it leaves out the initiations that wait, so
+// gateways with equal queues pass nothing to each other: that doubles the cost of a handshake.
 func (m *Manager) ownLoad() placement.Load {
 	capacity, standby := m.cfg.Offer()
 	return placement.Load{
-		Node: m.self, Sessions: m.engine.Count(), Arriving: m.engine.Waiting(), Capacity: capacity, Standby: standby,
+		Node: m.self, Sessions: m.engine.Count(), Capacity: capacity, Standby: standby,
 		Draining: !m.Ready() || m.Has(Draining),
 	}
 }
