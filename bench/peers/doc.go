@@ -3,7 +3,7 @@
 //
 //	just peers                                  # everything
 //	just peers -last PROGRAM -parts powercut    # beside an earlier build
-//	cd bench/peers && go run . -short           # one quick round, three minutes
+//	cd bench/peers && go run . -short           # one quick round
 //
 // A gateway and a client run in a network namespace each, connected by a veth pair:
 //
