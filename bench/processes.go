@@ -21,10 +21,10 @@ import (
 )
 
 const (
-	startTimeout = 30 * time.Second
-	orphanStop   = 3 * time.Second // for a gateway whose run is gone to stop in good order
-	minCapacity  = 1024            // as a gateway has by default
-	dirPrefix    = "gatemesh-bench-"
+	startTimeout   = 30 * time.Second
+	stopWithoutRun = 3 * time.Second // for a gateway whose run is gone to stop in good order
+	minCapacity    = 1024            // as a gateway has by default
+	dirPrefix      = "gatemesh-bench-"
 )
 
 // processes are the gateways of a run's own cluster.
@@ -236,7 +236,7 @@ func Tethered(ctx context.Context, tether io.Reader, data string, gateway func(c
 	go func() { // a read cannot be interrupted; the process ends without it
 		_, _ = io.Copy(io.Discard, tether)
 		stop()
-		time.Sleep(orphanStop)
+		time.Sleep(stopWithoutRun)
 		remove()
 		os.Exit(1)
 	}()
