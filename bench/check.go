@@ -80,12 +80,12 @@ func (r *run) check(ctx context.Context) (err error) {
 		}
 		r.Ping = pool.Addr().Next()
 	}
-	return cmp.Or(checkRoom(r.Config, r.members), r.checkDoor(r.Target))
+	return cmp.Or(checkRoom(r.Config, r.members), r.checkNotOnlyServer(r.Target))
 }
 
-// checkDoor refuses to have a person stop the only gateway at which the run can remove its devices.
-func (r *run) checkDoor(target string) error {
-	if r.Kind != Failover || r.cluster.own != nil || len(r.cluster.doors) > 1 || target != r.cluster.asked() {
+// checkNotOnlyServer refuses to have a person stop the only gateway at which the run can remove its devices.
+func (r *run) checkNotOnlyServer(target string) error {
+	if r.Kind != Failover || r.cluster.own != nil || len(r.cluster.servers) > 1 || target != r.cluster.asked() {
 		return nil
 	}
 	return api.Hintf("use --server, another --target or more --devices", "gateway %s cannot be the one to stop: this run can ask no other", target)

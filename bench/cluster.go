@@ -20,14 +20,14 @@ const (
 // Cluster is the gateways that a run loads.
 type Cluster struct {
 	dial    func(address string) (*api.Client, error)
-	doors   []door
-	current atomic.Int32 // index of the door that has answered last
-	status  api.Status   // at the first door, before the run
+	servers []server
+	current atomic.Int32 // index of the server that has answered last
+	status  api.Status   // at the first server, before the run
 	own     *processes   // nil: the cluster is somebody's
 }
 
-// door is a way to the API of a gateway.
-type door struct{ gateway, address string }
+// server is the address of a gateway's API.
+type server struct{ gateway, address string }
 
 // Reach returns the cluster of a running gateway. dial returns a new client of that gateway for the address "", and
 // of another gateway for the URL of its admin port; others is false if it cannot do the latter.
@@ -42,10 +42,10 @@ func Reach(ctx context.Context, dial func(address string) (*api.Client, error), 
 		return nil, err
 	}
 	gateways, err := first.ListGateways(ctx)
-	c.doors = []door{{c.status.Gateway, ""}}
+	c.servers = []server{{c.status.Gateway, ""}}
 	for _, g := range gateways {
 		if others && g.State == api.Alive && g.Admin != "" && g.ID != c.status.ID {
-			c.doors = append(c.doors, door{g.Name, g.Admin})
+			c.servers = append(c.servers, server{g.Name, g.Admin})
 		}
 	}
 	return c, err
@@ -60,15 +60,15 @@ func (c *Cluster) Close() error {
 }
 
 // asked returns the name of the gateway that has answered last.
-func (c *Cluster) asked() string { return c.doors[c.current.Load()].gateway }
+func (c *Cluster) asked() string { return c.servers[c.current.Load()].gateway }
 
 // caller asks a cluster. It is for one goroutine, which so keeps its connections: a shared client keeps only two.
 type caller struct {
 	*Cluster
-	clients []*api.Client // by door; nil: not dialled yet
+	clients []*api.Client // by server; nil: not dialled yet
 }
 
-func (c *Cluster) newCaller() *caller { return &caller{c, make([]*api.Client, len(c.doors))} }
+func (c *Cluster) newCaller() *caller { return &caller{c, make([]*api.Client, len(c.servers))} }
 
 func (c *caller) close() {
 	for _, client := range c.clients {
@@ -81,26 +81,26 @@ func (c *caller) close() {
 // request is something to ask of a gateway.
 type request func(context.Context, *api.Client) error
 
-// askAt asks at one door.
-func (c *caller) askAt(ctx context.Context, door int, within time.Duration, f request) (err error) {
-	if c.clients[door] == nil {
-		if c.clients[door], err = c.dial(c.doors[door].address); err != nil {
+// askAt asks at one server.
+func (c *caller) askAt(ctx context.Context, server int, within time.Duration, f request) (err error) {
+	if c.clients[server] == nil {
+		if c.clients[server], err = c.dial(c.servers[server].address); err != nil {
 			return err
 		}
 	}
 	ctx, cancel := context.WithTimeout(ctx, within)
 	defer cancel()
-	return f(ctx, c.clients[door])
+	return f(ctx, c.clients[server])
 }
 
 // ask asks one gateway after the other until one answers, so f must do no harm if it is repeated.
 func (c *caller) ask(ctx context.Context, within time.Duration, f request) (first error) {
 	from := int(c.current.Load())
-	for i := range c.doors {
-		door := (from + i) % len(c.doors)
-		err := c.askAt(ctx, door, within, f)
+	for i := range c.servers {
+		server := (from + i) % len(c.servers)
+		err := c.askAt(ctx, server, within, f)
 		if code := refusal(err); err == nil || code != "" && code != api.Unavailable {
-			c.current.CompareAndSwap(int32(from), int32(door))
+			c.current.CompareAndSwap(int32(from), int32(server))
 			return err
 		}
 		if first = cmp.Or(first, err); ctx.Err() != nil {
@@ -170,7 +170,7 @@ func (r *run) watch(ctx context.Context) {
 		switch {
 		case ctx.Err() != nil:
 			return
-		case err != nil && answers && len(c.doors) == 1:
+		case err != nil && answers && len(c.servers) == 1:
 			r.wentAway(c.asked(), "gateway %s does not answer, and no other can be asked; the run goes on")
 		case err != nil && answers:
 			r.wentAway(c.asked(), "neither gateway %s nor any other answers; the run goes on")

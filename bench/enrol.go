@@ -122,7 +122,7 @@ func (r *run) cleanUp(ctx context.Context) error {
 		return api.Hintf("remove them with `"+r.cleanCommand()+"`", "%w", err)
 	case r.unsure || r.cluster.current.Load() != 0 && removed < len(r.ids):
 		return api.Hintf("when it is back, remove them with `"+r.cleanCommand()+"`",
-			"gateway %s fell silent, and may have devices of this run that the others lack", r.cluster.doors[0].gateway)
+			"gateway %s fell silent, and may have devices of this run that the others lack", r.cluster.servers[0].gateway)
 	}
 	r.Progress.say("removed %s", count(removed, "device"))
 	return nil

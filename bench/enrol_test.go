@@ -136,7 +136,7 @@ func TestRemovalsThatNeverHoldEnd(t *testing.T) {
 	}
 }
 
-// TestInterruptedDrain has a drain fail once it is undone, and the next undoing fail at both doors.
+// TestInterruptedDrain has a drain fail once it is undone, and the next undoing fail at both servers.
 func TestInterruptedDrain(t *testing.T) {
 	ctx, interrupt := context.WithCancel(t.Context())
 	var drains, undos atomic.Int32
@@ -154,7 +154,7 @@ func TestInterruptedDrain(t *testing.T) {
 		}
 		return n != 2 && n != 3
 	}}).listen(t)
-	c := &Cluster{doors: make([]door, 2), dial: func(string) (*api.Client, error) { return api.NewClient(socket), nil }}
+	c := &Cluster{servers: make([]server, 2), dial: func(string) (*api.Client, error) { return api.NewClient(socket), nil }}
 	r := &run{Config: Config{Progress: NewProgress(io.Discard, 0)}, cluster: c, api: c.newCaller()}
 	defer r.api.close()
 	_, _ = r.askDrain(ctx, api.Gateway{})

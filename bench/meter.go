@@ -70,7 +70,7 @@ func (r *run) usage(ctx context.Context) usage {
 	u := usage{ownCPU(), map[string]time.Duration{}, waits[0].Value.Float64Histogram()}
 	var mu sync.Mutex
 	var all sync.WaitGroup
-	for i, d := range r.cluster.doors {
+	for i, d := range r.cluster.servers {
 		all.Go(func() {
 			var text bytes.Buffer
 			_ = r.api.askAt(ctx, i, quickAnswer, func(ctx context.Context, s *api.Client) error { // it may be dead, or out of reach

@@ -202,7 +202,7 @@ func (r *run) outage(ctx context.Context, verb string, cause func(context.Contex
 		return o, err
 	}
 	target, err := chooseTarget(gateways, before, r.Target, r.cluster.asked())
-	if err := cmp.Or(err, r.checkDoor(target.Name)); err != nil {
+	if err := cmp.Or(err, r.checkNotOnlyServer(target.Name)); err != nil {
 		return o, err
 	}
 	if o.gateway, err = cause(ctx, target); err != nil {

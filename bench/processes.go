@@ -66,7 +66,7 @@ func Start(ctx context.Context, command []string, gateways, devices int, progres
 		return nil, err
 	}
 	for _, p := range slices.Backward(c.own.all) {
-		c.doors = slices.Insert(c.doors, 0, door{p.name, p.socket()})
+		c.servers = slices.Insert(c.servers, 0, server{p.name, p.socket()})
 		err := p.await(ctx, func(s *api.Client) bool {
 			all, _ := s.ListGateways(ctx)
 			c.status, _ = s.Status(ctx)
