@@ -64,6 +64,7 @@ var mayImport = map[string][]string{
 	"cluster":           {"cluster/disk"},
 	"cluster/disk":      {},
 	"node/idle":         {},
+	"node/testenv":      {},
 	"cluster/placement": {"cluster"},
 	"mesh":              {"+mesh/meshtest"},
 	"mesh/discovery":    {"mesh", "+mesh/meshtest"},
@@ -116,7 +117,7 @@ func TestImports(t *testing.T) {
 				return err
 			}
 			ours, ok := strings.CutPrefix(name, "gatemesh/")
-			if !ok || test && ours == pkg || ours == "node/idle" { // which every package may know
+			if !ok || test && ours == pkg || ours == "node/idle" || ours == "node/testenv" { // which every package may know
 				continue
 			}
 			if !slices.Contains(allowed, ours) && !(test && slices.Contains(allowed, "+"+ours)) {

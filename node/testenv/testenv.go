@@ -1,0 +1,69 @@
+// Package testenv tells tests which size to run in. It imports no other package of this module, and the tests of any
+// package may use it.
+//
+// A plain `go test ./...` runs the small form of every test. With GATEMESH_TEST=long, tests use more seeds, gateways
+// and time, slow tests run too, and a missing program or privilege is a failure instead of a skip.
+package testenv
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"testing"
+)
+
+const variable = "GATEMESH_TEST"
+
+// Long reports whether GATEMESH_TEST is "long". It panics for any other value that is not empty, so that a typing
+// mistake does not pass for a long run.
+func Long() bool {
+	value := os.Getenv(variable)
+	if value != "" && value != "long" {
+		panic(fmt.Sprintf("%s=%s: the only value is long", variable, value))
+	}
+	return value == "long"
+}
+
+// Size returns long in a long run, and small otherwise.
+func Size[T any](small, long T) T {
+	if Long() {
+		return long
+	}
+	return small
+}
+
+// SkipUnlessLong skips a test that has no small form. The reason says what makes the test slow.
+func SkipUnlessLong(tb testing.TB, reason string) {
+	tb.Helper()
+	if !Long() {
+		tb.Skipf("%s; %s=long runs this test", reason, variable)
+	}
+}
+
+// Missing ends a test that needs something which this machine lacks: with a failure in a long run, and with a skip
+// otherwise.
+func Missing(tb testing.TB, format string, args ...any) {
+	tb.Helper()
+	if Long() {
+		tb.Fatalf(format, args...)
+	}
+	tb.Skipf(format, args...)
+}
+
+// NeedRoot calls [Missing] unless the process runs as root.
+func NeedRoot(tb testing.TB) {
+	tb.Helper()
+	if os.Geteuid() != 0 {
+		Missing(tb, "this test needs root")
+	}
+}
+
+// NeedPrograms calls [Missing] unless all the programs are in PATH.
+func NeedPrograms(tb testing.TB, programs ...string) {
+	tb.Helper()
+	for _, program := range programs {
+		if _, err := exec.LookPath(program); err != nil {
+			Missing(tb, "this test needs a program: %v", err)
+		}
+	}
+}
