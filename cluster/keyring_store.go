@@ -26,7 +26,7 @@ const (
 
 	// maxGeneration limits a key's generation, and maxGenerationStep by how much it may exceed the previous one. Keys
 	// beyond that are ignored: they would leave no room for newer ones.
-	maxGeneration     = 1 << 32
+	maxGeneration     = 1 << 30 // fits the int of a 32-bit system
 	maxGenerationStep = 1000
 
 	// MaxKeys limits how many keys of a kind are valid at a time. When a partition heals there may be more.
