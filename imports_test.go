@@ -19,13 +19,13 @@ import (
 // mayImport is the picture in ARCHITECTURE.md: which of our packages each of
 // our packages may know. "+" before a name: in its tests only.
 var mayImport = map[string][]string{
-	".":        {"node/cli", "+node/api"},
+	".":        {"node/cli", "+node/api", "+node/agefile", "+node/membership"},
 	"node/cli": {"bench", "node", "node/wgquick", "node/agefile", "node/api", "node/importer", "node/membership", "node/datadir", "node/health"},
 	"node": {
 		"node/service", "node/session", "node/vip", "node/membership", "node/replication", "node/datadir", "node/api",
 		"node/admin", "node/access", "node/certificate", "node/network", "node/dns", "+node/directory/directorytest",
 		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/filter", "vpn/tun", "node/diagnostics", "node/health", "node/history", "cluster/disk",
-		"node/alert", "node/alert/notify", "+cluster/placement", "+node/nodetest", "+node/labtest", "+vpn/vpntest", "+mesh/meshtest",
+		"node/alert", "node/alert/notify", "+cluster/placement", "+node/agefile", "+node/nodetest", "+node/labtest", "+vpn/vpntest", "+mesh/meshtest",
 	},
 	"node/service": {
 		"node/wgquick", "node/agefile", "node/network", "node/dns", "node/metrics", "node/history", "node/alert",

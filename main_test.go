@@ -14,7 +14,6 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
-	"runtime"
 	"slices"
 	"strconv"
 	"strings"
@@ -25,32 +24,40 @@ import (
 	"github.com/pelletier/go-toml/v2"
 	"github.com/rogpeppe/go-internal/testscript"
 
+	"gatemesh/node/agefile"
 	"gatemesh/node/cli"
+	"gatemesh/node/membership"
+	"gatemesh/node/testenv"
 )
 
 // inside is set in the environment of the tests' own network namespace.
 const inside = "GATEMESH_TEST_NETNS"
 
-// TestMain lets the scripts run the program as a command. As root on Linux all
-// of it moves into a network namespace of its own first: what a gateway says
-// on the LAN is nobody else's business.
+// TestMain lets the scripts run the program as a command. Where it may, it moves into a network namespace of its own
+// first, so that no gateway of a test is announced on the LAN.
 func TestMain(m *testing.M) {
-	if runtime.GOOS == "linux" && os.Geteuid() == 0 && os.Getenv(inside) == "" && filepath.Base(os.Args[0]) != "gatemesh" {
-		if unshare, err := exec.LookPath("unshare"); err == nil {
-			args := append([]string{"-n", "--", "sh", "-c", `ip link set lo up; ip addr add 10.99.0.1/24 dev lo; exec "$0" "$@"`}, os.Args...)
-			cmd := exec.Command(unshare, args...)
-			cmd.Env = append(os.Environ(), inside+"=1")
-			cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr
-			if err := cmd.Run(); err == nil {
-				os.Exit(0)
-			} else if cmd.ProcessState != nil {
-				os.Exit(max(1, cmd.ProcessState.ExitCode()))
-			}
+	if os.Getenv(inside) == "" && filepath.Base(os.Args[0]) != "gatemesh" && inNamespace("true").Run() == nil {
+		cmd := inNamespace(os.Args...)
+		cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr
+		if cmd.Run() != nil {
+			os.Exit(1)
 		}
+		os.Exit(0)
+	}
+	if !testenv.Long() {
+		membership.PasswordMemory, agefile.WorkFactor = 64, 10
 	}
 	testscript.Main(m, map[string]func(){
 		"gatemesh": func() { os.Exit(cli.Main(os.Args, os.Stdout, os.Stderr)) },
 	})
+}
+
+// inNamespace returns a command that runs in a new network namespace. It needs root on Linux, unshare and ip.
+func inNamespace(command ...string) *exec.Cmd {
+	const setUp = `ip link set lo up; ip addr add 10.99.0.1/24 dev lo; exec "$0" "$@"`
+	cmd := exec.Command("unshare", append([]string{"-n", "--", "sh", "-ec", setUp}, command...)...)
+	cmd.Env = append(os.Environ(), inside+"=1")
+	return cmd
 }
 
 // TestScripts runs testdata/script: the command line as its users see it.
@@ -60,8 +67,10 @@ func TestMain(m *testing.M) {
 //	ready SOCKET [TEXT]  wait until the gateway behind SOCKET takes devices, and its status in JSON has TEXT
 //	appears FILE RE      wait until FILE has a match of RE
 //	saved FILE RE        set the variable SAVED to the first match of RE in FILE
+//	eventually RE ARGS   run gatemesh with ARGS until its stdout has a match of RE, whatever its exit status
 //
-// the condition [root], and free ports in $PORT1 … $PORT6.
+// the conditions [root], [netns] (root in a network namespace of its own) and [long] (GATEMESH_TEST=long), and free
+// ports in $PORT1 … $PORT6.
 func TestScripts(t *testing.T) {
 	testscript.Run(t, testscript.Params{
 		Dir: "testdata/script",
@@ -81,20 +90,27 @@ func TestScripts(t *testing.T) {
 			e.T().(testing.TB).Cleanup(func() { _ = os.RemoveAll(short) })
 			e.Setenv("D", short)
 			e.Setenv("HOME", short)
+			e.Setenv("GATEMESH_TEST", os.Getenv("GATEMESH_TEST"))
 			e.Setenv("GATEMESH_DATAPLANE", "userspace")
 			e.Setenv("GATEMESH_ADMIN", "off") // the scripts share one network
 			return nil
 		},
 		Condition: func(cond string) (bool, error) {
-			if cond == "root" {
+			switch cond {
+			case "root":
 				return os.Geteuid() == 0, nil
+			case "netns":
+				return os.Getenv(inside) != "", nil
+			case "long":
+				return testenv.Long(), nil
 			}
 			return false, fmt.Errorf("unknown condition %q", cond)
 		},
 		Cmds: map[string]func(*testscript.TestScript, bool, []string){
-			"ready":   ready,
-			"appears": appears,
-			"saved":   saved,
+			"ready":      ready,
+			"appears":    appears,
+			"saved":      saved,
+			"eventually": eventually,
 		},
 	})
 }
@@ -154,6 +170,19 @@ func appears(ts *testscript.TestScript, neg bool, args []string) {
 	ts.Fatalf("%s has nothing like %s: %s", args[0], args[1], text)
 }
 
+func eventually(ts *testscript.TestScript, neg bool, args []string) {
+	if neg || len(args) < 2 {
+		ts.Fatalf("usage: eventually RE ARGS")
+	}
+	want := regexp.MustCompile("(?m)" + args[0])
+	for deadline := time.Now().Add(30 * time.Second); time.Now().Before(deadline); time.Sleep(100 * time.Millisecond) {
+		if _ = ts.Exec("gatemesh", args[1:]...); want.MatchString(ts.ReadFile("stdout")) {
+			return
+		}
+	}
+	ts.Fatalf("the output has nothing like %s: %s%s", args[0], ts.ReadFile("stdout"), ts.ReadFile("stderr"))
+}
+
 func saved(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) != 2 {
 		ts.Fatalf("usage: saved FILE RE")
@@ -169,7 +198,7 @@ func saved(ts *testscript.TestScript, neg bool, args []string) {
 // lines that were written by hand; node/importer/testdata/README.md has their form.
 func TestImportSamples(t *testing.T) {
 	if os.Getenv(inside) == "" {
-		t.Skip("the gateways call the samples' endpoints, so this needs a network namespace")
+		testenv.Missing(t, "the gateways call the samples' endpoints, so this needs a network namespace")
 	}
 	wants, err := filepath.Glob("node/importer/testdata/*/want.txt")
 	if err != nil || len(wants) < 14 {

@@ -10,6 +10,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"gatemesh/node/testenv"
 )
 
 // conflictsOf returns the conflicts as text, without their IDs.
@@ -334,11 +336,7 @@ func TestConflictsAreBounded(t *testing.T) {
 // TestNoLossIsSilent renames devices at random on replicas that synchronize at random. Each lost name was either seen
 // by a later writer or is listed as a conflict, never both.
 func TestNoLossIsSilent(t *testing.T) {
-	seeds := 60
-	if testing.Short() {
-		seeds = 10
-	}
-	for seed := range seeds {
+	for seed := range testenv.Size(10, 60) {
 		rnd := rand.New(rand.NewPCG(uint64(seed), 7))
 		n := 2 + rnd.IntN(3)
 		all := make([]*Store, n)

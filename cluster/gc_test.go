@@ -15,6 +15,8 @@ import (
 
 	"github.com/dgraph-io/badger/v4"
 	"pgregory.net/rapid"
+
+	"gatemesh/node/testenv"
 )
 
 // crew is the members of one cluster with one fake wall clock.
@@ -492,7 +494,7 @@ func FuzzAck(f *testing.F) {
 	})
 }
 
-var collections = flag.Int("cluster.collections", 20, "how many seeds TestCollectHistories runs")
+var collections = flag.Int("cluster.collections", testenv.Size(3, 20), "how many seeds TestCollectHistories runs")
 
 // TestCollectHistories runs random histories in which members are cut off, even for longer than the maximum absence,
 // return, lose their last writes, and purge. In the end each has the merge of all cells ever written, without

@@ -13,9 +13,11 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"gatemesh/node/testenv"
 )
 
-var kills = flag.Int("cluster.kills", 20, "how often TestKill kills")
+var kills = flag.Int("cluster.kills", testenv.Size(3, 20), "how often TestKill kills")
 
 // childDir is the environment variable that makes the test binary the writer that TestKill kills.
 const childDir = "CLUSTER_TEST_CHILD_DIR"
@@ -62,9 +64,6 @@ func child() bool {
 // store always opens, and stamps continue above the earlier ones.
 func TestKill(t *testing.T) {
 	rounds := *kills
-	if testing.Short() {
-		rounds = 5
-	}
 	dir := t.TempDir()
 	var acknowledged []string
 	var last uint64

@@ -193,9 +193,6 @@ func (m *running) kill(t *testing.T) []string {
 // in the end all are equal and have every acknowledged write.
 func TestKillThree(t *testing.T) {
 	rounds := *kills
-	if testing.Short() {
-		rounds = 5
-	}
 	root, err := os.MkdirTemp("", "gm") // socket paths must be short
 	check(t, err)
 	t.Cleanup(func() { _ = os.RemoveAll(root) })

@@ -14,10 +14,12 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"gatemesh/node/testenv"
 )
 
 var (
-	simSeeds = flag.Int("cluster.seeds", 300, "how many seeds TestSimulator runs")
+	simSeeds = flag.Int("cluster.seeds", testenv.Size(12, 300), "how many seeds TestSimulator runs")
 	simFirst = flag.Int("cluster.first", 0, "the first of them")
 	simSeed  = flag.Int("cluster.seed", -1, "the one seed that TestSimulator runs; with -v it prints every event")
 )
@@ -36,9 +38,6 @@ func TestSimulator(t *testing.T) {
 		return
 	}
 	n := *simSeeds
-	if testing.Short() {
-		n = min(n, 50)
-	}
 	var next atomic.Int64
 	next.Store(int64(*simFirst))
 	var failed atomic.Bool
@@ -74,7 +73,7 @@ func TestSimulatorPast(t *testing.T) {
 
 // TestSimulatorRepeats: a seed always gives the same history.
 func TestSimulatorRepeats(t *testing.T) {
-	for seed := range uint64(10) {
+	for seed := range uint64(testenv.Size(1, 10)) {
 		var sums [2]uint64
 		for i := range sums {
 			w := newWorld(seed)

@@ -13,6 +13,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"gatemesh/node/testenv"
 )
 
 var secretHash = sha256.Sum256([]byte("secret"))
@@ -165,11 +167,7 @@ func TestTokenRace(t *testing.T) {
 // than allowed. A use must be durable before it is granted, and a peer must know of it before the disk is rolled
 // back.
 func TestTokenUses(t *testing.T) {
-	seeds := 6
-	if testing.Short() {
-		seeds = 3
-	}
-	for seed := range seeds {
+	for seed := range testenv.Size(2, 6) {
 		rnd := rand.New(rand.NewPCG(uint64(seed), 3))
 		peer := openReplica(t, 1)
 		dirs := 0

@@ -8,6 +8,7 @@ import (
 
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
+	"gatemesh/node/testenv"
 )
 
 // three returns three gateways that have been meshed for a while.
@@ -252,7 +253,8 @@ func TestSplitAndHeal(t *testing.T) {
 			return true
 		})
 		t.Log("split noticed after", time.Since(at))
-		for i := range 600 {
+		seconds := testenv.Size(60, 600)
+		for i := range seconds {
 			time.Sleep(time.Second)
 			g[i%6].state.add([]byte{byte(i)})
 		}
@@ -265,7 +267,7 @@ func TestSplitAndHeal(t *testing.T) {
 		t.Log("meshed again after", time.Since(at))
 		within(t, time.Second, "the same everywhere", func() bool {
 			for _, x := range g {
-				if x.state.total() != 600 || !equal(x.state, g[0].state) {
+				if x.state.total() != seconds || !equal(x.state, g[0].state) {
 					return false
 				}
 			}

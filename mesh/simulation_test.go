@@ -1,7 +1,6 @@
 package mesh_test
 
 import (
-	"flag"
 	"fmt"
 	"math/rand/v2"
 	"net/netip"
@@ -10,18 +9,8 @@ import (
 
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
+	"gatemesh/node/testenv"
 )
-
-// large runs the simulations of this file at full size, which takes minutes.
-var large = flag.Bool("mesh.big", false, "simulate 48 gateways, and splits of days between several")
-
-// bigger returns full if -mesh.big is set, else usual.
-func bigger[T any](usual, full T) T {
-	if *large {
-		return full
-	}
-	return usual
-}
 
 // storm starts n gateways within a second, each with the address of one that started earlier. It
 // returns how long after the last start all were linked.
@@ -44,7 +33,7 @@ func TestStormOfStarts(t *testing.T) {
 	for _, c := range []struct {
 		n    int
 		loss float64
-	}{{16, 0}, {16, .05}, {bigger(32, 48), .05}} {
+	}{{testenv.Size(6, 16), 0}, {testenv.Size(6, 16), .05}, {testenv.Size(10, 48), .05}} {
 		bubble(t, func(t *testing.T) {
 			net := meshtest.NewNetwork(1)
 			net.Latency(5*time.Millisecond, 5*time.Millisecond)
@@ -68,7 +57,7 @@ func TestHalvesHeal(t *testing.T) {
 	for _, c := range []struct {
 		n    int
 		long time.Duration
-	}{{bigger(32, 48), 20 * time.Second}, {16, bigger(2*time.Minute, 10*time.Minute)}} {
+	}{{testenv.Size(8, 48), 20 * time.Second}, {testenv.Size(4, 16), testenv.Size(2*time.Minute, 10*time.Minute)}} {
 		bubble(t, func(t *testing.T) {
 			net := meshtest.NewNetwork(1)
 			net.Latency(5*time.Millisecond, 5*time.Millisecond)
@@ -104,19 +93,16 @@ func TestHalvesHeal(t *testing.T) {
 	}
 }
 
-// serf alone forgets members after a day.
+// serf alone forgets members after a day. Only a long run waits that long.
 func TestHealAfterDays(t *testing.T) {
-	for _, n := range bigger([]int{2}, []int{2, 6}) {
+	for _, n := range testenv.Size([]int{2}, []int{2, 6}) {
 		bubble(t, func(t *testing.T) {
 			net := meshtest.NewNetwork(1)
 			g := startCluster(t, net, n)
 			within(t, 10*time.Second, "meshed", func() bool { return meshed(g...) })
 			left, right := g[:n/2], g[n/2:]
 			net.Cut(hosts(left...), hosts(right...))
-			days := bigger(25*time.Hour, 48*time.Hour)
-			if raceEnabled {
-				days = time.Hour
-			}
+			days := testenv.Size(20*time.Minute, 48*time.Hour)
 			time.Sleep(days)
 			left[0].state.add([]byte("left"))
 			right[0].state.add([]byte("right"))
@@ -137,8 +123,8 @@ func TestCrashesAndReturnsElsewhere(t *testing.T) {
 		net := meshtest.NewNetwork(1)
 		net.Latency(5*time.Millisecond, 5*time.Millisecond)
 		net.Loss(.05)
-		g, _ := storm(t, net, bigger(8, 24))
-		for round := range bigger(4, 12) {
+		g, _ := storm(t, net, testenv.Size(8, 24))
+		for round := range testenv.Size(4, 12) {
 			i := 1 + round%(len(g)-1)
 			victim := g[i]
 			at := time.Now()

@@ -18,7 +18,6 @@ import (
 
 // withAnna runs a test with two gateways and their administrator, who is logged in at the first.
 func withAnna(t *testing.T, test func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin)) {
-	node.CheapPasswords(t)
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
 		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")

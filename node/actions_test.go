@@ -15,6 +15,7 @@ import (
 	"filippo.io/age"
 
 	"gatemesh/cluster"
+	"gatemesh/node/agefile"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/vpntest"
@@ -171,8 +172,7 @@ func TestEncryptedBackup(t *testing.T) {
 		if err := cmp.Or(a.EncryptedBackup(ctx, api.Passphrase{Passphrase: "right"}, &made), a.Backup(ctx, &plain), other.Backup(ctx, &foreign)); err != nil {
 			f.t.Fatal(err)
 		}
-		quick := succeeds(age.NewScryptRecipient("right"))
-		quick.SetWorkFactor(10)
+		quick := succeeds(agefile.PassphraseRecipient("right"))
 		encrypt := func(plain []byte, to age.Recipient) []byte {
 			var b bytes.Buffer
 			w := succeeds(age.Encrypt(&b, to))

@@ -9,6 +9,7 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -118,7 +119,7 @@ func TestCutOff(t *testing.T) {
 		w := nodetest.New(t, 61)
 		s := newSplit(t, w)
 		time.AfterFunc(time.Second, func() { s.cut(w) })
-		seen := watch(t, s.devices, 50*time.Second, s.all...)
+		seen := watch(t, s.devices, testenv.Size(20*time.Second, 50*time.Second), s.all...)
 		t.Logf("longest gap %v, %d pings lost", seen.gap, seen.lost)
 		for _, d := range s.devices {
 			want := 0

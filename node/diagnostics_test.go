@@ -32,6 +32,7 @@ import (
 	"gatemesh/node/datadir"
 	"gatemesh/node/directory/directorytest"
 	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
 )
 
 // diagnosticsAt returns the archive of a gateway, and its files by GATEWAY/NAME.
@@ -245,7 +246,7 @@ func (p *planted) misuse(g *nodetest.Gateway) {
 
 // The archive of a cluster has none of its secrets, in any form, although all of them have got into the logs.
 func TestDiagnosticsHaveNoSecrets(t *testing.T) {
-	node.CheapPasswords(t)
+	testenv.NeedPrograms(t, "sh") // for the hook of the virtual address
 	synctest.Test(t, func(t *testing.T) {
 		p := &planted{fleet: &fleet{World: nodetest.New(t, 17), t: t}, secrets: map[string]string{}}
 		p.start()

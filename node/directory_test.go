@@ -16,7 +16,6 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/directory/directorytest"
 	"gatemesh/node/nodetest"
@@ -164,7 +163,6 @@ func TestLDAPLogins(t *testing.T) {
 
 // Local users get in while the server is down, has a wrong certificate, or is silent.
 func TestUsersNeedNoDirectory(t *testing.T) {
-	node.CheapPasswords(t)
 	s := directorytest.OpenLDAP(t)
 	withCompany(t, 1, api.Directory{LDAP: &s.Settings}, func(c *company) {
 		t, a := c.t, c.gateways[0]

@@ -9,6 +9,7 @@ import (
 
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -27,7 +28,7 @@ func those(
 
 // A gateway stops while most messages of its successors get lost. It starts no handshake that it could not complete.
 func TestStopLossy(t *testing.T) {
-	for seed := range uint64(4) {
+	for seed := range uint64(testenv.Size(1, 4)) {
 		synctest.Test(t, func(t *testing.T) {
 			w := nodetest.New(t, 700+seed)
 			a, b, c := three(t, w)
@@ -145,8 +146,9 @@ func TestDrainInHandshake(t *testing.T) {
 				}
 			}
 		})
-		stop := steadily(devices)
+		stopEarlier := steadilyEvery(testenv.Size(200*time.Millisecond, 20*time.Millisecond), devices) // for two minutes, until the keys are old
 		<-shakes
+		stop := steadily(devices)
 		if out, err := c.Drain(context.Background(), api.Drain{}); err != nil || out.Moved != 3 || out.Left != 0 {
 			t.Errorf("%+v, %v, want 3 moved", out, err)
 		}
@@ -154,8 +156,9 @@ func TestDrainInHandshake(t *testing.T) {
 			t.Errorf("devices at %v", at)
 		}
 		time.Sleep(5 * time.Second)
-		if lost, gap := stop(); lost > 0 {
-			t.Errorf("%d pings lost, longest gap %v", lost, gap)
+		earlier, _ := stopEarlier()
+		if lost, gap := stop(); earlier+lost > 0 {
+			t.Errorf("%d pings lost, longest gap %v", earlier+lost, gap)
 		}
 		atRest(t, devices, a, b, c)
 	})

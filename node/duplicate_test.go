@@ -16,6 +16,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
 	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -95,7 +96,7 @@ func TestYoungerDuplicateJoins(t *testing.T) {
 			c.RestartAfterReset() // after two minutes
 			w.Wait("it is what it was", 10*time.Second, func() bool { return oneOf(t, c) == was })
 			w.Net.Heal(addrs(c.Addr), addrs(a.Addr, b.Addr))
-			time.Sleep(10 * time.Minute)
+			time.Sleep(testenv.Size(3*time.Minute, 10*time.Minute))
 			if oneOf(t, c) != was || !a.Ready(2) {
 				t.Error("it tries again and again")
 			}

@@ -8,6 +8,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
+	"gatemesh/node/agefile"
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
 )
@@ -25,11 +26,10 @@ func Row(n *Node, device cluster.Key) placement.Session {
 	return row
 }
 
-// CheapPasswords makes hashing passwords fast until the test ends.
-func CheapPasswords(t *testing.T) {
-	was := membership.PasswordMemory
-	membership.PasswordMemory = 64
-	t.Cleanup(func() { membership.PasswordMemory = was })
+// TestMain makes the derivation of keys from passwords cheap. The tests of the program use the real cost in a long run.
+func TestMain(m *testing.M) {
+	membership.PasswordMemory, agefile.WorkFactor = 64, 10
+	m.Run()
 }
 
 // Inside returns the store and the logger of a gateway.

@@ -14,6 +14,7 @@ import (
 
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -46,9 +47,14 @@ func (r *tapped) take(kind int) (out []vpntest.Datagram) {
 	return out
 }
 
-// steadily sends a ping every 20 ms from each device until stop, which returns how many were lost, and the longest time
-// that a device was without an answer.
+// steadily is steadilyEvery 20 ms.
 func steadily(devices []*nodetest.Device) (stop func() (lost int, gap time.Duration)) {
+	return steadilyEvery(20*time.Millisecond, devices)
+}
+
+// steadilyEvery sends a ping from each device at an interval until stop, which returns how many were lost, and the longest
+// time that a device was without an answer.
+func steadilyEvery(interval time.Duration, devices []*nodetest.Device) (stop func() (lost int, gap time.Duration)) {
 	var all sync.WaitGroup
 	var mu sync.Mutex // guards the variables below
 	var lost int
@@ -73,7 +79,7 @@ func steadily(devices []*nodetest.Device) (stop func() (lost int, gap time.Durat
 				select {
 				case <-end:
 					return
-				case <-time.After(20 * time.Millisecond):
+				case <-time.After(interval):
 					all.Go(one)
 				}
 			}
@@ -307,7 +313,7 @@ func TestDrainDuringHandshake(t *testing.T) {
 // Both sides of a split consider the other dead, and both reach the devices. Once it heals, each device has one
 // gateway, and all gateways agree on it.
 func TestBothSidesConsiderTheOtherDead(t *testing.T) {
-	for _, length := range []time.Duration{700 * time.Millisecond, 3 * time.Second, time.Minute} {
+	for _, length := range []time.Duration{700 * time.Millisecond, 3 * time.Second, testenv.Size(15*time.Second, time.Minute)} {
 		synctest.Test(t, func(t *testing.T) {
 			w := nodetest.New(t, 26)
 			a, b, c := three(t, w)
@@ -328,7 +334,7 @@ func TestBothSidesConsiderTheOtherDead(t *testing.T) {
 	}
 }
 
-var histories = flag.Int("node.histories", 4, "histories of TestHistories")
+var histories = flag.Int("node.histories", testenv.Size(1, 4), "histories of TestHistories")
 
 // Gateways are killed, started, disconnected, split and drained at random. Once all run and reach each other, all
 // devices are served.

@@ -104,7 +104,6 @@ func TestEvictedGatewayEvicts(t *testing.T) {
 
 // A password that the evicted gateway may know cannot be used to join any more, and the eviction lists it.
 func TestPasswordsAfterEviction(t *testing.T) {
-	node.CheapPasswords(t)
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 32)
 		a, b, c := three(t, w)

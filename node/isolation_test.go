@@ -16,6 +16,7 @@ import (
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
 )
 
 // fleet is gateways with connected devices.
@@ -285,7 +286,7 @@ func TestSplitHistories(t *testing.T) {
 	for seed := range uint64(*splits) {
 		rnd := rand.New(rand.NewPCG(seed, 12))
 		withFleet(t, fmt.Sprint(seed), 3+rnd.IntN(3), 6, func(f *fleet) {
-			for i := 0; i < 8 && !f.t.Failed(); i++ {
+			for i := 0; i < testenv.Size(2, 8) && !f.t.Failed(); i++ {
 				f.suffer(f.last(), 3*time.Second, 3*time.Second, func() { f.randomSplit(rnd) })
 				atRest(f.t, f.devices, f.gateways...)
 			}

@@ -63,7 +63,6 @@ func (f *flaky) Dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 // If a login is interrupted at any point, the same command completes the join. It asks for no password once it has a
 // token.
 func TestLoginIsInterrupted(t *testing.T) {
-	node.CheapPasswords(t)
 	synctest.Test(t, func(t *testing.T) {
 		ctx := context.Background()
 		w := nodetest.New(t, 1)
@@ -105,7 +104,6 @@ func TestLoginIsInterrupted(t *testing.T) {
 }
 
 func TestJoinByLogin(t *testing.T) {
-	node.CheapPasswords(t)
 	synctest.Test(t, func(t *testing.T) {
 		ctx := context.Background()
 		w := nodetest.New(t, 1)

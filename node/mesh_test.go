@@ -13,6 +13,7 @@ import (
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -224,7 +225,7 @@ func TestHalfAnHour(t *testing.T) {
 		before := count(t, devices, a, b)
 		w.Internet.SetFaults(vpntest.Faults{Duplicate: 0.05, Reorder: 0.1, Jitter: 20 * time.Millisecond, Latency: 5 * time.Millisecond})
 		lost := 0
-		for begin := time.Now(); time.Since(begin) < 30*time.Minute; time.Sleep(700 * time.Millisecond) {
+		for begin := time.Now(); time.Since(begin) < testenv.Size(5*time.Minute, 30*time.Minute); time.Sleep(700 * time.Millisecond) {
 			for _, d := range devices {
 				if !d.Ping(nodetest.Inner, time.Second) {
 					lost++
@@ -232,7 +233,7 @@ func TestHalfAnHour(t *testing.T) {
 			}
 		}
 		if lost > 0 {
-			t.Errorf("%d pings lost in half an hour", lost)
+			t.Errorf("%d pings lost", lost)
 		}
 		if after := count(t, devices, a, b); after["a"] != before["a"] || after["b"] != before["b"] {
 			t.Errorf("devices moved: %v before, %v after", before, after)
@@ -314,7 +315,7 @@ func TestSplit(t *testing.T) {
 		})
 		w.Enrol(a, "double")
 		w.Enrol(b, "double")
-		time.Sleep(10 * time.Minute)
+		time.Sleep(testenv.Size(time.Minute, 10*time.Minute))
 		w.Net.Heal(addrs(left), addrs(right, c.Addr))
 		took := w.WaitReady(10*time.Second, a, b, c)
 		t.Logf("one cluster %v after healing", took)

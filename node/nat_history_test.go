@@ -14,12 +14,13 @@ import (
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
 	"gatemesh/vpn/vpntest"
 )
 
 // A seed fixes the fleet and the faults, but not the keys and the scheduler. So these histories run only on request, and
 // what they find becomes a test in nat_seams_test.go.
-var natHistories = flag.Int("node.nat", 0, "histories of TestNATHistories")
+var natHistories = flag.Int("node.nat", testenv.Size(1, 6), "histories of TestNATHistories")
 
 const (
 	pingPause = 100 * time.Millisecond

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
 )
 
 // One gateway receives nothing from another, while a third reaches both. None is considered dead, no device changes its
@@ -16,14 +17,14 @@ func TestOneWayCut(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			w := nodetest.New(t, 70+uint64(i))
 			a, b, c := three(t, w)
-			devices := connected(t, w, 9, a)
+			devices := connected(t, w, testenv.Size(3, 9), a)
 			before := count(t, devices, a, b, c)
 			if i == 0 {
 				w.Net.CutOneWay(addrs(a.Addr), addrs(b.Addr))
 			} else {
 				w.Net.CutOneWay(addrs(b.Addr), addrs(a.Addr))
 			}
-			seen := watch(t, devices, 45*time.Second, a, b, c)
+			seen := watch(t, devices, testenv.Size(20*time.Second, 45*time.Second), a, b, c)
 			// A new device is served at both, although they cannot reach each other.
 			for j, g := range []*nodetest.Gateway{a, b} {
 				d := w.Device(20+j, fmt.Sprintf("new%d", j), c, g)
@@ -32,7 +33,7 @@ func TestOneWayCut(t *testing.T) {
 				})
 			}
 			w.Net.Heal(addrs(a.Addr), addrs(b.Addr))
-			after := watch(t, devices, 20*time.Second, a, b, c)
+			after := watch(t, devices, testenv.Size(10*time.Second, 20*time.Second), a, b, c)
 			if len(seen.moves)+len(after.moves) > 0 || seen.lost+after.lost > 0 {
 				t.Errorf("devices at %v moved: %v, %v after the healing; %d and %d pings lost",
 					before, seen.moves, after.moves, seen.lost, after.lost)
@@ -49,9 +50,9 @@ func TestOutgoingCut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 73)
 		a, b, c := three(t, w)
-		devices := connected(t, w, 9, a)
+		devices := connected(t, w, testenv.Size(3, 9), a)
 		w.Net.CutOneWay(addrs(c.Addr), addrs(a.Addr, b.Addr))
-		seen := watch(t, devices, 45*time.Second, a, b, c)
+		seen := watch(t, devices, testenv.Size(20*time.Second, 45*time.Second), a, b, c)
 		for name, n := range seen.moves {
 			if n > 2 {
 				t.Errorf("%s changed its gateway %d times", name, n)
@@ -61,7 +62,7 @@ func TestOutgoingCut(t *testing.T) {
 			t.Errorf("a device was silent for %v, %d pings lost", seen.gap, seen.lost)
 		}
 		w.Net.Heal(addrs(c.Addr), addrs(a.Addr, b.Addr))
-		after := watch(t, devices, 20*time.Second, a, b, c)
+		after := watch(t, devices, testenv.Size(10*time.Second, 20*time.Second), a, b, c)
 		if after.gap > time.Second {
 			t.Errorf("a device was silent for %v after the healing", after.gap)
 		}

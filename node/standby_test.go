@@ -12,6 +12,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
 	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
 )
 
 func standby(c *node.Config) { c.Standby = true }
@@ -73,7 +74,7 @@ func TestStandbyServesWhenAllAreGone(t *testing.T) {
 		if at := count(t, devices, a, b, s); at["s"] != 12 {
 			t.Errorf("devices flap back: %v", at)
 		}
-		stop = steadily(devices)
+		stop = steadilyEvery(testenv.Size(200*time.Millisecond, 20*time.Millisecond), devices)
 		time.Sleep(150 * time.Second)
 		if lost, gap := stop(); lost > 0 {
 			t.Errorf("%d pings lost, longest gap %v, on the way back", lost, gap)

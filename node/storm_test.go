@@ -9,6 +9,7 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
 )
 
 // Sixteen gateways start in the same second, with nothing but the same key.
@@ -17,7 +18,7 @@ func TestSixteenAtOnce(t *testing.T) {
 		w := nodetest.New(t, 81)
 		w.Net.Loss(.02)
 		var all []*nodetest.Gateway
-		for i := 1; i <= 16; i++ {
+		for i := 1; i <= testenv.Size(6, 16); i++ {
 			all = append(all, w.Gateway(i, fmt.Sprint("g", i)))
 		}
 		for _, g := range all {
@@ -25,7 +26,7 @@ func TestSixteenAtOnce(t *testing.T) {
 			time.Sleep(time.Second / 16)
 		}
 		took := w.Wait("one cluster of all gateways", 9*time.Second, func() bool { return oneOf(t, all...) != "" })
-		t.Logf("one cluster of sixteen %v after the last start", took)
+		t.Logf("one cluster of %d %v after the last start", len(all), took)
 	})
 }
 
@@ -58,7 +59,7 @@ func TestTwoKeysOnOneLAN(t *testing.T) {
 		w.Wait("two clusters", 9*time.Second, func() bool {
 			return oneOf(t, sides[0]...) != "" && oneOf(t, sides[1]...) != ""
 		})
-		time.Sleep(5 * time.Minute)
+		time.Sleep(testenv.Size(70*time.Second, 5*time.Minute))
 		for _, side := range sides {
 			for _, g := range side {
 				list, err := g.ListGateways(context.Background())

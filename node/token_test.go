@@ -20,9 +20,10 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
 	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
 )
 
-var races = flag.Int("races", 60, "races of a token that is used twice at once")
+var races = flag.Int("races", testenv.Size(12, 60), "races of a token that is used twice at once")
 
 // mintToken creates a join token at g.
 func mintToken(t *testing.T, g *nodetest.Gateway, want api.NewToken) membership.JoinToken {

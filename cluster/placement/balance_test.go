@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/node/testenv"
 )
 
 // simulation runs gateways that place devices with Placer and PeerLoad, on a clock of its own. Reports are made every
@@ -221,7 +222,7 @@ func TestPlacement(t *testing.T) {
 		}, 1.12, 0},
 	} {
 		t.Run(sc.name, func(t *testing.T) {
-			const seeds = 5
+			seeds := testenv.Size[float64](2, 5)
 			var ratio, redirects, worst float64
 			for seed := range uint64(seeds) {
 				s := simulate(seed, sc.capacities...)

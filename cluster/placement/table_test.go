@@ -14,6 +14,8 @@ import (
 	"gatemesh/cluster"
 
 	"pgregory.net/rapid"
+
+	"gatemesh/node/testenv"
 )
 
 func tai(n byte) (b [12]byte) {
@@ -331,7 +333,7 @@ func TestSessionLaws(t *testing.T) {
 // quiet period, all tables give the same answers.
 func TestSessionHistories(t *testing.T) {
 	const devices, nodes = 12, 4
-	for seed := range uint64(200) {
+	for seed := range uint64(testenv.Size(30, 200)) {
 		rnd := rand.New(rand.NewPCG(seed, 2))
 		all := make([]*Table, nodes)
 		for i := range all {

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"gatemesh/mesh/discovery"
+	"gatemesh/node/testenv"
 )
 
 // init runs the test binary as another gateway if MESH_TEST is set.
@@ -116,15 +117,11 @@ func line(t *testing.T, c <-chan string) string {
 // Real multicast DNS between namespaces: of three gateways that start at once, one creates the
 // cluster. A later one finds it.
 func TestMDNS(t *testing.T) {
-	if os.Geteuid() != 0 {
-		t.Skip("SKIPPED: multicast DNS between namespaces needs root")
-	}
-	if _, err := exec.LookPath("ip"); err != nil {
-		t.Skip("SKIPPED: multicast DNS between namespaces needs ip: ", err)
-	}
+	testenv.NeedRoot(t)
+	testenv.NeedPrograms(t, "ip")
 	probe := fmt.Sprintf("mlan%d-probe", os.Getpid())
 	if out, err := exec.Command("ip", "netns", "add", probe).CombinedOutput(); err != nil {
-		t.Skipf("SKIPPED: no namespaces here: %s", out)
+		testenv.Missing(t, "this test needs network namespaces: %s", out)
 	}
 	_ = exec.Command("ip", "netns", "del", probe).Run()
 

@@ -1,4 +1,4 @@
-// Package agefile opens the encrypted file of a backup (age-encryption.org), and says plainly why it cannot.
+// Package agefile encrypts and opens the file of a backup (age-encryption.org), and says plainly why it cannot.
 package agefile
 
 import (
@@ -18,6 +18,20 @@ var (
 	ErrForRecipients = errors.New("is encrypted for recipients, not with a passphrase")
 	ErrTooMuchWork   = errors.New("takes too much memory to decrypt")
 )
+
+// WorkFactor is the base-2 logarithm of scrypt's cost for a new backup. The value is age's default, which takes 256 MiB;
+// each further step doubles the memory. Tests reduce it.
+var WorkFactor = 18
+
+// PassphraseRecipient returns the recipient that encrypts a backup with a passphrase. An empty passphrase is an error.
+func PassphraseRecipient(passphrase string) (age.Recipient, error) {
+	r, err := age.NewScryptRecipient(passphrase)
+	if err != nil {
+		return nil, err
+	}
+	r.SetWorkFactor(WorkFactor)
+	return r, nil
+}
 
 // Decrypt returns the content of a file of length bytes. Errors are *api.Error. One of the reader says which chunk of
 // the file does not authenticate.

@@ -7,6 +7,7 @@ import (
 	"filippo.io/age"
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/node/agefile"
 	"gatemesh/node/api"
 )
 
@@ -33,7 +34,7 @@ func recipients(c *cli.Context) ([]age.Recipient, error) {
 		if err != nil {
 			return nil, err
 		}
-		r, err := age.NewScryptRecipient(p)
+		r, err := agefile.PassphraseRecipient(p)
 		return []age.Recipient{r}, err
 	}
 	if c.IsSet(passphraseFlag.Name) {

@@ -14,6 +14,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"gatemesh/node/testenv"
 )
 
 // notifySocket listens as systemd does. It returns what has arrived since the last call, without waiting.
@@ -80,6 +82,7 @@ func TestSystemd(t *testing.T) {
 }
 
 func TestUnit(t *testing.T) {
+	testenv.NeedPrograms(t, "systemd-analyze")
 	unit, err := os.ReadFile("../../packaging/systemd/gatemesh.service")
 	path := filepath.Join(t.TempDir(), "gatemesh.service")
 	unit = []byte(strings.ReplaceAll(string(unit), "/usr/local/bin/gatemesh", "/bin/true")) // it must exist
@@ -87,9 +90,6 @@ func TestUnit(t *testing.T) {
 		t.Fatal(err)
 	}
 	out, err := exec.Command("systemd-analyze", "verify", path).CombinedOutput()
-	if errors.Is(err, exec.ErrNotFound) && os.Getenv("GATEMESH_TEST_ALL") == "" {
-		t.Skip("needs systemd-analyze")
-	}
 	if err != nil || strings.Contains(string(out), "gatemesh.service") { // an unknown key is only a warning
 		t.Errorf("%v: %s", err, out)
 	}

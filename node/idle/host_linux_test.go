@@ -7,12 +7,14 @@ import (
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
+
+	"gatemesh/node/testenv"
 )
 
 func TestHostChanged(t *testing.T) {
 	runtime.LockOSThread() // for good: the thread ends with the test
 	if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
-		t.Skipf("needs a network namespace: %v", err)
+		testenv.Missing(t, "this test needs a network namespace: %v", err)
 	}
 	lo, err := netlink.LinkByName("lo")
 	if err != nil {

@@ -10,6 +10,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"gatemesh/node/testenv"
 )
 
 var randomFiles = flag.Int("wg.files", 10, "random files that TestLikeWG gives to wg")
@@ -55,7 +57,7 @@ func TestLikeWG(t *testing.T) {
 		return exec.CommandContext(t.Context(), "unshare", "--net", "--mount", "--pid", "--kill-child", "bash", "-c", script)
 	}
 	if out, err := isolated("type wg wg-quick wireguard-go && test -c /dev/net/tun").CombinedOutput(); err != nil {
-		t.Skipf("needs root, wireguard-tools and wireguard-go: %v: %s", err, out)
+		testenv.Missing(t, "this test needs root, wireguard-tools and wireguard-go: %v: %s", err, out)
 	}
 	endings := slices.Clone(oddEndings)
 	for seed := range *randomFiles {

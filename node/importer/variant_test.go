@@ -10,6 +10,8 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"gatemesh/node/testenv"
 )
 
 // variant is a sample after some edits.
@@ -71,9 +73,7 @@ func resized(name string, size int64) edit {
 // sql has SQLite change a database. In WAL mode the change stays in the log, as with a running manager.
 func sql(name string, statements ...string) edit {
 	return func(t testing.TB, dir string) {
-		if _, err := exec.LookPath("sqlite3"); err != nil {
-			t.Skip(err)
-		}
+		testenv.NeedPrograms(t, "sqlite3")
 		cmd := exec.Command("sqlite3", name, ".dbconfig no_ckpt_on_close on", "PRAGMA synchronous=OFF")
 		for _, s := range statements {
 			cmd.Args = append(cmd.Args, expand(s))

@@ -15,6 +15,7 @@ import (
 
 	"gatemesh/node/api"
 	"gatemesh/node/session"
+	"gatemesh/node/testenv"
 	"gatemesh/vpn"
 )
 
@@ -139,9 +140,7 @@ func read(t *testing.T, file string) string {
 }
 
 func TestPromtool(t *testing.T) {
-	if _, err := exec.LookPath("promtool"); err != nil && os.Getenv("GATEMESH_TEST_ALL") != "1" {
-		t.Skip("needs promtool, of Debian's package prometheus")
-	}
+	testenv.NeedPrograms(t, "promtool") // of Debian's package prometheus
 	dir := t.TempDir()
 	if err := os.CopyFS(dir, os.DirFS(packaging+"prometheus")); err != nil {
 		t.Fatal(err)

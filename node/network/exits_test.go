@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/node/testenv"
 	"gatemesh/vpn/tun"
 )
 
@@ -76,7 +77,7 @@ func TestProbe(t *testing.T) {
 		t.Errorf("an open port: %v; or a closed one passes", open)
 	}
 	if err := Probe(ctx, netip.AddrPortFrom(to.Addr(), 0)); err != nil && strings.Contains(err.Error(), "may not send") {
-		t.Skip("NOT TESTED:", err)
+		testenv.Missing(t, "this test needs to send pings: %v", err)
 	} else if err != nil {
 		t.Error(err)
 	}

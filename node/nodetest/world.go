@@ -18,6 +18,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
 	"gatemesh/node/service"
+	"gatemesh/node/testenv"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -190,8 +191,9 @@ func (g *Gateway) Ready(n int) bool {
 	return err == nil && s.Ready && s.Gateways == n
 }
 
-// Wait lets time pass until ok, and fails the test after limit. It returns how
-// long it took.
+// Wait lets time pass until ok, and fails the test after limit. It returns how long it took. A long run asks ok every
+// 10 ms. Asking costs more CPU than the gateways do, so a small run asks less often as time passes, and its result can
+// be a fifth too high. The limit is as strict in both.
 func (w *World) Wait(what string, limit time.Duration, ok func() bool) time.Duration {
 	w.tb.Helper()
 	begin := time.Now()
@@ -200,10 +202,11 @@ func (w *World) Wait(what string, limit time.Duration, ok func() bool) time.Dura
 		if ok() {
 			return time.Since(begin)
 		}
-		if time.Since(begin) > limit {
+		waited := time.Since(begin)
+		if waited > limit {
 			w.tb.Fatalf("not within %v: %s", limit, what)
 		}
-		time.Sleep(10 * time.Millisecond)
+		time.Sleep(max(10*time.Millisecond, testenv.Size(min(waited/5, limit-waited), 0)))
 	}
 }
 

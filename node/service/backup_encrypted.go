@@ -13,9 +13,6 @@ import (
 	"gatemesh/node/api"
 )
 
-// maxWorkFactor is that with which age and `gatemesh backup` encrypt. It takes 256 MiB, and each further step doubles that.
-const maxWorkFactor = 18
-
 var errNoPassphrase = api.Errorf(api.Invalid, "a backup holds all secrets of the cluster, so it has one", "the passphrase is empty")
 
 // EncryptedBackup implements [api.EncryptedBackups].
@@ -23,7 +20,7 @@ func (s *Service) EncryptedBackup(ctx context.Context, p api.Passphrase, w io.Wr
 	if _, err := s.started(); err != nil {
 		return err
 	}
-	to, err := age.NewScryptRecipient(p.Passphrase)
+	to, err := agefile.PassphraseRecipient(p.Passphrase)
 	if err != nil {
 		return errNoPassphrase
 	}
@@ -47,7 +44,7 @@ func (s *Service) RestoreEncrypted(ctx context.Context, q api.EncryptedRestore) 
 	if err != nil {
 		return api.Restored{}, errNoPassphrase
 	}
-	id.SetMaxWorkFactor(maxWorkFactor)
+	id.SetMaxWorkFactor(agefile.WorkFactor)
 	var plain *io.SectionReader
 	err = s.withScrypt(ctx, func() (err error) {
 		plain, err = agefile.Decrypt(bytes.NewReader(q.File), int64(len(q.File)), []age.Identity{id})

@@ -14,9 +14,10 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
+	"gatemesh/node/testenv"
 )
 
-var histories = flag.Int("model.histories", 250, "histories of TestClaimHistories")
+var histories = flag.Int("model.histories", testenv.Size(50, 250), "histories of TestClaimHistories")
 
 // The model has one device and a few gateways, on a simulated clock. The session tables and the ownership state machine
 // are the real ones. The engine, the client and the network are as small as possible.

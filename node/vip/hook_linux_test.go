@@ -5,9 +5,12 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"gatemesh/node/testenv"
 )
 
 func TestRunCommand(t *testing.T) {
+	testenv.NeedPrograms(t, "sh", "seq", "sleep")
 	t.Setenv("GATEMESH_KEY", "secret")
 	for _, c := range []struct {
 		script, want string

@@ -27,6 +27,7 @@ import (
 	"github.com/leodido/go-syslog/v4/rfc5424"
 
 	"gatemesh/node/api"
+	"gatemesh/node/testenv"
 )
 
 const secret = "s3cr3t-canary"
@@ -286,10 +287,8 @@ func TestCheck(t *testing.T) {
 }
 
 func TestRealAlertmanager(t *testing.T) {
-	program, err := exec.LookPath("prometheus-alertmanager")
-	if err != nil && os.Getenv("GATEMESH_TEST_ALL") == "" {
-		t.Skip("needs prometheus-alertmanager")
-	}
+	const program = "prometheus-alertmanager"
+	testenv.NeedPrograms(t, program)
 	dir, ln := t.TempDir(), listen(t, nil)
 	config, url := filepath.Join(dir, "config.yml"), "http://"+ln.Addr().String()
 	cmd := exec.CommandContext(t.Context(), program, "--config.file", config, "--storage.path", dir, "--cluster.listen-address=",

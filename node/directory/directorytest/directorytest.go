@@ -9,7 +9,7 @@
 //	nora    canteen        none
 //
 // A test is skipped if a program is missing, and so are those with the slow ActiveDirectory and OpenID. With
-// GATEMESH_TEST_ALL=1 nothing is skipped. On Debian that needs root and:
+// GATEMESH_TEST=long nothing is skipped. On Debian that needs root and:
 //
 //	apt-get install --no-install-recommends slapd samba samba-ad-provision samba-dsdb-modules samba-vfs-modules nodejs npm
 //
@@ -35,6 +35,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
+	"gatemesh/node/testenv"
 )
 
 // Password is that of every person.
@@ -51,15 +52,6 @@ var people = []struct{ name, group, role string }{
 //go:embed ldap.sh ad.sh provider.mjs package.json package-lock.json
 var files embed.FS
 
-func all() bool { return os.Getenv("GATEMESH_TEST_ALL") == "1" }
-
-func slow(t testing.TB, what string) {
-	t.Helper()
-	if !all() {
-		t.Skipf("%s is slow; GATEMESH_TEST_ALL=1 runs this test", what)
-	}
-}
-
 // need looks for programs, also where Debian puts those of root.
 func need(t testing.TB, programs ...string) {
 	t.Helper()
@@ -68,10 +60,8 @@ func need(t testing.TB, programs ...string) {
 		if err != nil {
 			_, err = exec.LookPath("/usr/sbin/" + name)
 		}
-		if err != nil && all() {
-			t.Fatalf("%s is not installed", name)
-		} else if err != nil {
-			t.Skipf("%s is not installed", name)
+		if err != nil {
+			testenv.Missing(t, "%s is not installed", name)
 		}
 	}
 }

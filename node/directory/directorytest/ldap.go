@@ -13,6 +13,7 @@ import (
 	"golang.org/x/text/encoding/unicode"
 
 	"gatemesh/node/api"
+	"gatemesh/node/testenv"
 )
 
 // LDAPServer is slapd or Samba.
@@ -42,7 +43,7 @@ func OpenLDAP(t testing.TB) *LDAPServer {
 // ActiveDirectory starts Samba as the controller of the domain lab.test, or LAB.
 func ActiveDirectory(t testing.TB) *LDAPServer {
 	t.Helper()
-	slow(t, "making a domain with Samba")
+	testenv.SkipUnlessLong(t, "Samba takes many seconds to make a domain")
 	need(t, "bash", "samba", "samba-tool")
 	ip := fmt.Sprintf("127.77.%d.%d", rand.N(256), 1+rand.N(254))
 	s := &LDAPServer{StartTLS: "ldap://" + ip, ip: ip, admin: "Administrator@lab.test"}

@@ -13,6 +13,7 @@ import (
 	"testing"
 
 	"gatemesh/node/api"
+	"gatemesh/node/testenv"
 )
 
 // Provider is oidc-provider from npm. Its login page has the inputs "login" and "password" and one button, and loads
@@ -28,7 +29,7 @@ type Provider struct {
 // OpenID starts a provider that sends browsers back to gateways at these origins, such as https://127.0.0.1:7443.
 func OpenID(t testing.TB, origins ...string) *Provider {
 	t.Helper()
-	slow(t, "installing oidc-provider")
+	testenv.SkipUnlessLong(t, "oidc-provider must be installed with npm")
 	need(t, "node", "npm")
 	port := freePorts(t, 1)[0]
 	p := &Provider{command: []string{"node", "provider.mjs", install(t), port}, groups: map[string][]string{}}

@@ -8,14 +8,14 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"gatemesh/node/testenv"
 )
 
 // written has SQLite run a script, and returns its files as they are before it closes them.
 func written(t testing.TB, script string) (file, log []byte) {
 	t.Helper()
-	if _, err := exec.LookPath("sqlite3"); err != nil {
-		t.Skip(err)
-	}
+	testenv.NeedPrograms(t, "sqlite3")
 	cmd := exec.Command("sqlite3", "-bail", "db")
 	cmd.Dir = t.TempDir()
 	cmd.Stdin = strings.NewReader("PRAGMA synchronous=OFF;" + script + "\n.system mkdir copy && cp db* copy\n")
