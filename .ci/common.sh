@@ -1,0 +1,46 @@
+# Functions for .ci/run and .ci/full, which source this file at the top of the repository.
+
+# step prints a heading with the time since the script began.
+step() { printf '\n== %s (at %d s)\n' "$*" $SECONDS; }
+
+# install_packages installs the Debian packages that the tests use. On other systems a missing program fails its test.
+install_packages() {
+	if [ "$(id -u)" != 0 ]; then
+		echo 'the labs need root; `go test ./...` does not' >&2
+		exit 2
+	fi
+	command -v apt-get >/dev/null || return 0
+	local p missing=()
+	for p in wireguard-tools wireguard-go iperf3 nftables iptables iproute2 iputils-ping procps util-linux sqlite3 \
+		bind9-dnsutils chromium zbar-tools slapd samba samba-ad-provision samba-dsdb-modules samba-vfs-modules \
+		prometheus prometheus-alertmanager systemd; do
+		[ "$(dpkg-query -Wf '${db:Status-Status}' "$p" 2>/dev/null)" = installed ] || missing+=("$p")
+	done
+	command -v npm >/dev/null || missing+=(npm)
+	if [ ${#missing[@]} -gt 0 ]; then
+		apt-get update -qq
+		DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+	fi
+}
+
+# race tests packages with the race detector. With several threads, the race detector of Go 1.26 can crash in the large
+# synctest bubbles of mesh and node (go.dev/issue/78156), so those two packages get one thread.
+race() {
+	local p several=() one=()
+	for p in $(go list "$@"); do
+		case $p in
+		gatemesh/mesh | gatemesh/node) one+=("$p") ;;
+		*) several+=("$p") ;;
+		esac
+	done
+	[ ${#several[@]} = 0 ] || go test -count=1 -race "${several[@]}"
+	[ ${#one[@]} = 0 ] || go test -count=1 -race -cpu 1 "${one[@]}"
+}
+
+# cross compiles the program for one OS/ARCH. Nobody runs the result, so it is not optimised, which halves the time.
+cross() { for_target "$1" go build -o /dev/null .; }
+
+# for_target runs a go command for one OS/ARCH.
+for_target() {
+	GOOS=${1%/*} GOARCH=${1#*/} CGO_ENABLED=0 GOFLAGS="${GOFLAGS:-} '-gcflags=all=-N -l -dwarf=false'" "${@:2}"
+}

@@ -1,0 +1,36 @@
+# Runs one script of .ci as root on Debian, with the right to make network namespaces and TUN devices.
+name: script
+
+on:
+  workflow_call:
+    inputs:
+      command:
+        type: string
+        required: true
+
+permissions:
+  contents: read
+
+jobs:
+  script:
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    container:
+      image: golang:1.26-bookworm
+      options: --privileged --init
+    env:
+      GOFLAGS: -buildvcs=false # the checkout belongs to another user than root
+      GOCACHE: /cache/build
+      GOMODCACHE: /cache/mod
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20
+      - uses: actions/cache@v4
+        with:
+          path: /cache
+          key: go-${{ inputs.command }}-${{ hashFiles('**/go.sum') }}
+      - run: bash -c "$COMMAND"
+        env:
+          COMMAND: ${{ inputs.command }}
