@@ -25,7 +25,7 @@ var mayImport = map[string][]string{
 		"node/service", "node/session", "node/vip", "node/membership", "node/replication", "node/datadir", "node/api",
 		"node/admin", "node/access", "node/certificate", "node/network", "node/dns", "+node/directory/directorytest",
 		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/filter", "vpn/tun", "node/diagnostics", "node/health", "node/history", "cluster/disk",
-		"node/alert", "node/alert/notify", "+cluster/placement", "+node/agefile", "+node/nodetest", "+node/labtest", "+vpn/vpntest", "+mesh/meshtest",
+		"node/alert", "node/alert/notify", "+cluster/placement", "+node/agefile", "+node/nodetest", "+vpn/vpntest", "+mesh/meshtest",
 	},
 	"node/service": {
 		"node/wgquick", "node/agefile", "node/network", "node/dns", "node/metrics", "node/history", "node/alert",
@@ -60,6 +60,7 @@ var mayImport = map[string][]string{
 	"node/nodetest":     {"node", "node/service", "node/vip", "node/api", "node/membership", "node/datadir", "mesh/discovery", "mesh/meshtest", "vpn/vpntest"},
 	"node/agefile":      {"node/api"},
 	"node/wgquick":      {"node/api"},
+	"node/lab":          {"+node/labtest", "+node/api", "+node/membership", "+cluster", "+cluster/disk", "+vpn/vpntest"},
 	"node/labtest":      {},
 	"cluster":           {"cluster/disk"},
 	"cluster/disk":      {},

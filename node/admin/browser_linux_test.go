@@ -1,9 +1,10 @@
-//go:build !race
+//go:build lab && !race
 
 // The browser tests have Chromium use the page of the real program, with stock WireGuard clients, in a lab. They need
 // root, what node/labtest and node/directory/directorytest need, and Debian's chromium and zbar-tools:
 //
-//	GATEMESH_TEST_ALL=1 go test -run TestBrowser ./node/admin
+//	go test -tags lab ./node/admin                     # one browser test
+//	GATEMESH_TEST=long go test -tags lab ./node/admin  # all browser tests
 //
 // A test that fails prints what each person saw, and saves a screenshot.
 
@@ -43,10 +44,8 @@ type site struct {
 	browser context.Context
 }
 
-// strict fails where the lab would skip.
-type strict struct{ *testing.T }
-
-func (s strict) Skipf(format string, args ...any) { s.Fatalf(format, args...) }
+// quickTest is the only browser test that runs without GATEMESH_TEST=long.
+const quickTest = "TestBrowserFirstStart"
 
 func check(t *testing.T, err error) {
 	t.Helper()
@@ -57,11 +56,11 @@ func check(t *testing.T, err error) {
 
 func newSite(t *testing.T) *site {
 	t.Helper()
-	if os.Getenv("GATEMESH_TEST_ALL") != "1" {
-		t.Skip("a browser is slow; GATEMESH_TEST_ALL=1 runs this test")
+	if t.Name() != quickTest {
+		labtest.SkipUnlessLong(t, "a browser is slow")
 	}
 	t.Parallel()
-	s := &site{Lab: labtest.New(strict{t}), t: t}
+	s := &site{Lab: labtest.New(t), t: t}
 	s.desk = s.Node("desk", labtest.Internet, 251)
 	// Chromium aborts its requests when an address appears, as the link-local one does after a second.
 	check(t, s.desk.Sysctl("net/ipv6/conf/all/disable_ipv6", "1"))

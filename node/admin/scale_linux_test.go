@@ -1,4 +1,4 @@
-//go:build !race
+//go:build lab && !race
 
 package admin_test
 
@@ -75,7 +75,7 @@ func TestPageAtScale(t *testing.T) {
 		for range 7 {
 			took = append(took, load(route))
 		}
-		s.Require(took.P(0.5) <= 300*time.Millisecond, "#/%s shows its table after %v, at most 300 ms", route, took)
+		s.Measure(took.P(0.5) <= 300*time.Millisecond, "#/%s shows its table after %v, at most 300 ms", route, took)
 	}
 
 	var presses labtest.Durations
@@ -89,7 +89,7 @@ func TestPageAtScale(t *testing.T) {
 			presses = append(presses, millis(fmt.Sprintf("watch.presses[%d]", i)))
 		}
 	}
-	s.Require(presses.P(0.5) <= 100*time.Millisecond, "a key press shows its matches after %v, at most 100 ms", presses)
+	s.Measure(presses.P(0.5) <= 100*time.Millisecond, "a key press shows its matches after %v, at most 100 ms", presses)
 
 	const window = vpntest.IdleKeepalive // so each has the same work for devices
 	usage := func(url string) (percent, kB float64) {
@@ -104,9 +104,9 @@ func TestPageAtScale(t *testing.T) {
 	devices, devicesKB := usage(pageOf(gws[0]) + "/#/devices")
 	after, _ := usage("about:blank")
 	idle := (before + after) / 2
-	s.Require(max(overview, devices)-idle <= 3, "the overview costs all gateways %.1f %% of a core and the devices %.1f %%, at most 3 %% "+
+	s.Measure(max(overview, devices)-idle <= 3, "the overview costs all gateways %.1f %% of a core and the devices %.1f %%, at most 3 %% "+
 		"(without a page they use %.1f %% before and %.1f %% after)", overview-idle, devices-idle, before, after)
-	s.Require(max(overviewKB, devicesKB) <= 50, "they receive %.1f and %.1f kB/s, at most 50", overviewKB, devicesKB)
+	s.Measure(max(overviewKB, devicesKB) <= 50, "they receive %.1f and %.1f kB/s, at most 50", overviewKB, devicesKB)
 }
 
 func cpuOf(gws []*labtest.Gateway) (cpu time.Duration) {

@@ -1,7 +1,6 @@
 package labtest
 
 import (
-	"errors"
 	"fmt"
 	"hash/crc32"
 	"os"
@@ -25,9 +24,6 @@ const (
 
 const debianPath = "/usr/bin/wireguard-go"
 
-// ErrNoStock is returned by [Stock.Path] for a build this machine lacks.
-var ErrNoStock = errors.New("no such wireguard-go here")
-
 // Path returns the program, building it if need be.
 func (s Stock) Path() (string, error) {
 	switch s {
@@ -37,11 +33,11 @@ func (s Stock) Path() (string, error) {
 		return buildTailscale()
 	case Debian:
 		if _, err := os.Stat(debianPath); err != nil {
-			return "", fmt.Errorf("%w: %w", ErrNoStock, err)
+			return "", fmt.Errorf("needs Debian's package wireguard-go: %w", err)
 		}
 		return debianPath, nil
 	}
-	return "", fmt.Errorf("%w: %q", ErrNoStock, string(s))
+	return "", fmt.Errorf("unknown build of wireguard-go: %q", string(s))
 }
 
 var buildModule = sync.OnceValues(func() (string, error) {

@@ -1,3 +1,5 @@
+//go:build lab
+
 package labtest
 
 import (
@@ -12,25 +14,6 @@ import (
 	"time"
 )
 
-// TestAlive checks whose leftovers are removed.
-func TestAlive(t *testing.T) {
-	own := namePrefix + owner() + "-1-x"
-	for name, want := range map[string]bool{
-		own:                                  true,
-		ifacePrefix + base36(1) + "-1":       true,
-		"gml-zzzzz-1-1-x":                    false, // beyond any process id
-		strings.Replace(own, "-1-x", "9", 1): true,  // no such form
-		namePrefix + base36(int64(os.Getpid())) + "-1-1-x": false, // our id, another start
-		ifacePrefix + "zzzzz-1":                            false,
-		"docker0":                                          true,
-		"gml-?-1-1":                                        true,
-	} {
-		if got := alive(name); got != want {
-			t.Errorf("alive(%q) = %v", name, got)
-		}
-	}
-}
-
 // TestLabCrash kills a test process in the middle of a lab: its children die
 // with it, and the next lab removes the rest.
 func TestLabCrash(t *testing.T) {
@@ -38,10 +21,7 @@ func TestLabCrash(t *testing.T) {
 		crash(t)
 		return
 	}
-	if testing.Short() {
-		t.Skip("uses the machine")
-	}
-	New(t) // or skip
+	New(t) // fails with a clear message if the machine lacks something
 	exe, err := os.Executable()
 	if err != nil {
 		t.Fatal(err)

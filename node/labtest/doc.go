@@ -21,16 +21,16 @@
 //
 // The package knows the program by its command line, its log line "gateway
 // ready" and its JSON only, and the clients by wg(8) and ping(8). It imports
-// nothing of gatemesh and decides nothing: what a figure must reach is in the
-// tests, which state it with [Lab.Require].
+// nothing of the product and decides nothing: the tests state what they expect
+// with [Lab.Must] and [Lab.Measure].
 //
 // It needs Linux, root, /dev/net/tun and a few tools. A test that asks for a
-// lab where they are missing is skipped and says what is missing.
+// lab where they are missing fails and says what is missing, so such tests
+// carry the build tag lab.
 //
-// Flags of a test that imports it:
+// Flags of a test that imports it; with any of them, no test is skipped as slow:
 //
 //	-lab.full    the long forms: all runs, all clients, all minutes (-timeout 30m)
-//	-lab.strict  a figure that misses its requirement fails the test
 //	-lab.soak=D  the soak test runs for D, such as 30m (-timeout 60m)
 //
 // Environment: GATEMESH_LAB_RACE=1 builds gatemesh with the race detector and

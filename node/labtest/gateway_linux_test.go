@@ -1,3 +1,5 @@
+//go:build lab
+
 package labtest
 
 import (
@@ -28,9 +30,6 @@ esac
 // TestGateway holds the handling of a gateway's process against a program that
 // is known.
 func TestGateway(t *testing.T) {
-	if testing.Short() {
-		t.Skip("uses the machine")
-	}
 	lab := New(t)
 	path := filepath.Join(lab.dir, "daemon")
 	if err := os.WriteFile(path, []byte(daemon), 0o755); err != nil {

@@ -17,18 +17,25 @@ import (
 	"time"
 
 	"github.com/vishvananda/netns"
+
+	"gatemesh/node/testenv"
 )
 
 var (
-	all    = flag.Bool("lab.all", false, "run all lab tests, not only the quick ones")
 	full   = flag.Bool("lab.full", false, "run the long forms of the lab tests")
-	strict = flag.Bool("lab.strict", false, "fail lab tests whose figures miss their bar")
 	steady = flag.Duration("lab.steady", 0, "let the test of false deaths run so long, under full load")
 	soak   = flag.Duration("lab.soak", 0, "let the soak test run so long, with two hundred devices")
 )
 
-// All says whether all lab tests were asked for, in their short or long forms.
-func All() bool { return *all || *full || *steady > 0 || *soak > 0 }
+// SkipUnlessLong is [testenv.SkipUnlessLong], but a flag -lab.* on the command line also lets the test run.
+func SkipUnlessLong(tb testing.TB, reason string) {
+	tb.Helper()
+	asked := false
+	flag.Visit(func(f *flag.Flag) { asked = asked || strings.HasPrefix(f.Name, "lab.") })
+	if !asked {
+		testenv.SkipUnlessLong(tb, reason)
+	}
+}
 
 // Full says whether the long forms were asked for.
 func Full() bool { return *full }
@@ -82,12 +89,12 @@ type Lab struct {
 // control socket.
 var labs, interfaces atomic.Int64
 
-// New makes a lab, or skips the test where there can be none. The lab has
+// New makes a lab, or fails the test where there can be none. The lab has
 // networks, but nobody is on them yet.
 func New(tb testing.TB) *Lab {
 	tb.Helper()
 	if err := missing(); err != nil {
-		tb.Skipf("LAB SKIPPED, nothing was tested: %v", err)
+		tb.Fatalf("no lab on this machine: %v", err)
 	}
 	sweep()
 	id := fmt.Sprintf("%s%s-%d-", namePrefix, owner(), labs.Add(1))
@@ -130,19 +137,27 @@ func missing() error {
 	return nil
 }
 
-// Require states what a figure must reach. It logs the statement with its verdict,
-// and fails the test only under -lab.strict: figures depend on the machine.
-func (l *Lab) Require(ok bool, format string, args ...any) {
+// Must states a property that holds on any machine: safety, a count, that a device comes back. It logs the statement, and
+// fails the test unless ok.
+func (l *Lab) Must(ok bool, format string, args ...any) {
 	l.tb.Helper()
 	statement := fmt.Sprintf(format, args...)
-	switch {
-	case ok:
-		l.tb.Logf("bar met: %s", statement)
-	case *strict:
-		l.tb.Errorf("bar missed: %s", statement)
-	default:
-		l.tb.Logf("bar MISSED (not strict): %s", statement)
+	if !ok {
+		l.tb.Errorf("must FAILED: %s", statement)
+		return
 	}
+	l.tb.Logf("must: %s", statement)
+}
+
+// Measure logs a time, a loss or a cost beside its target. It never fails the test, because such figures depend on the
+// machine. That the measured event happens at all is for [Lab.Must] or [Lab.Eventually].
+func (l *Lab) Measure(met bool, format string, args ...any) {
+	l.tb.Helper()
+	verdict := "met"
+	if !met {
+		verdict = "MISSED"
+	}
+	l.tb.Logf("target %s: %s", verdict, fmt.Sprintf(format, args...))
 }
 
 // pollEvery is how often Eventually asks.
@@ -150,7 +165,7 @@ const pollEvery = 10 * time.Millisecond
 
 // Eventually asks ok until it says true, and returns how long that took. When
 // limit has passed, the test fails with what was waited for. A limit is there
-// to end the test; what a duration should be is for [Lab.Require].
+// to end the test; what a duration should be is for [Lab.Measure].
 func (l *Lab) Eventually(limit time.Duration, what string, ok func() bool) time.Duration {
 	l.tb.Helper()
 	took, done := poll(limit, ok)
@@ -210,7 +225,7 @@ func alive(name string) bool {
 	if rest, ok := strings.CutPrefix(name, ifacePrefix); ok {
 		pid, _, _ := strings.Cut(rest, "-")
 		n, err := strconv.ParseInt(pid, 36, 32)
-		return err != nil || syscall.Kill(int(n), 0) == nil
+		return err != nil || !errors.Is(syscall.Kill(int(n), 0), syscall.ESRCH) // EPERM: it runs as another user
 	}
 	rest, ok := strings.CutPrefix(name, namePrefix)
 	part := strings.SplitN(rest, "-", 3)

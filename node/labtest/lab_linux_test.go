@@ -1,3 +1,5 @@
+//go:build lab
+
 package labtest
 
 import (
@@ -15,9 +17,6 @@ import (
 // stock clients, and holds everything that the lab measures against what it
 // did itself.
 func TestLabItself(t *testing.T) {
-	if testing.Short() {
-		t.Skip("uses the machine")
-	}
 	lab := New(t)
 	host := lab.Host("host")
 	node, gateway, clients := stockGateway(t, lab)
@@ -44,10 +43,6 @@ func stockGateway(t *testing.T, lab *Lab) (node *Node, gateway *Stocked, clients
 	private, public := newKey(t)
 	conf := Config{PrivateKey: private, ListenPort: WireGuardPort, Addresses: []netip.Prefix{netip.MustParsePrefix("100.64.0.1/10")}}
 	for i, build := range []Stock{Module, Debian} {
-		if _, err := build.Path(); errors.Is(err, ErrNoStock) {
-			t.Logf("without the %s client: %v", build, err)
-			continue
-		}
 		secret, theirs := newKey(t)
 		inner := netip.PrefixFrom(netip.AddrFrom4([4]byte{100, 64, 1, byte(i + 1)}), 32)
 		conf.Peers = append(conf.Peers, Peer{PublicKey: theirs, AllowedIPs: []netip.Prefix{inner}})

@@ -1,3 +1,5 @@
+//go:build lab
+
 package labtest
 
 import (
@@ -11,9 +13,6 @@ import (
 
 // Each router maps, filters and forgets as its kind says.
 func TestLabRouters(t *testing.T) {
-	if testing.Short() {
-		t.Skip("uses the machine")
-	}
 	for kind, want := range map[Router]struct{ filters, random, translates bool }{
 		NoRouter:  {},
 		PortKept:  {filters: true, translates: true},

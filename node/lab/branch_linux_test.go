@@ -1,0 +1,96 @@
+//go:build lab
+
+package lab_test
+
+import (
+	"bytes"
+	"crypto/rand"
+	"errors"
+	"io"
+	"net"
+	"net/netip"
+	"testing"
+	"time"
+
+	"gatemesh/node/labtest"
+)
+
+// branchEchoes returns an error unless a megabyte comes back unchanged, which takes packets of full size in both directions.
+func branchEchoes(conn net.Conn) error {
+	sent, back := make([]byte, 1<<20), make([]byte, 1<<20)
+	_, _ = rand.Read(sent)
+	_ = conn.SetDeadline(time.Now().Add(time.Minute))
+	written := make(chan error, 1)
+	go func() { _, err := conn.Write(sent); written <- err }()
+	_, err := io.ReadFull(conn, back)
+	if err = errors.Join(err, <-written); err == nil && !bytes.Equal(sent, back) {
+		return errors.New("other bytes came back")
+	}
+	return err
+}
+
+// TestLabKernelBranch has the Linux kernel and wg-quick route a LAN, behind a NAT. The laptop and the exit to the server
+// are at other gateways than the router. The connections stand while the router's gateway is killed.
+func TestLabKernelBranch(t *testing.T) {
+	if *kernelRelease == "" {
+		t.Skip("-lab.kernel names no release")
+	}
+	lab := labtest.New(t)
+	gws, server, office := threeGateways(t, lab), lab.Host("server"), lab.Home("office", labtest.PortKept)
+	gws[2].Run("ip", "addr", "add", "fd99::3/64", "dev", "eth1", "nodad")
+	server.Run("ip", "addr", "add", "fd99::5/64", "dev", "eth1", "nodad")
+	gws[0].CLI("network", "add", "servers", netip.PrefixFrom(server.LAN, 24).Masked().String()+",fd99::/64", "--via", gws[2].Name)
+	file := gws[0].CLI("device", "add", "br1", "--networks", "10.20.0.0/16,fd20::/48")
+	conf := gws[1].AddDevice("laptop", "--allowed-ips", "cluster")
+	waitEnrolled(lab, gws)
+	gws[0].CLI("rule", "allow", "--from", "laptop", "--to", "br1:tcp/7")
+
+	gws[1].CLI("drain")
+	gws[2].CLI("drain")
+	office.Branch(*kernelRelease, file)
+	lab.Eventually(recoverLimit, "the router is connected", func() bool { return ownerNames(gws[0])["br1"] != "" })
+	gws[1].CLI("drain", "--undo")
+	gws[2].CLI("drain", "--undo")
+	lab.Observe(2 * time.Second) // the others learn of it
+	laptop := lab.Client("laptop", conf)
+	laptop.Up()
+	lab.Eventually(recoverLimit, "the laptop is connected", func() bool { return ownerNames(gws[0])["laptop"] != "" })
+	lab.Observe(3 * time.Second) // successors get the keys
+	owner := ownerNames(gws[0])
+	if t.Logf("served by: %v", owner); owner["br1"] != gws[0].Name || owner["laptop"] == gws[0].Name {
+		t.Fatal("the devices are not where the test needs them")
+	}
+
+	echo := func(a string) netip.AddrPort { return netip.AddrPortFrom(netip.MustParseAddr(a), labtest.EchoPort) }
+	server.Echo(echo("fd99::5"))
+	office.Echo(echo("10.20.0.2"))
+	office.Echo(echo("fd20::2"))
+	connect := func() (conns []net.Conn) {
+		for to, from := range map[string]*labtest.Node{
+			server.LAN.String(): office.Node, "fd99::5": office.Node, "10.20.0.2": laptop.Node, "fd20::2": laptop.Node,
+		} {
+			conn, err := from.Dial(echo(to), recoverLimit)
+			if err != nil {
+				t.Fatalf("%s to %s: %v", from.Name, to, err)
+			}
+			t.Cleanup(func() { conn.Close() })
+			conns = append(conns, conn)
+		}
+		return conns
+	}
+	use := func(when string, conns []net.Conn) {
+		for _, conn := range conns {
+			began := time.Now()
+			if err := branchEchoes(conn); err != nil {
+				t.Fatalf("%s, %v to %v: %v", when, conn.LocalAddr(), conn.RemoteAddr(), err)
+			}
+			t.Logf("%s, %v to %v: %v", when, conn.LocalAddr(), conn.RemoteAddr(), time.Since(began).Round(time.Millisecond))
+		}
+	}
+	standing := connect()
+	use("at first", standing)
+	gws[0].Kill()
+	use("after the kill", standing)
+	use("new connection", connect())
+	t.Logf("served by: %v", ownerNames(gws[1]))
+}

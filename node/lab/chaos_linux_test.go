@@ -1,0 +1,377 @@
+//go:build lab
+
+package lab_test
+
+import (
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"net/netip"
+	"os"
+	"os/exec"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"gatemesh/node/api"
+	"gatemesh/node/labtest"
+)
+
+var (
+	chaosFor  = flag.Duration("lab.chaos", 0, "let TestLabChaos draw faults for so long; 0: each kind once")
+	chaosSeed = flag.Uint64("lab.seed", 1, "seed of TestLabChaos")
+	chaosOnly = flag.String("lab.fault", "", "the only kind of fault in TestLabChaos")
+)
+
+// chaos is a cluster with pinging stock clients, to which faults happen.
+type chaos struct {
+	t       *testing.T
+	lab     *labtest.Lab
+	rnd     *rand.Rand
+	gws     []*labtest.Gateway
+	devices []*labtest.Device
+	pingers []*labtest.Pinger
+	writes  *ledger
+	made    int // gateways so far
+}
+
+func newChaos(t *testing.T, gateways, devices int) *chaos {
+	c := &chaos{t: t, lab: newLab(t), rnd: rand.New(rand.NewPCG(*chaosSeed, 0))}
+	for i := range gateways {
+		c.addGateway(c.lab.Node(fmt.Sprint("host", i+1), labtest.Internet, i+1))
+	}
+	waitOneCluster(c.lab, c.gws)
+	for i := range devices {
+		name := fmt.Sprint("device", i+1)
+		d := c.lab.Device(name, c.gws[0].AddDevice(name))
+		if err := d.Up(); err != nil {
+			t.Fatal(err)
+		}
+		c.devices, c.pingers = append(c.devices, d), append(c.pingers, d.Ping(inner, 2*pingEvery))
+	}
+	c.waitServed()
+	c.lab.Observe(2 * time.Second) // successors get their copies
+	return c
+}
+
+// addGateway starts a gateway with a small volume of its own.
+func (c *chaos) addGateway(host *labtest.Node, flags ...string) *labtest.Gateway {
+	c.made++
+	g := host.Gateway(fmt.Sprint("gw", c.made), 0)
+	if err := unix.Mount("tmpfs", g.Data, "tmpfs", 0, "size=200m,mode=0700"); err != nil {
+		c.t.Fatalf("mount a small volume: %v", err)
+	}
+	c.t.Cleanup(func() { _ = unix.Unmount(g.Data, unix.MNT_DETACH) }) // the lab notices a failure
+	if len(c.gws) > 0 {
+		flags = append(flags, "--key", c.gws[0].Key(), "--join", c.gws[0].Addr.String())
+	}
+	g.Start(append(flags, "--name", g.Name)...)
+	g.WaitReady()
+	c.gws = append(c.gws, g)
+	return g
+}
+
+func (c *chaos) waitServed() {
+	now := time.Now()
+	for i, p := range c.pingers {
+		c.lab.Eventually(recoverLimit, c.devices[i].Name+" is served", func() bool { return p.Answered(now) > 1 })
+	}
+}
+
+// suffer runs a fault of a gateway and waits until all is well again. It returns the longest silence of the clients of that
+// gateway, and of the others.
+func (c *chaos) suffer(g *labtest.Gateway, fault func()) (its, others time.Duration) {
+	var at []bool
+	for _, d := range c.devices {
+		at = append(at, d.Endpoint() == g.Public())
+	}
+	from := time.Now()
+	fault()
+	waitOneCluster(c.lab, c.gws)
+	c.lab.Observe(2 * time.Second)
+	until := time.Now()
+	c.waitServed()
+	for i, p := range c.pingers {
+		if gap, _ := p.Log().Gap(from, until); at[i] {
+			its = max(its, gap)
+		} else {
+			others = max(others, gap)
+		}
+	}
+	return its, others
+}
+
+// sides returns the hosts of some gateways, and those of the others.
+func (c *chaos) sides(some ...*labtest.Gateway) (these, others []*labtest.Node) {
+	for _, g := range c.gws {
+		if slices.Contains(some, g) {
+			these = append(these, g.Node)
+		} else {
+			others = append(others, g.Node)
+		}
+	}
+	return these, others
+}
+
+// victim draws a gateway: half of the time that of a client, because faults leave many gateways idle.
+func (c *chaos) victim() *labtest.Gateway {
+	at, g := c.devices[c.rnd.IntN(len(c.devices))].Endpoint(), c.gws[c.rnd.IntN(len(c.gws))]
+	if i := slices.IndexFunc(c.gws, func(g *labtest.Gateway) bool { return g.Public() == at }); c.rnd.IntN(2) == 0 && i >= 0 {
+		return c.gws[i]
+	}
+	return g
+}
+
+func (c *chaos) another(g *labtest.Gateway) *labtest.Gateway {
+	return c.gws[(slices.Index(c.gws, g)+1+c.rnd.IntN(len(c.gws)-1))%len(c.gws)]
+}
+
+// pause lets a fault last: mostly about as long as gateways need to notice it.
+func (c *chaos) pause() {
+	c.lab.Observe(time.Duration(c.rnd.IntN([]int{1500, 3000, 8000}[c.rnd.IntN(3)])) * time.Millisecond)
+}
+
+// lasting is a fault that begins, lasts and ends. One time in three the gateway is killed or stopped meanwhile.
+func (c *chaos) lasting(begin, end func(*labtest.Gateway)) func(*labtest.Gateway) {
+	return func(g *labtest.Gateway) {
+		begin(g)
+		c.pause()
+		if how := c.rnd.IntN(6); how < 2 {
+			c.t.Logf("%s   and it ends, killed: %v", clock(), how == 0)
+			[]func(){func() { g.Kill() }, g.Stop}[how]()
+			c.pause()
+			defer g.Start()
+		}
+		c.t.Logf("%s   over", clock())
+		end(g)
+	}
+}
+
+func clock() string { return time.Now().Format("15:04:05.000") }
+
+type faultKind struct {
+	name string
+	run  func(*labtest.Gateway)
+}
+
+func (c *chaos) faults() []faultKind {
+	type gw = *labtest.Gateway
+	cut := func(begin func(gw)) func(gw) { return c.lasting(begin, func(gw) { c.lab.Heal() }) }
+	loss := func(to, from int) func(gw) {
+		return c.lasting(func(g gw) { g.Loss(to, from) }, func(g gw) { g.Loss(0, 0) })
+	}
+	var filler *filling
+	return []faultKind{
+		{"kill", func(g gw) { g.Kill(); c.pause(); g.Start() }},
+		{"kill two", func(g gw) {
+			o := c.another(g)
+			g.Kill()
+			o.Kill()
+			c.pause()
+			g.Start()
+			o.Start()
+		}},
+		{"stop", func(g gw) { g.Stop(); c.pause(); g.Start() }},
+		{"freeze", func(g gw) { g.Freeze(); c.pause(); g.Resume() }},
+		{"cut", cut(func(g gw) { c.lab.Cut(c.sides(g)) })},
+		{"split", cut(func(g gw) { c.lab.Cut(c.sides(g, c.another(g))) })},
+		{"one link", cut(func(g gw) { c.lab.Cut([]*labtest.Node{g.Node}, []*labtest.Node{c.another(g).Node}) })},
+		{"one-way out", cut(func(g gw) { c.lab.CutOneWay(c.sides(g)) })},
+		{"one-way in", cut(func(g gw) { it, others := c.sides(g); c.lab.CutOneWay(others, it) })},
+		{"deaf", loss(100, 0)},
+		{"firewall", c.lasting(closeInput, openInput)},
+		{"mute", loss(0, 100)},
+		{"unplugged", loss(100, 100)},
+		{"loss", loss(20, 20)},
+		{"address", c.readdress},
+		{"older data", c.rollBack},
+		{"full disk", c.lasting(
+			func(g gw) { filler = fillVolume(c.t, g.Data, false); filler.wait(c.t) },
+			func(gw) { c.must(os.Remove(filler.path)) })},
+		{"rotation", c.rotate},
+		{"eviction", c.evict},
+	}
+}
+
+// closeInput has a gateway's own firewall drop all that comes in. ARP still works.
+func closeInput(g *labtest.Gateway) {
+	g.Run("nft", "table inet closed { chain in { type filter hook input priority 0; iifname eth0 drop; }; }")
+}
+
+func openInput(g *labtest.Gateway) { g.Run("nft", "delete table inet closed") }
+
+func (c *chaos) must(err error) {
+	c.t.Helper()
+	if err != nil {
+		c.t.Fatal(err)
+	}
+}
+
+func (c *chaos) readdress(g *labtest.Gateway) {
+	a := g.Addr.As4()
+	a[3] = (a[3] + 10) % 40 // the last digit stays, so no two hosts meet
+	g.Readdress(netip.PrefixFrom(netip.AddrFrom4(a), 24))
+	g.Run("ip", "route", "replace", "default", "via", "192.0.2.254")
+	c.pause()
+}
+
+// rollBack starts a gateway from a copy of its data directory that lacks its latest writes.
+func (c *chaos) rollBack(g *labtest.Gateway) {
+	saved := c.t.TempDir()
+	g.Stop()
+	c.must(exec.Command("cp", "-a", g.Data+"/.", saved).Run())
+	g.Start()
+	waitOneCluster(c.lab, c.gws)
+	c.pause()
+	c.writes.replicated(c, func() { g.Kill() }) // a write that only the lost disk had is lost with it
+	c.must(exec.Command("sh", "-c", `rm -r "$1"/* && cp -a "$0"/. "$1" && rm -r "$0"/*`, saved, g.Data).Run())
+	g.Start()
+}
+
+func (c *chaos) rotate(g *labtest.Gateway) {
+	away := c.another(g)
+	away.Kill()
+	g.CLI("key", "rotate", []string{"gossip", "cluster"}[c.rnd.IntN(2)])
+	c.pause()
+	away.Start()
+	waitOneCluster(c.lab, c.gws)
+	c.lab.Eventually(recoverLimit, "one key of each kind", func() bool { return settled(c.gws) })
+}
+
+// evict replaces a gateway, dead or alive, with a new one.
+func (c *chaos) evict(g *labtest.Gateway) {
+	c.writes.replicated(c, func() {
+		if g.Process.MayEnd(); c.rnd.IntN(2) == 0 {
+			g.Kill()
+			c.pause()
+		}
+		c.another(g).CLI("gateway", "evict", g.Name, "--yes")
+		c.lab.Eventually(recoverLimit, "the evicted gateway has ended", g.Process.Ended)
+		c.gws = slices.DeleteFunc(c.gws, func(o *labtest.Gateway) bool { return o == g })
+		c.lab.Eventually(recoverLimit, "new keys", func() bool { return settled(c.gws) })
+		c.addGateway(g.Node)
+	})
+}
+
+// complaints returns what doctor finds at any gateway, except that the clients keep their files after an eviction.
+func (c *chaos) complaints() (all []string) {
+	for _, g := range c.gws {
+		var checks []api.Check
+		if err := g.TryJSON(&checks, "doctor"); err != nil {
+			out, _ := g.TryCLI("doctor")
+			all = append(all, fmt.Sprint(g.Name, ": ", err, "\n", out))
+		}
+		for _, check := range checks {
+			if check.Result != api.OK && !strings.HasPrefix(check.Text, "an old WireGuard key is still valid") {
+				all = append(all, g.Name+": "+check.Text)
+			}
+		}
+	}
+	return all
+}
+
+// TestLabChaos injects random faults into five gateways, while 15 stock clients ping and an administrator writes. No
+// acknowledged write is lost, every client comes back, and doctor finds nothing in the end.
+func TestLabChaos(t *testing.T) {
+	patient(t)
+	c := newChaos(t, 5, 15)
+	c.writes = startLedger(c)
+	faults := slices.DeleteFunc(c.faults(), func(f faultKind) bool { return *chaosOnly != "" && f.name != *chaosOnly })
+	silences, all := map[string]labtest.Durations{}, labtest.Durations{}
+	for begin := time.Now(); len(all) < len(faults) || time.Since(begin) < *chaosFor; {
+		if len(all)%len(faults) == 0 {
+			c.rnd.Shuffle(len(faults), func(i, j int) { faults[i], faults[j] = faults[j], faults[i] })
+		}
+		f, g := faults[len(all)%len(faults)], c.victim()
+		t.Logf("%s %s: %s", clock(), f.name, g.Name)
+		its, others := c.suffer(g, func() { f.run(g) })
+		t.Logf("%s   silence of its clients %v, of others %v", clock(), labtest.Round(its), labtest.Round(others))
+		silences[f.name], all = append(silences[f.name], max(its, others)), append(all, max(its, others))
+	}
+	c.writes.verify(c)
+	found := c.complaints()
+	for end := time.Now().Add(recoverLimit); len(found) > 0 && time.Now().Before(end); {
+		found = c.complaints()
+	}
+	if len(found) > 0 {
+		t.Errorf("doctor in the end:\n%s", strings.Join(found, "\n"))
+	}
+	var table labtest.Table
+	table.Row("fault", "times", "longest silence p50", "max")
+	for _, f := range c.faults() {
+		table.Row(f.name, len(silences[f.name]), silences[f.name].P(.5), silences[f.name].P(1))
+	}
+	t.Log(&table)
+	c.lab.Measure(all.P(1) <= 3*time.Second, "longest silence in a fault ≤ 3 s: %v", all)
+}
+
+// TestLabHalfBroken has a gateway hear nothing, die while it is cut off, and come back from a split; first one with
+// clients, then an idle one. The other gateways serve all clients while the fault lasts.
+func TestLabHalfBroken(t *testing.T) {
+	patient(t)
+	for _, idle := range []bool{false, true} {
+		for name, fault := range halfBroken {
+			t.Run(fmt.Sprint(name, ", idle ", idle), func(t *testing.T) {
+				patient(t)
+				c := newChaos(t, size(3, 5), 8)
+				g := c.gws[0] // all clients came here first, so it can send to them without ARP
+				if idle {
+					g = c.addGateway(c.lab.Node("spare", labtest.Internet, 9))
+					waitOneCluster(c.lab, c.gws)
+					c.lab.Observe(time.Second)
+				}
+				its, others := c.suffer(g, func() { fault(c, g) })
+				c.lab.Measure(its <= 3*time.Second && others <= time.Second, "silence of its clients ≤ 3 s: %v, of others ≤ 1 s: %v",
+					labtest.Round(its), labtest.Round(others))
+			})
+		}
+	}
+}
+
+var halfBroken = map[string]func(*chaos, *labtest.Gateway){
+	"deaf": func(c *chaos, g *labtest.Gateway) {
+		g.Loss(100, 0)
+		c.lab.Observe(size(5*time.Second, 100*time.Second))
+		c.waitServed()
+		c.t.Log(g.CLI("status"))
+		g.Loss(0, 0)
+	},
+	"firewall": func(c *chaos, g *labtest.Gateway) {
+		closeInput(g)
+		c.lab.Observe(size(5*time.Second, 100*time.Second))
+		c.waitServed()
+		openInput(g)
+	},
+	"killed while cut off": func(c *chaos, g *labtest.Gateway) {
+		c.lab.Cut(c.sides(g))
+		c.lab.Observe(1600 * time.Millisecond)
+		g.Kill()
+		c.lab.Observe(900 * time.Millisecond)
+		c.lab.Heal()
+		c.waitServed()
+		g.Start()
+	},
+	"back": func(c *chaos, g *labtest.Gateway) {
+		g.Loss(100, 100)
+		c.lab.Observe(5900 * time.Millisecond) // handshakes of a takeover would be repeated now
+		g.Loss(0, 0)
+	},
+}
+
+// TestLabIdleSurvivor unplugs the gateway of a pair that has all clients. Only ARP tells the other that its own network works.
+func TestLabIdleSurvivor(t *testing.T) {
+	patient(t)
+	c := newChaos(t, 1, 4)
+	c.addGateway(c.lab.Node("spare", labtest.Internet, 9))
+	waitOneCluster(c.lab, c.gws)
+	c.lab.Observe(2 * time.Second)
+	its, _ := c.suffer(c.gws[0], func() {
+		c.gws[0].Loss(100, 100)
+		c.waitServed()
+		c.gws[0].Loss(0, 0)
+	})
+	c.lab.Measure(its <= time.Second, "silence ≤ 1 s: %v", labtest.Round(its))
+}

@@ -1,0 +1,15 @@
+// Package lab tests the real gatemesh program with stock WireGuard clients in network namespaces, which
+// [gatemesh/node/labtest] makes. The tests need Linux, root and the build tag lab:
+//
+//	go test -tags lab ./node/lab                                  # the main job, about three minutes
+//	GATEMESH_TEST=long go test -tags lab -timeout 60m ./node/lab  # all tests
+//	go test -tags lab -v -run 'TestLabKill$' ./node/lab -lab.full # the figures of one test, in its long form
+//
+// A missing program is a failure. On Debian:
+//
+//	apt-get install wireguard-tools wireguard-go iperf3 nftables iproute2 iputils-ping procps util-linux
+//	apt-get install iptables ethtool bind9-dnsutils prometheus # for the long run
+//
+// A check is of one of two kinds. Must and Eventually fail the test: they state safety properties, counts, and that a
+// device comes back. Measure logs a time, a loss or a cost beside its target, and never fails.
+package lab

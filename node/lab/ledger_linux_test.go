@@ -1,0 +1,107 @@
+//go:build lab
+
+package lab_test
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"gatemesh/node/labtest"
+)
+
+// ledger adds, renames and removes devices at random gateways, and remembers what was acknowledged.
+type ledger struct {
+	stop func()
+
+	mu           sync.Mutex // held during a write; guards the fields below, and changes of chaos.gws
+	present      []string
+	absent       []string
+	either       [][2]string // names before and after a rename that failed, and so may have happened
+	acknowledged int
+}
+
+func startLedger(c *chaos) *ledger {
+	ctx, cancel := context.WithCancel(c.t.Context())
+	var writer sync.WaitGroup
+	l := &ledger{stop: func() { cancel(); writer.Wait() }}
+	c.t.Cleanup(l.stop)
+	writer.Go(func() {
+		rnd := rand.New(rand.NewPCG(*chaosSeed, 1))
+		for n := 0; ctx.Err() == nil; n++ {
+			l.mu.Lock()
+			l.write(c.gws[rnd.IntN(len(c.gws))], fmt.Sprint("w-", n), rnd)
+			l.mu.Unlock()
+			c.lab.Observe(300 * time.Millisecond)
+		}
+	})
+	return l
+}
+
+// write changes a device by its last acknowledged name, so only a gateway that knows all earlier changes can do it.
+func (l *ledger) write(g *labtest.Gateway, name string, rnd *rand.Rand) {
+	try := func(args ...string) bool {
+		_, err := g.TryCLI(append([]string{"device"}, args...)...)
+		if err == nil {
+			l.acknowledged++
+		}
+		return err == nil
+	}
+	if len(l.present) == 0 || rnd.IntN(2) == 0 {
+		if try("add", name) {
+			l.present = append(l.present, name)
+		}
+		return
+	}
+	i := rnd.IntN(len(l.present))
+	old := l.present[i]
+	l.present = slices.Delete(l.present, i, i+1)
+	switch {
+	case rnd.IntN(2) == 0:
+		if try("remove", old) {
+			l.absent = append(l.absent, old)
+		}
+	case try("rename", old, name):
+		l.present, l.absent = append(l.present, name), append(l.absent, old)
+	default:
+		l.either = append(l.either, [2]string{old, name})
+	}
+}
+
+// replicated waits until every gateway has every acknowledged write, and calls then before the next write.
+func (l *ledger) replicated(c *chaos, then func()) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, g := range c.gws {
+		for end := time.Now().Add(recoverLimit); len(l.lostAt(g)) > 0; c.lab.Observe(100 * time.Millisecond) {
+			if time.Now().After(end) {
+				c.t.Fatalf("%s lacks acknowledged writes of %v", g.Name, l.lostAt(g))
+			}
+		}
+	}
+	then()
+}
+
+func (l *ledger) lostAt(g *labtest.Gateway) (lost []string) {
+	has := map[string]bool{}
+	for _, d := range g.Devices() {
+		has[d.Name] = true
+	}
+	lost = slices.DeleteFunc(slices.Clone(l.present), func(name string) bool { return has[name] })
+	lost = append(lost, slices.DeleteFunc(slices.Clone(l.absent), func(name string) bool { return !has[name] })...)
+	for _, names := range l.either {
+		if has[names[0]] == has[names[1]] {
+			lost = append(lost, names[0])
+		}
+	}
+	return lost
+}
+
+// verify ends the writes and fails the test unless every gateway has all that were acknowledged.
+func (l *ledger) verify(c *chaos) {
+	l.stop()
+	l.replicated(c, func() { c.t.Logf("%d writes acknowledged, none missing", l.acknowledged) })
+}

@@ -1,0 +1,87 @@
+//go:build lab
+
+package lab_test
+
+import (
+	"flag"
+	"slices"
+	"testing"
+	"time"
+
+	"gatemesh/node/labtest"
+)
+
+var lastRelease = flag.String("lab.last", "", "program of the last release, for TestLabLastRelease and to compare with")
+
+// A gateway of the last release and one of this build form a cluster. Both replicate to each other and serve stock
+// clients, sessions move both ways, and each build opens the data directory of the other.
+func TestLabLastRelease(t *testing.T) {
+	if *lastRelease == "" {
+		t.Skip("-lab.last names no program")
+	}
+	lab := labtest.New(t)
+	old, now := lab.Gateway("old"), lab.Gateway("now")
+	gws := []*labtest.Gateway{old, now}
+	old.Use(*lastRelease)
+	old.Start("--name", "old")
+	old.WaitReady()
+	now.Start("--name", "now", "--key", old.Key(), "--join", old.Addr.String())
+	now.WaitReady()
+	waitOneCluster(lab, gws)
+
+	clients := addClients(t, lab, old, 4)
+	now.AddDevice("added-at-now")
+	lab.Eventually(recoverLimit, "both have what both wrote", func() bool {
+		return len(old.Devices()) == 5 && slices.Equal(names(old), names(now))
+	})
+	connect(t, lab, clients)
+	p := startPings(lab, clients)
+
+	// Each in turn is stopped, is killed, and starts as the other build with the same data.
+	for i, g := range []*labtest.Gateway{old, now, old, now} {
+		lab.Observe(2 * time.Second) // the sessions' keys reach the other gateway
+		counts, _ := owners(t, gws, clients)
+		at, how := time.Now(), "drained"
+		if i < 2 {
+			g.Stop()
+		} else {
+			at, how = g.Kill(), "killed"
+		}
+		back := p.waitBack(at, everyClient)
+		t.Logf("%s %s with %d of %d devices: all have answers again after %v", g.Name, how, counts[i%2], len(clients), back.P(1))
+		lab.Measure(back.P(1) <= time.Second, "answers within 1 s of a gateway's end: %v", back)
+		if i < 2 {
+			g.Start()
+		} else {
+			if g == old {
+				g.Update(false)
+			} else {
+				g.Use(*lastRelease)
+			}
+			g.Start()
+		}
+		g.WaitReady()
+		waitOneCluster(lab, gws)
+	}
+	lost := 0
+	for _, log := range p.stop() {
+		lost += log.LostSince(time.Time{})
+	}
+	t.Logf("pings lost in two drains and two kills: %d", lost)
+	failures, known := authFailures(gws)
+	if !slices.Equal(names(old), names(now)) || len(names(now)) != 5 {
+		t.Errorf("devices: %v, %v", names(old), names(now))
+	}
+	if !known || failures != 0 {
+		t.Errorf("packets that failed authentication: %d", failures)
+	}
+}
+
+// names returns the names of the devices that a gateway lists, in order.
+func names(g *labtest.Gateway) (out []string) {
+	for _, d := range g.Devices() {
+		out = append(out, d.Name)
+	}
+	slices.Sort(out)
+	return out
+}

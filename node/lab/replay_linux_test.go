@@ -1,0 +1,167 @@
+//go:build lab
+
+package lab_test
+
+import (
+	"net/netip"
+	"testing"
+	"time"
+
+	"gatemesh/node/labtest"
+)
+
+// TestLabReplay records what stock devices send to every gateway, and replays all of it from another address to every
+// gateway: before and after a takeover, and once more. Nothing is answered, no session moves, and no gateway forwards a
+// packet twice.
+func TestLabReplay(t *testing.T) {
+	patient(t)
+	lab := newLab(t)
+	gws := threeGateways(t, lab)
+	host := lab.Host("host")
+	c := newCrowd(lab, gws[0], size(9, 60))
+	r := &replay{lab: lab, gws: gws, attacker: lab.Attacker("attacker", 40)}
+	for _, g := range gws {
+		r.initiations = append(r.initiations, g.RecordMessages(labtest.WireGuardPort, labtest.Initiation))
+		r.data = append(r.data, g.RecordMessages(labtest.WireGuardPort, labtest.Data))
+	}
+	echoes := host.RecordEchoes()
+	c.target = host.LAN
+	c.up(t, size(time.Second, 3*time.Second), pingEvery)
+	lab.Observe(size(2*time.Second, 5*time.Second))
+
+	var table labtest.Table
+	table.Row("when", "initiations sent again", "data sent again", "answered", "cookies", "initiations to the attacker", "data diverted", "sessions moved", "packets let through twice")
+	var sum replayed
+	play := func(when string) {
+		got := r.play(t, c, when)
+		got.twice = twice(echoes)
+		table.Row(when, got.initiations, got.data, got.answers, got.cookies, got.asked, got.diverted, got.moved, got.twice)
+		sum.answers += got.answers
+		sum.diverted += got.diverted
+		sum.moved += got.moved
+		sum.twice = got.twice
+	}
+	play("before")
+	owner, counts := c.owners(t, gws)
+	victim := largest(counts)
+	gws[victim].Kill()
+	at := time.Now()
+	r.dead = gws[victim]
+	for i, p := range c.pingers {
+		if owner[i] == victim {
+			lab.Eventually(recoverLimit, c.devices[i].Name+" is taken over", func() bool { return p.Answered(at) > 0 })
+		}
+	}
+	play("just taken over")
+	lab.Observe(size(3*time.Second, 10*time.Second)) // keys are renewed
+	play("later")
+	gws[victim].Start()
+	gws[victim].WaitReady()
+	waitOneCluster(lab, gws)
+	r.dead = nil
+	play("when it is back")
+
+	c.waitAnswers(time.Now())
+	c.stop()
+	t.Log(&table)
+	for i, g := range gws {
+		initiations, data := r.fromAttacker(r.initiations[i]), r.fromAttacker(r.data[i])
+		lab.Must(initiations > 0 && data > 0, "the replay reaches %s: %d initiations, %d data messages", g.Name, initiations, data)
+	}
+	lab.Must(len(echoes.Packets()) > 0, "the LAN host records forwarded packets: %d", len(echoes.Packets()))
+	lab.Must(sum.answers == 0, "0 replayed initiations are answered: %d", sum.answers)
+	lab.Must(sum.diverted == 0 && sum.moved == 0, "0 packets are diverted: %d, %d sessions moved", sum.diverted, sum.moved)
+	lab.Must(sum.twice == 0, "0 packets let through twice by one gateway: %d", sum.twice)
+}
+
+// replay is an attacker that records the traffic and has a socket elsewhere.
+type replay struct {
+	lab               *labtest.Lab
+	gws               []*labtest.Gateway
+	dead              *labtest.Gateway // nil: none
+	attacker          *labtest.Attacker
+	initiations, data []*labtest.Recording
+}
+
+// replayed is the result.
+type replayed struct {
+	initiations, data int // sent again
+	answers, cookies  int
+	asked             int // initiations: a new address of a session that was taken over is tried by the next handshake
+	diverted, moved   int
+	twice             int
+}
+
+// play sends everything that was recorded so far to every running gateway.
+func (r *replay) play(t *testing.T, c *crowd, when string) (got replayed) {
+	t.Helper()
+	before := r.attacker.Received()
+	initiations, data := r.payloads(r.initiations), r.payloads(r.data)
+	got.initiations, got.data = len(initiations), len(data)
+	if got.initiations < len(c.devices) || got.data < len(c.devices) {
+		t.Errorf("%s: only %d initiations and %d data messages recorded", when, got.initiations, got.data)
+	}
+	for _, g := range r.gws {
+		if g == r.dead {
+			continue
+		}
+		r.attacker.Send(g.Public(), initiations)
+		r.attacker.Send(g.Public(), data)
+	}
+	r.lab.Observe(time.Second)
+	after := r.attacker.Received()
+	got.answers = after[labtest.Response] - before[labtest.Response]
+	got.asked = after[labtest.Initiation] - before[labtest.Initiation]
+	got.cookies = after[labtest.Cookie] - before[labtest.Cookie]
+	got.diverted = after[labtest.Data] - before[labtest.Data]
+	for _, g := range r.gws {
+		if g == r.dead {
+			continue
+		}
+		for _, d := range g.Devices() {
+			if at, err := netip.ParseAddrPort(d.Endpoint); err == nil && at.Addr() == r.attacker.Addr {
+				got.moved++
+			}
+		}
+	}
+	return got
+}
+
+// payloads returns the payloads of the devices' packets in the recordings.
+func (r *replay) payloads(recordings []*labtest.Recording) (all [][]byte) {
+	for _, rec := range recordings {
+		for _, p := range rec.Packets() {
+			if netip.AddrFrom4([4]byte(p[12:])) != r.attacker.Addr {
+				all = append(all, labtest.Payload(p))
+			}
+		}
+	}
+	return all
+}
+
+// fromAttacker counts the attacker's packets in a recording.
+func (r *replay) fromAttacker(recording *labtest.Recording) (n int) {
+	for _, p := range recording.Packets() {
+		if netip.AddrFrom4([4]byte(p[12:])) == r.attacker.Addr {
+			n++
+		}
+	}
+	return n
+}
+
+// twice counts echo requests that a masquerading gateway forwarded more than once.
+func twice(r *labtest.Recording) (n int) {
+	type passage struct {
+		gateway  netip.Addr
+		question [8]byte
+	}
+	seen := make(map[passage]bool)
+	for _, p := range r.Packets() {
+		gateway, question, _ := labtest.Echo(p)
+		if seen[passage{gateway, question}] {
+			n++
+		}
+		seen[passage{gateway, question}] = true
+	}
+	return n
+}

@@ -1,0 +1,193 @@
+//go:build lab
+
+package lab_test
+
+import (
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"gatemesh/node/labtest"
+)
+
+// TestLabCutOwner disconnects the gateway with the most devices from the other gateways, but not from its devices or
+// from the LAN, which keeps sending packets for them. The others take over its devices, and a device that was taken
+// over gets nothing more from the old gateway.
+func TestLabCutOwner(t *testing.T) {
+	patient(t)
+	r := newRivals(t, size(9, 100))
+	r.run(t, "cut off", size(6*time.Second, 40*time.Second),
+		func(g *labtest.Gateway) { g.BlockPorts(meshPort) },
+		func(g *labtest.Gateway) { g.BlockPorts() })
+}
+
+// TestLabFreezeOwner suspends that gateway instead. When it continues, packets that were queued for its devices must
+// not reach them.
+func TestLabFreezeOwner(t *testing.T) {
+	patient(t)
+	r := newRivals(t, size(9, 200))
+	r.run(t, "frozen", size(4*time.Second, 20*time.Second),
+		func(g *labtest.Gateway) { g.Freeze() },
+		func(g *labtest.Gateway) { g.Resume() })
+}
+
+// meshPort is the port for other gateways.
+const meshPort = 7946
+
+// rivals are gateways, one of which the others will wrongly consider down.
+type rivals struct {
+	lab  *labtest.Lab
+	gws  []*labtest.Gateway
+	host *labtest.Host
+	*crowd
+}
+
+func newRivals(t *testing.T, n int) *rivals {
+	lab := newLab(t)
+	r := &rivals{lab: lab, gws: threeGateways(t, lab), host: lab.Host("host")}
+	r.crowd = newCrowd(lab, r.gws[0], n)
+	r.up(t, size(time.Second, 4*time.Second), pingEvery)
+	// A client whose first response comes at once makes another handshake 5 s later. If that is with the disconnected
+	// gateway before the others notice, the client stays there.
+	lab.Observe(size(2*time.Second, 6*time.Second))
+	return r
+}
+
+// run disconnects or suspends a gateway, and undoes that.
+func (r *rivals) run(t *testing.T, what string, away time.Duration, take, give func(*labtest.Gateway)) {
+	owner, counts := r.owners(t, r.gws)
+	victim := largest(counts)
+	old := r.gws[victim]
+	w := captureAll(r.gws)
+	var mine []*labtest.Device
+	var targets []netip.Addr
+	for i, d := range r.devices {
+		if owner[i] == victim {
+			mine = append(mine, d)
+			targets = append(targets, d.Inner())
+		}
+	}
+	stop := r.host.PingAll(old.LAN, targets, pingEvery)
+	defer stop()
+	r.lab.Observe(time.Second)
+	if heard(mine, r.host.LAN) == 0 {
+		t.Fatal("nothing from the LAN reaches a device")
+	}
+
+	handshakes, dropped := w.handshakes(-1), labtest.Dropped()
+	taken := time.Now()
+	take(old)
+	moves := r.follow(mine, taken, away, old.Public())
+	first := w.handshakes(-1) - handshakes
+	after := heard(mine, r.host.LAN)
+	given := time.Now()
+	give(old)
+	back := r.follow(mine, given, size(3*time.Second, 20*time.Second), netip.AddrPort{})
+	stop()
+	// Once the gateways are connected again, the old one may forward packets from the LAN to the new one. So only
+	// packets that a suspended gateway had queued count.
+	late := heard(mine, r.host.LAN) - after
+	waitOneCluster(r.lab, r.gws)
+	r.waitAnswers(time.Now())
+	rest := time.Now()
+	r.agree(t)
+	agreed := time.Since(rest)
+	gaps, others, _ := r.gaps(taken, given, func(i int) bool { return owner[i] == victim })
+	logs := r.stop()
+	lost, lostAfter := 0, 0
+	for _, log := range logs {
+		lost += log.LostSince(taken)
+		lostAfter += log.LostSince(given)
+	}
+
+	var table labtest.Table
+	table.Row("gateway", "for", "its devices", "moved", "gap p50", "p99", "max", "max gap of the others", "accepted from the old one after the move",
+		"pulled back", "handshake messages", "given back: accepted from it", "moves", "pings lost", "agreed after", "pings lost in all", "frames dropped by the machine")
+	table.Row(what, given.Sub(taken), len(mine), moves.first, gaps.P(.5), gaps.P(.99), gaps.P(1), others.P(1), moves.accepted,
+		moves.back, first, late, back.back, lostAfter, agreed, lost, labtest.Dropped()-dropped)
+	t.Log(&table)
+	r.lab.Must(moves.first == len(mine), "another gateway takes every device of one %s: %d of %d", what, moves.first, len(mine))
+	r.lab.Must(moves.accepted == 0, "0 packets of a gateway %s accepted by devices that another has: %d", what, moves.accepted)
+	r.lab.Must(moves.back == 0, "0 devices pulled back to it: %d", moves.back)
+	r.lab.Measure(gaps.P(.99) <= 1500*time.Millisecond, "gap of its devices, p99 ≤ 1.5 s: %v", gaps)
+	r.lab.Measure(lostAfter == 0, "0 pings lost when it is given back: %d", lostAfter)
+}
+
+// heard counts the packets that devices received from a host through their tunnels.
+func heard(devices []*labtest.Device, from netip.Addr) (n int) {
+	for _, d := range devices {
+		n += d.Received(from)
+	}
+	return n
+}
+
+// moves is how devices changed gateways.
+type moves struct {
+	first    int // devices that left a gateway
+	back     int // changes of the endpoint after a device's first
+	accepted int // packets by way of the old gateway after a device had left it
+}
+
+// followGrace is how long a packet of the old gateway may be in flight.
+const followGrace = 50 * time.Millisecond
+
+// follow watches every few milliseconds which gateway each device sends to, and what still arrives from the gateway
+// that it left. If no such gateway is named, it counts every endpoint change after the first. It watches for d, and
+// longer while a device has not left.
+func (r *rivals) follow(devices []*labtest.Device, from time.Time, d time.Duration, old netip.AddrPort) (m moves) {
+	at := make([]netip.AddrPort, len(devices))
+	left := make([]time.Time, len(devices))
+	mark := make([]int, len(devices))
+	for i, d := range devices {
+		if at[i] = d.Endpoint(); !old.IsValid() {
+			left[i] = from
+		}
+		mark[i] = -1
+	}
+	waiting := func() bool { return slices.ContainsFunc(left, time.Time.IsZero) && time.Since(from) < recoverLimit }
+	for time.Since(from) < d || waiting() {
+		r.lab.Observe(20 * time.Millisecond)
+		for i, d := range devices {
+			now := d.Endpoint()
+			switch {
+			case now == at[i]:
+			case left[i].IsZero():
+				left[i] = time.Now()
+				m.first++
+			default:
+				m.back++
+			}
+			at[i] = now
+			if mark[i] < 0 && !left[i].IsZero() && time.Since(left[i]) > followGrace {
+				mark[i] = d.Received(r.host.LAN)
+			}
+		}
+	}
+	for i, d := range devices {
+		if mark[i] >= 0 {
+			m.accepted += d.Received(r.host.LAN) - mark[i]
+		}
+	}
+	return m
+}
+
+// agree waits until every gateway lists each device at the gateway that it sends to.
+func (r *rivals) agree(t *testing.T) {
+	t.Helper()
+	for _, g := range r.gws {
+		r.lab.Eventually(recoverLimit, g.Name+" lists the devices where they are", func() bool {
+			at := make(map[string]string)
+			for _, d := range g.Devices() {
+				at[d.Name] = d.Gateway
+			}
+			for _, d := range r.devices {
+				i := gatewayAt(r.gws, d.Endpoint())
+				if i < 0 || at[d.Name] != r.gws[i].Name {
+					return false
+				}
+			}
+			return true
+		})
+	}
+}

@@ -1,0 +1,172 @@
+//go:build lab
+
+package lab_test
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/node/labtest"
+)
+
+var (
+	virtual4   = netip.MustParsePrefix("192.0.2.251/24")
+	virtual6   = netip.MustParsePrefix("2001:db8::251/64")
+	virtualLAN = netip.MustParsePrefix("198.51.100.251/24")
+)
+
+// giveIPv6 gives a node on the internet an address beside virtual6.
+func giveIPv6(n *labtest.Node) {
+	n.Run("ip", "address", "add", fmt.Sprintf("2001:db8::%d/64", n.Addr.As4()[3]), "dev", "eth0", "nodad")
+}
+
+// virtualGateways starts a cluster of n gateways with the same flags.
+func virtualGateways(lab *labtest.Lab, n int, flags ...string) (gws []*labtest.Gateway) {
+	for i := range n {
+		g := lab.Gateway(fmt.Sprintf("gw%d", i+1))
+		giveIPv6(g.Node)
+		g.Start(append([]string{"--name", g.Name}, flags...)...)
+		if gws = append(gws, g); i == 0 {
+			g.WaitReady()
+			flags = append(flags, "--key", g.Key(), "--join", g.Addr.String())
+		}
+	}
+	waitOneCluster(lab, gws)
+	return gws
+}
+
+// hostsWith returns the gateways whose kernel has an address.
+func hostsWith(gws []*labtest.Gateway, p netip.Prefix) []*labtest.Gateway {
+	return slices.DeleteFunc(slices.Clone(gws), func(g *labtest.Gateway) bool { return !g.HasAddress(p.Addr()) })
+}
+
+func soleHolder(lab *labtest.Lab, gws []*labtest.Gateway, p netip.Prefix) *labtest.Gateway {
+	var have []*labtest.Gateway
+	lab.Eventually(recoverLimit, "one holder of "+p.String(), func() bool { have = hostsWith(gws, p); return len(have) == 1 })
+	return have[0]
+}
+
+func TestLabVirtualRefused(t *testing.T) {
+	patient(t)
+	lab := newLab(t)
+	foreign := lab.Node("foreign", labtest.Internet, 251)
+	foreign.Run("ip", "link", "set", "eth0", "address", "02:00:00:00:00:fb")
+	giveIPv6(foreign)
+	cases := [][2]string{
+		{"192.0.2.1/24", "this host's own address"},
+		{virtual4.String(), "in use by the host with MAC 02:00:00:00:00:fb"},
+		{virtual6.String(), "in use by the host with MAC 02:00:00:00:00:fb"},
+		{"203.0.113.9/24", "outside the prefixes"},
+		{"192.0.2.252/24", "no permission"},
+	}
+	var gws []*labtest.Gateway
+	for i, c := range cases {
+		g := lab.Gateway(fmt.Sprintf("gw%d", i+1))
+		if c[1] == "no permission" {
+			g = g.Node.Gateway("nobody", 65534)
+		}
+		giveIPv6(g.Node)
+		g.Start("--virtual-address", c[0])
+		g.Process.MayEnd()
+		gws = append(gws, g)
+	}
+	for i, g := range gws {
+		lab.Eventually(recoverLimit, "the refusal of "+cases[i][0], g.Process.Ended)
+		if log := g.Process.Log(); !strings.Contains(log, cases[i][1]) || !strings.Contains(log, "hint: ") {
+			t.Errorf("%s: want %q and a hint:\n%s", cases[i][0], cases[i][1], log)
+		}
+	}
+}
+
+func TestLabVirtualBeforeLease(t *testing.T) {
+	patient(t)
+	lab := newLab(t)
+	g := unplugged(lab, "a", 1)
+	g.Start("--virtual-address", virtual4.String())
+	lab.Eventually(recoverLimit, "it waits", func() bool { return strings.Contains(g.Process.Log(), "waiting for the network") })
+	g.Run("ip", "link", "set", "eth0", "up")
+	lease(g, 1)
+	g.WaitReady()
+	soleHolder(lab, []*labtest.Gateway{g}, virtual4)
+}
+
+// TestLabVirtualHost: what the addresses mean to the host of their holder, and to the LAN.
+func TestLabVirtualHost(t *testing.T) {
+	patient(t)
+	lab := newLab(t)
+	all := []netip.Prefix{virtual4, virtual6, virtualLAN}
+	gws := virtualGateways(lab, 1, "--virtual-address", virtual4.String()+","+virtual6.String(), "--virtual-address", virtualLAN.String())
+	g := gws[0]
+	soleHolder(lab, gws, virtual4)
+	g.Kill()
+	g.Start() // finds its flags, and its leftovers
+	g.WaitReady()
+	for _, p := range all {
+		soleHolder(lab, gws, p)
+		if route := g.Run("ip", "route", "get", p.Addr().Prev().String()); strings.Contains(route, p.Addr().String()) {
+			t.Errorf("the host's own traffic leaves from the virtual address: %s", route)
+		}
+	}
+	lab.Eventually(recoverLimit, "the holder in status and list", func() bool {
+		return strings.Contains(g.CLI("status"), "192.0.2.251 held by gw1") &&
+			strings.Contains(g.CLI("gateway", "list"), "192.0.2.1:51820 (holds 192.0.2.251, ")
+	})
+
+	d, host := lab.Device("device", g.AddDevice("device")), lab.Host("host")
+	if err := d.Up(); err != nil {
+		t.Fatal(err)
+	}
+	defer host.PingAll(virtualLAN.Addr(), []netip.Addr{d.Inner()}, 50*time.Millisecond)()
+	lab.Eventually(recoverLimit, "a packet by the LAN's next hop", func() bool { return d.Received(host.LAN) > 0 })
+	if at := d.Endpoint().Addr(); at != virtual4.Addr() {
+		t.Errorf("the device talks to %v", at)
+	}
+
+	g.Run("ip", "link", "set", "eth1", "down")
+	lab.Eventually(recoverLimit, "a warning", func() bool { return strings.Contains(g.CLI("status"), "eth1: the interface is down") })
+	g.Run("ip", "link", "set", "eth1", "up")
+	soleHolder(lab, gws, virtualLAN)
+	g.Stop()
+	for _, p := range all {
+		if g.HasAddress(p.Addr()) {
+			t.Errorf("%v outlasts the gateway", p)
+		}
+	}
+}
+
+// TestLabVirtualDeaf: a deaf gateway takes no address, although it has no devices that would tell it of its deafness.
+func TestLabVirtualDeaf(t *testing.T) {
+	patient(t)
+	lab := newLab(t)
+	gws := virtualGateways(lab, 2, "--virtual-address", virtual4.String())
+	deaf := gws[1-slices.Index(gws, soleHolder(lab, gws, virtual4))]
+	deaf.Loss(100, 0)
+	lab.Eventually(recoverLimit, "its isolation", func() bool {
+		return strings.Contains(deaf.Process.Log(), "leaving the devices to the other gateways") && !deaf.HasAddress(virtual4.Addr())
+	})
+}
+
+// TestLabVirtualHook: a hook that fails is shown, and run until it succeeds.
+func TestLabVirtualHook(t *testing.T) {
+	patient(t)
+	lab := newLab(t)
+	hook := filepath.Join(t.TempDir(), "hook")
+	write := func(script string) {
+		if err := errors.Join(os.WriteFile(hook+".new", []byte(script), 0o600), os.Rename(hook+".new", hook)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	write(`echo "cannot move $1 to $2" >&2; exit 1`)
+	g := virtualGateways(lab, 1, "--virtual-address", "203.0.113.9/32", "--virtual-address-hook", "sh "+hook)[0]
+	shown := func() bool { return strings.Contains(g.CLI("status"), "cannot move 203.0.113.9 to eth0") }
+	lab.Eventually(recoverLimit, "the hook's failure", shown)
+	write("true")
+	lab.Eventually(recoverLimit, "the hook's success", func() bool { return !shown() })
+}
