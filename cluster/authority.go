@@ -13,8 +13,8 @@ import (
 	"github.com/dgraph-io/badger/v4"
 )
 
-// The key of the cluster's certificate authority is stored like the other shared keys, so older versions keep it secret,
-// and no gateway gets it before the eviction that has caused it. It is not in the [Keyring]: it is never rotated in steps.
+// The key of the cluster's certificate authority is stored like the other shared keys, so no gateway gets it before the
+// eviction that has caused it. It is not in the [Keyring]: it is never rotated in steps.
 const authorityKey KeyKind = "authority"
 
 // ErrNotMember is returned for a write that the members would ignore: this gateway is evicted or suspended.

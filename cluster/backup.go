@@ -25,7 +25,7 @@ import (
 // encrypted.
 const (
 	backupMagic  = "gatemesh backup\n"
-	backupFormat = 1
+	backupFormat = 2        // 1 was never released
 	maxBackup    = 16 << 30 // bytes
 
 	frameHead = 'h'
@@ -113,6 +113,9 @@ func (w *backupWriter) frame(kind byte, body []byte) {
 	w.raw(body)
 }
 
+// ErrOldBackup says that a backup has a format from before the first release.
+var ErrOldBackup = errors.New("the backup was made by an older build of gatemesh, whose data this version cannot read")
+
 // BackupError says what is wrong with a backup.
 type BackupError struct {
 	Offset int64  // of the frame, in bytes of the stream
@@ -125,7 +128,7 @@ func (e *BackupError) Error() string {
 }
 
 // ReadBackup checks a backup and passes its parts to part in order, if that is not nil. Only its return tells whether
-// the whole backup is intact. Errors: *BackupError, or what r or part returned. The slice belongs to part.
+// the whole backup is intact. Errors: *BackupError, ErrOldBackup, or what r or part returned. The slice belongs to part.
 func ReadBackup(r io.Reader, part func([]byte) error) (Backup, error) {
 	br := &backupReader{r: bufio.NewReaderSize(io.LimitReader(r, maxBackup), 64<<10), sum: sha256.New()}
 	b, err := br.read(part)
@@ -216,6 +219,9 @@ func (r *backupReader) head() (Backup, error) {
 	var h wireBackupHead
 	if kind != frameHead || decoder.Unmarshal(body, &h) != nil {
 		return Backup{}, r.fault("has no header")
+	}
+	if h.Format == 1 {
+		return Backup{}, ErrOldBackup
 	}
 	if h.Format > backupFormat {
 		return Backup{}, &BackupError{r.offset, fmt.Sprintf("has format %d, this version knows formats up to %d,", h.Format, backupFormat), true}

@@ -16,7 +16,7 @@ import (
 // another name. The device's own Ref comes with it, also if the cause lies elsewhere. Nothing is stored under this kind.
 const KindBranch = "branch"
 
-// branchIndex is in memory only: an earlier version, after a downgrade, would not keep an index on the disk in step.
+// branchIndex is in memory only; loadBranches builds it.
 type branchIndex struct {
 	table   atomic.Pointer[branchTable]
 	writing chan struct{} // capacity 1: held from the check of new networks until they are written

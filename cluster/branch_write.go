@@ -10,7 +10,7 @@ import (
 )
 
 // SetBranchNetworks replaces the networks behind a device; none clears them. Errors: ErrNotFound (wrapped), *BranchError,
-// *LimitError, *OldFormatError.
+// *LimitError.
 func (s *Store) SetBranchNetworks(ctx context.Context, key Key, networks []netip.Prefix) error {
 	d, err := s.Device(key)
 	if err != nil {
@@ -50,15 +50,12 @@ func (s *Store) claiming(ctx context.Context, edits []DeviceEdit, settings map[s
 	return write()
 }
 
-// CheckBranches returns why ApplyDevices would refuse the networks that edits give to devices: a *BranchError, *LimitError
-// or *OldFormatError. It writes nothing.
+// CheckBranches returns why ApplyDevices would refuse the networks that edits give to devices: a *BranchError or
+// a *LimitError. It writes nothing.
 func (s *Store) CheckBranches(edits []DeviceEdit, settings map[string][]byte) error {
 	claiming := filter(edits, DeviceEdit.claimsNetworks)
 	if len(claiming) == 0 {
 		return nil
-	}
-	if err := s.mayWrite("a network behind a device", NetworksFormat); err != nil {
-		return err
 	}
 	obstacles, err := s.branchObstacles()
 	if err != nil {

@@ -9,7 +9,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// TestEncodingIsTheLibrarys: cells and entities have the bytes that earlier versions gave them.
+// TestEncodingIsTheLibrarys: cells and entities have the bytes that the CBOR library gives them.
 func TestEncodingIsTheLibrarys(t *testing.T) {
 	edges := rapid.SampledFrom([]uint64{0, 23, 24, 255, 256, 1<<16 - 1, 1 << 16, 1<<32 - 1, 1 << 32})
 	number := rapid.OneOf(edges, rapid.Uint64Range(0, maxCount-1))

@@ -324,7 +324,7 @@ func sound(t testing.TB, s *Store) {
 			want[string(atAddressConflict)+k[1:]] = []byte{}
 		}
 	}
-	want[string(metaFormat)], want[string(metaTombstones)] = number(format), []byte{}
+	want[string(metaFormat)] = number(format)
 	if got[string(metaStateHash)] != nil {
 		want[string(metaStateHash)] = number(print)
 	}

@@ -45,8 +45,6 @@ type Device struct {
 	Created      time.Time // to the millisecond
 	RuleID       string    // by which rules name it; "": none ever has
 	Details
-
-	expiryMark string // see fieldExpired
 }
 
 func deviceRef(k Key) ref { return refOf(kindDevice, k[:]) }
@@ -54,7 +52,7 @@ func deviceRef(k Key) ref { return refOf(kindDevice, k[:]) }
 // claimedDevice builds a Device from its entity, with all addresses that it claims.
 func claimedDevice(key Key, e *entity) Device {
 	d := Device{Key: key, Name: string(e.value(fieldName)), Created: parseTime(string(e.value(fieldCreated))), Enabled: enabled(e)}
-	d.Details, d.RuleID, d.expiryMark = detailsOf(e), ruleIDOf(e), expiryMark(e)
+	d.Details, d.RuleID = detailsOf(e), ruleIDOf(e)
 	if psk := e.value(fieldPSK); len(psk) == len(Key{}) {
 		d.PresharedKey = Key(psk)
 	}
@@ -81,7 +79,7 @@ func deviceOf(r reader, key Key, e *entity) (Device, error) {
 }
 
 // isOff reports whether a field is one by which an administrator disables a device.
-func isOff(field string) bool { return strings.HasPrefix(field, fieldOff) && field != fieldExpired }
+func isOff(field string) bool { return strings.HasPrefix(field, fieldOff) }
 
 func enabled(e *entity) bool {
 	for i := range e.cells {

@@ -47,10 +47,6 @@ type DeviceEdit struct {
 	imported bool // the device keeps its addresses, even if a gateway's host needs one
 }
 
-func (e DeviceEdit) needsLayout() bool {
-	return e.New != nil && (e.New.Exact || len(e.New.Networks) > 0)
-}
-
 // PlanDevices returns the edits that turn the devices in have into those in want, removals first, the others in the
 // order of want. A device is matched by key, then by name, in which case it gets a new key. Errors: *NameError,
 // ErrInvalidKey, *ExistsError for duplicates in want, *AddressError, *DetailError.
@@ -231,11 +227,6 @@ func (s *Store) applyEdits(
 		created, last := s.clock.now(), done+len(some) == len(edits)
 		err := s.update(ctx, func(t *tx) error {
 			t.reserved = scope.addresses
-			if slices.ContainsFunc(some, DeviceEdit.needsLayout) {
-				if err := t.needFormat("a device with exact addresses or networks", ImportFormat); err != nil {
-					return err
-				}
-			}
 			if err := t.setSettings(settings); err != nil {
 				return err
 			}

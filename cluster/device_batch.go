@@ -22,17 +22,11 @@ func (e *BatchError) Error() string { return fmt.Sprintf("device %d: %v", e.Inde
 func (e *BatchError) Unwrap() error { return e.Err }
 
 // ChooseAddresses sets the Addresses that new devices would get now. It writes and reserves nothing. Errors:
-// *OldFormatError, or a *BatchError around an error of AddDevice.
+// a *BatchError around an error of AddDevice.
 func (s *Store) ChooseAddresses(want []DesiredDevice) error {
 	return s.view(func(txn *badger.Txn) error {
 		t := newTx(snapshot{txn}, nil, replicaID{})
-		t.mayWrite = s.mayWrite
 		for i := range want {
-			for name, text := range want[i].Details {
-				if err := t.mayHaveDetail(name, text); err != nil {
-					return err
-				}
-			}
 			if err := t.chooseAddresses(&want[i]); err != nil {
 				return &BatchError{i, err}
 			}
@@ -124,7 +118,7 @@ func (s *Store) applyOverlapping(ctx context.Context, scope editScope, edits []D
 }
 
 // SetDetails writes the given details of devices; "" removes one. Many devices take several transactions. Errors:
-// ErrNotFound (wrapped), *DetailError, *OldFormatError.
+// ErrNotFound (wrapped), *DetailError.
 func (s *Store) SetDetails(ctx context.Context, keys []Key, texts map[string]string) error {
 	return s.updateEach(ctx, keys, func(t *tx, key Key) error {
 		if _, err := t.aliveDevice(key); err != nil {

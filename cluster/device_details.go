@@ -14,9 +14,6 @@ import (
 	"unicode/utf8"
 )
 
-// DetailsFormat is the data format that gave devices their Details.
-const DetailsFormat = 4
-
 // Names of the details, in cells, the audit log and conflicts.
 const (
 	DetailNote      = "note"
@@ -199,11 +196,6 @@ func (t *tx) putDetails(key Key, texts map[string]string) error {
 		if !ok || t.isUnchanged(deviceRef(key), name, []byte(text)) {
 			continue
 		}
-		if len(t.entities[deviceRef(key)].value(name)) == 0 { // a renewal need not wait for an update
-			if err := t.mayHaveDetail(name, text); err != nil {
-				return err
-			}
-		}
 		if name == DetailTags {
 			err = t.putTags(key, Tags(text))
 		} else {
@@ -214,19 +206,4 @@ func (t *tx) putDetails(key Key, texts map[string]string) error {
 		}
 	}
 	return nil
-}
-
-// mayHaveDetail returns an *OldFormatError while a member would ignore a detail, and drop it with a new key.
-func (t *tx) mayHaveDetail(name, text string) error {
-	if text == "" {
-		return nil
-	}
-	format := DetailsFormat
-	switch name {
-	case DetailOwner:
-		format = PeopleFormat
-	case DetailTags:
-		format = NetworksFormat
-	}
-	return t.needFormat(fmt.Sprintf("%q of a device", name), format)
 }

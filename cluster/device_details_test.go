@@ -12,40 +12,20 @@ func setDetail(t *testing.T, s *Store, name, text string) error {
 	return s.SetDetails(t.Context(), []Key{testKey(0)}, map[string]string{name: text})
 }
 
-// An earlier version sees an expired device as disabled, and this one does not.
-func TestExpiryMark(t *testing.T) {
+// An expiry does not disable a device, and DevicesWith finds the devices that have one.
+func TestExpiryInTheStore(t *testing.T) {
 	s, key := withPool(t, openReplica(t, 0), "10.0.0.0/24"), testKey(0)
 	add(t, s, "guest", key)
-	for _, expires := range []string{"2001-01-01T00:00:00Z", "2002-01-01T00:00:00Z", "2999-01-01T00:00:00Z", "2001-01-01T00:00:00Z", ""} {
+	for _, expires := range []string{"2001-01-01T00:00:00Z", "2999-01-01T00:00:00Z", ""} {
 		check(t, setDetail(t, s, DetailExpires, expires))
-		check(t, s.MarkExpired(t.Context(), []Key{key, testKey(1)}))
-		d, stored := must(s.Device(key)), contents(t, s)
-		var view wireDevice
-		check(t, decoder.Unmarshal(stored[string(viewKey(key))], &view))
-		off := slices.ContainsFunc(must(decodeEntity(stored[string(entityKey(deviceRef(key)))])).cells, func(c cell) bool {
-			return strings.HasPrefix(c.field, fieldOff) && c.rank%2 == 1
-		})
-		if want := strings.HasPrefix(expires, "200"); off != want || view.Enabled == want || !d.Enabled || d.NeedsExpiryMark(time.Now()) {
-			t.Errorf("expiry %q: off %v, view %+v, device %+v", expires, off, view, d)
+		if d := must(s.Device(key)); !d.Enabled || d.ExpiredAt(time.Now()) != strings.HasPrefix(expires, "200") {
+			t.Errorf("expiry %q: device %+v", expires, d)
 		}
 		if found := must(s.DevicesWith(DetailExpires)); slices.Contains(found, key) != (expires != "") {
 			t.Errorf("expiry %q: found %v", expires, found)
 		}
 	}
 	sound(t, s)
-}
-
-func TestDetailsWaitForOlderGateways(t *testing.T) {
-	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
-	add(t, s, "guest", testKey(0))
-	check(t, setDetail(t, s, DetailExpires, "2030-01-01T00:00:00Z"))
-	check(t, s.Admit(t.Context(), memberAdmission(1)))
-	check(t, setDetail(t, s, DetailExpires, "2031-01-01T00:00:00Z"))
-	check(t, setDetail(t, s, DetailExpires, ""))
-	var older *OldFormatError
-	if err := setDetail(t, s, DetailExpires, "2030-01-01T00:00:00Z"); !errors.As(err, &older) {
-		t.Errorf("a new expiry beside an older gateway: %v", err)
-	}
 }
 
 // Another gateway can write anything.

@@ -103,11 +103,6 @@ func (t *tx) putDeviceFile(key Key, f DeviceFile) error {
 	if f.Endpoint == "" && (f.ClusterKey == Key{} || t.entities[deviceRef(key)].get(fieldFile) != nil) {
 		return nil
 	}
-	if f.AllowCluster {
-		if err := t.needAllowCluster(); err != nil {
-			return err
-		}
-	}
 	b, err := encoder.Marshal(f)
 	if err != nil {
 		return fmt.Errorf("encode device file: %w", err)
@@ -159,9 +154,4 @@ func checkAllowedIPs(s string) error {
 		return fmt.Errorf("is %q; %w", s, err)
 	}
 	return nil
-}
-
-// needAllowCluster returns an *OldFormatError while a member would write files for all destinations instead.
-func (t *tx) needAllowCluster() error {
-	return t.needFormat(fmt.Sprintf("%q among allowed IPs", allowCluster), NetworksFormat)
 }

@@ -152,12 +152,11 @@ func (t *tx) removeFromIndex(at []byte, key Key) (keyList, error) {
 }
 
 // wireDevice is a Device in CBOR. It is stored besides the cells that it follows from, so that a handshake need not
-// ask who owns an address. It has no Details: earlier versions read and write it, too.
+// ask who owns an address.
 type wireDevice struct {
 	_         struct{} `cbor:",toarray"`
 	Name      string
 	Created   string
-	Enabled   bool // read by earlier versions only
 	PSK       []byte
 	Addresses [][]byte
 }
@@ -188,7 +187,7 @@ func (t *tx) updateView(r ref) error {
 }
 
 func (d Device) encode() ([]byte, error) {
-	w := wireDevice{Name: d.Name, Created: formatTime(d.Created), Enabled: d.Enabled && d.expiryMark == ""}
+	w := wireDevice{Name: d.Name, Created: formatTime(d.Created)}
 	if d.PresharedKey != (Key{}) {
 		w.PSK = d.PresharedKey[:]
 	}
@@ -225,7 +224,7 @@ func readDeviceAndEntity(r snapshot, key Key) (Device, *entity, error) {
 	if err != nil {
 		return Device{}, nil, err
 	}
-	d.Enabled, d.Details, d.RuleID, d.expiryMark = enabled(e), detailsOf(e), ruleIDOf(e), expiryMark(e)
+	d.Enabled, d.Details, d.RuleID = enabled(e), detailsOf(e), ruleIDOf(e)
 	d.Exact, d.Networks = isExact(e), splitPrefixes(e.value(fieldNetworks))
 	if len(w.PSK) == len(Key{}) {
 		d.PresharedKey = Key(w.PSK)

@@ -34,7 +34,6 @@ func (r Received) Max(o Received) Received {
 	return r
 }
 
-// encode puts the reset last: earlier versions read and write only the timestamp.
 func (r Received) encode() []byte { return binary.AppendUvarint(r.Timestamp[:], r.Reset) }
 
 func decodeReceived(b []byte) (r Received) {
@@ -102,7 +101,7 @@ func readTimestamp(r snapshot, k Key) (received Received, err error) {
 	if err != nil {
 		return received, err
 	}
-	e, err := readEntity(r, deviceRef(k)) // earlier versions could not read a wireDevice with the reset
+	e, err := readEntity(r, deviceRef(k))
 	if err != nil {
 		return received, err
 	}

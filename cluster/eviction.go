@@ -105,7 +105,7 @@ func (s *Store) Evict(ctx context.Context, n Node) error {
 }
 
 // EvictAndRotateKeys is Evict with a new key of each kind in the same transaction. The old cluster keys are invalid
-// at once, the old gossip keys when all present members have the new one. For the WireGuard key see KindsToReplace.
+// at once, the old gossip keys when all present members have the new one. Old WireGuard keys stay until retired.
 //
 // The secrets of invalid keys are overwritten afterwards, since they may be too many for one transaction.
 func (s *Store) EvictAndRotateKeys(ctx context.Context, n Node) error {
@@ -119,10 +119,7 @@ func (s *Store) EvictAndRotateKeys(ctx context.Context, n Node) error {
 		if err != nil || len(r.Keys)+len(r.Former) == 0 {
 			return err
 		}
-		kinds, err := s.KindsToReplace(&r, n)
-		if err != nil {
-			return err
-		}
+		kinds := r.KindsToReplace()
 		if _, used, err := readAuthorityKey(t, &v); err != nil {
 			return err
 		} else if used {

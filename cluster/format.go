@@ -13,9 +13,6 @@ import (
 // formats maps a kind to the format that introduced it. Kinds of format 1 are not listed.
 var formats = map[string]int{}
 
-// NetworksFormat is the data format of gateways that carry packets for each other and enforce rules.
-const NetworksFormat = 6
-
 // OldFormatError says that a kind cannot be written yet, because some gateways do not understand it.
 type OldFormatError struct {
 	Kind     string
@@ -33,22 +30,8 @@ func (e *OldFormatError) Hint() string {
 	return "update these gateways first, or remove those that are gone for good"
 }
 
-// WithoutFormat returns the admitted gateways that do not understand a format, according to their entries.
-func WithoutFormat(format int, admitted []Admission, gateways []Gateway) (older []Admission) {
-	understood := map[Node]int{}
-	for _, g := range gateways {
-		understood[g.Node] = g.Format
-	}
-	for _, a := range admitted {
-		if max(1, understood[NodeOf(a.Key)]) < format {
-			older = append(older, a)
-		}
-	}
-	return older
-}
-
 // WithoutFormat returns the admitted gateways that do not understand a format yet.
-func (s *Store) WithoutFormat(format int) ([]Admission, error) {
+func (s *Store) WithoutFormat(format int) (older []Admission, err error) {
 	if format <= 1 {
 		return nil, nil
 	}
@@ -60,27 +43,26 @@ func (s *Store) WithoutFormat(format int) ([]Admission, error) {
 	if err != nil {
 		return nil, err
 	}
-	return WithoutFormat(format, admitted, gateways), nil
+	understood := map[Node]int{}
+	for _, g := range gateways {
+		understood[g.Node] = g.Format
+	}
+	for _, a := range admitted {
+		if understood[NodeOf(a.Key)] < format {
+			older = append(older, a)
+		}
+	}
+	return older, nil
 }
 
-// needFormat returns an *OldFormatError if what a format introduced may not be written yet.
-func (t *tx) needFormat(what string, format int) error {
-	if t.mayWrite == nil || format <= t.understood {
-		return nil
-	}
-	if err := t.mayWrite(what, format); err != nil {
-		return err
-	}
-	t.understood = format
-	return nil
-}
-
-func (s *Store) mayWrite(what string, format int) error {
+// mayWrite returns an *OldFormatError if a kind may not be written yet.
+func (s *Store) mayWrite(kind string) error {
+	format := formats[kind]
 	older, err := s.WithoutFormat(format)
 	if err != nil || len(older) == 0 {
 		return err
 	}
-	e := &OldFormatError{Kind: what, Format: format}
+	e := &OldFormatError{Kind: kind, Format: format}
 	for _, a := range older {
 		e.Gateways = append(e.Gateways, a.Name)
 	}

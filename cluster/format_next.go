@@ -5,7 +5,7 @@ package cluster
 import "context"
 
 // Format is that of a future version with one more kind, to test clusters of mixed versions.
-const Format = 7
+const Format = 2
 
 const kindNext = "next"
 

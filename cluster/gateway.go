@@ -45,8 +45,8 @@ type Gateway struct {
 	Site string // where it stands, such as berlin; "": nowhere in particular
 }
 
-// HasGatewayKey reports whether the gateway answers under its own key. A downgraded one leaves the key in its entry.
-func (g Gateway) HasGatewayKey() bool { return g.WireGuard != Key{} && g.Format >= WireGuardFormat }
+// HasGatewayKey reports whether the gateway answers under its own key.
+func (g Gateway) HasGatewayKey() bool { return g.WireGuard != Key{} }
 
 // gatewayFields converts each field of a Gateway from and to the stored text.
 var gatewayFields = []struct {

@@ -105,27 +105,6 @@ func (t *tx) reindexTombstone(r ref) error {
 	return err
 }
 
-// indexTombstones builds the index in a store that has none.
-func (s *Store) indexTombstones() error {
-	group := overlay{string(metaTombstones): {}}
-	err := s.db.View(func(txn *badger.Txn) error {
-		if b, err := (snapshot{txn}).get(metaTombstones); b != nil || err != nil {
-			group = nil
-			return err
-		}
-		return eachEntity(txn, nil, func(r ref, e *entity) error {
-			if e.isTombstone() {
-				group[string(tombstoneKey(r))] = []byte{}
-			}
-			return nil
-		})
-	})
-	if err != nil {
-		return err
-	}
-	return s.flush(group)
-}
-
 // eachTombstone calls fn for each committed tombstone until it returns false.
 func (s *Store) eachTombstone(fn func(tombstone) bool) error {
 	return s.db.View(func(txn *badger.Txn) error {

@@ -14,8 +14,6 @@ import (
 )
 
 // A grant lets the holder of a secret in. It is stored under the hash of the secret, and revoked by deleting it.
-//
-// Grants need no data format of their own: a gateway that does not know them has no admin port, and only passes them on.
 
 // GrantKind is the kind of a [Grant], and of its entity.
 type GrantKind string

@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"bytes"
-	"errors"
 	"slices"
 	"strings"
 	"testing"
@@ -43,9 +42,6 @@ func TestGrantsOfTheEvicted(t *testing.T) {
 	raised := addGrant(t, a, GrantAPIToken, "raised")
 	addGrant(t, e, GrantAPIToken, "its-token")
 	check(t, a.AddUser(t.Context(), "anna", RoleAdmin, "v"))
-	for i, s := range c.all {
-		check(t, s.PutGateway(t.Context(), Gateway{Node: memberNode(i), Name: "g", Format: Format}))
-	}
 	converge(t, c.all...)
 	check(t, a.Evict(t.Context(), memberNode(2)))
 	addGrant(t, a, GrantLogin, "new-login")
@@ -115,19 +111,12 @@ func TestPurgeGrants(t *testing.T) {
 	}
 }
 
-// One-time codes wait for the format, and show neither in the audit log nor in a conflict. Using one is no conflict.
+// One-time codes show neither in the audit log nor in a conflict. Using one is no conflict.
 func TestTOTPInTheStore(t *testing.T) {
 	c := newCrew(t, 2)
 	a, b := c.all[0], c.all[1]
 	root, one, other := by("root"), "SECRET1", "SECRET2"
 	check(t, a.AddUser(root, "anna", RoleAdmin, "v"))
-	var older *OldFormatError
-	if err := a.ChangeUser(root, "anna", UserChange{TOTP: &one}); !errors.As(err, &older) {
-		t.Errorf("beside an old gateway: %v", err)
-	}
-	for i, s := range c.all {
-		check(t, s.PutGateway(root, Gateway{Node: memberNode(i), Name: "g", Format: Format}))
-	}
 	converge(t, a, b)
 	check(t, a.ChangeUser(root, "anna", UserChange{TOTP: &one}))
 	check(t, b.ChangeUser(root, "anna", UserChange{TOTP: &other}))

@@ -14,10 +14,6 @@ const SettingImport = "import"
 
 const importBegun, importDone = "begun", "done"
 
-// ImportFormat is the data format that brought imported pools and exact addresses. An earlier gateway would take the
-// first address of a prefix, which may be a device's, and give every device an address of both families.
-const ImportFormat = 4
-
 // ErrRetiredKey says that a server's key was this cluster's before, and has ended for good.
 var ErrRetiredKey = errors.New("this cluster has retired the server's key")
 
@@ -96,14 +92,14 @@ func (s *Store) planImport(im *Import) ([]DeviceEdit, error) {
 	for i := range edits {
 		edits[i].imported = true
 	}
-	return edits, errors.Join(err, s.mayWrite("an import", ImportFormat))
+	return edits, err
 }
 
 // Import makes a server this cluster, which must have no devices. That takes several transactions; after a failure
 // the same call finishes it. The key comes first, so that a device which is added meanwhile gets it. The pool comes last,
 // so that no gateway takes the address of a client whose device is not there yet for one that its host needs.
 //
-// Errors: *HasDevicesError, ErrRetiredKey, *OldFormatError, and those of PlanDevices and ApplyDevices.
+// Errors: *HasDevicesError, ErrRetiredKey, and those of PlanDevices and ApplyDevices.
 func (s *Store) Import(ctx context.Context, im *Import) error {
 	if err := s.beginImport(ctx, im); err != nil {
 		return err

@@ -87,7 +87,6 @@ func TestImport(t *testing.T) {
 
 func TestImportRefused(t *testing.T) {
 	var devices *HasDevicesError
-	var older *OldFormatError
 	var address *AddressError
 	for name, x := range map[string]struct {
 		prepare func(*Store, *Import)
@@ -103,10 +102,6 @@ func TestImportRefused(t *testing.T) {
 			must(s.RotateKey(t.Context(), WireGuardKey, false))
 			check(t, s.RetireWireGuardKeys(t.Context(), KeyIDOf(WireGuardKey, im.PrivateKey)))
 		}, func(err error) bool { return errors.Is(err, ErrRetiredKey) }},
-		"an older gateway": {
-			func(s *Store, _ *Import) { check(t, s.Admit(t.Context(), memberAdmission(1))) },
-			func(err error) bool { return errors.As(err, &older) },
-		},
 		"an address twice": {
 			func(_ *Store, im *Import) { im.Devices[1].Addresses = im.Devices[0].Addresses },
 			func(err error) bool { return errors.As(err, &address) },

@@ -11,17 +11,12 @@ import (
 const maxDeletedKeys = 100
 
 // RotateKey creates a key of a kind that replaces all existing ones. urgent and skipped are as in [SharedKey]. It
-// returns a *LimitError if there are MaxKeys keys already, and for a WireGuard key possibly an *OldFormatError.
+// returns a *LimitError if there are MaxKeys keys already.
 func (s *Store) RotateKey(ctx context.Context, kind KeyKind, urgent bool, behind ...Node) (k SharedKey, err error) {
 	err = s.update(ctx, func(t *tx) error {
 		v, r, err := t.keyring()
 		if err != nil {
 			return err
-		}
-		if kind == WireGuardKey {
-			if err := t.needFormat("a new WireGuard key", WireGuardFormat); err != nil {
-				return err
-			}
 		}
 		if n := len(r.Of(kind)); n >= MaxKeys {
 			return &LimitError{What: "number of " + string(kind) + " keys", Got: n + 1, Max: MaxKeys}
@@ -47,11 +42,7 @@ func (s *Store) ReplaceUnsafeKeys(ctx context.Context) (made []SharedKey, err er
 		if err != nil {
 			return err
 		}
-		kinds, err := s.KindsToReplace(&r)
-		if err != nil {
-			return err
-		}
-		made, ended, err = s.replaceKeys(t, &v, &r, kinds...)
+		made, ended, err = s.replaceKeys(t, &v, &r, r.KindsToReplace()...)
 		return err
 	})
 	if err == nil {

@@ -48,7 +48,6 @@ var (
 	metaStateHash         = []byte("mprint")   // exclusive or of the hashes of all cells
 	metaDevices           = []byte("mdevices") // number of devices
 	metaConflicts         = []byte("mconflicts")
-	metaTombstones        = []byte("mmarkers") // the index of tombstones exists
 	metaRestored          = []byte("mforeign") // the cells came from a backup, see fullsync.go
 	metaAdmissionsVersion = []byte("mepoch")   // raised when an admission changes
 )

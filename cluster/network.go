@@ -14,8 +14,6 @@ import (
 // changes cannot be merged into a network that nobody has checked.
 const KindNetwork = "network"
 
-func init() { formats[KindNetwork] = NetworksFormat }
-
 // Network is a named range of addresses behind gateways.
 type Network struct {
 	Name     string

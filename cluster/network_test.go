@@ -18,21 +18,8 @@ func testNetwork(name, prefixes string, via ...int) Network {
 	return n
 }
 
-func newNetworkCrew(t *testing.T, n int) *crew {
-	c := newCrew(t, n)
-	var old *OldFormatError
-	if err := c.all[0].AddNetwork(t.Context(), testNetwork("early", "10.9.0.0/24", 0)); !errors.As(err, &old) {
-		t.Fatalf("before all understand networks: %v", err)
-	}
-	for _, s := range c.all {
-		check(t, s.PutGateway(t.Context(), Gateway{Node: s.node, Format: Format}))
-	}
-	converge(t, c.all...)
-	return c
-}
-
 func TestNetworkRefused(t *testing.T) {
-	s := newNetworkCrew(t, 1).all[0]
+	s := newCrew(t, 1).all[0]
 	check(t, s.AddNetwork(t.Context(), testNetwork("servers", "10.99.0.0/24 fd99::/64", 0)))
 	for prefixes, want := range map[string]string{
 		"10.99.0.128/25":          `overlaps network "servers" (10.99.0.0/24)`,
@@ -68,7 +55,7 @@ func TestNetworkRefused(t *testing.T) {
 }
 
 func TestNetworkViaFormerGateway(t *testing.T) {
-	c := newNetworkCrew(t, 2)
+	c := newCrew(t, 2)
 	check(t, c.all[1].Leave(t.Context()))
 	converge(t, c.all...)
 	if err := c.all[0].AddNetwork(t.Context(), testNetwork("n", "10.99.0.0/24", 0, 1)); !errors.As(err, new(*NetworkError)) {
@@ -77,7 +64,7 @@ func TestNetworkViaFormerGateway(t *testing.T) {
 }
 
 func TestNetworksAfterPartition(t *testing.T) {
-	c := newNetworkCrew(t, 3)
+	c := newCrew(t, 3)
 	a, b := c.all[0], c.all[1]
 	check(t, a.AddNetwork(t.Context(), testNetwork("z-first", "10.99.0.0/24", 0, 2)))
 	check(t, a.AddNetwork(t.Context(), testNetwork("same", "10.1.0.0/24", 0)))

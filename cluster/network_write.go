@@ -88,8 +88,7 @@ func (n Network) check() error {
 	return checkName(n.Name)
 }
 
-// AddNetwork adds a network. Errors: *ExistsError with the field "network", *NameError, *NetworkError, *LimitError,
-// *OldFormatError.
+// AddNetwork adds a network. Errors: *ExistsError with the field "network", *NameError, *NetworkError, *LimitError.
 func (s *Store) AddNetwork(ctx context.Context, n Network) error {
 	return s.update(ctx, func(t *tx) error {
 		if _, err := t.network(n.Name); !errors.Is(err, ErrNotFound) {

@@ -127,7 +127,7 @@ func (s *Store) Preferences() (Preferences, error) {
 }
 
 // EditPreferences stores what edit makes of the preferences, in one transaction. edit may be called several times and must
-// not do anything else. It may fail with an *OldFormatError or a *LimitError.
+// not do anything else. It may fail with a *LimitError.
 func (s *Store) EditPreferences(ctx context.Context, edit func(Preferences) Preferences) error {
 	return s.update(ctx, func(t *tx) error {
 		text, _, err := readSetting(t, SettingPreferences)
@@ -156,10 +156,4 @@ func (s *Store) Members() ([]Gateway, error) {
 	return filter(gateways, func(g Gateway) bool {
 		return slices.ContainsFunc(admitted, func(a Admission) bool { return NodeOf(a.Key) == g.Node })
 	}), cmp.Or(err, err2)
-}
-
-// SitesCount reports whether all members know of sites. Until then they count nowhere, for all gateways must come to the
-// same successors.
-func SitesCount(members []Gateway) bool {
-	return !slices.ContainsFunc(members, func(g Gateway) bool { return g.Format < NetworksFormat })
 }

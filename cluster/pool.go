@@ -17,7 +17,6 @@ import (
 const (
 	fieldPrefix = "prefix " // followed by the prefix
 	maxPrefixes = 64
-	poolFormat  = 2 // gateways of an earlier data format route only the value, as it was at their start
 )
 
 // Pool is where the addresses of devices come from.
@@ -227,7 +226,7 @@ func poolOf(r reader, e *entity) (p Pool, err error) {
 	return p.withImported().With(current), nil
 }
 
-// growPool keeps the prefixes before the setting "pool" gets a new value. Errors: *PoolError, *OldFormatError.
+// growPool keeps the prefixes before the setting "pool" gets a new value. Errors: *PoolError.
 func (t *tx) growPool(value string) error {
 	was, err := t.pool()
 	if errors.Is(err, ErrNoPool) {
@@ -256,9 +255,6 @@ func (t *tx) growPool(value string) error {
 			return err
 		}
 	}
-	if err := t.needFormat("a change of the pool", poolFormat); err != nil {
-		return err
-	}
 	r := settingRef(SettingPool)
 	for _, text := range []string{was.Prefixes[0].String(), prefix.String()} {
 		if t.isUnchanged(r, fieldPrefix+text, []byte(text)) {
@@ -270,6 +266,3 @@ func (t *tx) growPool(value string) error {
 	}
 	return nil
 }
-
-// WithoutPrefixes returns the admitted gateways whose version routes only one prefix of the pool.
-func (s *Store) WithoutPrefixes() ([]Admission, error) { return s.WithoutFormat(poolFormat) }

@@ -178,11 +178,8 @@ func FitMTU(mtu int) (value, note string) {
 	return strconv.Itoa(max(mtu, minGatewayMTU)), note
 }
 
-// installPool makes the result of [Pool.Fit] the pool of a cluster without devices. Errors: *OldFormatError, ErrNoPool.
+// installPool makes the result of [Pool.Fit] the pool of a cluster without devices. Errors: ErrNoPool.
 func (t *tx) installPool(p Pool) error {
-	if err := t.needFormat("an imported pool", ImportFormat); err != nil {
-		return err
-	}
 	was, err := t.pool()
 	if err != nil {
 		return err

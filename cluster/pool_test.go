@@ -87,17 +87,6 @@ func TestPoolPrefixesOverlap(t *testing.T) {
 	}
 }
 
-func TestPoolWaitsForOlderGateways(t *testing.T) {
-	s, member := withPool(t, openReplica(t, 0), "10.0.0.0/24"), memberAdmission(1)
-	check(t, s.Admit(t.Context(), member))
-	var older *OldFormatError
-	if err := setPool(t, s, "10.0.1.0/24"); !errors.As(err, &older) {
-		t.Errorf("changed while a gateway would not follow: %v", err)
-	}
-	check(t, s.PutGateway(t.Context(), Gateway{Node: NodeOf(member.Key), Format: Format}))
-	check(t, setPool(t, s, "10.0.1.0/24"))
-}
-
 func TestPoolSparesReservedAddresses(t *testing.T) {
 	member := memberAdmission(1)
 	a, b := withPool(t, openReplica(t, 0), "10.0.0.0/29"), open(t, Config{Node: NodeOf(member.Key)})

@@ -12,8 +12,7 @@ import (
 )
 
 // A removal is a field of an admission, named after the gateway that removed. It is Leave on behalf of a gateway that is
-// gone. Unlike an eviction it casts no doubt on keys, passwords, or anything that the gateway wrote. Earlier versions
-// forward the field and go on counting the gateway as a member that is away.
+// gone. Unlike an eviction it casts no doubt on keys, passwords, or anything that the gateway wrote.
 
 // isRemoval reports whether a cell of an admission is a removal.
 func (c *cell) isRemoval() bool {

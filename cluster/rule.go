@@ -13,7 +13,7 @@ import (
 	"github.com/dgraph-io/badger/v4"
 )
 
-// Ref.Kind of rules and of expectations. They are not in formats: one can be removed whatever the other gateways understand.
+// Ref.Kind of rules and of expectations.
 const (
 	KindRule        = "rule"
 	KindExpectation = "expectation"
@@ -110,11 +110,6 @@ type Rulebook struct {
 	Unreadable          []string // IDs of those that this version cannot read; they allow nothing
 }
 
-// Restricts reports whether a gateway that enforces nothing would let pass more than an administrator wants.
-func (b Rulebook) Restricts() bool {
-	return len(b.Rules) > 0 || b.Devices == Deny || b.Networks == Deny
-}
-
 // Rulebook returns defaults, rules and expectations of one committed state.
 func (s *Store) Rulebook() (b Rulebook, err error) {
 	created := map[string]uint64{}
@@ -190,7 +185,7 @@ func (b Rulebook) With(c RuleChange) Rulebook {
 }
 
 // ChangeRules makes a change. A large one takes several transactions, in an order in which no flow stops that is allowed
-// before and after. Errors: *OldFormatError, ErrNotFound (wrapped) for a device.
+// before and after. Errors: ErrNotFound (wrapped) for a device.
 func (s *Store) ChangeRules(ctx context.Context, c RuleChange) error {
 	const perWrite = 32 // fits with the longest ends and notes, and their audit records
 	var steps []func(*tx) error
@@ -237,7 +232,7 @@ func (t *tx) putRule(r Rule) error {
 	}
 	at := refOf(r.kind(), id)
 	e, err := t.entity(at)
-	if err = cmp.Or(err, t.needFormat("a rule", NetworksFormat)); err != nil {
+	if err != nil {
 		return err
 	}
 	if !e.alive() {

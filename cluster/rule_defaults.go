@@ -67,11 +67,6 @@ func (t *tx) putDefaults(set Defaults) error {
 	if is.AsBefore() {
 		return nil
 	}
-	if was.AsBefore() || is.Devices == Deny && was.Devices != Deny || is.Networks == Deny && was.Networks != Deny {
-		if err := t.needFormat("a default", NetworksFormat); err != nil {
-			return err
-		}
-	}
 	return cmp.Or(t.putDefault(settingDefaultDevices, is.Devices), t.putDefault(settingDefaultNetworks, is.Networks))
 }
 

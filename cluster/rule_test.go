@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"errors"
 	"reflect"
 	"testing"
 )
@@ -108,12 +107,6 @@ func TestRulesBesideOtherVersions(t *testing.T) {
 	check(t, s.ChangeRules(ctx, RuleChange{Put: []Rule{old, narrowed}}))
 	id := must(ParseNode(narrowed.ID))
 	check(t, s.update(ctx, func(t *tx) error { return t.put(refOf(KindRule, id[:]), "until", []byte("noon")) }))
-	check(t, s.Admit(ctx, memberAdmission(1)))
-	for _, c := range []RuleChange{{Put: []Rule{allowAll("tag:c")}}, {Defaults: Defaults{Devices: Deny}}} {
-		if err := s.ChangeRules(ctx, c); !errors.As(err, new(*OldFormatError)) {
-			t.Errorf("%+v beside an older gateway: %v", c, err)
-		}
-	}
 	check(t, s.ChangeRules(ctx, RuleChange{Remove: []string{old.ID}}))
 	if b := must(s.Rulebook()); len(b.Rules) != 0 || len(b.Unreadable) != 1 {
 		t.Errorf("%+v", b)

@@ -219,8 +219,7 @@ func readSetting(r reader, name string) ([]byte, bool, error) {
 }
 
 // SetSettings writes all given settings in one transaction, except those that are unchanged. Names have 1 to 128
-// bytes, values at most MaxValue, all together at most 192 KiB. A change of the pool may fail with a *PoolError or an
-// *OldFormatError.
+// bytes, values at most MaxValue, all together at most 192 KiB. A change of the pool may fail with a *PoolError.
 func (s *Store) SetSettings(ctx context.Context, values map[string][]byte) error {
 	for name := range values {
 		if err := checkLength("setting name", len(name), maxID); err != nil {
@@ -249,21 +248,6 @@ func (t *tx) setSettings(values map[string][]byte) error {
 		}
 		if e.get(fieldValue) != nil && t.isUnchanged(settingRef(name), fieldValue, values[name]) {
 			continue
-		}
-		if name == SettingDeviceAllowedIPs && slices.Contains(splitList(string(values[name])), allowCluster) {
-			if err := t.needAllowCluster(); err != nil {
-				return err
-			}
-		}
-		if name == SettingPolicy || name == SettingPreferences {
-			if err := t.needFormat("a policy", NetworksFormat); err != nil {
-				return err
-			}
-		}
-		if name == SettingDNS && string(values[name]) == "on" { // at an older gateway a device would have no resolver
-			if err := t.needFormat("the name server inside the tunnel", NetworksFormat); err != nil {
-				return err
-			}
 		}
 		if name == SettingPool {
 			if err := t.growPool(string(values[name])); err != nil {

@@ -19,8 +19,8 @@ import (
 	"gatemesh/cluster/disk"
 )
 
-// format is the version of the key layout in Badger, see layout.go.
-const format = 1
+// format is the version of the key layout in Badger, see layout.go. Version 1 was never released.
+const format = 2
 
 // Config configures a store.
 type Config struct {
@@ -186,9 +186,6 @@ func (s *Store) load(now func() time.Time) error {
 		if err := s.flush(overlay{string(metaFormat): number(format)}); err != nil {
 			return fmt.Errorf("open store %s: %w", s.dir, err)
 		}
-	}
-	if err := s.indexTombstones(); err != nil {
-		return fmt.Errorf("open store %s: %w", s.dir, err)
 	}
 	if err := s.loadBranches(); err != nil {
 		return fmt.Errorf("open store %s: %w", s.dir, err)

@@ -17,10 +17,9 @@ type tx struct {
 	time    uint64 // hybrid time of local writes
 	// Cells stamped later are held back, see clockskew.go.
 	futureLimit uint64
-	stampLimit  uint64                              // of local writes; lower after the wall clock was set back
-	mayWrite    func(what string, format int) error // checks the data format; nil: allowed
-	branches    *branchTable                        // as committed; nil: unknown
-	understood  int                                 // the newest format that mayWrite has allowed
+	stampLimit  uint64                  // of local writes; lower after the wall clock was set back
+	mayWrite    func(kind string) error // checks the data format; nil: allowed
+	branches    *branchTable            // as committed; nil: unknown
 
 	seq         uint64          // of local writes; 0 before the first
 	written     int             // bytes of local cells
@@ -204,8 +203,10 @@ func (t *tx) write(r ref, c cell) error {
 	if len(c.value) > MaxValue || len(r.id()) > maxID || len(c.field) > maxField {
 		return fmt.Errorf("%s %s: value %w: at most %d bytes", r.kind(), c.field, ErrTooLarge, MaxValue)
 	}
-	if err := t.needFormat(r.kind(), formats[r.kind()]); err != nil {
-		return err
+	if t.mayWrite != nil {
+		if err := t.mayWrite(r.kind()); err != nil {
+			return err
+		}
 	}
 	e, err := t.entity(r)
 	if err != nil {

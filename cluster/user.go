@@ -25,9 +25,6 @@ const (
 	maxVerifier = 255 // bytes
 )
 
-// PeopleFormat is the data format that gave users one-time codes, and devices an owner.
-const PeopleFormat = 5
-
 // ErrCodeUsed says that a one-time code was used before.
 var ErrCodeUsed = errors.New("code was used before")
 
@@ -102,7 +99,7 @@ type UserChange struct {
 	By GrantID
 }
 
-// ChangeUser returns an *OldFormatError, or an error that wraps ErrNotFound, also if c.By has ended.
+// ChangeUser returns an error that wraps ErrNotFound, also if c.By has ended.
 func (s *Store) ChangeUser(ctx context.Context, name string, c UserChange) error {
 	for _, text := range []*string{c.Role, c.Verifier, c.TOTP} {
 		if text != nil && len(*text) > maxVerifier {
@@ -134,11 +131,6 @@ func (s *Store) ChangeUser(ctx context.Context, name string, c UserChange) error
 func (t *tx) changeUser(r ref, e *entity, c UserChange) error {
 	if c.Role != nil {
 		if err := t.put(r, fieldRole, []byte(*c.Role)); err != nil {
-			return err
-		}
-	}
-	if c.TOTP != nil && *c.TOTP != "" {
-		if err := t.needFormat("a one-time code", PeopleFormat); err != nil {
 			return err
 		}
 	}

@@ -14,9 +14,6 @@ import (
 const WireGuardKey KeyKind = "wireguard"
 
 const (
-	// WireGuardFormat is the data format from which on gateways know more than the first WireGuard key.
-	WireGuardFormat = 3
-
 	// maxWireGuardKeys limits how many are read. Only evictions and healed partitions lead beyond MaxKeys.
 	maxWireGuardKeys = 4 * MaxKeys
 
@@ -63,13 +60,10 @@ func (s *Store) WireGuardKeys() (keys WireGuardKeys, err error) {
 	return keys, nil
 }
 
-// RetireWireGuardKeys ends keys for good and deletes their secrets. It skips those that are not valid. Errors:
-// ErrCurrentKey, *OldFormatError.
+// RetireWireGuardKeys ends keys for good and deletes their secrets. It skips those that are not valid. It may fail with
+// ErrCurrentKey.
 func (s *Store) RetireWireGuardKeys(ctx context.Context, ids ...KeyID) error {
 	return s.update(ctx, func(t *tx) error {
-		if err := t.needFormat("retiring a WireGuard key", WireGuardFormat); err != nil {
-			return err
-		}
 		_, r, err := t.keyring()
 		if err != nil {
 			return err
@@ -82,19 +76,14 @@ func (s *Store) RetireWireGuardKeys(ctx context.Context, ids ...KeyID) error {
 	})
 }
 
-// KindsToReplace returns the kinds without a safe key. The WireGuard key is among them only once all members, other than
-// those that are being evicted, could answer under a new one.
-func (s *Store) KindsToReplace(r *Keyring, evicted ...Node) ([]KeyKind, error) {
+// KindsToReplace returns the kinds without a safe key. The WireGuard key is among them only if the cluster has had one.
+func (r *Keyring) KindsToReplace() []KeyKind {
 	kinds := r.UnsafeKinds()
 	exists := len(r.Of(WireGuardKey)) > 0 || slices.Contains(slices.Collect(maps.Values(r.Former)), WireGuardKey)
-	if !exists || r.HasSafeKey(WireGuardKey) {
-		return kinds, nil
+	if exists && !r.HasSafeKey(WireGuardKey) {
+		kinds = append(kinds, WireGuardKey)
 	}
-	older, err := s.WithoutFormat(WireGuardFormat)
-	if err != nil || slices.ContainsFunc(older, func(a Admission) bool { return !slices.Contains(evicted, NodeOf(a.Key)) }) {
-		return kinds, err
-	}
-	return append(kinds, WireGuardKey), nil
+	return kinds
 }
 
 // SetKeysInUse records with which public key of the cluster each device has made a handshake. It skips devices that are

@@ -10,13 +10,10 @@ import (
 	"testing"
 )
 
-// wireGuardCrew returns members with all first keys, which understand these data formats.
-func wireGuardCrew(t *testing.T, formats ...int) []*Store {
-	c := newCrew(t, len(formats))
+// wireGuardCrew returns n members with all first keys.
+func wireGuardCrew(t *testing.T, n int) []*Store {
+	c := newCrew(t, n)
 	check(t, c.all[0].SetSettings(t.Context(), map[string][]byte{"wireguard": slices.Repeat([]byte{3}, 32)}))
-	for i, s := range c.all {
-		check(t, s.PutGateway(t.Context(), Gateway{Node: s.node, Format: formats[i]}))
-	}
 	c.keyed()
 	return c.all
 }
@@ -31,7 +28,7 @@ func wireGuardKeys(t *testing.T, s *Store) WireGuardKeys {
 // However rotations, retirements, merges and restores interleave, all members end with the keys that were made and not
 // retired, in the same order, and with no secret of another.
 func TestWireGuardKeysConverge(t *testing.T) {
-	all, rnd := wireGuardCrew(t, Format, Format, Format), rand.New(rand.NewPCG(1, 2))
+	all, rnd := wireGuardCrew(t, 3), rand.New(rand.NewPCG(1, 2))
 	var backup bytes.Buffer
 	_, err := all[0].Backup(&backup, Backup{})
 	check(t, err)
@@ -78,7 +75,7 @@ func TestWireGuardKeysConverge(t *testing.T) {
 
 // Each side of a partition evicts a gateway of the other, and an evicted one makes keys. All stay valid, none is safe.
 func TestWireGuardKeysAfterConcurrentEvictions(t *testing.T) {
-	all := wireGuardCrew(t, Format, Format, Format, Format)
+	all := wireGuardCrew(t, 4)
 	check(t, all[0].EvictAndRotateKeys(t.Context(), memberNode(3)))
 	check(t, all[1].EvictAndRotateKeys(t.Context(), memberNode(2)))
 	for range 2 {
@@ -96,25 +93,11 @@ func TestWireGuardKeysAfterConcurrentEvictions(t *testing.T) {
 	}
 }
 
-func TestWireGuardKeyWaitsForOlderGateways(t *testing.T) {
-	s := wireGuardCrew(t, Format, 2, 2)[0]
-	var older *OldFormatError
-	if _, err := s.RotateKey(t.Context(), WireGuardKey, false); !errors.As(err, &older) {
-		t.Errorf("rotate: %v", err)
-	}
-	for i := 1; i <= 2; i++ {
-		check(t, s.EvictAndRotateKeys(t.Context(), memberNode(i)))
-		if n := len(wireGuardKeys(t, s)); n != i || !ring(t, s).HasSafeKey(JoinKey) {
-			t.Errorf("%d keys after %d of 2 older gateways were evicted", n, i)
-		}
-	}
-}
-
 // A member that catches up is still linked to the evicted gateway, and passes on each part. So it must not get a new key
 // before the eviction, whichever of their writers comes first in a delta.
 func TestKeysArriveAfterEvictions(t *testing.T) {
 	for first := range 2 {
-		all := wireGuardCrew(t, Format, Format, Format, Format)
+		all := wireGuardCrew(t, 4)
 		evicts, rotates, behind := all[first], all[1-first], all[2]
 		check(t, evicts.EvictAndRotateKeys(t.Context(), memberNode(3)))
 		converge(t, evicts, rotates)

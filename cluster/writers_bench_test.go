@@ -13,7 +13,7 @@ import (
 )
 
 // BenchmarkWriters says how many times as much 128 writers get done as a single one, in rounds that alternate. That
-// depends on the disk, so it also says how long a bare fsync takes. The file runs in earlier versions, too.
+// depends on the disk, so it also says how long a bare fsync takes.
 func BenchmarkWriters(b *testing.B) {
 	var fsyncs, ones, manys, ratios []float64
 	for b.Loop() {

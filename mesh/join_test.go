@@ -137,7 +137,7 @@ func TestOtherClustersDoNotMix(t *testing.T) {
 func joining(n *meshtest.Network, name string, i int) (mesh.JoinConfig, *history) {
 	s := newHistory(name)
 	return mesh.JoinConfig{
-		Key: key(name), Credential: mesh.Credential{Secret: [32]byte{3}}, Name: name, Version: "v7",
+		Key: key(name), Credential: mesh.Credential{Secret: [32]byte{3}}, Name: name, Version: "v7", Format: 3,
 		Network: n.Host(meshtest.Addr(i)), State: s, Log: testLog(name),
 	}, s
 }
@@ -163,7 +163,7 @@ func TestJoin(t *testing.T) {
 		if !equal(state, a.state) {
 			t.Error("the state is not whole")
 		}
-		if came.Name != "b" || came.Version != "v7" || came.Addr.Addr() != meshtest.Addr(2) ||
+		if came.Name != "b" || came.Version != "v7" || came.Format != 3 || came.Addr.Addr() != meshtest.Addr(2) ||
 			!came.Key.Equal(key("b").Public()) {
 			t.Errorf("newcomer %+v", came)
 		}

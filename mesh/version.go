@@ -3,7 +3,8 @@ package mesh
 import "fmt"
 
 // protoMin is the oldest version of the protocol that this program speaks, protoMax the newest.
-const protoMin = 1
+// Version 1 was never released.
+const protoMin = 2
 
 // Protocol returns the versions of the protocol that this program speaks.
 func Protocol() (oldest, newest uint) { return protoMin, protoMax }

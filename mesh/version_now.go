@@ -2,4 +2,4 @@
 
 package mesh
 
-const protoMax = 1
+const protoMax = 2

@@ -103,7 +103,7 @@ func TestGatewayAdd(t *testing.T) {
 		if err != nil || s.ID != r.ID || s.Devices != 1 || s.ID == where.Fingerprint {
 			t.Errorf("%+v, %v; want id %s", s, err, r.ID)
 		}
-		for name, dir := range map[string]bool{"store": true, "node.key": false, "claim-code": false} {
+		for name, dir := range map[string]bool{"store": true, "node.key": false, "adoption-code": false} {
 			if st, err := os.Stat(filepath.Join(r.Saved, name)); err != nil || st.IsDir() != dir {
 				t.Errorf("saved %s: %v", name, err)
 			}

@@ -63,6 +63,8 @@ type Config struct {
 
 	// Import is a server that the cluster becomes before any device is answered, unless it has before; nil: none.
 	Import *api.WireGuardServer
+	// ForgetEviction starts a gateway that stopped because members said that it was evicted. If they are right, it stops again.
+	ForgetEviction bool
 	// OpenFirewall permits rules in the host's firewall that let the packets of devices be forwarded.
 	OpenFirewall bool
 	// MeshPublic is the host:port at which other gateways reach Mesh through a port forward; "": there is none.

@@ -219,8 +219,8 @@ func TestJoinIsNotFinishedByADuplicate(t *testing.T) {
 		x.Start(at(a), func(cfg *node.Config) { cfg.Network = &shortNet{Network: cfg.Network, bytes: 300 << 10} })
 		time.Sleep(5 * time.Second)
 		x.Stop()
-		b, err := os.ReadFile(filepath.Join(x.Dir(), "joining.json"))
-		if err != nil || !strings.Contains(string(b), `"cluster":"`) {
+		b, err := os.ReadFile(filepath.Join(x.Dir(), "state.json"))
+		if err != nil || !strings.Contains(string(b), `"cluster": "`) {
 			t.Fatalf("the note: %s, %v", b, err)
 		}
 		x.Start(at(c))

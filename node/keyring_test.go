@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -241,10 +239,7 @@ func TestEvict(t *testing.T) {
 		ended()
 		c.Start()
 		ended()
-		if err := os.Remove(filepath.Join(c.Dir(), "evicted.json")); err != nil && !errors.Is(err, os.ErrNotExist) {
-			t.Error(err)
-		}
-		c.Start(func(cfg *node.Config) { cfg.Join = b.Addr.String() })
+		c.Start(func(cfg *node.Config) { cfg.Join, cfg.ForgetEviction = b.Addr.String(), true })
 		ended()
 		if !gone() {
 			t.Error("it is back")

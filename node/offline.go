@@ -23,6 +23,9 @@ func CheckOffline(cfg Config) ([]api.Check, error) {
 		return nil, err
 	}
 	all := []api.Check{service.CheckDirectory(cfg.Data)}
+	if e, ok := errors.AsType[*api.Error](checkData(cfg.Data)); ok && all[0].Result == api.OK {
+		all[0].Result, all[0].Text, all[0].Hint = api.Fail, e.Message, e.Hint
+	}
 	if free, total, err := cluster.MeasureDisk(existingParent(cfg.Data)); err == nil {
 		c := api.Check{Name: "disk", Result: api.OK, Text: fmt.Sprintf("%d MB free", free/1e6)}
 		if needed := cluster.MinFreeDisk(total); free < needed {
@@ -56,7 +59,7 @@ func existingParent(dir string) string {
 	}
 }
 
-// Compatibility returns the protocol versions that this program speaks, such as "1-2", and the newest data format that
+// Compatibility returns the protocol versions that this program speaks, such as "2-3", and the newest data format that
 // it understands.
 func Compatibility() (protocol string, format int) { return service.Compatibility() }
 

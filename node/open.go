@@ -17,14 +17,25 @@ import (
 
 // open opens the data directory, and carries out a reset that was scheduled before the last stop.
 func (n *Node) open() (err error) {
-	if err := os.MkdirAll(n.cfg.Data, 0o700); err != nil {
+	if err := checkData(n.cfg.Data); err != nil {
+		return err
+	}
+	if err := datadir.Create(n.cfg.Data); err != nil {
 		return unwritable(err)
 	}
 	if err := n.openStore(); err != nil {
 		return err
 	}
-	if n.dir, err = datadir.Open(n.cfg.Data); err != nil || n.dir.State().Reset == nil {
+	if n.dir, err = datadir.Open(n.cfg.Data); err != nil {
 		return err
+	}
+	if n.cfg.ForgetEviction {
+		if err := n.dir.Apply(datadir.ForgetEviction); err != nil {
+			return unwritable(err)
+		}
+	}
+	if n.dir.State().Reset == nil {
+		return nil
 	}
 	if err := n.store.Close(); err != nil {
 		return fmt.Errorf("close store: %w", err)
@@ -34,6 +45,25 @@ func (n *Node) open() (err error) {
 	}
 	return n.openStore()
 }
+
+// checkData returns why this version cannot use a data directory, with a hint. It changes nothing.
+func checkData(dir string) error {
+	var path *fs.PathError
+	switch err := datadir.Check(dir); {
+	case err == nil:
+		return nil
+	case errors.Is(err, datadir.ErrOlderBuild):
+		return api.Hintf("nothing was changed; move the directory away, or name an empty one with --data",
+			"data directory %s was %w", dir, err)
+	case errors.As(err, &path):
+		return unwritable(err)
+	default:
+		return api.Hintf(damageHint, "data directory %s: %w", dir, err)
+	}
+}
+
+const damageHint = "nothing was changed; put back a backup, or move the directory away and start with an empty one " +
+	"and --key or --join: the other gateways have the rest"
 
 // openStore opens the store for the key that the directory holds.
 func (n *Node) openStore() (err error) {
@@ -82,8 +112,7 @@ func (n *Node) explainStore(err error) error {
 	case errors.Is(err, fs.ErrPermission):
 		return unwritable(err)
 	case errors.As(err, &damage):
-		return api.Hintf("nothing was changed; put back a backup, or move the directory away and start with an empty one "+
-			"and --key or --join: the other gateways have the rest", "%w", err)
+		return api.Hintf(damageHint, "%w", err)
 	case errors.As(err, &path):
 		return unwritable(err)
 	}

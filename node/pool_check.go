@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"slices"
 
-	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/vpn/tun"
 )
@@ -44,25 +43,9 @@ func (r *poolRouter) diagnose(failure error) api.Check {
 				"device %q has no IPv4 through this gateway: its address collides with this host's %s", name, u)
 		}
 	}
-	if len(r.pool.Prefixes) > 1 {
-		if older := r.olderGateway(); older != "" {
-			return problem("update that gateway", "gateway %s is of an older version and routes only one prefix of the pool", older)
-		}
-	}
 	c := api.Check{Name: "pool", Result: api.OK, Text: "takes no address from this host"}
 	if len(r.plan.outside) > 0 {
 		c.Text = "kept outside the tunnel and given to no device: " + nameUses(r.plan.outside)
 	}
 	return c
-}
-
-// olderGateway returns the name of one that joined or was downgraded after the pool had grown, or "".
-func (r *poolRouter) olderGateway() string {
-	older, _ := r.store.WithoutPrefixes() // doctor's check of versions reports an error
-	for _, a := range older {
-		if g, err := r.store.Gateway(cluster.NodeOf(a.Key)); err == nil { // else it has not said its version yet
-			return g.Name
-		}
-	}
-	return ""
 }

@@ -8,7 +8,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 )
@@ -25,7 +24,7 @@ func TestRelayedGateways(t *testing.T) {
 			t.Errorf("status names no relay: %v, %v", status.Problems, err)
 		}
 
-		x := newcomer{ed25519.NewKeyFromSeed(make([]byte, 32)), w.Net.Host(w.Gateway(10, "").Addr), cluster.Format}
+		x := newcomer{ed25519.NewKeyFromSeed(make([]byte, 32)), w.Net.Host(w.Gateway(10, "").Addr)}
 		token := mintToken(t, a, api.NewToken{})
 		time.Sleep(time.Second)
 		if err := x.join(token, b, idOf(t, b)); err != nil {

@@ -1,14 +1,11 @@
 package node_test
 
 import (
-	"crypto/ed25519"
 	"net/netip"
 	"strings"
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
-	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 )
@@ -80,25 +77,6 @@ func TestRules(t *testing.T) {
 			}
 			return n == 2
 		})
-	})
-
-	withFleet(t, "a gateway that enforces none cannot join", 1, 0, func(f *fleet) {
-		g := f.gateways[0]
-		_, key, _ := ed25519.GenerateKey(nil)
-		join := func() error {
-			_, _, err := mesh.Join(f.t.Context(), mesh.JoinConfig{
-				Key: key, Credential: mintToken(f.t, g, api.NewToken{}).Credential(idOf(f.t, g)), Name: "old",
-				Network: f.Net.Host(netip.MustParseAddr("192.0.2.77")), Format: cluster.NetworksFormat - 1,
-			}, netip.AddrPortFrom(g.Addr, 7946))
-			return err
-		}
-		if err := join(); err == nil || !strings.Contains(err.Error(), "too old to enforce") {
-			f.t.Errorf("a new cluster: %v", err)
-		}
-		f.changeRules(g, api.RuleChange{Defaults: api.RuleDefaults{Devices: api.Allow}})
-		if err := join(); err != nil {
-			f.t.Errorf("a cluster that allows all: %v", err)
-		}
 	})
 
 	withFleet(t, "who would lock themselves out is warned", 1, 1, func(f *fleet) {

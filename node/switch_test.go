@@ -153,14 +153,14 @@ func TestJoinClusterInterrupted(t *testing.T) {
 	}
 	// The gateway dies before the member has answered: its disk is put back to what it was then.
 	crash := func(f *fleet, x *nodetest.Gateway, j api.Join) {
-		path, asking := x.Dir()+"/reset.json", false
+		path, asking := x.Dir()+"/state.json", false
 		var reset []byte
 		asked, giveUp := context.WithCancel(ctx)
 		defer giveUp()
 		x.Stop()
 		x.Start(func(c *node.Config) {
 			c.Key, c.Network = nil, watched{c.Network, func() {
-				if b, err := os.ReadFile(path); asking && err == nil {
+				if b, err := os.ReadFile(path); asking && err == nil && strings.Contains(string(b), `"resetting"`) {
 					reset = b
 					giveUp()
 				}

@@ -41,9 +41,8 @@ func mintToken(t *testing.T, g *nodetest.Gateway, want api.NewToken) membership.
 
 // newcomer joins as a gateway does, but stores nothing.
 type newcomer struct {
-	key    ed25519.PrivateKey
-	net    mesh.Network
-	format int // of data; 0: it names none
+	key ed25519.PrivateKey
+	net mesh.Network
 }
 
 // join asks the gateway at addr, whose node is member.
@@ -51,7 +50,7 @@ func (x newcomer) join(token membership.JoinToken, at *nodetest.Gateway, member 
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
 	_, _, err := mesh.Join(ctx, mesh.JoinConfig{
-		Key: x.key, Credential: token.Credential(member), Name: "newcomer", Network: x.net, Format: x.format,
+		Key: x.key, Credential: token.Credential(member), Name: "newcomer", Network: x.net, Format: cluster.Format,
 	}, netip.AddrPortFrom(at.Addr, 7946))
 	return err
 }
@@ -93,7 +92,7 @@ func TestTokenRaces(t *testing.T) {
 			for i := range x {
 				var seed [32]byte
 				binary.BigEndian.PutUint32(seed[:], uint32(1+2*race+i))
-				x[i] = newcomer{ed25519.NewKeyFromSeed(seed[:]), w.Net.Host(hosts[i]), cluster.Format}
+				x[i] = newcomer{ed25519.NewKeyFromSeed(seed[:]), w.Net.Host(hosts[i])}
 			}
 			token := mintToken(t, a, api.NewToken{})
 			how := "together"
@@ -235,7 +234,7 @@ func TestTokensWaitForAPeer(t *testing.T) {
 		w.WaitReady(6*time.Second, a)
 		join := func(i int, token membership.JoinToken) error {
 			key := ed25519.NewKeyFromSeed(append(make([]byte, 31), byte(i)))
-			return newcomer{key, w.Net.Host(w.Gateway(20+i, "x").Addr), cluster.Format}.join(token, a, idOf(t, a))
+			return newcomer{key, w.Net.Host(w.Gateway(20+i, "x").Addr)}.join(token, a, idOf(t, a))
 		}
 		state := func() string {
 			all, err := a.ListTokens(t.Context())

@@ -1,14 +1,12 @@
 package node_test
 
 import (
-	"crypto/ed25519"
 	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
-	"gatemesh/cluster"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -152,21 +150,6 @@ func TestWireGuardKeyOldFileNamesEvicted(t *testing.T) {
 		}
 		d.At(t, a, b).Kill()
 		awaitReplies(w, "after a failover", d)
-	})
-}
-
-func TestWireGuardKeyRefusesOlderBuild(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		w := nodetest.New(t, 34)
-		a := rotatedGateway(t, w, func(*nodetest.Gateway) {})
-		older := newcomer{ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)), w.Net.Host(w.Gateway(2, "").Addr), 0}
-		if err := older.join(mintToken(t, a, api.NewToken{}), a, idOf(t, a)); err == nil || !strings.Contains(err.Error(), "too old") {
-			t.Errorf("a gateway that names no data format: %v", err)
-		}
-		older.format = cluster.NetworksFormat - 1
-		if err := older.join(mintToken(t, a, api.NewToken{}), a, idOf(t, a)); err == nil || !strings.Contains(err.Error(), "rules") {
-			t.Errorf("a gateway that enforces no rules: %v", err)
-		}
 	})
 }
 

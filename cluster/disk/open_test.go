@@ -3,16 +3,12 @@ package disk
 import (
 	"errors"
 	"log/slog"
-	"os"
-	"path/filepath"
-	"runtime"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
-	badgeroptions "github.com/dgraph-io/badger/v4/options"
 )
 
 // TestSync checks the option on which durability rests. Killing a process would not reveal its absence, only a power
@@ -59,49 +55,6 @@ func TestCompaction(t *testing.T) {
 			t.Error(err)
 		}
 	})
-}
-
-// Earlier versions compressed their tables, and had a larger ballast. Each version reads what the other wrote.
-func TestEarlierOptions(t *testing.T) {
-	dir := t.TempDir()
-	use := func(db *badger.DB, had []string, add string) {
-		t.Helper()
-		err := db.Update(func(txn *badger.Txn) error {
-			for _, key := range had {
-				if _, err := txn.Get([]byte(key)); err != nil {
-					return err
-				}
-			}
-			return txn.Set([]byte(add), nil)
-		})
-		if err != nil {
-			t.Fatal(err)
-		}
-	}
-	earlier := func(had []string, add string) {
-		db, err := badger.Open(options(dir, slog.Default()).WithCompression(badgeroptions.Snappy).WithBlockCacheSize(4 << 20))
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer db.Close()
-		use(db, had, add)
-	}
-	earlier(nil, "a")
-	if err := os.WriteFile(filepath.Join(dir, BallastFile), make([]byte, 3<<20), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	db, v, err := Open(dir, func(string) (free, total uint64, err error) { return 90 << 20, 100 << 20, nil }, slog.Default())
-	if err != nil {
-		t.Fatal(err)
-	}
-	use(db, []string{"a"}, "b")
-	if v.GrowBallast(); v.ballast() != 2<<20 && runtime.GOOS == "linux" {
-		t.Errorf("ballast of %d bytes on 100 MB", v.ballast())
-	}
-	if err := v.Close(db, dir); err != nil {
-		t.Fatal(err)
-	}
-	earlier([]string{"a", "b"}, "c")
 }
 
 // crowd leaves a store with that many tables of level 0, of 1 MB each.

@@ -154,12 +154,12 @@ func (v *Volume) Room() Room {
 	return Room{ReadOnly: v.readOnly.Load(), Free: v.free.Load(), Needed: v.needed.Load()}
 }
 
-// GrowBallast gives the ballast its full size once there is room for it. It cuts the larger one of an earlier version.
+// GrowBallast gives the ballast its full size once there is room for it.
 func (v *Volume) GrowBallast() {
 	if v.dir == "" {
 		return
 	}
-	if has := v.ballast(); has > v.ballastSize || has < v.ballastSize && v.free.Load() >= v.resumeFree+v.ballastSize-has {
+	if has := v.ballast(); has < v.ballastSize && v.free.Load() >= v.resumeFree+v.ballastSize-has {
 		v.resizeBallast(v.ballastSize)
 	}
 }

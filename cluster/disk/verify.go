@@ -119,11 +119,9 @@ func unlistedTable(dir string, m badger.Manifest) string {
 		if _, is := m.Tables[id]; !ok || is {
 			continue
 		}
-		// A table that cannot be opened was never completed. Earlier versions compressed theirs.
-		for _, c := range []badgeroptions.CompressionType{badgeroptions.None, badgeroptions.Snappy} {
-			if v, err := lastVersion(path, c); err == nil && v > named && v < logged {
-				return filepath.Base(path)
-			}
+		// A table that cannot be opened was never completed.
+		if v, err := lastVersion(path, badgeroptions.None); err == nil && v > named && v < logged {
+			return filepath.Base(path)
 		}
 	}
 	return ""

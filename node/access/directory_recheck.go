@@ -45,10 +45,7 @@ func (m *Manager) recheckAll(ctx context.Context, round time.Time) error {
 	if err != nil || d == (api.Directory{}) {
 		return err
 	}
-	gateways, err := m.recheckers()
-	if err != nil {
-		return err
-	}
+	gateways := m.recheckers()
 	all, err := m.store.Grants(cluster.GrantLogin)
 	if err != nil {
 		return err
@@ -76,18 +73,17 @@ func (m *Manager) recheckAll(ctx context.Context, round time.Time) error {
 	return methods.Wait()
 }
 
-// recheckers returns this gateway, and those that it hears and that recheck logins.
-func (m *Manager) recheckers() ([]cluster.Node, error) {
-	older, err := m.store.WithoutFormat(cluster.PeopleFormat)
+// recheckers returns this gateway and the gateways that it hears.
+func (m *Manager) recheckers() []cluster.Node {
 	all := []cluster.Node{m.cfg.Self}
 	m.contacts.mu.Lock()
 	defer m.contacts.mu.Unlock()
 	for n := range m.contacts.unheard {
-		if m.contacts.heard[n] && !slices.ContainsFunc(older, func(a cluster.Admission) bool { return cluster.NodeOf(a.Key) == n }) {
+		if m.contacts.heard[n] {
 			all = append(all, n)
 		}
 	}
-	return all, err
+	return all
 }
 
 // rechecker chooses by rendezvous hashing. The choice changes with the round, as not every gateway may reach the directory.

@@ -132,7 +132,7 @@ type Status struct {
 	Version   string `json:"version"`
 	Role      string `json:"role"`     // Active or Standby
 	Site      string `json:"site"`     // of this gateway; "": none
-	Protocol  string `json:"protocol"` // protocol versions that it speaks: "1", "1-2"
+	Protocol  string `json:"protocol"` // protocol versions that it speaks: "2", "2-3"
 	Format    int    `json:"format"`   // newest data format that it understands
 	// Virtual lists the virtual addresses of the living gateways.
 	Virtual []VirtualAddress `json:"virtual_addresses"`

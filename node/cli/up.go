@@ -70,6 +70,7 @@ func upCommand() *cli.Command {
 				Name: "open-firewall", Usage: "keep rules in the host's firewall that let it forward packets of devices",
 				EnvVars: env("OPEN_FIREWALL"),
 			},
+			&cli.BoolFlag{Name: "forget-eviction", Usage: "start although members have said that this gateway was evicted, and ask them again"},
 			&cli.StringFlag{Name: "log", Usage: "`FORMAT` text or json", Value: "text", EnvVars: env("LOG")},
 			&cli.BoolFlag{Name: "debug", Usage: "log debug messages", EnvVars: env("DEBUG")},
 		}, adminFlags(), loginFlags(), []cli.Flag{
@@ -170,6 +171,7 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 		Version:   Version(),
 		NoLAN:     given.c.Command.Name == benchGateway,
 	}
+	cfg.ForgetEviction = given.forThisStart("forget-eviction") == "true"
 	if cfg.Log, err = newLog(given.c.App.ErrWriter, given.value("log", "text"), given.forThisStart("debug") == "true"); err != nil {
 		return cfg, err
 	}

@@ -5,12 +5,20 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"sync"
 )
 
-const stateFile = "state.json"
+const (
+	stateFile    = "state.json"
+	stateVersion = 1
+)
+
+// ErrOlderBuild says that a build from before the first release wrote the data directory. Such builds wrote no version
+// into state.json, or no state.json at all.
+var ErrOlderBuild = errors.New("written by an older build of gatemesh, whose data this version cannot read")
 
 // Dir is an open data directory. Its methods may be called at the same time.
 type Dir struct {
@@ -22,46 +30,79 @@ type Dir struct {
 
 // wireState is the content of state.json.
 type wireState struct {
-	Phase Phase `json:"phase"` // for people; it follows from the rest
+	Version int   `json:"version"`
+	Phase   Phase `json:"phase"` // for people; it follows from the rest
 	State
-	Markers bool `json:"markers"` // marker files are written, too
+}
+
+// Check returns why this version cannot use a data directory, such as [ErrOlderBuild]. The directory may be missing.
+// Check changes nothing and needs no lock.
+func Check(path string) error {
+	if exists(filepath.Join(path, StoreDir)) && !exists(filepath.Join(path, stateFile)) {
+		return ErrOlderBuild
+	}
+	_, err := readState(path)
+	return err
+}
+
+// Create makes a data directory with an empty state, unless it has a state. Call it before the store is created.
+func Create(path string) error {
+	file := filepath.Join(path, stateFile)
+	if err := os.MkdirAll(path, 0o700); err != nil || exists(file) {
+		return err
+	}
+	b, err := State{}.encode()
+	if err == nil {
+		err = place(file, content(b), os.Link)
+	}
+	if errors.Is(err, fs.ErrExist) {
+		return nil // another process was faster
+	}
+	return err
 }
 
 // Open reads the state of a data directory. Only the process that holds the lock of the store in it may call it.
 func Open(path string) (*Dir, error) {
-	for _, name := range append([]string{stateFile, IdentityFile, FlagsFile, AdoptionFile}, markers...) {
+	for _, name := range []string{stateFile, IdentityFile, FlagsFile, AdoptionFile} {
 		left, _ := filepath.Glob(filepath.Join(path, "."+name+"-*")) // the pattern is valid
 		for _, f := range left {
 			_ = os.Remove(f) // a crash left it; it is in nobody's way
 		}
 	}
-	b, _, err := readSmall(filepath.Join(path, stateFile))
-	if err != nil && !errors.Is(err, errTooLarge) {
-		return nil, fmt.Errorf("read state: %w", err)
-	}
-	s, marked, err := parseState(b)
-	if err != nil || marked { // the marker files are at least as new, see markers.go
-		if s, err = loadMarkers(path); err != nil {
-			return nil, fmt.Errorf("read state: %w", err)
-		}
-	}
-	if now, err := s.encode(); err != nil || !bytes.Equal(now, b) {
-		_ = s.write(path) // on a full disk the next start tries again
+	s, err := readState(path)
+	if err != nil {
+		return nil, err
 	}
 	return &Dir{path: path, state: s}, nil
 }
 
-// parseState reads state.json. marked says that marker files were written, too.
-func parseState(b []byte) (s State, marked bool, err error) {
-	var w wireState
-	if err := json.Unmarshal(b, &w); err != nil {
-		return State{}, false, err
+// readState returns the zero State if the directory has no state.json.
+func readState(dir string) (s State, err error) {
+	b, ok, err := readSmall(filepath.Join(dir, stateFile))
+	if ok && err == nil {
+		s, err = parseState(b)
 	}
-	return w.State, w.Markers, w.check()
+	if err != nil && !errors.Is(err, ErrOlderBuild) {
+		err = fmt.Errorf("read %s: %w", stateFile, err)
+	}
+	return s, err
+}
+
+func parseState(b []byte) (State, error) {
+	var w wireState
+	switch err := json.Unmarshal(b, &w); {
+	case err != nil:
+		return State{}, err
+	case w.Version < stateVersion:
+		return State{}, ErrOlderBuild
+	case w.Version > stateVersion:
+		return State{}, errors.New("a newer version of gatemesh wrote it")
+	}
+	return w.State, w.check()
 }
 
 func (s State) encode() ([]byte, error) {
-	b, err := json.MarshalIndent(wireState{s.Phase(), s, true}, "", "  ")
+	b, err := json.MarshalIndent(wireState{stateVersion, s.Phase(), s}, "", "  ")
 	if err == nil && len(b) >= maxFile {
 		err = errTooLarge
 	}
@@ -72,9 +113,6 @@ func (s State) encode() ([]byte, error) {
 func (s State) write(dir string) error {
 	b, err := s.encode()
 	if err != nil {
-		return err
-	}
-	if err := s.writeMarkers(dir); err != nil {
 		return err
 	}
 	return WriteFile(filepath.Join(dir, stateFile), b)
@@ -111,7 +149,8 @@ func (d *Dir) set(next State) error {
 		return err
 	}
 	if err := next.write(d.path); err != nil {
-		return fmt.Errorf("write state: %w", errors.Join(err, d.state.writeMarkers(d.path)))
+		_ = d.state.write(d.path) // the file may have been replaced before the error
+		return fmt.Errorf("write state: %w", err)
 	}
 	d.state = next
 	return nil

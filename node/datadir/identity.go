@@ -17,11 +17,11 @@ import (
 
 // Names in a data directory.
 const (
-	IdentityFile = "node.key"   // the gateway's Ed25519 seed, in hex
-	StoreDir     = "store"      // replicated data
-	HistoryDir   = "history"    // events and traffic
-	FlagsFile    = "flags.json" // flags of the last start that succeeded
-	AdoptionFile = "claim-code" // code with which another cluster may adopt the gateway
+	IdentityFile = "node.key"      // the gateway's Ed25519 seed, in hex
+	StoreDir     = "store"         // replicated data
+	HistoryDir   = "history"       // events and traffic
+	FlagsFile    = "flags.json"    // flags of the last start that succeeded
+	AdoptionFile = "adoption-code" // code with which another cluster may adopt the gateway
 )
 
 // Identity reads the gateway's key from a data directory, or creates it at the first start. Both may fail with an

@@ -54,14 +54,8 @@ func (d *Dir) replace(r Reset, saved string) error {
 			return err
 		}
 	}
-	if !exists(filepath.Join(saved, stateFile)) {
-		before, err := loadMarkers(saved)
-		if err == nil {
-			err = d.state.beforeReset(before).write(saved)
-		}
-		if err != nil {
-			return err
-		}
+	if err := d.state.beforeReset().write(saved); err != nil {
+		return err
 	}
 	for _, name := range []string{StoreDir, HistoryDir} {
 		if err := moveStore(filepath.Join(d.path, name), filepath.Join(saved, name)); err != nil {
@@ -117,11 +111,10 @@ func (d *Dir) takeBack(saved string) error {
 			return err
 		}
 	}
-	before, err := Open(saved)
+	next, err := readState(saved)
 	if err != nil {
 		return err
 	}
-	next := d.state.beforeReset(before.state)
 	next.Reset, next.Merge = d.state.Reset, d.state.Merge
 	return d.set(next)
 }

@@ -34,32 +34,28 @@ func holds(t *testing.T, dir string, files map[string]string) {
 	}
 }
 
-const (
-	away = `{"saved":"before","seed":"abababababababababababababababababababababababababababababababab","token":"gmt1-x"}`
-	back = `{"saved":"before","back":true}`
+var (
+	away = Reset{Saved: "before", Seed: strings.Repeat("ab", 32), Target: Target{Token: "gmt1-x"}}
+	back = Reset{Saved: "before", Revert: true}
 )
 
-// finish does what a reset marker says.
-func finish(t *testing.T, dir, reset string) {
+// finish notes a reset and carries it out.
+func finish(t *testing.T, dir string, r Reset) {
 	t.Helper()
-	lay(t, dir, map[string]string{resetMarker: reset})
-	if err := open(t, dir).FinishReset(); err != nil {
-		t.Fatal(err)
-	}
+	apply(t, open(t, dir), BeginReset(r))
+	finishAll(t, dir)
 }
 
 // A gateway that is reset keeps what it was, however often that was cut short before; and what it was comes back.
 func TestResetIsCutShort(t *testing.T) {
 	seed := strings.Repeat("ab", 32)
 	old := map[string]string{
-		"node.key": "old", "store/1": "a", "flags.json": "{}", "claim-code": "code", "restored": "then",
+		"node.key": "old", "store/1": "a", "flags.json": "{}", "adoption-code": "code",
 	}
+	restored := State{Restored: "2026-01-02T03:04:05Z"}
 	is := map[string]string{
-		"node.key": seed, "store/1": "", "flags.json": "{}", "claim-code": "", "restored": "",
-		"joining.json": `{"token":"gmt1-x"}`,
-		"on-trial":     "before", "claimed": "before", "reset.json": "",
-		"before/node.key": "old", "before/store/1": "a", "before/flags.json": "{}", "before/claim-code": "code",
-		"before/restored": "then",
+		"node.key": seed, "store/1": "", "flags.json": "{}", "adoption-code": "",
+		"before/node.key": "old", "before/store/1": "a", "before/flags.json": "{}", "before/adoption-code": "code",
 	}
 	// What a crash may have left, each with what lies there beside or in place of the old files; "" is a file that is
 	// gone.
@@ -69,13 +65,12 @@ func TestResetIsCutShort(t *testing.T) {
 		"the store moved":      {"before/node.key": "old", "before/store/1": "a", "store/1": ""},
 		"a new store was open": {"before/node.key": "old", "before/store/1": "a", "store/1": "", "store/2": "new"},
 		"files moved": {
-			"before/node.key": "old", "before/store/1": "a", "store/1": "", "before/claim-code": "code",
-			"claim-code": "",
+			"before/node.key": "old", "before/store/1": "a", "store/1": "", "before/adoption-code": "code",
+			"adoption-code": "",
 		},
 		"all but the note": {
-			"before/node.key": "old", "before/store/1": "a", "store/1": "", "before/claim-code": "code", "claim-code": "",
-			"before/restored": "then",
-			"restored":        "", "before/flags.json": "{}", "joining.json": "{}", "node.key": seed,
+			"before/node.key": "old", "before/store/1": "a", "store/1": "", "before/adoption-code": "code", "adoption-code": "",
+			"before/flags.json": "{}", "node.key": seed,
 		},
 	} {
 		t.Run(what, func(t *testing.T) {
@@ -89,8 +84,11 @@ func TestResetIsCutShort(t *testing.T) {
 					}
 				}
 			}
+			apply(t, open(t, dir), BeginRestore(then))
 			finish(t, dir, away)
 			holds(t, dir, is)
+			same(t, open(t, dir).State(), State{Join: &Join{Target: away.Target, Revert: "before"}, Adopted: "before"})
+			same(t, open(t, filepath.Join(dir, "before")).State(), restored)
 			if _, err := os.Stat(filepath.Join(dir, "store/2")); !errors.Is(err, fs.ErrNotExist) {
 				t.Error("a store that came in between is kept")
 			}
@@ -101,14 +99,12 @@ func TestResetIsCutShort(t *testing.T) {
 			for range 2 { // the second time as after a crash
 				lay(t, dir, map[string]string{"store/3": "of a join that came to nothing"})
 				finish(t, dir, back)
-				want := map[string]string{
-					"joining.json": "", "on-trial": "", "claimed": "", "reset.json": "",
-					"before/node.key": "",
-				}
+				want := map[string]string{"before/node.key": ""}
 				for name, text := range old {
 					want[name] = text
 				}
 				holds(t, dir, want)
+				same(t, open(t, dir).State(), restored)
 			}
 		})
 	}
@@ -137,9 +133,9 @@ func TestResetCrashes(t *testing.T) {
 		return true
 	}
 	seed := strings.Repeat("ab", 32)
-	old := map[string]string{"node.key": "old", "store/1": "a", "flags.json": "{}", "claim-code": "code"}
+	old := map[string]string{"node.key": "old", "store/1": "a", "flags.json": "{}", "adoption-code": "code"}
 	saved := map[string]string{
-		"before/node.key": "old", "before/store/1": "a", "before/flags.json": "{}", "before/claim-code": "code",
+		"before/node.key": "old", "before/store/1": "a", "before/flags.json": "{}", "before/adoption-code": "code",
 	}
 	next := State{Join: &Join{Target: Target{Token: "gmt1-x"}, Revert: "before"}, Adopted: "before"}
 	for steps := 0; ; steps++ {
@@ -148,7 +144,7 @@ func TestResetCrashes(t *testing.T) {
 		apply(t, open(t, dir), BeginRestore(then), BeginReset(Reset{Saved: "before", Seed: seed, Target: Target{Token: "gmt1-x"}}))
 		done := run(steps, func() { finishAll(t, dir) })
 		finishAll(t, dir)
-		holds(t, dir, map[string]string{"node.key": seed, "store/1": "", "claim-code": ""})
+		holds(t, dir, map[string]string{"node.key": seed, "store/1": "", "adoption-code": ""})
 		holds(t, dir, saved)
 		same(t, open(t, dir).State(), next)
 		if t.Failed() {
@@ -183,7 +179,8 @@ func finishAll(t *testing.T, dir string) {
 
 func TestResetNeedsKey(t *testing.T) {
 	dir := t.TempDir()
-	lay(t, dir, map[string]string{"node.key": "old", resetMarker: `{"saved":"before","seed":"short"}`})
+	lay(t, dir, map[string]string{"node.key": "old"})
+	apply(t, open(t, dir), BeginReset(Reset{Saved: "before", Seed: "short"}))
 	if err := open(t, dir).FinishReset(); err == nil {
 		t.Error("without a key")
 	}

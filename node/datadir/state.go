@@ -1,7 +1,6 @@
 package datadir
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -30,7 +29,7 @@ type State struct {
 // Target says how to join a cluster: with a join token, or with the cluster key.
 type Target struct {
 	Key     string `json:"key,omitempty"`
-	Address string `json:"join,omitempty"` // HOST[:PORT] of a member, beside Key; "": one that is found on the LAN
+	Address string `json:"address,omitempty"` // HOST[:PORT] of a member, beside Key; "": one that is found on the LAN
 	Token   string `json:"token,omitempty"`
 }
 
@@ -57,7 +56,7 @@ type Reset struct {
 	Seed  string `json:"seed,omitempty"` // of its next key, from [NewSeed]
 	Target
 	// Revert has it become again what Saved holds; Seed and Target do not count.
-	Revert bool `json:"back,omitempty"`
+	Revert bool `json:"revert,omitempty"`
 
 	Standby  bool     `json:"standby,omitempty"` // for the next State, beside Target
 	Reverted Reverted `json:"reverted,omitzero"` // likewise, beside Revert
@@ -131,6 +130,12 @@ func Evict(e Eviction) Transition {
 	}
 }
 
+// ForgetEviction lets an evicted gateway start again, and ask the members anew.
+func ForgetEviction(s *State) error {
+	s.Eviction = nil
+	return nil
+}
+
 // maxEvictedBy bounds the names in an [Eviction].
 const maxEvictedBy = 64
 
@@ -186,22 +191,10 @@ func (s State) afterReset() State {
 	return next
 }
 
-// beforeReset returns the state of the gateway that a reset puts into, or takes from, the directory whose state is
-// saved. A reset that was cut short has left parts of it in either place, beside those of the other gateway.
-func (s State) beforeReset(saved State) State {
-	r := s.Reset
-	saved.Merge = Merge{}
-	saved.Restored = cmp.Or(saved.Restored, s.Restored)
-	if saved.Adopted == "" && s.Adopted != r.Saved {
-		saved.Adopted = s.Adopted
-	}
-	if r.Revert {
-		return saved
-	}
-	if saved.Eviction == nil {
-		saved.Eviction = s.Eviction
-	}
-	if j := s.Join; saved.Join == nil && j != nil && j.Target != (Target{}) && j.Target != r.Target {
+// beforeReset returns the state that a reset saves with the gateway's data.
+func (s State) beforeReset() State {
+	saved := State{Eviction: s.Eviction, Restored: s.Restored, Adopted: s.Adopted}
+	if j := s.Join; j != nil && j.Target != (Target{}) {
 		saved.Join = &Join{Target: j.Target, Cluster: j.Cluster}
 	}
 	return saved

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"reflect"
 	"strings"
 	"testing"
 	"time"
@@ -58,6 +57,7 @@ func TestTransitions(t *testing.T) {
 		{"a backup, admitted", []Transition{BeginRestore(then), FinishRestore}, Stable},
 		{"a merge", []Transition{RecordMerge(Merge{"ab", then})}, Stable},
 		{"an eviction", []Transition{Evict(Eviction{At: then})}, Evicted},
+		{"an eviction that is forgotten", []Transition{Evict(Eviction{At: then}), ForgetEviction}, Stable},
 		{"a reset", []Transition{BeginReset(Reset{Saved: "before"})}, Resetting},
 		{"a reset during a join", []Transition{join, BeginReset(Reset{Saved: "before"})}, Resetting},
 		{"an eviction during a reset", []Transition{BeginReset(Reset{Saved: "before"}), Evict(Eviction{})}, Resetting},
@@ -93,7 +93,7 @@ func TestRefusedTransitions(t *testing.T) {
 	same(t, open(t, dir).State(), State{Reset: &Reset{Saved: "before", Seed: "first"}})
 }
 
-// What cannot be written is not remembered, by this version or the one before.
+// What cannot be written is not remembered.
 func TestUnwritableState(t *testing.T) {
 	dir := t.TempDir()
 	d := open(t, dir)
@@ -101,7 +101,7 @@ func TestUnwritableState(t *testing.T) {
 	defer func() { syncDir = sync }()
 	full, calls := errors.New("full"), 0
 	syncDir = func(string) error {
-		if calls++; calls == 2 { // the marker file is there, state.json is not
+		if calls++; calls == 1 { // state.json was replaced, but not durably
 			return full
 		}
 		return nil
@@ -110,154 +110,104 @@ func TestUnwritableState(t *testing.T) {
 		t.Errorf("%v", err)
 	}
 	same(t, d.State(), State{})
-	if exists(filepath.Join(dir, resetMarker)) {
-		t.Error("the version before would reset the gateway")
-	}
 	same(t, open(t, dir).State(), State{})
 }
 
-// Every pair of marker files has one outcome: one of them rules, and the other is not lost.
-func TestMarkerPairs(t *testing.T) {
-	files := map[string]string{
-		resetMarker:    `{"saved":"before","seed":"` + strings.Repeat("ab", 32) + `"}`,
-		evictedMarker:  "{\n  \"at\": \"2026-01-02T03:04:05Z\",\n  \"by\": [\n    \"a\"\n  ]\n}",
-		restoredMarker: "2026-01-02T03:04:05Z",
-		joinMarker:     `{"key":"gmk1-x","join":"192.0.2.1:7946","cluster":"ab"}`,
-		revertMarker:   "before-2",
-		adoptedMarker:  "before-2",
-		mergeMarker:    `{"cluster":"ab","at":"2026-01-02T03:04:05Z"}`,
-		standbyMarker:  "\n",
-		revertedMarker: `{"at":"2026-01-02T03:04:05Z","reason":"refused"}`,
-	}
-	rules := map[string]Phase{
-		resetMarker: Resetting, evictedMarker: Evicted, restoredMarker: Restored, joinMarker: Joining,
-		revertMarker: Joining, adoptedMarker: Stable, mergeMarker: Stable, standbyMarker: Stable, revertedMarker: Stable,
-	}
-	order := []Phase{Resetting, Evicted, Restored, Joining, Stable}
-	holds := func(s State, name string) bool {
-		switch name {
-		case resetMarker:
-			return s.Reset != nil && s.Reset.Saved == "before"
-		case evictedMarker:
-			return s.Eviction != nil && s.Eviction.At.Equal(then) && reflect.DeepEqual(s.Eviction.By, []string{"a"})
-		case restoredMarker:
-			return s.Restored == "2026-01-02T03:04:05Z"
-		case joinMarker:
-			return s.Join != nil && s.Join.Target == target && s.Join.Cluster == "ab"
-		case revertMarker:
-			return s.Join != nil && s.Join.Revert == "before-2"
-		case adoptedMarker:
-			return s.Adopted == "before-2"
-		case mergeMarker:
-			return s.Merge == Merge{"ab", then}
-		case standbyMarker:
-			return s.Standby
-		case revertedMarker:
-			return s.Reverted == Reverted{then, "refused"}
+// Of several things that are pending one rules, and a reset saves the others with the gateway's data.
+func TestSeveralPending(t *testing.T) {
+	dir := t.TempDir()
+	lay(t, dir, map[string]string{IdentityFile: "old"})
+	d := open(t, dir)
+	apply(t, d, func(s *State) error {
+		s.Adopted, s.Standby, s.Reverted = "before-2", true, Reverted{then, "refused"}
+		return nil
+	})
+	for _, c := range []struct {
+		step Transition
+		want Phase
+	}{
+		{RecordMerge(Merge{"ab", then}), Stable},
+		{BeginJoin(Join{Target: target, Cluster: "ab", Revert: "before-2"}), Joining},
+		{BeginRestore(then), Restored},
+		{Evict(Eviction{At: then, By: []string{"a"}}), Evicted},
+		{BeginReset(Reset{Saved: "before", Seed: strings.Repeat("ab", 32)}), Resetting},
+	} {
+		apply(t, d, c.step)
+		if got := d.State().Phase(); got != c.want {
+			t.Errorf("it is %s, want %s", got, c.want)
 		}
-		return false
+		same(t, open(t, dir).State(), d.State())
 	}
-	for i, a := range markers {
-		for _, b := range markers[i:] {
-			t.Run(a+" "+b, func(t *testing.T) {
-				dir := t.TempDir()
-				lay(t, dir, map[string]string{a: files[a], b: files[b]})
-				want := Stable
-				for _, p := range order {
-					if rules[a] == p || rules[b] == p {
-						want = p
-						break
-					}
-				}
-				for range 2 { // converted, then read from state.json
-					s := open(t, dir).State()
-					if s.Phase() != want || !holds(s, a) || !holds(s, b) {
-						t.Errorf("%s, want %s: %+v", s.Phase(), want, s)
-					}
-				}
-				has, err := readMarkers(dir)
-				if err != nil || len(has) != len(map[string]bool{a: true, b: true}) {
-					t.Errorf("the version before finds %d files, %v", len(has), err)
-				}
-				if want != Resetting {
-					return
-				}
-				// The reset takes the rest along with what the gateway was.
-				lay(t, dir, map[string]string{IdentityFile: "old"})
-				if err := open(t, dir).FinishReset(); err != nil {
-					t.Fatal(err)
-				}
-				next, saved := open(t, dir).State(), open(t, filepath.Join(dir, "before")).State()
-				same(t, next, State{Merge: next.Merge})
-				switch b {
-				case resetMarker, standbyMarker, revertedMarker: // the last two are about a join that has ended
-				case revertMarker: // it was on its way to become another gateway already, which is there still
-					same(t, saved, State{})
-				case mergeMarker:
-					if !holds(next, b) {
-						t.Errorf("the attempt to merge is forgotten: %+v", next)
-					}
-				default:
-					if !holds(saved, b) {
-						t.Errorf("lost: %+v", saved)
-					}
-				}
-			})
+	finishAll(t, dir)
+	same(t, open(t, dir).State(), State{Merge: Merge{"ab", then}})
+	same(t, open(t, filepath.Join(dir, "before")).State(), State{
+		Eviction: &Eviction{At: then, By: []string{"a"}}, Restored: "2026-01-02T03:04:05Z",
+		Join: &Join{Target: target, Cluster: "ab"}, Adopted: "before-2",
+	})
+}
+
+// A later version may add fields.
+func TestUnknownField(t *testing.T) {
+	dir := t.TempDir()
+	lay(t, dir, map[string]string{stateFile: `{"version":1,"eviction":{"at":"2026-01-02T03:04:05Z"},"new":1}`})
+	same(t, open(t, dir).State(), State{Eviction: &Eviction{At: then}})
+}
+
+func TestCheck(t *testing.T) {
+	for name, c := range map[string]struct {
+		files map[string]string
+		want  error
+	}{
+		"empty":              {nil, nil},
+		"this version":       {map[string]string{"store/1": "a", stateFile: `{"version":1}`}, nil},
+		"without a version":  {map[string]string{"store/1": "a", stateFile: `{"phase":"stable","markers":true}`}, ErrOlderBuild},
+		"without state.json": {map[string]string{"store/1": "a"}, ErrOlderBuild},
+	} {
+		dir := t.TempDir()
+		lay(t, dir, c.files)
+		if err := Check(dir); !errors.Is(err, c.want) {
+			t.Errorf("%s: %v", name, err)
 		}
 	}
 }
 
-// The version before may run in between. What it has changed since counts.
-func TestVersionBeforeRuns(t *testing.T) {
-	dir := t.TempDir()
-	apply(t, open(t, dir), BeginJoin(Join{Target: target}), Evict(Eviction{At: then, By: []string{"a"}}))
-	if err := os.Remove(filepath.Join(dir, evictedMarker)); err != nil { // as its hint says
+// Create makes a directory that passes Check once it has a store, and keeps an existing state.
+func TestCreate(t *testing.T) {
+	dir := filepath.Join(t.TempDir(), "data")
+	if err := Create(dir); err != nil {
 		t.Fatal(err)
 	}
-	same(t, open(t, dir).State(), State{Join: &Join{Target: target}})
-	lay(t, dir, map[string]string{joinMarker: `{"key":"gmk1-x","join":"192.0.2.1:7946","cluster":"ab"}`})
-	same(t, open(t, dir).State(), State{Join: &Join{Target: target, Cluster: "ab"}})
-}
-
-// A later version writes no marker files: then state.json says it all.
-func TestVersionAfterRan(t *testing.T) {
-	dir := t.TempDir()
-	lay(t, dir, map[string]string{stateFile: `{"phase":"evicted","eviction":{"at":"2026-01-02T03:04:05Z"},"new":1}`})
+	lay(t, dir, map[string]string{"store/1": "a"})
+	if err := Check(dir); err != nil {
+		t.Error(err)
+	}
+	apply(t, open(t, dir), Evict(Eviction{At: then}))
+	if err := Create(dir); err != nil {
+		t.Fatal(err)
+	}
 	same(t, open(t, dir).State(), State{Eviction: &Eviction{At: then}})
-	if !exists(filepath.Join(dir, evictedMarker)) {
-		t.Error("the version before would start")
-	}
 }
 
-func TestUnreadableFiles(t *testing.T) {
-	long := strings.Repeat("x", maxFile+1)
-	for name, want := range map[string]State{
-		evictedMarker: {Eviction: &Eviction{}}, joinMarker: {Join: &Join{}}, mergeMarker: {}, revertMarker: {},
-		restoredMarker: {Restored: "unknown"}, adoptedMarker: {Adopted: "unknown"}, stateFile: {},
+// A state that cannot be understood is an error: the gateway might go on as what it must not be any more.
+func TestUnreadableState(t *testing.T) {
+	reset := func(saved string) string { return `{"version":1,"reset":{"saved":"` + saved + `"}}` }
+	for text, ok := range map[string]bool{
+		reset("before"): true, reset(""): false, reset("../etc"): false, reset("/etc"): false, reset(".."): false,
+		reset("/"): false, "": false, "x": false, strings.Repeat("x", maxFile+1): false, `{"version":2}`: false,
 	} {
-		for _, text := range []string{"", long} {
-			dir := t.TempDir()
-			lay(t, dir, map[string]string{name: text})
-			same(t, open(t, dir).State(), want)
-		}
 		dir := t.TempDir()
-		if err := os.Mkdir(filepath.Join(dir, name), 0o700); err != nil {
-			t.Fatal(err)
-		}
-		var path *os.PathError
-		if _, err := Open(dir); !errors.As(err, &path) {
-			t.Errorf("%s is a directory: %v", name, err)
+		lay(t, dir, map[string]string{stateFile: text})
+		if _, err := Open(dir); (err == nil) != ok || errors.Is(err, ErrOlderBuild) {
+			t.Errorf("%.60s: %v", text, err)
 		}
 	}
-	for text, ok := range map[string]bool{
-		`{"saved":"before"}`: true, `{}`: false, `{"saved":"../etc"}`: false, `{"saved":"/etc"}`: false, `x`: false,
-		`{"saved":".."}`: false, `{"saved":"/"}`: false, long: false,
-	} {
-		dir := t.TempDir()
-		lay(t, dir, map[string]string{resetMarker: text})
-		if _, err := Open(dir); (err == nil) != ok {
-			t.Errorf("%.40s: %v", text, err)
-		}
+	dir := t.TempDir()
+	if err := os.Mkdir(filepath.Join(dir, stateFile), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	var path *os.PathError
+	if _, err := Open(dir); !errors.As(err, &path) {
+		t.Errorf("%s is a directory: %v", stateFile, err)
 	}
 }
 
@@ -274,11 +224,11 @@ func TestEvictionIsBounded(t *testing.T) {
 }
 
 func FuzzState(f *testing.F) {
-	f.Add([]byte(`{"phase":"joining","join":{"key":"k","join":"h","cluster":"ab","revert":"b"},"adopted":"b","markers":true}`))
-	f.Add([]byte(`{"reset":{"saved":"b","seed":"00","token":"t","back":true},"restored":"x","merge":{"cluster":"c"}}`))
-	f.Add([]byte(`{"eviction":{"at":"2026-01-02T03:04:05Z","by":["a"]}}`))
+	f.Add([]byte(`{"version":1,"phase":"joining","join":{"key":"k","address":"h","cluster":"ab","revert":"b"},"adopted":"b"}`))
+	f.Add([]byte(`{"version":1,"reset":{"saved":"b","seed":"00","token":"t","revert":true},"restored":"x","merge":{"cluster":"c"}}`))
+	f.Add([]byte(`{"version":1,"eviction":{"at":"2026-01-02T03:04:05Z","by":["a"]}}`))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		s, _, err := parseState(b)
+		s, err := parseState(b)
 		if err != nil {
 			return
 		}
@@ -289,38 +239,9 @@ func FuzzState(f *testing.F) {
 		if err != nil {
 			return
 		}
-		again, marked, err := parseState(text)
-		if err != nil || !marked || again.Phase() != s.Phase() {
+		again, err := parseState(text)
+		if err != nil || again.Phase() != s.Phase() {
 			t.Fatalf("%s: %v", text, err)
-		}
-		same(t, again, s)
-	})
-}
-
-// FuzzMarkers has marker files of any content be read as what is written for them.
-func FuzzMarkers(f *testing.F) {
-	f.Add([]byte(`{"saved":"b"}`), []byte(`{"by":["a"]}`), []byte(`{"key":"k"}`), []byte("b"), uint8(0xff))
-	f.Add([]byte(`{"saved":"b","back":true}`), []byte(`x`), []byte(`{}`), []byte(" "), uint8(0xff))
-	f.Fuzz(func(t *testing.T, reset, evicted, join, text []byte, has uint8) {
-		files := map[string][]byte{}
-		for i, b := range [][]byte{reset, evicted, join, text, text, text, join} {
-			if has&(1<<i) != 0 {
-				files[[]string{
-					resetMarker, evictedMarker, joinMarker, revertMarker, adoptedMarker, restoredMarker, mergeMarker,
-				}[i]] = b
-			}
-		}
-		s, err := parseMarkers(files)
-		if err != nil {
-			return
-		}
-		files, err = s.markerFiles()
-		if err != nil {
-			return
-		}
-		again, err := parseMarkers(files)
-		if err != nil {
-			t.Fatal(err)
 		}
 		same(t, again, s)
 	})

@@ -226,11 +226,6 @@ func (s *Server) readView() error {
 	if err := cmp.Or(errs[:]...); err != nil {
 		return err
 	}
-	for i, g := range v.gateways {
-		if g.Format < cluster.NetworksFormat { // it was downgraded
-			v.gateways[i].DNS = ""
-		}
-	}
 	v.inside = insideZone{domain: v.Domain + ".", inner: pool.InnerAddresses(), pool: pool.All()}
 	if v.PublicName != "" {
 		v.inside.public = v.PublicName + "."

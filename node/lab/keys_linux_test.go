@@ -3,8 +3,6 @@
 package lab_test
 
 import (
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -121,11 +119,8 @@ func TestLabEvict(t *testing.T) {
 	}
 	lab.Eventually(recoverLimit, "new keys", func() bool { return settled(rest) })
 
-	for _, memory := range []bool{true, false} {
-		if !memory {
-			_ = os.Remove(filepath.Join(victim.Data, "evicted.json"))
-		}
-		victim.Start("--key", old, "--join", gws[0].Addr.String())
+	for _, forget := range []string{"--forget-eviction=false", "--forget-eviction"} {
+		victim.Start("--key", old, "--join", gws[0].Addr.String(), forget)
 		victim.Process.MayEnd()
 		lab.Eventually(recoverLimit, "it has ended again", victim.Process.Ended)
 		if log := victim.Process.Log(); !strings.Contains(log, "this gateway was evicted from its cluster") {

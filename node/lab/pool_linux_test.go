@@ -196,35 +196,3 @@ func TestLabPoolCollidesElsewhere(t *testing.T) {
 	a.CLI("cluster", "set", "pool", "172.20.0.0/16")
 	waitStatusLine(t, lab, b, "collides", false)
 }
-
-// The pool does not change while a gateway would not follow. One that is downgraded afterwards starts, and is named.
-func TestLabLastReleasePool(t *testing.T) {
-	if *lastRelease == "" {
-		t.Skip("-lab.last names no program")
-	}
-	lab := labtest.New(t)
-	old, now := lab.Gateway("old"), lab.Gateway("now")
-	old.Use(*lastRelease)
-	old.Start("--name", "old")
-	old.WaitReady()
-	if old.Status().Format > 1 {
-		t.Skip("the last release follows the pool")
-	}
-	old.AddDevice("first")
-	now.Start("--name", "now", "--key", old.Key(), "--join", old.Addr.String())
-	now.WaitReady()
-	_, err := now.TryCLI("cluster", "set", "pool", "10.77.0.0/16")
-	if t.Log(err); err == nil || !strings.Contains(err.Error(), "not understood by old") {
-		t.Fatal("the older gateway is not named")
-	}
-	old.Stop()
-	old.Update(false)
-	old.Start()
-	old.WaitReady()
-	old.CLI("cluster", "set", "pool", "10.77.0.0/16")
-	old.Stop()
-	old.Use(*lastRelease)
-	old.Start()
-	old.WaitReady()
-	waitStatusLine(t, lab, now, "old is of an older version", true)
-}

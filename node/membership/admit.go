@@ -77,27 +77,6 @@ func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
 	if gone, err := m.store.Departed(id); err != nil || gone {
 		return errOrRefusal(err, "this gateway was evicted from the cluster, was removed or has left it", rejoinHint)
 	}
-	if keys, err := m.store.WireGuardKeys(); err != nil || keys.Rotated() && c.Format < cluster.WireGuardFormat {
-		return errOrRefusal(err, "the joining gateway is too old for a cluster whose WireGuard key was replaced", "update it first")
-	}
-	if c.Format < cluster.DetailsFormat {
-		if keys, err := m.store.DevicesWith(cluster.DetailExpires); err != nil || len(keys) > 0 {
-			return errOrRefusal(err, "the joining gateway is too old for a cluster whose devices expire", "update it first")
-		}
-	}
-	if c.Format < cluster.PeopleFormat { // it would let gateways in by the password alone
-		if users, err := m.store.Users(); err != nil || slices.ContainsFunc(users, func(u cluster.User) bool { return u.TOTP != "" }) {
-			return errOrRefusal(err, "the joining gateway is too old for a cluster whose users have one-time codes", "update it first")
-		}
-	}
-	if last, err := m.store.ImportState(); err != nil || last != (cluster.ImportState{}) && c.Format < cluster.ImportFormat {
-		return errOrRefusal(err, "the joining gateway is too old for a cluster that has imported a server", "update it first")
-	}
-	if c.Format < cluster.NetworksFormat {
-		if rules, err := m.store.Rulebook(); err != nil || rules.Restricts() {
-			return errOrRefusal(err, "the joining gateway is too old to enforce this cluster's rules", "update it first")
-		}
-	}
 	limit, err := m.checkJoinRules(c)
 	if err != nil {
 		return err

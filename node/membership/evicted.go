@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"path/filepath"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -229,7 +228,7 @@ func (m *Manager) evictedError(e datadir.Eviction) error {
 	}
 	if len(e.By) > 0 {
 		text += fmt.Sprintf(", say %v", e.By)
-		hint += "; if they are wrong, remove " + filepath.Join(m.cfg.Data, datadir.EvictedFile)
+		hint += "; if they are wrong, start it with `gatemesh up --forget-eviction`"
 	}
 	return api.Hintf(hint, "%s", text)
 }

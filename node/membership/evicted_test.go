@@ -85,7 +85,7 @@ func TestUnreadableEviction(t *testing.T) {
 		t.Errorf("without an eviction: %v", err)
 	}
 	closeStore()
-	if err := os.Mkdir(filepath.Join(dir, datadir.EvictedFile), 0o700); err != nil {
+	if err := os.Mkdir(filepath.Join(dir, "state.json"), 0o700); err != nil {
 		t.Fatal(err)
 	}
 	var path *fs.PathError

@@ -146,10 +146,7 @@ func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 	lowest := !slices.ContainsFunc(members, func(id cluster.Node) bool {
 		return alive[id] && bytes.Compare(id[:], m.self[:]) < 0
 	})
-	kinds, err := m.store.KindsToReplace(&r)
-	if err != nil {
-		return fmt.Errorf("read data formats: %w", err)
-	}
+	kinds := r.KindsToReplace()
 	if len(kinds) > 0 && (lowest || late) && !m.Silenced() {
 		if _, err := m.store.ReplaceUnsafeKeys(ctx); err != nil {
 			return fmt.Errorf("make new keys: %w", err)

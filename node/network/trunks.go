@@ -158,7 +158,7 @@ func (t *Trunks) readMembers(ctx context.Context, g *errgroup.Group, ends map[cl
 		if err != nil {
 			return err
 		}
-		if !admitted || gw.Node == t.cfg.Self || !gw.HasGatewayKey() || gw.Format < cluster.NetworksFormat {
+		if !admitted || gw.Node == t.cfg.Self || !gw.HasGatewayKey() {
 			continue
 		}
 		if members[gw.Node] = true; ends[gw.Node] == nil {

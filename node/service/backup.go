@@ -101,6 +101,8 @@ func backupError(err error) error {
 func ExplainBackup(err error) error {
 	var bad *cluster.BackupError
 	switch {
+	case errors.Is(err, cluster.ErrOldBackup):
+		return api.Hintf("nothing was restored; use the build that made it, or make a new backup with this version", "%w", err)
 	case !errors.As(err, &bad):
 		return err
 	case bad.Newer:

@@ -9,19 +9,17 @@ import (
 	"gatemesh/node/api"
 )
 
-// gatewaysOf makes gateways of words like "a" (at a:1), "b=HOST:PORT", "c-dead", "d-old", "e-standby" and "f-triple".
+// gatewaysOf makes gateways of words like "a" (at a:1), "b=HOST:PORT", "c-dead", "d-keyless", "e-standby" and "f-triple".
 func gatewaysOf(words string) fileGateways {
 	var members []cluster.Gateway
 	for w := range strings.SplitSeq(words, " ") {
-		g := cluster.Gateway{Node: cluster.Node{w[0]}, Public: w[:1] + ":1", Capacity: 100, WireGuard: cluster.Key{w[0]}, Format: cluster.Format}
+		g := cluster.Gateway{Node: cluster.Node{w[0]}, Public: w[:1] + ":1", Capacity: 100, WireGuard: cluster.Key{w[0]}}
 		if _, public, ok := strings.Cut(w, "="); ok {
 			g.Public = public
 		}
 		switch w[1:] {
-		case "-old":
+		case "-keyless":
 			g.WireGuard = cluster.Key{}
-		case "-downgraded":
-			g.Format = cluster.WireGuardFormat - 1
 		case "-standby":
 			g.Standby = true
 		case "-triple":
@@ -46,8 +44,7 @@ func TestBackupGateways(t *testing.T) {
 		{"a b", fileAtA, "ab"},
 		{"a b", virtual, "ab"},
 		{"a b", cluster.DeviceFile{NoBackups: true}, ""},
-		{"a b-old", fileAtA, ""},
-		{"a b-downgraded", fileAtA, ""},
+		{"a b-keyless", fileAtA, ""},
 		{"a b-dead", fileAtA, "ab"},
 		{"a b-dead c d", fileAtA, "acd"},
 		{"a-standby b-standby c d", fileAtA, "acd"},
@@ -89,7 +86,7 @@ func TestBackupsByCapacity(t *testing.T) {
 func TestFileProblem(t *testing.T) {
 	for _, c := range []struct{ then, now, problem, endpoint string }{
 		{"a", "a", "", "a:1"},
-		{"a", "a b-old", "", "a:1"},
+		{"a", "a b-keyless", "", "a:1"},
 		{"a", "a b", api.FileLacksBackups, "a:1"},
 		{"a", "b", api.FileNamesFormer, "b:1"},
 		{"a", "b=a:1", "", "a:1"},
@@ -116,7 +113,7 @@ func TestFileProblem(t *testing.T) {
 		}
 	}
 	if got := gatewaysOf("a b").problem(cluster.DeviceFile{}); got != api.FileLacksBackups {
-		t.Errorf("a file of an earlier version: problem %q", got)
+		t.Errorf("no recorded file: problem %q", got)
 	}
 }
 

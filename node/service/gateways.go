@@ -70,9 +70,7 @@ func (s *Service) gateway(r *Running, g cluster.Gateway, members map[cluster.Nod
 	}
 	out.Probe, out.ProbeState = cluster.ProbeText(g.Probe), r.Uplink.State(g)
 	out.Trunk = trunkOf(r.Engine.TrunkStats(g.Node))
-	if g.Format >= cluster.PeopleFormat { // a downgraded gateway leaves them in its entry
-		out.Admin, out.Dataplane = g.Admin, g.Dataplane
-	}
+	out.Admin, out.Dataplane = g.Admin, g.Dataplane
 	for _, a := range g.Mesh {
 		out.Addresses = append(out.Addresses, a.String())
 	}
@@ -116,7 +114,7 @@ func milliseconds(d time.Duration) *float64 {
 	return &ms
 }
 
-// protocolText returns the protocol versions that this program speaks, such as "1" or "1-2".
+// protocolText returns the protocol versions that this program speaks, such as "2" or "2-3".
 func protocolText() string {
 	oldest, newest := mesh.Protocol()
 	if oldest == newest {
@@ -125,7 +123,7 @@ func protocolText() string {
 	return fmt.Sprintf("%d-%d", oldest, newest)
 }
 
-// Compatibility returns the protocol versions that this program speaks, such as "1-2", and the newest data format that
+// Compatibility returns the protocol versions that this program speaks, such as "2-3", and the newest data format that
 // it understands.
 func Compatibility() (protocol string, format int) { return protocolText(), cluster.Format }
 

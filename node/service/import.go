@@ -46,9 +46,6 @@ func (s *Service) Import(ctx context.Context, q api.Import) (api.ImportPlan, err
 // ImportAtStart is Import for a gateway that does not run yet. The caller has checked the host.
 func (s *Service) ImportAtStart(ctx context.Context, server api.WireGuardServer) error {
 	im, _, err := s.planImport(api.Import{Server: server})
-	if err == nil { // the rest of its entry is written when the mesh runs
-		err = s.store.EditGateway(ctx, s.self, func(g *cluster.Gateway) { g.Format = cluster.Format })
-	}
 	if err == nil {
 		err = s.store.CheckImport(&im)
 	}
@@ -116,7 +113,6 @@ func (s *Service) install(ctx context.Context, im *cluster.Import, public string
 func importError(err error) error {
 	const newCluster = "import into a new cluster: `gatemesh up --import PATH --data DIR`, with an empty DIR"
 	var devices *cluster.HasDevicesError
-	var old *cluster.OldFormatError
 	var full *cluster.ReadOnlyError
 	switch {
 	case errors.As(err, &full): // its own hint says that writing resumes by itself
@@ -125,8 +121,6 @@ func importError(err error) error {
 		return api.Errorf(api.Exists, "remove them first, or "+newCluster, "%v", err)
 	case errors.Is(err, cluster.ErrRetiredKey):
 		return api.Errorf(api.Invalid, newCluster, "%v", err)
-	case errors.As(err, &old):
-		return api.Errorf(api.Unavailable, old.Hint(), "%v", err)
 	case errors.Is(err, cluster.ErrDevicesChanged):
 		return api.Errorf(api.Unavailable, "remove the devices that were added during the import, and repeat it", "%v", err)
 	}

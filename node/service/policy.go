@@ -208,11 +208,10 @@ func (s *Service) renamePreferred(ctx context.Context, was, is string) error {
 	})
 }
 
-// checkPolicy warns of preferences and sites that have no effect.
+// checkPolicy warns of preferences that have no effect.
 func (s *Service) checkPolicy(ctx context.Context) (all []api.Check) {
 	policy, err := s.ShowPolicy(ctx)
-	members, err2 := s.store.Members()
-	if err = cmp.Or(err, err2); err != nil {
+	if err != nil {
 		return []api.Check{{Name: "policy", Result: api.Fail, Text: err.Error()}}
 	}
 	warn := func(text, hint string) {
@@ -225,9 +224,6 @@ func (s *Service) checkPolicy(ctx context.Context) (all []api.Check) {
 		} else if p.Problem != "" {
 			warn(text, "other gateways serve them until that has changed")
 		}
-	}
-	if len(policy.Sites) > 0 && !cluster.SitesCount(members) {
-		warn("sites have no effect until all gateways are updated", "`gatemesh gateway list` shows their versions")
 	}
 	return all
 }

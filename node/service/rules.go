@@ -201,23 +201,12 @@ func (p *rulePlan) foresee(s network.RuleState) network.RuleState {
 // checkRules reports what keeps the rules from doing what they say.
 func (s *Service) checkRules() []api.Check {
 	c, err := s.rules()
-	gateways, err2 := s.store.Gateways()
-	older, err3 := s.store.WithoutFormat(cluster.NetworksFormat)
-	if err = cmp.Or(err, err2, err3); err != nil {
+	if err != nil {
 		return []api.Check{{Name: "rules", Result: api.Fail, Text: err.Error()}}
 	}
 	var all []api.Check
 	report := func(result, text, hint string) {
 		all = append(all, api.Check{Name: "rules", Result: result, Text: text, Hint: hint})
-	}
-	var names []string
-	for _, g := range gateways { // one that is joining has no entry yet
-		if g.Format > 0 && slices.ContainsFunc(older, func(a cluster.Admission) bool { return cluster.NodeOf(a.Key) == g.Node }) {
-			names = append(names, g.Name)
-		}
-	}
-	if len(names) > 0 && c.Restricts() {
-		report(api.Fail, "no rule holds for the devices at "+nameFew(names)+": that version has no rules", "update these gateways, or drain them")
 	}
 	if n := len(c.Unreadable); n > 0 {
 		report(api.Warn, fmt.Sprintf("rules that this version cannot read, and that allow nothing: %d", n), "update this gateway, or see `gatemesh rule list`")

@@ -155,25 +155,15 @@ func keysToRetire(keys []api.Key, ref string) ([]api.Key, error) {
 	return keys[i : i+1], nil
 }
 
-// checkWireGuardKeys reports a rotation that has not ended, or cannot begin.
+// checkWireGuardKeys reports a rotation that has not ended.
 func (s *Service) checkWireGuardKeys() []api.Check {
 	keys, err := s.wireGuardKeys()
-	admissions, err2 := s.store.WithoutFormat(cluster.WireGuardFormat)
-	var older []string
-	for _, a := range admissions {
-		older = append(older, a.Name)
-	}
 	c := api.Check{Name: "keys", Result: api.Warn}
-	switch err = errors.Join(err, err2); {
+	switch {
 	case err != nil:
 		c.Result, c.Text = api.Fail, err.Error()
 	case len(keys) == 0:
 		c.Result, c.Text, c.Hint = api.Fail, errNoWireGuardKey.Message, errNoWireGuardKey.Hint
-	case len(older) > 0 && keys[0].Exposed:
-		c.Text = "an evicted gateway knows the WireGuard key, and these gateways are too old for a new one: " + nameFew(older)
-		c.Hint = "update or remove them; then the key is replaced"
-	case len(older) > 0 && keys[0].Made != nil:
-		c.Text, c.Hint = "these gateways are too old to answer under the new WireGuard key: "+nameFew(older), "update them"
 	case len(keys) > 1:
 		c.Text, c.Hint = describeOldKeys(keys[1:])
 	default:

@@ -99,19 +99,17 @@ func (m *Manager) callRound(ctx context.Context, lookups *errgroup.Group, now ti
 	return next
 }
 
-// callers returns the gateways that take devices and know of endpoints, the oldest member first.
+// callers returns the gateways that take devices, the oldest member first.
 func (m *Manager) callers() (nodes []cluster.Node) {
 	members, err := m.store.Admissions()
-	older, err2 := m.store.WithoutFormat(cluster.DetailsFormat)
-	if err = cmp.Or(err, err2); err != nil {
+	if err != nil {
 		m.log.Error("read admissions", "err", err)
 	}
 	slices.SortStableFunc(members, func(a, b cluster.Admission) int { return a.At.Compare(b.At) })
 	serving := m.servingCandidates()
 	for _, a := range members {
 		n := cluster.NodeOf(a.Key)
-		if slices.ContainsFunc(serving, func(c placement.Candidate) bool { return c.Node == n }) &&
-			!slices.ContainsFunc(older, func(o cluster.Admission) bool { return o.Key.Equal(a.Key) }) {
+		if slices.ContainsFunc(serving, func(c placement.Candidate) bool { return c.Node == n }) {
 			nodes = append(nodes, n)
 		}
 	}

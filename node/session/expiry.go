@@ -85,7 +85,6 @@ type expiries struct {
 	soon    expiryGroup              // enabled devices that are expiring
 	news    [expired + 1]expiryGroup // enabled devices that have reached a stage since the last report
 	changed map[cluster.Key]bool     // to be read from the store
-	toMark  []cluster.Key            // for [cluster.Store.MarkExpired]
 }
 
 func newExpiries() *expiries {
@@ -116,13 +115,9 @@ func (x *expiries) takeChanged() []cluster.Key {
 }
 
 // set records a device as the store has it; the zero value if it is gone.
-func (x *expiries) set(k cluster.Key, d cluster.Device, now time.Time) {
+func (x *expiries) set(k cluster.Key, d cluster.Device) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	if d.NeedsExpiryMark(now) {
-		x.toMark = append(x.toMark, k)
-		wake(x.newsWakeup)
-	}
 	old, known := x.all[k]
 	e := expiry{name: d.Name, enabled: d.Enabled, at: d.Expires}
 	if e.at.Equal(old.at) {
@@ -164,7 +159,6 @@ func (x *expiries) advance(now, started time.Time) (ended []cluster.Key, wait ti
 			x.next = e.due()
 		}
 	}
-	x.toMark = append(x.toMark, ended...)
 	wake(x.newsWakeup)
 	return ended, x.next.Sub(now)
 }
@@ -213,7 +207,7 @@ func (m *Manager) expiryLoop(ctx context.Context) error {
 			if err != nil && !errors.Is(err, cluster.ErrNotFound) {
 				return fmt.Errorf("read expiries: %w", err)
 			}
-			x.set(k, d, m.now())
+			x.set(k, d)
 		}
 		ended, wait := x.advance(m.now(), started)
 		if len(ended) > 0 {
@@ -233,10 +227,9 @@ func (m *Manager) expiryLoop(ctx context.Context) error {
 	}
 }
 
-// expiryNewsLoop tells people and earlier versions of expiries. Unlike expiryLoop it may wait for the disk.
+// expiryNewsLoop logs expiries and publishes them as events.
 func (m *Manager) expiryNewsLoop(ctx context.Context) error {
 	x, alarm := m.expiries, false
-	var toMark []cluster.Key
 	for {
 		select {
 		case <-ctx.Done():
@@ -250,7 +243,6 @@ func (m *Manager) expiryNewsLoop(ctx context.Context) error {
 		}
 		x.mu.Lock()
 		news, soon := x.news, x.soon
-		toMark, x.toMark = append(toMark, x.toMark...), nil
 		clear(x.news[:])
 		x.mu.Unlock()
 		if g := news[expiring]; g.count > 0 {
@@ -265,12 +257,6 @@ func (m *Manager) expiryNewsLoop(ctx context.Context) error {
 		if alarm && soon.count == 0 {
 			alarm = false
 			m.cfg.Publish(api.Event{Kind: api.EventAlertResolved, Text: "no device is about to expire"})
-		}
-		// A gateway that starts may not have heard of a renewal yet. If a write fails, the store has logged why.
-		if !m.Has(Starting) && m.store.MarkExpired(ctx, toMark) == nil {
-			toMark = nil
-		} else {
-			wake(x.newsWakeup)
 		}
 	}
 }

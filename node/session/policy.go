@@ -172,11 +172,8 @@ func (m *Manager) readPolicy() ([]cluster.Key, error) {
 	if err := cmp.Or(err1, err2, err3); err != nil {
 		return nil, err
 	}
-	next, sites := &policy{name, preferences, map[cluster.Node]cluster.Gateway{}}, cluster.SitesCount(members)
+	next := &policy{name, preferences, map[cluster.Node]cluster.Gateway{}}
 	for _, g := range members {
-		if !sites {
-			g.Site = ""
-		}
 		next.gateways[g.Node] = cluster.Gateway{Name: g.Name, Site: g.Site}
 	}
 	if reflect.DeepEqual(next, m.policies.current.Load()) {
