@@ -181,7 +181,7 @@ func yesNo(b bool) string {
 // PublicSetting reports whether the value of a setting may be shown. All others count as secrets.
 func PublicSetting(name string) bool {
 	_, ok := FindAdminSetting(name)
-	return ok || name == settingULA || name == SettingImport || name == SettingFirstDefaults || isDefault(name)
+	return ok || name == settingULA || name == SettingImport || isDefault(name)
 }
 
 // auditText returns a value as the audit log shows it: "" for none, "set" for secrets, unknown fields and binary

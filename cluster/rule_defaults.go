@@ -4,15 +4,12 @@ import "cmp"
 
 // Settings that make up the Defaults. Administrators change them with the rules, not as AdminSettings.
 const (
-	// SettingFirstDefaults is written when a cluster is created. It gives the cluster FirstDefaults until an administrator
-	// sets others, or imports a server before there is a rule: its clients go on as they were.
-	SettingFirstDefaults   = "first-defaults"
 	settingDefaultDevices  = "default-devices"
 	settingDefaultNetworks = "default-networks"
 )
 
-// Defaults say what happens to flows that no rule allows. A cluster that was upgraded or has imported a server has the zero
-// value until an administrator sets one: it is as before there were rules.
+// Defaults say what happens to flows that no rule allows. A cluster that has imported a server before it had a rule has
+// the zero value until an administrator sets a default: the server's clients go on reaching each other and all networks.
 type Defaults struct {
 	Devices  Verdict // between devices, and the networks behind them
 	Networks Verdict // between those and what lies behind gateways
@@ -21,12 +18,12 @@ type Defaults struct {
 // FirstDefaults are those of a new cluster.
 var FirstDefaults = Defaults{Devices: Deny, Networks: Allow}
 
-// AsBefore reports whether there are no defaults.
-func (d Defaults) AsBefore() bool { return d == Defaults{} }
+// Unset reports whether there are no defaults.
+func (d Defaults) Unset() bool { return d == Defaults{} }
 
 // with returns the defaults after some were set. A first one leaves the other as things were: allowed.
 func (d Defaults) with(set Defaults) Defaults {
-	if set.AsBefore() {
+	if set.Unset() {
 		return d
 	}
 	return Defaults{cmp.Or(set.Devices, d.Devices, Allow), cmp.Or(set.Networks, d.Networks, Allow)}
@@ -49,7 +46,7 @@ func readDefaults(r reader) (d Defaults, err error) {
 		}
 		return Deny
 	}
-	if read(SettingFirstDefaults) != "" && read(SettingImport) == "" {
+	if read(SettingImport) == "" {
 		d = FirstDefaults
 	}
 	d = d.with(Defaults{read(settingDefaultDevices), read(settingDefaultNetworks)})
@@ -64,7 +61,7 @@ func (t *tx) putDefaults(set Defaults) error {
 		return err
 	}
 	is := was.with(set)
-	if is.AsBefore() {
+	if is.Unset() {
 		return nil
 	}
 	return cmp.Or(t.putDefault(settingDefaultDevices, is.Devices), t.putDefault(settingDefaultNetworks, is.Networks))

@@ -91,13 +91,11 @@ func TestDefaultsOfNewAndImportedClusters(t *testing.T) {
 			t.Errorf("after %s = %s: %+v, want %+v", name, value, got, want)
 		}
 	}
-	set(SettingJoins, "on", Defaults{})
-	set(SettingFirstDefaults, "on", FirstDefaults)
+	set(SettingJoins, "on", FirstDefaults)
 	set(SettingImport, importBegun, Defaults{})
 	set(settingDefaultNetworks, "maybe", Defaults{Allow, Deny})
 
 	s = openReplica(t, 0)
-	set(SettingFirstDefaults, "on", FirstDefaults)
 	check(t, s.ChangeRules(t.Context(), RuleChange{Put: []Rule{allowAll("tag:a")}}))
 	set(SettingImport, importBegun, FirstDefaults)
 }

@@ -21,12 +21,10 @@ import (
 //	                  ◄───────────────────────── proof of the code, description
 //	offer, after the administrator's consent ──►
 //	                  ◄───────────────────────── answer
-//
-// The protocol was called "claim" at first; that word remains in its wire names.
 
 // credentialAdoption is the kind of credential of an adoption code. The adopted gateway is the
 // newcomer in the proofs.
-const credentialAdoption = "claim"
+const credentialAdoption = "adoption"
 
 const (
 	maxAdoptBody      = 16 << 10             // a description, an offer or an answer

@@ -296,7 +296,7 @@ func TestAdoptThroughAMiddle(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		c := &adoptee{code: [32]byte{7}}
 		a := start(t, n, "a", 1, func(cfg *mesh.Config) { cfg.Adoption = c })
-		r := startRelay(t, n, meshtest.Addr(4), a.addr(), "gatemesh-claim/1")
+		r := startRelay(t, n, meshtest.Addr(4), a.addr(), "gatemesh-adopt/1")
 		cfg := mesh.AdoptConfig{Key: key("member"), Secret: c.code, Network: n.Host(meshtest.Addr(3))}
 		if _, err := mesh.Adopt(t.Context(), cfg, r.addr, offering("offer")); !errors.Is(err, mesh.ErrWrongCode) {
 			t.Errorf("relayed: %v", err)
@@ -336,7 +336,7 @@ func replay(t *testing.T, h mesh.Network, to netip.AddrPort, b []byte) []byte {
 	defer raw.Close()
 	c := tls.Client(raw, &tls.Config{
 		Certificates:       []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: k}},
-		NextProtos:         []string{"gatemesh-claim/1"},
+		NextProtos:         []string{"gatemesh-adopt/1"},
 		InsecureSkipVerify: true, MinVersion: tls.VersionTLS13,
 	})
 	if _, err := c.Write(b); err != nil {
@@ -355,7 +355,7 @@ func TestLoginThroughAMiddle(t *testing.T) {
 		a := start(t, n, "a", 1, func(cfg *mesh.Config) {
 			cfg.Login = func(context.Context, mesh.Newcomer, string, string, string) ([]byte, error) { asked++; return nil, nil }
 		})
-		r := startRelay(t, n, meshtest.Addr(4), a.addr(), "gatemesh-logon/1")
+		r := startRelay(t, n, meshtest.Addr(4), a.addr(), "gatemesh-login/1")
 		cfg := mesh.LoginConfig{
 			Key: key("n"), Member: a.id(), User: "anna", Password: "geheim",
 			Network: n.Host(meshtest.Addr(3)),

@@ -139,7 +139,7 @@ func (m *Mesh) checkAdmitted(l *link) error {
 func (m *Mesh) onRefusal(peer ed25519.PublicKey, body []byte) error {
 	err := parseRefusal(body)
 	var no *RefusedError
-	if !errors.As(err, &no) || no.code != refusedEvicted && no.code != refusedSuspended {
+	if !errors.As(err, &no) || no.code != refusedEvicted && no.code != refusedRemoved && no.code != refusedSuspended {
 		return err
 	}
 	if m.cfg.Admit == nil || m.cfg.Admit(peer, nil) != nil {
@@ -150,7 +150,7 @@ func (m *Mesh) onRefusal(peer ed25519.PublicKey, body []byte) error {
 	if m.cfg.Events != nil && len(m.events) < maxEvents {
 		member := Member{ID: IDOf(peer), Key: peer}
 		m.events = append(m.events, Event{
-			Kind: RefusedByPeer, Member: member, Evicted: no.code == refusedEvicted, Removed: no.Reason == ErrRemoved.Error(),
+			Kind: RefusedByPeer, Member: member, Evicted: no.code != refusedSuspended, Removed: no.code == refusedRemoved,
 		})
 		wake(m.eventsReady)
 	}

@@ -135,7 +135,7 @@ func (m *Mesh) ownHello(c class, nonce [16]byte) hello {
 	return hello{
 		Cluster: m.cfg.Cluster[:], ProtoMin: protoMin, ProtoMax: protoMax,
 		Version: m.cfg.Version, Name: m.cfg.Name, Voucher: m.cfg.Voucher,
-		Class: c, Addr: addr, Boot: m.boot, Link: nonce[:], States: m.stateNames, Gossip: gossip, Relays: true,
+		Class: c, Addr: addr, Boot: m.boot, Link: nonce[:], States: m.stateNames, Gossip: gossip,
 	}
 }
 
@@ -177,9 +177,6 @@ func (m *Mesh) refuse(w *wire, theirs hello, code reason) error {
 		text = versionMismatch(theirs.ProtoMin, theirs.ProtoMax)
 		e.Reason += fmt.Sprintf(": it speaks %s of the protocol, we %s", versionRange(theirs.ProtoMin, theirs.ProtoMax),
 			versionRange(protoMin, protoMax))
-	}
-	if code == refusedRemoved {
-		code, text = refusedEvicted, code.String()
 	}
 	w.refuse(code, text)
 	return e

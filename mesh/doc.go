@@ -8,8 +8,8 @@
 //	UDP ───────────────────────────────► serf (gossip membership)
 //	TCP ─ first byte ─┬─ 0x16: TLS 1.3 ─┬─ gatemesh-link/1   between members: control, bulk
 //	                  │                 ├─ gatemesh-join/1   a newcomer with a key or token
-//	                  │                 ├─ gatemesh-logon/1  a newcomer with an administrator's password
-//	                  │                 └─ gatemesh-claim/1  another cluster that adopts this gateway
+//	                  │                 ├─ gatemesh-login/1  a newcomer with an administrator's password
+//	                  │                 └─ gatemesh-adopt/1  another cluster that adopts this gateway
 //	                  └─ other ─────────► serf (push/pull)
 //
 // Each pair of members has one link of two TLS connections: control carries heartbeats and small

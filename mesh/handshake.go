@@ -32,7 +32,6 @@ type hello struct {
 	Link     []byte         `cbor:"10,keyasint"`           // 16 random bytes of the dialer; the same on control and bulk
 	States   []string       `cbor:"11,keyasint,omitempty"` // names
 	Gossip   uint64         `cbor:"12,keyasint,omitempty"` // number in the sender's serf name; 0 if equal to Boot
-	Relays   bool           `cbor:"16,keyasint,omitempty"` // the sender knows legs
 }
 
 // gossip returns the number in the sender's serf name.
@@ -77,7 +76,7 @@ const (
 	refusedLeaving   reason = 10
 	refusedEvicted   reason = 20 // the key was evicted for good
 	refusedSuspended reason = 21 // the key is suspended and may be admitted again
-	refusedRemoved   reason = 22 // sent as the text of refusedEvicted, at which earlier versions stop, too
+	refusedRemoved   reason = 22 // the gateway was removed as dead; final, like refusedEvicted
 	refusedFailed    reason = 11 // authenticated, but an error occurred; the text says which
 )
 

@@ -47,7 +47,7 @@ func splitIDs(b []byte) (map[ID]bool, error) {
 func (m *Mesh) tellNeighbors(now time.Time) {
 	var heard, refused []ID
 	for id, p := range m.peers {
-		if p.link.carriesLegs() && p.canTestify(now) {
+		if p.link.isDirect() && p.canTestify(now) {
 			heard = append(heard, id)
 		} else if p.hostRefused {
 			refused = append(refused, id)
@@ -55,7 +55,7 @@ func (m *Mesh) tellNeighbors(now time.Time) {
 	}
 	frame := encode(kindNeighbors, neighbors{joinIDs(heard), joinIDs(refused)})
 	for _, p := range m.peers {
-		if l := p.link; l.carriesLegs() && !bytes.Equal(l.told, frame) && l.put(frame) == nil {
+		if l := p.link; l.isDirect() && !bytes.Equal(l.told, frame) && l.put(frame) == nil {
 			l.told = frame
 		}
 	}
@@ -95,7 +95,7 @@ func (m *Mesh) onNeighbors(l *link, body []byte) error {
 // carriers returns the peers whose links carry legs. The caller holds m.mu.
 func (m *Mesh) carriers() (list []*peer) {
 	for _, p := range m.peers {
-		if p.link.carriesLegs() {
+		if p.link.isDirect() {
 			list = append(list, p)
 		}
 	}

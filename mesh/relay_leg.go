@@ -67,12 +67,9 @@ func parseRelayTo(body []byte) (ID, error) {
 	return ID(to.ID), nil
 }
 
-// carriesLegs reports whether l, which may be nil, is a direct link to a release that knows legs.
-func (l *link) carriesLegs() bool { return l.isDirect() && l.hello.Relays }
-
 // reserveLeg takes a place for a leg, which holdLeg gives back.
 func (l *link) reserveLeg() error {
-	if !l.carriesLegs() || l.blocked.Load() {
+	if !l.isDirect() || l.blocked.Load() {
 		return errNoRelay
 	}
 	if l.legs.Add(1) > maxLegs {
@@ -129,7 +126,7 @@ func (l *link) askForLeg(ctx context.Context) (*leg, error) {
 // openLeg returns a new leg without deadlines on which the frame first was sent. l may be nil.
 func (l *link) openLeg(ctx context.Context, first []byte) (g *leg, err error) {
 	switch {
-	case !l.carriesLegs():
+	case !l.isDirect():
 		err = errNoRelay
 	case l.dialer == l.id:
 		g, err = l.askForLeg(ctx)

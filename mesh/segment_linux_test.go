@@ -7,7 +7,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// One end is enough to keep segments small: the other may be an older release, or another system.
+// One end is enough to keep segments small: the other may run on another system.
 func TestEitherEndLimitsSegments(t *testing.T) {
 	check := func(name string, plain net.Conn) {
 		defer plain.Close()

@@ -16,14 +16,12 @@ import (
 	"time"
 )
 
-// Application protocols (RFC 7301). They tell what a connection is for. Their names are fixed:
-// releases that call adoption "claim" use them.
+// Application protocols (RFC 7301). They tell what a connection is for.
 const (
-	protoLink = "gatemesh-link/1"
-	protoJoin = "gatemesh-join/1"
-
-	protoAdopt = "gatemesh-claim/1"
-	protoLogin = "gatemesh-logon/1"
+	protoLink  = "gatemesh-link/1"
+	protoJoin  = "gatemesh-join/1"
+	protoAdopt = "gatemesh-adopt/1"
+	protoLogin = "gatemesh-login/1"
 )
 
 const handshakeTimeout = 5 * time.Second

@@ -9,7 +9,7 @@ import (
 // ClusterKey is one of the cluster's WireGuard keys. There are several while devices get new files.
 type ClusterKey struct {
 	Private Key
-	First   bool // the cluster was created with it. Exports do not name this key, so older builds can read them
+	First   bool // the cluster was created with it. Exports do not name this key, which makes them shorter
 }
 
 // clusterIdentity is a ClusterKey with the values derived from it.

@@ -54,7 +54,7 @@ func TestClusterKeysSideBySide(t *testing.T) {
 		for key, c := range map[vpn.Key]*client{r.public: r.client(1, r.a.addr), r.newPublic: r.client(2, r.a.addr, r.newFile)} {
 			c.ping(t)
 			if size := len(r.a.export(t, c, r.b, false)); key == r.public && size != 101+94 {
-				t.Errorf("older builds cannot read an export of %d bytes", size)
+				t.Errorf("an export under the first key has %d bytes", size)
 			}
 			r.a.give(t, c, r.b)
 			r.a.Drop(c.key)

@@ -276,7 +276,7 @@ func (m *Manager) Test(ctx context.Context, name string) ([]api.Check, error) {
 		tasks.Go(func() { checks[i] = m.test(ctx, r, firing, solved) })
 	}
 	tasks.Wait()
-	return append(checks, m.checkOlder()...), ctx.Err()
+	return checks, ctx.Err()
 }
 
 // reached notes that a test has got through to a receiver, from any gateway.

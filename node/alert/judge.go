@@ -177,14 +177,14 @@ func (m *Manager) othersHave(k key) bool {
 // decides reports whether it is for this gateway to solve an alert. Who has missed a gateway must see it again: if another
 // one solved the alert, the two would take turns.
 func (m *Manager) decides(e *entry, r rule) bool {
-	switch by := m.peers[e.Raised.By]; {
+	switch {
 	case !e.Key.isGone() && e.Key.Gateway.IsZero():
 		return r.Name != "" && m.shared && m.rank(cluster.Node{}) == 0
 	case !e.Key.isGone():
 		return e.Key.Gateway == m.cfg.Self && m.looked != nil
 	case e.Raised.By == m.cfg.Self:
 		return true
-	case by != nil && !by.older:
+	case m.peers[e.Raised.By] != nil:
 		return false
 	}
 	p := m.peers[e.Key.Gateway]

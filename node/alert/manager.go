@@ -150,7 +150,7 @@ const startWait = 3 * time.Second
 // informed reports whether the ledger can be acted on: that of a gateway which was away lacks what was sent meanwhile.
 func (m *Manager) informed(next *alarmClock) bool {
 	for id := range m.settings.members {
-		if p := m.peers[id]; id != m.cfg.Self && (p == nil || !p.older && !p.heard) {
+		if p := m.peers[id]; id != m.cfg.Self && (p == nil || !p.heard) {
 			return next.reached(m.started.Add(startWait))
 		}
 	}

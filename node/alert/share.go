@@ -7,7 +7,6 @@ import (
 	"maps"
 	"os"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
@@ -15,7 +14,6 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
-	"gatemesh/node/api"
 	"gatemesh/node/datadir"
 )
 
@@ -57,8 +55,7 @@ func encode(v any) []byte {
 
 // peer is another gateway, for the life of one link.
 type peer struct {
-	answered bool // run and older are known
-	older    bool // its version has no alerts
+	answered bool // run is known
 	heard    bool // it has sent its whole ledger
 	run      uint64
 
@@ -82,7 +79,7 @@ func (m *Manager) OnPeer(e mesh.Event, draining bool) {
 	case mesh.Up, mesh.Synced: // also after a link was replaced, which may lead to another process
 		fresh := &peer{unsent: map[string]bool{}}
 		if p != nil {
-			fresh.answered, fresh.older, fresh.heard, fresh.run = p.answered, p.older, p.heard, p.run
+			fresh.answered, fresh.heard, fresh.run = p.answered, p.heard, p.run
 		}
 		m.peers[id] = fresh
 		for id := range m.ledger.entries {
@@ -112,7 +109,7 @@ func (m *Manager) OnPeer(e mesh.Event, draining bool) {
 func (m *Manager) living() []cluster.Node {
 	all := []cluster.Node{m.cfg.Self}
 	for id, p := range m.peers {
-		if p.answered && !p.older {
+		if p.answered {
 			all = append(all, id)
 		}
 	}
@@ -126,31 +123,10 @@ func (m *Manager) rank(but cluster.Node) int {
 	return slices.Index(all, m.cfg.Self)
 }
 
-// checkOlder warns of gateways that take no part.
-func (m *Manager) checkOlder() []api.Check {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	var names []string
-	for id, p := range m.peers {
-		if p.older {
-			names = append(names, m.settings.members[id])
-		}
-	}
-	if slices.Sort(names); len(names) == 0 {
-		return nil
-	}
-	return []api.Check{{
-		Name: "versions", Result: api.Warn, Hint: "update them",
-		Text: "these gateways send no alerts, and of their problems only their death is told: " + strings.Join(names, ", "),
-	}}
-}
-
 // changed has an entry saved, and sent to all.
 func (m *Manager) changed(e *entry) {
 	for _, p := range m.peers {
-		if !p.older {
-			p.unsent[e.id] = true
-		}
+		p.unsent[e.id] = true
 	}
 	wake(m.unsaved)
 }
@@ -188,17 +164,14 @@ func (m *Manager) call(ctx context.Context, to cluster.Node, p *peer, u update, 
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	defer wake(m.wakeup)
-	switch p.busy = false; {
-	case err == nil:
-		p.greeted, p.answered, p.older, p.run = true, true, false, u.Run
-	case errors.Is(err, mesh.ErrUnknownKind):
-		p.greeted, p.answered, p.older, p.run = true, true, true, 0
-		clear(p.unsent)
-	default:
-		p.retry = time.Now().Add(callRetry)
-		for _, id := range ids {
-			p.unsent[id] = true
-		}
+	p.busy = false
+	if err == nil {
+		p.greeted, p.answered, p.run = true, true, u.Run
+		return
+	}
+	p.retry = time.Now().Add(callRetry)
+	for _, id := range ids {
+		p.unsent[id] = true
 	}
 }
 

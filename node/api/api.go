@@ -214,7 +214,7 @@ type Gateway struct {
 const (
 	TrunkDirect = "direct" // WireGuard between the two gateways
 	TrunkMesh   = "mesh"   // over their mesh connection, because WireGuard does not get through
-	TrunkNone   = "none"   // it is this gateway, is not alive, or has an earlier version
+	TrunkNone   = "none"   // it is this gateway, or is not alive
 )
 
 // Trunk is the tunnel in which the gateway that answers exchanges packets with another one. It counts since it started.
@@ -267,7 +267,7 @@ type Device struct {
 	CallAt    string `json:"call_at"`   // host:port at which it is called while it is not connected; "": nowhere
 	Keepalive int    `json:"keepalive"` // seconds of silence after which it is sent one; 0: never
 
-	File  *DeviceFile `json:"file"`  // nil: none was recorded, as by earlier versions
+	File  *DeviceFile `json:"file"`  // nil: none was recorded
 	Reach *Reach      `json:"reach"` // nil: not connected
 
 	Preference *Preference `json:"preference,omitempty"` // that counts for it; nil: none, or it is in a list

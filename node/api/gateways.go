@@ -14,7 +14,7 @@ const (
 
 // States of the probe of a gateway.
 const (
-	ProbeUnknown    = "unknown" // it has not tried yet, is not alive, or has an earlier version
+	ProbeUnknown    = "unknown" // it has not tried yet, or is not alive
 	ProbeAnswered   = "answered"
 	ProbeFailing    = "failing"
 	ProbeRecovering = "recovering" // answered again, for less than 10 s

@@ -40,7 +40,7 @@ type Loss struct {
 	Reason  string `json:"reason"`  // if it is not safe
 }
 
-// Traffic is what one gateway carries, in bytes per second. One of an older version does not say.
+// Traffic is what one gateway carries, in bytes per second.
 type Traffic struct {
 	Gateway string `json:"gateway"`
 	Rx      uint64 `json:"rx"` // from devices

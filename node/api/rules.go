@@ -30,7 +30,7 @@ type RuleDefaults struct {
 
 // Rulebook is defaults, rules and expectations.
 type Rulebook struct {
-	// Defaults are empty in a cluster that was upgraded or imported, until one is set: all but link-local addresses passes.
+	// Defaults are empty in a cluster that has imported a server, until one is set: all but link-local addresses passes.
 	Defaults     RuleDefaults `json:"defaults"`
 	Rules        []Rule       `json:"rules"` // the oldest first
 	Expectations []Rule       `json:"expectations"`

@@ -268,11 +268,6 @@ func applyFile(c *cli.Context, dryRun bool) (out api.ConfigApplied, err error) {
 		if err != nil {
 			return err
 		}
-		for i, d := range cfg.Devices {
-			if yes := true; d.Enabled == nil && !merge { // an earlier version takes nil for false
-				cfg.Devices[i].Enabled = &yes
-			}
-		}
 		out, err = s.ApplyConfig(c.Context, api.ConfigApply{
 			Config: cfg, DryRun: dryRun, Remove: c.Bool("remove"), Merge: merge, Force: c.Bool("force"),
 		})

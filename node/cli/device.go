@@ -94,10 +94,7 @@ func deviceList(c *cli.Context) error {
 		State: c.String("state"), Gateway: c.String("gateway"),
 	}
 	get := func(ctx context.Context, s api.Service) ([]api.Device, error) {
-		page, total, err := s.SearchDevices(ctx, q)
-		if total < len(page) && q != (api.DeviceQuery{}) { // it has ignored the query
-			return nil, api.Hintf("restart it with this version", "the gateway is too old to search devices")
-		}
+		page, _, err := s.SearchDevices(ctx, q)
 		return page, err
 	}
 	return list(c, get, func(w io.Writer, devices []api.Device) error {

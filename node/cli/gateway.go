@@ -128,10 +128,8 @@ func probeText(g api.Gateway) string {
 // reportProbe says what has become of the probe that a gateway was just given.
 func reportProbe(c *cli.Context, g api.Gateway) error {
 	switch g.ProbeState {
-	case "":
-		return api.Hintf("update it, or run this at another gateway", "the gateway that was asked has an earlier version, and set no probe")
 	case api.ProbeUnknown:
-		fmt.Fprintf(c.App.ErrWriter, "warning: %s has not tried the probe: it is down, or has an earlier version\n", g.Name)
+		fmt.Fprintf(c.App.ErrWriter, "warning: %s has not tried the probe: it may be down\n", g.Name)
 	case api.ProbeFailing:
 		fmt.Fprintf(c.App.ErrWriter, "warning: %s does not reach %s; it hands its devices to any gateway whose probe is answered\n"+
 			"hint: `gatemesh doctor` there says why; `gatemesh gateway set %[1]s --probe none` takes the probe away\n", g.Name, g.Probe)

@@ -43,7 +43,7 @@ func keyRetire(c *cli.Context) error {
 
 // printWireGuardStatus describes the progress of a rotation of the WireGuard key.
 func printWireGuardStatus(w io.Writer, keys []api.Key) error {
-	if len(keys) == 0 { // a gateway of an earlier version answers
+	if len(keys) == 0 { // the sides of a partition have retired each other's keys
 		return nil
 	}
 	state, devices := "one key", api.DevicesOf(keys)

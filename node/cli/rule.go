@@ -19,7 +19,7 @@ const endsHelp = "An end is a device's NAME (with the networks behind it), tag:N
 	"Link-local addresses open only to a prefix among them; a gateway's mesh and admin ports only to a rule that\n" +
 	"lists that very port with gateways or with one address."
 
-const asBefore = "This cluster is as before there were rules: devices reach each other and all networks.\n" +
+const noDefaults = "No defaults are set: devices reach each other and all networks.\n" +
 	"`gatemesh rule default --devices deny` or `--networks deny` puts rules into effect."
 
 var (
@@ -135,7 +135,7 @@ func warnOfRule(w io.Writer, r api.Rule, d api.RuleDefaults) {
 	switch {
 	case r.Expect != "":
 	case d == api.RuleDefaults{}:
-		fmt.Fprintln(w, asBefore)
+		fmt.Fprintln(w, noDefaults)
 	case strings.Contains(r.Problem, "defaults"):
 		fmt.Fprintf(w, "hint: they are --devices %s --networks %s; `gatemesh rule default` changes them\n", d.Devices, d.Networks)
 	}
@@ -180,7 +180,7 @@ func ruleDefault(c *cli.Context) error {
 func printDefaults(w io.Writer, d api.RuleDefaults) error {
 	text := fmt.Sprintf("Without a rule: %s between devices, %s between devices and networks.", d.Devices, d.Networks)
 	if d == (api.RuleDefaults{}) {
-		text = asBefore
+		text = noDefaults
 	}
 	_, err := fmt.Fprintln(w, text)
 	return err

@@ -26,7 +26,7 @@ func statusCommand() *cli.Command {
 				if c.Bool("json") {
 					return printJSON(c.App.Writer, st)
 				}
-				o, _ := s.Overview(c.Context) // a gateway of an earlier version has none
+				o, _ := s.Overview(c.Context) // without it the row "failover" is left out
 				_, err = io.WriteString(c.App.Writer, statusText(st, o))
 				return err
 			})
@@ -100,17 +100,10 @@ func gatewaysText(st api.Status) string {
 
 // stateText is what the gateway does for devices, and why it does not serve them.
 func stateText(st api.Status) string {
-	state, reason := st.State, st.Reason
-	if state == "" { // a gateway of an earlier version
-		state, reason = "ready", ""
-		if !st.Ready {
-			state, reason = "not ready", st.NotReady
-		}
+	if st.Reason == "" {
+		return st.State
 	}
-	if reason != "" {
-		state += ": " + reason
-	}
-	return state
+	return st.State + ": " + st.Reason
 }
 
 // warnOfAddress is for commands that print the gateway's address for use elsewhere. It warns if that is a stopgap.

@@ -41,9 +41,6 @@ func userAdd(c *cli.Context) error {
 	if !slices.Contains(api.Roles, role) {
 		return usagef("invalid --role %q; use one of %s", role, strings.Join(api.Roles, ", "))
 	}
-	if role == api.RoleAdmin {
-		role = "" // which older gateways understand
-	}
 	p, err := newPassword.read(c, c.String(passwordFlag.Name))
 	if err != nil {
 		return err

@@ -104,8 +104,6 @@ func fetch(ctx context.Context, g Gateway, o options) (report []byte, err error)
 		}
 		piece, err := g.Call(ctx, payload)
 		switch {
-		case errors.Is(err, mesh.ErrUnknownKind):
-			return nil, errors.New("its version has no diagnostics; update it")
 		case errors.Is(err, mesh.ErrNotLinked):
 			return nil, errors.New("it is not connected; if it runs, run `gatemesh diagnostics` there, too")
 		case err != nil && ctx.Err() != nil:

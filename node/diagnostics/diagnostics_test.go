@@ -157,8 +157,8 @@ func TestCollect(t *testing.T) {
 			{"large", func(ctx context.Context, q []byte) ([]byte, error) { pieces++; return via(large)(ctx, q) }},
 			{"locked", via(locked)},
 			{"slow", via(slow)},
-			{"old", answers(nil, mesh.ErrUnknownKind)},
-			{"old", answers(nil, errors.New("s3cr3t-word"))},
+			{"away", answers(nil, mesh.ErrNotLinked)},
+			{"away", answers(nil, errors.New("s3cr3t-word"))},
 			{"endless", answers(make([]byte, pieceSize), nil)},
 			{"../evil", answers(gzipped(`[{"name":"../../x.sh","content":"x"}]`), nil)},
 			{"silent", func(ctx context.Context, _ []byte) ([]byte, error) {
@@ -176,7 +176,7 @@ func TestCollect(t *testing.T) {
 		}
 		read := func(name string) string { b, _ := fs.ReadFile(z, top+name); return string(b) }
 		for _, text := range []string{
-			"old/ is missing: its version has no", "old_/ is missing: it is busy", "endless/ is missing: its answer is malformed",
+			"away/ is missing: it is not connected", "away_/ is missing: it is busy", "endless/ is missing: its answer is malformed",
 			"_._evil/ is missing: its answer is malformed", "silent/ is missing: it did not answer in time", "0 B  no answer within 12s",
 			"texts are hidden",
 		} {

@@ -191,7 +191,7 @@ func (h *History) fetchLoop(ctx context.Context) error {
 		for from, tries := range due {
 			if tries == 0 {
 				wake(h.untidy)
-			} else if err := h.fetch(ctx, from); err != nil && !errors.Is(err, mesh.ErrUnknownKind) {
+			} else if err := h.fetch(ctx, from); err != nil {
 				h.cfg.Log.Debug("history not fetched", "from", from, "err", err)
 				h.fetchLater(from, tries-1)
 			}

@@ -22,7 +22,7 @@ func TestLabAbandonedCommands(t *testing.T) {
 		frozen.AddDevice(fmt.Sprint("d", i))
 	}
 	lab.Eventually(30*time.Second, "the devices are known", func() bool { return len(other.Devices()) == devices+1 })
-	send := func(method, path, body string) net.Conn { // without a deadline, as curl or an earlier version
+	send := func(method, path, body string) net.Conn { // without a deadline, as curl
 		c, err := net.Dial("unix", frozen.Socket())
 		if err != nil {
 			t.Fatal(err)

@@ -171,7 +171,7 @@ func adoptError(where string, err error) error {
 		return api.Errorf(api.Invalid, "`gatemesh adoption-code` at that gateway shows it",
 			"wrong adoption code for the gateway at %s", where)
 	case errors.Is(err, mesh.ErrNotMember):
-		return api.Errorf(api.Unavailable, "update it", "the gateway at %s cannot be adopted: it is too old", where)
+		return api.Errorf(api.Unavailable, "try again when `gatemesh status` there answers", "the gateway at %s cannot be adopted", where)
 	case errors.As(err, &other):
 		return api.Errorf(api.Invalid, "look again; somebody may intercept the connection", "%v", other)
 	}

@@ -65,13 +65,13 @@ func ParseAdoptionCode(s string) (AdoptionCode, error) {
 
 // checksum finds typing errors. It protects against nothing else.
 func (c AdoptionCode) checksum() string {
-	h := sha256.Sum256([]byte("gatemesh claim code sum 1" + string(c)))
+	h := sha256.Sum256([]byte("gatemesh adoption code sum 1" + string(c)))
 	return textEncoding.EncodeToString(h[:])[:adoptionCodeSumLen]
 }
 
 // secret is what both sides prove to each other.
 func (c AdoptionCode) secret() [32]byte {
-	return sha256.Sum256([]byte("gatemesh claim code 1" + string(c)))
+	return sha256.Sum256([]byte("gatemesh adoption code 1" + string(c)))
 }
 
 // readAdoptionCode returns the code of a data directory; "" if it has none.

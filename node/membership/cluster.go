@@ -54,8 +54,6 @@ func (c *Cluster) settings(key ClusterKey) map[string][]byte {
 		settingWireGuard:    wireGuard,
 		cluster.SettingPool: []byte(c.Pool.String()),
 		settingULA:          []byte(c.ULA.String()),
-
-		cluster.SettingFirstDefaults: []byte("on"),
 	}
 }
 

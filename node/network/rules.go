@@ -166,7 +166,7 @@ func (r *Rules) Current() (*CompiledRules, error) {
 	}
 	if differs {
 		r.current = state.Compile()
-		r.cfg.SetFilter(r.current.filter, state.AsBefore())
+		r.cfg.SetFilter(r.current.filter, state.Unset())
 	}
 	return r.current, nil
 }

@@ -243,7 +243,7 @@ func (s RuleState) policy(x selection) (p filter.Policy, origins []int) {
 }
 
 func (s RuleState) guarded() []netip.AddrPort {
-	if s.AsBefore() {
+	if s.Unset() {
 		return nil
 	}
 	return s.Guarded

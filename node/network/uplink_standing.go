@@ -62,7 +62,7 @@ func (h uplinkHistory) answeredFor(d time.Duration) bool {
 // witness is another gateway that is alive.
 type witness struct {
 	takes, full bool      // devices
-	state       string    // of its probe; "": it has none, or an earlier version
+	state       string    // of its probe; "": it has none
 	first, last time.Time // of its answers in a row, by this gateway's clock; zero: its last probe was missed
 }
 

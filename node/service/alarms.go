@@ -12,7 +12,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// kindProblems asks a peer for its ownProblems. Older builds do not answer.
+// kindProblems asks a peer for its ownProblems.
 const kindProblems = "problems"
 
 // Bounds of what a peer can put on the page.

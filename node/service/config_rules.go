@@ -15,7 +15,7 @@ import (
 // configRules returns the rules of a configuration; nil while the cluster has none, and no defaults.
 func (s *Service) configRules() (*api.ConfigRules, error) {
 	c, err := s.rules()
-	if err != nil || c.AsBefore() && len(c.Rules)+len(c.Expectations) == 0 {
+	if err != nil || c.Unset() && len(c.Rules)+len(c.Expectations) == 0 {
 		return nil, err
 	}
 	out := &api.ConfigRules{Defaults: ruleDefaults(c.Defaults), Rules: []api.NewRule{}}

@@ -48,8 +48,7 @@ func (d dependents) String() string {
 	return text
 }
 
-// checkProxies warns of gateways for which this one cannot pass packets on. Those without a gateway key are of a version
-// that has no proxies.
+// checkProxies warns of gateways for which this one cannot pass packets on.
 func (s *Service) checkProxies() []api.Check {
 	gateways, err := s.store.Gateways()
 	if err != nil {

@@ -134,7 +134,7 @@ func (s *Service) checkReach(ctx context.Context, r *Running) []api.Check {
 		}
 		answer, err := r.Mesh.Call(ctx, m.ID, kindReach, []byte(r.Mesh.Addr().String()))
 		switch {
-		case err != nil: // the peer is too old, or the link broke
+		case err != nil: // the link broke
 		case len(answer) > 0:
 			failed = append(failed, fmt.Sprintf("%s (%.80q)", m.Name, answer))
 			fallthrough

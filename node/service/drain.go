@@ -78,9 +78,6 @@ func drainPeer(ctx context.Context, peers *mesh.Mesh, g cluster.Gateway, undo bo
 	}
 	const look = "`gatemesh gateway list` shows whether it runs, and whether it is draining"
 	switch {
-	case errors.Is(err, mesh.ErrUnknownKind):
-		return api.Drained{}, api.Errorf(api.Unavailable, "run `gatemesh drain` on its machine",
-			"gateway %s is too old to be drained from another one", g.Name)
 	case errors.Is(err, mesh.ErrNotLinked):
 		return api.Drained{}, api.Errorf(api.Unavailable, look, "gateway %s is not connected to this one", g.Name)
 	case err != nil:

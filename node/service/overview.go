@@ -50,9 +50,7 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 	rates := s.load.look(s.cfg.Now(), living, false)
 	o.Now, o.Traffic = rates.sample(s.cfg.Now()), []api.Traffic{}
 	for _, g := range living {
-		if g.Host != 0 {
-			o.Traffic = append(o.Traffic, api.Traffic{Gateway: name(g.Node), Rx: rates[g.Node].rx, Tx: rates[g.Node].tx})
-		}
+		o.Traffic = append(o.Traffic, api.Traffic{Gateway: name(g.Node), Rx: rates[g.Node].rx, Tx: rates[g.Node].tx})
 	}
 	return o, nil
 }
@@ -84,15 +82,7 @@ type exposure struct {
 // exposed reads every session, so it does that again only when gateways have changed, or after a while.
 func (s *Service) exposed(ctx context.Context, living []session.Gateway) (exposure, error) {
 	return s.exposure.get(ctx, s.gatewayVersion(living), overviewAge, func() (exposure, error) {
-		known, err := s.store.Gateways()
-		if err != nil {
-			return exposure{}, err
-		}
-		hostnames := map[cluster.Node]string{}
-		for _, g := range known {
-			hostnames[g.Node] = g.Hostname
-		}
-		e := exposure{groups: byHost(living, hostnames), devices: map[cluster.Key]bool{}}
+		e := exposure{groups: byHost(living), devices: map[cluster.Key]bool{}}
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*pollPatience) // the result is for others, too
 		defer cancel()
 		for _, x := range s.sessions.Exposures(ctx, e.groups) {
@@ -120,16 +110,11 @@ func (s *Service) fewNames(devices []cluster.Key) (names []string) {
 	return names
 }
 
-// byHost groups gateways by their machine. Of one of an older version only the host's name is known.
-func byHost(living []session.Gateway, hostnames map[cluster.Node]string) (groups [][]cluster.Node) {
+// byHost groups gateways by their machine.
+func byHost(living []session.Gateway) (groups [][]cluster.Node) {
 	var first []session.Gateway // of each group
 	for _, g := range living {
-		i := slices.IndexFunc(first, func(o session.Gateway) bool {
-			if g.Host == 0 || o.Host == 0 {
-				return hostnames[g.Node] == hostnames[o.Node]
-			}
-			return g.Host == o.Host
-		})
+		i := slices.IndexFunc(first, func(o session.Gateway) bool { return g.Host == o.Host })
 		if i < 0 {
 			i, first, groups = len(first), append(first, g), append(groups, nil)
 		}

@@ -33,8 +33,8 @@ func parseGatewayProbe(s *string) (netip.AddrPort, error) {
 	return netip.AddrPortFrom(a, to.Port()), err
 }
 
-// waitForProbe returns when a gateway has tried the probe in its entry, so that whoever has mistyped it sees that at once. One
-// that is down or has an earlier version never does.
+// waitForProbe returns when a gateway has tried the probe in its entry, so that whoever has mistyped it sees that at once. A
+// gateway that is down never does.
 func (s *Service) waitForProbe(ctx context.Context, r *Running, g cluster.Gateway) {
 	for end := time.Now().Add(network.VerdictWait); r.Uplink.State(g) == api.ProbeUnknown && time.Now().Before(end); {
 		if g.Node != s.self && !s.sessions.Peer(g.Node).Alive || sleep(ctx, reportPoll) != nil {

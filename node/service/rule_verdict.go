@@ -61,8 +61,8 @@ func reasonText(c *network.CompiledRules, o network.Outcome) string {
 		return "it is a link-local address, and no rule names it"
 	case o.Reason == filter.ByRule:
 		return ruleText(c, o.Rule) + " allows it"
-	case c.AsBefore():
-		return "this cluster has no defaults, and is as before there were rules"
+	case c.Unset():
+		return "this cluster has no defaults"
 	case o.Reason == filter.ByDevices:
 		return fmt.Sprintf("no rule matches, and the default between devices is %s", c.Devices)
 	}

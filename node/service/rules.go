@@ -77,7 +77,7 @@ func ruleProblem(c *network.CompiledRules, r cluster.Rule) string {
 	switch effect := c.Effect(r); {
 	case effect == network.NeverAsked:
 		return "no effect: only flows from or to devices are filtered"
-	case effect == network.AllowedAnyway && c.AsBefore():
+	case effect == network.AllowedAnyway && c.Unset():
 		return "no effect yet: this cluster has no defaults"
 	case effect == network.AllowedAnyway:
 		return "no effect: the defaults allow this anyway"
@@ -216,8 +216,8 @@ func (s *Service) checkRules() []api.Check {
 	}
 	switch {
 	case len(all) > 0:
-	case c.AsBefore():
-		report(api.OK, "this cluster is as before there were rules: devices reach each other and all networks; "+hintSetDefault, "")
+	case c.Unset():
+		report(api.OK, "no defaults are set: devices reach each other and all networks; "+hintSetDefault, "")
 	default:
 		report(api.OK, fmt.Sprintf("between devices: %s; with networks: %s; rules: %d; expectations, which all hold: %d",
 			c.Devices, c.Defaults.Networks, len(c.Rules), len(c.Expectations)), "")

@@ -56,10 +56,10 @@ func TestJudge(t *testing.T) {
 }
 
 func TestByHost(t *testing.T) {
-	a, b, c, old := cluster.Node{1}, cluster.Node{2}, cluster.Node{3}, cluster.Node{4}
-	living := []session.Gateway{{Node: a, Host: 1}, {Node: b, Host: 2}, {Node: c, Host: 1}, {Node: old}}
-	got := byHost(living, map[cluster.Node]string{a: "container", b: "other", c: "other", old: "other"})
-	if want := [][]cluster.Node{{a, c}, {b, old}}; !reflect.DeepEqual(got, want) {
+	a, b, c := cluster.Node{1}, cluster.Node{2}, cluster.Node{3}
+	living := []session.Gateway{{Node: a, Host: 1}, {Node: b, Host: 2}, {Node: c, Host: 1}}
+	got := byHost(living)
+	if want := [][]cluster.Node{{a, c}, {b}}; !reflect.DeepEqual(got, want) {
 		t.Errorf("%v, want %v", got, want)
 	}
 }

@@ -58,7 +58,7 @@ type channelRequests struct {
 }
 
 // CanProxy reports whether this gateway and another one reach each other's WireGuard port at their mesh addresses, so that
-// either can be the other's proxy. Older builds cannot.
+// either can be the other's proxy.
 func (m *Manager) CanProxy(id cluster.Node) bool {
 	r, _ := m.peers.report(id)
 	return r.Port != 0 && m.engine.Reaches(id)

@@ -13,7 +13,7 @@ import (
 // Gateway is what a living gateway last said of itself.
 type Gateway struct {
 	Node     cluster.Node
-	Host     uint64 // see Config.Host; 0: an older build, which reports no traffic either
+	Host     uint64 // see Config.Host
 	Takes    bool   // devices: it is ready and does not drain
 	Sessions int
 	Capacity int

@@ -2,7 +2,6 @@ package session
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"sync"
 
@@ -43,9 +42,6 @@ func (m *Manager) copyFlows(ctx context.Context, to successor, devices ...cluste
 		ctx, cancel := context.WithTimeout(ctx, transferTimeout)
 		defer cancel()
 		_, err := m.mesh.Call(ctx, mesh.ID(to.Node), kindFlows, chunk)
-		if errors.Is(err, mesh.ErrUnknownKind) { // an older build, which lets all answers pass
-			return nil
-		}
 		return err
 	}, devices...)
 	if err != nil {

@@ -23,11 +23,11 @@ type loadReport struct {
 	Standby     bool           `cbor:"8,keyasint,omitempty"`  // takes devices only while no active gateway has room
 	Full        bool           `cbor:"9,keyasint,omitempty"`  // see isFull
 	Clock       int64          `cbor:"10,keyasint,omitempty"` // its wall clock in microseconds since 1970; 0: unknown
-	Port        uint16         `cbor:"13,keyasint,omitempty"` // of WireGuard; 0: an older build, which has no channels
+	Port        uint16         `cbor:"13,keyasint,omitempty"` // of WireGuard
 
 	Virtual []vip.Claim `cbor:"15,keyasint,omitempty"`
 
-	// For the overview. Older builds send none.
+	// For the overview.
 	Host uint64 `cbor:"16,keyasint,omitempty"` // see Config.Host
 	Rx   uint64 `cbor:"17,keyasint,omitempty"` // bytes from devices, in this Incarnation
 	Tx   uint64 `cbor:"18,keyasint,omitempty"`

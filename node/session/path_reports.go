@@ -163,7 +163,7 @@ func (m *Manager) reportLoop(ctx context.Context) error {
 			calls.Go(func() error {
 				pause := reportPause
 				err := m.reportPaths(ctx, to, backlog)
-				failed := err != nil && !errors.Is(err, mesh.ErrUnknownKind) // an older build
+				failed := err != nil
 				if failed {
 					m.log.Debug("open paths not reported", "to", to, "err", err)
 					pause = reportRetry

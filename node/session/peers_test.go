@@ -15,7 +15,7 @@ func TestClockSkew(t *testing.T) {
 	if _, known := s.offset(); known {
 		t.Error("known before the first heartbeat")
 	}
-	s.observe(0, now, rtt) // an older gateway
+	s.observe(0, now, rtt) // a report without a clock
 	if _, known := s.offset(); known {
 		t.Error("known of one that does not say")
 	}

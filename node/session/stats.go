@@ -19,7 +19,7 @@ import (
 )
 
 // kindSessionStats asks a gateway for a page of sessionStats: those of devices above the key in the request, in order.
-// Further keys in the request select devices; older builds ignore them.
+// Further keys in the request select devices.
 const kindSessionStats = "sessions"
 
 const (

@@ -32,9 +32,9 @@ type transferRequest struct {
 	Final   bool       `cbor:"1,keyasint,omitempty"` // the sender has stopped sending to the devices: take them over now
 	Exports [][]byte   `cbor:"2,keyasint"`           // made by vpn.Gateway.Export
 	Epochs  []uint64   `cbor:"3,keyasint,omitempty"` // of the sender's table rows, which may arrive later; for each export if Final
-	Routes  []rowRoute `cbor:"4,keyasint,omitempty"` // of the same rows; older builds send none
+	Routes  []rowRoute `cbor:"4,keyasint,omitempty"` // of the same rows
 	Spread  bool       `cbor:"5,keyasint,omitempty"` // the sender keeps other devices: this is no drain
-	Flows   []byte     `cbor:"6,keyasint,omitempty"` // a chunk of vpn.Gateway.ExportFlows; older builds ignore it
+	Flows   []byte     `cbor:"6,keyasint,omitempty"` // a chunk of vpn.Gateway.ExportFlows
 }
 
 // rowRoute is the route in a table row.

@@ -262,7 +262,7 @@ const DefaultCard = ({ now }: { now: RuleDefaults }) => (
         ))}
       </ul>
     ) : (
-      <Note>None is set, so the cluster is as before there were rules: devices reach each other and all networks.</Note>
+      <Note>No defaults are set: devices reach each other and all networks.</Note>
     )}
   </Card>
 )
