@@ -108,7 +108,7 @@ func Handler(cfg Config) http.Handler {
 			b, err = document()
 		}
 		if err != nil {
-			api.Refuse(w, r, err)
+			api.Refuse(w, err)
 			return
 		}
 		w.Header().Set("Content-Type", "application/openapi+json")
@@ -118,7 +118,7 @@ func Handler(cfg Config) http.Handler {
 
 	sameOrigin := http.NewCrossOriginProtection()
 	sameOrigin.SetDenyHandler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		api.Refuse(w, r, api.Errorf(api.Forbidden, "use the gateway's own page", "the request comes from another site"))
+		api.Refuse(w, api.Errorf(api.Forbidden, "use the gateway's own page", "the request comes from another site"))
 	}))
 	next := sameOrigin.Handler(mux)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

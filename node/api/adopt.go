@@ -58,7 +58,7 @@ type AddedGateway struct {
 }
 
 func adoptionRoutes(mux *router, s Service) {
-	route(mux, "POST /v1/claim-code", func(ctx context.Context, _ string, q AdoptionCodeQuery) (AdoptionCode, error) {
+	route(mux, "POST /v1/adoption-code", func(ctx context.Context, _ string, q AdoptionCodeQuery) (AdoptionCode, error) {
 		return s.AdoptionCode(ctx, q)
 	})
 	route(mux, "POST /v1/candidates", func(ctx context.Context, _ string, a GatewayAt) (Candidate, error) {
@@ -71,7 +71,7 @@ func adoptionRoutes(mux *router, s Service) {
 
 // AdoptionCode implements [Adoptions].
 func (c *Client) AdoptionCode(ctx context.Context, q AdoptionCodeQuery) (AdoptionCode, error) {
-	return call[AdoptionCode](ctx, c, http.MethodPost, "/v1/claim-code", q)
+	return call[AdoptionCode](ctx, c, http.MethodPost, "/v1/adoption-code", q)
 }
 
 // InspectGateway implements [Adoptions].

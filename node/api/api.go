@@ -109,7 +109,7 @@ var DeviceSorts = []string{"name", "address", "gateway", "last_handshake", "traf
 // DuplicateCluster is another cluster on this gateway's LAN that was created separately with the same key.
 type DuplicateCluster struct {
 	Cluster string    `json:"cluster"` // beginning of its ID
-	Created time.Time `json:"begun"`
+	Created time.Time `json:"created"`
 	Gateway string    `json:"gateway"` // address of the member that was seen last
 	Older   bool      `json:"older"`   // older than this cluster
 }
@@ -143,7 +143,7 @@ type Status struct {
 	// AuthFailures counts packets that did not authenticate in this gateway's sessions since it started.
 	AuthFailures uint64             `json:"auth_failures"`
 	Disk         Disk               `json:"disk"`
-	Duplicates   []DuplicateCluster `json:"twins,omitempty"`
+	Duplicates   []DuplicateCluster `json:"duplicates,omitempty"`
 	// Problems lists what is wrong now, as far as the gateway knows without probing. Doctor reports them, too.
 	Problems []Check `json:"problems"`
 

@@ -23,7 +23,7 @@ type Restored struct {
 	Cluster string    `json:"cluster"` // cluster ID
 	Made    time.Time `json:"made"`
 	Version string    `json:"version"` // of the program that made it
-	Records uint64    `json:"cells"`   // in the backup
+	Records uint64    `json:"records"` // in the backup
 	Devices uint64    `json:"devices"` // in the backup
 	Before  int       `json:"before"`  // devices of the cluster before the restore
 	After   int       `json:"after"`   // and after

@@ -2,7 +2,6 @@ package api
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -193,13 +192,10 @@ func (c *Client) accept(resp *http.Response, err error) (*http.Response, error) 
 		return resp, nil
 	}
 	defer resp.Body.Close()
-	var refusal struct {
-		Error
-		Detail string `json:"detail"` // of a Problem
-	}
-	err = json.NewDecoder(io.LimitReader(resp.Body, maxAnswer)).Decode(&refusal)
-	e := &refusal.Error
-	if e.Message = cmp.Or(e.Message, refusal.Detail); err != nil || e.Message == "" {
+	var p Problem
+	err = json.NewDecoder(io.LimitReader(resp.Body, maxAnswer)).Decode(&p)
+	e := &Error{Code: p.Code, Message: p.Detail, Hint: p.Hint, Fields: p.Fields}
+	if err != nil || e.Message == "" {
 		if resp.StatusCode == http.StatusNotFound {
 			return nil, Hintf(olderGateway, "the gateway at %s does not know this command", c.where)
 		}

@@ -75,7 +75,7 @@ func dropAbandoned(next http.Handler, log *slog.Logger) http.Handler {
 		ctx := callerContext{inner, cancel, r.Header.Get(deadlineHeader)}
 		if r.Method != http.MethodGet && ctx.Err() != nil {
 			log.Warn("request dropped: its caller no longer waits", "method", r.Method, "path", r.URL.Path)
-			Refuse(w, r, context.Cause(ctx))
+			Refuse(w, context.Cause(ctx))
 			return
 		}
 		next.ServeHTTP(w, r.WithContext(ctx))

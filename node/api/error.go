@@ -64,7 +64,7 @@ var statusOf = map[Code]int{
 	Internal:        http.StatusInternalServerError,
 }
 
-// Problem is an [Error] as it is sent over HTTPS: RFC 9457, with code, hint and fields as extensions.
+// Problem is an [Error] as it is sent: RFC 9457, with code, hint and fields as extensions.
 type Problem struct {
 	Title  string       `json:"title"`
 	Status int          `json:"status"`
@@ -85,15 +85,11 @@ func HideSecrets(text string) string {
 	return quotedKey.ReplaceAllString(secretInText.ReplaceAllString(text, "$1…"), `"…="`)
 }
 
-// Refuse sends an error: as a [Problem] over HTTPS, and as an [Error] on the control socket, which older programs read.
-func Refuse(w http.ResponseWriter, r *http.Request, err error) {
+// Refuse sends an error as a [Problem].
+func Refuse(w http.ResponseWriter, err error) {
 	e := *asError(err)
 	e.Message = HideSecrets(e.Message)
 	status := statusOf[e.Code]
-	if r.TLS == nil {
-		reply(w, status, e)
-		return
-	}
 	if status == http.StatusUnauthorized {
 		w.Header().Set("WWW-Authenticate", "Bearer")
 	}

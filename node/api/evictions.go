@@ -41,8 +41,8 @@ type Written struct {
 	Name             string    `json:"name"` // "" if it has none
 	ID               string    `json:"id"`
 	Fields           []string  `json:"fields"`
-	At               time.Time `json:"at"`     // by its clock
-	UnseenAtEviction bool      `json:"beyond"` // arrived after the eviction
+	At               time.Time `json:"at"`                 // by its clock
+	UnseenAtEviction bool      `json:"unseen_at_eviction"` // arrived after the eviction
 }
 
 // SuspendedGateway is a gateway whose admission is not valid.

@@ -109,7 +109,7 @@ func (m *router) add(pattern string, op Operation, serve func(http.ResponseWrite
 				err = Errorf(Internal, "its log says why", "the gateway could not answer")
 			}
 		}
-		Refuse(w, r, err)
+		Refuse(w, err)
 	})
 	if w, ok := m.service.(Writes); ok && op.Out != rawBytes {
 		h = tellStored(w, h)

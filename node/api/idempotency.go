@@ -47,15 +47,15 @@ func idempotent(next http.Handler, m AnswerCache, log *slog.Logger) http.Handler
 			return
 		}
 		if len(key) > maxIdempotencyKey {
-			Refuse(w, r, Errorf(Invalid, "", "%s of %d bytes: it may have %d", IdempotencyHeader, len(key), maxIdempotencyKey))
+			Refuse(w, Errorf(Invalid, "", "%s of %d bytes: it may have %d", IdempotencyHeader, len(key), maxIdempotencyKey))
 			return
 		}
 		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBody))
 		if refusal, ok := errors.AsType[*Error](err); ok { // of a recheckedBody
-			Refuse(w, r, refusal)
+			Refuse(w, refusal)
 			return
 		} else if err != nil {
-			Refuse(w, r, Errorf(Invalid, "", "request: %v", err))
+			Refuse(w, Errorf(Invalid, "", "request: %v", err))
 			return
 		}
 		id := requestID(CallerOf(r.Context()).ID+" "+key, r.Method, r.URL.Path, body)

@@ -53,7 +53,7 @@ type Key struct {
 	Used    int        `json:"used"`  // number of gateways that use it
 	Of      int        `json:"of"`    // number of members
 	Urgent  bool       `json:"urgent"`
-	Skipped []string   `json:"behind"` // names of gateways that the rotation does not wait for
+	Skipped []string   `json:"skipped"` // names of gateways that the rotation does not wait for
 
 	// Of WireGuard keys only, for which Held, Used and Of are 0.
 	PublicKey string   `json:"public_key,omitempty"`
@@ -74,22 +74,22 @@ func DevicesOf(keys []Key) []string {
 // KeyStatus is the progress of the rotation of one kind.
 type KeyStatus struct {
 	Kind       string    `json:"kind"`
-	Rotating   bool      `json:"turning"` // more than one key is valid
-	WaitingFor []KeyWait `json:"waits"`   // gateways that still need the oldest key
+	Rotating   bool      `json:"rotating"`    // more than one key is valid
+	WaitingFor []KeyWait `json:"waiting_for"` // gateways that still need the oldest key
 }
 
 // KeyWait is a gateway that does not use a newer key yet.
 type KeyWait struct {
 	Name   string `json:"name"`
 	ID     string `json:"id"`
-	Online bool   `json:"present"` // it is connected
+	Online bool   `json:"online"` // it is connected
 }
 
 // Rotation are the options of a rotation.
 type Rotation struct {
 	// Skip names gateways, by name or ID, that the rotation does not wait for. If one is under way, it continues without
 	// them and no further key is made.
-	Skip []string `json:"behind,omitempty"`
+	Skip []string `json:"skip,omitempty"`
 }
 
 // Retirement are the options of RetireKey.

@@ -41,8 +41,8 @@ const (
 	EventDrained       = "drained"     // this gateway has moved its devices
 	EventConflict      = "conflict"    // two gateways made conflicting changes
 	EventResolved      = "resolved"    // a conflict was resolved
-	EventAlert         = "alarm"       // replication to a gateway has a problem, or devices expire soon
-	EventAlertResolved = "alarm ended" // the problem is over
+	EventAlert         = "alert"       // replication to a gateway has a problem, or devices expire soon
+	EventAlertResolved = "alert ended" // the problem is over
 	EventFiring        = "firing"      // the cluster has raised an alert
 	EventSolved        = "solved"      // an alert has ended
 	EventMissed        = "missed"      // events were dropped: the client reads too slowly

@@ -107,7 +107,7 @@ var rules = map[string]struct {
 	"GET /v1/gateways":                 {staff, "List gateways"},
 	"POST /v1/gateways":                {admins, "Adopt a running gateway"},
 	"POST /v1/candidates":              {admins, "Ask a gateway what it would lose by being adopted"},
-	"POST /v1/claim-code":              {admins, "Get the code with which this gateway can be adopted"},
+	"POST /v1/adoption-code":           {admins, "Get the code with which this gateway can be adopted"},
 	"PATCH /v1/gateways/{ref}":         {admins, "Change a gateway"},
 	"DELETE /v1/gateways/{ref}":        {admins, "Remove a dead gateway"},
 	"POST /v1/gateways/{ref}/role":     {admins, "Make a gateway active or standby"},

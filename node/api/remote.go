@@ -79,7 +79,7 @@ func RemoteHandler(s WebService, identify func(context.Context, Caller) context.
 	encryptedBackupRoutes(mux, s)
 	routeStream(mux, "GET /v1/changes", s.Watch)
 	mux.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
-		Refuse(w, r, Errorf(NotFound, "/api/v1/openapi.json lists them; "+olderGateway, "the gateway has no such operation"))
+		Refuse(w, Errorf(NotFound, "/api/v1/openapi.json lists them; "+olderGateway, "the gateway has no such operation"))
 	})
 	return &mux.mux, slices.DeleteFunc(mux.operations, func(op Operation) bool { return op.Audience == socketOnly })
 }
@@ -114,7 +114,7 @@ func authorize(op Operation, next http.Handler, a Authenticator, identify func(c
 		}
 		c, err := check()
 		if err != nil {
-			Refuse(w, r, err)
+			Refuse(w, err)
 			return
 		}
 		from, _ := netip.ParseAddrPort(r.RemoteAddr) // always an address, over TCP

@@ -18,7 +18,7 @@ type Replication interface {
 type Sync struct {
 	Gateway string     `json:"gateway"` // name of this gateway
 	Peers   []SyncPeer `json:"peers"`   // all other members, by name
-	Alerts  []Alert    `json:"alarms"`  // oldest first; resolved ones for a day
+	Alerts  []Alert    `json:"alerts"`  // oldest first; resolved ones for a day
 	// Deletions is the number of deletions that not all members have acknowledged.
 	Deletions int `json:"deletions"`
 }
@@ -28,13 +28,13 @@ type SyncPeer struct {
 	Name     string     `json:"name"` // "" if unknown
 	ID       string     `json:"id"`
 	Linked   bool       `json:"linked"`
-	InSync   bool       `json:"in_step"` // it has all changes that this gateway has
-	Behind   int        `json:"lacks"`   // fields that it lacks, by its last report; at most 10,000
-	Ahead    uint64     `json:"ahead"`   // changes that it has and this gateway lacks
-	Differs  bool       `json:"differs"` // both have the same changes, but different data
-	Since    time.Time  `json:"since"`   // of the present value of InSync
-	LastSeen *time.Time `json:"heard"`   // its last report; nil: none since this gateway started
-	Failed   uint64     `json:"failed"`  // failed exchanges since it connected
+	InSync   bool       `json:"in_sync"`   // it has all changes that this gateway has
+	Behind   int        `json:"behind"`    // fields that it lacks, by its last report; at most 10,000
+	Ahead    uint64     `json:"ahead"`     // changes that it has and this gateway lacks
+	Differs  bool       `json:"differs"`   // both have the same changes, but different data
+	Since    time.Time  `json:"since"`     // of the present value of InSync
+	LastSeen *time.Time `json:"last_seen"` // its last report; nil: none since this gateway started
+	Failed   uint64     `json:"failed"`    // failed exchanges since it connected
 }
 
 // Kinds of an [Alert].
@@ -51,7 +51,7 @@ type Alert struct {
 	ID       string     `json:"id"`
 	Text     string     `json:"text"`
 	Since    time.Time  `json:"since"`
-	Resolved *time.Time `json:"solved"` // nil: not yet
+	Resolved *time.Time `json:"resolved"` // nil: not yet
 }
 
 // Resynced is the result of a comparison.

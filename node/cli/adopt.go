@@ -13,7 +13,7 @@ import (
 
 func adoptionCodeCommand() *cli.Command {
 	return &cli.Command{
-		Name: "adoption-code", Aliases: []string{"claim-code"}, Usage: "print the code with which another cluster can adopt this gateway",
+		Name: "adoption-code", Usage: "print the code with which another cluster can adopt this gateway",
 		Description: "Run this at the gateway that is to change clusters, then `gatemesh gateway add` at a member of the new cluster.\n" +
 			"A gateway cannot be adopted before its code was shown. The code works once.",
 		Flags: []cli.Flag{

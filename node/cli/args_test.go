@@ -45,7 +45,7 @@ func TestParseHelp(t *testing.T) {
 		"g device add help --help":       "gatemesh device add",
 		"g gateway set NAME --help":      "gatemesh gateway set",
 		"g gateway set --name a b -h":    "gatemesh gateway set",
-		"g keys rotate cluster --help":   "gatemesh key rotate",
+		"g key rotate cluster --help":    "gatemesh key rotate",
 		"g gateway set x --name --help":  "",
 		"g device add help":              "",
 		"g device rename -- help --help": "",

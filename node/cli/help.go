@@ -74,7 +74,7 @@ func writeCommands(b *strings.Builder, commands []*cli.Command) {
 		var rows [][2]string
 		for _, c := range commands {
 			if c.Category == category {
-				rows = append(rows, [2]string{strings.Join(append([]string{c.Name}, shownAliases(c)...), ", "), c.Usage})
+				rows = append(rows, [2]string{strings.Join(append([]string{c.Name}, c.Aliases...), ", "), c.Usage})
 			}
 		}
 		if category == "" {
@@ -90,13 +90,6 @@ func writeCommands(b *strings.Builder, commands []*cli.Command) {
 // shown leaves out the commands that only the program itself calls.
 func shown(commands []*cli.Command) []*cli.Command {
 	return slices.DeleteFunc(slices.Clone(commands), func(c *cli.Command) bool { return c.Hidden })
-}
-
-// oldNames are spellings of earlier versions. They go on working and are not shown.
-var oldNames = []string{"keys", "claim-code"}
-
-func shownAliases(c *cli.Command) []string {
-	return slices.DeleteFunc(slices.Clone(c.Aliases), func(a string) bool { return slices.Contains(oldNames, a) })
 }
 
 // flagRow returns a flag with its value, and what it does. The value's name stands in backquotes at the beginning of

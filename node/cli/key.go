@@ -13,7 +13,7 @@ import (
 
 func keyCommand() *cli.Command {
 	return &cli.Command{
-		Name: "key", Aliases: []string{"keys"}, Usage: "show and replace the secrets that gateways share",
+		Name: "key", Usage: "show and replace the secrets that gateways share",
 		Subcommands: []*cli.Command{
 			{Name: "show", Usage: "print the cluster key, with which gateways join", Action: keyShow},
 			{

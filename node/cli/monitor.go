@@ -36,8 +36,7 @@ func monitorCommand() *cli.Command {
 
 // eventText is an event on one line: when, what, which gateway and device, more.
 func eventText(e api.Event) string {
-	kind := strings.ReplaceAll(e.Kind, "alarm", "alert") // the word in JSON is older
-	parts := []string{e.Time.Local().Format(time.TimeOnly), fmt.Sprintf("%-11s", kind)}
+	parts := []string{e.Time.Local().Format(time.TimeOnly), fmt.Sprintf("%-11s", e.Kind)}
 	name := func(what, name, id string) {
 		if name == "" && id != "" {
 			name = id

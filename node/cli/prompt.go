@@ -32,7 +32,7 @@ var (
 	newPassword  = secret{what: password.what, env: password.env, hint: password.hint, twice: true}
 	oneTimeCode  = secret{what: "one-time code", env: []string{"GATEMESH_TOTP"}, hint: "use GATEMESH_TOTP, or a join token"}
 	adoptionCode = secret{
-		what: "adoption code", env: []string{"GATEMESH_ADOPTION_CODE", "GATEMESH_CLAIM_CODE"},
+		what: "adoption code", env: []string{"GATEMESH_ADOPTION_CODE"},
 		hint: "use --code file:PATH or GATEMESH_ADOPTION_CODE",
 	}
 )

@@ -15,7 +15,7 @@ import (
 func settled(gws []*labtest.Gateway) bool {
 	for _, g := range gws {
 		var r api.KeyRing
-		if g.TryJSON(&r, "keys", "status") != nil || len(r.Keys) != 2 {
+		if g.TryJSON(&r, "key", "status") != nil || len(r.Keys) != 2 {
 			return false
 		}
 		for _, k := range r.Keys {
@@ -50,11 +50,11 @@ func TestLabRotate(t *testing.T) {
 		from := time.Now()
 		for range rotations {
 			for _, kind := range []string{"gossip", "cluster"} {
-				gws[0].CLI(append([]string{"keys", "rotate", kind}, flags...)...)
+				gws[0].CLI(append([]string{"key", "rotate", kind}, flags...)...)
 			}
 			lab.Eventually(recoverLimit, "the new keys are in use", func() bool {
 				var r api.KeyRing
-				gws[1].JSON(&r, "keys", "status")
+				gws[1].JSON(&r, "key", "status")
 				return r.Keys[0].State == api.KeyInUse && r.Keys[0].Used == 2 && (flags == nil || len(r.Keys) == 2)
 			})
 		}

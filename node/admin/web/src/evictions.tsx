@@ -92,7 +92,7 @@ function Review({ eviction: e }: { eviction: Eviction }) {
                 class: "prose",
                 cell: w => (
                   <>
-                    {moment(w.at)} {w.beyond && <Badge tone="warn">arrived afterwards</Badge>}
+                    {moment(w.at)} {w.unseen_at_eviction && <Badge tone="warn">arrived afterwards</Badge>}
                   </>
                 ),
               },

@@ -61,7 +61,7 @@ async function collect(v: Values) {
 function CopyState({ peer: p }: { peer: SyncPeer }) {
   if (!p.linked) return <State tone="fail">Not connected</State>
   if (p.differs) return <State tone="fail">Differs</State>
-  return p.in_step ? <State tone="ok">Up to date</State> : <State tone="warn">Lacks {count(p.lacks, "change")}</State>
+  return p.in_sync ? <State tone="ok">Up to date</State> : <State tone="warn">Lacks {count(p.behind, "change")}</State>
 }
 
 export function Health() {
@@ -91,7 +91,7 @@ export function Health() {
               columns={[
                 { head: "Gateway", cell: p => p.name || p.id },
                 { head: "Its copy", cell: p => <CopyState peer={p} /> },
-                { head: "Last report", class: "md", cell: p => <When time={p.heard} /> },
+                { head: "Last report", class: "md", cell: p => <When time={p.last_seen} /> },
                 may.administer() && {
                   head: "Actions",
                   class: "act",

@@ -143,8 +143,8 @@ export const showAdoptionCode = () =>
     {
       submit: "Show code",
       async run() {
-        const { code, mesh, fingerprint } = await post<AdoptionCode>("/claim-code", { renew: false })
-        const renew = () => attempt(() => post("/claim-code", { renew: true }), "That code is void.")
+        const { code, mesh, fingerprint } = await post<AdoptionCode>("/adoption-code", { renew: false })
+        const renew = () => attempt(() => post("/adoption-code", { renew: true }), "That code is void.")
         show(
           <Dialog title="Adoption code">
             <p>Enter it in the other cluster, under Gateways, Add gateway.</p>

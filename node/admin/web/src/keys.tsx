@@ -31,7 +31,7 @@ const rotate = (kind: Kind) =>
 const skip = (kind: Kind, away: KeyWait[]) =>
   confirm(`Go on without ${names(away.map(w => w.name || w.id))}?`, <p>They get the new key when they are back.</p>, {
     submit: "Go on",
-    run: () => post(path`/keys/${kind}/rotate`, { behind: away.map(w => w.id) }).then(() => "The rotation goes on."),
+    run: () => post(path`/keys/${kind}/rotate`, { skip: away.map(w => w.id) }).then(() => "The rotation goes on."),
   })
 
 const retire = (k: Key) =>
@@ -69,8 +69,8 @@ function KeyCard({ ring, kind }: { ring: KeyRing; kind: Kind }) {
     admin = may.administer(),
     forDevices = kind == "wireguard"
   const keys = (forDevices ? ring.wireguard : ring.keys?.filter(k => k.kind == kind)) ?? []
-  const waits = ring.status?.find(s => s.kind == kind && s.turning)?.waits ?? [],
-    away = waits.filter(w => !w.present)
+  const waits = ring.status?.find(s => s.kind == kind && s.rotating)?.waiting_for ?? [],
+    away = waits.filter(w => !w.online)
   const users = (k: Key) =>
     !forDevices
       ? `${k.used} of ${count(k.of, "gateway")}`
@@ -95,7 +95,7 @@ function KeyCard({ ring, kind }: { ring: KeyRing; kind: Kind }) {
         <Note
           tone={away.length ? "warn" : "idle"}
           action={admin && away.length > 0 && <button onClick={() => skip(kind, away)}>Skip offline gateways</button>}>
-          The rotation waits for {names(waits.map(w => (w.name || w.id) + (w.present ? "" : " (offline)")))}.
+          The rotation waits for {names(waits.map(w => (w.name || w.id) + (w.online ? "" : " (offline)")))}.
         </Note>
       )}
       <Table

@@ -45,7 +45,7 @@ export interface Alert {
   id: string
   text: string
   since: string
-  solved: string | null
+  resolved: string | null
 }
 
 export interface AlertRule {
@@ -266,7 +266,7 @@ export interface Drained {
 
 export interface DuplicateCluster {
   cluster: string
-  begun: string
+  created: string
   gateway: string
   older: boolean
 }
@@ -426,7 +426,7 @@ export interface Key {
   used: number
   of: number
   urgent: boolean
-  behind: Array<string> | null
+  skipped: Array<string> | null
   public_key?: string
   exposed?: boolean
   devices?: Array<string> | null
@@ -441,14 +441,14 @@ export interface KeyRing {
 
 export interface KeyStatus {
   kind: string
-  turning: boolean
-  waits: Array<KeyWait> | null
+  rotating: boolean
+  waiting_for: Array<KeyWait> | null
 }
 
 export interface KeyWait {
   name: string
   id: string
-  present: boolean
+  online: boolean
 }
 
 export interface LANRoute {
@@ -624,7 +624,7 @@ export interface Restored {
   cluster: string
   made: string
   version: string
-  cells: number
+  records: number
   devices: number
   before: number
   after: number
@@ -721,7 +721,7 @@ export interface Status {
   older: Array<string> | null
   auth_failures: number
   disk: Disk
-  twins?: Array<DuplicateCluster> | null
+  duplicates?: Array<DuplicateCluster> | null
   problems: Array<Check> | null
   admin: AdminPort | null
   earlier_pools: Array<string> | null
@@ -743,7 +743,7 @@ export interface SuspendedGateway {
 export interface Sync {
   gateway: string
   peers: Array<SyncPeer> | null
-  alarms: Array<Alert> | null
+  alerts: Array<Alert> | null
   deletions: number
 }
 
@@ -751,12 +751,12 @@ export interface SyncPeer {
   name: string
   id: string
   linked: boolean
-  in_step: boolean
-  lacks: number
+  in_sync: boolean
+  behind: number
   ahead: number
   differs: boolean
   since: string
-  heard: string | null
+  last_seen: string | null
   failed: number
 }
 
@@ -820,5 +820,5 @@ export interface Written {
   id: string
   fields: Array<string> | null
   at: string
-  beyond: boolean
+  unseen_at_eviction: boolean
 }
