@@ -46,7 +46,7 @@ simulate seeds="10000":
 
 # Benchmark the packet path against bench/baseline.txt
 bench:
-    go test -run='^$' -bench=. -count=6 -benchtime=300ms -timeout=0 ./bench ./vpn | tee bench/new.txt && go tool benchstat bench/baseline.txt bench/new.txt
+    { echo "# $(date -u +%FT%TZ), $(uname -srm), $(uptime)"; go test -run='^$' -bench=. -count=6 -benchtime=300ms -timeout=0 ./bench ./vpn; } | tee bench/new.txt && go tool benchstat bench/baseline.txt bench/new.txt
 
 # Compare with wireguard-go and OpenVPN (root)
 peers *flags:

@@ -11,7 +11,7 @@ install_packages() {
 	fi
 	command -v apt-get >/dev/null || return 0
 	local p missing=()
-	for p in wireguard-tools wireguard-go iperf3 nftables iptables iproute2 iputils-ping procps util-linux sqlite3 \
+	for p in wireguard-tools wireguard-go iperf3 nftables iptables iproute2 iputils-ping procps util-linux sqlite3 ethtool \
 		bind9-dnsutils chromium zbar-tools slapd samba samba-ad-provision samba-dsdb-modules samba-vfs-modules \
 		prometheus prometheus-alertmanager systemd; do
 		[ "$(dpkg-query -Wf '${db:Status-Status}' "$p" 2>/dev/null)" = installed ] || missing+=("$p")

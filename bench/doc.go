@@ -14,10 +14,12 @@
 // cluster/placement, the store in cluster. Command peers, a module of its own, measures processes in network
 // namespaces.
 //
-//	just bench            # all benchmarks of the project, ten times, to new.txt
-//	just bench-compare    # new.txt against baseline.txt, whose first lines name the machine, the date and the load
-//	just bench-engines    # the engine against wireguard-go's device, from new.txt
-//	just peers            # against wireguard-go, the Tailscale fork and OpenVPN
+//	just bench  # six runs to new.txt, against baseline.txt, whose first lines name the machine, the date and the load
+//	just peers  # against wireguard-go, the Tailscale fork and OpenVPN
+//
+// The engine against wireguard-go's device:
+//
+//	go tool benchstat -col /engine -ignore pkg -filter '/engine:(ours OR wireguard-go)' bench/new.txt
 //
 // To make a new baseline, run on a quiet machine: cp bench/new.txt bench/baseline.txt.
 //

@@ -50,7 +50,7 @@ func TestOutgoingCut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 73)
 		a, b, c := three(t, w)
-		devices := connected(t, w, testenv.Size(3, 9), a)
+		devices := connected(t, w, 9, a)
 		w.Net.CutOneWay(addrs(c.Addr), addrs(a.Addr, b.Addr))
 		seen := watch(t, devices, testenv.Size(20*time.Second, 45*time.Second), a, b, c)
 		for name, n := range seen.moves {
