@@ -20,6 +20,7 @@ import (
 // testExit is a gateway in front of a network. It serves no devices.
 type testExit struct {
 	*nodetest.Gateway
+	site    string
 	cutOff  atomic.Bool // from the probed host
 	arrived chan<- *testExit
 }
@@ -28,7 +29,7 @@ func (e *testExit) start() {
 	tun := vpntest.NewTUN(0)
 	tun.Handle(func([]byte) { e.arrived <- e })
 	e.Start(func(c *node.Config) {
-		c.TUN, c.Standby = tun, true
+		c.TUN, c.Standby, c.Site = tun, true, e.site
 		c.ProbeExit = func(ctx context.Context, _ netip.AddrPort) error {
 			if !e.cutOff.Load() {
 				return nil
@@ -44,8 +45,9 @@ func TestFlowsKeepTheirExit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w, arrived := nodetest.New(t, 16), make(chan *testExit, 16)
 		a := w.Gateway(1, "a")
-		a.Start()
-		first, second := &testExit{Gateway: w.Gateway(2, "b"), arrived: arrived}, &testExit{Gateway: w.Gateway(3, "c"), arrived: arrived}
+		a.Start(func(c *node.Config) { c.Site = "berlin" }) // so that b is the nearest exit, whatever the round trips are
+		first := &testExit{Gateway: w.Gateway(2, "b"), site: "berlin", arrived: arrived}
+		second := &testExit{Gateway: w.Gateway(3, "c"), arrived: arrived}
 		first.start()
 		second.start()
 		w.WaitReady(15*time.Second, a, first.Gateway, second.Gateway)
@@ -89,9 +91,6 @@ func TestFlowsKeepTheirExit(t *testing.T) {
 			}
 		}
 		time.Sleep(time.Second)
-		if exitOf(standing) == second {
-			first, second = second, first
-		}
 		want("at first", first, first, 0)
 
 		first.Kill()
