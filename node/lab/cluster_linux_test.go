@@ -33,6 +33,7 @@ var quickLabs = []string{
 	"TestLabCutOwner",   // a gateway that is cut off stops sending
 	"TestLabDrain",
 	"TestLabReplay",
+	"TestLabNAT", // failover and drain behind routers
 	"TestLabNATCounters",
 	"TestLabConfigSpread", // revocation
 	"TestLabNetworks",     // rules, on both data planes

@@ -151,6 +151,13 @@ func (n *natRun) kill() {
 		}
 	}
 	n.lab.Observe(1500 * time.Millisecond)
+	// A device that came back stays served.
+	now := time.Now()
+	for _, r := range slices.Concat(n.served, late) {
+		if r.ping.Answered(dead) > 0 {
+			r.waitReply(n.lab, now)
+		}
+	}
 	for _, r := range n.served {
 		n.note(r, at, natEntryKilled, natOwnerKilled)
 		happened.add(said[r.name], r.ping.Answered(dead) > 0)

@@ -30,6 +30,8 @@ type virtualFault struct {
 	begin func(holder *labtest.Gateway) (end func())
 }
 
+const meshSplit = "split, mesh only"
+
 type virtualResult struct {
 	address, devices, twice labtest.Durations
 	lost, lostAfter         int
@@ -47,8 +49,12 @@ func TestLabVirtual(t *testing.T) {
 			v.suffer(f, &r)
 		}
 		table.Row(f.name, len(r.twice), r.address.P(.5), r.address.P(.99), r.devices.P(.5), r.devices.P(.99), r.lost, r.lostAfter, r.twice.P(1))
-		v.lab.Must(slices.Min(r.address) > 0, "%s: another gateway takes the address each time", f.name)
-		v.lab.Measure(r.address.P(.99) <= time.Second, "%s: next holder, p99 ≤ 1 s: %v", f.name, r.address)
+		if f.name == meshSplit { // the holder still answers on the segment
+			v.lab.Must(slices.Max(r.address) == 0, "%s: the address stays at its holder", f.name)
+		} else {
+			v.lab.Must(slices.Min(r.address) > 0, "%s: another gateway takes the address each time", f.name)
+			v.lab.Measure(r.address.P(.99) <= time.Second, "%s: next holder, p99 ≤ 1 s: %v", f.name, r.address)
+		}
 		v.lab.Measure(r.twice.P(1) <= 3*time.Second, "%s: two holders for ≤ 3 s: %v", f.name, r.twice)
 		if f.bar == 0 {
 			v.lab.Measure(r.lost == 0, "%s: 0 pings lost: %d", f.name, r.lost)
@@ -91,7 +97,7 @@ func (v *virtualRun) faults() []virtualFault {
 		{"killed", 300 * time.Millisecond, func(g *labtest.Gateway) func() { g.Kill(); return func() { g.Start() } }},
 		{"frozen", 1500 * time.Millisecond, func(g *labtest.Gateway) func() { g.Freeze(); return func() { g.Resume() } }},
 		{"drained", 0, func(g *labtest.Gateway) func() { g.CLI("drain"); return func() { g.CLI("drain", "--undo") } }},
-		{"split, mesh only", 3 * time.Second, func(g *labtest.Gateway) func() {
+		{meshSplit, 3 * time.Second, func(g *labtest.Gateway) func() {
 			g.Run("nft", "table inet split { chain input { type filter hook input priority 0; ip saddr 192.0.2.1-192.0.2.3 drop; "+
 				"th dport 7946 drop; th sport 7946 drop; }; }")
 			return func() { g.Run("nft", "delete table inet split") }
