@@ -159,20 +159,22 @@ func TestReplaysAreNotSteered(t *testing.T) {
 
 // TestSteeredReplaysAreAFlood sends one recorded initiation from many addresses to a gateway that passes it on.
 func TestSteeredReplaysAreAFlood(t *testing.T) {
-	g := idle(t)
-	k := newScriptedDevice(t, g)
-	g.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, true }
-	g.cfg.Steer = func(Key, Route, []byte) bool { return false }
-	m := k.initiation(t).message()
-	for i := range 2 * loadThreshold {
-		g.enqueue(m, &vpntest.Endpoint{AddrPort: netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, byte(i >> 8), byte(i)}), 9)}, false)
-		if i%8 == 7 {
-			g.handleHandshake(g.takeHandshake())
+	synctest.Test(t, func(t *testing.T) {
+		g := idle(t)
+		k := newScriptedDevice(t, g)
+		g.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, true }
+		g.cfg.Steer = func(Key, Route, []byte) bool { return false }
+		m := k.initiation(t).message()
+		for i := range 2 * loadThreshold {
+			g.enqueue(m, &vpntest.Endpoint{AddrPort: netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, byte(i >> 8), byte(i)}), 9)}, false)
+			if i%8 == 7 {
+				g.handleHandshake(g.takeHandshake())
+			}
 		}
-	}
-	if s := g.Stats(); s.InitiationsSteered == 0 || g.handshakes.loadedUntil == 0 || g.Waiting() != 0 {
-		t.Errorf("%d count as devices: %+v", g.Waiting(), s)
-	}
+		if s := g.Stats(); s.InitiationsSteered == 0 || g.handshakes.loadedUntil == 0 || g.Waiting() != 0 {
+			t.Errorf("%d count as devices: %+v", g.Waiting(), s)
+		}
+	})
 }
 
 func TestSecretCacheIsBounded(t *testing.T) {

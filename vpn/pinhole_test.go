@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"net/netip"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"golang.org/x/crypto/chacha20poly1305"
@@ -125,57 +126,61 @@ func (s *sparePeer) reported(at netip.AddrPort, knock bool) {
 }
 
 func TestPinholeLife(t *testing.T) {
-	s := newSparePeer(t)
-	s.g.SetSendDeadline(time.Time{})
-	s.handshake(s.initiation(0))
-	s.leads("before the first keepalive", nowhere)
-	s.deliver(s.transport(0), router)
-	s.reported(router, true)
-	s.wait(50 * time.Second)
-	s.leads("after one lost keepalive", router)
-	s.deliver(s.transport(0), rebooted)
-	s.reported(rebooted, false)
-	s.deliver(s.transport(64), router)
-	s.leads("after payload", rebooted)
-	old := s.transport(0)
-	s.open(120)
-	s.reported(router, true)
-	s.deliver(old, rebooted)
-	s.leads("after a keepalive under former keys", router)
-	s.wait(pinholeTimeout)
-	s.reported(nowhere, false)
-	s.wait(RejectAfterTime - pinholeTimeout)
-	s.deliver(s.transport(0), router)
-	s.leads("after a keepalive under expired keys", nowhere)
-	s.wait(eraseAfter)
-	if n := len(s.g.pinholes.byDevice) + len(s.g.pinholes.byIndex) + len(s.g.allPeers()); n != 0 {
-		t.Errorf("%d entries are left", n)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		s := newSparePeer(t)
+		s.g.SetSendDeadline(time.Time{})
+		s.handshake(s.initiation(0))
+		s.leads("before the first keepalive", nowhere)
+		s.deliver(s.transport(0), router)
+		s.reported(router, true)
+		s.wait(50 * time.Second)
+		s.leads("after one lost keepalive", router)
+		s.deliver(s.transport(0), rebooted)
+		s.reported(rebooted, false)
+		s.deliver(s.transport(64), router)
+		s.leads("after payload", rebooted)
+		old := s.transport(0)
+		s.open(120)
+		s.reported(router, true)
+		s.deliver(old, rebooted)
+		s.leads("after a keepalive under former keys", router)
+		s.wait(pinholeTimeout)
+		s.reported(nowhere, false)
+		s.wait(RejectAfterTime - pinholeTimeout)
+		s.deliver(s.transport(0), router)
+		s.leads("after a keepalive under expired keys", nowhere)
+		s.wait(eraseAfter)
+		if n := len(s.g.pinholes.byDevice) + len(s.g.pinholes.byIndex) + len(s.g.allPeers()); n != 0 {
+			t.Errorf("%d entries are left", n)
+		}
+	})
 }
 
 func TestPinholeTellsRekeyFromBoot(t *testing.T) {
-	for name, c := range map[string]struct {
-		age, silence time.Duration
-		from         netip.AddrPort
-		rekey        bool
-	}{
-		"rekey":             {RekeyAfterTime, 0, router, true},
-		"a retry":           {RekeyAfterTime, RekeyTimeout, router, true},
-		"a needless retry":  {0, RekeyTimeout, router, true},
-		"keys were not due": {time.Minute, 0, router, false},
-		"after a pause":     {RekeyAfterTime, 10 * time.Second, router, false},
-		"at another port":   {RekeyAfterTime, 0, rebooted, false},
-	} {
-		s := newSparePeer(t)
-		s.open(0)
-		s.wait(c.age)
-		s.deliver(s.transport(0), c.from)
-		s.wait(c.silence)
-		s.open(200)
-		if e := s.g.pinholes.takeEvents()[0]; e.Rekey != c.rekey || stamp(e.Initiated) != atSecond(200) {
-			t.Errorf("%s: %+v", name, e)
+	synctest.Test(t, func(t *testing.T) {
+		for name, c := range map[string]struct {
+			age, silence time.Duration
+			from         netip.AddrPort
+			rekey        bool
+		}{
+			"rekey":             {RekeyAfterTime, 0, router, true},
+			"a retry":           {RekeyAfterTime, RekeyTimeout, router, true},
+			"a needless retry":  {0, RekeyTimeout, router, true},
+			"keys were not due": {time.Minute, 0, router, false},
+			"after a pause":     {RekeyAfterTime, 10 * time.Second, router, false},
+			"at another port":   {RekeyAfterTime, 0, rebooted, false},
+		} {
+			s := newSparePeer(t)
+			s.open(0)
+			s.wait(c.age)
+			s.deliver(s.transport(0), c.from)
+			s.wait(c.silence)
+			s.open(200)
+			if e := s.g.pinholes.takeEvents()[0]; e.Rekey != c.rekey || stamp(e.Initiated) != atSecond(200) {
+				t.Errorf("%s: %+v", name, e)
+			}
 		}
-	}
+	})
 }
 
 func TestClosePinholeVoidsLateEvent(t *testing.T) {

@@ -43,41 +43,43 @@ func TestCopiesOfResponseKeepApart(t *testing.T) {
 
 // Whichever copies a client takes, each gives it other keys. The gateway uses the first, and shakes hands if more follow.
 func TestCopiesOfResponseHaveOwnKeys(t *testing.T) {
-	for _, taken := range [][]int{{0}, {1}, {2}, {0, 1}, {2, 0}} {
-		s := newSparePeer(t)
-		s.to, s.secret, _ = s.id.newRemote(s.g.identities.current().public)
-		copies := [][]byte{s.deliver(s.initiation(0), router)}
-		p := s.g.peer(s.device.Key)
-		for range 2 {
-			s.g.RepeatResponse(s.device.Key, rebooted)
-			s.wait(repeatWait)
-			s.g.fireTimers(p, s.g.now())
-			copies = append(copies, s.received)
+	synctest.Test(t, func(t *testing.T) {
+		for _, taken := range [][]int{{0}, {1}, {2}, {0, 1}, {2, 0}} {
+			s := newSparePeer(t)
+			s.to, s.secret, _ = s.id.newRemote(s.g.identities.current().public)
+			copies := [][]byte{s.deliver(s.initiation(0), router)}
+			p := s.g.peer(s.device.Key)
+			for range 2 {
+				s.g.RepeatResponse(s.device.Key, rebooted)
+				s.wait(repeatWait)
+				s.g.fireTimers(p, s.g.now())
+				copies = append(copies, s.received)
+			}
+			used := map[Key]bool{}
+			for _, i := range taken {
+				k, err := s.id.finish(*s.pending, &s.device.PresharedKey, copies[i])
+				if err != nil || used[k.send] {
+					t.Fatalf("%v: copy %d gives no new keys: %v", taken, i, err)
+				}
+				used[k.send] = true
+				s.keys = newKeypair(nil, nil, &k, 0, true)
+				s.deliver(s.transport(0), router)
+				if kp := p.current.Load(); kp == nil || kp.local != le.Uint32(copies[taken[0]][4:]) {
+					t.Fatalf("%v: after copy %d the gateway does not use the first keys", taken, i)
+				}
+				if q, ok := s.g.initiations.take(); ok {
+					s.g.initiate(q)
+				}
+				if sent := int(s.g.Stats().InitiationsSent); sent != len(used)-1 {
+					t.Fatalf("%v: %d initiations after copy %d", taken, sent, i)
+				}
+			}
+			s.g.Drop(s.device.Key)
+			for i, m := range copies {
+				if s.g.indices.get(le.Uint32(m[4:])) != nil {
+					t.Errorf("%v: the keys of copy %d outlive the session", taken, i)
+				}
+			}
 		}
-		used := map[Key]bool{}
-		for _, i := range taken {
-			k, err := s.id.finish(*s.pending, &s.device.PresharedKey, copies[i])
-			if err != nil || used[k.send] {
-				t.Fatalf("%v: copy %d gives no new keys: %v", taken, i, err)
-			}
-			used[k.send] = true
-			s.keys = newKeypair(nil, nil, &k, 0, true)
-			s.deliver(s.transport(0), router)
-			if kp := p.current.Load(); kp == nil || kp.local != le.Uint32(copies[taken[0]][4:]) {
-				t.Fatalf("%v: after copy %d the gateway does not use the first keys", taken, i)
-			}
-			if q, ok := s.g.initiations.take(); ok {
-				s.g.initiate(q)
-			}
-			if sent := int(s.g.Stats().InitiationsSent); sent != len(used)-1 {
-				t.Fatalf("%v: %d initiations after copy %d", taken, sent, i)
-			}
-		}
-		s.g.Drop(s.device.Key)
-		for i, m := range copies {
-			if s.g.indices.get(le.Uint32(m[4:])) != nil {
-				t.Errorf("%v: the keys of copy %d outlive the session", taken, i)
-			}
-		}
-	}
+	})
 }

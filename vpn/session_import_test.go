@@ -3,6 +3,7 @@ package vpn
 import (
 	"net/netip"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/vpn/vpntest"
@@ -28,13 +29,15 @@ func promoted(t *testing.T, age time.Duration) (a, b *Gateway, q *peer, far *key
 
 // An export has the current keys first and no younger ones behind them.
 func TestExportLeavesYoungerKeysOut(t *testing.T) {
-	_, b, q, _ := promoted(t, 100*time.Millisecond)
-	c := successorOf(t, new([]Device))
-	c.cfg.Lookup = b.cfg.Lookup
-	mustImport(t, c, mustExport(t, b, c, q.key))
-	if h := c.imports.take(q.key); h.n != 1 || h.pairs[0].local != q.current.Load().local {
-		t.Errorf("held: %d keypairs", h.n)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		_, b, q, _ := promoted(t, 100*time.Millisecond)
+		c := successorOf(t, new([]Device))
+		c.cfg.Lookup = b.cfg.Lookup
+		mustImport(t, c, mustExport(t, b, c, q.key))
+		if h := c.imports.take(q.key); h.n != 1 || h.pairs[0].local != q.current.Load().local {
+			t.Errorf("held: %d keypairs", h.n)
+		}
+	})
 }
 
 // When the current keys end before the previous ones, the previous ones continue alone: they can be received under,

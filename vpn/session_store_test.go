@@ -48,44 +48,48 @@ func trio(tb testing.TB) (a, b, c *Gateway, p *peer) {
 
 // Old keys whose counters overlap with an earlier import do not prevent the import of the new keys beside them.
 func TestNewKeysAreImportedWithoutTheOldOnes(t *testing.T) {
-	a, b, c, p := trio(t)
-	mustImport(t, b, mustExport(t, a, b, p.key)) // subrange 1
-	mustImport(t, c, mustExport(t, a, c, p.key)) // subrange 2 of the same keys
-	if err := b.TakeOver(p.key, Route{Addr: deviceAddr}); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := c.Import(mustExport(t, b, c, p.key)); !errors.Is(err, errOverlap) {
-		t.Errorf("current keys below what is held: %v", err)
-	}
-	kp, _ := fresh(t, b, b.peer(p.key), 0, true)
-	mustImport(t, c, mustExport(t, b, c, p.key))
-	h := c.imports.take(p.key)
-	if h == nil || h.n != 1 || h.pairs[0].local != kp.local {
-		t.Fatalf("held: %+v, want the new keys alone", h)
-	}
-	if h.pairs[1].send != (Key{}) || h.pairs[1].receive != (Key{}) {
-		t.Error("the old keys are not erased")
-	}
-	if h.at != h.created[0]+RejectAfterTime {
-		t.Errorf("held until %v, made at %v", h.at, h.created[0])
-	}
+	synctest.Test(t, func(t *testing.T) {
+		a, b, c, p := trio(t)
+		mustImport(t, b, mustExport(t, a, b, p.key)) // subrange 1
+		mustImport(t, c, mustExport(t, a, c, p.key)) // subrange 2 of the same keys
+		if err := b.TakeOver(p.key, Route{Addr: deviceAddr}); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := c.Import(mustExport(t, b, c, p.key)); !errors.Is(err, errOverlap) {
+			t.Errorf("current keys below what is held: %v", err)
+		}
+		kp, _ := fresh(t, b, b.peer(p.key), 0, true)
+		mustImport(t, c, mustExport(t, b, c, p.key))
+		h := c.imports.take(p.key)
+		if h == nil || h.n != 1 || h.pairs[0].local != kp.local {
+			t.Fatalf("held: %+v, want the new keys alone", h)
+		}
+		if h.pairs[1].send != (Key{}) || h.pairs[1].receive != (Key{}) {
+			t.Error("the old keys are not erased")
+		}
+		if h.at != h.created[0]+RejectAfterTime {
+			t.Errorf("held until %v, made at %v", h.at, h.created[0])
+		}
+	})
 }
 
 // A former owner that still exports an old session does not displace the newer keys of its successor.
 func TestExportOfFormerOwnerIsRefused(t *testing.T) {
-	a, b, c, p := trio(t)
-	old := p.current.Load()
-	old.created -= 2 * maxTransit
-	q := b.addPeer(b.newTakenOverPeer(Device{Key: p.key}))
-	fresh(t, b, q, 0, true)
-	newer := mustExport(t, b, c, p.key)
-	mustImport(t, c, mustExport(t, a, c, p.key))
-	mustImport(t, c, newer)
-	if _, err := c.Import(mustExport(t, a, c, p.key)); !errors.Is(err, errReplaced) {
-		t.Errorf("the former owner's export: %v", err)
-	}
-	old.created += 2*maxTransit - maxTransit/2 // what transit can make of keys made later
-	mustImport(t, c, mustExport(t, a, c, p.key))
+	synctest.Test(t, func(t *testing.T) {
+		a, b, c, p := trio(t)
+		old := p.current.Load()
+		old.created -= 2 * maxTransit
+		q := b.addPeer(b.newTakenOverPeer(Device{Key: p.key}))
+		fresh(t, b, q, 0, true)
+		newer := mustExport(t, b, c, p.key)
+		mustImport(t, c, mustExport(t, a, c, p.key))
+		mustImport(t, c, newer)
+		if _, err := c.Import(mustExport(t, a, c, p.key)); !errors.Is(err, errReplaced) {
+			t.Errorf("the former owner's export: %v", err)
+		}
+		old.created += 2*maxTransit - maxTransit/2 // what transit can make of keys made later
+		mustImport(t, c, mustExport(t, a, c, p.key))
+	})
 }
 
 // A confirmation reported after the transfer of its session would look like one of new keys.

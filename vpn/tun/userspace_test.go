@@ -9,6 +9,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -282,12 +283,22 @@ func TestUserspaceReset(t *testing.T) {
 	t.Run("by idleness", func(t *testing.T) {
 		inUserspace(t, nil, func(u *Userspace, d *testDevice, l *net.TCPListener) {
 			u.connIdle = 50 * time.Millisecond
-			device, host := connectDevice(t, d, l, server4)
+			device, err := d.dial(server4)
+			if err == nil { // on a busy machine the reset may come before the dial returns
+				device.SetDeadline(time.Now().Add(30 * time.Second))
+				_, err = device.Read(make([]byte, 1))
+			}
+			if err == nil || !strings.Contains(err.Error(), "connection reset") {
+				t.Fatalf("device gets %v, want a reset", err)
+			}
+			host, err := l.AcceptTCP()
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer host.Close()
+			host.SetDeadline(time.Now().Add(30 * time.Second))
 			if _, err := host.Read(make([]byte, 1)); !errors.Is(err, syscall.ECONNRESET) {
 				t.Errorf("host reads %v, want a reset", err)
-			}
-			if _, err := device.Read(make([]byte, 1)); err == nil || errors.Is(err, io.EOF) {
-				t.Errorf("device reads %v, want a reset", err)
 			}
 		})
 	})

@@ -2,11 +2,11 @@ package vpntest
 
 import (
 	"context"
-	"net/netip"
+	"net"
 	"testing"
+	"testing/synctest"
 	"time"
 
-	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/device"
 )
 
@@ -32,19 +32,48 @@ func TestForgedMACs(t *testing.T) {
 	}
 }
 
-// TestFloodKeepsItsRate sends to a socket of its own.
-func TestFloodKeepsItsRate(t *testing.T) {
-	bind := conn.NewStdNetBind()
-	_, port, err := bind.Open(0)
+// floodTarget returns a socket on loopback that never answers, and a flood that is aimed at the socket.
+func floodTarget(t *testing.T) (*net.UDPConn, Flood) {
+	t.Helper()
+	target, err := net.ListenUDP("udp4", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1)})
 	if err != nil {
-		t.Skip(err)
+		t.Fatal(err)
 	}
-	defer bind.Close()
+	t.Cleanup(func() { target.Close() })
 	_, public := NewKey()
-	ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
-	defer cancel()
-	s, err := Flood{Target: netip.AddrPortFrom(netip.MustParseAddr("127.0.0.1"), port), Gateway: public, Rate: 5000, Ports: 3}.Run(ctx)
-	if err != nil || s.Sent == 0 || s.Sent > 1100 || s.Failed != 0 || s.Cookies != 0 {
+	return target, Flood{Target: target.LocalAddr().(*net.UDPAddr).AddrPort(), Gateway: public, Rate: 5000, Ports: 3}
+}
+
+// TestFloodKeepsItsRate runs only the sender: a goroutine that reads a real socket would stop the fake clock.
+func TestFloodKeepsItsRate(t *testing.T) {
+	_, f := floodTarget(t)
+	var c floodCounters
+	sockets, err := f.open(&c)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, s := range sockets {
+		defer s.conn.Close()
+	}
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond+floodTick/2)
+		defer cancel()
+		f.send(ctx, sockets)
+	})
+	if sent, failed := c.sent.Load(), c.failed.Load(); sent != 1000 || failed != 0 {
+		t.Errorf("%d initiations sent and %d failed in 200 ms, want 1000 and 0", sent, failed)
+	}
+}
+
+func TestFloodEndsWithItsContext(t *testing.T) {
+	target, f := floodTarget(t)
+	ctx, cancel := context.WithCancel(t.Context())
+	go func() {
+		defer cancel()
+		target.SetReadDeadline(time.Now().Add(time.Minute))
+		target.Read(make([]byte, 1))
+	}()
+	if s, err := f.Run(ctx); err != nil || s.Sent == 0 || s.Failed != 0 || s.Cookies != 0 {
 		t.Errorf("%+v, %v", s, err)
 	}
 }
