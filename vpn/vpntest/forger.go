@@ -80,7 +80,7 @@ func mixed(transcript [32]byte, data []byte) [32]byte {
 // Next returns a new initiation with a valid mac1 and, if cookie is not zero, mac2. It belongs to the caller.
 func (f *Forger) Next(cookie [16]byte) []byte {
 	f.next++
-	m := append([]byte(nil), f.prepared[int(f.next)%len(f.prepared)]...)
+	m := append([]byte(nil), f.prepared[f.next%uint32(len(f.prepared))]...)
 	binary.LittleEndian.PutUint32(m[4:], f.next)
 	sum(m[116:132], f.mac1Key[:], m[:116])
 	if cookie != [16]byte{} {
