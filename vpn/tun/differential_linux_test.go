@@ -32,12 +32,10 @@ type differential struct {
 }
 
 func newDifferential(t *testing.T) *differential {
-	if os.Geteuid() != 0 {
-		t.Skip("NOT TESTED without root: that our way through the TUN equals the module's")
-	}
+	needKernel(t)
 	runtime.LockOSThread() // for good: the thread ends with its namespace
 	if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
-		t.Skipf("NOT TESTED without a network namespace: that our way through the TUN equals the module's: %v", err)
+		t.Fatal(err)
 	}
 	d := &differential{t: t}
 	for _, name := range []string{"net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"} {

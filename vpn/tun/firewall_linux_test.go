@@ -2,10 +2,11 @@ package tun
 
 import (
 	"net/netip"
-	"os/exec"
 	"strings"
 	"testing"
 	"time"
+
+	"gatemesh/node/testenv"
 )
 
 const (
@@ -21,9 +22,7 @@ func byHand(policy, rules string) string {
 
 func newFirewallNet(t *testing.T) *testNet {
 	t.Helper()
-	if _, err := exec.LookPath("iptables-nft"); err != nil {
-		t.Skip("NOT TESTED: needs iptables-nft")
-	}
+	testenv.NeedPrograms(t, "iptables-nft")
 	n := newTestNet(t)
 	n.in("sh", "-ec", "ip tuntap add docker0 mode tap; ip address add 172.17.0.1/16 dev docker0")
 	startHelper(t, n.lan).must(tunOrder{Do: "serve"})

@@ -13,6 +13,7 @@ import (
 	"net/netip"
 	"os"
 	"os/exec"
+	"runtime"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -24,6 +25,8 @@ import (
 	"golang.org/x/sys/unix"
 	"gvisor.dev/gvisor/pkg/tcpip/adapters/gonet"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
+
+	"gatemesh/node/testenv"
 )
 
 // The tests of Open run it in processes of their own, each in a network namespace
@@ -365,37 +368,79 @@ type testNet struct {
 
 var testNets atomic.Int32
 
+// needKernel ends the test unless the process may make network namespaces and TUN interfaces. Root in a container often
+// may not.
+func needKernel(t *testing.T) {
+	t.Helper()
+	testenv.NeedRoot(t)
+	if err := kernelAccess(); err != nil {
+		testenv.Missing(t, "this test needs network namespaces and %s: %v", cloneDevice, err)
+	}
+}
+
+var kernelAccess = sync.OnceValue(func() error {
+	f, err := os.OpenFile(cloneDevice, os.O_RDWR, 0)
+	if err != nil {
+		return err
+	}
+	f.Close()
+	result := make(chan error)
+	go func() {
+		runtime.LockOSThread() // never unlocked: the thread ends with the goroutine, and the namespace with the thread
+		result <- unix.Unshare(unix.CLONE_NEWNET)
+	}()
+	return <-result
+})
+
+// newTestNet also makes the test parallel, because these tests mostly wait for the kernel.
 func newTestNet(t *testing.T) *testNet {
 	t.Helper()
-	if os.Getuid() != 0 {
-		t.Skip("NOT TESTED: needs root to make network namespaces")
-	}
-	if _, err := exec.LookPath("nft"); err != nil {
-		t.Skip("NOT TESTED: needs nft")
-	}
+	needKernel(t)
+	testenv.NeedPrograms(t, "ip", "nft", "sysctl")
+	t.Parallel()
 	id := fmt.Sprintf("vpn%d-%d", os.Getpid(), testNets.Add(1))
 	n := &testNet{t: t, gw: id + "-gw", lan: id + "-lan"}
-	for _, ns := range []string{n.gw, n.lan} {
-		n.run("ip", "netns", "add", ns)
-		t.Cleanup(func() { n.run("ip", "netns", "del", ns) })
-		n.run("ip", "-n", ns, "link", "set", "lo", "up")
+	if out, err := exec.Command("ip", "netns", "add", n.gw).CombinedOutput(); err != nil {
+		testenv.Missing(t, "this test needs named network namespaces: %v: %s", err, out)
 	}
+	t.Cleanup(func() { n.ip([]string{"-force"}, "netns del "+n.gw, "netns del "+n.lan) })
+	n.run("ip", "netns", "add", n.lan)
 	// Ends with the same index would come up a second later (net/core/link_watch.c).
 	n.run("ip", "-n", n.gw, "link", "add", "g0", "index", "100", "type", "veth", "peer", "name", "l0", "netns", n.lan)
-	for _, a := range []struct{ ns, dev, host string }{{n.gw, "g0", "1"}, {n.lan, "l0", "2"}} {
-		n.run("ip", "-n", a.ns, "link", "set", a.dev, "addrgenmode", "none")
-		n.run("ip", "-n", a.ns, "address", "add", "192.0.2."+a.host+"/24", "dev", a.dev)
-		n.run("ip", "-n", a.ns, "address", "add", "2001:db8::"+a.host+"/64", "dev", a.dev, "nodad")
-		n.run("ip", "-n", a.ns, "address", "add", "fe80::"+a.host+"/64", "dev", a.dev, "nodad")
-		n.run("ip", "-n", a.ns, "link", "set", a.dev, "up")
+	ends := []struct{ ns, dev, host string }{{n.gw, "g0", "1"}, {n.lan, "l0", "2"}}
+	for _, end := range ends {
+		n.ip([]string{"-n", end.ns},
+			"link set lo up",
+			"link set "+end.dev+" addrgenmode none",
+			"address add 192.0.2."+end.host+"/24 dev "+end.dev,
+			"address add 2001:db8::"+end.host+"/64 dev "+end.dev+" nodad",
+			"address add fe80::"+end.host+"/64 dev "+end.dev+" nodad",
+			"link set "+end.dev+" up")
 	}
-	for _, end := range []struct{ ns, dev, host string }{{n.gw, "g0", "1"}, {n.lan, "l0", "2"}} {
-		n.wait(" UP ", "ip", "-n", end.ns, "-br", "link", "show", end.dev)
-		for _, address := range []string{"2001:db8::", "fe80::"} { // are usable a little later
-			n.wait("local "+address+end.host+" ", "ip", "-n", end.ns, "-6", "route", "show", "table", "local")
+	for _, end := range ends { // the link and the IPv6 addresses are usable a little later
+		for deadline := time.Now().Add(30 * time.Second); ; time.Sleep(10 * time.Millisecond) {
+			out := n.ip([]string{"-n", end.ns, "-br"}, "link show "+end.dev, "route show table all type local")
+			if strings.Contains(out, " UP ") && strings.Contains(out, "2001:db8::"+end.host+" ") && strings.Contains(out, "fe80::"+end.host+" ") {
+				break
+			}
+			if time.Now().After(deadline) {
+				t.Fatalf("%s does not become ready:\n%s", end.dev, out)
+			}
 		}
 	}
 	return n
+}
+
+// ip runs several commands in one process of ip, and returns their output.
+func (n *testNet) ip(options []string, commands ...string) string {
+	n.t.Helper()
+	cmd := exec.Command("ip", append(options, "-batch", "-")...)
+	cmd.Stdin = strings.NewReader(strings.Join(commands, "\n") + "\n")
+	out, err := cmd.CombinedOutput()
+	if err != nil {
+		n.t.Fatalf("ip %q, %q: %v\n%s", options, commands, err, out)
+	}
+	return string(out)
 }
 
 // run returns a command's output.
@@ -408,16 +453,6 @@ func (n *testNet) run(name string, args ...string) string {
 		n.t.Fatalf("%s %s: %v\n%s", name, strings.Join(args, " "), err, out)
 	}
 	return strings.TrimSpace(string(out))
-}
-
-// wait runs a command until its output has text.
-func (n *testNet) wait(text, name string, args ...string) {
-	n.t.Helper()
-	for deadline := time.Now().Add(30 * time.Second); !strings.Contains(n.run(name, args...), text); {
-		if time.Now().After(deadline) {
-			n.t.Fatalf("%s %s: never shows %q", name, strings.Join(args, " "), text)
-		}
-	}
 }
 
 // in returns the output of a command in namespace gw.
@@ -441,5 +476,6 @@ func (n *testNet) state() string {
 
 func (n *testNet) forwarding() (v4, v6 string) {
 	n.t.Helper()
-	return n.in("cat", "/proc/sys/net/ipv4/ip_forward"), n.in("cat", "/proc/sys/net/ipv6/conf/all/forwarding")
+	v4, v6, _ = strings.Cut(n.in("cat", "/proc/sys/net/ipv4/ip_forward", "/proc/sys/net/ipv6/conf/all/forwarding"), "\n")
+	return v4, v6
 }

@@ -15,6 +15,8 @@ import (
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netns"
 	"go.uber.org/goleak"
+
+	"gatemesh/node/testenv"
 )
 
 var (
@@ -245,7 +247,7 @@ func TestTUNForeignRecord(t *testing.T) {
 // One namespace, several gateways: forwarding stays on until the last is gone,
 // whichever that is, and also after others were killed.
 func TestTUNNeighbours(t *testing.T) {
-	for _, test := range []struct {
+	tests := []struct {
 		name   string
 		script string // a gateway's number: open it; -: close it; x: kill it
 	}{
@@ -257,7 +259,8 @@ func TestTUNNeighbours(t *testing.T) {
 		{"second came after a kill", "1 1x 2 1 1- 2-"},
 		{"third came after a kill", "1 1x 2 1 3 1- 3- 2-"},
 		{"killed one took the other's name", "1 1x 2 1 2- 1-"},
-	} {
+	}
+	for _, test := range testenv.Size(tests[len(tests)-1:], tests) {
 		t.Run(test.name, func(t *testing.T) {
 			n := newTestNet(t)
 			n.set("net.ipv4.conf.all.accept_redirects", "0")
@@ -390,6 +393,7 @@ var openToAll = inShell("mount -t tmpfs none /dev/net && mknod -m 666 /dev/net/t
 
 // If Open fails, it returns the reason and leaves the host unchanged.
 func TestTUNErrors(t *testing.T) {
+	testenv.NeedPrograms(t, "unshare", "setpriv", "mount")
 	n := newTestNet(t)
 	n.in("ip", "tuntap", "add", "taken", "mode", "tap")
 	before := n.state()
@@ -491,6 +495,7 @@ func TestTUNErrors(t *testing.T) {
 
 // No root but CAP_NET_ADMIN, as a service manager gives it, is enough.
 func TestTUNWithoutRoot(t *testing.T) {
+	testenv.NeedPrograms(t, "unshare", "setpriv", "mount")
 	n := newTestNet(t)
 	before := n.state()
 	o := gatewayOrder(t, 1)
@@ -516,9 +521,8 @@ func TestTUNWithoutRoot(t *testing.T) {
 // Open works in the thread's namespace; Close ends its goroutines although
 // nobody takes events.
 func TestTUNLeavesNothing(t *testing.T) {
-	if os.Getuid() != 0 {
-		t.Skip("NOT TESTED: needs root to make network namespaces")
-	}
+	needKernel(t)
+	testenv.NeedPrograms(t, "nft")
 	ignore := goleak.IgnoreCurrent()
 	runtime.LockOSThread() // for ever: the thread ends with the test
 	ns, err := netns.New()

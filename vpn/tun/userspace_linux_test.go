@@ -17,18 +17,20 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/adapters/gonet"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 	"gvisor.dev/gvisor/pkg/waiter"
+
+	"gatemesh/node/testenv"
 )
 
 // onOwnHost runs the test again in a process with a network of its own, and reports whether this is that process. There
 // server4 and server6 are the host's addresses on a link without anybody else.
 func onOwnHost(t *testing.T) bool {
 	const variable = "GATEMESH_TUN_OWN_HOST"
-	if os.Geteuid() != 0 {
-		t.Skip("NOT TESTED without root: needs a network namespace")
-	}
 	if os.Getenv(variable) != "" {
 		return true
 	}
+	needKernel(t)
+	testenv.NeedPrograms(t, "ip")
+	t.Parallel()
 	const setUp = `ip link add name lan type veth peer name far; for i in lo lan far; do ip link set dev $i up; done
 		ip address add 192.0.2.7/24 broadcast + dev lan; ip address add 2001:db8::7/64 dev lan nodad
 		ip address add 169.254.169.254 dev lo
