@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gatemesh/vpn"
+	"gatemesh/vpn/filter"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -463,6 +464,39 @@ func TestSpoofedInnerSource(t *testing.T) {
 		time.Sleep(time.Second)
 		if s := g.Stats(); s.BadSource != 4 || s.BadPacket != 1 {
 			t.Errorf("%+v", s)
+		}
+	})
+}
+
+func TestForbiddenPacketIsDropped(t *testing.T) {
+	bubble(t, func(t *testing.T, w *world) {
+		g := w.gateway("192.0.2.1")
+		c := w.client(2, g.addr)
+		c.ping(t)
+		allowed, forbidden := netip.MustParseAddr("192.168.1.1"), netip.MustParseAddr("192.168.2.1")
+		g.SetFilter(filter.Compile(filter.Policy{
+			Devices: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/24")},
+			Sets:    []filter.Set{{Devices: true}, {Prefixes: []netip.Prefix{netip.PrefixFrom(allowed, 32)}}},
+			Rules:   []filter.Rule{{From: 0, To: 1}},
+		}), false)
+		arrived := make(chan netip.Addr, 10)
+		g.tun.Handle(func(p []byte) {
+			_, dst, _, _, _ := vpntest.Parse(p)
+			arrived <- dst
+		})
+		for _, dst := range []netip.Addr{forbidden, allowed, forbidden} { // the filter caches its verdicts
+			c.TUN.Inject(vpntest.EchoRequest(c.ip4, dst, 1, 1, nil))
+		}
+		time.Sleep(time.Second)
+		count := map[netip.Addr]int{}
+		for len(arrived) > 0 {
+			count[<-arrived]++
+		}
+		if n := count[forbidden]; n != 0 {
+			t.Errorf("%d forbidden packets have reached the network", n)
+		}
+		if denied := g.Stats().Denied; count[allowed] != 1 || denied != 2 {
+			t.Errorf("%d allowed packets have arrived and %d are denied, want 1 and 2", count[allowed], denied)
 		}
 	})
 }

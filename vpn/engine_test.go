@@ -1,6 +1,7 @@
 package vpn
 
 import (
+	cryptorand "crypto/rand"
 	"fmt"
 	"math/rand/v2"
 	"net/netip"
@@ -51,8 +52,9 @@ func live(tb testing.TB, g *Gateway, inner netip.Addr) (p *peer, far *keypair) {
 	if err != nil {
 		tb.Fatal(err)
 	}
-	a, _ := vpntest.NewKey()
-	b, _ := vpntest.NewKey()
+	var a, b Key
+	cryptorand.Read(a[:])
+	cryptorand.Read(b[:])
 	far = newKeypair(nil, nil, &keys{send: a, receive: b, local: 7, remote: local}, g.now(), true)
 	kp := newKeypair(p, g.identities.current(), &keys{send: b, receive: a, local: local, remote: 7}, g.now(), false)
 	p.mu.Lock()

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/node/testenv"
 	"gatemesh/vpn"
 	"gatemesh/vpn/vpntest"
 )
@@ -111,7 +112,7 @@ func addresses(first netip.Addr, hosts, n int) (list []netip.AddrPort) {
 func TestFlood(t *testing.T) {
 	const connected, newcomers = 10, 25
 	far, nat := netip.MustParseAddr("198.51.0.0"), netip.MustParseAddr("203.0.0.200")
-	for _, c := range []struct {
+	floods := []struct {
 		name    string
 		known   bool
 		prove   bool
@@ -124,9 +125,11 @@ func TestFlood(t *testing.T) {
 		{"known keys, 40 addresses of 10 ports, cookies", true, true, addresses(far, 40, 400), false},
 		{"known keys, behind one NAT", true, true, addresses(nat, 1, 1), true},
 		{"known keys, 300 ports of one NAT", true, true, addresses(nat, 1, 300), true},
-	} {
+	}
+	paths := testenv.Size([]string{"fast"}, []string{"portable", "fast"})
+	for _, c := range testenv.Size(floods[len(floods)-1:], floods) {
 		t.Run(c.name, func(t *testing.T) {
-			bubble(t, func(t *testing.T, w *world) {
+			bubbleOn(t, paths, func(t *testing.T, w *world) {
 				g := w.gateway("192.0.2.1", slow)
 				var old, young []*client
 				for i := range connected {

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/node/testenv"
 	"gatemesh/vpn"
 	"gatemesh/vpn/vpntest"
 )
@@ -103,9 +104,9 @@ func (cl *cluster) kill(i int) {
 // TestHistories runs random histories of deaths, restarts, takeovers, drops, moves and faults. Whatever happened, once
 // it is over every device is served by exactly one gateway and loses nothing; nonces are unique throughout (world).
 func TestHistories(t *testing.T) {
-	histories := 8
-	if testing.Short() || raceEnabled {
-		histories = 3
+	histories := testenv.Size(1, 8)
+	if raceEnabled {
+		histories = min(histories, 3)
 	}
 	for seed := range uint64(histories) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {

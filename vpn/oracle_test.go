@@ -10,13 +10,14 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/node/testenv"
 	"gatemesh/vpn"
 	"gatemesh/vpn/vpntest"
 )
 
 var (
-	oracleSeeds = flag.Int("vpn.oracle", 4, "how many seeds TestOracle runs")
-	oracleSteps = flag.Int("vpn.steps", 40, "how many steps each of them has, of about three minutes")
+	oracleSeeds = flag.Int("vpn.oracle", testenv.Size(2, 4), "how many seeds TestOracle runs")
+	oracleSteps = flag.Int("vpn.steps", testenv.Size(15, 40), "how many steps each of them has, of about three minutes")
 )
 
 // oracle is one gateway and stock devices over hours in which everything happens that may happen to either.
@@ -34,7 +35,7 @@ type oracle struct {
 // within the time that the protocol allows, in both families and both directions, and from then on nothing is lost.
 func TestOracle(t *testing.T) {
 	seeds := *oracleSeeds
-	if testing.Short() || raceEnabled {
+	if raceEnabled {
 		seeds = min(seeds, 2)
 	}
 	for seed := range uint64(seeds) {

@@ -7,12 +7,13 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/node/testenv"
 	"gatemesh/vpn/vpntest"
 )
 
-const (
-	enrolledDevices  = 100000
-	connectedDevices = 20000
+var (
+	enrolledDevices  = testenv.Size(12500, 100000)
+	connectedDevices = testenv.Size(2500, 20000)
 )
 
 // crowd is a gateway that knows many devices, of which some connect. Their keys are no points that anybody has a
@@ -106,9 +107,6 @@ func heapInUse() int {
 // TestScale holds what many devices cost: an enrolled one nothing, a connected idle one bounded memory and no
 // goroutine, an ended one next to nothing. It prints times but does not limit them.
 func TestScale(t *testing.T) {
-	if testing.Short() {
-		t.Skip("20,000 devices")
-	}
 	c := newCrowd(t)
 	empty, goroutines := heapInUse(), runtime.NumGoroutine()
 	each := func() int { return (heapInUse() - empty) / connectedDevices }
@@ -135,7 +133,7 @@ func TestScale(t *testing.T) {
 	bar("after a rekey, with the previous keys", each(), 2700)
 	c.AdvanceClock(61 * time.Second)
 	n, took := c.sweepAll()
-	t.Logf("sweep of %d deadlines took %v, %v each", n, took, took/connectedDevices)
+	t.Logf("sweep of %d deadlines took %v, %v each", n, took, took/time.Duration(connectedDevices))
 	bar("without the previous keys", each(), 2100)
 	if n != connectedDevices || c.Count() != connectedDevices {
 		t.Errorf("%d deadlines, %d confirmed devices", n, c.Count())

@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/node/testenv"
 	"gatemesh/vpn/vpntest"
 
 	"golang.zx2c4.com/wireguard/conn"
@@ -101,6 +102,22 @@ func TestCounterRanges(t *testing.T) {
 		if r.valid() {
 			t.Errorf("%x is valid", r)
 		}
+	}
+}
+
+func TestEachExportHasItsOwnCounters(t *testing.T) {
+	a, b, p, _ := exporter(t)
+	free := p.current.Load().sealer.counters.end()
+	for i := range maxSubranges {
+		s, err := decode(mustExport(t, a, b, p.key))
+		if err != nil {
+			t.Fatal(err)
+		}
+		given := s.pairs[0].counters
+		if given.first < free {
+			t.Fatalf("export %d has counters of an earlier export or of the owner: from %x, want from %x", i, given.first, free)
+		}
+		free = given.first + given.size()
 	}
 }
 
@@ -658,7 +675,7 @@ func TestRenewalsArePaced(t *testing.T) {
 		devices := new([]Device)
 		a, b := successorOf(t, devices), successorOf(t, devices)
 		b.cfg.Bind = discardBind{b.cfg.Bind}
-		const n = 5000
+		n := testenv.Size(2500, 5000) // without pacing, more than 2000 sessions exceed the limit below
 		for i := range n {
 			p, _ := live(t, a, netip.AddrFrom4([4]byte{10, 0, byte(i >> 8), byte(i)}))
 			d := Device{Key: p.key}

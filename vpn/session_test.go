@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/node/testenv"
 	"gatemesh/vpn"
 	"gatemesh/vpn/vpntest"
 )
@@ -272,15 +273,12 @@ func TestUnreliableInternet(t *testing.T) {
 	})
 }
 
-func TestThousandClients(t *testing.T) {
-	if testing.Short() {
-		t.Skip("a thousand devices")
-	}
+func TestManyClients(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		g := w.gateway("192.0.2.1")
-		n := 1000
+		n := testenv.Size(30, 1000)
 		if raceEnabled {
-			n = 100
+			n = min(n, 100)
 		}
 		clients := make([]*client, n)
 		for i := range clients {

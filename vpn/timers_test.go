@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/node/testenv"
 	"gatemesh/vpn"
 	"gatemesh/vpn/vpntest"
 )
@@ -234,7 +235,7 @@ func TestSimultaneousHandshakes(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		w.net.SetFaults(vpntest.Faults{Latency: 20 * time.Millisecond})
 		g := w.gateway("192.0.2.1")
-		for i := range 20 {
+		for i := 0; i < 20; i += testenv.Size(4, 1) {
 			c := w.client(i+1, g.addr)
 			go c.Ping(inner4, time.Second)
 			time.Sleep(time.Duration(i) * 3 * time.Millisecond)

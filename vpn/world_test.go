@@ -46,7 +46,12 @@ var (
 // bubble runs a test in a world on a fake clock, once on the portable path of packets and once on the fast one.
 func bubble(t *testing.T, test func(t *testing.T, w *world)) {
 	t.Helper()
-	for _, path := range []string{"portable", "fast"} {
+	bubbleOn(t, []string{"portable", "fast"}, test)
+}
+
+func bubbleOn(t *testing.T, paths []string, test func(t *testing.T, w *world)) {
+	t.Helper()
+	for _, path := range paths {
 		t.Run(path, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				w := newWorld(t)
