@@ -95,7 +95,7 @@ func (ps *processes) startAll(ctx context.Context, command []string, gateways in
 	for i := range gateways {
 		p := &process{name: fmt.Sprint("gw", i+1), mesh: "127.0.0.1:" + ports[2*i], ended: make(chan struct{})}
 		p.data = filepath.Join(ps.dir, p.name)
-		p.cmd = exec.Command(command[0], slices.Concat(command[1:], []string{ //nolint:gosec // this program
+		p.cmd = exec.Command(command[0], slices.Concat(command[1:], []string{
 			"--name", p.name, "--data", p.data, "--socket", p.socket(), "--mesh", p.mesh,
 			"--listen", ":" + ports[2*i+1], "--public", "127.0.0.1:" + ports[2*i+1],
 		})...)

@@ -58,7 +58,7 @@ func Allocate(pool netip.Prefix, key Key, taken func(netip.Addr) bool) (netip.Ad
 	start := hashKey("gatemesh device IPv4 v1", key)[0] % usable
 	for i := range usable {
 		var b [4]byte
-		binary.BigEndian.PutUint32(b[:], uint32(base+first+(start+i)%usable)) //nolint:gosec // within the pool
+		binary.BigEndian.PutUint32(b[:], uint32(base+first+(start+i)%usable))
 		if a := netip.AddrFrom4(b); !taken(a) {
 			return a, nil
 		}

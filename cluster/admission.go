@@ -179,7 +179,7 @@ func SignAdmission(sponsor ed25519.PrivateKey, cluster [16]byte, newcomer ed2551
 	b = append(b, cluster[:]...)
 	b = append(b, newcomer...)
 	b = append(b, sponsor.Public().(ed25519.PublicKey)...)
-	b = binary.BigEndian.AppendUint64(b, uint64(at.UnixMilli())) //nolint:gosec // two's complement, as read
+	b = binary.BigEndian.AppendUint64(b, uint64(at.UnixMilli()))
 	return append(b, ed25519.Sign(sponsor, append([]byte(statementContext), b...))...)
 }
 
@@ -198,6 +198,6 @@ func VerifyAdmission(statement []byte, cluster [16]byte) (newcomer, sponsor ed25
 	if !ed25519.Verify(sponsor, signed, statement[statementSigned:]) {
 		return nil, nil, time.Time{}, fmt.Errorf("%w: wrong signature", ErrInvalidStatement)
 	}
-	ms := int64(binary.BigEndian.Uint64(statement[81:])) //nolint:gosec // two's complement, as written
+	ms := int64(binary.BigEndian.Uint64(statement[81:]))
 	return newcomer, sponsor, time.UnixMilli(ms).UTC(), nil
 }

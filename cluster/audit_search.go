@@ -80,5 +80,5 @@ func peekAuditTime(value []byte) (time.Time, bool) {
 	r.take(uint64(len(AuditRecord{}.Hash)))
 	r.head(cborMap)
 	key, ms := r.head(cborNumber), r.head(cborNumber)
-	return time.UnixMilli(int64(ms)), !r.gaveUp && key == 1 && ms <= math.MaxInt64 //nolint:gosec // checked
+	return time.UnixMilli(int64(ms)), !r.gaveUp && key == 1 && ms <= math.MaxInt64
 }

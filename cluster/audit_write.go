@@ -72,7 +72,7 @@ func (t *tx) appendAudit(r AuditRecord) error {
 		}
 	}
 	at := auditRef(t.replica, seq)
-	r.Time = time.UnixMilli(int64(t.time >> 16)) //nolint:gosec // 48 bits
+	r.Time = time.UnixMilli(int64(t.time >> 16))
 	value, err := r.encode(at.id())
 	if err != nil {
 		return err

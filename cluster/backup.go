@@ -108,7 +108,7 @@ func (w *backupWriter) raw(b []byte) {
 }
 
 func (w *backupWriter) frame(kind byte, body []byte) {
-	head := binary.BigEndian.AppendUint32(make([]byte, 0, 5), uint32(len(body))) //nolint:gosec // at most maxPart
+	head := binary.BigEndian.AppendUint32(make([]byte, 0, 5), uint32(len(body)))
 	w.raw(append(head, kind))
 	w.raw(body)
 }

@@ -79,7 +79,7 @@ func (s stamp) append(b []byte) []byte {
 }
 
 // wallTime returns the stamp's time to the millisecond.
-func (s stamp) wallTime() time.Time { return time.UnixMilli(int64(s.time >> 16)).UTC() } //nolint:gosec // 48 bits
+func (s stamp) wallTime() time.Time { return time.UnixMilli(int64(s.time >> 16)).UTC() }
 
 // maxSupersedes limits how many nodes a cell's history names. If a write of a node that was left out arrives again,
 // it is listed as a conflict by mistake.

@@ -236,7 +236,7 @@ func keysBeginning(txn *badger.Txn, text string) (keys keyList, err error) {
 	whole := strings.TrimRight(text, "=")
 	head, err := base64.RawStdEncoding.DecodeString(whole[:len(whole)/4*4])
 	if err != nil || len(head) > len(Key{}) {
-		return nil, nil //nolint:nilerr // text that is no base64 begins no key
+		return nil, nil // text that is no base64 begins no key
 	}
 	kind := append([]byte{atEntity}, refOf(kindDevice, nil)...)
 	kind[len(kind)-1] = byte(len(Key{}))

@@ -116,4 +116,4 @@ func (s *Store) StampAfter(seen uint64) uint64 {
 
 // Now returns the time of the hybrid logical clock to the millisecond. It never goes back, even after a restart with
 // the wall clock set back, and is at most 500 ms ahead of the wall clock because of other gateways.
-func (s *Store) Now() time.Time { return time.UnixMilli(int64(s.Stamp() >> 16)) } //nolint:gosec // 48 bits
+func (s *Store) Now() time.Time { return time.UnixMilli(int64(s.Stamp() >> 16)) }

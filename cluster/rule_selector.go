@@ -102,7 +102,7 @@ func parseAddressSelector(text string) (s Selector, ok bool, err error) {
 	}
 	switch {
 	case err != nil:
-		return s, false, nil //nolint:nilerr // it is something else
+		return s, false, nil // it is something else
 	case p.Addr().Is4In6():
 		return s, true, fmt.Errorf("write it as IPv4: %s", p.Addr().Unmap())
 	case p != p.Masked():

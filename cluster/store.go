@@ -197,7 +197,7 @@ func (s *Store) load(now func() time.Time) error {
 
 // remember updates what is kept in memory after a commit.
 func (s *Store) remember(group overlay) {
-	devices := uint64(s.devices.Load()) //nolint:gosec // a count
+	devices := uint64(s.devices.Load())
 	for k, v := range group {
 		s.access.note(k, v)
 		switch k[0] {
@@ -235,7 +235,7 @@ func (s *Store) publishState(devices uint64) {
 	s.digest.Store(&d)
 	own := *s.replica.Load()
 	s.mark.Store(&Mark{own, s.heads[own].seq})
-	s.devices.Store(int64(devices & (1<<(bits.UintSize-1) - 1))) //nolint:gosec // masked
+	s.devices.Store(int64(devices & (1<<(bits.UintSize-1) - 1)))
 }
 
 // Close ends Run, waits for readers and closes the database. It may be called twice.

@@ -335,7 +335,7 @@ func tokenAction(was, is *entity) (action, note string) {
 
 func tokenOf(id TokenID, w *wireMint, e *entity) Token {
 	tok := Token{
-		ID: id, Issuer: Node(w.Issuer), Purpose: w.Purpose, Note: w.Note, Uses: int(w.Uses), //nolint:gosec // at most MaxUses
+		ID: id, Issuer: Node(w.Issuer), Purpose: w.Purpose, Note: w.Note, Uses: int(w.Uses),
 		Minted: time.UnixMilli(w.Minted).UTC(), Expires: time.UnixMilli(w.Expires).UTC(), Revoked: e.get(fieldRevoked) != nil,
 	}
 	for i := range e.cells {

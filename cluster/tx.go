@@ -155,7 +155,7 @@ func (t *tx) account(r ref, c *cell, n int) error {
 	if err != nil {
 		return err
 	}
-	h.cells += uint64(n) //nolint:gosec // n is 1 or -1, and what is counted out was counted in
+	h.cells += uint64(n)
 	t.setHead(c.stamp.replica, h)
 	t.hashes ^= c.hash(r)
 	return nil

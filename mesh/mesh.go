@@ -287,7 +287,7 @@ func (m *Mesh) Run(ctx context.Context) error {
 	err := g.Wait()
 	m.transport.drain()
 	if ctx.Err() != nil {
-		return nil //nolint:nilerr // asked to end, and it did
+		return nil // asked to end, and it did
 	}
 	return err
 }

@@ -349,7 +349,7 @@ func encode(k kind, body any) []byte {
 // decode decodes the body of a frame into v. Unknown fields are ignored.
 func decode(body []byte, v any) error {
 	if err := decMode.Unmarshal(body, v); err != nil {
-		return fmt.Errorf("%w: %v", errFrame, err) //nolint:errorlint // the decoder's errors are text to us
+		return fmt.Errorf("%w: %v", errFrame, err)
 	}
 	return nil
 }

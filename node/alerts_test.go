@@ -287,7 +287,7 @@ func TestAlertRules(t *testing.T) {
 		g := a.last()
 		a.must(g.AddSilence(a.t.Context(), api.NewSilence{Gateway: g.Name, Seconds: 25}))
 		var events []string
-		go a.gateways[0].Monitor(a.t.Context(), func(e api.Event) error { //nolint:errcheck // ends with the test
+		go a.gateways[0].Monitor(a.t.Context(), func(e api.Event) error {
 			if e.Kind == api.EventFiring || e.Kind == api.EventSolved {
 				a.with(func() { events = append(events, e.Kind+" "+e.Gateway) })
 			}

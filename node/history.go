@@ -66,7 +66,7 @@ func (n *Node) spareForHistory() int64 {
 	if err != nil {
 		return math.MaxInt64
 	}
-	return int64(min(free, math.MaxInt64)) - int64(n.store.Room().Needed*3/2) //nolint:gosec // bounded, and 80 MB at most
+	return int64(min(free, math.MaxInt64)) - int64(n.store.Room().Needed*3/2)
 }
 
 // startHistory connects the history and records this start. The mesh does not run yet.

@@ -38,7 +38,7 @@ func (n *Node) readSetup() (s setup, err error) {
 		return fallback
 	}
 	s.mtu = number(cluster.SettingGatewayMTU, tun.DefaultMTU)
-	s.port, _ = n.cfg.listenPort(uint16(number(cluster.SettingGatewayPort, DefaultPort))) //nolint:gosec // both were checked
+	s.port, _ = n.cfg.listenPort(uint16(number(cluster.SettingGatewayPort, DefaultPort)))
 	return s, err
 }
 

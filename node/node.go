@@ -387,7 +387,7 @@ func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster, follo
 	}
 	n.uplink.WaitJudged(ctx) // or it would get devices, only to hand them back
 	if err := n.sessions.WaitSynced(ctx, wait); err != nil {
-		return nil //nolint:nilerr // the gateway is being stopped
+		return nil // the gateway is being stopped
 	}
 	n.membership.WarnUnconfirmedTokens()
 	follow.countInstances()

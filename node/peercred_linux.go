@@ -21,7 +21,7 @@ func peerOf(c net.Conn) (name string, pid int, ok bool) {
 	}
 	var cred *unix.Ucred
 	if raw.Control(func(fd uintptr) {
-		cred, err = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED) //nolint:gosec // a file descriptor
+		cred, err = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
 	}) != nil || err != nil {
 		return "", 0, false
 	}

@@ -40,7 +40,7 @@ func withUplinks(t *testing.T, name string, test func(*uplinks), change ...func(
 		for _, g := range f.gateways {
 			u.setProbe(g.Name, behind.String(), api.ProbeAnswered)
 		}
-		go f.gateways[0].Monitor(f.t.Context(), func(e api.Event) error { //nolint:errcheck // ends with the test
+		go f.gateways[0].Monitor(f.t.Context(), func(e api.Event) error {
 			u.mu.Lock()
 			defer u.mu.Unlock()
 			if e.Kind == api.EventReady || e.Kind == api.EventUnready || e.Kind == api.EventProbe {

@@ -15,12 +15,12 @@ func lockDir(dir string) (unlock func(), ok bool) {
 	if err != nil {
 		return nil, false
 	}
-	if err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil { //nolint:gosec // a descriptor
+	if err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {
 		_ = f.Close()
 		return nil, false
 	}
 	return func() {
-		_ = unix.Flock(int(f.Fd()), unix.LOCK_UN) //nolint:gosec // a forked child may still hold the descriptor
+		_ = unix.Flock(int(f.Fd()), unix.LOCK_UN) // a forked child may still hold the descriptor
 		_ = f.Close()
 	}, true
 }

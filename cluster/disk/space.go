@@ -108,7 +108,7 @@ func (v *Volume) checkSpace() error {
 	}
 	free, _, err := v.measure(v.dir)
 	if err != nil {
-		return nil //nolint:nilerr // the write itself will fail
+		return nil // the write itself will fail
 	}
 	v.free.Store(free)
 	was := v.readOnly.Load()
@@ -218,7 +218,7 @@ func (v *Volume) ballast() uint64 {
 	if err != nil {
 		return 0
 	}
-	return uint64(max(info.Size(), 0)) //nolint:gosec // not negative
+	return uint64(max(info.Size(), 0))
 }
 
 // resizeBallast only logs a failure: the store works without a ballast.
@@ -228,7 +228,7 @@ func (v *Volume) resizeBallast(size uint64) {
 	if size == 0 {
 		err = os.Remove(path)
 	} else {
-		err = allocate(path, int64(size)) //nolint:gosec // a part of a disk
+		err = allocate(path, int64(size))
 	}
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		v.log.Debug("could not resize the ballast file", "bytes", size, "err", err)

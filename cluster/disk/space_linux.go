@@ -14,7 +14,7 @@ func Measure(dir string) (free, total uint64, err error) {
 	if err := unix.Statfs(dir, &st); err != nil {
 		return 0, 0, &fs.PathError{Op: "statfs", Path: dir, Err: err}
 	}
-	size := uint64(st.Bsize) //nolint:gosec // not negative
+	size := uint64(st.Bsize)
 	return st.Bavail * size, st.Blocks * size, nil
 }
 
@@ -32,7 +32,7 @@ func allocate(path string, size int64) error {
 	if size <= info.Size() {
 		return f.Truncate(size)
 	}
-	if err := unix.Fallocate(int(f.Fd()), 0, 0, size); err != nil { //nolint:gosec // a descriptor
+	if err := unix.Fallocate(int(f.Fd()), 0, 0, size); err != nil {
 		_ = f.Truncate(info.Size())
 		return &fs.PathError{Op: "allocate", Path: path, Err: err}
 	}
@@ -42,7 +42,7 @@ func allocate(path string, size int64) error {
 // blocksOf returns the bytes that a file takes on the disk.
 func blocksOf(info fs.FileInfo) uint64 {
 	if st, ok := info.Sys().(*syscall.Stat_t); ok {
-		return uint64(st.Blocks) * 512 //nolint:gosec // not negative
+		return uint64(st.Blocks) * 512
 	}
-	return uint64(info.Size()) //nolint:gosec // not negative
+	return uint64(info.Size())
 }

@@ -12,4 +12,4 @@ func Measure(string) (free, total uint64, err error) { return 0, 0, errors.ErrUn
 
 func allocate(string, int64) error { return errors.ErrUnsupported }
 
-func blocksOf(info fs.FileInfo) uint64 { return uint64(info.Size()) } //nolint:gosec // not negative
+func blocksOf(info fs.FileInfo) uint64 { return uint64(info.Size()) }

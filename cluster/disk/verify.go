@@ -28,7 +28,7 @@ func verify(dir string) error {
 	}
 	logs, err := filepath.Glob(filepath.Join(dir, "*.mem"))
 	if err != nil {
-		return nil //nolint:nilerr // a directory with a name that is no pattern: Badger reports it
+		return nil // a directory with a name that is no pattern: Badger reports it
 	}
 	for _, path := range logs {
 		b, err := os.ReadFile(path)
@@ -207,11 +207,11 @@ func cutEntry(b []byte) (size int, meta byte, version uint64) {
 	if key < 8 || key > 1<<16 || value > maxLogEntry || uint64(len(b)-n) < key+value+4 {
 		return 0, 0, 0
 	}
-	end := n + int(key+value) //nolint:gosec // within b
+	end := n + int(key+value)
 	if crc32.Checksum(b[:end], castagnoli) != binary.BigEndian.Uint32(b[end:]) {
 		return 0, 0, 0
 	}
-	version = math.MaxUint64 - binary.BigEndian.Uint64(b[n+int(key)-8:]) //nolint:gosec // within b
+	version = math.MaxUint64 - binary.BigEndian.Uint64(b[n+int(key)-8:])
 	return end + 4, b[0], version
 }
 

@@ -207,7 +207,7 @@ func (o *PeerLoad) Load(n cluster.Node, capacity int, draining bool, at time.Tim
 	}
 	if o.sent > o.counted {
 		o.moveWindow(at)
-		l.Pending = min(int(o.sent-o.counted), o.recent+o.before) //nolint:gosec // few
+		l.Pending = min(int(o.sent-o.counted), o.recent+o.before)
 	}
 	if !o.toldAt.IsZero() {
 		grown := max(o.growth, 0) * min(max(o.toldAt.Sub(o.at), 0), growthHorizon).Seconds() // expected adds it

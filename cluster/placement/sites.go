@@ -26,7 +26,7 @@ func (o Overflow) Next(sessions int, site []Load) Overflow {
 		if int64(n) <= room {
 			return 0
 		}
-		return MaxOverflow - Overflow(int64(MaxOverflow)*room/int64(n)) //nolint:gosec // room < n
+		return MaxOverflow - Overflow(int64(MaxOverflow)*room/int64(n))
 	}
 	return min(max(o, of(sessions)), of(sessions+sessions/8))
 }

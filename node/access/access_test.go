@@ -37,7 +37,7 @@ func withGateway(t *testing.T, test func(*testing.T, gateway)) {
 		store, err := cluster.Open(cluster.Config{Node: cluster.Node{1}, Log: log})
 		must(t, err)
 		defer store.Close()
-		go store.Run(t.Context()) //nolint:errcheck // writes report it
+		go store.Run(t.Context())
 		must(t, store.SetSettings(t.Context(), map[string][]byte{"pool": []byte("10.0.0.0/24"), "ula": []byte("fd00::/64")}))
 		m := New(Config{
 			Self: cluster.Node{1}, Store: store, Keys: func() ([][32]byte, error) { return [][32]byte{{7}}, nil },
@@ -158,7 +158,7 @@ func TestSlowDirectoryDelaysNoUser(t *testing.T) {
 		g.addUser("anna", api.RoleAdmin)
 		for i := range 2 * maxHostFailures { // from her office
 			who := attempt{name: fmt.Sprint("person", i), host: "192.0.2.1"}
-			go g.limits.try(g.ctx, who, g.limits.directory, silent) //nolint:errcheck // never answered
+			go g.limits.try(g.ctx, who, g.limits.directory, silent)
 		}
 		synctest.Wait()
 		began := time.Now()

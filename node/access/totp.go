@@ -34,7 +34,7 @@ var (
 	errUsedCode = api.Errorf(api.NeedsCode, "wait for the next one", "this one-time code was used before")
 )
 
-func stepAt(t time.Time) uint64 { return uint64(max(t.Unix()/codeStep, farSteps)) } //nolint:gosec // positive
+func stepAt(t time.Time) uint64 { return uint64(max(t.Unix()/codeStep, farSteps)) }
 
 // matchCode returns the time step of a code, the nearest to now, or 0. The error is nil only if the code is good now.
 func matchCode(secret, code string, now time.Time) (step uint64, err error) {
@@ -54,7 +54,7 @@ func matchCode(secret, code string, now time.Time) (step uint64, err error) {
 			return step, api.Errorf(api.NeedsCode,
 				"set the clock that is wrong; the gateway's says "+now.UTC().Format("15:04:05 MST"),
 				"a clock is off: the one that made this code is about %s %s the gateway's",
-				membership.Minutes(time.Duration(off/2)*time.Minute), way) //nolint:gosec // at most farSteps
+				membership.Minutes(time.Duration(off/2)*time.Minute), way)
 		}
 	}
 	return 0, errWrongCode

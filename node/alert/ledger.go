@@ -160,7 +160,7 @@ func (l *ledger) firing(k key) *entry {
 // raise begins the next episode of a problem; nil if the ledger is full. Gateways that do so at once get the same ID. The
 // first episode has the day in its number, so that an ID does not come again after the ledger has forgotten it.
 func (l *ledger) raise(k key, r raised) *entry {
-	episode := uint64(r.Since/day.Milliseconds()) << 20 //nolint:gosec // after 1970
+	episode := uint64(r.Since/day.Milliseconds()) << 20
 	if last := l.latest[k]; last != nil {
 		episode = last.Episode + 1
 	}

@@ -76,7 +76,7 @@ type Manager struct {
 // New reads the ledger. One that cannot be read counts as empty: the other gateways have it, too.
 func New(cfg Config) *Manager {
 	m := &Manager{
-		cfg: cfg, run: rand.Uint64() | 1, //nolint:gosec // no secret
+		cfg: cfg, run: rand.Uint64() | 1,
 		wakeup: make(chan struct{}, 1), unsaved: make(chan struct{}, 1),
 		settings: &settings{rules: catalogue}, ledger: newLedger(cfg.Cluster),
 		peers: map[cluster.Node]*peer{}, deaths: map[cluster.Node]death{}, gone: map[string]time.Time{}, outboxes: map[string]*outbox{},

@@ -16,7 +16,7 @@ func hungUp(c *net.UnixConn) (yes bool) {
 		return true
 	}
 	err = raw.Control(func(fd uintptr) {
-		p := []unix.PollFd{{Fd: int32(fd), Events: unix.POLLIN}} //nolint:gosec // a file descriptor
+		p := []unix.PollFd{{Fd: int32(fd), Events: unix.POLLIN}}
 		_, err := unix.Poll(p, 0)
 		yes = err == nil && p[0].Revents&unix.POLLHUP != 0
 	})

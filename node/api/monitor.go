@@ -77,7 +77,7 @@ func (c *Client) Monitor(ctx context.Context, f func(Event) error) error {
 		var e Event
 		if err := d.Decode(&e); err != nil {
 			if ctx.Err() != nil || errors.Is(err, io.EOF) && lines.N > 0 {
-				return nil //nolint:nilerr // asked to end, or the gateway stops
+				return nil // asked to end, or the gateway stops
 			}
 			return fmt.Errorf("events of the gateway: %w", err)
 		}

@@ -28,7 +28,7 @@ func startPebble(t *testing.T, port int) (*httptest.Server, *ca.CAImpl) {
 	t.Setenv("PEBBLE_WFE_NONCEREJECT", "0") // each costs a second
 	names := must(net.Listen("tcp", "127.0.0.1:0"))
 	t.Cleanup(func() { _ = names.Close() })
-	go dns.ActivateAndServe(names, nil, dns.HandlerFunc(func(w dns.ResponseWriter, q *dns.Msg) { //nolint:errcheck // ends with names
+	go dns.ActivateAndServe(names, nil, dns.HandlerFunc(func(w dns.ResponseWriter, q *dns.Msg) {
 		answer := new(dns.Msg).SetReply(q)
 		if q.Question[0].Qtype == dns.TypeA {
 			answer.Answer = []dns.RR{must(dns.NewRR(q.Question[0].Name + " A 127.0.0.1"))}
@@ -60,7 +60,7 @@ func TestACME(t *testing.T) {
 		t.Errorf("before the first order: %+v", p)
 	}
 	server := &http.Server{TLSConfig: k.TLS(), ErrorLog: log.New(io.Discard, "", 0), ReadHeaderTimeout: time.Minute}
-	go server.ServeTLS(l, "", "") //nolint:errcheck // ends with Close
+	go server.ServeTLS(l, "", "")
 	defer server.Close()
 
 	// run lets the Keeper work until it has got something else than it had.
@@ -77,7 +77,7 @@ func TestACME(t *testing.T) {
 	}
 	run(k)
 	wantProblem(t, k, "")
-	conn := must(tls.Dial("tcp", l.Addr().String(), &tls.Config{ServerName: domain, InsecureSkipVerify: true})) //nolint:gosec // see below
+	conn := must(tls.Dial("tcp", l.Addr().String(), &tls.Config{ServerName: domain, InsecureSkipVerify: true}))
 	leaf := conn.ConnectionState().PeerCertificates[0]
 	_ = conn.Close()
 	first := *k.Describe(url)

@@ -146,7 +146,7 @@ func checkWritable(path string) error {
 		return nil
 	}
 	_, missing := os.Lstat(path)
-	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE, 0o666) //nolint:gosec // the user names it
+	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE, 0o666)
 	if err != nil {
 		return err
 	}
@@ -165,7 +165,7 @@ func printBenchResult(c *cli.Context, r *bench.Result, report string) (err error
 	}
 	switch {
 	case report != "":
-		if err := os.WriteFile(report, []byte(r.HTML()), 0o666); err != nil { //nolint:gosec // it has no secrets
+		if err := os.WriteFile(report, []byte(r.HTML()), 0o666); err != nil {
 			return fmt.Errorf("write the report: %w", err)
 		}
 		fmt.Fprintf(c.App.ErrWriter, "\nThe report is in %s; open it in a browser.\n", report)

@@ -41,7 +41,7 @@ func toRulesTable(rules *api.ConfigRules) *rulesTable {
 // rules refuses an expectation without a verdict, which would pass for a rule and allow what it names.
 func (t *rulesTable) rules(where string) (*api.ConfigRules, error) {
 	if t == nil {
-		return nil, nil //nolint:nilnil // the file says nothing about rules
+		return nil, nil // the file says nothing about rules
 	}
 	out := &api.ConfigRules{Defaults: api.RuleDefaults{Devices: t.Devices, Networks: t.Networks}}
 	for i, r := range slices.Concat(t.Allow, t.Expect) {

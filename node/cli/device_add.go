@@ -149,7 +149,7 @@ func namedDevices(c *cli.Context) (all []api.BatchDevice, err error) {
 	case path == "-":
 		path = "standard input"
 	default:
-		f, err := os.Open(path) //nolint:gosec // the user names it
+		f, err := os.Open(path)
 		if err != nil {
 			return nil, err
 		}

@@ -195,7 +195,7 @@ func readOldFile(c *cli.Context) (wgquick.File, error) {
 	case path == "":
 		return wgquick.File{}, nil
 	case path != "-":
-		f, err := os.Open(path) //nolint:gosec // the user names it
+		f, err := os.Open(path)
 		if err != nil {
 			return wgquick.File{}, err
 		}

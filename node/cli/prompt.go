@@ -51,7 +51,7 @@ func (s secret) read(c *cli.Context, path string) (string, error) {
 			return s.check(v, name)
 		}
 	}
-	fd := int(os.Stdin.Fd()) //nolint:gosec // a file descriptor
+	fd := int(os.Stdin.Fd())
 	if !term.IsTerminal(fd) {
 		return "", api.Hintf(s.hint, "missing %s", s.what)
 	}
@@ -138,5 +138,5 @@ func readAnswer(r io.Reader) string {
 
 func isTerminal(w io.Writer) bool {
 	f, ok := w.(*os.File)
-	return ok && term.IsTerminal(int(f.Fd())) //nolint:gosec // a file descriptor
+	return ok && term.IsTerminal(int(f.Fd()))
 }

@@ -77,12 +77,12 @@ func userRole(c *cli.Context) error {
 	})
 }
 
-func resetTOTP(s api.Service, ctx context.Context, name string) error { //nolint:revive // as a method of s
+func resetTOTP(s api.Service, ctx context.Context, name string) error {
 	_, err := s.ChangeUser(ctx, name, api.UserChange{ResetTOTP: true})
 	return err
 }
 
-func logOut(s api.Service, ctx context.Context, ref string) error { //nolint:revive // as a method of s
+func logOut(s api.Service, ctx context.Context, ref string) error {
 	all, err := s.ListLogins(ctx)
 	if err != nil {
 		return err

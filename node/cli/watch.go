@@ -114,7 +114,7 @@ func watch(c *cli.Context, every time.Duration, show func() error) error {
 	for {
 		if err := show(); err != nil {
 			if c.Context.Err() != nil {
-				return nil //nolint:nilerr // the question was interrupted
+				return nil // the question was interrupted
 			}
 			return err
 		}

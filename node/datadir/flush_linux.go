@@ -10,7 +10,7 @@ import (
 // report the errors.
 func flushVolume(dir string) {
 	if d, err := os.Open(dir); err == nil {
-		_ = unix.Syncfs(int(d.Fd())) //nolint:gosec // a file descriptor
+		_ = unix.Syncfs(int(d.Fd()))
 		d.Close()
 	}
 }

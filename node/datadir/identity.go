@@ -53,7 +53,7 @@ func Identity(dir string) (ed25519.PrivateKey, error) {
 // NewSeed draws a gateway's key. It returns the seed in hex, too, as [Reset] takes it.
 func NewSeed() (string, ed25519.PrivateKey) {
 	seed := make([]byte, ed25519.SeedSize)
-	rand.Read(seed) //nolint:errcheck // crypto/rand.Read never fails
+	rand.Read(seed)
 	return hex.EncodeToString(seed), ed25519.NewKeyFromSeed(seed)
 }
 

@@ -70,7 +70,7 @@ func (c *Collector) Collect(ctx context.Context, gateways []Gateway, keepNames b
 	}
 	defer c.collecting.Unlock()
 	o := options{KeepNames: keepNames}
-	rand.Read(o.Key[:]) //nolint:errcheck // crypto/rand.Read never fails
+	rand.Read(o.Key[:])
 	all, cancel := context.WithTimeout(ctx, totalTimeout)
 	defer cancel()
 	results := make([]result, len(gateways))

@@ -32,7 +32,7 @@ const (
 // NewAdoptionCode returns a random code.
 func NewAdoptionCode() AdoptionCode {
 	var b [(adoptionCodeLen*5 + 7) / 8]byte
-	rand.Read(b[:]) //nolint:errcheck // crypto/rand.Read never fails
+	rand.Read(b[:])
 	return AdoptionCode(textEncoding.EncodeToString(b[:])[:adoptionCodeLen])
 }
 

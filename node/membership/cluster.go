@@ -34,7 +34,7 @@ func ClusterName(id [16]byte) string { return hex.EncodeToString(id[:8]) }
 // newCluster returns a cluster with a random ID.
 func newCluster(pool netip.Prefix) Cluster {
 	c := Cluster{Pool: pool.Masked(), Created: true}
-	rand.Read(c.ID[:]) //nolint:errcheck // crypto/rand.Read never fails
+	rand.Read(c.ID[:])
 	// RFC 4193, section 3.2.2: fd, 40 random bits, a 16-bit subnet (0).
 	ula := [16]byte{0: 0xfd}
 	copy(ula[1:6], c.ID[:5])
@@ -45,8 +45,8 @@ func newCluster(pool netip.Prefix) Cluster {
 // settings returns the first settings of a new cluster, with a random gossip key and WireGuard key.
 func (c *Cluster) settings(key ClusterKey) map[string][]byte {
 	gossip, wireGuard := make([]byte, 32), make([]byte, 32)
-	rand.Read(wireGuard) //nolint:errcheck // crypto/rand.Read never fails
-	rand.Read(gossip)    //nolint:errcheck // crypto/rand.Read never fails
+	rand.Read(wireGuard)
+	rand.Read(gossip)
 	return map[string][]byte{
 		settingCluster:      c.ID[:],
 		settingKey:          key[:],

@@ -21,7 +21,7 @@ var textEncoding = base32.NewEncoding("abcdefghijklmnopqrstuvwxyz234567").WithPa
 
 // NewClusterKey returns a random key.
 func NewClusterKey() (k ClusterKey) {
-	rand.Read(k[:]) //nolint:errcheck // crypto/rand.Read never fails
+	rand.Read(k[:])
 	return k
 }
 

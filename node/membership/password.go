@@ -74,7 +74,7 @@ func CheckPassword(ctx context.Context, hash, password string) (bool, error) {
 func HashPassword(ctx context.Context, password string) (string, error) {
 	v := dummyVerifier()
 	v.salt = make([]byte, argonSalt)
-	rand.Read(v.salt) //nolint:errcheck // crypto/rand.Read never fails
+	rand.Read(v.salt)
 	var err error
 	v.hash, err = v.derive(ctx, password)
 	return v.String(), err

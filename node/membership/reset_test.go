@@ -100,7 +100,7 @@ func TestResetWhileEvicted(t *testing.T) {
 			t.Fatal(err)
 		}
 		store.ClearReadOnly(errEvicted)
-		if err := store.Refusal(); err != error(errLeaving) { //nolint:errorlint // it is not wrapped
+		if err := store.Refusal(); err != error(errLeaving) {
 			t.Fatalf("a scheduled reset has changes refused with %v", err)
 		}
 		store.ClearReadOnly(errLeaving)

@@ -97,7 +97,7 @@ func (t cpuTimes) percentSince(was cpuTimes) int {
 	if was.total == 0 || t.total <= was.total || t.busy < was.busy {
 		return 0
 	}
-	return int(min(100, 100*(t.busy-was.busy)/(t.total-was.total))) //nolint:gosec // at most 100
+	return int(min(100, 100*(t.busy-was.busy)/(t.total-was.total)))
 }
 
 // checkCPU knows only Linux.
@@ -115,7 +115,7 @@ func (s *Service) checkCPU(percent int) []api.Check {
 
 func (s *Service) checkSpace(megabytes int) []api.Check {
 	d := s.disk()
-	return warnIf((d.Free > 0 || d.ReadOnly) && d.Free/1e6 < uint64(megabytes), alert.CheckSpace, //nolint:gosec // positive
+	return warnIf((d.Free > 0 || d.ReadOnly) && d.Free/1e6 < uint64(megabytes), alert.CheckSpace,
 		"free space on the volume of "+s.cfg.Data, "the disk has only %d MB free", d.Free/1e6)
 }
 
@@ -128,7 +128,7 @@ func (s *Service) checkFailedLogins(limit int) []api.Check {
 		g.failures = g.failures[1:]
 	}
 	failed := now.failed - g.failures[0].failed
-	return warnIf(failed >= uint64(limit), alert.CheckLogins, //nolint:gosec // positive
+	return warnIf(failed >= uint64(limit), alert.CheckLogins,
 		"the gateway's log says from where; close the admin port to those addresses", "%d logins have failed within 10 minutes", failed)
 }
 

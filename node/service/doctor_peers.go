@@ -175,7 +175,7 @@ func (s *Service) checkPublic(ctx context.Context, r *Running, asked int, had ui
 		return c
 	}
 	came := func() int {
-		return int(min(r.Engine.Stats().Malformed-had, uint64(asked*probes))) / probes //nolint:gosec // few
+		return int(min(r.Engine.Stats().Malformed-had, uint64(asked*probes))) / probes
 	}
 	for end := time.Now().Add(probeWait); came() < asked && time.Now().Before(end) && sleep(ctx, probePoll) == nil; {
 	}

@@ -125,7 +125,7 @@ func (s *Service) RetireKey(ctx context.Context, ref string, q api.Retirement) (
 	}
 	ids := make([]cluster.KeyID, len(keys))
 	for i, k := range keys {
-		hex.Decode(ids[i][:], []byte(k.ID)) //nolint:errcheck // showKey has encoded it
+		hex.Decode(ids[i][:], []byte(k.ID))
 	}
 	if err := s.store.RetireWireGuardKeys(ctx, ids...); err != nil {
 		return nil, err

@@ -206,7 +206,7 @@ func (m *Manager) nextOverflow(sessions int) placement.Overflow {
 // overflowOf returns the Overflow in the last heartbeat of a gateway, dead or alive.
 func (m *Manager) overflowOf(n cluster.Node) placement.Overflow {
 	if n == m.self {
-		return placement.Overflow(m.policies.overflow.Load()) //nolint:gosec // it was one
+		return placement.Overflow(m.policies.overflow.Load())
 	}
 	return m.peers.overflow(n)
 }

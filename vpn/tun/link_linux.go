@@ -41,7 +41,7 @@ func (t *Kernel) followLink(updates chan netlink.LinkUpdate, unwatch <-chan stru
 		asking := netlink.LinkSubscribeOptions{ListExisting: true}
 		if err := netlink.LinkSubscribeWithOptions(updates, unwatch, asking); err != nil {
 			t.sendEvent(tun.EventDown)
-			return nil //nolint:nilerr // reported
+			return nil // reported
 		}
 	}
 }

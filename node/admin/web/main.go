@@ -19,7 +19,7 @@ func main() {
 		log.Fatal(err)
 	}
 	for name, content := range files {
-		if err := os.WriteFile(name, content, 0o644); err != nil { //nolint:gosec // source files
+		if err := os.WriteFile(name, content, 0o644); err != nil {
 			log.Fatal(err)
 		}
 	}

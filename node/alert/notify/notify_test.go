@@ -126,7 +126,7 @@ func TestMail(t *testing.T) {
 		s := smtp.NewServer(smtp.BackendFunc(func(*smtp.Conn) (smtp.Session, error) { return &mailbox{got: got}, nil }))
 		s.TLSConfig, s.ErrorLog = startTLS, log.New(io.Discard, "", 0)
 		ln := listen(t, implicit)
-		go s.Serve(ln) //nolint:errcheck // ends with the listener
+		go s.Serve(ln)
 		return ln.Addr().String()
 	}
 	plain, starts, implicit, closed := serve(nil, nil), serve(nil, config), serve(config, nil), listen(t, nil)
@@ -298,7 +298,7 @@ func TestRealAlertmanager(t *testing.T) {
 	}
 	t.Cleanup(func() { _ = cmd.Wait() })
 	active := func() (all []struct{ Labels map[string]string }, err error) {
-		resp, err := http.Get(url + "/api/v2/alerts") //nolint:noctx // a test
+		resp, err := http.Get(url + "/api/v2/alerts")
 		if err != nil {
 			return nil, err
 		}
