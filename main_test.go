@@ -18,6 +18,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -47,6 +48,7 @@ func TestMain(m *testing.M) {
 	if !testenv.Long() {
 		membership.PasswordMemory, agefile.WorkFactor = 64, 10
 	}
+	testenv.Oversubscribe()
 	testscript.Main(m, map[string]func(){
 		"gatemesh": func() { os.Exit(cli.Main(os.Args, os.Stdout, os.Stderr)) },
 	})
@@ -72,6 +74,7 @@ func inNamespace(command ...string) *exec.Cmd {
 // the conditions [root], [netns] (root in a network namespace of its own) and [long] (GATEMESH_TEST=long), and free
 // ports in $PORT1 … $PORT6.
 func TestScripts(t *testing.T) {
+	t.Parallel()
 	testscript.Run(t, testscript.Params{
 		Dir: "testdata/script",
 		Setup: func(e *testscript.Env) error {
@@ -115,21 +118,26 @@ func TestScripts(t *testing.T) {
 	})
 }
 
-// freePort returns a port that is free for UDP and TCP just now.
+// portsTried counts the candidates of freePort.
+var portsTried atomic.Int32
+
+// freePort returns a port that is free for UDP and TCP just now, and that no other test of this process gets. The port
+// lies below the range from which the system chooses, so no connection takes the port before its test does.
 func freePort() (string, error) {
+	const first, count = 20000, 10000
 	for range 100 {
-		l, err := net.Listen("tcp", ":0")
+		port := strconv.Itoa(first + (os.Getpid()%20*500+int(portsTried.Add(1)))%count)
+		l, err := net.Listen("tcp", ":"+port)
 		if err != nil {
-			return "", err
+			continue
 		}
-		_, port, _ := net.SplitHostPort(l.Addr().String())
 		c, err := net.ListenPacket("udp", ":"+port)
 		_ = l.Close()
 		if err == nil {
 			return port, c.Close()
 		}
 	}
-	return "", fmt.Errorf("no port is free for both UDP and TCP")
+	return "", errors.New("no port is free for both UDP and TCP")
 }
 
 // status runs the status command in this process, one at a time: urfave/cli keeps its help flag in a variable.

@@ -277,12 +277,12 @@ func TestSplitAndHeal(t *testing.T) {
 	})
 }
 
-func TestSixteenWithLossAndLatency(t *testing.T) {
+func TestManyWithLossAndLatency(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		n.Latency(15*time.Millisecond, 10*time.Millisecond)
 		n.Loss(0.05)
-		g := startCluster(t, n, 16)
+		g := startCluster(t, n, testenv.Size(8, 16))
 		t.Log("meshed after", within(t, 10*time.Second, "meshed", func() bool { return meshed(g...) }))
 		at := time.Now()
 		for _, x := range g {
@@ -290,7 +290,7 @@ func TestSixteenWithLossAndLatency(t *testing.T) {
 		}
 		t.Log("replicated after", within(t, 2*time.Second, "replicated", func() bool {
 			for _, x := range g {
-				if x.state.total() != 16 {
+				if x.state.total() != len(g) {
 					return false
 				}
 			}

@@ -50,6 +50,7 @@ func letsIn(t *testing.T, g *nodetest.Gateway, secret, orSays string) {
 
 // A login is good everywhere at once, and ends everywhere: within a second, or after ten minutes without contact.
 func TestLoginAcrossGateways(t *testing.T) {
+	t.Parallel()
 	withAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
 		ctx := t.Context()
 		letsIn(t, b, l.Token, "")
@@ -111,6 +112,7 @@ func TestLoginAcrossGateways(t *testing.T) {
 
 // A password alone adds no gateway for a user who has one-time codes.
 func TestJoinNeedsOneTimeCode(t *testing.T) {
+	t.Parallel()
 	withAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
 		anna := api.WithCaller(t.Context(), l.Caller)
 		s, err := b.NewTOTP(anna)
@@ -138,6 +140,7 @@ func TestJoinNeedsOneTimeCode(t *testing.T) {
 }
 
 func TestPeopleKeepToTheirOwn(t *testing.T) {
+	t.Parallel()
 	withAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
 		anna, viewer := api.WithCaller(t.Context(), l.Caller), api.RoleViewer
 		_, err := a.ChangeUser(anna, "anna", api.UserChange{Role: &viewer})

@@ -35,6 +35,7 @@ func succeeds[T any](v T, err error) T {
 }
 
 func TestFileAsText(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "one and many", 1, 0, func(f *fleet) {
 		ctx, a := context.Background(), f.last()
 		batch := api.DeviceBatch{Devices: []api.BatchDevice{{Name: "laptop", PublicKey: newPublicKey()}}, Texts: true}
@@ -59,6 +60,7 @@ func TestFileAsText(t *testing.T) {
 }
 
 func TestRestoreDevice(t *testing.T) {
+	t.Parallel()
 	ctx := context.Background()
 	remove := func(f *fleet, name string) {
 		if err := f.last().RemoveDevice(ctx, name); err != nil {
@@ -114,6 +116,7 @@ func TestRestoreDevice(t *testing.T) {
 }
 
 func TestDrainAnother(t *testing.T) {
+	t.Parallel()
 	ctx := cluster.WithActor(context.Background(), cluster.Actor{Name: "ann", Source: "password from 192.0.2.7"})
 	withFleet(t, "and undo it", 2, 4, func(f *fleet) {
 		a, b := f.gateways[0], f.last()
@@ -162,6 +165,7 @@ func TestDrainAnother(t *testing.T) {
 }
 
 func TestEncryptedBackup(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "made and restored", 1, 0, func(f *fleet) {
 		ctx, a, other := context.Background(), f.last(), alone(f.World, 9, "other")
 		f.Enrol(a, "phone")

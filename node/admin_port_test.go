@@ -49,6 +49,7 @@ func shakeHands(t *testing.T, w *nodetest.World, g *nodetest.Gateway, a api.Auth
 }
 
 func TestAdminPortAuthority(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w, ctx := nodetest.New(t, 1), t.Context()
 		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
@@ -93,6 +94,7 @@ func TestAdminPortAuthority(t *testing.T) {
 }
 
 func TestAdminPortTaken(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
 		g := w.Gateway(1, "a")

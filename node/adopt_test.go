@@ -45,6 +45,7 @@ func refused(err error, part string) bool {
 }
 
 func TestGatewayAdd(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx := context.Background()
 		w := nodetest.New(t, 1)
@@ -141,6 +142,7 @@ func keyOf(t *testing.T, g *nodetest.Gateway) membership.ClusterKey {
 
 // A gateway that refuses to be adopted stays as it is.
 func TestGatewayAddRefused(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx := context.Background()
 		w := nodetest.New(t, 1)
@@ -215,6 +217,7 @@ func TestGatewayAddRefused(t *testing.T) {
 
 // A gateway that is adopted by a cluster that then does not admit it returns to its old cluster.
 func TestAdoptionIsReverted(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx := context.Background()
 		w := nodetest.New(t, 1)
@@ -268,6 +271,7 @@ func TestAdoptionIsReverted(t *testing.T) {
 
 // A token that was made for one gateway does not admit another.
 func TestTokenForAnother(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx := context.Background()
 		w := nodetest.New(t, 1)
@@ -307,6 +311,7 @@ func (p watched) Dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) 
 
 // A device that is added while an adopted gateway tries to reach the cluster is not lost: nobody agreed to that.
 func TestDeviceAddedDuringAdoption(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx := context.Background()
 		w := nodetest.New(t, 1)

@@ -150,6 +150,7 @@ func (a *alerted) firing(at *nodetest.Gateway) []api.ClusterAlert {
 }
 
 func TestAlertOnce(t *testing.T) {
+	t.Parallel()
 	withAlerts(t, "each gateway dies in turn", 3, func(a *alerted) {
 		a.devices = connected(a.t, a.World, 3, a.last())
 		ids := map[string]bool{}
@@ -227,6 +228,7 @@ func TestAlertOnce(t *testing.T) {
 }
 
 func TestAlertsAfterAnOutage(t *testing.T) {
+	t.Parallel()
 	withAlerts(t, "every incident of a split is closed", 3, func(a *alerted) {
 		for _, g := range a.gateways {
 			a.Net.Cut(a.sides(g))
@@ -261,6 +263,7 @@ func TestAlertsAfterAnOutage(t *testing.T) {
 }
 
 func TestAlertRules(t *testing.T) {
+	t.Parallel()
 	withAlerts(t, "stopped, then removed", 2, func(a *alerted) {
 		g, other := a.gateways[0], a.last()
 		a.must(other.ChangeAlertRule(a.t.Context(), "gateway-absent", api.AlertRuleChange{Wait: new(20)}))
@@ -332,6 +335,7 @@ func TestAlertRules(t *testing.T) {
 }
 
 func TestFailingReceivers(t *testing.T) {
+	t.Parallel()
 	withAlerts(t, "500 and no answer", 2, func(a *alerted) {
 		at, victim := a.gateways[0], a.last()
 		a.with(func() { a.answers["broken"], a.answers["deaf"] = 500, -1 })

@@ -42,6 +42,7 @@ func (f *fleet) wantLAN(when string, reached bool, router, laptop *nodetest.Devi
 }
 
 func TestBranch(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "its LAN follows it", 4, 1, func(f *fleet) {
 		f.openBetweenDevices()
 		laptop, router := f.devices[0], f.Device(9, "br1", f.last(), f.last(), speaksForLAN)

@@ -57,6 +57,7 @@ func (f *fleet) wantSent(seen *tapped, wait time.Duration, kind, n int, g *nodet
 }
 
 func TestCalls(t *testing.T) {
+	t.Parallel()
 	const initiation, transport = 1, 4
 	withFleet(t, "one gateway calls, and only the owner sends keepalives", 3, 0, func(f *fleet) {
 		a, seen := f.gateways[0], tap(f.World)

@@ -13,6 +13,7 @@ import (
 
 // The wall clock of a standby gateway jumps back by a good day while it serves devices.
 func TestHostClockJumpsBack(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1253)
 		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")

@@ -16,6 +16,7 @@ import (
 // During a split both sides rename one device, and each adds a device with the same name. Afterwards all gateways list
 // the same conflicts, and resolving one at a gateway resolves it at all.
 func TestConflictsAfterASplit(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx := context.Background()
 		w := nodetest.New(t, 5)

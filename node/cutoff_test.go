@@ -115,6 +115,7 @@ func (s *split) rest(t *testing.T, w *nodetest.World) {
 // A gateway is cut off from the other gateways, but not from the devices or from hosts behind it. The larger side takes
 // over its devices and keeps its own. A gateway that receives nothing from a device any more does not take it back.
 func TestCutOff(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 61)
 		s := newSplit(t, w)
@@ -140,6 +141,7 @@ func TestCutOff(t *testing.T) {
 // A device makes new keys with a gateway that is cut off already. The successor, which has only the old keys, starts a
 // handshake. Packets under the keys of the cut-off gateway are still in flight and must not move the device back.
 func TestKeysMadeAfterTheCut(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 62)
 		s := newSplit(t, w)

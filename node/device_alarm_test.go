@@ -118,6 +118,7 @@ func resetClock(t *testing.T, g *nodetest.Gateway, name string) {
 
 // A stock client was once a year ahead. It knocks at a gateway that is not its owner.
 func TestDeviceClockWentBack(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1250)
 		a, b, c := three(t, w)
@@ -148,6 +149,7 @@ func TestDeviceClockWentBack(t *testing.T) {
 
 // The timestamp from before a reset survives in table rows, standby copies, disks and recordings. None brings it back.
 func TestClockResetHolds(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1251)
 		a, b, c := three(t, w)
@@ -200,6 +202,7 @@ func TestClockResetHolds(t *testing.T) {
 }
 
 func TestTwoMachinesWithOneFile(t *testing.T) {
+	t.Parallel()
 	for name, second := range map[string]int{"one gateway": 0, "each reaches another gateway": 1} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

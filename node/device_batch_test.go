@@ -13,6 +13,7 @@ import (
 
 // A refusal would have its command delete the files of devices that the other one goes on to add.
 func TestBatchTwiceAtOnce(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "it is resumed while it still runs", 1, 0, func(f *fleet) {
 		var b api.DeviceBatch
 		for i := range 400 {

@@ -30,6 +30,7 @@ func (f *fleet) search(at *nodetest.Gateway, q api.DeviceQuery) string {
 }
 
 func TestSearchDevices(t *testing.T) {
+	t.Parallel()
 	words := func(s string) api.DeviceQuery { return api.DeviceQuery{Page: api.Page{Search: s}} }
 	sorted := func(s string) api.DeviceQuery { return api.DeviceQuery{Page: api.Page{Sort: s}} }
 	withFleet(t, "queries", 2, 0, func(f *fleet) {

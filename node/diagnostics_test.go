@@ -246,6 +246,7 @@ func (p *planted) misuse(g *nodetest.Gateway) {
 
 // The archive of a cluster has none of its secrets, in any form, although all of them have got into the logs.
 func TestDiagnosticsHaveNoSecrets(t *testing.T) {
+	t.Parallel()
 	testenv.NeedPrograms(t, "sh") // for the hook of the virtual address
 	synctest.Test(t, func(t *testing.T) {
 		p := &planted{fleet: &fleet{World: nodetest.New(t, 17), t: t}, secrets: map[string]string{}}
@@ -297,6 +298,7 @@ func TestDiagnosticsHaveNoSecrets(t *testing.T) {
 
 // What the living gateways know is written, also by one that has not joined.
 func TestDiagnosticsOfABrokenCluster(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "one is dead", 3, 0, func(f *fleet) {
 		f.gateways[1].Kill()
 		a, files := diagnosticsAt(f.t, f.gateways[0], false)

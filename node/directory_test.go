@@ -163,6 +163,7 @@ func TestLDAPLogins(t *testing.T) {
 
 // Local users get in while the server is down, has a wrong certificate, or is silent.
 func TestUsersNeedNoDirectory(t *testing.T) {
+	t.Parallel()
 	s := directorytest.OpenLDAP(t)
 	withCompany(t, 1, api.Directory{LDAP: &s.Settings}, func(c *company) {
 		t, a := c.t, c.gateways[0]

@@ -77,6 +77,7 @@ func changeSettings(t *testing.T, g *nodetest.Gateway, values map[string]string)
 }
 
 func TestDNSInside(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "names follow the store", 2, 1, func(f *fleet) {
 		t, a, b, d := f.t, f.gateways[0], f.gateways[1], f.devices[0]
 		want := func(name, want string) {
@@ -145,6 +146,7 @@ func TestDNSInside(t *testing.T) {
 }
 
 func TestDNSOutside(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "the public name follows health and load", 3, 1, func(f *fleet) {
 		t, a, b, c := f.t, f.gateways[0], f.gateways[1], f.gateways[2]
 		must := func(_ any, err error) {

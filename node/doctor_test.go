@@ -27,6 +27,7 @@ func checked(t *testing.T, g *nodetest.Gateway, name string) api.Check {
 }
 
 func TestDoctor(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1100)
 		a, b, x := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "x")

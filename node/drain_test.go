@@ -28,6 +28,7 @@ func those(
 
 // A gateway stops while most messages of its successors get lost. It starts no handshake that it could not complete.
 func TestStopLossy(t *testing.T) {
+	t.Parallel()
 	for seed := range uint64(testenv.Size(1, 4)) {
 		synctest.Test(t, func(t *testing.T) {
 			w := nodetest.New(t, 700+seed)
@@ -62,6 +63,7 @@ func TestStopLossy(t *testing.T) {
 
 // The first initiations of the successors get lost. The drain asks them to retry, and waits for the result.
 func TestDrainAsksSuccessorsToRetry(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 801)
 		a, b, c := three(t, w)
@@ -94,6 +96,7 @@ func TestDrainAsksSuccessorsToRetry(t *testing.T) {
 // If only the draining gateway can reach its devices, and cannot be their proxy, it keeps them, reports that, and tries
 // again later.
 func TestDrainKeepsUnreachable(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 802)
 		a, b, c := three(t, w)
@@ -132,6 +135,7 @@ func TestDrainKeepsUnreachable(t *testing.T) {
 
 // A drain that begins between a handshake response and the device's first packet transfers the new keys, too.
 func TestDrainInHandshake(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 900)
 		a, b, c := three(t, w)
@@ -167,6 +171,7 @@ func TestDrainInHandshake(t *testing.T) {
 // If the successor dies before it has received anything from the devices, they move to the next one, without a
 // handshake by the gateway that stops.
 func TestSuccessorDiesDuringStop(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 901)
 		a, b, c := three(t, w)

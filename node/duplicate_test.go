@@ -23,6 +23,7 @@ import (
 // Two clusters with devices were created with one key, out of reach of each other. When their networks are connected,
 // each reports the other, and nothing else happens.
 func TestDuplicatesAreReported(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 83)
 		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
@@ -66,6 +67,7 @@ func TestDuplicatesAreReported(t *testing.T) {
 // The younger cluster has no devices, so its gateways join the older one by themselves. If the older one is gone
 // meanwhile, they return to their cluster.
 func TestYoungerDuplicateJoins(t *testing.T) {
+	t.Parallel()
 	for _, gone := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			w := nodetest.New(t, 84)
@@ -130,6 +132,7 @@ func (n tail) Dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 
 // A device that is acknowledged at the last moment, once the older cluster has answered, keeps the younger one.
 func TestDeviceAddedBeforeDuplicateJoins(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 85)
 		a, c := w.Gateway(1, "a"), w.Gateway(3, "c")

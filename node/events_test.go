@@ -13,6 +13,7 @@ import (
 
 // Listeners get an event for everything that happens in the life of a cluster.
 func TestEvents(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1200)
 		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")

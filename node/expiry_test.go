@@ -45,6 +45,7 @@ func (f *fleet) retry() {
 }
 
 func TestExpiry(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "proxied, with spare peers, in a failover, after a restart", 2, 0, func(f *fleet) {
 		f.homes(2, f.gateways...)
 		f.oldFiles(nodetest.Behind(vpntest.Symmetric))

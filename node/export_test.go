@@ -11,6 +11,7 @@ import (
 	"gatemesh/node/agefile"
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
+	"gatemesh/node/testenv"
 )
 
 // Invite makes a join token that only the gateway with this key can use.
@@ -29,6 +30,7 @@ func Row(n *Node, device cluster.Key) placement.Session {
 // TestMain makes the derivation of keys from passwords cheap. The tests of the program use the real cost in a long run.
 func TestMain(m *testing.M) {
 	membership.PasswordMemory, agefile.WorkFactor = 64, 10
+	testenv.Oversubscribe()
 	m.Run()
 }
 

@@ -119,6 +119,7 @@ func atRest(t *testing.T, devices []*nodetest.Device, gateways ...*nodetest.Gate
 
 // When a gateway is killed, the successors continue its sessions under the same keys.
 func TestKeysAreTakenOver(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 21)
 		a, b, c := three(t, w)
@@ -151,6 +152,7 @@ func TestKeysAreTakenOver(t *testing.T) {
 
 // The successor dies before the owner, together with it, or right after the takeover.
 func TestSuccessorsDie(t *testing.T) {
+	t.Parallel()
 	for name, pause := range map[string]time.Duration{"before": time.Second, "together": 0} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -198,6 +200,7 @@ func TestSuccessorsDie(t *testing.T) {
 
 // A drain moves all devices without a lost ping. The gateway takes no devices until the drain is undone.
 func TestDrain(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 24)
 		a, b, c := three(t, w)
@@ -239,6 +242,7 @@ func TestDrain(t *testing.T) {
 
 // Stopping the process by a signal loses no ping, either.
 func TestStopDrains(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 25)
 		a, b, c := three(t, w)
@@ -260,6 +264,7 @@ func TestStopDrains(t *testing.T) {
 
 // Devices whose packets still arrive long after they were transferred follow all the same.
 func TestDrainOfFarAwayDevices(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 27)
 		a, b, c := three(t, w)
@@ -286,6 +291,7 @@ func TestDrainOfFarAwayDevices(t *testing.T) {
 
 // A device that makes new keys with a gateway during its drain is transferred with these keys.
 func TestDrainDuringHandshake(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 28)
 		a, b, c := three(t, w)
@@ -313,6 +319,7 @@ func TestDrainDuringHandshake(t *testing.T) {
 // Both sides of a split consider the other dead, and both reach the devices. Once it heals, each device has one
 // gateway, and all gateways agree on it.
 func TestBothSidesConsiderTheOtherDead(t *testing.T) {
+	t.Parallel()
 	for _, length := range []time.Duration{700 * time.Millisecond, 3 * time.Second, testenv.Size(15*time.Second, time.Minute)} {
 		synctest.Test(t, func(t *testing.T) {
 			w := nodetest.New(t, 26)
@@ -339,6 +346,7 @@ var histories = flag.Int("node.histories", testenv.Size(1, 4), "histories of Tes
 // Gateways are killed, started, disconnected, split and drained at random. Once all run and reach each other, all
 // devices are served.
 func TestHistories(t *testing.T) {
+	t.Parallel()
 	for seed := range uint64(*histories) {
 		if !t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) { history(t, seed) })
@@ -417,6 +425,7 @@ func history(t *testing.T, seed uint64) {
 
 // Clocks that differ by half a minute delay no takeover, before and after a restart.
 func TestClockBehind(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 27)
 		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
@@ -462,6 +471,7 @@ func TestClockBehind(t *testing.T) {
 // Replayed initiations and data are not answered and move no device. Each gateway accepts a message at most once,
 // before and after a takeover, and after a restart of all.
 func TestReplays(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 28)
 		record := tap(w)
@@ -553,6 +563,7 @@ func TestReplays(t *testing.T) {
 // A gateway answers a device that another one passed on, and dies before the others hear of the session. The client
 // followed the answer and sends to the dead gateway only: the gateway that passed it on starts a handshake.
 func TestKillBeforeSessionIsKnown(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 71)
 		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")

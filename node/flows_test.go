@@ -15,6 +15,7 @@ import (
 
 // Only the device may begin flows, and it sends nothing after the move: the successor knows its flows from the copy.
 func TestAnswersPassAfterAMove(t *testing.T) {
+	t.Parallel()
 	ctx, server := context.Background(), netip.MustParseAddr("10.99.0.5")
 	for name, move := range map[string]func(*nodetest.Gateway){
 		"kill": func(g *nodetest.Gateway) {

@@ -32,6 +32,7 @@ func noComplaints(t *testing.T, gateways ...*nodetest.Gateway) {
 
 // Whatever doctor says about a dead gateway ends with its eviction, and does not begin again when it calls.
 func TestDoctorAfterEviction(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1201)
 		a, b, c := three(t, w)
@@ -57,6 +58,7 @@ func TestDoctorAfterEviction(t *testing.T) {
 
 // The gateway that created the cluster and admitted the others dies with its disk, and is replaced.
 func TestRemoveGateway(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx, w := t.Context(), nodetest.New(t, 1202)
 		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
@@ -119,6 +121,7 @@ func TestRemoveGateway(t *testing.T) {
 
 // A removed gateway that was only switched off, or cut off, ends when it meets a member, and does not start again.
 func TestRemovedGatewayReturns(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1203)
 		a, b, c := three(t, w)
@@ -151,6 +154,7 @@ func TestRemovedGatewayReturns(t *testing.T) {
 
 // The statement of a removed gateway lets nobody in by itself: whoever has its disk can sign one.
 func TestAdmittedUnseenByRemoved(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1204)
 		a, b, late := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "late")

@@ -38,6 +38,7 @@ func (f *fleet) wantHealth(g *nodetest.Gateway, path, want string) {
 }
 
 func TestHealthPort(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "it follows the gateway", 2, 1, func(f *fleet) {
 		g := f.last()
 		for _, path := range []string{"/livez", "/readyz", "/healthz"} {

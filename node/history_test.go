@@ -39,6 +39,7 @@ func (f *fleet) tells(h api.History, want ...string) {
 }
 
 func TestHistory(t *testing.T) {
+	t.Parallel()
 	ctx := context.Background()
 	withFleet(t, "a dead gateway and a drain", 3, 6, func(f *fleet) {
 		a, b, c := f.gateways[0], f.gateways[1], f.gateways[2]

@@ -62,6 +62,7 @@ func (f *fleet) wantImportRefused(q api.Import, text string) {
 }
 
 func TestImportAtStart(t *testing.T) {
+	t.Parallel()
 	s := newOldServer(8, 443)
 	s.Peers[6].Disabled, s.Peers[7].Expires = true, time.Date(1960, 1, 1, 0, 0, 0, 0, time.UTC)
 	withFleet(t, "clients connect, spread and fail over", 1, 0, func(f *fleet) {
@@ -107,6 +108,7 @@ func TestImportAtStart(t *testing.T) {
 }
 
 func TestImportIntoRunningCluster(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "all gateways take the server's port", 3, 0, func(f *fleet) {
 		s := newOldServer(3, 443)
 		s.Public = "vpn.example.org:443"

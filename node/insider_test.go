@@ -27,6 +27,7 @@ import (
 // Each side of a split evicts a gateway of the other side. After the split the cluster makes keys that neither of the
 // two knows.
 func TestEvictOnBothSides(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 31)
 		a, b, c := three(t, w)
@@ -69,6 +70,7 @@ func TestEvictOnBothSides(t *testing.T) {
 // An evicted gateway evicts another in return. A member that does not know of the first eviction accepts that, until it
 // learns of it from a third one.
 func TestEvictedGatewayEvicts(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 35)
 		a, b, c := three(t, w)
@@ -104,6 +106,7 @@ func TestEvictedGatewayEvicts(t *testing.T) {
 
 // A password that the evicted gateway may know cannot be used to join any more, and the eviction lists it.
 func TestPasswordsAfterEviction(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 32)
 		a, b, c := three(t, w)
@@ -141,6 +144,7 @@ func TestPasswordsAfterEviction(t *testing.T) {
 
 // A gateway made from a backup that contains an eviction is a member, and can admit others.
 func TestRestoredAfterEviction(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 34)
 		a, b, c := three(t, w)
@@ -200,6 +204,7 @@ func (c *shortConn) Read(b []byte) (int, error) {
 // A newcomer is cut off while it is handed the configuration. It resumes the join with that cluster, and
 // takes nothing from another one with the same key.
 func TestJoinIsNotFinishedByADuplicate(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 33)
 		a, c, x := w.Gateway(1, "a"), w.Gateway(2, "c"), w.Gateway(3, "x")

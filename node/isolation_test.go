@@ -134,6 +134,7 @@ func answersARP(c *node.Config) { c.Probe = func(context.Context, []netip.Addr) 
 // A gateway that sends but hears nothing leaves the devices of the others alone. Where it cannot know, it tries once and
 // their owners recall them.
 func TestDeafGateway(t *testing.T) {
+	t.Parallel()
 	deaf := func(others, length time.Duration) func(*fleet) {
 		return func(f *fleet) {
 			f.suffer(f.last(), 2*time.Second, others, func() {
@@ -165,6 +166,7 @@ func TestDeafGateway(t *testing.T) {
 
 // A gateway behind its own firewall tries again after a minute. Then too the owners recall their devices.
 func TestDeafGatewayTriesAgain(t *testing.T) {
+	t.Parallel()
 	deaf := func(f *fleet, g *nodetest.Gateway) {
 		f.suffer(g, 2*time.Second, time.Second, func() {
 			f.deafen(g)
@@ -196,6 +198,7 @@ func TestDeafGatewayTriesAgain(t *testing.T) {
 
 // The last gateway takes over when all others lose power, with or without devices of its own.
 func TestLoneSurvivor(t *testing.T) {
+	t.Parallel()
 	survive := func(limit time.Duration) func(*fleet) {
 		return func(f *fleet) {
 			f.suffer(f.last(), unharmed, limit, func() {
@@ -220,6 +223,7 @@ func TestLoneSurvivor(t *testing.T) {
 
 // A gateway dies while it is cut off from the others, which never learn what it has claimed.
 func TestDeathWhileCutOff(t *testing.T) {
+	t.Parallel()
 	for _, after := range []time.Duration{1400 * time.Millisecond, 2400 * time.Millisecond} {
 		die := func(f *fleet) {
 			f.suffer(f.last(), time.Second, time.Second, func() {
@@ -252,6 +256,7 @@ func TestDeathWhileCutOff(t *testing.T) {
 
 // A gateway that comes back to the network draws no device away from the others.
 func TestReturnDisturbsNobody(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "of three", 3, 6, func(f *fleet) {
 		for i, away := range []time.Duration{1500, 2500, 5900, 6100} {
 			g := f.gateways[i%3]
@@ -268,6 +273,7 @@ func TestReturnDisturbsNobody(t *testing.T) {
 
 // A successor hears the other gateways but no device. It gives the devices back, and the next successor serves them.
 func TestUnansweredClaimIsGivenBack(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "failover", 3, 4, func(f *fleet) {
 		owner, deaf := f.gateways[0], f.gateways[1]
 		f.devices = slices.DeleteFunc(f.devices, func(d *nodetest.Device) bool { return d.At(f.t, owner) == nil })
@@ -283,6 +289,7 @@ var splits = flag.Int("node.splits", 1, "histories of TestSplitHistories")
 
 // Splits of every shape and length, some with a death in them, silence no device for more than 3 s.
 func TestSplitHistories(t *testing.T) {
+	t.Parallel()
 	for seed := range uint64(*splits) {
 		rnd := rand.New(rand.NewPCG(seed, 12))
 		withFleet(t, fmt.Sprint(seed), 3+rnd.IntN(3), 6, func(f *fleet) {

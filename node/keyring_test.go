@@ -73,6 +73,7 @@ func clusterKey(t *testing.T, g *nodetest.Gateway) membership.ClusterKey {
 // Both keys are rotated while a gateway is offline. No ping is lost, and the old keys stay valid for the gateway that
 // is offline. It returns by itself, also after two rotations that skipped it, and with an outdated --key.
 func TestRotate(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 21)
 		a, b, c := three(t, w)
@@ -152,6 +153,7 @@ func TestRotate(t *testing.T) {
 
 // Both sides of a split rotate the keys, one of them with --force. After the split they are one cluster again.
 func TestRotateOnTwoSides(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 22)
 		a, b, c := three(t, w)
@@ -177,6 +179,7 @@ func TestRotateOnTwoSides(t *testing.T) {
 // All members refuse an evicted gateway at once, and its devices move to them. It stops with the reason. Neither a
 // restart nor the keys that it knows let it or another gateway in.
 func TestEvict(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 23)
 		a, b, c := three(t, w)
@@ -265,6 +268,7 @@ func TestEvict(t *testing.T) {
 // During a split a gateway is evicted on one side, and admits a new gateway on the other. After the split the new one
 // is suspended and sends nothing to devices, until a member admits it again.
 func TestEvictAcrossSplit(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 24)
 		a, b, c := three(t, w)

@@ -63,6 +63,7 @@ func (f *flaky) Dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 // If a login is interrupted at any point, the same command completes the join. It asks for no password once it has a
 // token.
 func TestLoginIsInterrupted(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx := context.Background()
 		w := nodetest.New(t, 1)
@@ -104,6 +105,7 @@ func TestLoginIsInterrupted(t *testing.T) {
 }
 
 func TestJoinByLogin(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx := context.Background()
 		w := nodetest.New(t, 1)

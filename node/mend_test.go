@@ -39,6 +39,7 @@ func (b *breakable) config(cfg *node.Config) {
 // If its TUN device vanishes and can be opened again, a gateway continues after a moment, without handshakes. If it
 // cannot, its devices move to the others, and it serves again once the device opens.
 func TestTUNVanishes(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 5)
 		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
@@ -102,6 +103,7 @@ func TestTUNVanishes(t *testing.T) {
 
 // The same for the socket. The only gateway of a cluster keeps its sessions until its port opens again.
 func TestSocketFails(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 6)
 		a := w.Gateway(1, "a")

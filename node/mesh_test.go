@@ -43,6 +43,7 @@ func count(t *testing.T, devices []*nodetest.Device, gateways ...*nodetest.Gatew
 
 // Nine devices connect to one gateway, one after the other, and are spread evenly over three. Then a gateway dies.
 func TestSteerAndTakeOver(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
 		a, b, c := three(t, w)
@@ -128,6 +129,7 @@ func known(g *nodetest.Gateway, d *nodetest.Device) bool {
 // devices that others took over: each device is back at its gateway after that gateway's next handshake, and all
 // gateways agree.
 func TestVanish(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 2)
 		a, b, c := three(t, w)
@@ -164,6 +166,7 @@ func TestVanish(t *testing.T) {
 // All networks fail for two seconds, so every gateway considers the others dead and takes over devices that it cannot
 // reach. Afterwards every device is served, and all gateways agree by which.
 func TestBlink(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 9)
 		a, b, c := three(t, w)
@@ -204,8 +207,9 @@ func TestBlink(t *testing.T) {
 	})
 }
 
-// Half an hour of pings across rekeys, with lost, duplicated and late packets, and clocks that differ.
+// Half an hour of pings (five minutes in a small run) across rekeys, with lost, duplicated and late packets, and clocks that differ.
 func TestHalfAnHour(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 3)
 		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
@@ -248,6 +252,7 @@ func TestHalfAnHour(t *testing.T) {
 
 // If the least loaded gateway cannot reach a device, the gateway that received the initiation answers the second one.
 func TestUnreachableTarget(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 4)
 		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
@@ -275,6 +280,7 @@ func TestUnreachableTarget(t *testing.T) {
 // If the least loaded gateway has become full meanwhile, it returns the initiation, and the gateway that received it
 // answers without a retry.
 func TestInitiationIsReturned(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 8)
 		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
@@ -302,6 +308,7 @@ func TestInitiationIsReturned(t *testing.T) {
 
 // Both sides of a split accept changes and serve devices. Afterwards all gateways have all changes.
 func TestSplit(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 5)
 		a, b, c := three(t, w)
@@ -338,6 +345,7 @@ func TestSplit(t *testing.T) {
 
 // A device that is disabled or removed at one gateway is refused by all, and its session ends.
 func TestDisable(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 6)
 		a, b, c := three(t, w)
@@ -373,6 +381,7 @@ func TestDisable(t *testing.T) {
 
 // All gateways are killed, and start again from their disks alone.
 func TestRestartAll(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 7)
 		a, b, c := three(t, w)

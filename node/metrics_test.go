@@ -29,6 +29,7 @@ func metric(t *testing.T, q api.MetricsQuery, prefix string, gateways ...*nodete
 }
 
 func TestMetrics(t *testing.T) {
+	t.Parallel()
 	const devices = 9
 	withFleet(t, "of a failover, a removal and a drain", 3, devices, func(f *fleet) {
 		t, a, b, c := f.t, f.gateways[0], f.gateways[1], f.gateways[2]

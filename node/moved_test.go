@@ -16,6 +16,7 @@ import (
 
 // A gateway gets another address while it runs. Then all restart, and find each other at the current addresses.
 func TestAddressChanges(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 91)
 		a, b, c := three(t, w)
@@ -58,6 +59,7 @@ func moveTo(w *nodetest.World, g *nodetest.Gateway, i byte) {
 
 // All gateways get new addresses at once, and one of them has missed a new cluster key.
 func TestAllAddressesChange(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 92)
 		a, b, c := three(t, w)
@@ -77,6 +79,7 @@ func TestAllAddressesChange(t *testing.T) {
 
 // A gateway that is made from a backup finds the members though none is where the backup says.
 func TestRestoredAfterAddressesChanged(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 93)
 		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")

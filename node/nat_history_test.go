@@ -48,6 +48,7 @@ type natHistory struct {
 }
 
 func TestNATHistories(t *testing.T) {
+	t.Parallel()
 	for seed := range *natHistories {
 		h := &natHistory{Rand: rand.New(rand.NewPCG(uint64(seed), 13)), virtual: seed%2 == 1}
 		withFleet(t, fmt.Sprint(seed), 1, 0, func(f *fleet) {

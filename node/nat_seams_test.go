@@ -11,6 +11,7 @@ import (
 )
 
 func TestNATSeams(t *testing.T) {
+	t.Parallel()
 	home, fixed := nodetest.Behind(vpntest.Symmetric), nodetest.Roaming(vpntest.FixedEndpoint)
 	withFleet(t, "a firewall comes between proxy and owner", 2, 0, func(f *fleet) {
 		f.oldFiles(home)

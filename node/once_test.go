@@ -22,6 +22,7 @@ func (lossy) Remember(context.Context, api.Request, []byte) error { return nil }
 
 // A repeated request succeeds, although the first one has already done what it asks for.
 func TestRepeatedRequests(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 900)
 		a := w.Gateway(1, "a")

@@ -92,6 +92,7 @@ func failoverWarning(t *testing.T, g *nodetest.Gateway) string {
 }
 
 func TestOutlookComesTrue(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "the configured gateway dies", 3, 0, func(f *fleet) {
 		f.everyKind()
 		warning := failoverWarning(f.t, f.last())
@@ -151,6 +152,7 @@ func TestOutlookComesTrue(t *testing.T) {
 }
 
 func TestDoctorOnProxies(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "UDP is blocked", 2, 0, func(f *fleet) {
 		for _, blocked := range []bool{false, true} {
 			f.Internet.Cut(f.gateways[0].Addr, f.last().Addr, blocked)
@@ -164,6 +166,7 @@ func TestDoctorOnProxies(t *testing.T) {
 }
 
 func TestCapacityIsWeight(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "behind routers", 3, 0, func(f *fleet) {
 		f.homes(20, f.gateways...)
 		if at := count(f.t, f.devices, f.gateways...); at["c"] < 10 || at["a"] < 3 || at["b"] < 3 {

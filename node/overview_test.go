@@ -48,6 +48,7 @@ func (f *fleet) unanswered() (names []string) {
 }
 
 func TestVerdictComesTrue(t *testing.T) {
+	t.Parallel()
 	for victim := range 3 {
 		withFleet(t, fmt.Sprint("yes, and gateway ", victim, " dies"), 3, 0, func(f *fleet) {
 			f.homes(6, f.gateways...)
@@ -120,6 +121,7 @@ func TestVerdictComesTrue(t *testing.T) {
 }
 
 func TestMovesOutliveRestarts(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "rolling update", 2, 0, func(f *fleet) {
 		f.homes(4, f.gateways...)
 		first := f.overview(f.last()).Losses[0].Devices
@@ -148,6 +150,7 @@ func TestMovesOutliveRestarts(t *testing.T) {
 }
 
 func TestAlarmsAndLoadOfOtherGateways(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "clock and traffic", 2, 4, func(f *fleet) {
 		a := f.gateways[0]
 		o := f.overview(a)
@@ -178,6 +181,7 @@ func TestAlarmsAndLoadOfOtherGateways(t *testing.T) {
 }
 
 func TestWatch(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "topics", 2, 0, func(f *fleet) {
 		a, b := f.gateways[0], f.last()
 		var mu sync.Mutex

@@ -59,6 +59,7 @@ func callsIn(seen *tapped) int {
 }
 
 func TestPinholeSteering(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "a crowd boots at once", 3, 0, func(f *fleet) {
 		const n = 18
 		var boots []func() *nodetest.Device
@@ -96,6 +97,7 @@ func TestPinholeSteering(t *testing.T) {
 }
 
 func TestPinholeFailover(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "killed, then drained", 3, 0, func(f *fleet) {
 		f.homes(3, f.gateways...)
 		f.killUnnoticed(f.gateways[0])
@@ -163,6 +165,7 @@ func TestPinholeFailover(t *testing.T) {
 }
 
 func TestPinholeKnock(t *testing.T) {
+	t.Parallel()
 	for name, end := range map[string]func(*nodetest.Gateway){"killed": (*nodetest.Gateway).Kill, "lost": (*nodetest.Gateway).Disconnect} {
 		for _, n := range []int{2, 3} {
 			withFleet(t, fmt.Sprintf("the configured gateway of %d is %s", n, name), n, 0, func(f *fleet) {

@@ -37,6 +37,7 @@ func status(t *testing.T, g *nodetest.Gateway) api.Status {
 // Both sides of a split admit the last instance that max-instances allows. After the split the later one stops serving
 // and its devices move to the others, until the limit is raised. Lowering the limit stops no gateway.
 func TestMaxInstancesAcrossASplit(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
 		a, b, c, d := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c"), w.Gateway(4, "d")
@@ -110,6 +111,7 @@ func TestMaxInstancesAcrossASplit(t *testing.T) {
 
 // The join rules apply to newcomers that have the key, too, but not to members.
 func TestJoinRules(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
 		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
@@ -143,6 +145,7 @@ func TestJoinRules(t *testing.T) {
 // A gateway that is reset moves its devices to the others first. They do not report it as missing, and its old data is
 // kept.
 func TestReset(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
 		a, b, c := three(t, w)
@@ -197,6 +200,7 @@ func TestReset(t *testing.T) {
 
 // A gateway refuses changes from the moment its reset is recorded, so no acknowledged change is lost with it.
 func TestResetTakesNoChanges(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
 		a, b, c := three(t, w)

@@ -10,6 +10,7 @@ import (
 )
 
 func TestPlanPool(t *testing.T) {
+	t.Parallel()
 	pool := []netip.Prefix{netip.MustParsePrefix("10.1.0.0/16")}
 	for _, x := range []struct {
 		use    string
@@ -33,6 +34,7 @@ func TestPlanPool(t *testing.T) {
 }
 
 func TestPlanImportedPool(t *testing.T) {
+	t.Parallel()
 	pool, _ := defaultPool().Fit([]netip.Prefix{netip.MustParsePrefix("10.1.0.254/24")}, []netip.Addr{netip.MustParseAddr("10.2.0.7")})
 	for use, want := range map[string]string{
 		"10.0.0.0/8":    "[10.1.0.254/24] [10.1.0.0/24 10.2.0.7/32] 0", // as in many clouds

@@ -12,6 +12,7 @@ import (
 // A gateway restarts with another port. Meanwhile the other gateway serves its devices. Devices that move to it
 // afterwards get their answers from the new port, which they did not know.
 func TestListenPortChanges(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 8)
 		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")

@@ -87,6 +87,7 @@ func (f *fleet) recovers(d *nodetest.Device) {
 }
 
 func TestProxySteering(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "rekeys, and a router that restarts", 2, 0, func(f *fleet) {
 		f.oldFiles(stubborn...)
 		time.Sleep(7 * time.Second) // longer than an unused channel lives
@@ -153,6 +154,7 @@ func TestProxySteering(t *testing.T) {
 }
 
 func TestProxyFailover(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "owners drain and die", 3, 0, func(f *fleet) {
 		f.oldFiles(stubborn...)
 		f.wantProxied(6)
@@ -221,6 +223,7 @@ func TestProxyFailover(t *testing.T) {
 
 // Somebody who sees a proxied device's datagrams, and sends them to the gateways again, gets no answer and moves nothing.
 func TestProxyIgnoresReplays(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "from elsewhere", 2, 0, func(f *fleet) {
 		seen, attacker := tap(f.World), netip.MustParseAddrPort("198.51.100.66:666")
 		f.oldFiles(stubborn[0])

@@ -14,6 +14,7 @@ import (
 
 // Two gateways that reach each other only through a third do all that directly linked ones do.
 func TestRelayedGateways(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 74)
 		a, b, c := three(t, w)

@@ -34,6 +34,7 @@ func namesAt(t *testing.T, g *nodetest.Gateway) string {
 // others in reach or not. It gets all changes since the backup, deleted devices do not return, and changes that it made
 // alone are kept.
 func TestRestoredGateway(t *testing.T) {
+	t.Parallel()
 	for _, alone := range []bool{false, true} {
 		t.Run(fmt.Sprintf("alone=%v", alone), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) { testRestoredGateway(t, alone) })
@@ -113,6 +114,7 @@ func testRestoredGateway(t *testing.T, alone bool) {
 
 // Nothing is restored from a backup that ends too early, neither into a running gateway nor into a directory.
 func TestRestoreIsAllOrNothing(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 901)
 		a := w.Gateway(1, "a")
@@ -149,6 +151,7 @@ func (b *broken) Read([]byte) (int, error) { return 0, b.err }
 
 // Every gateway lists the audit records of all gateways, with the actor.
 func TestAuditReachesAll(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 902)
 		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")

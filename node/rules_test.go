@@ -20,6 +20,7 @@ func (f *fleet) changeRules(at *nodetest.Gateway, c api.RuleChange) api.RulesCha
 }
 
 func TestRules(t *testing.T) {
+	t.Parallel()
 	// The pings of a client have one identifier, so they are one flow.
 	withFleet(t, "hold at other gateways, for standing flows", 3, 2, func(f *fleet) {
 		ctx, from, to := f.t.Context(), f.devices[0], f.devices[1]

@@ -55,6 +55,7 @@ func (f *fleet) wantServing(want ...int) {
 }
 
 func TestSites(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "devices stay at their site, and fail over within it and then beyond", 3, 0, func(f *fleet) {
 		f.atSites(8, "berlin", "berlin", "munich")
 		f.wantServing(4, 4, 0)
@@ -98,6 +99,7 @@ func TestSites(t *testing.T) {
 }
 
 func TestPolicies(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "round-robin takes no notice of capacities", 2, 0, func(f *fleet) {
 		set(f.t, f.last(), cluster.SettingPolicy, cluster.RoundRobin)
 		f.changeGateway(f.last(), api.GatewayChange{Capacity: new(10)})

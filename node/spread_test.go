@@ -35,6 +35,7 @@ func (f *fleet) wantSessions(want ...int) {
 }
 
 func TestSpread(t *testing.T) {
+	t.Parallel()
 	withFleet(t, "gateways that join get their shares, and no packet is lost", 1, 6, func(f *fleet) {
 		f.oldFiles(slices.Repeat(stubborn, 2)...)
 		for _, want := range [][]int{{6, 6}, {4, 4, 4}} {

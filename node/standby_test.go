@@ -48,6 +48,7 @@ func role(t *testing.T, at *nodetest.Gateway, name string) api.Gateway {
 // Active gateways serve devices that connect to the standby. When both die at once, the standby serves all devices,
 // also those whose keys are lost. When the active ones return, devices stay until they need new keys.
 func TestStandbyServesWhenAllAreGone(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1001)
 		a, b, s := twoAndStandby(t, w)
@@ -88,6 +89,7 @@ func TestStandbyServesWhenAllAreGone(t *testing.T) {
 
 // When one of two active gateways dies, its devices move to the other one, not to the standby.
 func TestStandbyWaits(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1002)
 		a, b, s := twoAndStandby(t, w)
@@ -107,6 +109,7 @@ func TestStandbyWaits(t *testing.T) {
 
 // The standby takes devices for which the active gateways have no room, also after one of them died.
 func TestStandbyTakesTheOverflow(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1003)
 		a, b, s := twoAndStandby(t, w, capacity(4))
@@ -130,6 +133,7 @@ func TestStandbyTakesTheOverflow(t *testing.T) {
 
 // A gateway that becomes a standby moves its devices without a lost ping. One that becomes active takes some.
 func TestDemoteAndPromote(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1004)
 		a, b, s := twoAndStandby(t, w)
@@ -182,6 +186,7 @@ func TestDemoteAndPromote(t *testing.T) {
 // A change that an administrator makes to a gateway, from another one, applies at once and after restarts, until a new
 // flag at its start overrides it.
 func TestChangeGateway(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1005)
 		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
@@ -248,6 +253,7 @@ func ptr(s string) *string { return &s }
 
 // A gateway that joins with a standby token is a standby, also after a restart without the token.
 func TestStandbyByToken(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1006)
 		a, s := w.Gateway(1, "a"), w.Gateway(2, "s")

@@ -15,6 +15,7 @@ import (
 
 // TestRestartInEachState has a gateway go through its states, and restarts it in each.
 func TestRestartInEachState(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1101)
 		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
@@ -74,6 +75,7 @@ func TestRestartInEachState(t *testing.T) {
 
 // A gateway that wrongly takes itself for evicted does not start, until it is told to forget the eviction.
 func TestForgetEviction(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1100)
 		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")

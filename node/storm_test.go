@@ -12,8 +12,9 @@ import (
 	"gatemesh/node/testenv"
 )
 
-// Sixteen gateways start in the same second, with nothing but the same key.
-func TestSixteenAtOnce(t *testing.T) {
+// Many gateways start in the same second, with nothing but the same key.
+func TestManyAtOnce(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 81)
 		w.Net.Loss(.02)
@@ -46,6 +47,7 @@ func oneOf(t *testing.T, all ...*nodetest.Gateway) string {
 
 // Two clusters with different keys on one LAN do not notice each other.
 func TestTwoKeysOnOneLAN(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 82)
 		var sides [2][]*nodetest.Gateway

@@ -39,6 +39,7 @@ func byLogin(_ *fleet, a *nodetest.Gateway) api.Join {
 }
 
 func TestJoinCluster(t *testing.T) {
+	t.Parallel()
 	ctx := context.Background()
 	for name, way := range map[string]func(*fleet, *nodetest.Gateway) api.Join{
 		"key": byKey, "token": byToken, "login": byLogin,
@@ -66,6 +67,7 @@ func TestJoinCluster(t *testing.T) {
 }
 
 func TestJoinClusterRefused(t *testing.T) {
+	t.Parallel()
 	withNewcomer(t, "and unchanged", func(f *fleet, a, x *nodetest.Gateway) {
 		ctx, was, at := context.Background(), meshID(x), a.Addr.String()
 		isRefused := func(j api.Join, want string) {
@@ -140,6 +142,7 @@ func isBack(f *fleet, x *nodetest.Gateway, was mesh.ID, why string) {
 }
 
 func TestJoinClusterInterrupted(t *testing.T) {
+	t.Parallel()
 	ctx := context.Background()
 	for name, way := range map[string]func(*fleet, *nodetest.Gateway) api.Join{"key": byKey, "token": byToken} {
 		withNewcomer(t, "the cluster is gone, by "+name, func(f *fleet, a, x *nodetest.Gateway) {

@@ -37,6 +37,7 @@ func inStep(t *testing.T, gateways ...*nodetest.Gateway) bool {
 
 // One of three gateways is offline: a change is reported to be on two, and the lag raises an alert that ends with it.
 func TestSyncStatus(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx := context.Background()
 		w := nodetest.New(t, 41)
@@ -86,6 +87,7 @@ func TestSyncStatus(t *testing.T) {
 
 // If the other gateway is offline, a change is reported to be on one of two, after 300 ms.
 func TestStoredAlone(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 42)
 		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
@@ -115,6 +117,7 @@ func TestStoredAlone(t *testing.T) {
 // Tombstones are deleted once all three gateways have them, or one was offline for longer than the horizon. What that
 // one still has does not return.
 func TestDeletionsForgotten(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx := context.Background()
 		w := nodetest.New(t, 43)

@@ -71,6 +71,7 @@ func idOf(t *testing.T, g *nodetest.Gateway) []byte {
 // Two newcomers use one token at once, one at its issuer and one at the other gateway: without a split, during one, and
 // while one begins. One joins, and the other gets the reason.
 func TestTokenRaces(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
 		w.Net.Latency(time.Millisecond, time.Millisecond)
@@ -167,6 +168,7 @@ func TestTokenRaces(t *testing.T) {
 
 // A gateway joins with nothing but a token, restarts without it, and is admitted again if the first answer got lost.
 func TestJoinByToken(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
 		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
@@ -227,6 +229,7 @@ func failure(w *nodetest.World, g *nodetest.Gateway, change ...func(*node.Config
 // After a restart a gateway accepts its tokens only once it has synced with another one, because its disk may be older
 // than it was. The administrator sees that. The only gateway of a cluster accepts them at once.
 func TestTokensWaitForAPeer(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
 		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")

@@ -86,6 +86,7 @@ func (f *fleet) wantTrunk(to *nodetest.Gateway, state string) api.Trunk {
 }
 
 func TestAddressesFollowDevices(t *testing.T) {
+	t.Parallel()
 	var h lanHost
 	withFleet(t, "spread, drain, kill, restart", 2, 4, func(f *fleet) {
 		a, b, third := f.gateways[0], f.Gateway(3, "c"), f.last()
@@ -125,6 +126,7 @@ func TestAddressesFollowDevices(t *testing.T) {
 }
 
 func TestTrunkOverTheMesh(t *testing.T) {
+	t.Parallel()
 	var h lanHost
 	withFleet(t, "until UDP passes", 2, 1, func(f *fleet) {
 		a := f.gateways[0]
@@ -149,6 +151,7 @@ func TestTrunkOverTheMesh(t *testing.T) {
 }
 
 func TestEvictionEndsTrunk(t *testing.T) {
+	t.Parallel()
 	var h lanHost
 	withFleet(t, "though the evicted one is not told", 2, 1, func(f *fleet) {
 		h.ping(f, "as a member", 0, func() {})

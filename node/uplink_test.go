@@ -135,6 +135,7 @@ func (u *uplinks) wantProblem(g *nodetest.Gateway, text string) {
 
 // TestUplink is Must show 4 of the issue on monitoring.
 func TestUplink(t *testing.T) {
+	t.Parallel()
 	withUplinks(t, "one is cut, with devices that answer only to it", func(u *uplinks) {
 		a := u.gateways[0]
 		u.devices = connected(u.t, u.World, 3, a)

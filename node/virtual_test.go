@@ -43,6 +43,7 @@ func (f *fleet) outlast(limit time.Duration, fault func()) *nodetest.Gateway {
 }
 
 func TestVirtualAddress(t *testing.T) {
+	t.Parallel()
 	const unnoticed = 150 * time.Millisecond
 	withVirtual(t, "killed", 3, func(f *fleet, holder *nodetest.Gateway) {
 		next := f.outlast(300*time.Millisecond, holder.Kill)

@@ -39,6 +39,7 @@ func renewedFile(t *testing.T, g *nodetest.Gateway, name string) api.Enrolment {
 
 // Devices of both keys are drained and failed over. One changes its file while its configured gateway is dead.
 func TestWireGuardKeyRotation(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 31)
 		a, b, c := three(t, w)
@@ -90,6 +91,7 @@ func TestWireGuardKeyRotation(t *testing.T) {
 // A stolen gateway runs on without hearing of its eviction.
 // It serves a device with an old file, but not one with a new file, although it knows the device.
 func TestWireGuardKeyAfterEviction(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 32)
 		a, b, stolen := three(t, w)
@@ -132,6 +134,7 @@ func TestWireGuardKeyAfterEviction(t *testing.T) {
 
 // The file of a device behind a router has a spare peer for a gateway that is evicted and ends.
 func TestWireGuardKeyOldFileNamesEvicted(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 33)
 		a, b, c := three(t, w)
@@ -155,6 +158,7 @@ func TestWireGuardKeyOldFileNamesEvicted(t *testing.T) {
 
 // Each change of the key in use is an audit record at every gateway, and a device must not fill their disks.
 func TestWireGuardKeyChangesAreLimited(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 35)
 		var private [32]byte
@@ -187,6 +191,7 @@ func rotatedGateway(t *testing.T, w *nodetest.World, before func(*nodetest.Gatew
 
 // A spare peer would tell a gateway that only an evicted one has admitted where the device is, and open its router.
 func TestFileNamesNoSuspendedGateway(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 36)
 		a, b, stolen := three(t, w)

@@ -6,9 +6,12 @@
 package testenv
 
 import (
+	"flag"
 	"fmt"
 	"os"
 	"os/exec"
+	"runtime"
+	"strconv"
 	"testing"
 )
 
@@ -30,6 +33,14 @@ func Size[T any](small, long T) T {
 		return long
 	}
 	return small
+}
+
+// Oversubscribe makes the default of -parallel three tests for each core. It is for the TestMain of a package whose
+// tests spend much of their time waiting for the disk or for processes.
+func Oversubscribe() {
+	if err := flag.Set("test.parallel", strconv.Itoa(3*runtime.GOMAXPROCS(0))); err != nil {
+		panic(err) // not in a test binary
+	}
 }
 
 // SkipUnlessLong skips a test that has no small form. The reason says what makes the test slow.

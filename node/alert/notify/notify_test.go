@@ -293,7 +293,7 @@ func TestRealAlertmanager(t *testing.T) {
 	config, url := filepath.Join(dir, "config.yml"), "http://"+ln.Addr().String()
 	cmd := exec.CommandContext(t.Context(), program, "--config.file", config, "--storage.path", dir, "--cluster.listen-address=",
 		"--web.listen-address", ln.Addr().String())
-	if err := errors.Join(err, ln.Close(), os.WriteFile(config, []byte("route: {receiver: a}\nreceivers: [{name: a}]"), 0o600), cmd.Start()); err != nil {
+	if err := errors.Join(ln.Close(), os.WriteFile(config, []byte("route: {receiver: a}\nreceivers: [{name: a}]"), 0o600), cmd.Start()); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = cmd.Wait() })
