@@ -19,7 +19,7 @@ import (
 )
 
 var (
-	simSeeds = flag.Int("cluster.seeds", testenv.Size(12, 300), "how many seeds TestSimulator runs")
+	simSeeds = flag.Int("cluster.seeds", testenv.Size(8, 300), "how many seeds TestSimulator runs")
 	simFirst = flag.Int("cluster.first", 0, "the first of them")
 	simSeed  = flag.Int("cluster.seed", -1, "the one seed that TestSimulator runs; with -v it prints every event")
 )

@@ -169,7 +169,7 @@ func TestHeartbeatsGoBeforeMessages(t *testing.T) {
 			g.mesh.Handle("note", func(context.Context, mesh.ID, []byte) ([]byte, error) { return nil, nil })
 		})
 		at := time.Now()
-		for time.Since(at) < testenv.Size(700*time.Millisecond, time.Second) {
+		for time.Since(at) < time.Second {
 			for range 20 {
 				_ = a.mesh.Send(b.id(), "note", make([]byte, 10_000))
 			}

@@ -21,6 +21,7 @@ import (
 	"gatemesh/node/alert/notify"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
 )
 
 // alerted is a fleet whose gateways send to webhooks in memory.
@@ -151,43 +152,45 @@ func (a *alerted) firing(at *nodetest.Gateway) []api.ClusterAlert {
 
 func TestAlertOnce(t *testing.T) {
 	t.Parallel()
-	withAlerts(t, "each gateway dies in turn", 3, func(a *alerted) {
-		a.devices = connected(a.t, a.World, 3, a.last())
-		ids := map[string]bool{}
-		for _, g := range a.gateways {
-			status, _ := g.Status(a.t.Context())
-			a.kill(g)
-			m := a.want(3*time.Second, down(g.Name))[0]
-			a.start(g)
-			if solved := a.want(15*time.Second, back(g.Name))[0]; solved.ID != m.ID || ids[m.ID] {
-				a.t.Errorf("IDs: %s, then %s, after %v", m.ID, solved.ID, ids)
-			}
-			if ids[m.ID] = true; len(ids) == 1 && !strings.Contains(fmt.Sprint(m.Alerts[0].Details), "taken over from "+g.Name) {
-				a.t.Errorf("no word of the devices among %d: %+v", status.Sessions, m)
-			}
-		}
-	})
-	withAlerts(t, "the sender dies before it has sent", 3, func(a *alerted) {
-		sender, victim := a.gateways[0], a.gateways[2]
-		a.kill(victim)
-		a.Wait("the alert", 2*time.Second, func() bool { return len(a.firing(sender)) == 1 })
-		a.want(0)
-		a.kill(sender)
-		a.want(3*time.Second, down(sender.Name, victim.Name))
-		a.start(sender, victim)
-		time.Sleep(5 * time.Second)
-		var solved []string
-		a.with(func() {
-			for _, m := range a.got["hook"] {
-				if solved = append(solved, gatewaysIn(m)...); m.Status != notify.Solved {
-					a.t.Errorf("%+v", m)
+	if testenv.Long() {
+		withAlerts(t, "each gateway dies in turn", 3, func(a *alerted) {
+			a.devices = connected(a.t, a.World, 3, a.last())
+			ids := map[string]bool{}
+			for _, g := range a.gateways {
+				status, _ := g.Status(a.t.Context())
+				a.kill(g)
+				m := a.want(3*time.Second, down(g.Name))[0]
+				a.start(g)
+				if solved := a.want(15*time.Second, back(g.Name))[0]; solved.ID != m.ID || ids[m.ID] {
+					a.t.Errorf("IDs: %s, then %s, after %v", m.ID, solved.ID, ids)
+				}
+				if ids[m.ID] = true; len(ids) == 1 && !strings.Contains(fmt.Sprint(m.Alerts[0].Details), "taken over from "+g.Name) {
+					a.t.Errorf("no word of the devices among %d: %+v", status.Sessions, m)
 				}
 			}
 		})
-		if len(solved) != 2 {
-			a.t.Errorf("solved: %v", solved)
-		}
-	})
+		withAlerts(t, "the sender dies before it has sent", 3, func(a *alerted) {
+			sender, victim := a.gateways[0], a.gateways[2]
+			a.kill(victim)
+			a.Wait("the alert", 2*time.Second, func() bool { return len(a.firing(sender)) == 1 })
+			a.want(0)
+			a.kill(sender)
+			a.want(3*time.Second, down(sender.Name, victim.Name))
+			a.start(sender, victim)
+			time.Sleep(5 * time.Second)
+			var solved []string
+			a.with(func() {
+				for _, m := range a.got["hook"] {
+					if solved = append(solved, gatewaysIn(m)...); m.Status != notify.Solved {
+						a.t.Errorf("%+v", m)
+					}
+				}
+			})
+			if len(solved) != 2 {
+				a.t.Errorf("solved: %v", solved)
+			}
+		})
+	}
 	withAlerts(t, "the sender reaches no receiver", 3, func(a *alerted) {
 		a.with(func() { a.cut[a.gateways[0].Name] = true })
 		a.kill(a.last())
@@ -195,21 +198,23 @@ func TestAlertOnce(t *testing.T) {
 			a.t.Errorf("sent by %s", m.Sender)
 		}
 	})
-	withAlerts(t, "all restart", 3, func(a *alerted) {
-		victim, all := a.last(), a.gateways
-		a.kill(victim)
-		id := a.want(3*time.Second, down(victim.Name))[0].ID
-		all[0].Stop()
-		all[1].Stop()
-		a.gateways = all[1:2]
-		a.start(all[1])
-		a.want(20 * time.Second)
-		a.gateways = all[1:]
-		a.start(victim) // the one that sent "firing" stays away
-		if m := a.want(20*time.Second, back(victim.Name))[0]; m.ID != id {
-			a.t.Errorf("%s solves %s", m.ID, id)
-		}
-	})
+	if testenv.Long() {
+		withAlerts(t, "all restart", 3, func(a *alerted) {
+			victim, all := a.last(), a.gateways
+			a.kill(victim)
+			id := a.want(3*time.Second, down(victim.Name))[0].ID
+			all[0].Stop()
+			all[1].Stop()
+			a.gateways = all[1:2]
+			a.start(all[1])
+			a.want(20 * time.Second)
+			a.gateways = all[1:]
+			a.start(victim) // the one that sent "firing" stays away
+			if m := a.want(20*time.Second, back(victim.Name))[0]; m.ID != id {
+				a.t.Errorf("%s solves %s", m.ID, id)
+			}
+		})
+	}
 	withAlerts(t, "a split heals", 3, func(a *alerted) {
 		alone := a.gateways[0]
 		a.with(func() { a.cut[alone.Name] = true })
@@ -229,23 +234,25 @@ func TestAlertOnce(t *testing.T) {
 
 func TestAlertsAfterAnOutage(t *testing.T) {
 	t.Parallel()
-	withAlerts(t, "every incident of a split is closed", 3, func(a *alerted) {
-		for _, g := range a.gateways {
-			a.Net.Cut(a.sides(g))
-		}
-		time.Sleep(10 * time.Second)
-		a.heal()
-		time.Sleep(time.Minute)
-		open := map[string]bool{}
-		a.with(func() {
-			for _, m := range a.got["hook"] {
-				open[m.ID] = m.Status == notify.Firing || m.Open > 0
+	if testenv.Long() {
+		withAlerts(t, "every incident of a split is closed", 3, func(a *alerted) {
+			for _, g := range a.gateways {
+				a.Net.Cut(a.sides(g))
+			}
+			time.Sleep(10 * time.Second)
+			a.heal()
+			time.Sleep(time.Minute)
+			open := map[string]bool{}
+			a.with(func() {
+				for _, m := range a.got["hook"] {
+					open[m.ID] = m.Status == notify.Firing || m.Open > 0
+				}
+			})
+			if len(open) < 2 || slices.Contains(slices.Collect(maps.Values(open)), true) {
+				a.t.Errorf("open: %v", open)
 			}
 		})
-		if len(open) < 2 || slices.Contains(slices.Collect(maps.Values(open)), true) {
-			a.t.Errorf("open: %v", open)
-		}
-	})
+	}
 	withAlerts(t, "a stopped gateway lags and wakes nobody", 2, func(a *alerted) {
 		a.last().Stop()
 		a.Enrol(a.gateways[0], "meanwhile")
@@ -273,19 +280,21 @@ func TestAlertRules(t *testing.T) {
 		a.must(other.RemoveGateway(a.t.Context(), g.Name))
 		a.want(3*time.Second, about(notify.Solved, "gateway-absent", g.Name))
 	})
-	withAlerts(t, "flapping", 2, func(a *alerted) {
-		g := a.last()
-		a.must(g.ChangeAlertRule(a.t.Context(), "gateway-down", api.AlertRuleChange{Settle: new(20)}))
-		time.Sleep(time.Second)
-		for range 6 {
-			a.kill(g)
-			time.Sleep(3 * time.Second)
-			a.start(g)
-			time.Sleep(2 * time.Second)
-		}
-		a.want(0, down(g.Name), back(g.Name), down(g.Name), back(g.Name), down(g.Name))
-		a.want(21*time.Second, back(g.Name))
-	})
+	if testenv.Long() {
+		withAlerts(t, "flapping", 2, func(a *alerted) {
+			g := a.last()
+			a.must(g.ChangeAlertRule(a.t.Context(), "gateway-down", api.AlertRuleChange{Settle: new(20)}))
+			time.Sleep(time.Second)
+			for range 6 {
+				a.kill(g)
+				time.Sleep(3 * time.Second)
+				a.start(g)
+				time.Sleep(2 * time.Second)
+			}
+			a.want(0, down(g.Name), back(g.Name), down(g.Name), back(g.Name), down(g.Name))
+			a.want(21*time.Second, back(g.Name))
+		})
+	}
 	withAlerts(t, "silence", 2, func(a *alerted) {
 		g := a.last()
 		a.must(g.AddSilence(a.t.Context(), api.NewSilence{Gateway: g.Name, Seconds: 25}))
@@ -323,15 +332,17 @@ func TestAlertRules(t *testing.T) {
 			a.t.Errorf("%+v\n%+v", m, all)
 		}
 	})
-	withAlerts(t, "all have the same problem", 3, func(a *alerted) {
-		a.must(a.last().ChangeAlertRule(a.t.Context(), "failed-logins", api.AlertRuleChange{Threshold: new(2)}))
-		for _, g := range slices.Concat(a.gateways, a.gateways) {
-			if _, err := g.LoginWithCode(a.t.Context(), api.LinkCode{Code: "gms1-guessed"}); err == nil {
-				a.t.Fatal("logged in")
+	if testenv.Long() {
+		withAlerts(t, "all have the same problem", 3, func(a *alerted) {
+			a.must(a.last().ChangeAlertRule(a.t.Context(), "failed-logins", api.AlertRuleChange{Threshold: new(2)}))
+			for _, g := range slices.Concat(a.gateways, a.gateways) {
+				if _, err := g.LoginWithCode(a.t.Context(), api.LinkCode{Code: "gms1-guessed"}); err == nil {
+					a.t.Fatal("logged in")
+				}
 			}
-		}
-		a.want(35*time.Second, about(notify.Firing, "failed-logins", "a", "b", "c"))
-	})
+			a.want(35*time.Second, about(notify.Firing, "failed-logins", "a", "b", "c"))
+		})
+	}
 }
 
 func TestFailingReceivers(t *testing.T) {

@@ -13,6 +13,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -204,6 +205,9 @@ func TestClockResetHolds(t *testing.T) {
 func TestTwoMachinesWithOneFile(t *testing.T) {
 	t.Parallel()
 	for name, second := range map[string]int{"one gateway": 0, "each reaches another gateway": 1} {
+		if second == 0 && !testenv.Long() {
+			continue
+		}
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				w := nodetest.New(t, 1252)

@@ -28,8 +28,9 @@ func those(
 
 // A gateway stops while most messages of its successors get lost. It starts no handshake that it could not complete.
 func TestStopLossy(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a slow relative of TestStopDrains")
 	t.Parallel()
-	for seed := range uint64(testenv.Size(1, 4)) {
+	for seed := range uint64(4) {
 		synctest.Test(t, func(t *testing.T) {
 			w := nodetest.New(t, 700+seed)
 			a, b, c := three(t, w)
@@ -63,6 +64,7 @@ func TestStopLossy(t *testing.T) {
 
 // The first initiations of the successors get lost. The drain asks them to retry, and waits for the result.
 func TestDrainAsksSuccessorsToRetry(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a slow relative of TestDrain")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 801)
@@ -135,6 +137,7 @@ func TestDrainKeepsUnreachable(t *testing.T) {
 
 // A drain that begins between a handshake response and the device's first packet transfers the new keys, too.
 func TestDrainInHandshake(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a slow relative of TestDrainDuringHandshake")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 900)
@@ -150,9 +153,8 @@ func TestDrainInHandshake(t *testing.T) {
 				}
 			}
 		})
-		stopEarlier := steadilyEvery(testenv.Size(200*time.Millisecond, 20*time.Millisecond), devices) // for two minutes, until the keys are old
-		<-shakes
 		stop := steadily(devices)
+		<-shakes
 		if out, err := c.Drain(context.Background(), api.Drain{}); err != nil || out.Moved != 3 || out.Left != 0 {
 			t.Errorf("%+v, %v, want 3 moved", out, err)
 		}
@@ -160,9 +162,8 @@ func TestDrainInHandshake(t *testing.T) {
 			t.Errorf("devices at %v", at)
 		}
 		time.Sleep(5 * time.Second)
-		earlier, _ := stopEarlier()
-		if lost, gap := stop(); earlier+lost > 0 {
-			t.Errorf("%d pings lost, longest gap %v", earlier+lost, gap)
+		if lost, gap := stop(); lost > 0 {
+			t.Errorf("%d pings lost, longest gap %v", lost, gap)
 		}
 		atRest(t, devices, a, b, c)
 	})

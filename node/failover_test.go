@@ -47,14 +47,9 @@ func (r *tapped) take(kind int) (out []vpntest.Datagram) {
 	return out
 }
 
-// steadily is steadilyEvery 20 ms.
+// steadily sends a ping every 20 ms from each device until stop, which returns how many were lost, and the longest time
+// that a device was without an answer.
 func steadily(devices []*nodetest.Device) (stop func() (lost int, gap time.Duration)) {
-	return steadilyEvery(20*time.Millisecond, devices)
-}
-
-// steadilyEvery sends a ping from each device at an interval until stop, which returns how many were lost, and the longest
-// time that a device was without an answer.
-func steadilyEvery(interval time.Duration, devices []*nodetest.Device) (stop func() (lost int, gap time.Duration)) {
 	var all sync.WaitGroup
 	var mu sync.Mutex // guards the variables below
 	var lost int
@@ -79,7 +74,7 @@ func steadilyEvery(interval time.Duration, devices []*nodetest.Device) (stop fun
 				select {
 				case <-end:
 					return
-				case <-time.After(interval):
+				case <-time.After(20 * time.Millisecond):
 					all.Go(one)
 				}
 			}
@@ -264,6 +259,7 @@ func TestStopDrains(t *testing.T) {
 
 // Devices whose packets still arrive long after they were transferred follow all the same.
 func TestDrainOfFarAwayDevices(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a slow relative of TestDrain")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 27)
@@ -319,8 +315,9 @@ func TestDrainDuringHandshake(t *testing.T) {
 // Both sides of a split consider the other dead, and both reach the devices. Once it heals, each device has one
 // gateway, and all gateways agree on it.
 func TestBothSidesConsiderTheOtherDead(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a slow relative of TestCutOff")
 	t.Parallel()
-	for _, length := range []time.Duration{700 * time.Millisecond, 3 * time.Second, testenv.Size(15*time.Second, time.Minute)} {
+	for _, length := range []time.Duration{700 * time.Millisecond, 3 * time.Second, time.Minute} {
 		synctest.Test(t, func(t *testing.T) {
 			w := nodetest.New(t, 26)
 			a, b, c := three(t, w)

@@ -50,6 +50,13 @@ func withFleet(t *testing.T, name string, gateways, devices int, test func(*flee
 	})
 }
 
+// withLongFleet is withFleet for a further case of a test, which only a long run has.
+func withLongFleet(t *testing.T, name string, gateways, devices int, test func(*fleet), last ...func(*node.Config)) {
+	if testenv.Long() {
+		withFleet(t, name, gateways, devices, test, last...)
+	}
+}
+
 func (f *fleet) last() *nodetest.Gateway { return f.gateways[len(f.gateways)-1] }
 
 func meshID(g *nodetest.Gateway) mesh.ID {
@@ -153,13 +160,13 @@ func TestDeafGateway(t *testing.T) {
 			atRest(f.t, f.devices, f.gateways...)
 		}
 	}
-	withFleet(t, "of five", 5, 8, deaf(unharmed, 20*time.Second))
+	withLongFleet(t, "of five", 5, 8, deaf(unharmed, 20*time.Second))
 	withFleet(t, "of two", 2, 4, deaf(unharmed, 20*time.Second))
-	withFleet(t, "idle", 3, 4, deaf(unharmed, 10*time.Second), asStandby)
-	withFleet(t, "firewall", 3, 6, deaf(time.Second, 70*time.Second), answersARP)
-	withFleet(t, "firewall, idle", 3, 4, deaf(time.Second, 10*time.Second), answersARP, asStandby)
+	withLongFleet(t, "idle", 3, 4, deaf(unharmed, 10*time.Second), asStandby)
+	withLongFleet(t, "firewall", 3, 6, deaf(time.Second, 70*time.Second), answersARP)
+	withLongFleet(t, "firewall, idle", 3, 4, deaf(time.Second, 10*time.Second), answersARP, asStandby)
 	withFleet(t, "firewall, of two", 2, 4, deaf(time.Second, 10*time.Second), answersARP)
-	withFleet(t, "firewall, clock ahead", 3, 2, deaf(time.Second, 5*time.Second), answersARP, asStandby, func(c *node.Config) {
+	withLongFleet(t, "firewall, clock ahead", 3, 2, deaf(time.Second, 5*time.Second), answersARP, asStandby, func(c *node.Config) {
 		c.Now = func() time.Time { return time.Now().Add(10 * time.Second) }
 	})
 }
@@ -177,7 +184,7 @@ func TestDeafGatewayTriesAgain(t *testing.T) {
 		f.Net.Reject(f.last().Addr)
 		deaf(f, f.last())
 	}, answersARP, asStandby)
-	withFleet(t, "the owner has restarted", 3, 2, func(f *fleet) {
+	withLongFleet(t, "the owner has restarted", 3, 2, func(f *fleet) {
 		f.deafen(f.last())
 		for _, g := range f.gateways[:2] {
 			time.Sleep(5 * time.Second)
@@ -224,7 +231,7 @@ func TestLoneSurvivor(t *testing.T) {
 // A gateway dies while it is cut off from the others, which never learn what it has claimed.
 func TestDeathWhileCutOff(t *testing.T) {
 	t.Parallel()
-	for _, after := range []time.Duration{1400 * time.Millisecond, 2400 * time.Millisecond} {
+	for _, after := range []time.Duration{1400 * time.Millisecond, 2400 * time.Millisecond}[:testenv.Size(1, 2)] {
 		die := func(f *fleet) {
 			f.suffer(f.last(), time.Second, time.Second, func() {
 				f.Net.Cut(f.sides(f.last()))
@@ -235,7 +242,7 @@ func TestDeathWhileCutOff(t *testing.T) {
 			atRest(f.t, f.devices, f.gateways[:2]...)
 		}
 		withFleet(t, fmt.Sprint("after ", after), 3, 6, die)
-		withFleet(t, fmt.Sprint("idle, after ", after), 3, 4, die, asStandby)
+		withLongFleet(t, fmt.Sprint("idle, after ", after), 3, 4, die, asStandby)
 	}
 	// Of two, one gets all devices. If that one dies, the other learns it when the split ends, or tries after a minute.
 	pair := func(split, limit time.Duration) func(*fleet) {

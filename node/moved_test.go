@@ -12,6 +12,7 @@ import (
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
 )
 
 // A gateway gets another address while it runs. Then all restart, and find each other at the current addresses.
@@ -59,6 +60,7 @@ func moveTo(w *nodetest.World, g *nodetest.Gateway, i byte) {
 
 // All gateways get new addresses at once, and one of them has missed a new cluster key.
 func TestAllAddressesChange(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a slow relative of TestAddressChanges")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 92)

@@ -20,7 +20,7 @@ func TestNATSeams(t *testing.T) {
 		time.Sleep(probesFail + 1500*time.Millisecond)
 		f.repliesWithin(20*time.Millisecond, d)
 	})
-	withFleet(t, "a fixed client is claimed in a split", 3, 0, func(f *fleet) {
+	withLongFleet(t, "a fixed client is claimed in a split", 3, 0, func(f *fleet) {
 		f.devices = append(f.devices, f.repliesWithin(time.Second, f.oldFile(1)(fixed)))
 		f.suffer(f.gateways[0], 7*time.Second, 0, func() {
 			f.Net.Cut(f.sides(f.gateways[0]))
@@ -37,7 +37,7 @@ func TestNATSeams(t *testing.T) {
 		})
 	})
 	for name, end := range map[string]func(*nodetest.Gateway){"killed": (*nodetest.Gateway).Kill, "stopped": (*nodetest.Gateway).Stop} {
-		withFleet(t, name+" and back, with an idle device that was never steered", 3, 0, func(f *fleet) {
+		withLongFleet(t, name+" and back, with an idle device that was never steered", 3, 0, func(f *fleet) {
 			d := f.repliesWithin(time.Second, f.oldFile(1)(home))
 			time.Sleep(time.Second)
 			end(f.gateways[0])
@@ -54,7 +54,7 @@ func TestNATSeams(t *testing.T) {
 		f.repliesWithin(time.Second, f.devices[0])
 		f.wantProxied(0)
 	})
-	withFleet(t, "rolling restart", 3, 0, func(f *fleet) {
+	withLongFleet(t, "rolling restart", 3, 0, func(f *fleet) {
 		f.homes(3, f.gateways...)
 		for _, g := range f.gateways {
 			f.suffer(g, unharmed, unharmed, g.Stop)

@@ -14,7 +14,7 @@ import (
 // gateway, and every ping is answered.
 func TestOneWayCut(t *testing.T) {
 	t.Parallel()
-	for i := range 2 {
+	for i := range testenv.Size(1, 2) {
 		synctest.Test(t, func(t *testing.T) {
 			w := nodetest.New(t, 70+uint64(i))
 			a, b, c := three(t, w)
@@ -48,13 +48,14 @@ func TestOneWayCut(t *testing.T) {
 // A gateway receives from the others, but its own messages get lost. All consider it dead and take over its devices
 // once; meanwhile it sends nothing to them.
 func TestOutgoingCut(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a slow relative of TestOneWayCut")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 73)
 		a, b, c := three(t, w)
 		devices := connected(t, w, 9, a)
 		w.Net.CutOneWay(addrs(c.Addr), addrs(a.Addr, b.Addr))
-		seen := watch(t, devices, testenv.Size(20*time.Second, 45*time.Second), a, b, c)
+		seen := watch(t, devices, 45*time.Second, a, b, c)
 		for name, n := range seen.moves {
 			if n > 2 {
 				t.Errorf("%s changed its gateway %d times", name, n)
@@ -64,7 +65,7 @@ func TestOutgoingCut(t *testing.T) {
 			t.Errorf("a device was silent for %v, %d pings lost", seen.gap, seen.lost)
 		}
 		w.Net.Heal(addrs(c.Addr), addrs(a.Addr, b.Addr))
-		after := watch(t, devices, testenv.Size(10*time.Second, 20*time.Second), a, b, c)
+		after := watch(t, devices, 20*time.Second, a, b, c)
 		if after.gap > time.Second {
 			t.Errorf("a device was silent for %v after the healing", after.gap)
 		}

@@ -110,7 +110,7 @@ func TestOutlookComesTrue(t *testing.T) {
 			}
 		}
 	})
-	withFleet(t, "another gateway dies", 3, 0, func(f *fleet) {
+	withLongFleet(t, "another gateway dies", 3, 0, func(f *fleet) {
 		f.everyKind()
 		if n := f.killAsForetold(f.gateways[1]); n[api.Survives] == 0 || n[api.CutOff] > 0 {
 			f.t.Errorf("foretold: %v", n)
@@ -123,7 +123,7 @@ func TestOutlookComesTrue(t *testing.T) {
 			f.t.Errorf("foretold: %v; warning %q; virtual address %q", n, warning, virtual)
 		}
 	})
-	withFleet(t, "a drain names who is left", 3, 0, func(f *fleet) {
+	withLongFleet(t, "a drain names who is left", 3, 0, func(f *fleet) {
 		f.everyKind()
 		drained, err := f.gateways[0].Drain(f.t.Context(), api.Drain{})
 		var named []string

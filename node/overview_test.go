@@ -13,6 +13,7 @@ import (
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -49,7 +50,7 @@ func (f *fleet) unanswered() (names []string) {
 
 func TestVerdictComesTrue(t *testing.T) {
 	t.Parallel()
-	for victim := range 3 {
+	for victim := range testenv.Size(1, 3) {
 		withFleet(t, fmt.Sprint("yes, and gateway ", victim, " dies"), 3, 0, func(f *fleet) {
 			f.homes(6, f.gateways...)
 			time.Sleep(2 * time.Second)

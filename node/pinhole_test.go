@@ -98,7 +98,7 @@ func TestPinholeSteering(t *testing.T) {
 
 func TestPinholeFailover(t *testing.T) {
 	t.Parallel()
-	withFleet(t, "killed, then drained", 3, 0, func(f *fleet) {
+	withLongFleet(t, "killed, then drained", 3, 0, func(f *fleet) {
 		f.homes(3, f.gateways...)
 		f.killUnnoticed(f.gateways[0])
 		stop := steadily(f.devices)
@@ -109,7 +109,7 @@ func TestPinholeFailover(t *testing.T) {
 		}
 		atRest(f.t, f.devices, f.last())
 	})
-	withFleet(t, "the only successor with a path has restarted", 4, 0, func(f *fleet) {
+	withLongFleet(t, "the only successor with a path has restarted", 4, 0, func(f *fleet) {
 		a, b := f.gateways[0], f.gateways[1]
 		f.homes(1, a, b)
 		b.Kill()
@@ -194,7 +194,7 @@ func TestPinholeKnock(t *testing.T) {
 			})
 		}
 	}
-	withFleet(t, "rekeys of an idle device call nobody", 2, 0, func(f *fleet) {
+	withLongFleet(t, "rekeys of an idle device call nobody", 2, 0, func(f *fleet) {
 		f.homes(2, f.gateways...)
 		atRest(f.t, f.devices, f.gateways...) // the cluster's peer gets out of step with the others
 		seen := tap(f.World)
@@ -204,7 +204,7 @@ func TestPinholeKnock(t *testing.T) {
 		}
 		f.killUnnoticed(f.gateways[0])
 	})
-	withFleet(t, "keepalives do not draw devices to a gateway that is cut off", 3, 0, func(f *fleet) {
+	withLongFleet(t, "keepalives do not draw devices to a gateway that is cut off", 3, 0, func(f *fleet) {
 		f.homes(3, f.gateways...)
 		f.suffer(f.last(), 2*time.Second, unharmed, func() {
 			f.Net.Cut(f.sides(f.last()))

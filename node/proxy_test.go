@@ -155,7 +155,7 @@ func TestProxySteering(t *testing.T) {
 
 func TestProxyFailover(t *testing.T) {
 	t.Parallel()
-	withFleet(t, "owners drain and die", 3, 0, func(f *fleet) {
+	withLongFleet(t, "owners drain and die", 3, 0, func(f *fleet) {
 		f.oldFiles(stubborn...)
 		f.wantProxied(6)
 		f.drainWithoutLoss(f.gateways[1], 3, 0)
@@ -166,7 +166,7 @@ func TestProxyFailover(t *testing.T) {
 		})
 		atRest(f.t, f.devices, f.gateways[0])
 	})
-	withFleet(t, "the proxy drains, then an owner, then the proxy restarts", 3, 0, func(f *fleet) {
+	withLongFleet(t, "the proxy drains, then an owner, then the proxy restarts", 3, 0, func(f *fleet) {
 		f.oldFiles(stubborn[:2]...)
 		f.drainWithoutLoss(f.gateways[0], 0, 6)
 		f.wantProxied(6)

@@ -14,6 +14,7 @@ import (
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
 )
 
 // namesAt returns the names of the devices that a gateway knows.
@@ -35,7 +36,7 @@ func namesAt(t *testing.T, g *nodetest.Gateway) string {
 // alone are kept.
 func TestRestoredGateway(t *testing.T) {
 	t.Parallel()
-	for _, alone := range []bool{false, true} {
+	for _, alone := range testenv.Size([]bool{true}, []bool{false, true}) {
 		t.Run(fmt.Sprintf("alone=%v", alone), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) { testRestoredGateway(t, alone) })
 		})

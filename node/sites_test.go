@@ -64,7 +64,7 @@ func TestSites(t *testing.T) {
 		f.killUnnoticed(f.gateways[1])
 		f.wantServing(0, 0, 8)
 	})
-	withFleet(t, "a site without room passes devices on, also in a drain", 3, 0, func(f *fleet) {
+	withLongFleet(t, "a site without room passes devices on, also in a drain", 3, 0, func(f *fleet) {
 		f.changeGateway(f.gateways[0], api.GatewayChange{Capacity: new(4)})
 		f.changeGateway(f.gateways[1], api.GatewayChange{Capacity: new(2)})
 		f.atSites(7, "berlin", "berlin", "munich")
@@ -72,7 +72,7 @@ func TestSites(t *testing.T) {
 		f.drainWithoutLoss(f.gateways[0], 4, 0)
 		f.wantServing(0, 2, 5)
 	})
-	withFleet(t, "a newcomer gets devices only of its site", 1, 0, func(f *fleet) {
+	withLongFleet(t, "a newcomer gets devices only of its site", 1, 0, func(f *fleet) {
 		f.atSites(6, "berlin")
 		for i, site := range []string{"munich", "berlin"} {
 			f.gateways = append(f.gateways, f.Gateway(i+2, string(rune('b'+i))))

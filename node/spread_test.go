@@ -44,7 +44,7 @@ func TestSpread(t *testing.T) {
 			f.wantSessions(want...)
 		}
 	})
-	withFleet(t, "idle devices move, but not to a gateway that only restarts", 1, 2, func(f *fleet) {
+	withLongFleet(t, "idle devices move, but not to a gateway that only restarts", 1, 2, func(f *fleet) {
 		f.oldFiles(nodetest.Behind(vpntest.Symmetric), nodetest.Behind(vpntest.PortKept))
 		f.grow()
 		time.Sleep(10 * time.Second)

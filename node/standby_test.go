@@ -48,6 +48,7 @@ func role(t *testing.T, at *nodetest.Gateway, name string) api.Gateway {
 // Active gateways serve devices that connect to the standby. When both die at once, the standby serves all devices,
 // also those whose keys are lost. When the active ones return, devices stay until they need new keys.
 func TestStandbyServesWhenAllAreGone(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a slow relative of TestStandbyTakesTheOverflow")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1001)
@@ -75,7 +76,7 @@ func TestStandbyServesWhenAllAreGone(t *testing.T) {
 		if at := count(t, devices, a, b, s); at["s"] != 12 {
 			t.Errorf("devices flap back: %v", at)
 		}
-		stop = steadilyEvery(testenv.Size(200*time.Millisecond, 20*time.Millisecond), devices)
+		stop = steadily(devices)
 		time.Sleep(150 * time.Second)
 		if lost, gap := stop(); lost > 0 {
 			t.Errorf("%d pings lost, longest gap %v, on the way back", lost, gap)

@@ -14,6 +14,7 @@ import (
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -174,42 +175,44 @@ func TestUplink(t *testing.T) {
 		u.wantSessions(1, 1, 1)
 		u.wantEvents("probe: its probe of 10.99.0.5 fails (no answer); the gateway keeps", "probe: its probe of 10.99.0.5 is answered")
 	})
-	withUplinks(t, "a mistyped address, a restart, and the others die", func(u *uplinks) {
-		u.devices = connected(u.t, u.World, 3, u.gateways[0])
-		u.setProbe("a", "10.99.0.55:443", api.ProbeFailing)
-		time.Sleep(time.Second)
-		u.wantReady("mistyped", false, true, true)
-		u.setProbe("a", behind.String(), api.ProbeAnswered)
-		u.wantReady("corrected", true, true, true)
+	if testenv.Long() {
+		withUplinks(t, "a mistyped address, a restart, and the others die", func(u *uplinks) {
+			u.devices = connected(u.t, u.World, 3, u.gateways[0])
+			u.setProbe("a", "10.99.0.55:443", api.ProbeFailing)
+			time.Sleep(time.Second)
+			u.wantReady("mistyped", false, true, true)
+			u.setProbe("a", behind.String(), api.ProbeAnswered)
+			u.wantReady("corrected", true, true, true)
 
-		u.gateways[0].Stop()
-		u.cut[0].Store(true)
-		u.start(0)
-		time.Sleep(5 * time.Second)
-		u.wantReady("restarted while cut", false, true, true)
-		u.gateways[1].Stop()
-		time.Sleep(2 * time.Second)
-		u.wantReady("one other is left", false)
-		u.gateways[2].Kill()
-		time.Sleep(3 * time.Second)
-		u.wantReady("alone", true)
-		u.cut[0].Store(false)
-		if names := u.unanswered(); len(names) > 0 {
-			u.t.Errorf("not served: %v", names)
-		}
-	})
-	withUplinks(t, "it holds the virtual address", func(u *uplinks) {
-		for i := range 3 {
-			d := u.oldFile(i+1)(nodetest.Behind(vpntest.Symmetric), nodetest.Toward(nodetest.Virtual))
-			u.devices = append(u.devices, u.repliesWithin(time.Second, d))
-		}
-		holder := u.holder()
-		u.cut[slices.Index(u.gateways, holder)].Store(true)
-		u.reachWithin(3 * time.Second)
-		if time.Sleep(2 * time.Second); u.holder() == holder {
-			u.t.Error("it still holds it")
-		}
-	}, nodetest.WithVirtual)
+			u.gateways[0].Stop()
+			u.cut[0].Store(true)
+			u.start(0)
+			time.Sleep(5 * time.Second)
+			u.wantReady("restarted while cut", false, true, true)
+			u.gateways[1].Stop()
+			time.Sleep(2 * time.Second)
+			u.wantReady("one other is left", false)
+			u.gateways[2].Kill()
+			time.Sleep(3 * time.Second)
+			u.wantReady("alone", true)
+			u.cut[0].Store(false)
+			if names := u.unanswered(); len(names) > 0 {
+				u.t.Errorf("not served: %v", names)
+			}
+		})
+		withUplinks(t, "it holds the virtual address", func(u *uplinks) {
+			for i := range 3 {
+				d := u.oldFile(i+1)(nodetest.Behind(vpntest.Symmetric), nodetest.Toward(nodetest.Virtual))
+				u.devices = append(u.devices, u.repliesWithin(time.Second, d))
+			}
+			holder := u.holder()
+			u.cut[slices.Index(u.gateways, holder)].Store(true)
+			u.reachWithin(3 * time.Second)
+			if time.Sleep(2 * time.Second); u.holder() == holder {
+				u.t.Error("it still holds it")
+			}
+		}, nodetest.WithVirtual)
+	}
 	withUplinks(t, "it is the exit of networks", func(u *uplinks) {
 		u.devices = connected(u.t, u.World, 3, u.gateways[0])
 		add := func(name string, host netip.Addr, via ...string) {

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -52,41 +53,47 @@ func TestVirtualAddress(t *testing.T) {
 		}
 		f.outlast(300*time.Millisecond, next.Kill)
 	})
-	withVirtual(t, "killed with the gateway that has the keys", 3, func(f *fleet, holder *nodetest.Gateway) {
-		s, _ := holder.Status(f.t.Context())
-		next := f.gateways[s.Virtual[0].Next[0][0]-'a']
-		f.outlast(1500*time.Millisecond, func() { holder.Kill(); next.Kill() })
-	})
-	withVirtual(t, "killed while devices are silent", 3, func(f *fleet, holder *nodetest.Gateway) {
-		time.Sleep(time.Second)
-		seen := tap(f.World)
-		holder.Kill()
-		time.Sleep(500 * time.Millisecond)
-		sent := seen.take(4)
-		for _, d := range f.devices {
-			if !slices.ContainsFunc(sent, func(m vpntest.Datagram) bool { return m.From.Addr() == nodetest.Virtual && m.To.Addr() == d.Addr }) {
-				f.t.Errorf("%s got nothing from the virtual address", d.Name)
+	if testenv.Long() {
+		withVirtual(t, "killed with the gateway that has the keys", 3, func(f *fleet, holder *nodetest.Gateway) {
+			s, _ := holder.Status(f.t.Context())
+			next := f.gateways[s.Virtual[0].Next[0][0]-'a']
+			f.outlast(1500*time.Millisecond, func() { holder.Kill(); next.Kill() })
+		})
+	}
+	if testenv.Long() {
+		withVirtual(t, "killed while devices are silent", 3, func(f *fleet, holder *nodetest.Gateway) {
+			time.Sleep(time.Second)
+			seen := tap(f.World)
+			holder.Kill()
+			time.Sleep(500 * time.Millisecond)
+			sent := seen.take(4)
+			for _, d := range f.devices {
+				if !slices.ContainsFunc(sent, func(m vpntest.Datagram) bool { return m.From.Addr() == nodetest.Virtual && m.To.Addr() == d.Addr }) {
+					f.t.Errorf("%s got nothing from the virtual address", d.Name)
+				}
 			}
-		}
-	})
-	withVirtual(t, "stopped", 3, func(f *fleet, holder *nodetest.Gateway) {
-		f.Net.Latency(15*time.Millisecond, 0)                                    // datagrams between gateways overtake the mesh
-		stop := steadily(append(slices.Repeat(f.devices[:1], 15), f.devices...)) // one is busier than unknown senders may be
-		time.Sleep(200 * time.Millisecond)
-		holder.Stop()
-		time.Sleep(500 * time.Millisecond)
-		if lost, _ := stop(); lost > 0 || f.holder() == holder {
-			f.t.Errorf("%d pings lost; %s holds the address", lost, f.holder().Name)
-		}
-	})
+		})
+		withVirtual(t, "stopped", 3, func(f *fleet, holder *nodetest.Gateway) {
+			f.Net.Latency(15*time.Millisecond, 0)                                    // datagrams between gateways overtake the mesh
+			stop := steadily(append(slices.Repeat(f.devices[:1], 15), f.devices...)) // one is busier than unknown senders may be
+			time.Sleep(200 * time.Millisecond)
+			holder.Stop()
+			time.Sleep(500 * time.Millisecond)
+			if lost, _ := stop(); lost > 0 || f.holder() == holder {
+				f.t.Errorf("%d pings lost; %s holds the address", lost, f.holder().Name)
+			}
+		})
+	}
 	withVirtual(t, "unplugged", 2, func(f *fleet, holder *nodetest.Gateway) {
 		if f.outlast(1500*time.Millisecond, holder.Disconnect) != f.outlast(unnoticed, holder.Reconnect) {
 			f.t.Error("a gateway that returned took the address back")
 		}
 	})
-	withVirtual(t, "deaf", 3, func(f *fleet, holder *nodetest.Gateway) {
-		f.outlast(2500*time.Millisecond, func() { f.deafen(holder) })
-	})
+	if testenv.Long() {
+		withVirtual(t, "deaf", 3, func(f *fleet, holder *nodetest.Gateway) {
+			f.outlast(2500*time.Millisecond, func() { f.deafen(holder) })
+		})
+	}
 	withVirtual(t, "another is deaf", 2, func(f *fleet, holder *nodetest.Gateway) {
 		f.outlast(2500*time.Millisecond, func() { f.deafen(f.last()) })
 	})
@@ -99,10 +106,12 @@ func TestVirtualAddress(t *testing.T) {
 			f.t.Errorf("%d pings lost", lost)
 		}
 	})
-	withVirtual(t, "mesh cut briefly", 3, func(f *fleet, holder *nodetest.Gateway) {
-		f.devices = slices.DeleteFunc(f.devices, func(d *nodetest.Device) bool { return !f.row(d).Proxy.IsZero() })
-		f.outlast(unnoticed, func() { f.Net.Cut(f.sides(holder)); time.Sleep(time.Second); f.heal() })
-	})
+	if testenv.Long() {
+		withVirtual(t, "mesh cut briefly", 3, func(f *fleet, holder *nodetest.Gateway) {
+			f.devices = slices.DeleteFunc(f.devices, func(d *nodetest.Device) bool { return !f.row(d).Proxy.IsZero() })
+			f.outlast(unnoticed, func() { f.Net.Cut(f.sides(holder)); time.Sleep(time.Second); f.heal() })
+		})
+	}
 	withVirtual(t, "channels cut", 2, func(f *fleet, holder *nodetest.Gateway) {
 		f.outlast(9*time.Second, func() { f.Internet.Cut(holder.Addr, f.last().Addr, true); time.Sleep(7 * time.Second) })
 	})
