@@ -33,8 +33,8 @@ race() {
 		*) several+=("$p") ;;
 		esac
 	done
-	[ ${#several[@]} = 0 ] || go test -count=1 -race "${several[@]}"
-	[ ${#one[@]} = 0 ] || go test -count=1 -race -cpu 1 "${one[@]}"
+	[ ${#several[@]} = 0 ] || go test -count=1 -timeout 30m -race "${several[@]}"
+	[ ${#one[@]} = 0 ] || go test -count=1 -timeout 30m -race -cpu 1 "${one[@]}"
 }
 
 # cross compiles the program for one OS/ARCH. Nobody runs the result, so it is not optimised, which halves the time.

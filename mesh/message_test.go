@@ -11,7 +11,6 @@ import (
 
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
-	"gatemesh/node/testenv"
 )
 
 // pair returns two linked gateways. set prepares each before it runs.
