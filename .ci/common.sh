@@ -3,7 +3,7 @@
 # step prints a heading with the time since the script began.
 step() { printf '\n== %s (at %d s)\n' "$*" $SECONDS; }
 
-# install_packages installs the Debian packages that the tests use. On other systems a missing program fails its test.
+# install_packages installs the Debian packages that the tests use. On other systems, install them by hand.
 install_packages() {
 	if [ "$(id -u)" != 0 ]; then
 		echo 'the labs need root; `go test ./...` does not' >&2
@@ -26,8 +26,9 @@ install_packages() {
 # race tests packages with the race detector. With several threads, the race detector of Go 1.26 can crash in the large
 # synctest bubbles of mesh and node (go.dev/issue/78156), so those two packages get one thread.
 race() {
-	local p several=() one=()
-	for p in $(go list "$@"); do
+	local p list several=() one=()
+	list=$(go list "$@")
+	for p in $list; do
 		case $p in
 		gatemesh/mesh | gatemesh/node) one+=("$p") ;;
 		*) several+=("$p") ;;

@@ -93,7 +93,7 @@ func TestHalvesHeal(t *testing.T) {
 	}
 }
 
-// serf alone forgets members after a day. Only a long run waits that long.
+// serf alone forgets members after a day. A small run waits only for the slower redial after an hour.
 func TestHealAfterDays(t *testing.T) {
 	for _, n := range testenv.Size([]int{2}, []int{2, 6}) {
 		bubble(t, func(t *testing.T) {
@@ -102,7 +102,7 @@ func TestHealAfterDays(t *testing.T) {
 			within(t, 10*time.Second, "meshed", func() bool { return meshed(g...) })
 			left, right := g[:n/2], g[n/2:]
 			net.Cut(hosts(left...), hosts(right...))
-			days := testenv.Size(20*time.Minute, 48*time.Hour)
+			days := testenv.Size(61*time.Minute, 48*time.Hour)
 			time.Sleep(days)
 			left[0].state.add([]byte("left"))
 			right[0].state.add([]byte("right"))

@@ -141,7 +141,7 @@ func TestCutOff(t *testing.T) {
 // A device makes new keys with a gateway that is cut off already. The successor, which has only the old keys, starts a
 // handshake. Packets under the keys of the cut-off gateway are still in flight and must not move the device back.
 func TestKeysMadeAfterTheCut(t *testing.T) {
-	testenv.SkipUnlessLong(t, "a slow relative of TestCutOff")
+	testenv.SkipUnlessLong(t, "a slow variant of TestCutOff")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 62)

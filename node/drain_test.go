@@ -28,7 +28,7 @@ func those(
 
 // A gateway stops while most messages of its successors get lost. It starts no handshake that it could not complete.
 func TestStopLossy(t *testing.T) {
-	testenv.SkipUnlessLong(t, "a slow relative of TestStopDrains")
+	testenv.SkipUnlessLong(t, "a slow variant of TestStopDrains")
 	t.Parallel()
 	for seed := range uint64(4) {
 		synctest.Test(t, func(t *testing.T) {
@@ -64,7 +64,7 @@ func TestStopLossy(t *testing.T) {
 
 // The first initiations of the successors get lost. The drain asks them to retry, and waits for the result.
 func TestDrainAsksSuccessorsToRetry(t *testing.T) {
-	testenv.SkipUnlessLong(t, "a slow relative of TestDrain")
+	testenv.SkipUnlessLong(t, "a slow variant of TestDrain")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 801)
@@ -137,7 +137,7 @@ func TestDrainKeepsUnreachable(t *testing.T) {
 
 // A drain that begins between a handshake response and the device's first packet transfers the new keys, too.
 func TestDrainInHandshake(t *testing.T) {
-	testenv.SkipUnlessLong(t, "a slow relative of TestDrainDuringHandshake")
+	testenv.SkipUnlessLong(t, "a slow variant of TestDrainDuringHandshake")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 900)

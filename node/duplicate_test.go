@@ -23,7 +23,7 @@ import (
 // Two clusters with devices were created with one key, out of reach of each other. When their networks are connected,
 // each reports the other, and nothing else happens.
 func TestDuplicatesAreReported(t *testing.T) {
-	testenv.SkipUnlessLong(t, "a slow relative of TestYoungerDuplicateJoins")
+	testenv.SkipUnlessLong(t, "a slow variant of TestYoungerDuplicateJoins")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 83)

@@ -259,7 +259,7 @@ func TestStopDrains(t *testing.T) {
 
 // Devices whose packets still arrive long after they were transferred follow all the same.
 func TestDrainOfFarAwayDevices(t *testing.T) {
-	testenv.SkipUnlessLong(t, "a slow relative of TestDrain")
+	testenv.SkipUnlessLong(t, "a slow variant of TestDrain")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 27)
@@ -315,7 +315,7 @@ func TestDrainDuringHandshake(t *testing.T) {
 // Both sides of a split consider the other dead, and both reach the devices. Once it heals, each device has one
 // gateway, and all gateways agree on it.
 func TestBothSidesConsiderTheOtherDead(t *testing.T) {
-	testenv.SkipUnlessLong(t, "a slow relative of TestCutOff")
+	testenv.SkipUnlessLong(t, "a slow variant of TestCutOff")
 	t.Parallel()
 	for _, length := range []time.Duration{700 * time.Millisecond, 3 * time.Second, time.Minute} {
 		synctest.Test(t, func(t *testing.T) {

@@ -22,13 +22,11 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/testenv"
 )
 
 // Each side of a split evicts a gateway of the other side. After the split the cluster makes keys that neither of the
 // two knows.
 func TestEvictOnBothSides(t *testing.T) {
-	testenv.SkipUnlessLong(t, "a slow relative of TestEvictAcrossSplit")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 31)

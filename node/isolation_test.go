@@ -52,9 +52,11 @@ func withFleet(t *testing.T, name string, gateways, devices int, test func(*flee
 
 // withLongFleet is withFleet for a further case of a test, which only a long run has.
 func withLongFleet(t *testing.T, name string, gateways, devices int, test func(*fleet), last ...func(*node.Config)) {
-	if testenv.Long() {
-		withFleet(t, name, gateways, devices, test, last...)
+	if !testenv.Long() {
+		t.Run(name, func(t *testing.T) { testenv.SkipUnlessLong(t, "a further case") })
+		return
 	}
+	withFleet(t, name, gateways, devices, test, last...)
 }
 
 func (f *fleet) last() *nodetest.Gateway { return f.gateways[len(f.gateways)-1] }

@@ -166,7 +166,7 @@ func TestVanish(t *testing.T) {
 // All networks fail for two seconds, so every gateway considers the others dead and takes over devices that it cannot
 // reach. Afterwards every device is served, and all gateways agree by which.
 func TestBlink(t *testing.T) {
-	testenv.SkipUnlessLong(t, "a slow relative of TestVanish")
+	testenv.SkipUnlessLong(t, "a slow variant of TestVanish")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 9)

@@ -60,7 +60,7 @@ func moveTo(w *nodetest.World, g *nodetest.Gateway, i byte) {
 
 // All gateways get new addresses at once, and one of them has missed a new cluster key.
 func TestAllAddressesChange(t *testing.T) {
-	testenv.SkipUnlessLong(t, "a slow relative of TestAddressChanges")
+	testenv.SkipUnlessLong(t, "a slow variant of TestAddressChanges")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 92)

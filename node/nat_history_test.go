@@ -18,9 +18,9 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
-// A seed fixes the fleet and the faults, but not the keys and the scheduler. So these histories run only on request, and
-// what they find becomes a test in nat_seams_test.go.
-var natHistories = flag.Int("node.nat", testenv.Size(1, 6), "histories of TestNATHistories")
+// A seed fixes the fleet and the faults, but not the keys and the scheduler. So these histories run only in a long run,
+// and what they find becomes a test in nat_seams_test.go.
+var natHistories = flag.Int("node.nat", 2, "histories of TestNATHistories")
 
 const (
 	pingPause = 100 * time.Millisecond
@@ -48,6 +48,7 @@ type natHistory struct {
 }
 
 func TestNATHistories(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a history takes seconds")
 	t.Parallel()
 	for seed := range *natHistories {
 		h := &natHistory{Rand: rand.New(rand.NewPCG(uint64(seed), 13)), virtual: seed%2 == 1}

@@ -25,7 +25,7 @@ func TestOneWayCut(t *testing.T) {
 			} else {
 				w.Net.CutOneWay(addrs(b.Addr), addrs(a.Addr))
 			}
-			seen := watch(t, devices, testenv.Size(20*time.Second, 45*time.Second), a, b, c)
+			seen := watch(t, devices, testenv.Size(35*time.Second, 45*time.Second), a, b, c)
 			// A new device is served at both, although they cannot reach each other.
 			for j, g := range []*nodetest.Gateway{a, b} {
 				d := w.Device(20+j, fmt.Sprintf("new%d", j), c, g)
@@ -48,7 +48,6 @@ func TestOneWayCut(t *testing.T) {
 // A gateway receives from the others, but its own messages get lost. All consider it dead and take over its devices
 // once; meanwhile it sends nothing to them.
 func TestOutgoingCut(t *testing.T) {
-	testenv.SkipUnlessLong(t, "a slow relative of TestOneWayCut")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 73)

@@ -55,6 +55,8 @@ func checkData(dir string) error {
 	case errors.Is(err, datadir.ErrOlderBuild):
 		return api.Hintf("nothing was changed; move the directory away, or name an empty one with --data",
 			"data directory %s was %w", dir, err)
+	case errors.Is(err, datadir.ErrNewerVersion):
+		return api.Hintf("use the gatemesh that wrote it, or a newer one", "data directory %s: %w", dir, err)
 	case errors.As(err, &path):
 		return unwritable(err)
 	default:

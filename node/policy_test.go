@@ -15,7 +15,6 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/testenv"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -201,7 +200,6 @@ func TestReset(t *testing.T) {
 
 // A gateway refuses changes from the moment its reset is recorded, so no acknowledged change is lost with it.
 func TestResetTakesNoChanges(t *testing.T) {
-	testenv.SkipUnlessLong(t, "a slow relative of TestReset")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)

@@ -48,7 +48,7 @@ func role(t *testing.T, at *nodetest.Gateway, name string) api.Gateway {
 // Active gateways serve devices that connect to the standby. When both die at once, the standby serves all devices,
 // also those whose keys are lost. When the active ones return, devices stay until they need new keys.
 func TestStandbyServesWhenAllAreGone(t *testing.T) {
-	testenv.SkipUnlessLong(t, "a slow relative of TestStandbyTakesTheOverflow")
+	testenv.SkipUnlessLong(t, "a slow variant of TestStandbyTakesTheOverflow")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1001)

@@ -47,7 +47,6 @@ func oneOf(t *testing.T, all ...*nodetest.Gateway) string {
 
 // Two clusters with different keys on one LAN do not notice each other.
 func TestTwoKeysOnOneLAN(t *testing.T) {
-	testenv.SkipUnlessLong(t, "a slow relative of TestManyAtOnce")
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 82)
@@ -62,7 +61,7 @@ func TestTwoKeysOnOneLAN(t *testing.T) {
 		w.Wait("two clusters", 9*time.Second, func() bool {
 			return oneOf(t, sides[0]...) != "" && oneOf(t, sides[1]...) != ""
 		})
-		time.Sleep(5 * time.Minute)
+		time.Sleep(testenv.Size(70*time.Second, 5*time.Minute))
 		for _, side := range sides {
 			for _, g := range side {
 				list, err := g.ListGateways(context.Background())

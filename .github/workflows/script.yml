@@ -30,7 +30,8 @@ jobs:
       - uses: actions/cache@v4
         with:
           path: /cache
-          key: go-${{ inputs.command }}-${{ hashFiles('**/go.sum') }}
+          key: go-${{ inputs.command }}-${{ hashFiles('**/go.sum') }}-${{ github.sha }}
+          restore-keys: go-${{ inputs.command }}-${{ hashFiles('**/go.sum') }}-
       - run: bash -c "$COMMAND"
         env:
           COMMAND: ${{ inputs.command }}

@@ -44,9 +44,6 @@ type site struct {
 	browser context.Context
 }
 
-// quickTest is the only browser test that runs without GATEMESH_TEST=long.
-const quickTest = "TestBrowserFirstStart"
-
 func check(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
@@ -56,9 +53,7 @@ func check(t *testing.T, err error) {
 
 func newSite(t *testing.T) *site {
 	t.Helper()
-	if t.Name() != quickTest {
-		labtest.SkipUnlessLong(t, "a browser is slow")
-	}
+	labtest.SkipUnlessLong(t, "a browser is slow", TestBrowserFirstStart)
 	t.Parallel()
 	s := &site{Lab: labtest.New(t), t: t}
 	s.desk = s.Node("desk", labtest.Internet, 251)

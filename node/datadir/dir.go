@@ -20,6 +20,9 @@ const (
 // into state.json, or no state.json at all.
 var ErrOlderBuild = errors.New("written by an older build of gatemesh, whose data this version cannot read")
 
+// ErrNewerVersion says that state.json has a version which this program does not know yet.
+var ErrNewerVersion = errors.New("a newer version of gatemesh wrote it")
+
 // Dir is an open data directory. Its methods may be called at the same time.
 type Dir struct {
 	path string
@@ -96,7 +99,7 @@ func parseState(b []byte) (State, error) {
 	case w.Version < stateVersion:
 		return State{}, ErrOlderBuild
 	case w.Version > stateVersion:
-		return State{}, errors.New("a newer version of gatemesh wrote it")
+		return State{}, ErrNewerVersion
 	}
 	return w.State, w.check()
 }

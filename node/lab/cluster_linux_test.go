@@ -8,7 +8,6 @@ import (
 	"math/rand/v2"
 	"net/netip"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -24,28 +23,24 @@ const (
 	recoverLimit = 60 * time.Second
 )
 
-// quickLabs are the tests that cover the main job. They run without GATEMESH_TEST=long, in about three minutes together.
-var quickLabs = []string{
-	"TestLabZeroConfig", // gateways start and join
-	"TestLabStock",      // stock clients connect and roam
-	"TestLabBalance",    // steering
-	"TestLabKill",       // failover after kill -9
-	"TestLabCutOwner",   // a gateway that is cut off stops sending
-	"TestLabDrain",
-	"TestLabReplay",
-	"TestLabNAT", // failover and drain behind routers
-	"TestLabNATCounters",
-	"TestLabConfigSpread", // revocation
-	"TestLabNetworks",     // rules, on both data planes
-	"TestLabDiskFull",
-}
-
-// newLab makes a lab. Outside a long run it skips all tests but quickLabs and their subtests.
+// newLab makes a lab. Outside a long run it skips all tests but those that cover the main job, which take about three
+// minutes together.
 func newLab(t *testing.T) *labtest.Lab {
 	t.Helper()
-	if test, _, _ := strings.Cut(t.Name(), "/"); !slices.Contains(quickLabs, test) {
-		labtest.SkipUnlessLong(t, "a lab runs in real time")
-	}
+	labtest.SkipUnlessLong(t, "a lab runs in real time",
+		TestLabZeroConfig, // gateways start and join
+		TestLabStock,      // stock clients connect and roam
+		TestLabBalance,    // steering
+		TestLabKill,       // failover after kill -9
+		TestLabCutOwner,   // a gateway that is cut off stops sending
+		TestLabDrain,
+		TestLabReplay,
+		TestLabNAT, // failover and drain behind routers
+		TestLabNATCounters,
+		TestLabConfigSpread, // revocation
+		TestLabNetworks,     // rules, on both data planes
+		TestLabDiskFull,
+	)
 	return labtest.New(t)
 }
 

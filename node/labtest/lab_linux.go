@@ -8,6 +8,9 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"reflect"
+	"runtime"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -27,10 +30,14 @@ var (
 	soak   = flag.Duration("lab.soak", 0, "let the soak test run so long, with two hundred devices")
 )
 
-// SkipUnlessLong is [testenv.SkipUnlessLong], but a flag -lab.* on the command line also lets the test run.
-func SkipUnlessLong(tb testing.TB, reason string) {
+// SkipUnlessLong is [testenv.SkipUnlessLong], but the tests in except and their subtests always run, and so does every
+// test if a flag -lab.* is on the command line.
+func SkipUnlessLong(tb testing.TB, reason string, except ...func(*testing.T)) {
 	tb.Helper()
-	asked := false
+	name, _, _ := strings.Cut(tb.Name(), "/")
+	asked := slices.ContainsFunc(except, func(test func(*testing.T)) bool {
+		return strings.HasSuffix(runtime.FuncForPC(reflect.ValueOf(test).Pointer()).Name(), "."+name)
+	})
 	flag.Visit(func(f *flag.Flag) { asked = asked || strings.HasPrefix(f.Name, "lab.") })
 	if !asked {
 		testenv.SkipUnlessLong(tb, reason)

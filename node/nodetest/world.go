@@ -192,8 +192,8 @@ func (g *Gateway) Ready(n int) bool {
 }
 
 // Wait lets time pass until ok, and fails the test after limit. It returns how long it took. A long run asks ok every
-// 10 ms. Asking costs more CPU than the gateways do, so a small run asks less often as time passes, and its result can
-// be a fifth too high. The limit is as strict in both.
+// 10 ms. Polling uses more CPU than the simulated gateways, so a small run polls less often as time passes, and its
+// result can be a fifth too high. The limit is as strict in both.
 func (w *World) Wait(what string, limit time.Duration, ok func() bool) time.Duration {
 	w.tb.Helper()
 	begin := time.Now()
