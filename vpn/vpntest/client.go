@@ -86,6 +86,9 @@ func NewClient(tb testing.TB, cfg ClientConfig) *Client {
 	}
 	c := &Client{TUN: NewTUN(cfg.MTU), cfg: cfg, waiting: make(map[uint16]chan struct{})}
 	c.TUN.Handle(c.handle)
+	// The TUN's first event would bring the device up concurrently with IpcSet. wireguard-go counts as up before its bind
+	// is open, so the first initiation could be lost, and the next one follows only after 5 s.
+	<-c.TUN.events
 	c.Device = device.NewDevice(c.TUN, cfg.Bind, cfg.Log)
 	tb.Cleanup(c.Close)
 	if cfg.Roaming == FixedEndpoint {
