@@ -149,6 +149,9 @@ func (c *threeSites) join(name string) {
 	g.Start(flags...)
 	g.WaitReady()
 	c.running = append(c.running, g)
+	c.lab.Eventually(recoverLimit, "the first gateway has the entry of "+name, func() bool {
+		return strings.Contains(c.cli("gateway", "list", "--json"), g.Public().String())
+	})
 	if got, want := g.Status().Dataplane, map[bool]string{true: "tun", false: "userspace"}[c.root]; got != want {
 		c.t.Fatalf("%s has the data plane %q, want %q", name, got, want)
 	}
