@@ -154,10 +154,16 @@ func (t *Flows) resize(old *table, n int, now time.Duration) {
 	tab := newTable(old.key, n)
 	tab.tidied.Store(int64(now))
 	tab.putAll(old, now)
-	if t.table.CompareAndSwap(old, tab) {
-		tab.putAll(old, now)
-		t.changed.Store(true) // entries may have been unseen between the two
+	if !t.table.CompareAndSwap(old, tab) {
+		return
 	}
+	for hash, e := range old.all(now) {
+		// Other goroutines may have filled or replaced the new table by now.
+		for tab != nil && tab.key == old.key && !t.store(tab, hash, e, now) {
+			tab = t.table.Load()
+		}
+	}
+	t.changed.Store(true) // entries may have been unseen between the two passes
 }
 
 // Tidy gives back the memory of forgotten flows. It works once a minute, however often it is called.
