@@ -130,7 +130,7 @@ func Evict(e Eviction) Transition {
 	}
 }
 
-// ForgetEviction lets an evicted gateway start again, and ask the members anew.
+// ForgetEviction lets an evicted gateway start and ask the members again.
 func ForgetEviction(s *State) error {
 	s.Eviction = nil
 	return nil
