@@ -51,7 +51,7 @@ func backup(c *cli.Context) error {
 			return err
 		}
 		if path == "-" {
-			err = write(c.App.Writer)
+			err = write(unescaped(c.App.Writer))
 		} else {
 			err = datadir.ReplaceFile(path, write)
 		}

@@ -97,7 +97,7 @@ func withProgress(c *cli.Context, f func(context.Context, *bench.Progress) error
 		ctx, stop = signal.NotifyContext(ctx, syscall.SIGHUP)
 		defer stop()
 	}
-	p := bench.NewProgress(c.App.ErrWriter, terminalWidth(c.App.ErrWriter))
+	p := bench.NewProgress(unescaped(c.App.ErrWriter), terminalWidth(c.App.ErrWriter))
 	showing, stop := context.WithCancel(context.WithoutCancel(ctx))
 	var shown sync.WaitGroup
 	defer shown.Wait()

@@ -25,6 +25,7 @@ const (
 // Main runs the program with args, the first of which is its name, and returns
 // its exit status.
 func Main(args []string, stdout, stderr io.Writer) int {
+	stdout, stderr = &escapingWriter{w: stdout}, &escapingWriter{w: stderr}
 	app := newApp(stdout, stderr)
 	l := parse(app, args)
 	switch completes := len(args) > 0 && args[len(args)-1] == "--generate-bash-completion"; {

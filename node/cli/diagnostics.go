@@ -58,7 +58,7 @@ func diagnostics(c *cli.Context) error {
 		}
 	}
 	if path == "-" {
-		_, err = c.App.Writer.Write(content)
+		_, err = unescaped(c.App.Writer).Write(content)
 		return err
 	}
 	if err := datadir.CreateFiles(c.Context, filepath.Dir(path), []datadir.File{{Name: filepath.Base(path), Content: content}}); err != nil {

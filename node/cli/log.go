@@ -1,9 +1,11 @@
 package cli
 
 import (
+	"fmt"
 	"io"
 	"log/slog"
 	"os"
+	"strings"
 	"time"
 
 	"github.com/lmittmann/tint"
@@ -21,11 +23,23 @@ func newLog(w io.Writer, format string, debug bool) (*slog.Logger, error) {
 		return slog.New(slog.NewJSONHandler(w, &slog.HandlerOptions{Level: level})), nil
 	case "text":
 		if isTerminal(w) {
-			return slog.New(tint.NewTextHandler(w, &tint.Options{
-				Level: level, TimeFormat: time.TimeOnly, NoColor: os.Getenv("NO_COLOR") != "",
-			})), nil
+			return newTerminalLog(unescaped(w), level), nil
 		}
 		return slog.New(slog.NewTextHandler(w, &slog.HandlerOptions{Level: level})), nil
 	}
 	return nil, usagef("unknown log format %q; use text or json", format)
+}
+
+// newTerminalLog writes its own colours to w. Values are escaped here, since tint lets a value bring its own colours.
+func newTerminalLog(w io.Writer, level slog.Level) *slog.Logger {
+	escape := func(_ []string, a slog.Attr) slog.Attr {
+		if text := fmt.Sprintf("%+v", a.Value.Any()); strings.ContainsFunc(text, controlsTerminal) {
+			escaped, _ := escapeControls([]byte(text))
+			a.Value = slog.StringValue(string(escaped))
+		}
+		return a
+	}
+	return slog.New(tint.NewTextHandler(w, &tint.Options{
+		Level: level, TimeFormat: time.TimeOnly, NoColor: os.Getenv("NO_COLOR") != "", ReplaceAttr: escape,
+	}))
 }

@@ -78,7 +78,7 @@ type tableBuffer struct {
 
 // terminalWidth returns how many columns w has; 0 if it is no terminal.
 func terminalWidth(w io.Writer) int {
-	switch w := w.(type) {
+	switch w := unescaped(w).(type) {
 	case *tableBuffer:
 		return w.width
 	case *os.File:

@@ -128,7 +128,7 @@ func watch(c *cli.Context, every time.Duration, show func() error) error {
 
 // redraw writes a table over the one before, cut to the terminal; elsewhere below it, with an empty line between.
 func redraw(w io.Writer, table string) error {
-	f, ok := w.(*os.File)
+	f, ok := unescaped(w).(*os.File)
 	if !ok || !term.IsTerminal(int(f.Fd())) {
 		_, err := fmt.Fprintln(w, table)
 		return err
@@ -137,7 +137,8 @@ func redraw(w io.Writer, table string) error {
 	if err != nil || width < 1 {
 		width, height = 80, 24
 	}
-	_, err = io.WriteString(w, screen(table, width, height))
+	escaped, _ := escapeControls([]byte(table))
+	_, err = io.WriteString(f, screen(string(escaped), width, height))
 	return err
 }
 

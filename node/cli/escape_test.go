@@ -1,0 +1,80 @@
+package cli
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"log/slog"
+	"net"
+	"net/http"
+	"path/filepath"
+	"strings"
+	"testing"
+	"unicode/utf8"
+
+	"gatemesh/node/api"
+)
+
+// However a text is cut into writes, no control character passes, and JSON keeps its meaning.
+func FuzzEscapingWriter(f *testing.F) {
+	f.Add("Büro \x1b[1m\r\u009b\u202e\x7f\xff\t日本\n", uint8(2))
+	f.Fuzz(func(t *testing.T, text string, cut uint8) {
+		write := func(b []byte) string {
+			var out bytes.Buffer
+			w, at := &escapingWriter{w: &out}, min(int(cut), len(b))
+			_, _ = w.Write(b[:at])
+			_, _ = w.Write(b[at:])
+			return out.String()
+		}
+		out := write([]byte(text))
+		if harmless := utf8.ValidString(text) && !strings.ContainsFunc(text, controlsTerminal); harmless && out != text {
+			t.Errorf("%q became %q", text, out)
+		}
+		if !utf8.ValidString(out) || strings.ContainsAny(out, "\x1b\r\x7f\u009b\u202e") {
+			t.Errorf("%q passed", out)
+		}
+		var want, got string
+		encoded, _ := json.Marshal(text)
+		if _ = json.Unmarshal(encoded, &want); json.Unmarshal([]byte(write(encoded)), &got) != nil || got != want {
+			t.Errorf("JSON of %q became that of %q", want, got)
+		}
+	})
+}
+
+// Text that another gateway has written reaches the terminal escaped: in a report, in a table, and in an error.
+func TestCommandsEscapeControlCharacters(t *testing.T) {
+	const name = "gw\x1b[1m"
+	socket := filepath.Join(t.TempDir(), "s")
+	listener, err := net.Listen("unix", socket)
+	if err != nil {
+		t.Fatal(err)
+	}
+	server := http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		switch r.URL.Path {
+		case "/v1/evictions":
+			_ = api.WriteJSON(w, []api.Eviction{{Name: name}})
+		case "/v1/sync":
+			_ = api.WriteJSON(w, api.Sync{Peers: []api.SyncPeer{{Name: name}}})
+		default:
+			api.Refuse(w, api.Errorf(api.Unavailable, "", "%s does not answer", name))
+		}
+	})}
+	go func() { _ = server.Serve(listener) }()
+	defer server.Close()
+	for _, command := range []string{"gateway evicted", "sync status", "resync other"} {
+		var out bytes.Buffer
+		Main(append([]string{"gatemesh", "--socket", socket}, strings.Fields(command)...), &out, &out)
+		if strings.Contains(out.String(), "\x1b") || !strings.Contains(out.String(), `gw\u001b[1m`) {
+			t.Errorf("%s: %q", command, &out)
+		}
+	}
+}
+
+func TestTerminalLogEscapesValues(t *testing.T) {
+	t.Setenv("NO_COLOR", "")
+	var out bytes.Buffer
+	newTerminalLog(&out, slog.LevelInfo).Info("joined", "gateway", "gw\x1b[1m", "err", errors.New("gw\x1b[1m"))
+	if strings.Contains(out.String(), "gw\x1b") || strings.Count(out.String(), `u001b[1m`) != 2 {
+		t.Errorf("%q", &out)
+	}
+}
