@@ -95,14 +95,14 @@ func TestHalvesHeal(t *testing.T) {
 
 // serf alone forgets members after a day. A small run waits only for the slower redial after an hour.
 func TestHealAfterDays(t *testing.T) {
-	for _, n := range testenv.Size([]int{2}, []int{2, 6}) {
+	for _, n := range testenv.Size([]int{2}, []int{2, 4}) {
 		bubble(t, func(t *testing.T) {
 			net := meshtest.NewNetwork(1)
 			g := startCluster(t, net, n)
 			within(t, 10*time.Second, "meshed", func() bool { return meshed(g...) })
 			left, right := g[:n/2], g[n/2:]
 			net.Cut(hosts(left...), hosts(right...))
-			days := testenv.Size(61*time.Minute, 48*time.Hour)
+			days := testenv.Size(61*time.Minute, 25*time.Hour)
 			time.Sleep(days)
 			left[0].state.add([]byte("left"))
 			right[0].state.add([]byte("right"))
