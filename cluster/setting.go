@@ -91,6 +91,7 @@ var AdminSettings = []AdminSetting{
 	{SettingPolicy, LeastLoaded, "", "how gateways share devices: least-loaded, round-robin or weighted", oneOf(Policies...)},
 	{SettingPreferences, "", "none", "gateways and sites that tagged devices prefer; see `gatemesh policy`", parses(ParsePreferences)},
 	{SettingPool, "", "", "prefix from which new devices get addresses; the others keep theirs", checkPool},
+	{SettingTagRoles, "", "none", "who may assign a tag: TAG=ROLE, …; only administrators for other tags that rules name", parses(ParseTagRoles)},
 }
 
 // FindAdminSetting returns the description of a setting, and whether there is one.

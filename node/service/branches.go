@@ -11,7 +11,7 @@ import (
 
 // mayRouteToDevice refuses all but administrators: a network behind a device draws the traffic of others to it.
 func mayRouteToDevice(ctx context.Context) error {
-	if role := api.CallerOf(ctx).Role; role != "" && role != api.RoleAdmin { // "": the control socket
+	if role := restrictedRole(ctx); role != "" {
 		return api.Errorf(api.Forbidden, "it needs the role admin", "the role %s may not set the networks behind a device", role)
 	}
 	return nil

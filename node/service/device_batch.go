@@ -2,6 +2,7 @@ package service
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -14,7 +15,7 @@ import (
 
 // PlanDevices implements [api.DeviceBatches].
 func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.DevicePlan, err error) {
-	want, err := s.parseBatch(b)
+	want, err := s.parseBatch(ctx, b)
 	if err != nil {
 		return plan, err
 	}
@@ -54,7 +55,7 @@ func (s *Service) AddDevices(ctx context.Context, b api.DeviceBatch) error {
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	want, err := s.parseBatch(b)
+	want, err := s.parseBatch(ctx, b)
 	if err != nil {
 		return err
 	}
@@ -75,7 +76,7 @@ func (s *Service) AddDevices(ctx context.Context, b api.DeviceBatch) error {
 }
 
 // parseBatch returns the devices of a batch with their files, at least one.
-func (s *Service) parseBatch(b api.DeviceBatch) ([]cluster.DesiredDevice, error) {
+func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.DesiredDevice, error) {
 	if n := len(b.Devices); n == 0 || n > api.MaxBatch {
 		return nil, api.Errorf(api.Invalid, "", "%d devices; give 1 to %d at once", n, api.MaxBatch)
 	}
@@ -103,7 +104,13 @@ func (s *Service) parseBatch(b api.DeviceBatch) ([]cluster.DesiredDevice, error)
 		w.File.Backups = gateways.backups(w.Key, file)
 		want, seen[d.Name] = append(want, w), d.Where
 	}
-	return want, nil
+	return want, s.checkPrivileges(ctx, func(p privileges) error {
+		err := p.mayAssignDetails(details)
+		for _, w := range want {
+			err = cmp.Or(err, p.mayUse(w.Addresses))
+		}
+		return err
+	})
 }
 
 // hashGateways returns [api.DeviceBatch.Gateways].
@@ -141,11 +148,27 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) error {
 		}
 		devices = append(devices, d)
 	}
-	err := s.setDetails(ctx, devices, c)
+	err := s.mayRetag(ctx, devices, c)
+	if err == nil {
+		err = s.setDetails(ctx, devices, c)
+	}
 	if errors.Is(err, cluster.ErrNotFound) {
 		return api.Errorf(api.NotFound, "it was removed meanwhile; repeat the command without it", "%v", err)
 	}
 	return deviceError("", err)
+}
+
+// mayRetag refuses a change that gives a device a tag which the caller may not assign.
+func (s *Service) mayRetag(ctx context.Context, devices []cluster.Device, c api.DetailChange) error {
+	return s.checkPrivileges(ctx, func(p privileges) error {
+		for _, d := range devices {
+			after, err := retagged(d, c.Details, c.Tag, c.Untag)
+			if err = cmp.Or(err, p.mayAssign(d.Tags, after.Tags)); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
 }
 
 // setDetails checks the tags of all devices before it changes any.

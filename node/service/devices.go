@@ -105,6 +105,9 @@ func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.Enrolment
 	if err != nil {
 		return api.Enrolment{}, err
 	}
+	if err := s.checkPrivileges(ctx, func(p privileges) error { return p.mayAssignDetails(d.Details) }); err != nil {
+		return api.Enrolment{}, err
+	}
 	added, err := s.addDevice(ctx, key, d)
 	if err != nil {
 		return api.Enrolment{}, err
@@ -151,6 +154,9 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 	if errors.Is(err, cluster.ErrRepeated) && c.Name != nil { // it has its new name
 		d, err = s.store.FindDevice(*c.Name)
 	}
+	if err == nil {
+		err = s.mayRetag(ctx, []cluster.Device{d}, api.DetailChange{Details: c.Details})
+	}
 	if err == nil && c.Networks != nil { // first: it is the likeliest to be refused
 		err = s.setNetworks(ctx, d, c.Networks)
 	}
@@ -182,6 +188,9 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 		return api.Enrolment{}, err
 	}
 	d, err := s.findOnce(ctx, ref)
+	if err == nil {
+		err = s.checkPrivileges(ctx, func(p privileges) error { return p.mayRekey(d) })
+	}
 	var f cluster.DeviceFile
 	if err == nil {
 		f, err = s.planFile(d.Key, key, k.File, d.Networks)

@@ -91,6 +91,9 @@ func (s *Service) RemoveOwnDevice(ctx context.Context, ref string) error {
 // CreateInvitation implements [api.Invitations].
 func (s *Service) CreateInvitation(ctx context.Context, i api.NewInvitation) (api.Link, error) {
 	origin, err := s.pageOrigin(ctx)
+	if err == nil {
+		err = s.checkPrivileges(ctx, func(p privileges) error { return p.mayAssignDetails(i.Details) })
+	}
 	if err != nil {
 		return api.Link{}, err
 	}

@@ -1,0 +1,85 @@
+package node_test
+
+import (
+	"context"
+	"errors"
+	"net/netip"
+	"testing"
+
+	"gatemesh/node/api"
+)
+
+// An operator may not write rules, and so may not get a device that rules give more than others.
+func TestOperatorGainsNoRights(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "tags, addresses and keys", 1, 0, func(f *fleet) {
+		g, admin := f.gateways[0], f.t.Context()
+		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator, Origin: "https://a"})
+		tags := func(list string) map[string]string { return map[string]string{"tags": list} }
+		add := func(ctx context.Context, d api.NewDevice) (api.Enrolment, error) {
+			d.PublicKey = newPublicKey()
+			return g.AddDevice(ctx, d)
+		}
+		var printer api.Enrolment
+		for _, d := range []api.NewDevice{
+			{Name: "plain"}, {Name: "named"}, {Name: "boss", Details: tags("admins")}, {Name: "kiosk", Details: tags("kiosk")},
+			{Name: "office", Networks: []netip.Prefix{netip.MustParsePrefix("10.20.0.0/16")}}, {Name: "printer"},
+		} {
+			var err error
+			printer, err = add(admin, d)
+			f.ok(err)
+		}
+		f.changeRules(g, api.RuleChange{Add: []api.NewRule{
+			{From: "tag:admins", To: "devices"}, {From: "tag:kiosk", To: "devices"}, {From: "named", To: "devices"},
+			{From: printer.Device.Addresses[0], To: "devices"}, {From: "100.64.9.9", To: "devices"}, {From: "100.64.0.0/10", To: "gateways"},
+		}})
+		_, err := g.ChangeSettings(admin, map[string]string{"tag-roles": "kiosk=admin+operator,future=admin"})
+		f.ok(err)
+
+		addTagged := func(name, list string) error {
+			_, err := add(operator, api.NewDevice{Name: name, Details: tags(list)})
+			return err
+		}
+		batch := func(details map[string]string, addresses ...string) error {
+			b := api.DeviceBatch{Details: details, Devices: []api.BatchDevice{{Name: "many", PublicKey: newPublicKey(), Addresses: addresses}}}
+			plan, err := g.PlanDevices(admin, b)
+			f.ok(err)
+			plan.Batch.Devices[0].Addresses = append(addresses, plan.Batch.Devices[0].Addresses[len(addresses):]...)
+			return g.AddDevices(operator, plan.Batch)
+		}
+		change := func(name, list string) error {
+			_, err := g.ChangeDevice(operator, name, api.DeviceChange{Name: new(name + "2"), Details: tags(list)})
+			return err
+		}
+		invite := func(list string) error {
+			_, err := g.CreateInvitation(operator, api.NewInvitation{Device: "guest", Details: tags(list)})
+			return err
+		}
+		rekey := func(name string) error {
+			_, err := g.RekeyDevice(operator, name, api.NewKey{PublicKey: newPublicKey()})
+			return err
+		}
+		for what, err := range map[string]error{
+			"add with a tag of a rule":  addTagged("mine", "other,admins"),
+			"add with a reserved tag":   addTagged("mine", "future"),
+			"add many with the tag":     batch(tags("admins")),
+			"add with a rule's address": batch(nil, "100.64.9.9"),
+			"set the tag":               change("plain", "admins"),
+			"add the tag to many":       g.SetDetails(operator, api.DetailChange{Devices: []string{"plain"}, Tag: []string{"admins"}}),
+			"invite with the tag":       invite("admins"),
+			"rekey a tagged device":     rekey("boss"),
+			"rekey a named device":      rekey("named"),
+			"rekey by a rule's address": rekey("printer"),
+			"rekey a branch":            rekey("office"),
+		} {
+			if e, ok := errors.AsType[*api.Error](err); !ok || e.Code != api.Forbidden || e.Hint == "" {
+				f.t.Errorf("%s: %v", what, err)
+			}
+		}
+		if all, err := g.ListDevices(admin); err != nil || len(all) != 6 {
+			f.t.Errorf("after the refusals: %+v, %v", all, err)
+		}
+		f.ok(errors.Join(addTagged("mine", "kiosk,other"), batch(tags("kiosk")), invite("kiosk"), rekey("plain"), rekey("kiosk"),
+			change("plain", "kiosk"), change("boss", "admins,other"), change("boss2", "")))
+	})
+}
