@@ -30,9 +30,11 @@ type Admission struct {
 	At        time.Time // to the millisecond
 	Statement []byte    // the sponsor's signature, see SignAdmission; at most 4 KiB
 	Limit     int       // max-instances as the sponsor knew it; 0: no limit
+	// Joined is At, or when this replica first heard of the gateway if that is later: At is the sponsor's claim, and a
+	// stolen sponsor can lie. Admit ignores it.
+	Joined time.Time
 
-	selfAdmitted   bool     // the gateway wrote its own admission
-	knownEvictions []uint64 // hashes of the evictions that it knew then
+	knownEvictions []uint64 // hashes of the evictions that its writer knew
 }
 
 // wireAdmission is the value of fieldAdmission in CBOR.
@@ -43,7 +45,7 @@ type wireAdmission struct {
 	At             int64    `cbor:"4,keyasint"` // Unix milliseconds
 	Statement      []byte   `cbor:"5,keyasint,omitempty"`
 	Limit          int      `cbor:"6,keyasint,omitempty"`
-	KnownEvictions []uint64 `cbor:"7,keyasint,omitempty"` // only in a gateway's own admission
+	KnownEvictions []uint64 `cbor:"7,keyasint,omitempty"`
 }
 
 func admissionRef(n Node) ref { return refOf(kindAdmission, n[:]) }
@@ -69,15 +71,39 @@ func (s *Store) Admit(ctx context.Context, a Admission) error {
 		if _, evicted := v.evicted[n]; evicted {
 			return ErrEvicted
 		}
-		if n == s.node {
-			w.KnownEvictions = v.hashes
-		}
+		w.KnownEvictions = v.hashes
 		value, err := encoder.Marshal(w)
 		if err != nil {
 			return fmt.Errorf("encode admission: %w", err)
 		}
 		return t.put(admissionRef(n), fieldAdmission, value)
 	})
+}
+
+// noteFirstSeen records when this replica first has the admission of another gateway. It records nothing for the gateways
+// that were members before this one.
+func (t *tx) noteFirstSeen(r ref) error {
+	if r.kind() != kindAdmission || t.shownBefore[r].get(fieldAdmission) != nil || t.entities[r].get(fieldAdmission) == nil {
+		return nil
+	}
+	own := admissionRef(t.replica.node())
+	before, read := t.shownBefore[own]
+	if !read {
+		var err error
+		if before, err = readEntity(t, own); err != nil {
+			return err
+		}
+	}
+	if before.get(fieldAdmission) != nil {
+		t.setNumber(keyAt(atFirstSeen, r.id()), t.time>>16)
+	}
+	return nil
+}
+
+// joinTime returns Admission.Joined.
+func joinTime(r reader, n Node, a Admission) (time.Time, error) {
+	seen, err := readNumber(r, keyAt(atFirstSeen, n[:]))
+	return time.UnixMilli(max(a.At.UnixMilli(), int64(seen))).UTC(), err
 }
 
 // Admitted returns the admission of a gateway and whether it is valid. It returns invalid ones, too: see Suspended.
@@ -154,7 +180,7 @@ func decodeAdmission(id []byte, e *entity) (Admission, bool) {
 	return Admission{
 		Key: w.Key, Name: w.Name, Sponsor: Node(w.Sponsor),
 		At: time.UnixMilli(w.At).UTC(), Statement: w.Statement, Limit: max(w.Limit, 0),
-		selfAdmitted: n == c.stamp.replica.node(), knownEvictions: w.KnownEvictions,
+		knownEvictions: w.KnownEvictions,
 	}, true
 }
 

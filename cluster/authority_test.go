@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 )
 
 func authorityOf(t *testing.T, s *Store) SharedKey {
@@ -46,8 +47,8 @@ func TestAuthorityKey(t *testing.T) {
 	}
 
 	// Each side of a partition evicts a gateway, and the other evicted one gets that side's new key.
-	check(t, a.EvictAndRotateKeys(ctx, memberNode(2)))
-	check(t, b.EvictAndRotateKeys(ctx, memberNode(3)))
+	check(t, a.EvictAndRotateKeys(ctx, memberNode(2), time.Time{}))
+	check(t, b.EvictAndRotateKeys(ctx, memberNode(3), time.Time{}))
 	for _, side := range [][]*Store{{y, a}, {x, b}} {
 		k := agree("eviction", side...)
 		if known[k.ID] || k.By != side[1].node {

@@ -134,7 +134,7 @@ func (s *Store) releaseHeld(now time.Time) error {
 	s.releaseAt = now.Add(releaseInterval)
 	h := futureLimit(s.clock.steady.now())
 	var ripe []ref
-	err := s.db.View(func(txn *badger.Txn) error {
+	err := s.read(func(txn *badger.Txn) error {
 		return eachHeld(txn, func(r ref, e, shown *entity) {
 			if e.release(shown, h) || !e.hasFuture(h) {
 				ripe = append(ripe, r)

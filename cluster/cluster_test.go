@@ -222,7 +222,7 @@ func contents(t testing.TB, s *Store) map[string][]byte {
 				return err
 			}
 			local := [][]byte{metaCeiling, metaDisk, metaRestored, metaAudit, metaAdmissionsVersion}
-			if k[0] == atHead || k[0] == atHeld || slices.ContainsFunc(local, func(m []byte) bool { return bytes.Equal(k, m) }) {
+			if k[0] == atHead || k[0] == atHeld || k[0] == atFirstSeen || slices.ContainsFunc(local, func(m []byte) bool { return bytes.Equal(k, m) }) {
 				continue
 			}
 			if string(k) == string(metaDevices) && bytes.Equal(v, number(0)) {

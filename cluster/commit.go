@@ -18,11 +18,12 @@ const (
 
 // request is one transaction for the committer.
 type request struct {
-	run    func(*tx) error // may run more than once; nil: only raise the clock's ceiling
-	failed func()          // called by the committer when run's writes are lost; may be nil
-	local  bool            // to be pushed to other gateways
-	actor  *Actor          // logged as the author; nil: not logged
-	done   chan error      // buffered 1
+	run      func(*tx) error // may run more than once; nil: only raise the clock's ceiling
+	failed   func()          // called by the committer when run's writes are lost; may be nil
+	local    bool            // to be pushed to other gateways
+	received bool            // merges what another gateway sent, so it may be kept in memory, see unsavedWrites
+	actor    *Actor          // logged as the author; nil: not logged
+	done     chan error      // buffered 1
 }
 
 // abandon reports that the writes of the last run are lost.
@@ -158,23 +159,21 @@ func (s *Store) flush(o overlay) error {
 // send hands an overlay to Badger, which reports on done whether it is durable. It does not wait for the disk.
 func (s *Store) send(o overlay, done chan<- error) error {
 	txn := s.db.NewTransaction(true)
+	if err := o.copyTo(txn); err != nil {
+		txn.Discard()
+		return err
+	}
+	txn.CommitWith(func(err error) { done <- err })
+	return nil
+}
+
+// noteIrregular sets Store.irregular if writes that are about to be committed call for it.
+func (s *Store) noteIrregular(o overlay) {
 	for k, v := range o {
 		if v != nil && (k[0] == atHeld || k[0] == atAddressConflict) {
 			s.irregular.Store(true)
 		}
-		var err error
-		if v == nil {
-			err = txn.Delete([]byte(k))
-		} else {
-			err = txn.Set([]byte(k), v)
-		}
-		if err != nil {
-			txn.Discard()
-			return err
-		}
 	}
-	txn.CommitWith(func(err error) { done <- err })
-	return nil
 }
 
 // publish makes a commit visible to readers, then notifies the mesh, the subscribers and at last the writers.
@@ -235,7 +234,7 @@ func (s *Store) updateAlways(ctx context.Context, run func(*tx) error) error {
 }
 
 func (s *Store) submit(ctx context.Context, r *request) error {
-	if err := s.volume.Refusal(); err != nil {
+	if err := s.volume.Refusal(); err != nil && !r.received {
 		return err
 	}
 	select {

@@ -177,7 +177,7 @@ func (s *Store) trimConflicts() error {
 		return nil
 	}
 	var old []placedCell
-	err := s.db.View(func(txn *badger.Txn) error {
+	err := s.read(func(txn *badger.Txn) error {
 		return eachOf(txn, kindConflict, func(id []byte, e *entity) error {
 			if e.alive() {
 				l, _ := decodeConflict(e)

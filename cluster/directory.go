@@ -28,8 +28,8 @@ func isDirectory(setting string) bool {
 type Directory struct {
 	Summary  string // one line without secrets, for the audit log
 	Settings []byte // in the caller's encoding; nil: there is no such directory
-	// Suspended says that an evicted or invalid gateway has written the setting, see evictionEffects.ignored. The other
-	// fields are empty then.
+	// Suspended says that an evicted or invalid gateway has written the setting, or that it was written while
+	// an evicted gateway was in the wrong hands. The other fields are empty then.
 	Suspended bool
 }
 
@@ -45,12 +45,21 @@ func (s *Store) Directory(setting string) (d Directory, err error) {
 		if err != nil {
 			return err
 		}
-		if d.Suspended, err = v.ignored(snapshot{txn}, e.get(fieldValue)); err == nil && !d.Suspended {
+		if d.Suspended, err = v.suspendsDirectory(snapshot{txn}, setting, e.get(fieldValue)); err == nil && !d.Suspended {
 			d = decodeDirectory(e.value(fieldValue))
 		}
 		return err
 	})
 	return d, err
+}
+
+// suspendsDirectory returns Directory.Suspended. A thief who has named a directory of their own could log in again after
+// the eviction. c may be nil.
+func (v *evictionEffects) suspendsDirectory(s source, setting string, c *cell) (bool, error) {
+	if (setting == SettingLDAP || setting == SettingOIDC) && v.inStolenPeriod(c) && len(c.value) > 0 {
+		return true, nil
+	}
+	return v.ignored(s, c)
 }
 
 // AlertSettings returns the settings with the AlertPrefix that were ever written, by name.
@@ -87,7 +96,7 @@ func (s *Store) SetDirectories(ctx context.Context, bySetting map[string]Directo
 			if err != nil {
 				return err
 			}
-			ignored, err := v.ignored(t, e.get(fieldValue))
+			ignored, err := v.suspendsDirectory(t, setting, e.get(fieldValue))
 			if err == nil && (ignored || !t.isUnchanged(r, fieldValue, value)) {
 				err = t.put(r, fieldValue, value)
 			}

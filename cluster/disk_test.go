@@ -33,7 +33,7 @@ func TestReadOnly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := newFakeDisk(150 << 20)
 		dir := t.TempDir()
-		s, stop := start(t, Config{Dir: dir, Node: testNode(0), disk: d.measure})
+		s, stop := start(t, Config{Dir: dir, Node: testNode(0), Disk: d.measure})
 		defer stop()
 		ctx := context.Background()
 		set := func(name string) error { return s.SetSettings(ctx, map[string][]byte{name: {1}}) }
@@ -49,8 +49,8 @@ func TestReadOnly(t *testing.T) {
 		if err := set("again"); !errors.Is(err, ErrReadOnly) || !s.Room().ReadOnly {
 			t.Fatalf("write on a full disk: %v, %+v", err, s.Room())
 		}
-		if _, err := s.Merge(delta[0]); !errors.Is(err, ErrReadOnly) {
-			t.Errorf("merge on a full disk: %v", err)
+		if err := s.restorePart(delta[0]); !errors.Is(err, ErrReadOnly) {
+			t.Errorf("restore on a full disk: %v", err)
 		}
 		first, second := s.Stamp(), s.Stamp()
 		if first >= second {
@@ -91,7 +91,7 @@ func replicaWith(t *testing.T, i int) *Store {
 // The disk fills up during a burst of writes: the acknowledged ones are stored, the others are not.
 func TestFillUnderLoad(t *testing.T) {
 	d := newFakeDisk(150 << 20)
-	s := open(t, Config{Dir: t.TempDir(), Node: testNode(0), disk: d.measure})
+	s := open(t, Config{Dir: t.TempDir(), Node: testNode(0), Disk: d.measure})
 	results := make(chan error, 400)
 	for i := range 400 {
 		go func() {
@@ -118,7 +118,7 @@ func TestFillUnderLoad(t *testing.T) {
 func TestBallast(t *testing.T) {
 	dir := t.TempDir()
 	d := newFakeDisk(150 << 20)
-	cfg := Config{Dir: dir, Node: testNode(0), disk: d.measure}
+	cfg := Config{Dir: dir, Node: testNode(0), Disk: d.measure}
 	s, stop := start(t, cfg)
 	check(t, s.SetSettings(context.Background(), map[string][]byte{"a": {1}}))
 	path := filepath.Join(dir, disk.BallastFile)
@@ -137,7 +137,7 @@ func TestBallast(t *testing.T) {
 	stop()
 
 	d.free.Store(0)
-	cfg.disk = func(dir string) (uint64, uint64, error) {
+	cfg.Disk = func(dir string) (uint64, uint64, error) {
 		gone := want - uint64(size())
 		return gone, 200 << 20, nil
 	}
@@ -154,7 +154,7 @@ func TestBallast(t *testing.T) {
 	stop()
 
 	check(t, os.Remove(path))
-	cfg.disk = newFakeDisk(100).measure
+	cfg.Disk = newFakeDisk(100).measure
 	var full *ReadOnlyError
 	if _, err := Open(cfg); !errors.As(err, &full) {
 		t.Errorf("opened without any room: %v", err)

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"io"
 	"maps"
 	"slices"
 	"strings"
@@ -23,31 +24,34 @@ import (
 
 // Eviction ends a gateway's membership for good.
 type Eviction struct {
-	Node         Node
-	Name         string // at the time of its admission
-	By           Node
-	At           time.Time // to the millisecond
-	at           stamp
-	knownWrites  vector
-	selfAdmitted map[Node]bool // gateways known to have admitted themselves; nil: unknown
-	// Hashes of the cells that hold the eviction.
-	hashes []uint64
+	Node Node
+	Name string // at the time of its admission
+	By   Node
+	At   time.Time // to the millisecond
+	// Since is when the gateway may have fallen into the wrong hands, as the administrator has named it; zero: not named.
+	Since       time.Time
+	at          stamp
+	knownWrites vector
+	trusted     map[Node]bool // see wireEviction.Trusted; nil: unknown
+	hash        uint64        // of the cell that holds the eviction
 }
 
 // wireEviction is the value of an eviction in CBOR.
 type wireEviction struct {
-	At           int64      `cbor:"1,keyasint"` // Unix milliseconds
-	KnownWrites  wireDigest `cbor:"2,keyasint"` // vector of the evicted gateway's writes
-	SelfAdmitted [][]byte   `cbor:"3,keyasint"` // gateways that had admitted themselves
+	At          int64      `cbor:"1,keyasint"` // Unix milliseconds
+	KnownWrites wireDigest `cbor:"2,keyasint"` // vector of the evicted gateway's writes
+	// Trusted has the gateways that stay members: those that its writer knew, except for those that joined since Since.
+	// Any other gateway may have joined with the stolen key, and needs an admission by a member that knows the eviction.
+	Trusted [][]byte `cbor:"3,keyasint"`
+	Since   int64    `cbor:"4,keyasint,omitempty"` // Unix milliseconds
+	Salt    []byte   `cbor:"5,keyasint,omitempty"` // random, so that nobody can guess the hash of the cell
 }
 
 // decodeEviction reads an eviction from a cell; ok is false if the cell is none. If the value is malformed, none of
 // the evicted gateway's writes count as known.
 func decodeEviction(n Node, c *cell) (v Eviction, ok bool) {
 	by, isEviction := strings.CutPrefix(c.field, fieldEvicted)
-	v = Eviction{
-		Node: n, By: c.stamp.replica.node(), At: c.stamp.wallTime(), at: c.stamp, hashes: []uint64{c.hash(admissionRef(n))},
-	}
+	v = Eviction{Node: n, By: c.stamp.replica.node(), At: c.stamp.wallTime(), at: c.stamp, hash: c.hash(admissionRef(n))}
 	if !isEviction || by != v.By.String() || v.By == n {
 		return v, false
 	}
@@ -56,15 +60,18 @@ func decodeEviction(n Node, c *cell) (v Eviction, ok bool) {
 		return v, true
 	}
 	v.At = time.UnixMilli(w.At).UTC()
+	if w.Since != 0 {
+		v.Since = time.UnixMilli(w.Since).UTC()
+	}
 	if known, err := w.KnownWrites.vector(); err == nil {
 		v.knownWrites = known
 	}
-	if w.SelfAdmitted != nil {
-		v.selfAdmitted = map[Node]bool{}
+	if w.Trusted != nil {
+		v.trusted = map[Node]bool{}
 	}
-	for _, b := range w.SelfAdmitted {
+	for _, b := range w.Trusted {
 		if len(b) == len(Node{}) {
-			v.selfAdmitted[Node(b)] = true
+			v.trusted[Node(b)] = true
 		}
 	}
 	return v, true
@@ -99,7 +106,7 @@ func (v *Eviction) unseenAtEviction(c *cell) bool { return c.seq > v.knownWrites
 // that wraps ErrNotFound.
 func (s *Store) Evict(ctx context.Context, n Node) error {
 	return s.update(ctx, func(t *tx) error {
-		_, err := s.evict(t, n)
+		_, err := s.evict(t, n, time.Time{})
 		return err
 	})
 }
@@ -107,11 +114,14 @@ func (s *Store) Evict(ctx context.Context, n Node) error {
 // EvictAndRotateKeys is Evict with a new key of each kind in the same transaction. The old cluster keys are invalid
 // at once, the old gossip keys when all present members have the new one. Old WireGuard keys stay until retired.
 //
+// Unless since is zero, the other gateways that joined at or after that time are suspended, and so get no new key until a
+// member admits them again.
+//
 // The secrets of invalid keys are overwritten afterwards, since they may be too many for one transaction.
-func (s *Store) EvictAndRotateKeys(ctx context.Context, n Node) error {
+func (s *Store) EvictAndRotateKeys(ctx context.Context, n Node, since time.Time) error {
 	var ended []SharedKey
 	err := s.update(ctx, func(t *tx) error {
-		done, err := s.evict(t, n)
+		done, err := s.evict(t, n, since)
 		if err != nil || !done {
 			return err
 		}
@@ -135,7 +145,7 @@ func (s *Store) EvictAndRotateKeys(ctx context.Context, n Node) error {
 }
 
 // evict returns false if the gateway was evicted before.
-func (s *Store) evict(t *tx, n Node) (done bool, err error) {
+func (s *Store) evict(t *tx, n Node, since time.Time) (done bool, err error) {
 	v, err := readEvictionEffects(t)
 	if err != nil {
 		return false, err
@@ -154,14 +164,19 @@ func (s *Store) evict(t *tx, n Node) (done bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	w := wireEviction{At: s.clock.now().UnixMilli(), KnownWrites: known.wire(0), SelfAdmitted: [][]byte{}}
-	for _, other := range admissionNodes(t) { // also those that have left: the admissions that they wrote depend on theirs
+	w := wireEviction{At: s.clock.now().UnixMilli(), KnownWrites: known.wire(0), Trusted: [][]byte{}, Salt: make([]byte, 16)}
+	_, _ = io.ReadFull(s.random, w.Salt) // never fails, crypto/rand
+	if !since.IsZero() {
+		w.Since = max(since.UnixMilli(), 1)
+	}
+	for _, other := range admissionNodes(t) { // also those that have left: what they wrote stays valid
 		a, valid, err := v.admissionOf(t, other)
 		if err != nil {
 			return false, err
 		}
-		if _, evicted := v.evicted[other]; valid && a.selfAdmitted && !evicted && other != n {
-			w.SelfAdmitted = append(w.SelfAdmitted, other[:])
+		late := !since.IsZero() && !a.Joined.Before(since) && other != s.node
+		if _, evicted := v.evicted[other]; valid && !late && !evicted && other != n {
+			w.Trusted = append(w.Trusted, other[:])
 		}
 	}
 	value, err := encoder.Marshal(w)
@@ -217,8 +232,8 @@ func (s *Store) Evictions() ([]Eviction, error) {
 	return all, err
 }
 
-// Suspended returns gateways that are not members until another member admits them, sorted by node. Their admission
-// was written by an evicted gateway after it was last seen, by a suspended one, or by themselves.
+// Suspended returns gateways that are not members until another member admits them, sorted by node: an eviction does not
+// list them as trusted, and their admission does not know that eviction.
 func (s *Store) Suspended() (all []Admission, err error) {
 	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
 		return v.each(snapshot{txn}, func(a Admission, valid bool) {

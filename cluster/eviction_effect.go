@@ -14,6 +14,8 @@ import (
 type evictionEffects struct {
 	// If several gateways evicted the same one, only writes that none of them knew are unseen.
 	evicted map[Node]Eviction
+	// Every eviction that counts, also several of one gateway.
+	counted []Eviction
 	// Hashes of all evictions, even ignored ones, sorted. Only a gateway that received an eviction can know its hash.
 	hashes []uint64
 	// When gateways were removed that were not evicted.
@@ -84,7 +86,7 @@ func readEvictionEffects(s source) (evictionEffects, error) {
 				x.Name = a.Name
 			}
 			all = append(all, written{x, &e.cells[i]})
-			hashes = append(hashes, x.hashes...)
+			hashes = append(hashes, x.hash)
 		}
 		return nil
 	})
@@ -100,6 +102,7 @@ func readEvictionEffects(s source) (evictionEffects, error) {
 		if ignored {
 			continue
 		}
+		v.counted = append(v.counted, x.Eviction)
 		first, again := v.evicted[x.Node]
 		if !again {
 			v.evicted[x.Node] = x.Eviction
@@ -115,19 +118,14 @@ func readEvictionEffects(s source) (evictionEffects, error) {
 
 // with adds what another gateway that evicted the same one knew.
 func (v Eviction) with(o *Eviction) Eviction {
-	known, admitted := maps.Clone(o.knownWrites), maps.Clone(o.selfAdmitted)
+	known := maps.Clone(o.knownWrites)
 	for a, seq := range v.knownWrites {
 		if known == nil {
 			known = vector{}
 		}
 		known[a] = max(known[a], seq)
 	}
-	if v.selfAdmitted == nil || admitted == nil {
-		admitted = nil
-	} else {
-		maps.Copy(admitted, v.selfAdmitted)
-	}
-	v.knownWrites, v.selfAdmitted, v.hashes = known, admitted, slices.Concat(v.hashes, o.hashes)
+	v.knownWrites = known
 	return v
 }
 
@@ -190,9 +188,9 @@ func (v *evictionEffects) memberAdmission(s source, n Node) (Admission, bool, er
 // admissionOf returns the admission of a gateway, even if the gateway has left or was evicted, and whether it is
 // valid.
 //
-// An admission is valid if its writer is a valid member. It is also valid if the writer was evicted later and the
-// evicting gateway already had this admission, or if the gateway admitted itself and those who evict knew that, or it
-// knew of an eviction by each of them. Gateways that only admitted each other are not members.
+// Each eviction must either list the gateway as trusted, or have been known to the writer of the admission. If no eviction
+// lists the gateway, that writer must be the gateway itself, a valid member, or a gateway that was evicted by one that
+// already had this admission. Gateways that only admitted each other are not members.
 func (v *evictionEffects) admissionOf(s source, n Node) (Admission, bool, error) {
 	var first Admission
 	for seen := map[Node]bool{}; !seen[n]; {
@@ -207,33 +205,46 @@ func (v *evictionEffects) admissionOf(s source, n Node) (Admission, bool, error)
 				return Admission{}, false, nil
 			}
 			first = a
+			if first.Joined, err = joinTime(s, n, a); err != nil || len(v.counted) == 0 {
+				return first, err == nil, err
+			}
 		}
 		if !ok { // the sponsor has no admission
 			break
 		}
 		c := e.get(fieldAdmission)
 		by := c.stamp.replica.node()
+		if listed, passes := v.screen(n, a.knownEvictions); listed || !passes || by == n {
+			return first, passes, nil
+		}
 		if _, evicted := v.evicted[by]; evicted {
 			return first, !v.unseenAtEviction(c), nil
 		}
-		if by == n {
-			return first, v.selfAdmissionKnown(n, a.knownEvictions), nil
-		}
 		n = by
 	}
-	return first, len(v.evicted) == 0, nil
+	return first, false, nil
 }
 
-// selfAdmissionKnown reports whether for every eviction its writer knew that n had admitted itself, or n knew the
-// eviction.
-func (v *evictionEffects) selfAdmissionKnown(n Node, knew []uint64) bool {
-	for _, x := range v.evicted {
-		knows := slices.ContainsFunc(x.hashes, func(p uint64) bool { return slices.Contains(knew, p) })
-		if x.selfAdmitted != nil && !x.selfAdmitted[n] && !knows {
-			return false
+// screen reports whether any eviction lists a gateway as trusted, and whether each one either does or is among the known
+// ones. An eviction that cannot be read suspends nobody.
+func (v *evictionEffects) screen(n Node, known []uint64) (listed, passes bool) {
+	for _, x := range v.counted {
+		if x.trusted != nil && !x.trusted[n] && !slices.Contains(known, x.hash) {
+			return false, false
 		}
+		listed = listed || x.trusted[n]
 	}
-	return true
+	return listed, true
+}
+
+// inStolenPeriod reports whether a cell may be the work of somebody who had an evicted gateway's secrets, by the time that
+// the administrator has named: the evicted gateway wrote it, or another one did between that time and the eviction. c may
+// be nil.
+func (v *evictionEffects) inStolenPeriod(c *cell) bool {
+	return c != nil && slices.ContainsFunc(v.counted, func(x Eviction) bool {
+		during := !c.stamp.wallTime().Before(x.Since) && c.stamp.compare(x.at) < 0
+		return !x.Since.IsZero() && (during || c.stamp.replica.node() == x.Node)
+	})
 }
 
 // each calls fn for every gateway that has not departed, by node.

@@ -65,7 +65,7 @@ func TestKeysOfTheEvicted(t *testing.T) {
 	converge(t, b, e)
 	both("unknowing", b) // newer than those that a creates
 	both("unknowing again", b)
-	check(t, a.EvictAndRotateKeys(ctx, memberNode(2)))
+	check(t, a.EvictAndRotateKeys(ctx, memberNode(2), time.Time{}))
 	converge(t, a, b, c.all[3])
 	join := holding(t, JoinKey, a, b, c.all[3])
 	gossip := holding(t, GossipKey, a, b, c.all[3])
@@ -100,8 +100,8 @@ func TestTwoEvictionsApart(t *testing.T) {
 	c.keyed()
 	ctx := context.Background()
 	a, b := c.all[0], c.all[1]
-	check(t, a.EvictAndRotateKeys(ctx, memberNode(2)))
-	check(t, b.EvictAndRotateKeys(ctx, memberNode(3)))
+	check(t, a.EvictAndRotateKeys(ctx, memberNode(2), time.Time{}))
+	check(t, b.EvictAndRotateKeys(ctx, memberNode(3), time.Time{}))
 	old := slices.Concat(ring(t, a).Keys, ring(t, b).Keys)
 	converge(t, a, b)
 	for _, kind := range KeyKinds {
@@ -158,7 +158,7 @@ func TestGenerations(t *testing.T) {
 	if _, err := a.RotateKey(ctx, JoinKey, false); !errors.As(err, &limit) {
 		t.Errorf("beyond the last generation: %v", err)
 	}
-	check(t, a.EvictAndRotateKeys(ctx, memberNode(2)))
+	check(t, a.EvictAndRotateKeys(ctx, memberNode(2), time.Time{}))
 	if keys := ring(t, a).Of(JoinKey); len(keys) != 1 || keys[0].By != memberNode(0) {
 		t.Errorf("after the eviction: %v", keys)
 	}
@@ -376,7 +376,7 @@ func TestAdmittedByItself(t *testing.T) {
 	}
 	check(t, b.Admit(ctx, memberAdmission(7)))
 	converge(t, all...)
-	admittedAt(t, map[int]bool{7: true, 8: true, 9: false}, all...)
+	admittedAt(t, map[int]bool{7: true, 8: false, 9: false}, all...) // each needs its own admission
 }
 
 // A password, role or user that an evicted gateway wrote without the others' knowledge is ignored until a member sets
@@ -451,7 +451,7 @@ func TestEffectsOfTheStateRead(t *testing.T) {
 	go func() {
 		done <- s.update(t.Context(), func(t *tx) error {
 			evicting = true // in the committer
-			_, err := s.evict(t, memberNode(1))
+			_, err := s.evict(t, memberNode(1), time.Time{})
 			return err
 		})
 	}()
@@ -500,4 +500,63 @@ func TestEvictAfterFounderLeft(t *testing.T) {
 	converge(t, c.all...)
 	check(t, c.all[1].Evict(t.Context(), memberNode(3)))
 	admittedAt(t, map[int]bool{0: false, 1: true, 2: true, 3: false}, c.all[1])
+}
+
+// Gateways that joined since the time that an eviction names are suspended until a member admits them again, also one
+// whose admission the stolen gateway has backdated. The evicting gateway stays a member.
+func TestEvictionSince(t *testing.T) {
+	c := newCrew(t, 3)
+	a, b, stolen := c.all[0], c.all[1], c.all[2]
+	ctx := t.Context()
+	admit := func(at *Store, i int, claimed time.Time) {
+		admission := memberAdmission(i)
+		admission.At = claimed
+		check(t, at.Admit(ctx, admission))
+	}
+	c.clock.move(time.Hour)
+	admit(stolen, 3, c.clock.now())
+	check(t, a.SetDirectories(ctx, map[string]Directory{SettingLDAP: {Settings: []byte("ours")}}))
+	converge(t, c.all...)
+	c.clock.move(time.Hour)
+	since := c.clock.now()
+	c.clock.move(time.Hour)
+	admit(b, 4, c.clock.now())
+	admit(stolen, 5, wallStart)
+	check(t, b.SetDirectories(ctx, map[string]Directory{SettingOIDC: {Settings: []byte("the thief's")}}))
+	converge(t, c.all...)
+	evicting := open(t, Config{Node: memberNode(6), Now: c.clock.now})
+	admit(a, 6, c.clock.now())
+	converge(t, a, evicting)
+
+	check(t, a.EvictAndRotateKeys(ctx, memberNode(2), since))
+	converge(t, a, b)
+	admittedAt(t, map[int]bool{0: true, 1: true, 2: false, 3: true, 4: false, 5: false, 6: false}, a, b)
+	for setting, want := range map[string]bool{SettingLDAP: false, SettingOIDC: true} {
+		if d, err := b.Directory(setting); err != nil || d.Suspended != want {
+			t.Errorf("%s: %+v, %v", setting, d, err)
+		}
+	}
+	admit(b, 4, c.clock.now())
+	check(t, b.SetDirectories(ctx, map[string]Directory{SettingOIDC: {Settings: []byte("the thief's")}}))
+	converge(t, a, b)
+	admittedAt(t, map[int]bool{4: true, 5: false}, a, b)
+	if d, err := a.Directory(SettingOIDC); err != nil || d.Suspended {
+		t.Errorf("set again: %+v, %v", d, err)
+	}
+
+	check(t, evicting.EvictAndRotateKeys(ctx, memberNode(2), since))
+	admittedAt(t, map[int]bool{0: true, 4: false, 6: true}, evicting)
+}
+
+// A member that has not heard of an eviction accepts the stolen key. The gateway that joins there is suspended.
+func TestJoinAtAnUnawareMember(t *testing.T) {
+	c := newCrew(t, 3)
+	a, b := c.all[0], c.all[1]
+	check(t, a.Evict(t.Context(), memberNode(2)))
+	check(t, b.Admit(t.Context(), memberAdmission(3)))
+	converge(t, a, b)
+	admittedAt(t, map[int]bool{1: true, 3: false}, a, b)
+	check(t, b.Admit(t.Context(), memberAdmission(4)))
+	converge(t, a, b)
+	admittedAt(t, map[int]bool{3: false, 4: true}, a, b)
 }

@@ -100,8 +100,8 @@ func TestEvictAndRotateKeys(t *testing.T) {
 	check(t, e.Admit(ctx, memberAdmission(9))) // only b knows of it before the eviction
 	put(t, e, "beyond", 11)
 	converge(t, b, e)
-	check(t, a.EvictAndRotateKeys(ctx, memberNode(2)))
-	check(t, a.EvictAndRotateKeys(ctx, memberNode(2)))
+	check(t, a.EvictAndRotateKeys(ctx, memberNode(2), time.Time{}))
+	check(t, a.EvictAndRotateKeys(ctx, memberNode(2), time.Time{}))
 	converge(t, a, b, c.all[3])
 	for i, s := range []*Store{a, b, c.all[3]} {
 		for n, want := range map[int]bool{0: true, 1: true, 2: false, 3: true, 8: true, 9: false} {
@@ -161,7 +161,7 @@ func put(t *testing.T, s *Store, name string, i int) {
 func FuzzKeyring(f *testing.F) {
 	k, _ := encoder.Marshal(wireKey{Kind: "gossip", Secret: make([]byte, 32), Generation: 1, By: make([]byte, 16)})
 	h, _ := encoder.Marshal([]wireKeyStatus{{"gossip", [][]byte{make([]byte, 16)}, make([]byte, 16)}})
-	v, _ := encoder.Marshal(wireEviction{At: 1, KnownWrites: vector{replicaID{1}: 2}.wire(0), SelfAdmitted: [][]byte{make([]byte, 16)}})
+	v, _ := encoder.Marshal(wireEviction{At: 1, KnownWrites: vector{replicaID{1}: 2}.wire(0), Trusted: [][]byte{make([]byte, 16)}})
 	f.Add(k)
 	f.Add(h)
 	f.Add(v)
@@ -247,7 +247,7 @@ func TestEvictWithManyKeys(t *testing.T) {
 		}))
 	}
 	converge(t, c.all...)
-	check(t, a.EvictAndRotateKeys(t.Context(), memberNode(2)))
+	check(t, a.EvictAndRotateKeys(t.Context(), memberNode(2), time.Time{}))
 	r := ring(t, a)
 	if join := r.Of(JoinKey); len(join) != 1 || join[0].By != memberNode(0) || len(r.Undeleted) != 0 {
 		t.Errorf("%d keys, %d spent", len(join), len(r.Undeleted))

@@ -107,7 +107,7 @@ func (t *tx) reindexTombstone(r ref) error {
 
 // eachTombstone calls fn for each committed tombstone until it returns false.
 func (s *Store) eachTombstone(fn func(tombstone) bool) error {
-	return s.db.View(func(txn *badger.Txn) error {
+	return s.read(func(txn *badger.Txn) error {
 		it := txn.NewIterator(keysOnly([]byte{atTombstone}))
 		defer it.Close()
 		for it.Rewind(); it.Valid(); it.Next() {
@@ -175,7 +175,7 @@ func (s *Store) purgeTombstones() error {
 // replica lacks writes that a member had when it acknowledged, since these may admit another member. It does not wait
 // for writes of departed members.
 func (s *Store) purgeable() (cut vector, err error) {
-	err = s.db.View(func(txn *badger.Txn) error {
+	err = s.read(func(txn *badger.Txn) error {
 		t := newTx(snapshot{txn}, nil, *s.replica.Load())
 		all, err := s.members(t)
 		if err != nil {

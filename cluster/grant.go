@@ -64,8 +64,8 @@ type Grant struct {
 	Created, Expires time.Time         // to the millisecond
 	GrantState
 
-	// Void says that an evicted gateway has written it, or that it is a login from before an eviction: that gateway may
-	// have seen the secret in a request.
+	// Void says that an evicted gateway has written it, or that it is from before an eviction: that gateway may have seen
+	// the secret in a request, or have had another gateway make the grant.
 	Void bool
 }
 
@@ -240,7 +240,7 @@ func (v *evictionEffects) grantOf(s source, kind GrantKind, id GrantID, w *wireT
 	g := Grant{
 		Kind: kind, ID: id, Name: string(e.value(fieldName)), Method: w.Method, Person: string(w.Person), From: w.From,
 		Details: w.Details, Created: time.UnixMilli(w.Created).UTC(), Expires: time.UnixMilli(w.Expires).UTC(),
-		GrantState: grantStateOf(e), Void: kind == GrantLogin && !bytes.Equal(w.Evictions, v.hash()),
+		GrantState: grantStateOf(e), Void: !bytes.Equal(w.Evictions, v.hash()),
 	}
 	for i := range e.cells {
 		_, evicted := v.evicted[e.cells[i].stamp.replica.node()]

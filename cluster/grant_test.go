@@ -33,25 +33,28 @@ func validGrants(t *testing.T, s *Store) string {
 	return strings.Join(valid, " ")
 }
 
-// An eviction ends all logins and whatever the evicted gateway has made or changed, also when that arrives later.
+// An eviction ends all earlier grants and whatever the evicted gateway has made or changed, also when that arrives later.
 func TestGrantsOfTheEvicted(t *testing.T) {
 	c := newCrew(t, 3)
 	a, b, e := c.all[0], c.all[1], c.all[2]
 	addGrant(t, a, GrantLogin, "old-login")
 	addGrant(t, a, GrantAPIToken, "token")
+	addGrant(t, a, GrantInvitation, "invitation")
 	raised := addGrant(t, a, GrantAPIToken, "raised")
 	addGrant(t, e, GrantAPIToken, "its-token")
 	check(t, a.AddUser(t.Context(), "anna", RoleAdmin, "v"))
 	converge(t, c.all...)
 	check(t, a.Evict(t.Context(), memberNode(2)))
 	addGrant(t, a, GrantLogin, "new-login")
+	addGrant(t, a, GrantAPIToken, "new-token")
+	addGrant(t, b, GrantAPIToken, "token-of-an-unaware-member")
 	addGrant(t, e, GrantInvitation, "its-invitation")
 	check(t, e.ChangeGrant(t.Context(), GrantAPIToken, raised, func(s *GrantState) error { s.Role = "more"; return nil }))
 	secret := "its secret"
 	check(t, e.ChangeUser(t.Context(), "anna", UserChange{TOTP: &secret}))
 	converge(t, b, e)
 	converge(t, a, b)
-	if got := validGrants(t, b); got != "new-login token" {
+	if got := validGrants(t, b); got != "new-login new-token" {
 		t.Error(got)
 	}
 	if u, err := a.User("anna"); err != nil || !u.Suspended {

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"runtime"
@@ -89,14 +90,19 @@ func (p *pipeline) gather() {
 // apply runs a request in memory, or defers it if the group is full.
 func (p *pipeline) apply(r *request) {
 	s, g := p.store, p.next
-	if p.base == nil {
-		p.base = s.db.NewTransaction(false)
+	err := p.openBase()
+	if full := s.volume.Refusal(); full != nil && r.run != nil && !r.received && !p.internal {
+		err = full // now, so that the rest of the group can be kept in memory
+	}
+	if err != nil {
+		g.done, g.failed = append(g.done, r), append(g.failed, err)
+		return
 	}
 	t := p.tx
 	defer t.reset()
 	t.read, t.group, t.replica = p.reader(), g.writes, *s.replica.Load()
 	t.mayWrite, t.branches = s.mayWrite, s.branches.table.Load()
-	err := s.perform(r, t)
+	err = s.perform(r, t)
 	size := t.mine.bytes()
 	if err == nil && (len(t.mine) > maxEntries || size > maxBytes) {
 		err = fmt.Errorf("transaction of %d entries and %d bytes: %w", len(t.mine), size, ErrTooLarge)
@@ -128,32 +134,46 @@ func (p *pipeline) reader() source {
 	return layered{p.committing.writes, snapshot{p.base}}
 }
 
-// commit starts to commit the next group, unless it is empty or another commit is under way. It refuses the group if
-// the disk is full.
+// commit starts to commit the next group, unless it is empty or another commit is under way. If the disk is full it keeps
+// the group in memory or refuses it.
 func (p *pipeline) commit() error {
-	g := p.next
-	if p.committing != nil || len(g.done) == 0 {
+	s, g := p.store, p.next
+	if p.committing != nil {
 		return nil
 	}
-	if err := p.store.volume.Check(); err != nil && !p.internal {
-		p.refuse(g, err)
+	var full error
+	if len(g.done) == 0 {
+		full = s.volume.Refusal()
+	} else if full = s.volume.Check(); p.internal {
+		full = nil
+	}
+	var err error
+	if full == nil {
+		err = s.saveUnsaved()
+		s.unsaved.setOutdated(false)
+	}
+	if len(g.done) == 0 {
+		return err
+	}
+	err = cmp.Or(err, p.openBase()) // opened later, it would wait for this group
+	if ceiling, raised := s.clock.ceilingFor(); raised {
+		g.writes[string(metaCeiling)], g.ceiling = number(ceiling), ceiling
+	}
+	s.noteIrregular(g.writes)
+	if err == nil && full != nil && !s.unsaved.add(g) {
+		p.refuse(g, full)
 		p.next = newGroup()
 		p.closeBase()
 		p.retry()
 		return p.commit()
 	}
-	if p.base == nil { // opened later, it would wait for this group
-		p.base = p.store.db.NewTransaction(false)
-	}
 	p.committing, p.next, p.last = g, g.successor(), len(g.done)
-	ceiling, raised := p.store.clock.ceilingFor()
-	if raised {
-		g.writes[string(metaCeiling)] = number(ceiling)
-		g.ceiling = ceiling
-	}
-	if len(g.writes) == 0 {
+	if err == nil && (full != nil || len(g.writes) == 0) {
 		p.committed <- nil
-	} else if err := p.send(g.writes, p.committed); err != nil {
+	} else if err == nil {
+		err = p.send(g.writes, p.committed)
+	}
+	if err != nil {
 		return p.finish(err)
 	}
 	p.retry()
@@ -212,6 +232,14 @@ func (p *pipeline) drain() error {
 			return err
 		}
 	}
+}
+
+// openBase opens the state that is read, unless it is open.
+func (p *pipeline) openBase() (err error) {
+	if p.base == nil {
+		p.base, err = p.store.begin()
+	}
+	return err
 }
 
 // closeBase releases the state that is read. The next one is newer.

@@ -45,7 +45,7 @@ type dot struct {
 // dotsOf returns up to limit cells of a replica.
 func (s *Store) dotsOf(a replicaID, limit int) (dots []dot, err error) {
 	prefix := append([]byte{atDot}, a[:]...)
-	err = s.db.View(func(txn *badger.Txn) error {
+	err = s.read(func(txn *badger.Txn) error {
 		it := txn.NewIterator(keysOnly(prefix))
 		defer it.Close()
 		for it.Rewind(); it.Valid() && len(dots) < limit; it.Next() {

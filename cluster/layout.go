@@ -26,6 +26,7 @@ import (
 //	o key                      an idempotency key, see idempotency.go
 //	f ref                      an entity without its held cells, see clockskew.go
 //	t key                      last TAI64N received from a device, see device_timestamps.go
+//	j node                     when this replica first had a gateway's admission, in Unix milliseconds
 const (
 	atEntity          = 'e'
 	atDot             = 'd'
@@ -40,6 +41,7 @@ const (
 	atIdempotency     = 'o'
 	atHeld            = 'f'
 	atTombstone       = 'g'
+	atFirstSeen       = 'j'
 )
 
 var (
@@ -151,6 +153,21 @@ func (o overlay) bytes() (n int) {
 		n += len(k) + len(v) + 16
 	}
 	return n
+}
+
+// copyTo makes the writes in a Badger transaction, which keeps the values.
+func (o overlay) copyTo(txn *badger.Txn) (err error) {
+	for k, v := range o {
+		if v == nil {
+			err = txn.Delete([]byte(k))
+		} else {
+			err = txn.Set([]byte(k), v)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // source reads the entities of one state, committed or as a transaction has changed it.

@@ -20,6 +20,7 @@ type part struct {
 	last      bool
 	cells     []placedCell
 	from, to  vector
+	received  bool // from another gateway, not from a backup
 	cellsOnly bool // the part belongs to no delta
 	repair    bool // merge also cells that the vector covers
 	fullSync  bool // set by merge: the delta is a full sync, so cells missing in it must be dropped first
@@ -60,9 +61,10 @@ func decodePart(b []byte) (part, error) {
 	return p, err
 }
 
-// Merge merges one part of a delta and returns when it is durable. behind says that earlier parts are missing, so
-// this replica should request a delta for its digest. An invalid part changes nothing and gives an error that wraps
-// ErrInvalidPart. The slice must not be modified meanwhile. Merge blocks until Run runs.
+// Merge merges one part of a delta and returns when it is durable or, on a full disk, in memory: see Unsaved and
+// Outdated. behind says that earlier parts are missing, so this replica should request a delta for its digest. An invalid
+// part changes nothing and gives an error that wraps ErrInvalidPart. The slice must not be modified meanwhile. Merge blocks
+// until Run runs.
 func (s *Store) Merge(b []byte) (behind bool, err error) {
 	p, err := decodePart(b)
 	if err != nil {
@@ -73,7 +75,15 @@ func (s *Store) Merge(b []byte) (behind bool, err error) {
 	}
 	defer s.leave()
 	s.fullSync.observe(p)
-	return s.mergePart(p)
+	p.received = true
+	behind, err = s.mergePart(p)
+	if errors.Is(err, ErrReadOnly) { // perhaps only because a local change was in the same group when the disk filled
+		behind, err = s.mergePart(p)
+	}
+	if errors.Is(err, ErrReadOnly) {
+		s.unsaved.setOutdated(true)
+	}
+	return behind, err
 }
 
 // mergePart merges a part, in halves if it is too large for one transaction because its cells belong to large
@@ -83,11 +93,11 @@ func (s *Store) mergePart(p part) (behind bool, err error) {
 		behind, err = s.merge(t, &p)
 		return err
 	})
-	r.local = false
+	r.local, r.received = false, p.received
 	r.failed = func() { s.incoming.drop(p.delta) }
 	err = s.submit(context.Background(), r)
 	if half := len(p.cells) / 2; errors.Is(err, ErrTooLarge) && half > 0 {
-		first := part{cells: p.cells[:half], cellsOnly: true}
+		first := part{cells: p.cells[:half], cellsOnly: true, received: p.received}
 		if _, err := s.mergePart(first); err != nil {
 			return false, err
 		}

@@ -139,29 +139,29 @@ func (s *Store) Missing(digest []byte) (cells int, ahead uint64, err error) {
 				ahead += seq - mine
 			}
 		}
-		return eachDotAbove(txn, theirs, func() bool { cells++; return cells < maxMissing })
+		eachDotAbove(txn, theirs, func(ref, string) bool { cells++; return cells < maxMissing })
+		return nil
 	})
 	return cells, ahead, err
 }
 
 // eachDotAbove calls fn for each cell above a vector until it returns false.
-func eachDotAbove(txn *badger.Txn, v vector, fn func() bool) error {
+func eachDotAbove(txn *badger.Txn, v vector, fn func(r ref, field string) bool) {
 	it := txn.NewIterator(keysOnly([]byte{atDot}))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); {
-		a, n, _, _, ok := cutDot(it.Item().Key())
+		a, n, r, field, ok := cutDot(it.Item().Key())
 		switch {
 		case !ok:
 			it.Next()
 		case n <= v[a]:
 			it.Seek(dotsAbove(a, v[a]))
-		case !fn():
-			return nil
+		case !fn(r, field):
+			return
 		default:
 			it.Next()
 		}
 	}
-	return nil
 }
 
 // SameVector reports whether two digests have equal version vectors. Their cells may still differ.

@@ -28,9 +28,10 @@ type Config struct {
 	Node Node             // this gateway
 	Now  func() time.Time // wall clock; nil means time.Now
 	Log  *slog.Logger     // nil means slog.Default
+	// Disk returns the free and total bytes of the volume that holds Dir; nil means MeasureDisk.
+	Disk func(dir string) (free, total uint64, err error)
 
-	disk   func(dir string) (free, total uint64, err error) // free space in tests; nil means disk.Measure
-	random io.Reader                                        // source of incarnations in tests; nil means crypto/rand
+	random io.Reader // source of incarnations in tests; nil means crypto/rand
 }
 
 // Ref identifies an entity.
@@ -76,6 +77,7 @@ type Store struct {
 
 	gate           gate
 	volume         *disk.Volume
+	unsaved        unsavedWrites
 	readOnlyReason atomic.Pointer[ReadOnlyReason] // nil: changes are accepted
 
 	effects  atomic.Pointer[cachedEffects]
@@ -114,7 +116,7 @@ func Open(cfg Config) (*Store, error) {
 		cfg.random = rand.Reader
 	}
 	log := cfg.Log
-	db, volume, err := disk.Open(cfg.Dir, cfg.disk, log)
+	db, volume, err := disk.Open(cfg.Dir, cfg.Disk, log)
 	if err != nil {
 		return nil, err
 	}
@@ -125,6 +127,7 @@ func Open(cfg Config) (*Store, error) {
 		heads: map[replicaID]head{}, addressConflicts: addressConflicts{}, nodes: map[Node]struct{}{},
 	}
 	s.pipeline = pipeline{store: s, send: s.send, tx: newTx(nil, nil, replicaID{}), next: newGroup(), committed: make(chan error, 1)}
+	s.unsaved.changed = make(chan struct{}, 1)
 	s.newIncarnation()
 	if err := s.load(cfg.Now); err != nil {
 		_ = volume.Close(db, cfg.Dir)
@@ -283,7 +286,7 @@ func (s *Store) view(fn func(*badger.Txn) error) error {
 		return err
 	}
 	defer s.leave()
-	return s.db.View(fn)
+	return s.read(fn)
 }
 
 // Subscribe calls fn after each commit of local or merged changes, before the write returns. It gets the changed

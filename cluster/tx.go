@@ -258,6 +258,9 @@ func (t *tx) finish() error {
 		if err := t.raiseAdmissionsVersion(r); err != nil {
 			return err
 		}
+		if err := t.noteFirstSeen(r); err != nil {
+			return err
+		}
 		if err := t.reindexTombstone(r); err != nil {
 			return err
 		}

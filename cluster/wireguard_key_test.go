@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"testing"
+	"time"
 )
 
 // wireGuardCrew returns n members with all first keys.
@@ -76,8 +77,8 @@ func TestWireGuardKeysConverge(t *testing.T) {
 // Each side of a partition evicts a gateway of the other, and an evicted one makes keys. All stay valid, none is safe.
 func TestWireGuardKeysAfterConcurrentEvictions(t *testing.T) {
 	all := wireGuardCrew(t, 4)
-	check(t, all[0].EvictAndRotateKeys(t.Context(), memberNode(3)))
-	check(t, all[1].EvictAndRotateKeys(t.Context(), memberNode(2)))
+	check(t, all[0].EvictAndRotateKeys(t.Context(), memberNode(3), time.Time{}))
+	check(t, all[1].EvictAndRotateKeys(t.Context(), memberNode(2), time.Time{}))
 	for range 2 {
 		_, err := all[3].RotateKey(t.Context(), WireGuardKey, false)
 		check(t, err)
@@ -99,7 +100,7 @@ func TestKeysArriveAfterEvictions(t *testing.T) {
 	for first := range 2 {
 		all := wireGuardCrew(t, 4)
 		evicts, rotates, behind := all[first], all[1-first], all[2]
-		check(t, evicts.EvictAndRotateKeys(t.Context(), memberNode(3)))
+		check(t, evicts.EvictAndRotateKeys(t.Context(), memberNode(3), time.Time{}))
 		converge(t, evicts, rotates)
 		_, err := rotates.RotateKey(t.Context(), WireGuardKey, false)
 		check(t, err)

@@ -34,6 +34,9 @@ type Progress struct {
 	Peer     ID
 	Digest   []byte    // its last digest, read-only; nil if none arrived on this link
 	DigestAt time.Time // when that arrived; zero if none did
+	// Unsaved says that the peer has some of what Digest describes in memory only. A State reports that with a method
+	// Unsaved() bool.
+	Unsaved bool
 	// FailedDeltas counts failed transfers since the link is up, in both directions: the peer did
 	// not merge a delta or acknowledge it in time, or one of its parts could not be merged here.
 	FailedDeltas uint64
@@ -44,7 +47,7 @@ func (m *Mesh) Progress(state string) (all []Progress) {
 	for _, x := range m.syncConns() {
 		x.mu.Lock()
 		if r := x.find(state); r != nil {
-			all = append(all, Progress{Peer: x.link.id, Digest: r.theirs, DigestAt: r.theirsAt, FailedDeltas: r.failures})
+			all = append(all, Progress{Peer: x.link.id, Digest: r.theirs, DigestAt: r.theirsAt, Unsaved: r.unsaved, FailedDeltas: r.failures})
 		}
 		x.mu.Unlock()
 	}

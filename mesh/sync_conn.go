@@ -277,6 +277,9 @@ func (x *syncConn) beginDeltas() ([]*deltaStream, error) {
 		x.mu.Unlock()
 		if s.digest {
 			d := digest{Name: r.name, Have: ours, Want: s.want, Ack: s.ack, Ask: s.ask}
+			if state, ok := r.state.(interface{ Unsaved() bool }); ok {
+				d.Unsaved = state.Unsaved() // after Digest, so that it covers all of ours
+			}
 			if err := x.wire.write(bulkTimeout, encode(kindDigest, d)); err != nil {
 				return begun, fmt.Errorf("write bulk: %w", err)
 			}

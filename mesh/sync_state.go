@@ -8,11 +8,12 @@ import (
 
 // digest is the body of kindDigest.
 type digest struct {
-	Name string `cbor:"1,keyasint"`
-	Have []byte `cbor:"2,keyasint,omitempty"`
-	Want bool   `cbor:"3,keyasint,omitempty"` // send an end even if nothing is missing
-	Ack  bool   `cbor:"4,keyasint,omitempty"` // the last delta is merged
-	Ask  bool   `cbor:"5,keyasint,omitempty"` // send your digest if it differs
+	Name    string `cbor:"1,keyasint"`
+	Have    []byte `cbor:"2,keyasint,omitempty"`
+	Want    bool   `cbor:"3,keyasint,omitempty"` // send an end even if nothing is missing
+	Ack     bool   `cbor:"4,keyasint,omitempty"` // the last delta is merged
+	Ask     bool   `cbor:"5,keyasint,omitempty"` // send your digest if it differs
+	Unsaved bool   `cbor:"6,keyasint,omitempty"` // see Progress.Unsaved
 }
 
 // part is the body of kindPart.
@@ -88,6 +89,7 @@ type stateSync struct {
 
 	known     bool      // theirs is valid
 	theirs    []byte    // their last digest
+	unsaved   bool      // see Progress.Unsaved
 	sent      []byte    // the last digest that we sent
 	deltaBase []byte    // their digest from which the last delta was computed
 	stuck     bool      // they acknowledged a delta, but their digest is still deltaBase
@@ -122,7 +124,7 @@ func (r *stateSync) onDigest(d digest, now time.Time) {
 		}
 		r.inFlight, r.stuck = time.Time{}, false
 	}
-	r.theirsAt = now
+	r.theirsAt, r.unsaved = now, d.Unsaved
 	r.theirs, r.known, r.digestCame, r.digestAsked = d.Have, true, true, r.digestAsked || d.Ask
 }
 

@@ -95,7 +95,7 @@ func TestLoginAcrossGateways(t *testing.T) {
 			t.Errorf("%+v, %v", all, err)
 		}
 
-		if _, err := a.EvictGateway(ctx, "b"); err != nil {
+		if _, err := a.EvictGateway(ctx, "b", api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		letsIn(t, a, before.Token, "evicted")
@@ -106,7 +106,7 @@ func TestLoginAcrossGateways(t *testing.T) {
 			t.Fatal(err)
 		}
 		letsIn(t, a, annaAt(t, a).Token, "")
-		letsIn(t, a, token.Secret, "")
+		letsIn(t, a, token.Secret, "suspended")
 	})
 }
 

@@ -82,7 +82,7 @@ func TestAdminPortAuthority(t *testing.T) {
 		}
 
 		b.Kill()
-		if _, err := c.EvictGateway(ctx, "b"); err != nil {
+		if _, err := c.EvictGateway(ctx, "b", api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)

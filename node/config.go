@@ -104,6 +104,7 @@ type Config struct {
 	Link    vip.OpenFunc
 	Host    string // the same for gateways that die together
 	Now     func() time.Time
+	Disk    func(dir string) (free, total uint64, err error) // in bytes, of the store's volume
 
 	ProbeExit func(context.Context, netip.AddrPort) error // see network.Probe; for networks, and for the gateway's own probe
 

@@ -258,7 +258,7 @@ func TestDirectorySecrets(t *testing.T) {
 		c.setDirectory(thief, settings("127.0.0.1:4"))
 		c.Wait("b has the thief's settings", 10*time.Second, func() bool { return strings.Contains(c.sent(b.Directory(ctx)), ":4") })
 		thief.Kill()
-		evicted := c.sent(a.EvictGateway(ctx, thief.Name))
+		evicted := c.sent(a.EvictGateway(ctx, thief.Name, api.EvictOptions{}))
 		a.Reconnect()
 		c.Wait("a has heard of them", time.Minute, func() bool { return strings.Contains(c.sent(a.Status(ctx)), "do not count") })
 		time.Sleep(2 * time.Second)

@@ -56,7 +56,7 @@ func TestEvents(t *testing.T) {
 		b.Kill()
 		told("failed b ")
 		told("taken over b ")
-		if _, err := a.EvictGateway(ctx, "b"); err != nil {
+		if _, err := a.EvictGateway(ctx, "b", api.EvictOptions{}); err != nil {
 			t.Error(err)
 		}
 		told("evicted b ")

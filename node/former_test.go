@@ -42,7 +42,7 @@ func TestDoctorAfterEviction(t *testing.T) {
 		if got := checked(t, b, "replication"); got.Result != api.Fail {
 			t.Fatalf("before the eviction: %+v", got)
 		}
-		if _, err := a.EvictGateway(t.Context(), "c"); err != nil {
+		if _, err := a.EvictGateway(t.Context(), "c", api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(100 * time.Millisecond) // for b to hear of it
@@ -109,10 +109,10 @@ func TestRemoveGateway(t *testing.T) {
 			t.Errorf("gateways %+v, %v; devices %q", all, err, namesAt(t, next))
 		}
 
-		if _, err := c.EvictGateway(ctx, "a"); !refused(err, "ambiguous") {
+		if _, err := c.EvictGateway(ctx, "a", api.EvictOptions{}); !refused(err, "ambiguous") {
 			t.Fatalf("evict by the name of both: %v", err)
 		}
-		if _, err := c.EvictGateway(ctx, gone.ID); err != nil || clusterKey(t, c) == w.Key {
+		if _, err := c.EvictGateway(ctx, gone.ID, api.EvictOptions{}); err != nil || clusterKey(t, c) == w.Key {
 			t.Errorf("the eviction replaced no key: %v", err)
 		}
 		w.Wait("new keys at all three", 20*time.Second, func() bool { return oneKey(t, next, b, c) })

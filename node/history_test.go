@@ -105,7 +105,7 @@ func TestHistory(t *testing.T) {
 		}
 		f.last().Kill()
 		time.Sleep(2 * time.Second)
-		if _, err := a.EvictGateway(ctx, "b"); err != nil {
+		if _, err := a.EvictGateway(ctx, "b", api.EvictOptions{}); err != nil {
 			f.t.Fatal(err)
 		}
 		time.Sleep(time.Second)

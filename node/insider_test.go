@@ -40,7 +40,7 @@ func TestEvictOnBothSides(t *testing.T) {
 			return a.Ready(2) && b.Ready(2) && c.Ready(2) && d.Ready(2)
 		})
 		for name, at := range map[string]*nodetest.Gateway{"b": c, "d": a} {
-			if _, err := at.EvictGateway(ctx, name); err != nil {
+			if _, err := at.EvictGateway(ctx, name, api.EvictOptions{}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -82,11 +82,11 @@ func TestEvictedGatewayEvicts(t *testing.T) {
 		w.Wait("the split is seen", 5*time.Second, func() bool {
 			return a.Ready(2) && b.Ready(2) && c.Ready(2) && d.Ready(2)
 		})
-		if _, err := a.EvictGateway(ctx, "c"); err != nil {
+		if _, err := a.EvictGateway(ctx, "c", api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)
-		if _, err := c.EvictGateway(ctx, "a"); err != nil {
+		if _, err := c.EvictGateway(ctx, "a", api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(15 * time.Second)
@@ -115,7 +115,7 @@ func TestPasswordsAfterEviction(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)
-		e, err := a.EvictGateway(ctx, "c")
+		e, err := a.EvictGateway(ctx, "c", api.EvictOptions{})
 		if err != nil || !slices.Equal(e.Passwords, []string{"anna"}) {
 			t.Errorf("%+v, %v", e, err)
 		}
@@ -148,7 +148,7 @@ func TestRestoredAfterEviction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 34)
 		a, b, c := three(t, w)
-		if _, err := a.EvictGateway(t.Context(), "c"); err != nil {
+		if _, err := a.EvictGateway(t.Context(), "c", api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		w.Wait("new keys", 10*time.Second, func() bool { return oneKey(t, a, b) })

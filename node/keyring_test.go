@@ -194,11 +194,11 @@ func TestEvict(t *testing.T) {
 		old := clusterKey(t, a)
 		for ref, code := range map[string]api.Code{"a": api.Invalid, "nobody": api.NotFound} {
 			var refused *api.Error
-			if _, err := a.EvictGateway(ctx, ref); !errors.As(err, &refused) || refused.Code != code || refused.Hint == "" {
+			if _, err := a.EvictGateway(ctx, ref, api.EvictOptions{}); !errors.As(err, &refused) || refused.Code != code || refused.Hint == "" {
 				t.Errorf("evict %s at a: %v", ref, err)
 			}
 		}
-		e, err := a.EvictGateway(ctx, "c")
+		e, err := a.EvictGateway(ctx, "c", api.EvictOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -248,7 +248,7 @@ func TestEvict(t *testing.T) {
 			t.Error("it is back")
 		}
 		var refused *api.Error
-		if _, err := b.EvictGateway(ctx, "c"); !errors.As(err, &refused) || refused.Code != api.Exists {
+		if _, err := b.EvictGateway(ctx, "c", api.EvictOptions{}); !errors.As(err, &refused) || refused.Code != api.Exists {
 			t.Errorf("evicted twice: %v", err)
 		}
 		if all, err := b.ListEvictions(ctx); err != nil || len(all) != 1 || all[0].Name != "c" || len(all[0].Written) < 6 {
@@ -279,7 +279,7 @@ func TestEvictAcrossSplit(t *testing.T) {
 		w.Net.Cut(addrs(a.Addr, b.Addr), addrs(x.Addr))
 		x.Start(func(cfg *node.Config) { cfg.Join = c.Addr.String() })
 		w.WaitReady(10*time.Second, c, x)
-		if _, err := a.EvictGateway(ctx, "c"); err != nil {
+		if _, err := a.EvictGateway(ctx, "c", api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(10 * time.Second)

@@ -279,6 +279,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 
 	replicas := replication.New(replication.Config{
 		Self: n.self, Store: n.store, Mesh: peers, Horizon: n.cfg.Horizon, Publish: n.events.Publish, Log: n.log,
+		Outdated: n.setOutdated,
 	})
 	for kind, h := range replicas.Handlers() {
 		peers.Handle(kind, h)

@@ -83,7 +83,7 @@ func (n *Node) openStore() (err error) {
 	}
 	n.self = cluster.NodeOf(n.key.Public().(ed25519.PublicKey))
 	n.store, err = cluster.Open(cluster.Config{
-		Dir: store, Node: n.self, Now: cfg.Now, Log: n.log.With("component", "cluster"),
+		Dir: store, Node: n.self, Now: cfg.Now, Disk: cfg.Disk, Log: n.log.With("component", "cluster"),
 	})
 	if err != nil {
 		return n.explainStore(err)

@@ -97,6 +97,20 @@ func (r *reconciler) run(ctx context.Context) error {
 	}
 }
 
+// setOutdated takes this gateway out of service while it lacks changes that may be revocations.
+func (n *Node) setOutdated(is bool) {
+	var why string
+	if is {
+		why = "its disk is full, and more has changed than it can keep in memory"
+	}
+	switch changed := n.sessions.SetFault(session.Outdated, why); {
+	case changed && is:
+		n.log.Error("disk full and too many changes to keep in memory: devices move to other gateways")
+	case changed:
+		n.log.Info("caught up with the other gateways; serving devices")
+	}
+}
+
 // countInstances stops this gateway from serving devices if there are more gateways than max-instances allows and it is
 // one of those that were admitted last, and lets it serve again otherwise.
 func (r *reconciler) countInstances() {

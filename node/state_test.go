@@ -58,7 +58,7 @@ func TestRestartInEachState(t *testing.T) {
 		restart() // as somebody does who has maintained the host
 		is("active", "")
 
-		if _, err := a.EvictGateway(t.Context(), b.Name); err != nil {
+		if _, err := a.EvictGateway(t.Context(), b.Name, api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		evicted := func() {

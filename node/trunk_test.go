@@ -158,7 +158,7 @@ func TestEvictionEndsTrunk(t *testing.T) {
 		f.Net.CutOneWay(f.sides(f.gateways[0]))
 		it, others := f.sides(f.last())
 		f.Net.CutOneWay(it, others)
-		if _, err := f.gateways[0].EvictGateway(f.t.Context(), f.last().Name); err != nil {
+		if _, err := f.gateways[0].EvictGateway(f.t.Context(), f.last().Name, api.EvictOptions{}); err != nil {
 			f.t.Fatal(err)
 		}
 		time.Sleep(10 * time.Millisecond)

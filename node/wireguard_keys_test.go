@@ -98,7 +98,7 @@ func TestWireGuardKeyAfterEviction(t *testing.T) {
 		private, file := w.Enrol(a, "laptop")
 		time.Sleep(time.Second)
 		w.Net.Cut(addrs(stolen.Addr), addrs(a.Addr, b.Addr))
-		if e, err := a.EvictGateway(t.Context(), stolen.Name); err != nil || !slices.Equal(e.Files, []string{"laptop"}) {
+		if e, err := a.EvictGateway(t.Context(), stolen.Name, api.EvictOptions{}); err != nil || !slices.Equal(e.Files, []string{"laptop"}) {
 			t.Fatalf("files to replace: %q, %v", e.Files, err)
 		}
 		time.Sleep(5 * time.Second)
@@ -140,7 +140,7 @@ func TestWireGuardKeyOldFileNamesEvicted(t *testing.T) {
 		a, b, c := three(t, w)
 		private, file := w.Enrol(c, "laptop")
 		time.Sleep(time.Second)
-		if _, err := a.EvictGateway(t.Context(), c.Name); err != nil {
+		if _, err := a.EvictGateway(t.Context(), c.Name, api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		c.Failure(20 * time.Second)
@@ -202,7 +202,7 @@ func TestFileNamesNoSuspendedGateway(t *testing.T) {
 		time.Sleep(time.Second)
 		stolen.Kill()
 		x.Kill()
-		if _, err := a.EvictGateway(t.Context(), stolen.Name); err != nil {
+		if _, err := a.EvictGateway(t.Context(), stolen.Name, api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		w.Net.Heal(addrs(a.Addr), addrs(b.Addr))

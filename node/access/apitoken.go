@@ -1,6 +1,7 @@
 package access
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"time"
@@ -55,6 +56,27 @@ func (m *Manager) grantNamed(ctx context.Context, g *cluster.Grant, secret strin
 // isOpen reports whether the secret of an API token or an invitation can still be used.
 func (m *Manager) isOpen(g cluster.Grant) bool { return !g.Void && !m.expired(g) && g.SpentBy == "" }
 
+// EndedByEviction returns the sorted names of the API tokens and unused invitations that evictions have ended before their
+// time, and those of the people whose OpenID refresh token was stored before an eviction.
+func (m *Manager) EndedByEviction() (tokens, invitations, people []string, err error) {
+	names := func(kind cluster.GrantKind, counts func(cluster.Grant) bool) []string {
+		all, failed := m.store.Grants(kind)
+		err = cmp.Or(err, failed)
+		out := []string{}
+		for _, g := range all {
+			if g.Void && counts(g) {
+				out = append(out, g.Name)
+			}
+		}
+		slices.Sort(out)
+		return slices.Compact(out)
+	}
+	unused := func(g cluster.Grant) bool { return !m.expired(g) && g.SpentBy == "" }
+	tokens, invitations = names(cluster.GrantAPIToken, unused), names(cluster.GrantInvitation, unused)
+	people = names(cluster.GrantLogin, func(g cluster.Grant) bool { return g.Method == api.ByOIDC && standingOf(g).Handle != "" })
+	return tokens, invitations, people, err
+}
+
 // ListAPITokens implements [api.APITokens].
 func (m *Manager) ListAPITokens(context.Context) ([]api.APIToken, error) {
 	all, err := m.store.Grants(cluster.GrantAPIToken)
@@ -76,7 +98,7 @@ func (m *Manager) apiToken(g cluster.Grant) api.APIToken {
 		Created: g.Created.Truncate(time.Second), Expires: g.Expires,
 	}
 	if g.Void {
-		t.State = api.TokenRevoked
+		t.State = api.TokenSuspended
 	} else if m.expired(g) {
 		t.State = api.TokenExpired
 	}

@@ -23,6 +23,10 @@ var (
 
 // Authenticate implements [api.Authenticator].
 func (m *Manager) Authenticate(_ context.Context, token string) (api.Caller, error) {
+	if m.store.Outdated() {
+		return api.Caller{}, api.Errorf(api.Unavailable, "use another gateway, and free space at this one",
+			"this gateway's disk is full, and it cannot learn whether your login or API token was revoked")
+	}
 	id := cluster.GrantIDOf(token)
 	if strings.HasPrefix(token, apiTokenPrefix) {
 		return m.tokenHolder(id)
@@ -44,10 +48,6 @@ func (m *Manager) Authenticate(_ context.Context, token string) (api.Caller, err
 	if m.contacts.lostAfter(g.Created, m.cfg.Now()) {
 		return api.Caller{}, api.Errorf(api.Unauthenticated, logInAgain,
 			"this gateway has not heard of another one for 10 minutes, and cannot know whether your login was ended there")
-	}
-	if m.contacts.hasOthers() && m.store.Room().ReadOnly {
-		return api.Caller{}, api.Errorf(api.Unavailable, "use another gateway, and free space at this one",
-			"this gateway's disk is full, so it cannot learn whether your login was ended")
 	}
 	return c, nil
 }
@@ -106,7 +106,7 @@ func (m *Manager) tokenHolder(id cluster.GrantID) (api.Caller, error) {
 	case err != nil:
 		return api.Caller{}, err
 	case g.Void:
-		return api.Caller{}, api.Errorf(api.Unauthenticated, makeToken, "the API token was made by a gateway that is evicted")
+		return api.Caller{}, api.Errorf(api.Unauthenticated, makeToken, "the API token is suspended, because a gateway was evicted")
 	case m.expired(g):
 		return api.Caller{}, api.Errorf(api.Unauthenticated, makeToken, "the API token has expired")
 	}

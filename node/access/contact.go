@@ -51,12 +51,6 @@ func (m *Manager) followMembers() {
 	c.unheard = unheard
 }
 
-func (c *contacts) hasOthers() bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return len(c.unheard) > 0
-}
-
 // lostAfter reports whether a member was lost after a login was made, and at least contactLimit ago.
 func (c *contacts) lostAfter(made, now time.Time) bool {
 	c.mu.Lock()

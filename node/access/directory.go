@@ -144,7 +144,7 @@ func (m *Manager) CheckDirectories() (checks []api.Check) {
 		m.faults.mu.Unlock()
 		if stored, err := m.store.Directory(directorySettings[method]); err == nil && stored.Suspended {
 			checks = append(checks, api.Check{
-				Name: method, Result: api.Warn, Text: "an evicted gateway has written the directory's settings, so they do not count",
+				Name: method, Result: api.Warn, Text: "the directory's settings may be from somebody who had an evicted gateway, so they do not count",
 				Hint: "set them again, or remove them: `gatemesh directory`",
 			})
 		} else if fault != nil {

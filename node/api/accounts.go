@@ -54,7 +54,7 @@ type APIToken struct {
 	ID        string    `json:"id"`
 	Name      string    `json:"name"`
 	Role      string    `json:"role"`
-	State     string    `json:"state"` // TokenOpen, TokenExpired, or TokenRevoked if an evicted gateway made it
+	State     string    `json:"state"` // TokenOpen, TokenExpired, or TokenSuspended
 	CreatedBy string    `json:"created_by"`
 	Created   time.Time `json:"created"`
 	Expires   time.Time `json:"expires"`

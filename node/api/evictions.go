@@ -10,24 +10,38 @@ import (
 // Evictions removes gateways from the cluster against their will.
 type Evictions interface {
 	// EvictGateway removes a gateway, by name or ID, for good.
-	EvictGateway(ctx context.Context, gateway string) (Eviction, error)
+	EvictGateway(ctx context.Context, gateway string, o EvictOptions) (Eviction, error)
 	// ListEvictions returns all evictions, the newest first.
 	ListEvictions(ctx context.Context) ([]Eviction, error)
 	// ReadmitGateway admits a suspended gateway, by name or ID.
 	ReadmitGateway(ctx context.Context, gateway string) (Readmitted, error)
 }
 
+// EvictOptions say what is known about the loss of a gateway.
+type EvictOptions struct {
+	// Since is the earliest time at which somebody else may have had the gateway's secrets. Gateways that joined since then
+	// are suspended, and so is a directory that was set since then. Zero: all current members are trusted.
+	Since time.Time `json:"since,omitzero"`
+}
+
 // Eviction is an evicted gateway and what to review after it.
 type Eviction struct {
-	Name    string    `json:"name"`
-	ID      string    `json:"id"`
-	At      time.Time `json:"at"`
-	By      string    `json:"by"`      // name of the gateway where it was evicted
-	Tokens  int       `json:"tokens"`  // number of join tokens that it had issued; all are revoked
-	Written []Written `json:"written"` // its changes of the last 30 days, newest first
-	// Suspended gateways had been admitted only by the evicted one, or by those. They are no members until readmitted.
-	Suspended []SuspendedGateway `json:"suspended"`
-	Exposed   []Exposure         `json:"exposed"` // what it may have read
+	Name    string     `json:"name"`
+	ID      string     `json:"id"`
+	At      time.Time  `json:"at"`
+	By      string     `json:"by"`      // name of the gateway where it was evicted
+	Tokens  int        `json:"tokens"`  // number of join tokens that it had issued; all are revoked
+	Written []Written  `json:"written"` // its changes of the last 30 days, newest first
+	Since   *time.Time `json:"since"`   // see EvictOptions; nil: not named
+	// Suspended gateways joined since Since, or the evicting gateway did not know them. They get no keys until readmitted.
+	Suspended []JoinedGateway `json:"suspended"`
+	Members   []JoinedGateway `json:"members"` // have the new keys; the latest to join first
+	// APITokens names the suspended API tokens, and Invitations the devices whose unused invitation has ended.
+	APITokens   []string `json:"api_tokens"`
+	Invitations []string `json:"invitations"`
+	// RefreshTokens names the people whose OpenID refresh token the evicted gateway may have read.
+	RefreshTokens []string   `json:"refresh_tokens"`
+	Exposed       []Exposure `json:"exposed"` // what it may have read
 	// Passwords names users who need a new password: theirs is older than an eviction, or an evicted gateway set it. Until
 	// then they cannot log in.
 	Passwords []string `json:"passwords"`
@@ -45,10 +59,12 @@ type Written struct {
 	UnseenAtEviction bool      `json:"unseen_at_eviction"` // arrived after the eviction
 }
 
-// SuspendedGateway is a gateway whose admission is not valid.
-type SuspendedGateway struct {
-	Name string `json:"name"`
-	ID   string `json:"id"`
+// JoinedGateway says when and through whom a gateway came into the cluster.
+type JoinedGateway struct {
+	Name    string    `json:"name"`
+	ID      string    `json:"id"`
+	Joined  time.Time `json:"joined"`
+	Sponsor string    `json:"sponsor"` // name or ID of the gateway that admitted it
 }
 
 // Exposure is a secret that the evicted gateway may have read.
@@ -66,17 +82,15 @@ type Readmitted struct {
 
 func evictionRoutes(mux *router, s Service) {
 	routeList(mux, "GET /v1/evictions", s.ListEvictions)
-	route(mux, "POST /v1/gateways/{ref}/evict", func(ctx context.Context, ref string, _ none) (Eviction, error) {
-		return s.EvictGateway(ctx, ref)
-	})
+	route(mux, "POST /v1/gateways/{ref}/evict", s.EvictGateway)
 	route(mux, "POST /v1/gateways/{ref}/admit", func(ctx context.Context, ref string, _ none) (Readmitted, error) {
 		return s.ReadmitGateway(ctx, ref)
 	})
 }
 
 // EvictGateway implements [Evictions].
-func (c *Client) EvictGateway(ctx context.Context, gateway string) (Eviction, error) {
-	return call[Eviction](ctx, c, http.MethodPost, "/v1/gateways/"+url.PathEscape(gateway)+"/evict", nil)
+func (c *Client) EvictGateway(ctx context.Context, gateway string, o EvictOptions) (Eviction, error) {
+	return call[Eviction](ctx, c, http.MethodPost, "/v1/gateways/"+url.PathEscape(gateway)+"/evict", o)
 }
 
 // ListEvictions implements [Evictions].

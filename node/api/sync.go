@@ -25,21 +25,23 @@ type Sync struct {
 
 // SyncPeer is how far one other gateway is.
 type SyncPeer struct {
-	Name     string     `json:"name"` // "" if unknown
-	ID       string     `json:"id"`
-	Linked   bool       `json:"linked"`
-	InSync   bool       `json:"in_sync"`   // it has all changes that this gateway has
-	Behind   int        `json:"behind"`    // fields that it lacks, by its last report; at most 10,000
-	Ahead    uint64     `json:"ahead"`     // changes that it has and this gateway lacks
-	Differs  bool       `json:"differs"`   // both have the same changes, but different data
-	Since    time.Time  `json:"since"`     // of the present value of InSync
-	LastSeen *time.Time `json:"last_seen"` // its last report; nil: none since this gateway started
-	Failed   uint64     `json:"failed"`    // failed exchanges since it connected
+	Name        string     `json:"name"` // "" if unknown
+	ID          string     `json:"id"`
+	Linked      bool       `json:"linked"`
+	InSync      bool       `json:"in_sync"`     // it has all changes that this gateway has
+	Behind      int        `json:"behind"`      // fields that it lacks, by its last report; at most 10,000
+	Ahead       uint64     `json:"ahead"`       // changes that it has and this gateway lacks
+	Revocations int        `json:"revocations"` // devices, rules, users and the like of which it lacks a change that takes a right away
+	Differs     bool       `json:"differs"`     // both have the same changes, but different data
+	Since       time.Time  `json:"since"`       // of the present value of InSync
+	LastSeen    *time.Time `json:"last_seen"`   // its last report; nil: none since this gateway started
+	Failed      uint64     `json:"failed"`      // failed exchanges since it connected
 }
 
 // Kinds of an [Alert].
 const (
 	AlertLag        = "lag"        // a gateway has been behind for too long
+	AlertRevocation = "revocation" // it lacks a change that takes a right away
 	AlertPush       = "push"       // exchanges with it fail
 	AlertDivergence = "divergence" // it has the same changes but different data
 )

@@ -29,11 +29,12 @@ type NewToken struct {
 
 // States of a token.
 const (
-	TokenOpen    = "open"
-	TokenUsed    = "used up"
-	TokenExpired = "expired"
-	TokenRevoked = "revoked"
-	TokenInvalid = "key replaced" // the cluster key that it was made under was replaced
+	TokenOpen      = "open"
+	TokenUsed      = "used up"
+	TokenExpired   = "expired"
+	TokenRevoked   = "revoked"
+	TokenSuspended = "suspended"    // an API token from before an eviction
+	TokenInvalid   = "key replaced" // the cluster key that it was made under was replaced
 	// TokenWaiting is open, but this gateway issued it and accepts it only after it has connected to another gateway since
 	// its start.
 	TokenWaiting = "waiting"

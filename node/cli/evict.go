@@ -53,18 +53,31 @@ func evictCommand() *cli.Command {
 	return &cli.Command{
 		Name: "evict", Usage: "shut out a gateway that is in the wrong hands, and replace the keys", ArgsUsage: "NAME",
 		Description: "For a gateway that is lost or stolen. Its devices move to the other gateways, the cluster key and the gossip key\n" +
-			"are replaced, and its join tokens are revoked. Its recent changes stay and are listed for review, here and by\n" +
-			"`gatemesh gateway evicted`. To take a gateway out of service use `gatemesh gateway reset` there instead, and\n" +
-			"for one that is dead `gatemesh gateway remove`.\n\n" +
+			"are replaced, and all join tokens, API tokens, invitations, logins and passwords end. Its recent changes stay and\n" +
+			"are listed for review, here and by `gatemesh gateway evicted`. To take a gateway out of service use\n" +
+			"`gatemesh gateway reset` there instead, and for one that is dead `gatemesh gateway remove`.\n\n" +
+			"The thief may have joined a gateway of their own. With --since, gateways that joined since then get the new keys\n" +
+			"only after `gatemesh gateway admit`, and a directory that was set since then must be set again.\n\n" +
 			"The cluster also gets a new WireGuard key. Every device needs a new file; then `gatemesh key retire wireguard`.",
-		Flags: []cli.Flag{yesFlag, jsonFlag},
+		Flags: []cli.Flag{
+			&cli.StringFlag{Name: "since", Usage: "`TIME` from which somebody else may have had it: 2006-01-02, 03:00, or how long ago: 7d"},
+			yesFlag, jsonFlag,
+		},
 		Action: func(c *cli.Context) error {
-			name, err := confirmedArg(c, "Evict %s for good?")
+			since, err := timeFlag(c, "since", time.Now(), time.Now())
+			if err != nil {
+				return err
+			}
+			question := "Evict %s for good?"
+			if since.IsZero() {
+				question = "Without --since every other gateway gets the new keys, also one that a thief has joined. " + question
+			}
+			name, err := confirmedArg(c, question)
 			if err != nil {
 				return err
 			}
 			return ask(c, func(s api.Service) error {
-				e, err := s.EvictGateway(c.Context, name)
+				e, err := s.EvictGateway(c.Context, name, api.EvictOptions{Since: since})
 				if err != nil {
 					return err
 				}
@@ -117,16 +130,21 @@ func printEviction(w io.Writer, e api.Eviction) error {
 	if err := printFilesToRenew(w, "It can still pose as the cluster to these devices, and read what they then send.", e.Files); err != nil {
 		return err
 	}
-	if len(e.Passwords) > 0 {
-		fmt.Fprintf(w, "\nThese users need a new password (`gatemesh user password NAME`); until then they cannot log in:\n"+
-			"  %s\n", strings.Join(e.Passwords, ", "))
-	}
-	if len(e.Suspended) > 0 {
-		fmt.Fprintf(w, "\nOnly the evicted gateway had admitted these. They are suspended until `gatemesh gateway admit NAME`:\n")
-		for _, s := range e.Suspended {
-			fmt.Fprintf(w, "  %s (%s)\n", dash(s.Name), s.ID)
+	for _, x := range []struct {
+		title string
+		names []string
+	}{
+		{"These users need a new password (`gatemesh user password NAME`); until then they cannot log in", e.Passwords},
+		{"These API tokens are suspended; create again those that you know (`gatemesh api-token create NAME`)", e.APITokens},
+		{"The invitations for these devices have ended", e.Invitations},
+		{"It may have the refresh tokens of these people; revoke their sessions at the OpenID provider", e.RefreshTokens},
+	} {
+		if len(x.names) > 0 {
+			fmt.Fprintf(w, "\n%s:\n  %s\n", x.title, strings.Join(x.names, ", "))
 		}
 	}
+	printJoined(w, "These gateways are suspended, and get the new keys only after `gatemesh gateway admit NAME`", e.Suspended)
+	printJoined(w, "These gateways have the new keys; evict any that you do not know", e.Members)
 	if len(e.Written) == 0 {
 		return nil
 	}
@@ -142,9 +160,18 @@ func printEviction(w io.Writer, e api.Eviction) error {
 	return printTable(w, table.Row{"kind", "name", "fields", "when", "id"}, rows)
 }
 
+func printJoined(w io.Writer, title string, all []api.JoinedGateway) {
+	if len(all) > 0 {
+		fmt.Fprintf(w, "\n%s:\n", title)
+	}
+	for _, g := range all {
+		fmt.Fprintf(w, "  %s (%s) joined on %s at %s\n", dash(g.Name), g.ID, g.Joined.Format(time.RFC3339), g.Sponsor)
+	}
+}
+
 func admitCommand() *cli.Command {
 	return &cli.Command{
-		Name: "admit", Usage: "admit a suspended gateway, which only a former member had admitted", ArgsUsage: "NAME",
+		Name: "admit", Usage: "admit a gateway that an eviction has suspended", ArgsUsage: "NAME",
 		Flags: []cli.Flag{jsonFlag},
 		Action: func(c *cli.Context) error {
 			name, err := oneArg(c)

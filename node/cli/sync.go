@@ -18,8 +18,8 @@ func syncCommand() *cli.Command {
 		Name: "sync", Usage: "see whether all gateways have the latest changes",
 		Subcommands: []*cli.Command{{
 			Name: "status", Usage: "show how far each other gateway is",
-			Description: "BEHIND counts the records that a gateway lacks, AHEAD the changes that this gateway lacks of it. Alerts of the last\n" +
-				"day follow.",
+			Description: "BEHIND counts the records that a gateway lacks, and REVOCATIONS the changes among them that take a right away.\n" +
+				"AHEAD counts the changes that this gateway lacks of it. Alerts of the last day follow.",
 			Flags: listFlags(), Action: syncStatus,
 		}},
 	}
@@ -35,10 +35,11 @@ func syncStatus(c *cli.Context) error {
 		rows := make([]table.Row, 0, len(st.Peers))
 		for _, p := range st.Peers {
 			rows = append(rows, table.Row{
-				dash(p.Name), syncState(p), behindText(p.Behind), p.Ahead, ago(&p.Since, now), ago(p.LastSeen, now), p.Failed, p.ID,
+				dash(p.Name), syncState(p), behindText(p.Behind), p.Revocations, p.Ahead, ago(&p.Since, now), ago(p.LastSeen, now),
+				p.Failed, p.ID,
 			})
 		}
-		header := table.Row{"gateway", "state", "behind", "ahead", "since", "last seen", "failed", "id"}
+		header := table.Row{"gateway", "state", "behind", "revocations", "ahead", "since", "last seen", "failed", "id"}
 		if err := printTable(w, header, rows); err != nil || len(st.Alerts) == 0 {
 			return err
 		}

@@ -21,7 +21,8 @@ import (
 const maxClockSkew = time.Minute
 
 // Admit returns why the holder of a key may not be a member; nil if it may. It is [mesh.Config.Admit]: a member that is
-// not in the store yet may show the statement of the member that admitted it.
+// not in the store yet may show the statement of the member that admitted it. After an eviction a statement is not enough:
+// its signer may not have known of the eviction, and have accepted the stolen key.
 func (m *Manager) Admit(key ed25519.PublicKey, statement []byte) error {
 	a, ok, err := m.store.Admitted(cluster.NodeOf(key))
 	if err != nil || ok {
@@ -56,7 +57,11 @@ func (m *Manager) Admit(key ed25519.PublicKey, statement []byte) error {
 	if _, ok, err := m.store.Admitted(cluster.NodeOf(sponsor)); err != nil || !ok {
 		return errors.Join(errors.New("not admitted, and the statement is not from a member"), err)
 	}
-	return nil
+	if evictions, err := m.store.Evictions(); err != nil || len(evictions) == 0 {
+		return err
+	}
+	m.pending.add(cluster.Admission{Key: newcomer, Sponsor: cluster.NodeOf(sponsor), At: at})
+	return errors.New("its admission has not arrived yet")
 }
 
 // Accept admits a newcomer that has proven its credential, if the cluster's rules permit it, and returns the ID of the
@@ -255,8 +260,8 @@ func (w *pendingAdmissions) add(a cluster.Admission) {
 	w.all = append(w.all, a)
 }
 
-// Pending returns the gateways that an evicted member admitted, in the store or among those that called here. They are
-// suspended until Approve admits them again.
+// Pending returns the gateways that an eviction has suspended, in the store or among those that called here. They are no
+// members until Approve admits them again.
 func (m *Manager) Pending() ([]cluster.Admission, error) {
 	all, err := m.store.Suspended()
 	if err != nil {

@@ -278,5 +278,8 @@ func (s *exclusiveStore) Merge(part []byte) (bool, error) {
 	if !s.choose() {
 		return false, errOtherMember
 	}
+	if s.Room().ReadOnly { // the store would keep the membership in memory only
+		return false, s.Refusal()
+	}
 	return s.Store.Merge(part)
 }

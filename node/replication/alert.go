@@ -13,6 +13,7 @@ type alertKind string
 
 const (
 	alertLag        alertKind = "lag"        // it has been behind for too long
+	alertRevocation alertKind = "revocation" // it lacks a change that takes a right away
 	alertPush       alertKind = "push"       // exchanges of changes with it fail
 	alertDivergence alertKind = "divergence" // it has the same changes but different data
 )

@@ -2,6 +2,7 @@ package replication
 
 import (
 	"bytes"
+	"fmt"
 	"sync"
 	"time"
 
@@ -12,6 +13,11 @@ import (
 const (
 	lagLimit     = 30 * time.Second // a gateway that is behind for longer is reported
 	failureLimit = 3                // failed exchanges in a row that are reported
+
+	// A linked gateway sends its digest at least every 7.5 s, and not after every change. So it is said to lack a revocation
+	// only if a digest that it sent revocationGrace after the revocation shows that, or if it sent none for revocationLimit.
+	revocationGrace = time.Second
+	revocationLimit = 10 * time.Second
 )
 
 // lagTable follows how far each member is with the cluster's configuration.
@@ -30,6 +36,10 @@ type lag struct {
 	inSync      bool
 	behind      bool      // changes that this gateway has are missing there, as far as is known
 	since       time.Time // when inSync or behind last changed
+
+	revocations int       // that it should have by now and lacks
+	expected    []byte    // this gateway's digest when it began to lack a revocation; nil: it lacks none
+	expectedAt  time.Time // when that was
 }
 
 // update takes in what the mesh knows of a peer. isBehind reports whether changes of ours are missing in a digest.
@@ -52,6 +62,35 @@ func (l *lag) update(p mesh.Progress, linked bool, ours []byte, isBehind func([]
 // behindTooLong reports whether it has been behind for longer than lagLimit.
 func (l *lag) behindTooLong(now time.Time) bool { return l.behind && now.Sub(l.since) > lagLimit }
 
+// updateRevocations follows update. missing returns how many of the revocations in a digest of this gateway the peer lacks.
+func (l *lag) updateRevocations(missing func(upTo []byte) int, ours []byte, now time.Time) {
+	lacks := 0
+	if l.behind {
+		lacks = missing(ours)
+	}
+	l.revocations = 0
+	switch {
+	case lacks == 0:
+		l.expected = nil
+	case l.expected == nil || missing(l.expected) == 0:
+		l.expected, l.expectedAt = ours, now
+	case l.lastSeen.Sub(l.expectedAt) > revocationGrace, now.Sub(l.expectedAt) > revocationLimit,
+		!l.linked && now.Sub(l.expectedAt) > revocationGrace:
+		l.revocations = lacks
+	}
+}
+
+func (l *lag) revocationText() string {
+	what := "1 revocation"
+	if l.revocations != 1 {
+		what = fmt.Sprintf("%d revocations", l.revocations)
+	}
+	if !l.linked {
+		return "it lacks " + what + " and is not connected; if it still runs, it allows what was revoked"
+	}
+	return "it lacks " + what + " and may allow what was revoked"
+}
+
 // keepsFailing reports whether exchanges with it fail one after the other.
 func (l *lag) keepsFailing() bool {
 	return l.linked && !l.inSync && l.failures-l.oldFailures >= failureLimit
@@ -66,7 +105,8 @@ func (l *lag) hasDiverged(ours []byte, now time.Time) bool {
 
 // update takes in what the mesh knows of all members and forgets gateways that are no longer members. It returns a copy.
 func (t *lagTable) update(
-	members []cluster.Node, progress []mesh.Progress, ours []byte, isBehind func([]byte) bool, now time.Time,
+	members []cluster.Node, progress []mesh.Progress, ours []byte, isBehind func([]byte) bool,
+	revocations func(n cluster.Node, digest, upTo []byte) int, now time.Time,
 ) map[cluster.Node]lag {
 	linked := map[cluster.Node]mesh.Progress{}
 	for _, p := range progress {
@@ -82,6 +122,7 @@ func (t *lagTable) update(
 		}
 		p, ok := linked[n]
 		l.update(p, ok, ours, isBehind, now)
+		l.updateRevocations(func(upTo []byte) int { return revocations(n, l.digest, upTo) }, ours, now)
 		peers[n], out[n] = l, *l
 	}
 	t.peers = peers

@@ -37,7 +37,9 @@ type Config struct {
 	// Horizon is how long a gateway that is away keeps deletions from being forgotten.
 	Horizon time.Duration
 	Publish func(api.Event)
-	Log     *slog.Logger
+	// Outdated is told whether this gateway lacks changes that its store has refused, see [cluster.Store.Outdated].
+	Outdated func(bool)
+	Log      *slog.Logger
 }
 
 // Monitor compares the replicas of all gateways with this one.
@@ -56,6 +58,7 @@ func (m *Monitor) Run(ctx context.Context) error {
 	var g errgroup.Group
 	g.Go(func() error { m.watch(ctx); return nil })
 	g.Go(func() error { m.acknowledge(ctx); return nil })
+	g.Go(func() error { m.followOutdated(ctx); return nil })
 	return g.Wait()
 }
 
@@ -78,6 +81,7 @@ func (m *Monitor) watch(ctx context.Context) {
 			now := time.Now()
 			diverged := l.hasDiverged(m.cfg.Store.Digest(), now)
 			m.alert(alertLag, peer, l.behindTooLong(now), "it has been behind for more than "+lagLimit.String())
+			m.alert(alertRevocation, peer, l.revocations > 0, l.revocationText())
 			m.alert(alertPush, peer, l.keepsFailing(), "changes cannot be exchanged with it")
 			m.alert(alertDivergence, peer, diverged, "it has the same changes but different data")
 			if diverged && now.Sub(repaired[peer]) > repairPause {
@@ -112,7 +116,11 @@ func (m *Monitor) measure() map[cluster.Node]lag {
 		cells, _, err := m.cfg.Store.Missing(digest)
 		return err == nil && cells > 0
 	}
-	return m.lags.update(others, m.cfg.Mesh.Progress(State), m.cfg.Store.Digest(), isBehind, time.Now())
+	revocations := func(peer cluster.Node, digest, upTo []byte) int {
+		n, _ := m.cfg.Store.MissingRevocations(peer, digest, upTo) // isBehind has read the digest
+		return n
+	}
+	return m.lags.update(others, m.cfg.Mesh.Progress(State), m.cfg.Store.Digest(), isBehind, revocations, time.Now())
 }
 
 // alert raises or resolves an alert. It is logged and published only when that changes.
@@ -147,14 +155,36 @@ func (m *Monitor) acknowledge(ctx context.Context) {
 	}
 }
 
-// Copies returns how many other gateways have everything that was written here up to a mark.
+// Copies returns how many other gateways have everything on their disks that was written here up to a mark.
 func (m *Monitor) Copies(mark cluster.Mark) (n int) {
 	for _, p := range m.cfg.Mesh.Progress(State) {
-		if p.Digest != nil && mark.In(p.Digest) {
+		if p.Digest != nil && mark.In(p.Digest) && !p.Unsaved {
 			n++
 		}
 	}
 	return n
+}
+
+// Applied reports whether all linked gateways have applied everything that was written here up to a mark.
+func (m *Monitor) Applied(mark cluster.Mark) bool {
+	return !slices.ContainsFunc(m.cfg.Mesh.Progress(State), func(p mesh.Progress) bool { return !mark.In(p.Digest) })
+}
+
+// followOutdated tells Config.Outdated when the store begins to refuse changes of other gateways, and when it has caught up.
+func (m *Monitor) followOutdated(ctx context.Context) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-m.cfg.Store.OutdatedChanged():
+		}
+		if !m.cfg.Store.Outdated() {
+			limited, cancel := context.WithTimeout(ctx, lagLimit)
+			_ = m.cfg.Mesh.Resync(limited) // a peer that does not answer must not keep this gateway out of service
+			cancel()
+		}
+		m.cfg.Outdated(m.cfg.Store.Outdated())
+	}
 }
 
 // Status returns how far the other gateways are, and the alerts that are active or were until a day ago. The name of
@@ -179,6 +209,7 @@ func (m *Monitor) Peers(names map[cluster.Node]string) (all []api.SyncPeer, err 
 	for node, l := range m.measure() {
 		p := api.SyncPeer{
 			Name: names[node], ID: node.String(), Linked: l.linked, InSync: l.inSync, Failed: l.failures, Since: second(l.since),
+			Revocations: l.revocations,
 		}
 		if !l.lastSeen.IsZero() {
 			lastSeen := second(l.lastSeen)

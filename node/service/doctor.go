@@ -108,9 +108,13 @@ func (s *Service) checkDisk() api.Check {
 	d := s.disk()
 	switch {
 	case d.ReadOnly:
+		effect := "changes are refused"
+		if s.store.Outdated() {
+			effect += ", and no devices are served: the other gateways have changed more than fits into memory"
+		}
 		return api.Check{
 			Name: "disk", Result: api.Fail,
-			Text: fmt.Sprintf("nearly full: %d MB free, %d MB needed; changes are refused", d.Free/1e6, (d.Needed+1e6-1)/1e6),
+			Text: fmt.Sprintf("nearly full: %d MB free, %d MB needed; %s", d.Free/1e6, (d.Needed+1e6-1)/1e6, effect),
 			Hint: "free space on the volume of " + s.cfg.Data,
 		}
 	case d.Free == 0:
@@ -129,7 +133,7 @@ func (s *Service) checkDataplane(r *Running) api.Check {
 	case s.sessions.Has(session.DataplaneDown):
 		c.Result, c.Text, c.Hint = api.Fail, "the data plane failed; no devices are served",
 			"the gateway's log says why; it retries by itself"
-	case s.sessions.Has(session.HostBroken | session.Isolated | session.UplinkDown): // the ports are open; other checks tell
+	case s.sessions.Has(session.HostBroken | session.Isolated | session.UplinkDown | session.Outdated): // the ports are open; other checks tell
 	case !s.sessions.Ready():
 		c.Result, c.Text, c.Hint = api.Warn, "the gateway is starting and serves no devices yet", "wait a moment"
 	case s.sessions.Has(session.Draining):

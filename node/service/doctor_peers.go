@@ -310,13 +310,22 @@ func (s *Service) checkVersions() api.Check {
 
 // checkReplicas lists the active replication alerts, except those about gateways with these IDs.
 func (s *Service) checkReplicas(r *Running, except ...string) api.Check {
+	return s.checkReplicationAlerts(r, func(a api.Alert) bool { return !slices.Contains(except, a.ID) })
+}
+
+// checkRevocations names the gateways that lack a revocation.
+func (s *Service) checkRevocations(r *Running) api.Check {
+	return s.checkReplicationAlerts(r, func(a api.Alert) bool { return a.Kind == api.AlertRevocation })
+}
+
+func (s *Service) checkReplicationAlerts(r *Running, counts func(api.Alert) bool) api.Check {
 	names, err := s.store.GatewayNames()
 	if err != nil {
 		return api.Check{Name: "replication", Result: api.Fail, Text: err.Error()}
 	}
 	var text []string
 	for _, a := range r.Replication.Alerts(names) {
-		if a.Resolved == nil && !slices.Contains(except, a.ID) {
+		if a.Resolved == nil && counts(a) {
 			text = append(text, fmt.Sprintf("%s: %s (%s)", a.Gateway, a.Text, a.Kind))
 		}
 	}

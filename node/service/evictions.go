@@ -17,9 +17,13 @@ import (
 const reviewPeriod = 30 * day
 
 // EvictGateway implements [api.Evictions].
-func (s *Service) EvictGateway(ctx context.Context, ref string) (api.Eviction, error) {
+func (s *Service) EvictGateway(ctx context.Context, ref string, o api.EvictOptions) (api.Eviction, error) {
 	if _, err := s.started(); err != nil {
 		return api.Eviction{}, err
+	}
+	if o.Since.After(s.cfg.Now()) {
+		return api.Eviction{}, api.Errorf(api.Invalid, "name the earliest time at which the gateway may have been stolen",
+			"%s is in the future", o.Since.UTC().Format(time.RFC3339))
 	}
 	all, err := s.store.AdmittedGateways() // also removed ones: their disks may turn up
 	if err != nil {
@@ -39,7 +43,7 @@ func (s *Service) EvictGateway(ctx context.Context, ref string) (api.Eviction, e
 		hint := "evict it at another gateway, or take it out here with `gatemesh gateway reset`"
 		return api.Eviction{}, api.Errorf(api.Invalid, hint, "%s is this gateway itself", g.Name)
 	}
-	if err := s.store.EvictAndRotateKeys(ctx, g.Node); err != nil {
+	if err := s.store.EvictAndRotateKeys(ctx, g.Node, o.Since); err != nil {
 		return api.Eviction{}, gatewayError(ref, err)
 	}
 	s.log.Warn("gateway evicted", "gateway", g.Name, "id", g.Node)
@@ -93,10 +97,6 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 	if err != nil {
 		return api.Eviction{}, err
 	}
-	suspended, err := s.membership.Pending()
-	if err != nil {
-		return api.Eviction{}, err
-	}
 	tokens, err := s.store.Tokens()
 	if err != nil {
 		return api.Eviction{}, err
@@ -116,7 +116,7 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 	}
 	e := api.Eviction{
 		Name: v.Name, ID: v.Node.String(), At: v.At.Truncate(time.Second), By: cmp.Or(names[v.By], v.By.String()),
-		Written: []api.Written{}, Suspended: []api.SuspendedGateway{}, Exposed: exposedSecrets(wireGuard), Passwords: []string{},
+		Written: []api.Written{}, Exposed: exposedSecrets(wireGuard), Passwords: []string{},
 		Files: files,
 	}
 	e.Exposed = slices.Insert(e.Exposed, len(e.Exposed)-1, append(directories, receivers...)...)
@@ -130,21 +130,38 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 			Kind: w.Ref.Kind, Name: w.Name, ID: w.Ref.ID, Fields: w.Fields, At: w.At.Truncate(time.Second), UnseenAtEviction: w.Suspect,
 		})
 	}
-	for _, a := range suspended {
-		_, known, err := s.store.Evicted(a.Sponsor)
-		if err != nil {
-			return api.Eviction{}, err
-		}
-		if a.Sponsor == v.Node || !known { // its sponsor was itself admitted by an evicted gateway
-			e.Suspended = append(e.Suspended, api.SuspendedGateway{Name: a.Name, ID: cluster.NodeOf(a.Key).String()})
-		}
-	}
 	for _, t := range tokens {
 		if t.Issuer == v.Node && t.Revoked {
 			e.Tokens++
 		}
 	}
-	return e, nil
+	if !v.Since.IsZero() {
+		e.Since = new(v.Since.Truncate(time.Second))
+	}
+	e.APITokens, e.Invitations, e.RefreshTokens, err = s.cfg.Access.EndedByEviction()
+	err = cmp.Or(err, s.addGateways(&e, v.Node, names))
+	return e, err
+}
+
+// addGateways lists the suspended gateways and the members in the report about an evicted gateway.
+func (s *Service) addGateways(e *api.Eviction, evicted cluster.Node, names map[cluster.Node]string) error {
+	suspended, err1 := s.membership.Pending()
+	members, err2 := s.store.Admissions()
+	names[evicted] = e.Name
+	describe := func(admissions []cluster.Admission) []api.JoinedGateway {
+		all := []api.JoinedGateway{}
+		for _, a := range admissions {
+			n := cluster.NodeOf(a.Key)
+			all = append(all, api.JoinedGateway{
+				Name: cmp.Or(names[n], a.Name), ID: n.String(), Joined: cmp.Or(a.Joined, a.At).Truncate(time.Second),
+				Sponsor: cmp.Or(names[a.Sponsor], a.Sponsor.String()),
+			})
+		}
+		slices.SortStableFunc(all, func(a, b api.JoinedGateway) int { return b.Joined.Compare(a.Joined) })
+		return all
+	}
+	e.Suspended, e.Members = describe(suspended), describe(members)
+	return cmp.Or(err1, err2)
 }
 
 // exposedSecrets returns what every gateway knows, and so an evicted one, too.
@@ -161,10 +178,13 @@ func exposedSecrets(wireGuard api.Exposure) []api.Exposure {
 			What:   "hashes of the users' passwords, and all passwords that were typed into its page",
 			Remedy: "`gatemesh user password NAME` for each, since the old ones are refused; a directory's people change theirs",
 		},
-		{What: "logins, and the API tokens and invitations that it made", Remedy: "ended", Done: true},
-		{What: "API tokens that were sent to it", Remedy: "`gatemesh api-token revoke NAME`, and create them again"},
+		{What: "logins, API tokens and invitations", Remedy: "all have ended", Done: true},
 		{What: "secrets of one-time codes", Remedy: "`gatemesh user reset-totp NAME` for each, who then switches them on again"},
 		{What: "preshared keys of the devices", Remedy: "set new ones with `gatemesh config apply` before you renew the files"},
+		{
+			What:   "an administrator's rights, at any gateway",
+			Remedy: "look for devices, rules, users and receivers that you do not know in `gatemesh audit list --since TIME`",
+		},
 		{What: "names, addresses and settings", Remedy: "cannot be undone"},
 	}
 }

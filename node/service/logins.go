@@ -6,7 +6,6 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/replication"
 )
 
 // whenStarted passes a request on once the gateway is in its cluster.
@@ -110,7 +109,7 @@ func (s *Service) Spread(ctx context.Context) {
 	r, mark := s.running.Load(), s.store.Mark()
 	ctx, cancel := context.WithTimeout(ctx, spreadWait)
 	defer cancel()
-	for r != nil && r.Replication.Copies(mark) < len(r.Mesh.Progress(replication.State)) {
+	for r != nil && !r.Replication.Applied(mark) {
 		if sleep(ctx, storedPoll) != nil {
 			return
 		}

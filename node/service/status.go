@@ -26,7 +26,7 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 		PublicKey: cluster.KeyString(public), Version: s.cfg.Version,
 		AuthFailures: r.Engine.Stats().Forged, Disk: s.disk(), Duplicates: s.membership.Duplicates(),
 		Site: own.Site, Role: roleOf(own.Standby), Protocol: protocolText(), Format: cluster.Format, Older: []string{}, Admin: r.Admin(),
-		Problems: slices.DeleteFunc(s.standingChecks(r), func(c api.Check) bool { return c.Result == api.OK }),
+		Problems: slices.DeleteFunc(append(s.standingChecks(r), s.checkRevocations(r)), func(c api.Check) bool { return c.Result == api.OK }),
 	}
 	state, reason := s.sessions.State()
 	out.Ready, out.NotReady = state == session.StateActive || state == session.StateStandby, reason

@@ -153,7 +153,7 @@ func (m *Manager) onStillHeard(k cluster.Key) {
 		return // its successor has not answered yet
 	}
 	proxy := is == transferred && m.becomesProxy(k, to)
-	if proxy && m.Has(UplinkDown|HostBroken) { // what it opens leads nowhere; without keys it passes all on to the successor
+	if proxy && m.Has(UplinkDown|HostBroken|Outdated) { // it must not open packets; without keys it passes all on to the successor
 		m.transition(k, none, drop)
 		return
 	}

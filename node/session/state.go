@@ -13,6 +13,7 @@ const (
 	HostBroken                          // the host cannot be kept set up to forward: its devices move to other gateways
 	UplinkDown                          // its probe fails and that of another gateway does not: its devices move to other gateways
 	Surplus                             // there are more gateways than max-instances allows: its devices move to others
+	Outdated                            // it lacks changes that may be revocations: its devices move to other gateways
 	Draining                            // it takes no new devices and moves those it has to other gateways
 	Stopping                            // the process ends: it takes back no device
 	Isolated                            // it has lost other gateways and hears no device: it sends nothing until it does
@@ -23,7 +24,7 @@ const (
 	spreading      // a gateway may have joined that is to get some of its devices
 	returning      // it is giving devices to gateways that they prefer
 
-	evacuating = DataplaneLost | HostBroken | UplinkDown | Surplus | Draining // all devices move to other gateways
+	evacuating = DataplaneLost | HostBroken | UplinkDown | Surplus | Outdated | Draining // all devices move to other gateways
 )
 
 // State is what a gateway does for devices. It is not stored: it follows from the conditions, the role, and what other
@@ -86,6 +87,8 @@ func (m *Manager) fault() (reason string, cause Condition) {
 		return "its host does not forward the packets of devices", HostBroken
 	case m.Has(Surplus):
 		return "more gateways than max-instances allows, and this one was admitted last", Surplus
+	case m.Has(Outdated):
+		return "its disk is full, and it lacks changes of other gateways", Outdated
 	case m.Has(Isolated):
 		return "it has lost other gateways and hears no device", Isolated
 	case m.Has(UplinkDown):
@@ -96,7 +99,7 @@ func (m *Manager) fault() (reason string, cause Condition) {
 
 // Ready reports whether this gateway takes devices, as long as it has room and does not drain.
 func (m *Manager) Ready() bool {
-	return !m.Has(Starting | DataplaneDown | HostBroken | UplinkDown | Surplus | Isolated)
+	return !m.Has(Starting | DataplaneDown | HostBroken | UplinkDown | Surplus | Outdated | Isolated)
 }
 
 // Has reports whether any of the conditions holds.

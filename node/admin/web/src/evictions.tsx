@@ -3,7 +3,7 @@ import { may, path, post, Refusal } from "./api"
 import { confirm, Field, More } from "./form"
 import { count, moment, names } from "./format"
 import { overview, useRead } from "./live"
-import type { Eviction, Gateway, SuspendedGateway } from "./types"
+import type { Eviction, Gateway, JoinedGateway } from "./types"
 import { Badge, Card, Checks, Table } from "./ui"
 
 export const evict = (g: Gateway) =>
@@ -12,7 +12,7 @@ export const evict = (g: Gateway) =>
     <>
       <p>For a gateway that is lost or stolen. This cannot be undone. Afterwards this page lists what to review.</p>
       <ul class="bullets">
-        <li>Its devices move to the other gateways, and its join tokens are revoked.</li>
+        <li>Its devices move to the other gateways, and all join tokens, API tokens and invitations end.</li>
         <li>The cluster key, the gossip key and the WireGuard key are replaced.</li>
         <li>
           <b>Every device needs a new file</b> ({count(overview.value.data?.status.devices ?? 0, "device")}). The old files work
@@ -25,6 +25,12 @@ export const evict = (g: Gateway) =>
           <b>No user's password works any more.</b> To get in again, run <code>gatemesh user password NAME</code> at a gateway.
         </li>
       </ul>
+      <Field
+        label="Somebody else may have had it since"
+        name="since"
+        type="datetime-local"
+        hint="Gateways that joined since then get the new keys only when you admit them. Empty: all gateways get the keys."
+      />
       <Field label="Type its name to confirm" name="name" required />
     </>,
     {
@@ -32,17 +38,18 @@ export const evict = (g: Gateway) =>
       danger: true,
       async run(v) {
         if (v.name != g.name) throw new Refusal("that is not its name", `type \`${g.name}\``)
-        await post(path`/gateways/${g.id}/evict`)
+        await post(path`/gateways/${g.id}/evict`, { since: v.since ? new Date(v.since).toISOString() : undefined })
         return `Evicted ${g.name}.`
       },
     },
   )
 
-const admit = (g: SuspendedGateway) =>
+const admit = (g: JoinedGateway) =>
   confirm(
     `Admit ${g.name || g.id} again?`,
     <p>
-      It gets all keys. Do so only if you know the gateway with the ID <code>{g.id}</code>.
+      It gets all keys. Do so only if you know the gateway with the ID <code>{g.id}</code>, which joined on{" "}
+      {moment(g.joined)} at {g.sponsor}.
     </p>,
     { submit: "Admit gateway", run: () => post(path`/gateways/${g.id}/admit`).then(() => `Admitted ${g.name}.`) },
   )
@@ -56,9 +63,16 @@ function Review({ eviction: e }: { eviction: Eviction }) {
     "renew their files, then retire the old key under Settings, Keys",
   )
   warn(e.passwords, `these users need a new password: ${names(e.passwords)}`, "set them under Settings, Users")
+  warn(e.api_tokens, `these API tokens are suspended: ${names(e.api_tokens)}`, "create again those that you know")
+  warn(e.invitations, `the invitations have ended for ${names(e.invitations)}`, "invite them again")
+  warn(
+    e.refresh_tokens,
+    `it may have the refresh tokens of ${names(e.refresh_tokens)}`,
+    "revoke their sessions at the OpenID provider",
+  )
   warn(
     e.suspended,
-    `only it had admitted ${names(e.suspended?.map(s => s.name || s.id))}`,
+    `these gateways may have joined with a stolen key: ${names(e.suspended?.map(s => s.name || s.id))}`,
     "they are suspended until you admit them",
   )
   return (

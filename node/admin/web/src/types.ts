@@ -294,7 +294,12 @@ export interface Eviction {
   by: string
   tokens: number
   written: Array<Written> | null
-  suspended: Array<SuspendedGateway> | null
+  since: string | null
+  suspended: Array<JoinedGateway> | null
+  members: Array<JoinedGateway> | null
+  api_tokens: Array<string> | null
+  invitations: Array<string> | null
+  refresh_tokens: Array<string> | null
   exposed: Array<Exposure> | null
   passwords: Array<string> | null
   files: Array<string> | null
@@ -409,6 +414,13 @@ export interface Invitation {
   created_by: string
   created: string
   expires: string
+}
+
+export interface JoinedGateway {
+  name: string
+  id: string
+  joined: string
+  sponsor: string
 }
 
 export interface Joining {
@@ -735,11 +747,6 @@ export interface Stay {
   cause: string
 }
 
-export interface SuspendedGateway {
-  name: string
-  id: string
-}
-
 export interface Sync {
   gateway: string
   peers: Array<SyncPeer> | null
@@ -754,6 +761,7 @@ export interface SyncPeer {
   in_sync: boolean
   behind: number
   ahead: number
+  revocations: number
   differs: boolean
   since: string
   last_seen: string | null

@@ -1,0 +1,230 @@
+package node_test
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+)
+
+// fillableDisk is a volume of 200 MB that a test can fill.
+type fillableDisk struct{ full atomic.Bool }
+
+func (d *fillableDisk) use(cfg *node.Config) {
+	cfg.Disk = func(string) (free, total uint64, err error) {
+		if d.full.Load() {
+			return 40 << 20, 200 << 20, nil // too little to write, enough to close
+		}
+		return 200 << 20, 200 << 20, nil
+	}
+}
+
+func (f *fleet) ok(err error) {
+	f.t.Helper()
+	if err != nil {
+		f.t.Fatal(err)
+	}
+}
+
+// devicesAt returns the devices that a gateway serves, and fails the test unless there are n at least.
+func (f *fleet) devicesAt(g *nodetest.Gateway, n int) []*nodetest.Device {
+	f.t.Helper()
+	at := slices.DeleteFunc(slices.Clone(f.devices), func(d *nodetest.Device) bool { return d.At(f.t, f.gateways...) != g })
+	if len(at) < n {
+		f.t.Fatalf("%s serves %d devices, want %d", g.Name, len(at), n)
+	}
+	return at
+}
+
+func TestRevocationOnAFullDisk(t *testing.T) {
+	t.Parallel()
+	var disk, small fillableDisk
+	withFleet(t, "holds within a second", 2, 12, func(f *fleet) {
+		ctx, a, b := f.t.Context(), f.gateways[0], f.gateways[1]
+		d := f.devicesAt(b, 6)
+		f.ok(a.SetDetails(ctx, api.DetailChange{Devices: []string{d[1].Name}, Tag: []string{"desk"}}))
+		rules := f.changeRules(a, api.RuleChange{Add: []api.NewRule{{From: d[0].Name, To: d[5].Name}, {From: "tag:desk", To: d[5].Name}}})
+		_, err := a.AddUser(ctx, api.NewUser{Name: "anna", Password: "korrekt pferd"})
+		f.ok(err)
+		login := annaAt(f.t, a)
+		token, err := a.CreateAPIToken(ctx, api.NewAPIToken{Name: "ci", Role: api.RoleAdmin})
+		f.ok(err)
+		time.Sleep(time.Second)
+		disk.full.Store(true)
+
+		reaches := func(from, to *nodetest.Device) func() bool {
+			return func() bool { return from.Ping(to.Inner, 200*time.Millisecond) }
+		}
+		connects := func(d *nodetest.Device) func() bool {
+			return func() bool { d.Handshake(f.t); return d.Ping(nodetest.Inner, 200*time.Millisecond) }
+		}
+		accepts := func(secret string) func() bool {
+			return func() bool { _, err := b.Authenticate(ctx, secret); return err == nil }
+		}
+		for _, c := range []struct {
+			what    string
+			allowed func() bool
+			revoke  func() error
+		}{
+			{"rule", reaches(d[0], d[5]), func() error {
+				_, err := a.ChangeRules(ctx, api.RuleChange{Remove: []string{rules.Added[0].ID}})
+				return err
+			}},
+			{"tag", reaches(d[1], d[5]), func() error {
+				return a.SetDetails(ctx, api.DetailChange{Devices: []string{d[1].Name}, Untag: []string{"desk"}})
+			}},
+			{"disable", connects(d[2]), func() error {
+				_, err := a.ChangeDevice(ctx, d[2].Name, api.DeviceChange{Enabled: new(false)})
+				return err
+			}},
+			{"remove", connects(d[3]), func() error { return a.RemoveDevice(ctx, d[3].Name) }},
+			{"rekey", connects(d[4]), func() error {
+				_, err := a.RekeyDevice(ctx, d[4].Name, api.NewKey{PublicKey: newPublicKey()})
+				return err
+			}},
+			{"API token", accepts(token.Secret), func() error { return a.RevokeAPIToken(ctx, "ci") }},
+			{"user", accepts(login.Token), func() error { return a.RemoveUser(ctx, "anna") }},
+		} {
+			if !c.allowed() {
+				f.t.Fatalf("%s: not allowed before the revocation", c.what)
+			}
+			before := a.Position()
+			f.ok(c.revoke())
+			if stored, _ := a.Stored(ctx, before); stored != (api.Stored{On: 1, Of: 2}) { // waits 300 ms
+				f.t.Errorf("%s: said to be stored on %+v", c.what, stored)
+			}
+			if c.allowed() {
+				f.t.Errorf("%s: still allowed at the gateway with the full disk", c.what)
+			}
+		}
+		if !d[5].Ping(nodetest.Inner, time.Second) || d[5].At(f.t, a, b) != b {
+			f.t.Error("the gateway with the full disk no longer serves its other devices")
+		}
+	}, disk.use)
+
+	withFleet(t, "too many changes for the memory", 2, 2, func(f *fleet) {
+		ctx, a, b := f.t.Context(), f.gateways[0], f.gateways[1]
+		d := f.devicesAt(b, 1)[0]
+		token, err := a.CreateAPIToken(ctx, api.NewAPIToken{Name: "ci", Role: api.RoleAdmin})
+		f.ok(err)
+		small.full.Store(true)
+		batch := api.DeviceBatch{Details: map[string]string{"note": strings.Repeat("n", 1000)}}
+		for i := range 600 {
+			batch.Devices = append(batch.Devices, api.BatchDevice{Name: fmt.Sprint("n", i), PublicKey: newPublicKey()})
+		}
+		plan, err := a.PlanDevices(ctx, batch)
+		f.ok(err)
+		f.ok(a.AddDevices(ctx, plan.Batch))
+		f.Wait("the device moves", time.Second, func() bool { return d.Ping(nodetest.Inner, 100*time.Millisecond) && d.At(f.t, a, b) == a })
+		if s, err := b.Status(ctx); err != nil || s.Ready || !strings.Contains(s.NotReady, "disk is full") {
+			f.t.Errorf("status %+v, %v", s, err)
+		}
+		letsIn(f.t, b, token.Secret, "disk is full")
+		_, err = a.ChangeDevice(ctx, d.Name, api.DeviceChange{Enabled: new(false)})
+		f.ok(err)
+		if time.Sleep(300 * time.Millisecond); d.Ping(nodetest.Inner, time.Second) {
+			f.t.Error("a disabled device is served")
+		}
+		small.full.Store(false)
+		f.Wait("it serves again", 10*time.Second, func() bool { return b.Ready(2) })
+		if shown, err := b.ShowDevice(ctx, d.Name); err != nil || shown.Enabled {
+			f.t.Errorf("it serves devices before it has caught up: %v", err)
+		}
+	}, small.use)
+}
+
+// Every gateway names a gateway that lacks a revocation, and not one that lacks only harmless changes.
+func TestWhoLacksARevocation(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "cut off", 3, 0, func(f *fleet) {
+		ctx, a, b, c := f.t.Context(), f.gateways[0], f.gateways[1], f.gateways[2]
+		expect := func(when string, want int) {
+			f.t.Helper()
+			time.Sleep(7 * time.Second)
+			for _, g := range []*nodetest.Gateway{a, b} {
+				status, err := g.Status(ctx)
+				f.ok(err)
+				sync, err := g.SyncStatus(ctx)
+				f.ok(err)
+				warns := slices.ContainsFunc(status.Problems, func(p api.Check) bool { return strings.Contains(p.Text, "c: it lacks 1 revocation") })
+				if warns != (want > 0) || sync.Peers[1].Revocations != want {
+					f.t.Errorf("%s, at %s: %+v, %+v", when, g.Name, status.Problems, sync.Peers[1])
+				}
+			}
+		}
+		for i := range 20 { // while all are connected, no stream of revocations raises an alarm
+			at := f.gateways[i%2]
+			f.Enrol(at, "brief")
+			f.ok(at.RemoveDevice(ctx, "brief"))
+			time.Sleep(700 * time.Millisecond)
+		}
+		if time.Sleep(8 * time.Second); f.Logged("kind=revocation") > 0 {
+			f.t.Error("a false alarm")
+		}
+		f.Net.Cut(f.sides(c))
+		f.Enrol(a, "laptop")
+		expect("a device was added", 0)
+		_, err := a.ChangeDevice(ctx, "laptop", api.DeviceChange{Enabled: new(false)})
+		f.ok(err)
+		expect("the device was disabled", 1)
+		f.heal()
+		f.WaitReady(time.Minute, a, b, c)
+		expect("connected again", 0)
+	})
+}
+
+// A thief joins one gateway with the stolen key before the eviction, and one afterwards at a member that is cut off. Neither
+// gets the new key until an administrator admits it.
+func TestEvictionEndsWhatTheThiefMade(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w, ctx := nodetest.New(t, 33), t.Context()
+		a, b, stolen := three(t, w)
+		since := time.Now()
+		early, late := w.Gateway(4, "early"), w.Gateway(5, "late")
+		early.Start(func(cfg *node.Config) { cfg.Join = a.Addr.String() })
+		w.WaitReady(15*time.Second, a, b, stolen, early)
+		token, err := a.CreateAPIToken(ctx, api.NewAPIToken{Name: "child", Role: api.RoleAdmin})
+		if err != nil {
+			t.Fatal(err)
+		}
+		stolen.Kill()
+		w.Net.Cut(addrs(a.Addr, early.Addr), addrs(b.Addr, late.Addr))
+		w.Net.Cut(addrs(early.Addr), addrs(a.Addr))
+		e, err := a.EvictGateway(ctx, stolen.Name, api.EvictOptions{Since: since})
+		if err != nil || len(e.Suspended) != 1 || e.Suspended[0].Name != "early" || e.Suspended[0].Sponsor != "a" ||
+			len(e.Members) != 2 || !slices.Equal(e.APITokens, []string{"child"}) {
+			t.Fatalf("%+v, %v", e, err)
+		}
+		letsIn(t, a, token.Secret, "suspended")
+		late.Start(func(cfg *node.Config) { cfg.Join = b.Addr.String() })
+		w.WaitReady(30*time.Second, b, late)
+
+		w.Net.Heal(addrs(a.Addr), addrs(early.Addr, late.Addr)) // late has only b's statement to show
+		time.Sleep(15 * time.Second)
+		w.Net.Heal(addrs(a.Addr, early.Addr), addrs(b.Addr, late.Addr))
+		w.WaitReady(30*time.Second, a, b)
+		time.Sleep(10 * time.Second)
+		for _, g := range []*nodetest.Gateway{early, late} {
+			if clusterKey(t, g) != w.Key {
+				t.Errorf("%s has the new key", g.Name)
+			}
+		}
+		for _, name := range []string{"early", "late"} {
+			if _, err := b.ReadmitGateway(ctx, name); err != nil {
+				t.Fatal(err)
+			}
+		}
+		w.WaitReady(30*time.Second, a, b, early, late)
+		if key := clusterKey(t, a); key == w.Key || clusterKey(t, early) != key || clusterKey(t, late) != key {
+			t.Error("admitted gateways lack the new key")
+		}
+	})
+}
