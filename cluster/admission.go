@@ -30,9 +30,6 @@ type Admission struct {
 	At        time.Time // to the millisecond
 	Statement []byte    // the sponsor's signature, see SignAdmission; at most 4 KiB
 	Limit     int       // max-instances as the sponsor knew it; 0: no limit
-	// Joined is At, or when this replica first heard of the gateway if that is later: At is the sponsor's claim, and a
-	// stolen sponsor can lie. Admit ignores it.
-	Joined time.Time
 
 	knownEvictions []uint64 // hashes of the evictions that its writer knew
 }
@@ -80,30 +77,11 @@ func (s *Store) Admit(ctx context.Context, a Admission) error {
 	})
 }
 
-// noteFirstSeen records when this replica first has the admission of another gateway. It records nothing for the gateways
-// that were members before this one.
-func (t *tx) noteFirstSeen(r ref) error {
-	if r.kind() != kindAdmission || t.shownBefore[r].get(fieldAdmission) != nil || t.entities[r].get(fieldAdmission) == nil {
-		return nil
-	}
-	own := admissionRef(t.replica.node())
-	before, read := t.shownBefore[own]
-	if !read {
-		var err error
-		if before, err = readEntity(t, own); err != nil {
-			return err
-		}
-	}
-	if before.get(fieldAdmission) != nil {
+// noteFirstSeen records when this replica first has the admission of a gateway.
+func (t *tx) noteFirstSeen(r ref) {
+	if r.kind() == kindAdmission && t.shownBefore[r].get(fieldAdmission) == nil && t.entities[r].get(fieldAdmission) != nil {
 		t.setNumber(keyAt(atFirstSeen, r.id()), t.time>>16)
 	}
-	return nil
-}
-
-// joinTime returns Admission.Joined.
-func joinTime(r reader, n Node, a Admission) (time.Time, error) {
-	seen, err := readNumber(r, keyAt(atFirstSeen, n[:]))
-	return time.UnixMilli(max(a.At.UnixMilli(), int64(seen))).UTC(), err
 }
 
 // Admitted returns the admission of a gateway and whether it is valid. It returns invalid ones, too: see Suspended.

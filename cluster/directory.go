@@ -3,8 +3,10 @@ package cluster
 import (
 	"bytes"
 	"context"
+	"fmt"
 	"maps"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/dgraph-io/badger/v4"
@@ -33,9 +35,28 @@ type Directory struct {
 	Suspended bool
 }
 
-func decodeDirectory(value []byte) Directory {
-	summary, settings, _ := bytes.Cut(value, []byte("\n"))
-	return Directory{Summary: string(summary), Settings: settings}
+// encodeDirectory returns the value of a setting: a line with the summary, a line with the hashes of the evictions that its
+// writer knows, and the settings.
+func encodeDirectory(d Directory, known []uint64) []byte {
+	if d.Settings == nil {
+		return nil
+	}
+	b := []byte(brief(d.Summary) + "\n")
+	for _, hash := range known {
+		b = fmt.Appendf(b, "%x ", hash)
+	}
+	return append(append(b, '\n'), d.Settings...)
+}
+
+func decodeDirectory(value []byte) (d Directory, known []uint64) {
+	summary, rest, _ := bytes.Cut(value, []byte("\n"))
+	hashes, settings, _ := bytes.Cut(rest, []byte("\n"))
+	for text := range strings.FieldsSeq(string(hashes)) {
+		if hash, err := strconv.ParseUint(text, 16, 64); err == nil {
+			known = append(known, hash)
+		}
+	}
+	return Directory{Summary: string(summary), Settings: settings}, known
 }
 
 // Directory returns the value of SettingLDAP or SettingOIDC.
@@ -46,7 +67,7 @@ func (s *Store) Directory(setting string) (d Directory, err error) {
 			return err
 		}
 		if d.Suspended, err = v.suspendsDirectory(snapshot{txn}, setting, e.get(fieldValue)); err == nil && !d.Suspended {
-			d = decodeDirectory(e.value(fieldValue))
+			d, _ = decodeDirectory(e.value(fieldValue))
 		}
 		return err
 	})
@@ -56,8 +77,10 @@ func (s *Store) Directory(setting string) (d Directory, err error) {
 // suspendsDirectory returns Directory.Suspended. A thief who has named a directory of their own could log in again after
 // the eviction. c may be nil.
 func (v *evictionEffects) suspendsDirectory(s source, setting string, c *cell) (bool, error) {
-	if (setting == SettingLDAP || setting == SettingOIDC) && v.inStolenPeriod(c) && len(c.value) > 0 {
-		return true, nil
+	if (setting == SettingLDAP || setting == SettingOIDC) && c != nil && len(c.value) > 0 {
+		if _, known := decodeDirectory(c.value); v.inStolenPeriod(c, known) {
+			return true, nil
+		}
 	}
 	return v.ignored(s, c)
 }
@@ -87,11 +110,7 @@ func (s *Store) SetDirectories(ctx context.Context, bySetting map[string]Directo
 			return err
 		}
 		for _, setting := range slices.Sorted(maps.Keys(bySetting)) {
-			var value []byte
-			if d := bySetting[setting]; d.Settings != nil {
-				value = slices.Concat([]byte(brief(d.Summary)+"\n"), d.Settings)
-			}
-			r := settingRef(setting)
+			r, value := settingRef(setting), encodeDirectory(bySetting[setting], v.hashes)
 			e, err := t.entity(r)
 			if err != nil {
 				return err

@@ -115,7 +115,7 @@ func (s *Store) Evict(ctx context.Context, n Node) error {
 // at once, the old gossip keys when all present members have the new one. Old WireGuard keys stay until retired.
 //
 // Unless since is zero, the other gateways that joined at or after that time are suspended, and so get no new key until a
-// member admits them again.
+// member admits them again. If this gateway itself joined since then, it cannot tell, and all others are suspended.
 //
 // The secrets of invalid keys are overwritten afterwards, since they may be too many for one transaction.
 func (s *Store) EvictAndRotateKeys(ctx context.Context, n Node, since time.Time) error {
@@ -160,30 +160,45 @@ func (s *Store) evict(t *tx, n Node, since time.Time) (done bool, err error) {
 	if _, evicted := v.evicted[n]; evicted {
 		return false, nil
 	}
-	known, err := s.knownWritesOf(t, n)
+	var known vector // what a suspended gateway has written stays ignored
+	_, valid, err := v.admissionOf(t, n)
+	if valid {
+		known, err = s.knownWritesOf(t, n)
+	}
 	if err != nil {
 		return false, err
 	}
-	w := wireEviction{At: s.clock.now().UnixMilli(), KnownWrites: known.wire(0), Trusted: [][]byte{}, Salt: make([]byte, 16)}
+	w := wireEviction{At: s.clock.now().UnixMilli(), KnownWrites: known.wire(0), Salt: make([]byte, 16)}
 	_, _ = io.ReadFull(s.random, w.Salt) // never fails, crypto/rand
 	if !since.IsZero() {
 		w.Since = max(since.UnixMilli(), 1)
 	}
-	for _, other := range admissionNodes(t) { // also those that have left: what they wrote stays valid
-		a, valid, err := v.admissionOf(t, other)
-		if err != nil {
-			return false, err
-		}
-		late := !since.IsZero() && !a.Joined.Before(since) && other != s.node
-		if _, evicted := v.evicted[other]; valid && !late && !evicted && other != n {
-			w.Trusted = append(w.Trusted, other[:])
-		}
+	if w.Trusted, err = t.trustedGateways(&v, n, since); err != nil {
+		return false, err
 	}
 	value, err := encoder.Marshal(w)
 	if err != nil {
 		return false, fmt.Errorf("encode eviction: %w", err)
 	}
 	return true, t.put(admissionRef(n), fieldEvicted+s.node.String(), value)
+}
+
+// trustedGateways returns wireEviction.Trusted for the eviction of n. It includes gateways that have left, so that what they
+// wrote stays valid.
+func (t *tx) trustedGateways(v *evictionEffects, n Node, since time.Time) ([][]byte, error) {
+	all := [][]byte{}
+	for _, other := range admissionNodes(t) {
+		a, valid, err1 := v.admissionOf(t, other)
+		seen, err2 := readNumber(t, keyAt(atFirstSeen, other[:])) // a.At is the sponsor's claim, and a stolen sponsor can lie
+		if err := cmp.Or(err1, err2); err != nil {
+			return nil, err
+		}
+		late := !since.IsZero() && max(a.At.UnixMilli(), int64(seen)) >= since.UnixMilli() && other != t.replica.node()
+		if _, evicted := v.evicted[other]; valid && !late && !evicted && other != n {
+			all = append(all, other[:])
+		}
+	}
+	return all, nil
 }
 
 // knownWritesOf returns the vector of a gateway's writes. It leaves out incarnations without stored cells and, if

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"encoding/binary"
 	"maps"
@@ -129,7 +130,7 @@ func (v Eviction) with(o *Eviction) Eviction {
 	return v
 }
 
-// hash identifies the set of all evictions; nil: none.
+// hash identifies the set of all evictions, and which of them count; nil: none.
 func (v *evictionEffects) hash() []byte {
 	if len(v.hashes) == 0 {
 		return nil
@@ -137,6 +138,9 @@ func (v *evictionEffects) hash() []byte {
 	b := []byte("gatemesh evictions v1\x00")
 	for _, p := range v.hashes {
 		b = binary.BigEndian.AppendUint64(b, p)
+	}
+	for _, x := range v.counted { // one may begin to count when its writer is admitted again
+		b = binary.BigEndian.AppendUint64(b, x.hash)
 	}
 	h := sha256.Sum256(b)
 	return h[:16]
@@ -204,9 +208,8 @@ func (v *evictionEffects) admissionOf(s source, n Node) (Admission, bool, error)
 			if !ok {
 				return Admission{}, false, nil
 			}
-			first = a
-			if first.Joined, err = joinTime(s, n, a); err != nil || len(v.counted) == 0 {
-				return first, err == nil, err
+			if first = a; len(v.counted) == 0 {
+				return first, true, nil
 			}
 		}
 		if !ok { // the sponsor has no admission
@@ -237,13 +240,13 @@ func (v *evictionEffects) screen(n Node, known []uint64) (listed, passes bool) {
 	return listed, true
 }
 
-// inStolenPeriod reports whether a cell may be the work of somebody who had an evicted gateway's secrets, by the time that
-// the administrator has named: the evicted gateway wrote it, or another one did between that time and the eviction. c may
-// be nil.
-func (v *evictionEffects) inStolenPeriod(c *cell) bool {
-	return c != nil && slices.ContainsFunc(v.counted, func(x Eviction) bool {
-		during := !c.stamp.wallTime().Before(x.Since) && c.stamp.compare(x.at) < 0
-		return !x.Since.IsZero() && (during || c.stamp.replica.node() == x.Node)
+// inStolenPeriod reports whether a cell may be the work of somebody who had an evicted gateway's secrets: its writer did
+// not know the eviction, and wrote it after the time that the administrator has named, or else after the eviction. If a time
+// was named, the stamps of the evicted gateway itself prove nothing. known has the evictions that the writer knew.
+func (v *evictionEffects) inStolenPeriod(c *cell, known []uint64) bool {
+	return slices.ContainsFunc(v.counted, func(x Eviction) bool {
+		late := !c.stamp.wallTime().Before(cmp.Or(x.Since, x.At))
+		return !slices.Contains(known, x.hash) && (late || !x.Since.IsZero() && c.stamp.replica.node() == x.Node)
 	})
 }
 

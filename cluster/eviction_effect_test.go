@@ -545,7 +545,7 @@ func TestEvictionSince(t *testing.T) {
 	}
 
 	check(t, evicting.EvictAndRotateKeys(ctx, memberNode(2), since))
-	admittedAt(t, map[int]bool{0: true, 4: false, 6: true}, evicting)
+	admittedAt(t, map[int]bool{0: false, 4: false, 5: false, 6: true}, evicting) // it is too young to tell
 }
 
 // A member that has not heard of an eviction accepts the stolen key. The gateway that joins there is suspended.
@@ -554,9 +554,51 @@ func TestJoinAtAnUnawareMember(t *testing.T) {
 	a, b := c.all[0], c.all[1]
 	check(t, a.Evict(t.Context(), memberNode(2)))
 	check(t, b.Admit(t.Context(), memberAdmission(3)))
+	c.clock.move(time.Minute)
+	check(t, b.SetDirectories(t.Context(), map[string]Directory{SettingOIDC: {Settings: []byte("the thief's")}}))
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{1: true, 3: false}, a, b)
+	if d, err := a.Directory(SettingOIDC); err != nil || !d.Suspended {
+		t.Errorf("a directory that was set there: %+v, %v", d, err)
+	}
 	check(t, b.Admit(t.Context(), memberAdmission(4)))
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{3: false, 4: true}, a, b)
+}
+
+// What a suspended gateway has written stays ignored when that gateway is evicted, too.
+func TestEvictSuspendedGateway(t *testing.T) {
+	c := newCrew(t, 2)
+	a, ctx := c.all[0], t.Context()
+	c.clock.move(time.Hour)
+	thief := open(t, Config{Node: memberNode(2), Now: c.clock.now})
+	check(t, a.Admit(ctx, memberAdmission(2)))
+	check(t, thief.SetDirectories(ctx, map[string]Directory{AlertPrefix + "receiver": {Settings: []byte("the thief's")}}))
+	converge(t, a, thief)
+	check(t, a.EvictAndRotateKeys(ctx, memberNode(1), wallStart.Add(time.Minute)))
+	check(t, a.Evict(ctx, memberNode(2)))
+	if d, err := a.Directory(AlertPrefix + "receiver"); err != nil || !d.Suspended {
+		t.Errorf("%+v, %v", d, err)
+	}
+}
+
+// An eviction begins to count when its writer is admitted again. The keys that its target has got meanwhile are unsafe then.
+func TestEvictionThatCountsLater(t *testing.T) {
+	c := newCrew(t, 3)
+	a, ctx := c.all[0], t.Context()
+	c.clock.move(time.Hour)
+	late := open(t, Config{Node: memberNode(3), Now: c.clock.now})
+	check(t, a.Admit(ctx, memberAdmission(3)))
+	converge(t, a, late)
+	check(t, a.EvictAndRotateKeys(ctx, memberNode(1), wallStart.Add(time.Minute)))
+	c.clock.move(time.Second)
+	check(t, late.Evict(ctx, memberNode(2)))
+	converge(t, a, late)
+	admittedAt(t, map[int]bool{2: true, 3: false}, a)
+	addGrant(t, a, GrantAPIToken, "seen-by-2")
+	check(t, a.Admit(ctx, memberAdmission(3)))
+	admittedAt(t, map[int]bool{2: false, 3: true}, a)
+	if valid := validGrants(t, a); valid != "" {
+		t.Errorf("still valid: %s", valid)
+	}
 }

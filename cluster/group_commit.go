@@ -150,7 +150,7 @@ func (p *pipeline) commit() error {
 	var err error
 	if full == nil {
 		err = s.saveUnsaved()
-		s.unsaved.setOutdated(false)
+		s.unsaved.onRoom()
 	}
 	if len(g.done) == 0 {
 		return err

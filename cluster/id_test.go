@@ -165,7 +165,6 @@ func TestAdmissions(t *testing.T) {
 	}
 	pull(t, storeState{b}, storeState{a})
 	got, ok, err := b.Admitted(NodeOf(key))
-	want.Joined = want.At
 	if err != nil || !ok || fmt.Sprint(got) != fmt.Sprint(want) {
 		t.Errorf("got %v, %v, %v", got, ok, err)
 	}

@@ -81,7 +81,7 @@ func (s *Store) Merge(b []byte) (behind bool, err error) {
 		behind, err = s.mergePart(p)
 	}
 	if errors.Is(err, ErrReadOnly) {
-		s.unsaved.setOutdated(true)
+		s.unsaved.onRefusal()
 	}
 	return behind, err
 }

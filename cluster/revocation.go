@@ -49,7 +49,7 @@ func mayRevoke(r ref, field string) bool {
 	case kindUser:
 		return field != fieldUsedTOTP
 	case kindSetting:
-		return isDefault(string(r.id()))
+		return isDefault(string(r.id())) || slices.Contains([]string{SettingLDAP, SettingOIDC, SettingTagRoles}, string(r.id()))
 	case kindAdmission:
 		return field != fieldAdmission && field != fieldLeft
 	case kindToken:

@@ -258,9 +258,7 @@ func (t *tx) finish() error {
 		if err := t.raiseAdmissionsVersion(r); err != nil {
 			return err
 		}
-		if err := t.noteFirstSeen(r); err != nil {
-			return err
-		}
+		t.noteFirstSeen(r)
 		if err := t.reindexTombstone(r); err != nil {
 			return err
 		}

@@ -14,10 +14,16 @@ import (
 //
 // They are limited to one transaction. A change beyond that limit is refused, and the store is outdated.
 type unsavedWrites struct {
-	writes   atomic.Pointer[overlay] // never modified once stored; nil: none
-	outdated atomic.Bool
-	changed  chan struct{} // buffered 1: outdated has changed
+	writes  atomic.Pointer[overlay] // never modified once stored; nil: none
+	state   atomic.Int32            // one of the constants below
+	changed chan struct{}           // buffered 1: state has changed
 }
+
+const (
+	upToDate   int32 = iota
+	outdated         // a change was refused
+	catchingUp       // and the disk has room again
+)
 
 // add keeps the writes of a group in memory, and reports whether it did. It keeps only what other gateways sent: a local
 // change is acknowledged as durable.
@@ -42,12 +48,24 @@ func (u *unsavedWrites) add(g *group) bool {
 	return true
 }
 
-func (u *unsavedWrites) setOutdated(is bool) {
-	if u.outdated.Swap(is) != is {
-		select {
-		case u.changed <- struct{}{}:
-		default:
-		}
+// onRefusal records that a change of another gateway was refused.
+func (u *unsavedWrites) onRefusal() {
+	if u.state.Swap(outdated) != outdated {
+		u.signal()
+	}
+}
+
+// onRoom records that the disk has room.
+func (u *unsavedWrites) onRoom() {
+	if u.state.CompareAndSwap(outdated, catchingUp) {
+		u.signal()
+	}
+}
+
+func (u *unsavedWrites) signal() {
+	select {
+	case u.changed <- struct{}{}:
+	default:
 	}
 }
 
@@ -95,9 +113,13 @@ func (s *Store) read(fn func(*badger.Txn) error) error {
 // Unsaved reports whether some of what Digest describes is in memory only, because the disk is full.
 func (s *Store) Unsaved() bool { return s.unsaved.writes.Load() != nil }
 
-// Outdated reports whether the disk is full and the store has refused changes of other gateways, because they do not fit
-// into memory either. Any of those changes may be a revocation. It is false again when the disk has room.
-func (s *Store) Outdated() bool { return s.unsaved.outdated.Load() }
+// Outdated reports whether the store has refused changes of other gateways, because they fit neither the disk nor the
+// memory. Any of those changes may be a revocation. It is true until CaughtUp.
+func (s *Store) Outdated() bool { return s.unsaved.state.Load() != upToDate }
 
-// OutdatedChanged receives a value after the result of Outdated has changed.
+// CaughtUp says that the other gateways were asked for their changes since the disk has had room again. It does nothing if
+// the disk is still full.
+func (s *Store) CaughtUp() { s.unsaved.state.CompareAndSwap(catchingUp, upToDate) }
+
+// OutdatedChanged receives a value when the store becomes outdated, and when the disk of an outdated store has room again.
 func (s *Store) OutdatedChanged() <-chan struct{} { return s.unsaved.changed }

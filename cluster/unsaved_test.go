@@ -75,7 +75,7 @@ func TestMergeOnAFullDisk(t *testing.T) {
 	})
 }
 
-// A store that can keep no more changes in memory says that it is outdated, until there is room.
+// A store that can keep no more changes in memory says that it is outdated, until there is room and it has caught up.
 func TestOutdated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := newFakeDisk(10 << 20)
@@ -94,10 +94,13 @@ func TestOutdated(t *testing.T) {
 		sound(t, s)
 		d.free.Store(150 << 20)
 		time.Sleep(3 * time.Second)
-		if s.Outdated() || s.Unsaved() {
-			t.Error("outdated or unsaved with room")
+		if !s.Outdated() || s.Unsaved() {
+			t.Error("with room it is unsaved, or up to date before it has caught up")
 		}
 		converge(t, s, other)
+		if s.CaughtUp(); s.Outdated() {
+			t.Error("still outdated")
+		}
 		sound(t, s)
 	})
 }

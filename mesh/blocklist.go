@@ -16,7 +16,7 @@ import (
 var (
 	ErrRemoved   = fmt.Errorf("%w: %s", ErrEvicted, refusedRemoved)
 	ErrEvicted   = errors.New("evicted")
-	ErrSuspended = errors.New("admitted by a former member")
+	ErrSuspended = errors.New("suspended after an eviction")
 )
 
 // Block disconnects the given members and refuses them from now on. Each is told why, removed from
@@ -51,8 +51,8 @@ func (m *Mesh) Block(ids ...ID) {
 }
 
 // Recheck asks Config.Admit again about every linked peer. Links to evicted and suspended ones are
-// closed; those peers are Down and may come back. Peers with which a link was refused are dialed
-// again now. Recheck blocks only for Admit.
+// closed at once, links to other refused ones after leaveGrace; those peers are Down and may come
+// back. Peers with which a link was refused are dialed again now. Recheck blocks only for Admit.
 func (m *Mesh) Recheck() {
 	m.mu.Lock()
 	m.rechecks++
@@ -68,22 +68,39 @@ func (m *Mesh) Recheck() {
 	}
 }
 
-// recheckLink ends a link whose peer was evicted or suspended.
+// leaveGrace is how long the link of a peer that has left the cluster stays open, so that the peer can
+// see its last changes acknowledged. It gets no data meanwhile, see checkAdmitted.
+const leaveGrace = 10 * time.Second
+
+// recheckLink ends a link whose peer is no longer admitted.
 func (m *Mesh) recheckLink(l *link) {
-	err := m.checkAdmitted(l)
-	if err == nil {
-		return
+	switch err := m.checkAdmitted(l); {
+	case errors.Is(err, ErrEvicted):
+		m.expel(l, refusedEvicted)
+	case errors.Is(err, ErrSuspended):
+		m.expel(l, refusedSuspended)
+	case err != nil && !l.expiring.Swap(true):
+		time.AfterFunc(leaveGrace, func() {
+			l.expiring.Store(false)
+			select {
+			case <-l.done:
+			default:
+				if m.checkAdmitted(l) != nil {
+					m.expel(l, refusedAdmission)
+				}
+			}
+		})
 	}
+}
+
+// expel ends a link, tells the peer why, and reports the peer as Down.
+func (m *Mesh) expel(l *link, why reason) {
 	m.mu.Lock()
 	if p := m.peers[l.id]; p != nil && p.link == l {
 		m.setGone(p, Down)
 	}
 	m.mu.Unlock()
-	code := refusedSuspended
-	if errors.Is(err, ErrEvicted) {
-		code = refusedEvicted
-	}
-	l.block(code)
+	l.block(why)
 }
 
 func (m *Mesh) isBlocked(id ID) bool {
@@ -121,14 +138,13 @@ func (l *link) block(why reason) {
 	time.AfterFunc(goodbyeTimeout, func() { l.close(errBlocked) })
 }
 
-// checkAdmitted returns an error if the peer of a link was evicted or suspended since the link was
-// made. A peer that leaves by itself closes the link when it has sent everything.
+// checkAdmitted returns an error if the peer of a link would not be admitted now. Such a peer gets
+// neither parts of a state nor answers.
 func (m *Mesh) checkAdmitted(l *link) error {
 	if m.cfg.Admit == nil {
 		return nil
 	}
-	err := m.cfg.Admit(l.key, l.hello.Voucher)
-	if errors.Is(err, ErrEvicted) || errors.Is(err, ErrSuspended) {
+	if err := m.cfg.Admit(l.key, l.hello.Voucher); err != nil {
 		return fmt.Errorf("peer is no longer a member: %w", err)
 	}
 	return nil

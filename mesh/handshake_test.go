@@ -2,6 +2,7 @@ package mesh_test
 
 import (
 	"crypto/ed25519"
+	"errors"
 	"fmt"
 	"net/netip"
 	"sync/atomic"
@@ -70,5 +71,33 @@ func TestSuspensionDuringHandshake(t *testing.T) {
 		if g.sees(other).Linked {
 			t.Error("a suspended peer is linked")
 		}
+	})
+}
+
+// A peer that is no longer admitted, for whatever reason, gets no more data, and cannot keep its link.
+func TestFormerMemberLosesItsLink(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		var left atomic.Bool
+		n := meshtest.NewNetwork(1)
+		a := start(t, n, "a", 1, func(c *mesh.Config) {
+			c.Admit = func(ed25519.PublicKey, []byte) error {
+				if left.Load() {
+					return errors.New("it has left the cluster")
+				}
+				return nil
+			}
+		})
+		b := start(t, n, "b", 2)
+		b.mesh.Connect(addrs(a))
+		within(t, 3*time.Second, "meshed", func() bool { return meshed(a, b) })
+		time.Sleep(2 * time.Second)
+		left.Store(true)
+		a.mesh.Recheck()
+		a.state.add([]byte("a new key"))
+		time.Sleep(15 * time.Second)
+		if b.state.total() != 0 || a.sees(b).Linked {
+			t.Errorf("it has got %d records; linked: %v", b.state.total(), a.sees(b).Linked)
+		}
+		closeAll(a, b)
 	})
 }

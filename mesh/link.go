@@ -55,7 +55,8 @@ type link struct {
 	inbox      chan message   // closed by the reader
 	done       chan struct{}
 
-	blocked atomic.Bool // ignore what arrives, see block
+	blocked  atomic.Bool // ignore what arrives, see block
+	expiring atomic.Bool // it ends after leaveGrace, unless its peer is admitted again
 
 	legs       atomic.Int32 // open or being dialed
 	calledBack chan *leg    // unbuffered: legs for askForLeg

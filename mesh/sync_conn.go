@@ -305,13 +305,9 @@ func (x *syncConn) sendPart(s *deltaStream) (bool, error) {
 	}
 	if err != nil {
 		x.link.mesh.log.Error("cannot read state", "state", s.state.name, "err", err)
-	} else if ok {
-		// The peer may have been evicted meanwhile. It must not get what was written afterwards,
-		// such as the keys that replace those it knows.
-		if err := x.link.mesh.checkAdmitted(x.link); err != nil {
-			s.stop()
-			return false, err
-		}
+	} else if ok && x.link.mesh.checkAdmitted(x.link) == nil {
+		// Otherwise the peer was evicted or has left meanwhile, and Recheck ends its link. It must not get
+		// what was written afterwards, such as the keys that replace those it knows.
 		s.parts++
 		if err := x.wire.write(bulkTimeout, encode(kindPart, part{s.state.name, data})); err != nil {
 			s.stop()

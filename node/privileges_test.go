@@ -66,6 +66,8 @@ func TestOperatorGainsNoRights(t *testing.T) {
 			"add with a rule's address": batch(nil, "100.64.9.9"),
 			"set the tag":               change("plain", "admins"),
 			"add the tag to many":       g.SetDetails(operator, api.DetailChange{Devices: []string{"plain"}, Tag: []string{"admins"}}),
+			"set the tag for a moment": g.SetDetails(operator,
+				api.DetailChange{Devices: []string{"plain"}, Details: tags("admins"), Untag: []string{"admins"}}),
 			"invite with the tag":       invite("admins"),
 			"rekey a tagged device":     rekey("boss"),
 			"rekey a named device":      rekey("named"),

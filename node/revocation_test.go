@@ -197,17 +197,19 @@ func TestEvictionEndsWhatTheThiefMade(t *testing.T) {
 		}
 		stolen.Kill()
 		w.Net.Cut(addrs(a.Addr, early.Addr), addrs(b.Addr, late.Addr))
-		w.Net.Cut(addrs(early.Addr), addrs(a.Addr))
 		e, err := a.EvictGateway(ctx, stolen.Name, api.EvictOptions{Since: since})
 		if err != nil || len(e.Suspended) != 1 || e.Suspended[0].Name != "early" || e.Suspended[0].Sponsor != "a" ||
 			len(e.Members) != 2 || !slices.Equal(e.APITokens, []string{"child"}) {
 			t.Fatalf("%+v, %v", e, err)
 		}
 		letsIn(t, a, token.Secret, "suspended")
+		if s, err := a.Status(ctx); err != nil || !strings.Contains(fmt.Sprint(s.Problems), "suspended: early") {
+			t.Errorf("%+v, %v", s.Problems, err)
+		}
 		late.Start(func(cfg *node.Config) { cfg.Join = b.Addr.String() })
 		w.WaitReady(30*time.Second, b, late)
 
-		w.Net.Heal(addrs(a.Addr), addrs(early.Addr, late.Addr)) // late has only b's statement to show
+		w.Net.Heal(addrs(a.Addr), addrs(late.Addr)) // late has only b's statement to show
 		time.Sleep(15 * time.Second)
 		w.Net.Heal(addrs(a.Addr, early.Addr), addrs(b.Addr, late.Addr))
 		w.WaitReady(30*time.Second, a, b)

@@ -63,7 +63,7 @@ type Written struct {
 type JoinedGateway struct {
 	Name    string    `json:"name"`
 	ID      string    `json:"id"`
-	Joined  time.Time `json:"joined"`
+	Joined  time.Time `json:"joined"`  // by its sponsor's word
 	Sponsor string    `json:"sponsor"` // name or ID of the gateway that admitted it
 }
 

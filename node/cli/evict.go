@@ -57,7 +57,8 @@ func evictCommand() *cli.Command {
 			"are listed for review, here and by `gatemesh gateway evicted`. To take a gateway out of service use\n" +
 			"`gatemesh gateway reset` there instead, and for one that is dead `gatemesh gateway remove`.\n\n" +
 			"The thief may have joined a gateway of their own. With --since, gateways that joined since then get the new keys\n" +
-			"only after `gatemesh gateway admit`, and a directory that was set since then must be set again.\n\n" +
+			"only after `gatemesh gateway admit`, and a directory that was set since then must be set again. Evict at a\n" +
+			"gateway that was a member before that time: a younger one cannot tell, and suspends all others.\n\n" +
 			"The cluster also gets a new WireGuard key. Every device needs a new file; then `gatemesh key retire wireguard`.",
 		Flags: []cli.Flag{
 			&cli.StringFlag{Name: "since", Usage: "`TIME` from which somebody else may have had it: 2006-01-02, 03:00, or how long ago: 7d"},

@@ -278,8 +278,9 @@ func (s *exclusiveStore) Merge(part []byte) (bool, error) {
 	if !s.choose() {
 		return false, errOtherMember
 	}
-	if s.Room().ReadOnly { // the store would keep the membership in memory only
-		return false, s.Refusal()
+	behind, err := s.Store.Merge(part)
+	if err == nil && s.Unsaved() { // a membership must be on the disk
+		err = s.Refusal()
 	}
-	return s.Store.Merge(part)
+	return behind, err
 }

@@ -30,7 +30,8 @@ type lagTable struct {
 type lag struct {
 	linked      bool
 	digest      []byte    // the last one it sent, also after it went away; nil: none yet
-	lastSeen    time.Time // when that came
+	saved       []byte    // the last one whose changes were all on its disk; nil: none yet
+	lastSeen    time.Time // when digest came
 	failures    uint64    // exchanges that failed since it was linked
 	oldFailures uint64    // of these, those before it was last in sync
 	inSync      bool
@@ -48,6 +49,11 @@ func (l *lag) update(p mesh.Progress, linked bool, ours []byte, isBehind func([]
 	l.linked = linked
 	if linked && !p.DigestAt.IsZero() {
 		l.digest, l.lastSeen, l.failures = p.Digest, p.DigestAt, p.FailedDeltas
+		if !p.Unsaved {
+			l.saved = p.Digest
+		}
+	} else if !linked && l.digest != nil { // it may have restarted, and lost what it had in memory
+		l.digest = l.saved
 	}
 	l.inSync = linked && !l.lastSeen.IsZero() && bytes.Equal(l.digest, ours)
 	l.behind = !l.inSync && !l.lastSeen.IsZero() && isBehind(l.digest)

@@ -71,3 +71,17 @@ func TestLag(t *testing.T) {
 		t.Error("what was before it was in sync counts")
 	}
 }
+
+// What a gateway had in memory only does not count once it is gone.
+func TestLagOfUnsavedChanges(t *testing.T) {
+	ours, now := []byte("ours"), time.Unix(1000, 0)
+	isBehind := func(d []byte) bool { return string(d) != "ours" }
+	var l lag
+	l.update(mesh.Progress{Digest: []byte("old"), DigestAt: now}, true, ours, isBehind, now)
+	if l.update(mesh.Progress{Digest: ours, DigestAt: now, Unsaved: true}, true, ours, isBehind, now); l.behind {
+		t.Error("behind while it is linked")
+	}
+	if l.update(mesh.Progress{}, false, ours, isBehind, now); !l.behind {
+		t.Error("not behind when it is gone")
+	}
+}

@@ -178,10 +178,11 @@ func (m *Monitor) followOutdated(ctx context.Context) {
 			return
 		case <-m.cfg.Store.OutdatedChanged():
 		}
-		if !m.cfg.Store.Outdated() {
+		if !m.cfg.Store.Room().ReadOnly {
 			limited, cancel := context.WithTimeout(ctx, lagLimit)
 			_ = m.cfg.Mesh.Resync(limited) // a peer that does not answer must not keep this gateway out of service
 			cancel()
+			m.cfg.Store.CaughtUp()
 		}
 		m.cfg.Outdated(m.cfg.Store.Outdated())
 	}

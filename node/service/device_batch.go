@@ -162,8 +162,9 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) error {
 func (s *Service) mayRetag(ctx context.Context, devices []cluster.Device, c api.DetailChange) error {
 	return s.checkPrivileges(ctx, func(p privileges) error {
 		for _, d := range devices {
-			after, err := retagged(d, c.Details, c.Tag, c.Untag)
-			if err = cmp.Or(err, p.mayAssign(d.Tags, after.Tags)); err != nil {
+			set, err1 := retagged(d, c.Details, nil, nil) // is written before tags are added and removed
+			after, err2 := retagged(d, c.Details, c.Tag, c.Untag)
+			if err := cmp.Or(err1, err2, p.mayAssign(d.Tags, set.Tags), p.mayAssign(d.Tags, after.Tags)); err != nil {
 				return err
 			}
 		}

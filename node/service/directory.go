@@ -95,8 +95,8 @@ func (s *Service) directoryExposure() (all []api.Exposure, err error) {
 			"change them there, then `gatemesh directory ldap --bind-password file:PATH`",
 		},
 		{
-			cluster.SettingOIDC, "client secret of the OpenID provider",
-			"replace the secret there, then `gatemesh directory oidc --client-secret file:PATH`",
+			cluster.SettingOIDC, "client secret and refresh tokens of the OpenID provider",
+			"revoke all refresh tokens of this client and replace the secret there, then `gatemesh directory oidc --client-secret file:PATH`",
 		},
 	} {
 		_, written, err := s.store.Setting(x.setting)

@@ -50,7 +50,8 @@ func (s *Service) clusterChecks() []api.Check {
 
 // lightClusterChecks returns those of them that never read all devices from the store.
 func (s *Service) lightClusterChecks() []api.Check {
-	return slices.Concat(s.checkImported(), s.membership.CheckReverted(), s.checkDevices(), s.checkBranches(), s.checkRules())
+	return slices.Concat(s.checkImported(), s.membership.CheckReverted(), s.checkDevices(), s.checkBranches(), s.checkRules(),
+		s.checkSuspended())
 }
 
 // gatewayChecks returns the other standing checks.

@@ -153,7 +153,7 @@ func (s *Service) addGateways(e *api.Eviction, evicted cluster.Node, names map[c
 		for _, a := range admissions {
 			n := cluster.NodeOf(a.Key)
 			all = append(all, api.JoinedGateway{
-				Name: cmp.Or(names[n], a.Name), ID: n.String(), Joined: cmp.Or(a.Joined, a.At).Truncate(time.Second),
+				Name: cmp.Or(names[n], a.Name), ID: n.String(), Joined: a.At.Truncate(time.Second),
 				Sponsor: cmp.Or(names[a.Sponsor], a.Sponsor.String()),
 			})
 		}
@@ -187,6 +187,22 @@ func exposedSecrets(wireGuard api.Exposure) []api.Exposure {
 		},
 		{What: "names, addresses and settings", Remedy: "cannot be undone"},
 	}
+}
+
+// checkSuspended warns of suspended gateways. They hear of no revocation, and several of them may keep each other going.
+func (s *Service) checkSuspended() []api.Check {
+	all, err := s.store.Suspended()
+	if err != nil || len(all) == 0 { // other checks report a store that cannot be read
+		return nil
+	}
+	var names []string
+	for _, a := range all {
+		names = append(names, cmp.Or(a.Name, cluster.NodeOf(a.Key).String()))
+	}
+	return []api.Check{{
+		Name: "replication", Result: api.Warn, Text: "gateways that get no changes, because they are suspended: " + nameFew(names),
+		Hint: "`gatemesh gateway admit NAME` if it is yours, otherwise `gatemesh gateway evict NAME`",
+	}}
 }
 
 // ReadmitGateway implements [api.Evictions].

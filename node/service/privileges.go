@@ -49,9 +49,9 @@ func (s *Service) checkPrivileges(ctx context.Context, check func(privileges) er
 	return check(privileges{role, c.Rules, tagRoles, c.Pool})
 }
 
-// named reports whether an end of any rule is one of which is holds.
-func (p privileges) named(is func(cluster.Selector) bool) bool {
-	return slices.ContainsFunc(p.rules, func(r cluster.Rule) bool { return is(r.From) || is(r.To) })
+// named reports whether any rule has an end that matches.
+func (p privileges) named(matches func(cluster.Selector) bool) bool {
+	return slices.ContainsFunc(p.rules, func(r cluster.Rule) bool { return matches(r.From) || matches(r.To) })
 }
 
 // mayAssign refuses the tags of after that before lacks and that the role may not assign.
@@ -63,7 +63,7 @@ func (p privileges) mayAssign(before, after cluster.Tags) error {
 		}
 		if listed || p.named(func(e cluster.Selector) bool { return e.Kind == cluster.SelectTag && e.Name == tag }) {
 			hint := fmt.Sprintf("it needs the role admin, or `gatemesh cluster set %s %s=%s`", cluster.SettingTagRoles, tag, p.role)
-			return api.Errorf(api.Forbidden, hint, "the role %s may not get a device with the tag %s", p.role, tag)
+			return api.Errorf(api.Forbidden, hint, "the role %s may not assign the tag %s, or rekey a device that has it", p.role, tag)
 		}
 	}
 	return nil
@@ -83,7 +83,7 @@ func (p privileges) mayUse(addresses []netip.Addr) error {
 			return e.Kind == cluster.SelectPrefix && e.Prefix.Contains(a) && slices.ContainsFunc(p.pool, wider)
 		}
 		if p.named(singlesOut) {
-			return api.Errorf(api.Forbidden, "it needs the role admin", "the role %s may not get a device with the address %s, which a rule names",
+			return api.Errorf(api.Forbidden, "it needs the role admin", "the role %s may not use the address %s, which a rule names",
 				p.role, a)
 		}
 	}
