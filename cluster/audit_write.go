@@ -124,6 +124,9 @@ func auditRecordOf(r ref, was, is *entity) AuditRecord {
 		case was.get(fieldSecret) != nil:
 			rec.Action, rec.Changes = "force", fieldChanges(r, was, is)
 		}
+	case kindOwner:
+		rec.Action, name = ownerAction(was, is)
+		rec.Changes = nil
 	case kindToken:
 		rec.Action, name = tokenAction(was, is)
 	case string(GrantLogin), string(GrantAPIToken), string(GrantInvitation):
@@ -211,7 +214,7 @@ func auditText(r ref, field string, c *cell) string {
 	case KindRule, KindExpectation:
 		text = true
 	case kindUser:
-		text = field == fieldRole || field == fieldCreated
+		text = field == fieldRole || field == fieldCreated || field == fieldDisabled
 	case kindSetting:
 		text = PublicSetting(string(r.id()))
 		if summary, _, ok := strings.Cut(string(c.value), "\n"); ok && isDirectory(string(r.id())) {

@@ -41,13 +41,14 @@ type wireLostWrite struct {
 func isListed(r ref, field string) bool {
 	switch r.kind() {
 	case kindDevice:
-		return r.isDevice() && (field == fieldName || field == fieldPSK || field == fieldNetworks || isDetail(field) || isOff(field))
+		return r.isDevice() && (field == fieldName || field == fieldPSK || field == fieldNetworks || isDetail(field) ||
+			isOff(field) && field != fieldOwnerOff)
 	case kindSetting, KindNetwork:
 		return field == fieldValue
 	case KindRule, KindExpectation:
 		return field == fieldExpect || field == DetailNote
 	case kindUser:
-		return field == fieldPassword || field == fieldRole || field == fieldTOTP
+		return field == fieldPassword || field == fieldRole || field == fieldTOTP || field == fieldDisabled
 	case kindGateway:
 		return len(r.id()) == len(Node{}) && slices.Contains([]string{"name", "public", "capacity", fieldSite, fieldProbe}, field)
 	}

@@ -151,7 +151,7 @@ func sideOf(r ref, c *cell) ConflictSide {
 		s.Text = joinPrefixes(splitPrefixes(c.value), " ")
 	case r.kind() == kindDevice && isDetail(c.field), c.field == DetailNote:
 		s.Text = detailText(c)
-	case r.kind() == kindDevice && c.field == fieldPSK, r.kind() == kindUser && c.field != fieldRole:
+	case r.kind() == kindDevice && c.field == fieldPSK, r.kind() == kindUser && c.field != fieldRole && c.field != fieldDisabled:
 		s.Text, s.Secret = "", true
 	case isAddressField(c.field) && len(c.value) > 0:
 		a, _ := netip.AddrFromSlice(c.value)

@@ -276,7 +276,7 @@ func (s *Store) RenameDevice(ctx context.Context, key Key, name string) error {
 }
 
 // EnableDevice enables or disables a device. Enabling does not undo a disable that is made on another gateway at the
-// same time. It returns an error that wraps ErrNotFound.
+// same time. It returns an *OwnerDisabledError, or an error that wraps ErrNotFound.
 func (s *Store) EnableDevice(ctx context.Context, key Key, on bool) error {
 	return s.update(ctx, func(t *tx) error {
 		e, err := t.aliveDevice(key)
@@ -301,8 +301,11 @@ func (t *tx) disable(key Key, e *entity) error {
 	return t.write(deviceRef(key), cell{field: field, rank: rank})
 }
 
-// enable raises every odd rank to an even one.
+// enable raises every odd rank to an even one. It returns an *OwnerDisabledError.
 func (t *tx) enable(key Key, e *entity) error {
+	if err := t.checkOwnerEnabled(e); err != nil {
+		return err
+	}
 	for _, c := range e.clone().cells {
 		if !isOff(c.field) || c.rank%2 == 0 {
 			continue

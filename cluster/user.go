@@ -21,6 +21,7 @@ const (
 	fieldPassword = "password"
 	fieldTOTP     = "totp"       // the secret of one-time codes; empty: none
 	fieldUsedTOTP = "used-codes" // time steps of recent codes, 8 bytes each
+	fieldDisabled = "disabled"   // "yes", or empty
 
 	maxVerifier = 255 // bytes
 )
@@ -42,10 +43,11 @@ type User struct {
 	Verifier string // password hash in the caller's encoding; at most 255 bytes
 	TOTP     string // secret of one-time codes; "": none
 	Created  time.Time
-	// Seal changes with every write of the password or of TOTP, and so ends the logins that were made before.
+	Disabled bool // the user cannot log in, and their devices cannot connect
+	// Seal changes with every write of the password, of TOTP or of Disabled, and so ends the logins that were made before.
 	Seal string
-	// Suspended says that the role, the password or TOTP was written by an evicted or invalid gateway and is ignored, see
-	// evictionEffects.ignored. The user cannot log in until a member sets a new password.
+	// Suspended says that the role, the password, TOTP or Disabled was written by an evicted or invalid gateway and is ignored,
+	// see evictionEffects.ignored. The user cannot log in until a member sets a new password.
 	Suspended bool
 	// Stale says that the password was set without knowledge of all evictions, so an evicted gateway may have its
 	// hash.
@@ -53,6 +55,13 @@ type User struct {
 }
 
 func userRef(name string) ref { return refOf(kindUser, []byte(name)) }
+
+// userID returns User.ID.
+func userID(name string, e *entity) string {
+	return name + "/" + strconv.FormatUint(e.generation(), 16)
+}
+
+func userDisabled(e *entity) bool { return len(e.value(fieldDisabled)) > 0 }
 
 // AddUser adds a user. It returns an *ExistsError with the field "user", or a *NameError.
 func (s *Store) AddUser(ctx context.Context, name, role, verifier string) error {
@@ -83,6 +92,7 @@ func (s *Store) AddUser(ctx context.Context, name, role, verifier string) error 
 			t.put(r, fieldCreated, []byte(created)),
 			t.put(r, fieldRole, []byte(role)),
 			t.put(r, fieldPassword, password),
+			t.putOwner(Owner{Method: MethodPassword, Person: userID(name, e), Name: name}),
 		)
 	})
 }
@@ -95,6 +105,7 @@ func (s *Store) SetPassword(ctx context.Context, name, verifier string) error {
 // UserChange changes those fields of a User that are not nil.
 type UserChange struct {
 	Role, Verifier, TOTP *string
+	Disabled             *bool // the caller then calls SetOwnedDevices
 	// By is the user's own login that asks for the change, and outlasts it; zero: none.
 	By GrantID
 }
@@ -134,6 +145,15 @@ func (t *tx) changeUser(r ref, e *entity, c UserChange) error {
 			return err
 		}
 	}
+	if c.Disabled != nil && *c.Disabled != userDisabled(e) {
+		var value []byte
+		if *c.Disabled {
+			value = []byte("yes")
+		}
+		if err := t.put(r, fieldDisabled, value); err != nil {
+			return err
+		}
+	}
 	if c.TOTP != nil && (*c.TOTP != "" || e.get(fieldTOTP) != nil) {
 		if err := cmp.Or(t.put(r, fieldTOTP, []byte(*c.TOTP)), t.put(r, fieldUsedTOTP, nil)); err != nil {
 			return err
@@ -149,6 +169,7 @@ func (t *tx) changeUser(r ref, e *entity, c UserChange) error {
 	return cmp.Or(
 		t.replaceIgnored(r, fieldRole, []byte(roleLeast)),
 		t.replaceIgnored(r, fieldTOTP, nil),
+		t.replaceIgnored(r, fieldDisabled, []byte("yes")),
 		t.put(r, fieldPassword, password),
 	)
 }
@@ -156,7 +177,7 @@ func (t *tx) changeUser(r ref, e *entity, c UserChange) error {
 // sealOf returns User.Seal. It hashes the stamps, since a value may come back.
 func sealOf(e *entity) string {
 	var b []byte
-	for _, field := range []string{"", fieldPassword, fieldTOTP} {
+	for _, field := range []string{"", fieldPassword, fieldTOTP, fieldDisabled} {
 		if c := e.get(field); c != nil {
 			b = c.stamp.append(b)
 		}
@@ -202,7 +223,7 @@ func (t *tx) replaceIgnored(r ref, field string, value []byte) error {
 	return t.put(r, field, value)
 }
 
-// RemoveUser deletes a user. It returns an error that wraps ErrNotFound.
+// RemoveUser deletes a user, which disables the user's [Owner]. It returns an error that wraps ErrNotFound.
 func (s *Store) RemoveUser(ctx context.Context, name string) error {
 	return s.update(ctx, func(t *tx) error {
 		e, err := t.aliveUser(name)
@@ -261,10 +282,10 @@ func (s *Store) Users() (all []User, err error) {
 func (v *evictionEffects) userOf(s source, name string, e *entity) (User, error) {
 	u := User{
 		Name: name, Role: string(e.value(fieldRole)), Verifier: string(e.value(fieldPassword)),
-		ID: name + "/" + strconv.FormatUint(e.generation(), 16), TOTP: string(e.value(fieldTOTP)), Seal: sealOf(e),
-		Created: parseTime(string(e.value(fieldCreated))),
+		ID: userID(name, e), TOTP: string(e.value(fieldTOTP)), Seal: sealOf(e),
+		Created: parseTime(string(e.value(fieldCreated))), Disabled: userDisabled(e),
 	}
-	for _, field := range []string{fieldRole, fieldPassword, fieldTOTP} {
+	for _, field := range []string{fieldRole, fieldPassword, fieldTOTP, fieldDisabled} {
 		ignored, err := v.ignored(s, e.get(field))
 		if err != nil {
 			return u, err

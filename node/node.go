@@ -335,6 +335,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	g.Go(func() error { return n.membership.Run(ctx) })
 	g.Go(func() error { return n.access.Run(ctx) })
 	g.Go(func() error { return n.access.RunRechecks(ctx) })
+	g.Go(func() error { return n.access.RunOffboarding(ctx) })
 	g.Go(func() error { return replicas.Run(ctx) })
 	g.Go(func() error { return n.service.Run(ctx) })
 	g.Go(func() error { return n.history.Run(ctx) })

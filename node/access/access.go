@@ -7,6 +7,7 @@
 //	apitoken.go       API tokens                 setup.go        the first administrator
 //	invitation.go     links that add a device    owner.go        devices of one's own
 //	directory.go      LDAP and OpenID settings   directory_*.go  their people log in, and are rechecked
+//	offboarding.go    devices and invitations end with their owner
 package access
 
 import (
@@ -48,13 +49,16 @@ type Manager struct {
 	faults   faults
 	adding   sync.Mutex // held from counting a person's devices until another is stored
 	granting sync.Mutex // held from counting grants until another is stored
+
+	offboardDue chan struct{} // capacity 1; wakes RunOffboarding
 }
 
 // New returns a Manager that follows the store.
 func New(cfg Config) *Manager {
-	m := &Manager{cfg: cfg, store: cfg.Store, limits: newLimits(cfg.Now)}
+	m := &Manager{cfg: cfg, store: cfg.Store, limits: newLimits(cfg.Now), offboardDue: make(chan struct{}, 1)}
 	m.contacts.heard = map[cluster.Node]bool{}
 	m.faults.byMethod = map[string]*directory.Fault{}
+	m.faults.ofOwners = map[string][]api.Check{}
 	m.followMembers()
 	m.store.Subscribe(m.onChange)
 	return m
@@ -74,6 +78,12 @@ func (m *Manager) onChange(refs []cluster.Ref) {
 	}
 	if kinds["user"] || kinds["setting"] {
 		m.endSetupIfDone()
+	}
+	if kinds["user"] || kinds["owner"] || kinds["device"] || kinds[string(cluster.GrantInvitation)] {
+		select {
+		case m.offboardDue <- struct{}{}:
+		default:
+		}
 	}
 }
 

@@ -2,8 +2,6 @@ package access
 
 import (
 	"context"
-	"crypto/sha256"
-	"encoding/hex"
 	"errors"
 	"strings"
 
@@ -55,7 +53,7 @@ func (m *Manager) Authenticate(_ context.Context, token string) (api.Caller, err
 // callerOf returns who has a login, or an *api.Error that says why it has ended.
 func (m *Manager) callerOf(g cluster.Grant) (api.Caller, error) {
 	c := api.Caller{
-		ID: personID(g.Method, g.Person), Name: g.Name, Role: g.Role, Method: g.Method, Login: g.ID.String(), Expires: g.Expires,
+		ID: cluster.PersonID(g.Method, g.Person), Name: g.Name, Role: g.Role, Method: g.Method, Login: g.ID.String(), Expires: g.Expires,
 	}
 	switch {
 	case m.expired(g):
@@ -64,7 +62,7 @@ func (m *Manager) callerOf(g cluster.Grant) (api.Caller, error) {
 		return c, api.Errorf(api.Unauthenticated, logInAgain, "all logins have ended, because a gateway was evicted")
 	case g.Method == api.ByPassword:
 		u, err := m.store.User(g.Name)
-		if err != nil || u.Seal != g.Seal || u.Suspended {
+		if err != nil || u.Seal != g.Seal || u.Suspended || u.Disabled {
 			return c, orEnded(err)
 		}
 		c.Role, c.TOTP = u.Role, u.TOTP != ""
@@ -89,12 +87,6 @@ func orEnded(err error) error {
 		return err
 	}
 	return errEnded
-}
-
-// personID returns [api.Caller.ID].
-func personID(method, person string) string {
-	sum := sha256.Sum256([]byte(method + "\x00" + person))
-	return hex.EncodeToString(sum[:16])
 }
 
 // tokenHolder does not ask whether this gateway is cut off: a program cannot log in again, and must survive a dead gateway.

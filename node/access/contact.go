@@ -1,6 +1,7 @@
 package access
 
 import (
+	"bytes"
 	"sync"
 	"time"
 
@@ -61,4 +62,22 @@ func (c *contacts) lostAfter(made, now time.Time) bool {
 		}
 	}
 	return false
+}
+
+// hearsMajority reports whether self and the members that it hears are more than half of all. Of two equal halves, the one
+// with the lowest ID counts as the majority, so at most one side of a split has it.
+func (c *contacts) hearsMajority(self cluster.Node) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	heard, lowest := 1, self
+	for n := range c.unheard {
+		if c.heard[n] {
+			heard++
+		}
+		if bytes.Compare(n[:], lowest[:]) < 0 {
+			lowest = n
+		}
+	}
+	all := len(c.unheard) + 1
+	return 2*heard > all || 2*heard == all && (lowest == self || c.heard[lowest])
 }

@@ -85,6 +85,8 @@ type server interface {
 	Source() string
 	Probe(context.Context) error
 	Recheck(ctx context.Context, handle string) (directory.Person, error)
+	// VerifyRefusal returns a fault if the settings would explain that a person is not found or, if found, has no role.
+	VerifyRefusal(ctx context.Context, found bool) error
 }
 
 // serverOf returns the directory for a method of logging in, and the roles of its groups; nil: there is none.
@@ -110,8 +112,9 @@ func hasAdminGroup(d api.Directory) bool {
 
 // faults remembers what this gateway has last seen of each directory.
 type faults struct {
-	mu       sync.Mutex // guards byMethod
+	mu       sync.Mutex // guards the fields below
 	byMethod map[string]*directory.Fault
+	ofOwners map[string][]api.Check // warnings of the last round of rechecks, by method
 }
 
 // noteFault takes the outcome of a question to a directory. An error that is no fault is an answer, too.
@@ -136,11 +139,13 @@ func (m *Manager) onDirectoryChange(setting string) {
 	maps.DeleteFunc(m.faults.byMethod, func(method string, _ *directory.Fault) bool { return directorySettings[method] == setting })
 }
 
-// CheckDirectories returns a warning for each directory whose people cannot log in here. It asks no server.
+// CheckDirectories returns a warning for each directory whose people cannot log in here, or whose owners are in doubt. It asks
+// no server.
 func (m *Manager) CheckDirectories() (checks []api.Check) {
 	for _, method := range slices.Sorted(maps.Keys(directorySettings)) {
 		m.faults.mu.Lock()
 		fault := m.faults.byMethod[method]
+		checks = append(checks, m.faults.ofOwners[method]...)
 		m.faults.mu.Unlock()
 		if stored, err := m.store.Directory(directorySettings[method]); err == nil && stored.Suspended {
 			checks = append(checks, api.Check{

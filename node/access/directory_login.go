@@ -20,6 +20,8 @@ type standing struct {
 	Source string   `json:"source"`
 	Groups []string `json:"groups"`
 	Handle string   `json:"handle"`
+	// Failures counts the rounds since the last good answer that have ended with directory.ErrUnconfirmed.
+	Failures int `json:"failures,omitempty"`
 }
 
 func standingOf(g cluster.Grant) (s standing) {
@@ -42,14 +44,19 @@ func directoryRole(d api.Directory, g cluster.Grant) string {
 }
 
 // admit logs a person in whom a directory has recognised.
-func (m *Manager) admit(ctx context.Context, d api.Directory, method string, p directory.Person) (api.NewLogin, error) {
+func (m *Manager) admit(ctx context.Context, d api.Directory, method string, p directory.Person) (l api.NewLogin, err error) {
 	from, roles := serverOf(d, method)
 	g := cluster.Grant{Method: method, Person: p.ID, Name: p.Name}
-	g.Role, g.Secret = directory.Role(roles, p.Groups), standing{from.Source(), p.Groups, p.Handle}.encode()
+	g.Role, g.Secret = directory.Role(roles, p.Groups), standing{Source: from.Source(), Groups: p.Groups, Handle: p.Handle}.encode()
 	if p.Handle == "" {
-		return m.storeLogin(ctx, g, newSecret(loginPrefix), uncheckedLogin)
+		l, err = m.storeLogin(ctx, g, newSecret(loginPrefix), uncheckedLogin)
+	} else {
+		l, err = m.logIn(ctx, g)
 	}
-	return m.logIn(ctx, g)
+	if err != nil {
+		return l, err
+	}
+	return l, m.renewOwner(ctx, l.Caller)
 }
 
 func (m *Manager) logInByLDAP(ctx context.Context, d api.Directory, who attempt, c api.Credentials) (api.NewLogin, error) {

@@ -2,10 +2,12 @@ package access
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"slices"
 	"time"
@@ -17,14 +19,16 @@ import (
 	"gatemesh/node/directory"
 )
 
-// In each round one gateway asks the directory about a login, since a provider may take a refresh token that comes twice
-// for a stolen one. That does happen in a split, and the person then logs in again.
+// In each round one gateway asks the directory, since a provider may take a refresh token that comes twice for a stolen one,
+// and revoke it.
 const (
 	recheckEvery = 5 * time.Minute
 	recheckFor   = 4 * time.Minute // the rest is for new tokens to reach who is next
+	maxFailures  = 3               // rounds with directory.ErrUnconfirmed that count as a refusal
 )
 
-// RunRechecks ends the logins of people whom their directory no longer lets in, and updates the others, until ctx ends.
+// RunRechecks ends the logins and disables the devices of people whom their directory no longer lets in, and updates the
+// others, until ctx ends.
 func (m *Manager) RunRechecks(ctx context.Context) error {
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "directory"})
 	for {
@@ -35,42 +39,66 @@ func (m *Manager) RunRechecks(ctx context.Context) error {
 		case <-time.After(round.Sub(m.cfg.Now())):
 		}
 		if err := m.recheckAll(ctx, round); err != nil && ctx.Err() == nil {
-			m.cfg.Log.Error("recheck logins", "err", err)
+			m.cfg.Log.Error("recheck the people of the directories", "err", err)
 		}
 	}
 }
 
 func (m *Manager) recheckAll(ctx context.Context, round time.Time) error {
 	d, err := m.Directory()
-	if err != nil || d == (api.Directory{}) {
-		return err
-	}
-	gateways := m.recheckers()
-	all, err := m.store.Grants(cluster.GrantLogin)
 	if err != nil {
 		return err
 	}
-	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] }) // the time may not be enough for all
 	var methods errgroup.Group
 	for method := range directorySettings {
 		from, roles := serverOf(d, method)
-		if from == nil {
-			continue
-		}
-		ours := slices.DeleteFunc(slices.Clone(all), func(g cluster.Grant) bool {
-			return g.Method != method || g.Void || m.expired(g) || directoryRole(d, g) == "" || standingOf(g).Handle == "" ||
-				rechecker(gateways, g.ID, round) != m.cfg.Self
-		})
-		methods.Go(func() error {
-			err := m.recheckAt(ctx, from, roles, ours, round.Add(recheckFor))
-			m.noteFault(ctx, method, err)
-			if _, noted := errors.AsType[*directory.Fault](err); noted {
-				return nil
-			}
-			return err
-		})
+		methods.Go(func() error { return m.recheckDirectory(ctx, recheckRound{method, from, roles, round}) })
 	}
 	return methods.Wait()
+}
+
+// recheckRound is one round of questions to one directory.
+type recheckRound struct {
+	method string
+	server server // nil: there is no such directory
+	roles  map[string]string
+	start  time.Time
+}
+
+// recheckDirectory probes the directory and updates the warnings at every gateway. Only the round's gateway asks about
+// people, and only if it can store the answers: a new refresh token must not get lost.
+func (m *Manager) recheckDirectory(ctx context.Context, r recheckRound) error {
+	var source string
+	var fault error
+	var asks bool
+	if r.server != nil {
+		source, fault = r.server.Source(), r.server.Probe(ctx)
+		if asks = fault == nil && rechecker(m.recheckers(), r.start) == m.cfg.Self && m.store.Refusal() == nil; asks {
+			fault = m.askAll(ctx, r)
+		}
+		m.noteFault(ctx, r.method, fault)
+	}
+	if _, noted := errors.AsType[*directory.Fault](fault); noted {
+		fault = nil
+	}
+	review, err := m.reviewOwners(r.method, source)
+	if err != nil {
+		return errors.Join(fault, err)
+	}
+	warnings := review.warnings(r.method)
+	if r.method == api.ByOIDC && review.all > 0 && !m.contacts.hearsMajority(m.cfg.Self) {
+		warnings = append(warnings, api.Check{
+			Name: r.method, Result: api.Warn, Hint: "bring the other gateways back, or `gatemesh gateway remove NAME`",
+			Text: "this gateway hears no majority of the gateways, so it does not ask the OpenID provider about owners of devices",
+		})
+	}
+	m.faults.mu.Lock()
+	m.faults.ofOwners[r.method] = warnings
+	m.faults.mu.Unlock()
+	if asks {
+		err = m.disableRefused(ctx, review)
+	}
+	return errors.Join(fault, err)
 }
 
 // recheckers returns this gateway and the gateways that it hears.
@@ -87,51 +115,151 @@ func (m *Manager) recheckers() []cluster.Node {
 }
 
 // rechecker chooses by rendezvous hashing. The choice changes with the round, as not every gateway may reach the directory.
-func rechecker(gateways []cluster.Node, login cluster.GrantID, round time.Time) cluster.Node {
+func rechecker(gateways []cluster.Node, round time.Time) cluster.Node {
 	weight := func(n cluster.Node) []byte {
-		sum := sha256.Sum256(fmt.Append(nil, n, login, round.Unix()))
+		sum := sha256.Sum256(fmt.Append(nil, n, round.Unix()))
 		return sum[:]
 	}
 	return slices.MaxFunc(gateways, func(a, b cluster.Node) int { return bytes.Compare(weight(a), weight(b)) })
 }
 
-// recheckAt asks one directory about logins, beginning no question after a time. It returns the first error.
-func (m *Manager) recheckAt(ctx context.Context, from server, roles map[string]string, logins []cluster.Grant, until time.Time) error {
-	if err := from.Probe(ctx); err != nil {
-		return err
-	}
-	var questions errgroup.Group
-	questions.SetLimit(directorySlots)
-	for _, g := range logins {
-		if ctx.Err() == nil && m.cfg.Now().Before(until) {
-			questions.Go(func() error { return m.recheck(ctx, from, roles, g) })
-		}
-	}
-	return questions.Wait()
+// question is a standing that a directory is asked about: that of a login, of an owner, or of both.
+type question struct {
+	method, person, name string
+	login                cluster.GrantID // which has ended if only the owner is left
+	standing             standing
+	owner                *ownerState // nil: the answer counts for the login only
 }
 
-func (m *Manager) recheck(ctx context.Context, from server, roles map[string]string, g cluster.Grant) error {
-	s := standingOf(g)
-	p, fault := from.Recheck(ctx, s.Handle)
-	ctx = context.WithoutCancel(ctx) // a new refresh token must not get lost
-	if fault == nil {
-		s.Groups, g.Role = p.Groups, directory.Role(roles, p.Groups)
+// questions returns those of a round, one for each handle.
+func (m *Manager) questions(ctx context.Context, r recheckRound) ([]question, error) {
+	logins, err := m.store.Grants(cluster.GrantLogin)
+	if err != nil {
+		return nil, err
 	}
-	if errors.Is(fault, directory.ErrGone) || fault == nil && (g.Role == "" || p.ID != g.Person) {
-		m.cfg.Log.Info("login ended by its directory", "name", g.Name, "method", g.Method)
-		return m.store.RevokeGrants(ctx, cluster.GrantLogin, g.ID)
+	byLogin := map[cluster.GrantID]question{}
+	for _, g := range logins {
+		if s := standingOf(g); g.Method == r.method && !g.Void && !m.expired(g) && s.Source == r.server.Source() {
+			byLogin[g.ID] = question{method: g.Method, person: g.Person, name: g.Name, login: g.ID, standing: s}
+		}
 	}
-	if p.Handle != "" {
-		s.Handle = p.Handle
+	owners, holdings, err := m.ownersOf(r.method)
+	for _, o := range owners {
+		s := ownerStateOf(o)
+		id, _ := cluster.ParseGrantID(s.Login)
+		q, loggedIn := byLogin[id]
+		if !loggedIn {
+			q = question{method: o.Method, person: o.Person, name: o.Name, login: id, standing: s.standing}
+		}
+		switch _, holds := holdings[o.ID]; {
+		case !m.mayAsk(r, s):
+			delete(byLogin, id)
+		case holds || loggedIn:
+			q.owner = &s
+			byLogin[id] = q
+		case s.Handle != "" && r.method == api.ByOIDC && m.cfg.Now().Sub(s.LoggedIn) >= uncheckedOwner && err == nil:
+			q.standing.Handle = "" // a refresh token that nothing needs
+			err = m.recordAnswer(ctx, q, q.standing, undecided)
+		}
 	}
-	err := m.store.ChangeGrant(ctx, cluster.GrantLogin, g.ID, func(state *cluster.GrantState) error {
-		state.Role, state.Secret = g.Role, s.encode()
-		return nil
-	})
-	if err != nil && !errors.Is(err, cluster.ErrNotFound) { // the person may have logged out meanwhile
+	return slices.DeleteFunc(slices.Collect(maps.Values(byLogin)), func(q question) bool { return q.standing.Handle == "" }), err
+}
+
+// mayAsk reports whether this gateway may use the handle of an owner. A refresh token goes only to the provider that has
+// issued it. If both sides of a split used the token, the provider would revoke it and the devices would be disabled; so the
+// minority uses only tokens from after the split.
+func (m *Manager) mayAsk(r recheckRound, s ownerState) bool {
+	if r.method != api.ByOIDC {
+		return true
+	}
+	othersHaveIt := m.contacts.lostAfter(s.LoggedIn, m.cfg.Now().Add(contactLimit))
+	return s.Source == r.server.Source() && (!othersHaveIt || m.contacts.hearsMajority(m.cfg.Self))
+}
+
+// askAll begins no question after recheckFor. It returns the first error.
+func (m *Manager) askAll(ctx context.Context, r recheckRound) error {
+	all, err := m.questions(ctx, r)
+	if err != nil {
 		return err
 	}
-	return fault
+	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] }) // the time may not be enough for all
+	var asking errgroup.Group
+	asking.SetLimit(directorySlots)
+	for _, q := range all {
+		if ctx.Err() == nil && m.cfg.Now().Before(r.start.Add(recheckFor)) {
+			asking.Go(func() error { return m.ask(ctx, r, q) })
+		}
+	}
+	return asking.Wait()
+}
+
+// verdict is what an answer of a directory means for a person.
+type verdict int
+
+const (
+	undecided verdict = iota // the directory gave no usable answer
+	confirmed
+	rejected
+)
+
+// judge returns the standing after an answer, and the answer's meaning.
+func (r recheckRound) judge(q question, p directory.Person, err error) (standing, verdict) {
+	s := q.standing
+	s.Handle = cmp.Or(p.Handle, s.Handle)
+	switch {
+	case errors.Is(err, directory.ErrGone):
+		return s, rejected
+	case errors.Is(err, directory.ErrUnconfirmed):
+		if s.Failures = min(s.Failures+1, maxFailures); s.Failures == maxFailures {
+			return s, rejected
+		}
+		return s, undecided
+	case err != nil:
+		return s, undecided
+	}
+	if s.Groups, s.Failures = p.Groups, 0; p.ID != q.person || directory.Role(r.roles, p.Groups) == "" {
+		return s, rejected
+	}
+	s.Source = r.server.Source() // an LDAP handle stays valid when the server gets another URL
+	return s, confirmed
+}
+
+// ask applies the answer to the login and to the owner. It returns the directory's fault, if any.
+func (m *Manager) ask(ctx context.Context, r recheckRound, q question) error {
+	p, fault := r.server.Recheck(ctx, q.standing.Handle)
+	next, v := r.judge(q, p, fault)
+	found := fault == nil
+	if v == rejected || errors.Is(fault, directory.ErrUnconfirmed) {
+		fault = nil
+	}
+	storing := context.WithoutCancel(ctx) // a new refresh token must not get lost
+	err := m.updateLogin(storing, r, q, next, v)
+	if v == rejected && q.owner != nil && !q.owner.Refused { // a login costs little to end, devices more
+		if fault = r.server.VerifyRefusal(ctx, found); fault != nil || next.Source != r.server.Source() {
+			v = undecided
+		}
+	}
+	return cmp.Or(err, m.recordAnswer(storing, q, next, v), fault)
+}
+
+// updateLogin does nothing if the login is gone.
+func (m *Manager) updateLogin(ctx context.Context, r recheckRound, q question, next standing, v verdict) error {
+	g, err := m.store.Grant(cluster.GrantLogin, q.login)
+	switch {
+	case err != nil || standingOf(g).Source != r.server.Source():
+	case v == rejected:
+		m.cfg.Log.Info("login ended by its directory", "name", q.name, "method", q.method)
+		err = m.store.RevokeGrants(ctx, cluster.GrantLogin, q.login)
+	default:
+		err = m.store.ChangeGrant(ctx, cluster.GrantLogin, q.login, func(state *cluster.GrantState) error {
+			state.Role, state.Secret = directory.Role(r.roles, next.Groups), next.encode()
+			return nil
+		})
+	}
+	if errors.Is(err, cluster.ErrNotFound) {
+		return nil
+	}
+	return err
 }
 
 // RevokeRoleless deletes the logins to which the settings give no role. They have ended already, but would come back with

@@ -31,7 +31,10 @@ func (m *Manager) CreateInvitation(ctx context.Context, i api.NewInvitation, ori
 	if d, err := m.store.FindDevice(i.Device); err == nil && d.Name == i.Device {
 		return api.Link{}, &cluster.ExistsError{Field: "name", Value: d.Name, ID: cluster.KeyString(d.Key)}
 	}
-	g := cluster.Grant{Kind: cluster.GrantInvitation, Name: i.Device, From: creator(ctx), Details: details}
+	if err := m.registerOwner(ctx); err != nil {
+		return api.Link{}, err
+	}
+	g := cluster.Grant{Kind: cluster.GrantInvitation, Name: i.Device, From: creator(ctx), Person: api.CallerOf(ctx).ID, Details: details}
 	code := newSecret(invitationPrefix)
 	if err := m.grantNamed(ctx, &g, code, ttl, maxInvitations, "invitation"); err != nil {
 		return api.Link{}, err

@@ -77,6 +77,9 @@ func (m *Manager) AddOwnDevice(ctx context.Context, want api.NewOwnDevice, add f
 	case !ownName.MatchString(want.Name):
 		return api.Errorf(api.Invalid, "use letters, digits and '-', 24 at most, such as laptop", "%.64q cannot be the name of a device", want.Name)
 	}
+	if err := m.registerOwner(ctx); err != nil {
+		return err
+	}
 	name := namePrefix(c.Name) + want.Name
 	if d, err := m.store.FindDevice(name); err == nil && d.OwnerID != c.ID { // of a namesake, or made by the help desk
 		name += "_" + c.ID[:6]
@@ -144,6 +147,22 @@ func (o *owners) onChange(key string) {
 }
 
 func (o *owners) keysOf(store *cluster.Store, id string) (keys []cluster.Key, err error) {
+	err = o.each(store, func(key cluster.Key, owner string) {
+		if owner == id {
+			keys = append(keys, key)
+		}
+	})
+	return keys, err
+}
+
+func (o *owners) byOwner(store *cluster.Store) (map[string][]cluster.Key, error) {
+	all := map[string][]cluster.Key{}
+	err := o.each(store, func(key cluster.Key, owner string) { all[owner] = append(all[owner], key) })
+	return all, err
+}
+
+// each calls visit for every device that has an owner.
+func (o *owners) each(store *cluster.Store, visit func(key cluster.Key, owner string)) (err error) {
 	o.reading.Lock()
 	defer o.reading.Unlock()
 	o.mu.Lock()
@@ -159,11 +178,9 @@ func (o *owners) keysOf(store *cluster.Store, id string) (keys []cluster.Key, er
 		o.of = nil
 	}
 	for key, owner := range o.of {
-		if owner == id {
-			keys = append(keys, key)
-		}
+		visit(key, owner)
 	}
-	return keys, err
+	return err
 }
 
 func (o *owners) readAll(store *cluster.Store) error {

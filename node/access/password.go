@@ -46,6 +46,9 @@ func (m *Manager) logInUser(ctx context.Context, who attempt, u cluster.User, c 
 	if err := m.checkPassword(ctx, who, u, c.Password); err != nil {
 		return api.NewLogin{}, err
 	}
+	if u.Disabled {
+		return api.NewLogin{}, api.Errorf(api.Forbidden, "an administrator can enable it: `gatemesh user enable "+u.Name+"`", "your account is disabled")
+	}
 	if err := m.checkCode(ctx, u, c.Code, who.browser != ""); err != nil {
 		return api.NewLogin{}, err
 	}
@@ -77,7 +80,7 @@ func (m *Manager) self(ctx context.Context) (cluster.User, error) {
 		return cluster.User{}, api.Errorf(api.Invalid, "a person of a directory changes it there", "the cluster keeps no password of yours")
 	}
 	u, err := m.store.User(c.Name)
-	if err != nil || personID(c.Method, u.ID) != c.ID {
+	if err != nil || cluster.PersonID(c.Method, u.ID) != c.ID {
 		return u, orEnded(err)
 	}
 	return u, nil

@@ -23,7 +23,7 @@ var errHasAdmin = api.Errorf(api.Exists,
 	"the cluster is set up: it has an administrator")
 
 // IsAdmin reports whether a user can log in as an administrator.
-func IsAdmin(u cluster.User) bool { return u.Role == api.RoleAdmin && !u.Suspended }
+func IsAdmin(u cluster.User) bool { return u.Role == api.RoleAdmin && !u.Suspended && !u.Disabled }
 
 // needsSetup reports whether nobody can log in as an administrator.
 func (m *Manager) needsSetup() (bool, error) {

@@ -21,6 +21,9 @@ type Accounts interface {
 type UserChange struct {
 	Role      *string `json:"role,omitempty"`
 	ResetTOTP bool    `json:"reset_totp,omitempty"` // the password alone is enough again, as after a lost phone
+	// Disabled set to true ends the user's logins and invitations, and disables their own devices. Set to false it enables
+	// those devices again, except those that were also disabled individually.
+	Disabled *bool `json:"disabled,omitempty"`
 }
 
 // Login is a person's stay in one browser.

@@ -12,15 +12,20 @@ type Users interface {
 	ListUsers(ctx context.Context) ([]User, error)
 	AddUser(ctx context.Context, u NewUser) (User, error)
 	SetPassword(ctx context.Context, name string, p Password) error
+	// RemoveUser also disables the user's own devices, and revokes the invitations that the user has made.
 	RemoveUser(ctx context.Context, name string) error
 }
 
 // User is a person with a password in the cluster.
 type User struct {
-	Name    string    `json:"name"`
-	Role    string    `json:"role"`
-	Created time.Time `json:"created"`
-	TOTP    bool      `json:"totp"` // a login needs a one-time code, too
+	Name     string    `json:"name"`
+	Role     string    `json:"role"`
+	Created  time.Time `json:"created"`
+	TOTP     bool      `json:"totp"`     // a login needs a one-time code, too
+	Disabled bool      `json:"disabled"` // the user cannot log in, and their devices cannot connect
+	// Devices are the names of the user's own devices, sorted. They are disabled when the user is disabled or removed.
+	Devices     []string `json:"devices"`
+	Invitations int      `json:"invitations"` // made by the user and not yet used; they are revoked then
 }
 
 // NewUser describes a user to add.

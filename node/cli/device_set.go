@@ -31,8 +31,9 @@ var callFlags = []cli.Flag{
 }
 
 var (
-	tagFlag   = &cli.StringSliceFlag{Name: "tag", Usage: "`TAG` by which rules and policies select the device; several with commas"}
-	untagFlag = &cli.StringSliceFlag{Name: "untag", Usage: "`TAG` to take away"}
+	tagFlag     = &cli.StringSliceFlag{Name: "tag", Usage: "`TAG` by which rules and policies select the device; several with commas"}
+	untagFlag   = &cli.StringSliceFlag{Name: "untag", Usage: "`TAG` to take away"}
+	noOwnerFlag = &cli.BoolFlag{Name: "no-owner", Usage: "detach the device from the person who has added it, so that it does not end with them"}
 )
 
 func deviceSetCommand() *cli.Command {
@@ -40,7 +41,8 @@ func deviceSetCommand() *cli.Command {
 		Name: "set", Usage: "change the tags, expiry, note or other details of devices", ArgsUsage: "NAME...",
 		Description: expiresHelp + "\nAn expired device that is renewed connects again with the file that it has.\n" +
 			"What is in that file, such as DNS and MTU, is changed by `gatemesh device file`.",
-		Flags: slices.Concat([]cli.Flag{namesFlag, tagFlag, untagFlag, networksFlag}, detailFlags, callFlags, []cli.Flag{lockOutFlag}), Action: deviceSet,
+		Flags:  slices.Concat([]cli.Flag{namesFlag, tagFlag, untagFlag, networksFlag}, detailFlags, callFlags, []cli.Flag{noOwnerFlag, lockOutFlag}),
+		Action: deviceSet,
 	}
 }
 
@@ -52,6 +54,9 @@ func deviceSet(c *cli.Context) error {
 	change := api.DetailChange{Tag: c.StringSlice("tag"), Untag: c.StringSlice("untag"), Force: c.Bool("force")}
 	if change.Details, err = parseDetails(c); err != nil {
 		return err
+	}
+	if c.Bool(noOwnerFlag.Name) {
+		change.Details["owner"] = ""
 	}
 	networks, err := parseNetworks(c, len(devices))
 	if err != nil {

@@ -3,6 +3,7 @@ package cli
 import (
 	"context"
 	"fmt"
+	"io"
 	"slices"
 	"strings"
 
@@ -25,7 +26,15 @@ func userCommand() *cli.Command {
 			{Name: "password", Usage: "set a user's password, and end their logins", ArgsUsage: name, Flags: []cli.Flag{passwordFlag}, Action: userPassword},
 			{Name: "role", Usage: "change a user's role", ArgsUsage: "NAME ROLE", Action: userRole},
 			{Name: "reset-totp", Usage: "switch a user's one-time codes off, and end their logins", ArgsUsage: name, Action: withRef(resetTOTP)},
-			{Name: "remove", Aliases: removeAliases, Usage: "remove a user", ArgsUsage: name, Action: withRef(api.Service.RemoveUser)},
+			{
+				Name: "disable", Usage: "disable a user and their own devices", ArgsUsage: name, Description: offboardHelp,
+				Flags: []cli.Flag{yesFlag}, Action: offboardUser("Disable", setUserDisabled(true)),
+			},
+			{Name: "enable", Usage: "enable a user, and the devices that were disabled with them", ArgsUsage: name, Action: withRef(setUserDisabled(false))},
+			{
+				Name: "remove", Aliases: removeAliases, Usage: "remove a user, and disable their own devices", ArgsUsage: name,
+				Description: offboardHelp, Flags: []cli.Flag{yesFlag}, Action: offboardUser("Remove", api.Service.RemoveUser),
+			},
 			{Name: "logins", Usage: "list who is logged in", Flags: []cli.Flag{jsonFlag}, Action: userLogins},
 			{Name: "logout", Usage: "end a login, or all logins of a person", ArgsUsage: "ID|NAME", Action: withRef(logOut)},
 		},
@@ -82,6 +91,63 @@ func resetTOTP(s api.Service, ctx context.Context, name string) error {
 	return err
 }
 
+const offboardHelp = "The user's logins end, and the invitations that they have made are revoked. If the user has devices or\n" +
+	"invitations, the command lists them and asks first. API tokens that the user has made stay valid."
+
+func setUserDisabled(disabled bool) func(api.Service, context.Context, string) error {
+	return func(s api.Service, ctx context.Context, name string) error {
+		_, err := s.ChangeUser(ctx, name, api.UserChange{Disabled: &disabled})
+		return err
+	}
+}
+
+// offboardUser returns the action of a command that disables or removes a user. It first says what ends with the user.
+func offboardUser(verb string, do func(api.Service, context.Context, string) error) cli.ActionFunc {
+	return func(c *cli.Context) error {
+		name, err := oneArg(c)
+		if err != nil {
+			return err
+		}
+		var user api.User // stays empty for an unknown name, which do refuses
+		var tokens []api.APIToken
+		err = ask(c, func(s api.Service) error {
+			users, err := s.ListUsers(c.Context)
+			if err != nil {
+				return err
+			}
+			if i := slices.IndexFunc(users, func(u api.User) bool { return u.Name == name }); i >= 0 {
+				user = users[i]
+			}
+			tokens, err = s.ListAPITokens(c.Context)
+			return err
+		})
+		if err != nil {
+			return err
+		}
+		printOffboarding(c.App.ErrWriter, user, tokens)
+		if len(user.Devices)+user.Invitations > 0 && !c.Bool(yesFlag.Name) {
+			if err := confirm(c, verb+" "+name+"?", "--yes"); err != nil {
+				return err
+			}
+		}
+		return ask(c, func(s api.Service) error { return do(s, c.Context, name) })
+	}
+}
+
+func printOffboarding(w io.Writer, u api.User, tokens []api.APIToken) {
+	if len(u.Devices) > 0 {
+		fmt.Fprintf(w, "This disables %s of %s: %s\n", count(len(u.Devices), "device"), u.Name, strings.Join(u.Devices, ", "))
+	}
+	if u.Invitations > 0 {
+		fmt.Fprintf(w, "This revokes %s that %s has made.\n", count(u.Invitations, "invitation"), u.Name)
+	}
+	for _, t := range tokens {
+		if t.CreatedBy == u.Name && t.State == api.TokenOpen {
+			fmt.Fprintf(w, "The API token %s, made by %s, stays valid; `gatemesh api-token revoke` ends it.\n", t.Name, u.Name)
+		}
+	}
+}
+
 func logOut(s api.Service, ctx context.Context, ref string) error {
 	all, err := s.ListLogins(ctx)
 	if err != nil {
@@ -100,12 +166,17 @@ func logOut(s api.Service, ctx context.Context, ref string) error {
 }
 
 func userList(c *cli.Context) error {
-	return printList(c, api.Service.ListUsers, table.Row{"name", "role", "totp", "created"}, func(u api.User) table.Row {
+	head := table.Row{"name", "role", "totp", "created", "state", "devices"}
+	return printList(c, api.Service.ListUsers, head, func(u api.User) table.Row {
 		totp := "off"
 		if u.TOTP {
 			totp = "on"
 		}
-		return table.Row{u.Name, u.Role, totp, localTime(u.Created)}
+		state := "enabled"
+		if u.Disabled {
+			state = "disabled"
+		}
+		return table.Row{u.Name, u.Role, totp, localTime(u.Created), state, len(u.Devices)}
 	})
 }
 

@@ -56,6 +56,9 @@ var (
 	ErrNotAsked = fmt.Errorf("%w: no password, or a control character in the name", ErrWrongPassword)
 	// ErrGone means that the directory no longer lets a person in.
 	ErrGone = errors.New("removed or disabled in the directory")
+	// ErrUnconfirmed means that a provider fails for one person while it otherwise answers. That may be a passing fault, but
+	// some providers answer in this way for a person who was removed.
+	ErrUnconfirmed = errors.New("the provider does not confirm the person")
 )
 
 func noRole(name string) error {

@@ -104,6 +104,34 @@ func (l LDAP) Recheck(ctx context.Context, handle string) (Person, error) {
 	return p, nil
 }
 
+// VerifyRefusal returns a [Fault] if the settings or the service account's permissions would explain a refusal: the filter
+// finds nobody at all or, for a person who was found but has no role, a group is missing.
+func (l LDAP) VerifyRefusal(ctx context.Context, found bool) error {
+	const hint = "check the settings, and what the bind account may read"
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	c, err := l.connect(ctx)
+	if err != nil {
+		return ldapFault(ctx, err)
+	}
+	if e, err := l.find(c, l.filter("*")); err != nil && !errors.Is(err, errSeveral) {
+		return ldapFault(ctx, err)
+	} else if err == nil && e == nil {
+		return &Fault{ldapServer + " shows no people", "the filter finds no entry below the base DN", hint}
+	}
+	for group := range l.Groups {
+		if !found || group == api.EveryGroup {
+			continue
+		}
+		if e, err := read(c, group, "1.1"); err != nil { // no attributes
+			return ldapFault(ctx, err)
+		} else if e == nil {
+			return &Fault{ldapServer + " lacks a group of the settings", printable(group, maxText), hint}
+		}
+	}
+	return nil
+}
+
 func (l LDAP) filter(value string) string {
 	return strings.ReplaceAll(cmp.Or(l.Filter, defaultFilter), placeholder, value)
 }

@@ -146,6 +146,13 @@ func testServer(t *testing.T, s *directorytest.LDAPServer) {
 		s.Disable(t, "rita2")
 		wantRecheck(t, l, p, ErrGone)
 	})
+	t.Run("settings that explain a refusal", func(t *testing.T) {
+		blind, misspelt := l, l
+		blind.Filter, misspelt.Groups = "(&(cn={name})(sn=Nobody))", map[string]string{dn("vpn-usres"): api.RoleUser}
+		must(t, errors.Join(l.VerifyRefusal(t.Context(), true), misspelt.VerifyRefusal(t.Context(), false)))
+		wantSent(t, blind.VerifyRefusal(t.Context(), false), api.Unavailable, "shows no people")
+		wantSent(t, misspelt.VerifyRefusal(t.Context(), true), api.Unavailable, "lacks a group")
+	})
 	t.Run("a successor inherits nothing", func(t *testing.T) {
 		s.AddPerson(t, "sam", password)
 		s.Set(t, dn("vpn-admins"), "member", dn("alice"), dn("sam"))

@@ -7,6 +7,7 @@ import (
 	"crypto/subtle"
 	"errors"
 	"fmt"
+	"regexp"
 	"slices"
 
 	"github.com/coreos/go-oidc/v3/oidc"
@@ -89,8 +90,8 @@ func (o OpenID) Probe(ctx context.Context) error {
 	return err
 }
 
-// Recheck returns what the provider now says of the person with a Handle, which is a refresh token. Errors are [ErrGone]
-// or a [Fault]. The handle may be spent afterwards: one that is returned replaces it, even beside a Fault.
+// Recheck returns what the provider now says of the person with a Handle, which is a refresh token. Errors are [ErrGone],
+// [ErrUnconfirmed] or a [Fault]. The handle may be spent afterwards: one that is returned replaces it, even beside an error.
 func (o OpenID) Recheck(ctx context.Context, handle string) (Person, error) {
 	ctx, cancel := o.limit(ctx)
 	defer cancel()
@@ -98,18 +99,37 @@ func (o OpenID) Recheck(ctx context.Context, handle string) (Person, error) {
 	if err != nil {
 		return Person{}, err
 	}
-	token, err := p.client.TokenSource(ctx, &oauth2.Token{RefreshToken: handle}).Token()
-	if oauthError(err) == "invalid_grant" {
+	refresh := func(handle string) (*oauth2.Token, error) {
+		return p.client.TokenSource(ctx, &oauth2.Token{RefreshToken: handle}).Token()
+	}
+	token, err := refresh(handle)
+	if refusesToken(err) {
 		return Person{}, ErrGone
-	} else if err != nil {
+	}
+	if failsForToken(err) { // a provider that works refuses a made-up token properly
+		if _, control := refresh(rand.Text()); refusesToken(control) {
+			return Person{}, ErrUnconfirmed
+		}
+	}
+	if err != nil {
 		return Person{}, o.fault(err)
 	}
 	person, err := o.person(ctx, p, token, "")
-	if err != nil {
+	if errors.Is(err, errUserInfoRefused) {
+		return Person{Handle: person.Handle}, ErrUnconfirmed
+	} else if err != nil {
 		return Person{Handle: person.Handle}, o.fault(err)
 	}
 	return person, nil
 }
+
+// VerifyRefusal returns nil: without a person, a provider tells nothing about its people and groups.
+func (OpenID) VerifyRefusal(context.Context, bool) error { return nil }
+
+var errUserInfoRefused = errors.New("the user info is refused")
+
+// refusedStatus matches the error of go-oidc for user info that is refused. The error has no type, and begins with the status.
+var refusedStatus = regexp.MustCompile(`^40[134] `)
 
 // person reads the ID token, and asks for the user info if that lacks groups or name. Without a nonce the token is
 // a refreshed one, which may come without an ID token. The Handle is set beside an error, too.
@@ -135,7 +155,9 @@ func (o OpenID) person(ctx context.Context, p *provider, token *oauth2.Token, no
 	}
 	if _, known := c.list(o.claim()); (!known || c.name() == "") && p.UserInfoEndpoint() != "" {
 		info, err := p.UserInfo(ctx, oauth2.StaticTokenSource(token))
-		if err != nil {
+		if err != nil && refusedStatus.MatchString(err.Error()) {
+			return person, fmt.Errorf("%w: %w", errUserInfoRefused, err)
+		} else if err != nil {
 			return person, err
 		}
 		if c != nil && info.Subject != c.text("sub") {

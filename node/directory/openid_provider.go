@@ -103,6 +103,23 @@ func refusesClient(code string) bool {
 	return code == "invalid_client" || code == "unauthorized_client"
 }
 
+// refusesToken reports whether the token endpoint has refused a refresh token. RFC 6749, section 5.2, has invalid_grant for
+// that, but providers use other codes too. So every code counts that is not about the client or the provider's own state.
+func refusesToken(err error) bool {
+	refused, ok := errors.AsType[*oauth2.RetrieveError](err)
+	if !ok || refused.Response.StatusCode > http.StatusForbidden || refusesClient(refused.ErrorCode) {
+		return false
+	}
+	return !slices.Contains([]string{"", "unsupported_grant_type", "server_error", "temporarily_unavailable", "slow_down"}, refused.ErrorCode)
+}
+
+// failsForToken reports whether an error of the token endpoint may be caused by the token. Overload and the errors of a proxy
+// are not.
+func failsForToken(err error) bool {
+	refused, ok := errors.AsType[*oauth2.RetrieveError](err)
+	return ok && refused.Response.StatusCode <= http.StatusInternalServerError && refused.Response.StatusCode != http.StatusTooManyRequests
+}
+
 func (o OpenID) fault(err error) *Fault {
 	if refused, ok := errors.AsType[*oauth2.RetrieveError](err); ok { // its text may quote the request, with the secrets
 		err = fmt.Errorf("the token endpoint answers %d %.64q", refused.Response.StatusCode, refused.ErrorCode)

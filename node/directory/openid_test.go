@@ -161,3 +161,58 @@ func TestOpenIDAnswers(t *testing.T) {
 	_, err = o.Begin(t.Context(), origin)
 	wantSent(t, err, api.Unavailable, "the certificate of the OpenID provider is not trusted")
 }
+
+// TestRefreshTokenRefusals has a provider answer for one refresh token and for all others.
+func TestRefreshTokenRefusals(t *testing.T) {
+	t.Parallel()
+	type answer struct {
+		status int
+		code   string
+	}
+	var known, unknown answer
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("Content-Type", "application/json")
+		self, a := "http://"+r.Host, unknown
+		if r.FormValue("refresh_token") == "known" {
+			a = known
+		}
+		switch {
+		case r.URL.Path == "/me":
+			w.WriteHeader(http.StatusUnauthorized)
+		case r.URL.Path != "/token":
+			json.NewEncoder(w).Encode(claims{
+				"issuer": self, "authorization_endpoint": self + "/auth", "token_endpoint": self + "/token",
+				"jwks_uri": self + "/keys", "userinfo_endpoint": self + "/me",
+			})
+		case a.status == http.StatusOK:
+			json.NewEncoder(w).Encode(claims{"access_token": "a"})
+		default:
+			w.WriteHeader(a.status)
+			json.NewEncoder(w).Encode(claims{"error": a.code})
+		}
+	}))
+	defer server.Close()
+	o, refusal := OpenID{Issuer: server.URL, ClientID: "gatemesh", ClientSecret: "secret"}, answer{400, "invalid_request"}
+	for _, c := range []struct {
+		known, unknown answer
+		want           error // nil: a Fault
+	}{
+		{answer{400, "invalid_grant"}, refusal, ErrGone},
+		{refusal, refusal, ErrGone},
+		{answer{403, "access_denied"}, refusal, ErrGone},
+		{answer{500, "invalid_request"}, refusal, ErrUnconfirmed},
+		{answer{401, ""}, refusal, ErrUnconfirmed},
+		{answer{200, ""}, refusal, ErrUnconfirmed}, // the user info is refused
+		{answer{500, "server_error"}, answer{500, "server_error"}, nil},
+		{answer{401, "invalid_client"}, answer{401, "invalid_client"}, nil},
+		{answer{403, ""}, answer{403, ""}, nil},
+		{answer{429, "too_many_requests"}, refusal, nil},
+		{answer{503, ""}, refusal, nil},
+	} {
+		known, unknown = c.known, c.unknown
+		_, err := o.Recheck(t.Context(), "known")
+		if _, fault := errors.AsType[*Fault](err); fault != (c.want == nil) || !fault && !errors.Is(err, c.want) {
+			t.Errorf("%v, others %v: %v, want %v", c.known, c.unknown, err, c.want)
+		}
+	}
+}

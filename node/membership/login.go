@@ -106,7 +106,7 @@ func (m *Manager) checkPassword(ctx context.Context, user, password string) (u c
 	if err != nil && !errors.Is(err, cluster.ErrNotFound) {
 		return u, false, err
 	}
-	if u.Role != cluster.RoleAdmin || u.Suspended {
+	if u.Role != cluster.RoleAdmin || u.Suspended || u.Disabled {
 		u.Verifier = ""
 	}
 	ok, err = CheckPassword(ctx, u.Verifier, password)

@@ -25,16 +25,49 @@ func (s *Service) ListUsers(context.Context) ([]api.User, error) {
 		return nil, err
 	}
 	all, err := s.store.Users()
-	out := make([]api.User, 0, len(all))
-	for _, u := range all {
-		out = append(out, userOf(u))
+	if err != nil {
+		return nil, err
 	}
-	return out, err
+	return s.describeUsers(all...)
 }
 
-func userOf(u cluster.User) api.User {
-	return api.User{Name: u.Name, Role: u.Role, Created: u.Created, TOTP: u.TOTP != ""}
+func (s *Service) describeUsers(users ...cluster.User) ([]api.User, error) {
+	holdings, err := s.cfg.Access.Holdings()
+	if err != nil {
+		return nil, err
+	}
+	out := make([]api.User, 0, len(users))
+	for _, u := range users {
+		h, devices := holdings[ownerID(u)], []string{}
+		for _, key := range h.Devices {
+			if d, err := s.store.Device(key); err == nil {
+				devices = append(devices, d.Name)
+			} else if !errors.Is(err, cluster.ErrNotFound) {
+				return nil, err
+			}
+		}
+		slices.Sort(devices)
+		out = append(out, api.User{
+			Name: u.Name, Role: u.Role, Created: u.Created, TOTP: u.TOTP != "", Disabled: u.Disabled,
+			Devices: devices, Invitations: len(h.Invitations),
+		})
+	}
+	return out, nil
 }
+
+func (s *Service) showUser(name string) (api.User, error) {
+	u, err := s.store.User(name)
+	if err != nil {
+		return api.User{}, userError(name, err)
+	}
+	described, err := s.describeUsers(u)
+	if err != nil {
+		return api.User{}, err
+	}
+	return described[0], nil
+}
+
+func ownerID(u cluster.User) string { return cluster.PersonID(cluster.MethodPassword, u.ID) }
 
 // AddUser implements [api.Users].
 func (s *Service) AddUser(ctx context.Context, u api.NewUser) (api.User, error) {
@@ -50,13 +83,12 @@ func (s *Service) AddUser(ctx context.Context, u api.NewUser) (api.User, error) 
 		return api.User{}, userError(u.Name, err)
 	}
 	s.log.Info("user added", "user", u.Name, "role", u.Role)
-	added, err := s.store.User(u.Name)
-	return userOf(added), err
+	return s.showUser(u.Name)
 }
 
 // ChangeUser implements [api.Accounts].
 func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange) (api.User, error) {
-	change := cluster.UserChange{Role: c.Role}
+	change := cluster.UserChange{Role: c.Role, Disabled: c.Disabled}
 	if c.ResetTOTP {
 		change.TOTP = new(string)
 	}
@@ -68,13 +100,23 @@ func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange)
 				return err
 			}
 		}
+		if c.Disabled != nil && *c.Disabled {
+			if err := s.checkNotLastAdmin(ctx, name); err != nil {
+				return err
+			}
+		}
 		return s.store.ChangeUser(ctx, name, change)
 	})
+	if err == nil && c.Disabled != nil {
+		var u cluster.User
+		if u, err = s.store.User(name); err == nil {
+			err = s.cfg.Access.ApplyOwnerState(context.WithoutCancel(ctx), ownerID(u))
+		}
+	}
 	if err != nil {
 		return api.User{}, userError(name, err)
 	}
-	u, err := s.store.User(name)
-	return userOf(u), userError(name, err)
+	return s.showUser(name)
 }
 
 // checkNotLastAdmin keeps the web page from locking everybody out of itself. People of a directory do not count, since its
@@ -101,12 +143,20 @@ func (s *Service) SetPassword(ctx context.Context, name string, p api.Password) 
 func (s *Service) RemoveUser(ctx context.Context, name string) error {
 	s.demoting.Lock()
 	defer s.demoting.Unlock()
-	return userError(name, s.doOnce(ctx, func(ctx context.Context) error {
+	var removed cluster.User
+	err := s.doOnce(ctx, func(ctx context.Context) (err error) {
 		if err := s.checkNotLastAdmin(ctx, name); err != nil {
 			return err
 		}
+		if removed, err = s.store.User(name); err != nil {
+			return err
+		}
 		return s.store.RemoveUser(ctx, name)
-	}))
+	})
+	if err != nil || removed.ID == "" { // the latter in a repeated request
+		return userError(name, err)
+	}
+	return s.cfg.Access.ApplyOwnerState(context.WithoutCancel(ctx), ownerID(removed))
 }
 
 // newPassword returns what the store keeps of a password.

@@ -814,6 +814,9 @@ export interface User {
   role: string
   created: string
   totp: boolean
+  disabled: boolean
+  devices: Array<string> | null
+  invitations: number
 }
 
 export interface VirtualAddress {

@@ -3,7 +3,7 @@ import { methods } from "./account"
 import { me, path, post, remove, roles, send } from "./api"
 import { Dialog, Done, Menu, show } from "./dialog"
 import { Choice, confirm, expecting, Field, NewPassword, newPassword, Select } from "./form"
-import { date } from "./format"
+import { count, date, names } from "./format"
 import { useRead } from "./live"
 import type { APIToken, Login, MintedAPIToken, User } from "./types"
 import { Badge, Card, Copyable, Empty, Icon, Loaded, Note, Table, When } from "./ui"
@@ -81,12 +81,38 @@ const resetTOTP = (u: User) =>
     },
   )
 
+/** What ends when a user is disabled or removed. */
+const Offboarding = ({ u }: { u: User }) => (
+  <>
+    <p>{isMe(u) ? "This is you. Your" : "Their"} logins end at once. API tokens stay valid.</p>
+    {!!u.devices?.length && (
+      <Note tone="warn">
+        This disables {count(u.devices.length, "device")}: {names(u.devices)}.
+      </Note>
+    )}
+    {u.invitations > 0 && <Note tone="warn">This revokes {count(u.invitations, "invitation")}.</Note>}
+  </>
+)
+
+const disableUser = (u: User) =>
+  confirm(`Disable ${u.name}?`, <Offboarding u={u} />, {
+    submit: "Disable user",
+    danger: true,
+    run: () => send("PATCH", url(u), { disabled: true }).then(() => `Disabled ${u.name}.`),
+  })
+
+const enableUser = (u: User) =>
+  confirm(`Enable ${u.name}?`, <p>They can log in again, and the devices that were disabled with them can connect.</p>, {
+    submit: "Enable user",
+    run: () => send("PATCH", url(u), { disabled: false }).then(() => `Enabled ${u.name}.`),
+  })
+
 const removeUser = (u: User) =>
-  confirm(
-    `Remove ${u.name}?`,
-    <p>{isMe(u) ? "This is you. Your" : "Their"} logins end at once. Devices stay until you remove them.</p>,
-    { submit: "Remove user", danger: true, run: () => remove(url(u)).then(() => `Removed ${u.name}.`) },
-  )
+  confirm(`Remove ${u.name}?`, <Offboarding u={u} />, {
+    submit: "Remove user",
+    danger: true,
+    run: () => remove(url(u)).then(() => `Removed ${u.name}.`),
+  })
 
 const endLogin = (l: Login) =>
   confirm(`End this login of ${l.name}?`, <p>That browser is logged out at once. They can log in again.</p>, {
@@ -122,6 +148,7 @@ export const Users = () => (
                   <>
                     <span class="named">{u.name}</span>
                     {isMe(u) && <Badge>you</Badge>}
+                    {u.disabled && <Badge tone="warn">disabled</Badge>}
                   </>
                 ),
               },
@@ -142,6 +169,7 @@ export const Users = () => (
                       ["Change role", () => changeRole(u)],
                       ["Set password", () => setPassword(u)],
                       u.totp && ["Switch codes off", () => resetTOTP(u)],
+                      u.disabled ? ["Enable", () => enableUser(u)] : ["Disable", () => disableUser(u)],
                       ["Remove", () => removeUser(u), true],
                     ]}
                   />

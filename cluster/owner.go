@@ -1,0 +1,182 @@
+package cluster
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"fmt"
+
+	"github.com/dgraph-io/badger/v4"
+)
+
+const (
+	// kindOwner is the record of a person who can own devices. It is one cell, and is never deleted: a device that was added
+	// at another gateway while its owner was removed may arrive at any later time.
+	kindOwner = "owner" // the ID is Owner.ID, decoded
+
+	// fieldOwnerOff disables a device because of its owner. All gateways write this same field, and it is separate from the
+	// fields of administrators, so that enabling the owner leaves their decisions in place.
+	fieldOwnerOff = fieldOff + "owner"
+)
+
+// MethodPassword is the [Owner.Method] of a [User].
+const MethodPassword = "password"
+
+// Owner is a person who can own devices. AddUser stores the record of a user, ChangeOwner that of a person in a directory.
+type Owner struct {
+	ID     string `cbor:"-"`          // PersonID of Method and Person; the same as Details.OwnerID
+	Method string `cbor:"1,keyasint"` // as in the person's logins
+	Person string `cbor:"2,keyasint"`
+	Name   string `cbor:"3,keyasint"`
+	// Disabled says that the person's devices must not connect. For a user it is derived: the user is disabled or removed.
+	Disabled bool   `cbor:"4,keyasint,omitempty"`
+	Secret   []byte `cbor:"5,keyasint,omitempty"` // for asking the directory about the person, in the caller's encoding
+}
+
+// PersonID returns 32 hex digits that identify a person across all login methods.
+func PersonID(method, person string) string {
+	sum := sha256.Sum256([]byte(method + "\x00" + person))
+	return hex.EncodeToString(sum[:16])
+}
+
+// OwnerDisabledError says that a device cannot be enabled, because its owner is disabled or removed.
+type OwnerDisabledError struct{ Device, Owner string }
+
+func (e *OwnerDisabledError) Error() string {
+	return fmt.Sprintf("cannot enable %s: its owner %s is disabled or removed", e.Device, e.Owner)
+}
+
+// Hint says what to do.
+func (e *OwnerDisabledError) Hint() string {
+	return "enable the owner, or first detach the device: `gatemesh device set --no-owner " + e.Device + "`"
+}
+
+func ownerRef(id string) ref {
+	n, _ := ParseNode(id) // an invalid ID refers to no record
+	return refOf(kindOwner, n[:])
+}
+
+// decodeOwner returns the zero Owner for a missing or malformed record.
+func decodeOwner(e *entity) (o Owner) {
+	if decoder.Unmarshal(e.value(fieldValue), &o) != nil {
+		return Owner{}
+	}
+	o.ID = PersonID(o.Method, o.Person)
+	return o
+}
+
+// ownerOf is decodeOwner with the present state of a user. A user and the record are written in one transaction, so a
+// record without its user means that the user was removed, even after the tombstone is purged.
+func ownerOf(s source, e *entity) (Owner, error) {
+	o := decodeOwner(e)
+	if o.Method != MethodPassword || len(o.Name) > maxID {
+		return o, nil
+	}
+	user, err := s.entity(userRef(o.Name))
+	if err != nil {
+		return Owner{}, err
+	}
+	o.Disabled = !user.alive() || userID(o.Name, user) != o.Person || userDisabled(user)
+	return o, nil
+}
+
+func readOwner(s source, id string) (Owner, error) {
+	e, err := s.entity(ownerRef(id))
+	if err != nil {
+		return Owner{}, err
+	}
+	return ownerOf(s, e)
+}
+
+// Owner returns the record of a person, or the zero Owner if there is none.
+func (s *Store) Owner(id string) (o Owner, err error) {
+	err = s.view(func(txn *badger.Txn) error {
+		o, err = readOwner(snapshot{txn}, id)
+		return err
+	})
+	return o, err
+}
+
+// Owners returns all records, also those of removed users.
+func (s *Store) Owners() (all []Owner, err error) {
+	err = s.view(func(txn *badger.Txn) error {
+		return eachOf(txn, kindOwner, func(_ []byte, e *entity) error {
+			o, err := ownerOf(snapshot{txn}, e)
+			if o.ID != "" {
+				all = append(all, o)
+			}
+			return err
+		})
+	})
+	return all, err
+}
+
+// ChangeOwner stores what change makes of the record of a person in a directory, and creates the record if it is missing.
+// change runs in the committer, possibly twice. The devices are not changed, see SetOwnedDevices.
+func (s *Store) ChangeOwner(ctx context.Context, method, person string, change func(*Owner)) error {
+	return s.update(ctx, func(t *tx) error {
+		o, err := readOwner(t, PersonID(method, person))
+		if err != nil {
+			return err
+		}
+		change(&o)
+		o.Method, o.Person = method, person
+		return t.putOwner(o)
+	})
+}
+
+func (t *tx) putOwner(o Owner) error {
+	value, err := encoder.Marshal(o)
+	if err != nil {
+		return fmt.Errorf("encode owner: %w", err)
+	}
+	r := ownerRef(PersonID(o.Method, o.Person))
+	if _, err := t.entity(r); err != nil {
+		return err
+	}
+	return t.putChanged(r, map[string][]byte{fieldValue: value})
+}
+
+// SetOwnedDevices disables those of the devices whose owner is disabled, and undoes that for those whose owner is not. A
+// device that an administrator has disabled stays disabled. Missing devices are skipped.
+func (s *Store) SetOwnedDevices(ctx context.Context, keys []Key) error {
+	return s.updateEach(ctx, keys, func(t *tx, key Key) error {
+		e, err := t.aliveDevice(key)
+		if errors.Is(err, ErrNotFound) {
+			return nil
+		} else if err != nil {
+			return err
+		}
+		o, err := readOwner(t, detailsOf(e).OwnerID)
+		var rank uint64
+		if c := e.get(fieldOwnerOff); c != nil {
+			rank = c.rank
+		}
+		if err != nil || o.ID == "" || o.Disabled == (rank%2 == 1) {
+			return err
+		}
+		return t.write(deviceRef(key), cell{field: fieldOwnerOff, rank: rank + 1})
+	})
+}
+
+// checkOwnerEnabled returns an *OwnerDisabledError if the owner of a device is disabled.
+func (t *tx) checkOwnerEnabled(device *entity) error {
+	o, err := readOwner(t, detailsOf(device).OwnerID)
+	if err == nil && o.Disabled {
+		return &OwnerDisabledError{Device: string(device.value(fieldName)), Owner: o.Name}
+	}
+	return err
+}
+
+// ownerAction returns the action and the name of an owner for the audit log; no action: nothing to log.
+func ownerAction(was, is *entity) (action, name string) {
+	before, after := decodeOwner(was), decodeOwner(is)
+	switch {
+	case before.Disabled == after.Disabled:
+		return "", ""
+	case after.Disabled:
+		return "disable", after.Name
+	}
+	return "enable", after.Name
+}

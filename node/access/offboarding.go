@@ -1,0 +1,128 @@
+package access
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+)
+
+// The gateway that disables an owner also disables the devices that it knows. Every gateway watches for the rest: devices
+// that were added elsewhere at the same time, or restored, and work that a crash has interrupted.
+const (
+	offboardDelay = 500 * time.Millisecond // lets the writes of the first gateway arrive, and batches changes
+	offboardRetry = 10 * time.Second
+)
+
+// Holdings is what ends when a person is disabled or removed.
+type Holdings struct {
+	Devices     []cluster.Key
+	Invitations []cluster.GrantID // that the person has made, and with which a device can still be added
+}
+
+// Holdings returns those of all people who have any, by [api.Caller.ID].
+func (m *Manager) Holdings() (map[string]Holdings, error) {
+	devices, err := m.owners.byOwner(m.store)
+	if err != nil {
+		return nil, err
+	}
+	all := make(map[string]Holdings, len(devices))
+	for id, keys := range devices {
+		all[id] = Holdings{Devices: keys}
+	}
+	invitations, err := m.store.Grants(cluster.GrantInvitation)
+	for _, g := range invitations {
+		if g.Person != "" && g.Added == "" && (g.SpentBy != "" || !m.expired(g)) {
+			h := all[g.Person]
+			h.Invitations = append(h.Invitations, g.ID)
+			all[g.Person] = h
+		}
+	}
+	return all, err
+}
+
+// ApplyOwnerState makes a person's devices follow the person's state. If the person is disabled or removed, it disables the
+// devices and revokes the invitations; otherwise it enables the devices that were disabled for that reason.
+func (m *Manager) ApplyOwnerState(ctx context.Context, id string) error {
+	o, err := m.store.Owner(id)
+	if err != nil {
+		return err
+	}
+	all, err := m.Holdings()
+	if err != nil {
+		return err
+	}
+	if o.Disabled {
+		return m.offboard(ctx, all[id])
+	}
+	return m.store.SetOwnedDevices(ctx, all[id].Devices)
+}
+
+// offboard ends the holdings of a disabled owner. It writes nothing if they have ended already.
+func (m *Manager) offboard(ctx context.Context, h Holdings) error {
+	keys, err := m.enabledDevices(h.Devices)
+	if err == nil {
+		err = m.store.SetOwnedDevices(ctx, keys)
+	}
+	for some := range slices.Chunk(h.Invitations, 100) { // as many as fit a transaction
+		if err == nil {
+			err = m.store.RevokeGrants(ctx, cluster.GrantInvitation, some...)
+		}
+	}
+	return err
+}
+
+func (m *Manager) enabledDevices(keys []cluster.Key) (enabled []cluster.Key, err error) {
+	for _, key := range keys {
+		d, err := m.store.Device(key)
+		if err != nil && !errors.Is(err, cluster.ErrNotFound) {
+			return nil, err
+		}
+		if d.Enabled {
+			enabled = append(enabled, key)
+		}
+	}
+	return enabled, nil
+}
+
+// RunOffboarding disables the devices and revokes the invitations of disabled owners, until ctx ends. It never enables a
+// device: a gateway that has not yet heard of the owner's state would undo the work of the others.
+func (m *Manager) RunOffboarding(ctx context.Context) error {
+	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "disabled owner"})
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(offboardDelay):
+		}
+		var retry <-chan time.Time
+		if err := m.offboardAll(ctx); err != nil && ctx.Err() == nil {
+			if retry = time.After(offboardRetry); !errors.Is(err, cluster.ErrReadOnly) { // the store has logged that
+				m.cfg.Log.Error("disable the devices of disabled owners", "err", err)
+			}
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-retry:
+		case <-m.offboardDue:
+		}
+	}
+}
+
+func (m *Manager) offboardAll(ctx context.Context) error {
+	owners, err := m.store.Owners()
+	owners = slices.DeleteFunc(owners, func(o cluster.Owner) bool { return !o.Disabled })
+	if err != nil || len(owners) == 0 {
+		return err
+	}
+	all, err := m.Holdings()
+	for _, o := range owners {
+		if err == nil {
+			err = m.offboard(ctx, all[o.ID])
+		}
+	}
+	return err
+}

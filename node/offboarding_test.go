@@ -1,0 +1,220 @@
+package node_test
+
+import (
+	"context"
+	"crypto/ecdh"
+	"crypto/rand"
+	"errors"
+	"maps"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/directory/directorytest"
+	"gatemesh/node/nodetest"
+)
+
+func noError(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// addOwnDevice adds a device of the person who has a login.
+func addOwnDevice(t *testing.T, g *nodetest.Gateway, l api.NewLogin, name string) (private [32]byte, e api.Enrolment) {
+	t.Helper()
+	key, err := ecdh.X25519().GenerateKey(rand.Reader)
+	noError(t, err)
+	public := cluster.KeyString(cluster.Key(key.PublicKey().Bytes()))
+	e, err = g.AddOwnDevice(api.WithCaller(t.Context(), l.Caller), api.NewOwnDevice{Name: name, PublicKey: public})
+	noError(t, err)
+	return [32]byte(key.Bytes()), e
+}
+
+// wantEnabled checks the names of the enabled devices at each gateway.
+func wantEnabled(t *testing.T, want string, gateways ...*nodetest.Gateway) {
+	t.Helper()
+	for _, g := range gateways {
+		all, err := g.ListDevices(t.Context())
+		noError(t, err)
+		var names []string
+		for _, d := range all {
+			if d.Enabled {
+				names = append(names, d.Name)
+			}
+		}
+		if got := strings.Join(names, " "); got != want {
+			t.Errorf("enabled at %s: %q, want %q", g.Name, got, want)
+		}
+	}
+}
+
+func TestDevicesEndWithTheirUser(t *testing.T) {
+	t.Parallel()
+	withAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
+		ctx := t.Context()
+		private, e := addOwnDevice(t, a, l, "laptop")
+		addOwnDevice(t, a, l, "lost")
+		w.Enrol(a, "server")
+		_, err := a.ChangeDevice(ctx, "anna.lost", api.DeviceChange{Enabled: new(false)})
+		noError(t, err)
+		l.Origin = "https://a"
+		link, err := a.CreateInvitation(api.WithCaller(ctx, l.Caller), api.NewInvitation{Device: "guest"})
+		noError(t, err)
+		laptop := w.Connect(1, private, e, b)
+		if !laptop.Ping(nodetest.Inner, time.Second) {
+			t.Fatal("the laptop is not served")
+		}
+		if all, err := b.ListUsers(ctx); err != nil || len(all[0].Devices) != 2 || all[0].Invitations != 1 {
+			t.Errorf("%+v, %v", all, err)
+		}
+		_, err = a.ChangeUser(api.WithCaller(ctx, l.Caller), "anna", api.UserChange{Disabled: new(true)})
+		if !refused(err, "last administrator") {
+			t.Errorf("over HTTPS: %v", err)
+		}
+
+		_, err = a.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(true)})
+		noError(t, err)
+		wantEnabled(t, "server", a)
+		time.Sleep(time.Second)
+		if laptop.Ping(nodetest.Inner, time.Second) {
+			t.Error("the laptop of a disabled user is served")
+		}
+		letsIn(t, b, l.Token, "has ended")
+		if _, err := b.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"}); !refused(err, "is disabled") {
+			t.Errorf("login: %v", err)
+		}
+		if _, err := b.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Enabled: new(true)}); !errors.As(err, new(*cluster.OwnerDisabledError)) {
+			t.Errorf("device enable: %v", err)
+		}
+
+		_, err = b.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(false)})
+		noError(t, err)
+		time.Sleep(2 * time.Second)
+		wantEnabled(t, "anna.laptop server", a, b)
+		letsIn(t, b, l.Token, "has ended")
+		if _, err := b.LoginWithCode(ctx, api.LinkCode{Code: strings.TrimPrefix(link.URL, "https://a/#/invite/")}); !refused(err, "revoked") {
+			t.Errorf("invitation: %v", err)
+		}
+
+		noError(t, a.RemoveUser(ctx, "anna"))
+		wantEnabled(t, "server", a)
+		_, err = a.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Details: map[string]string{"owner": ""}})
+		noError(t, err)
+		_, err = a.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Enabled: new(true)})
+		noError(t, err)
+		time.Sleep(2 * time.Second)
+		wantEnabled(t, "anna.laptop server", a, b)
+	})
+}
+
+// A device that is added in a split ends with its owner, although a new user has the name by then.
+func TestDeviceAddedDuringRemovalOfItsUser(t *testing.T) {
+	t.Parallel()
+	withAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
+		ctx := t.Context()
+		b.Disconnect()
+		noError(t, a.RemoveUser(ctx, "anna"))
+		_, err := a.AddUser(ctx, api.NewUser{Name: "anna", Password: "korrekt pferd"})
+		noError(t, err)
+		addOwnDevice(t, a, annaAt(t, a), "new")
+		addOwnDevice(t, b, l, "old")
+		time.Sleep(5 * time.Second)
+		b.Reconnect()
+		w.WaitReady(time.Minute, a, b)
+		time.Sleep(2 * time.Second)
+		wantEnabled(t, "anna.new", a, b)
+
+		_, err = a.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(false)})
+		noError(t, err)
+		wantEnabled(t, "anna.new", a)
+		if all, err := a.ListConflicts(ctx); err != nil || len(all) > 0 {
+			t.Errorf("%+v, %v", all, err)
+		}
+	})
+}
+
+// ownLaptops gives each person a device, and logs the person out.
+func (c *company) ownLaptops(logins []api.NewLogin) {
+	for _, l := range logins {
+		addOwnDevice(c.t, c.gateways[0], l, "pc")
+		c.must(c.gateways[0].RevokeLogin(context.Background(), l.Login))
+	}
+}
+
+func TestDevicesEndWithTheirLDAPPerson(t *testing.T) {
+	t.Parallel()
+	s := directorytest.OpenLDAP(t)
+	withCompany(t, 2, api.Directory{LDAP: &s.Settings}, func(c *company) {
+		t, a := c.t, c.gateways[0]
+		c.ownLaptops(c.logInAll("oscar", "ursula", "vera"))
+		s.Disable(t, "oscar")
+		s.Set(t, directorytest.DN("vpn-viewers"), "member", directorytest.DN("alice"))
+		c.nextRound()
+		wantEnabled(t, "ursula.pc", c.gateways...)
+		s.Set(t, directorytest.DN("vpn-viewers"), "member", directorytest.DN("vera"))
+		c.nextRound()
+		wantEnabled(t, "ursula.pc vera.pc", c.gateways...)
+
+		for _, mistake := range []func(*api.LDAP){
+			func(l *api.LDAP) { l.BindPassword = "wrong" },
+			func(l *api.LDAP) { l.Filter = "(&(uid={name})(sn=Nobody))" },
+			func(l *api.LDAP) { l.Filter = "(&(uid={name})(uid=alice))" },
+			func(l *api.LDAP) {
+				l.Groups[directorytest.DN("vpn-usres")] = api.RoleUser
+				delete(l.Groups, directorytest.DN("vpn-users"))
+			},
+		} {
+			wrong := s.Settings
+			wrong.Groups = maps.Clone(wrong.Groups)
+			mistake(&wrong)
+			c.setDirectory(a, api.Directory{LDAP: &wrong})
+			c.nextRound()
+			wantEnabled(t, "ursula.pc vera.pc", c.gateways...)
+		}
+		s.Stop()
+		c.nextRound()
+		wantEnabled(t, "ursula.pc vera.pc", c.gateways...)
+		c.setDirectory(a, api.Directory{})
+		c.nextRound()
+		wantEnabled(t, "ursula.pc vera.pc", c.gateways...)
+		c.wantStatus(a, "cannot confirm these owners of devices: ursula, vera", true)
+	})
+}
+
+// The provider revokes a refresh token that is used twice: by a login and its owner, or by both sides of a split.
+func TestDevicesEndWithTheirOpenIDPerson(t *testing.T) {
+	t.Parallel()
+	p := directorytest.OpenID(t, pageOrigin)
+	withCompany(t, 2, api.Directory{OIDC: &p.Settings}, func(c *company) {
+		t, a, b := c.t, c.gateways[0], c.gateways[1]
+		logIn := func(name string) api.NewLogin {
+			start, err := a.BeginOpenID(c.browser)
+			l, err2 := a.FinishOpenID(c.browser, p.Visit(t, start, name))
+			c.must(errors.Join(err, err2))
+			return l
+		}
+		c.ownLaptops([]api.NewLogin{logIn("oscar")})
+		vera := logIn("vera")
+		addOwnDevice(t, a, vera, "pc")
+		c.nextRound()
+		c.must(a.RevokeLogin(t.Context(), vera.Login))
+		time.Sleep(time.Second)
+		b.Disconnect()
+		c.nextRound()
+		b.Reconnect()
+		c.WaitReady(time.Minute, a, b)
+		c.nextRound()
+		wantEnabled(t, "oscar.pc vera.pc", a, b)
+
+		p.SetGroups(t, "oscar")
+		c.nextRound()
+		wantEnabled(t, "vera.pc", a, b)
+		p.SetGroups(t, "oscar", "vpn-users")
+		logIn("oscar")
+		wantEnabled(t, "oscar.pc vera.pc", a)
+	})
+}
