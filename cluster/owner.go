@@ -6,6 +6,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/dgraph-io/badger/v4"
 )
@@ -39,6 +40,9 @@ func PersonID(method, person string) string {
 	sum := sha256.Sum256([]byte(method + "\x00" + person))
 	return hex.EncodeToString(sum[:16])
 }
+
+// ErrRestricted says that an owner cannot remove a device, because it is disabled or has expired.
+var ErrRestricted = errors.New("the device is disabled or has expired")
 
 // OwnerDisabledError says that a device cannot be enabled, because its owner is disabled or removed.
 type OwnerDisabledError struct{ Device, Owner string }
@@ -157,6 +161,24 @@ func (s *Store) SetOwnedDevices(ctx context.Context, keys []Key) error {
 			return err
 		}
 		return t.write(deviceRef(key), cell{field: fieldOwnerOff, rank: rank + 1})
+	})
+}
+
+// RemoveOwnDevice is RemoveDevice on behalf of the owner, who must not get rid of a restriction by adding the key again. A
+// device that expires later is disabled instead. For one that is disabled or has expired it returns ErrRestricted.
+func (s *Store) RemoveOwnDevice(ctx context.Context, key Key, now time.Time) error {
+	return s.update(ctx, func(t *tx) error {
+		e, err := t.aliveDevice(key)
+		if err != nil {
+			return err
+		}
+		switch d := detailsOf(e); {
+		case !enabled(e) || d.ExpiredAt(now):
+			return ErrRestricted
+		case !d.Expires.IsZero():
+			return t.disable(key, e)
+		}
+		return t.removeDevice(key)
 	})
 }
 

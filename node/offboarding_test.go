@@ -218,3 +218,29 @@ func TestDevicesEndWithTheirOpenIDPerson(t *testing.T) {
 		wantEnabled(t, "oscar.pc vera.pc", a)
 	})
 }
+
+// An owner cannot lift a block or an expiry by removing the device and adding its key again.
+func TestOwnerKeepsRestrictedDevices(t *testing.T) {
+	t.Parallel()
+	withAnna(t, func(t *testing.T, _ *nodetest.World, a, _ *nodetest.Gateway, l api.NewLogin) {
+		anna := api.WithCaller(t.Context(), l.Caller)
+		expires := func(d time.Duration) api.DeviceChange {
+			return api.DeviceChange{Details: map[string]string{"expires": time.Now().Add(d).Format(time.RFC3339)}}
+		}
+		for name, change := range map[string]api.DeviceChange{
+			"disabled": {Enabled: new(false)}, "expired": expires(time.Second), "expiring": expires(time.Hour),
+		} {
+			_, e := addOwnDevice(t, a, l, name)
+			_, err := a.ChangeDevice(t.Context(), e.Device.ID, change)
+			noError(t, err)
+			time.Sleep(2 * time.Second)
+			if err := a.RemoveOwnDevice(anna, e.Device.ID); refused(err, "disabled or has expired") == (name == "expiring") {
+				t.Errorf("remove %s: %v", name, err)
+			}
+			again, err := a.AddOwnDevice(anna, api.NewOwnDevice{Name: name, PublicKey: e.Device.ID})
+			if err != nil || again.Device.Enabled && !again.Device.Expired {
+				t.Errorf("the %s device can connect again: %v", name, err)
+			}
+		}
+	})
+}

@@ -75,7 +75,7 @@ var rules = map[string]struct {
 	"PUT /v1/me/totp":                  {people, "Switch one's own one-time codes on or off"},
 	"GET /v1/me/devices":               {people, "List one's own devices"},
 	"POST /v1/me/devices":              {people, "Add a device of one's own"},
-	"DELETE /v1/me/devices/{ref}":      {people, "Remove a device of one's own"},
+	"DELETE /v1/me/devices/{ref}":      {people, "Remove a device of one's own; one with an expiry is disabled"},
 	"GET /v1/authority":                {people, "Get the certificate of the cluster's certificate authority"},
 	"GET /v1/status":                   {staff, "Show the cluster and this gateway"},
 	"GET /v1/overview":                 {staff, "Say whether any one gateway may fail"},

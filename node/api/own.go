@@ -43,6 +43,7 @@ type OwnDevices interface {
 	// AddOwnDevice may put the caller's name before the device's. For a caller with an invitation it works once, and the
 	// invitation names the device.
 	AddOwnDevice(ctx context.Context, d NewOwnDevice) (Enrolment, error)
+	// RemoveOwnDevice only disables a device that has an expiry, and refuses one that is disabled or has expired.
 	RemoveOwnDevice(ctx context.Context, ref string) error
 }
 

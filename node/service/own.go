@@ -2,6 +2,7 @@ package service
 
 import (
 	"context"
+	"errors"
 	"slices"
 
 	"gatemesh/cluster"
@@ -84,7 +85,11 @@ func (s *Service) RemoveOwnDevice(ctx context.Context, ref string) error {
 		if i < 0 {
 			return api.Errorf(api.NotFound, "use its whole name, or its id", "no device of yours is called %q", ref)
 		}
-		return deviceError(ref, s.store.RemoveDevice(ctx, own.Devices[i].Key))
+		err = s.store.RemoveOwnDevice(ctx, own.Devices[i].Key, s.cfg.Now())
+		if errors.Is(err, cluster.ErrRestricted) {
+			return api.Errorf(api.Forbidden, "it cannot connect; ask an administrator to remove it", "%v", err)
+		}
+		return deviceError(ref, err)
 	})
 }
 

@@ -53,6 +53,24 @@ const removeOwn = (d: Device) =>
     { submit: "Remove device", danger: true, run: () => remove(path`/me/devices/${d.id}`).then(() => `Removed ${d.name}.`) },
   )
 
+const disableOwn = (d: Device) =>
+  confirm(
+    `Disable ${d.name}?`,
+    <p>It is disconnected. Do this at once if the device is lost. Only an administrator can enable or remove it.</p>,
+    { submit: "Disable device", danger: true, run: () => remove(path`/me/devices/${d.id}`).then(() => `Disabled ${d.name}.`) },
+  )
+
+/** A device that an administrator has restricted cannot be removed by its owner. */
+function OwnAction({ d }: { d: Device }) {
+  if (!d.enabled || d.expired) return null
+  const [label, action] = d.expires ? ["Disable", disableOwn] : ["Remove", removeOwn]
+  return (
+    <button aria-label={`${label} ${d.name}`} onClick={() => action(d)}>
+      {label}
+    </button>
+  )
+}
+
 export function OwnDevices() {
   const read = useOwnDevices(),
     devices = read.data?.devices ?? [],
@@ -98,15 +116,7 @@ export function OwnDevices() {
                 { head: "Gateway", cell: d => <DeviceState device={d} /> },
                 { head: "Last seen", class: "md", cell: d => <When time={d.last_handshake} none="–" /> },
                 { head: "Expires", class: "md", cell: d => <When time={d.expires} /> },
-                {
-                  head: "Actions",
-                  class: "act",
-                  cell: d => (
-                    <button aria-label={"Remove " + d.name} onClick={() => removeOwn(d)}>
-                      Remove
-                    </button>
-                  ),
-                },
+                { head: "Actions", class: "act", cell: d => <OwnAction d={d} /> },
               ]}
             />
           )}
