@@ -109,7 +109,7 @@ func (m *Manager) checkPassword(ctx context.Context, user, password string) (u c
 	if u.Role != cluster.RoleAdmin || u.Suspended || u.Disabled {
 		u.Verifier = ""
 	}
-	ok, err = CheckPassword(ctx, u.Verifier, password)
+	ok, err = verifierOrDummy(u.Verifier).matches(ctx, meshHashSlots, password)
 	return u, ok, err
 }
 

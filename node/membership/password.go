@@ -21,15 +21,17 @@ const (
 
 	maxArgonTime   = 16
 	maxArgonMemory = 256 << 10
-
-	// maxConcurrentHashes bounds the memory that logins can take.
-	maxConcurrentHashes = 2
 )
 
 // PasswordMemory is what a new hash takes, in KiB. Tests reduce it.
 var PasswordMemory uint32 = 64 << 10
 
-var hashSlots = make(chan struct{}, maxConcurrentHashes)
+// Slots bound the memory that hashes take. Logins at the mesh port have a slot of their own: strangers can queue many of them,
+// and must not delay the admin port, which serves known browsers first.
+var (
+	hashSlots     = make(chan struct{}, 2)
+	meshHashSlots = make(chan struct{}, 1)
+)
 
 // verifier is a parsed password hash.
 type verifier struct {
@@ -43,31 +45,34 @@ func dummyVerifier() verifier {
 	return verifier{argonTime, PasswordMemory, argonThreads, make([]byte, argonSalt), nil}
 }
 
-// derive returns the hash of a password. It waits while maxConcurrentHashes are being made.
-func (v verifier) derive(ctx context.Context, password string) ([]byte, error) {
+// derive returns the hash of a password. It waits for one of the slots.
+func (v verifier) derive(ctx context.Context, slots chan struct{}, password string) ([]byte, error) {
 	select {
-	case hashSlots <- struct{}{}:
+	case slots <- struct{}{}:
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
-	defer func() { <-hashSlots }()
+	defer func() { <-slots }()
 	return argon2.IDKey([]byte(password), v.salt, v.time, v.memory, v.threads, argonHash), nil
 }
 
 // matches says whether it is the password. It takes a tenth of a second or more.
-func (v verifier) matches(ctx context.Context, password string) (bool, error) {
-	got, err := v.derive(ctx, password)
+func (v verifier) matches(ctx context.Context, slots chan struct{}, password string) (bool, error) {
+	got, err := v.derive(ctx, slots, password)
 	return err == nil && len(v.hash) > 0 && subtle.ConstantTimeCompare(got, v.hash) == 1, err
 }
 
 // CheckPassword says whether a result of HashPassword is that of a password. For any other text, such as none, it takes as
 // long to say no.
 func CheckPassword(ctx context.Context, hash, password string) (bool, error) {
-	v, ok := parseVerifier(hash)
-	if !ok {
-		v = dummyVerifier()
+	return verifierOrDummy(hash).matches(ctx, hashSlots, password)
+}
+
+func verifierOrDummy(hash string) verifier {
+	if v, ok := parseVerifier(hash); ok {
+		return v
 	}
-	return v.matches(ctx, password)
+	return dummyVerifier()
 }
 
 // HashPassword returns what the store keeps of a password: cluster.User.Verifier.
@@ -76,7 +81,7 @@ func HashPassword(ctx context.Context, password string) (string, error) {
 	v.salt = make([]byte, argonSalt)
 	rand.Read(v.salt)
 	var err error
-	v.hash, err = v.derive(ctx, password)
+	v.hash, err = v.derive(ctx, hashSlots, password)
 	return v.String(), err
 }
 

@@ -2,9 +2,12 @@ package membership
 
 import (
 	"context"
+	"log/slog"
 	"strings"
 	"testing"
 	"time"
+
+	"gatemesh/cluster"
 )
 
 func TestPassword(t *testing.T) {
@@ -18,12 +21,12 @@ func TestPassword(t *testing.T) {
 		t.Fatalf("%q is not read", text)
 	}
 	for password, want := range map[string]bool{"korrekt pferd": true, "korrekt Pferd": false, "": false} {
-		if is, err := v.matches(ctx, password); is != want || err != nil {
+		if is, err := v.matches(ctx, hashSlots, password); is != want || err != nil {
 			t.Errorf("%q: %v, %v", password, is, err)
 		}
 	}
 	// Nobody has a password, and says so in the time of others.
-	if is, err := dummyVerifier().matches(ctx, ""); is || err != nil {
+	if is, err := dummyVerifier().matches(ctx, hashSlots, ""); is || err != nil {
 		t.Errorf("nobody: %v, %v", is, err)
 	}
 	if v.time != dummyVerifier().time || v.memory != dummyVerifier().memory || v.threads != dummyVerifier().threads {
@@ -42,17 +45,17 @@ func TestPassword(t *testing.T) {
 
 // No more than two passwords are hashed at once; the others wait, and go when nobody waits for them any more.
 func TestHashesAtOnce(t *testing.T) {
-	for range maxConcurrentHashes {
+	for range cap(hashSlots) {
 		hashSlots <- struct{}{}
 	}
 	defer func() {
-		for range maxConcurrentHashes {
+		for range cap(hashSlots) {
 			<-hashSlots
 		}
 	}()
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 	defer cancel()
-	if _, err := dummyVerifier().matches(ctx, "x"); err == nil {
+	if _, err := dummyVerifier().matches(ctx, hashSlots, "x"); err == nil {
 		t.Error("one more was hashed")
 	}
 }
@@ -66,4 +69,22 @@ func FuzzParseVerifier(f *testing.F) {
 			t.Fatalf("%q: %+v", s, v)
 		}
 	})
+}
+
+// Logins at the mesh port, which strangers can send, and those at the admin port do not wait for each other.
+func TestMeshLoginsHaveTheirOwnHashSlot(t *testing.T) {
+	store, err := cluster.Open(cluster.Config{Node: cluster.Node{1}, Log: slog.New(slog.DiscardHandler)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer store.Close()
+	for range cap(hashSlots) {
+		hashSlots <- struct{}{}
+		defer func() { <-hashSlots }()
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	defer cancel()
+	if _, _, err := (&Manager{store: store}).checkPassword(ctx, "anna", "wrong"); err != nil {
+		t.Errorf("a login at the mesh port needs a slot of the admin port: %v", err)
+	}
 }
