@@ -7,7 +7,8 @@
 //	apitoken.go       API tokens                 setup.go        the first administrator
 //	invitation.go     links that add a device    owner.go        devices of one's own
 //	directory.go      LDAP and OpenID settings   directory_*.go  their people log in, and are rechecked
-//	offboarding.go    devices and invitations end with their owner
+//	offboarding.go    devices end with their owner
+//	writes.go         one person cannot flood the audit log
 package access
 
 import (
@@ -47,6 +48,7 @@ type Manager struct {
 	setup    setup
 	owners   owners
 	faults   faults
+	writes   writeLimits
 	adding   sync.Mutex // held from counting a person's devices until another is stored
 	granting sync.Mutex // held from counting grants until another is stored
 
@@ -106,6 +108,7 @@ func (m *Manager) Run(ctx context.Context) error {
 			return nil
 		case <-tick.C:
 		}
+		m.writes.prune(m.cfg.Now())
 		for kind, d := range kept {
 			err := m.store.PurgeGrants(ctx, kind, m.cfg.Now().Add(-d))
 			if err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {

@@ -28,6 +28,9 @@ func (m *Manager) logIn(ctx context.Context, g cluster.Grant) (api.NewLogin, err
 
 func (m *Manager) storeLogin(ctx context.Context, g cluster.Grant, token string, ttl time.Duration) (api.NewLogin, error) {
 	g.Kind, g.Name, g.From = cluster.GrantLogin, strings.Map(printable, g.Name), api.CallerOf(ctx).Address.String()
+	if err := m.writes.take(cluster.PersonID(g.Method, g.Person), loginWrites, m.cfg.Now()); err != nil {
+		return api.NewLogin{}, err
+	}
 	ctx = actAs(ctx, g.Name, g.Method)
 	m.granting.Lock()
 	all, err := m.store.Grants(cluster.GrantLogin)

@@ -52,6 +52,10 @@ func (m *Manager) OwnDevices(ctx context.Context) (own OwnDevices, err error) {
 // AddOwnDevice calls add with the device that the caller may have for what they want, unless they have it already. Gateways
 // count on their own, so a person who asks several at once may get one more from each.
 func (m *Manager) AddOwnDevice(ctx context.Context, want api.NewOwnDevice, add func(api.NewDevice) error) error {
+	c := api.CallerOf(ctx)
+	if err := m.writes.take(c.ID, changeWrites, m.cfg.Now()); err != nil {
+		return err
+	}
 	m.adding.Lock()
 	defer m.adding.Unlock()
 	own, err := m.OwnDevices(ctx)
@@ -66,7 +70,6 @@ func (m *Manager) AddOwnDevice(ctx context.Context, want api.NewOwnDevice, add f
 			return api.Errorf(api.Invalid, "make another key pair", "this key cannot be used")
 		}
 	}
-	c := api.CallerOf(ctx)
 	switch {
 	case c.Method == api.ByInvitation:
 		return m.addInvited(ctx, want.PublicKey, add)

@@ -93,6 +93,9 @@ func (m *Manager) confirmSelf(ctx context.Context, password string) (cluster.Use
 		return u, err
 	}
 	c := api.CallerOf(ctx)
+	if err := m.writes.take(c.ID, changeWrites, m.cfg.Now()); err != nil {
+		return u, err
+	}
 	err = m.checkPassword(ctx, attempt{name: u.Name, host: membership.HostOf(c.Address), browser: c.Login}, u, password)
 	if errors.Is(err, errWrongPassword) { // not Unauthenticated: the login is still good
 		m.cfg.Warn("change of an account refused: wrong password", "user", u.Name, "from", c.Address)

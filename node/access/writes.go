@@ -1,0 +1,54 @@
+package access
+
+import (
+	"maps"
+	"sync"
+	"time"
+
+	"golang.org/x/time/rate"
+
+	"gatemesh/node/api"
+)
+
+// Every write is replicated and stays in the audit log for months, so what a person can write without a role for it is
+// limited, at each gateway. Logging out and removing a device are never refused: each undoes a write that was counted.
+const (
+	writeBurst    = 60
+	writeInterval = time.Minute // after the burst
+)
+
+// Kinds of writes. Each has a budget of its own, so that a person who has made too many changes can still log in.
+const (
+	loginWrites  = "logins"
+	changeWrites = "changes"
+)
+
+// writeLimits has a token bucket for each person and kind of write. The zero value is ready.
+type writeLimits struct {
+	mu      sync.Mutex // guards buckets
+	buckets map[[2]string]*rate.Limiter
+}
+
+// take counts a write of the person with an [api.Caller.ID], or returns an *api.Error with the code TooMany.
+func (w *writeLimits) take(person, kind string, now time.Time) error {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.buckets == nil {
+		w.buckets = map[[2]string]*rate.Limiter{}
+	}
+	key := [2]string{person, kind}
+	if w.buckets[key] == nil {
+		w.buckets[key] = rate.NewLimiter(rate.Every(writeInterval), writeBurst)
+	}
+	if !w.buckets[key].AllowN(now, 1) {
+		return api.Errorf(api.TooMany, "try again in a minute", "your account has made too many %s", kind)
+	}
+	return nil
+}
+
+// prune forgets the buckets that are full.
+func (w *writeLimits) prune(now time.Time) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	maps.DeleteFunc(w.buckets, func(_ [2]string, b *rate.Limiter) bool { return b.TokensAt(now) >= writeBurst })
+}
