@@ -470,6 +470,8 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 		"POST /v1/me/devices":              {"", `{"name":"own","public_key":"` + own + `"}`, 200},
 		"DELETE /v1/me/devices/{ref}":      {me + "-kept", "", 404}, // not the caller's own
 		"PUT /v1/me/password":              {"", `{"old":` + password + `,"new":` + password + `}`, 200},
+		"POST /v1/me/recovery-codes":       {"", `{"password":` + password + `,"code":""}`, 400},
+		"POST /v1/users/{ref}/recovery":    {"user", "", 400},
 		"PUT /v1/me/totp":                  {"", `{"password":` + password + `,"secret":"` + strings.Repeat("A", 32) + `","code":"no"}`, 400},
 		"POST /v1/networks":                {"", `{"name":"lan","prefixes":["10.99.0.0/24"],"via":["gwa"],"routed":false}`, 200},
 		"GET /v1/networks/{ref}":           {"kept", "", 200},

@@ -30,6 +30,7 @@ const (
 const (
 	SettingLoginHours = "login-hours" // for which a new login is good, decimal
 	SettingOwnDevices = "own-devices" // that a person may add, decimal
+	SettingTOTPRoles  = "totp-roles"  // whose users must use one-time codes, separated by commas
 )
 
 // Settings that bound the history, decimal. The store only keeps them.
@@ -92,6 +93,7 @@ var AdminSettings = []AdminSetting{
 	{SettingPreferences, "", "none", "gateways and sites that tagged devices prefer; see `gatemesh policy`", parses(ParsePreferences)},
 	{SettingPool, "", "", "prefix from which new devices get addresses; the others keep theirs", checkPool},
 	{SettingTagRoles, "", "none", "who may assign a tag: TAG=ROLE, …; only administrators for other tags that rules name", parses(ParseTagRoles)},
+	{SettingTOTPRoles, "", "none", "roles whose local users must use one-time codes, such as admin,operator", checkRoles},
 }
 
 // FindAdminSetting returns the description of a setting, and whether there is one.

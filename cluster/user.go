@@ -37,13 +37,14 @@ const roleLeast = "user"
 
 // User is a person whose password the cluster keeps.
 type User struct {
-	ID       string // differs from that of an earlier user with the same name
-	Name     string
-	Role     string
-	Verifier string // password hash in the caller's encoding; at most 255 bytes
-	TOTP     string // secret of one-time codes; "": none
-	Created  time.Time
-	Disabled bool // the user cannot log in, and their devices cannot connect
+	ID            string // differs from that of an earlier user with the same name
+	Name          string
+	Role          string
+	Verifier      string // password hash in the caller's encoding; at most 255 bytes
+	TOTP          string // secret of one-time codes; "": none
+	Created       time.Time
+	Disabled      bool // the user cannot log in, and their devices cannot connect
+	RecoveryCodes int  // how many are unused
 	// Seal changes with every write of the password, of TOTP or of Disabled, and so ends the logins that were made before.
 	Seal string
 	// Suspended says that the role, the password, TOTP or Disabled was written by an evicted or invalid gateway and is ignored,
@@ -106,6 +107,8 @@ func (s *Store) SetPassword(ctx context.Context, name, verifier string) error {
 type UserChange struct {
 	Role, Verifier, TOTP *string
 	Disabled             *bool // the caller then calls SetOwnedDevices
+	// RecoveryCodes are hashes that replace all present ones. A change of TOTP without them leaves none.
+	RecoveryCodes [][]byte
 	// By is the user's own login that asks for the change, and outlasts it; zero: none.
 	By GrantID
 }
@@ -156,6 +159,11 @@ func (t *tx) changeUser(r ref, e *entity, c UserChange) error {
 	}
 	if c.TOTP != nil && (*c.TOTP != "" || e.get(fieldTOTP) != nil) {
 		if err := cmp.Or(t.put(r, fieldTOTP, []byte(*c.TOTP)), t.put(r, fieldUsedTOTP, nil)); err != nil {
+			return err
+		}
+	}
+	if c.TOTP != nil || c.RecoveryCodes != nil {
+		if err := t.putRecoveryCodes(r, c.RecoveryCodes); err != nil {
 			return err
 		}
 	}
@@ -295,7 +303,9 @@ func (v *evictionEffects) userOf(s source, name string, e *entity) (User, error)
 	var sum string
 	u.Verifier, sum, _ = strings.Cut(u.Verifier, evictionsMark)
 	u.Stale = e.get(fieldPassword) != nil && !u.Suspended && sum != string(v.hash())
-	return u, nil
+	unused, err := v.unusedRecoveryCodes(s, e)
+	u.RecoveryCodes = len(unused)
+	return u, err
 }
 
 // evictionsMark separates the password hash from the hash of the evictions that were known when it was set. Without

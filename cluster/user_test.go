@@ -78,3 +78,26 @@ func TestPasswordConflict(t *testing.T) {
 		t.Errorf("%+v, %+v, %+v", all, x, y)
 	}
 }
+
+// Recovery codes that are used at two gateways are both spent, and those of an evicted gateway do not count.
+func TestRecoveryCodesMerge(t *testing.T) {
+	c := newCrew(t, 3)
+	a, b, evicted, ctx := c.all[0], c.all[1], c.all[2], t.Context()
+	check(t, a.AddUser(ctx, "anna", RoleAdmin, "v"))
+	check(t, a.ChangeUser(ctx, "anna", UserChange{TOTP: new("secret"), RecoveryCodes: [][]byte{{1}, {2}, {3}}}))
+	converge(t, c.all...)
+	check(t, errors.Join(a.UseRecoveryCode(ctx, "anna", []byte{1}), b.UseRecoveryCode(ctx, "anna", []byte{2})))
+	converge(t, c.all...)
+	if u, err := b.User("anna"); err != nil || u.RecoveryCodes != 1 {
+		t.Errorf("%d are left, %v", u.RecoveryCodes, err)
+	}
+	check(t, a.Evict(ctx, memberNode(2)))
+	check(t, evicted.ChangeUser(ctx, "anna", UserChange{RecoveryCodes: [][]byte{{4}}}))
+	converge(t, b, evicted)
+	converge(t, a, b)
+	for _, hash := range [][]byte{{1}, {2}, {4}, nil} {
+		if err := b.UseRecoveryCode(ctx, "anna", hash); !errors.Is(err, ErrNoRecoveryCode) {
+			t.Errorf("%v: %v", hash, err)
+		}
+	}
+}

@@ -15,7 +15,7 @@ import (
 const (
 	maxUser      = 64
 	maxPassword  = 256
-	maxCode      = 16
+	maxCode      = 32
 	maxGrant     = 16 << 10
 	grantLimit   = maxGrant + 1<<10
 	loginTimeout = 25 * time.Second // for the member to check the password
@@ -27,7 +27,7 @@ type LoginConfig struct {
 	Member         ID                 // expected member; another one is sent nothing
 	Name, Version  string
 	User, Password string  // at most 64 and 256 bytes
-	Code           string  // the user's one-time code, at most 16 bytes; "": none
+	Code           string  // the user's one-time code or a recovery code, at most 32 bytes; "": none
 	Network        Network // nil means System
 }
 

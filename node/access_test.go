@@ -117,7 +117,8 @@ func TestJoinNeedsOneTimeCode(t *testing.T) {
 		anna := api.WithCaller(t.Context(), l.Caller)
 		s, err := b.NewTOTP(anna)
 		used, err2 := totp.GenerateCode(s.Secret, time.Now())
-		if err := errors.Join(err, err2, b.SetTOTP(anna, api.TOTPChange{Password: "korrekt pferd", Secret: s.Secret, Code: used})); err != nil {
+		_, err3 := b.SetTOTP(anna, api.TOTPChange{Password: "korrekt pferd", Secret: s.Secret, Code: used})
+		if err := errors.Join(err, err2, err3); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)
@@ -135,6 +136,37 @@ func TestJoinNeedsOneTimeCode(t *testing.T) {
 		}
 		next, _ := totp.GenerateCode(s.Secret, time.Now().Add(30*time.Second))
 		join(next)
+		w.WaitReady(15*time.Second, a, b, x)
+	})
+}
+
+// A password adds no gateway for a disabled user, nor without the one-time codes that the role requires. A recovery code does.
+func TestJoinFollowsTheAccount(t *testing.T) {
+	t.Parallel()
+	withAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, _ api.NewLogin) {
+		ctx, x := t.Context(), w.Gateway(3, "x")
+		join := func(code string) {
+			login := (&person{user: "anna", password: "korrekt pferd"}).login()
+			login.Code = func() (string, error) { return code, nil }
+			x.Start(func(c *node.Config) { c.Key, c.Join, c.Login = nil, a.Addr.String(), login })
+		}
+		_, err := a.ChangeSettings(ctx, map[string]string{"totp-roles": "admin"})
+		noError(t, err)
+		for _, disabled := range []bool{true, false} {
+			_, err := a.ChangeUser(ctx, "anna", api.UserChange{Disabled: &disabled})
+			noError(t, err)
+			join("")
+			want := map[bool]string{true: "wrong user name or password", false: "must use one-time codes"}[disabled]
+			if err := x.Ended(time.Minute); !refused(err, want) {
+				t.Errorf("%v, want %q", err, want)
+			}
+		}
+		anna := api.WithCaller(ctx, annaAt(t, a).Caller)
+		s, err := a.NewTOTP(anna)
+		code, err2 := totp.GenerateCode(s.Secret, time.Now())
+		recovery, err3 := a.SetTOTP(anna, api.TOTPChange{Password: "korrekt pferd", Secret: s.Secret, Code: code})
+		noError(t, errors.Join(err, err2, err3))
+		join(recovery.Codes[0])
 		w.WaitReady(15*time.Second, a, b, x)
 	})
 }

@@ -9,6 +9,7 @@
 //	directory.go      LDAP and OpenID settings   directory_*.go  their people log in, and are rechecked
 //	offboarding.go    devices end with their owner
 //	writes.go         one person cannot flood the audit log
+//	recovery.go       recovery codes
 package access
 
 import (

@@ -184,8 +184,12 @@ func TestOneTimeCodes(t *testing.T) {
 			_, err := g.Login(g.ctx, api.Credentials{Name: "anna", Password: password, Code: code, Browser: browser})
 			return err
 		}
-		refused(t, g.SetTOTP(anna, api.TOTPChange{Password: password, Secret: s.Secret, Code: "x"}), api.Invalid, "code is wrong")
-		must(t, g.SetTOTP(anna, api.TOTPChange{Password: password, Secret: s.Secret, Code: code(0)}))
+		setTOTP := func(c api.TOTPChange) error {
+			_, err := g.SetTOTP(anna, c)
+			return err
+		}
+		refused(t, setTOTP(api.TOTPChange{Password: password, Secret: s.Secret, Code: "x"}), api.Invalid, "code is wrong")
+		must(t, setTOTP(api.TOTPChange{Password: password, Secret: s.Secret, Code: code(0)}))
 		g.hasRole(other.Token, "")
 		g.hasRole(own.Token, api.RoleAdmin)
 		refused(t, logIn(password, "", ""), api.NeedsCode, "is needed")
@@ -204,9 +208,9 @@ func TestOneTimeCodes(t *testing.T) {
 		refused(t, logIn(password, code(0), ""), api.TooMany, "one-time codes")
 		must(t, logIn(password, code(0), own.Browser))
 
-		refused(t, g.SetTOTP(anna, api.TOTPChange{Password: password}), api.Invalid, "is needed")
-		refused(t, g.SetTOTP(anna, api.TOTPChange{Password: password, Secret: s.Secret, Code: code(0)}), api.Exists, "already")
-		must(t, g.SetTOTP(anna, api.TOTPChange{Password: password, Code: code(30 * time.Second)}))
+		refused(t, setTOTP(api.TOTPChange{Password: password}), api.Invalid, "is needed")
+		refused(t, setTOTP(api.TOTPChange{Password: password, Secret: s.Secret, Code: code(0)}), api.Exists, "already")
+		must(t, setTOTP(api.TOTPChange{Password: password, Code: code(30 * time.Second)}))
 		must(t, logIn(password, "", ""))
 		g.hasRole(other.Token, "")
 	})

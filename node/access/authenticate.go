@@ -65,7 +65,11 @@ func (m *Manager) callerOf(g cluster.Grant) (api.Caller, error) {
 		if err != nil || u.Seal != g.Seal || u.Suspended || u.Disabled {
 			return c, orEnded(err)
 		}
-		c.Role, c.TOTP = u.Role, u.TOTP != ""
+		required, err := m.store.RequiresTOTP(u.Role)
+		if err != nil {
+			return c, err
+		}
+		c.Role, c.TOTP, c.TOTPMissing, c.RecoveryCodes = u.Role, u.TOTP != "", required && u.TOTP == "", u.RecoveryCodes
 	case g.Method == api.ByLDAP || g.Method == api.ByOIDC:
 		c.Role = directoryRole(m.usableDirectory(), g)
 	case g.Method == api.ByInvitation:

@@ -159,5 +159,19 @@ func (m *Manager) CheckDirectories() (checks []api.Check) {
 			})
 		}
 	}
-	return checks
+	return append(checks, m.checkLDAPNeedsNoCode()...)
+}
+
+// checkLDAPNeedsNoCode warns if LDAP gives a role that requires one-time codes, since only users can have them.
+func (m *Manager) checkLDAPNeedsNoCode() []api.Check {
+	_, roles := serverOf(m.usableDirectory(), api.ByLDAP)
+	for _, role := range slices.Sorted(maps.Values(roles)) {
+		if required, _ := m.store.RequiresTOTP(role); required { // other checks report a store that cannot be read
+			return []api.Check{{
+				Name: api.ByLDAP, Result: api.Warn, Hint: "give that role only to local users, or through an OpenID provider with a second factor",
+				Text: "the role " + role + " requires one-time codes, but people of the LDAP server get it with a password alone",
+			}}
+		}
+	}
+	return nil
 }

@@ -29,7 +29,7 @@ const (
 
 var (
 	errNoCode    = api.Errorf(api.NeedsCode, "your authenticator app shows it", "a one-time code is needed")
-	errWrongCode = api.Errorf(api.NeedsCode, "after a lost phone, an administrator runs `gatemesh user reset-totp NAME`",
+	errWrongCode = api.Errorf(api.NeedsCode, "after a lost phone, use a recovery code, or have an administrator run `gatemesh user reset-totp NAME`",
 		"the one-time code is wrong")
 	errUsedCode = api.Errorf(api.NeedsCode, "wait for the next one", "this one-time code was used before")
 )
@@ -60,8 +60,8 @@ func matchCode(secret, code string, now time.Time) (step uint64, err error) {
 	return 0, errWrongCode
 }
 
-// CheckCode spends the one-time code of a user whose password was right, if they need one. Its refusals are *api.Errors with
-// the codes NeedsCode and TooMany.
+// CheckCode spends the one-time code or recovery code of a user whose password was right, if they need one. Its refusals are
+// *api.Errors with the codes NeedsCode and TooMany.
 func (m *Manager) CheckCode(ctx context.Context, u cluster.User, code string) error {
 	return m.checkCode(ctx, u, code, false)
 }
@@ -78,14 +78,22 @@ func (m *Manager) checkCode(ctx context.Context, u cluster.User, code string, kn
 		return api.Errorf(api.TooMany, "if they were not yours, somebody knows your password: have it changed",
 			"too many wrong one-time codes; try again in %s", membership.Minutes(locked))
 	}
+	err := m.spendCode(ctx, u, code, now)
+	if err == nil {
+		m.limits.codes.Succeed(source)
+	}
+	return err
+}
+
+func (m *Manager) spendCode(ctx context.Context, u cluster.User, code string, now time.Time) error {
+	if hash, ok := hashRecoveryCode(code); ok {
+		return m.useRecoveryCode(ctx, u.Name, hash)
+	}
 	step, refusal := matchCode(u.TOTP, code, now)
 	if step+goodSteps >= stepAt(now) { // an early code is spent, too: who has guessed it would only have to wait
 		if err := m.useCode(ctx, u.Name, step); err != nil {
 			return err
 		}
-	}
-	if refusal == nil {
-		m.limits.codes.Succeed(source)
 	}
 	return refusal
 }
@@ -118,15 +126,17 @@ func (m *Manager) NewTOTP(ctx context.Context) (api.TOTPSecret, error) {
 var totpSecret = regexp.MustCompile(`^[A-Z2-7]{32}$`)
 
 // SetTOTP implements [api.OwnAccounts]. It ends the user's other logins.
-func (m *Manager) SetTOTP(ctx context.Context, c api.TOTPChange) error {
+func (m *Manager) SetTOTP(ctx context.Context, c api.TOTPChange) (api.RecoveryCodes, error) {
 	if c.Secret != "" && !totpSecret.MatchString(c.Secret) {
-		return api.Errorf(api.Invalid, "POST /api/v1/me/totp makes one", "that is not a secret for one-time codes")
+		return api.RecoveryCodes{}, api.Errorf(api.Invalid, "POST /api/v1/me/totp makes one", "that is not a secret for one-time codes")
 	}
 	u, err := m.confirmSelf(ctx, c.Password)
 	if err != nil {
-		return err
+		return api.RecoveryCodes{}, err
 	}
 	var step uint64
+	var recovery api.RecoveryCodes
+	change := cluster.UserChange{TOTP: &c.Secret}
 	switch {
 	case c.Secret == "":
 		err = m.checkCode(ctx, u, c.Code, true)
@@ -134,15 +144,24 @@ func (m *Manager) SetTOTP(ctx context.Context, c api.TOTPChange) error {
 		err = api.Errorf(api.Exists, "switch them off first, with a code of the old app", "you have one-time codes already")
 	default:
 		step, err = matchCode(c.Secret, c.Code, m.cfg.Now())
-	}
-	if refused := (*api.Error)(nil); errors.As(err, &refused) && refused.Code == api.NeedsCode { // the login is still good
-		return api.Errorf(api.Invalid, refused.Hint, "%s", refused.Message)
+		recovery, change.RecoveryCodes = newRecoveryCodes()
 	}
 	if err == nil {
-		err = m.changeSelf(ctx, cluster.UserChange{TOTP: &c.Secret})
+		err = m.changeSelf(ctx, change)
 	}
 	if err == nil && step > 0 {
 		err = m.useCode(ctx, u.Name, step)
+	}
+	if err != nil {
+		return api.RecoveryCodes{}, keepLogin(err)
+	}
+	return recovery, nil
+}
+
+// keepLogin turns the refusal of a code into an error that does not look like the end of the caller's login.
+func keepLogin(err error) error {
+	if refused, ok := errors.AsType[*api.Error](err); ok && refused.Code == api.NeedsCode {
+		return api.Errorf(api.Invalid, refused.Hint, "%s", refused.Message)
 	}
 	return err
 }

@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 	"strconv"
+	"strings"
 	"testing"
 	"time"
 
@@ -17,8 +18,12 @@ import (
 
 func TestBrowserOneTimeCodes(t *testing.T) {
 	s := newSite(t)
-	p := s.user(s.gateway("berlin"), "anna", "admin")
-	p.goTo("account")
+	g := s.gateway("berlin")
+	p := s.user(g, "anna", "admin")
+	p.logOut()
+	g.CLI("cluster", "set", "totp-roles", "admin")
+	p.logIn("anna", password)
+	p.inspect("One-time codes are required")
 	p.click("Set up codes")
 	p.inspect("Set up one-time codes")
 	key, err := otp.NewKeyFromURL(p.scan())
@@ -31,7 +36,9 @@ func TestBrowserOneTimeCodes(t *testing.T) {
 	p.fill("Present password", password)
 	p.fill("One-time code", codeIn(0))
 	p.click("Switch on")
-	p.see("One-time codes are on.")
+	p.inspect("Each works once")
+	recovery := strings.Fields(p.copyable("Copy recovery codes"))
+	p.click("Done")
 
 	p.logOut()
 	p.logIn("anna", "not the password")
@@ -43,6 +50,36 @@ func TestBrowserOneTimeCodes(t *testing.T) {
 	p.fill("One-time code", codeIn(30*time.Second)) // the present one may be spent
 	p.click("Log in")
 	p.see("anna Administrator")
+
+	p.logOut()
+	p.logIn("anna", password)
+	p.fill("One-time code", recovery[0])
+	p.click("Log in")
+	p.see("anna Administrator")
+	p.goTo("account")
+	p.inspect("You have 9 unused codes")
+}
+
+func TestBrowserDisableUser(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("berlin")
+	anna, bob := s.user(g, "anna", "admin"), s.user(g, "bob", "user")
+	bob.click("Add my device")
+	bob.fill("Device name", "phone")
+	bob.click("Create file")
+	phone := s.connect("phone", bob.scan())
+	bob.click("Done")
+	g.CLI("device", "set", "--expires", "90d", "bob.phone")
+	bob.click("Disable bob.phone")
+	bob.inspect("Only an administrator can enable or remove it")
+	bob.click("Cancel")
+	bob.logOut()
+
+	anna.click("Settings", "Users", "Actions for bob", "Disable")
+	anna.inspect("This disables 1 device: bob.phone")
+	anna.click("Disable user")
+	anna.inspect("Disabled bob.")
+	s.Eventually(patience, "the device of the disabled user is cut off", func() bool { return !answered(phone) })
 }
 
 var roleNames = map[string]string{"admin": "Administrator", "operator": "Operator", "viewer": "Viewer", "user": "User"}

@@ -12,6 +12,8 @@ import (
 type Accounts interface {
 	// ChangeUser takes effect in the user's logins at once.
 	ChangeUser(ctx context.Context, name string, c UserChange) (User, error)
+	// RenewRecoveryCodes replaces all recovery codes of a user who has one-time codes.
+	RenewRecoveryCodes(ctx context.Context, name string) (RecoveryCodes, error)
 	// ListLogins returns those that are valid, the oldest first.
 	ListLogins(ctx context.Context) ([]Login, error)
 	RevokeLogin(ctx context.Context, ref string) error
@@ -81,6 +83,9 @@ func accountRoutes(mux *router, s Service) {
 		}
 		return User{}, err
 	})
+	route(mux, "POST /v1/users/{ref}/recovery", func(ctx context.Context, name string, _ none) (RecoveryCodes, error) {
+		return s.RenewRecoveryCodes(ctx, name)
+	})
 	routeList(mux, "GET /v1/logins", s.ListLogins)
 	routeDo(mux, "DELETE /v1/logins/{ref}", s.RevokeLogin)
 }
@@ -94,6 +99,11 @@ func apiTokenRoutes(mux *router, s APITokens) {
 // ChangeUser implements [Accounts].
 func (c *Client) ChangeUser(ctx context.Context, name string, ch UserChange) (User, error) {
 	return call[User](ctx, c, http.MethodPatch, user(name), ch)
+}
+
+// RenewRecoveryCodes implements [Accounts].
+func (c *Client) RenewRecoveryCodes(ctx context.Context, name string) (RecoveryCodes, error) {
+	return call[RecoveryCodes](ctx, c, http.MethodPost, user(name)+"/recovery", nil)
 }
 
 // ListLogins implements [Accounts].

@@ -28,7 +28,7 @@ type LoginMethods struct {
 type Credentials struct {
 	Name     string `json:"name"`
 	Password string `json:"password"`
-	Code     string `json:"code,omitempty"` // one-time code, RFC 6238
+	Code     string `json:"code,omitempty"` // one-time code (RFC 6238), or a recovery code
 	// Browser is NewLogin.Browser of an earlier login. With it, the wrong passwords of others lock nobody out.
 	Browser string `json:"-"`
 }

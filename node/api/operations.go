@@ -58,6 +58,9 @@ func (op Operation) Idempotent() bool {
 	return op.Method != http.MethodGet && op.Audience != Anybody && op.In != rawBytes && op.Out != rawBytes && !secret
 }
 
+// totpSetup lists all that a caller with TOTPMissing may call.
+var totpSetup = []string{"GET /v1/me", "POST /v1/me/totp", "PUT /v1/me/totp", "DELETE /v1/login"}
+
 // rules is the authorisation table. No operation can be registered without a row.
 var rules = map[string]struct {
 	audience Audience
@@ -73,6 +76,7 @@ var rules = map[string]struct {
 	"PUT /v1/me/password":              {people, "Change one's own password"},
 	"POST /v1/me/totp":                 {people, "Make a secret for one-time codes"},
 	"PUT /v1/me/totp":                  {people, "Switch one's own one-time codes on or off"},
+	"POST /v1/me/recovery-codes":       {people, "Replace one's own recovery codes"},
 	"GET /v1/me/devices":               {people, "List one's own devices"},
 	"POST /v1/me/devices":              {people, "Add a device of one's own"},
 	"DELETE /v1/me/devices/{ref}":      {people, "Remove a device of one's own; one with an expiry is disabled"},
@@ -165,6 +169,7 @@ var rules = map[string]struct {
 	"POST /v1/users":                   {admins, "Add a user"},
 	"PATCH /v1/users/{ref}":            {admins, "Change a user's role, disable or enable them, or switch their one-time codes off"},
 	"PUT /v1/users/{ref}/password":     {admins, "Set a user's password"},
+	"POST /v1/users/{ref}/recovery":    {admins, "Replace a user's recovery codes"},
 	"DELETE /v1/users/{ref}":           {admins, "Remove a user, and disable their devices"},
 	"GET /v1/logins":                   {admins, "List who is logged in"},
 	"DELETE /v1/logins/{ref}":          {admins, "End a login"},

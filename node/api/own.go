@@ -13,7 +13,10 @@ type OwnAccounts interface {
 	ChangeOwnPassword(ctx context.Context, c PasswordChange) error
 	// NewTOTP makes a secret for SetTOTP. It stores nothing.
 	NewTOTP(ctx context.Context) (TOTPSecret, error)
-	SetTOTP(ctx context.Context, c TOTPChange) error
+	// SetTOTP returns new recovery codes if it has switched one-time codes on.
+	SetTOTP(ctx context.Context, c TOTPChange) (RecoveryCodes, error)
+	// RenewOwnRecoveryCodes replaces all of them.
+	RenewOwnRecoveryCodes(ctx context.Context, c Confirmation) (RecoveryCodes, error)
 }
 
 // PasswordChange is the present password and the next one.
@@ -34,8 +37,21 @@ func (TOTPSecret) shownOnce() {}
 type TOTPChange struct {
 	Password string `json:"password"`
 	Secret   string `json:"secret"` // "": off
-	Code     string `json:"code"`   // of Secret; to switch them off, of the present one
+	Code     string `json:"code"`   // of Secret; to switch them off, of the present one, or a recovery code
 }
+
+// Confirmation proves again who the caller is.
+type Confirmation struct {
+	Password string `json:"password"`
+	Code     string `json:"code"` // a one-time code or a recovery code
+}
+
+// RecoveryCodes each replace a one-time code once, as after a lost phone. The cluster keeps only their hashes.
+type RecoveryCodes struct {
+	Codes []string `json:"codes"`
+}
+
+func (RecoveryCodes) shownOnce() {}
 
 // OwnDevices are the devices of the [Caller], who sees and changes no others through it.
 type OwnDevices interface {
@@ -98,7 +114,8 @@ func ownRoutes(mux *router, s WebService) {
 	routeGet(mux, "GET /v1/me", func(ctx context.Context) (Caller, error) { return CallerOf(ctx), nil })
 	routeBody(mux, "PUT /v1/me/password", func(ctx context.Context, c PasswordChange) (none, error) { return none{}, s.ChangeOwnPassword(ctx, c) })
 	routeGet(mux, "POST /v1/me/totp", s.NewTOTP)
-	routeBody(mux, "PUT /v1/me/totp", func(ctx context.Context, c TOTPChange) (none, error) { return none{}, s.SetTOTP(ctx, c) })
+	routeBody(mux, "PUT /v1/me/totp", s.SetTOTP)
+	routeBody(mux, "POST /v1/me/recovery-codes", s.RenewOwnRecoveryCodes)
 	routeGet(mux, "GET /v1/me/devices", s.ListOwnDevices)
 	routeBody(mux, "POST /v1/me/devices", s.AddOwnDevice)
 	routeDo(mux, "DELETE /v1/me/devices/{ref}", s.RemoveOwnDevice)

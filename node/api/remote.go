@@ -39,6 +39,9 @@ type Caller struct {
 	Login   string    `json:"login"`  // ID of the login or API token
 	Expires time.Time `json:"expires"`
 	TOTP    bool      `json:"totp"` // the user has switched one-time codes on
+	// TOTPMissing says that the role requires one-time codes and the user has none. The login is good only for setting them up.
+	TOTPMissing   bool `json:"totp_missing"`
+	RecoveryCodes int  `json:"recovery_codes"` // how many the user has left
 
 	Address netip.Addr     `json:"-"` // that the request came from
 	Local   netip.AddrPort `json:"-"` // at which it arrived
@@ -109,6 +112,9 @@ func authorize(op Operation, next http.Handler, a Authenticator, identify func(c
 			c, err := a.Authenticate(r.Context(), TokenOf(r))
 			if err == nil && !op.Audience.Has(c.Role) {
 				err = op.forbidden(c.Role)
+			}
+			if err == nil && c.TOTPMissing && !slices.Contains(totpSetup, op.Method+" "+op.Path) {
+				err = Errorf(Forbidden, "set them up on the web page", "the role %s requires one-time codes", c.Role)
 			}
 			return c, err
 		}

@@ -18,11 +18,14 @@ type Users interface {
 
 // User is a person with a password in the cluster.
 type User struct {
-	Name     string    `json:"name"`
-	Role     string    `json:"role"`
-	Created  time.Time `json:"created"`
-	TOTP     bool      `json:"totp"`     // a login needs a one-time code, too
-	Disabled bool      `json:"disabled"` // the user cannot log in, and their devices cannot connect
+	Name    string    `json:"name"`
+	Role    string    `json:"role"`
+	Created time.Time `json:"created"`
+	TOTP    bool      `json:"totp"` // a login needs a one-time code, too
+	// TOTPMissing says that the role requires one-time codes, and the user has not set them up yet.
+	TOTPMissing   bool `json:"totp_missing"`
+	RecoveryCodes int  `json:"recovery_codes"` // how many are unused
+	Disabled      bool `json:"disabled"`       // the user cannot log in, and their devices cannot connect
 	// Devices are the names of the user's own devices, sorted. They are disabled when the user is disabled or removed.
 	Devices     []string `json:"devices"`
 	Invitations int      `json:"invitations"` // made by the user and not yet used; they are revoked then

@@ -19,13 +19,17 @@ func userCommand() *cli.Command {
 	return &cli.Command{
 		Name: "user", Usage: "manage the people who log in with a password, and all logins",
 		Description: "An admin does everything, and can add gateways with the password. An operator manages devices. A viewer reads.\n" +
-			"A user has only devices of their own.",
+			"A user has only devices of their own. `gatemesh cluster set totp-roles` requires one-time codes for roles.",
 		Subcommands: []*cli.Command{
 			{Name: "add", Usage: "add a user", ArgsUsage: name, Flags: []cli.Flag{role, passwordFlag}, Action: userAdd},
 			{Name: "list", Aliases: []string{"ls"}, Usage: "list users", Flags: []cli.Flag{jsonFlag}, Action: userList},
 			{Name: "password", Usage: "set a user's password, and end their logins", ArgsUsage: name, Flags: []cli.Flag{passwordFlag}, Action: userPassword},
 			{Name: "role", Usage: "change a user's role", ArgsUsage: "NAME ROLE", Action: userRole},
 			{Name: "reset-totp", Usage: "switch a user's one-time codes off, and end their logins", ArgsUsage: name, Action: withRef(resetTOTP)},
+			{
+				Name: "recovery-codes", Usage: "replace a user's recovery codes, and print the new ones", ArgsUsage: name, Action: userRecoveryCodes,
+				Description: "Each code replaces a one-time code once: on the web page, and with `gatemesh up --user`.",
+			},
 			{
 				Name: "disable", Usage: "disable a user and their own devices", ArgsUsage: name, Description: offboardHelp,
 				Flags: []cli.Flag{yesFlag}, Action: offboardUser("Disable", setUserDisabled(true)),
@@ -89,6 +93,20 @@ func userRole(c *cli.Context) error {
 func resetTOTP(s api.Service, ctx context.Context, name string) error {
 	_, err := s.ChangeUser(ctx, name, api.UserChange{ResetTOTP: true})
 	return err
+}
+
+func userRecoveryCodes(c *cli.Context) error {
+	name, err := oneArg(c)
+	if err != nil {
+		return err
+	}
+	return ask(c, func(s api.Service) error {
+		r, err := s.RenewRecoveryCodes(c.Context, name)
+		if err == nil {
+			_, err = fmt.Fprintln(c.App.Writer, strings.Join(r.Codes, "\n"))
+		}
+		return err
+	})
 }
 
 const offboardHelp = "The user's logins end, and the invitations that they have made are revoked. If the user has devices or\n" +
@@ -171,6 +189,8 @@ func userList(c *cli.Context) error {
 		totp := "off"
 		if u.TOTP {
 			totp = "on"
+		} else if u.TOTPMissing {
+			totp = "missing"
 		}
 		state := "enabled"
 		if u.Disabled {

@@ -119,6 +119,12 @@ const needsCode = "the user needs a one-time code"
 // checkCode returns a *mesh.RefusedError unless the user needs no one-time code, or this is a right one.
 func (m *Manager) checkCode(ctx context.Context, u cluster.User, code string) error {
 	if u.TOTP == "" {
+		if required, err := m.store.RequiresTOTP(u.Role); required || err != nil {
+			return &mesh.RefusedError{
+				Reason: "administrators must use one-time codes, and the user has none",
+				Hint:   "set them up on the web page, or use a token: `gatemesh token create`",
+			}
+		}
 		return nil
 	}
 	if code == "" {

@@ -23,11 +23,13 @@ func (s *Service) NewTOTP(ctx context.Context) (api.TOTPSecret, error) {
 }
 
 // SetTOTP implements [api.OwnAccounts].
-func (s *Service) SetTOTP(ctx context.Context, c api.TOTPChange) error {
-	if _, err := s.started(); err != nil {
-		return err
-	}
-	return s.cfg.Access.SetTOTP(ctx, c)
+func (s *Service) SetTOTP(ctx context.Context, c api.TOTPChange) (api.RecoveryCodes, error) {
+	return whenStarted(ctx, s, s.cfg.Access.SetTOTP, c)
+}
+
+// RenewOwnRecoveryCodes implements [api.OwnAccounts].
+func (s *Service) RenewOwnRecoveryCodes(ctx context.Context, c api.Confirmation) (api.RecoveryCodes, error) {
+	return whenStarted(ctx, s, s.cfg.Access.RenewOwnRecoveryCodes, c)
 }
 
 // ListOwnDevices implements [api.OwnDevices].

@@ -47,9 +47,13 @@ func (s *Service) describeUsers(users ...cluster.User) ([]api.User, error) {
 			}
 		}
 		slices.Sort(devices)
+		required, err := s.store.RequiresTOTP(u.Role)
+		if err != nil {
+			return nil, err
+		}
 		out = append(out, api.User{
 			Name: u.Name, Role: u.Role, Created: u.Created, TOTP: u.TOTP != "", Disabled: u.Disabled,
-			Devices: devices, Invitations: len(h.Invitations),
+			TOTPMissing: required && u.TOTP == "", RecoveryCodes: u.RecoveryCodes, Devices: devices, Invitations: len(h.Invitations),
 		})
 	}
 	return out, nil
@@ -117,6 +121,12 @@ func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange)
 		return api.User{}, userError(name, err)
 	}
 	return s.showUser(name)
+}
+
+// RenewRecoveryCodes implements [api.Accounts].
+func (s *Service) RenewRecoveryCodes(ctx context.Context, name string) (api.RecoveryCodes, error) {
+	codes, err := whenStarted(ctx, s, s.cfg.Access.RenewRecoveryCodes, name)
+	return codes, userError(name, err)
 }
 
 // checkNotLastAdmin keeps the web page from locking everybody out of itself. People of a directory do not count, since its

@@ -47,6 +47,7 @@ var contract = []any{
 	api.OwnDeviceList{},
 	api.Problem{},
 	api.Receiver{},
+	api.RecoveryCodes{},
 	api.Restored{},
 	api.Resynced{},
 	api.RoleChanged{},

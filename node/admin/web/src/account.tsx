@@ -1,13 +1,13 @@
 // How a person logs in.
 import { get, identify, loginReason, me, post, remove, roles, send } from "./api"
-import { attempt } from "./dialog"
+import { attempt, Dialog, Done, show, useUnsaved } from "./dialog"
 import { download } from "./files"
 import { confirm, Field, NewPassword, newPassword, OneTimeCode } from "./form"
-import { date, moment, names } from "./format"
+import { count, date, moment, names } from "./format"
 import { useRead } from "./live"
 import { go } from "./route"
-import type { Authority, TOTPSecret } from "./types"
-import { Badge, Card, Copyable, Facts, Heading, Icon, QR } from "./ui"
+import type { Authority, RecoveryCodes, TOTPSecret } from "./types"
+import { Badge, Card, Copyable, Entrance, Facts, Heading, Icon, QR } from "./ui"
 
 export const methods: Record<string, string> = { password: "password", ldap: "LDAP", oidc: "OpenID Connect" }
 
@@ -29,11 +29,43 @@ const changePassword = () =>
     },
   )
 
-const setTOTP = (secret: string) => async (v: Record<string, string>) => {
-  await send("PUT", "/me/totp", { password: v.old, secret, code: v.code.replaceAll(" ", "") })
-  await identify()
-  return `One-time codes are ${secret ? "on" : "off"}.`
+function RecoveryCodeList({ codes }: RecoveryCodes) {
+  useUnsaved("These codes are shown only now.")
+  const text = (codes ?? []).join("\n")
+  return (
+    <Dialog title="Recovery codes">
+      <p>Each works once in place of a one-time code. They are shown only now: keep them safe, and not on the phone.</p>
+      <Copyable text={text} what="recovery codes" />
+      <Done />
+    </Dialog>
+  )
 }
+
+export const showRecoveryCodes = (r: RecoveryCodes) => show(<RecoveryCodeList {...r} />)
+
+const setTOTP = (secret: string) => async (v: Record<string, string>) => {
+  const recovery = await send<RecoveryCodes>("PUT", "/me/totp", { password: v.old, secret, code: v.code })
+  if (secret) showRecoveryCodes(recovery) // first: they must not get lost with the next request
+  await identify()
+  return secret ? undefined : "One-time codes are off."
+}
+
+const OneTimeOrRecoveryCode = () => <OneTimeCode required hint="Or a recovery code." />
+
+const renewRecoveryCodes = () =>
+  confirm(
+    "Replace your recovery codes?",
+    <>
+      <p>The present ones stop working.</p>
+      <OneTimeOrRecoveryCode />
+      <PresentPassword />
+    </>,
+    {
+      submit: "Replace",
+      run: v =>
+        post<RecoveryCodes>("/me/recovery-codes", { password: v.old, code: v.code }).then(showRecoveryCodes).then(identify),
+    },
+  )
 
 async function switchTOTPOn() {
   const { secret, url } = await post<TOTPSecret>("/me/totp")
@@ -58,8 +90,8 @@ const switchTOTPOff = () =>
   confirm(
     "Switch one-time codes off?",
     <>
-      <p>Your password alone is then enough to log in.</p>
-      <OneTimeCode required />
+      <p>Your password alone is then enough to log in. If your role requires codes, you have to set them up again.</p>
+      <OneTimeOrRecoveryCode />
       <PresentPassword />
     </>,
     { submit: "Switch off", danger: true, run: setTOTP("") },
@@ -75,8 +107,21 @@ async function logOut() {
   go("#/")
 }
 
+/** All that a user sees whose role requires one-time codes, until they have some. */
+export const TOTPMissing = () => (
+  <Entrance title="One-time codes are required">
+    <p>Your role needs a code from an authenticator app with every login. Set that up to go on.</p>
+    <button class="primary" onClick={() => attempt(switchTOTPOn)}>
+      Set up codes
+    </button>
+    <button class="quiet" onClick={() => attempt(logOut)}>
+      Log out
+    </button>
+  </Entrance>
+)
+
 export function Account() {
-  const { name, role, method, expires, totp } = me.value!
+  const { name, role, method, expires, totp, recovery_codes } = me.value!
   const authority = useRead<Authority>("/authority").data
   return (
     <>
@@ -108,6 +153,13 @@ export function Account() {
                 )
               }
             />
+            {totp && (
+              <Card
+                title="Recovery codes"
+                lead={`You have ${count(recovery_codes, "unused code")}. With one you log in without your phone.`}
+                actions={<button onClick={renewRecoveryCodes}>Replace codes</button>}
+              />
+            )}
           </>
         ) : (
           <Card title="Password" lead="Your company's directory keeps it. Change it there." />

@@ -2,7 +2,7 @@
 import { effect } from "@preact/signals"
 import { render } from "preact"
 import { useEffect, useErrorBoundary, useLayoutEffect, useRef, useState } from "preact/hooks"
-import { Account } from "./account"
+import { Account, TOTPMissing } from "./account"
 import { Alerts } from "./alerts"
 import { asRefusal, identify, may, me, type Refusal, roles } from "./api"
 import { DevicePage } from "./device"
@@ -40,6 +40,7 @@ function App() {
     ) : null
   if (link.value?.kind == "setup") return <SetupLink key={link.value.code} code={link.value.code} />
   if (link.value || caller?.method == "invitation") return <Invited key={link.value?.code} />
+  if (caller?.totp_missing) return <TOTPMissing />
   if (wizardStep.value == "joined" || caller?.method == "setup link" || (wizardStep.value == "device" && may.administer()))
     return <Wizard />
   return caller ? <Shell /> : <Login />

@@ -268,7 +268,7 @@ export function newPassword(v: Values) {
 }
 
 export const OneTimeCode = (p: { required?: boolean; hint?: string }) => (
-  <Field label="One-time code" name="code" inputMode="numeric" autocomplete="one-time-code" maxLength={7} {...p} />
+  <Field label="One-time code" name="code" autocomplete="one-time-code" maxLength={24} {...p} />
 )
 
 export const chosenFile = (s: Submission) => s.form.querySelector<HTMLInputElement>("[type=file]")?.files?.[0]

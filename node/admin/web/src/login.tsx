@@ -40,7 +40,7 @@ export function Login() {
         hint={methods?.ldap && "Your company account works here."}
       />
       <Field label="Password" name="password" type="password" autocomplete="current-password" required />
-      {needsCode && <OneTimeCode required hint="The six digits in your authenticator app." />}
+      {needsCode && <OneTimeCode required hint="The six digits in your authenticator app, or a recovery code." />}
     </Form>
   )
   return (

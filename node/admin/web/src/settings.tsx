@@ -81,6 +81,10 @@ const known: Record<string, { label: string; choices?: string[]; warning?: strin
   "own-devices": { label: "Own devices per person" },
   "admin-names": { label: "Further names" },
   "login-hours": { label: "Hours of a login" },
+  "totp-roles": {
+    label: "Roles that need one-time codes",
+    warning: "Users of these roles who have no codes yet, perhaps you, can do nothing until they have set them up.",
+  },
   "audit-level": { label: "What is recorded", choices: ["all", "security", "off"] },
   "audit-days": { label: "Days to keep", warning: "With fewer days, older records are deleted for good." },
 }
@@ -92,7 +96,7 @@ const groups: [string, RegExp][] = [
   ["Devices", /device|pool/],
   ["Gateways", /^(gateway|join|max-instances|policy|preferences)/],
   ["Names", /^dns/],
-  ["Web page", /^(admin|login)/],
+  ["Web page", /^(admin|login|totp)/],
   ["Audit log", /^audit/],
   ["History", /^history/],
   ["Other", /./],

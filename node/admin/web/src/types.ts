@@ -143,6 +143,8 @@ export interface Caller {
   login: string
   expires: string
   totp: boolean
+  totp_missing: boolean
+  recovery_codes: number
 }
 
 export interface Candidate {
@@ -632,6 +634,10 @@ export interface Receiver {
   problem?: string
 }
 
+export interface RecoveryCodes {
+  codes: Array<string> | null
+}
+
 export interface Restored {
   cluster: string
   made: string
@@ -814,6 +820,8 @@ export interface User {
   role: string
   created: string
   totp: boolean
+  totp_missing: boolean
+  recovery_codes: number
   disabled: boolean
   devices: Array<string> | null
   invitations: number

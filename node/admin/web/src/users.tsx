@@ -1,11 +1,11 @@
 // Who may get in: users, their logins, and API tokens.
-import { methods } from "./account"
+import { methods, showRecoveryCodes } from "./account"
 import { me, path, post, remove, roles, send } from "./api"
 import { Dialog, Done, Menu, show } from "./dialog"
 import { Choice, confirm, expecting, Field, NewPassword, newPassword, Select } from "./form"
 import { count, date, names } from "./format"
 import { useRead } from "./live"
-import type { APIToken, Login, MintedAPIToken, User } from "./types"
+import type { APIToken, Login, MintedAPIToken, RecoveryCodes, User } from "./types"
 import { Badge, Card, Copyable, Empty, Icon, Loaded, Note, Table, When } from "./ui"
 
 const powers: Record<string, string> = {
@@ -73,13 +73,19 @@ const setPassword = (u: User) =>
 const resetTOTP = (u: User) =>
   confirm(
     `Switch off the one-time codes of ${u.name}?`,
-    <p>For a lost phone. Their password alone is then enough to log in.</p>,
+    <p>For a lost phone. Their password alone is then enough to log in, or to set up new codes.</p>,
     {
       submit: "Switch off",
       danger: true,
       run: () => send("PATCH", url(u), { reset_totp: true }).then(() => `${u.name} needs no code any more.`),
     },
   )
+
+const renewRecoveryCodes = (u: User) =>
+  confirm(`Replace the recovery codes of ${u.name}?`, <p>The present ones stop working. Hand the new ones over safely.</p>, {
+    submit: "Replace",
+    run: () => post<RecoveryCodes>(url(u) + "/recovery").then(showRecoveryCodes),
+  })
 
 /** What ends when a user is disabled or removed. */
 const Offboarding = ({ u }: { u: User }) => (
@@ -156,7 +162,12 @@ export const Users = () => (
               {
                 head: "One-time codes",
                 class: "md",
-                cell: u => <Badge tone={u.totp ? "ok" : "idle"}>{u.totp ? "on" : "off"}</Badge>,
+                cell: u =>
+                  u.totp_missing ? (
+                    <Badge tone="warn">missing</Badge>
+                  ) : (
+                    <Badge tone={u.totp ? "ok" : "idle"}>{u.totp ? "on" : "off"}</Badge>
+                  ),
               },
               { head: "Added", class: "md", cell: u => date(u.created) },
               {
@@ -168,6 +179,7 @@ export const Users = () => (
                     items={[
                       ["Change role", () => changeRole(u)],
                       ["Set password", () => setPassword(u)],
+                      u.totp && ["New recovery codes", () => renewRecoveryCodes(u)],
                       u.totp && ["Switch codes off", () => resetTOTP(u)],
                       u.disabled ? ["Enable", () => enableUser(u)] : ["Disable", () => disableUser(u)],
                       ["Remove", () => removeUser(u), true],
