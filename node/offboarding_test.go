@@ -216,6 +216,11 @@ func TestDevicesEndWithTheirOpenIDPerson(t *testing.T) {
 		p.SetGroups(t, "oscar", "vpn-users")
 		logIn("oscar")
 		wantEnabled(t, "oscar.pc vera.pc", a)
+
+		report, err := a.EvictGateway(t.Context(), "b", api.EvictOptions{})
+		if got := strings.Join(report.RefreshTokens, " "); err != nil || got != "oscar vera" {
+			t.Errorf("the eviction names the refresh tokens of %q, without that of an owner who has logged out: %v", got, err)
+		}
 	})
 }
 

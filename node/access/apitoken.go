@@ -74,7 +74,10 @@ func (m *Manager) EndedByEviction() (tokens, invitations, people []string, err e
 	unused := func(g cluster.Grant) bool { return !m.expired(g) && g.SpentBy == "" }
 	tokens, invitations = names(cluster.GrantAPIToken, unused), names(cluster.GrantInvitation, unused)
 	people = names(cluster.GrantLogin, func(g cluster.Grant) bool { return g.Method == api.ByOIDC && standingOf(g).Handle != "" })
-	return tokens, invitations, people, err
+	owners, failed := m.ownersWithExposedTokens()
+	people = append(people, owners...)
+	slices.Sort(people)
+	return tokens, invitations, slices.Compact(people), cmp.Or(err, failed)
 }
 
 // ListAPITokens implements [api.APITokens].

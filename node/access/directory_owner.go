@@ -1,6 +1,7 @@
 package access
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -161,6 +162,20 @@ func (m *Manager) ownersOf(method string) ([]cluster.Owner, map[string]Holdings,
 	}
 	holdings, err := m.Holdings()
 	return owners, holdings, err
+}
+
+// ownersWithExposedTokens returns the names of the owners whose refresh token stems from a login before an eviction.
+func (m *Manager) ownersWithExposedTokens() (names []string, err error) {
+	evictions, err1 := m.store.Evictions()
+	owners, err2 := m.store.Owners()
+	for _, o := range owners {
+		s := ownerStateOf(o)
+		later := func(e cluster.Eviction) bool { return !e.At.Before(s.LoggedIn) }
+		if o.Method == api.ByOIDC && s.Handle != "" && slices.ContainsFunc(evictions, later) {
+			names = append(names, o.Name)
+		}
+	}
+	return names, cmp.Or(err1, err2)
 }
 
 // disableRefused disables the refused and the lapsed owners of a review, with their devices.
