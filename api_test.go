@@ -453,7 +453,7 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 		"PATCH /v1/gateways/{ref}":         {"gwa", `{"capacity":50}`, 200},
 		"DELETE /v1/gateways/{ref}":        {"gwa", "", 400},
 		"POST /v1/gateways/{ref}/admit":    {"gwb", "", 404},
-		"POST /v1/gateways/{ref}/evict":    {"gwb", "", 404},
+		"POST /v1/gateways/{ref}/evict":    {"gwb", "{}", 404},
 		"POST /v1/gateways/{ref}/role":     {"gwa", `{"role":"active"}`, 200},
 		"POST /v1/import":                  {"", `{"server":{"kind":"wg-quick","addresses":["10.8.0.1/24"]},"dry_run":true}`, 200},
 		"POST /v1/invitations":             {"", `{"device":"` + me + `-invited"}`, 200},

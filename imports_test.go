@@ -25,7 +25,7 @@ var mayImport = map[string][]string{
 		"node/service", "node/session", "node/vip", "node/membership", "node/replication", "node/datadir", "node/api",
 		"node/admin", "node/access", "node/certificate", "node/network", "node/dns", "+node/directory/directorytest",
 		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/filter", "vpn/tun", "node/diagnostics", "node/health", "node/history", "cluster/disk",
-		"node/alert", "node/alert/notify", "+cluster/placement", "+node/agefile", "+node/nodetest", "+vpn/vpntest", "+mesh/meshtest",
+		"node/alert", "node/alert/notify", "node/outbound", "+cluster/placement", "+node/agefile", "+node/nodetest", "+vpn/vpntest", "+mesh/meshtest",
 	},
 	"node/service": {
 		"node/wgquick", "node/agefile", "node/network", "node/dns", "node/metrics", "node/history", "node/alert",
@@ -39,7 +39,7 @@ var mayImport = map[string][]string{
 	"node/replication":     {"node/api", "cluster", "mesh"},
 	"node/metrics":         {"node/api", "node/dns", "node/health", "node/session", "vpn"},
 	"node/vip":             {"node/api", "cluster"},
-	"node/access":          {"node/api", "node/directory", "node/membership", "cluster"},
+	"node/access":          {"node/api", "node/directory", "node/outbound", "node/membership", "cluster"},
 	"node/api":             {},
 	"node/admin":           {"node/api", "+vpn/vpntest", "+node/labtest", "+node/directory/directorytest"},
 	"node/admin/web":       {"node/api"},
@@ -51,9 +51,10 @@ var mayImport = map[string][]string{
 	"node/diagnostics":     {"node/api", "mesh"},
 
 	"node/alert":        {"node/alert/notify", "node/api", "node/datadir", "cluster", "mesh"},
-	"node/alert/notify": {"node/api"},
+	"node/alert/notify": {"node/api", "node/outbound"},
+	"node/outbound":     {"node/api", "vpn/filter"},
 
-	"node/directory":               {"node/api", "+node/directory/directorytest"},
+	"node/directory":               {"node/api", "node/outbound", "+node/directory/directorytest"},
 	"node/directory/directorytest": {"node/api"},
 
 	"node/membership":   {"node/api", "node/datadir", "cluster", "mesh", "mesh/discovery"},

@@ -20,7 +20,8 @@ func (n *Node) newAlerts(joined membership.Cluster, peers *mesh.Mesh) *alert.Man
 	m := alert.New(alert.Config{
 		Self: n.self, Cluster: membership.ClusterName(joined.ID), Store: n.store, Now: n.cfg.Now, Log: n.log,
 		File: filepath.Join(n.cfg.Data, datadir.StoreDir, alertsFile),
-		Call: peers.Call, Send: notify.Sender{Dial: n.cfg.DialAlerts}.Send, Publish: n.events.Publish, Look: n.service.AlertChecks,
+		Call: peers.Call, Send: notify.Sender{Dial: n.cfg.DialAlerts, Outbound: n.cfg.outbound()}.Send, Publish: n.events.Publish,
+		Look: n.service.AlertChecks,
 		Moves: func(names map[cluster.Node]string) []api.Move {
 			return n.sessions.Moves(func(id cluster.Node) string { return names[id] })
 		},

@@ -18,6 +18,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
 	"gatemesh/node/network"
+	"gatemesh/node/outbound"
 	"gatemesh/node/vip"
 )
 
@@ -65,6 +66,8 @@ type Config struct {
 	Import *api.WireGuardServer
 	// ForgetEviction starts a gateway that stopped because members said that it was evicted. If they are right, it stops again.
 	ForgetEviction bool
+	// AllowLocalServers lets receivers of alerts and directories have loopback and link-local addresses.
+	AllowLocalServers bool
 	// OpenFirewall permits rules in the host's firewall that let the packets of devices be forwarded.
 	OpenFirewall bool
 	// MeshPublic is the host:port at which other gateways reach Mesh through a port forward; "": there is none.
@@ -224,3 +227,5 @@ func (c Config) Reset() Config {
 	c.Key, c.Join, c.Token, c.Login, c.Pool, c.Import = nil, "", nil, nil, netip.Prefix{}, nil
 	return c
 }
+
+func (c *Config) outbound() outbound.Dialer { return outbound.Dialer{AllowLocal: c.AllowLocalServers} }

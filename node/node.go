@@ -114,7 +114,7 @@ func New(cfg Config) (*Node, error) {
 	})
 	n.access = access.New(access.Config{
 		Self: n.self, Store: n.store, Keys: n.membership.GossipKeys, Spread: func(ctx context.Context) { n.service.Spread(ctx) },
-		Now: cfg.Now, Log: n.log, Warn: mesh.NewLimitedLog(n.log).Warn,
+		Dialer: cfg.outbound(), Now: cfg.Now, Log: n.log, Warn: mesh.NewLimitedLog(n.log).Warn,
 	})
 	n.service = service.New(service.Config{
 		Self: n.self, Store: n.store, Membership: n.membership, Sessions: n.sessions, Events: n.events, Virtual: n.virtual,

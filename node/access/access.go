@@ -25,6 +25,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/directory"
+	"gatemesh/node/outbound"
 )
 
 // Config is what a Manager needs. All fields are required.
@@ -35,6 +36,7 @@ type Config struct {
 	Keys func() ([][32]byte, error)
 	// Spread waits a moment for the linked gateways to have what was written here, since the next request may go to any.
 	Spread func(context.Context)
+	Dialer outbound.Dialer // to directories
 	Now    func() time.Time
 	Log    *slog.Logger
 	Warn   func(msg string, args ...any) // logs what anybody can cause, at a limited rate

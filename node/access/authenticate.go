@@ -71,7 +71,7 @@ func (m *Manager) callerOf(g cluster.Grant) (api.Caller, error) {
 		}
 		c.Role, c.TOTP, c.TOTPMissing, c.RecoveryCodes = u.Role, u.TOTP != "", required && u.TOTP == "", u.RecoveryCodes
 	case g.Method == api.ByLDAP || g.Method == api.ByOIDC:
-		c.Role = directoryRole(m.usableDirectory(), g)
+		c.Role = m.directoryRole(m.usableDirectory(), g)
 	case g.Method == api.ByInvitation:
 		id, _ := cluster.ParseGrantID(g.Person)
 		i, err := m.store.Grant(cluster.GrantInvitation, id)

@@ -89,21 +89,31 @@ type server interface {
 	VerifyRefusal(ctx context.Context, found bool) error
 }
 
+// LDAP returns the client for the server of valid settings.
+func (m *Manager) LDAP(s api.LDAP) directory.LDAP {
+	return directory.LDAP{LDAP: s, Dialer: m.cfg.Dialer}
+}
+
+// OpenID returns the client for the provider of valid settings.
+func (m *Manager) OpenID(s api.OIDC) directory.OpenID {
+	return directory.OpenID{OIDC: s, Dialer: m.cfg.Dialer}
+}
+
 // serverOf returns the directory for a method of logging in, and the roles of its groups; nil: there is none.
-func serverOf(d api.Directory, method string) (server, map[string]string) {
+func (m *Manager) serverOf(d api.Directory, method string) (server, map[string]string) {
 	switch {
 	case method == api.ByLDAP && d.LDAP != nil:
-		return directory.LDAP(*d.LDAP), d.LDAP.Groups
+		return m.LDAP(*d.LDAP), d.LDAP.Groups
 	case method == api.ByOIDC && d.OIDC != nil:
-		return directory.OpenID(*d.OIDC), d.OIDC.Groups
+		return m.OpenID(*d.OIDC), d.OIDC.Groups
 	}
 	return nil, nil
 }
 
 // hasAdminGroup reports whether somebody can log in as an administrator by a directory.
-func hasAdminGroup(d api.Directory) bool {
+func (m *Manager) hasAdminGroup(d api.Directory) bool {
 	for method := range directorySettings {
-		if _, roles := serverOf(d, method); slices.Contains(slices.Collect(maps.Values(roles)), api.RoleAdmin) {
+		if _, roles := m.serverOf(d, method); slices.Contains(slices.Collect(maps.Values(roles)), api.RoleAdmin) {
 			return true
 		}
 	}
@@ -164,7 +174,7 @@ func (m *Manager) CheckDirectories() (checks []api.Check) {
 
 // checkLDAPNeedsNoCode warns if LDAP gives a role that requires one-time codes, since only users can have them.
 func (m *Manager) checkLDAPNeedsNoCode() []api.Check {
-	_, roles := serverOf(m.usableDirectory(), api.ByLDAP)
+	_, roles := m.serverOf(m.usableDirectory(), api.ByLDAP)
 	for _, role := range slices.Sorted(maps.Values(roles)) {
 		if required, _ := m.store.RequiresTOTP(role); required { // other checks report a store that cannot be read
 			return []api.Check{{

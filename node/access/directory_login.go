@@ -35,9 +35,9 @@ func (s standing) encode() []byte {
 }
 
 // directoryRole returns the role that the present settings give to a login; "": none.
-func directoryRole(d api.Directory, g cluster.Grant) string {
+func (m *Manager) directoryRole(d api.Directory, g cluster.Grant) string {
 	s := standingOf(g)
-	if from, roles := serverOf(d, g.Method); from != nil && from.Source() == s.Source {
+	if from, roles := m.serverOf(d, g.Method); from != nil && from.Source() == s.Source {
 		return directory.Role(roles, s.Groups)
 	}
 	return ""
@@ -45,7 +45,7 @@ func directoryRole(d api.Directory, g cluster.Grant) string {
 
 // admit logs a person in whom a directory has recognised.
 func (m *Manager) admit(ctx context.Context, d api.Directory, method string, p directory.Person) (l api.NewLogin, err error) {
-	from, roles := serverOf(d, method)
+	from, roles := m.serverOf(d, method)
 	g := cluster.Grant{Method: method, Person: p.ID, Name: p.Name}
 	g.Role, g.Secret = directory.Role(roles, p.Groups), standing{Source: from.Source(), Groups: p.Groups, Handle: p.Handle}.encode()
 	if p.Handle == "" {
@@ -62,7 +62,7 @@ func (m *Manager) admit(ctx context.Context, d api.Directory, method string, p d
 func (m *Manager) logInByLDAP(ctx context.Context, d api.Directory, who attempt, c api.Credentials) (api.NewLogin, error) {
 	var p directory.Person
 	err := m.limits.try(ctx, who, m.limits.directory, func() (err error) {
-		p, err = m.askLDAP(ctx, directory.LDAP(*d.LDAP), who, c)
+		p, err = m.askLDAP(ctx, m.LDAP(*d.LDAP), who, c)
 		return err
 	})
 	if err != nil {
@@ -108,7 +108,7 @@ func (m *Manager) askProvider(ctx context.Context, ask func(directory.OpenID) er
 		return d, api.Errorf(api.NotFound, "log in with name and password", "the cluster has no OpenID provider")
 	}
 	who := attempt{host: membership.HostOf(api.CallerOf(ctx).Address)}
-	err := m.limits.provider.do(ctx, m.limits.rank(who), func() error { return ask(directory.OpenID(*d.OIDC)) })
+	err := m.limits.provider.do(ctx, m.limits.rank(who), func() error { return ask(m.OpenID(*d.OIDC)) })
 	if err != nil {
 		m.cfg.Warn("OpenID login refused", "from", who.host, "err", err)
 	}

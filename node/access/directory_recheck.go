@@ -51,7 +51,7 @@ func (m *Manager) recheckAll(ctx context.Context, round time.Time) error {
 	}
 	var methods errgroup.Group
 	for method := range directorySettings {
-		from, roles := serverOf(d, method)
+		from, roles := m.serverOf(d, method)
 		methods.Go(func() error { return m.recheckDirectory(ctx, recheckRound{method, from, roles, round}) })
 	}
 	return methods.Wait()
@@ -272,7 +272,7 @@ func (m *Manager) RevokeRoleless(ctx context.Context) error {
 	all, err := m.store.Grants(cluster.GrantLogin)
 	var ids []cluster.GrantID
 	for _, g := range all {
-		if directorySettings[g.Method] != "" && !m.expired(g) && directoryRole(d, g) == "" {
+		if directorySettings[g.Method] != "" && !m.expired(g) && m.directoryRole(d, g) == "" {
 			ids = append(ids, g.ID)
 		}
 	}

@@ -26,7 +26,7 @@ type provider struct {
 func (g gateway) newProvider() *provider {
 	p := &provider{g: g, spent: map[string]bool{}, answers: map[string]error{}}
 	p.Groups = map[string]string{api.EveryGroup: api.RoleAdmin}
-	must(g.t, g.SetDirectory(g.ctx, api.Directory{OIDC: (*api.OIDC)(&p.OpenID)}))
+	must(g.t, g.SetDirectory(g.ctx, api.Directory{OIDC: &p.OIDC}))
 	return p
 }
 

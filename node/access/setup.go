@@ -32,7 +32,7 @@ func (m *Manager) needsSetup() (bool, error) {
 		return false, err
 	}
 	d, err := m.Directory()
-	return err == nil && !hasAdminGroup(d), err
+	return err == nil && !m.hasAdminGroup(d), err
 }
 
 // endSetupIfDone ends link and login for good if there is an administrator, and reports whether either is left.

@@ -13,7 +13,7 @@ import (
 func TestBrowserHistoryAndAlerts(t *testing.T) {
 	s := newSite(t)
 	dying := s.gateway("paris")
-	join := []string{"--key", dying.Key(), "--join", dying.Addr.String(), "--standby"}
+	join := []string{"--key", dying.Key(), "--join", dying.Addr.String(), "--standby", "--allow-local-servers"}
 	own := s.gateway("berlin", join...)
 	client := s.connect("till", dying.CLI("device", "add", "till"))
 	client.Ping(inner, 100*time.Millisecond)

@@ -98,7 +98,7 @@ func (p *person) fillGroups(roles map[string]string) {
 
 func TestBrowserLDAP(t *testing.T) {
 	s := newSite(t)
-	g := s.gateway("berlin")
+	g := s.gateway("berlin", "--allow-local-servers")
 	server := directorytest.OpenLDAP(t)
 	s.lend(server.Settings.URL, g.Node)
 
@@ -151,7 +151,7 @@ func TestBrowserLDAP(t *testing.T) {
 
 func TestBrowserOpenID(t *testing.T) {
 	s := newSite(t)
-	g := s.gateway("berlin")
+	g := s.gateway("berlin", "--allow-local-servers")
 	provider := directorytest.OpenID(t, pageOf(g)).Settings
 	s.lend(provider.Issuer, g.Node, s.desk)
 

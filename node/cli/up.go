@@ -70,6 +70,10 @@ func upCommand() *cli.Command {
 				Name: "open-firewall", Usage: "keep rules in the host's firewall that let it forward packets of devices",
 				EnvVars: env("OPEN_FIREWALL"),
 			},
+			&cli.BoolFlag{
+				Name: "allow-local-servers", Usage: "let receivers of alerts and directories have loopback or link-local addresses",
+				EnvVars: env("ALLOW_LOCAL_SERVERS"),
+			},
 			&cli.BoolFlag{Name: "forget-eviction", Usage: "start although members have said that this gateway was evicted, and ask them again"},
 			&cli.StringFlag{Name: "log", Usage: "`FORMAT` text or json", Value: "text", EnvVars: env("LOG")},
 			&cli.BoolFlag{Name: "debug", Usage: "log debug messages", EnvVars: env("DEBUG")},
@@ -205,6 +209,9 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 	}
 	if cfg.OpenFirewall, err = strconv.ParseBool(given.value("open-firewall", "false")); err != nil {
 		return cfg, usagef("open-firewall is true or false, not %q", given.value("open-firewall", "false"))
+	}
+	if cfg.AllowLocalServers, err = strconv.ParseBool(given.value("allow-local-servers", "false")); err != nil {
+		return cfg, usagef("allow-local-servers is true or false, not %q", given.value("allow-local-servers", "false"))
 	}
 	if s := given.forThisStart("pool"); s != "" {
 		if cfg.Pool, err = netip.ParsePrefix(s); err != nil {

@@ -88,6 +88,9 @@ func explain(server string, err error) *Fault {
 		detail, hint := explainCertificate(bad.UnverifiedCertificates[0], bad.Err)
 		return &Fault{"the certificate of " + server + " is not trusted", printable(detail, maxText), hint}
 	}
+	if closed, ok := errors.AsType[*api.Error](err); ok && closed.Code == api.Forbidden { // of outbound.Dialer
+		return &Fault{server + " cannot be reached", closed.Message, closed.Hint}
+	}
 	detail := printable(err.Error(), maxText)
 	if strings.Contains(detail, "x509: negative serial number") { // crypto/tls keeps only the text
 		return &Fault{

@@ -14,10 +14,14 @@ import (
 	"github.com/go-ldap/ldap/v3"
 
 	"gatemesh/node/api"
+	"gatemesh/node/outbound"
 )
 
 // LDAP asks the server of valid settings. Each call has connections of its own, and takes at most five seconds.
-type LDAP api.LDAP
+type LDAP struct {
+	api.LDAP
+	Dialer outbound.Dialer
+}
 
 const (
 	placeholder = "{name}"

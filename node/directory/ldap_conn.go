@@ -25,7 +25,7 @@ func (l LDAP) dial(ctx context.Context) (*ldap.Conn, error) {
 	if u.Scheme == "ldap" {
 		port = "389"
 	}
-	raw, err := new(net.Dialer).DialContext(ctx, "tcp", net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), port)))
+	raw, err := l.Dialer.DialContext(ctx, "tcp", net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), port)))
 	if err != nil {
 		return nil, err
 	}

@@ -84,7 +84,7 @@ func must(t *testing.T, err error) {
 
 // testServer is what holds for both kinds.
 func testServer(t *testing.T, s *directorytest.LDAPServer) {
-	l := LDAP(s.Settings)
+	l := localLDAP(s.Settings)
 	must(t, Validate(api.Directory{LDAP: &s.Settings}))
 	admin := s.Admin(t)
 	defer admin.Close()
@@ -195,7 +195,7 @@ func testServer(t *testing.T, s *directorytest.LDAPServer) {
 func TestOpenLDAP(t *testing.T) {
 	t.Parallel()
 	s := directorytest.OpenLDAP(t)
-	l := LDAP(s.Settings)
+	l := localLDAP(s.Settings)
 	testServer(t, s)
 	t.Run("more people than one search returns", func(t *testing.T) {
 		admin := s.Admin(t)
@@ -242,7 +242,7 @@ func TestOpenLDAP(t *testing.T) {
 func TestActiveDirectory(t *testing.T) {
 	t.Parallel()
 	s := directorytest.ActiveDirectory(t)
-	l := LDAP(s.Settings)
+	l := localLDAP(s.Settings)
 	testServer(t, s)
 	t.Run("principal name", func(t *testing.T) {
 		if a, b := login(t, l, "alice"), login(t, l, "alice@lab.test"); a.ID != b.ID {
@@ -285,7 +285,7 @@ func TestActiveDirectory(t *testing.T) {
 	})
 	t.Run("Samba's own certificate", func(t *testing.T) {
 		s.UseOwnCertificate(t)
-		wantCheck(t, LDAP(s.Settings).Test(t.Context(), ""), api.Fail, "the one that Samba makes for itself")
+		wantCheck(t, localLDAP(s.Settings).Test(t.Context(), ""), api.Fail, "the one that Samba makes for itself")
 	})
 }
 
@@ -302,7 +302,7 @@ func misbehave(t *testing.T, scheme string, treat func(net.Conn)) (LDAP, func())
 			treat(c)
 		}
 	}()
-	return LDAP{URL: scheme + "://" + listener.Addr().String(), BindDN: "cn=gatemesh", BindPassword: "B1nd.secret"}, func() { <-done }
+	return localLDAP(api.LDAP{URL: scheme + "://" + listener.Addr().String(), BindDN: "cn=gatemesh", BindPassword: "B1nd.secret"}), func() { <-done }
 }
 
 func TestLDAPWithoutTLSGetsNoPassword(t *testing.T) {
@@ -361,7 +361,7 @@ func FuzzName(f *testing.F) {
 		f.Add(seed)
 	}
 	f.Fuzz(func(t *testing.T, name string) {
-		for _, filter := range []string{LDAP{Filter: "(uid={name})"}.byName(name), handleFilter(name)} {
+		for _, filter := range []string{localLDAP(api.LDAP{Filter: "(uid={name})"}).byName(name), handleFilter(name)} {
 			if p, err := ldap.CompileFilter(filter); err != nil || p.Tag != ldap.FilterEqualityMatch {
 				t.Errorf("%q: %v", filter, err)
 			}

@@ -14,11 +14,15 @@ import (
 	"golang.org/x/oauth2"
 
 	"gatemesh/node/api"
+	"gatemesh/node/outbound"
 )
 
 // OpenID asks the provider of valid settings, by the authorization code flow with PKCE. Nothing is cached, so a signing
 // key counts no longer than the provider publishes it. Each call takes at most five seconds.
-type OpenID api.OIDC
+type OpenID struct {
+	api.OIDC
+	Dialer outbound.Dialer
+}
 
 // maxRefreshToken bounds Person.Handle, in bytes.
 const maxRefreshToken = 8 << 10

@@ -28,7 +28,7 @@ func (o OpenID) limit(ctx context.Context) (context.Context, context.CancelFunc)
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	return oidc.ClientContext(ctx, &http.Client{
 		Transport: limitedTransport{ctx, &http.Transport{
-			Proxy: http.ProxyFromEnvironment, TLSClientConfig: trust(o.CA), DisableKeepAlives: true,
+			Proxy: o.Dialer.Proxy, DialContext: o.Dialer.DialContext, TLSClientConfig: trust(o.CA), DisableKeepAlives: true,
 			MaxResponseHeaderBytes: 64 << 10, TLSHandshakeTimeout: timeout,
 		}},
 		// A redirect could take the client secret elsewhere.

@@ -26,7 +26,7 @@ const origin = "https://vpn.lab.test:7443"
 func TestOpenIDProvider(t *testing.T) {
 	t.Parallel()
 	p := directorytest.OpenID(t, origin)
-	o := OpenID(p.Settings)
+	o := localOpenID(p.Settings)
 	must(t, Validate(api.Directory{OIDC: &p.Settings}))
 	begin := func(t *testing.T) api.OpenIDStart {
 		start, err := o.Begin(t.Context(), origin)
@@ -112,11 +112,11 @@ func TestOpenIDAnswers(t *testing.T) {
 		json.NewEncoder(w).Encode(answers[r.URL.Path])
 	}))
 	defer server.Close()
-	o := OpenID{
+	o := localOpenID(api.OIDC{
 		Name: "Lab", Issuer: server.URL, ClientID: "gatemesh", ClientSecret: "secret", GroupsClaim: "realm.roles",
 		CA:     string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw})),
 		Groups: map[string]string{"vpn": api.RoleAdmin},
-	}
+	})
 	back := api.OpenIDCallback{Code: "code", State: o.derive("state", "s"), Secret: "s"}
 	for _, c := range []struct { // in this order: the key is withdrawn after it has been used
 		name              string
@@ -192,7 +192,7 @@ func TestRefreshTokenRefusals(t *testing.T) {
 		}
 	}))
 	defer server.Close()
-	o, refusal := OpenID{Issuer: server.URL, ClientID: "gatemesh", ClientSecret: "secret"}, answer{400, "invalid_request"}
+	o, refusal := localOpenID(api.OIDC{Issuer: server.URL, ClientID: "gatemesh", ClientSecret: "secret"}), answer{400, "invalid_request"}
 	for _, c := range []struct {
 		known, unknown answer
 		want           error // nil: a Fault

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"gatemesh/node/api"
+	"gatemesh/node/outbound"
 )
 
 func goodSettings() api.Directory {
@@ -59,6 +60,20 @@ func TestSecretsStayWithTheirServer(t *testing.T) {
 		c.change(d.LDAP, d.OIDC)
 		if d = KeepSecrets(d, stored); d.LDAP.BindPassword != c.want || d.OIDC.ClientSecret != c.want {
 			t.Errorf("%d: %q and %q, want %q", i, d.LDAP.BindPassword, d.OIDC.ClientSecret, c.want)
+		}
+	}
+}
+
+// localLDAP and localOpenID return clients for servers on loopback.
+func localLDAP(s api.LDAP) LDAP     { return LDAP{s, outbound.Dialer{AllowLocal: true}} }
+func localOpenID(s api.OIDC) OpenID { return OpenID{s, outbound.Dialer{AllowLocal: true}} }
+
+func TestLocalServersAreRefused(t *testing.T) {
+	ldap := LDAP{LDAP: api.LDAP{URL: "ldaps://localhost:1"}}.Test(t.Context(), "")
+	openID := OpenID{OIDC: api.OIDC{Issuer: "https://localhost:1"}}.Test(t.Context(), "https://gateway")
+	for _, checks := range [][]api.Check{ldap, openID} {
+		if len(checks) == 0 || checks[0].Result != api.Fail || !strings.Contains(checks[0].Hint, "--allow-local-servers") {
+			t.Errorf("%+v", checks)
 		}
 	}
 }

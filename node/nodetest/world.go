@@ -105,7 +105,8 @@ func (g *Gateway) Start(change ...func(*node.Config)) {
 		DialDNS: func(context.Context, string, string) (net.Conn, error) {
 			return nil, errors.New("the world has no resolvers")
 		},
-		Resolve: g.w.resolve, Host: g.Addr.String(),
+		AllowLocalServers: true, // the directories of tests are on loopback
+		Resolve:           g.w.resolve, Host: g.Addr.String(),
 		Now: func() time.Time { return time.Now().Add(g.skew) },
 		Log: slog.New(slog.NewTextHandler(testWriter{g.w, g.Name}, nil)),
 	}

@@ -61,10 +61,10 @@ func (s *Service) TestDirectory(ctx context.Context, t api.DirectoryTest) ([]api
 	var ldap, oidc []api.Check
 	var both sync.WaitGroup
 	if d.LDAP != nil {
-		both.Go(func() { ldap = directory.LDAP(*d.LDAP).Test(ctx, t.Person) })
+		both.Go(func() { ldap = s.cfg.Access.LDAP(*d.LDAP).Test(ctx, t.Person) })
 	}
 	if d.OIDC != nil {
-		both.Go(func() { oidc = directory.OpenID(*d.OIDC).Test(ctx, origin) })
+		both.Go(func() { oidc = s.cfg.Access.OpenID(*d.OIDC).Test(ctx, origin) })
 	}
 	both.Wait()
 	return slices.Concat(ldap, oidc), nil

@@ -18,14 +18,16 @@ import (
 	"unicode"
 
 	"gatemesh/node/api"
+	"gatemesh/node/outbound"
 )
 
 // Timeout bounds one call of [Sender.Send].
 const Timeout = 10 * time.Second
 
-// Sender sends messages. The zero value uses the machine's network.
+// Sender sends messages. The zero value uses the machine's network, without its local addresses.
 type Sender struct {
-	Dial func(ctx context.Context, network, address string) (net.Conn, error) // nil: the machine's
+	Dial     func(ctx context.Context, network, address string) (net.Conn, error) // nil: that of Outbound
+	Outbound outbound.Dialer
 }
 
 // Send returns nil if the receiver has accepted the message; by UDP, if it has left.
@@ -55,7 +57,7 @@ func (s Sender) Send(ctx context.Context, r api.NewReceiver, m Message) error {
 func (s Sender) dial(ctx context.Context, network, address string) (net.Conn, error) {
 	dial := s.Dial
 	if dial == nil {
-		dial = new(net.Dialer).DialContext
+		dial = s.Outbound.DialContext
 	}
 	c, err := dial(ctx, network, address)
 	if err == nil {

@@ -27,6 +27,7 @@ import (
 	"github.com/leodido/go-syslog/v4/rfc5424"
 
 	"gatemesh/node/api"
+	"gatemesh/node/outbound"
 	"gatemesh/node/testenv"
 )
 
@@ -136,8 +137,8 @@ func TestMail(t *testing.T) {
 		From: "vpn@example.org", To: []string{"ops@example.org"},
 	}
 	firing, solved := messages()
-	send(t, Sender{}, good, firing, "")
-	send(t, Sender{}, good, solved, "")
+	send(t, local, good, firing, "")
+	send(t, local, good, solved, "")
 	if len(got) != 2 {
 		t.Fatalf("%d mails", len(got))
 	}
@@ -162,7 +163,7 @@ func TestMail(t *testing.T) {
 	} {
 		r := good
 		c.change(&r)
-		send(t, Sender{}, r, firing, c.want)
+		send(t, local, r, firing, c.want)
 	}
 	if len(got) != 2 {
 		t.Errorf("%d further mails, want 2", len(got))
@@ -218,7 +219,7 @@ func TestWebhooks(t *testing.T) {
 		api.ToAlertmanager: {{"/api/v2/alerts Bearer"}, {`"alert_id":"00c0ffee"`}},
 	} {
 		for i, m := range []Message{firing, solved} {
-			if send(t, Sender{}, api.NewReceiver{Kind: kind, URL: s.URL, Secret: secret, CA: ca}, m, ""); len(got) == 0 {
+			if send(t, local, api.NewReceiver{Kind: kind, URL: s.URL, Secret: secret, CA: ca}, m, ""); len(got) == 0 {
 				t.Fatalf("%s: nothing has come", kind)
 			}
 			request := <-got
@@ -230,10 +231,10 @@ func TestWebhooks(t *testing.T) {
 		}
 	}
 	solved.Open = 1
-	send(t, Sender{}, api.NewReceiver{Kind: api.ToPagerDuty, URL: s.URL, Secret: secret, CA: ca}, solved, "")
-	send(t, Sender{}, api.NewReceiver{Kind: api.ToSlack, URL: s.URL + "/broken/" + secret, CA: ca}, firing, "answers 500")
-	send(t, Sender{}, api.NewReceiver{Kind: api.ToSlack, URL: s.URL + "/moved?" + secret, CA: ca}, firing, "answers 307")
-	send(t, Sender{}, api.NewReceiver{Kind: api.ToSlack, URL: s.URL + "/" + secret}, firing, "certificate is not trusted")
+	send(t, local, api.NewReceiver{Kind: api.ToPagerDuty, URL: s.URL, Secret: secret, CA: ca}, solved, "")
+	send(t, local, api.NewReceiver{Kind: api.ToSlack, URL: s.URL + "/broken/" + secret, CA: ca}, firing, "answers 500")
+	send(t, local, api.NewReceiver{Kind: api.ToSlack, URL: s.URL + "/moved?" + secret, CA: ca}, firing, "answers 307")
+	send(t, local, api.NewReceiver{Kind: api.ToSlack, URL: s.URL + "/" + secret}, firing, "certificate is not trusted")
 	if len(got) > 0 {
 		t.Errorf("unwanted: %s", <-got)
 	}
@@ -256,7 +257,7 @@ func TestSyslog(t *testing.T) {
 				}
 			}
 		}()
-		send(t, Sender{}, api.NewReceiver{Kind: api.ToSyslog, URL: scheme + "://" + ln.Addr().String(), CA: ca}, firing, "")
+		send(t, local, api.NewReceiver{Kind: api.ToSyslog, URL: scheme + "://" + ln.Addr().String(), CA: ca}, firing, "")
 		parsed, err := rfc5424.NewParser().Parse(<-got)
 		if err != nil {
 			t.Fatal(scheme, err)
@@ -313,9 +314,18 @@ func TestRealAlertmanager(t *testing.T) {
 	}
 	firing, solved := messages()
 	for i, m := range []Message{firing, firing, solved} {
-		send(t, Sender{}, api.NewReceiver{Kind: api.ToAlertmanager, URL: url}, m, "")
+		send(t, local, api.NewReceiver{Kind: api.ToAlertmanager, URL: url}, m, "")
 		if all, err := active(); err != nil || len(all) != 1-i/2 || i < 2 && all[0].Labels["alert_id"] != m.ID {
 			t.Errorf("after message %d: %v, %v", i, all, err)
 		}
+	}
+}
+
+// local reaches the servers of these tests.
+var local = Sender{Outbound: outbound.Dialer{AllowLocal: true}}
+
+func TestLocalReceiversAreRefused(t *testing.T) {
+	for kind, url := range map[string]string{api.ToSlack: "https://localhost:1/x", api.ToSyslog: "udp://127.0.0.1:9"} {
+		send(t, Sender{}, api.NewReceiver{Kind: kind, URL: url}, Message{}, "loopback and link-local addresses are closed")
 	}
 }

@@ -30,7 +30,7 @@ func (s Sender) post(ctx context.Context, r api.NewReceiver, u *url.URL, m Messa
 			DialContext: func(_ context.Context, network, address string) (net.Conn, error) {
 				return s.dial(ctx, network, address)
 			},
-			Proxy: http.ProxyFromEnvironment, TLSClientConfig: tlsConfig(r, &url.URL{}), // the transport sets the name
+			Proxy: s.Outbound.Proxy, TLSClientConfig: tlsConfig(r, &url.URL{}), // the transport sets the name
 			DisableKeepAlives: true, MaxResponseHeaderBytes: 64 << 10,
 		},
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },

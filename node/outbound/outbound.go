@@ -1,0 +1,67 @@
+// Package outbound opens connections to servers that administrators name through the API: receivers of alerts, LDAP
+// servers and OpenID providers. Such an administrator need not be one of the host, so the host's loopback services and its
+// cloud's metadata service are refused (server-side request forgery, CWE-918).
+package outbound
+
+import (
+	"cmp"
+	"context"
+	"net"
+	"net/http"
+	"net/netip"
+	"net/url"
+	"syscall"
+
+	"gatemesh/node/api"
+	"gatemesh/vpn/filter"
+)
+
+// Dialer checks the address of each connection after its name was resolved. The zero value refuses local addresses.
+type Dialer struct {
+	AllowLocal bool // loopback, link-local and metadata addresses may be reached
+}
+
+// DialContext is [net.Dialer.DialContext]. For a refused address the error wraps an *api.Error with the code Forbidden. The
+// HTTP proxy of the process's environment is never refused.
+func (d Dialer) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
+	var dialer net.Dialer
+	if !isProxy(address) {
+		dialer.Control = func(_, resolved string, _ syscall.RawConn) error {
+			to, err := netip.ParseAddrPort(resolved)
+			return cmp.Or(err, d.check(to.Addr()))
+		}
+	}
+	return dialer.DialContext(ctx, network, address)
+}
+
+// Proxy is [http.ProxyFromEnvironment], but refuses a URL with a local address. Where a name leads is up to the proxy.
+func (d Dialer) Proxy(r *http.Request) (*url.URL, error) {
+	if a, err := netip.ParseAddr(r.URL.Hostname()); err == nil {
+		if err := d.check(a); err != nil {
+			return nil, err
+		}
+	}
+	return http.ProxyFromEnvironment(r)
+}
+
+func (d Dialer) check(a netip.Addr) error {
+	a = a.Unmap().WithZone("")
+	local := a.IsLoopback() || a.IsUnspecified() || a.IsMulticast() || filter.IsLinkLocal(netip.PrefixFrom(a, a.BitLen()))
+	if !local || d.AllowLocal {
+		return nil
+	}
+	return api.Errorf(api.Forbidden, "use another address, or start the gateways with `gatemesh up --allow-local-servers`",
+		"loopback and link-local addresses are closed")
+}
+
+// isProxy reports whether an address is that of HTTP_PROXY or HTTPS_PROXY.
+func isProxy(address string) bool {
+	defaultPorts := map[string]string{"http": "80", "https": "443", "socks5": "1080", "socks5h": "1080"}
+	for _, scheme := range []string{"http", "https"} {
+		u, _ := http.ProxyFromEnvironment(&http.Request{URL: &url.URL{Scheme: scheme, Host: "server.invalid"}}) // nil after an error
+		if u != nil && address == net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), defaultPorts[u.Scheme])) {
+			return true
+		}
+	}
+	return false
+}
