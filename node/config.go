@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"golang.zx2c4.com/wireguard/conn"
-	"golang.zx2c4.com/wireguard/tun"
+	wgtun "golang.zx2c4.com/wireguard/tun"
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
@@ -20,6 +20,7 @@ import (
 	"gatemesh/node/network"
 	"gatemesh/node/outbound"
 	"gatemesh/node/vip"
+	"gatemesh/vpn/tun"
 )
 
 // Defaults of a [Config].
@@ -70,6 +71,8 @@ type Config struct {
 	AllowLocalServers bool
 	// OpenFirewall permits rules in the host's firewall that let the packets of devices be forwarded.
 	OpenFirewall bool
+	// Forwarding says what the host forwards besides the packets of devices; "": tun.ForwardAuto.
+	Forwarding tun.Forwarding
 	// MeshPublic is the host:port at which other gateways reach Mesh through a port forward; "": there is none.
 	MeshPublic string
 	// Virtual are the addresses that this gateway holds in turn with others, each with the length of its network's prefix.
@@ -98,8 +101,8 @@ type Config struct {
 	Network mesh.Network
 	LAN     discovery.LAN
 	Bind    conn.Bind
-	TUN     tun.Device
-	OpenTUN func() (tun.Device, error)                          // opens another device when TUN has failed; nil: fails
+	TUN     wgtun.Device
+	OpenTUN func() (wgtun.Device, error)                        // opens another device when TUN has failed; nil: fails
 	Control net.Listener                                        // instead of the control socket
 	Probe   func(ctx context.Context, toward []netip.Addr) bool // see session.Config
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
@@ -184,6 +187,9 @@ func (c *Config) Validate() error {
 	case DataplaneAuto, DataplaneTUN, DataplaneUserspace:
 	default:
 		return api.Hintf("use auto, tun or userspace", "there is no data plane %q", c.Dataplane)
+	}
+	if err := cmp.Or(c.Forwarding, tun.ForwardAuto).Validate(); err != nil {
+		return api.Hintf("use auto, tunnel or all", "%w", err)
 	}
 	if _, err := c.listenPort(DefaultPort); err != nil {
 		return err

@@ -20,6 +20,7 @@ import (
 	"gatemesh/node/health"
 	"gatemesh/node/idle"
 	"gatemesh/node/membership"
+	"gatemesh/vpn/tun"
 )
 
 func env(name string) []string { return []string{"GATEMESH_" + name} }
@@ -66,6 +67,10 @@ func upCommand() *cli.Command {
 			&cli.StringFlag{Name: "site", Usage: "`NAME` where it stands; devices stay at a site while that has room", Value: "none", EnvVars: env("SITE")},
 			&cli.StringFlag{Name: "pool", Usage: "`PREFIX` address pool for devices; only when a cluster is created", DefaultText: node.DefaultPool, EnvVars: env("POOL")},
 			&cli.StringFlag{Name: "dataplane", Usage: "`MODE` auto, tun or userspace", Value: node.DefaultDataplane, EnvVars: env("DATAPLANE")},
+			&cli.StringFlag{
+				Name: "forwarding", Usage: "`MODE` what the host routes: tunnel, all, or auto (all only if it did before)",
+				Value: string(tun.ForwardAuto), EnvVars: env("FORWARDING"),
+			},
 			&cli.BoolFlag{
 				Name: "open-firewall", Usage: "keep rules in the host's firewall that let it forward packets of devices",
 				EnvVars: env("OPEN_FIREWALL"),
@@ -175,6 +180,7 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 		Version:   Version(),
 		NoLAN:     given.c.Command.Name == benchGateway,
 	}
+	cfg.Forwarding = tun.Forwarding(given.value("forwarding", string(tun.ForwardAuto)))
 	cfg.ForgetEviction = given.forThisStart("forget-eviction") == "true"
 	if cfg.Log, err = newLog(given.c.App.ErrWriter, given.value("log", "text"), given.forThisStart("debug") == "true"); err != nil {
 		return cfg, err

@@ -87,6 +87,9 @@ func CheckForwarding(h tun.Host) api.Check {
 	case h.NoIPv6Route:
 		c.Text = "IPv4 and IPv6 are forwarded; this host has no IPv6 route to the internet, so devices get \"unreachable\" there"
 	}
+	if h.Fault == nil && len(h.TunnelOnly) > 0 {
+		c.Text += "; the host is no router for other " + strings.Join(h.TunnelOnly, " and ") + " traffic (see --forwarding)"
+	}
 	return c
 }
 

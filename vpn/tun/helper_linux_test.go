@@ -38,13 +38,14 @@ import (
 const helperVariable = "GATEMESH_TUN_HELPER"
 
 type tunOrder struct {
-	Do     string // open, prefixes, networks, use, close, close locked, dial, serve, advertise, blocking, overlap
+	Do     string // open, look, send, prefixes, networks, use, close, close locked, dial, serve, advertise, blocking, overlap
 	ID     string // of the TUN
 	Config Config
 	Device []netip.Addr   // open: addresses of the device
 	Stock  bool           // open: the device is a stock one behind a Gateway, else it is at the TUN itself
 	To     netip.AddrPort // dial
 	Limit  time.Duration  // dial: only connect, and give up after this; 0: no
+	Packet []byte         // send: from the device
 	Prefix netip.Prefix   // blocking, overlap
 }
 
@@ -91,6 +92,8 @@ type helperTUN struct {
 	device *testDevice // nil if stock
 	stock  StockDevice // nil if not
 	mss    atomic.Int32
+
+	repairs repairs
 }
 
 func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
@@ -108,6 +111,13 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		}
 		h.tuns[o.ID] = x
 		a.Text, err = x.Name()
+		return a, err
+	case "look": // what Watch does after a change of the host
+		x := h.tuns[o.ID]
+		x.look(&x.repairs)
+		return tunAnswer{Text: fmt.Sprint(x.Host().Fault)}, nil
+	case "send":
+		_, err := h.tuns[o.ID].Write([][]byte{append(make([]byte, 16), o.Packet...)}, 16)
 		return a, err
 	case "prefixes":
 		return a, h.tuns[o.ID].SetPrefixes(o.Config.Addresses, o.Config.Masquerade)

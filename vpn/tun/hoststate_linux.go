@@ -176,6 +176,11 @@ func undoLeftovers(dir string, ns *namespace, others []neighbour, log *slog.Logg
 	if !ok || r.Boot != ns.boot || r.Namespace != ns.id {
 		return nil, nil
 	}
+	if len(others) == 0 { // before the table goes, which keeps the host from routing for anybody
+		if err := revertChanges(r.Changes); err != nil {
+			return nil, err
+		}
+	}
 	if !slices.ContainsFunc(others, func(n neighbour) bool { return n.link.Attrs().Name == r.Interface }) { // else the table of that name is in use
 		nat, err := newNAT(r.Interface)
 		if err != nil {
@@ -192,9 +197,6 @@ func undoLeftovers(dir string, ns *namespace, others []neighbour, log *slog.Logg
 	}
 	if len(others) > 0 {
 		return r.Changes, nil
-	}
-	if err := revertChanges(r.Changes); err != nil {
-		return nil, err
 	}
 	return nil, removeRecord(dir)
 }

@@ -2,7 +2,6 @@ package tun
 
 import (
 	"context"
-	"crypto/sha256"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -19,27 +18,7 @@ import (
 // nftTimeout bounds one call of nft, which takes milliseconds.
 const nftTimeout = 30 * time.Second
 
-// nat is the nft table of one interface:
-//
-//	table inet gatemesh0 {
-//		chain prerouting { # only with Networks.Routed or Kept
-//			type filter hook prerouting priority raw;
-//			ip daddr { 10.99.0.0/24 } iifname "gatemesh0" fib daddr type != local notrack
-//			ip saddr { 10.99.0.0/24 } fib daddr oifname "gatemesh0" notrack
-//		}
-//		chain forward {
-//			type filter hook forward priority mangle;
-//			oifname "gatemesh0" tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu
-//			iifname "gatemesh0" tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu
-//		}
-//		chain postrouting {
-//			type nat hook postrouting priority srcnat;
-//			ip saddr 100.64.0.0/10 oifname != "gatemesh0" masquerade
-//		}
-//	}
-//
-// "rt mtu" is the smaller route MTU of the two directions without the headers, so both SYN and SYN-ACK respect the
-// tunnel's MTU. nft never raises a segment size.
+// nat is the nft table of one interface. Its rules come from tunnelRules and transitRules.
 type nat struct {
 	name  string // of the interface
 	table string
@@ -71,66 +50,35 @@ func newNAT(name string) (*nat, error) {
 	return n, nil
 }
 
-// rules returns the rules of the table. Their comments tell them apart when they are read back.
-func (n *nat) rules(masquerade []netip.Prefix) (rules []*knftables.Rule) {
-	for _, direction := range []string{"oifname", "iifname"} {
-		rules = append(rules, &knftables.Rule{Chain: "forward", Comment: new("MSS by " + direction), Rule: knftables.Concat(
-			direction, quoted(n.name), "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu",
-		)})
-	}
-	for _, p := range masquerade {
-		family := "ip6"
-		if p.Addr().Is4() {
-			family = "ip"
-		}
-		rules = append(rules, &knftables.Rule{Chain: "postrouting", Comment: new("NAT of " + p.String()), Rule: knftables.Concat(
-			family, "saddr", p.Masked(), "oifname !=", quoted(n.name), "masquerade",
-		)})
-	}
-	return rules
+// isGatewayTable reports whether a table is that of this or another gateway.
+func isGatewayTable(t *nftables.Table) bool {
+	return t.Family == nftables.TableFamilyINet && strings.HasPrefix(t.Name, "gatemesh")
 }
 
-// networkRules returns the further rules for networks, by chain.
-func (n *nat) networkRules(networks Networks) (rules []*knftables.Rule) {
-	tunnel := quoted(n.name)
-	for _, r := range []struct {
-		chain, what, field string
-		prefixes           []netip.Prefix
-		rest               string
-	}{
-		{"postrouting", "NAT of branches", "saddr", networks.tunnelled(), "oifname != " + tunnel + " masquerade"},
-		{"prerouting", "sources of the host", "saddr", networks.Kept, "iifname " + tunnel + " drop"},
-		{"prerouting", "to routed networks", "daddr", networks.Routed, "iifname " + tunnel + " fib daddr type != local notrack"},
-		{"prerouting", "from routed networks", "saddr", networks.Routed, "fib daddr oifname " + tunnel + " notrack"},
-	} {
-		for _, family := range []string{"ip", "ip6"} {
-			var set []string // nft merges overlaps in a set without a name
-			for _, p := range r.prefixes {
-				if p.Addr().Is4() == (family == "ip") {
-					set = append(set, p.String())
-				}
-			}
-			if len(set) > 0 {
-				rule := knftables.Concat(family, r.field, "{", strings.Join(set, ", "), "}", r.rest)
-				comment := fmt.Sprintf("%s %.8x", r.what, sha256.Sum256([]byte(rule)))
-				rules = append(rules, &knftables.Rule{Chain: r.chain, Comment: &comment, Rule: rule})
-			}
-		}
-	}
-	return rules
+// chains are those of the table.
+var chains = []knftables.Chain{
+	baseChain(knftables.FilterType, knftables.PreroutingHook, knftables.RawPriority),
+	baseChain(knftables.FilterType, knftables.ForwardHook, knftables.ManglePriority),
+	baseChain(knftables.NATType, knftables.PostroutingHook, knftables.SNATPriority),
+	{Name: "spoofed"}, // packets from outside with the source address of a device
+	{Name: "inner"},   // packets from outside to the gateway's address in the tunnel
+	{Name: "transit"}, // forwarded packets that neither come from a tunnel nor go into one
 }
 
-// ensure writes the table unless it is as wanted.
-func (n *nat) ensure(c Config) (changed bool, err error) {
-	rules := append(n.rules(c.Masquerade), n.networkRules(c.Networks)...)
+func baseChain(kind knftables.BaseChainType, hook knftables.BaseChainHook, priority knftables.BaseChainPriority) knftables.Chain {
+	return knftables.Chain{Name: string(hook), Type: &kind, Hook: &hook, Priority: &priority}
+}
+
+// ensure writes the table unless it has these rules. damaged reports that it was not as the last call had left it.
+func (n *nat) ensure(c Config, rules []*knftables.Rule) (damaged bool, err error) {
 	if n.holds(rules) {
 		return false, nil
 	}
-	if !n.holds(n.written) {
+	if damaged = !n.holds(n.written); damaged {
 		n.sources = nil
 	}
 	if err := n.install(rules); err != nil {
-		return false, err
+		return damaged, err
 	}
 	sources := c.Networks.tunnelled() // without the host's own peers: a stateful firewall needs their flows
 	for _, p := range c.Masquerade {
@@ -143,7 +91,7 @@ func (n *nat) ensure(c Config) (changed bool, err error) {
 		}
 	}
 	if n.written, n.sources = rules, sources; len(devices.fresh) == 0 {
-		return true, nil
+		return damaged, nil
 	}
 	// NAT is decided at a flow's first packet, so one that began without the table would stay unanswered while it tries.
 	for _, family := range []netlink.InetFamily{netlink.FAMILY_V4, netlink.FAMILY_V6} {
@@ -151,7 +99,7 @@ func (n *nat) ensure(c Config) (changed bool, err error) {
 			c.Log.Debug("flows without NAT not removed", "error", err)
 		}
 	}
-	return true, nil
+	return damaged, nil
 }
 
 // untranslated selects the flows that lead from a fresh prefix out of all prefixes without NAT.
@@ -176,18 +124,18 @@ func (n *nat) holds(rules []*knftables.Rule) bool {
 	if err != nil || table.Flags != 0 { // dormant, or owned by another program
 		return false
 	}
-	var have []*nftables.Rule
-	for _, name := range []string{"forward", "postrouting", "prerouting"} {
-		chain, err := s.conn.ListChain(table, name)
-		if err != nil && name == "prerouting" { // it exists only with rules
-			continue
-		}
-		if err != nil || chain.Policy == nil || *chain.Policy != nftables.ChainPolicyAccept {
+	same := func(h *nftables.Rule, r *knftables.Rule) bool { return hasComment(h, *r.Comment) }
+	for _, c := range chains {
+		chain, err := s.conn.ListChain(table, c.Name)
+		if err != nil || c.Hook != nil && (chain.Policy == nil || *chain.Policy != nftables.ChainPolicyAccept) {
 			return false
 		}
-		have = append(have, s.rules(table, name)...)
+		want := slices.DeleteFunc(slices.Clone(rules), func(r *knftables.Rule) bool { return r.Chain != c.Name })
+		if !slices.EqualFunc(s.rules(table, c.Name), want, same) {
+			return false
+		}
 	}
-	return slices.EqualFunc(have, rules, func(h *nftables.Rule, r *knftables.Rule) bool { return hasComment(h, *r.Comment) })
+	return true
 }
 
 // install writes the table in one transaction and replaces one of the same name.
@@ -195,26 +143,8 @@ func (n *nat) install(rules []*knftables.Rule) error {
 	tx := n.nft.NewTransaction()
 	n.replace(tx)
 	tx.Add(&knftables.Table{Comment: knftables.PtrTo("gatemesh: removed when the gateway stops")})
-
-	tx.Add(&knftables.Chain{
-		Name:     "forward",
-		Type:     knftables.PtrTo(knftables.FilterType),
-		Hook:     knftables.PtrTo(knftables.ForwardHook),
-		Priority: knftables.PtrTo(knftables.ManglePriority),
-	})
-	tx.Add(&knftables.Chain{
-		Name:     "postrouting",
-		Type:     knftables.PtrTo(knftables.NATType),
-		Hook:     knftables.PtrTo(knftables.PostroutingHook),
-		Priority: knftables.PtrTo(knftables.SNATPriority),
-	})
-	if slices.ContainsFunc(rules, func(r *knftables.Rule) bool { return r.Chain == "prerouting" }) {
-		tx.Add(&knftables.Chain{
-			Name:     "prerouting",
-			Type:     knftables.PtrTo(knftables.FilterType),
-			Hook:     knftables.PtrTo(knftables.PreroutingHook),
-			Priority: knftables.PtrTo(knftables.RawPriority),
-		})
+	for _, c := range chains {
+		tx.Add(&c)
 	}
 	for _, r := range rules {
 		tx.Add(r)

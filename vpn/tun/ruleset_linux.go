@@ -49,12 +49,13 @@ func openRuleset() (*ruleset, error) {
 
 func (s *ruleset) close() { _ = s.conn.CloseLasting() } // nothing is pending
 
-// forwardChains returns the chains through which the kernel passes every forwarded IP packet of their family.
+// forwardChains returns the chains through which the kernel passes every forwarded IP packet of their family,
+// except those of gateways.
 func (s *ruleset) forwardChains() []*nftables.Chain {
 	chains, err := s.conn.ListChains()
 	s.fail("chains", err)
 	return slices.DeleteFunc(chains, func(c *nftables.Chain) bool {
-		if familyNames[c.Table.Family] == "" || c.Hooknum == nil || *c.Hooknum != *nftables.ChainHookForward {
+		if familyNames[c.Table.Family] == "" || isGatewayTable(c.Table) || c.Hooknum == nil || *c.Hooknum != *nftables.ChainHookForward {
 			return true
 		}
 		table, err := s.conn.ListTableOfFamily(c.Table.Name, c.Table.Family)

@@ -58,7 +58,7 @@ func (t *Kernel) reconcile() (changed []string, err error) {
 		{"interface", t.ensureLink},
 		{"addresses", t.ensureAddresses},
 		{"routes", t.ensureRoutes},
-		{"nft table", t.nat.ensure},
+		{"nft table", t.ensureTable},
 		{"forwarding", t.ensureForwarding},
 		{"firewall rules", t.ensureFirewall},
 	} {
@@ -79,14 +79,14 @@ func (t *Kernel) possible() Config {
 	return t.want.withoutIPv6()
 }
 
-// ensureLink keeps the interface up, with its MTU. It prevents a link-local address, because nobody would receive its
+// ensureLink keeps the interface up, with its MTU and group. It prevents a link-local address, because nobody would receive its
 // solicitations.
 func (t *Kernel) ensureLink(c Config) (changed bool, err error) {
 	link, err := netlink.LinkByIndex(t.link.Attrs().Index)
 	if err != nil {
 		return false, fmt.Errorf("find interface %s: %w", c.Name, err)
 	}
-	if is := link.Attrs(); is.MTU == c.MTU && is.Flags&net.FlagUp != 0 {
+	if is := link.Attrs(); is.MTU == c.MTU && is.Group == interfaceGroup && is.Flags&net.FlagUp != 0 {
 		return false, nil
 	}
 	if link.Attrs().MTU < 1280 { // the kernel has dropped IPv6, and would start it again with a link-local address
@@ -96,6 +96,9 @@ func (t *Kernel) ensureLink(c Config) (changed bool, err error) {
 	}
 	if err := netlink.LinkSetMTU(link, c.MTU); err != nil {
 		return false, fmt.Errorf("set MTU of %s: %w", c.Name, err)
+	}
+	if err := netlink.LinkSetGroup(link, interfaceGroup); err != nil {
+		return false, fmt.Errorf("set group of %s: %w", c.Name, err)
 	}
 	_ = writeSysctl("net/ipv6/conf/"+c.Name+"/addr_gen_mode", "1") // fails without IPv6 and in some containers; only costs a few packets then
 	if err := netlink.LinkSetUp(link); err != nil {
@@ -210,9 +213,22 @@ func (t *Kernel) addRoute(dst netip.Prefix, source netip.Addr) error {
 	return nil
 }
 
-// ensureForwarding switches forwarding on, for the host and for the interface, which has its own switch for IPv4.
-func (t *Kernel) ensureForwarding(c Config) (changed bool, err error) {
-	plan, err := planForwarding(c.family(netip.Addr.Is4), c.family(netip.Addr.Is6), c.Name)
+// plan returns how to switch forwarding on. Its undo includes the switches that other gateways have turned on.
+func (t *Kernel) plan(c Config) (forwarding, error) {
+	plan, err := planForwarding(c)
+	if err != nil {
+		return plan, err
+	}
+	others, err := switchedOnByGateways(t.boot)
+	plan.undo = mergeChanges(plan.undo, others)
+	return plan, err
+}
+
+// ensureTable writes the nft table for the host as it will be once forwarding is on, and only then leaves the switches
+// to ensureForwarding. If the table cannot be kept, it switches forwarding off, or the host would route for anybody.
+func (t *Kernel) ensureTable(c Config) (changed bool, err error) {
+	t.switches = nil
+	plan, err := t.plan(c)
 	if err != nil {
 		return false, err
 	}
@@ -222,11 +238,29 @@ func (t *Kernel) ensureForwarding(c Config) (changed bool, err error) {
 			c.Log.Warn("changes to the host not recorded: if this gateway is killed, forwarding stays on", "error", err)
 		}
 	}
+	links, err := t.hostLinks()
+	if err != nil {
+		return false, err
+	}
+	rules := slices.Concat(transitRules(c.Forwarding, t.changes, links, t.boot), guestRules(links), tunnelRules(c))
+	damaged, err := t.nat.ensure(c, rules)
+	if damaged && (err != nil || t.faulty) && c.Forwarding != ForwardAll {
+		_, failure := t.switchOff(links)
+		return true, cmp.Or(err, failure)
+	}
+	if err == nil {
+		t.switches = plan.set
+	}
+	return damaged, err
+}
+
+// ensureForwarding switches forwarding on, for the host and for the interface, which has its own switch for IPv4.
+func (t *Kernel) ensureForwarding(c Config) (changed bool, err error) {
 	own := "net/ipv4/conf/" + c.Name + "/forwarding"
 	if value, _ := readSysctl(own); value == "0" && c.family(netip.Addr.Is4) {
-		plan.set = append(plan.set, sysctlChange{own, "0", "1"})
+		t.switches = append(t.switches, sysctlChange{own, "0", "1"})
 	}
-	return len(plan.set) > 0, applyChanges(plan.set)
+	return len(t.switches) > 0, applyChanges(t.switches)
 }
 
 // recordAgain records t.changes after Open. It waits for the lock only briefly, because devices wait too.

@@ -47,16 +47,10 @@ type forwarding struct {
 	undo []sysctlChange // to be reverted, in this order
 }
 
-// planForwarding plans how to forward the wanted families. The interface named tun is the gateway's own.
-func planForwarding(v4, v6 bool, tun string) (plan forwarding, err error) {
-	for _, f := range []struct {
-		wanted       bool
-		master, conf string
-	}{
-		{v4, "net/ipv4/ip_forward", "net/ipv4/conf/"},
-		{v6, "net/ipv6/conf/all/forwarding", "net/ipv6/conf/"},
-	} {
-		if !f.wanted {
+// planForwarding plans how to forward the families of c.
+func planForwarding(c Config) (plan forwarding, err error) {
+	for _, f := range ipFamilies {
+		if !c.family(f.is) {
 			continue
 		}
 		master, err := readSysctl(f.master)
@@ -66,12 +60,13 @@ func planForwarding(v4, v6 bool, tun string) (plan forwarding, err error) {
 		if master != "0" {
 			continue
 		}
-		state, err := readConf(f.conf)
+		state, err := readConf(f.conf())
 		if err != nil {
 			return plan, err
 		}
-		delete(state, f.conf+tun+"/accept_ra")
-		p := forwardingPlan(f.master, f.conf, state)
+		delete(state, f.conf()+c.Name+"/accept_ra")
+		delete(state, f.conf()+c.Name+"/forwarding")
+		p := forwardingPlan(f.master, f.conf(), state)
 		plan.set = append(plan.set, p.set...)
 		plan.undo = append(plan.undo, p.undo...)
 	}
@@ -86,7 +81,7 @@ func readConf(conf string) (map[string]string, error) {
 	}
 	state := make(map[string]string)
 	for _, e := range entries {
-		for _, name := range []string{"forwarding", "accept_redirects", "accept_ra"} {
+		for _, name := range []string{"forwarding", "force_forwarding", "accept_redirects", "accept_ra"} {
 			key := conf + e.Name() + "/" + name
 			if value, err := readSysctl(key); err == nil && isDigits(value) { // an interface may vanish meanwhile
 				state[key] = value
@@ -112,7 +107,7 @@ func forwardingPlan(master, conf string, state map[string]string) (plan forwardi
 		iface, name, _ := strings.Cut(strings.TrimPrefix(key, conf), "/")
 		value := state[key]
 		switch {
-		case name == "forwarding" && iface != "all" && value != "0":
+		case (name == "forwarding" || name == "force_forwarding") && iface != "all" && value != "0":
 			plan.undo = append(plan.undo, sysctlChange{key, value, "0"})
 		case name == "accept_redirects" && iface == "all" && conf == "net/ipv4/conf/" && value != "1":
 			plan.undo = append(plan.undo, sysctlChange{key, value, "1"})

@@ -32,6 +32,24 @@ var (
 	ErrUnsupported = errors.New("no kernel data plane on this system")
 )
 
+// Forwarding says whether the host forwards packets that neither come from the tunnel nor go into it.
+type Forwarding string
+
+// The values of Forwarding. All permit forwarded ports, and the bridges of Docker, Podman, libvirt, LXC and Incus.
+const (
+	ForwardAuto   Forwarding = "auto"   // only if it did before a gateway switched forwarding on; by address family
+	ForwardTunnel Forwarding = "tunnel" // no, even if it did before
+	ForwardAll    Forwarding = "all"    // yes, as far as its own firewall permits
+)
+
+// Validate returns an error unless m is one of the constants.
+func (m Forwarding) Validate() error {
+	if m != ForwardAuto && m != ForwardTunnel && m != ForwardAll {
+		return fmt.Errorf("there is no forwarding mode %q", m)
+	}
+	return nil
+}
+
 // Config is what Open needs.
 type Config struct {
 	// Name of the interface, at most 15 characters of A-Z a-z 0-9 _ - and dot;
@@ -50,11 +68,14 @@ type Config struct {
 	Masquerade []netip.Prefix
 
 	// Outside are IPv4 ranges that the routes to the pools leave out, so that the host reaches them as it would without
-	// the interface, also after its own routes have changed.
+	// the interface, also after its own routes have changed. Packets from the interface with such a source are dropped.
 	Outside []netip.Prefix
 
 	// Networks are those behind devices, and those that are not masqueraded.
 	Networks Networks
+
+	// Forwarding limits what else the host forwards. Empty: ForwardAuto.
+	Forwarding Forwarding
 
 	// OpenFirewall permits rules in the host's own firewall, where it would drop packets from the interface or the
 	// replies to them. Close removes them.
@@ -72,6 +93,8 @@ type Config struct {
 type Host struct {
 	Interface string
 	Fault     error // why the set-up cannot be kept; nil: it is in place
+
+	TunnelOnly []string // "IPv4", "IPv6": the families that are forwarded for the tunnel only; read only
 
 	IPv6Disabled bool
 	NoIPv6Route  bool // to the internet
@@ -92,6 +115,12 @@ func (c Config) withDefaults() (Config, error) {
 	}
 	if c.Log == nil {
 		c.Log = slog.New(slog.DiscardHandler)
+	}
+	if c.Forwarding == "" {
+		c.Forwarding = ForwardAuto
+	}
+	if err := c.Forwarding.Validate(); err != nil {
+		return c, err
 	}
 	if len(c.Name) > 15 || !validName.MatchString(c.Name) {
 		return c, fmt.Errorf("interface name %q: want at most 15 of A-Z a-z 0-9 _ - and dot", c.Name)

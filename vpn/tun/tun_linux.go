@@ -34,6 +34,8 @@ type Kernel struct {
 	state    string        // Config.StateDir
 	lockWait time.Duration // how long Close waits for the lock of the namespace
 	link     netlink.Link
+	boot     string  // of the kernel
+	isolated []guest // see isolatedGuests
 
 	mu        sync.Mutex                  // guards the fields below
 	closed    bool                        // nothing is set up any more
@@ -42,6 +44,8 @@ type Kernel struct {
 	routes    map[netip.Prefix]netip.Addr // likewise
 	announced bool                        // the record and the aliases were written
 	changes   []sysctlChange              // to be reverted
+	switches  []sysctlChange              // from ensureTable for ensureForwarding
+	faulty    bool                        // Watch has found a fault
 	nat       *nat                        // nil: there is no table
 	notOpened error                       // why Config.OpenFirewall failed
 
@@ -91,6 +95,10 @@ func open(c Config) (_ *Kernel, err error) {
 	if err != nil {
 		return nil, err
 	}
+	isolated, err := isolatedGuests()
+	if err != nil {
+		return nil, err
+	}
 	inherited, err := undoLeftovers(c.StateDir, ns, others, c.Log)
 	if err != nil {
 		return nil, fmt.Errorf("undo what a killed gateway left: %w", err)
@@ -100,7 +108,7 @@ func open(c Config) (_ *Kernel, err error) {
 		return nil, fmt.Errorf("create interface %s: %w", c.Name, err)
 	}
 	t := &Kernel{Device: device, queues: queues, state: c.StateDir, lockWait: lockTimeout, events: make(chan tun.Event, 8)}
-	t.changed = make(chan struct{}, 1)
+	t.changed, t.boot, t.isolated = make(chan struct{}, 1), ns.boot, isolated
 	t.g.Go(t.forwardEvents)
 	if err := t.open(c, ns, others, inherited); err != nil {
 		return nil, errors.Join(err, t.undo())
@@ -133,14 +141,14 @@ func (t *Kernel) open(c Config, ns *namespace, others []neighbour, inherited []s
 	if err != nil {
 		return err
 	}
-	plan, err := planForwarding(c.family(netip.Addr.Is4), c.family(netip.Addr.Is6), name)
+	plan, err := t.plan(c)
 	if err != nil {
 		return err
 	}
+	t.nat = nat
 	if err := t.recordChanges(ns, others, mergeChanges(inherited, plan.undo)); err != nil {
 		return err
 	}
-	t.nat = nat
 	if _, err := t.reconcile(); err != nil {
 		return err
 	}
@@ -183,6 +191,9 @@ func (t *Kernel) forwardEvents() error {
 // Close removes the interface and the nft table. If no other gateway is left in this network namespace, it restores the
 // kernel settings. Read returns an error afterwards. Close may be called more than once.
 //
+// If containers or virtual machines have come to depend on the forwarding that a gateway switched on, it stays on, and
+// so do the rules that keep the host from routing for others.
+//
 // The interface goes down at once. If the lock of the namespace is not free within 30 s, Close does the rest without it
 // and returns an error. What it cannot undo stays recorded, and the next Open undoes it.
 func (t *Kernel) Close() error {
@@ -214,11 +225,8 @@ func (t *Kernel) setDown() error {
 // undo reverts all that open has done so far, in reverse order.
 func (t *Kernel) undo() error {
 	var errs []error
-	if t.nat != nil {
-		errs = append(errs, t.nat.remove())
-		if t.want.OpenFirewall {
-			errs = append(errs, closeFirewall(t.want.Name))
-		}
+	if t.nat != nil && t.want.OpenFirewall {
+		errs = append(errs, closeFirewall(t.want.Name))
 	}
 	gateways, err := neighbours()
 	errs = append(errs, err, t.closeDevice())
@@ -233,13 +241,40 @@ func (t *Kernel) undo() error {
 			others++
 		}
 	}
-	if others == 0 && err == nil {
-		errs = append(errs, revertChanges(t.changes))
-	}
-	if err := errors.Join(errs...); err != nil {
+	kept, err := t.undoForwarding(others == 0 && err == nil)
+	if err := errors.Join(append(errs, err)...); err != nil {
 		return err
 	}
-	return removeRecord(t.state)
+	if len(kept) == 0 {
+		return removeRecord(t.state)
+	}
+	t.want.Log.Info("forwarding stays on for containers or virtual machines, and so does the nft table that limits it to them",
+		"table", t.nat.table)
+	r, ok, err := readRecord(t.state)
+	if !ok {
+		return err
+	}
+	r.Changes = kept
+	return r.write(t.state)
+}
+
+// undoForwarding switches forwarding off if this is the last gateway, and only then removes the table. It returns the
+// changes that stay.
+func (t *Kernel) undoForwarding(last bool) (kept []sysctlChange, err error) {
+	if !last {
+		return nil, t.nat.remove()
+	}
+	links, err := t.hostLinks()
+	if err != nil {
+		return nil, err
+	}
+	if kept, err = t.switchOff(links); err != nil {
+		return nil, err
+	}
+	if len(kept) == 0 {
+		return nil, t.nat.remove()
+	}
+	return kept, t.nat.install(transitRules(t.want.Forwarding, kept, links, t.boot))
 }
 
 func (t *Kernel) closeDevice() error {

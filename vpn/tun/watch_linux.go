@@ -121,6 +121,7 @@ func (t *Kernel) look(r *repairs) (pause time.Duration, ok bool) {
 		changed = nil // added, not put back
 	}
 	pause, news := r.add(begin, changed, err)
+	t.faulty = r.fault != nil
 	if news {
 		t.want.Log.Warn("another program changed the host's set-up; restored", "parts", strings.Join(changed, ", "))
 	}
@@ -181,6 +182,11 @@ func (t *Kernel) Host() Host { return *t.host.Load() }
 func (t *Kernel) survey(fault error) {
 	c := t.possible()
 	h := Host{Interface: c.Name, Fault: fault, IPv6Disabled: !ipv6Enabled(c.Name), OpenFirewall: c.OpenFirewall}
+	for _, f := range ipFamilies {
+		if c.Forwarding.restricts(f, t.changes) {
+			h.TunnelOnly = append(h.TunnelOnly, strings.Replace(f.name, "ip", "IP", 1))
+		}
+	}
 	tracked, untracked := c.sources()
 	if h.Blocking, h.FirewallErr = BlockingChains(c.Name, tracked); h.FirewallErr == nil && len(untracked) > 0 {
 		h.Stateful, h.FirewallErr = blockingChains(c.Name, untracked, true)
