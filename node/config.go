@@ -40,6 +40,13 @@ const (
 	DataplaneUserspace = "userspace" // through sockets that this process opens, without privileges
 )
 
+// Where multicast DNS is used. It is never used on an interface on which the mesh does not listen.
+const (
+	MDNSAuto = "auto" // on private networks
+	MDNSOn   = "on"   // also on interfaces with public addresses
+	MDNSOff  = "off"  // nowhere
+)
+
 // Config is what a gateway is started with. Zero fields mean what the comments say.
 type Config struct {
 	Data      string                 // data directory; required
@@ -94,8 +101,8 @@ type Config struct {
 	AdminCert, AdminKey string
 	// AdminDomain is a name for which the directory at AdminACME issues one; "": none, and Let's Encrypt.
 	AdminDomain, AdminACME string
-	// NoLAN keeps the gateway from announcing itself on the LAN, and from looking for others there.
-	NoLAN bool
+	// MDNS says where the gateway announces itself and looks for others, one of the constants above; "": MDNSAuto.
+	MDNS string
 
 	// Tests replace the machine with these. Zero fields mean the machine.
 	Network mesh.Network
@@ -160,9 +167,6 @@ func (c *Config) Validate() error {
 	if c.Host == "" {
 		c.Host = thisHost()
 	}
-	if c.NoLAN {
-		c.LAN = discovery.Empty{}
-	}
 	if c.Now == nil {
 		c.Now = time.Now
 	}
@@ -212,7 +216,23 @@ func (c *Config) Validate() error {
 			return api.Hintf("the default is "+DefaultPool, "pool %s: %w", c.Pool, err)
 		}
 	}
-	return cmp.Or(c.validateVirtual(), c.validateAdmin(), c.validateDNS(), c.validateHealth())
+	return cmp.Or(c.chooseLAN(), c.validateVirtual(), c.validateAdmin(), c.validateDNS(), c.validateHealth())
+}
+
+// chooseLAN sets LAN according to MDNS and Mesh.
+func (c *Config) chooseLAN() error {
+	switch c.MDNS {
+	case MDNSOff:
+		c.LAN = discovery.Empty{}
+	case "", MDNSAuto, MDNSOn:
+		if c.LAN == nil {
+			host, _, _ := membership.SplitPort(c.Mesh) // was checked
+			c.LAN = discovery.MDNS{Host: host, Public: c.MDNS == MDNSOn}
+		}
+	default:
+		return api.Hintf("use auto, on or off", "there is no mode %q of multicast DNS", c.MDNS)
+	}
+	return nil
 }
 
 // listenPort returns the UDP port for devices, or fallback if none was given. The socket is bound to all addresses.

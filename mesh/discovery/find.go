@@ -37,7 +37,7 @@ type Config struct {
 	Cluster    [16]byte           // for members: the ID of their cluster
 	Created    time.Time          // for members: when the cluster was created
 	Port       uint16             // on which this gateway's mesh listens, or will
-	LAN        LAN                // nil means MDNS
+	LAN        LAN                // nil means the zero MDNS
 	Log        *slog.Logger       // nil means slog.Default
 }
 
@@ -131,7 +131,7 @@ type receivedBeacon struct {
 
 func (cfg Config) open() (*finder, error) {
 	if cfg.LAN == nil {
-		cfg.LAN = MDNS
+		cfg.LAN = MDNS{}
 	}
 	if cfg.Log == nil {
 		cfg.Log = slog.Default()

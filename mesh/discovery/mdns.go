@@ -29,18 +29,18 @@ const (
 	interfaceInterval = time.Second            // how often the interfaces are checked while receiving or offline
 )
 
-// MDNS is multicast DNS service discovery (RFC 6762, RFC 6763) on all interfaces. It works beside
-// other mDNS responders of the host. The service is _gatemesh._tcp, and a TXT record holds the
-// beacon.
-var MDNS LAN = mdnsLAN{}
-
-type mdnsLAN struct{}
+// MDNS is multicast DNS service discovery (RFC 6762, RFC 6763). It works beside other mDNS responders of the host. The
+// service is _gatemesh._tcp, and a TXT record holds the beacon. The zero MDNS uses all interfaces on private networks.
+type MDNS struct {
+	Host   string // address or name at which the mesh listens; only its interface is used. "": all addresses
+	Public bool   // interfaces with public addresses are used too
+}
 
 // Open implements [LAN].
-func (mdnsLAN) Open(name string, port uint16, log *slog.Logger) (Conn, error) {
+func (m MDNS) Open(name string, port uint16, log *slog.Logger) (Conn, error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	c := &mdnsConn{
-		name: name, port: port, log: log, cancel: cancel,
+		lan: m, name: name, port: port, log: log, cancel: cancel,
 		seen: make(chan announcement, 64), ended: make(chan struct{}),
 	}
 	host := idle.WatchHost()
@@ -61,6 +61,7 @@ type announcement struct {
 // mdnsConn answers and sends mDNS queries. pion/mdns reads the interfaces only when it starts, so
 // it is restarted when they change.
 type mdnsConn struct {
+	lan    MDNS
 	name   string
 	port   uint16
 	log    *slog.Logger
@@ -81,12 +82,16 @@ type mdnsConn struct {
 func (c *mdnsConn) open() error {
 	c.interfaces = interfaces()
 	c.offline = !slices.ContainsFunc(mesh.System.Addrs(), func(p netip.Prefix) bool { return p.Addr().IsGlobalUnicast() })
-	conn, err := c.dial(false)
+	chosen, bound, err := c.lan.interfaces()
 	if err != nil {
-		// Without a network, gateways on the same host still find each other.
-		if conn, err = c.dial(true); err != nil {
-			return err
-		}
+		return err
+	}
+	if len(chosen) == 0 { // pion/mdns would take all
+		return errors.New("no interface for multicast DNS")
+	}
+	conn, err := c.dial(chosen, bound)
+	if err != nil {
+		return err
 	}
 	conn.OnServiceDiscovered(c.discovered)
 	if c.browsing {
@@ -120,31 +125,44 @@ func (c *mdnsConn) listen() error {
 	return browse(c.mdns)
 }
 
-// dial opens sockets for IPv4 and IPv6, as far as available.
-func (c *mdnsConn) dial(loopback bool) (*mdns.Conn, error) {
+// dial opens sockets for IPv4 and IPv6, as far as available. It announces bound, unless that is zero.
+//
+// pion/mdns answers only queries that arrive on its interfaces, but also those from beyond a router, which RFC 6762
+// section 5.5 forbids. Its answers leave by these sockets, so a hop limit of 1 keeps them on the link.
+func (c *mdnsConn) dial(interfaces []net.Interface, bound netip.Addr) (*mdns.Conn, error) {
 	var p4 *ipv4.PacketConn
 	var p6 *ipv6.PacketConn
+	var err error
 	u4, err4 := net.ListenUDP("udp4", &net.UDPAddr{IP: net.IPv4(224, 0, 0, 0), Port: 5353})
 	if err4 == nil {
 		p4 = ipv4.NewPacketConn(u4)
+		err = p4.SetTTL(1)
 	}
 	u6, err6 := net.ListenUDP("udp6", &net.UDPAddr{IP: net.ParseIP("ff02::"), Port: 5353})
 	if err6 == nil {
 		p6 = ipv6.NewPacketConn(u6)
+		err = errors.Join(err, p6.SetHopLimit(1))
 	}
 	if p4 == nil && p6 == nil {
 		return nil, errors.Join(err4, err6)
 	}
-	conn, err := mdns.NewServer(
-		p4, p6,
+	options := []mdns.ServerOption{
 		mdns.WithLoggerFactory(mdnsLoggers{c.log}),
-		mdns.WithIncludeLoopback(loopback),
-		mdns.WithLocalNames(c.name+".local"),
+		mdns.WithInterfaces(interfaces...),
+		mdns.WithIncludeLoopback(interfaces[0].Flags&net.FlagLoopback != 0),
+		mdns.WithLocalNames(c.name + ".local"),
 		mdns.WithQueryInterval(queryInterval),
 		mdns.WithResponseTTL(10),
 		mdns.WithCacheRefresh(false),
 		mdns.WithService(c.service()),
-	)
+	}
+	if bound.IsValid() && !bound.IsLinkLocalUnicast() {
+		options = append(options, mdns.WithLocalAddress(bound.AsSlice()))
+	}
+	var conn *mdns.Conn
+	if err == nil {
+		conn, err = mdns.NewServer(p4, p6, options...)
+	}
 	if err != nil {
 		if u4 != nil {
 			u4.Close()

@@ -4,13 +4,17 @@ import (
 	"bufio"
 	"context"
 	"fmt"
+	"net"
 	"net/netip"
 	"os"
 	"os/exec"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
+
+	"golang.org/x/net/dns/dnsmessage"
 
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/testenv"
@@ -19,6 +23,14 @@ import (
 // init runs the test binary as another gateway if MESH_TEST is set.
 func init() {
 	mode := os.Getenv("MESH_TEST")
+	switch mode {
+	case "announce":
+		fmt.Println("announced", discovery.Announce(context.Background(), lanConfig()))
+		os.Exit(0)
+	case "ask":
+		fmt.Println(ask(strings.Fields(os.Getenv("MESH_ASK"))))
+		os.Exit(0)
+	}
 	if mode != "find" && mode != "start" {
 		return
 	}
@@ -30,11 +42,40 @@ func init() {
 	os.Exit(0)
 }
 
+// ask sends queries by unicast and lists the addresses that answer. It waits for those that end in "!"; the others get 100 ms.
+func ask(addresses []string) (answered []string) {
+	query, _ := (&dnsmessage.Message{Questions: []dnsmessage.Question{
+		{Name: dnsmessage.MustNewName("_gatemesh._tcp.local."), Type: dnsmessage.TypePTR, Class: dnsmessage.ClassINET},
+	}}).Pack()
+	for _, a := range addresses {
+		tries := 2
+		if plain, wait := strings.CutSuffix(a, "!"); wait {
+			a, tries = plain, 400
+		}
+		c, err := net.Dial("udp", net.JoinHostPort(a, "5353"))
+		if err != nil {
+			return []string{err.Error()}
+		}
+		for range tries {
+			_, _ = c.Write(query)
+			deadline := time.Now().Add(50 * time.Millisecond)
+			_ = c.SetReadDeadline(deadline)
+			if _, err := c.Read(make([]byte, 1500)); err == nil {
+				answered = append(answered, a)
+				break
+			}
+			time.Sleep(time.Until(deadline))
+		}
+		c.Close()
+	}
+	return answered
+}
+
 func lanConfig() discovery.Config {
 	port, _ := strconv.ParseUint(os.Getenv("MESH_PORT"), 10, 16)
 	return discovery.Config{
 		Key: seededKey(os.Getenv("MESH_KEY")), ClusterKey: [32]byte{3}, Port: uint16(port),
-		Log: lanLog(),
+		Log: lanLog(), LAN: discovery.MDNS{Host: os.Getenv("MESH_HOST")},
 	}
 }
 
@@ -49,8 +90,10 @@ func (l lanLab) ip(t *testing.T, args ...string) {
 	}
 }
 
+var lanLabs atomic.Int32
+
 func newLANLab(t *testing.T, hosts int, ipv4 bool) lanLab {
-	l := lanLab{fmt.Sprintf("mlan%d-%t", os.Getpid(), ipv4)}
+	l := lanLab{fmt.Sprintf("mlan%d-%d", os.Getpid(), lanLabs.Add(1))}
 	run := func(args ...string) { t.Helper(); l.ip(t, args...) }
 	ns := func(i int) string { return fmt.Sprint(l.name, "-", i) }
 	run("netns", "add", ns(0))
@@ -82,10 +125,11 @@ func newLANLab(t *testing.T, hosts int, ipv4 bool) lanLab {
 }
 
 // run starts a process on host i and returns the first line of its output.
-func (l lanLab) run(t *testing.T, i int, mode, key string) <-chan string {
+func (l lanLab) run(t *testing.T, i int, mode, key string, env ...string) <-chan string {
 	t.Helper()
 	cmd := exec.Command("ip", "netns", "exec", fmt.Sprint(l.name, "-", i), os.Args[0])
 	cmd.Env = append(os.Environ(), "MESH_TEST="+mode, "MESH_KEY="+key, fmt.Sprint("MESH_PORT=", 7000+i))
+	cmd.Env = append(cmd.Env, env...)
 	cmd.Stderr = os.Stderr
 	out, err := cmd.StdoutPipe()
 	if err != nil {
@@ -154,6 +198,32 @@ func TestMDNS(t *testing.T) {
 				!strings.Contains(s, fmt.Sprint("]:", 7000+i)) {
 				t.Errorf("%v was not found: %s", a, s)
 			}
+		}
+	})
+	t.Run("only its own link", func(t *testing.T) {
+		t.Parallel()
+		// Host 1 is the gateway. Host 2 shares four links with it, of which "far" leads through a router, host 0.
+		l := newLANLab(t, 2, true)
+		script := `at() { n=$1; shift; ip -n $0-$n "$@"; }
+			cable() { at $1 link add $3 index 1$4 type veth peer name $3 index 2$4 netns $0-$2; at $1 link set $3 up; at $2 link set $3 up; }
+			cable 1 2 public 1; at 1 addr add 11.0.0.1/24 dev public; at 2 addr add 11.0.0.2/24 dev public
+			cable 1 2 other 2; at 1 addr add 10.1.0.1/24 dev other; at 2 addr add 10.1.0.2/24 dev other
+			cable 0 2 far 3; at 0 addr add 10.2.0.1/24 dev far; at 2 addr add 10.2.0.2/24 dev far
+			at 0 addr add 192.0.2.254/24 dev br0; at 1 addr add 10.3.0.1/32 dev eth0; ip netns exec $0-0 sh -c 'echo 1 >/proc/sys/net/ipv4/ip_forward'
+			at 2 route add 10.3.0.1 via 10.2.0.1; at 0 route add 10.3.0.1 via 192.0.2.1; at 1 route add 10.2.0.0/24 via 192.0.2.254 src 10.3.0.1`
+		if out, err := exec.Command("sh", "-ec", script, l.name).CombinedOutput(); err != nil {
+			t.Fatalf("%v: %s", err, out)
+		}
+		for _, test := range []struct{ host, ask, want string }{
+			{"", "192.0.2.1! 10.1.0.1! 11.0.0.1 10.3.0.1", "[192.0.2.1 10.1.0.1]"},
+			{"192.0.2.1", "192.0.2.1! 10.1.0.1", "[192.0.2.1]"},
+		} {
+			t.Run("mesh at "+test.host, func(t *testing.T) {
+				l.run(t, 1, "announce", "s1", "MESH_HOST="+test.host)
+				if got := line(t, l.run(t, 2, "ask", "", "MESH_ASK="+test.ask)); got != test.want {
+					t.Errorf("answers from %s, want %s", got, test.want)
+				}
+			})
 		}
 	})
 	t.Run("ipv6 link-local", func(t *testing.T) {

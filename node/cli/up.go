@@ -48,6 +48,10 @@ func upCommand() *cli.Command {
 			&cli.StringFlag{Name: "public", Usage: "`HOST:PORT` address that devices connect to", DefaultText: "follows the host", EnvVars: env("PUBLIC")},
 			&cli.StringFlag{Name: "mesh", Usage: "`[ADDR]:PORT` TCP and UDP address for other gateways", Value: node.DefaultMesh, EnvVars: env("MESH")},
 			&cli.StringFlag{Name: "mesh-public", Usage: "`HOST:PORT` address that is forwarded to --mesh, TCP and UDP", Value: "none", EnvVars: env("MESH_PUBLIC")},
+			&cli.StringFlag{
+				Name: "mdns", Usage: "`MODE` multicast DNS on the interfaces of --mesh: on, off, or auto (not with public addresses)",
+				Value: node.MDNSAuto, EnvVars: env("MDNS"),
+			},
 			&cli.StringSliceFlag{
 				Name: "virtual-address", Usage: "`ADDR/BITS` address that one gateway of this network holds at a time; repeatable",
 				DefaultText: "none", EnvVars: env("VIRTUAL_ADDRESS"),
@@ -178,7 +182,10 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 		Dataplane: given.value("dataplane", node.DefaultDataplane),
 		Socket:    given.c.String(socketFlag.Name),
 		Version:   Version(),
-		NoLAN:     given.c.Command.Name == benchGateway,
+		MDNS:      given.value("mdns", node.MDNSAuto),
+	}
+	if given.c.Command.Name == benchGateway {
+		cfg.MDNS = node.MDNSOff
 	}
 	cfg.Forwarding = tun.Forwarding(given.value("forwarding", string(tun.ForwardAuto)))
 	cfg.ForgetEviction = given.forThisStart("forget-eviction") == "true"

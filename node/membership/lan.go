@@ -73,6 +73,9 @@ func (m *Manager) ScanLAN(ctx context.Context, d time.Duration) ([]discovery.Gat
 	return discovery.Listen(ctx, cfg, d)
 }
 
+// LAN returns Config.LAN.
+func (m *Manager) LAN() discovery.LAN { return m.cfg.LAN }
+
 func (m *Manager) inThisCluster(g discovery.Gateway) bool {
 	return g.Member && g.Cluster == [8]byte(m.cluster.ID[:8])
 }

@@ -29,17 +29,6 @@ func multicastInterfaces() (up []net.Interface) {
 	return up
 }
 
-func interfaceNames() string {
-	var names []string
-	for _, i := range multicastInterfaces() {
-		names = append(names, i.Name)
-	}
-	if len(names) == 0 {
-		return "loopback only"
-	}
-	return nameFew(names)
-}
-
 // CheckHost checks whether the host of a gateway that does not run would carry the packets of devices. kernel says that
 // they would go through a TUN device, openFirewall that the gateway may add rules to the firewall.
 func CheckHost(kernel, openFirewall bool) []api.Check {

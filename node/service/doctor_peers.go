@@ -341,6 +341,15 @@ func (s *Service) checkLAN(ctx context.Context) (seen []discovery.Gateway, all [
 	if _, err := s.membership.ClusterKey(); err != nil {
 		return nil, []api.Check{{Name: "multicast", Result: api.Fail, Text: err.Error()}}
 	}
+	where := "the LAN"
+	switch lan := s.membership.LAN().(type) {
+	case discovery.Empty:
+		multicast.Text = "switched off; further gateways need --join"
+		return nil, []api.Check{multicast}
+	case discovery.MDNS:
+		names, _ := lan.Interfaces() // the scan fails too, and says why
+		where = nameFew(names) + " (see --mdns)"
+	}
 	seen, err := s.membership.ScanLAN(ctx, lanScan)
 	if err != nil {
 		multicast.Result, multicast.Text = api.Warn, "no multicast DNS: "+err.Error()
@@ -362,10 +371,10 @@ func (s *Service) checkLAN(ctx context.Context) (seen []discovery.Gateway, all [
 			duplicates = append(duplicates, g.Addr.String())
 		}
 	}
-	multicast.Text = fmt.Sprintf("announced on %s; gateways seen of this cluster: %d, of other clusters: %d", interfaceNames(),
+	multicast.Text = fmt.Sprintf("announced on %s; gateways seen of this cluster: %d, of other clusters: %d", where,
 		len(others), len(foreign))
 	if !own {
-		multicast.Result, multicast.Text = api.Warn, "this gateway's own announcement does not come back from "+interfaceNames()
+		multicast.Result, multicast.Text = api.Warn, "this gateway's own announcement does not come back from "+where
 		multicast.Hint = "UDP port 5353 may be closed here; give further gateways --join"
 	}
 	all = []api.Check{multicast}

@@ -1,0 +1,48 @@
+package discovery
+
+import (
+	"net"
+	"net/netip"
+	"strings"
+	"testing"
+)
+
+func TestChooseInterfaces(t *testing.T) {
+	for _, test := range []struct {
+		links, bound string // links: a name and its addresses; several are separated by commas
+		public       bool
+		want         string
+	}{
+		{links: "eth0 192.168.1.2 2a00::2 fe80::2", want: "eth0"},
+		{links: "eth0 fe80::2, eth1 169.254.1.1, eth2", want: "eth0 eth1"},
+		{links: "eth0 fd00::2 2a00::2", want: "eth0"},
+		{links: "eth0 11.0.0.2 fe80::2, eth1 10.0.0.2", want: "eth1"},
+		{links: "eth0 11.0.0.2 10.0.0.2 fd00::2", want: "lo"},
+		{links: "eth0 2a00::2 169.254.1.1", want: "lo"},
+		{links: "eth0 100.70.0.2", want: "lo"},
+		{links: "eth0 11.0.0.2, eth1 10.0.0.2", public: true, want: "eth0 eth1"},
+		{links: "eth0 10.0.0.2, gatemesh0 10.8.0.1", public: true, want: "eth0"},
+		{links: "eth0 10.0.0.2, eth1 10.1.0.2", bound: "10.1.0.2", want: "eth1"},
+		{links: "eth0 11.0.0.2, eth1 10.1.0.2", bound: "11.0.0.2", want: "lo"},
+		{links: "eth0 11.0.0.2, eth1 10.1.0.2", bound: "11.0.0.2", public: true, want: "eth0"},
+		{links: "eth0 10.0.0.2", bound: "127.0.0.1", public: true, want: "lo"},
+	} {
+		links := []link{{Interface: net.Interface{Name: "lo", Flags: net.FlagLoopback}}}
+		for text := range strings.SplitSeq(test.links, ",") {
+			words := strings.Fields(text)
+			l := link{Interface: net.Interface{Name: words[0], Flags: net.FlagMulticast}}
+			for _, a := range words[1:] {
+				l.addrs = append(l.addrs, netip.MustParseAddr(a))
+			}
+			links = append(links, l)
+		}
+		bound, _ := netip.ParseAddr(test.bound)
+		var got []string
+		for _, i := range chooseInterfaces(links, bound, test.public) {
+			got = append(got, i.Name)
+		}
+		if strings.Join(got, " ") != test.want {
+			t.Errorf("%+v: got %q", test, got)
+		}
+	}
+}
