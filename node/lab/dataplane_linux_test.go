@@ -16,7 +16,7 @@ func TestLabInterface(t *testing.T) {
 	g := lab.Gateway("gw1")
 	g.Start("--name", g.Name, "--public", g.Public().String(), "--dataplane", "tun")
 	g.WaitReady()
-	host := g.Run("nft", "list", "ruleset")
+	host := g.Run("nft", "--terse", "list", "ruleset")
 	clients := addClients(t, lab, g, 3)
 	connect(t, lab, clients)
 	for _, c := range clients { // without latency the stock client may shake hands again after 5 s, and again
@@ -37,7 +37,7 @@ func TestLabInterface(t *testing.T) {
 				t.Errorf("client %d shook hands %v after the interface was taken away", i, last.Sub(at))
 			}
 		}
-		if now := g.Run("nft", "list", "ruleset"); now != host {
+		if now := g.Run("nft", "--terse", "list", "ruleset"); now != host {
 			t.Errorf("rules of the host are\n%s\nwere\n%s", now, host)
 		}
 	}

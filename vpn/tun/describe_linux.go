@@ -61,7 +61,7 @@ func describeSysctls() (lines []string, err error) {
 func describeTable(ctx context.Context, name string) ([]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, rulesetTimeout)
 	defer cancel()
-	out, err := exec.CommandContext(ctx, "nft", "list", "table", "inet", tableOf(name)).CombinedOutput()
+	out, err := exec.CommandContext(ctx, "nft", "--terse", "list", "table", "inet", tableOf(name)).CombinedOutput()
 	return strings.Split(strings.ReplaceAll(strings.TrimSpace(string(out)), `"`, ""), "\n"), err
 }
 

@@ -38,15 +38,16 @@ import (
 const helperVariable = "GATEMESH_TUN_HELPER"
 
 type tunOrder struct {
-	Do     string // open, look, send, prefixes, networks, use, close, close locked, dial, serve, advertise, blocking, overlap
-	ID     string // of the TUN
-	Config Config
-	Device []netip.Addr   // open: addresses of the device
-	Stock  bool           // open: the device is a stock one behind a Gateway, else it is at the TUN itself
-	To     netip.AddrPort // dial
-	Limit  time.Duration  // dial: only connect, and give up after this; 0: no
-	Packet []byte         // send: from the device
-	Prefix netip.Prefix   // blocking, overlap
+	Do      string // open, limit, look, send, prefixes, networks, use, close, close locked, dial, serve, advertise, blocking, overlap
+	ID      string // of the TUN
+	Config  Config
+	Device  []netip.Addr   // open: addresses of the device
+	Stock   bool           // open: the device is a stock one behind a Gateway, else it is at the TUN itself
+	To      netip.AddrPort // dial
+	Limit   time.Duration  // dial: only connect, and give up after this; 0: no
+	Packets [][]byte       // send: from the device
+	Flows   int            // limit
+	Prefix  netip.Prefix   // blocking, overlap
 }
 
 type tunAnswer struct {
@@ -112,13 +113,20 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		h.tuns[o.ID] = x
 		a.Text, err = x.Name()
 		return a, err
+	case "limit": // rewrites the table with a small limit of flows
+		x := h.tuns[o.ID]
+		return a, x.nat.install(append(tunnelRules(x.want), flowRules(x.want, o.Flows)...))
 	case "look": // what Watch does after a change of the host
 		x := h.tuns[o.ID]
 		x.look(&x.repairs)
 		return tunAnswer{Text: fmt.Sprint(x.Host().Fault)}, nil
 	case "send":
-		_, err := h.tuns[o.ID].Write([][]byte{append(make([]byte, 16), o.Packet...)}, 16)
-		return a, err
+		for _, p := range o.Packets {
+			if _, err := h.tuns[o.ID].Write([][]byte{append(make([]byte, 16), p...)}, 16); err != nil {
+				return a, err
+			}
+		}
+		return a, nil
 	case "prefixes":
 		return a, h.tuns[o.ID].SetPrefixes(o.Config.Addresses, o.Config.Masquerade)
 	case "networks":

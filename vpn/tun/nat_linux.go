@@ -18,7 +18,7 @@ import (
 // nftTimeout bounds one call of nft, which takes milliseconds.
 const nftTimeout = 30 * time.Second
 
-// nat is the nft table of one interface. Its rules come from tunnelRules and transitRules.
+// nat is the nft table of one interface. Its rules come from tunnelRules, transitRules and flowRules.
 type nat struct {
 	name  string // of the interface
 	table string
@@ -57,16 +57,18 @@ func isGatewayTable(t *nftables.Table) bool {
 
 // chains are those of the table.
 var chains = []knftables.Chain{
-	baseChain(knftables.FilterType, knftables.PreroutingHook, knftables.RawPriority),
-	baseChain(knftables.FilterType, knftables.ForwardHook, knftables.ManglePriority),
-	baseChain(knftables.NATType, knftables.PostroutingHook, knftables.SNATPriority),
+	baseChain("prerouting", knftables.FilterType, knftables.PreroutingHook, knftables.RawPriority),
+	baseChain("flows", knftables.FilterType, knftables.PreroutingHook, knftables.ManglePriority), // after connection tracking
+	baseChain("forward", knftables.FilterType, knftables.ForwardHook, knftables.ManglePriority),
+	baseChain("postrouting", knftables.NATType, knftables.PostroutingHook, knftables.SNATPriority),
+	{Name: "admit"},   // first packets of flows from the tunnel
 	{Name: "spoofed"}, // packets from outside with the source address of a device
 	{Name: "inner"},   // packets from outside to the gateway's address in the tunnel
 	{Name: "transit"}, // forwarded packets that neither come from a tunnel nor go into one
 }
 
-func baseChain(kind knftables.BaseChainType, hook knftables.BaseChainHook, priority knftables.BaseChainPriority) knftables.Chain {
-	return knftables.Chain{Name: string(hook), Type: &kind, Hook: &hook, Priority: &priority}
+func baseChain(name string, kind knftables.BaseChainType, hook knftables.BaseChainHook, priority knftables.BaseChainPriority) knftables.Chain {
+	return knftables.Chain{Name: name, Type: &kind, Hook: &hook, Priority: &priority}
 }
 
 // ensure writes the table unless it has these rules. damaged reports that it was not as the last call had left it.
@@ -140,19 +142,26 @@ func (n *nat) holds(rules []*knftables.Rule) bool {
 
 // install writes the table in one transaction and replaces one of the same name.
 func (n *nat) install(rules []*knftables.Rule) error {
+	if err := n.run(n.transaction(rules)); err != nil {
+		return fmt.Errorf("write nft table %s: %w", n.table, err)
+	}
+	return nil
+}
+
+func (n *nat) transaction(rules []*knftables.Rule) *knftables.Transaction {
 	tx := n.nft.NewTransaction()
 	n.replace(tx)
 	tx.Add(&knftables.Table{Comment: knftables.PtrTo("gatemesh: removed when the gateway stops")})
+	for _, f := range ipFamilies {
+		tx.Add(f.flowSet())
+	}
 	for _, c := range chains {
 		tx.Add(&c)
 	}
 	for _, r := range rules {
 		tx.Add(r)
 	}
-	if err := n.run(tx); err != nil {
-		return fmt.Errorf("write nft table %s: %w", n.table, err)
-	}
-	return nil
+	return tx
 }
 
 // remove deletes the table. It is no error if there is none.

@@ -44,8 +44,8 @@ func TestBranchesAndRoutedNetworks(t *testing.T) {
 			t.Errorf("routed: the server saw %q, and offered an MSS of %d", a.Text, a.MSS)
 		}
 	}
-	written := n.in("nft", "--handle", "list", "table", "inet", "gatemesh0")
-	if set(routed); n.in("nft", "--handle", "list", "table", "inet", "gatemesh0") != written {
+	written := n.in("nft", "-at", "list", "table", "inet", "gatemesh0")
+	if set(routed); n.in("nft", "-at", "list", "table", "inet", "gatemesh0") != written {
 		t.Error("the table was written again without a change")
 	}
 

@@ -5,7 +5,8 @@ import (
 	"sync"
 )
 
-// Quota shares something that is scarce, such as sockets, among the sources of packets. An address has a fixed limit.
+// Quota shares something that is scarce, such as sockets, among the sources of packets. The limit of an address falls
+// in proportion once more than a quarter is in use, so a few addresses cannot take all.
 // A branch has any number of addresses, so together they get more only while they hold less than is left for the others.
 type Quota struct {
 	all, each int                     // limits: in all, and for one address
@@ -27,7 +28,8 @@ func (q *Quota) Take(src netip.Addr) (release func()) {
 	branch := q.branchOf(src)
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if left := q.all - q.used; left <= 0 || q.byAddr[src] >= q.each || branch != "" && q.byBranch[branch] >= left {
+	left := q.all - q.used
+	if left <= 0 || q.byAddr[src] >= q.limit(left) || branch != "" && q.byBranch[branch] >= left {
 		return nil
 	}
 	q.used++
@@ -40,6 +42,12 @@ func (q *Quota) Take(src netip.Addr) (release func()) {
 		decrement(q.byAddr, src)
 		decrement(q.byBranch, branch)
 	}
+}
+
+// limit returns that of one address while so much is left.
+func (q *Quota) limit(left int) int {
+	const least = 4
+	return min(q.each, max(least, q.each*left/max(1, q.all*3/4)))
 }
 
 func decrement[K comparable](counts map[K]int, key K) {

@@ -243,6 +243,9 @@ func (t *Kernel) ensureTable(c Config) (changed bool, err error) {
 		return false, err
 	}
 	rules := slices.Concat(transitRules(c.Forwarding, t.changes, links, t.boot), guestRules(links), tunnelRules(c))
+	if t.limited {
+		rules = append(rules, flowRules(c, flowLimit())...)
+	}
 	damaged, err := t.nat.ensure(c, rules)
 	if damaged && (err != nil || t.faulty) && c.Forwarding != ForwardAll {
 		_, failure := t.switchOff(links)

@@ -312,7 +312,7 @@ func TestNothingLeavesWithoutNAT(t *testing.T) {
 	n.run("ip", "netns", "exec", n.lan, "nft", `table inet count { chain c { type filter hook prerouting priority raw;
 		ip saddr 10.101.0.0/16 counter; ip6 saddr fd00:1::/64 counter; }; }`)
 	n.in("nft", `table inet count { chain c { type filter hook postrouting priority 0; oifname "gatemesh0" tcp dport 4000 tcp flags rst counter; }; }`)
-	send := func(packet []byte) { gw.must(tunOrder{Do: "send", ID: "1", Packet: packet}) }
+	send := func(packet []byte) { gw.must(tunOrder{Do: "send", ID: "1", Packets: [][]byte{packet}}) }
 	for i, to := range []netip.Addr{lan4.Addr(), lan6.Addr()} {
 		for _, flags := range []header.TCPFlags{header.TCPFlagFin | header.TCPFlagAck, header.TCPFlagRst, header.TCPFlagSyn | header.TCPFlagAck} {
 			segment := make(header.TCP, header.TCPMinimumSize)

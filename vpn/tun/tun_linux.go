@@ -35,6 +35,7 @@ type Kernel struct {
 	lockWait time.Duration // how long Close waits for the lock of the namespace
 	link     netlink.Link
 	boot     string  // of the kernel
+	limited  bool    // the kernel can limit the flows of a device
 	isolated []guest // see isolatedGuests
 
 	mu        sync.Mutex                  // guards the fields below
@@ -146,6 +147,11 @@ func (t *Kernel) open(c Config, ns *namespace, others []neighbour, inherited []s
 		return err
 	}
 	t.nat = nat
+	if err := nat.checkFlowRules(); err != nil {
+		c.Log.Warn("the flows of a device cannot be limited; the kernel may lack nft_connlimit", "error", err)
+	} else {
+		t.limited = true
+	}
 	if err := t.recordChanges(ns, others, mergeChanges(inherited, plan.undo)); err != nil {
 		return err
 	}

@@ -164,9 +164,9 @@ func TestTUNSetPrefixes(t *testing.T) {
 	if state := n.state(); strings.Contains(state, "10.101.") {
 		t.Errorf("the former prefix is left:\n%s", state)
 	}
-	handles := n.in("nft", "-a", "list", "ruleset")
+	handles := n.in("nft", "-at", "list", "ruleset")
 	gw.must(next)
-	if n.in("nft", "-a", "list", "ruleset") != handles {
+	if n.in("nft", "-at", "list", "ruleset") != handles {
 		t.Error("the table was written again though nothing differed")
 	}
 	gw.must(tunOrder{Do: "close", ID: "1"})

@@ -188,7 +188,7 @@ func TestQuotaOfBranches(t *testing.T) {
 		return func(i int) netip.Addr { return netip.AddrFrom4([4]byte{10, branch, byte(i >> 8), byte(i)}) }
 	}
 	got := []int{takeAll(behind(1)), takeAll(behind(2)), takeAll(func(int) netip.Addr { return device4 })}
-	if want := []int{2048, 1024, 256}; !slices.Equal(got, want) {
+	if want := []int{2048, 1024, 78}; !slices.Equal(got, want) {
 		t.Errorf("two branches and a device get %v, want %v", got, want)
 	}
 	for _, release := range releases {
@@ -196,6 +196,22 @@ func TestQuotaOfBranches(t *testing.T) {
 	}
 	if q.used != 0 || len(q.byAddr) != 0 || len(q.byBranch) != 0 {
 		t.Errorf("left: %d, %v, %v", q.used, q.byAddr, q.byBranch)
+	}
+}
+
+// Eight devices, each with an IPv4 and an IPv6 address, take all that they can.
+func TestQuotaLeavesRoomForOthers(t *testing.T) {
+	q := NewQuota(mostConns, connsEach, noBranch)
+	var got []int
+	for i := range 17 {
+		n := 0
+		for q.Take(netip.AddrFrom4([4]byte{100, 64, 0, byte(i)})) != nil {
+			n++
+		}
+		got = append(got, n)
+	}
+	if got[0] != connsEach || got[16] < connsEach/4 {
+		t.Errorf("one address after the other gets %v", got)
 	}
 }
 
