@@ -38,7 +38,7 @@ import (
 const helperVariable = "GATEMESH_TUN_HELPER"
 
 type tunOrder struct {
-	Do      string // open, limit, look, send, prefixes, networks, use, close, close locked, dial, serve, advertise, blocking, overlap
+	Do      string // open, lock, limit, look, send, prefixes, networks, use, close, close locked, dial, serve, advertise, blocking, overlap
 	ID      string // of the TUN
 	Config  Config
 	Device  []netip.Addr   // open: addresses of the device
@@ -112,6 +112,12 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		}
 		h.tuns[o.ID] = x
 		a.Text, err = x.Name()
+		return a, err
+	case "lock":
+		ns, err := lockNamespace(0)
+		if err == nil {
+			ns.unlock()
+		}
 		return a, err
 	case "limit": // rewrites the table with a small limit of flows
 		x := h.tuns[o.ID]

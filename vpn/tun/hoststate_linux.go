@@ -21,23 +21,30 @@ const (
 	recordName  = "tun.json"
 	recordLimit = 1 << 20 // bytes; a change needs less than 128
 	aliasPrefix = "gatemesh"
-	aliasLimit  = 255              // bytes; the kernel's IFALIASZ less the closing zero
+	aliasLimit  = 255 // bytes; the kernel's IFALIASZ less the closing zero
+	lockName    = "gatemesh-lock"
 	lockTimeout = 30 * time.Second // other gateways hold the lock for some 50 ms, unless they are stopped
 )
 
 // namespace is the network namespace of the calling thread, locked against other gateways that open or close there. The
-// lock is on the namespace itself: it works across containers and users, and ends with the process.
+// lock is an interface with the name lockName. So it works across containers and users, ends with the process, and
+// cannot be taken without CAP_NET_ADMIN, unlike a file lock on the namespace.
 type namespace struct {
-	file *os.File
-	id   string // of the namespace, unique until the next boot
-	boot string // of the kernel
+	file *os.File // of the interface
+	id   string   // of the namespace, unique until the next boot
+	boot string   // of the kernel
 }
 
 // lockNamespace waits up to timeout for another gateway.
 func lockNamespace(timeout time.Duration) (_ *namespace, err error) {
-	f, err := os.Open("/proc/thread-self/ns/net")
+	request, err := unix.NewIfreq(lockName)
 	if err != nil {
-		return nil, fmt.Errorf("open network namespace: %w", err)
+		return nil, err
+	}
+	request.SetUint16(unix.IFF_TUN | unix.IFF_NO_PI | unix.IFF_TUN_EXCL)
+	f, err := os.OpenFile(cloneDevice, os.O_RDWR, 0)
+	if err != nil {
+		return nil, fmt.Errorf("lock network namespace: %w", err)
 	}
 	defer func() {
 		if err != nil {
@@ -45,19 +52,21 @@ func lockNamespace(timeout time.Duration) (_ *namespace, err error) {
 		}
 	}()
 	for deadline := time.Now().Add(timeout); ; time.Sleep(5 * time.Millisecond) {
-		err = unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB)
-		if err == nil {
+		if err = unix.IoctlIfreq(int(f.Fd()), unix.TUNSETIFF, request); err == nil {
 			break
 		}
-		if !errors.Is(err, unix.EWOULDBLOCK) && !errors.Is(err, unix.EINTR) || time.Now().After(deadline) {
-			return nil, fmt.Errorf("lock network namespace: another gateway holds it: %w", err)
+		if !errors.Is(err, unix.EBUSY) {
+			return nil, fmt.Errorf("lock network namespace: %w", err)
+		}
+		if time.Now().After(deadline) {
+			return nil, fmt.Errorf("lock network namespace: another gateway holds it (interface %s): %w", lockName, err)
 		}
 	}
 	ns := &namespace{file: f}
 	if ns.boot, err = readSysctl("kernel/random/boot_id"); err != nil {
 		return nil, fmt.Errorf("read boot id: %w", err)
 	}
-	if ns.id, err = namespaceID(f); err != nil {
+	if ns.id, err = namespaceID(); err != nil {
 		return nil, fmt.Errorf("identify network namespace: %w", err)
 	}
 	return ns, nil
@@ -66,7 +75,7 @@ func lockNamespace(timeout time.Duration) (_ *namespace, err error) {
 func (ns *namespace) unlock() { ns.file.Close() }
 
 // namespaceID returns the namespace's cookie, before Linux 5.14 its inode number.
-func namespaceID(f *os.File) (string, error) {
+func namespaceID() (string, error) {
 	s, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
 		return "", err
@@ -76,7 +85,7 @@ func namespaceID(f *os.File) (string, error) {
 		return "cookie " + strconv.FormatUint(cookie, 10), nil
 	}
 	var stat unix.Stat_t
-	if err := unix.Fstat(int(f.Fd()), &stat); err != nil {
+	if err := unix.Stat("/proc/thread-self/ns/net", &stat); err != nil {
 		return "", err
 	}
 	return "inode " + strconv.FormatUint(stat.Ino, 10), nil

@@ -64,8 +64,9 @@ func planForwarding(c Config) (plan forwarding, err error) {
 		if err != nil {
 			return plan, err
 		}
-		delete(state, f.conf()+c.Name+"/accept_ra")
-		delete(state, f.conf()+c.Name+"/forwarding")
+		maps.DeleteFunc(state, func(key, _ string) bool {
+			return strings.HasPrefix(key, f.conf()+c.Name+"/") || strings.HasPrefix(key, f.conf()+lockName+"/")
+		})
 		p := forwardingPlan(f.master, f.conf(), state)
 		plan.set = append(plan.set, p.set...)
 		plan.undo = append(plan.undo, p.undo...)

@@ -331,6 +331,17 @@ func TestTUNClosesWithoutTheLock(t *testing.T) {
 	expectNoRecord(t, o)
 }
 
+// A user without privileges can lock the file of the namespace, but that is not the gateways' lock.
+func TestLocalUserCannotTakeTheLock(t *testing.T) {
+	testenv.NeedPrograms(t, "unshare", "setpriv", "mount", "flock")
+	n := newTestNet(t)
+	user := []string{"flock", "--no-fork", "/proc/self/ns/net", "setpriv", "--reuid=65534"}
+	if a := startHelper(t, n.gw, slices.Concat([]string{"unshare", "-m"}, openToAll, user)...).do(tunOrder{Do: "lock"}); a.Error == "" {
+		t.Error("a user without privileges has taken the lock")
+	}
+	startHelper(t, n.gw).must(gatewayOrder(t, 1))
+}
+
 // A host that has its IPv6 route from router advertisements keeps it, and hears the next.
 func TestTUNKeepsRouterAdvertisements(t *testing.T) {
 	n := newTestNet(t)
