@@ -6,8 +6,6 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
-	"os"
-	"runtime"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -51,7 +49,7 @@ func openDataplane(cfg *Config, pool *poolRouter, routes *network.Host, mtu int)
 			return d, nil
 		case cfg.Dataplane == DataplaneTUN || !errors.Is(err, tun.ErrNoPermission) && !errors.Is(err, tun.ErrUnsupported):
 			return nil, explainTUN(err)
-		case os.Geteuid() == 0 && runtime.GOOS == "linux":
+		case tun.Privileged():
 			cfg.Log.Warn("no TUN device; devices' connections are made in userspace", "err", err)
 		}
 	}
@@ -190,7 +188,7 @@ func (d *dataplane) recover(ctx context.Context, engine *vpn.Gateway, sessions *
 // triesTUN reports whether openDataplane is going to try a TUN device, and may succeed.
 func (c *Config) triesTUN() bool {
 	return c.TUN == nil && (c.Dataplane == DataplaneTUN ||
-		c.Dataplane == DataplaneAuto && runtime.GOOS == "linux" && os.Geteuid() == 0)
+		c.Dataplane == DataplaneAuto && tun.Privileged())
 }
 
 // checkPool returns why the pool should not get a prefix, as far as this host is concerned.

@@ -20,6 +20,9 @@ func (n *Node) open() (err error) {
 	if err := checkData(n.cfg.Data); err != nil {
 		return err
 	}
+	if err := checkOwner(n.cfg.Data, serviceUser); err != nil {
+		return err
+	}
 	if err := datadir.Create(n.cfg.Data); err != nil {
 		return unwritable(err)
 	}
@@ -63,6 +66,9 @@ func checkData(dir string) error {
 		return api.Hintf(damageHint, "data directory %s: %w", dir, err)
 	}
 }
+
+// serviceUser is the user in the systemd unit.
+const serviceUser = "gatemesh"
 
 const damageHint = "nothing was changed; put back a backup, or move the directory away and start with an empty one " +
 	"and --key or --join: the other gateways have the rest"

@@ -29,6 +29,9 @@ type Gateway struct {
 	Data    string // its data directory
 	Process *Process
 
+	// Capabilities, such as "net_admin", are all that a gateway which is not root gets, as from systemd.
+	Capabilities []string
+
 	uid    int // 0: root
 	binary string
 	mark   int // length of the log before the last start
@@ -128,6 +131,12 @@ func (g *Gateway) Start(flags ...string) {
 		// A change of user clears the parent death signal, so it is set again.
 		id := strconv.Itoa(g.uid)
 		args = []string{"setpriv", "--reuid=" + id, "--regid=" + id, "--clear-groups", "--no-new-privs", "--pdeathsig=KILL"}
+	}
+	if len(g.Capabilities) > 0 {
+		caps := "-all,+" + strings.Join(g.Capabilities, ",+")
+		udev := `mount -t tmpfs none /dev/net && mknod -m 666 /dev/net/tun c 10 200 && exec "$@"` // some machines keep it to root
+		args = slices.Concat([]string{"unshare", "-m", "sh", "-c", udev, "sh"}, args,
+			[]string{"--bounding-set=" + caps, "--inh-caps=" + caps, "--ambient-caps=" + caps})
 	}
 	args = append(args, g.binary, "up", "--data", g.Data)
 	g.Process = g.Node.Start("gatemesh-"+g.Name, g.env(), slices.Concat(g.wrapper, args, flags)...)

@@ -305,6 +305,15 @@ func Available() error {
 	return err
 }
 
+// Privileged reports whether this process is meant to use the kernel's data plane: it is root, or has CAP_NET_ADMIN.
+func Privileged() bool { return os.Geteuid() == 0 || hasNetAdmin() }
+
+func hasNetAdmin() bool {
+	header := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
+	var data [2]unix.CapUserData
+	return unix.Capget(&header, &data[0]) == nil && data[0].Effective&(1<<unix.CAP_NET_ADMIN) != 0
+}
+
 // checkPermission makes the checks that do not change the host.
 func checkPermission() error {
 	f, err := os.OpenFile("/dev/net/tun", os.O_RDWR, 0)
@@ -315,12 +324,7 @@ func checkPermission() error {
 		return err
 	}
 	f.Close()
-	header := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
-	var data [2]unix.CapUserData
-	if err := unix.Capget(&header, &data[0]); err != nil {
-		return fmt.Errorf("read capabilities: %w", err)
-	}
-	if data[0].Effective&(1<<unix.CAP_NET_ADMIN) == 0 {
+	if !hasNetAdmin() {
 		return fmt.Errorf("%w: process lacks CAP_NET_ADMIN", ErrNoPermission)
 	}
 	return nil

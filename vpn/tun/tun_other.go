@@ -22,6 +22,9 @@ func Open(Config) (*Kernel, error) {
 // Available returns ErrUnsupported.
 func Available() error { return ErrUnsupported }
 
+// Privileged returns false.
+func Privileged() bool { return false }
+
 // SetPrefixes returns ErrUnsupported.
 func (*Kernel) SetPrefixes(_, _ []netip.Prefix, _ ...netip.Prefix) error { return ErrUnsupported }
 

@@ -1,0 +1,21 @@
+package node
+
+import (
+	"os"
+	"testing"
+
+	"gatemesh/node/testenv"
+)
+
+func TestRootKeepsOutOfTheServicesDirectory(t *testing.T) {
+	testenv.NeedRoot(t)
+	for uid, refused := range map[int]bool{0: false, 54321: false, 65534: true} {
+		dir := t.TempDir()
+		if err := os.Chown(dir, uid, -1); err != nil {
+			t.Fatal(err)
+		}
+		if err := checkOwner(dir, "nobody"); (err != nil) != refused {
+			t.Errorf("directory of user %d: %v", uid, err)
+		}
+	}
+}
