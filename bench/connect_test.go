@@ -96,7 +96,9 @@ func BenchmarkConnect(b *testing.B) {
 				devices++
 				private, public := vpntest.NewKey()
 				at := time.Now()
-				e, err := all[0].AddDevice(ctx, api.NewDevice{Name: fmt.Sprintf("d%d", devices), PublicKey: base64.StdEncoding.EncodeToString(public[:])})
+				e, err := all[0].AddDevice(ctx, api.NewDevice{
+					Name: fmt.Sprintf("d%d", devices), PublicKey: base64.StdEncoding.EncodeToString(public[:]), NoPresharedKey: true,
+				})
 				if err != nil {
 					b.Fatal(err)
 				}

@@ -323,7 +323,7 @@ func (t *tx) applyDesired(old *Device, w DesiredDevice, created time.Time) error
 			return err
 		}
 	case old.Key != w.Key:
-		if _, err := t.rekeyDevice(old.Key, w.Key); err != nil {
+		if _, err := t.rekeyDevice(old.Key, w.Key, nil); err != nil {
 			return err
 		}
 	}

@@ -38,7 +38,7 @@ func TestDeviceFile(t *testing.T) {
 	has(restored, testKey(0), testFile)
 
 	next := DeviceFile{Endpoint: "c.example:1"}
-	check(t, second(s.RekeyDeviceWithFile(ctx, testKey(0), testKey(1), next)))
+	check(t, second(s.RekeyDeviceWithFile(ctx, testKey(0), testKey(1), nil, next)))
 	has(s, testKey(1), next)
 	if err := s.SetDeviceFile(ctx, testKey(0), next); !errors.Is(err, ErrNotFound) {
 		t.Errorf("file of a removed device: %v", err)

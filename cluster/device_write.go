@@ -36,7 +36,13 @@ func (s *Store) AddDevice(ctx context.Context, name string, key Key) (Device, er
 // AddDeviceWithFile is AddDevice, SetDeviceFile, SetDetails and SetBranchNetworks in one transaction.
 func (s *Store) AddDeviceWithFile(
 	ctx context.Context, name string, key Key, f DeviceFile, details map[string]string, networks ...netip.Prefix,
-) (d Device, err error) {
+) (Device, error) {
+	return s.AddDesiredDevice(ctx, DesiredDevice{Name: name, Key: key, File: f, Details: details, Networks: networks})
+}
+
+// AddDesiredDevice is AddDeviceWithFile with the preshared key. It uses no other fields of want.
+func (s *Store) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d Device, err error) {
+	name, key, f, details, networks := want.Name, want.Key, want.File, want.Details, want.Networks
 	if err := checkName(name); err != nil {
 		return Device{}, err
 	}
@@ -45,7 +51,7 @@ func (s *Store) AddDeviceWithFile(
 	}
 	w, created := DesiredDevice{Name: name, Key: key, Networks: networks}, s.clock.now()
 	add := func(t *tx) (Device, error) {
-		d, err := t.addDevice(name, key, created)
+		d, err := t.addDevice(name, key, want.PresharedKey, created)
 		if err != nil {
 			return d, err
 		}
@@ -75,17 +81,27 @@ func (s *Store) updateDevice(ctx context.Context, f DeviceFile, run func(*tx) (D
 	return d, nil
 }
 
-func (t *tx) addDevice(name string, key Key, created time.Time) (Device, error) {
+func (t *tx) addDevice(name string, key Key, psk *Key, created time.Time) (Device, error) {
 	if err := t.checkNameFree(name, key); err != nil {
 		return Device{}, err
 	}
 	if err := t.checkKeyFree(key); err != nil {
 		return Device{}, err
 	}
-	return t.createDevice(key, map[string][]byte{
-		fieldName:    []byte(name),
-		fieldCreated: []byte(formatTime(created)),
-	})
+	fields := map[string][]byte{fieldName: []byte(name), fieldCreated: []byte(formatTime(created))}
+	replacePSK(fields, psk)
+	return t.createDevice(key, fields)
+}
+
+// replacePSK changes the preshared key among the fields of a new generation. nil: it stays; zero: there is none.
+func replacePSK(fields map[string][]byte, psk *Key) {
+	switch {
+	case psk == nil:
+	case *psk == Key{}:
+		delete(fields, fieldPSK)
+	default:
+		fields[fieldPSK] = psk[:]
+	}
 }
 
 // createDevice starts a new generation of a device with the given fields, and allocates missing addresses.
@@ -337,18 +353,18 @@ func (s *Store) SetPresharedKey(ctx context.Context, key, psk Key) error {
 // RekeyDevice replaces a device's public key in one transaction. Name, addresses, preshared key, creation time,
 // details and a disabled state stay. It returns an error that wraps ErrNotFound, ErrInvalidKey, or an *ExistsError.
 func (s *Store) RekeyDevice(ctx context.Context, old, key Key) (Device, error) {
-	return s.RekeyDeviceWithFile(ctx, old, key, DeviceFile{})
+	return s.RekeyDeviceWithFile(ctx, old, key, nil, DeviceFile{})
 }
 
-// RekeyDeviceWithFile is RekeyDevice and SetDeviceFile in one transaction.
-func (s *Store) RekeyDeviceWithFile(ctx context.Context, old, key Key, f DeviceFile) (Device, error) {
+// RekeyDeviceWithFile is RekeyDevice, SetDeviceFile and, unless psk is nil, SetPresharedKey in one transaction.
+func (s *Store) RekeyDeviceWithFile(ctx context.Context, old, key Key, psk *Key, f DeviceFile) (Device, error) {
 	if err := validKey(key); err != nil {
 		return Device{}, err
 	}
-	return s.updateDevice(ctx, f, func(t *tx) (Device, error) { return t.rekeyDevice(old, key) })
+	return s.updateDevice(ctx, f, func(t *tx) (Device, error) { return t.rekeyDevice(old, key, psk) })
 }
 
-func (t *tx) rekeyDevice(old, key Key) (Device, error) {
+func (t *tx) rekeyDevice(old, key Key, psk *Key) (Device, error) {
 	if _, err := t.aliveDevice(old); err != nil {
 		return Device{}, err
 	}
@@ -366,6 +382,7 @@ func (t *tx) rekeyDevice(old, key Key) (Device, error) {
 			fields[f] = c.value
 		}
 	}
+	replacePSK(fields, psk)
 	for _, f := range addressFields(e) {
 		if goesWithout(e, f) || slices.Contains(was.Addresses, addressOf(e, f)) {
 			fields[f] = e.value(f)

@@ -605,7 +605,7 @@ func TestPurgeSparesRevived(t *testing.T) {
 	add(t, s, "phone", testKey(0))
 	c.remove(s, 0)
 	revive := newRequest(func(t *tx) error {
-		_, err := t.addDevice("phone", testKey(0), wallStart)
+		_, err := t.addDevice("phone", testKey(0), nil, wallStart)
 		return err
 	})
 	var once sync.Once

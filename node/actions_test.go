@@ -44,7 +44,8 @@ func TestFileAsText(t *testing.T) {
 		renewed := succeeds(a.RenewDeviceFile(ctx, "laptop", api.FileOptions{}))
 		rekeyed := succeeds(a.RekeyDevice(ctx, "laptop", api.NewKey{PublicKey: newPublicKey()}))
 		want := "[Interface]\nPrivateKey = " + api.KeyPlaceholder + "\nAddress = " + added.Device.Addresses[0] + "/32"
-		for _, text := range []string{plan.Texts[0], renewed.Text, rekeyed.Text} {
+		samePSK := strings.NewReplacer(plan.Enrolment(0).PresharedKey, added.PresharedKey, rekeyed.PresharedKey, added.PresharedKey)
+		for _, text := range []string{samePSK.Replace(plan.Texts[0]), renewed.Text, samePSK.Replace(rekeyed.Text)} {
 			if text != added.Text || !strings.Contains(text, want) {
 				f.t.Errorf("got\n%s\nwant\n%s", text, added.Text)
 			}

@@ -2,6 +2,7 @@ package node_test
 
 import (
 	"bytes"
+	"encoding/base64"
 	"net/netip"
 	"slices"
 	"strings"
@@ -33,7 +34,8 @@ func newScripted(t *testing.T, w *nodetest.World, private [32]byte, e api.Enrolm
 	s := &scripted{t: t, w: w}
 	server, err := cluster.ParseKey(e.PublicKey)
 	if err == nil {
-		s.initiator, err = vpntest.NewInitiator(private, server)
+		psk, _ := base64.StdEncoding.DecodeString(e.PresharedKey)
+		s.initiator, err = vpntest.NewInitiatorWithPSK(private, server, [32]byte(psk))
 	}
 	if err != nil {
 		t.Fatal(err)

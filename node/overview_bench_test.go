@@ -77,7 +77,7 @@ func largeCluster(b *testing.B, enrolled, connected int) *nodetest.Gateway {
 		wait("gateways", func() bool { return g.Ready(i + 1) })
 		gateways = append(gateways, g)
 	}
-	a, batch, private := gateways[0], api.DeviceBatch{}, make([][32]byte, enrolled)
+	a, batch, private := gateways[0], api.DeviceBatch{NoPresharedKeys: true}, make([][32]byte, enrolled)
 	wait("gateways", func() bool { all, _ := a.ListGateways(b.Context()); return len(all) == 3 })
 	for i := range private {
 		var public cluster.Key

@@ -128,7 +128,7 @@ func (s *site) received() (n int) {
 func (s *site) populate(gws []*labtest.Gateway, devices, connected int) {
 	client := api.NewClient(gws[0].Socket())
 	defer client.Close()
-	var batch api.DeviceBatch
+	batch := api.DeviceBatch{NoPresharedKeys: true} // the idle devices have none
 	var privates [][32]byte
 	for i := range devices {
 		private, public := vpntest.NewKey()

@@ -295,12 +295,15 @@ type NewDevice struct {
 	Details   map[string]string `json:"details,omitempty"`  // as in a ConfigDevice
 	Networks  []netip.Prefix    `json:"networks,omitempty"` // behind it; for administrators only
 	File      FileOptions       `json:"file,omitzero"`
+	// NoPresharedKey leaves out the preshared key that the gateway makes otherwise, for a client that takes none.
+	NoPresharedKey bool `json:"no_preshared_key,omitempty"`
 }
 
-// NewKey replaces the key of a device.
+// NewKey replaces the key of a device, and its preshared key.
 type NewKey struct {
-	PublicKey string      `json:"public_key"`
-	File      FileOptions `json:"file,omitzero"`
+	PublicKey      string      `json:"public_key"`
+	File           FileOptions `json:"file,omitzero"`
+	NoPresharedKey bool        `json:"no_preshared_key,omitempty"` // as in a NewDevice
 }
 
 // DeviceChange changes the fields that are not nil.

@@ -22,26 +22,28 @@ const MaxBatch = 50_000
 
 // DeviceBatch is devices to add, and what they have in common.
 type DeviceBatch struct {
-	Devices []BatchDevice     `json:"devices"`
-	Details map[string]string `json:"details,omitempty"` // as in a ConfigDevice
-	File    FileOptions       `json:"file,omitzero"`
-	Texts   bool              `json:"texts,omitempty"` // the plan is to have the files as text
+	Devices         []BatchDevice     `json:"devices"`
+	Details         map[string]string `json:"details,omitempty"` // as in a ConfigDevice
+	File            FileOptions       `json:"file,omitzero"`
+	Texts           bool              `json:"texts,omitempty"`             // the plan is to have the files as text
+	NoPresharedKeys bool              `json:"no_preshared_keys,omitempty"` // as in a NewDevice
 	// Gateways is set by PlanDevices: a hash of the gateways and the cluster's key that the files name.
 	Gateways []byte `json:"gateways,omitempty"`
 }
 
 // BatchDevice is a device in a [DeviceBatch].
 type BatchDevice struct {
-	Where     string   `json:"where"` // stands before an error about it: "names.txt:7"
-	Name      string   `json:"name"`
-	PublicKey string   `json:"public_key"`
-	Addresses []string `json:"addresses,omitempty"` // set by PlanDevices
+	Where        string   `json:"where"` // stands before an error about it: "names.txt:7"
+	Name         string   `json:"name"`
+	PublicKey    string   `json:"public_key"`
+	Addresses    []string `json:"addresses,omitempty"`     // set by PlanDevices
+	PresharedKey string   `json:"preshared_key,omitempty"` // likewise; a secret
 }
 
 // DevicePlan is a batch that is ready to be added, and its files.
 type DevicePlan struct {
 	Batch   DeviceBatch       `json:"batch"`
-	Common  Enrolment         `json:"common"`          // without Device and Backups
+	Common  Enrolment         `json:"common"`          // without Device, PresharedKey and Backups
 	Backups [][]BackupGateway `json:"backup_gateways"` // of each device
 	Texts   []string          `json:"texts,omitempty"` // of each device, as Enrolment.Text, if the batch asks for them
 }
@@ -50,6 +52,7 @@ type DevicePlan struct {
 func (p DevicePlan) Enrolment(i int) Enrolment {
 	e, d := p.Common, p.Batch.Devices[i]
 	e.Device, e.Backups = Device{Name: d.Name, ID: d.PublicKey, Addresses: d.Addresses}, p.Backups[i]
+	e.PresharedKey = d.PresharedKey
 	return e
 }
 

@@ -41,8 +41,8 @@ func deviceCommand() *cli.Command {
 			{Name: "disable", Usage: "disconnect a device and refuse it until it is enabled", ArgsUsage: ref, Action: deviceEnable(false)},
 			{Name: "enable", Usage: "let a disabled device connect again", ArgsUsage: ref, Action: deviceEnable(true)},
 			{
-				Name: "rekey", Usage: "replace a device's key and print its new configuration", ArgsUsage: ref,
-				Flags: fileFlags(publicKeyFlag), Action: deviceRekey,
+				Name: "rekey", Usage: "replace a device's key and preshared key, and print its new configuration", ArgsUsage: ref,
+				Flags: fileFlags(publicKeyFlag, noPresharedFlag), Action: deviceRekey,
 			},
 			{
 				Name: "reset-clock", Usage: "let a device whose clock went back connect again", ArgsUsage: ref,
@@ -76,7 +76,7 @@ func deviceRekey(c *cli.Context) error {
 		return err
 	}
 	return ask(c, func(s api.Service) error {
-		e, err := s.RekeyDevice(c.Context, ref, api.NewKey{PublicKey: public, File: options})
+		e, err := s.RekeyDevice(c.Context, ref, api.NewKey{PublicKey: public, File: options, NoPresharedKey: c.Bool(noPresharedFlag.Name)})
 		if err != nil {
 			return err
 		}

@@ -36,7 +36,7 @@ func deviceAddCommand() *cli.Command {
 		Name: "add", Usage: "add a device, or many, and make their WireGuard configurations", ArgsUsage: "NAME...",
 		Description: "The configuration of one device is printed. With several names, --file or --out they go into a directory.\n" +
 			"No file is overwritten, and if one name is refused, no device is added.\n" + expiresHelp,
-		Flags: slices.Concat(own, detailFlags, fileFlags(publicKeyFlag), []cli.Flag{jsonFlag}), Action: deviceAdd,
+		Flags: slices.Concat(own, detailFlags, fileFlags(publicKeyFlag, noPresharedFlag), []cli.Flag{jsonFlag}), Action: deviceAdd,
 	}
 }
 
@@ -57,7 +57,7 @@ func deviceAdd(c *cli.Context) (err error) {
 	if c.Bool("resume") {
 		return resumeBatch(c, dir)
 	}
-	var b api.DeviceBatch
+	b := api.DeviceBatch{NoPresharedKeys: c.Bool(noPresharedFlag.Name)}
 	if b.Devices, err = namedDevices(c); err != nil {
 		return err
 	}
@@ -95,7 +95,7 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 	if err != nil {
 		return err
 	}
-	d.PublicKey = public
+	d.PublicKey, d.NoPresharedKey = public, c.Bool(noPresharedFlag.Name)
 	signal.Ignore(syscall.SIGPIPE)
 	return ask(c, func(s api.Service) error {
 		e, err := s.AddDevice(c.Context, d)

@@ -44,7 +44,7 @@ func TestParseExpiry(t *testing.T) {
 
 func TestReadNames(t *testing.T) {
 	for _, text := range []string{"\ufeffa\r\n# x=y\r\n  b # z", "\xff\xfea\x00\n\x00\n\x00b\x00"} {
-		if got, err := readNames(strings.NewReader(text), "f"); err != nil || fmt.Sprint(got) != "[{f:1 a  []} {f:3 b  []}]" {
+		if got, err := readNames(strings.NewReader(text), "f"); err != nil || fmt.Sprint(got) != "[{f:1 a  [] } {f:3 b  [] }]" {
 			t.Errorf("%q: %v, %v", text, got, err)
 		}
 	}

@@ -25,7 +25,8 @@ type batchDir string
 
 func (dir batchDir) file(d api.BatchDevice) string { return filepath.Join(string(dir), d.Name+".conf") }
 
-// journal holds the batch from when its files are complete until the gateway has answered. It has no secrets.
+// journal holds the batch from when its files are complete until the gateway has answered. It has the
+// preshared keys, and the same mode as the files.
 func (dir batchDir) journal() string { return filepath.Join(string(dir), "gatemesh-unfinished.json") }
 
 func (dir batchDir) resumeHint() string {

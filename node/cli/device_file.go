@@ -32,6 +32,8 @@ var publicKeyFlag = &cli.StringFlag{
 	Name: "public-key", Usage: "`KEY` public key of a device that keeps its private key; else a key pair is made",
 }
 
+var noPresharedFlag = &cli.BoolFlag{Name: "no-preshared-key", Usage: "make no preshared key, for a client that takes none"}
+
 // fileFlags returns own and the flags of all commands that print a device's file.
 func fileFlags(own ...cli.Flag) []cli.Flag {
 	return append(own,

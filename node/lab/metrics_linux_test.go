@@ -195,7 +195,7 @@ func timeScrape(t *testing.T, client *http.Client, g *labtest.Gateway, token, qu
 
 // enrolBatch is enrolIdle in one request, for files without backup gateways.
 func enrolBatch(t *testing.T, fleet []vpntest.IdleDevice, g *labtest.Gateway) {
-	batch, keys := api.DeviceBatch{File: api.FileOptions{NoBackups: new(true)}}, make([][32]byte, len(fleet))
+	batch, keys := api.DeviceBatch{File: api.FileOptions{NoBackups: new(true)}, NoPresharedKeys: true}, make([][32]byte, len(fleet))
 	for i := range fleet {
 		private, public := vpntest.NewKey()
 		keys[i] = private

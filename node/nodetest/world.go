@@ -283,6 +283,8 @@ func (w *World) Connect(i int, private [32]byte, e api.Enrolment, first *Gateway
 		PrivateKey: private, PeerKey: [32]byte(server),
 		Endpoint: netip.AddrPortFrom(first.Addr, DevicePort), Addresses: inner, Keepalive: e.Keepalive,
 	}
+	psk, _ := base64.StdEncoding.DecodeString(e.PresharedKey) // with a wrong one no handshake succeeds
+	copy(cfg.PresharedKey[:], psk)
 	for _, option := range options {
 		option(d, &cfg)
 	}

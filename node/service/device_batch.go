@@ -34,7 +34,7 @@ func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.
 	}
 	plan.Batch = api.DeviceBatch{Details: b.Details, File: b.File, Gateways: hashGateways(want)}
 	for i, d := range b.Devices {
-		d.Addresses = nil
+		d.Addresses, d.PresharedKey = nil, pskText(*newPresharedKey(b.NoPresharedKeys))
 		for _, a := range want[i].Addresses {
 			d.Addresses = append(d.Addresses, a.String())
 		}
@@ -96,7 +96,7 @@ func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.
 		if first, ok := seen[d.Name]; ok {
 			return nil, api.Errorf(api.Invalid, "no device was added; remove one of the two", "%s: %.64q repeats %s", d.Where, d.Name, first)
 		}
-		w, err := parseDesired(api.ConfigDevice{Name: d.Name, Key: d.PublicKey, Addresses: d.Addresses})
+		w, err := parseDesired(api.ConfigDevice{Name: d.Name, Key: d.PublicKey, Addresses: d.Addresses, PresharedKey: &d.PresharedKey})
 		if err != nil {
 			return nil, err
 		}

@@ -3,6 +3,7 @@ package service
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"net/netip"
 	"strconv"
 
@@ -31,7 +32,19 @@ func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOpt
 	if err != nil {
 		return api.Enrolment{}, deviceError(ref, err)
 	}
-	return s.enrolment(ctx, d)
+	if d.PresharedKey != (cluster.Key{}) {
+		s.audit(ctx, "show", "preshared key of device "+d.Name)
+	}
+	return s.enrolment(d)
+}
+
+// newPresharedKey returns a random key, or the zero key if there is to be none.
+func newPresharedKey(none bool) *cluster.Key {
+	k := new(cluster.Key)
+	if !none {
+		_, _ = rand.Read(k[:]) // never fails
+	}
+	return k
 }
 
 // planFile returns the next file of a device whose key was old, and will be key. own is the networks behind it.
@@ -114,7 +127,7 @@ func (s *Service) withDefaults(f cluster.DeviceFile) (cluster.DeviceFile, error)
 }
 
 // enrolment returns what a device needs to connect, by its recorded file.
-func (s *Service) enrolment(ctx context.Context, d cluster.Device) (api.Enrolment, error) {
+func (s *Service) enrolment(d cluster.Device) (api.Enrolment, error) {
 	f, err := s.store.DeviceFile(d.Key)
 	if err != nil {
 		return api.Enrolment{}, err
@@ -127,10 +140,7 @@ func (s *Service) enrolment(ctx context.Context, d cluster.Device) (api.Enrolmen
 	if err != nil {
 		return e, err
 	}
-	if d.PresharedKey != (cluster.Key{}) {
-		s.audit(ctx, "show", "preshared key of device "+d.Name)
-		e.PresharedKey = cluster.KeyString(d.PresharedKey)
-	}
+	e.PresharedKey = pskText(d.PresharedKey)
 	gateways, err := s.store.Gateways()
 	e.Device, e.Backups = s.device(newIndexedDevice(d, nil), nil, session.Stats{}), backupsOf(f, gateways)
 	e.Text = wgquick.Template(e)

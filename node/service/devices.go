@@ -112,7 +112,7 @@ func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.Enrolment
 	if err != nil {
 		return api.Enrolment{}, err
 	}
-	return s.enrolment(ctx, added)
+	return s.enrolment(added)
 }
 
 func (s *Service) addDevice(ctx context.Context, key cluster.Key, d api.NewDevice) (cluster.Device, error) {
@@ -124,9 +124,10 @@ func (s *Service) addDevice(ctx context.Context, key cluster.Key, d api.NewDevic
 		return cluster.Device{}, err
 	}
 	var added cluster.Device
-	want := cluster.DesiredDevice{Name: d.Name, Key: key, Details: d.Details, Networks: d.Networks}
+	want := cluster.DesiredDevice{Name: d.Name, Key: key, Details: d.Details, Networks: d.Networks, File: f}
+	want.PresharedKey = newPresharedKey(d.NoPresharedKey)
 	err = s.addingDevices(ctx, []cluster.DesiredDevice{want}, func() (err error) {
-		added, err = s.store.AddDeviceWithFile(once(ctx, 0), d.Name, key, f, d.Details, d.Networks...)
+		added, err = s.store.AddDesiredDevice(once(ctx, 0), want)
 		return err
 	})
 	if errors.Is(err, cluster.ErrRepeated) {
@@ -196,7 +197,7 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 		f, err = s.planFile(d.Key, key, k.File, d.Networks)
 	}
 	if former := d.Key; err == nil {
-		if d, err = s.store.RekeyDeviceWithFile(once(ctx, 0), former, key, f); err == nil {
+		if d, err = s.store.RekeyDeviceWithFile(once(ctx, 0), former, key, newPresharedKey(k.NoPresharedKey), f); err == nil {
 			s.cfg.History.Rekeyed(former, key)
 		}
 	}
@@ -206,7 +207,7 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 	if err != nil {
 		return api.Enrolment{}, deviceError(ref, err)
 	}
-	return s.enrolment(ctx, d)
+	return s.enrolment(d)
 }
 
 // RemoveDevice implements [api.Devices].

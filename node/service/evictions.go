@@ -180,7 +180,7 @@ func exposedSecrets(wireGuard api.Exposure) []api.Exposure {
 		},
 		{What: "logins, API tokens and invitations", Remedy: "all have ended", Done: true},
 		{What: "secrets of one-time codes", Remedy: "`gatemesh user reset-totp NAME` for each, who then switches them on again"},
-		{What: "preshared keys of the devices", Remedy: "set new ones with `gatemesh config apply` before you renew the files"},
+		{What: "preshared keys of the devices", Remedy: "`gatemesh device rekey`; or `gatemesh config apply` before you renew the files"},
 		{
 			What:   "an administrator's rights, at any gateway",
 			Remedy: "look for devices, rules, users and receivers that you do not know in `gatemesh audit list --since TIME`",

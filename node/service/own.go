@@ -73,7 +73,7 @@ func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.
 		return api.Enrolment{}, deviceError(want.Name, err)
 	}
 	d.Note = ""
-	return s.enrolment(ctx, d)
+	return s.enrolment(d)
 }
 
 // RemoveOwnDevice implements [api.OwnDevices]. It answers the same for the device of another as for none.

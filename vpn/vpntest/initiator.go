@@ -20,5 +20,10 @@ func NewInitiator(private, server [32]byte) (*Initiator, error) {
 	return client.NewInitiator(private, server, [32]byte{})
 }
 
+// NewInitiatorWithPSK is NewInitiator for a device with a preshared key.
+func NewInitiatorWithPSK(private, server, psk [32]byte) (*Initiator, error) {
+	return client.NewInitiator(private, server, psk)
+}
+
 // SealedSize is the length of the message of a packet.
 func SealedSize(packet int) int { return client.SealedSize(packet) }

@@ -133,6 +133,7 @@ export interface BatchDevice {
   name: string
   public_key: string
   addresses?: Array<string> | null
+  preshared_key?: string
 }
 
 export interface Caller {
@@ -233,6 +234,7 @@ export interface DeviceBatch {
   details?: Record<string, string> | null
   file?: FileOptions
   texts?: boolean
+  no_preshared_keys?: boolean
   gateways?: string
 }
 

@@ -1,0 +1,45 @@
+package node_test
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/vpn/vpntest"
+)
+
+func TestNewFilesHavePresharedKeys(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "one, many and rekeyed", 2, 0, func(f *fleet) {
+		ctx, a := f.t.Context(), f.last()
+		seen := map[string]bool{"": true}
+		connects := func(i int, private [32]byte, e api.Enrolment, text string) {
+			f.t.Helper()
+			if n := strings.Count(text, "\nPresharedKey = "+e.PresharedKey+"\n"); seen[e.PresharedKey] || n < 2 || n != strings.Count(text, "[Peer]") {
+				f.t.Errorf("no new preshared key for each peer:\n%s", text)
+			}
+			seen[e.PresharedKey] = true
+			time.Sleep(100 * time.Millisecond)
+			f.repliesWithin(time.Second, f.Connect(i, private, e, f.gateways[0]))
+		}
+		private, added := f.Enrol(a, "laptop")
+		connects(1, private, added, added.Text)
+		if renewed := succeeds(a.RenewDeviceFile(ctx, "laptop", api.FileOptions{})); renewed.PresharedKey != added.PresharedKey {
+			f.t.Error("a renewed file has another preshared key")
+		}
+
+		private, public := vpntest.NewKey()
+		rekeyed := succeeds(a.RekeyDevice(ctx, "laptop", api.NewKey{PublicKey: cluster.KeyString(public)}))
+		connects(2, private, rekeyed, rekeyed.Text)
+
+		private, public = vpntest.NewKey()
+		batch := api.DeviceBatch{Devices: []api.BatchDevice{{Name: "till", PublicKey: cluster.KeyString(public)}}, Texts: true}
+		plan := succeeds(a.PlanDevices(ctx, batch))
+		if err := a.AddDevices(ctx, plan.Batch); err != nil {
+			f.t.Fatal(err)
+		}
+		connects(3, private, plan.Enrolment(0), plan.Texts[0])
+	})
+}
