@@ -31,6 +31,8 @@ const (
 	DefaultCapacity  = membership.DefaultCapacity
 	DefaultPool      = membership.DefaultPool
 	DefaultDataplane = DataplaneAuto
+
+	DefaultForwarding = string(tun.ForwardAuto)
 )
 
 // How the packets of devices leave the gateway.
@@ -78,8 +80,8 @@ type Config struct {
 	AllowLocalServers bool
 	// OpenFirewall permits rules in the host's firewall that let the packets of devices be forwarded.
 	OpenFirewall bool
-	// Forwarding says what the host forwards besides the packets of devices; "": tun.ForwardAuto.
-	Forwarding tun.Forwarding
+	// Forwarding says what the host forwards besides the packets of devices, see tun.Forwarding; "": DefaultForwarding.
+	Forwarding string
 	// MeshPublic is the host:port at which other gateways reach Mesh through a port forward; "": there is none.
 	MeshPublic string
 	// Virtual are the addresses that this gateway holds in turn with others, each with the length of its network's prefix.
@@ -192,7 +194,7 @@ func (c *Config) Validate() error {
 	default:
 		return api.Hintf("use auto, tun or userspace", "there is no data plane %q", c.Dataplane)
 	}
-	if err := cmp.Or(c.Forwarding, tun.ForwardAuto).Validate(); err != nil {
+	if err := tun.Forwarding(cmp.Or(c.Forwarding, DefaultForwarding)).Validate(); err != nil {
 		return api.Hintf("use auto, tunnel or all", "%w", err)
 	}
 	if _, err := c.listenPort(DefaultPort); err != nil {

@@ -79,7 +79,7 @@ func (d *dataplane) guards(protocol uint8, src netip.Addr, dst netip.AddrPort) b
 func (d *dataplane) openTUN() (wgtun.Device, error) {
 	k, err := d.pool.openTUN(tun.Config{
 		MTU:          d.mtu,
-		Forwarding:   d.cfg.Forwarding,
+		Forwarding:   tun.Forwarding(d.cfg.Forwarding),
 		OpenFirewall: d.cfg.OpenFirewall,
 		StateDir:     d.cfg.Data,
 		Log:          d.cfg.Log.With("component", "tun"),

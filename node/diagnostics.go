@@ -19,7 +19,7 @@ func (n *Node) ownDiagnostics(log *diagnostics.Log) service.OwnDiagnostics {
 			"data": c.Data, "name": c.Name, "listen": c.Listen, "public": c.Public, "mesh": c.Mesh, "mesh-public": c.MeshPublic,
 			"join": c.Join, "capacity": c.Capacity, "standby": c.Standby, "site": c.Site, "pool": c.Pool, "dataplane": c.Dataplane,
 			"allow-local-servers": c.AllowLocalServers, "health": c.Health, "health-metrics": c.HealthMetrics,
-			"open-firewall": c.OpenFirewall, "mdns": c.MDNS, "forwarding": string(c.Forwarding), "virtual-address": c.Virtual, "dns": c.DNS,
+			"open-firewall": c.OpenFirewall, "mdns": c.MDNS, "forwarding": c.Forwarding, "virtual-address": c.Virtual, "dns": c.DNS,
 			"admin": c.Admin, "admin-domain": c.AdminDomain, "admin-acme": c.AdminACME,
 			// Of these it only tells whether they were given.
 			"key": c.Key != nil, "token": c.Token != nil, "login": c.Login != nil, "import": c.Import != nil,

@@ -20,7 +20,6 @@ import (
 	"gatemesh/node/health"
 	"gatemesh/node/idle"
 	"gatemesh/node/membership"
-	"gatemesh/vpn/tun"
 )
 
 func env(name string) []string { return []string{"GATEMESH_" + name} }
@@ -73,7 +72,7 @@ func upCommand() *cli.Command {
 			&cli.StringFlag{Name: "dataplane", Usage: "`MODE` auto, tun or userspace", Value: node.DefaultDataplane, EnvVars: env("DATAPLANE")},
 			&cli.StringFlag{
 				Name: "forwarding", Usage: "`MODE` what the host routes: tunnel, all, or auto (all only if it did before)",
-				Value: string(tun.ForwardAuto), EnvVars: env("FORWARDING"),
+				Value: node.DefaultForwarding, EnvVars: env("FORWARDING"),
 			},
 			&cli.BoolFlag{
 				Name: "open-firewall", Usage: "keep rules in the host's firewall that let it forward packets of devices",
@@ -187,7 +186,7 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 	if given.c.Command.Name == benchGateway {
 		cfg.MDNS = node.MDNSOff
 	}
-	cfg.Forwarding = tun.Forwarding(given.value("forwarding", string(tun.ForwardAuto)))
+	cfg.Forwarding = given.value("forwarding", node.DefaultForwarding)
 	cfg.ForgetEviction = given.forThisStart("forget-eviction") == "true"
 	if cfg.Log, err = newLog(given.c.App.ErrWriter, given.value("log", "text"), given.forThisStart("debug") == "true"); err != nil {
 		return cfg, err
