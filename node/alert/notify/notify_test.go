@@ -325,7 +325,8 @@ func TestRealAlertmanager(t *testing.T) {
 var local = Sender{Outbound: outbound.Dialer{AllowLocal: true}}
 
 func TestLocalReceiversAreRefused(t *testing.T) {
+	firing, _ := messages()
 	for kind, url := range map[string]string{api.ToSlack: "https://localhost:1/x", api.ToSyslog: "udp://127.0.0.1:9"} {
-		send(t, Sender{}, api.NewReceiver{Kind: kind, URL: url}, Message{}, "loopback and link-local addresses are closed")
+		send(t, Sender{}, api.NewReceiver{Kind: kind, URL: url}, firing, "loopback and link-local addresses are closed")
 	}
 }
