@@ -31,6 +31,9 @@ const (
 	SettingLoginHours = "login-hours" // for which a new login is good, decimal
 	SettingOwnDevices = "own-devices" // that a person may add, decimal
 	SettingTOTPRoles  = "totp-roles"  // whose users must use one-time codes, separated by commas
+
+	// SettingOwnerGraceHours is how long the devices of a person work whom the directory does not confirm, decimal.
+	SettingOwnerGraceHours = "owner-grace-hours"
 )
 
 // Settings that bound the history, decimal. The store only keeps them.
@@ -89,6 +92,7 @@ var AdminSettings = []AdminSetting{
 	{SettingLoginHours, "12", "", "hours after which a person has to log in again", between(1, 720)},
 	{SettingMaxInstances, "", "none", "maximum number of gateways that serve devices", orNone(between(1, MaxInstances))},
 	{SettingOwnDevices, "5", "", "devices that each person may add for themselves", between(0, 100)},
+	{SettingOwnerGraceHours, "168", "", "hours until the devices of a person whom the directory does not confirm are disabled", between(1, 2160)},
 	{SettingPolicy, LeastLoaded, "", "how gateways share devices: least-loaded, round-robin or weighted", oneOf(Policies...)},
 	{SettingPreferences, "", "none", "gateways and sites that tagged devices prefer; see `gatemesh policy`", parses(ParsePreferences)},
 	{SettingPool, "", "", "prefix from which new devices get addresses; the others keep theirs", checkPool},

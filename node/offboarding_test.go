@@ -145,6 +145,15 @@ func (c *company) ownLaptops(logins []api.NewLogin) {
 	}
 }
 
+// wantUnconfirmed checks after another round that every gateway names these owners.
+func (c *company) wantUnconfirmed(names string) {
+	c.t.Helper()
+	c.nextRound()
+	for _, g := range c.gateways {
+		c.wantStatus(g, "will be disabled: "+names, true)
+	}
+}
+
 func TestDevicesEndWithTheirLDAPPerson(t *testing.T) {
 	t.Parallel()
 	s := directorytest.OpenLDAP(t)
@@ -175,13 +184,35 @@ func TestDevicesEndWithTheirLDAPPerson(t *testing.T) {
 			c.nextRound()
 			wantEnabled(t, "ursula.pc vera.pc", c.gateways...)
 		}
+		c.wantUnconfirmed("ursula") // whose group is misspelt
 		s.Stop()
 		c.nextRound()
 		wantEnabled(t, "ursula.pc vera.pc", c.gateways...)
 		c.setDirectory(a, api.Directory{})
 		c.nextRound()
 		wantEnabled(t, "ursula.pc vera.pc", c.gateways...)
-		c.wantStatus(a, "cannot confirm these owners of devices: ursula, vera", true)
+		c.wantUnconfirmed("ursula, vera")
+	})
+}
+
+// Under unchanged settings, a missing entry is an explicit answer, unless the server shows nobody else either.
+func TestLDAPServerShowsNobody(t *testing.T) {
+	t.Parallel()
+	s := directorytest.OpenLDAP(t)
+	s.Settings.Filter = "(&(uid={name})(title=staff))"
+	for _, name := range []string{"ursula", "vera"} {
+		s.Set(t, directorytest.DN(name), "title", "staff")
+	}
+	withCompany(t, 1, api.Directory{LDAP: &s.Settings}, func(c *company) {
+		c.ownLaptops(c.logInAll("ursula", "vera"))
+		for _, name := range []string{"ursula", "vera"} {
+			s.Set(c.t, directorytest.DN(name), "title", "hidden")
+		}
+		c.wantUnconfirmed("ursula, vera")
+		wantEnabled(c.t, "ursula.pc vera.pc", c.gateways...)
+		s.Set(c.t, directorytest.DN("vera"), "title", "staff")
+		c.nextRound()
+		wantEnabled(c.t, "vera.pc", c.gateways...)
 	})
 }
 
@@ -209,10 +240,13 @@ func TestDevicesEndWithTheirOpenIDPerson(t *testing.T) {
 		c.WaitReady(time.Minute, a, b)
 		c.nextRound()
 		wantEnabled(t, "oscar.pc vera.pc", a, b)
+		c.wantStatus(a, "will be disabled", false)
 
-		p.SetGroups(t, "oscar")
+		p.SetGroups(t, "oscar", "canteen")
+		p.SetGroups(t, "vera") // the provider refuses her token
 		c.nextRound()
 		wantEnabled(t, "vera.pc", a, b)
+		c.wantUnconfirmed("vera")
 		p.SetGroups(t, "oscar", "vpn-users")
 		logIn("oscar")
 		wantEnabled(t, "oscar.pc vera.pc", a)

@@ -85,7 +85,7 @@ type server interface {
 	Source() string
 	Probe(context.Context) error
 	Recheck(ctx context.Context, handle string) (directory.Person, error)
-	// VerifyRefusal returns a fault if the settings would explain that a person is not found or, if found, has no role.
+	// VerifyRefusal returns nil if it is an explicit answer that a person is not found or, if found, has no role.
 	VerifyRefusal(ctx context.Context, found bool) error
 }
 

@@ -4,7 +4,9 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -13,12 +15,17 @@ import (
 	"gatemesh/node/api"
 )
 
+// An owner whom the directory explicitly denies is disabled at once. An owner whom it merely does not confirm is disabled
+// after a grace period, see [cluster.SettingOwnerGraceHours]: a provider refuses the refresh token of a person who has left
+// in the same way as a token that was revoked, restored from a backup, or replaced in an answer that got lost.
+//
+// The grace period is counted in rounds, not by the clock, so it does not run while the directory cannot be asked.
 const (
-	// uncheckedOwner is how long after the last login the devices of a person work for whom there is no refresh token. The
-	// browser can remove the scope offline_access from the request, so having no token must not mean access for ever.
-	uncheckedOwner = 30 * day
-	// minMassRefusal is the least number of refused owners that can count as a fault of the directory, see isMassRefusal.
-	minMassRefusal = 3
+	roundsPerHour = int(time.Hour / recheckEvery)
+	// tokenRetention is how long a refresh token is kept for an owner who is disabled or has no holdings.
+	tokenRetention  = 30 * day
+	retentionRounds = int(tokenRetention / recheckEvery)
+	maxNamedOwners  = 20 // in a warning
 )
 
 // ownerState is what a directory has last said of an owner, as JSON in the Secret of the owner's record.
@@ -28,11 +35,12 @@ type ownerState struct {
 	// that login lasts, one question to the directory answers for both.
 	Login    string    `json:"login"`
 	LoggedIn time.Time `json:"logged_in"`
-	Refused  bool      `json:"refused,omitempty"` // the directory no longer lets the person in
+	// Unconfirmed counts the rounds since the last confirmation or login in which the person was not confirmed.
+	Unconfirmed int `json:"unconfirmed,omitempty"`
 }
 
 func ownerStateOf(o cluster.Owner) (s ownerState) {
-	_ = json.Unmarshal(o.Secret, &s) // without a source it is reported as not checkable
+	_ = json.Unmarshal(o.Secret, &s) // without a source the person is not confirmed
 	return s
 }
 
@@ -50,11 +58,7 @@ func (m *Manager) copyToOwner(ctx context.Context, login string) error {
 	}
 	next := ownerState{standing: standingOf(g), Login: login, LoggedIn: g.Created}
 	return m.store.ChangeOwner(ctx, g.Method, g.Person, func(o *cluster.Owner) {
-		was := ownerStateOf(*o)
-		keepsHandle := was.Handle != "" && was.Source == next.Source && !was.Refused && (next.Handle == "" || was.Login == login)
-		if o.Name, o.Disabled = g.Name, false; !keepsHandle {
-			o.Secret = next.encode()
-		}
+		o.Name, o.Disabled, o.Secret = g.Name, false, next.encode()
 	})
 }
 
@@ -66,11 +70,11 @@ func (m *Manager) registerOwner(ctx context.Context) error {
 		return nil
 	}
 	o, err := m.store.Owner(c.ID)
-	if err != nil {
-		return err
-	}
-	if o.Disabled || ownerStateOf(o).Refused {
+	if o.Disabled {
 		return api.Errorf(api.Forbidden, "log out, and log in again", "the directory has not confirmed your account")
+	}
+	if err != nil || o.ID != "" { // the record has the latest login, and the caller's may be older
+		return err
 	}
 	return m.copyToOwner(ctx, c.Login)
 }
@@ -91,66 +95,65 @@ func (m *Manager) renewOwner(ctx context.Context, c api.Caller) error {
 	return m.store.SetOwnedDevices(ctx, keys)
 }
 
-// recordAnswer stores what the directory has said about the standing of a login, if that is the standing of the owner. A
-// refusal is only recorded, see disableRefused.
-func (m *Manager) recordAnswer(ctx context.Context, q question, next standing, v verdict) error {
-	o, err := m.store.Owner(cluster.PersonID(q.method, q.person))
-	if err != nil || ownerStateOf(o).Login != q.login.String() {
+// adoptLatestLogins repairs the records that lack their person's latest login, because another gateway wrote the record at
+// the same time or during a split. logins are sorted, the oldest first.
+func (m *Manager) adoptLatestLogins(ctx context.Context, logins []cluster.Grant) error {
+	for _, g := range slices.Backward(logins) {
+		o, err := m.store.Owner(cluster.PersonID(g.Method, g.Person))
+		if err == nil && o.ID != "" && g.Created.After(ownerStateOf(o).LoggedIn) {
+			err = m.copyToOwner(ctx, g.ID.String())
+		}
+		if err != nil && !errors.Is(err, errEnded) {
+			return err
+		}
+	}
+	return nil
+}
+
+// after returns the state after a round, and whether the owner is then disabled. grace is in rounds.
+func (s ownerState) after(v verdict, disabled bool, grace int) (ownerState, bool) {
+	switch {
+	case v == undecided:
+		return s, disabled
+	case v == confirmed:
+		s.Unconfirmed = 0
+		return s, false
+	case disabled && s.Unconfirmed >= retentionRounds:
+		return s, true
+	}
+	s.Unconfirmed++
+	return s, disabled || v == denied || s.Unconfirmed > grace
+}
+
+// recordAnswer stores the outcome of a question in the record of the owner, if that has the standing that was asked about,
+// and makes the devices follow.
+func (m *Manager) recordAnswer(ctx context.Context, r recheckRound, q question, next standing, v verdict) error {
+	was, err := m.store.Owner(cluster.PersonID(q.method, q.person))
+	if err != nil || ownerStateOf(was).Login != q.login.String() {
 		return err
 	}
+	var disabled bool
 	err = m.store.ChangeOwner(ctx, q.method, q.person, func(o *cluster.Owner) {
-		s := ownerStateOf(*o)
-		if s.Login != q.login.String() { // the person has logged in meanwhile
-			return
+		if s := ownerStateOf(*o); s.Login == q.login.String() { // else the person has logged in meanwhile
+			s.standing = next
+			s, o.Disabled = s.after(v, o.Disabled, r.grace)
+			if q.method == api.ByOIDC && o.Disabled && s.Unconfirmed >= retentionRounds {
+				s.Handle = ""
+			}
+			o.Secret = s.encode()
 		}
-		if s.standing = next; v != undecided {
-			s.Refused = v == rejected
-		}
-		o.Secret, o.Disabled = s.encode(), o.Disabled && v != confirmed
+		disabled = o.Disabled
 	})
-	if err != nil || !o.Disabled || v != confirmed {
+	switch {
+	case err != nil:
 		return err
+	case disabled && !was.Disabled:
+		m.cfg.Log.Info("owner disabled", "name", q.name, "method", q.method, "explicit", v == denied)
+		return m.ApplyOwnerState(ctx, was.ID)
+	case v == confirmed: // also repairs what a crash has interrupted
+		return m.store.SetOwnedDevices(ctx, q.devices)
 	}
-	return m.ApplyOwnerState(ctx, o.ID)
-}
-
-// isMassRefusal reports whether so many of a directory's owners are refused at once that the directory or its settings are
-// more likely at fault, such as after the loss of a permission or of the provider's tokens.
-func isMassRefusal(refused, all int) bool { return refused >= minMassRefusal && 2*refused > all }
-
-// ownerReview sorts the owners of one directory who have an enabled device or an invitation.
-type ownerReview struct {
-	refused     []cluster.Owner // by the directory
-	lapsed      []cluster.Owner // see uncheckedOwner
-	uncheckable []cluster.Owner // under the present settings
-	all         int
-}
-
-// reviewOwners takes the directory's present source; "": there is no such directory.
-func (m *Manager) reviewOwners(method, source string) (r ownerReview, err error) {
-	owners, holdings, err := m.ownersOf(method)
-	if err != nil {
-		return r, err
-	}
-	for _, o := range owners {
-		h := holdings[o.ID]
-		if h.Devices, err = m.enabledDevices(h.Devices); err != nil {
-			return r, err
-		}
-		if o.Disabled || len(h.Devices)+len(h.Invitations) == 0 {
-			continue
-		}
-		r.all++
-		switch s := ownerStateOf(o); {
-		case s.Source != source || source == "":
-			r.uncheckable = append(r.uncheckable, o)
-		case s.Refused:
-			r.refused = append(r.refused, o)
-		case s.Handle == "" && m.cfg.Now().Sub(s.LoggedIn) >= uncheckedOwner:
-			r.lapsed = append(r.lapsed, o)
-		}
-	}
-	return r, nil
+	return nil
 }
 
 // ownersOf returns the owners who log in by a method and, if there are any, the holdings of all people.
@@ -178,52 +181,33 @@ func (m *Manager) ownersWithExposedTokens() (names []string, err error) {
 	return names, cmp.Or(err1, err2)
 }
 
-// disableRefused disables the refused and the lapsed owners of a review, with their devices.
-func (m *Manager) disableRefused(ctx context.Context, r ownerReview) error {
-	due := r.lapsed
-	if !isMassRefusal(len(r.refused), r.all) {
-		due = slices.Concat(due, r.refused)
-	}
-	for _, reviewed := range due {
-		err := m.store.ChangeOwner(ctx, reviewed.Method, reviewed.Person, func(o *cluster.Owner) {
-			o.Disabled = o.Disabled || slices.Equal(o.Secret, reviewed.Secret) // else the person has logged in meanwhile
+// ownerWarnings names the owners who are in their grace period, and says if this gateway cannot ask about owners.
+func (m *Manager) ownerWarnings(r recheckRound) (checks []api.Check, err error) {
+	owners, holdings, err := m.ownersOf(r.method)
+	owners = slices.DeleteFunc(owners, func(o cluster.Owner) bool { _, holds := holdings[o.ID]; return o.Disabled || !holds })
+	if r.method == api.ByOIDC && len(owners) > 0 && !m.contacts.hearsMajority(m.cfg.Self) {
+		checks = append(checks, api.Check{
+			Name: r.method, Result: api.Warn, Hint: "bring the other gateways back, or `gatemesh gateway remove NAME`",
+			Text: "this gateway hears no majority of the gateways, so it does not ask the OpenID provider about owners of devices",
 		})
-		if err == nil {
-			err = m.ApplyOwnerState(ctx, reviewed.ID)
-		}
-		if err != nil {
-			return err
-		}
-		m.cfg.Log.Info("owner disabled by the directory", "name", reviewed.Name, "method", reviewed.Method)
 	}
-	return nil
-}
-
-// warnings returns what an administrator has to decide.
-func (r ownerReview) warnings(method string) (checks []api.Check) {
-	warn := func(text, hint string) {
-		checks = append(checks, api.Check{Name: method, Result: api.Warn, Text: text, Hint: hint})
-	}
-	if isMassRefusal(len(r.refused), r.all) {
-		warn(fmt.Sprintf("the directory refuses %d of the %d people who own devices, so their devices were not disabled: %s",
-			len(r.refused), r.all, someNames(r.refused)),
-			"check the directory and its settings; if these people have left, disable their devices: `gatemesh device list NAME`")
-	}
-	if len(r.uncheckable) > 0 {
-		warn("the directory was changed or removed, and cannot confirm these owners of devices: "+someNames(r.uncheckable),
-			"have them log in again, disable their devices, or keep these with `gatemesh device set --no-owner`")
-	}
-	return checks
-}
-
-// someNames lists the first five owners.
-func someNames(owners []cluster.Owner) string {
-	var names []string
+	left := map[string]int{} // rounds, by name
 	for _, o := range owners {
-		names = append(names, o.Name)
+		if s := ownerStateOf(o); s.Unconfirmed > 0 {
+			left[o.Name] = max(r.grace-s.Unconfirmed, 0)
+		}
 	}
-	if slices.Sort(names); len(names) > 5 {
-		return fmt.Sprintf("%s and %d more", strings.Join(names[:5], ", "), len(names)-5)
+	if len(left) == 0 {
+		return checks, err
 	}
-	return strings.Join(names, ", ")
+	names := slices.SortedFunc(maps.Keys(left), func(a, b string) int { return cmp.Or(left[a]-left[b], strings.Compare(a, b)) })
+	list := strings.Join(names[:min(len(names), maxNamedOwners)], ", ")
+	if len(names) > maxNamedOwners {
+		list += fmt.Sprintf(" and %d more", len(names)-maxNamedOwners)
+	}
+	return append(checks, api.Check{
+		Name: r.method, Result: api.Warn, Text: "the directory does not confirm these people, so their devices will be disabled: " + list,
+		Hint: fmt.Sprintf("the first within %d h; run `gatemesh directory test`, and have them log in again; if they have left, "+
+			"`gatemesh device disable` acts at once", left[names[0]]/roundsPerHour+1),
+	}), err
 }

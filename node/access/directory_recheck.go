@@ -23,7 +23,7 @@ import (
 // and revoke it.
 const (
 	recheckEvery = 5 * time.Minute
-	recheckFor   = 4 * time.Minute // the rest is for new tokens to reach who is next
+	recheckFor   = 4 * time.Minute // leaves time for new tokens to reach the next round's gateway
 	maxFailures  = 3               // rounds with directory.ErrUnconfirmed that count as a refusal
 )
 
@@ -52,7 +52,9 @@ func (m *Manager) recheckAll(ctx context.Context, round time.Time) error {
 	var methods errgroup.Group
 	for method := range directorySettings {
 		from, roles := m.serverOf(d, method)
-		methods.Go(func() error { return m.recheckDirectory(ctx, recheckRound{method, from, roles, round}) })
+		methods.Go(func() error {
+			return m.recheckDirectory(ctx, recheckRound{method: method, server: from, roles: roles, start: round})
+		})
 	}
 	return methods.Wait()
 }
@@ -63,41 +65,35 @@ type recheckRound struct {
 	server server // nil: there is no such directory
 	roles  map[string]string
 	start  time.Time
+
+	// recheckDirectory sets the fields below.
+	source string // of the server
+	grace  int    // the grace period of owners, in rounds
 }
 
 // recheckDirectory probes the directory and updates the warnings at every gateway. Only the round's gateway asks about
 // people, and only if it can store the answers: a new refresh token must not get lost.
 func (m *Manager) recheckDirectory(ctx context.Context, r recheckRound) error {
-	var source string
-	var fault error
-	var asks bool
-	if r.server != nil {
-		source, fault = r.server.Source(), r.server.Probe(ctx)
-		if asks = fault == nil && rechecker(m.recheckers(), r.start) == m.cfg.Self && m.store.Refusal() == nil; asks {
-			fault = m.askAll(ctx, r)
-		}
-		m.noteFault(ctx, r.method, fault)
+	hours, err := m.number(cluster.SettingOwnerGraceHours)
+	if err != nil {
+		return err
 	}
+	r.grace = hours * roundsPerHour
+	var fault error
+	if r.server != nil {
+		r.source, fault = r.server.Source(), r.server.Probe(ctx)
+	}
+	if fault == nil && rechecker(m.recheckers(), r.start) == m.cfg.Self && m.store.Refusal() == nil {
+		fault = m.askAll(ctx, r)
+	}
+	m.noteFault(ctx, r.method, fault)
 	if _, noted := errors.AsType[*directory.Fault](fault); noted {
 		fault = nil
 	}
-	review, err := m.reviewOwners(r.method, source)
-	if err != nil {
-		return errors.Join(fault, err)
-	}
-	warnings := review.warnings(r.method)
-	if r.method == api.ByOIDC && review.all > 0 && !m.contacts.hearsMajority(m.cfg.Self) {
-		warnings = append(warnings, api.Check{
-			Name: r.method, Result: api.Warn, Hint: "bring the other gateways back, or `gatemesh gateway remove NAME`",
-			Text: "this gateway hears no majority of the gateways, so it does not ask the OpenID provider about owners of devices",
-		})
-	}
+	warnings, err := m.ownerWarnings(r)
 	m.faults.mu.Lock()
 	m.faults.ofOwners[r.method] = warnings
 	m.faults.mu.Unlock()
-	if asks {
-		err = m.disableRefused(ctx, review)
-	}
 	return errors.Join(fault, err)
 }
 
@@ -128,18 +124,22 @@ type question struct {
 	method, person, name string
 	login                cluster.GrantID // which has ended if only the owner is left
 	standing             standing
-	owner                *ownerState // nil: the answer counts for the login only
+	verify               bool          // a refusal may disable an owner
+	devices              []cluster.Key // of that owner
 }
 
 // questions returns those of a round, one for each handle.
 func (m *Manager) questions(ctx context.Context, r recheckRound) ([]question, error) {
 	logins, err := m.store.Grants(cluster.GrantLogin)
-	if err != nil {
+	logins = slices.DeleteFunc(logins, func(g cluster.Grant) bool {
+		return g.Method != r.method || g.Void || m.expired(g) || standingOf(g).Source != r.source
+	})
+	if err := cmp.Or(err, m.adoptLatestLogins(ctx, logins)); err != nil {
 		return nil, err
 	}
 	byLogin := map[cluster.GrantID]question{}
 	for _, g := range logins {
-		if s := standingOf(g); g.Method == r.method && !g.Void && !m.expired(g) && s.Source == r.server.Source() {
+		if s := standingOf(g); s.Handle != "" && m.mayAsk(r, g.Created) {
 			byLogin[g.ID] = question{method: g.Method, person: g.Person, name: g.Name, login: g.ID, standing: s}
 		}
 	}
@@ -151,29 +151,30 @@ func (m *Manager) questions(ctx context.Context, r recheckRound) ([]question, er
 		if !loggedIn {
 			q = question{method: o.Method, person: o.Person, name: o.Name, login: id, standing: s.standing}
 		}
-		switch _, holds := holdings[o.ID]; {
-		case !m.mayAsk(r, s):
-			delete(byLogin, id)
+		switch h, holds := holdings[o.ID]; {
+		case !m.mayAsk(r, s.LoggedIn):
 		case holds || loggedIn:
-			q.owner = &s
+			q.verify, q.devices = !o.Disabled, h.Devices
 			byLogin[id] = q
-		case s.Handle != "" && r.method == api.ByOIDC && m.cfg.Now().Sub(s.LoggedIn) >= uncheckedOwner && err == nil:
+		case s.Handle != "" && r.method == api.ByOIDC && m.cfg.Now().Sub(s.LoggedIn) >= tokenRetention && err == nil:
 			q.standing.Handle = "" // a refresh token that nothing needs
-			err = m.recordAnswer(ctx, q, q.standing, undecided)
+			err = m.recordAnswer(ctx, r, q, q.standing, undecided)
 		}
 	}
-	return slices.DeleteFunc(slices.Collect(maps.Values(byLogin)), func(q question) bool { return q.standing.Handle == "" }), err
+	return slices.Collect(maps.Values(byLogin)), err
 }
 
-// mayAsk reports whether this gateway may use the handle of an owner. A refresh token goes only to the provider that has
-// issued it. If both sides of a split used the token, the provider would revoke it and the devices would be disabled; so the
-// minority uses only tokens from after the split.
-func (m *Manager) mayAsk(r recheckRound, s ownerState) bool {
-	if r.method != api.ByOIDC {
-		return true
-	}
-	othersHaveIt := m.contacts.lostAfter(s.LoggedIn, m.cfg.Now().Add(contactLimit))
-	return s.Source == r.server.Source() && (!othersHaveIt || m.contacts.hearsMajority(m.cfg.Self))
+// mayAsk reports whether this gateway may use the handle of a login from that time. If both sides of a split used a refresh
+// token, the provider would revoke it; so the minority uses only tokens from after the split.
+func (m *Manager) mayAsk(r recheckRound, loggedIn time.Time) bool {
+	othersHaveIt := m.contacts.lostAfter(loggedIn, m.cfg.Now().Add(contactLimit))
+	return r.method != api.ByOIDC || !othersHaveIt || m.contacts.hearsMajority(m.cfg.Self)
+}
+
+// canAsk reports whether the directory can be asked about a standing. A refresh token goes only to the provider that has
+// issued it.
+func (r recheckRound) canAsk(s standing) bool {
+	return r.server != nil && s.Handle != "" && (r.method != api.ByOIDC || s.Source == r.source)
 }
 
 // askAll begins no question after recheckFor. It returns the first error.
@@ -199,55 +200,57 @@ type verdict int
 const (
 	undecided verdict = iota // the directory gave no usable answer
 	confirmed
-	rejected
+	unconfirmed // ends the login, and counts towards the grace period of the owner
+	denied      // explicitly: also disables the owner at once
 )
 
-// judge returns the standing after an answer, and the answer's meaning.
+// judge returns the standing after an answer, and the answer's meaning. Only ask can tell denied from unconfirmed.
 func (r recheckRound) judge(q question, p directory.Person, err error) (standing, verdict) {
 	s := q.standing
 	s.Handle = cmp.Or(p.Handle, s.Handle)
 	switch {
 	case errors.Is(err, directory.ErrGone):
-		return s, rejected
+		return s, unconfirmed
 	case errors.Is(err, directory.ErrUnconfirmed):
 		if s.Failures = min(s.Failures+1, maxFailures); s.Failures == maxFailures {
-			return s, rejected
+			return s, unconfirmed
 		}
 		return s, undecided
 	case err != nil:
 		return s, undecided
 	}
 	if s.Groups, s.Failures = p.Groups, 0; p.ID != q.person || directory.Role(r.roles, p.Groups) == "" {
-		return s, rejected
+		return s, unconfirmed
 	}
-	s.Source = r.server.Source() // an LDAP handle stays valid when the server gets another URL
+	s.Source = r.source // an LDAP handle stays valid when the server gets another URL
 	return s, confirmed
 }
 
 // ask applies the answer to the login and to the owner. It returns the directory's fault, if any.
 func (m *Manager) ask(ctx context.Context, r recheckRound, q question) error {
+	if !r.canAsk(q.standing) {
+		return m.recordAnswer(ctx, r, q, q.standing, unconfirmed)
+	}
 	p, fault := r.server.Recheck(ctx, q.standing.Handle)
 	next, v := r.judge(q, p, fault)
 	found := fault == nil
-	if v == rejected || errors.Is(fault, directory.ErrUnconfirmed) {
+	if v == unconfirmed || errors.Is(fault, directory.ErrUnconfirmed) {
 		fault = nil
 	}
 	storing := context.WithoutCancel(ctx) // a new refresh token must not get lost
 	err := m.updateLogin(storing, r, q, next, v)
-	if v == rejected && q.owner != nil && !q.owner.Refused { // a login costs little to end, devices more
-		if fault = r.server.VerifyRefusal(ctx, found); fault != nil || next.Source != r.server.Source() {
-			v = undecided
-		}
+	if v == unconfirmed && q.verify && next.Source == r.source && r.server.VerifyRefusal(ctx, found) == nil {
+		v = denied
 	}
-	return cmp.Or(err, m.recordAnswer(storing, q, next, v), fault)
+	return cmp.Or(err, m.recordAnswer(storing, r, q, next, v), fault)
 }
 
 // updateLogin does nothing if the login is gone.
 func (m *Manager) updateLogin(ctx context.Context, r recheckRound, q question, next standing, v verdict) error {
 	g, err := m.store.Grant(cluster.GrantLogin, q.login)
 	switch {
-	case err != nil || standingOf(g).Source != r.server.Source():
-	case v == rejected:
+	case err != nil || standingOf(g).Source != r.source:
+	case v == unconfirmed:
 		m.cfg.Log.Info("login ended by its directory", "name", q.name, "method", q.method)
 		err = m.store.RevokeGrants(ctx, cluster.GrantLogin, q.login)
 	default:

@@ -2,6 +2,7 @@ package access
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"sync"
@@ -13,6 +14,14 @@ import (
 	"gatemesh/node/directory"
 )
 
+// Answers of a provider besides those of package directory.
+var (
+	errNoRole = errors.New("the person is found, and has no role")
+	errLost   = errors.New("the token is rotated, and the answer gets lost")
+)
+
+const graceRounds = roundsPerHour // in these tests
+
 // provider rotates refresh tokens, and refuses a token that is used twice. A token is the person's name and some "+".
 type provider struct {
 	directory.OpenID
@@ -21,11 +30,13 @@ type provider struct {
 	mu      sync.Mutex
 	spent   map[string]bool
 	answers map[string]error // by name
+	down    error
 }
 
 func (g gateway) newProvider() *provider {
 	p := &provider{g: g, spent: map[string]bool{}, answers: map[string]error{}}
-	p.Groups = map[string]string{api.EveryGroup: api.RoleAdmin}
+	p.Groups = map[string]string{"staff": api.RoleAdmin}
+	must(g.t, g.store.SetSettings(g.ctx, map[string][]byte{cluster.SettingOwnerGraceHours: []byte("1")}))
 	must(g.t, g.SetDirectory(g.ctx, api.Directory{OIDC: &p.OIDC}))
 	return p
 }
@@ -36,24 +47,36 @@ func (g gateway) skip(d time.Duration) {
 	g.cfg.Now = func() time.Time { return now().Add(d) }
 }
 
-func (p *provider) Probe(context.Context) error { return nil }
+func (p *provider) Probe(context.Context) error { return p.down }
 
 func (p *provider) Recheck(_ context.Context, handle string) (directory.Person, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	name := strings.TrimRight(handle, "+!")
-	if err := p.answers[name]; err != nil {
-		return directory.Person{}, err
+	answer := p.answers[name]
+	if answer != nil && answer != errNoRole && answer != errLost {
+		return directory.Person{}, answer
 	}
 	if p.spent[handle] {
 		return directory.Person{}, directory.ErrGone
 	}
 	p.spent[handle] = true
-	return directory.Person{ID: name, Name: name, Handle: handle + "+"}, nil
+	switch answer {
+	case errLost:
+		return directory.Person{}, &directory.Fault{}
+	case errNoRole:
+		return directory.Person{ID: name, Name: name, Handle: handle + "+"}, nil
+	}
+	return employee(name, handle+"+"), nil
+}
+
+func employee(name, handle string) directory.Person {
+	return directory.Person{ID: name, Name: name, Handle: handle, Groups: []string{"staff"}}
 }
 
 func (p *provider) logIn(name, handle string) api.NewLogin {
-	l, err := p.g.admit(p.g.ctx, p.g.usableDirectory(), api.ByOIDC, directory.Person{ID: name, Name: name, Handle: handle})
+	p.g.skip(time.Second)
+	l, err := p.g.admit(p.g.ctx, p.g.usableDirectory(), api.ByOIDC, employee(name, handle))
 	must(p.g.t, err)
 	return l
 }
@@ -72,7 +95,7 @@ func (p *provider) addOwners(names ...string) (logins []api.NewLogin) {
 func (p *provider) round(want string) {
 	p.g.t.Helper()
 	p.g.skip(recheckEvery)
-	must(p.g.t, p.g.recheckDirectory(p.g.ctx, recheckRound{api.ByOIDC, p, p.Groups, p.g.cfg.Now()}))
+	must(p.g.t, p.g.recheckDirectory(p.g.ctx, recheckRound{method: api.ByOIDC, server: p, roles: p.Groups, start: p.g.cfg.Now()}))
 	var names []string
 	for d, err := range p.g.store.Devices() {
 		if must(p.g.t, err); d.Enabled {
@@ -82,6 +105,36 @@ func (p *provider) round(want string) {
 	if got := strings.Join(names, " "); got != want {
 		p.g.t.Errorf("enabled are the devices of %q, want %q", got, want)
 	}
+}
+
+func (p *provider) rounds(n int, want string) {
+	p.g.t.Helper()
+	for range n {
+		p.round(want)
+	}
+}
+
+// wantNamed checks whom the status names as unconfirmed.
+func (p *provider) wantNamed(want string) {
+	p.g.t.Helper()
+	var got string
+	for _, c := range p.g.CheckDirectories() {
+		if _, names, ok := strings.Cut(c.Text, "will be disabled: "); ok {
+			got = names
+		}
+	}
+	if got != want {
+		p.g.t.Errorf("the status names %q, want %q", got, want)
+	}
+}
+
+// changeOwner writes an owner's record as another gateway might have.
+func (p *provider) changeOwner(name string, change func(*cluster.Owner, *ownerState)) {
+	must(p.g.t, p.g.store.ChangeOwner(p.g.ctx, api.ByOIDC, name, func(o *cluster.Owner) {
+		s := ownerStateOf(*o)
+		change(o, &s)
+		o.Secret = s.encode()
+	}))
 }
 
 func TestOwnersAreRecheckedWithoutLogin(t *testing.T) {
@@ -96,10 +149,8 @@ func TestOwnersAreRecheckedWithoutLogin(t *testing.T) {
 		g.skip(day)
 		p.round("anna bob")
 
-		p.answers["anna"], p.answers["bob"], p.answers["carl"] = directory.ErrGone, &directory.Fault{}, directory.ErrGone
-		for range maxFailures + 1 {
-			p.round("bob")
-		}
+		p.answers["anna"], p.answers["bob"], p.answers["carl"] = errNoRole, &directory.Fault{}, errNoRole
+		p.rounds(graceRounds+1, "bob")
 		if open, err := g.ListInvitations(g.ctx); err != nil || len(open) > 0 {
 			t.Errorf("%+v, %v", open, err)
 		}
@@ -118,41 +169,137 @@ func TestRepeatedFailuresEndALogin(t *testing.T) {
 			p.round("anna")
 			g.hasRole(l.Token, api.RoleAdmin)
 		}
-		p.round("")
+		p.round("anna")
 		g.hasRole(l.Token, "")
+		p.rounds(graceRounds-1, "anna")
+		p.round("")
 		p.answers["anna"] = nil
 		p.round("anna")
 	})
 }
 
-func TestMassRefusalDisablesNobody(t *testing.T) {
+// Whatever keeps the provider from confirming owners, all get the whole grace period, and no more.
+func TestUnconfirmedOwnersGetAGracePeriod(t *testing.T) {
+	const all = "anna bob carl"
+	forAll := func(p *provider, answer error) {
+		p.answers = map[string]error{"anna": answer, "bob": answer, "carl": answer}
+	}
+	for name, cause := range map[string]func(*provider){
+		"tokens revoked": func(p *provider) { p.spent = map[string]bool{"anna": true, "bob": true, "carl": true} },
+		"answers lost":   func(p *provider) { forAll(p, errLost); p.round(all); forAll(p, nil) },
+		"old backup restored": func(p *provider) {
+			p.round(all)
+			p.g.skip(90 * day)
+			for name := range strings.FieldsSeq(all) {
+				p.changeOwner(name, func(_ *cluster.Owner, s *ownerState) { s.Handle = name })
+			}
+		},
+		"logins without a token": func(p *provider) {
+			for name := range strings.FieldsSeq(all) {
+				p.logIn(name, "")
+			}
+		},
+		"other client": func(p *provider) {
+			p.ClientID = "other"
+			must(p.g.t, p.g.SetDirectory(p.g.ctx, api.Directory{OIDC: &p.OIDC}))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withGateway(t, func(t *testing.T, g gateway) {
+				p := g.newProvider()
+				p.addOwners(strings.Fields(all)...)
+				cause(p)
+				p.round(all)
+				p.wantNamed("anna, bob, carl")
+				p.logIn("anna", "anna!")
+				p.logIn("bob", "bob!")
+
+				p.down = &directory.Fault{} // an outage does not count
+				g.skip(30 * day)
+				p.rounds(graceRounds, all)
+				p.down = nil
+				p.rounds(graceRounds-1, all)
+				p.wantNamed("carl")
+				p.round("anna bob")
+				p.wantNamed("")
+				p.logIn("carl", "carl!")
+				p.round(all)
+			})
+		})
+	}
+}
+
+func TestExplicitAnswersDisableAtOnce(t *testing.T) {
 	withGateway(t, func(t *testing.T, g gateway) {
 		p := g.newProvider()
-		logins := p.addOwners("anna", "bob", "carl", "dora")
-		for _, l := range logins[:3] {
-			p.answers[l.Name] = directory.ErrGone
-		}
-		p.round("anna bob carl dora")
-		g.hasRole(logins[0].Token, "")
-		if got := fmt.Sprint(g.CheckDirectories()); !strings.Contains(got, "refuses 3 of the 4 people") {
-			t.Error(got)
-		}
-		delete(p.answers, "anna")
-		p.round("anna dora")
+		p.addOwners("anna", "bob", "carl", "dora")
+		p.answers = map[string]error{"anna": errNoRole, "bob": errNoRole, "carl": errNoRole}
+		p.round("dora")
+		p.changeOwner("bob", func(_ *cluster.Owner, s *ownerState) { s.Unconfirmed = retentionRounds - 1 })
+		p.round("dora")
+		clear(p.answers)
+		p.round("anna carl dora") // bob's token was deleted
 	})
 }
 
-// A person who logs in without a refresh token does not escape the rechecks.
-func TestOwnerWithoutRefreshToken(t *testing.T) {
+func TestOwnerHasTheLatestLogin(t *testing.T) {
 	withGateway(t, func(t *testing.T, g gateway) {
 		p := g.newProvider()
-		p.addOwners("anna")
-		p.logIn("anna", "")
-		must(t, g.addOwn(api.WithCaller(g.ctx, p.logIn("bob", "").Caller), "pc", 2))
-		p.answers["anna"] = directory.ErrGone
-		p.round("bob")
-		g.skip(uncheckedOwner)
-		p.round("")
+		old := p.addOwners("anna")[0]
+		before, err := g.store.Owner(old.ID)
+		must(t, err)
+		p.spent["anna"] = true // the provider keeps one token for each person
+		latest := p.logIn("anna", "anna!")
+		must(t, g.addOwn(api.WithCaller(g.ctx, old.Caller), "phone", 2))
+		if o, err := g.store.Owner(old.ID); err != nil || ownerStateOf(o).Login != latest.Login {
+			t.Errorf("the older login has replaced the token: %v", err)
+		}
+
+		// The other side of a split has disabled her, and its record wins.
+		p.changeOwner("anna", func(o *cluster.Owner, s *ownerState) { o.Disabled, *s = true, ownerStateOf(before) })
+		must(t, g.ApplyOwnerState(g.ctx, old.ID))
+		p.round("anna anna")
+		p.wantNamed("")
+	})
+}
+
+// A gateway has disabled devices, and then learns that their owner was enabled elsewhere.
+func TestDevicesReturnWithTheirOwner(t *testing.T) {
+	withGateway(t, func(t *testing.T, g gateway) {
+		p := g.newProvider()
+		id := p.addOwners("anna")[0].ID
+		setDisabled := func(to bool) { p.changeOwner("anna", func(o *cluster.Owner, _ *ownerState) { o.Disabled = to }) }
+		setDisabled(true)
+		must(t, g.ApplyOwnerState(g.ctx, id))
+		setDisabled(false)
+		p.round("anna")
+
+		go g.RunOffboarding(t.Context())
+		for _, disabled := range []bool{true, false} {
+			setDisabled(disabled)
+			time.Sleep(time.Second)
+			for d, err := range g.store.Devices() {
+				if err != nil || d.Enabled == disabled {
+					t.Errorf("owner disabled: %v, device enabled: %v, %v", disabled, d.Enabled, err)
+				}
+			}
+		}
+	})
+}
+
+// The majority may still use the token of any earlier login for the owner.
+func TestMinorityUsesOnlyNewTokens(t *testing.T) {
+	withGateway(t, func(t *testing.T, g gateway) {
+		p := g.newProvider()
+		p.addOwners("anna", "bob")
+		g.skip(time.Second)
+		g.contacts.unheard = map[cluster.Node]time.Time{{2}: g.cfg.Now(), {3}: g.cfg.Now()}
+		p.logIn("anna", "anna!")
+		p.round("anna bob")
+		if got := fmt.Sprint(p.spent); got != "map[anna!:true]" {
+			t.Errorf("used tokens: %s", got)
+		}
+		p.rounds(graceRounds+1, "anna bob")
 	})
 }
 

@@ -87,10 +87,12 @@ func (m *Manager) enabledDevices(keys []cluster.Key) (enabled []cluster.Key, err
 	return enabled, nil
 }
 
-// RunOffboarding disables the devices and revokes the invitations of disabled owners, until ctx ends. It never enables a
-// device: a gateway that has not yet heard of the owner's state would undo the work of the others.
+// RunOffboarding disables the devices and revokes the invitations of disabled owners, until ctx ends. It enables devices only
+// when it sees their owner change from disabled to enabled, since it may have disabled them on outdated knowledge. If it enabled
+// any others, a gateway that has not yet heard that an owner is disabled would undo the work of the other gateways.
 func (m *Manager) RunOffboarding(ctx context.Context) error {
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "disabled owner"})
+	disabled := map[string]bool{}
 	for {
 		select {
 		case <-ctx.Done():
@@ -98,7 +100,7 @@ func (m *Manager) RunOffboarding(ctx context.Context) error {
 		case <-time.After(offboardDelay):
 		}
 		var retry <-chan time.Time
-		if err := m.offboardAll(ctx); err != nil && ctx.Err() == nil {
+		if err := m.offboardAll(ctx, disabled); err != nil && ctx.Err() == nil {
 			if retry = time.After(offboardRetry); !errors.Is(err, cluster.ErrReadOnly) { // the store has logged that
 				m.cfg.Log.Error("disable the devices of disabled owners", "err", err)
 			}
@@ -112,16 +114,23 @@ func (m *Manager) RunOffboarding(ctx context.Context) error {
 	}
 }
 
-func (m *Manager) offboardAll(ctx context.Context) error {
+// offboardAll keeps in disabled the IDs of the owners whom it has seen disabled.
+func (m *Manager) offboardAll(ctx context.Context, disabled map[string]bool) error {
 	owners, err := m.store.Owners()
-	owners = slices.DeleteFunc(owners, func(o cluster.Owner) bool { return !o.Disabled })
+	owners = slices.DeleteFunc(owners, func(o cluster.Owner) bool { return !o.Disabled && !disabled[o.ID] })
 	if err != nil || len(owners) == 0 {
 		return err
 	}
 	all, err := m.Holdings()
 	for _, o := range owners {
-		if err == nil {
+		if err != nil {
+			break
+		}
+		if o.Disabled {
+			disabled[o.ID] = true
 			err = m.offboard(ctx, all[o.ID])
+		} else if err = m.store.SetOwnedDevices(ctx, all[o.ID].Devices); err == nil {
+			delete(disabled, o.ID)
 		}
 	}
 	return err

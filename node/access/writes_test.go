@@ -6,7 +6,6 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/directory"
 )
 
 // Every loop that a person of the lowest role can run ends before it fills the audit log.
@@ -36,7 +35,7 @@ func TestWritesPerPersonAreLimited(t *testing.T) {
 				return g.RevokeLogin(g.ctx, l.Login)
 			},
 			"log in by a directory": func() error {
-				_, err := g.admit(g.ctx, g.usableDirectory(), api.ByOIDC, directory.Person{ID: "oscar", Name: "oscar"})
+				_, err := g.admit(g.ctx, g.usableDirectory(), api.ByOIDC, employee("oscar", ""))
 				return err
 			},
 		} {

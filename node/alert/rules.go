@@ -100,7 +100,7 @@ var catalogue = []rule{
 	newRule("api-tokens-expire", "expiry", warning, minute, "a long-lived API token expires", CheckTokens).from(7, 365, "days").each(),
 	newRule("clock", "clock", warning, 5*minute, "the clocks of gateways differ by more than a second", "clock"),
 	newRule("failed-logins", "logins", warning, 0, "many logins fail at a gateway", CheckLogins).from(20, 1e6, "in 10 minutes"),
-	newRule("directory", "logins", warning, 5*minute, "the LDAP server or OpenID provider fails", api.ByLDAP, api.ByOIDC),
+	newRule("directory", "logins", warning, 5*minute, "a directory fails, or does not confirm owners of devices", api.ByLDAP, api.ByOIDC),
 
 	newRule("other-failure", "cluster", critical, minute, "another check fails").only(api.Fail),
 	newRule("other-warning", "cluster", warning, 5*minute, "another check warns").only(api.Warn),

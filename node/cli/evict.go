@@ -138,7 +138,8 @@ func printEviction(w io.Writer, e api.Eviction) error {
 		{"These users need a new password (`gatemesh user password NAME`); until then they cannot log in", e.Passwords},
 		{"These API tokens are suspended; create again those that you know (`gatemesh api-token create NAME`)", e.APITokens},
 		{"The invitations for these devices have ended", e.Invitations},
-		{"It may have the refresh tokens of these people; revoke their sessions at the OpenID provider", e.RefreshTokens},
+		{"It may have the refresh tokens of these people; revoke their sessions at the OpenID provider,\n" +
+			"and have them log in again within the setting owner-grace-hours, or their devices are disabled", e.RefreshTokens},
 	} {
 		if len(x.names) > 0 {
 			fmt.Fprintf(w, "\n%s:\n  %s\n", x.title, strings.Join(x.names, ", "))

@@ -54,7 +54,7 @@ var (
 	ErrWrongPassword = errors.New("wrong name or password")
 	// ErrNotAsked is an ErrWrongPassword that says nothing about the server.
 	ErrNotAsked = fmt.Errorf("%w: no password, or a control character in the name", ErrWrongPassword)
-	// ErrGone means that the directory no longer lets a person in.
+	// ErrGone means that the directory no longer accepts a handle. VerifyRefusal tells whether the person has left.
 	ErrGone = errors.New("removed or disabled in the directory")
 	// ErrUnconfirmed means that a provider fails for one person while it otherwise answers. That may be a passing fault, but
 	// some providers answer in this way for a person who was removed.

@@ -109,7 +109,7 @@ func (l LDAP) Recheck(ctx context.Context, handle string) (Person, error) {
 }
 
 // VerifyRefusal returns a [Fault] if the settings or the service account's permissions would explain a refusal: the filter
-// finds nobody at all or, for a person who was found but has no role, a group is missing.
+// finds nobody at all or, for a person who was found but has no role, a group is missing or nobody's groups can be read.
 func (l LDAP) VerifyRefusal(ctx context.Context, found bool) error {
 	const hint = "check the settings, and what the bind account may read"
 	ctx, cancel := context.WithTimeout(ctx, timeout)
@@ -118,10 +118,14 @@ func (l LDAP) VerifyRefusal(ctx context.Context, found bool) error {
 	if err != nil {
 		return ldapFault(ctx, err)
 	}
-	if e, err := l.find(c, l.filter("*")); err != nil && !errors.Is(err, errSeveral) {
+	anybody := l.filter("*")
+	if found {
+		anybody = "(&" + anybody + "(memberOf=*))"
+	}
+	if e, err := l.find(c, anybody); err != nil && !errors.Is(err, errSeveral) {
 		return ldapFault(ctx, err)
 	} else if err == nil && e == nil {
-		return &Fault{ldapServer + " shows no people", "the filter finds no entry below the base DN", hint}
+		return &Fault{ldapServer + " shows no people", "no entry below the base DN matches " + printable(anybody, maxText), hint}
 	}
 	for group := range l.Groups {
 		if !found || group == api.EveryGroup {

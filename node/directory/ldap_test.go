@@ -152,6 +152,10 @@ func testServer(t *testing.T, s *directorytest.LDAPServer) {
 		must(t, errors.Join(l.VerifyRefusal(t.Context(), true), misspelt.VerifyRefusal(t.Context(), false)))
 		wantSent(t, blind.VerifyRefusal(t.Context(), false), api.Unavailable, "shows no people")
 		wantSent(t, misspelt.VerifyRefusal(t.Context(), true), api.Unavailable, "lacks a group")
+		groupless := l
+		groupless.Filter = "(&(cn={name})(!(memberOf=*)))"
+		must(t, groupless.VerifyRefusal(t.Context(), false))
+		wantSent(t, groupless.VerifyRefusal(t.Context(), true), api.Unavailable, "shows no people")
 	})
 	t.Run("a successor inherits nothing", func(t *testing.T) {
 		s.AddPerson(t, "sam", password)

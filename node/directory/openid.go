@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"regexp"
 	"slices"
+	"time"
 
 	"github.com/coreos/go-oidc/v3/oidc"
 	"golang.org/x/oauth2"
@@ -18,7 +19,7 @@ import (
 )
 
 // OpenID asks the provider of valid settings, by the authorization code flow with PKCE. Nothing is cached, so a signing
-// key counts no longer than the provider publishes it. Each call takes at most five seconds.
+// key counts no longer than the provider publishes it. Each call takes at most five seconds, Recheck 30.
 type OpenID struct {
 	api.OIDC
 	Dialer outbound.Dialer
@@ -26,6 +27,9 @@ type OpenID struct {
 
 // maxRefreshToken bounds Person.Handle, in bytes.
 const maxRefreshToken = 8 << 10
+
+// refreshTimeout is long because an answer that comes too late loses the new refresh token.
+const refreshTimeout = 30 * time.Second
 
 // Source stands for the settings that say who people are. A login is void under another one.
 func (o OpenID) Source() string { return digest(api.ByOIDC, o.Issuer, o.ClientID, o.GroupsClaim) }
@@ -37,7 +41,7 @@ func (o OpenID) derive(purpose, secret string) string {
 
 // Begin returns where to send a browser that has come to the gateway at origin. Errors are a [Fault].
 func (o OpenID) Begin(ctx context.Context, origin string) (api.OpenIDStart, error) {
-	ctx, cancel := o.limit(ctx)
+	ctx, cancel := o.limit(ctx, timeout)
 	defer cancel()
 	p, err := o.discover(ctx, origin)
 	if err != nil {
@@ -66,7 +70,7 @@ func (o OpenID) Finish(ctx context.Context, origin string, back api.OpenIDCallba
 			openIDProvider + " has refused the request", fmt.Sprintf("error %.64q", back.Error), "check the client's settings there",
 		}
 	}
-	ctx, cancel := o.limit(ctx)
+	ctx, cancel := o.limit(ctx, timeout)
 	defer cancel()
 	p, err := o.discover(ctx, origin)
 	if err != nil {
@@ -97,7 +101,7 @@ func (o OpenID) Probe(ctx context.Context) error {
 // Recheck returns what the provider now says of the person with a Handle, which is a refresh token. Errors are [ErrGone],
 // [ErrUnconfirmed] or a [Fault]. The handle may be spent afterwards: one that is returned replaces it, even beside an error.
 func (o OpenID) Recheck(ctx context.Context, handle string) (Person, error) {
-	ctx, cancel := o.limit(ctx)
+	ctx, cancel := o.limit(ctx, refreshTimeout)
 	defer cancel()
 	p, err := o.discover(ctx, "")
 	if err != nil {
@@ -121,14 +125,22 @@ func (o OpenID) Recheck(ctx context.Context, handle string) (Person, error) {
 	person, err := o.person(ctx, p, token, "")
 	if errors.Is(err, errUserInfoRefused) {
 		return Person{Handle: person.Handle}, ErrUnconfirmed
+	} else if errors.Is(err, ErrGone) {
+		return Person{Handle: person.Handle}, err
 	} else if err != nil {
 		return Person{Handle: person.Handle}, o.fault(err)
 	}
 	return person, nil
 }
 
-// VerifyRefusal returns nil: without a person, a provider tells nothing about its people and groups.
-func (OpenID) VerifyRefusal(context.Context, bool) error { return nil }
+// VerifyRefusal returns nil for a person who was found but has no role, and else [ErrUnconfirmed]: a refused token does not
+// tell whether the person has left.
+func (OpenID) VerifyRefusal(_ context.Context, found bool) error {
+	if found {
+		return nil
+	}
+	return ErrUnconfirmed
+}
 
 var errUserInfoRefused = errors.New("the user info is refused")
 
@@ -175,7 +187,10 @@ func (o OpenID) person(ctx context.Context, p *provider, token *oauth2.Token, no
 		return person, errors.New("the provider names no subject")
 	}
 	person.ID, person.Name = digest(api.ByOIDC, o.Issuer, c.text("sub")), firstName(c.name(), c.text("sub"), "?")
-	groups, _ := c.list(o.claim())
+	groups, known := c.list(o.claim())
+	if !known && nonce == "" && Role(o.Groups, nil) == "" { // also the result of a wrong setting at the provider
+		return person, fmt.Errorf("%w: the groups claim is missing", ErrGone)
+	}
 	groups = slices.DeleteFunc(groups, func(g string) bool { return g == api.EveryGroup || o.Groups[g] == "" })
 	slices.Sort(groups)
 	person.Groups = slices.Compact(groups)
@@ -186,7 +201,7 @@ func (o OpenID) claim() string { return cmp.Or(o.GroupsClaim, "groups") }
 
 // Test tries the settings as far as that goes without a person. origin is that of a gateway; "": not known.
 func (o OpenID) Test(ctx context.Context, origin string) []api.Check {
-	ctx, cancel := o.limit(ctx)
+	ctx, cancel := o.limit(ctx, timeout)
 	defer cancel()
 	p, err := o.discover(ctx, origin)
 	if err != nil {

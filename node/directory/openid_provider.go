@@ -8,6 +8,7 @@ import (
 	"net/url"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/coreos/go-oidc/v3/oidc"
 	"golang.org/x/oauth2"
@@ -24,8 +25,8 @@ type provider struct {
 }
 
 // limit returns the context for the requests of one call, with the HTTP client that the libraries take from it.
-func (o OpenID) limit(ctx context.Context) (context.Context, context.CancelFunc) {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+func (o OpenID) limit(ctx context.Context, d time.Duration) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithTimeout(ctx, d)
 	return oidc.ClientContext(ctx, &http.Client{
 		Transport: limitedTransport{ctx, &http.Transport{
 			Proxy: o.Dialer.Proxy, DialContext: o.Dialer.DialContext, TLSClientConfig: trust(o.CA), DisableKeepAlives: true,
@@ -108,6 +109,9 @@ func refusesClient(code string) bool {
 func refusesToken(err error) bool {
 	refused, ok := errors.AsType[*oauth2.RetrieveError](err)
 	if !ok || refused.Response.StatusCode > http.StatusForbidden || refusesClient(refused.ErrorCode) {
+		return false
+	}
+	if refused.Response.StatusCode == http.StatusUnauthorized && refused.ErrorCode != "invalid_grant" { // 401 is about the client
 		return false
 	}
 	return !slices.Contains([]string{"", "unsupported_grant_type", "server_error", "temporarily_unavailable", "slow_down"}, refused.ErrorCode)

@@ -177,6 +177,8 @@ func TestRefreshTokenRefusals(t *testing.T) {
 			a = known
 		}
 		switch {
+		case r.URL.Path == "/me" && known.code == "no groups":
+			json.NewEncoder(w).Encode(claims{"sub": "anna"})
 		case r.URL.Path == "/me":
 			w.WriteHeader(http.StatusUnauthorized)
 		case r.URL.Path != "/token":
@@ -205,6 +207,8 @@ func TestRefreshTokenRefusals(t *testing.T) {
 		{answer{200, ""}, refusal, ErrUnconfirmed}, // the user info is refused
 		{answer{500, "server_error"}, answer{500, "server_error"}, nil},
 		{answer{401, "invalid_client"}, answer{401, "invalid_client"}, nil},
+		{answer{401, "access_denied"}, answer{401, "access_denied"}, nil},
+		{answer{200, "no groups"}, refusal, ErrGone},
 		{answer{403, ""}, answer{403, ""}, nil},
 		{answer{429, "too_many_requests"}, refusal, nil},
 		{answer{503, ""}, refusal, nil},

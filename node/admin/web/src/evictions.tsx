@@ -68,7 +68,7 @@ function Review({ eviction: e }: { eviction: Eviction }) {
   warn(
     e.refresh_tokens,
     `it may have the refresh tokens of ${names(e.refresh_tokens)}`,
-    "revoke their sessions at the OpenID provider",
+    "revoke their sessions at the OpenID provider, and have them log in again before their devices are disabled",
   )
   warn(
     e.suspended,

@@ -79,6 +79,7 @@ const known: Record<string, { label: string; choices?: string[]; warning?: strin
   "join-hosts": { label: "Join only from" },
   "max-instances": { label: "Most serving gateways" },
   "own-devices": { label: "Own devices per person" },
+  "owner-grace-hours": { label: "Grace period of unconfirmed owners, in hours" },
   "admin-names": { label: "Further names" },
   "login-hours": { label: "Hours of a login" },
   "totp-roles": {
