@@ -166,8 +166,24 @@ func TestJoinFollowsTheAccount(t *testing.T) {
 		code, err2 := totp.GenerateCode(s.Secret, time.Now())
 		recovery, err3 := a.SetTOTP(anna, api.TOTPChange{Password: "korrekt pferd", Secret: s.Secret, Code: code})
 		noError(t, errors.Join(err, err2, err3))
+
+		// Refused logins do not spend the code.
+		_, err = a.ChangeSettings(ctx, map[string]string{"joins": "off"})
+		noError(t, err)
+		join(recovery.Codes[0])
+		if err := x.Ended(time.Minute); !refused(err, "switched off") {
+			t.Error(err)
+		}
+		_, err = a.ChangeSettings(ctx, map[string]string{"joins": "on"})
+		noError(t, err)
 		join(recovery.Codes[0])
 		w.WaitReady(15*time.Second, a, b, x)
+		_, err = a.EvictGateway(ctx, "b", api.EvictOptions{})
+		noError(t, err)
+		_, err = a.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd", Code: recovery.Codes[1]})
+		if users, _ := a.ListUsers(ctx); !refused(err, "older than the last eviction") || users[0].RecoveryCodes != len(recovery.Codes)-1 {
+			t.Errorf("%+v, %v", users, err)
+		}
 	})
 }
 

@@ -167,8 +167,9 @@ func (p *planted) plantAccounts() {
 	her := api.WithCaller(ctx, login.Caller)
 	second, err := a.NewTOTP(her)
 	code, err2 := totp.GenerateCode(second.Secret, time.Now())
-	_, refusal := a.SetTOTP(her, api.TOTPChange{Password: password, Secret: second.Secret, Code: code})
+	recovery, refusal := a.SetTOTP(her, api.TOTPChange{Password: password, Secret: second.Secret, Code: code})
 	p.must(err, err2, refusal)
+	p.secrets["recovery code"] = recovery.Codes[0]
 	token, err := a.CreateAPIToken(ctx, api.NewAPIToken{Name: "ottilies-robot", Role: api.RoleViewer})
 	invitation, err2 := a.CreateInvitation(ctx, api.NewInvitation{Device: "guest"})
 	store, _ := node.Inside(a.Node)
@@ -185,7 +186,7 @@ func (p *planted) plantAccounts() {
 		"setup link": path.Base(setup.URL), "invitation": path.Base(invitation.URL), "passphrase": passphrase,
 		"bind password": d.LDAP.BindPassword, "client secret": d.OIDC.ClientSecret,
 	})
-	p.typed = append(p.typed, "password", "passphrase")
+	p.typed = append(p.typed, "password", "passphrase", "recovery code")
 }
 
 func (p *planted) plantReceivers() {

@@ -49,12 +49,15 @@ func (m *Manager) logInUser(ctx context.Context, who attempt, u cluster.User, c 
 	if u.Disabled {
 		return api.NewLogin{}, api.Errorf(api.Forbidden, "an administrator can enable it: `gatemesh user enable "+u.Name+"`", "your account is disabled")
 	}
-	if err := m.checkCode(ctx, u, c.Code, who.browser != ""); err != nil {
-		return api.NewLogin{}, err
-	}
 	if u.Stale { // or the evicted gateway's thief could read the new cluster key
 		return api.NewLogin{}, api.Errorf(api.Forbidden, "an administrator sets a new one; at a gateway: `gatemesh user password "+u.Name+"`",
 			"your password is older than the last eviction, so the evicted gateway may know it")
+	}
+	if err := m.writes.check(cluster.PersonID(api.ByPassword, u.ID), loginWrites, m.cfg.Now()); err != nil {
+		return api.NewLogin{}, err
+	}
+	if err := m.checkCode(ctx, u, c.Code, who.browser != ""); err != nil { // last, since it spends the code
+		return api.NewLogin{}, err
 	}
 	state := cluster.GrantState{Role: u.Role, Seal: u.Seal}
 	return m.logIn(ctx, cluster.Grant{Method: api.ByPassword, Person: u.ID, Name: u.Name, GrantState: state})

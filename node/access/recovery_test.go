@@ -32,6 +32,10 @@ func TestRecoveryCodes(t *testing.T) {
 		}
 		first := switchOn()
 		refused(t, logIn("falsch", first[0]), api.Unauthenticated, "wrong name or password")
+		for g.writes.take(own.ID, loginWrites, time.Now()) == nil {
+		}
+		refused(t, logIn(password, first[0]), api.TooMany, "too many logins") // and spends no code
+		clear(g.writes.buckets)
 		must(t, logIn(password, strings.ToUpper(first[0])))
 		refused(t, logIn(password, first[0]), api.NeedsCode, "used before")
 		if c, err := g.Authenticate(g.ctx, own.Token); err != nil || c.RecoveryCodes != cluster.RecoveryCodes-1 {

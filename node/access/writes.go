@@ -41,9 +41,23 @@ func (w *writeLimits) take(person, kind string, now time.Time) error {
 		w.buckets[key] = rate.NewLimiter(rate.Every(writeInterval), writeBurst)
 	}
 	if !w.buckets[key].AllowN(now, 1) {
-		return api.Errorf(api.TooMany, "try again in a minute", "your account has made too many %s", kind)
+		return tooManyWrites(kind)
 	}
 	return nil
+}
+
+// check returns what take would return, and counts nothing.
+func (w *writeLimits) check(person, kind string, now time.Time) error {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if b := w.buckets[[2]string{person, kind}]; b != nil && b.TokensAt(now) < 1 {
+		return tooManyWrites(kind)
+	}
+	return nil
+}
+
+func tooManyWrites(kind string) error {
+	return api.Errorf(api.TooMany, "try again in a minute", "your account has made too many %s", kind)
 }
 
 // prune forgets the buckets that are full.

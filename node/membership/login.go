@@ -61,10 +61,6 @@ func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, passwo
 		return nil, errLogin
 	}
 	m.logins.succeed(user, from)
-	if err := m.checkCode(ctx, u, code); err != nil {
-		m.unauthenticated.Warn("login refused: no right one-time code", append(who, "err", err)...)
-		return nil, err
-	}
 	if u.Stale {
 		m.unauthenticated.Warn("login refused: the password is older than an eviction", who...)
 		return nil, &mesh.RefusedError{
@@ -74,6 +70,10 @@ func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, passwo
 	}
 	if _, err := m.checkJoinRules(c); err != nil {
 		m.unauthenticated.Warn("login refused by the cluster's settings", append(who, "err", err)...)
+		return nil, err
+	}
+	if err := m.checkCode(ctx, u, code); err != nil { // last, since it spends the code
+		m.unauthenticated.Warn("login refused: no right one-time code", append(who, "err", err)...)
 		return nil, err
 	}
 	log := m.log.With(who...)
