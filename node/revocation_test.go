@@ -43,6 +43,20 @@ func (f *fleet) devicesAt(g *nodetest.Gateway, n int) []*nodetest.Device {
 	return at
 }
 
+// ownDeviceAt adds devices of the person who has a login until a gateway serves one, and returns that device.
+func (f *fleet) ownDeviceAt(g *nodetest.Gateway, l api.NewLogin) *nodetest.Device {
+	f.t.Helper()
+	for i := range 5 {
+		private, e := addOwnDevice(f.t, g, l, fmt.Sprint("pc", i))
+		d := f.Connect(len(f.devices)+1+i, private, e, g)
+		if d.Ping(nodetest.Inner, time.Second) && d.At(f.t, f.gateways...) == g {
+			return d
+		}
+	}
+	f.t.Fatalf("%s serves no device of %s", g.Name, l.Name)
+	return nil
+}
+
 func TestRevocationOnAFullDisk(t *testing.T) {
 	t.Parallel()
 	var disk, small fillableDisk
@@ -54,6 +68,11 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 		_, err := a.AddUser(ctx, api.NewUser{Name: "anna", Password: "korrekt pferd"})
 		f.ok(err)
 		login := annaAt(f.t, a)
+		_, err = a.AddUser(ctx, api.NewUser{Name: "bob", Password: "korrekt pferd", Role: api.RoleUser})
+		f.ok(err)
+		bob, err := a.Login(ctx, api.Credentials{Name: "bob", Password: "korrekt pferd"})
+		f.ok(err)
+		own := f.ownDeviceAt(b, bob)
 		token, err := a.CreateAPIToken(ctx, api.NewAPIToken{Name: "ci", Role: api.RoleAdmin})
 		f.ok(err)
 		time.Sleep(time.Second)
@@ -87,6 +106,10 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 			{"remove", connects(d[3]), func() error { return a.RemoveDevice(ctx, d[3].Name) }},
 			{"rekey", connects(d[4]), func() error {
 				_, err := a.RekeyDevice(ctx, d[4].Name, api.NewKey{PublicKey: newPublicKey()})
+				return err
+			}},
+			{"user disable", connects(own), func() error {
+				_, err := a.ChangeUser(ctx, "bob", api.UserChange{Disabled: new(true)})
 				return err
 			}},
 			{"API token", accepts(token.Secret), func() error { return a.RevokeAPIToken(ctx, "ci") }},
