@@ -58,7 +58,7 @@ type Grant struct {
 	ID               GrantID
 	Name             string            // of the person, the token, or the invited device
 	Method           string            // by which a person has logged in
-	Person           string            // what identifies the person for that method, for good; in an invitation, the PersonID of its maker
+	Person           string            // what identifies the person for that method, for good; in other grants, the PersonID of the maker
 	From             string            // the address of a login; who has made another grant
 	Details          map[string]string // of an invited device
 	Created, Expires time.Time         // to the millisecond

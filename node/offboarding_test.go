@@ -5,6 +5,7 @@ import (
 	"crypto/ecdh"
 	"crypto/rand"
 	"errors"
+	"fmt"
 	"maps"
 	"strings"
 	"testing"
@@ -64,11 +65,13 @@ func TestDevicesEndWithTheirUser(t *testing.T) {
 		l.Origin = "https://a"
 		link, err := a.CreateInvitation(api.WithCaller(ctx, l.Caller), api.NewInvitation{Device: "guest"})
 		noError(t, err)
+		_, err = a.CreateAPIToken(api.WithCaller(ctx, l.Caller), api.NewAPIToken{Name: "ci", Role: api.RoleAdmin})
+		noError(t, err)
 		laptop := w.Connect(1, private, e, b)
 		if !laptop.Ping(nodetest.Inner, time.Second) {
 			t.Fatal("the laptop is not served")
 		}
-		if all, err := b.ListUsers(ctx); err != nil || len(all[0].Devices) != 2 || all[0].Invitations != 1 {
+		if all, err := b.ListUsers(ctx); err != nil || len(all[0].Devices) != 2 || all[0].Invitations != 1 || len(all[0].APITokens) != 1 {
 			t.Errorf("%+v, %v", all, err)
 		}
 		_, err = a.ChangeUser(api.WithCaller(ctx, l.Caller), "anna", api.UserChange{Disabled: new(true)})
@@ -87,7 +90,11 @@ func TestDevicesEndWithTheirUser(t *testing.T) {
 		if _, err := b.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"}); !refused(err, "is disabled") {
 			t.Errorf("login: %v", err)
 		}
-		if _, err := b.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Enabled: new(true)}); !errors.As(err, new(*cluster.OwnerDisabledError)) {
+		if s, err := b.Status(ctx); err != nil || !strings.Contains(fmt.Sprint(s.Problems), "removed: ci (anna)") {
+			t.Errorf("%+v, %v", s.Problems, err)
+		}
+		_, err = b.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Enabled: new(true)})
+		if e, ok := errors.AsType[*api.Error](err); !ok || e.Code != api.Invalid || !strings.Contains(e.Hint, "--no-owner") {
 			t.Errorf("device enable: %v", err)
 		}
 

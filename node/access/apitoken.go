@@ -22,12 +22,48 @@ func (m *Manager) CreateAPIToken(ctx context.Context, t api.NewAPIToken) (out ap
 		return out, err
 	}
 	g := cluster.Grant{Kind: cluster.GrantAPIToken, Name: t.Name, From: creator(ctx), GrantState: cluster.GrantState{Role: t.Role}}
+	if g.Person, err = m.maker(ctx); err != nil {
+		return out, err
+	}
 	secret := newSecret(apiTokenPrefix)
 	if err := m.grantNamed(ctx, &g, secret, ttl, maxAPITokens, "API token"); err != nil {
 		return out, err
 	}
 	m.cfg.Log.Info("API token created", "name", g.Name, "role", g.Role, "id", g.ID)
 	return api.MintedAPIToken{APIToken: m.apiToken(g), Secret: secret}, nil
+}
+
+// maker returns the ID of the person who makes an API token, directly or with another token; "": none.
+func (m *Manager) maker(ctx context.Context) (string, error) {
+	c := api.CallerOf(ctx)
+	if c.Method != api.ByAPIToken {
+		return c.ID, m.registerOwner(ctx)
+	}
+	id, _ := cluster.ParseGrantID(c.Login)
+	parent, err := m.store.Grant(cluster.GrantAPIToken, id)
+	if err != nil {
+		return "", orEnded(err)
+	}
+	return parent.Person, nil
+}
+
+// CheckAPITokenMakers warns of the open API tokens of people who are disabled or removed. The tokens stay valid, since
+// programs may depend on them.
+func (m *Manager) CheckAPITokenMakers() []api.Check {
+	all, _ := m.store.Grants(cluster.GrantAPIToken) // other checks report a store that cannot be read
+	var names []string
+	for _, g := range all {
+		if o, _ := m.store.Owner(g.Person); o.Disabled && m.isOpen(g) {
+			names = append(names, g.Name+" ("+o.Name+")")
+		}
+	}
+	if len(names) == 0 {
+		return nil
+	}
+	return []api.Check{{
+		Name: "token makers", Result: api.Warn, Text: "these API tokens were made by people who are disabled or removed: " + someNames(names),
+		Hint: "replace them: `gatemesh api-token revoke NAME`; `gatemesh token list` shows the join tokens, which stay valid too",
+	}}
 }
 
 // grantNamed stores a grant unless there are too many of its kind, or an open one has its name. One that is no longer open

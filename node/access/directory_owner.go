@@ -25,7 +25,6 @@ const (
 	// tokenRetention is how long a refresh token is kept for an owner who is disabled or has no holdings.
 	tokenRetention  = 30 * day
 	retentionRounds = int(tokenRetention / recheckEvery)
-	maxNamedOwners  = 20 // in a warning
 )
 
 // ownerState is what a directory has last said of an owner, as JSON in the Secret of the owner's record.
@@ -62,7 +61,7 @@ func (m *Manager) copyToOwner(ctx context.Context, login string) error {
 	})
 }
 
-// registerOwner is called before the caller gets a device or an invitation. It makes sure that a person of a directory is
+// registerOwner is called before the caller gets a device, an invitation or an API token. It makes sure that a person of a directory is
 // rechecked after the login has ended.
 func (m *Manager) registerOwner(ctx context.Context) error {
 	c := api.CallerOf(ctx)
@@ -201,13 +200,18 @@ func (m *Manager) ownerWarnings(r recheckRound) (checks []api.Check, err error) 
 		return checks, err
 	}
 	names := slices.SortedFunc(maps.Keys(left), func(a, b string) int { return cmp.Or(left[a]-left[b], strings.Compare(a, b)) })
-	list := strings.Join(names[:min(len(names), maxNamedOwners)], ", ")
-	if len(names) > maxNamedOwners {
-		list += fmt.Sprintf(" and %d more", len(names)-maxNamedOwners)
-	}
 	return append(checks, api.Check{
-		Name: r.method, Result: api.Warn, Text: "the directory does not confirm these people, so their devices will be disabled: " + list,
+		Name: r.method, Result: api.Warn, Text: "the directory does not confirm these people, so their devices will be disabled: " + someNames(names),
 		Hint: fmt.Sprintf("the first within %d h; run `gatemesh directory test`, and have them log in again; if they have left, "+
 			"`gatemesh device disable` acts at once", left[names[0]]/roundsPerHour+1),
 	}), err
+}
+
+// someNames lists the first 20 names, for a warning.
+func someNames(names []string) string {
+	const most = 20
+	if len(names) > most {
+		return fmt.Sprintf("%s and %d more", strings.Join(names[:most], ", "), len(names)-most)
+	}
+	return strings.Join(names, ", ")
 }

@@ -324,3 +324,27 @@ func TestOneSideOfASplitHasTheMajority(t *testing.T) {
 		}
 	}
 }
+
+func TestAPITokensOfAPersonWhoHasLeft(t *testing.T) {
+	withGateway(t, func(t *testing.T, g gateway) {
+		p := g.newProvider()
+		anna := p.logIn("anna", "anna")
+		by := anna.Caller
+		for _, name := range []string{"parent", "child"} {
+			token, err := g.CreateAPIToken(api.WithCaller(g.ctx, by), api.NewAPIToken{Name: name, Role: api.RoleAdmin})
+			must(t, err)
+			by, err = g.Authenticate(g.ctx, token.Secret)
+			must(t, err)
+		}
+		must(t, errors.Join(g.RevokeLogin(g.ctx, anna.Login), g.RevokeAPIToken(g.ctx, "parent")))
+		p.round("")
+		if checks := g.CheckAPITokenMakers(); len(checks) > 0 {
+			t.Error(checks)
+		}
+		p.answers["anna"] = errNoRole
+		p.round("")
+		if got := fmt.Sprint(g.CheckAPITokenMakers()); !strings.Contains(got, "removed: child (anna)") {
+			t.Error(got)
+		}
+	})
+}

@@ -1,6 +1,7 @@
 package access
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -16,10 +17,11 @@ const (
 	offboardRetry = 10 * time.Second
 )
 
-// Holdings is what ends when a person is disabled or removed.
+// Holdings is what outlasts the logins of a person. Devices and invitations end when the person is disabled or removed.
 type Holdings struct {
 	Devices     []cluster.Key
 	Invitations []cluster.GrantID // that the person has made, and with which a device can still be added
+	APITokens   []string          // names of the open ones that the person has made
 }
 
 // Holdings returns those of all people who have any, by [api.Caller.ID].
@@ -40,7 +42,15 @@ func (m *Manager) Holdings() (map[string]Holdings, error) {
 			all[g.Person] = h
 		}
 	}
-	return all, err
+	tokens, failed := m.store.Grants(cluster.GrantAPIToken)
+	for _, g := range tokens {
+		if g.Person != "" && m.isOpen(g) {
+			h := all[g.Person]
+			h.APITokens = append(h.APITokens, g.Name)
+			all[g.Person] = h
+		}
+	}
+	return all, cmp.Or(err, failed)
 }
 
 // ApplyOwnerState makes a person's devices follow the person's state. If the person is disabled or removed, it disables the

@@ -109,8 +109,8 @@ func userRecoveryCodes(c *cli.Context) error {
 	})
 }
 
-const offboardHelp = "The user's logins end, and the invitations that they have made are revoked. If the user has devices or\n" +
-	"invitations, the command lists them and asks first. API tokens that the user has made stay valid."
+const offboardHelp = "The user's logins end, and the invitations that they have made are revoked. API tokens and join tokens\n" +
+	"stay valid. If the user has devices, invitations or API tokens, the command lists them and asks first."
 
 func setUserDisabled(disabled bool) func(api.Service, context.Context, string) error {
 	return func(s api.Service, ctx context.Context, name string) error {
@@ -127,7 +127,7 @@ func offboardUser(verb string, do func(api.Service, context.Context, string) err
 			return err
 		}
 		var user api.User // stays empty for an unknown name, which do refuses
-		var tokens []api.APIToken
+		var tokens []api.Token
 		err = ask(c, func(s api.Service) error {
 			users, err := s.ListUsers(c.Context)
 			if err != nil {
@@ -136,14 +136,14 @@ func offboardUser(verb string, do func(api.Service, context.Context, string) err
 			if i := slices.IndexFunc(users, func(u api.User) bool { return u.Name == name }); i >= 0 {
 				user = users[i]
 			}
-			tokens, err = s.ListAPITokens(c.Context)
+			tokens, err = s.ListTokens(c.Context)
 			return err
 		})
 		if err != nil {
 			return err
 		}
 		printOffboarding(c.App.ErrWriter, user, tokens)
-		if len(user.Devices)+user.Invitations > 0 && !c.Bool(yesFlag.Name) {
+		if len(user.Devices)+user.Invitations+len(user.APITokens) > 0 && !c.Bool(yesFlag.Name) {
 			if err := confirm(c, verb+" "+name+"?", "--yes"); err != nil {
 				return err
 			}
@@ -152,17 +152,19 @@ func offboardUser(verb string, do func(api.Service, context.Context, string) err
 	}
 }
 
-func printOffboarding(w io.Writer, u api.User, tokens []api.APIToken) {
+func printOffboarding(w io.Writer, u api.User, tokens []api.Token) {
 	if len(u.Devices) > 0 {
 		fmt.Fprintf(w, "This disables %s of %s: %s\n", count(len(u.Devices), "device"), u.Name, strings.Join(u.Devices, ", "))
 	}
 	if u.Invitations > 0 {
 		fmt.Fprintf(w, "This revokes %s that %s has made.\n", count(u.Invitations, "invitation"), u.Name)
 	}
-	for _, t := range tokens {
-		if t.CreatedBy == u.Name && t.State == api.TokenOpen {
-			fmt.Fprintf(w, "The API token %s, made by %s, stays valid; `gatemesh api-token revoke` ends it.\n", t.Name, u.Name)
-		}
+	for _, name := range u.APITokens {
+		fmt.Fprintf(w, "The API token %s, made by %s, stays valid; `gatemesh api-token revoke` ends it.\n", name, u.Name)
+	}
+	open := func(t api.Token) bool { return t.State == api.TokenOpen || t.State == api.TokenWaiting }
+	if u.Role == api.RoleAdmin && slices.ContainsFunc(tokens, open) {
+		fmt.Fprintf(w, "Open join tokens stay valid, and %s may know them; see `gatemesh token list`.\n", u.Name)
 	}
 }
 

@@ -277,6 +277,7 @@ func deviceError(ref string, err error) error {
 	var detail *cluster.DetailError
 	var pool *cluster.PoolError
 	var branch *cluster.BranchError
+	var owner *cluster.OwnerDisabledError
 	switch {
 	case err == nil:
 		return nil
@@ -295,6 +296,8 @@ func deviceError(ref string, err error) error {
 		return api.Errorf(api.Invalid, "make it smaller", "%v", err)
 	case errors.As(err, &branch):
 		return api.Errorf(api.Invalid, "name the range of the device's own LAN; if that lies elsewhere too, renumber one of the two", "%v", err)
+	case errors.As(err, &owner):
+		return api.Errorf(api.Invalid, owner.Hint(), "%v", err)
 	case errors.As(err, &pool):
 		return api.Errorf(api.Invalid, "choose another prefix", "%v", err)
 	case errors.Is(err, cluster.ErrPoolFull):

@@ -51,7 +51,7 @@ func (s *Service) clusterChecks() []api.Check {
 // lightClusterChecks returns those of them that never read all devices from the store.
 func (s *Service) lightClusterChecks() []api.Check {
 	return slices.Concat(s.checkImported(), s.membership.CheckReverted(), s.checkDevices(), s.checkBranches(), s.checkRules(),
-		s.checkSuspended())
+		s.checkSuspended(), s.cfg.Access.CheckAPITokenMakers())
 }
 
 // gatewayChecks returns the other standing checks.

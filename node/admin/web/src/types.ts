@@ -827,6 +827,7 @@ export interface User {
   disabled: boolean
   devices: Array<string> | null
   invitations: number
+  api_tokens: Array<string> | null
 }
 
 export interface VirtualAddress {
