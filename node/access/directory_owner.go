@@ -17,7 +17,8 @@ import (
 
 // An owner whom the directory explicitly denies is disabled at once. An owner whom it merely does not confirm is disabled
 // after a grace period, see [cluster.SettingOwnerGraceHours]: a provider refuses the refresh token of a person who has left
-// in the same way as a token that was revoked, restored from a backup, or replaced in an answer that got lost.
+// in the same way as a token that was revoked, restored from a backup, or replaced in an answer that got lost. Only an
+// isolated refusal counts as a denial, see isolatedRefusals.
 //
 // The grace period is counted in rounds, not by the clock, so it does not run while the directory cannot be asked.
 const (
@@ -36,6 +37,29 @@ type ownerState struct {
 	LoggedIn time.Time `json:"logged_in"`
 	// Unconfirmed counts the rounds since the last confirmation or login in which the person was not confirmed.
 	Unconfirmed int `json:"unconfirmed,omitempty"`
+	// Issued is when an OpenID provider last issued or accepted the refresh token; zero: an answer may have got lost since.
+	Issued time.Time `json:"issued,omitzero"`
+}
+
+// isolatedRefusals returns the IDs of the owners whose next refusal means that they have left: their token was good within
+// the last hour and was then refused twice, and that has happened to no more than two owners or a tenth of all. Two rounds are
+// enough for a fault of the provider to show in all owners.
+func isolatedRefusals(owners []cluster.Owner, now time.Time) []string {
+	var ids []string
+	recent := 0
+	for _, o := range owners {
+		s := ownerStateOf(o)
+		if o.Disabled || s.Unconfirmed == 0 || now.Sub(s.Issued) > time.Hour {
+			continue
+		}
+		if recent++; s.Unconfirmed == 2 {
+			ids = append(ids, o.ID)
+		}
+	}
+	if recent > max(2, len(owners)/10) {
+		return nil
+	}
+	return ids
 }
 
 func ownerStateOf(o cluster.Owner) (s ownerState) {
@@ -56,6 +80,9 @@ func (m *Manager) copyToOwner(ctx context.Context, login string) error {
 		return orEnded(err)
 	}
 	next := ownerState{standing: standingOf(g), Login: login, LoggedIn: g.Created}
+	if g.Method == api.ByOIDC && next.Handle != "" {
+		next.Issued = g.Created
+	}
 	return m.store.ChangeOwner(ctx, g.Method, g.Person, func(o *cluster.Owner) {
 		o.Name, o.Disabled, o.Secret = g.Name, false, next.encode()
 	})
@@ -134,7 +161,11 @@ func (m *Manager) recordAnswer(ctx context.Context, r recheckRound, q question, 
 	var disabled bool
 	err = m.store.ChangeOwner(ctx, q.method, q.person, func(o *cluster.Owner) {
 		if s := ownerStateOf(*o); s.Login == q.login.String() { // else the person has logged in meanwhile
-			s.standing = next
+			if s.standing = next; v == confirmed && q.method == api.ByOIDC {
+				s.Issued = r.start
+			} else if v == undecided && next.Failures == 0 {
+				s.Issued = time.Time{}
+			}
 			s, o.Disabled = s.after(v, o.Disabled, r.grace)
 			if q.method == api.ByOIDC && o.Disabled && s.Unconfirmed >= retentionRounds {
 				s.Handle = ""

@@ -125,7 +125,8 @@ type question struct {
 	login                cluster.GrantID // which has ended if only the owner is left
 	standing             standing
 	verify               bool          // a refusal may disable an owner
-	devices              []cluster.Key // of that owner
+	isolated             bool          // a refusal means that the owner has left, see isolatedRefusals
+	devices              []cluster.Key // of the owner
 }
 
 // questions returns those of a round, one for each handle.
@@ -144,6 +145,7 @@ func (m *Manager) questions(ctx context.Context, r recheckRound) ([]question, er
 		}
 	}
 	owners, holdings, err := m.ownersOf(r.method)
+	isolated := isolatedRefusals(owners, r.start)
 	for _, o := range owners {
 		s := ownerStateOf(o)
 		id, _ := cluster.ParseGrantID(s.Login)
@@ -154,7 +156,7 @@ func (m *Manager) questions(ctx context.Context, r recheckRound) ([]question, er
 		switch h, holds := holdings[o.ID]; {
 		case !m.mayAsk(r, s.LoggedIn):
 		case holds || loggedIn:
-			q.verify, q.devices = !o.Disabled, h.Devices
+			q.verify, q.isolated, q.devices = !o.Disabled, slices.Contains(isolated, o.ID), h.Devices
 			byLogin[id] = q
 		case s.Handle != "" && r.method == api.ByOIDC && m.cfg.Now().Sub(s.LoggedIn) >= tokenRetention && err == nil:
 			q.standing.Handle = "" // a refresh token that nothing needs
@@ -239,7 +241,7 @@ func (m *Manager) ask(ctx context.Context, r recheckRound, q question) error {
 	}
 	storing := context.WithoutCancel(ctx) // a new refresh token must not get lost
 	err := m.updateLogin(storing, r, q, next, v)
-	if v == unconfirmed && q.verify && next.Source == r.source && r.server.VerifyRefusal(ctx, found) == nil {
+	if v == unconfirmed && q.verify && next.Source == r.source && (q.isolated || r.server.VerifyRefusal(ctx, found) == nil) {
 		v = denied
 	}
 	return cmp.Or(err, m.recordAnswer(storing, r, q, next, v), fault)

@@ -171,7 +171,7 @@ func TestRepeatedFailuresEndALogin(t *testing.T) {
 		}
 		p.round("anna")
 		g.hasRole(l.Token, "")
-		p.rounds(graceRounds-1, "anna")
+		p.round("anna")
 		p.round("")
 		p.answers["anna"] = nil
 		p.round("anna")
@@ -209,7 +209,7 @@ func TestUnconfirmedOwnersGetAGracePeriod(t *testing.T) {
 				p := g.newProvider()
 				p.addOwners(strings.Fields(all)...)
 				cause(p)
-				p.round(all)
+				p.rounds(3, all)
 				p.wantNamed("anna, bob, carl")
 				p.logIn("anna", "anna!")
 				p.logIn("bob", "bob!")
@@ -218,7 +218,7 @@ func TestUnconfirmedOwnersGetAGracePeriod(t *testing.T) {
 				g.skip(30 * day)
 				p.rounds(graceRounds, all)
 				p.down = nil
-				p.rounds(graceRounds-1, all)
+				p.rounds(graceRounds-3, all)
 				p.wantNamed("carl")
 				p.round("anna bob")
 				p.wantNamed("")
@@ -227,6 +227,22 @@ func TestUnconfirmedOwnersGetAGracePeriod(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A provider refuses the token of a removed person. If that happens to nobody else, the third refusal disables the devices.
+func TestIsolatedRefusalDisablesDevices(t *testing.T) {
+	withGateway(t, func(t *testing.T, g gateway) {
+		p := g.newProvider()
+		p.addOwners("anna", "bob", "carl")
+		g.skip(day)
+		p.round("anna bob carl")
+		p.answers["bob"] = errLost
+		p.round("anna bob carl")
+		p.answers = map[string]error{"anna": directory.ErrGone}
+		p.rounds(2, "anna bob carl")
+		p.rounds(2, "bob carl")
+		p.wantNamed("bob")
+	})
 }
 
 func TestExplicitAnswersDisableAtOnce(t *testing.T) {
