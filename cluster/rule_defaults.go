@@ -1,6 +1,10 @@
 package cluster
 
-import "cmp"
+import (
+	"cmp"
+
+	"github.com/dgraph-io/badger/v4"
+)
 
 // Settings that make up the Defaults. Administrators change them with the rules, not as AdminSettings.
 const (
@@ -12,7 +16,7 @@ const (
 // the zero value until an administrator sets a default: the server's clients go on reaching each other and all networks.
 type Defaults struct {
 	Devices  Verdict // between devices, and the networks behind them
-	Networks Verdict // between those and what lies behind gateways
+	Networks Verdict // from those to what lies behind gateways, and from routed networks to those
 }
 
 // FirstDefaults are those of a new cluster.
@@ -33,8 +37,27 @@ func isDefault(setting string) bool {
 	return setting == settingDefaultDevices || setting == settingDefaultNetworks
 }
 
-// readDefaults takes what it cannot read for Deny.
-func readDefaults(r reader) (d Defaults, err error) {
+// DefaultsAfterImport returns the defaults that an import would leave: the zero value, unless a rule or a default was written.
+func (s *Store) DefaultsAfterImport() (d Defaults, err error) {
+	err = s.view(func(txn *badger.Txn) error {
+		d, err = readDefaultsOver(snapshot{txn}, Defaults{})
+		return err
+	})
+	return d, err
+}
+
+func readDefaults(r reader) (Defaults, error) {
+	_, imported, err := readSetting(r, SettingImport)
+	first := FirstDefaults
+	if imported {
+		first = Defaults{}
+	}
+	d, failed := readDefaultsOver(r, first)
+	return d, cmp.Or(err, failed)
+}
+
+// readDefaultsOver returns d with the defaults that are stored. It takes what it cannot read for Deny.
+func readDefaultsOver(r reader, d Defaults) (_ Defaults, err error) {
 	read := func(name string) (v Verdict) {
 		value, ok, failed := readSetting(r, name)
 		err = cmp.Or(err, failed)
@@ -45,9 +68,6 @@ func readDefaults(r reader) (d Defaults, err error) {
 			return Allow
 		}
 		return Deny
-	}
-	if read(SettingImport) == "" {
-		d = FirstDefaults
 	}
 	d = d.with(Defaults{read(settingDefaultDevices), read(settingDefaultNetworks)})
 	return d, err

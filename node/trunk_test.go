@@ -94,6 +94,7 @@ func TestAddressesFollowDevices(t *testing.T) {
 		if _, err := a.AddNetwork(f.t.Context(), lan); err != nil {
 			f.t.Fatal(err)
 		}
+		f.allowLAN()
 		time.Sleep(time.Second)
 		drain := func(undo bool) {
 			if _, err := a.Drain(f.t.Context(), api.Drain{Undo: undo}); err != nil {
@@ -135,6 +136,7 @@ func TestTrunkOverTheMesh(t *testing.T) {
 		if _, err := a.ChangeGateway(f.t.Context(), "a", api.GatewayChange{Public: &public}); err != nil {
 			f.t.Fatal(err)
 		}
+		f.allowLAN()
 		seen := tap(f.World)
 		f.Internet.Cut(a.Addr, f.last().Addr, true)
 		h.ping(f, "without UDP", 0, func() { time.Sleep(8 * time.Second) })
@@ -154,6 +156,7 @@ func TestEvictionEndsTrunk(t *testing.T) {
 	t.Parallel()
 	var h lanHost
 	withFleet(t, "though the evicted one is not told", 2, 1, func(f *fleet) {
+		f.allowLAN()
 		h.ping(f, "as a member", 0, func() {})
 		f.Net.CutOneWay(f.sides(f.gateways[0]))
 		it, others := f.sides(f.last())

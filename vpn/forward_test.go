@@ -21,7 +21,7 @@ func udpPacket(src, dst string, from, to byte, size int) []byte {
 func openPolicy() filter.Policy {
 	return filter.Policy{
 		Devices: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/24")}, Inner: []netip.Addr{netip.MustParseAddr("10.0.0.1")},
-		BetweenDevices: true, WithNetworks: true,
+		BetweenDevices: true, WithNetworks: true, Routed: []netip.Prefix{netip.MustParsePrefix("192.0.2.0/24")},
 	}
 }
 
@@ -59,6 +59,9 @@ func TestNextHop(t *testing.T) {
 	check("another's source", anna, "10.0.0.3", "192.0.2.9", 1, hop{kind: badSource})
 	check("anything else", anna, "10.0.0.2", "192.0.2.9", 1, hop{kind: toTUN})
 	check("from the LAN", nil, "192.0.2.9", "10.0.0.4", 1, by(far))
+	check("from a routed LAN", nil, "192.0.2.9", "10.0.0.2", 2, hop{kind: toPeer, peer: anna})
+	check("from a neighbour", nil, "198.51.100.9", "10.0.0.2", 2, hop{})
+	check("from a neighbour of another gateway", far, "198.51.100.9", "10.0.0.2", 2, hop{})
 	check("a LAN host that poses as a device", nil, "10.0.0.4", "10.0.0.2", 1, hop{kind: badSource})
 	check("a device that has moved on", near, "192.0.2.9", "10.0.0.4", 1, by(far))
 	check("never back", far, "192.0.2.9", "10.0.0.4", 1, hop{kind: unreachable})

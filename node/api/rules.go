@@ -25,7 +25,7 @@ const (
 // RuleDefaults say what happens to flows that no rule allows: Allow or Deny.
 type RuleDefaults struct {
 	Devices  string `json:"devices,omitempty"`  // between devices, and the networks behind them
-	Networks string `json:"networks,omitempty"` // between those and what lies behind gateways
+	Networks string `json:"networks,omitempty"` // from those to what lies behind gateways, and from routed networks to those
 }
 
 // Rulebook is defaults, rules and expectations.

@@ -78,6 +78,10 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 	if !r.Masquerades {
 		add(nil, "Gateways masquerade (NAT), which the server's files do not: other hosts will see a gateway's address in place of a client's.")
 	}
+	add(nil, "Closed from now on: clients reach no link-local address and no cloud's metadata service, unless a rule names it. "+
+		"Packets with a client's address are accepted only from the tunnel. Unless this host forwards already, it forwards only from and to the tunnel.")
+	add(nil, "Clients reach each other, and other hosts reach them, as long as the cluster has no defaults. After `gatemesh rule default`, "+
+		"hosts connect to clients only from a routed network or by a rule.")
 	if len(askServer) > 0 {
 		add(askServer, "Every gateway has the server's address inside the tunnel, so run its services on each. These clients ask a DNS resolver there:")
 	} else if len(r.Server.Addresses) > 0 {

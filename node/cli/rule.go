@@ -19,8 +19,9 @@ const endsHelp = "An end is a device's NAME (with the networks behind it), tag:N
 	"Link-local addresses open only to a prefix among them; a gateway's mesh and admin ports only to a rule that\n" +
 	"lists that very port with gateways or with one address."
 
-const noDefaults = "No defaults are set: devices reach each other and all networks.\n" +
-	"`gatemesh rule default --devices deny` or `--networks deny` puts rules into effect."
+const noDefaults = "No defaults are set: devices reach each other and all networks, and any host may connect to them.\n" +
+	"`gatemesh rule default --devices deny` or `--networks deny` puts rules into effect.\n" +
+	"Hosts then connect to devices only from a routed network or by a rule."
 
 var (
 	ruleNoteFlag = &cli.StringFlag{Name: "note", Usage: "`TEXT` one line that says why"}
@@ -53,7 +54,7 @@ func ruleCommand() *cli.Command {
 				Name: "default", Usage: "show or set what happens to flows that no rule allows", Action: ruleDefault,
 				Flags: []cli.Flag{
 					&cli.StringFlag{Name: "devices", Usage: "`VERDICT` allow or deny between devices, and the networks behind them"},
-					&cli.StringFlag{Name: "networks", Usage: "`VERDICT` allow or deny between those and what lies behind gateways, the internet too"},
+					&cli.StringFlag{Name: "networks", Usage: "`VERDICT` allow or deny from those to what lies behind gateways, the internet too, and from routed networks to those"},
 					lockOutFlag,
 				},
 			},
@@ -178,7 +179,7 @@ func ruleDefault(c *cli.Context) error {
 }
 
 func printDefaults(w io.Writer, d api.RuleDefaults) error {
-	text := fmt.Sprintf("Without a rule: %s between devices, %s between devices and networks.", d.Devices, d.Networks)
+	text := fmt.Sprintf("Without a rule: %s between devices, %s from devices to networks, and from routed networks to devices.", d.Devices, d.Networks)
 	if d == (api.RuleDefaults{}) {
 		text = noDefaults
 	}

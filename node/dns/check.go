@@ -161,7 +161,7 @@ func (s *Server) Probe(ctx context.Context) []api.Check {
 			case err != nil:
 				c.Text = fmt.Sprintf("%s does not answer: %v", r, err)
 				c.Hint = "if other gateways reach it, name its network with `gatemesh network add`; " +
-					"one at or behind a device needs gateways that run as root"
+					"one at or behind a device needs gateways that run as root, and `gatemesh rule allow --from gateways --to DEVICE:udp/53,tcp/53`"
 			case r.health().loops:
 				return
 			case code != dns.RcodeSuccess && code != dns.RcodeNameError:

@@ -125,8 +125,7 @@ func (c *threeSites) allows(x cell) bool {
 			return true
 		}
 	}
-	behindGateways := func(e *end) bool { return e.kind == endNamed || e.kind == endUnnamed }
-	return c.networks && (behindGateways(x.from) || behindGateways(x.to))
+	return c.networks && (x.to.kind == endNamed || x.to.kind == endUnnamed) // no network is routed
 }
 
 // cells returns the table of this round. servedBy is as [threeSites.servedBy] returns it.

@@ -46,6 +46,7 @@ type rivals struct {
 func newRivals(t *testing.T, n int) *rivals {
 	lab := newLab(t)
 	r := &rivals{lab: lab, gws: threeGateways(t, lab), host: lab.Host("host")}
+	r.gws[0].CLI("rule", "allow", "--from", r.host.LAN.String(), "--to", "devices:icmp")
 	r.crowd = newCrowd(lab, r.gws[0], n)
 	r.up(t, size(time.Second, 4*time.Second), pingEvery)
 	// A client whose first response comes at once makes another handshake 5 s later. If that is with the disconnected

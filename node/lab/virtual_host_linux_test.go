@@ -120,6 +120,7 @@ func TestLabVirtualHost(t *testing.T) {
 	})
 
 	d, host := lab.Device("device", g.AddDevice("device")), lab.Host("host")
+	g.CLI("rule", "allow", "--from", host.LAN.String(), "--to", "devices:icmp")
 	if err := d.Up(); err != nil {
 		t.Fatal(err)
 	}

@@ -205,7 +205,7 @@ func (r *Rules) read(s RuleState, stale staleRules) (_ RuleState, differs bool, 
 		s.Rulebook, err = store.Rulebook()
 	}
 	if err == nil && (stale.all || stale.networks) {
-		s.Networks, s.Branches, err = readRanges(store)
+		err = s.readRanges(store)
 	}
 	return s, differs || stale.all || stale.rulebook || stale.networks, err
 }
@@ -231,14 +231,17 @@ func (r *Rules) readLayout(gateways bool) (l Layout, err error) {
 	return layoutOf(pool, r.gateways, own), err
 }
 
-func readRanges(store *cluster.Store) (map[string][]netip.Prefix, map[cluster.Key][]netip.Prefix, error) {
-	networks, branches := map[string][]netip.Prefix{}, map[cluster.Key][]netip.Prefix{}
+// readRanges replaces the networks behind gateways and behind devices.
+func (s *RuleState) readRanges(store *cluster.Store) error {
+	s.Networks, s.Routed, s.Branches = map[string][]netip.Prefix{}, map[string][]netip.Prefix{}, map[cluster.Key][]netip.Prefix{}
 	all, err := store.Networks()
 	for _, n := range all {
-		networks[n.Name] = n.Prefixes
+		if s.Networks[n.Name] = n.Prefixes; n.Routed {
+			s.Routed[n.Name] = n.Prefixes
+		}
 	}
 	for _, b := range store.Branches() {
-		branches[b.Key] = b.Networks
+		s.Branches[b.Key] = b.Networks
 	}
-	return networks, branches, err
+	return err
 }

@@ -168,10 +168,19 @@ func (c *CompiledRules) Effect(r cluster.Rule) Effect {
 	case !fromDevices && !toDevices:
 		return NeverAsked
 	case names, fromDevices && toDevices && c.Devices == cluster.Deny,
-		(fromDevices && toOthers || fromOthers && toDevices) && c.Defaults.Networks == cluster.Deny:
+		(fromDevices && toOthers || fromOthers && toDevices) && c.Defaults.Networks == cluster.Deny,
+		fromOthers && toDevices && !c.Unset() && !c.isRouted(r.From):
 		return Opens
 	}
 	return AllowedAnyway
+}
+
+// isRouted reports whether all addresses of a selector lie in a routed network.
+func (c *CompiledRules) isRouted(s cluster.Selector) bool {
+	if s.Kind == cluster.SelectNetwork {
+		return len(c.Routed[s.Name]) > 0
+	}
+	return slices.ContainsFunc(c.inbound(), func(p netip.Prefix) bool { return p.Overlaps(s.Prefix) && p.Bits() <= s.Prefix.Bits() })
 }
 
 // sides reports whether a selector may have devices, and other addresses.

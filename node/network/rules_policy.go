@@ -17,6 +17,7 @@ type RuleState struct {
 	Selectable map[cluster.Key]Selectable
 	Branches   map[cluster.Key][]netip.Prefix
 	Networks   map[string][]netip.Prefix
+	Routed     map[string][]netip.Prefix // those of Networks that are not masqueraded
 	Layout
 }
 
@@ -61,10 +62,14 @@ func (s RuleState) WithDevices(devices ...cluster.Device) (_ RuleState, differs 
 // WithNetworks returns the state after networks were edited.
 func (s RuleState) WithNetworks(edits cluster.NetworkEdits) RuleState {
 	for _, name := range edits.Remove {
-		s.Networks = withEntry(s.Networks, name, nil)
+		s.Networks, s.Routed = withEntry(s.Networks, name, nil), withEntry(s.Routed, name, nil)
 	}
 	for _, n := range edits.Put {
-		s.Networks = withEntry(s.Networks, n.Name, n.Prefixes)
+		var routed []netip.Prefix
+		if n.Routed {
+			routed = n.Prefixes
+		}
+		s.Networks, s.Routed = withEntry(s.Networks, n.Name, n.Prefixes), withEntry(s.Routed, n.Name, routed)
 	}
 	return s
 }
@@ -217,7 +222,7 @@ func (x selection) keys(s cluster.Selector) []cluster.Key {
 // policy resolves the rules. origins has, for each rule of the policy, its index in s.Rules.
 func (s RuleState) policy(x selection) (p filter.Policy, origins []int) {
 	p = filter.Policy{
-		Devices: slices.Clone(s.Pool), Outside: s.Outside, Inner: s.Inner,
+		Devices: slices.Clone(s.Pool), Outside: s.Outside, Inner: s.Inner, Routed: s.inbound(),
 		BetweenDevices: s.Devices != cluster.Deny, WithNetworks: s.Defaults.Networks != cluster.Deny, Guarded: s.guarded(),
 	}
 	for _, networks := range s.Branches {
@@ -240,6 +245,17 @@ func (s RuleState) policy(x selection) (p filter.Policy, origins []int) {
 		}
 	}
 	return p, origins
+}
+
+var everywhere = []netip.Prefix{netip.PrefixFrom(netip.IPv4Unspecified(), 0), netip.PrefixFrom(netip.IPv6Unspecified(), 0)}
+
+// inbound returns the sources that the default for networks lets connect to devices. Without defaults these are all, as on
+// the imported server.
+func (s RuleState) inbound() []netip.Prefix {
+	if s.Unset() {
+		return everywhere
+	}
+	return slices.Concat(slices.Collect(maps.Values(s.Routed))...)
 }
 
 func (s RuleState) guarded() []netip.AddrPort {
@@ -269,7 +285,7 @@ func (s RuleState) set(end cluster.Selector, x selection) (set filter.Set) {
 			set.Except = append(set.Except, prefixes...)
 		}
 	case cluster.SelectAny:
-		set.Prefixes = []netip.Prefix{netip.PrefixFrom(netip.IPv4Unspecified(), 0), netip.PrefixFrom(netip.IPv6Unspecified(), 0)}
+		set.Prefixes = everywhere
 	}
 	return set
 }

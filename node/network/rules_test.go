@@ -69,6 +69,29 @@ func TestRulePolicy(t *testing.T) {
 	}
 }
 
+func TestInboundConnections(t *testing.T) {
+	lan := cluster.Network{Name: "lan", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}, Routed: true}
+	for defaults, open := range map[cluster.Defaults]string{
+		{}:                    "10.99.0.5 9.9.9.9 192.0.2.66 100.64.0.1", // an imported server
+		cluster.FirstDefaults: "10.99.0.5",
+		{Devices: cluster.Allow, Networks: cluster.Deny}: "",
+	} {
+		rules := ruleState(t, defaults).WithNetworks(cluster.NetworkEdits{Put: []cluster.Network{lan}}).Compile()
+		for from := range strings.FieldsSeq("10.99.0.5 9.9.9.9 192.0.2.66 100.64.0.1") {
+			for _, to := range []string{"100.64.0.9:22", "10.20.0.1:22"} {
+				want := strings.Contains(open, from)
+				if got := rules.Allows(netip.MustParseAddr(from), netip.MustParseAddrPort(to)); got != want {
+					t.Errorf("%+v: from %s to %s: allowed %v", defaults, from, to, got)
+				}
+				rule := cluster.Rule{From: mustSelector(t, from), To: mustSelector(t, "devices")}
+				if got := rules.Effect(rule); (got == AllowedAnyway) != want {
+					t.Errorf("%+v: a rule from %s has effect %d", defaults, from, got)
+				}
+			}
+		}
+	}
+}
+
 func TestRulesIgnoreUntaggedDevices(t *testing.T) {
 	s, d := ruleState(t, cluster.FirstDefaults), cluster.Device{Key: cluster.Key{2}, Name: "new"}
 	if _, differs := s.WithDevices(d); differs {

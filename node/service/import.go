@@ -3,6 +3,7 @@ package service
 import (
 	"context"
 	"errors"
+	"fmt"
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
@@ -68,7 +69,17 @@ func (s *Service) planImport(q api.Import) (cluster.Import, api.ImportPlan, erro
 	if err != nil {
 		return cluster.Import{}, api.ImportPlan{}, err
 	}
-	return PlanImport(q, pool)
+	im, plan, err := PlanImport(q, pool)
+	if err != nil {
+		return im, plan, err
+	}
+	d, err := s.store.DefaultsAfterImport()
+	if !d.Unset() {
+		plan.Warnings = append(plan.Warnings, fmt.Sprintf("this cluster keeps its rules and its defaults (between devices: %s; networks: %s): "+
+			"other hosts connect to clients only from a routed network or by a rule, and the gateways' mesh and admin ports are closed to clients",
+			d.Devices, d.Networks))
+	}
+	return im, plan, err
 }
 
 // checkImport returns why the running cluster cannot take a server now.

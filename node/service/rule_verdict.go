@@ -63,6 +63,8 @@ func reasonText(c *network.CompiledRules, o network.Outcome) string {
 		return ruleText(c, o.Rule) + " allows it"
 	case c.Unset():
 		return "this cluster has no defaults"
+	case o.Reason == filter.ByInbound:
+		return "no rule matches, and without a rule only routed networks connect to devices"
 	case o.Reason == filter.ByDevices:
 		return fmt.Sprintf("no rule matches, and the default between devices is %s", c.Devices)
 	}

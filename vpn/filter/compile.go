@@ -89,6 +89,7 @@ func Compile(p Policy) *Filter {
 	c.say(metadata, statement{gives: isMetadata, takes: isPublic})
 	c.say(p.Devices, statement{gives: isDevice})
 	c.say(p.Outside, statement{takes: isDevice})
+	c.say(p.Routed, statement{gives: isRouted})
 	c.say(hosts(p.Inner), statement{gives: isInner, takes: isDevice | isPublic})
 	c.say(hosts(guarded), statement{gives: isGuarded})
 	c.addSets(p)

@@ -45,11 +45,12 @@ type class struct {
 	asDevice *class // the class of these addresses if the engine knows them to be a device's
 }
 
-type traits uint8
+type traits uint16
 
 const (
 	isDevice traits = 1 << iota
 	isPublic
+	isRouted
 	isInner
 	isGuarded // some ports of it are
 	isAnyHost
@@ -81,6 +82,7 @@ const (
 	ByRule                    // see Decision.Rule
 	ByDevices                 // Policy.BetweenDevices
 	ByNetworks                // Policy.WithNetworks
+	ByInbound                 // to a device from outside Policy.Routed
 )
 
 // Decision is the answer of Explain.
@@ -141,8 +143,11 @@ func (f *Filter) decide(src *class, dst end, protocol uint8, to port) Decision {
 			return Decision{Allowed: true, Reason: ByRule, Rule: rule}
 		}
 	}
-	if src.traits&dst.traits&isDevice != 0 {
+	switch {
+	case src.traits&dst.traits&isDevice != 0:
 		return Decision{Allowed: f.betweenDevices, Reason: ByDevices}
+	case dst.traits&isDevice != 0 && src.traits&isRouted == 0:
+		return Decision{Reason: ByInbound}
 	}
 	return Decision{Allowed: f.withNetworks, Reason: ByNetworks}
 }

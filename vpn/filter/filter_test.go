@@ -156,7 +156,7 @@ func TestAnswers(t *testing.T) {
 
 func TestDefaultsNeedNoFlows(t *testing.T) {
 	p, f := office(), families[0]
-	p.WithNetworks = true
+	p.WithNetworks, p.Routed = true, prefixes("0.0.0.0/0")
 	var flows Flows
 	for _, b := range [][]byte{udp(f.anna, f.server, 1, 5000), udp(f.bob, f.inner, 1, 53), vpntest.EchoRequest(f.bob, f.router, 1, 1, nil)} {
 		if !Compile(p).Pass(parsed(t, b), FromDevice, &flows, start) || flows.table.Load() != nil {

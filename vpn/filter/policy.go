@@ -22,7 +22,10 @@ type Policy struct {
 	Inner []netip.Addr
 
 	BetweenDevices bool // what no rule allows passes between two devices
-	WithNetworks   bool // and between a device and what lies behind gateways, whichever begins
+	WithNetworks   bool // and from a device to what lies behind gateways, and from Routed to a device
+
+	// Routed are the addresses behind gateways that WithNetworks lets connect to devices. All others need a rule.
+	Routed []netip.Prefix
 
 	// Guarded are the mesh and admin ports of gateways, TCP and UDP. Like link-local destinations they are closed to devices,
 	// whatever the defaults say, unless a rule with Names allows them.

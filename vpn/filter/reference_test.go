@@ -63,6 +63,8 @@ func (r *reference) explain(src, dst host, protocol uint8, port uint16) Decision
 		d = Decision{Reason: ByLinkLocal}
 	case src.device && dst.device:
 		d = Decision{Allowed: r.BetweenDevices, Reason: ByDevices}
+	case dst.device && longest(src.Addr, r.Routed) < 0:
+		d = Decision{Reason: ByInbound}
 	}
 	for i, rule := range r.Rules {
 		if rule.From == 0 { // the empty set
@@ -134,7 +136,7 @@ func somePolicy(t *rapid.T, addrs *rapid.Generator[netip.Addr]) Policy {
 	p := Policy{
 		Devices: prefixes.Draw(t, "devices"), Outside: prefixes.Draw(t, "outside"), Inner: []netip.Addr{addr("100.64.0.1"), addr("fd00::1")},
 		BetweenDevices: rapid.Bool().Draw(t, "between"), WithNetworks: rapid.Bool().Draw(t, "networks"),
-		Sets: []Set{{}},
+		Routed: prefixes.Draw(t, "routed"), Sets: []Set{{}},
 	}
 	for range rapid.IntRange(0, 3).Draw(t, "guarded") {
 		p.Guarded = append(p.Guarded, netip.AddrPortFrom(addrs.Draw(t, "gateway"), somePorts.Draw(t, "port")))

@@ -214,14 +214,19 @@ const RuleCard = ({ book }: { book: Rulebook }) => (
 
 const defaults = [
   ["devices", "Between devices", "Also the networks behind them."],
-  ["networks", "Devices and networks", "All that lies behind gateways, the internet too, whichever side begins."],
+  ["networks", "Devices and networks", "From devices to all behind gateways, the internet too, and from routed networks to devices."],
 ] as const
 
 const changeDefaults = (was: RuleDefaults) =>
   confirm(
     "Change the defaults",
     <>
-      {!was.devices && <Note tone="warn">From then on, devices reach the gateways' mesh and admin ports only by a rule.</Note>}
+      {!was.devices && (
+        <Note tone="warn">
+          From then on, devices reach the gateways' mesh and admin ports only by a rule, and hosts connect to devices only from a routed
+          network or by a rule.
+        </Note>
+      )}
       {defaults.map(([name, label, hint]) => (
         <Select
           {...{ name, label, hint }}
