@@ -39,8 +39,8 @@ func ValidatePool(pool netip.Prefix) error {
 // GatewayAddress returns the address that every gateway has in a prefix that was not imported: the first host.
 func GatewayAddress(prefix netip.Prefix) netip.Addr { return prefix.Masked().Addr().Next() }
 
-// broadcast returns the last address of an IPv4 prefix.
-func broadcast(prefix netip.Prefix) netip.Addr {
+// Broadcast returns the last address of an IPv4 prefix.
+func Broadcast(prefix netip.Prefix) netip.Addr {
 	last := prefix.Addr().As4()
 	binary.BigEndian.PutUint32(last[:], binary.BigEndian.Uint32(last[:])|^uint32(0)>>prefix.Bits())
 	return netip.AddrFrom4(last)

@@ -33,11 +33,12 @@ type Gateway struct {
 
 	WireGuard Key // public half of its gateway key, by which device files name it as a backup; zero: it has none
 
-	Admin     string       // URL of its web page; "": it has none
-	Dataplane string       // the one that it uses; "": not reported
-	Virtual   []netip.Addr // addresses that it holds in turn with others
-	Further   []netip.Addr // its host's addresses beside those of Mesh; the rules guard its ports there, too
-	DNS       string       // [address]:port at which it answers for the cluster's public name; "": it does not
+	Admin     string         // URL of its web page; "": it has none
+	Dataplane string         // the one that it uses; "": not reported
+	Virtual   []netip.Addr   // addresses that it holds in turn with others
+	Further   []netip.Addr   // its host's addresses beside those of Mesh; the rules guard its ports there, too
+	Links     []netip.Prefix // the on-link prefixes of its host; the rules do not count them as internet
+	DNS       string         // [address]:port at which it answers for the cluster's public name; "": it does not
 
 	HealthPort uint16         // TCP, at which it tells anybody how it is; 0: none
 	Probe      netip.AddrPort // what it must reach to serve devices; port 0: by ICMP echo, else by TCP; zero: nothing
@@ -90,6 +91,10 @@ var gatewayFields = []struct {
 		fieldFurther, func(g *Gateway) string { return joinAddrs(g.Further) },
 		func(g *Gateway, v string) { g.Further = splitAddrs(v, netip.ParseAddr) },
 	},
+	{
+		fieldLinks, func(g *Gateway) string { return joinAddrs(g.Links) },
+		func(g *Gateway, v string) { g.Links = splitAddrs(v, netip.ParsePrefix) },
+	},
 	{fieldSite, func(g *Gateway) string { return g.Site }, func(g *Gateway, v string) { g.Site = v }},
 	{fieldHealth, func(g *Gateway) string { return portText(g.HealthPort) }, func(g *Gateway, v string) { g.HealthPort = portOfText(v) }},
 	{fieldProbe, func(g *Gateway) string { return ProbeText(g.Probe) }, func(g *Gateway, v string) { g.Probe = ParseProbe(v) }},
@@ -102,6 +107,7 @@ const (
 	fieldVirtual   = "virtual"
 	fieldDNS       = "dns"
 	fieldFurther   = "further"
+	fieldLinks     = "links"
 	fieldSite      = "site"
 	fieldHealth    = "health"
 	fieldProbe     = "probe"
@@ -111,7 +117,9 @@ const (
 )
 
 // optionalGatewayFields are not written while they are empty.
-var optionalGatewayFields = []string{fieldAdmin, fieldDataplane, fieldVirtual, fieldSite, fieldFurther, fieldDNS, fieldHealth, fieldProbe}
+var optionalGatewayFields = []string{
+	fieldAdmin, fieldDataplane, fieldVirtual, fieldSite, fieldFurther, fieldLinks, fieldDNS, fieldHealth, fieldProbe,
+}
 
 // ProbeText returns ADDRESS, or ADDRESS:PORT for TCP, as people write what is probed; "" for zero.
 func ProbeText(to netip.AddrPort) string {

@@ -56,7 +56,7 @@ func (p Pool) Local(prefix netip.Prefix) (own, broadcasts []netip.Addr) {
 	for _, q := range p.Gateway(prefix) {
 		own = append(own, q.Addr())
 		if q.Addr().Is4() && q.Bits() < 31 { // RFC 3021
-			broadcasts = append(broadcasts, broadcast(q))
+			broadcasts = append(broadcasts, Broadcast(q))
 		}
 	}
 	return own, broadcasts

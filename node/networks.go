@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
-	"slices"
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
@@ -14,6 +13,7 @@ import (
 	"gatemesh/node/network"
 	"gatemesh/node/session"
 	"gatemesh/vpn"
+	"gatemesh/vpn/tun"
 )
 
 // followNetworks builds the parts that tell the engine where packets go and which may pass, and returns their Run methods. The
@@ -55,7 +55,8 @@ func (n *Node) reportExit(fenced bool) []byte {
 // newRules gives the engine its filter. The engine must not run yet.
 func (n *Node) newRules(engine *vpn.Gateway, peers *mesh.Mesh) (*network.Rules, error) {
 	addresses := n.hostAddresses()
-	host := func() (h network.OwnHost, err error) {
+	host := func() (network.OwnHost, error) {
+		h, err := addresses()
 		h.Ports, h.Outside = []uint16{peers.Addrs().Local.Port()}, n.pool.outside()
 		if _, port, err := membership.SplitPort(n.cfg.Admin); err == nil && n.cfg.Admin != "" {
 			h.Ports = append(h.Ports, port)
@@ -63,46 +64,47 @@ func (n *Node) newRules(engine *vpn.Gateway, peers *mesh.Mesh) (*network.Rules, 
 		if port := n.cfg.healthPort(); port != 0 {
 			h.Ports = append(h.Ports, port)
 		}
-		h.Addresses, err = addresses()
 		return h, err
 	}
 	return network.NewRules(network.RulesConfig{Store: n.store, Self: n.self, SetFilter: engine.SetFilter, Host: host, Log: n.log})
 }
 
 // hostAddresses returns a function for one goroutine at a time, which calls readAddresses only after a change of the host.
-func (n *Node) hostAddresses() func() ([]netip.Addr, error) {
+func (n *Node) hostAddresses() func() (network.OwnHost, error) {
 	if n.cfg.Bind != nil { // a test's network
 		return n.readAddresses
 	}
 	host := idle.WatchHost()
 	n.onClose("host", func() error { host.Close(); return nil })
-	var known []netip.Addr
-	return func() (_ []netip.Addr, err error) {
-		if host.Changed() || known == nil {
+	var known network.OwnHost
+	return func() (_ network.OwnHost, err error) {
+		if host.Changed() || known.Addresses == nil {
 			known, err = n.readAddresses()
 		}
-		return slices.Clone(known), err
+		return known, err
 	}
 }
 
-// readAddresses returns those of all interfaces, also of loopback and of bridges for containers.
-func (n *Node) readAddresses() (all []netip.Addr, err error) {
+// readAddresses returns the addresses and on-link prefixes of all interfaces, also of loopback and of bridges for containers.
+func (n *Node) readAddresses() (network.OwnHost, error) {
 	if n.cfg.Bind != nil && n.cfg.Network != nil { // a test's network
-		for _, p := range n.cfg.Network.Addrs() {
-			all = append(all, p.Addr())
-		}
-		return all, nil
+		return network.HostWith(n.cfg.Network.Addrs(), nil), nil
 	}
 	addresses, err := net.InterfaceAddrs()
 	if err != nil {
-		return nil, fmt.Errorf("list the host's addresses: %w", err)
+		return network.OwnHost{}, fmt.Errorf("list the host's addresses: %w", err)
 	}
+	routes, err := tun.OnLinkRoutes()
+	if err != nil {
+		return network.OwnHost{}, err
+	}
+	var all []netip.Prefix
 	for _, a := range addresses {
 		if p, err := netip.ParsePrefix(a.String()); err == nil {
-			all = append(all, p.Addr())
+			all = append(all, p)
 		}
 	}
-	return all, nil
+	return network.HostWith(all, routes), nil
 }
 
 // outside returns the parts of the pool that the host keeps for itself.

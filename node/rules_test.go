@@ -6,6 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/mesh"
+	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 )
@@ -94,4 +96,37 @@ func TestRules(t *testing.T) {
 			f.t.Errorf("with force: %v", err)
 		}
 	})
+}
+
+func TestGatewayLinksAreNoInternet(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "and their broadcast addresses are guarded", 1, 1, func(f *fleet) {
+		far := f.Gateway(2, "b")
+		far.Start(func(c *node.Config) { c.Network = multihomed{c.Network} })
+		f.WaitReady(15*time.Second, f.gateways[0], far)
+		f.changeRules(far, api.RuleChange{
+			Add:      []api.NewRule{{From: "d1", To: "internet"}, {From: "d1", To: "any:udp"}},
+			Defaults: api.RuleDefaults{Networks: api.Deny},
+		})
+		time.Sleep(5 * time.Second)
+		for to, want := range map[string]bool{
+			"[2001:db8:8::5]:445": true, "[2001:db8:7::5]:445": false,
+			"203.0.113.200:445": true, "203.0.113.5:445": false, "[64:ff9b::203.0.113.5]:445": false,
+			"203.0.113.5:udp/7946": true, "203.0.113.127:udp/7946": false, "203.0.113.0:udp/7946": false, "203.0.113.127:udp/9": true,
+			"[2001:db8:7::5]:udp/7946": true, "[2001:db8:7::]:udp/7946": false,
+		} {
+			for _, g := range []*nodetest.Gateway{f.gateways[0], far} {
+				if v := succeeds(g.TestRules(f.t.Context(), api.RuleTest{From: "d1", To: to})); v.Allowed != want {
+					f.t.Errorf("at %s: %+v", g.Name, v.Flows)
+				}
+			}
+		}
+	})
+}
+
+// multihomed is a host that also has a LAN with public addresses.
+type multihomed struct{ mesh.Network }
+
+func (m multihomed) Addrs() []netip.Prefix {
+	return append(m.Network.Addrs(), netip.MustParsePrefix("203.0.113.1/25"), netip.MustParsePrefix("2001:db8:7::1/64"))
 }

@@ -96,6 +96,7 @@ func TestFlowsAreCopiedWhenDue(t *testing.T) {
 
 func TestDeviceReportsErrorsOnlyAboutItself(t *testing.T) {
 	o := newFlowOwner(t)
+	o.receive(vpntest.Packet(flowDevice, flowServer, filter.TCP, make([]byte, 20))) // the connection that is quoted
 	for i, about := range []netip.Addr{flowDevice, flowDevice.Next()} {
 		quote := vpntest.Packet(flowServer, about, filter.TCP, make([]byte, 8))
 		o.receive(vpntest.Packet(flowDevice, flowServer, filter.ICMP, append([]byte{3, 4, 0, 0, 0, 0, 2, 64}, quote...)))

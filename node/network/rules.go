@@ -119,8 +119,8 @@ func (r *Rules) Run(ctx context.Context) error {
 	}
 }
 
-// publishAddresses keeps the host's further addresses in this gateway's entry: a device reaches them through any other
-// gateway of that LAN. If the store takes no writes it says so itself, and the next tick tries again.
+// publishAddresses keeps the host's further addresses and its links in this gateway's entry: a device reaches them through
+// other gateways, too. If the store takes no writes it says so itself, and the next tick tries again.
 func (r *Rules) publishAddresses(ctx context.Context) (done bool) {
 	r.updating.Lock()
 	gateways, host := r.gateways, r.host
@@ -130,8 +130,9 @@ func (r *Rules) publishAddresses(ctx context.Context) (done bool) {
 			continue
 		}
 		pool, err := r.cfg.Store.PoolInUse()
-		if further := furtherAddresses(g, host.Addresses, pool); err == nil && !slices.Equal(further, g.Further) {
-			err = r.cfg.Store.EditGateway(ctx, g.Node, func(stored *cluster.Gateway) { stored.Further = further })
+		further, links := furtherAddresses(g, host.Addresses, pool), publishedLinks(host.Links, pool)
+		if err == nil && (!slices.Equal(further, g.Further) || !slices.Equal(links, g.Links)) {
+			err = r.cfg.Store.EditGateway(ctx, g.Node, func(stored *cluster.Gateway) { stored.Further, stored.Links = further, links })
 		}
 		return err == nil
 	}
@@ -144,7 +145,8 @@ func (r *Rules) hostHasChanged() bool {
 	defer r.updating.Unlock()
 	is, err := r.cfg.Host()
 	was := r.host
-	if err != nil || slices.Equal(is.Addresses, was.Addresses) && slices.Equal(is.Ports, was.Ports) && slices.Equal(is.Outside, was.Outside) {
+	if err != nil || slices.Equal(is.Addresses, was.Addresses) && slices.Equal(is.Links, was.Links) &&
+		slices.Equal(is.Ports, was.Ports) && slices.Equal(is.Outside, was.Outside) {
 		return false
 	}
 	r.host = is

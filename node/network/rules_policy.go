@@ -98,18 +98,59 @@ type Layout struct {
 	Inner         []netip.Addr     // likewise
 	Gateways      []netip.Addr     // all that they are known to have and that are routable, Inner too
 	Guarded       []netip.AddrPort // their mesh and admin ports
+	Links         []netip.Prefix   // the on-link prefixes and further addresses of their hosts
 }
 
 func (l Layout) equal(o Layout) bool {
 	return slices.Equal(l.Pool, o.Pool) && slices.Equal(l.Outside, o.Outside) && slices.Equal(l.Inner, o.Inner) &&
-		slices.Equal(l.Gateways, o.Gateways) && slices.Equal(l.Guarded, o.Guarded)
+		slices.Equal(l.Gateways, o.Gateways) && slices.Equal(l.Guarded, o.Guarded) && slices.Equal(l.Links, o.Links)
 }
 
 // OwnHost is what only this gateway knows of itself.
 type OwnHost struct {
 	Addresses []netip.Addr   // of all interfaces
+	Links     []netip.Prefix // on-link prefixes, the public ones first
 	Ports     []uint16       // at which it listens for gateways and administrators
 	Outside   []netip.Prefix // parts of the pool that it keeps outside the tunnel
+}
+
+// HostWith returns the Addresses and Links of a host with these interface addresses and on-link routes.
+func HostWith(addresses, routes []netip.Prefix) (h OwnHost) {
+	const widest = 8 // bits; a wider route is a default route, or a part of one
+	for _, p := range addresses {
+		h.Addresses = append(h.Addresses, p.Addr())
+	}
+	var public, private []netip.Prefix
+	for _, p := range slices.Concat(addresses, routes) {
+		switch {
+		case !p.Addr().IsGlobalUnicast() || p.Bits() < widest:
+		case !p.Addr().IsPrivate():
+			public = append(public, p.Masked())
+		case !p.IsSingleIP(): // only its broadcast address matters
+			private = append(private, p.Masked())
+		}
+	}
+	h.Links = append(sortedPrefixes(public), sortedPrefixes(private)...)
+	return h
+}
+
+func sortedPrefixes(all []netip.Prefix) []netip.Prefix {
+	slices.SortFunc(all, netip.Prefix.Compare)
+	return slices.Compact(all)
+}
+
+// sharedAddresses returns the addresses of links at which a host receives without having them: the broadcast addresses of
+// IPv4, all ones and the older all zeros (RFC 1122 §3.3.6), and the subnet-router anycast address (RFC 4291 §2.6.1).
+func sharedAddresses(links []netip.Prefix) (all []netip.Addr) {
+	for _, p := range links {
+		if p.Addr().BitLen()-p.Bits() < 2 { // RFC 3021, RFC 6164
+			continue
+		}
+		if all = append(all, p.Addr()); p.Addr().Is4() {
+			all = append(all, cluster.Broadcast(p))
+		}
+	}
+	return all
 }
 
 // selfAddresses lead to the host itself on some systems, whatever its interfaces have.
@@ -123,35 +164,43 @@ func layoutOf(pool cluster.Pool, gateways []cluster.Gateway, own OwnHost) Layout
 		inner, _ := pool.Local(p)
 		l.Inner = append(l.Inner, inner...)
 	}
-	guard := func(addresses []netip.Addr, ports []uint16) {
+	// The further addresses are not among Gateways: at another site a private one may be somebody else's.
+	add := func(addresses, further []netip.Addr, links []netip.Prefix, ports []uint16) {
 		for _, a := range slices.Concat(addresses, l.Inner) {
 			if a = a.Unmap().WithZone(""); a.IsGlobalUnicast() {
 				l.Gateways = append(l.Gateways, a)
 			}
+		}
+		for _, a := range slices.Concat(addresses, l.Inner, further, sharedAddresses(links)) {
 			for _, port := range ports {
-				l.Guarded = append(l.Guarded, netip.AddrPortFrom(a, port))
+				l.Guarded = append(l.Guarded, netip.AddrPortFrom(a.Unmap().WithZone(""), port))
 			}
 		}
+		l.Links = appendSingles(append(l.Links, links...), further)
 	}
-	guard(slices.Concat(own.Addresses, selfAddresses), own.Ports)
+	add(slices.Concat(own.Addresses, selfAddresses), nil, own.Links, own.Ports)
 	for _, g := range gateways {
 		addresses, ports := listensAt(g)
-		guard(addresses, ports)
-		for _, a := range g.Further { // not among Gateways: at another site a private one may be somebody else's
-			for _, port := range ports {
-				l.Guarded = append(l.Guarded, netip.AddrPortFrom(a, port))
-			}
-		}
+		add(addresses, g.Further, g.Links, ports)
 	}
+	l.Links = sortedPrefixes(l.Links)
 	slices.SortFunc(l.Gateways, netip.Addr.Compare)
 	slices.SortFunc(l.Guarded, netip.AddrPort.Compare)
 	l.Gateways, l.Guarded = slices.Compact(l.Gateways), slices.Compact(l.Guarded)
 	return l
 }
 
+// maxPublished is how many addresses or prefixes fit a field of a gateway's entry.
+const maxPublished = 64
+
+// publishedLinks returns the links of a host without those of the tunnel.
+func publishedLinks(links []netip.Prefix, pool cluster.Pool) []netip.Prefix {
+	links = slices.DeleteFunc(slices.Clone(links), func(p netip.Prefix) bool { return slices.Contains(pool.All(), p) })
+	return links[:min(len(links), maxPublished)]
+}
+
 // furtherAddresses returns those of a gateway's host that other gateways may reach, and would not know otherwise.
 func furtherAddresses(g cluster.Gateway, host []netip.Addr, pool cluster.Pool) (further []netip.Addr) {
-	const most = 64 // fit a field of the store
 	known, _ := listensAt(g)
 	for _, p := range pool.All() {
 		inner, _ := pool.Local(p)
@@ -164,7 +213,7 @@ func furtherAddresses(g cluster.Gateway, host []netip.Addr, pool cluster.Pool) (
 	}
 	slices.SortFunc(further, netip.Addr.Compare)
 	further = slices.Compact(further)
-	return further[:min(len(further), most)]
+	return further[:min(len(further), maxPublished)]
 }
 
 // listensAt returns the addresses in a gateway's entry, and its mesh and admin ports. Host names are not looked up.
@@ -280,7 +329,7 @@ func (s RuleState) set(end cluster.Selector, x selection) (set filter.Set) {
 	case cluster.SelectGateways:
 		set.Prefixes = appendSingles(nil, s.Gateways)
 	case cluster.SelectInternet:
-		set.Internet, set.Except = true, appendSingles(nil, s.Gateways)
+		set.Internet, set.Except = true, appendSingles(slices.Clone(s.Links), s.Gateways)
 		for _, prefixes := range s.Networks {
 			set.Except = append(set.Except, prefixes...)
 		}

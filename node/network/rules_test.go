@@ -92,6 +92,26 @@ func TestInboundConnections(t *testing.T) {
 	}
 }
 
+func TestLinksOfAHost(t *testing.T) {
+	parse := func(text string) (all []netip.Prefix) {
+		for word := range strings.FieldsSeq(text) {
+			all = append(all, netip.MustParsePrefix(word))
+		}
+		return all
+	}
+	h := HostWith(
+		parse("127.0.0.1/8 10.1.0.1/24 100.64.0.1/10 fe80::1/64 2001:db8::1/128 198.51.100.0/31"),
+		parse("0.0.0.0/0 128.0.0.0/1 2000::/3 10.1.0.0/24 10.2.0.7/32 2001:db8::/64"),
+	)
+	links := publishedLinks(h.Links, rulesPool)
+	if got := fmt.Sprint(links); got != "[198.51.100.0/31 2001:db8::/64 2001:db8::1/128 10.1.0.0/24]" {
+		t.Errorf("links: %s", got)
+	}
+	if got := fmt.Sprint(sharedAddresses(links)); got != "[2001:db8:: 10.1.0.0 10.1.0.255]" {
+		t.Errorf("shared addresses: %s", got)
+	}
+}
+
 func TestRulesIgnoreUntaggedDevices(t *testing.T) {
 	s, d := ruleState(t, cluster.FirstDefaults), cluster.Device{Key: cluster.Key{2}, Name: "new"}
 	if _, differs := s.WithDevices(d); differs {

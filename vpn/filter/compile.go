@@ -87,6 +87,7 @@ func Compile(p Policy) *Filter {
 	c.say(anyHost, statement{gives: isAnyHost, takes: isPublic})
 	c.say(linkLocal, statement{gives: isLinkLocal, takes: isPublic})
 	c.say(metadata, statement{gives: isMetadata, takes: isPublic})
+	c.say(nat64, statement{gives: isNAT64})
 	c.say(p.Devices, statement{gives: isDevice})
 	c.say(p.Outside, statement{takes: isDevice})
 	c.say(p.Routed, statement{gives: isRouted})

@@ -8,7 +8,7 @@ import (
 
 // The format of a copy. All integers are big endian.
 //
-//	hash key 64 │ flow…        flow: hash 8 │ age in seconds 3 │ state 1 │ exit 2
+//	hash key 64 │ flow…        flow: hash 8 │ age in seconds 3 │ state 1 │ exit or opener 2
 const flowSize = 14
 
 // MinCopy is the size of a copy of one flow, in bytes.

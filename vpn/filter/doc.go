@@ -8,12 +8,15 @@
 // it is a destination of; a port has such bits, too. A rule allows a flow if all three have its bit. That a packet has
 // passed is remembered for a second.
 //
-// A packet passes if it could begin a flow ([Filter.Explain]). Else it passes as an answer, if the opposite direction is
-// allowed now, so that a rule that is taken away stops standing flows:
+// The first packet of a flow passes if the rules allow it ([Filter.Explain]), and the device's [Flows] record which side has
+// opened the flow. Its other packets pass for as long as the rules allow that side to open it, so a rule that is taken away
+// stops standing flows. Of other protocols than TCP, a packet that could open a flow itself always passes.
 //
-//   - TCP, unless it is a bare SYN. That needs no state, so connections survive every move.
-//   - UDP, echo replies and other protocols, if the device's [Flows] know the flow.
-//   - An ICMP error, if it goes to the sender of the packet that it quotes, and that belongs to a flow that passes.
+// A TCP segment of a connection that is not recorded passes if either side may open it, so connections survive a restart.
+// The connection is then recorded as opened by all sides that may.
+//
+// An ICMP error passes only if it goes to the sender of the packet that it quotes, and that belongs to a recorded flow that
+// is still allowed. Redirects never pass. A NAT64 address is judged by the IPv4 address in it.
 //
 // Nothing passes as an answer to a guarded port or a link-local address.
 //

@@ -21,6 +21,14 @@ const (
 
 func (d Direction) opposite() Direction { return d ^ 1 }
 
+// directions is a set of FromDevice and ToDevice.
+type directions uint16
+
+func only(d Direction) directions { return 1 << d }
+
+// within reports whether s is not empty, and other has all of it.
+func (s directions) within(other directions) bool { return s != 0 && s&^other == 0 }
+
 // Filter is a compiled Policy. Its rules do not change; its methods do not lock, and allocate only to let Flows grow. A nil
 // Filter passes all.
 type Filter struct {
@@ -56,8 +64,9 @@ const (
 	isAnyHost
 	isLinkLocal
 	isMetadata
+	isNAT64
 
-	special = isInner | isGuarded | isAnyHost | isLinkLocal | isMetadata
+	special = isInner | isGuarded | isAnyHost | isLinkLocal | isMetadata | isNAT64
 )
 
 // port is a port number, 0 for an echo and for protocols without ports, or one of the following.
@@ -156,6 +165,8 @@ func (f *Filter) decide(src *class, dst end, protocol uint8, to port) Decision {
 func (f *Filter) decideSpecial(src *class, dst end, protocol uint8, to port) (d Decision, ok bool) {
 	dns := hasPorts(protocol) && (to == dnsPort || to == somePort)
 	switch {
+	case dst.traits&(isNAT64|isDevice) == isNAT64:
+		return f.decideTranslated(src, *dst.addr, protocol, to)
 	case dst.traits&isInner != 0 && (dns || protocol == ICMP && (to == 0 || to == somePort)):
 		return Decision{Allowed: true, Reason: ByInner}, true
 	case f.guardsPort(dst, protocol, to):
@@ -169,6 +180,18 @@ func (f *Filter) decideSpecial(src *class, dst end, protocol uint8, to port) (d 
 		return Decision{Allowed: true, Reason: ByRule, Rule: rule}, true
 	}
 	return d, true
+}
+
+// decideTranslated decides by the IPv4 address in a NAT64 address. It leaves a public one that nothing allows to the rules
+// that name the translator's prefix. The local-use prefix may have the address at other bits, so that can only close it.
+func (f *Filter) decideTranslated(src *class, dst netip.Addr, protocol uint8, to port) (d Decision, ok bool) {
+	b := dst.As16()
+	embedded := netip.AddrFrom4([4]byte(b[12:]))
+	behind := f.classOf(embedded)
+	if d = f.decide(src, end{behind, &embedded}, protocol, to); d.Reason == ByInner { // it would leave the gateway
+		d = Decision{Allowed: f.withNetworks, Reason: ByNetworks}
+	}
+	return d, d.guarded() || wellKnownNAT64.Contains(dst) && (d.Allowed || behind.traits&isPublic == 0)
 }
 
 func (f *Filter) guardsPort(dst end, protocol uint8, to port) bool {
@@ -218,7 +241,7 @@ func firstCommon(used uint64, a, b, c, d []uint64) int {
 	return -1
 }
 
-// Pass decides about a packet, and records in the device's flows what lets the answers pass.
+// Pass decides about a packet, and records in the device's flows who has opened its flow.
 func (f *Filter) Pass(p *Packet, d Direction, flows *Flows, now time.Duration) bool {
 	passes, _ := f.Judge(p, d, flows, now)
 	return passes
@@ -255,55 +278,47 @@ func (f *Filter) pass(p *Packet, d Direction, flows *Flows, now time.Duration) b
 	if p.kind == misleading {
 		return false
 	}
-	src, dst := f.ends(p, d)
-	forth, back := p.ports()
-	decision := f.decide(src.class, dst, p.Protocol, forth)
+	forth, allowed := f.decideBoth(p, d)
 	switch {
-	case decision.Allowed:
-		if p.expectsAnswer() && !f.decide(dst.class, src, p.Protocol, back).Allowed {
-			flows.open(p, d, now)
+	case forth.guarded():
+		return false
+	case p.kind == icmpError: // it does not keep the flow alive
+		q := p.quoted()
+		_, allowed = f.decideBoth(&q, d.opposite())
+		_, e := flows.find(&q, d.opposite(), forAnswers, now)
+		return e.opener().within(allowed)
+	case p.kind == following || p.kind == fragment:
+		if !flows.admit(p, d, allowed, now) {
+			return false
+		}
+		if p.flags&firstFragment != 0 && !forth.Allowed {
+			rest := p.laterFragments()
+			flows.open(&rest, d, only(d.opposite()), now)
 		}
 		return true
-	case decision.guarded():
-		return false
-	case p.kind == icmpError:
-		q := p.quoted()
-		return f.stands(&q, d.opposite(), flows, now)
-	case p.kind != following && p.kind != fragment, !f.decide(dst.class, src, p.Protocol, back).Allowed:
-		return false
+	case p.kind == opening && forth.Allowed:
+		flows.open(p, d, only(d), now)
 	}
-	if (p.Protocol != TCP || p.kind == fragment) && !flows.keepOpen(p, d, now) {
-		return false
-	}
-	if p.flags&firstFragment != 0 {
-		rest := p.laterFragments()
-		flows.open(&rest, d, now)
-	}
-	return true
+	return forth.Allowed
 }
 
-// expectsAnswer reports whether answers to p need a record of its flow.
-func (p *Packet) expectsAnswer() bool {
-	return p.Protocol != TCP && (p.kind == opening || p.kind == following && p.Protocol != ICMP)
+// decideBoth decides about a packet as if it began a flow. It also returns the directions in which a flow between its
+// ports may begin.
+func (f *Filter) decideBoth(p *Packet, d Direction) (forth Decision, allowed directions) {
+	src, dst := f.ends(p, d)
+	dstPort, srcPort := p.ports()
+	if forth = f.decide(src.class, dst, p.Protocol, dstPort); forth.Allowed {
+		allowed = only(d)
+	}
+	if f.decide(dst.class, src, p.Protocol, srcPort).Allowed {
+		allowed |= only(d.opposite())
+	}
+	return forth, allowed
 }
 
 // laterFragments returns the Packet of the fragments that follow p.
 func (p *Packet) laterFragments() Packet {
 	return Packet{Src: p.Src, Dst: p.Dst, Protocol: p.Protocol, kind: fragment}
-}
-
-// stands reports whether a quoted packet belongs to a flow that passes. An error does not keep the flow alive.
-func (f *Filter) stands(q *Packet, d Direction, flows *Flows, now time.Duration) bool {
-	src, dst := f.ends(q, d)
-	forth, back := q.ports()
-	there, home := f.decide(src.class, dst, q.Protocol, forth), f.decide(dst.class, src, q.Protocol, back)
-	switch {
-	case there.guarded() || !there.Allowed && !home.Allowed:
-		return false
-	case q.Protocol == TCP, there.Allowed && (home.Allowed || !q.expectsAnswer()): // such flows are not recorded
-		return true
-	}
-	return flows.isOpen(q, d, now)
 }
 
 // Guards reports whether a packet of a device leads to a guarded port or a link-local address, and no rule names that.

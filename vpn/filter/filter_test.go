@@ -64,7 +64,6 @@ func (f family) tricks() []trick {
 		{"later fragment, link-local", fragmentOf(udp(f.anna, f.linkLocal, 1, 1), 3, 16), false, false},
 		{"DNS inside", udp(f.anna, f.inner, 40000, 53), true, true},
 		{"SSH inside", tcp(f.anna, f.inner, 40000, 22, tcpSYN), false, true},
-		{"error inside", tooBig(f.anna, f.inner, udp(f.inner, f.anna, 9, 9)), false, true},
 	}
 	if f.anna.Is4() {
 		return append(all, []trick{
@@ -120,6 +119,7 @@ func TestAnswers(t *testing.T) {
 			check("TCP", tcp(f.server, f.anna, 443, 22, flags), ToDevice, want)
 		}
 		check("TCP from another port", tcp(f.server, f.anna, 444, 22, tcpACK), ToDevice, false)
+		check("SYN", tcp(f.anna, f.server, 1, 443, tcpSYN), FromDevice, true)
 		check("error about TCP", tooBig(f.router, f.anna, tcp(f.anna, f.server, 1, 443, 0)), ToDevice, true)
 		check("error about TCP to another port", tooBig(f.router, f.anna, tcp(f.anna, f.server, 1, 22, 0)), ToDevice, false)
 		check("error to somebody else", tooBig(f.router, f.bob, tcp(f.anna, f.server, 1, 443, 0)), ToDevice, false)
@@ -154,17 +154,6 @@ func TestAnswers(t *testing.T) {
 	}
 }
 
-func TestDefaultsNeedNoFlows(t *testing.T) {
-	p, f := office(), families[0]
-	p.WithNetworks, p.Routed = true, prefixes("0.0.0.0/0")
-	var flows Flows
-	for _, b := range [][]byte{udp(f.anna, f.server, 1, 5000), udp(f.bob, f.inner, 1, 53), vpntest.EchoRequest(f.bob, f.router, 1, 1, nil)} {
-		if !Compile(p).Pass(parsed(t, b), FromDevice, &flows, start) || flows.table.Load() != nil {
-			t.Errorf("%x is denied or recorded", b)
-		}
-	}
-}
-
 func TestMetadataIsLinkLocal(t *testing.T) {
 	f, anna := Compile(Policy{Devices: prefixes("100.64.0.0/16"), WithNetworks: true}), families[0].anna
 	for _, a := range []netip.Addr{addr("fd00:ec2::254"), addr("100.100.100.200"), addr("168.63.129.16")} {
@@ -180,6 +169,7 @@ func TestPassDoesNotAllocate(t *testing.T) {
 	for _, f := range families {
 		query := udp(f.anna, f.server, 40000, 5000)
 		packets = append(packets, query, udp(f.server, f.anna, 5000, 40000), tooBig(f.router, f.anna, query))
+		packets = append(packets, udp(families[1].anna, addr("64:ff9b::10.9.0.5"), 40000, 5000))
 		for _, c := range f.tricks() {
 			packets = append(packets, c.packet)
 		}

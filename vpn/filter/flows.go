@@ -11,10 +11,10 @@ type Exit uint16
 // ExitOf returns the Exit of a gateway's ID.
 func ExitOf(id [16]byte) Exit { return max(1, Exit(id[0])<<8|Exit(id[1])) }
 
-// Flows are the recent flows of one device: those whose answers may pass, and those that are pinned to an exit. The zero
+// Flows are the recent flows of one device: who has opened each, and to which exit it is pinned. The zero
 // value is empty and has the size of two pointers. Several goroutines may use it at once.
 //
-// A flow is forgotten after 150 to 180 s of silence, the pin of an established TCP connection after a day. If there is no
+// A flow is forgotten after 150 to 180 s of silence, an established TCP connection after a day. If there is no
 // more room, new flows displace the device's own that were silent longest.
 type Flows struct {
 	table   atomic.Pointer[table] // nil: empty
@@ -29,26 +29,37 @@ const (
 	forPin
 )
 
-// open lets the answers to a packet pass.
-func (t *Flows) open(p *Packet, d Direction, now time.Duration) {
-	if !t.keepOpen(p, d, now) {
-		t.put(p, d, forAnswers, newEntry(now, 0, 0))
+// open records who has opened the flow of a packet.
+func (t *Flows) open(p *Packet, d Direction, opener directions, now time.Duration) {
+	fresh := newEntry(now, Exit(opener), nextState(0, p))
+	if s, e := t.find(p, d, forAnswers, now); s != nil {
+		t.refresh(s, e, fresh)
+	} else {
+		t.put(p, d, forAnswers, fresh)
 	}
 }
 
-// isOpen reports whether the flow of a packet was opened and is not forgotten.
-func (t *Flows) isOpen(p *Packet, d Direction, now time.Duration) bool {
-	s, _ := t.find(p, d, forAnswers, now)
-	return s != nil
-}
-
-// keepOpen is isOpen, and keeps the flow alive.
-func (t *Flows) keepOpen(p *Packet, d Direction, now time.Duration) bool {
+// admit decides about a packet that may belong to a standing flow, and keeps that alive. allowed are the directions in which
+// the rules let such a flow begin now.
+func (t *Flows) admit(p *Packet, d Direction, allowed directions, now time.Duration) bool {
 	s, e := t.find(p, d, forAnswers, now)
-	if s != nil && e.age(now) >= refreshAfter {
-		t.update(s, e, newEntry(now, 0, 0))
+	segment, mayBegin := p.Protocol == TCP && p.kind == following, only(d).within(allowed)
+	switch {
+	case e.opener().within(allowed):
+		t.refresh(s, e, newEntry(now, e.exit(), nextState(e&stateBits, p)))
+		return true
+	case s != nil && segment: // its rule is gone: the entry must outlast the retransmissions
+		t.refresh(s, e, newEntry(now, e.exit(), established))
+		return false
+	case segment: // older than these Flows, so either side may have opened it
+		if mayBegin && p.flags&closing == 0 {
+			t.open(p, d, allowed, now)
+		}
+		return allowed != 0
+	case mayBegin && s == nil && p.kind == following && p.Protocol != ICMP:
+		t.open(p, d, only(d), now)
 	}
-	return s != nil
+	return mayBegin
 }
 
 // Exit returns the exit to which the flow of a packet from the device is pinned, and keeps the pin alive; 0: none. An
@@ -85,9 +96,7 @@ func (t *Flows) Pin(p *Packet, d Direction, to Exit, now time.Duration) {
 }
 
 func (t *Flows) keepPin(s *slot, e entry, p *Packet, d Direction, to Exit, now time.Duration) {
-	if state := nextState(e&stateBits, p); state != e&stateBits || to != e.exit() || e.age(now) >= refreshAfter {
-		t.update(s, e, newEntry(now, to, state))
-	}
+	t.refresh(s, e, newEntry(now, to, nextState(e&stateBits, p)))
 	t.pinFragments(p, d, to, now)
 }
 
@@ -98,7 +107,7 @@ func (t *Flows) pinFragments(p *Packet, d Direction, to Exit, now time.Duration)
 	}
 }
 
-// nextState follows a TCP connection just enough that scans and closed connections leave no lasting pins.
+// nextState follows a TCP connection just enough that scans and closed connections leave no lasting entries.
 func nextState(state entry, p *Packet) entry {
 	switch {
 	case p.Protocol != TCP || p.kind != following || p.SYN:
@@ -116,6 +125,13 @@ func (t *Flows) find(p *Packet, d Direction, why purpose, now time.Duration) (*s
 		return nil, 0
 	}
 	return tab.find(tab.key.hash(p, d, uint64(why)), now)
+}
+
+// refresh is update if the new entry differs in more than a few seconds.
+func (t *Flows) refresh(s *slot, old, e entry) {
+	if e&stateBits != old&stateBits || e.exit() != old.exit() || old.age(e.time()) >= refreshAfter {
+		t.update(s, old, e)
+	}
 }
 
 // update replaces an entry, unless somebody else was faster.

@@ -16,7 +16,7 @@ func numbered(i int) *Packet {
 // known counts the open ones of n flows from number first on.
 func known(t *Flows, first, n int, now time.Duration) (count int) {
 	for i := range n {
-		if t.isOpen(numbered(first+i), FromDevice, now) {
+		if s, _ := t.find(numbered(first+i), FromDevice, forAnswers, now); s != nil {
 			count++
 		}
 	}
@@ -78,7 +78,7 @@ func TestFlowsGrowToABoundAndShrink(t *testing.T) {
 	for part := range 4 {
 		wg.Go(func() {
 			for i := part; i < n; i += 4 {
-				flows.open(numbered(i), FromDevice, start)
+				flows.open(numbered(i), FromDevice, only(FromDevice), start)
 			}
 		})
 	}
@@ -87,11 +87,11 @@ func TestFlowsGrowToABoundAndShrink(t *testing.T) {
 		t.Errorf("%d of %d flows are known, and %d others", got, n, others)
 	}
 	for i := range 2 * maxSlots {
-		flows.open(numbered(n+i), FromDevice, start)
+		flows.open(numbered(n+i), FromDevice, only(FromDevice), start)
 	}
 	now := start + time.Minute
 	for i := range 100 {
-		flows.open(numbered(1<<20+i), FromDevice, now)
+		flows.open(numbered(1<<20+i), FromDevice, only(FromDevice), now)
 	}
 	if got, slots := known(&flows, 1<<20, 100, now), len(flows.table.Load().slots); got != 100 || slots != maxSlots {
 		t.Errorf("after a flood: %d of 100 new flows are known, %d slots", got, slots)
@@ -108,7 +108,7 @@ func TestAllFlowsTogetherAreBounded(t *testing.T) {
 	defer sharedSlots.Add(-2 * maxSharedSlots)
 	var flows Flows
 	for i := range 4 * ownSlots {
-		flows.open(numbered(i), FromDevice, start)
+		flows.open(numbered(i), FromDevice, only(FromDevice), start)
 	}
 	if slots := len(flows.table.Load().slots); slots != ownSlots {
 		t.Errorf("%d slots", slots)
@@ -130,19 +130,19 @@ func TestCopies(t *testing.T) {
 	segment := parsed(t, tcp(families[0].anna, families[0].server, 1, 443, tcpACK))
 	owner.Pin(segment, FromDevice, 7, start)
 	for i := range 100 {
-		owner.open(numbered(i), FromDevice, now)
+		owner.open(numbered(i), FromDevice, only(FromDevice), now)
 	}
 	if !owner.Changed() || send(false) != 101 || owner.Changed() || send(false) != 0 || send(true) != 101 {
 		t.Error("not each flow is copied once")
 	}
 	for range 100 {
 		now += time.Second
-		owner.open(numbered(0), FromDevice, now)
+		owner.open(numbered(0), FromDevice, only(FromDevice), now)
 	}
 	if n := send(false); n != 1 {
 		t.Errorf("%d flows have changed, want the one in use", n)
 	}
-	successor.open(numbered(500), FromDevice, now+skew) // under a key of its own
+	successor.open(numbered(500), FromDevice, only(FromDevice), now+skew) // under a key of its own
 	successor.Adopt(&copied, now+skew)
 	if n, e := known(&successor, 0, 200, now+skew), successor.Exit(segment, now+skew); n != 100 || e != 7 {
 		t.Errorf("%d flows, exit %d", n, e)
@@ -154,7 +154,7 @@ func TestCopies(t *testing.T) {
 
 func FuzzMerge(f *testing.F) {
 	var flows Flows
-	flows.open(numbered(1), FromDevice, start)
+	flows.open(numbered(1), FromDevice, only(FromDevice), start)
 	flows.Pin(numbered(2), FromDevice, 7, start)
 	for piece := range flows.Copies(true, 1000, start) {
 		f.Add(slices.Clone(piece))

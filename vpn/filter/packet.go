@@ -30,7 +30,7 @@ const (
 	icmpError              // with a quote of a packet that its destination has sent
 	fragment               // not the first
 	opaque                 // its ports cannot be relied on
-	misleading             // nor can its destination
+	misleading             // nor can its destination; or ICMP that would change how its destination reaches others
 )
 
 // Flags of a Packet.
@@ -203,15 +203,17 @@ func icmpKind(typ uint8, is4 bool) kind {
 		return opening
 	case is4 && typ == 0, !is4 && typ == 129:
 		return following
-	case is4 && (typ == 3 || typ == 11 || typ == 12), !is4 && typ >= 1 && typ <= 4:
+	case is4 && (typ == 3 || typ == 11 || typ == 12), !is4 && typ < 128:
 		return icmpError
+	case is4 && (typ == 4 || typ == 5), !is4 && typ == 137: // source quench (RFC 6633), redirect
+		return misleading
 	}
 	return notice
 }
 
-// parseQuote reads the packet inside an ICMP error. Without a usable one the error is a notice.
+// parseQuote reads the packet inside an ICMP error. Without one that names a flow of its destination the error is misleading.
 func (p *Packet) parseQuote(b []byte) {
-	p.kind = notice
+	p.kind = misleading
 	var q Packet
 	switch {
 	case p.flags&firstFragment != 0: // another fragment could overwrite the quote
@@ -229,7 +231,7 @@ func (p *Packet) parseQuote(b []byte) {
 	if q.kind == opening {
 		q.parseTransport(b)
 	}
-	if q.kind <= following || q.kind == fragment {
+	if q.kind <= following {
 		p.kind, p.echo, p.quote = icmpError, q.echo, quote{q.Dst.As16(), q.SrcPort, q.DstPort, q.Protocol, q.kind}
 	}
 }

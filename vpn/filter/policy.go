@@ -71,8 +71,12 @@ var (
 	// anyHost are addresses by which a packet may reach a gateway's sockets without naming it.
 	anyHost = prefixes("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/4", "255.255.255.255/32", "::/127", "ff00::/8")
 
+	// nat64 are the prefixes under which translators offer IPv4 addresses (RFC 6052 §2.1, RFC 8215).
+	wellKnownNAT64 = netip.MustParsePrefix("64:ff9b::/96")
+	nat64          = []netip.Prefix{wellKnownNAT64, netip.MustParsePrefix("64:ff9b:1::/48")}
+
 	// The internet is public without private, and without all of the above.
-	public  = prefixes("0.0.0.0/0", "2000::/3", "64:ff9b::/96")
+	public  = prefixes("0.0.0.0/0", "2000::/3")
 	private = prefixes("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.0.0.0/24", "192.168.0.0/16", "240.0.0.0/4")
 )
 

@@ -14,7 +14,13 @@ import (
 // reference reads a Policy as its documentation does, rule by rule.
 type reference struct {
 	Policy
-	used map[flow]time.Duration
+	records map[flow]record
+}
+
+// record says in which directions a flow counts as opened, and when it is forgotten.
+type record struct {
+	opened [2]bool
+	until  time.Duration
 }
 
 type flow struct {
@@ -87,18 +93,34 @@ func (r *reference) pass(f flow, d Direction, opens bool, now time.Duration) boo
 		src, dst, from, to = dst, src, to, from
 	}
 	forth, back := r.explain(src, dst, f.protocol, to), r.explain(dst, src, f.protocol, from)
-	if forth.Allowed {
-		if !back.Allowed && (opens || f.protocol != ICMP) {
-			r.used[f] = now
-		}
-		return true
+	var allowed, own [2]bool
+	allowed[d], allowed[d.opposite()], own[d] = forth.Allowed, back.Allowed, true
+	life := shortLife
+	if f.protocol == TCP && !opens {
+		life = longLife
 	}
-	at, known := r.used[f]
-	if forth.guarded() || opens || !back.Allowed || f.protocol != TCP && (!known || now-at >= shortLife) {
+	was := r.records[f]
+	known := now < was.until
+	stands := known && (allowed[0] || !was.opened[0]) && (allowed[1] || !was.opened[1])
+	switch {
+	case forth.guarded():
 		return false
+	case opens:
+		if forth.Allowed {
+			r.records[f] = record{own, now + life}
+		}
+	case stands, known && f.protocol == TCP:
+		r.records[f] = record{was.opened, now + life}
+		return stands
+	case f.protocol == TCP:
+		if forth.Allowed {
+			r.records[f] = record{allowed, now + life}
+		}
+		return forth.Allowed || back.Allowed
+	case forth.Allowed && !known && f.protocol != ICMP:
+		r.records[f] = record{own, now + life}
 	}
-	r.used[f] = now
-	return true
+	return forth.Allowed
 }
 
 func (f flow) packet(d Direction, opens bool) []byte {
@@ -170,7 +192,7 @@ func TestAgainstReference(t *testing.T) {
 			f.other = netip.AddrPortFrom(addrs.Draw(t, "other"), ports.Draw(t, "port"))
 			some = append(some, f)
 		}
-		r, flows, now := reference{used: map[flow]time.Duration{}}, new(Flows), start
+		r, flows, now := reference{records: map[flow]record{}}, new(Flows), start
 		for range 2 { // flows outlast a policy
 			r.Policy = somePolicy(t, addrs)
 			filter := Compile(r.Policy)

@@ -13,7 +13,7 @@ import (
 
 const (
 	shortLife    = 3 * time.Minute  // RFC 4787 REQ-5 asks for at least two
-	longLife     = 24 * time.Hour   // of the pin of an established TCP connection
+	longLife     = 24 * time.Hour   // of an established TCP connection
 	refreshAfter = 30 * time.Second // so that a busy flow is seldom written and copied
 
 	window   = 16      // slots in which an entry may lie
@@ -34,7 +34,7 @@ func mayGrow(slots int) bool {
 
 // entry is what is known of a flow; 0: nothing.
 //
-//	last use, in seconds on the caller's clock 32 │ exit 16 │ flags 4 │ the top of its hash 12
+//	last use, in seconds on the caller's clock 32 │ exit or opener 16 │ flags 4 │ the top of its hash 12
 type entry uint64
 
 const (
@@ -54,6 +54,7 @@ func newEntry(used time.Duration, e Exit, state entry) entry {
 func checkOf(hash uint64) entry { return entry(hash >> 52) }
 
 func (e entry) exit() Exit                          { return Exit(e >> 16) }
+func (e entry) opener() directions                  { return directions(e >> 16) }
 func (e entry) time() time.Duration                 { return time.Duration(int32(e>>32)) * time.Second }
 func (e entry) age(now time.Duration) time.Duration { return now - e.time() }
 

@@ -3,6 +3,7 @@ package tun
 import (
 	"cmp"
 	"fmt"
+	"net"
 	"net/netip"
 
 	"github.com/vishvananda/netlink"
@@ -20,6 +21,33 @@ func NextHops(own string) (all []Use, err error) {
 		}
 	}
 	return all, err
+}
+
+// OnLinkRoutes returns the destinations that the host reaches without a router, in all routing tables. It leaves out tunnels
+// and other point-to-point interfaces, whose routes never name a router.
+func OnLinkRoutes() (all []netip.Prefix, err error) {
+	routes, _, err := otherRoutes(netlink.FAMILY_ALL, "")
+	if err != nil {
+		return nil, err
+	}
+	interfaces, err := net.Interfaces()
+	if err != nil {
+		return nil, fmt.Errorf("list interfaces: %w", err)
+	}
+	shared := map[int]bool{}
+	for _, i := range interfaces {
+		shared[i.Index] = i.Flags&net.FlagBroadcast != 0
+	}
+	for _, r := range routes {
+		if dst, ok := prefixOf(r.Dst); ok && isOnLink(r) && shared[r.LinkIndex] {
+			all = append(all, dst)
+		}
+	}
+	return all, nil
+}
+
+func isOnLink(r netlink.Route) bool {
+	return r.Type == unix.RTN_UNICAST && r.Gw == nil && r.Via == nil && len(r.MultiPath) == 0
 }
 
 // Peers returns the other hosts within a prefix to which a TCP or UDP socket is connected. With an error it
@@ -56,8 +84,7 @@ func ReadHostUse(own string) (h HostUse, err error) {
 		if _, counts := routeOverlap(r, dst); !counts {
 			continue
 		}
-		onLink := r.Type == unix.RTN_UNICAST && r.Gw == nil && r.Via == nil && len(r.MultiPath) == 0
-		if u := (Use{dst, routeText(r, dst, names)}); onLink || r.Type == unix.RTN_LOCAL {
+		if u := (Use{dst, routeText(r, dst, names)}); isOnLink(r) || r.Type == unix.RTN_LOCAL {
 			h.Local = append(h.Local, u)
 		} else {
 			h.Remote = append(h.Remote, u)

@@ -10,6 +10,9 @@ func OverlappingRoutes(netip.Prefix, string) ([]Use, error) { return nil, nil }
 // NextHops returns nothing: only Linux has a kernel data plane.
 func NextHops(string) ([]Use, error) { return nil, nil }
 
+// OnLinkRoutes returns nothing: only Linux is asked so far.
+func OnLinkRoutes() ([]netip.Prefix, error) { return nil, nil }
+
 // Peers returns nothing: only Linux has a kernel data plane.
 func Peers(netip.Prefix) ([]Use, error) { return nil, nil }
 

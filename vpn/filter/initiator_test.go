@@ -1,0 +1,133 @@
+package filter
+
+import (
+	"net/netip"
+	"testing"
+	"time"
+
+	"gatemesh/vpn/vpntest"
+)
+
+// between returns a filter for anna and bob with some of the rules annaToBob and bobToAnna.
+func between(rules ...Rule) *Filter {
+	return Compile(Policy{
+		Devices: office().Devices, Rules: rules,
+		Sets: []Set{{Prefixes: prefixes("100.64.0.2/32", "fd00::2/128")}, {Prefixes: prefixes("100.64.0.3/32", "fd00::3/128")}},
+	})
+}
+
+var (
+	annaToBob = Rule{From: 0, To: 1, Ports: []Ports{{TCP, 22, 22}, {UDP, 22, 22}}}
+	bobToAnna = Rule{From: 1, To: 0}
+)
+
+// side is the gateway of one device.
+type side struct {
+	t      *testing.T
+	device netip.Addr
+	filter *Filter
+	flows  *Flows
+	now    time.Duration
+}
+
+// eachSide runs a test at anna's gateway and at bob's, for IPv4 and IPv6.
+func eachSide(t *testing.T, test func(*side, family)) {
+	for _, f := range families {
+		for _, device := range []netip.Addr{f.anna, f.bob} {
+			test(&side{t: t, device: device, flows: new(Flows), now: start}, f)
+		}
+	}
+}
+
+func (s *side) expect(what string, want bool, packets ...[]byte) {
+	s.t.Helper()
+	for _, b := range packets {
+		p, d := parsed(s.t, b), ToDevice
+		if p.Src == s.device {
+			d = FromDevice
+		}
+		if got := s.filter.Pass(p, d, s.flows, s.now); got != want {
+			s.t.Errorf("%s, from %v at the gateway of %v: passes %v", what, p.Src, s.device, got)
+		}
+	}
+}
+
+func TestConnectionEndsWithItsRule(t *testing.T) {
+	for name, first := range map[string][]Rule{"reverse rule first": {annaToBob, bobToAnna}, "reverse rule later": {annaToBob}} {
+		t.Run(name, func(t *testing.T) {
+			eachSide(t, func(s *side, f family) {
+				there, back := tcp(f.anna, f.bob, 40000, 22, tcpACK), tcp(f.bob, f.anna, 22, 40000, tcpACK)
+				s.filter = between(first...)
+				s.expect("handshake", true, tcp(f.anna, f.bob, 40000, 22, tcpSYN), tcp(f.bob, f.anna, 22, 40000, tcpSYN|tcpACK), there, back)
+				s.filter = between(annaToBob, bobToAnna)
+				bobs := [][]byte{tcp(f.bob, f.anna, 22, 40001, tcpSYN), tcp(f.anna, f.bob, 40001, 22, tcpACK), tcp(f.bob, f.anna, 22, 40001, tcpACK)}
+				s.expect("bob's own connection", true, bobs...)
+
+				s.now += time.Hour
+				successor := new(Flows)
+				for piece := range s.flows.Copies(true, 1000, s.now) {
+					if err := successor.Merge(piece, s.now); err != nil {
+						t.Fatal(err)
+					}
+				}
+				s.filter, s.flows = between(bobToAnna), successor
+				s.expect("without its rule", false, back, there, fragmentOf(there, 0, 24), tcp(f.anna, f.bob, 40000, 22, tcpFIN|tcpACK))
+				s.expect("bob's own connection, later", true, bobs[1:]...)
+				s.now += time.Hour
+				s.expect("an hour later", false, there, back)
+				s.expect("bob uses the same ports", true, tcp(f.bob, f.anna, 22, 40000, tcpSYN), there, back)
+			})
+		})
+	}
+}
+
+// After a restart nobody knows who has opened a connection.
+func TestUnknownConnectionEndsWithEitherRule(t *testing.T) {
+	eachSide(t, func(s *side, f family) {
+		there, back := tcp(f.anna, f.bob, 40000, 22, tcpACK), tcp(f.bob, f.anna, 22, 40000, tcpACK)
+		s.filter = between(annaToBob)
+		s.expect("with one rule", true, back, there)
+		s.filter, s.flows = between(annaToBob, bobToAnna), new(Flows)
+		s.expect("with both rules", true, back, there)
+		s.filter = between(bobToAnna)
+		s.expect("without anna's rule", false, back, there)
+	})
+}
+
+func TestUDPFlowEndsWithItsRule(t *testing.T) {
+	eachSide(t, func(s *side, f family) {
+		there, back := udp(f.anna, f.bob, 40000, 22), udp(f.bob, f.anna, 22, 40000)
+		s.filter = between(annaToBob, bobToAnna)
+		s.expect("with its rule", true, there, back)
+		s.filter = between(bobToAnna)
+		s.expect("what bob may send anyway", true, back)
+		s.expect("without its rule", false, there)
+	})
+}
+
+func TestICMPErrorsNeedAFlow(t *testing.T) {
+	p := office()
+	p.BetweenDevices, p.WithNetworks = true, true
+	for _, f := range families {
+		s := &side{t: t, device: f.anna, filter: Compile(p), flows: new(Flows), now: start}
+		ping := vpntest.EchoRequest(f.bob, f.anna, 7, 1, nil)
+		for name, b := range map[string][]byte{
+			"TCP": tcp(f.anna, f.server, 1, 443, tcpSYN), "UDP": udp(f.anna, f.server, 1, 5000),
+			"TCP to a device": tcp(f.anna, f.bob, 1, 443, tcpACK), "UDP to a device": udp(f.anna, f.bob, 1, 5000),
+		} {
+			s.expect("error about "+name+" that was not sent", false, tooBig(f.router, f.anna, b))
+			s.expect("error about "+name, true, b, tooBig(f.router, f.anna, b))
+		}
+		s.expect("error about a reply that was not sent", false, tooBig(f.router, f.anna, vpntest.EchoReply(ping)))
+		s.expect("error about a ping that has not arrived", false, tooBig(f.anna, f.bob, ping))
+		s.expect("errors about a ping", true, ping, tooBig(f.anna, f.bob, ping), tooBig(f.router, f.anna, vpntest.EchoReply(ping)))
+
+		others := udp(f.gateway, f.server, 51820, 51820)
+		redirect := tooBig(f.anna, f.inner, others)
+		_, _, _, message, _ := vpntest.Parse(redirect)
+		message[0] = map[bool]byte{true: 5, false: 137}[f.anna.Is4()]
+		s.expect("error about a packet of the host", false, tooBig(f.anna, f.inner, others), tooBig(f.anna, f.gateway, others))
+		s.expect("the same in a fragment", false, fragmentOf(tooBig(f.anna, f.inner, others), 0, 8))
+		s.expect("redirect", false, redirect)
+	}
+}
