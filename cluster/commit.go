@@ -184,6 +184,7 @@ func (s *Store) publish(g *group) {
 	for i, c := range g.changes {
 		changed[i] = c.ref.public()
 	}
+	s.ruleIndex.follow(g.changes)
 	if s.branches.follow(g.changes) {
 		changed = append(changed, s.publishBranches()...)
 	}

@@ -26,6 +26,7 @@ func (e *BatchError) Unwrap() error { return e.Err }
 func (s *Store) ChooseAddresses(want []DesiredDevice) error {
 	return s.view(func(txn *badger.Txn) error {
 		t := newTx(snapshot{txn}, nil, replicaID{})
+		t.named = s.ruleIndex.named.Load()
 		for i := range want {
 			if err := t.chooseAddresses(&want[i]); err != nil {
 				return &BatchError{i, err}

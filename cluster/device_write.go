@@ -181,8 +181,8 @@ func (t *tx) checkKeyFree(key Key) error {
 	return nil
 }
 
-// allocate returns a free address for a field. If an imported IPv6 prefix is full, which cannot grow, it returns the
-// zero address: the device goes without.
+// allocate returns a free address for a field, and none that a rule singles out: whoever chooses the key chooses where the
+// search begins. If an imported IPv6 prefix is full, which cannot grow, it returns the zero address: the device goes without.
 func (t *tx) allocate(key Key, field string) (a netip.Addr, err error) {
 	if t.allocatesIn == nil {
 		pool, err := t.pool()
@@ -217,15 +217,22 @@ func (t *tx) allocate(key Key, field string) (a netip.Addr, err error) {
 		}
 		t.allocated[a] = struct{}{}
 	}()
+	prefix := pool.Prefixes[0]
+	if strings.HasPrefix(field, fieldIPv6) {
+		prefix = pool.ULA
+	}
 	unfit := func(a netip.Addr) bool {
+		if t.named.singlesOut(a, prefix) {
+			return true
+		}
 		_, needed := hosts.holder(a)
 		return needed || pool.checkAddress(a) != "" || taken(a)
 	}
 	if strings.HasPrefix(field, fieldIPv6) {
-		a = allocate6(pool.ULA, key, unfit)
+		a = allocate6(prefix, key, unfit)
 		return a, err
 	}
-	a, full := Allocate(pool.Prefixes[0], key, unfit)
+	a, full := Allocate(prefix, key, unfit)
 	return a, errors.Join(err, full)
 }
 

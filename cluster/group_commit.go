@@ -101,7 +101,7 @@ func (p *pipeline) apply(r *request) {
 	t := p.tx
 	defer t.reset()
 	t.read, t.group, t.replica = p.reader(), g.writes, *s.replica.Load()
-	t.mayWrite, t.branches = s.mayWrite, s.branches.table.Load()
+	t.mayWrite, t.branches, t.named = s.mayWrite, s.branches.table.Load(), s.ruleIndex.named.Load()
 	err = s.perform(r, t)
 	size := t.mine.bytes()
 	if err == nil && (len(t.mine) > maxEntries || size > maxBytes) {

@@ -1,7 +1,10 @@
 package cluster
 
 import (
+	"errors"
+	"net/netip"
 	"reflect"
+	"slices"
 	"testing"
 )
 
@@ -108,5 +111,45 @@ func TestRulesBesideOtherVersions(t *testing.T) {
 	check(t, s.ChangeRules(ctx, RuleChange{Remove: []string{old.ID}}))
 	if b := must(s.Rulebook()); len(b.Rules) != 0 || len(b.Unreadable) != 1 {
 		t.Errorf("%+v", b)
+	}
+}
+
+// Whoever chooses a key chooses the address at which the search for a free one begins.
+func TestAddressesThatRulesNameAreNotGivenOut(t *testing.T) {
+	cfg := Config{Dir: t.TempDir(), Node: testNode(0)}
+	s, stop := start(t, cfg)
+	withPool(t, s, "10.0.0.0/28")
+	gone := add(t, s, "gone", testKey(0))
+	var rules []Rule
+	for _, ends := range [][2]string{
+		{gone.Addresses[0].String(), "any"}, {"devices", gone.Addresses[1].String()}, {"10.0.0.8/30", "any"}, {"10.0.0.0/28", "10.0.0.0/8"},
+	} {
+		from, err1 := ParseSelector(ends[0])
+		to, err2 := ParseSelector(ends[1])
+		r, err3 := NewRule(from, to, "", "")
+		check(t, errors.Join(err1, err2, err3))
+		rules = append(rules, r)
+	}
+	check(t, s.ChangeRules(t.Context(), RuleChange{Put: rules}))
+	check(t, s.RemoveDevice(t.Context(), gone.Key))
+
+	named := func(a netip.Addr) bool { return slices.Contains(gone.Addresses, a) || rules[2].From.Prefix.Contains(a) }
+	batch := []DesiredDevice{{Name: "batch", Key: gone.Key}}
+	if check(t, s.ChooseAddresses(batch)); slices.ContainsFunc(batch[0].Addresses, named) {
+		t.Errorf("a batch gets %v", batch[0].Addresses)
+	}
+	stop()
+	s = open(t, cfg)
+	if d := add(t, s, "again", gone.Key); slices.ContainsFunc(d.Addresses, named) {
+		t.Errorf("the same key gets %v", d.Addresses)
+	}
+	for a := range fillPool(t, s, 1) {
+		if named(addr(a)) {
+			t.Errorf("%s is given out", a)
+		}
+	}
+	check(t, s.ChangeRules(t.Context(), RuleChange{Remove: []string{rules[0].ID, rules[2].ID}}))
+	if given := fillPool(t, s, 100); !given[gone.Addresses[0].String()] || !given["10.0.0.8"] {
+		t.Errorf("without the rules only %v are given out", given)
 	}
 }

@@ -80,8 +80,9 @@ type Store struct {
 	unsaved        unsavedWrites
 	readOnlyReason atomic.Pointer[ReadOnlyReason] // nil: changes are accepted
 
-	effects  atomic.Pointer[cachedEffects]
-	branches branchIndex
+	effects   atomic.Pointer[cachedEffects]
+	branches  branchIndex
+	ruleIndex ruleIndex
 
 	mu          sync.Mutex // guards subscribers
 	subscribers []func([]Ref)
@@ -190,7 +191,7 @@ func (s *Store) load(now func() time.Time) error {
 			return fmt.Errorf("open store %s: %w", s.dir, err)
 		}
 	}
-	if err := s.loadBranches(); err != nil {
+	if err := cmp.Or(s.loadBranches(), s.loadRuleIndex()); err != nil {
 		return fmt.Errorf("open store %s: %w", s.dir, err)
 	}
 	s.clock = newClock(now, ceiling)

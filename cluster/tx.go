@@ -20,6 +20,7 @@ type tx struct {
 	stampLimit  uint64                  // of local writes; lower after the wall clock was set back
 	mayWrite    func(kind string) error // checks the data format; nil: allowed
 	branches    *branchTable            // as committed; nil: unknown
+	named       *namedPrefixes          // likewise
 
 	seq         uint64          // of local writes; 0 before the first
 	written     int             // bytes of local cells

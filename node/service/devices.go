@@ -301,7 +301,7 @@ func deviceError(ref string, err error) error {
 	case errors.As(err, &pool):
 		return api.Errorf(api.Invalid, "choose another prefix", "%v", err)
 	case errors.Is(err, cluster.ErrPoolFull):
-		return api.Errorf(api.Unavailable, "add a prefix with `gatemesh cluster set pool PREFIX`, or remove devices that are gone", "%v", err)
+		return api.Errorf(api.Unavailable, "add a prefix with `gatemesh cluster set pool PREFIX`, or remove devices that are gone and rules that name parts of the pool", "%v", err)
 	}
 	return err
 }
