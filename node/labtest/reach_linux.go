@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"io"
+	"maps"
 	"net"
 	"net/netip"
 	"os"
@@ -178,4 +179,36 @@ func targetOf(packet []byte) (_ Target, ok bool) {
 		return target("icmp", message[8:])
 	}
 	return Target{}, false
+}
+
+// Senders notes the source addresses of all IP packets that pass an interface of the node, in either direction, until the test
+// ends. The result returns those so far.
+func (n *Node) Senders(iface string) func() []netip.Addr {
+	n.lab.tb.Helper()
+	socket, seen := n.packetSocket(iface), map[netip.Addr]bool{}
+	var mu sync.Mutex // guards seen
+	var wg sync.WaitGroup
+	wg.Go(func() {
+		b := make([]byte, 40)
+		for {
+			size, err := socket.Read(b)
+			if errors.Is(err, os.ErrClosed) {
+				return
+			}
+			mu.Lock()
+			switch {
+			case size >= 20 && b[0]>>4 == 4:
+				seen[netip.AddrFrom4([4]byte(b[12:]))] = true
+			case size == 40 && b[0]>>4 == 6:
+				seen[netip.AddrFrom16([16]byte(b[8:]))] = true
+			}
+			mu.Unlock()
+		}
+	})
+	n.lab.tb.Cleanup(func() { socket.Close(); wg.Wait() })
+	return func() []netip.Addr {
+		mu.Lock()
+		defer mu.Unlock()
+		return slices.SortedFunc(maps.Keys(seen), netip.Addr.Compare)
+	}
 }
