@@ -78,7 +78,8 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 	if !r.Masquerades {
 		add(nil, "Gateways masquerade (NAT), which the server's files do not: other hosts will see a gateway's address in place of a client's.")
 	}
-	add(nil, "Closed from now on: clients reach no link-local address and no cloud's metadata service, unless a rule names it. "+
+	add(nil, "Closed from now on: clients reach no link-local address and no cloud's metadata service, unless a rule names it, "+
+		"and not the host's loopback. "+
 		"Packets with a client's address are accepted only from the tunnel, and ICMP errors only about a client's own flows. "+
 		"Unless this host forwards already, it forwards only from and to the tunnel.")
 	add(nil, "Clients reach each other, and other hosts reach them, as long as the cluster has no defaults. After `gatemesh rule default`, "+

@@ -57,6 +57,8 @@ func reasonText(c *network.CompiledRules, o network.Outcome) string {
 		return "every gateway answers ping and DNS at its address in the tunnel"
 	case o.Reason == filter.ByGuard:
 		return "it is a gateway's mesh or admin port, and no rule lists that port with `gateways` or with this address"
+	case o.Reason == filter.ByLinkLocal && o.To.IsLoopback():
+		return "it is a loopback address"
 	case o.Reason == filter.ByLinkLocal:
 		return "it is a link-local address, and no rule names it"
 	case o.Reason == filter.ByRule:

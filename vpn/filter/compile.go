@@ -86,6 +86,7 @@ func Compile(p Policy) *Filter {
 	c.say(private, statement{takes: isPublic})
 	c.say(anyHost, statement{gives: isAnyHost, takes: isPublic})
 	c.say(linkLocal, statement{gives: isLinkLocal, takes: isPublic})
+	c.say(loopback, statement{gives: isLinkLocal})
 	c.say(metadata, statement{gives: isMetadata, takes: isPublic})
 	c.say(nat64, statement{gives: isNAT64})
 	c.say(p.Devices, statement{gives: isDevice})

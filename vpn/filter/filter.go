@@ -87,7 +87,7 @@ type Reason uint8
 const (
 	ByInner     Reason = iota // echo or DNS at Policy.Inner
 	ByGuard                   // a guarded port
-	ByLinkLocal               // a link-local destination
+	ByLinkLocal               // a link-local or loopback destination
 	ByRule                    // see Decision.Rule
 	ByDevices                 // Policy.BetweenDevices
 	ByNetworks                // Policy.WithNetworks

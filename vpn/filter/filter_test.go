@@ -67,6 +67,7 @@ func (f family) tricks() []trick {
 	}
 	if f.anna.Is4() {
 		return append(all, []trick{
+			{"loopback", tcp(f.anna, addr("127.0.0.53"), 40000, 80, tcpSYN), false, false},
 			{"options", withOptions(web, 1, 1, 1, 0), true, true},
 			{"options that look like ports", withOptions(ssh, 148, 4, 443>>8, 443&0xff), false, true},
 			{"options, guarded", withOptions(mesh, 148, 4, 0, 0), false, false},

@@ -59,6 +59,9 @@ type Ports struct {
 var (
 	linkLocal = prefixes("169.254.0.0/16", "fe80::/10")
 
+	// loopback counts as link-local. A host with route_localnet, as Kubernetes sets it, would deliver such packets.
+	loopback = prefixes("127.0.0.0/8", "::1/128")
+
 	// metadata are the other addresses at which clouds hand out credentials. They count as link-local unless they are
 	// devices, but for port 53: Azure's is also its resolver.
 	metadata = prefixes(

@@ -65,7 +65,7 @@ func (r *reference) explain(src, dst host, protocol uint8, port uint16) Decision
 		return g.Port() == port && (g.Addr() == dst.Addr || longest(dst.Addr, anyHost) >= 0)
 	}):
 		d = Decision{Reason: ByGuard}
-	case dst.IsLinkLocalUnicast(), longest(dst.Addr, metadata) >= 0 && !dst.device && !dns:
+	case dst.IsLinkLocalUnicast(), dst.IsLoopback(), longest(dst.Addr, metadata) >= 0 && !dst.device && !dns:
 		d = Decision{Reason: ByLinkLocal}
 	case src.device && dst.device:
 		d = Decision{Allowed: r.BetweenDevices, Reason: ByDevices}
