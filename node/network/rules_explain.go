@@ -175,10 +175,13 @@ func (c *CompiledRules) Effect(r cluster.Rule) Effect {
 	return AllowedAnyway
 }
 
-// isRouted reports whether all addresses of a selector lie in a routed network.
+// isRouted reports whether all addresses of a selector lie in a routed network, and it is not one address of a gateway.
 func (c *CompiledRules) isRouted(s cluster.Selector) bool {
 	if s.Kind == cluster.SelectNetwork {
 		return len(c.Routed[s.Name]) > 0
+	}
+	if s.Prefix.IsSingleIP() && slices.Contains(c.unrouted(), s.Prefix.Addr()) {
+		return false
 	}
 	return slices.ContainsFunc(c.inbound(), func(p netip.Prefix) bool { return p.Overlaps(s.Prefix) && p.Bits() <= s.Prefix.Bits() })
 }

@@ -97,41 +97,63 @@ type Layout struct {
 	Pool, Outside []netip.Prefix   // as Devices and Outside of [filter.Policy]
 	Inner         []netip.Addr     // likewise
 	Gateways      []netip.Addr     // all that they are known to have and that are routable, Inner too
+	Further       []netip.Addr     // the other addresses of their hosts
 	Guarded       []netip.AddrPort // their mesh and admin ports
-	Links         []netip.Prefix   // the on-link prefixes and further addresses of their hosts
+	Links         []netip.Prefix   // the on-link prefixes of their hosts
 }
 
 func (l Layout) equal(o Layout) bool {
 	return slices.Equal(l.Pool, o.Pool) && slices.Equal(l.Outside, o.Outside) && slices.Equal(l.Inner, o.Inner) &&
-		slices.Equal(l.Gateways, o.Gateways) && slices.Equal(l.Guarded, o.Guarded) && slices.Equal(l.Links, o.Links)
+		slices.Equal(l.Gateways, o.Gateways) && slices.Equal(l.Guarded, o.Guarded) && slices.Equal(l.Links, o.Links) &&
+		slices.Equal(l.Further, o.Further)
 }
 
 // OwnHost is what only this gateway knows of itself.
 type OwnHost struct {
 	Addresses []netip.Addr   // of all interfaces
-	Links     []netip.Prefix // on-link prefixes, the public ones first
+	Links     []netip.Prefix // on-link prefixes, those of its own addresses first
 	Ports     []uint16       // at which it listens for gateways and administrators
 	Outside   []netip.Prefix // parts of the pool that it keeps outside the tunnel
 }
 
-// HostWith returns the Addresses and Links of a host with these interface addresses and on-link routes.
+// HostWith returns the Addresses and Links of a host with these interface addresses and on-link routes. A neighbour can add
+// routes by router advertisements, so the routes that contain no address of the host come last.
 func HostWith(addresses, routes []netip.Prefix) (h OwnHost) {
-	const widest = 8 // bits; a wider route is a default route, or a part of one
 	for _, p := range addresses {
 		h.Addresses = append(h.Addresses, p.Addr())
 	}
-	var public, private []netip.Prefix
-	for _, p := range slices.Concat(addresses, routes) {
+	var ranks [4][]netip.Prefix
+	for i, p := range slices.Concat(addresses, routes) {
+		var rank int
 		switch {
-		case !p.Addr().IsGlobalUnicast() || p.Bits() < widest:
-		case !p.Addr().IsPrivate():
-			public = append(public, p.Masked())
-		case !p.IsSingleIP(): // only its broadcast address matters
-			private = append(private, p.Masked())
+		case !mayBeLink(p), p.Addr().IsPrivate() && p.IsSingleIP(): // of a private link only the broadcast address matters
+			continue
+		case i < len(addresses) && !p.Addr().IsPrivate():
+			rank = 0
+		case !p.Addr().IsPrivate() && slices.ContainsFunc(h.Addresses, p.Contains):
+			rank = 1
+		case i < len(addresses):
+			rank = 2
+		default:
+			rank = 3
+		}
+		ranks[rank] = append(ranks[rank], p.Masked())
+	}
+	seen := map[netip.Prefix]bool{}
+	for _, rank := range ranks {
+		for _, p := range sortedPrefixes(rank) {
+			if !seen[p] {
+				seen[p], h.Links = true, append(h.Links, p)
+			}
 		}
 	}
-	h.Links = append(sortedPrefixes(public), sortedPrefixes(private)...)
 	return h
+}
+
+// mayBeLink reports whether a prefix is routable, and no wider than /8 for IPv4 or /32 for IPv6. A wider one is a default route, a
+// part of one, or forged.
+func mayBeLink(p netip.Prefix) bool {
+	return p.Addr().IsGlobalUnicast() && p.Bits() >= p.Addr().BitLen()/4
 }
 
 func sortedPrefixes(all []netip.Prefix) []netip.Prefix {
@@ -176,12 +198,12 @@ func layoutOf(pool cluster.Pool, gateways []cluster.Gateway, own OwnHost) Layout
 				l.Guarded = append(l.Guarded, netip.AddrPortFrom(a.Unmap().WithZone(""), port))
 			}
 		}
-		l.Links = appendSingles(append(l.Links, links...), further)
+		l.Links, l.Further = append(l.Links, links...), append(l.Further, further...)
 	}
 	add(slices.Concat(own.Addresses, selfAddresses), nil, own.Links, own.Ports)
 	for _, g := range gateways {
 		addresses, ports := listensAt(g)
-		add(addresses, g.Further, g.Links, ports)
+		add(addresses, g.Further, publishedLinks(g.Links, pool), ports)
 	}
 	l.Links = sortedPrefixes(l.Links)
 	slices.SortFunc(l.Gateways, netip.Addr.Compare)
@@ -193,9 +215,9 @@ func layoutOf(pool cluster.Pool, gateways []cluster.Gateway, own OwnHost) Layout
 // maxPublished is how many addresses or prefixes fit a field of a gateway's entry.
 const maxPublished = 64
 
-// publishedLinks returns the links of a host without those of the tunnel.
+// publishedLinks returns the links of a host that count at other gateways.
 func publishedLinks(links []netip.Prefix, pool cluster.Pool) []netip.Prefix {
-	links = slices.DeleteFunc(slices.Clone(links), func(p netip.Prefix) bool { return slices.Contains(pool.All(), p) })
+	links = slices.DeleteFunc(slices.Clone(links), func(p netip.Prefix) bool { return !mayBeLink(p) || slices.Contains(pool.All(), p) })
 	return links[:min(len(links), maxPublished)]
 }
 
@@ -271,7 +293,7 @@ func (x selection) keys(s cluster.Selector) []cluster.Key {
 // policy resolves the rules. origins has, for each rule of the policy, its index in s.Rules.
 func (s RuleState) policy(x selection) (p filter.Policy, origins []int) {
 	p = filter.Policy{
-		Devices: slices.Clone(s.Pool), Outside: s.Outside, Inner: s.Inner, Routed: s.inbound(),
+		Devices: slices.Clone(s.Pool), Outside: s.Outside, Inner: s.Inner, Routed: s.inbound(), Unrouted: s.unrouted(),
 		BetweenDevices: s.Devices != cluster.Deny, WithNetworks: s.Defaults.Networks != cluster.Deny, Guarded: s.guarded(),
 	}
 	for _, networks := range s.Branches {
@@ -307,6 +329,14 @@ func (s RuleState) inbound() []netip.Prefix {
 	return slices.Concat(slices.Collect(maps.Values(s.Routed))...)
 }
 
+// unrouted returns the exceptions from inbound: the addresses of gateways, which any program on their hosts can use.
+func (s RuleState) unrouted() []netip.Addr {
+	if s.Unset() {
+		return nil
+	}
+	return slices.Concat(s.Gateways, s.Further)
+}
+
 func (s RuleState) guarded() []netip.AddrPort {
 	if s.Unset() {
 		return nil
@@ -329,7 +359,7 @@ func (s RuleState) set(end cluster.Selector, x selection) (set filter.Set) {
 	case cluster.SelectGateways:
 		set.Prefixes = appendSingles(nil, s.Gateways)
 	case cluster.SelectInternet:
-		set.Internet, set.Except = true, appendSingles(slices.Clone(s.Links), s.Gateways)
+		set.Internet, set.Except = true, appendSingles(slices.Clone(s.Links), slices.Concat(s.Gateways, s.Further))
 		for _, prefixes := range s.Networks {
 			set.Except = append(set.Except, prefixes...)
 		}

@@ -3,6 +3,7 @@ package network
 import (
 	"fmt"
 	"net/netip"
+	"slices"
 	"strings"
 	"testing"
 
@@ -92,6 +93,43 @@ func TestInboundConnections(t *testing.T) {
 	}
 }
 
+// A routed network has the addresses of its gateways, from which any local user could connect.
+func TestGatewaysAreNoPartOfARoutedNetwork(t *testing.T) {
+	addr := netip.MustParseAddr
+	lan := cluster.Network{Name: "lan", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}, Routed: true}
+	other := cluster.Gateway{Mesh: []netip.AddrPort{netip.MustParseAddrPort("10.99.0.2:7946")}, Further: []netip.Addr{addr("10.99.0.3")}}
+	for _, defaults := range []cluster.Defaults{{}, cluster.FirstDefaults} {
+		s := ruleState(t, defaults).WithNetworks(cluster.NetworkEdits{Put: []cluster.Network{lan}})
+		s.Layout = layoutOf(rulesPool, []cluster.Gateway{other}, OwnHost{Addresses: []netip.Addr{addr("10.99.0.1")}})
+		rules := s.Compile()
+		for from := range strings.FieldsSeq("10.99.0.1 10.99.0.2 10.99.0.3 10.99.0.4") {
+			want := s.Unset() || from == "10.99.0.4"
+			effect := rules.Effect(cluster.Rule{From: mustSelector(t, from), To: mustSelector(t, "devices")})
+			if got := rules.Allows(addr(from), netip.MustParseAddrPort("100.64.0.9:22")); got != want || (effect == AllowedAnyway) != want {
+				t.Errorf("%+v: from %s: allowed %v, and a rule has effect %d", defaults, from, got, effect)
+			}
+		}
+	}
+}
+
+// A neighbour's router advertisements add on-link routes.
+func TestAdvertisedLinksAreBounded(t *testing.T) {
+	wide, lan := netip.MustParsePrefix("2600::/8"), netip.MustParsePrefix("2a00:1::/64")
+	routes := []netip.Prefix{wide, lan}
+	for i := range 2 * maxPublished {
+		routes = append(routes, netip.MustParsePrefix(fmt.Sprintf("2001:db8:%x::/64", i)))
+	}
+	h := HostWith([]netip.Prefix{netip.MustParsePrefix("2a00:1::5/128"), netip.MustParsePrefix("10.1.0.1/24")}, routes)
+	links := publishedLinks(h.Links, rulesPool)
+	if slices.Contains(h.Links, wide.Masked()) || !slices.Contains(links, lan) || !slices.Contains(links, netip.MustParsePrefix("10.1.0.0/24")) {
+		t.Errorf("published: %v", links)
+	}
+	received := layoutOf(rulesPool, []cluster.Gateway{{Links: routes}}, OwnHost{}).Links
+	if slices.Contains(received, wide) || len(received) != maxPublished {
+		t.Errorf("%d links of another gateway count: %v", len(received), received)
+	}
+}
+
 func TestLinksOfAHost(t *testing.T) {
 	parse := func(text string) (all []netip.Prefix) {
 		for word := range strings.FieldsSeq(text) {
@@ -104,7 +142,7 @@ func TestLinksOfAHost(t *testing.T) {
 		parse("0.0.0.0/0 128.0.0.0/1 2000::/3 10.1.0.0/24 10.2.0.7/32 2001:db8::/64"),
 	)
 	links := publishedLinks(h.Links, rulesPool)
-	if got := fmt.Sprint(links); got != "[198.51.100.0/31 2001:db8::/64 2001:db8::1/128 10.1.0.0/24]" {
+	if got := fmt.Sprint(links); got != "[198.51.100.0/31 2001:db8::1/128 2001:db8::/64 10.1.0.0/24]" {
 		t.Errorf("links: %s", got)
 	}
 	if got := fmt.Sprint(sharedAddresses(links)); got != "[2001:db8:: 10.1.0.0 10.1.0.255]" {

@@ -92,6 +92,7 @@ func Compile(p Policy) *Filter {
 	c.say(p.Devices, statement{gives: isDevice})
 	c.say(p.Outside, statement{takes: isDevice})
 	c.say(p.Routed, statement{gives: isRouted})
+	c.say(hosts(p.Unrouted), statement{takes: isRouted})
 	c.say(hosts(p.Inner), statement{gives: isInner, takes: isDevice | isPublic})
 	c.say(hosts(guarded), statement{gives: isGuarded})
 	c.addSets(p)

@@ -26,6 +26,8 @@ type Policy struct {
 
 	// Routed are the addresses behind gateways that WithNetworks lets connect to devices. All others need a rule.
 	Routed []netip.Prefix
+	// Unrouted are exceptions from Routed.
+	Unrouted []netip.Addr
 
 	// Guarded are the mesh and admin ports of gateways, TCP and UDP. Like link-local destinations they are closed to devices,
 	// whatever the defaults say, unless a rule with Names allows them.
