@@ -40,30 +40,45 @@ func ValidatePool(pool netip.Prefix) error {
 func GatewayAddress(prefix netip.Prefix) netip.Addr { return prefix.Masked().Addr().Next() }
 
 // Broadcast returns the last address of an IPv4 prefix.
-func Broadcast(prefix netip.Prefix) netip.Addr {
-	last := prefix.Addr().As4()
-	binary.BigEndian.PutUint32(last[:], binary.BigEndian.Uint32(last[:])|^uint32(0)>>prefix.Bits())
-	return netip.AddrFrom4(last)
+func Broadcast(prefix netip.Prefix) netip.Addr { return lastAddress(prefix) }
+
+func lastAddress(prefix netip.Prefix) netip.Addr {
+	b := prefix.Addr().AsSlice()
+	for i := range b {
+		b[i] |= 0xff >> max(prefix.Bits()-8*i, 0)
+	}
+	last, _ := netip.AddrFromSlice(b)
+	return last
 }
 
 // Allocate returns an IPv4 address for a device: the first free one, beginning at a hash of its key. It never returns
 // the network address, the gateways' own (.1) or the broadcast address. Errors: ErrPoolFull, *PoolError.
 func Allocate(pool netip.Prefix, key Key, taken func(netip.Addr) bool) (netip.Addr, error) {
+	return allocate4(pool, key, nil, taken)
+}
+
+// allocate4 is Allocate without the addresses that rules single out.
+func allocate4(pool netip.Prefix, key Key, named *namedPrefixes, taken func(netip.Addr) bool) (netip.Addr, error) {
 	if err := ValidatePool(pool); err != nil {
 		return netip.Addr{}, err
 	}
+	gateway, broadcast := GatewayAddress(pool), Broadcast(pool)
+	a := firstFree(pool, searchStart(pool, key, named, address4), named, 1<<(32-pool.Bits()), func(a netip.Addr) bool {
+		return a == gateway || a == broadcast || taken(a)
+	})
+	if !a.IsValid() {
+		return a, ErrPoolFull
+	}
+	return a, nil
+}
+
+// address4 returns the IPv4 address that a hash of the key selects.
+func address4(pool netip.Prefix, key Key) netip.Addr {
 	const first = 2 // 0 is the network address, 1 the gateways'
 	usable := uint64(1)<<(32-pool.Bits()) - first - 1
-	base := uint64(binary.BigEndian.Uint32(pool.Addr().AsSlice()))
-	start := hashKey("gatemesh device IPv4 v1", key)[0] % usable
-	for i := range usable {
-		var b [4]byte
-		binary.BigEndian.PutUint32(b[:], uint32(base+first+(start+i)%usable))
-		if a := netip.AddrFrom4(b); !taken(a) {
-			return a, nil
-		}
-	}
-	return netip.Addr{}, ErrPoolFull
+	b := pool.Addr().As4()
+	binary.BigEndian.PutUint32(b[:], binary.BigEndian.Uint32(b[:])+first+uint32(hashKey("gatemesh device IPv4 v1", key)[0]%usable))
+	return netip.AddrFrom4(b)
 }
 
 // Address6 returns the IPv6 address of a device: the prefix and a hash of the key, but neither of the first two.
@@ -79,14 +94,38 @@ func Address6(ula netip.Prefix, key Key) netip.Addr {
 
 // allocate6 returns the first free address from Address6 on, or the zero address. Even in a /64 that may be taken: a
 // device keeps its address when it gets a new key.
-func allocate6(prefix netip.Prefix, key Key, taken func(netip.Addr) bool) netip.Addr {
-	a := Address6(prefix, key)
-	for range 1 << min(128-prefix.Bits(), 16) {
-		if a != prefix.Addr() && !taken(a) {
+func allocate6(prefix netip.Prefix, key Key, named *namedPrefixes, taken func(netip.Addr) bool) netip.Addr {
+	return firstFree(prefix, searchStart(prefix, key, named, Address6), named, 1<<16, taken)
+}
+
+// searchStart returns the address of a key. While rules single that out it hashes the key again, a limited number of times:
+// otherwise all keys within a named prefix would compete for the first address behind it.
+func searchStart(prefix netip.Prefix, key Key, named *namedPrefixes, address func(netip.Prefix, Key) netip.Addr) (a netip.Addr) {
+	for range 256 {
+		a = address(prefix, key)
+		if _, is := named.singlesOut(a, prefix); !is {
+			break
+		}
+		key = sha256.Sum256(key[:])
+	}
+	return a
+}
+
+// firstFree searches a prefix once, from start on and round its end, and skips the network address. It returns the zero address if
+// none is free, or after limit steps. A prefix that rules single out takes one step.
+func firstFree(prefix netip.Prefix, start netip.Addr, named *namedPrefixes, limit int, taken func(netip.Addr) bool) netip.Addr {
+	a, wrapped := start, false
+	for range limit {
+		if p, is := named.singlesOut(a, prefix); is {
+			a = lastAddress(p)
+		} else if a != prefix.Addr() && !taken(a) {
 			return a
 		}
-		if a = a.Next(); !prefix.Contains(a) {
-			a = prefix.Addr()
+		if a = a.Next(); wrapped && (!prefix.Contains(a) || !a.Less(start)) {
+			break
+		}
+		if !prefix.Contains(a) {
+			a, wrapped = prefix.Addr(), true
 		}
 	}
 	return netip.Addr{}

@@ -222,17 +222,14 @@ func (t *tx) allocate(key Key, field string) (a netip.Addr, err error) {
 		prefix = pool.ULA
 	}
 	unfit := func(a netip.Addr) bool {
-		if t.named.singlesOut(a, prefix) {
-			return true
-		}
 		_, needed := hosts.holder(a)
 		return needed || pool.checkAddress(a) != "" || taken(a)
 	}
 	if strings.HasPrefix(field, fieldIPv6) {
-		a = allocate6(prefix, key, unfit)
+		a = allocate6(prefix, key, t.named, unfit)
 		return a, err
 	}
-	a, full := Allocate(prefix, key, unfit)
+	a, full := allocate4(prefix, key, t.named, unfit)
 	return a, errors.Join(err, full)
 }
 

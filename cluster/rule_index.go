@@ -14,17 +14,35 @@ type ruleIndex struct {
 	byRule map[string][]netip.Prefix // by ID; only the committer changes it
 }
 
-// namedPrefixes has the length of each prefix that a rule names. It does not change.
-type namedPrefixes struct{ lengths bart.Table[int] }
+// namedPrefixes has each prefix that a rule names. It does not change.
+type namedPrefixes struct{ prefixes bart.Table[netip.Prefix] }
 
-// singlesOut reports whether a rule names an address, or a part of the pool's prefix that contains it. A rule for all of that
-// prefix treats every device alike. n may be nil.
-func (n *namedPrefixes) singlesOut(a netip.Addr, pool netip.Prefix) bool {
+// singlesOut returns a prefix by which a rule names an address. pool is the prefix from which new devices get addresses of that
+// family: a rule for all of it does not count, because any new device has what that rule gives. n may be nil.
+func (n *namedPrefixes) singlesOut(a netip.Addr, pool netip.Prefix) (_ netip.Prefix, ok bool) {
 	if n == nil {
-		return false
+		return netip.Prefix{}, false
 	}
-	bits, ok := n.lengths.Lookup(a)
-	return ok && bits > pool.Bits()
+	p, ok := n.prefixes.Lookup(a)
+	return p, ok && (p.Bits() > pool.Bits() || !p.Contains(pool.Addr()))
+}
+
+// NamedByRules returns a function that reports whether a rule names an address, alone or in a prefix, unless that prefix also has
+// all addresses that new devices may get. Such an address is never allocated. Errors: those of Pool.
+func (s *Store) NamedByRules() (func(netip.Addr) bool, error) {
+	pool, err := s.Pool()
+	if err != nil {
+		return nil, err
+	}
+	named := s.ruleIndex.named.Load()
+	return func(a netip.Addr) bool {
+		prefix := pool.Prefixes[0]
+		if a.Is6() {
+			prefix = pool.ULA
+		}
+		_, is := named.singlesOut(a, prefix)
+		return is
+	}, nil
 }
 
 func (s *Store) loadRuleIndex() error {
@@ -70,7 +88,7 @@ func (x *ruleIndex) publish() {
 	n := new(namedPrefixes)
 	for _, prefixes := range x.byRule {
 		for _, p := range prefixes {
-			n.lengths.Insert(p, p.Bits())
+			n.prefixes.Insert(p, p.Masked())
 		}
 	}
 	x.named.Store(n)

@@ -153,3 +153,48 @@ func TestAddressesThatRulesNameAreNotGivenOut(t *testing.T) {
 		t.Errorf("without the rules only %v are given out", given)
 	}
 }
+
+func TestAllocationBesideLargeNamedPrefixes(t *testing.T) {
+	s := open(t, Config{Dir: t.TempDir(), Node: testNode(0)})
+	withPool(t, s, "10.0.0.0/16")
+	pool, err := s.Pool()
+	check(t, err)
+	name := func(p netip.Prefix) {
+		r, err := NewRule(Selector{Kind: SelectPrefix, Prefix: p}, Selector{Kind: SelectAny}, "", "")
+		check(t, err)
+		check(t, s.ChangeRules(t.Context(), RuleChange{Put: []Rule{r}}))
+	}
+	// choose returns how many different addresses 40 keys would get, each as if at a gateway of its own.
+	choose := func(within netip.Prefix) int {
+		seen := map[netip.Addr]bool{}
+		for i := range 40 {
+			batch := []DesiredDevice{{Name: "new", Key: testKey(i)}}
+			check(t, s.ChooseAddresses(batch))
+			got := batch[0].Addresses
+			if len(got) != 2 || !within.Contains(got[0]) || got[1].As16()[8] < 0x80 {
+				t.Fatalf("key %d gets %v", i, got)
+			}
+			seen[got[0]], seen[got[1]] = true, true
+		}
+		return len(seen)
+	}
+	name(netip.MustParsePrefix("10.0.0.0/17"))
+	name(netip.PrefixFrom(pool.ULA.Addr(), 65))
+	if n := choose(netip.MustParsePrefix("10.0.128.0/17")); n != 80 {
+		t.Errorf("%d different addresses, want 80", n)
+	}
+
+	// Only the last address of a /64 is left, so the search must jump.
+	named, last := new(namedPrefixes), lastAddress(pool.ULA)
+	for a, bits := pool.ULA.Addr(), 65; bits <= 128; bits++ {
+		p := netip.PrefixFrom(a, bits)
+		named.prefixes.Insert(p, p)
+		a = lastAddress(p).Next()
+	}
+	if a := allocate6(pool.ULA, testKey(0), named, func(netip.Addr) bool { return false }); a != last {
+		t.Errorf("got %v, want %v", a, last)
+	}
+	if a := allocate6(pool.ULA, testKey(0), named, func(netip.Addr) bool { return true }); a.IsValid() {
+		t.Errorf("got %v from a full prefix", a)
+	}
+}

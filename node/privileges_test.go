@@ -84,4 +84,25 @@ func TestOperatorGainsNoRights(t *testing.T) {
 		f.ok(errors.Join(addTagged("mine", "kiosk,other"), batch(tags("kiosk")), invite("kiosk"), rekey("plain"), rekey("kiosk"),
 			change("plain", "kiosk"), change("boss", "admins,other"), change("boss2", "")))
 	})
+	withFleet(t, "earlier prefixes of the pool", 1, 0, func(f *fleet) {
+		g, admin := f.gateways[0], f.t.Context()
+		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator, Origin: "https://a"})
+		rekeyNew := func(name, pool string) func() error {
+			succeeds(g.ChangeSettings(admin, map[string]string{"pool": pool}))
+			succeeds(g.AddDevice(admin, api.NewDevice{Name: name, PublicKey: newPublicKey()}))
+			return func() error {
+				_, err := g.RekeyDevice(operator, name, api.NewKey{PublicKey: newPublicKey()})
+				return err
+			}
+		}
+		rekeyNew("first", "10.78.0.0/16")
+		earlier, current := rekeyNew("earlier", "10.77.0.0/24"), rekeyNew("current", "10.78.5.0/24")
+		f.changeRules(g, api.RuleChange{Add: []api.NewRule{{From: "10.77.0.0/24", To: "devices"}, {From: "10.78.5.0/24", To: "gateways"}}})
+		if e, ok := errors.AsType[*api.Error](earlier()); !ok || e.Code != api.Forbidden {
+			f.t.Errorf("a rule names all of the device's earlier prefix: %v", e)
+		}
+		if err := current(); err != nil {
+			f.t.Errorf("an address that any new device may get: %v", err)
+		}
+	})
 }

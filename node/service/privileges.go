@@ -14,10 +14,10 @@ import (
 // privileges says what about a device gives it more rights than other devices have. Only administrators write rules, so
 // no other role may get such a device: by a tag, by an address, or by giving the device a key of their own.
 type privileges struct {
-	role     string              // of the caller
-	rules    []cluster.Rule      // all rules
-	tagRoles map[string][]string // see cluster.SettingTagRoles
-	pool     []netip.Prefix
+	role     string                // of the caller
+	rules    []cluster.Rule        // all rules
+	tagRoles map[string][]string   // see cluster.SettingTagRoles
+	isNamed  func(netip.Addr) bool // see cluster.Store.NamedByRules
 }
 
 // restrictedRole returns the caller's role; "" for an administrator and on the control socket.
@@ -46,7 +46,11 @@ func (s *Service) checkPrivileges(ctx context.Context, check func(privileges) er
 	if err != nil {
 		return fmt.Errorf("setting %s: %w", cluster.SettingTagRoles, err)
 	}
-	return check(privileges{role, c.Rules, tagRoles, c.Pool})
+	isNamed, err := s.store.NamedByRules()
+	if err != nil {
+		return err
+	}
+	return check(privileges{role, c.Rules, tagRoles, isNamed})
 }
 
 // named reports whether any rule has an end that matches.
@@ -75,14 +79,10 @@ func (p privileges) mayAssignDetails(details map[string]string) error {
 	return p.mayAssign("", cluster.Tags(normal[cluster.DetailTags]))
 }
 
-// mayUse refuses the addresses that a rule names, unless it names a whole prefix of the pool.
+// mayUse refuses the addresses that a rule names, which no new device would get.
 func (p privileges) mayUse(addresses []netip.Addr) error {
 	for _, a := range addresses {
-		singlesOut := func(e cluster.Selector) bool {
-			wider := func(pool netip.Prefix) bool { return pool.Contains(a) && pool.Bits() < e.Prefix.Bits() }
-			return e.Kind == cluster.SelectPrefix && e.Prefix.Contains(a) && slices.ContainsFunc(p.pool, wider)
-		}
-		if p.named(singlesOut) {
+		if p.isNamed(a) {
 			return api.Errorf(api.Forbidden, "it needs the role admin", "the role %s may not use the address %s, which a rule names",
 				p.role, a)
 		}
