@@ -292,8 +292,10 @@ func (f *Filter) pass(p *Packet, d Direction, flows *Flows, now time.Duration) b
 			return false
 		}
 		if p.flags&firstFragment != 0 && !forth.Allowed {
-			rest := p.laterFragments()
-			flows.open(&rest, d, only(d.opposite()), now)
+			if s, _ := flows.find(p, d, forAnswers, now); s != nil { // a stray segment adds no entry
+				rest := p.laterFragments()
+				flows.open(&rest, d, only(d.opposite()), now)
+			}
 		}
 		return true
 	case p.kind == opening && forth.Allowed:

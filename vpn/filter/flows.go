@@ -19,6 +19,18 @@ func ExitOf(id [16]byte) Exit { return max(1, Exit(id[0])<<8|Exit(id[1])) }
 type Flows struct {
 	table   atomic.Pointer[table] // nil: empty
 	changed atomic.Bool           // see Changed
+	learns  atomic.Int32          // until this second on the caller's clock; see Learn
+}
+
+// LearningTime is how long [Flows.Learn] lasts.
+const LearningTime = 3 * time.Minute
+
+// Learn notes that entries of standing connections may be missing. For LearningTime, TCP segments without an entry then also
+// pass against the direction that the rules allow. Flows call it themselves when they lose entries.
+func (t *Flows) Learn(now time.Duration) { t.learns.Store(int32((now + LearningTime) / time.Second)) }
+
+func (t *Flows) learning(now time.Duration) bool {
+	return now < time.Duration(t.learns.Load())*time.Second
 }
 
 // purpose keeps the two kinds of entries apart: a pin lets nothing pass.
@@ -29,13 +41,15 @@ const (
 	forPin
 )
 
-// open records who has opened the flow of a packet.
+// open records who has opened the flow of a packet. A SYN of the same opener does not shorten the life of a connection.
 func (t *Flows) open(p *Packet, d Direction, opener directions, now time.Duration) {
-	fresh := newEntry(now, Exit(opener), nextState(0, p))
-	if s, e := t.find(p, d, forAnswers, now); s != nil {
-		t.refresh(s, e, fresh)
-	} else {
-		t.put(p, d, forAnswers, fresh)
+	switch s, e := t.find(p, d, forAnswers, now); {
+	case s == nil:
+		t.put(p, d, forAnswers, newEntry(now, Exit(opener), 0))
+	case e.opener() == opener && e&stateBits == established:
+		t.refresh(s, e, newEntry(now, Exit(opener), established))
+	default:
+		t.refresh(s, e, newEntry(now, Exit(opener), 0))
 	}
 }
 
@@ -46,20 +60,54 @@ func (t *Flows) admit(p *Packet, d Direction, allowed directions, now time.Durat
 	segment, mayBegin := p.Protocol == TCP && p.kind == following, only(d).within(allowed)
 	switch {
 	case e.opener().within(allowed):
-		t.refresh(s, e, newEntry(now, e.exit(), nextState(e&stateBits, p)))
+		var state entry
+		if segment {
+			state = e.stateAfter(p, d, allowed)
+		}
+		t.refresh(s, e, newEntry(now, e.exit(), state))
 		return true
 	case s != nil && segment: // its rule is gone: the entry must outlast the retransmissions
 		t.refresh(s, e, newEntry(now, e.exit(), established))
 		return false
-	case segment: // older than these Flows, so either side may have opened it
-		if mayBegin && p.flags&closing == 0 {
-			t.open(p, d, allowed, now)
-		}
-		return allowed != 0
+	case segment:
+		return t.admitUnknown(p, d, allowed, now)
 	case mayBegin && s == nil && p.kind == following && p.Protocol != ICMP:
 		t.open(p, d, only(d), now)
 	}
 	return mayBegin
+}
+
+// admitUnknown decides about a TCP segment without an entry, and records its connection as opened by all sides that may. A
+// host that may not connect to the device cannot add entries.
+func (t *Flows) admitUnknown(p *Packet, d Direction, allowed directions, now time.Duration) bool {
+	mayBegin, learning := only(d).within(allowed), t.learning(now)
+	passes := mayBegin || learning && allowed != 0
+	if passes && p.flags&closing == 0 && (mayBegin || d == FromDevice) {
+		var state entry
+		if learning { // the other side's last segment may have passed already
+			state = established
+		}
+		t.put(p, d, forAnswers, newEntry(now, Exit(allowed), state))
+	}
+	return passes
+}
+
+// stateAfter returns the state of a TCP connection after a segment. The opener alone cannot establish a connection. Where the
+// other side may connect too, the opener cannot close one either: without its entry it could pass as that side's.
+func (e entry) stateAfter(p *Packet, d Direction, allowed directions) entry {
+	state, closes := e&stateBits, p.flags&closing != 0
+	fromOpener := only(FromDevice).within(e.opener()) == (d == FromDevice) // if either side may have opened it, the device counts
+	switch {
+	case closes && fromOpener && only(d.opposite()).within(allowed):
+		return state
+	case closes || state == closed:
+		return closed
+	case state == established, fromOpener && (state == 0 || p.SYN):
+		return state
+	case p.SYN:
+		return answered
+	}
+	return established
 }
 
 // Exit returns the exit to which the flow of a packet from the device is pinned, and keeps the pin alive; 0: none. An
@@ -107,7 +155,8 @@ func (t *Flows) pinFragments(p *Packet, d Direction, to Exit, now time.Duration)
 	}
 }
 
-// nextState follows a TCP connection just enough that scans and closed connections leave no lasting entries.
+// nextState follows the TCP connection of a pin, of which it may see only one direction, just enough that SYN scans and
+// closed connections leave no lasting entries.
 func nextState(state entry, p *Packet) entry {
 	switch {
 	case p.Protocol != TCP || p.kind != following || p.SYN:
@@ -160,6 +209,7 @@ func (t *Flows) store(tab *table, hash uint64, e entry, now time.Duration) bool 
 			return false
 		}
 		tab.put(hash, e, now, true)
+		t.Learn(now)
 	}
 	return t.table.Load() == tab
 }

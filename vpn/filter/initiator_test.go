@@ -86,12 +86,91 @@ func TestUnknownConnectionEndsWithEitherRule(t *testing.T) {
 	eachSide(t, func(s *side, f family) {
 		there, back := tcp(f.anna, f.bob, 40000, 22, tcpACK), tcp(f.bob, f.anna, 22, 40000, tcpACK)
 		s.filter = between(annaToBob)
+		s.flows.Learn(s.now)
 		s.expect("with one rule", true, back, there)
 		s.filter, s.flows = between(annaToBob, bobToAnna), new(Flows)
 		s.expect("with both rules", true, back, there)
 		s.filter = between(bobToAnna)
 		s.expect("without anna's rule", false, back, there)
 	})
+}
+
+func TestStraySegmentsPassOnlyWhileLearning(t *testing.T) {
+	for _, f := range families {
+		s := &side{t: t, device: f.anna, filter: Compile(office()), flows: new(Flows), now: start}
+		in := func(port uint16, flags byte) []byte { return tcp(f.server, f.anna, 443, port, flags) }
+		out := func(port uint16) []byte { return tcp(f.anna, f.server, port, 443, tcpACK) }
+		s.flows.Learn(s.now)
+		s.expect("while learning", true, in(22, tcpACK), fragmentOf(in(22, tcpACK), 0, 24))
+		if s.flows.table.Load() != nil {
+			t.Error("stray segments add entries")
+		}
+		s.expect("a standing connection", true, in(1, tcpACK), out(1))
+		s.now += time.Hour
+		s.expect("scan", false, in(22, tcpACK), in(22, tcpFIN), in(22, 0), in(22, tcpSYN|tcpACK))
+		s.expect("the connection that was learned", true, in(1, tcpACK))
+		s.expect("a silent connection on which the device speaks first", true, out(2), in(2, tcpACK))
+		for i := range 2 * maxSlots {
+			s.flows.open(numbered(i), FromDevice, only(FromDevice), s.now)
+		}
+		s.expect("after an overflow", true, in(3, tcpACK))
+	}
+}
+
+// A device that only sends on a connection that the other side has opened needs the errors about its segments.
+func TestErrorsAboutALearnedConnection(t *testing.T) {
+	for _, f := range families {
+		s := &side{t: t, device: f.bob, filter: between(annaToBob), flows: new(Flows), now: start}
+		s.flows.Learn(s.now)
+		data := tcp(f.bob, f.anna, 22, 40000, tcpACK)
+		s.expect("segment and error", true, data, tooBig(f.router, f.bob, data))
+	}
+}
+
+// The other end ignores a segment that is outside its window, and the filter cannot tell.
+func TestOpenerCannotShedItsEntry(t *testing.T) {
+	for name, flags := range map[string]byte{"RST": tcpRST, "FIN": tcpFIN | tcpACK, "SYN": tcpSYN, "SYN and ACK": tcpSYN | tcpACK} {
+		eachSide(t, func(s *side, f family) {
+			there := func(flags byte) []byte { return tcp(f.anna, f.bob, 40000, 22, flags) }
+			back := func(flags byte) []byte { return tcp(f.bob, f.anna, 22, 40000, flags) }
+			s.filter = between(annaToBob, bobToAnna)
+			s.expect("handshake", true, there(tcpSYN), back(tcpSYN|tcpACK), there(tcpACK))
+			s.now += time.Minute
+			s.expect(name, true, there(flags))
+			s.filter, s.now = between(bobToAnna), s.now+time.Hour
+			s.expect("without its rule, after "+name, false, back(tcpACK), there(tcpACK))
+		})
+	}
+}
+
+func TestOnlyEstablishedConnectionsLast(t *testing.T) {
+	f := families[0]
+	there := func(flags byte) []byte { return tcp(f.anna, f.bob, 40000, 22, flags) }
+	back := func(flags byte) []byte { return tcp(f.bob, f.anna, 22, 40000, flags) }
+	syn, synAck, ack := there(tcpSYN), back(tcpSYN|tcpACK), there(tcpACK)
+	for name, c := range map[string]struct {
+		segments [][]byte
+		lasts    bool
+	}{
+		"ACKs":         {[][]byte{ack, ack}, false},
+		"SYN and ACK":  {[][]byte{syn, ack}, false},
+		"half open":    {[][]byte{syn, synAck, synAck}, false},
+		"handshake":    {[][]byte{syn, synAck, ack}, true},
+		"answered ACK": {[][]byte{ack, back(tcpACK)}, true},
+		"closed":       {[][]byte{syn, synAck, ack, there(tcpFIN | tcpACK), back(tcpFIN | tcpACK), ack}, false},
+		"reset":        {[][]byte{syn, synAck, ack, back(tcpRST)}, false},
+	} {
+		for _, rules := range [][]Rule{{annaToBob}, {annaToBob, bobToAnna}} {
+			s := &side{t: t, device: f.anna, filter: between(rules...), flows: new(Flows), now: start}
+			for _, b := range c.segments {
+				s.now += 2 * time.Second
+				s.expect(name, true, b)
+			}
+			if slot, _ := s.flows.find(parsed(t, ack), FromDevice, forAnswers, s.now+shortLife); (slot != nil) != c.lasts {
+				t.Errorf("%s, with %d rules: the entry lasts: %v", name, len(rules), slot != nil)
+			}
+		}
+	}
 }
 
 func TestUDPFlowEndsWithItsRule(t *testing.T) {

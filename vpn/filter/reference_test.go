@@ -14,13 +14,15 @@ import (
 // reference reads a Policy as its documentation does, rule by rule.
 type reference struct {
 	Policy
-	records map[flow]record
+	records     map[flow]record
+	learnsUntil time.Duration
 }
 
-// record says in which directions a flow counts as opened, and when it is forgotten.
+// record says in which directions a flow counts as opened, and when it was last used.
 type record struct {
-	opened [2]bool
-	until  time.Duration
+	opened      [2]bool
+	established bool
+	used        time.Duration
 }
 
 type flow struct {
@@ -95,30 +97,27 @@ func (r *reference) pass(f flow, d Direction, opens bool, now time.Duration) boo
 	forth, back := r.explain(src, dst, f.protocol, to), r.explain(dst, src, f.protocol, from)
 	var allowed, own [2]bool
 	allowed[d], allowed[d.opposite()], own[d] = forth.Allowed, back.Allowed, true
-	life := shortLife
-	if f.protocol == TCP && !opens {
-		life = longLife
-	}
-	was := r.records[f]
-	known := now < was.until
+	was, learning := r.records[f], now < r.learnsUntil
+	known := now < was.used+shortLife || was.established && now < was.used+longLife
 	stands := known && (allowed[0] || !was.opened[0]) && (allowed[1] || !was.opened[1])
 	switch {
 	case forth.guarded():
 		return false
 	case opens:
 		if forth.Allowed {
-			r.records[f] = record{own, now + life}
+			r.records[f] = record{own, known && was.established && was.opened == own, now}
 		}
 	case stands, known && f.protocol == TCP:
-		r.records[f] = record{was.opened, now + life}
+		r.records[f] = record{was.opened, f.protocol == TCP && (was.established || was.opened[FromDevice] != own[FromDevice] || !stands), now}
 		return stands
 	case f.protocol == TCP:
-		if forth.Allowed {
-			r.records[f] = record{allowed, now + life}
+		passes := forth.Allowed || learning && back.Allowed
+		if forth.Allowed || passes && d == FromDevice {
+			r.records[f] = record{allowed, learning, now}
 		}
-		return forth.Allowed || back.Allowed
+		return passes
 	case forth.Allowed && !known && f.protocol != ICMP:
-		r.records[f] = record{own, now + life}
+		r.records[f] = record{own, false, now}
 	}
 	return forth.Allowed
 }
@@ -192,7 +191,8 @@ func TestAgainstReference(t *testing.T) {
 			f.other = netip.AddrPortFrom(addrs.Draw(t, "other"), ports.Draw(t, "port"))
 			some = append(some, f)
 		}
-		r, flows, now := reference{records: map[flow]record{}}, new(Flows), start
+		r, flows, now := reference{records: map[flow]record{}, learnsUntil: start + LearningTime}, new(Flows), start
+		flows.Learn(now)
 		for range 2 { // flows outlast a policy
 			r.Policy = somePolicy(t, addrs)
 			filter := Compile(r.Policy)

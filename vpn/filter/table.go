@@ -44,6 +44,7 @@ const (
 	closed      entry = 1 << 12
 
 	stateBits       = established | closed
+	answered        = stateBits // a third state: the SYN has been answered
 	checkBits entry = 1<<12 - 1
 )
 
@@ -59,7 +60,7 @@ func (e entry) time() time.Duration                 { return time.Duration(int32
 func (e entry) age(now time.Duration) time.Duration { return now - e.time() }
 
 func (e entry) lives(now time.Duration) bool {
-	return e != 0 && (e.age(now) < shortLife || e&established != 0 && e.age(now) < longLife)
+	return e != 0 && (e.age(now) < shortLife || e&stateBits == established && e.age(now) < longLife)
 }
 
 // slot holds an entry. A writer claims it by swapping the entry, and sets the hash then; in between the two do not fit
