@@ -50,6 +50,7 @@ type Node struct {
 	exits      *network.Exits
 	host       *network.Host
 	trunks     *network.Trunks
+	rules      *network.Rules
 	uplink     *network.Uplink
 	alerts     *alert.Manager
 	liveness   *health.Liveness
@@ -296,8 +297,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		return err
 	}
 	n.pool.update(ctx) // before the first device is added
-	rules, err := n.newRules(engine, peers)
-	if err != nil {
+	if n.rules, err = n.newRules(engine, peers); err != nil {
 		return err
 	}
 	follow := newReconciler(n, engine, peers)
@@ -313,7 +313,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	n.alerts = n.newAlerts(joined, peers)
 	n.service.Start(service.Running{
 		Cluster: joined, Dataplane: plane.kind, Host: plane.host,
-		Engine: engine, Mesh: peers, Replication: replicas, Rules: rules, Uplink: n.uplink, DNS: names, Alerts: n.alerts,
+		Engine: engine, Mesh: peers, Replication: replicas, Rules: n.rules, Uplink: n.uplink, DNS: names, Alerts: n.alerts,
 		CheckPool: n.checkPool, PoolState: n.pool.standing, Exits: n.exits.Describe, CheckRoutes: n.host.Check, MTU: setup.mtu,
 		CheckImport:  func(port uint16, pool cluster.Pool) error { return n.checkImport(port, pool, engine.Port()) },
 		CheckRestart: func() []api.Check { return n.checkRestart(setup) },
@@ -327,7 +327,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	g.Go(func() error { return peers.Run(ctx) })
 	g.Go(func() error { return plane.run(ctx, engine, n.sessions) })
 	g.Go(func() error { return n.pool.run(ctx) })
-	g.Go(func() error { return rules.Run(ctx) })
+	g.Go(func() error { return n.rules.Run(ctx) })
 	g.Go(func() error { return tracker.run(ctx, engine) })
 	g.Go(func() error { return follow.run(ctx) })
 	g.Go(func() error { return n.sessions.Run(ctx) })

@@ -97,15 +97,17 @@ func (r *reconciler) run(ctx context.Context) error {
 	}
 }
 
-// setOutdated takes this gateway out of service while it lacks changes that may be revocations.
+// setOutdated takes this gateway out of service while it lacks changes that may be revocations. Devices that cannot
+// move to another gateway stay connected, but none of their flows passes.
 func (n *Node) setOutdated(is bool) {
+	n.rules.SetOutdated(is)
 	var why string
 	if is {
 		why = "its disk is full, and more has changed than it can keep in memory"
 	}
 	switch changed := n.sessions.SetFault(session.Outdated, why); {
 	case changed && is:
-		n.log.Error("disk full and too many changes to keep in memory: devices move to other gateways")
+		n.log.Error("disk full and too many changes to keep in memory: no flow passes here, and devices move to other gateways")
 	case changed:
 		n.log.Info("caught up with the other gateways; serving devices")
 	}

@@ -2,6 +2,7 @@ package node_test
 
 import (
 	"fmt"
+	"reflect"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -132,9 +133,14 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 		}
 	}, disk.use)
 
-	withFleet(t, "too many changes for the memory", 2, 2, func(f *fleet) {
+	withFleet(t, "too many changes for the memory", 2, 3, func(f *fleet) {
 		ctx, a, b := f.t.Context(), f.gateways[0], f.gateways[1]
-		d := f.devicesAt(b, 1)[0]
+		succeeds(a.Drain(ctx, api.Drain{}))
+		d, client, server := f.devices[0], f.devices[1], f.devices[2]
+		f.changeRules(a, api.RuleChange{Add: []api.NewRule{{From: client.Name, To: server.Name}}})
+		reaches := func() bool { return client.Ping(server.Inner, 200*time.Millisecond) }
+		f.Wait("the rule holds", 5*time.Second, reaches)
+		rules := succeeds(b.ListRules(ctx))
 		token, err := a.CreateAPIToken(ctx, api.NewAPIToken{Name: "ci", Role: api.RoleAdmin})
 		f.ok(err)
 		small.full.Store(true)
@@ -145,7 +151,18 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 		plan, err := a.PlanDevices(ctx, batch)
 		f.ok(err)
 		f.ok(a.AddDevices(ctx, plan.Batch))
-		f.Wait("the device moves", time.Second, func() bool { return d.Ping(nodetest.Inner, 100*time.Millisecond) && d.At(f.t, a, b) == a })
+		time.Sleep(time.Second)
+		if f.devicesAt(b, 3); reaches() {
+			f.t.Error("an outdated gateway passes flows of devices that cannot move")
+		}
+		if shown := succeeds(b.ListRules(ctx)); !reflect.DeepEqual(shown, rules) {
+			f.t.Errorf("the outdated gateway shows %+v, want %+v", shown, rules)
+		}
+		succeeds(a.Drain(ctx, api.Drain{Undo: true}))
+		f.Wait("the device moves", 5*time.Second, func() bool { return d.Ping(nodetest.Inner, 100*time.Millisecond) && d.At(f.t, a, b) == a })
+		// Until a has heard the device, b takes it back if a ends its session.
+		f.Wait("a hears the device", time.Second, func() bool { return d.Ping(nodetest.Inner, 100*time.Millisecond) })
+		time.Sleep(time.Second)
 		if s, err := b.Status(ctx); err != nil || s.Ready || !strings.Contains(s.NotReady, "disk is full") {
 			f.t.Errorf("status %+v, %v", s, err)
 		}
@@ -160,6 +177,8 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 		if shown, err := b.ShowDevice(ctx, d.Name); err != nil || shown.Enabled {
 			f.t.Errorf("it serves devices before it has caught up: %v", err)
 		}
+		f.Wait("it takes devices", 5*time.Second, func() bool { _, err := a.Drain(ctx, api.Drain{}); return err == nil })
+		f.Wait("the rule holds there again", 5*time.Second, func() bool { return reaches() && server.At(f.t, a, b) == b })
 	}, small.use)
 }
 

@@ -11,6 +11,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"gatemesh/cluster"
 	"gatemesh/node/idle"
 	"gatemesh/vpn/filter"
@@ -26,20 +28,21 @@ type RulesConfig struct {
 	Store     *cluster.Store
 	Self      cluster.Node
 	SetFilter func(f *filter.Filter, hairpin bool) // that of the engine
-	Host      func() (OwnHost, error)
+	Host      func() (OwnHost, error)              // may be slow: it reads all routes
 	Log       *slog.Logger
 }
 
 // Rules keeps the engine's filter in line with the store and the host. It holds the tagged and named devices in memory, and
 // reads only what has changed.
 type Rules struct {
-	cfg    RulesConfig
-	wakeup chan struct{} // capacity 1
+	cfg             RulesConfig
+	wakeup, askHost chan struct{} // capacity 1
 
 	updating sync.Mutex // guards the fields below; taken before mu
 	current  *CompiledRules
 	host     OwnHost
 	gateways []cluster.Gateway
+	outdated bool // see SetOutdated
 
 	mu    sync.Mutex // guards stale
 	stale staleRules
@@ -49,15 +52,22 @@ type Rules struct {
 type staleRules struct {
 	all                bool
 	rulebook, networks bool
-	host               bool // or the gateways
+	gateways           bool
 	devices            map[cluster.Key]struct{}
 }
 
 // NewRules gives the engine its first filter.
 func NewRules(cfg RulesConfig) (*Rules, error) {
-	r := &Rules{cfg: cfg, wakeup: make(chan struct{}, 1), current: RuleState{}.Compile(), stale: staleRules{all: true}}
+	host, err := cfg.Host()
+	if err != nil {
+		return nil, fmt.Errorf("read rules: %w", err)
+	}
+	r := &Rules{
+		cfg: cfg, wakeup: make(chan struct{}, 1), askHost: make(chan struct{}, 1),
+		current: RuleState{}.Compile(), host: host, stale: staleRules{all: true},
+	}
 	cfg.Store.Subscribe(r.onChange)
-	_, err := r.Current()
+	_, err = r.Current()
 	return r, err
 }
 
@@ -81,28 +91,33 @@ func (r *Rules) onChange(refs []cluster.Ref) {
 		case cluster.KindNetwork, cluster.KindBranch:
 			r.stale.networks = true
 		case "gateway", "admission":
-			r.stale.host = true
+			r.stale.gateways = true
+			wake(r.askHost)
 		default:
 			continue
 		}
-		select {
-		case r.wakeup <- struct{}{}:
-		default:
-		}
+		wake(r.wakeup)
 	}
 }
 
 // Run follows changes until ctx ends.
 func (r *Rules) Run(ctx context.Context) error {
+	var g errgroup.Group
+	g.Go(func() error { r.followHost(ctx); return nil })
+	g.Go(func() error { r.followChanges(ctx); return nil })
+	return g.Wait()
+}
+
+func (r *Rules) followChanges(ctx context.Context) {
 	tick := idle.After(rulesHostInterval)
 	for failed, published := false, false; ; {
 		published = published || r.publishAddresses(ctx)
 		select {
 		case <-ctx.Done():
-			return nil
+			return
 		case <-tick:
 			tick = idle.After(rulesHostInterval)
-			if !failed && !r.hostHasChanged() {
+			if !failed {
 				continue
 			}
 		case <-r.wakeup:
@@ -139,38 +154,78 @@ func (r *Rules) publishAddresses(ctx context.Context) (done bool) {
 	return false
 }
 
-// hostHasChanged asks the host. While that gives no answer, the last one holds.
-func (r *Rules) hostHasChanged() bool {
-	r.updating.Lock()
-	defer r.updating.Unlock()
-	is, err := r.cfg.Host()
-	was := r.host
-	if err != nil || slices.Equal(is.Addresses, was.Addresses) && slices.Equal(is.Links, was.Links) &&
-		slices.Equal(is.Ports, was.Ports) && slices.Equal(is.Outside, was.Outside) {
-		return false
+// followHost asks the host regularly, and when a gateway's entry changes. It has its own goroutine and asks without a lock, so
+// that no revocation waits for the answer. While the host gives no answer, the last one holds.
+func (r *Rules) followHost(ctx context.Context) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-idle.After(rulesHostInterval):
+		case <-r.askHost:
+		}
+		if host, err := r.cfg.Host(); err == nil && r.setHost(host) {
+			wake(r.wakeup)
+		}
 	}
-	r.host = is
-	return true
 }
 
-// Current returns what the engine enforces, after it has applied all changes that the store has acknowledged. If the
-// store cannot be read, it has the engine deny everything.
+func (r *Rules) setHost(is OwnHost) (changed bool) {
+	r.updating.Lock()
+	defer r.updating.Unlock()
+	was := r.host
+	r.host = is
+	return !slices.Equal(is.Addresses, was.Addresses) || !slices.Equal(is.Links, was.Links) ||
+		!slices.Equal(is.Ports, was.Ports) || !slices.Equal(is.Outside, was.Outside)
+}
+
+// Current returns the rules after it has applied all changes that the store has acknowledged. The engine enforces them, but
+// denies all flows while the store is outdated or cannot be read.
 func (r *Rules) Current() (*CompiledRules, error) {
 	r.updating.Lock()
 	defer r.updating.Unlock()
+	return r.update(false)
+}
+
+// SetOutdated has the engine deny all flows while the store may lack a revocation. Current is not affected.
+func (r *Rules) SetOutdated(is bool) {
+	r.updating.Lock()
+	defer r.updating.Unlock()
+	if is == r.outdated {
+		return
+	}
+	r.outdated = is
+	if _, err := r.update(true); err != nil {
+		wake(r.wakeup) // Run reports the error and tries again
+	}
+}
+
+// update sets the engine's filter if the rules have changed, or always. It is called with updating held.
+func (r *Rules) update(always bool) (*CompiledRules, error) {
 	stale := r.swapStale(staleRules{})
 	state, differs, err := r.read(r.current.RuleState, stale)
 	if err != nil {
 		r.swapStale(staleRules{all: true})
-		closed := cluster.Rulebook{Defaults: cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny}}
-		r.cfg.SetFilter(RuleState{Rulebook: closed, Layout: r.current.Layout}.Compile().filter, false)
+		r.denyAll()
 		return nil, fmt.Errorf("read rules: %w", err)
 	}
 	if differs {
 		r.current = state.Compile()
-		r.cfg.SetFilter(r.current.filter, state.Unset())
+	}
+	switch {
+	case !differs && !always:
+	case r.outdated:
+		r.denyAll()
+	default:
+		r.cfg.SetFilter(r.current.filter, r.current.Unset())
 	}
 	return r.current, nil
+}
+
+// denyAll gives the engine a filter with both defaults at deny and no rule.
+func (r *Rules) denyAll() {
+	closed := cluster.Rulebook{Defaults: cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny}}
+	r.cfg.SetFilter(RuleState{Rulebook: closed, Branches: r.current.Branches, Layout: r.current.Layout}.Compile().filter, false)
 }
 
 func (r *Rules) swapStale(next staleRules) (last staleRules) {
@@ -197,7 +252,7 @@ func (r *Rules) read(s RuleState, stale staleRules) (_ RuleState, differs bool, 
 		devices[i].Key = key
 	}
 	s, differs = s.WithDevices(devices...)
-	layout, err := r.readLayout(stale.all || stale.host)
+	layout, err := r.readLayout(stale.all || stale.gateways)
 	if err != nil {
 		return s, false, err
 	}
@@ -216,11 +271,6 @@ func (r *Rules) read(s RuleState, stale staleRules) (_ RuleState, differs bool, 
 func (r *Rules) readLayout(gateways bool) (l Layout, err error) {
 	if gateways {
 		if r.gateways, err = r.cfg.Store.Gateways(); err != nil {
-			return l, err
-		}
-		if host, err := r.cfg.Host(); err == nil {
-			r.host = host
-		} else if r.host.Ports == nil {
 			return l, err
 		}
 	}
