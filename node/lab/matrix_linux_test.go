@@ -13,7 +13,9 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/cluster"
 	"gatemesh/node/labtest"
+	"gatemesh/vpn/filter"
 )
 
 // TestLabMatrix probes every cell of the table "Who reaches whom" in docs/networks.md: by IPv4 and IPv6, with TCP, UDP and
@@ -28,11 +30,18 @@ func TestLabMatrix(t *testing.T) {
 				open = append(open, "root")
 			}
 			m.check("new cluster", rows, open...)
+			m.checkOtherAddresses()
+			if m.root { // only then does the host pass packets to devices
+				m.checkStraySegments()
+			}
 			m.gateway.CLI("rule", "default", "--devices", "deny", "--networks", "deny")
 			m.check("both defaults at deny", rows, "always")
 			m.gateway.CLI("rule", "allow", "--from", "devices", "--to", "internet")
 			m.check("a rule to the internet", rows, "always", "internet")
+			m.checkMetadataProbes()
 			m.checkSources()
+			m.checkForgedSource()
+			m.checkLoopbackProbe()
 		})
 	}
 }
@@ -107,6 +116,8 @@ type matrixLab struct {
 	arrivals     labtest.Arrivals
 	tunnelled    []netip.Prefix                 // the addresses of devices and branches
 	senders      map[string]func() []netip.Addr // by the gateway's interfaces that masquerade
+	laptop       *labtest.Client                // the source atDevice
+	connected    time.Time                      // since when all devices are
 	port         uint16                         // of the last round
 }
 
@@ -129,7 +140,10 @@ var loopbackAlias = parseAddrs("198.18.0.77", "2001:db8:77::1")
 const (
 	rewriteToLoopback = `table inet alias { chain out { type filter hook postrouting priority 500;
 		ip daddr 198.18.0.77 ip daddr set 127.0.0.77; ip6 daddr 2001:db8:77::1 ip6 daddr set ::1; }; }`
-	countLoopback = `table inet count { counter loopback {}; chain in { type filter hook input priority 0;
+	// These count what the host's sockets get, behind all other chains.
+	countInput = `table inet count { counter loopback {}; counter mesh {}; counter discard {};
+		chain in { type filter hook input priority 500;
+		iifname != "lo" udp dport 7946 counter name mesh; udp dport 9 counter name discard;
 		ip daddr 127.0.0.77 counter name loopback; ip6 daddr ::1 counter name loopback; }; }`
 )
 
@@ -142,7 +156,7 @@ func newMatrixLab(t *testing.T, root bool) *matrixLab {
 	m.addDestination(atGatewayHost, g.Node, own)
 	m.destinations[atGatewayPorts], m.destinations[atLoopback] = place{nil, own}, place{nil, loopbackAlias}
 	m.senders = map[string]func() []netip.Addr{"eth0": g.Senders("eth0"), "lan1": g.Senders("lan1")}
-	g.Run("nft", countLoopback)
+	g.Run("nft", countInput)
 
 	g.Start("--name", g.Name, "--public", g.Public().String())
 	g.WaitReady()
@@ -155,6 +169,7 @@ func newMatrixLab(t *testing.T, root bool) *matrixLab {
 		g.Run("sysctl", "-w", "net.ipv4.conf.gatemesh0.route_localnet=1")
 	}
 	m.addDevices()
+	m.connected = time.Now()
 	return m
 }
 
@@ -225,7 +240,7 @@ func (m *matrixLab) addDevices() {
 	laptop, _ := add("laptop")
 	laptop.Run("nft", rewriteToLoopback)
 	m.arrivals.Watch(laptop.Node)
-	m.sources[atDevice] = laptop.Node
+	m.sources[atDevice], m.laptop = laptop.Node, laptop
 
 	printer, addresses := add("printer")
 	m.addDestination(atDevice, printer.Node, addresses)
@@ -242,14 +257,16 @@ type matrixProbe struct {
 	to             string
 	target         labtest.Target
 	open, answered bool
+	oneWay         bool // no answer is expected
 }
 
-// silent reports whether the target is the mesh's UDP port, which answers no stranger.
-func (p *matrixProbe) silent() bool { return p.to == atGatewayPorts && p.target.Protocol == "udp" }
+// silent reports whether the probe need only arrive. The mesh's UDP port answers no stranger.
+func (p *matrixProbe) silent() bool {
+	return p.oneWay || p.to == atGatewayPorts && p.target.Protocol == "udp"
+}
 
 // probes returns those of a row. Each round has a port of its own, by which an arrival is known.
 func (m *matrixLab) probes(row matrixRow, open []string) (all []*matrixProbe) {
-	m.port++
 	for to, word := range row.words {
 		protocols, ports := []string{"tcp", "udp", "icmp"}, []uint16{m.port, m.port, m.port}
 		if to == atGatewayPorts {
@@ -265,28 +282,42 @@ func (m *matrixLab) probes(row matrixRow, open []string) (all []*matrixProbe) {
 	return all
 }
 
-// check probes each row until all its open cells answer. What is closed must not arrive in any round. open are the words of
-// the open cells.
+// check probes each row. open are the words of the open cells.
 func (m *matrixLab) check(state string, rows []matrixRow, open ...string) {
 	for _, row := range rows {
-		var probes []*matrixProbe
-		var leaks, missing []string
-		m.lab.Within(recoverLimit, func() bool {
-			probes = m.probes(row, open)
-			m.send(m.sources[row.source], probes)
-			leaks, missing = m.judge(probes)
-			return len(leaks) > 0 || len(missing) == 0
-		})
-		m.lab.Must(len(leaks)+len(missing) == 0, "%s, from %s: all %d probes are as documented%s",
-			state, row.source, len(probes), strings.Join(slices.Concat([]string{""}, leaks, missing), "\n"))
+		m.counted("mesh")
+		m.expect(state, row.source, func() []*matrixProbe { return m.probes(row, open) })
+		if slices.Contains(open, row.words[atGatewayPorts]) {
+			m.lab.Must(m.counted("mesh"), "%s, from %s: the mesh's UDP port is open behind the firewall", state, row.source)
+		}
 	}
+}
+
+// expect sends rounds of probes until all open ones answer. What is closed must not arrive in any round.
+func (m *matrixLab) expect(state, source string, round func() []*matrixProbe) {
+	var probes []*matrixProbe
+	var leaks, missing []string
+	m.lab.Within(recoverLimit, func() bool {
+		m.port++
+		probes = round()
+		m.send(m.sources[source], probes)
+		leaks, missing = m.judge(probes)
+		return len(leaks) > 0 || len(missing) == 0
+	})
+	m.lab.Must(len(leaks)+len(missing) == 0, "%s, from %s: all %d probes are as documented%s",
+		state, source, len(probes), strings.Join(slices.Concat([]string{""}, leaks, missing), "\n"))
+}
+
+// counted reports whether a counter of countInput has had packets since the last call.
+func (m *matrixLab) counted(name string) bool {
+	return !strings.Contains(m.gateway.Run("nft", "reset", "counter", "inet", "count", name), "packets 0 ")
 }
 
 // send tries all probes at once. The closed ones get a while longer than the slowest open one took.
 func (m *matrixLab) send(from *labtest.Node, probes []*matrixProbe) {
 	const limit, grace = 4 * time.Second, 500 * time.Millisecond
 	for _, p := range probes {
-		if n := m.destinations[p.to].node; n != nil && p.target.Protocol != "icmp" {
+		if n := m.destinations[p.to].node; n != nil && !p.oneWay && p.target.Protocol != "icmp" {
 			l, err := n.Answer(p.target)
 			if err != nil {
 				m.t.Fatalf("%s: %v", n.Name, err)
@@ -330,8 +361,8 @@ func (m *matrixLab) judge(probes []*matrixProbe) (leaks, missing []string) {
 			missing = append(missing, "not open: "+line)
 		}
 	}
-	if count := m.gateway.Run("nft", "reset", "counter", "inet", "count", "loopback"); !strings.Contains(count, "packets 0 ") {
-		leaks = append(leaks, "not closed: to loopback: "+strings.Join(strings.Fields(count), " "))
+	if m.counted("loopback") {
+		leaks = append(leaks, "not closed: to loopback")
 	}
 	slices.Sort(leaks)
 	slices.Sort(missing)
@@ -348,4 +379,101 @@ func (m *matrixLab) checkSources() {
 		})
 		m.lab.Must(len(leaked) == 0, "no packet on %s has the source of a device or a branch: %v", iface, leaked)
 	}
+}
+
+// oneWay returns probes that need only arrive, or must not, for each of the addresses.
+func oneWay(to string, addresses []netip.Addr, protocol string, port uint16, open bool) (all []*matrixProbe) {
+	for _, a := range addresses {
+		target := labtest.Target{Protocol: protocol, AddrPort: netip.AddrPortFrom(a, port)}
+		all = append(all, &matrixProbe{to: to, target: target, open: open, oneWay: true})
+	}
+	return all
+}
+
+// checkOtherAddresses probes the gateway's ports at its outer and inner addresses, and at the broadcast and anycast addresses of a
+// LAN. With root, a datagram to another port shows that each address leads to the host.
+func (m *matrixLab) checkOtherAddresses() {
+	const to = "gateway's other addresses"
+	addresses := append(parseAddrs("2001:db8:2::1"), m.gateway.Addr, cluster.GatewayAddress(netip.MustParsePrefix("100.64.0.0/10")))
+	for _, p := range m.laptop.Config.Addresses {
+		if p.Addr().Is6() {
+			addresses = append(addresses, cluster.GatewayAddress(netip.PrefixFrom(p.Addr(), 64)))
+		}
+	}
+	lan, _ := companyLAN(1)
+	for _, p := range lan {
+		if p.Addr().Is4() {
+			addresses = append(addresses, cluster.Broadcast(p))
+		} else {
+			addresses = append(addresses, p.Masked().Addr())
+		}
+	}
+	m.arrivals.Watch(m.gateway.Node, addresses...)
+	// Only WireGuard's own datagrams take the direct way to the outer address.
+	m.laptop.Run("ip", "route", "add", m.gateway.Addr.String(), "dev", m.laptop.Interface, "table", "77")
+	m.laptop.Run("ip", "rule", "add", "pref", "1", "dport", fmt.Sprint(7443, "-", highPorts), "table", "77")
+	m.expect("the gateway's other addresses", atDevice, func() []*matrixProbe {
+		all := slices.Concat(oneWay(to, addresses, "tcp", 7443, false), oneWay(to, addresses, "tcp", meshPort, false),
+			oneWay(to, addresses, "udp", meshPort, false))
+		if m.root {
+			all = append(all, oneWay(to, addresses, "udp", m.port, true)...)
+		}
+		return all
+	})
+}
+
+// checkStraySegments is an ACK scan of a device and a branch, once the gateway no longer learns their connections.
+func (m *matrixLab) checkStraySegments() {
+	for time.Since(m.connected) < filter.LearningTime && m.t.Context().Err() == nil {
+		m.lab.Observe(time.Second)
+	}
+	for _, source := range []string{atRouted, atNeighbour, atMasqueraded} {
+		m.expect("bare ACKs", source, func() (all []*matrixProbe) {
+			for _, to := range []string{atDevice, atBranch} {
+				all = append(all, oneWay(to, m.destinations[to].addresses, "ack", m.port, source == atRouted)...)
+			}
+			return all
+		})
+	}
+}
+
+// checkMetadataProbes shows that the probes of the metadata service can succeed.
+func (m *matrixLab) checkMetadataProbes() {
+	for _, a := range m.destinations[atMetadata].addresses {
+		m.gateway.CLI("rule", "allow", "--from", "devices", "--to", a.String())
+	}
+	m.check("rules to the metadata service", []matrixRow{{atDevice, map[string]string{atMetadata: "yes"}}}, "yes")
+}
+
+// checkForgedSource lets the neighbour send with the addresses of a device that may reach everything.
+func (m *matrixLab) checkForgedSource() {
+	m.gateway.CLI("rule", "default", "--devices", "allow", "--networks", "allow")
+	destinations := []string{atMasqueraded, atRouted, atDevice, atBranch, atInternet}
+	neighbour, routers := m.sources[atNeighbour], map[bool]string{true: m.gateway.Addr.String(), false: "2001:db8:2::1"}
+	for _, p := range m.laptop.Config.Addresses {
+		forged := p.Addr()
+		neighbour.Run("ip", "address", "add", forged.String(), "dev", "eth0", "nodad")
+		neighbour.Run("ip", "route", "replace", "default", "via", routers[forged.Is4()], "src", forged.String())
+	}
+	for _, source := range []string{atDevice, atNeighbour} {
+		m.expect("with a device's source address", source, func() (all []*matrixProbe) {
+			for _, to := range destinations {
+				all = append(all, oneWay(to, m.destinations[to].addresses, "udp", m.port, source == atDevice)...)
+			}
+			return all
+		})
+		if m.root { // without root the host does not know the addresses of devices
+			m.send(m.sources[source], oneWay(atGatewayHost, m.destinations[atGatewayHost].addresses, "udp", 9, false))
+			m.lab.Must(m.counted("discard") == (source == atDevice), "from %s: only the real device reaches the host's sockets", source)
+		}
+	}
+}
+
+// checkLoopbackProbe shows that a probe of loopback can succeed, by opening it for a LAN. IPv6 has no such switch.
+func (m *matrixLab) checkLoopbackProbe() {
+	m.gateway.Run("sysctl", "-w", "net.ipv4.conf.lan1.route_localnet=1")
+	m.lab.Must(m.lab.Within(recoverLimit, func() bool {
+		m.send(m.sources[atMasqueraded], oneWay(atLoopback, loopbackAlias, "udp", m.port, false))
+		return m.counted("loopback")
+	}), "with route_localnet a LAN's probe reaches loopback")
 }
