@@ -152,7 +152,7 @@ func TestDocsNameFiles(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, page := range append(pages, "README.md", "ARCHITECTURE.md", "CONTRIBUTING.md") {
+	for _, page := range append(pages, "README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md") {
 		text, err := os.ReadFile(page)
 		if err != nil {
 			t.Fatal(err)
@@ -184,6 +184,32 @@ func TestDocsNameFiles(t *testing.T) {
 			if strings.HasPrefix(line, "13. ") {
 				t.Errorf("%s: %s has more than 12 files", page, way)
 			}
+		}
+	}
+}
+
+// TestSecurityNamesTests fails if SECURITY.md relies on a test that does not exist.
+func TestSecurityNamesTests(t *testing.T) {
+	exists := map[string]bool{}
+	declaration := regexp.MustCompile(`(?m)^func (Test\w+)\(`)
+	err := filepath.WalkDir(".", func(path string, _ fs.DirEntry, err error) error {
+		if err != nil || !strings.HasSuffix(path, "_test.go") {
+			return err
+		}
+		code, err := os.ReadFile(path)
+		for _, m := range declaration.FindAllSubmatch(code, -1) {
+			exists[string(m[1])] = true
+		}
+		return err
+	})
+	page, err2 := os.ReadFile("SECURITY.md")
+	named := regexp.MustCompile("`(Test\\w+)`").FindAllSubmatch(page, -1)
+	if err != nil || err2 != nil || len(named) == 0 {
+		t.Fatalf("%d tests named: %v, %v", len(named), err, err2)
+	}
+	for _, m := range named {
+		if !exists[string(m[1])] {
+			t.Errorf("there is no %s", m[1])
 		}
 	}
 }
