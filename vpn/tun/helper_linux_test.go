@@ -38,7 +38,7 @@ import (
 const helperVariable = "GATEMESH_TUN_HELPER"
 
 type tunOrder struct {
-	Do      string // open, lock, limit, look, send, prefixes, networks, use, close, close locked, dial, serve, advertise, blocking, overlap
+	Do      string // open, attach, own, listen, lock, limit, look, send, prefixes, networks, use, close, close locked, dial, serve, advertise, blocking, overlap
 	ID      string // of the TUN
 	Config  Config
 	Device  []netip.Addr   // open: addresses of the device
@@ -112,6 +112,15 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		}
 		h.tuns[o.ID] = x
 		a.Text, err = x.Name()
+		return a, err
+	case "attach", "own": // a queue of gatemesh0, which stays open
+		fd, err := unix.Open(cloneDevice, unix.O_RDWR|unix.O_CLOEXEC, 0)
+		if err == nil {
+			err = attachQueue(fd, "gatemesh0", queueFlags)
+		}
+		if err == nil && o.Do == "own" {
+			err = takeOwnership(fd)
+		}
 		return a, err
 	case "lock":
 		ns, err := lockNamespace(0)

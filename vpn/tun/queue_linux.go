@@ -7,6 +7,7 @@ import (
 	"syscall"
 	"unsafe"
 
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 	"golang.zx2c4.com/wireguard/tun"
 
@@ -37,7 +38,10 @@ func create(name string, mtu int) (tun.Device, *queueSet, error) {
 		return nil, nil, err
 	}
 	// Without IFF_TUN_EXCL this could become a queue of another gateway's interface.
-	if err := attachQueue(fd, name, queueFlags|unix.IFF_TUN_EXCL); err != nil {
+	if err = attachQueue(fd, name, queueFlags|unix.IFF_TUN_EXCL); err == nil {
+		err = takeOwnership(fd)
+	}
+	if err != nil {
 		unix.Close(fd)
 		device, err := tun.CreateTUN(name, mtu)
 		return device, q, err
@@ -54,6 +58,29 @@ func create(name string, mtu int) (tun.Device, *queueSet, error) {
 		q.spare = append(q.spare, fd)
 	}
 	return device, q, nil
+}
+
+// takeOwnership closes the new interface of fd to other users. Without an owner, whoever may open cloneDevice can attach
+// a queue, and read and write the packets of devices. If somebody has done so already, it deletes the interface.
+func takeOwnership(fd int) error {
+	if err := unix.IoctlSetInt(fd, unix.TUNSETOWNER, os.Geteuid()); err != nil {
+		return err
+	}
+	request, err := unix.NewIfreq("")
+	if err != nil {
+		return err
+	}
+	if err := unix.IoctlIfreq(fd, unix.TUNGETIFF, request); err != nil {
+		return err
+	}
+	link, err := netlink.LinkByName(request.Name())
+	if err != nil {
+		return err
+	}
+	if t, ok := link.(*netlink.Tuntap); ok && t.Queues+t.DisabledQueues == 1 && t.Owner == uint32(os.Geteuid()) {
+		return nil
+	}
+	return errors.Join(errors.New("another process has attached a queue"), netlink.LinkDel(link))
 }
 
 func attachQueue(fd int, name string, flags uint16) error {

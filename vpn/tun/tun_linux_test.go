@@ -16,6 +16,8 @@ import (
 	"github.com/vishvananda/netns"
 	"go.uber.org/goleak"
 
+	"golang.org/x/sys/unix"
+
 	"gatemesh/node/testenv"
 )
 
@@ -340,6 +342,28 @@ func TestLocalUserCannotTakeTheLock(t *testing.T) {
 		t.Error("a user without privileges has taken the lock")
 	}
 	startHelper(t, n.gw).must(gatewayOrder(t, 1))
+}
+
+func TestLocalUserCannotAttachQueue(t *testing.T) {
+	testenv.NeedPrograms(t, "unshare", "setpriv", "mount")
+	n := newTestNet(t)
+	gw := startHelper(t, n.gw)
+	gw.must(tunOrder{Do: "attach"})
+	user := startHelper(t, n.gw, slices.Concat([]string{"unshare", "-m"}, openToAll, []string{"setpriv", "--reuid=65534"})...)
+	user.must(tunOrder{Do: "attach"}) // between the creation and takeOwnership
+	gw.kill()
+	gw = startHelper(t, n.gw)
+	if a := gw.do(tunOrder{Do: "own"}); a.Error == "" || strings.Contains(n.in("ip", "link"), "gatemesh0") {
+		t.Fatalf("an interface with a queue of another user is kept: %q", a.Error)
+	}
+
+	gw.must(gatewayOrder(t, 1))
+	if link := n.in("ip", "-d", "link", "show", "gatemesh0"); !strings.Contains(link, "multi_queue") {
+		t.Errorf("the interface has only one queue: %s", link)
+	}
+	if a := user.do(tunOrder{Do: "attach"}); a.Error != unix.EPERM.Error() {
+		t.Errorf("a user without privileges attaches a queue: %q", a.Error)
+	}
 }
 
 // A host that has its IPv6 route from router advertisements keeps it, and hears the next.
