@@ -166,13 +166,17 @@ func TestOwnNames(t *testing.T) {
 
 func TestWaitingIsBounded(t *testing.T) {
 	s, q := testServer(""), query("example.org.", dns.TypeA)
-	for device := range maxWaiting / maxWaitingOfEach {
-		from := fmt.Sprintf("100.64.1.%d", device)
-		for i := range maxWaitingOfEach + 1 {
-			if got := summary(askAtOnce(s, from, q)); (got == "SERVFAIL") != (i == maxWaitingOfEach) {
-				t.Fatalf("query %d of %s: %s", i, from, got)
-			}
+	const devices = 200
+	var admitted []int // of each device; the limit falls as the queue fills
+	for device := range devices {
+		n := 0
+		for n <= maxWaitingOfEach && summary(askAtOnce(s, fmt.Sprintf("100.64.1.%d", device), q)) != "SERVFAIL" {
+			n++
 		}
+		admitted = append(admitted, n)
+	}
+	if admitted[0] != maxWaitingOfEach || admitted[maxWaiting/maxWaitingOfEach] == 0 || len(s.queries) != maxWaiting {
+		t.Fatalf("%d queries wait: %v", len(s.queries), admitted)
 	}
 	if got := summary(askAtOnce(s, "100.64.2.1", q)); got != "SERVFAIL" {
 		t.Errorf("beyond the limit of all: %s", got)
@@ -180,7 +184,7 @@ func TestWaitingIsBounded(t *testing.T) {
 	if got := summary(askAtOnce(s, "100.64.1.0", query("gwa.mesh.test.", dns.TypeA))); got != "NOERROR 192.0.2.1" {
 		t.Errorf("own name meanwhile: %s", got)
 	}
-	if got := s.Counters(); got != (Counters{Own: 1, Busy: maxWaiting/maxWaitingOfEach + 1}) {
+	if got := s.Counters(); got != (Counters{Own: 1, Busy: devices + 1}) {
 		t.Errorf("counted %+v", got)
 	}
 }
