@@ -116,3 +116,19 @@ func TestPlanBranches(t *testing.T) {
 		}
 	}
 }
+
+// A gateway that is no exit of a routed network may still be a host in it.
+func TestPlanHasAllRoutedNetworks(t *testing.T) {
+	self, other := cluster.Node{1}, cluster.Node{2}
+	network := func(prefix string, routed bool, via cluster.Node) cluster.Network {
+		return cluster.Network{Prefixes: []netip.Prefix{netip.MustParsePrefix(prefix)}, Routed: routed, Via: []cluster.Node{via}}
+	}
+	networks := []cluster.Network{network("10.1.0.0/16", true, self), network("10.2.0.0/16", true, other), network("10.3.0.0/16", false, other)}
+	for virtual, want := range map[bool]string{false: "[10.1.0.0/16] [10.2.0.0/16]", true: "[10.1.0.0/16 10.2.0.0/16] []"} {
+		var plan hostPlan
+		plan.addRouted(networks, self, virtual)
+		if got := fmt.Sprint(plan.Routed, plan.RoutedByOthers); got != want {
+			t.Errorf("with a virtual address: %t; got %s, want %s", virtual, got, want)
+		}
+	}
+}

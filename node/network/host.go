@@ -123,11 +123,7 @@ func (h *Host) replan(starting bool) (hostPlan, error) {
 		use.Peers = nil
 	}
 	plan := planBranches(branches, use, h.plan)
-	for _, n := range networks {
-		if n.Routed && (slices.Contains(n.Via, h.self) || len(own.Virtual) > 0) { // an exit, or the way back
-			plan.Routed = append(plan.Routed, n.Prefixes...)
-		}
-	}
+	plan.addRouted(networks, h.self, len(own.Virtual) > 0)
 	return plan, cmp.Or(err1, err2, err3)
 }
 
@@ -176,6 +172,20 @@ func planBranches(branches []cluster.Branch, use tun.HostUse, was hostPlan) (pla
 		}
 	}
 	return plan
+}
+
+// addRouted adds the routed networks. A gateway serves those of which it is an exit, and all if it has a virtual address,
+// which may be the way back.
+func (p *hostPlan) addRouted(networks []cluster.Network, self cluster.Node, virtual bool) {
+	for _, n := range networks {
+		switch {
+		case !n.Routed:
+		case virtual || slices.Contains(n.Via, self):
+			p.Routed = append(p.Routed, n.Prefixes...)
+		default:
+			p.RoutedByOthers = append(p.RoutedByOthers, n.Prefixes...)
+		}
+	}
 }
 
 func (p *hostPlan) keep(c clash) {

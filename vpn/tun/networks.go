@@ -17,11 +17,16 @@ type Networks struct {
 	// Routed are destinations that see the addresses of devices. Their replies may return by another gateway, and half a
 	// connection is invalid to conntrack. So these flows are not tracked, which exempts them from NAT too.
 	Routed []netip.Prefix
+
+	// RoutedByOthers are the routed networks that only other gateways serve. If this host is in one, it gets packets with
+	// the addresses of devices from there.
+	RoutedByOthers []netip.Prefix
 }
 
 // Equal reports whether both have the same prefixes in the same order.
 func (n Networks) Equal(o Networks) bool {
-	return slices.Equal(n.Branches, o.Branches) && slices.Equal(n.Kept, o.Kept) && slices.Equal(n.Routed, o.Routed)
+	return slices.Equal(n.Branches, o.Branches) && slices.Equal(n.Kept, o.Kept) && slices.Equal(n.Routed, o.Routed) &&
+		slices.Equal(n.RoutedByOthers, o.RoutedByOthers)
 }
 
 // tunnelled returns Branches without Kept.

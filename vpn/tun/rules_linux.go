@@ -102,9 +102,25 @@ func (l *ruleList) checkAddresses(c Config, f ipFamily) {
 
 	// A provider's routers may have addresses in 100.64.0.0/10, and path MTU discovery needs their errors.
 	l.add("spoofed", "errors of routers", f.icmpErrors, "fib daddr type local return")
-	l.add("spoofed", "from another exit", f.in("daddr", routed), "fib daddr . iif type local return")
-	l.add("spoofed", "forged", f.any(), "drop")
-	l.add("inner", "not for neighbours", f.any(), "drop")
+	l.add("spoofed", "forged", f.any(), "counter drop")
+	l.add("inner", "not for neighbours", f.any(), "counter drop")
+}
+
+// otherExitRules returns the rules that accept the addresses of devices from other exits of routed networks: on the
+// interfaces that have an address in such a network, for this host and for what lies behind it. They precede tunnelRules.
+func otherExitRules(n Networks, h hostLinks) (l ruleList) {
+	routed := slices.Concat(n.Routed, n.RoutedByOthers)
+	var names []string
+	for name, addresses := range h.addresses {
+		if slices.ContainsFunc(addresses, func(a netip.Addr) bool { return withinAny(a, routed) }) {
+			names = append(names, name)
+		}
+	}
+	slices.Sort(names)
+	for _, f := range ipFamilies {
+		l.add("spoofed", "from another exit", matchSet("iifname", quotedAll(names)), f.in("daddr", routed), "return")
+	}
+	return l
 }
 
 // masquerade translates the sources of devices. NAT skips packets that belong to no tracked flow, so those are dropped.

@@ -242,7 +242,7 @@ func (t *Kernel) ensureTable(c Config) (changed bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	rules := slices.Concat(transitRules(c.Forwarding, t.changes, links, t.boot), guestRules(links), tunnelRules(c))
+	rules := slices.Concat(transitRules(c.Forwarding, t.changes, links, t.boot), guestRules(links), otherExitRules(c.Networks, links), tunnelRules(c))
 	if t.limited {
 		rules = append(rules, flowRules(c, flowLimit())...)
 	}

@@ -18,10 +18,11 @@ import (
 // interfaceGroup is the group of all gateways' interfaces, by which the rules of one gateway let the others' packets pass.
 const interfaceGroup = 0x676d
 
-// hostLinks are the names of the interfaces for which the host forwards without being a router.
+// hostLinks is what the rules need to know of the host's interfaces.
 type hostLinks struct {
-	bridges []string
-	guests  []guest
+	bridges   []string
+	guests    []guest
+	addresses map[string][]netip.Addr // global unicast, by the name of the interface
 }
 
 // guest is a bridge to containers or virtual machines that is up and has an address of the family.
@@ -36,8 +37,16 @@ func readHostLinks() (h hostLinks, err error) {
 	if err != nil {
 		return h, fmt.Errorf("list addresses: %w", err)
 	}
+	byIndex := map[int][]netip.Addr{}
+	for _, a := range addresses {
+		if ip, _ := netip.AddrFromSlice(a.IP); ip.IsGlobalUnicast() {
+			byIndex[a.LinkIndex] = append(byIndex[a.LinkIndex], ip.Unmap())
+		}
+	}
+	h.addresses = map[string][]netip.Addr{}
 	for _, l := range links {
 		link := l.Attrs()
+		h.addresses[link.Name] = byIndex[link.Index]
 		if l.Type() == "bridge" {
 			h.bridges = append(h.bridges, link.Name)
 		}
@@ -45,10 +54,7 @@ func readHostLinks() (h hostLinks, err error) {
 			continue
 		}
 		for _, f := range ipFamilies {
-			if slices.ContainsFunc(addresses, func(a netlink.Addr) bool {
-				ip, _ := netip.AddrFromSlice(a.IP)
-				return a.LinkIndex == link.Index && ip.IsGlobalUnicast() && f.is(ip.Unmap())
-			}) {
+			if slices.ContainsFunc(byIndex[link.Index], f.is) {
 				h.guests = append(h.guests, guest{link.Name, f.name})
 			}
 		}
@@ -134,7 +140,7 @@ func transitRules(mode Forwarding, changes []sysctlChange, h hostLinks, boot str
 			pairs = append(pairs, name+" . "+name)
 		}
 		l.add("transit", "bridged", f.any(), matchSet("iifname . oifname", pairs), "accept")
-		l.add("transit", "not a router", f.any(), "drop")
+		l.add("transit", "not a router", f.any(), "counter drop")
 		if f.switchedOn(changes) {
 			l[len(l)-1].Comment = new(f.switchedOnComment(boot))
 		}

@@ -269,6 +269,17 @@ func TestInnerAddressesOnlyFromTunnel(t *testing.T) {
 	n.passes("from another exit of a routed network", device4, host4)
 	n.passes("from a routed network", n.near4, endpoint{n.gw, "10.101.0.1"})
 	n.dropped("through a routed network", device4, n.far4)
+
+	routedByOthers := func(prefixes string) {
+		gw.must(tunOrder{Do: "networks", ID: "1", Config: Config{Networks: Networks{RoutedByOthers: mustPrefixes(prefixes)}}})
+	}
+	routedByOthers("192.0.2.0/24 10.99.0.0/24")
+	n.passes("to a gateway that is no exit", device4, host4)
+	if far := n.listen(n.far4); source(n.listen(device4), far, far.LocalAddr(), manyTries) == "" {
+		t.Error("a gateway that is the router of a routed network drops the packets of another exit")
+	}
+	routedByOthers("10.99.0.0/24")
+	n.dropped("from outside into a routed network", device4, n.far4)
 }
 
 // rawPacket returns an IP packet with a message, whose checksum it sets at an offset.
