@@ -157,6 +157,7 @@ func planBranches(branches []cluster.Branch, use tun.HostUse, was hostPlan) (pla
 		routed[p] = true
 	}
 	for _, b := range branches {
+		plan.ByDevice = append(plan.ByDevice, b.Networks)
 		for _, p := range b.Networks {
 			plan.Branches = append(plan.Branches, p)
 			keep := func(uses []tun.Use, counts func(netip.Prefix) bool) {

@@ -50,7 +50,19 @@ func hostChecks(h tun.Host, kernel bool) []api.Check {
 	if !kernel {
 		return []api.Check{checkUserspace(tun.CheckEcho())}
 	}
-	return []api.Check{CheckForwarding(h), CheckFirewall(h)}
+	return append([]api.Check{CheckForwarding(h), CheckFirewall(h)}, checkFlows(h.Interface, tun.DroppedFlows(h.Interface))...)
+}
+
+// checkFlows warns if devices have reached their limit of tracked flows.
+func checkFlows(name string, dropped uint64) []api.Check {
+	if dropped == 0 {
+		return nil
+	}
+	return []api.Check{{
+		Name: "flows", Result: api.Warn,
+		Text: fmt.Sprintf("devices on %s have reached their limit of flows; packets dropped: %d", name, dropped),
+		Hint: "`conntrack -L` shows whose flows they are; if net.netfilter.nf_conntrack_max is below 131072, raise it and restart the gateway",
+	}}
 }
 
 // checkUserspace tells what the userspace data plane carries. echo is the result of tun.CheckEcho.

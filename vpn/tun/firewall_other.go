@@ -6,3 +6,6 @@ import "net/netip"
 
 // BlockingChains returns ErrUnsupported.
 func BlockingChains(string, []netip.Prefix) ([]string, error) { return nil, ErrUnsupported }
+
+// DroppedFlows returns 0.
+func DroppedFlows(string) uint64 { return 0 }

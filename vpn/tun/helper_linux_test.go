@@ -38,7 +38,7 @@ import (
 const helperVariable = "GATEMESH_TUN_HELPER"
 
 type tunOrder struct {
-	Do      string // open, attach, own, listen, lock, limit, look, send, prefixes, networks, use, close, close locked, dial, serve, advertise, blocking, overlap
+	Do      string // see obey
 	ID      string // of the TUN
 	Config  Config
 	Device  []netip.Addr   // open: addresses of the device
@@ -130,7 +130,9 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		return a, err
 	case "limit": // rewrites the table with a small limit of flows
 		x := h.tuns[o.ID]
-		return a, x.nat.install(append(tunnelRules(x.want), flowRules(x.want, o.Flows)...))
+		return a, x.nat.install(append(tunnelRules(x.want), flowRules(x.want, flowLimits{o.Flows, 4 * o.Flows})...))
+	case "dropped":
+		return tunAnswer{Text: fmt.Sprint(DroppedFlows("gatemesh0"))}, nil
 	case "look": // what Watch does after a change of the host
 		x := h.tuns[o.ID]
 		x.look(&x.repairs)

@@ -10,6 +10,9 @@ type Networks struct {
 	// Branches lie behind devices. They are routed to the interface and masqueraded, like the pools.
 	Branches []netip.Prefix
 
+	// ByDevice are the Branches of each device, which share a limit of flows.
+	ByDevice [][]netip.Prefix
+
 	// Kept are parts of Branches, or all of one, that the host goes on reaching as before. Packets that come from the
 	// interface with such a source are dropped.
 	Kept []netip.Prefix
@@ -26,7 +29,7 @@ type Networks struct {
 // Equal reports whether both have the same prefixes in the same order.
 func (n Networks) Equal(o Networks) bool {
 	return slices.Equal(n.Branches, o.Branches) && slices.Equal(n.Kept, o.Kept) && slices.Equal(n.Routed, o.Routed) &&
-		slices.Equal(n.RoutedByOthers, o.RoutedByOthers)
+		slices.Equal(n.RoutedByOthers, o.RoutedByOthers) && slices.EqualFunc(n.ByDevice, o.ByDevice, slices.Equal)
 }
 
 // tunnelled returns Branches without Kept.

@@ -244,7 +244,7 @@ func (t *Kernel) ensureTable(c Config) (changed bool, err error) {
 	}
 	rules := slices.Concat(transitRules(c.Forwarding, t.changes, links, t.boot), guestRules(links), otherExitRules(c.Networks, links), tunnelRules(c))
 	if t.limited {
-		rules = append(rules, flowRules(c, flowLimit())...)
+		rules = append(rules, flowRules(c, hostFlowLimits())...)
 	}
 	damaged, err := t.nat.ensure(c, rules)
 	if damaged && (err != nil || t.faulty) && c.Forwarding != ForwardAll {
