@@ -71,7 +71,7 @@ func upCommand() *cli.Command {
 			&cli.StringFlag{Name: "pool", Usage: "`PREFIX` address pool for devices; only when a cluster is created", DefaultText: node.DefaultPool, EnvVars: env("POOL")},
 			&cli.StringFlag{Name: "dataplane", Usage: "`MODE` auto, tun or userspace", Value: node.DefaultDataplane, EnvVars: env("DATAPLANE")},
 			&cli.StringFlag{
-				Name: "forwarding", Usage: "`MODE` what the host routes: tunnel, all, or auto (all only if it did before)",
+				Name: "forwarding", Usage: "`MODE` what the host routes: tunnel, all, or auto (all if forwarding was on, else tunnel)",
 				Value: node.DefaultForwarding, EnvVars: env("FORWARDING"),
 			},
 			&cli.BoolFlag{

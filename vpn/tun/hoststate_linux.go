@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"log/slog"
 	"os"
 	"path/filepath"
 	"slices"
@@ -98,6 +97,7 @@ type hostRecord struct {
 	Interface string         `json:"interface"`
 	Changes   []sysctlChange `json:"changes"`
 	Firewall  bool           `json:"firewall,omitempty"` // it may hold rules of openFirewall
+	Isolated  []guest        `json:"isolated,omitempty"` // see isolatedGuests, which cannot tell once forwarding is on
 }
 
 // write replaces the record in dir. It does not sync: like the settings, the record is void after a crash of the
@@ -174,40 +174,48 @@ func removeRecord(dir string) error {
 	return nil
 }
 
-// undoLeftovers reverts what a killed gateway with this directory has left in this namespace; the kernel has removed
-// its interface. While other gateways run here, it returns the changes instead of reverting them. An unreadable record
-// does not prevent the start.
-func undoLeftovers(dir string, ns *namespace, others []neighbour, log *slog.Logger) ([]sysctlChange, error) {
-	r, ok, err := readRecord(dir)
+// readLeftovers returns the record that an earlier gateway with this directory has left in this namespace, or the zero
+// record. An unreadable record does not prevent the start.
+func readLeftovers(c Config, ns *namespace) hostRecord {
+	r, ok, err := readRecord(c.StateDir)
 	if err != nil {
-		log.Warn("record of changes to the host is unreadable: if a gateway was killed, forwarding stays on", "error", err)
+		c.Log.Warn("record of changes to the host is unreadable: if a gateway was killed, forwarding stays on", "error", err)
 	}
 	if !ok || r.Boot != ns.boot || r.Namespace != ns.id {
+		return hostRecord{}
+	}
+	return r
+}
+
+// undoLeftovers reverts what an earlier gateway has left; the kernel has removed its interface. It returns the changes
+// that stay: all while other gateways run here, else those that guests depend on, and then the table stays too.
+func undoLeftovers(c Config, r hostRecord, others []neighbour, isolated []guest) (kept []sysctlChange, err error) {
+	if r.Interface == "" {
 		return nil, nil
 	}
-	if len(others) == 0 { // before the table goes, which keeps the host from routing for anybody
-		if err := revertChanges(r.Changes); err != nil {
-			return nil, err
-		}
+	if slices.ContainsFunc(others, func(n neighbour) bool { return n.link.Attrs().Name == r.Interface }) {
+		return r.Changes, nil // the table of that name is in use
 	}
-	if !slices.ContainsFunc(others, func(n neighbour) bool { return n.link.Attrs().Name == r.Interface }) { // else the table of that name is in use
-		nat, err := newNAT(r.Interface)
-		if err != nil {
-			return nil, err
-		}
-		if err := nat.remove(); err != nil {
-			return nil, err
-		}
-		if r.Firewall {
-			if err := closeFirewall(r.Interface); err != nil {
-				log.Warn("firewall rules of a killed gateway may be left", "error", err)
-			}
+	if r.Firewall {
+		if err := closeFirewall(r.Interface); err != nil {
+			c.Log.Warn("firewall rules of a killed gateway may be left", "error", err)
 		}
 	}
 	if len(others) > 0 {
-		return r.Changes, nil
+		return r.Changes, removeTable(r.Interface)
 	}
-	return nil, removeRecord(dir)
+	links, err := linksWithout(isolated)
+	if err != nil {
+		return nil, err
+	}
+	// Before the table goes, which keeps the host from routing for anybody.
+	if kept, err = switchOff(r.Changes, links); err != nil || len(kept) > 0 {
+		return kept, err
+	}
+	if err := removeTable(r.Interface); err != nil {
+		return nil, err
+	}
+	return nil, removeRecord(c.StateDir)
 }
 
 // neighbour is the interface of another gateway in this namespace with the changes to undo, which its alias holds:

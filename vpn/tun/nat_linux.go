@@ -151,7 +151,7 @@ func (n *nat) install(rules []*knftables.Rule) error {
 func (n *nat) transaction(rules []*knftables.Rule) *knftables.Transaction {
 	tx := n.nft.NewTransaction()
 	n.replace(tx)
-	tx.Add(&knftables.Table{Comment: knftables.PtrTo("gatemesh: removed when the gateway stops")})
+	tx.Add(&knftables.Table{Comment: knftables.PtrTo("managed by gatemesh")})
 	for _, f := range ipFamilies {
 		tx.Add(f.flowSet())
 	}
@@ -172,6 +172,15 @@ func (n *nat) remove() error {
 		return fmt.Errorf("delete nft table %s: %w", n.table, err)
 	}
 	return nil
+}
+
+// removeTable deletes the table of an interface, if there is one.
+func removeTable(name string) error {
+	n, err := newNAT(name)
+	if err != nil {
+		return err
+	}
+	return n.remove()
 }
 
 // replace deletes the table if it exists. (nft destroy needs 1.0.8.)

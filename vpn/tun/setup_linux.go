@@ -213,21 +213,22 @@ func (t *Kernel) addRoute(dst netip.Prefix, source netip.Addr) error {
 	return nil
 }
 
-// plan returns how to switch forwarding on. Its undo includes the switches that other gateways have turned on.
+// plan returns how to switch forwarding on. The changes to revert include the switches that other gateways have turned
+// on. They leave out those of a host that was a router: its firewall scripts may switch forwarding off for a moment.
 func (t *Kernel) plan(c Config) (forwarding, error) {
 	plan, err := planForwarding(c)
 	if err != nil {
 		return plan, err
 	}
 	others, err := switchedOnByGateways(t.boot)
-	plan.undo = mergeChanges(plan.undo, others)
+	plan.undo = slices.DeleteFunc(mergeChanges(plan.undo, others), func(c sysctlChange) bool { return slices.Contains(t.routing, c.Key) })
 	return plan, err
 }
 
 // ensureTable writes the nft table for the host as it will be once forwarding is on, and only then leaves the switches
 // to ensureForwarding. If the table cannot be kept, it switches forwarding off, or the host would route for anybody.
 func (t *Kernel) ensureTable(c Config) (changed bool, err error) {
-	t.switches = nil
+	t.switches, t.guarded = nil, false
 	plan, err := t.plan(c)
 	if err != nil {
 		return false, err
@@ -238,7 +239,7 @@ func (t *Kernel) ensureTable(c Config) (changed bool, err error) {
 			c.Log.Warn("changes to the host not recorded: if this gateway is killed, forwarding stays on", "error", err)
 		}
 	}
-	links, err := t.hostLinks()
+	links, err := linksWithout(t.isolated)
 	if err != nil {
 		return false, err
 	}
@@ -248,17 +249,20 @@ func (t *Kernel) ensureTable(c Config) (changed bool, err error) {
 	}
 	damaged, err := t.nat.ensure(c, rules)
 	if damaged && (err != nil || t.faulty) && c.Forwarding != ForwardAll {
-		_, failure := t.switchOff(links)
+		_, failure := switchOff(t.changes, links)
 		return true, cmp.Or(err, failure)
 	}
 	if err == nil {
-		t.switches = plan.set
+		t.switches, t.guarded = plan.set, true
 	}
 	return damaged, err
 }
 
 // ensureForwarding switches forwarding on, for the host and for the interface, which has its own switch for IPv4.
 func (t *Kernel) ensureForwarding(c Config) (changed bool, err error) {
+	if !t.guarded {
+		return false, nil
+	}
 	own := "net/ipv4/conf/" + c.Name + "/forwarding"
 	if value, _ := readSysctl(own); value == "0" && c.family(netip.Addr.Is4) {
 		t.switches = append(t.switches, sysctlChange{own, "0", "1"})

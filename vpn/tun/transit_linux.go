@@ -26,7 +26,10 @@ type hostLinks struct {
 }
 
 // guest is a bridge to containers or virtual machines that is up and has an address of the family.
-type guest struct{ name, family string }
+type guest struct {
+	Name   string `json:"name"`
+	Family string `json:"family"`
+}
 
 func readHostLinks() (h hostLinks, err error) {
 	links, err := dumpAll(netlink.LinkList)
@@ -67,24 +70,24 @@ func isolatedGuests() ([]guest, error) {
 	h, err := readHostLinks()
 	for _, f := range ipFamilies {
 		if f.forwarded() {
-			h.guests = slices.DeleteFunc(h.guests, func(g guest) bool { return g.family == f.name })
+			h.guests = slices.DeleteFunc(h.guests, func(g guest) bool { return g.Family == f.name })
 		}
 	}
 	return h.guests, err
 }
 
-// hostLinks returns the host's links without the guests that were isolated at Open.
-func (t *Kernel) hostLinks() (hostLinks, error) {
+// linksWithout returns the host's links without the isolated guests.
+func linksWithout(isolated []guest) (hostLinks, error) {
 	h, err := readHostLinks()
-	h.guests = slices.DeleteFunc(h.guests, func(g guest) bool { return slices.Contains(t.isolated, g) })
+	h.guests = slices.DeleteFunc(h.guests, func(g guest) bool { return slices.Contains(isolated, g) })
 	return h, err
 }
 
 // guestsOf returns the names of the family's guests.
 func (h hostLinks) guestsOf(f ipFamily) (names []string) {
 	for _, g := range h.guests {
-		if g.family == f.name {
-			names = append(names, g.name)
+		if g.Family == f.name {
+			names = append(names, g.Name)
 		}
 	}
 	return names
@@ -129,7 +132,9 @@ func transitRules(mode Forwarding, changes []sysctlChange, h hostLinks, boot str
 		guests := h.guestsOf(f)
 		libvirt := slices.DeleteFunc(slices.Clone(guests), func(name string) bool { return !strings.HasPrefix(name, "virbr") })
 		l.add("forward", "transit", f.any(), fmt.Sprintf("iifgroup != %d oifgroup != %[1]d jump transit", interfaceGroup))
-		l.add("transit", "routed before", f.any(), matchSet("iifname", quotedAll(f.routers(changes))), "accept")
+		if mode == ForwardAuto {
+			l.add("transit", "routed before", f.any(), matchSet("iifname", quotedAll(f.routers(changes))), "accept")
+		}
 		l.add("transit", "from guests", f.any(), matchSet("iifname", quotedAll(guests)), "accept")
 		l.add("transit", "replies to guests", f.any(), matchSet("oifname", quotedAll(guests)), "ct state established,related accept")
 		// libvirt has routed networks, and closes the others itself. Docker does not if forwarding was on at its start.
@@ -194,12 +199,12 @@ func switchedOnByGateways(boot string) (changes []sysctlChange, err error) {
 	return changes, nil
 }
 
-// switchOff reverts t.changes, except those of a family that guests have come to depend on: their manager found
+// switchOff reverts the changes, except those of a family that guests have come to depend on: their manager found
 // forwarding on, and would not switch it on again. It returns the changes that stay.
-func (t *Kernel) switchOff(h hostLinks) (kept []sysctlChange, err error) {
+func switchOff(changes []sysctlChange, h hostLinks) (kept []sysctlChange, err error) {
 	var reverted []sysctlChange
-	for _, c := range t.changes {
-		if slices.ContainsFunc(h.guests, func(g guest) bool { return strings.HasPrefix(c.Key, "net/"+g.family+"/") }) {
+	for _, c := range changes {
+		if slices.ContainsFunc(h.guests, func(g guest) bool { return strings.HasPrefix(c.Key, "net/"+g.Family+"/") }) {
 			kept = append(kept, c)
 		} else {
 			reverted = append(reverted, c)

@@ -144,6 +144,9 @@ func TestNoForwardingWithoutTable(t *testing.T) {
 	gw.must(look)
 	n.in("nft", "flush", "ruleset")
 	n.closed("during the fault")
+	if n.in("sysctl", "-n", "net.ipv4.conf.gatemesh0.forwarding") != "0" {
+		t.Error("during the fault the packets of devices are forwarded without NAT")
+	}
 	gw.must(look)
 	gw.must(look)
 	n.expectForwarding("after the fault", "1", "1")
@@ -161,6 +164,7 @@ func TestRouterKeepsRouting(t *testing.T) {
 		{name: "one interface was forced", before: "net.ipv6.conf.g0.force_forwarding=1", v6: true},
 		{name: "all", before: "net.ipv4.ip_forward=0", mode: ForwardAll, v4: true, v6: true, back: true},
 		{name: "tunnel", before: "net.ipv4.ip_forward=1", mode: ForwardTunnel},
+		{name: "tunnel, one interface was on", before: "net.ipv4.conf.g0.forwarding=1", mode: ForwardTunnel},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			if _, err := os.Stat(sysctlDir + "net/ipv6/conf/all/force_forwarding"); err != nil && strings.Contains(test.before, "force") {
@@ -181,6 +185,21 @@ func TestRouterKeepsRouting(t *testing.T) {
 			}
 		})
 	}
+}
+
+// A router's firewall script switches forwarding off while it loads its rules.
+func TestRouterReloadsFirewall(t *testing.T) {
+	n := newRouterNet(t, "g1")
+	n.set("net.ipv4.ip_forward", "1")
+	gw, look := startHelper(t, n.gw), tunOrder{Do: "look", ID: "1"}
+	gw.must(gatewayOrder(t, 1))
+	n.set("net.ipv4.ip_forward", "0")
+	gw.must(look)
+	n.set("net.ipv4.ip_forward", "1")
+	gw.must(look)
+	n.passes("after the reload", n.near4, n.far4)
+	gw.must(tunOrder{Do: "close", ID: "1"})
+	n.expectForwarding("after Close", "1", "0")
 }
 
 // Docker starts after the gateway, finds forwarding on, and relies on it.
@@ -212,8 +231,18 @@ func TestGuestsThatComeLater(t *testing.T) {
 	gw.must(tunOrder{Do: "close", ID: "1"})
 	n.expectForwarding("after Close", "1", "0")
 	check("after Close")
+	failing := o
+	failing.Config.Name = "g0" // is taken
+	if gw.do(failing).Error == "" {
+		t.Fatal("Open has taken another interface's name")
+	}
+	check("after a failed start")
+	o.Config.Name = "gatemesh7"
 	gw.must(o)
 	check("after a restart")
+	if tables := n.in("nft", "list", "tables", "inet"); tables != "table inet gatemesh7" {
+		t.Errorf("after a restart under another name: %s", tables)
+	}
 
 	n.in("ip", "link", "del", "docker0")
 	gw.must(tunOrder{Do: "close", ID: "1"})
@@ -224,16 +253,23 @@ func TestGuestsThatComeLater(t *testing.T) {
 // Guests for which the host did not forward stay isolated.
 func TestIsolatedGuests(t *testing.T) {
 	n := newRouterNet(t, "virbr1")
-	gw := startHelper(t, n.gw)
-	gw.must(gatewayOrder(t, 1))
+	gw, o := startHelper(t, n.gw), gatewayOrder(t, 1)
+	gw.must(o)
 	n.closed("to guests")
 	n.dropped("from guests", n.far4, n.near4)
+	gw.kill()
+	gw = startHelper(t, n.gw)
+	gw.must(o)
+	n.closed("to guests after a kill and a restart")
 	gw.must(tunOrder{Do: "close", ID: "1"})
 	n.expectForwarding("after Close", "0", "0")
 }
 
 // With br_netfilter the forward hook also sees what a bridge switches.
 func TestBridgeKeepsSwitching(t *testing.T) {
+	if _, err := os.Stat(sysctlDir + "net/bridge/bridge-nf-call-iptables"); err != nil {
+		t.Skip("needs the module br_netfilter")
+	}
 	n := newRouterNet(t, "g1")
 	n.ip([]string{"-n", n.gw}, "link add br0 type bridge nf_call_iptables 1", "link set g0 master br0", "link set g1 master br0", "link set br0 up")
 	n.ip([]string{"-n", n.far}, "address add 192.0.2.5/24 dev f0")

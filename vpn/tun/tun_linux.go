@@ -6,6 +6,7 @@ import (
 	"io/fs"
 	"net/netip"
 	"os"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -34,9 +35,10 @@ type Kernel struct {
 	state    string        // Config.StateDir
 	lockWait time.Duration // how long Close waits for the lock of the namespace
 	link     netlink.Link
-	boot     string  // of the kernel
-	limited  bool    // the kernel can limit the flows of a device
-	isolated []guest // see isolatedGuests
+	boot     string   // of the kernel
+	limited  bool     // the kernel can limit the flows of a device
+	isolated []guest  // see isolatedGuests
+	routing  []string // the forwarding switches that the host itself had on at Open
 
 	mu        sync.Mutex                  // guards the fields below
 	closed    bool                        // nothing is set up any more
@@ -46,6 +48,7 @@ type Kernel struct {
 	announced bool                        // the record and the aliases were written
 	changes   []sysctlChange              // to be reverted
 	switches  []sysctlChange              // from ensureTable for ensureForwarding
+	guarded   bool                        // likewise: the table is in place
 	faulty    bool                        // Watch has found a fault
 	nat       *nat                        // nil: there is no table
 	notOpened error                       // why Config.OpenFirewall failed
@@ -100,7 +103,9 @@ func open(c Config) (_ *Kernel, err error) {
 	if err != nil {
 		return nil, err
 	}
-	inherited, err := undoLeftovers(c.StateDir, ns, others, c.Log)
+	left := readLeftovers(c, ns)
+	isolated = append(slices.DeleteFunc(isolated, func(g guest) bool { return slices.Contains(left.Isolated, g) }), left.Isolated...)
+	inherited, err := undoLeftovers(c, left, others, isolated)
 	if err != nil {
 		return nil, fmt.Errorf("undo what a killed gateway left: %w", err)
 	}
@@ -113,6 +118,11 @@ func open(c Config) (_ *Kernel, err error) {
 	t.g.Go(t.forwardEvents)
 	if err := t.open(c, ns, others, inherited); err != nil {
 		return nil, errors.Join(err, t.undo())
+	}
+	if len(others) == 0 && len(inherited) > 0 && left.Interface != t.want.Name { // undoLeftovers has kept the table
+		if err := removeTable(left.Interface); err != nil {
+			return nil, errors.Join(err, t.undo())
+		}
 	}
 	return t, nil
 }
@@ -155,6 +165,11 @@ func (t *Kernel) open(c Config, ns *namespace, others []neighbour, inherited []s
 	if err := t.recordChanges(ns, others, mergeChanges(inherited, plan.undo)); err != nil {
 		return err
 	}
+	for _, f := range ipFamilies {
+		if f.forwarded() && !f.switchedOn(t.changes) {
+			t.routing = append(t.routing, f.master)
+		}
+	}
 	if _, err := t.reconcile(); err != nil {
 		return err
 	}
@@ -168,7 +183,9 @@ func (t *Kernel) recordChanges(ns *namespace, others []neighbour, changes []sysc
 	for _, n := range others {
 		changes = mergeChanges(changes, n.changes)
 	}
-	r := hostRecord{Boot: ns.boot, Namespace: ns.id, Interface: t.link.Attrs().Name, Changes: changes, Firewall: t.want.OpenFirewall}
+	r := hostRecord{
+		Boot: ns.boot, Namespace: ns.id, Interface: t.link.Attrs().Name, Changes: changes, Firewall: t.want.OpenFirewall, Isolated: t.isolated,
+	}
 	if err := r.write(t.state); err != nil {
 		return err
 	}
@@ -270,11 +287,11 @@ func (t *Kernel) undoForwarding(last bool) (kept []sysctlChange, err error) {
 	if !last {
 		return nil, t.nat.remove()
 	}
-	links, err := t.hostLinks()
+	links, err := linksWithout(t.isolated)
 	if err != nil {
 		return nil, err
 	}
-	if kept, err = t.switchOff(links); err != nil {
+	if kept, err = switchOff(t.changes, links); err != nil {
 		return nil, err
 	}
 	if len(kept) == 0 {
