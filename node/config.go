@@ -135,6 +135,8 @@ type Started struct {
 	Mesh     netip.AddrPort        // address for other gateways
 	Public   string                // host:port for devices
 	Admin    *api.AdminPort        // nil: it is off, or its port is taken
+	// NeedsJoin says that gateways on other hosts cannot find this one by multicast DNS.
+	NeedsJoin bool
 	// SetupLink makes the link for the first administrator; nil: the cluster has one, or there is no Admin.
 	SetupLink func() (api.Link, error)
 }

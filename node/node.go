@@ -14,6 +14,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
+	"gatemesh/mesh/discovery"
 	"gatemesh/node/access"
 	"gatemesh/node/alert"
 	"gatemesh/node/api"
@@ -360,6 +361,7 @@ func (n *Node) reportStart(
 	own := n.membership.Self()
 	if n.cfg.Started != nil {
 		s := Started{Created: joined.Created, Joined: joined.Joined, Imported: imported, Mesh: peers.Addr(), Public: own.Public, Admin: web}
+		s.NeedsJoin = discovery.NeedsJoin(n.cfg.LAN)
 		if key, err := n.membership.ClusterKey(); err == nil {
 			s.Key = key
 		}

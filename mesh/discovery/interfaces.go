@@ -24,6 +24,19 @@ func (m MDNS) Interfaces() (names []string, err error) {
 	return names, err
 }
 
+// NeedsJoin reports whether gateways on other hosts cannot find this one on lan: multicast DNS is off, or has no interface
+// but loopback although the mesh listens on others.
+func NeedsJoin(lan LAN) bool {
+	switch lan := lan.(type) {
+	case Empty:
+		return true
+	case MDNS:
+		chosen, bound, _ := lan.interfaces() // after an error there are none
+		return !bound.IsLoopback() && !slices.ContainsFunc(chosen, func(i net.Interface) bool { return i.Flags&net.FlagLoopback == 0 })
+	}
+	return false
+}
+
 // interfaces returns the interfaces to use, and the address of m.Host; zero: the mesh listens on all addresses.
 func (m MDNS) interfaces() (chosen []net.Interface, bound netip.Addr, err error) {
 	if m.Host != "" {

@@ -46,3 +46,12 @@ func TestChooseInterfaces(t *testing.T) {
 		}
 	}
 }
+
+func TestNeedsJoin(t *testing.T) {
+	const onNoInterface = "203.0.113.254"
+	for lan, want := range map[LAN]bool{Empty{}: true, MDNS{Host: onNoInterface}: true, MDNS{Host: "127.0.0.1"}: false} {
+		if got := NeedsJoin(lan); got != want {
+			t.Errorf("%#v: %t", lan, got)
+		}
+	}
+}

@@ -35,3 +35,12 @@ func TestGreetingHasSetupLink(t *testing.T) {
 		}
 	}
 }
+
+// Without --join the next gateway would create a second cluster.
+func TestGreetingWithoutMulticastDNS(t *testing.T) {
+	var out strings.Builder
+	greeting{out: &out, cfg: &node.Config{}}.print(node.Started{Created: true, NeedsJoin: true})
+	if !strings.Contains(out.String(), " up --key KEY --join ADDRESS\n") {
+		t.Errorf("the command has no --join:\n%s", &out)
+	}
+}

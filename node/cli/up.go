@@ -308,19 +308,27 @@ func (g greeting) print(s node.Started) {
 	}
 	fmt.Fprintf(&b, "  data          %s\n  for devices   %s (UDP)\n  for gateways  %s (TCP and UDP)\n\n", g.cfg.Data, s.Public, s.Mesh)
 	if s.Created {
-		fmt.Fprintf(&b, "To add a gateway, run on another machine of this LAN:\n\n    %s up --key %s\n\n", me, key)
-		join := "ADDRESS"
-		if s.Mesh.Addr().IsGlobalUnicast() {
-			join = s.Mesh.String()
-		}
-		fmt.Fprintf(&b, "Elsewhere add --join %s. To keep the key out of the process list\n", join)
-		fmt.Fprintf(&b, "use --key file:PATH or GATEMESH_KEY.\n\n")
+		printJoin(&b, s, me+" up --key "+key)
 	}
 	fmt.Fprintf(&b, "To add a device:\n\n    %s device add NAME >NAME.conf      (or --qr for a phone)\n\n", ask)
 	if s.Admin != nil {
 		g.printPage(&b, s, ask)
 	}
 	_, _ = io.WriteString(g.out, b.String()) // stdout may be closed
+}
+
+// printJoin tells how to add a gateway. up is the command without --join.
+func printJoin(w io.Writer, s node.Started, up string) {
+	join := "ADDRESS"
+	if s.Mesh.Addr().IsGlobalUnicast() {
+		join = s.Mesh.String()
+	}
+	if s.NeedsJoin {
+		fmt.Fprintf(w, "To add a gateway, run on another machine:\n\n    %s --join %s\n\n", up, join)
+	} else {
+		fmt.Fprintf(w, "To add a gateway, run on another machine of this LAN:\n\n    %s\n\nElsewhere add --join %s. ", up, join)
+	}
+	fmt.Fprintf(w, "To keep the key out of the process list\nuse --key file:PATH or GATEMESH_KEY.\n\n")
 }
 
 // printPage comes last, where the eye is. ask is the command that reaches this gateway.

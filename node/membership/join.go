@@ -182,6 +182,10 @@ func (m *Manager) joinOnLAN(ctx context.Context) ([]netip.AddrPort, error) {
 			return nil, fmt.Errorf("search the LAN: %w", err)
 		}
 		if len(members) == 0 {
+			if discovery.NeedsJoin(m.cfg.LAN) {
+				m.log.Warn("multicast DNS reaches no other host, so this gateway creates a new cluster",
+					"hint", "to join an existing cluster, start with an empty data directory and --join ADDRESS")
+			}
 			return nil, nil
 		}
 		reached, err := m.joinAny(ctx, targetsAt(members))
