@@ -34,6 +34,13 @@ func TestNewFilesHavePresharedKeys(t *testing.T) {
 		rekeyed := succeeds(a.RekeyDevice(ctx, "laptop", api.NewKey{PublicKey: cluster.KeyString(public)}))
 		connects(2, private, rekeyed, rekeyed.Text)
 
+		for _, none := range []bool{true, false} {
+			_, public = vpntest.NewKey()
+			if succeeds(a.RekeyDevice(ctx, "laptop", api.NewKey{PublicKey: cluster.KeyString(public), NoPresharedKey: none})).PresharedKey != "" {
+				f.t.Error("a device whose client takes no preshared key gets one")
+			}
+		}
+
 		private, public = vpntest.NewKey()
 		batch := api.DeviceBatch{Devices: []api.BatchDevice{{Name: "till", PublicKey: cluster.KeyString(public)}}, Texts: true}
 		plan := succeeds(a.PlanDevices(ctx, batch))

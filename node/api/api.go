@@ -299,7 +299,7 @@ type NewDevice struct {
 	NoPresharedKey bool `json:"no_preshared_key,omitempty"`
 }
 
-// NewKey replaces the key of a device, and its preshared key.
+// NewKey replaces the key of a device, and its preshared key if it has one.
 type NewKey struct {
 	PublicKey      string      `json:"public_key"`
 	File           FileOptions `json:"file,omitzero"`

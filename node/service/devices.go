@@ -197,7 +197,8 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 		f, err = s.planFile(d.Key, key, k.File, d.Networks)
 	}
 	if former := d.Key; err == nil {
-		if d, err = s.store.RekeyDeviceWithFile(once(ctx, 0), former, key, newPresharedKey(k.NoPresharedKey), f); err == nil {
+		psk := newPresharedKey(k.NoPresharedKey || d.PresharedKey == cluster.Key{}) // its client may take none
+		if d, err = s.store.RekeyDeviceWithFile(once(ctx, 0), former, key, psk, f); err == nil {
 			s.cfg.History.Rekeyed(former, key)
 		}
 	}
