@@ -2,6 +2,7 @@ package node_test
 
 import (
 	"context"
+	"encoding/json"
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
@@ -10,9 +11,11 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 	"gatemesh/node/service"
+	"gatemesh/vpn/vpntest"
 )
 
 // lossy is a service that never saves the answer to a request, as after a crash between the write and the answer.
@@ -53,6 +56,51 @@ func TestRepeatedRequests(t *testing.T) {
 		}
 		if code, _ := ask("another", http.MethodDelete, "/v1/devices/one", ""); code != http.StatusNotFound {
 			t.Errorf("another request to remove what is gone: %d", code)
+		}
+	})
+}
+
+// spying is a service that notes the answers that it saves.
+type spying struct {
+	*service.Service
+	saved *strings.Builder
+}
+
+func (s spying) Remember(ctx context.Context, r api.Request, answer []byte) error {
+	s.saved.Write(answer)
+	return s.Service.Remember(ctx, r, answer)
+}
+
+func TestPresharedKeysAreNotSavedInAnswers(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 901)
+		a := w.Gateway(1, "a")
+		a.Start()
+		w.WaitReady(10*time.Second, a)
+		var saved strings.Builder
+		h := api.Handler(spying{a.Service, &saved}, slog.New(slog.DiscardHandler))
+		for _, path := range []string{"/v1/devices", "/v1/devices/one/rekey"} {
+			_, public := vpntest.NewKey()
+			body := `{"public_key":"` + cluster.KeyString(public) + `"}`
+			if path == "/v1/devices" {
+				body = `{"name":"one",` + body[1:]
+			}
+			var answers [2]api.Enrolment
+			for i := range answers {
+				r, answer := httptest.NewRequest(http.MethodPost, path, strings.NewReader(body)), httptest.NewRecorder()
+				r.Header.Set(api.IdempotencyHeader, "k")
+				h.ServeHTTP(answer, r)
+				if err := json.Unmarshal(answer.Body.Bytes(), &answers[i]); err != nil || answer.Code != http.StatusOK {
+					t.Fatalf("%s: %d %s", path, answer.Code, answer.Body)
+				}
+			}
+			if answers[0].Text != answers[1].Text {
+				t.Errorf("%s: the repeated request gets another file", path)
+			}
+			if strings.Contains(saved.String(), answers[0].PresharedKey) {
+				t.Errorf("%s: the preshared key is saved, or there is none", path)
+			}
 		}
 	})
 }

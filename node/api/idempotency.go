@@ -10,6 +10,7 @@ import (
 	"io"
 	"log/slog"
 	"net/http"
+	"regexp"
 )
 
 // IdempotencyHeader carries a key for a request that changes something. A client that gets no answer repeats the request
@@ -18,6 +19,10 @@ const IdempotencyHeader = "Idempotency-Key"
 
 // maxIdempotencyKey bounds the key, in bytes.
 const maxIdempotencyKey = 64
+
+// presharedKey matches answers that are not stored, because the secret would outlive its device on the disk. The service
+// builds such an answer again for a repeated request, and does not repeat the write.
+var presharedKey = regexp.MustCompile(`"preshared_key":\s*"[^"]`)
 
 // Request is a hash of a request and its key.
 type Request [16]byte
@@ -69,7 +74,7 @@ func idempotent(next http.Handler, m AnswerCache, log *slog.Logger) http.Handler
 		r.Body = io.NopCloser(bytes.NewReader(body))
 		kept := &answerRecorder{ResponseWriter: w}
 		next.ServeHTTP(kept, r.WithContext(context.WithValue(r.Context(), requestKey{}, id)))
-		if !kept.refused {
+		if !kept.refused && !presharedKey.Match(kept.answer.Bytes()) {
 			// The client may be gone; then it repeats the request.
 			if err := m.Remember(context.WithoutCancel(r.Context()), id, kept.answer.Bytes()); err != nil {
 				log.Warn("cannot save the answer to a request", "err", err)
