@@ -23,6 +23,7 @@ import (
 	"golang.org/x/net/icmp"
 	"golang.org/x/net/ipv6"
 	"golang.org/x/sys/unix"
+	"gvisor.dev/gvisor/pkg/tcpip"
 	"gvisor.dev/gvisor/pkg/tcpip/adapters/gonet"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
@@ -122,6 +123,20 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 			err = takeOwnership(fd)
 		}
 		return a, err
+	case "listen": // at the device
+		protocol, _ := networkOf(o.To.Addr())
+		l, err := gonet.ListenTCP(h.tuns[o.ID].device.stack, tcpip.FullAddress{Port: o.To.Port()}, protocol)
+		if err == nil {
+			go serveAll(l, serveEcho)
+		}
+		return a, err
+	case "connect": // from the host
+		c, err := net.DialTimeout("tcp", o.To.String(), 30*time.Second)
+		if err != nil {
+			return a, err
+		}
+		defer c.Close()
+		return a, echo(c)
 	case "lock":
 		ns, err := lockNamespace(0)
 		if err == nil {

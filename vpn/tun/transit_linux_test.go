@@ -318,6 +318,18 @@ func TestInnerAddressesOnlyFromTunnel(t *testing.T) {
 	n.dropped("from outside into a routed network", device4, n.far4)
 }
 
+// The clients of an imported server stay reachable from the LAN, although it is no routed network.
+func TestLANConnectsToDevice(t *testing.T) {
+	n := newRouterNet(t, "g1")
+	gw, lan, o := startHelper(t, n.gw), startHelper(t, n.lan), gatewayOrder(t, 1)
+	gw.must(o)
+	for i, device := range o.Device {
+		to := netip.AddrPortFrom(device, uint16(100+i))
+		gw.must(tunOrder{Do: "listen", ID: "1", To: to})
+		lan.must(tunOrder{Do: "connect", To: to})
+	}
+}
+
 // rawPacket returns an IP packet with a message, whose checksum it sets at an offset.
 func rawPacket(src, dst netip.Addr, protocol uint8, message []byte, sumAt int) []byte {
 	from, to := tcpip.AddrFromSlice(src.AsSlice()), tcpip.AddrFromSlice(dst.AsSlice())
