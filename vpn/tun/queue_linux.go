@@ -60,8 +60,9 @@ func create(name string, mtu int) (tun.Device, *queueSet, error) {
 	return device, q, nil
 }
 
-// takeOwnership closes the new interface of fd to other users. Without an owner, whoever may open cloneDevice can attach
-// a queue, and read and write the packets of devices. If somebody has done so already, it deletes the interface.
+// takeOwnership closes the new interface of fd to other users. Without an owner, some kernels let whoever may open
+// cloneDevice attach a queue, and read and write the packets of devices. If somebody has done so already, it deletes the
+// interface.
 func takeOwnership(fd int) error {
 	if err := unix.IoctlSetInt(fd, unix.TUNSETOWNER, os.Geteuid()); err != nil {
 		return err

@@ -344,23 +344,21 @@ func TestLocalUserCannotTakeTheLock(t *testing.T) {
 	startHelper(t, n.gw).must(gatewayOrder(t, 1))
 }
 
+// Some kernels refuse the user also without an owner, so the test looks at the owner too.
 func TestLocalUserCannotAttachQueue(t *testing.T) {
 	testenv.NeedPrograms(t, "unshare", "setpriv", "mount")
 	n := newTestNet(t)
 	gw := startHelper(t, n.gw)
-	gw.must(tunOrder{Do: "attach"})
-	user := startHelper(t, n.gw, slices.Concat([]string{"unshare", "-m"}, openToAll, []string{"setpriv", "--reuid=65534"})...)
-	user.must(tunOrder{Do: "attach"}) // between the creation and takeOwnership
-	gw.kill()
-	gw = startHelper(t, n.gw)
+	startHelper(t, n.gw).must(tunOrder{Do: "attach"}) // another process, before takeOwnership
 	if a := gw.do(tunOrder{Do: "own"}); a.Error == "" || strings.Contains(n.in("ip", "link"), "gatemesh0") {
-		t.Fatalf("an interface with a queue of another user is kept: %q", a.Error)
+		t.Fatalf("an interface with a queue of another process is kept: %q", a.Error)
 	}
 
 	gw.must(gatewayOrder(t, 1))
-	if link := n.in("ip", "-d", "link", "show", "gatemesh0"); !strings.Contains(link, "multi_queue") {
-		t.Errorf("the interface has only one queue: %s", link)
+	if link := n.in("ip", "-d", "link", "show", "gatemesh0"); !strings.Contains(link, "multi_queue") || !strings.Contains(link, " user root ") {
+		t.Errorf("the interface has only one queue, or no owner: %s", link)
 	}
+	user := startHelper(t, n.gw, slices.Concat([]string{"unshare", "-m"}, openToAll, []string{"setpriv", "--reuid=65534"})...)
 	if a := user.do(tunOrder{Do: "attach"}); a.Error != unix.EPERM.Error() {
 		t.Errorf("a user without privileges attaches a queue: %q", a.Error)
 	}
