@@ -76,7 +76,8 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 			node.DefaultCapacity, plan.Capacity)
 	}
 	if !r.Masquerades {
-		add(nil, "Gateways masquerade (NAT), which the server's files do not: other hosts will see a gateway's address in place of a client's.")
+		add(nil, "Gateways masquerade (NAT), which the server's files do not: other hosts will see a gateway's address in place of a client's. "+
+			"To prevent that, add their network with `gatemesh network add --routed`.")
 	}
 	add(nil, "Closed from now on: clients reach no link-local address and no cloud's metadata service, unless a rule names it, "+
 		"and not the host's loopback. "+
@@ -89,6 +90,8 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 	} else if len(r.Server.Addresses) > 0 {
 		add(nil, "Every gateway has the address %s. If clients use a service there, such as DNS, run it on every gateway.", r.Server.Addresses[0].Addr())
 	}
+	add(nil, "Hosts in the LAN need a routed network (`gatemesh network add --routed`) to reach the server's address inside the tunnel, "+
+		"and, once there is a second gateway, to reach clients that another gateway serves.")
 	add(nil, "While the gateway at the address in their files is dead, clients that start cannot connect, and those behind a router "+
 		"are cut off. To prevent that, make that address a --virtual-address of the gateways, or renew their files with `gatemesh device file`.")
 	return all
