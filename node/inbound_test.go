@@ -14,13 +14,9 @@ import (
 
 // reaches reports whether a datagram from an address behind the gateway arrives at a device.
 func (h *lanHost) reaches(from netip.Addr, d *nodetest.Device) bool {
-	return h.delivers(vpntest.Packet(from, d.Inner, filter.UDP, []byte{0, 7, 0, 7, 0, 8, 0, 0}), d)
-}
-
-func (h *lanHost) delivers(packet []byte, d *nodetest.Device) bool {
 	time.Sleep(300 * time.Millisecond) // for the last change to spread
 	before := d.Received()
-	h.tun.Inject(packet)
+	h.tun.Inject(vpntest.Packet(from, d.Inner, filter.UDP, []byte{0, 7, 0, 7, 0, 8, 0, 0}))
 	time.Sleep(300 * time.Millisecond)
 	return d.Received() > before
 }
@@ -63,27 +59,5 @@ func TestNobodyConnectsToADeviceUninvited(t *testing.T) {
 			f.t.Errorf("the rule is said to have a problem: %s", r.Problem)
 		}
 		expect("rule", neighbour)
-	}, h.behind, func(c *node.Config) { c.Dataplane = node.DataplaneTUN })
-}
-
-func TestStraySegmentsReachOnlyANewSession(t *testing.T) {
-	t.Parallel()
-	var h lanHost
-	withFleet(t, "ACK scan", 2, 1, func(f *fleet) {
-		d := f.devices[0]
-		ack := vpntest.Packet(lanAddr, d.Inner, filter.TCP, []byte{1: 80, 3: 22, 12: 5 << 4, 13: 0x10, 19: 0})
-		if !h.delivers(ack, d) {
-			f.t.Error("a connection that is older than the session is cut")
-		}
-		for range 4 { // keeps the session
-			time.Sleep(filter.LearningTime / 4)
-			d.Ping(nodetest.Inner, time.Second)
-		}
-		if h.delivers(ack, d) {
-			f.t.Error("a stray segment reaches the device")
-		}
-		if f.allowLAN(); !h.delivers(ack, d) {
-			f.t.Error("the segment does not pass by a rule either")
-		}
 	}, h.behind, func(c *node.Config) { c.Dataplane = node.DataplaneTUN })
 }

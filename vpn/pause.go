@@ -82,7 +82,6 @@ func (g *Gateway) unpausePeer(p *peer) {
 			kp.sealer.setStopped(false)
 		}
 	}
-	p.flows.Learn(g.now()) // another gateway may have served the device meanwhile
 	p.reportHeardFrom.Store(0)
 	p.transferred.Store(false)
 	p.paused.Store(false)

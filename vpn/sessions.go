@@ -165,9 +165,6 @@ func (g *Gateway) assignAddresses(p *peer, changed bool) {
 // route routes the device's addresses to p, also if another peer had them. Called with p.mu held.
 func (g *Gateway) route(p *peer) {
 	g.importedFlows.giveTo(p, g.now()) // first: packets may follow at once
-	if !p.routed {                     // its connections may be older than p, and a copy lacks the newest
-		p.flows.Learn(g.now())
-	}
 	p.routed = true
 	g.allowed.insert(p, p.addresses)
 }

@@ -15,7 +15,6 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/labtest"
-	"gatemesh/vpn/filter"
 )
 
 // TestLabMatrix probes every cell of the table "Who reaches whom" in docs/networks.md: by IPv4 and IPv6, with TCP, UDP and
@@ -31,9 +30,6 @@ func TestLabMatrix(t *testing.T) {
 			}
 			m.check("new cluster", rows, open...)
 			m.checkOtherAddresses()
-			if m.root { // only then does the host pass packets to devices
-				m.checkStraySegments()
-			}
 			m.gateway.CLI("rule", "default", "--devices", "deny", "--networks", "deny")
 			m.check("both defaults at deny", rows, "always")
 			m.gateway.CLI("rule", "allow", "--from", "devices", "--to", "internet")
@@ -117,7 +113,6 @@ type matrixLab struct {
 	tunnelled    []netip.Prefix                 // the addresses of devices and branches
 	senders      map[string]func() []netip.Addr // by the gateway's interfaces that masquerade
 	laptop       *labtest.Client                // the source atDevice
-	connected    time.Time                      // since when all devices are
 	port         uint16                         // of the last round
 }
 
@@ -169,7 +164,6 @@ func newMatrixLab(t *testing.T, root bool) *matrixLab {
 		g.Run("sysctl", "-w", "net.ipv4.conf.gatemesh0.route_localnet=1")
 	}
 	m.addDevices()
-	m.connected = time.Now()
 	return m
 }
 
@@ -420,21 +414,6 @@ func (m *matrixLab) checkOtherAddresses() {
 		}
 		return all
 	})
-}
-
-// checkStraySegments is an ACK scan of a device and a branch, once the gateway no longer learns their connections.
-func (m *matrixLab) checkStraySegments() {
-	for time.Since(m.connected) < filter.LearningTime && m.t.Context().Err() == nil {
-		m.lab.Observe(time.Second)
-	}
-	for _, source := range []string{atRouted, atNeighbour, atMasqueraded} {
-		m.expect("bare ACKs", source, func() (all []*matrixProbe) {
-			for _, to := range []string{atDevice, atBranch} {
-				all = append(all, oneWay(to, m.destinations[to].addresses, "ack", m.port, source == atRouted)...)
-			}
-			return all
-		})
-	}
 }
 
 // checkMetadataProbes shows that the probes of the metadata service can succeed.

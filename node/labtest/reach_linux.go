@@ -16,13 +16,11 @@ import (
 
 	"golang.org/x/net/icmp"
 	"golang.org/x/sys/unix"
-	"gvisor.dev/gvisor/pkg/tcpip"
-	"gvisor.dev/gvisor/pkg/tcpip/header"
 )
 
 // A Target is where a probe leads. The port of "icmp" is a mark in the echo request.
 type Target struct {
-	Protocol string // "tcp", "udp", "icmp", or "ack": a TCP segment of no connection, whose answer is not awaited
+	Protocol string // "tcp", "udp" or "icmp"
 	netip.AddrPort
 }
 
@@ -32,9 +30,6 @@ type Target struct {
 func (n *Node) Probe(ctx context.Context, to Target, sending func()) (answered bool, err error) {
 	sending = sync.OnceFunc(sending)
 	defer sending()
-	if to.Protocol == "ack" {
-		return false, n.sendACK(to.AddrPort)
-	}
 	question := binary.BigEndian.AppendUint16([]byte{8, 0, 0, 0, 0, 0, 0, 1}, to.Port())
 	var conn net.PacketConn
 	err = n.inside(func() (err error) {
@@ -70,26 +65,6 @@ func (n *Node) Probe(ctx context.Context, to Target, sending func()) (answered b
 		from.(*net.UDPAddr).AddrPort().Addr().Unmap() == to.Addr(), nil
 }
 
-// sendACK sends a TCP segment with only the ACK flag.
-func (n *Node) sendACK(to netip.AddrPort) error {
-	return n.inside(func() error {
-		conn, err := net.DialIP("ip:6", nil, &net.IPAddr{IP: to.Addr().AsSlice()})
-		if err != nil {
-			return err
-		}
-		defer conn.Close()
-		from, _ := netip.AddrFromSlice(conn.LocalAddr().(*net.IPAddr).IP)
-		segment := header.TCP(make([]byte, header.TCPMinimumSize))
-		segment.Encode(&header.TCPFields{
-			SrcPort: 443, DstPort: to.Port(), SeqNum: 1, AckNum: 1, DataOffset: header.TCPMinimumSize, Flags: header.TCPFlagAck, WindowSize: 1024,
-		})
-		src, dst := tcpip.AddrFromSlice(from.Unmap().AsSlice()), tcpip.AddrFromSlice(to.Addr().AsSlice())
-		segment.SetChecksum(^segment.CalculateChecksum(header.PseudoHeaderChecksum(header.TCPProtocolNumber, src, dst, header.TCPMinimumSize)))
-		_, err = conn.Write(segment)
-		return err
-	})
-}
-
 // Answer has the node answer probes of a target, TCP or UDP, until the result is closed.
 func (n *Node) Answer(at Target) (io.Closer, error) {
 	if at.Protocol == "tcp" {
@@ -122,7 +97,7 @@ type Arrivals struct {
 	seen map[Target]bool
 }
 
-// Has reports whether a SYN, a bare ACK, a datagram or an echo request has come to a target.
+// Has reports whether a SYN, a datagram or an echo request has come to a target.
 func (a *Arrivals) Has(at Target) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -198,8 +173,6 @@ func targetOf(packet []byte) (_ Target, ok bool) {
 	switch {
 	case protocol == unix.IPPROTO_TCP && len(message) >= 20 && message[13]&(syn|ack) == syn:
 		return target("tcp", message[2:])
-	case protocol == unix.IPPROTO_TCP && len(message) >= 20 && message[13] == ack:
-		return target("ack", message[2:])
 	case protocol == unix.IPPROTO_UDP:
 		return target("udp", message[2:])
 	case protocol == unix.IPPROTO_ICMP && message[0] == 8, protocol == unix.IPPROTO_ICMPV6 && message[0] == 128:

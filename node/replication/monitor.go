@@ -173,9 +173,14 @@ func (m *Monitor) Applied(mark cluster.Mark) bool {
 // followOutdated tells Config.Outdated when the store begins to refuse changes of other gateways, and when it has caught up.
 func (m *Monitor) followOutdated(ctx context.Context) {
 	for {
+		var again <-chan time.Time
+		if m.cfg.Store.Outdated() { // the disk may have been full again when the store said that it had room
+			again = time.After(lagInterval)
+		}
 		select {
 		case <-ctx.Done():
 			return
+		case <-again:
 		case <-m.cfg.Store.OutdatedChanged():
 		}
 		if !m.cfg.Store.Room().ReadOnly {

@@ -27,7 +27,7 @@ func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOpt
 	}
 	f, err := s.planFile(d.Key, d.Key, o, d.Networks)
 	if err == nil {
-		err = s.store.SetDeviceFile(ctx, d.Key, f)
+		err = done(s.store.SetDeviceFile(once(ctx, 0), d.Key, f))
 	}
 	if err != nil {
 		return api.Enrolment{}, deviceError(ref, err)

@@ -88,7 +88,6 @@ func (t *Flows) merge(key hashKey, hash uint64, e entry, now time.Duration) {
 		tab := t.table.Load()
 		if tab == nil || tab.key != key {
 			t.table.CompareAndSwap(tab, newTable(key, minSlots))
-			t.Learn(now)
 			continue
 		}
 		stored = t.store(tab, hash, e, now)

@@ -12,8 +12,8 @@
 // opened the flow. Its other packets pass for as long as the rules allow that side to open it, so a rule that is taken away
 // stops standing flows. Of other protocols than TCP, a packet that could open a flow itself always passes.
 //
-// A TCP segment of a connection that is not recorded passes if its sender may open the connection, which is then recorded as
-// opened by all sides that may. After [Flows.Learn] it passes if either side may, so connections survive a restart.
+// A TCP segment of a connection that is not recorded passes if either side may open it, so connections survive a restart.
+// The connection is then recorded as opened by all sides that may.
 //
 // An ICMP error passes only if it goes to the sender of the packet that it quotes, and that belongs to a recorded flow that
 // is still allowed. Redirects never pass. A NAT64 address is judged by the IPv4 address in it.

@@ -113,7 +113,6 @@ func TestAnswers(t *testing.T) {
 				t.Errorf("%s, at %v: passes %v", what, f.anna, got)
 			}
 		}
-		flows.Learn(now)
 		for flags, want := range map[byte]bool{
 			tcpSYN | tcpACK: true, tcpACK: true, tcpRST: true, tcpFIN | tcpACK: true,
 			tcpSYN: false, tcpSYN | tcpFIN: false, tcpSYN | 0xc8: false, tcpSYN | tcpACK | tcpRST: false,

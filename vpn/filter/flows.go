@@ -19,18 +19,6 @@ func ExitOf(id [16]byte) Exit { return max(1, Exit(id[0])<<8|Exit(id[1])) }
 type Flows struct {
 	table   atomic.Pointer[table] // nil: empty
 	changed atomic.Bool           // see Changed
-	learns  atomic.Int32          // until this second on the caller's clock; see Learn
-}
-
-// LearningTime is how long [Flows.Learn] lasts.
-const LearningTime = 3 * time.Minute
-
-// Learn notes that entries of standing connections may be missing. For LearningTime, TCP segments without an entry then also
-// pass against the direction that the rules allow. Flows call it themselves when they lose entries.
-func (t *Flows) Learn(now time.Duration) { t.learns.Store(int32((now + LearningTime) / time.Second)) }
-
-func (t *Flows) learning(now time.Duration) bool {
-	return now < time.Duration(t.learns.Load())*time.Second
 }
 
 // purpose keeps the two kinds of entries apart: a pin lets nothing pass.
@@ -77,19 +65,14 @@ func (t *Flows) admit(p *Packet, d Direction, allowed directions, now time.Durat
 	return mayBegin
 }
 
-// admitUnknown decides about a TCP segment without an entry, and records its connection as opened by all sides that may. A
-// host that may not connect to the device cannot add entries.
+// admitUnknown decides about a TCP segment without an entry, and records its connection as opened by all sides that may. The
+// segment passes if either side may: a silent connection must survive a restart, and a half-closed one must get its answer.
+// A host that may not connect to the device cannot add entries.
 func (t *Flows) admitUnknown(p *Packet, d Direction, allowed directions, now time.Duration) bool {
-	mayBegin, learning := only(d).within(allowed), t.learning(now)
-	passes := mayBegin || learning && allowed != 0
-	if passes && p.flags&closing == 0 && (mayBegin || d == FromDevice) {
-		var state entry
-		if learning { // the other side's last segment may have passed already
-			state = established
-		}
-		t.put(p, d, forAnswers, newEntry(now, Exit(allowed), state))
+	if allowed != 0 && p.flags&closing == 0 && (only(d).within(allowed) || d == FromDevice) {
+		t.put(p, d, forAnswers, newEntry(now, Exit(allowed), 0))
 	}
-	return passes
+	return allowed != 0
 }
 
 // stateAfter returns the state of a TCP connection after a segment. The opener alone cannot establish a connection. Where the
@@ -209,7 +192,6 @@ func (t *Flows) store(tab *table, hash uint64, e entry, now time.Duration) bool 
 			return false
 		}
 		tab.put(hash, e, now, true)
-		t.Learn(now)
 	}
 	return t.table.Load() == tab
 }

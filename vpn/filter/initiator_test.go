@@ -86,7 +86,6 @@ func TestUnknownConnectionEndsWithEitherRule(t *testing.T) {
 	eachSide(t, func(s *side, f family) {
 		there, back := tcp(f.anna, f.bob, 40000, 22, tcpACK), tcp(f.bob, f.anna, 22, 40000, tcpACK)
 		s.filter = between(annaToBob)
-		s.flows.Learn(s.now)
 		s.expect("with one rule", true, back, there)
 		s.filter, s.flows = between(annaToBob, bobToAnna), new(Flows)
 		s.expect("with both rules", true, back, there)
@@ -95,33 +94,27 @@ func TestUnknownConnectionEndsWithEitherRule(t *testing.T) {
 	})
 }
 
-func TestStraySegmentsPassOnlyWhileLearning(t *testing.T) {
+// A connection must not depend on its entry, however long it is silent: with a plain WireGuard server it does not.
+func TestSilentConnectionsSurvive(t *testing.T) {
 	for _, f := range families {
-		s := &side{t: t, device: f.anna, filter: Compile(office()), flows: new(Flows), now: start}
+		s := &side{t: t, device: f.anna, filter: Compile(office()), flows: new(Flows), now: start + time.Hour}
 		in := func(port uint16, flags byte) []byte { return tcp(f.server, f.anna, 443, port, flags) }
-		out := func(port uint16) []byte { return tcp(f.anna, f.server, port, 443, tcpACK) }
-		s.flows.Learn(s.now)
-		s.expect("while learning", true, in(22, tcpACK), fragmentOf(in(22, tcpACK), 0, 24))
+		out := func(port uint16, flags byte) []byte { return tcp(f.anna, f.server, port, 443, flags) }
+		s.expect("an hour after a restart", true, in(1, tcpACK), fragmentOf(in(1, tcpACK), 0, 24))
 		if s.flows.table.Load() != nil {
-			t.Error("stray segments add entries")
+			t.Error("segments from outside add entries")
 		}
-		s.expect("a standing connection", true, in(1, tcpACK), out(1))
+		s.expect("a new connection", false, in(22, tcpSYN))
+		s.expect("a request", true, out(2, tcpSYN), in(2, tcpSYN|tcpACK), out(2, tcpACK), out(2, tcpFIN|tcpACK))
 		s.now += time.Hour
-		s.expect("scan", false, in(22, tcpACK), in(22, tcpFIN), in(22, 0), in(22, tcpSYN|tcpACK))
-		s.expect("the connection that was learned", true, in(1, tcpACK))
-		s.expect("a silent connection on which the device speaks first", true, out(2), in(2, tcpACK))
-		for i := range 2 * maxSlots {
-			s.flows.open(numbered(i), FromDevice, only(FromDevice), s.now)
-		}
-		s.expect("after an overflow", true, in(3, tcpACK))
+		s.expect("the late answer on a half-closed connection", true, in(2, tcpACK))
 	}
 }
 
 // A device that only sends on a connection that the other side has opened needs the errors about its segments.
-func TestErrorsAboutALearnedConnection(t *testing.T) {
+func TestErrorsAboutAnUnknownConnection(t *testing.T) {
 	for _, f := range families {
 		s := &side{t: t, device: f.bob, filter: between(annaToBob), flows: new(Flows), now: start}
-		s.flows.Learn(s.now)
 		data := tcp(f.bob, f.anna, 22, 40000, tcpACK)
 		s.expect("segment and error", true, data, tooBig(f.router, f.bob, data))
 	}

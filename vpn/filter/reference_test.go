@@ -14,8 +14,7 @@ import (
 // reference reads a Policy as its documentation does, rule by rule.
 type reference struct {
 	Policy
-	records     map[flow]record
-	learnsUntil time.Duration
+	records map[flow]record
 }
 
 // record says in which directions a flow counts as opened, and when it was last used.
@@ -97,7 +96,7 @@ func (r *reference) pass(f flow, d Direction, opens bool, now time.Duration) boo
 	forth, back := r.explain(src, dst, f.protocol, to), r.explain(dst, src, f.protocol, from)
 	var allowed, own [2]bool
 	allowed[d], allowed[d.opposite()], own[d] = forth.Allowed, back.Allowed, true
-	was, learning := r.records[f], now < r.learnsUntil
+	was := r.records[f]
 	known := now < was.used+shortLife || was.established && now < was.used+longLife
 	stands := known && (allowed[0] || !was.opened[0]) && (allowed[1] || !was.opened[1])
 	switch {
@@ -111,9 +110,9 @@ func (r *reference) pass(f flow, d Direction, opens bool, now time.Duration) boo
 		r.records[f] = record{was.opened, f.protocol == TCP && (was.established || was.opened[FromDevice] != own[FromDevice] || !stands), now}
 		return stands
 	case f.protocol == TCP:
-		passes := forth.Allowed || learning && back.Allowed
+		passes := forth.Allowed || back.Allowed
 		if forth.Allowed || passes && d == FromDevice {
-			r.records[f] = record{allowed, learning, now}
+			r.records[f] = record{allowed, false, now}
 		}
 		return passes
 	case forth.Allowed && !known && f.protocol != ICMP:
@@ -191,8 +190,7 @@ func TestAgainstReference(t *testing.T) {
 			f.other = netip.AddrPortFrom(addrs.Draw(t, "other"), ports.Draw(t, "port"))
 			some = append(some, f)
 		}
-		r, flows, now := reference{records: map[flow]record{}, learnsUntil: start + LearningTime}, new(Flows), start
-		flows.Learn(now)
+		r, flows, now := reference{records: map[flow]record{}}, new(Flows), start
 		for range 2 { // flows outlast a policy
 			r.Policy = somePolicy(t, addrs)
 			filter := Compile(r.Policy)
