@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
+	"time"
 
 	"github.com/google/nftables"
 	"github.com/google/nftables/expr"
@@ -61,16 +62,31 @@ func (f ipFamily) flowSet() *knftables.Set {
 	}
 }
 
+// rateSet returns the set in which the kernel measures how fast each address begins flows.
+func (f ipFamily) rateSet() *knftables.Set {
+	s := f.flowSet()
+	s.Name, s.Timeout = "rate_"+f.name, new(time.Minute)
+	return s
+}
+
+// tooFast matches first packets that come faster than flows within a limit can end. Counting walks the list of a source's
+// flows, so without this a source at its limit would delay the packets of all devices.
+func tooFast(limit int) string {
+	return fmt.Sprintf("limit rate over %d/second burst %d packets", max(limit/16, 1), limit)
+}
+
 // flowRules returns the rules that drop the first packet of a flow from the tunnel beyond the limits. "ct state new" would
 // also match later packets of an admitted flow that has had no answer.
 func flowRules(c Config, limits flowLimits) (l ruleList) {
 	l.add("flows", "first packets", "iifname", quoted(c.Name), "ct status & confirmed == 0 jump admit")
 	for _, f := range ipFamilies {
 		for _, networks := range c.Networks.ByDevice {
+			l.add("admit", "rate of a branch", f.in("saddr", networks), tooFast(limits.branch), "counter drop")
 			l.add("admit", "limit of a branch", f.in("saddr", networks), fmt.Sprintf("ct count over %d counter drop", limits.branch))
 		}
 		// A branch has enough addresses to fill the set, after which no other address would get a flow.
 		l.add("admit", "within the limit of a branch", f.in("saddr", slices.Concat(c.Networks.ByDevice...)), "accept")
+		l.add("admit", "rate of an address", fmt.Sprintf("update @%s { %s saddr %s } counter drop", f.rateSet().Name, f.header, tooFast(limits.address)))
 		l.add("admit", "within the limit", fmt.Sprintf("add @%s { %s saddr ct count %d } accept", f.flowSet().Name, f.header, limits.address))
 	}
 	l.add("admit", "limit of an address", "counter drop")

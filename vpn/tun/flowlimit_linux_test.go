@@ -3,11 +3,14 @@ package tun
 import (
 	"fmt"
 	"net/netip"
+	"regexp"
 	"strings"
 	"testing"
 
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 )
+
+var droppedAsTooFast = regexp.MustCompile(`limit rate over .* counter packets [1-9]`)
 
 func TestFlowsOfOneDeviceAreLimited(t *testing.T) {
 	n := newTestNet(t)
@@ -43,6 +46,9 @@ func TestFlowsOfOneDeviceAreLimited(t *testing.T) {
 	}
 	if got, want := gw.must(tunOrder{Do: "dropped"}).Text, fmt.Sprint((9+9+6+9)*limit); got != want {
 		t.Errorf("%s flows count as dropped, want %s", got, want)
+	}
+	if rules := n.in("nft", "list", "chain", "inet", "gatemesh0", "admit"); len(droppedAsTooFast.FindAllString(rules, -1)) != 3 {
+		t.Errorf("floods of an address, by IPv4 and IPv6, and of a branch must be dropped before they are counted: %s", rules)
 	}
 	if set := n.in("nft", "list", "set", "inet", "gatemesh0", "flows_ipv4"); strings.Contains(set, "10.20.") {
 		t.Errorf("addresses of a branch take room in the set: %s", set)

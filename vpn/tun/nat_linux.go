@@ -60,6 +60,7 @@ var chains = []knftables.Chain{
 	baseChain("prerouting", knftables.FilterType, knftables.PreroutingHook, knftables.RawPriority),
 	baseChain("flows", knftables.FilterType, knftables.PreroutingHook, knftables.ManglePriority), // after connection tracking
 	baseChain("forward", knftables.FilterType, knftables.ForwardHook, knftables.ManglePriority),
+	baseChain("output", knftables.FilterType, knftables.OutputHook, knftables.ManglePriority),
 	baseChain("postrouting", knftables.NATType, knftables.PostroutingHook, knftables.SNATPriority),
 	{Name: "admit"},   // first packets of flows from the tunnel
 	{Name: "spoofed"}, // packets from outside with the source address of a device
@@ -154,6 +155,7 @@ func (n *nat) transaction(rules []*knftables.Rule) *knftables.Transaction {
 	tx.Add(&knftables.Table{Comment: knftables.PtrTo("managed by gatemesh")})
 	for _, f := range ipFamilies {
 		tx.Add(f.flowSet())
+		tx.Add(f.rateSet())
 	}
 	for _, c := range chains {
 		tx.Add(&c)

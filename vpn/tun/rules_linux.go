@@ -75,6 +75,8 @@ func tunnelRules(c Config) (l ruleList) {
 		// "rt mtu" is the smaller route MTU of the two directions, less the headers. nft never raises a segment size.
 		l.add("forward", "clamp MSS", direction, quoted(c.Name), "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu")
 	}
+	// In IPv6 a program needs no privilege to send from any address (IP_FREEBIND), such as one of a routed network.
+	l.add("output", "forged by a local user", "meta nfproto ipv6 oifname", quoted(c.Name), "meta skuid != 0 fib saddr type != local counter drop")
 	for _, f := range ipFamilies {
 		l.checkAddresses(c, f)
 		l.masquerade(c, f)

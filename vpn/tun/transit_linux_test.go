@@ -14,6 +14,8 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip"
 	"gvisor.dev/gvisor/pkg/tcpip/checksum"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
+
+	"gatemesh/node/testenv"
 )
 
 // endpoint is an address in a network namespace.
@@ -388,5 +390,19 @@ func TestNothingLeavesWithoutNAT(t *testing.T) {
 	}
 	if got := n.counted(n.gw); got != "2" {
 		t.Errorf("%s resets for 2 FINs", got)
+	}
+}
+
+func TestLocalUserCannotForgeASource(t *testing.T) {
+	testenv.NeedPrograms(t, "setpriv", "socat")
+	n := newTestNet(t)
+	startHelper(t, n.gw).must(gatewayOrder(t, 1))
+	n.in("nft", `table inet count { chain c { type filter hook postrouting priority 0;
+		ip6 saddr fd00:1::1 udp dport 9 counter; ip6 saddr fd99::77 counter; }; }`)
+	for _, source := range []string{"fd00:1::1", "fd99::77"} {
+		n.in("sh", "-c", "echo | setpriv --reuid=65534 socat -u - 'UDP6-DATAGRAM:[fd00:1::7]:9,ip-freebind,bind=["+source+"]' || true")
+	}
+	if got := n.counted(n.gw); got != "1 0" {
+		t.Errorf("packets that left with the host's own address, and with a forged one: %s", got)
 	}
 }
