@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net/netip"
+	"strings"
 	"testing"
 
 	"gatemesh/node/api"
@@ -22,16 +23,24 @@ func TestOperatorGainsNoRights(t *testing.T) {
 		}
 		var printer api.Enrolment
 		for _, d := range []api.NewDevice{
-			{Name: "plain"}, {Name: "named"}, {Name: "boss", Details: tags("admins")}, {Name: "kiosk", Details: tags("kiosk")},
-			{Name: "office", Networks: []netip.Prefix{netip.MustParsePrefix("10.20.0.0/16")}}, {Name: "printer"},
+			{Name: "plain"},
+			{Name: "named"},
+			{Name: "boss", Details: tags("admins")},
+			{Name: "kiosk", Details: tags("kiosk")},
+			{Name: "office", Networks: []netip.Prefix{netip.MustParsePrefix("10.20.0.0/16")}},
+			{Name: "printer"},
 		} {
 			var err error
 			printer, err = add(admin, d)
 			f.ok(err)
 		}
 		f.changeRules(g, api.RuleChange{Add: []api.NewRule{
-			{From: "tag:admins", To: "devices"}, {From: "tag:kiosk", To: "devices"}, {From: "named", To: "devices"},
-			{From: printer.Device.Addresses[0], To: "devices"}, {From: "100.64.9.9", To: "devices"}, {From: "100.64.0.0/10", To: "gateways"},
+			{From: "tag:admins", To: "devices"},
+			{From: "tag:kiosk", To: "devices"},
+			{From: "named", To: "devices"},
+			{From: printer.Device.Addresses[0], To: "devices"},
+			{From: "100.64.9.9", To: "devices"},
+			{From: "100.64.0.0/10", To: "gateways"},
 		}})
 		_, err := g.ChangeSettings(admin, map[string]string{"tag-roles": "kiosk=admin+operator,future=admin"})
 		f.ok(err)
@@ -103,6 +112,27 @@ func TestOperatorGainsNoRights(t *testing.T) {
 		}
 		if err := current(); err != nil {
 			f.t.Errorf("an address that any new device may get: %v", err)
+		}
+	})
+}
+
+// An invitation gives no tag that its maker may no longer assign.
+func TestInvitationOutlastsNoRight(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "the tag is reserved afterwards", 1, 0, func(f *fleet) {
+		g, ctx := f.gateways[0], f.t.Context()
+		links := map[string]api.Link{}
+		for _, role := range []string{api.RoleOperator, api.RoleAdmin} {
+			maker := api.WithCaller(ctx, api.Caller{Name: role, Role: role, Origin: "https://a"})
+			links[role] = succeeds(g.CreateInvitation(maker, api.NewInvitation{Device: role, Details: map[string]string{"tags": "admins"}}))
+		}
+		succeeds(g.ChangeSettings(ctx, map[string]string{"tag-roles": "admins=admin"}))
+		for role, link := range links {
+			login := succeeds(g.LoginWithCode(ctx, api.LinkCode{Code: strings.TrimPrefix(link.URL, "https://a/#/invite/")}))
+			_, err := g.AddOwnDevice(api.WithCaller(ctx, login.Caller), api.NewOwnDevice{PublicKey: newPublicKey()})
+			if (err == nil) != (role == api.RoleAdmin) {
+				f.t.Errorf("invited by the role %s: %v", role, err)
+			}
 		}
 	})
 }

@@ -35,6 +35,7 @@ func (m *Manager) CreateInvitation(ctx context.Context, i api.NewInvitation, ori
 		return api.Link{}, err
 	}
 	g := cluster.Grant{Kind: cluster.GrantInvitation, Name: i.Device, From: creator(ctx), Person: api.CallerOf(ctx).ID, Details: details}
+	g.Role = api.CallerOf(ctx).Role
 	code := newSecret(invitationPrefix)
 	if err := m.grantNamed(ctx, &g, code, ttl, maxInvitations, "invitation"); err != nil {
 		return api.Link{}, err

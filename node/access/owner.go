@@ -16,9 +16,10 @@ import (
 
 // OwnDevices is what the caller has and may have.
 type OwnDevices struct {
-	Devices []cluster.Device // by name
-	Limit   int
-	Invited string // name of the device that the caller's invitation is for
+	Devices     []cluster.Device // by name
+	Limit       int
+	Invited     string // name of the device that the caller's invitation is for
+	InviterRole string // of who made that invitation; "": made on the control socket
 }
 
 // OwnDevices returns those of the caller. Only people have any.
@@ -33,7 +34,7 @@ func (m *Manager) OwnDevices(ctx context.Context) (own OwnDevices, err error) {
 	case api.ByInvitation:
 		var i cluster.Grant
 		i, err = m.invitationOf(c)
-		own.Limit, own.Invited = 1, i.Name
+		own.Limit, own.Invited, own.InviterRole = 1, i.Name, i.Role
 		if key, err := cluster.ParseKey(i.Added); err == nil {
 			keys = append(keys, key)
 		}

@@ -69,7 +69,7 @@ func evictCommand() *cli.Command {
 			if err != nil {
 				return err
 			}
-			question := "Evict %s for good?"
+			question := "All passwords, API tokens and invitations will end, and every device will need a new file. Evict %s for good?"
 			if since.IsZero() {
 				question = "Without --since every other gateway gets the new keys, also one that a thief has joined. " + question
 			}
@@ -146,6 +146,9 @@ func printEviction(w io.Writer, e api.Eviction) error {
 		}
 	}
 	printJoined(w, "These gateways are suspended, and get the new keys only after `gatemesh gateway admit NAME`", e.Suspended)
+	if len(e.Suspended) > 0 {
+		fmt.Fprintln(w, "Together with the evicted gateway they may go on serving devices, and hear of no revocation: admit or stop them now.")
+	}
 	printJoined(w, "These gateways have the new keys; evict any that you do not know", e.Members)
 	if len(e.Written) == 0 {
 		return nil

@@ -18,7 +18,8 @@ func CheckName(name string) error {
 
 // CheckPublic returns an *api.Error if devices cannot be given an address.
 func CheckPublic(address string) error {
-	if host, _, err := SplitPort(address); err != nil || host == "" {
+	host, _, err := SplitPort(address)
+	if _, notIP := netip.ParseAddr(host); err != nil || host == "" || notIP != nil && strings.ContainsFunc(host, InvalidInName) {
 		return api.Errorf(api.Invalid, "use --public HOST:PORT as devices reach it", "public address %q is not HOST:PORT", address)
 	}
 	return nil

@@ -62,7 +62,14 @@ func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.
 		return api.Enrolment{}, err
 	}
 	err = s.cfg.Access.AddOwnDevice(ctx, want, func(d api.NewDevice) error {
-		_, err := s.addDevice(ctx, key, d)
+		own, err := s.cfg.Access.OwnDevices(ctx)
+		if err == nil { // a rule may have come to name a tag since the invitation was made
+			inviter := api.WithCaller(ctx, api.Caller{Role: own.InviterRole})
+			err = s.checkPrivileges(inviter, func(p privileges) error { return p.mayAssignDetails(d.Details) })
+		}
+		if err == nil {
+			_, err = s.addDevice(ctx, key, d)
+		}
 		return err
 	})
 	if err != nil {

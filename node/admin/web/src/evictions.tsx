@@ -48,8 +48,8 @@ const admit = (g: JoinedGateway) =>
   confirm(
     `Admit ${g.name || g.id} again?`,
     <p>
-      It gets all keys. Do so only if you know the gateway with the ID <code>{g.id}</code>, which joined on{" "}
-      {moment(g.joined)} at {g.sponsor}.
+      It gets all keys. Do so only if you know the gateway with the ID <code>{g.id}</code>, which joined on {moment(g.joined)} at{" "}
+      {g.sponsor}.
     </p>,
     { submit: "Admit gateway", run: () => post(path`/gateways/${g.id}/admit`).then(() => `Admitted ${g.name}.`) },
   )

@@ -214,7 +214,11 @@ const RuleCard = ({ book }: { book: Rulebook }) => (
 
 const defaults = [
   ["devices", "Between devices", "Also the networks behind them."],
-  ["networks", "Devices and networks", "From devices to all behind gateways, the internet too, and from routed networks to devices."],
+  [
+    "networks",
+    "Devices and networks",
+    "From devices to all behind gateways, the internet too, and from routed networks to devices.",
+  ],
 ] as const
 
 const changeDefaults = (was: RuleDefaults) =>
@@ -223,8 +227,8 @@ const changeDefaults = (was: RuleDefaults) =>
     <>
       {!was.devices && (
         <Note tone="warn">
-          From then on, devices reach the gateways' mesh and admin ports only by a rule, and hosts connect to devices only from a routed
-          network or by a rule.
+          From then on, devices reach the gateways' mesh and admin ports only by a rule, and hosts connect to devices only from a
+          routed network or by a rule.
         </Note>
       )}
       {defaults.map(([name, label, hint]) => (
