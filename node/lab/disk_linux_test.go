@@ -120,12 +120,12 @@ func TestLabDiskFullLog(t *testing.T) {
 		g.CLI("drain", "--undo")
 		lab.Observe(time.Second)
 	}
+	lab.Eventually(time.Minute, "it has the changes on the full disk", func() bool { return len(g.Devices()) == changes })
 	if err := os.Remove(filler.path); err != nil {
 		t.Fatal(err)
 	}
-	freed := time.Now()
-	lab.Eventually(time.Minute, "it catches up", func() bool { return len(g.Devices()) == changes })
-	t.Logf("caught up %v after there was room", time.Since(freed))
+	lab.Eventually(time.Minute, "it notices the room", func() bool { return strings.Contains(g.Process.Log()[mark:], "disk has room again") })
+	g.AddDevice("own") // follows the changes that were in memory to the disk
 	lines := map[string]int{}
 	for _, m := range regexp.MustCompile(`msg="(disk [^"]*)"|msg="([^"]*)".*nearly full`).FindAllStringSubmatch(g.Process.Log()[mark:], -1) {
 		lines[m[1]+m[2]]++
@@ -138,6 +138,11 @@ func TestLabDiskFullLog(t *testing.T) {
 	}) {
 		t.Errorf("lines about the disk: %v", lines)
 	}
+	other.Kill()
+	g.Kill()
+	g.Start()
+	g.WaitReady()
+	lab.Must(len(g.Devices()) == changes+1, "the changes from the time of the full disk outlast a kill: %d devices", len(g.Devices()))
 }
 
 // mountSmallVolume gives the data of a gateway 200 MB of their own.
