@@ -60,7 +60,7 @@ func checkFlows(name string, dropped uint64) []api.Check {
 	}
 	return []api.Check{{
 		Name: "flows", Result: api.Warn,
-		Text: fmt.Sprintf("devices on %s have reached their limit of flows; packets dropped: %d", name, dropped),
+		Text: fmt.Sprintf("devices on %s have reached their limit of flows, or begin them too fast; packets dropped: %d", name, dropped),
 		Hint: "`conntrack -L` shows whose flows they are; if net.netfilter.nf_conntrack_max is below 131072, raise it and restart the gateway",
 	}}
 }

@@ -69,10 +69,10 @@ func (f ipFamily) rateSet() *knftables.Set {
 	return s
 }
 
-// tooFast matches first packets that come faster than flows within a limit can end. Counting walks the list of a source's
-// flows, so without this a source at its limit would delay the packets of all devices.
+// tooFast matches first packets beyond a quarter of the limit per second, after a burst of the limit. Counting walks
+// the list of a source's flows, so without this a source at its limit would delay the packets of all devices.
 func tooFast(limit int) string {
-	return fmt.Sprintf("limit rate over %d/second burst %d packets", max(limit/16, 1), limit)
+	return fmt.Sprintf("limit rate over %d/second burst %d packets", max(min(limit, mostKernelFlows)/4, 1), limit)
 }
 
 // flowRules returns the rules that drop the first packet of a flow from the tunnel beyond the limits. "ct state new" would

@@ -6,6 +6,7 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 )
@@ -46,6 +47,16 @@ func TestFlowsOfOneDeviceAreLimited(t *testing.T) {
 	}
 	if got, want := gw.must(tunOrder{Do: "dropped"}).Text, fmt.Sprint((9+9+6+9)*limit); got != want {
 		t.Errorf("%s flows count as dropped, want %s", got, want)
+	}
+	passed := n.counted(n.gw)
+	time.Sleep(600 * time.Millisecond) // the rate admits another flow by then; the count must not
+	flood.Packets = nil
+	add("10.101.0.7", lan4.Addr(), 500)
+	add("fd00:1::7", lan6.Addr(), 500)
+	add("10.20.0.200", lan4.Addr(), 500)
+	gw.must(flood)
+	if gw.reaches("1"); n.counted(n.gw) != passed {
+		t.Errorf("slow flows pass the limits: %s packets, %s before", n.counted(n.gw), passed)
 	}
 	if rules := n.in("nft", "list", "chain", "inet", "gatemesh0", "admit"); len(droppedAsTooFast.FindAllString(rules, -1)) != 3 {
 		t.Errorf("floods of an address, by IPv4 and IPv6, and of a branch must be dropped before they are counted: %s", rules)

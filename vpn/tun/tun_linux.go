@@ -158,7 +158,7 @@ func (t *Kernel) open(c Config, ns *namespace, others []neighbour, inherited []s
 	}
 	t.nat = nat
 	if err := nat.checkFlowRules(); err != nil {
-		c.Log.Warn("the flows of a device cannot be limited; the kernel may lack nft_connlimit", "error", err)
+		c.Log.Warn("the flows of a device cannot be limited; the kernel may lack nft_connlimit or nft_limit", "error", err)
 	} else {
 		t.limited = true
 	}
