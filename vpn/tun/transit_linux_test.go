@@ -287,7 +287,11 @@ func TestInnerAddressesOnlyFromTunnel(t *testing.T) {
 	o.Config.Outside, o.Config.Networks.Branches = mustPrefixes("10.101.5.5/32"), mustPrefixes("10.20.0.0/16")
 	gw.must(o)
 	neighbour := func(addr string) endpoint {
-		n.ip([]string{"-n", n.lan}, "address add "+addr+" dev lo")
+		command := "address add " + addr + " dev lo"
+		if strings.Contains(addr, ":") {
+			command += " nodad" // a tentative address cannot be bound
+		}
+		n.ip([]string{"-n", n.lan}, command)
 		return endpoint{n.lan, addr}
 	}
 	device4, host4 := neighbour("10.101.9.9"), endpoint{n.gw, "192.0.2.1"}
