@@ -135,7 +135,13 @@ func (v *Volume) close(db *badger.DB, dir string) error {
 // options sizes Badger for a gateway. Tables that are not compressed are read where the kernel keeps them, so they need
 // no caches, each of which has a ticker.
 func options(dir string, log *slog.Logger) badger.Options {
-	return badger.DefaultOptions(dir).
+	o := badger.DefaultOptions(dir)
+	if strconv.IntSize == 32 {
+		// With the default, Badger 4.9.6 has written damaged tables on these systems, and panicked when it read them.
+		// The tests of this package as GOARCH=386 show whether a later version still needs this.
+		o = o.WithBaseTableSize(32 << 20)
+	}
+	return o.
 		WithInMemory(dir == "").
 		WithSyncWrites(true).
 		WithMemTableSize(8 << 20).
