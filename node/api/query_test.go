@@ -4,7 +4,9 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"log/slog"
+	"math"
 	"net/http"
 	"net/http/httptest"
 	"net/url"
@@ -44,17 +46,17 @@ func serve(s Service, method, target, body string) *httptest.ResponseRecorder {
 
 func TestListsArePaged(t *testing.T) {
 	for query, want := range map[string]string{
-		"":                                   "3: anna Bernd carla",
-		"limit=2":                            "3: anna Bernd",
-		"offset=2&limit=9223372036854775807": "3: carla",
-		"offset=9":                           "3:",
-		"q=ADMIN":                            "2: Bernd carla",
-		"q=admin+bern":                       "1: Bernd",
-		"sort=created":                       "3: Bernd carla anna",
-		"sort=-created&q=admin&limit=1":      "2: carla",
-		"sort=colour":                        "400",
-		"limit=-1":                           "400",
-		"offset=first":                       "400",
+		"":        "3: anna Bernd carla",
+		"limit=2": "3: anna Bernd",
+		fmt.Sprint("offset=2&limit=", math.MaxInt): "3: carla",
+		"offset=9":                      "3:",
+		"q=ADMIN":                       "2: Bernd carla",
+		"q=admin+bern":                  "1: Bernd",
+		"sort=created":                  "3: Bernd carla anna",
+		"sort=-created&q=admin&limit=1": "2: carla",
+		"sort=colour":                   "400",
+		"limit=-1":                      "400",
+		"offset=first":                  "400",
 	} {
 		w := serve(newThreeUsers(), http.MethodGet, "/v1/users?"+query, "")
 		got := w.Result().Status[:3]
