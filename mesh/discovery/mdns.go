@@ -136,12 +136,12 @@ func (c *mdnsConn) dial(interfaces []net.Interface, bound netip.Addr) (*mdns.Con
 	u4, err4 := net.ListenUDP("udp4", &net.UDPAddr{IP: net.IPv4(224, 0, 0, 0), Port: 5353})
 	if err4 == nil {
 		p4 = ipv4.NewPacketConn(u4)
-		err = p4.SetTTL(1)
+		err = errors.Join(p4.SetTTL(1), restrictTo(p4, interfaces))
 	}
 	u6, err6 := net.ListenUDP("udp6", &net.UDPAddr{IP: net.ParseIP("ff02::"), Port: 5353})
 	if err6 == nil {
 		p6 = ipv6.NewPacketConn(u6)
-		err = errors.Join(err, p6.SetHopLimit(1))
+		err = errors.Join(err, p6.SetHopLimit(1), restrictTo(p6, interfaces))
 	}
 	if p4 == nil && p6 == nil {
 		return nil, errors.Join(err4, err6)

@@ -147,6 +147,22 @@ func (l lanLab) run(t *testing.T, i int, mode, key string, env ...string) <-chan
 	return lines
 }
 
+// dropped returns how many datagrams the kernel of host i has dropped at the IPv4 sockets of port 5353.
+func (l lanLab) dropped(t *testing.T, i int) (n int) {
+	t.Helper()
+	out, err := exec.Command("ip", "netns", "exec", fmt.Sprint(l.name, "-", i), "cat", "/proc/net/udp").Output()
+	if err != nil {
+		t.Fatal(err)
+	}
+	for row := range strings.Lines(string(out)) {
+		if f := strings.Fields(row); len(f) > 1 && strings.HasSuffix(f[1], ":14E9") {
+			drops, _ := strconv.Atoi(f[len(f)-1])
+			n += drops
+		}
+	}
+	return n
+}
+
 func line(t *testing.T, c <-chan string) string {
 	t.Helper()
 	select {
@@ -222,6 +238,9 @@ func TestMDNS(t *testing.T) {
 				l.run(t, 1, "announce", "s1", "MESH_HOST="+test.host)
 				if got := line(t, l.run(t, 2, "ask", "", "MESH_ASK="+test.ask)); got != test.want {
 					t.Errorf("answers from %s, want %s", got, test.want)
+				}
+				if l.dropped(t, 1) == 0 {
+					t.Error("the queries from other interfaces were read, and not dropped by the kernel")
 				}
 			})
 		}
