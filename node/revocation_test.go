@@ -248,6 +248,10 @@ func TestEvictionEndsWhatTheThiefMade(t *testing.T) {
 		if s, err := a.Status(ctx); err != nil || !strings.Contains(fmt.Sprint(s.Problems), "suspended: early") {
 			t.Errorf("%+v, %v", s.Problems, err)
 		}
+		listed, err := a.ListGateways(ctx)
+		if err != nil || !slices.ContainsFunc(listed, func(g api.Gateway) bool { return g.Name == "early" && g.State == api.Suspended }) {
+			t.Errorf("early is not listed as suspended: %+v, %v", listed, err)
+		}
 		late.Start(func(cfg *node.Config) { cfg.Join = b.Addr.String() })
 		w.WaitReady(30*time.Second, b, late)
 

@@ -169,13 +169,15 @@ const (
 	Alive  = "alive"
 	Failed = "failed"
 	Left   = "left"
+	// Suspended is the state of a gateway that an eviction has left without keys until it is admitted again.
+	Suspended = "suspended"
 )
 
 // Gateway is one gateway of the cluster.
 type Gateway struct {
 	Name      string    `json:"name"`
 	ID        string    `json:"id"`
-	State     string    `json:"state"` // Alive, Failed or Left
+	State     string    `json:"state"` // Alive, Failed, Left or Suspended
 	Serving   bool      `json:"serving"`
 	Draining  bool      `json:"draining"`
 	ReadOnly  bool      `json:"read_only"` // its disk is nearly full: it refuses changes

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"gatemesh/cluster"
@@ -31,6 +32,10 @@ func (s *Service) ListGateways(context.Context) ([]api.Gateway, error) {
 	if err != nil {
 		return nil, err
 	}
+	suspended, err := s.store.Suspended()
+	if err != nil {
+		return nil, err
+	}
 	admitted := map[cluster.Node]cluster.Admission{}
 	for _, a := range admissions {
 		admitted[cluster.NodeOf(a.Key)] = a
@@ -44,6 +49,9 @@ func (s *Service) ListGateways(context.Context) ([]api.Gateway, error) {
 		l := s.gateway(r, g, members)
 		if a, ok := admitted[g.Node]; ok {
 			l.Admitted, l.AdmittedBy = &a.At, gatewayName(a.Sponsor, names)
+		}
+		if slices.ContainsFunc(suspended, func(a cluster.Admission) bool { return cluster.NodeOf(a.Key) == g.Node }) {
+			l.State, l.Serving = api.Suspended, false
 		}
 		if relay := cluster.Node(members[g.Node].Relay); !relay.IsZero() {
 			l.Relay = gatewayName(relay, names)
