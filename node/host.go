@@ -57,6 +57,14 @@ func (d *dataplane) host() (tun.Host, bool) {
 	return tun.Host{}, false
 }
 
+// checkEcho returns why the userspace data plane cannot ping. The device of [Config.TUN] uses no sockets of this host.
+func (d *dataplane) checkEcho() error {
+	if d.cfg.TUN != nil {
+		return nil
+	}
+	return tun.CheckEcho()
+}
+
 // thisHost identifies the machine. Containers and namespaces have names of their own, but share the kernel's boot ID.
 func thisHost() string {
 	if id, err := os.ReadFile("/proc/sys/kernel/random/boot_id"); err == nil {

@@ -313,7 +313,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	}
 	n.alerts = n.newAlerts(joined, peers)
 	n.service.Start(service.Running{
-		Cluster: joined, Dataplane: plane.kind, Host: plane.host,
+		Cluster: joined, Dataplane: plane.kind, Host: plane.host, CheckEcho: plane.checkEcho,
 		Engine: engine, Mesh: peers, Replication: replicas, Rules: n.rules, Uplink: n.uplink, DNS: names, Alerts: n.alerts,
 		CheckPool: n.checkPool, PoolState: n.pool.standing, Exits: n.exits.Describe, CheckRoutes: n.host.Check, MTU: setup.mtu,
 		CheckImport:  func(port uint16, pool cluster.Pool) error { return n.checkImport(port, pool, engine.Port()) },

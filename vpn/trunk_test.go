@@ -116,8 +116,10 @@ func TestTrunkCarries(t *testing.T) {
 		time.Sleep(time.Second)
 		before := datagrams()
 		for _, s := range []*site{a, b} {
-			if n := s.Count() + len(s.Sessions()) + len(s.happened(vpn.Confirmed)); n != 0 || s.Stats() != (vpn.Stats{}) {
-				t.Errorf("the trunk counts as a device: %d, %+v", n, s.Stats())
+			stats := s.Stats()
+			stats.LockWaits = 0 // depends on the scheduler, and is no count of devices
+			if n := s.Count() + len(s.Sessions()) + len(s.happened(vpn.Confirmed)); n != 0 || stats != (vpn.Stats{}) {
+				t.Errorf("the trunk counts as a device: %d, %+v", n, stats)
 			}
 		}
 		if time.Sleep(time.Hour); datagrams() != before {

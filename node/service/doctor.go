@@ -68,7 +68,7 @@ func (s *Service) gatewayChecks(r *Running) []api.Check {
 			Hint: "check what this host receives: cable, switch, firewall; it resumes by itself",
 		})
 	}
-	return slices.Concat(all, hostChecks(r.Host()), s.checkRelays(r), s.checkVirtual(), r.CheckRestart(), r.CheckAdmin(), r.DNS.Check(),
+	return slices.Concat(all, hostChecks(r), s.checkRelays(r), s.checkVirtual(), r.CheckRestart(), r.CheckAdmin(), r.DNS.Check(),
 		s.cfg.History.Check())
 }
 

@@ -34,7 +34,7 @@ func multicastInterfaces() (up []net.Interface) {
 func CheckHost(kernel, openFirewall bool) []api.Check {
 	all := []api.Check{checkMTU(netip.Addr{}, tun.DefaultMTU)}
 	if !kernel {
-		return append(all, hostChecks(tun.Host{}, false)...)
+		return append(all, checkUserspace(tun.CheckEcho()))
 	}
 	all = append(all, api.Check{Name: "forwarding", Result: api.OK, Text: "will be switched on by the gateway"})
 	if openFirewall {
@@ -46,9 +46,10 @@ func CheckHost(kernel, openFirewall bool) []api.Check {
 	return append(all, CheckFirewall(h))
 }
 
-func hostChecks(h tun.Host, kernel bool) []api.Check {
+func hostChecks(r *Running) []api.Check {
+	h, kernel := r.Host()
 	if !kernel {
-		return []api.Check{checkUserspace(tun.CheckEcho())}
+		return []api.Check{checkUserspace(r.CheckEcho())}
 	}
 	return append([]api.Check{CheckForwarding(h), CheckFirewall(h)}, checkFlows(h.Interface, tun.DroppedFlows(h.Interface))...)
 }

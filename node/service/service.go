@@ -67,6 +67,7 @@ type Running struct {
 	Cluster     membership.Cluster
 	Dataplane   string                  // the one that is used
 	Host        func() (tun.Host, bool) // false: the data plane is not the kernel's
+	CheckEcho   func() error            // why a data plane that is not the kernel's carries no ping
 	Engine      *vpn.Gateway
 	Mesh        *mesh.Mesh
 	Replication *replication.Monitor
