@@ -20,21 +20,23 @@ import (
 // our packages may know. "+" before a name: in its tests only.
 var mayImport = map[string][]string{
 	".":        {"node/cli", "+node/api", "+node/agefile", "+node/membership"},
-	"node/cli": {"bench", "node", "node/wgquick", "node/agefile", "node/api", "node/importer", "node/membership", "node/datadir", "node/health"},
+	"node/cli": {"bench", "node", "node/wgquick", "node/agefile", "node/api", "node/importer", "node/membership", "node/datadir", "node/health", "vpn/agent", "vpn/agent/command"},
 	"node": {
 		"node/service", "node/session", "node/vip", "node/membership", "node/replication", "node/datadir", "node/api",
 		"node/admin", "node/access", "node/certificate", "node/network", "node/dns", "+node/directory/directorytest",
 		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/filter", "vpn/tun", "node/diagnostics", "node/health", "node/history", "cluster/disk",
+		"node/follow", "vpn/agent/control",
 		"node/alert", "node/alert/notify", "node/outbound", "+cluster/placement", "+node/agefile", "+node/nodetest", "+vpn/vpntest", "+mesh/meshtest",
 	},
 	"node/service": {
 		"node/wgquick", "node/agefile", "node/network", "node/dns", "node/metrics", "node/history", "node/alert",
 		"node/access", "node/directory", "node/session", "node/membership", "node/vip", "node/replication", "node/datadir", "node/api",
-		"cluster", "cluster/placement", "mesh", "mesh/discovery", "vpn", "vpn/filter", "vpn/tun", "node/diagnostics",
+		"cluster", "cluster/placement", "mesh", "mesh/discovery", "vpn", "vpn/filter", "vpn/tun", "node/diagnostics", "vpn/agent/control",
 	},
 	"node/session":         {"node/api", "node/vip", "cluster", "cluster/placement", "mesh", "vpn", "+vpn/vpntest"},
 	"node/network":         {"node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/filter", "vpn/tun"},
 	"node/dns":             {"node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/tun"},
+	"node/follow":          {"cluster", "vpn", "vpn/agent/control"},
 	"node/history":         {"node/api", "node/datadir", "cluster", "mesh", "vpn"},
 	"node/replication":     {"node/api", "cluster", "mesh"},
 	"node/metrics":         {"node/api", "node/dns", "node/health", "node/session", "vpn"},
@@ -53,6 +55,9 @@ var mayImport = map[string][]string{
 	"node/alert":        {"node/alert/notify", "node/api", "node/datadir", "cluster", "mesh"},
 	"node/alert/notify": {"node/api", "node/outbound"},
 	"node/outbound":     {"node/api", "vpn/filter"},
+
+	"vpn/agent/host":  {},
+	"vpn/agent/proxy": {"vpn/agent/host"},
 
 	"node/directory":               {"node/api", "node/outbound", "+node/directory/directorytest"},
 	"node/directory/directorytest": {"node/api"},
@@ -79,6 +84,14 @@ var mayImport = map[string][]string{
 	"vpn/client":        {"+vpn/vpntest"},
 	"vpn/vpntest":       {"vpn", "vpn/client"},
 	"bench":             {"node/api", "vpn/client", "+node", "+node/service", "+node/membership", "+mesh/meshtest", "+vpn", "+vpn/vpntest"},
+
+	"vpn/agent/control": {},
+	"vpn/agent": {
+		"vpn/agent/control", "vpn/agent/host", "vpn/udp", "node/datadir",
+		"+node/nodetest", "+node/api", "+node/wgquick", "+vpn/vpntest",
+	},
+	"vpn/agent/command":          {"vpn/agent", "vpn/agent/control", "vpn/agent/host", "vpn/agent/proxy"},
+	"vpn/agent/gatemesh-connect": {"vpn/agent", "vpn/agent/command"},
 }
 
 // TestImports holds the arrows between the packages, and fails for a package

@@ -13,7 +13,7 @@ install_packages() {
 	local p missing=()
 	for p in wireguard-tools wireguard-go iperf3 nftables iptables iproute2 iputils-ping procps util-linux sqlite3 ethtool \
 		bind9-dnsutils chromium zbar-tools slapd samba samba-ad-provision samba-dsdb-modules samba-vfs-modules \
-		prometheus prometheus-alertmanager socat systemd; do
+		prometheus prometheus-alertmanager socat systemd dbus-daemon; do
 		[ "$(dpkg-query -Wf '${db:Status-Status}' "$p" 2>/dev/null)" = installed ] || missing+=("$p")
 	done
 	command -v npm >/dev/null || missing+=(npm)
@@ -24,13 +24,13 @@ install_packages() {
 }
 
 # race tests packages with the race detector. With several threads, the race detector of Go 1.26 can crash in the large
-# synctest bubbles of mesh and node (go.dev/issue/78156), so those two packages get one thread.
+# synctest bubbles of mesh, node and vpn/agent (go.dev/issue/78156), so those packages get one thread.
 race() {
 	local p list several=() one=()
 	list=$(go list "$@")
 	for p in $list; do
 		case $p in
-		gatemesh/mesh | gatemesh/node) one+=("$p") ;;
+		gatemesh/mesh | gatemesh/node | gatemesh/vpn/agent) one+=("$p") ;;
 		*) several+=("$p") ;;
 		esac
 	done

@@ -166,7 +166,7 @@ func fieldChanges(r ref, was, is *entity) (all []FieldChange) {
 	for _, f := range slices.Compact(fields) {
 		a, b := was.get(f), is.get(f)
 		if f == "" || f == fieldTold && r.kind() == kindGateway || strings.HasPrefix(f, fieldOff) || f == fieldUsedTOTP ||
-			a != nil && b != nil && string(a.value) == string(b.value) {
+			f == fieldClient && r.isDevice() || a != nil && b != nil && string(a.value) == string(b.value) {
 			continue
 		}
 		all = append(all, FieldChange{f, auditText(r, f, a), auditText(r, f, b)})

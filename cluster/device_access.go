@@ -15,11 +15,12 @@ const maxCachedAccess = 1 << 15
 type Access struct {
 	PresharedKey Key            // zero: none
 	Addresses    []netip.Prefix // Device.Addresses, each as a prefix of full length
-	Backups      []Node         // the backup gateways of its last file
+	Backups      []Node         // the backup gateways of its client, or else of its last file
 	Received     Received       // see SaveTimestamps; without a timestamp if there is none since the last reset
 	Expires      time.Time      // zero: never
 	Keepalive    uint16         // in seconds; 0: never
 	Enabled      bool
+	HasClient    bool // see DeviceFile.Client
 }
 
 // Access returns what a handshake needs to know of a device, or an error that wraps ErrNotFound. Only the first call
@@ -49,7 +50,9 @@ func readAccess(r snapshot, key Key, read deviceReader) (Access, error) {
 	for i, addr := range d.Addresses {
 		a.Addresses[i] = netip.PrefixFrom(addr, addr.BitLen())
 	}
-	for _, b := range fileOf(e).Backups {
+	f := fileOf(e)
+	a.HasClient = f.Client != nil
+	for _, b := range f.Backups {
 		a.Backups = append(a.Backups, b.Node)
 	}
 	a.Received, err = readTimestamp(r, key)

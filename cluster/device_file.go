@@ -38,9 +38,16 @@ type DeviceFile struct {
 	// Routes is a hash of the networks on which the file's allowed IPs depend; 0: they depend on none.
 	Routes uint64 `cbor:"11,keyasint,omitempty"`
 
+	// Imported says that another program wrote the file, so it may have options that are not recorded here.
+	Imported bool `cbor:"12,keyasint,omitempty"`
+
 	// KeyInUse is the cluster's public key in the device's last handshake, or else in its first file; zero: the cluster's
 	// first key. It is written by SetKeysInUse, not with the file.
 	KeyInUse Key `cbor:"-"`
+
+	// Client is what the device's client has reported; nil: the device uses its file. With a Client, Backups are the
+	// client's. It is written by SetClients, and removed by SetDeviceFile.
+	Client *Client `cbor:"-"`
 }
 
 // BackupGateway is a gateway that a device's file names as a spare peer.
@@ -91,6 +98,9 @@ func (s *Store) SetDeviceFile(ctx context.Context, key Key, f DeviceFile) error 
 			return err
 		}
 		if err := t.keepKeyInUse(key, f.ClusterKey); err != nil {
+			return err
+		}
+		if err := t.putChanged(deviceRef(key), map[string][]byte{fieldClient: nil}); err != nil { // a running client reports again
 			return err
 		}
 		return t.putDeviceFile(key, f)

@@ -37,7 +37,7 @@ func (s deviceScan) share(from, to int, fn func(Device, *DeviceFile)) error {
 	prefix := append(keyAt(atEntity, kindPrefix(kindDevice)), byte(len(Key{})))
 	it := s.txn.NewIterator(keysOnly(prefix))
 	defer it.Close()
-	files := map[[2]string]*DeviceFile{} // most devices have one of a few
+	files := map[[3]string]*DeviceFile{} // most devices have one of a few
 	var stored entity
 	var value []byte // that its cells point into
 	for it.Seek(append(slices.Clip(prefix), byte(from))); it.Valid(); it.Next() {
@@ -69,11 +69,11 @@ func (s deviceScan) share(from, to int, fn func(Device, *DeviceFile)) error {
 				return err
 			}
 		}
-		file, inUse := e.value(fieldFile), e.value(fieldKeyInUse)
-		f, ok := files[[2]string{string(file), string(inUse)}]
+		file, inUse, client := e.value(fieldFile), e.value(fieldKeyInUse), e.value(fieldClient)
+		f, ok := files[[3]string{string(file), string(inUse), string(client)}]
 		if !ok {
 			f = new(fileOf(e))
-			files[[2]string{string(file), string(inUse)}] = f
+			files[[3]string{string(file), string(inUse), string(client)}] = f
 		}
 		fn(d, f)
 	}

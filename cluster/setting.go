@@ -75,6 +75,7 @@ var AdminSettings = []AdminSetting{
 		SettingAuditLevel, AuditAll, "", "changes that the audit log records: all, security or off",
 		oneOf(AuditAll, AuditSecurity, AuditOff),
 	},
+	{SettingClientBalancers, "", "none", "balancers that the clients of tagged devices try first: TAG=HOST:PORT, …", parses(ParseBalancers)},
 	{SettingDeviceAllowedIPs, "", "all", "destinations that new devices route through the tunnel; cluster: the pool and all networks", checkAllowedIPs},
 	{SettingDeviceDNS, "", "none", "resolvers and search domains of new devices", parses(ParseDNS)},
 	{SettingDeviceMTU, "", "auto", "MTU in the configuration of new devices", orNone(between(1280, 1420))},

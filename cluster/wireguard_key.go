@@ -110,12 +110,15 @@ func (t *tx) keepKeyInUse(device, next Key) error {
 	return t.put(deviceRef(device), fieldKeyInUse, []byte(keyText(inUse)))
 }
 
-// fileOf returns the file of a device, with KeyInUse.
+// fileOf returns the file of a device, with KeyInUse and Client.
 func fileOf(e *entity) DeviceFile {
 	f := decodeDeviceFile(e.value(fieldFile))
 	f.KeyInUse = f.ClusterKey
 	if c := e.get(fieldKeyInUse); c != nil {
 		f.KeyInUse = keyOfText(string(c.value))
+	}
+	if f.Client = decodeClient(e.value(fieldClient)); f.Client != nil {
+		f.Backups = f.Client.Backups
 	}
 	return f
 }

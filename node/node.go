@@ -20,6 +20,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/datadir"
 	"gatemesh/node/diagnostics"
+	"gatemesh/node/follow"
 	"gatemesh/node/health"
 	"gatemesh/node/membership"
 	"gatemesh/node/network"
@@ -28,6 +29,7 @@ import (
 	"gatemesh/node/session"
 	"gatemesh/node/vip"
 	"gatemesh/vpn"
+	"gatemesh/vpn/agent/control"
 )
 
 // Node is one gateway.
@@ -54,6 +56,7 @@ type Node struct {
 	rules      *network.Rules
 	uplink     *network.Uplink
 	alerts     *alert.Manager
+	clients    *follow.Server
 	liveness   *health.Liveness
 
 	runCtx    context.Context    // ends when Run is to end
@@ -113,6 +116,7 @@ func New(cfg Config) (*Node, error) {
 		},
 		Silenced: n.membership.Silenced, Publish: n.events.Publish, EventsWanted: n.events.Wanted,
 		Arrived: n.history.onArrival, Exit: n.reportExit, Uplink: n.reportUplink, Probe: cfg.Probe, Resolve: cfg.Resolve,
+		TookOver: func(devices []cluster.Key) { n.clients.Serving(devices...) },
 	})
 	n.access = access.New(access.Config{
 		Self: n.self, Store: n.store, Keys: n.membership.GossipKeys, Spread: func(ctx context.Context) { n.service.Spread(ctx) },
@@ -125,6 +129,11 @@ func New(cfg Config) (*Node, error) {
 		Diagnostics: n.ownDiagnostics(recent), History: n.history.History,
 		Network: cfg.Network, NoUDP: cfg.Bind != nil, KnowsPublic: cfg.Public != "" || len(cfg.Virtual) > 0,
 	})
+	n.clients = follow.New(follow.Config{
+		Store: n.store, Configs: n.service.ClientConfigs(), Name: func() string { return n.membership.Self().Name },
+		Log: n.log.With("component", "follow"),
+	})
+	n.store.Subscribe(n.clients.OnChange)
 	return n, nil
 }
 
@@ -267,7 +276,8 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	gatewayKey, _ := datadir.GatewayKey(n.key)
 	engine, err := vpn.New(vpn.Config{
 		ClusterKeys: keys, GatewayKey: gatewayKey, Port: setup.port, MTU: setup.mtu, Bind: n.cfg.Bind, TUN: plane.device,
-		Lookup: n.sessions.Lookup, Steer: n.sessions.Steer, Notify: func(e vpn.Event) { n.sessions.OnEvent(e); tracker.onEvent(e) },
+		Lookup: n.sessions.Lookup, Steer: n.sessions.Steer, Control: n.clients.Answer, ControlAddrs: control.ServerAddrs(),
+		Notify:  func(e vpn.Event) { n.sessions.OnEvent(e); tracker.onEvent(e); n.clients.OnEvent(e) },
 		Forward: n.sessions.Forward, Unknown: n.sessions.OnUnknown, Stale: n.sessions.OnStale, Pinhole: n.sessions.OnPinhole,
 		StrayResponse: n.sessions.OnStrayResponse, StrayPinholes: n.sessions.OnStrayPinholes, Virtual: n.sessions.IsVirtual,
 		Wanted: n.sessions.OnWanted,
@@ -301,8 +311,8 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	if n.rules, err = n.newRules(engine, peers); err != nil {
 		return err
 	}
-	follow := newReconciler(n, engine, peers)
-	n.store.Subscribe(follow.onChange)
+	changes := newReconciler(n, engine, peers)
+	n.store.Subscribe(changes.onChange)
 	web, err := n.openAdmin(ctx, peers, plane.kind)
 	if err != nil {
 		return err
@@ -330,7 +340,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	g.Go(func() error { return n.pool.run(ctx) })
 	g.Go(func() error { return n.rules.Run(ctx) })
 	g.Go(func() error { return tracker.run(ctx, engine) })
-	g.Go(func() error { return follow.run(ctx) })
+	g.Go(func() error { return changes.run(ctx) })
 	g.Go(func() error { return n.sessions.Run(ctx) })
 	g.Go(func() error { return n.virtual.Run(ctx) })
 	g.Go(func() error { return n.membership.Run(ctx) })
@@ -347,10 +357,11 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		g.Go(func() error { return run(ctx) })
 	}
 	g.Go(func() error { return names.Run(ctx) })
+	g.Go(func() error { return n.clients.Run(ctx, engine) })
 	g.Go(func() error { return n.alerts.Run(ctx) })
 	g.Go(func() error { return n.runNext(ctx) })
 	n.liveness.Watch(func() { n.sessions.Ping(ctx) })
-	g.Go(func() error { return n.becomeReady(ctx, joined, follow) })
+	g.Go(func() error { return n.becomeReady(ctx, joined, changes) })
 	return nil
 }
 
@@ -384,7 +395,7 @@ func (n *Node) isAlone() bool {
 const readyWait = 2 * time.Second
 
 // becomeReady begins to serve devices once this gateway knows what the others know.
-func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster, follow *reconciler) error {
+func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster, changes *reconciler) error {
 	wait := readyWait
 	if n.isAlone() {
 		wait = 0
@@ -394,7 +405,7 @@ func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster, follo
 		return nil // the gateway is being stopped
 	}
 	n.membership.WarnUnconfirmedTokens()
-	follow.countInstances()
+	changes.countInstances()
 	n.sessions.Set(session.Starting, false)
 	n.log.Info("gateway ready", "name", n.membership.Self().Name, "cluster", membership.ClusterName(joined.ID))
 	if n.cfg.Ready != nil {
@@ -429,5 +440,6 @@ func (n *Node) onMeshEvent(e mesh.Event) {
 	n.alerts.OnPeer(e, draining)
 	if e.Kind != mesh.Heartbeat {
 		n.membership.OnMeshEvent(e)
+		n.clients.GatewaysChanged()
 	}
 }

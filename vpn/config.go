@@ -41,7 +41,16 @@ type Config struct {
 	// Wanted receives the destination of a packet that is dropped for lack of a session, and reports whether the device is
 	// about to be called: then the sender gets no error. The packet path calls it, so it must not block; nil: none is.
 	Wanted func(netip.Addr) bool
+
+	// Control receives what devices send to ControlAddrs, whatever the filter says. The engine drops every packet of a
+	// device, a trunk or the TUN that has one of these addresses as its source. nil and zero: there are none.
+	Control      ControlFunc
+	ControlAddrs [2]netip.Addr
 }
+
+// ControlFunc is a [QueryFunc] for device k. The packet's source is among the device's allowed IPs. A later answer goes
+// through [Gateway.Deliver].
+type ControlFunc func(k Key, answer, packet []byte) []byte
 
 // Key is an X25519 key, or a preshared key.
 type Key = [32]byte

@@ -11,6 +11,7 @@ import (
 
 // A packet enters from a device, a trunk or the TUN, and its destination decides where it leaves:
 //
+//	a control address              Config.Control, if a device sent it
 //	a device that is served here   its session
 //	a device at another gateway    the trunk to that one
 //	a device without a session     nowhere; the sender gets an ICMP error
@@ -37,6 +38,7 @@ const (
 	unreachable
 	toTUN
 	toResolver
+	toControl
 	toPeer
 	toTrunk
 )
@@ -63,11 +65,19 @@ func (h hop) filtered(f *policy, p *filter.Packet, now time.Duration) hop {
 	return h
 }
 
+// isControl reports whether a is one of Config.ControlAddrs.
+func (g *Gateway) isControl(a netip.Addr) bool {
+	return a == g.cfg.ControlAddrs[0] || a == g.cfg.ControlAddrs[1]
+}
+
 // fromDevice decides about a packet of a device.
 func (g *Gateway) fromDevice(from *peer, p *filter.Packet, now time.Duration) hop {
 	f := g.routes.policy.Load()
-	if about, isError := p.About(); g.allowed.lookup(p.Src) != from || isError && g.allowed.lookup(about) != from {
+	if about, isError := p.About(); g.allowed.lookup(p.Src) != from || isError && g.allowed.lookup(about) != from || g.isControl(p.Src) {
 		return hop{kind: badSource}
+	}
+	if g.isControl(p.Dst) {
+		return hop{kind: toControl}
 	}
 	passes, forDevice := f.Judge(p, filter.FromDevice, &from.flows, now)
 	switch {
@@ -110,6 +120,9 @@ func (g *Gateway) exitHop(flows *filter.Flows, p *filter.Packet, now time.Durati
 
 // fromGateway decides about a packet that came by a trunk.
 func (g *Gateway) fromGateway(from *trunk, p *filter.Packet, now time.Duration) hop {
+	if g.isControl(p.Src) {
+		return hop{kind: badSource}
+	}
 	f := g.routes.policy.Load()
 	h := g.deviceHop(p.Dst).filtered(f, p, now)
 	switch {
@@ -129,6 +142,9 @@ func (g *Gateway) fromGateway(from *trunk, p *filter.Packet, now time.Duration) 
 
 // fromHost decides about a packet of the TUN.
 func (g *Gateway) fromHost(p *filter.Packet, now time.Duration) hop {
+	if g.isControl(p.Src) {
+		return hop{kind: badSource}
+	}
 	f, h := g.routes.policy.Load(), g.deviceHop(p.Dst)
 	switch {
 	case f.hairpin:
@@ -177,8 +193,8 @@ func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
 	case h.kind == toTUN && p.Src.Is6() && g.refuses(packet), h.kind == unreachable && !g.wanted(packet):
 		r.finishRun(now) // the answer goes to where the device is now
 		g.refuse(from, packet, now)
-	case h.kind == toResolver:
-		r.resolve(from, packet, now)
+	case h.kind == toResolver, h.kind == toControl:
+		r.answer(h.kind, from, packet, now)
 	default:
 		r.forward(h, m, n, now)
 	}
@@ -236,18 +252,19 @@ func (r *receiver) sendOnward(now time.Duration) {
 	o.hop, o.buffers, o.sizes = hop{}, o.buffers[:0], o.sizes[:0]
 }
 
-// resolve passes a query to the resolver, and sends its answer if it has one at once.
-func (r *receiver) resolve(from *peer, packet []byte, now time.Duration) {
-	query := r.g.routes.resolver.Load().query
-	if query == nil { // switched off meanwhile
-		return
-	}
+// answer passes a packet to the resolver or to Config.Control, and sends the answer if there is one at once.
+func (r *receiver) answer(to hopKind, from *peer, packet []byte, now time.Duration) {
 	const most = 2048 // bytes of an answer that needs no allocation
 	if cap(r.answers)-len(r.answers) < most {
 		r.sendOnward(now)
 		r.answers = slices.Grow(r.answers[:0], 16*most)
 	}
-	b := query(r.answers[len(r.answers):][:headerSize], packet)
+	b := r.answers[len(r.answers):][:headerSize]
+	if to == toControl {
+		b = r.g.cfg.Control(from.key, b, packet)
+	} else if query := r.g.routes.resolver.Load().query; query != nil { // else switched off meanwhile
+		b = query(b, packet)
+	}
 	n := len(b) - headerSize
 	if n <= 0 {
 		return

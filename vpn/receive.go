@@ -31,7 +31,7 @@ type receiver struct {
 
 	last    decision
 	onward  onward
-	answers []byte // of the resolver, while they wait in onward
+	answers []byte // of the resolver and of Config.Control, while they wait in onward
 
 	// the current run of messages under one keypair
 	run   *keypair

@@ -272,6 +272,8 @@ type Device struct {
 	File  *DeviceFile `json:"file"`  // nil: none was recorded
 	Reach *Reach      `json:"reach"` // nil: not connected
 
+	Client *DeviceClient `json:"client,omitempty"` // nil: it uses its file, as stock WireGuard does
+
 	Preference *Preference `json:"preference,omitempty"` // that counts for it; nil: none, or it is in a list
 }
 

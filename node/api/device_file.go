@@ -75,8 +75,16 @@ type BackupGateway struct {
 // DeviceFile is the last configuration that was written for a device. The device may still use an earlier one.
 type DeviceFile struct {
 	Endpoint  string   `json:"endpoint"`
-	Backups   []string `json:"backup_gateways"`    // names
+	Backups   []string `json:"backup_gateways"`    // names; with a DeviceClient, those that the client has
 	NoBackups bool     `json:"no_backup_gateways"` // they were left out on purpose, and will be again
+}
+
+// DeviceClient is what a client that follows the cluster has said about itself; the gateways cannot verify it. Such a
+// device has none of the FileProblems but FileOldKey, until its next connection, and FileRetiredKey.
+type DeviceClient struct {
+	Version  string `json:"version"`
+	OS       string `json:"os"`
+	Hostname string `json:"hostname"`
 }
 
 // Problems of a device that a new file ends.

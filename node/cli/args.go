@@ -64,7 +64,9 @@ func parse(app *cli.App, args []string) commandLine {
 				l.help = true
 				continue
 			}
-			l.unknown = word
+			if len(l.path) == 0 || l.path[len(l.path)-1].ArgsUsage == "" {
+				l.unknown = word
+			}
 		}
 		words = append(words, word)
 	}

@@ -26,6 +26,8 @@ func TestParse(t *testing.T) {
 		"g nonsense x --json":                           "g --json nonsense x",
 		"g up --key K surplus":                          "g up --key K surplus",
 		"g device add x --public-key":                   "g device add --public-key x",
+		"g connect a.conf --state D":                    "g connect --state D a.conf",
+		"g connect --state D status --json":             "g connect --state D status --json",
 		"g --version --json":                            "g version --json",
 	} {
 		if got := strings.Join(parse(app, strings.Fields(in)).args, " "); got != want {

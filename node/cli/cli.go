@@ -13,6 +13,8 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
+	"gatemesh/vpn/agent"
+	"gatemesh/vpn/agent/command"
 )
 
 // Exit statuses.
@@ -86,16 +88,20 @@ func (e *statusError) Unwrap() error { return e.err }
 
 // report writes the error of the command at path as people read it and returns the exit status.
 func report(stderr io.Writer, err error, path []*cli.Command) int {
-	if !errors.Is(err, errDiffers) && !errors.Is(err, errDenied) { // the command has printed why
+	if !errors.Is(err, errDiffers) && !errors.Is(err, errDenied) && !errors.Is(err, command.ErrNotConnected) { // the command has printed why
 		fmt.Fprintf(stderr, "gatemesh: %s\n", api.HideSecrets(err.Error()))
 	}
 	hint, status := "", exitError
 	var refused *api.Error
+	var advice *agent.Error
 	var usage *usageError
+	var clientUsage *command.UsageError
 	var own *statusError
 	switch {
 	case errors.As(err, &refused):
 		hint = refused.Hint
+	case errors.As(err, &advice):
+		hint = advice.Hint
 	case errors.Is(err, api.ErrNotRunning):
 		hint = "start it with `" + self() + " up`, or name its socket with --socket"
 		if hasRootGateway() {
@@ -103,7 +109,7 @@ func report(stderr io.Writer, err error, path []*cli.Command) int {
 		}
 	case errors.Is(err, api.ErrNotAllowed):
 		hint = "run this as the gateway's user, with sudo for instance"
-	case errors.As(err, &usage):
+	case errors.As(err, &usage), errors.As(err, &clientUsage):
 		hint, status = "see `"+name(path)+" --help`", exitUsage
 	}
 	if errors.As(err, &own) {
@@ -137,7 +143,7 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 		{"This gateway", []*cli.Command{
 			upCommand(), setupLinkCommand(), statusCommand(), doctorCommand(), monitorCommand(), drainCommand(), adoptionCodeCommand(),
 		}},
-		{"Devices", []*cli.Command{deviceCommand(), addressCommand(), importCommand()}},
+		{"Devices", []*cli.Command{deviceCommand(), addressCommand(), importCommand(), command.New(Version())}},
 		{"Gateways", []*cli.Command{gatewayCommand(), policyCommand(), tokenCommand(), keyCommand(), certificateCommand(), poolCommand()}},
 		{"Networks", []*cli.Command{networkCommand(), ruleCommand()}},
 		{"Cluster", []*cli.Command{

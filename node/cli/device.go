@@ -149,6 +149,9 @@ func printDevices(w io.Writer, devices []api.Device, now time.Time) error {
 }
 
 func needsFile(d api.Device) bool {
+	if d.Client != nil { // it gets the current key when it connects, unless its own is retired
+		return slices.Contains(d.Problems, api.FileRetiredKey)
+	}
 	return slices.ContainsFunc(d.Problems, func(p string) bool { return slices.Contains(api.FileProblems, p) })
 }
 

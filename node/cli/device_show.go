@@ -83,6 +83,9 @@ func deviceText(d api.Device, now time.Time) string {
 	if len(d.Conflicts) > 0 {
 		row("conflicts", fmt.Sprintf("%d; `gatemesh conflicts` lists them", len(d.Conflicts)))
 	}
+	if c := d.Client; c != nil {
+		row("client", fmt.Sprintf("version %s on %s, host %s; it follows the cluster", dash(c.Version), dash(c.OS), dash(c.Hostname)))
+	}
 	row("last file", fileText(d.File))
 	if needsFile(d) {
 		row("", fmt.Sprintf("hint: renew it with `gatemesh device file %s --update FILE`", d.Name))

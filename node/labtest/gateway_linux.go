@@ -94,6 +94,9 @@ func (g *Gateway) Update(next bool) {
 // Use has the gateway run the given program from its next start on.
 func (g *Gateway) Use(program string) { g.binary = program }
 
+// Program returns the path of the program that the gateway runs.
+func (g *Gateway) Program() string { return g.binary }
+
 // OwnBootID has the gateway take its node for a host of its own from its next start on. Otherwise all know that they share
 // one kernel.
 func (g *Gateway) OwnBootID() {

@@ -75,7 +75,7 @@ func (s *Service) planCommonFile(old cluster.Key, o api.FileOptions, own []netip
 	if err != nil {
 		return f, nil, err
 	}
-	f.ClusterKey = current
+	f.ClusterKey, f.Imported = current, false
 	if f.Endpoint, f.Gateway = gateways.endpoint(f); f.Endpoint == "" {
 		if f.Endpoint, err = s.publicEndpoint(); err != nil {
 			return f, nil, err
@@ -115,17 +115,6 @@ func withOptions(f cluster.DeviceFile, o api.FileOptions) (cluster.DeviceFile, e
 	return f, nil
 }
 
-// withDefaults returns f with the cluster's settings where the administrator chose nothing.
-func (s *Service) withDefaults(f cluster.DeviceFile) (cluster.DeviceFile, error) {
-	dns, err2 := s.store.AdminSetting(cluster.SettingDeviceDNS)
-	mtu, err3 := s.store.AdminSetting(cluster.SettingDeviceMTU)
-	if f.MTU == 0 {
-		f.MTU, _ = strconv.Atoi(mtu) // 0 if empty
-	}
-	f.DNS = cmp.Or(f.DNS, dns)
-	return f, cmp.Or(err2, err3)
-}
-
 // enrolment returns what a device needs to connect, by its recorded file.
 func (s *Service) enrolment(d cluster.Device) (api.Enrolment, error) {
 	f, err := s.store.DeviceFile(d.Key)
@@ -147,30 +136,56 @@ func (s *Service) enrolment(d cluster.Device) (api.Enrolment, error) {
 	return e, err
 }
 
-// commonEnrolment returns what all devices with the same options and networks have in their files.
+// commonEnrolment is [fileSettings.enrolment] with the current settings.
 func (s *Service) commonEnrolment(f cluster.DeviceFile, own []netip.Prefix) (api.Enrolment, error) {
-	gateways, err := s.fileGateways()
+	settings, err := s.fileSettings()
 	if err != nil {
 		return api.Enrolment{}, err
 	}
-	routes, err := s.clusterRoutes(gateways)
-	if err != nil {
-		return api.Enrolment{}, err
+	return settings.enrolment(f, own), nil
+}
+
+// fileSettings is what the files of all devices are made from.
+type fileSettings struct {
+	gateways fileGateways
+	routes   clusterRoutes
+	dns      string       // device-dns
+	mtu      int          // device-mtu; 0: not set
+	names    cluster.DNS  // the cluster's own name servers
+	inner    []netip.Addr // of the gateways, inside the tunnel
+}
+
+func (s *Service) fileSettings() (fileSettings, error) {
+	gateways, err1 := s.fileGateways()
+	routes, err2 := s.clusterRoutes(gateways)
+	dns, err3 := s.store.AdminSetting(cluster.SettingDeviceDNS)
+	mtuText, err4 := s.store.AdminSetting(cluster.SettingDeviceMTU)
+	names, err5 := s.store.DNS(nil)
+	pool, err6 := s.store.PoolInUse()
+	if err := cmp.Or(err1, err2, err3, err4, err5, err6); err != nil {
+		return fileSettings{}, err
 	}
+	mtu, _ := strconv.Atoi(mtuText) // 0 if empty
+	return fileSettings{gateways, routes, dns, mtu, names, pool.InnerAddresses()}, nil
+}
+
+// enrolment returns what all devices with the same options and networks have in their files. The cluster's settings
+// apply where the administrator chose nothing.
+func (s fileSettings) enrolment(f cluster.DeviceFile, own []netip.Prefix) api.Enrolment {
 	if len(own) > 0 {
 		f.DNS = cmp.Or(f.DNS, "none") // a router keeps its resolver, and without resolvconf wg-quick fails on this line
 	}
-	f, err = s.withDefaults(f)
+	f.DNS = cmp.Or(f.DNS, s.dns)
 	dns, _ := cluster.ParseDNS(f.DNS) // replicated unchecked: what is invalid stays out of the file
 	e := api.Enrolment{
 		PublicKey: cluster.KeyString(f.ClusterKey), Endpoint: f.Endpoint,
-		AllowedIPs: routes.allowedIPs(f, own), FollowsNetworks: f.Routes != 0,
-		Keepalive: deviceKeepalive, DNS: dns, MTU: f.MTU, IPv4Only: f.IPv4Only,
+		AllowedIPs: s.routes.allowedIPs(f, own), FollowsNetworks: f.Routes != 0,
+		Keepalive: deviceKeepalive, DNS: dns, MTU: cmp.Or(f.MTU, s.mtu), IPv4Only: f.IPv4Only,
 	}
-	if err != nil || f.DNS != "" {
-		return e, err
+	if f.DNS == "" && s.names.Inside {
+		return withResolver(e, s.inner, s.names.Domain)
 	}
-	return s.withInsideServer(e)
+	return e
 }
 
 func backupsOf(f cluster.DeviceFile, gateways []cluster.Gateway) (all []api.BackupGateway) {
@@ -188,6 +203,9 @@ func backupsOf(f cluster.DeviceFile, gateways []cluster.Gateway) (all []api.Back
 func addFile(d *api.Device, f *cluster.DeviceFile, problem string, v *deviceView) {
 	if problem != "" && d.Enabled && !d.Expired {
 		d.Problems = append(d.Problems, problem)
+	}
+	if c := f.Client; c != nil {
+		d.Client = &api.DeviceClient{Version: c.Version, OS: c.OS, Hostname: c.Hostname}
 	}
 	if v.routes.outdated(*f, d.Networks) && d.Enabled && !d.Expired {
 		d.Problems = append(d.Problems, api.FileOldRoutes)

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strconv"
 
+	"gatemesh/cluster"
 	"gatemesh/node/api"
 )
 
@@ -22,23 +23,14 @@ func (s *Service) DNS(ctx context.Context) (api.DNS, error) {
 // publicEndpoint returns the cluster's public name with its port; "" if it has none.
 func (s *Service) publicEndpoint() (string, error) {
 	d, err := s.store.DNS(nil)
-	if err != nil || d.PublicName == "" {
-		return "", err
-	}
-	return net.JoinHostPort(d.PublicName, strconv.Itoa(int(d.PublicPort))), nil
+	return publicEndpointOf(d), err
 }
 
-// withInsideServer returns e with the cluster's own name server, if that is on.
-func (s *Service) withInsideServer(e api.Enrolment) (api.Enrolment, error) {
-	d, err := s.store.DNS(nil)
-	if err != nil || !d.Inside {
-		return e, err
+func publicEndpointOf(d cluster.DNS) string {
+	if d.PublicName == "" {
+		return ""
 	}
-	pool, err := s.store.PoolInUse()
-	if err != nil {
-		return e, err
-	}
-	return withResolver(e, pool.InnerAddresses(), d.Domain), nil
+	return net.JoinHostPort(d.PublicName, strconv.Itoa(int(d.PublicPort)))
 }
 
 // withResolver returns e with the first inner address of each IP version that e leads into the tunnel, and a search domain.

@@ -80,6 +80,16 @@ func (all fileGateways) endpoint(f cluster.DeviceFile) (string, cluster.Node) {
 	return f.Endpoint, f.Gateway
 }
 
+// reachable reports whether a device with a file like f can send to an address; zero stands for a host name.
+func reachable(ip netip.Addr, f cluster.DeviceFile) bool {
+	if ip.IsLoopback() && f.Endpoint != "" {
+		if first, _ := parseEndpoint(f.Endpoint); !first.IsLoopback() {
+			return false
+		}
+	}
+	return !ip.Is6() || !f.IPv4Only
+}
+
 // candidates returns the gateways that a file like f can name as backups. Their addresses have the IP version of its
 // endpoint, because wireguard-go mixes up IPv6 addresses when it also sends over IPv4.
 func (all fileGateways) candidates(f cluster.DeviceFile) (some []placement.Candidate) {
@@ -89,8 +99,7 @@ func (all fileGateways) candidates(f cluster.DeviceFile) (some []placement.Candi
 	})
 	for _, g := range all {
 		mixed := g.ip.Is6() && ipv4 || g.ip.Is4() && first.Is6()
-		unreachable := g.ip.Is6() && f.IPv4Only || g.ip.IsLoopback() && !first.IsLoopback() && f.Endpoint != ""
-		if g.distinct && !unreachable && !mixed && !f.NoBackups {
+		if g.distinct && reachable(g.ip, f) && !mixed && !f.NoBackups {
 			some = append(some, placement.Candidate{Node: g.Node, Capacity: g.Capacity, Standby: g.Standby})
 		}
 	}
@@ -131,6 +140,9 @@ func (all fileGateways) namesOneSite(f cluster.DeviceFile) bool {
 
 // problem returns the gravest reason to replace a file, one of [api.FileProblems], or "".
 func (all fileGateways) problem(f cluster.DeviceFile) string {
+	if f.Client != nil { // it follows the cluster
+		return ""
+	}
 	named := f.Backups
 	if !f.Gateway.IsZero() && all.byEndpoint(f.Endpoint).Node.IsZero() { // any member there would do
 		named = append(slices.Clip(named), cluster.BackupGateway{Node: f.Gateway, Endpoint: f.Endpoint})

@@ -117,6 +117,9 @@ func (r clusterRoutes) mark(f cluster.DeviceFile, own []netip.Prefix) uint64 {
 
 // outdated reports whether networks have changed since a file was written, so that a new one would have other routes.
 func (r clusterRoutes) outdated(f cluster.DeviceFile, own []netip.Prefix) bool {
+	if f.Client != nil { // it follows the cluster
+		return false
+	}
 	if f.Routes != 0 {
 		return f.Routes != hashPrefixes(r.hash, own) && f.Routes != hashPrefixes(0, own)
 	}

@@ -173,7 +173,7 @@ func (p *importPlanner) planDetails(peer *api.WireGuardPeer) map[string]string {
 
 // planFile returns what is known of a client's file.
 func (p *importPlanner) planFile(peer *api.WireGuardPeer, endpoint string) cluster.DeviceFile {
-	f := cluster.DeviceFile{ClusterKey: p.im.PublicKey}
+	f := cluster.DeviceFile{ClusterKey: p.im.PublicKey, Imported: true}
 	if _, ok := parseEndpoint(endpoint); ok {
 		f.Endpoint = endpoint
 	}

@@ -83,6 +83,9 @@ type alarms struct {
 
 // OnStale is the engine's [vpn.StaleFunc].
 func (m *Manager) OnStale(d vpn.Device, clock time.Time) {
+	if clock.Equal(vpn.TimeOf(d.Received)) { // a copy of the last initiation: `gatemesh connect` sends it to several gateways
+		return
+	}
 	m.symptoms.mu.Lock()
 	r := m.symptoms.refusals[d.Key]
 	lockedOut := r.observe(clock, time.Now())

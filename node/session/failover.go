@@ -345,6 +345,7 @@ func (m *Manager) takeOverBatch(sessions []placement.Session, cause string) {
 	m.moves.begin(cause, sessions, taken)
 	if len(taken) > 0 {
 		m.failover.retryKeepalives(begin, taken...)
+		m.cfg.TookOver(taken)
 	}
 	if m.cfg.EventsWanted() && len(sessions) > 0 {
 		m.cfg.Publish(api.Event{Kind: api.EventTakenOver, GatewayID: sessions[0].Owner.String(), Count: len(sessions)})

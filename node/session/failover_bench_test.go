@@ -73,7 +73,8 @@ func newTestManager(tb testing.TB, self cluster.Node, store *cluster.Store, log 
 	}
 	g.SetSendDeadline(time.Now().Add(time.Hour))
 	m := New(Config{
-		Self: self, Store: store, Now: time.Now, Log: log,
+		TookOver: func([]cluster.Key) {},
+		Self:     self, Store: store, Now: time.Now, Log: log,
 		Offer:        func() (int, bool) { return 10_000, false },
 		Silenced:     func() bool { return false },
 		EventsWanted: func() bool { return false },

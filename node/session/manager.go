@@ -34,6 +34,7 @@ type Config struct {
 	Silenced     func() bool                         // whether it must send nothing to devices and take none over
 	Publish      func(api.Event)                     // must not block
 	Arrived      func(Arrival)                       // gets each change of an arrival at this gateway; must not block
+	TookOver     func([]cluster.Key)                 // gets the devices whose sessions this gateway continues; must not block
 	EventsWanted func() bool                         // false: nobody receives events, so they need not be made
 
 	// Exit returns at most 2 KiB for a heartbeat, which arrive as Peer.Exit. fenced says that no datagram may leave now.

@@ -97,9 +97,9 @@ func NewClient(tb testing.TB, cfg ClientConfig) *Client {
 	if err := c.Device.IpcSet(cfg.text()); err != nil {
 		tb.Fatalf("configure client: %v", err)
 	}
-	keepFinalizersOut(c.Device.LookupPeer(cfg.PeerKey))
+	KeepFinalizersOut(c.Device.LookupPeer(cfg.PeerKey))
 	for _, s := range cfg.Spares {
-		keepFinalizersOut(c.Device.LookupPeer(s.Key))
+		KeepFinalizersOut(c.Device.LookupPeer(s.Key))
 	}
 	if err := c.Device.Up(); err != nil {
 		tb.Fatalf("start client: %v", err)

@@ -7,9 +7,9 @@ import (
 	"golang.zx2c4.com/wireguard/device"
 )
 
-// keepFinalizersOut removes the finalizers of a peer's two queues. They run outside the bubble in which the device was
+// KeepFinalizersOut removes the finalizers of a peer's two queues. They run outside the bubble in which the device was
 // made, and would drain its channels, which the runtime forbids. Only garbage stays in the queues.
-func keepFinalizersOut(p *device.Peer) {
+func KeepFinalizersOut(p *device.Peer) {
 	queues := reflect.ValueOf(p).Elem().FieldByName("queue")
 	for _, name := range []string{"inbound", "outbound"} {
 		q := queues.FieldByName(name)

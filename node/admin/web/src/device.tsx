@@ -142,6 +142,8 @@ function explain(d: Device, problem: string): [string, MenuItem] {
   if (problem == "network not routed") return [d.unrouted?.join("; ") + ".", ["Edit device", () => edit(d)]]
   if (problem.startsWith("expire"))
     return [`Its access ${d.expired ? "ended" : "ends"} on ${moment(d.expires!)}.`, ["Extend access", () => edit(d)]]
+  if (d.client && problem == "uses old key")
+    return ["Its client changes to the current key when it connects.", ["Renew its file", () => renewFile(d)]]
   return ["The device needs a new file.", ["Renew its file", () => renewFile(d)]]
 }
 
@@ -237,6 +239,7 @@ function Details({ device: d }: { device: Device }) {
                 ),
                 Owner: d.owner,
                 Expires: d.expires ? moment(d.expires) : "never",
+                Client: d.client && `version ${d.client.version} on ${d.client.os}, host ${d.client.hostname}`,
                 "Endpoint in its file": d.file?.endpoint,
                 "Backup gateways": d.file && (names(d.file.backup_gateways) || "none"),
                 "Called at": d.call_at,

@@ -61,6 +61,7 @@ const known: Record<string, { label: string; choices?: string[]; warning?: strin
   "device-allowed-ips": { label: "Routed through the tunnel" },
   "device-dns": { label: "DNS" },
   "device-mtu": { label: "MTU of devices" },
+  "client-balancers": { label: "Balancers of clients" },
   "gateway-mtu": { label: "MTU of gateways" },
   "gateway-port": {
     label: "UDP port",
@@ -94,7 +95,7 @@ const labelOf = (s: Setting) => known[s.name]?.label ?? capital(s.name.replaceAl
 
 /** A setting is shown in the first group that its name matches. */
 const groups: [string, RegExp][] = [
-  ["Devices", /device|pool/],
+  ["Devices", /device|pool|client/],
   ["Gateways", /^(gateway|join|max-instances|policy|preferences)/],
   ["Names", /^dns/],
   ["Web page", /^(admin|login|totp)/],

@@ -226,6 +226,7 @@ export interface Device {
   keepalive: number
   file: DeviceFile | null
   reach: Reach | null
+  client?: DeviceClient | null
   preference?: Preference | null
 }
 
@@ -236,6 +237,12 @@ export interface DeviceBatch {
   texts?: boolean
   no_preshared_keys?: boolean
   gateways?: string
+}
+
+export interface DeviceClient {
+  version: string
+  os: string
+  hostname: string
 }
 
 export interface DeviceFile {

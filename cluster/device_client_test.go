@@ -1,0 +1,42 @@
+package cluster
+
+import (
+	"bytes"
+	"slices"
+	"testing"
+)
+
+func TestClientReplacesTheBackupsOfItsFile(t *testing.T) {
+	ctx, s, k := t.Context(), withPool(t, openReplica(t, 0), "10.0.0.0/16"), testKey(0)
+	check(t, second(s.AddDeviceWithFile(ctx, "laptop", k, testFile, nil)))
+	has := func(client bool, backup Node) {
+		t.Helper()
+		if a, err := s.Access(k); err != nil || a.HasClient != client || !slices.Equal(a.Backups, []Node{backup}) {
+			t.Errorf("%+v, %v; want client: %v, backup %v", a, err, client, backup)
+		}
+	}
+	has(false, testNode(2))
+	clients := map[Key]*Client{k: {OS: "linux", Backups: []BackupGateway{{testNode(3), "c.example:1"}}}, testKey(1): {}}
+	check(t, s.SetClients(ctx, clients))
+	has(true, testNode(3))
+	before := s.Digest()
+	if check(t, s.SetClients(ctx, clients)); !bytes.Equal(before, s.Digest()) {
+		t.Error("the same record was written again")
+	}
+	check(t, s.SetDeviceFile(ctx, k, testFile))
+	has(false, testNode(2))
+	check(t, s.SetClients(ctx, map[Key]*Client{k: {Hostname: "a\x1b[2J"}})) // as another gateway might
+	has(false, testNode(2))
+}
+
+func TestParseBalancers(t *testing.T) {
+	all, err := ParseBalancers("kiosk=lb.example.org:51820, sales=[2001:db8::1]:1")
+	if err != nil || all.For("sales") != "[2001:db8::1]:1" || all.For("other") != "" {
+		t.Errorf("%v, %v", all, err)
+	}
+	for _, s := range []string{"kiosk", "kiosk=lb", "kiosk=lb:0", "=lb:1", "a=lb:1,a=lb:2", "a=[fe80::1%eth0]:1", "a=l\nb:1", "a=[l:b]:1"} {
+		if _, err := ParseBalancers(s); err == nil {
+			t.Errorf("%q is valid", s)
+		}
+	}
+}

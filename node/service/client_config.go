@@ -1,0 +1,202 @@
+package service
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"reflect"
+	"slices"
+	"strconv"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/node/api"
+	"gatemesh/vpn/agent/control"
+)
+
+// maxEnrolments bounds the cache of a ClientConfigs. Most devices share a few entries, but each branch has its own.
+const maxEnrolments = 256
+
+var defaultRoutes = []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}
+
+// ClientConfigs builds the configurations of clients that follow the cluster, with the code that builds files. The result
+// does not depend on the gateway that is asked. It is for one goroutine.
+type ClientConfigs struct {
+	service    *Service
+	settings   clientSettings
+	enrolments map[string]api.Enrolment // by the options that they depend on
+}
+
+// clientSettings is what the configurations of all clients are made from.
+type clientSettings struct {
+	fileSettings
+	key        cluster.Key
+	balancers  cluster.Balancers
+	gatewayMTU int // 0: not set
+}
+
+// ClientConfigs returns a builder. Call its Refresh first.
+func (s *Service) ClientConfigs() *ClientConfigs {
+	return &ClientConfigs{service: s, enrolments: map[string]api.Enrolment{}}
+}
+
+// Refresh reads what all configurations have in common, and reports whether that has changed.
+func (c *ClientConfigs) Refresh() (changed bool, err error) {
+	s := c.service
+	files, err1 := s.fileSettings()
+	key, err2 := s.currentKey()
+	balancers, err3 := s.store.AdminSetting(cluster.SettingClientBalancers)
+	mtu, err4 := s.store.AdminSetting(cluster.SettingGatewayMTU)
+	if err := cmp.Or(err1, err2, err3, err4); err != nil {
+		return false, err
+	}
+	next := clientSettings{fileSettings: files, key: key}
+	next.balancers, _ = cluster.ParseBalancers(balancers) // checked when it was set
+	next.gatewayMTU, _ = strconv.Atoi(mtu)                // 0 if empty
+	if reflect.DeepEqual(next, c.settings) {
+		return false, nil
+	}
+	c.settings = next
+	clear(c.enrolments)
+	return true, nil
+}
+
+// For returns the configuration of a device whose last file is f, and the backup gateways in it. It reads nothing from
+// the store. The configuration's slices are read only.
+func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Config, []cluster.BackupGateway) {
+	s := &c.settings
+	recorded := f
+	f.Endpoint, f.Gateway = s.gateways.endpoint(f)
+	from := f // its endpoint tells which addresses the device reaches
+	if f.Endpoint == "" {
+		f.Endpoint, from = publicEndpointOf(s.names), recorded
+		from.Endpoint = cmp.Or(recorded.Endpoint, f.Endpoint)
+	}
+	backups := s.gateways.clientBackups(d.Key, from)
+	e := c.enrolment(f, d.Networks)
+	config := control.Config{
+		Name: d.Name, ClusterKey: s.key, Gateways: s.gatewaysFor(d.Key, from, backups), Preferred: s.balancers.For(d.Tags),
+		Routes: e.AllowedIPs, InsideDNS: e.InsideDNS, MTU: cmp.Or(e.MTU, s.gatewayMTU), Networks: d.Networks,
+	}
+	if recorded.Imported || recorded.Endpoint == "" { // the cluster has not written the file
+		config.Keep = control.Keep{
+			Routes: len(f.AllowedIPs)+len(s.routes.setting) == 0 && !f.AllowCluster && !s.routes.settingCluster,
+			DNS:    len(e.DNS) == 0 && f.DNS == "" && s.dns == "", MTU: e.MTU == 0,
+		}
+	}
+	for _, a := range d.Addresses {
+		if a.Is4() || !f.IPv4Only {
+			config.Addresses = append(config.Addresses, netip.PrefixFrom(a, a.BitLen()))
+		}
+	}
+	for _, text := range e.DNS {
+		if a, err := netip.ParseAddr(text); err != nil {
+			config.Domains = append(config.Domains, text)
+		} else if a = a.Unmap(); a.Is4() || !f.IPv4Only {
+			config.DNS = append(config.DNS, a)
+		}
+	}
+	return config, backups
+}
+
+// clientBackups chooses the backup gateways of a client. It keeps those that the client has acknowledged while they are
+// members, and replaces a dead one only by a living one. So a gateway that is cut off takes none from its clients.
+func (all fileGateways) clientBackups(device cluster.Key, f cluster.DeviceFile) (chosen []cluster.BackupGateway) {
+	dead := func(b cluster.BackupGateway) bool { return !all.byNode(b.Node).alive }
+	if !all.byNode(f.Gateway).alive {
+		f.Gateway = cluster.Node{}
+	}
+	fresh := slices.DeleteFunc(all.backups(device, f), dead)
+	if f.Client == nil || len(all) == 1 || all.namesOneSite(f) {
+		return fresh
+	}
+	candidates := all.candidates(f)
+	for _, b := range f.Client.Backups {
+		if slices.ContainsFunc(candidates, func(c placement.Candidate) bool { return c.Node == b.Node }) {
+			chosen = append(chosen, cluster.BackupGateway{Node: b.Node, Endpoint: all.byNode(b.Node).Public})
+		}
+	}
+	for _, b := range fresh {
+		switch i := slices.IndexFunc(chosen, dead); {
+		case slices.Contains(chosen, b):
+		case len(chosen) < cluster.MaxBackups:
+			chosen = append(chosen, b)
+		case i >= 0:
+			chosen[i] = b
+		}
+	}
+	return chosen
+}
+
+// enrolment is [fileSettings.enrolment] with explicit allowed IPs. Only they, DNS and MTU are valid in the result.
+func (c *ClientConfigs) enrolment(f cluster.DeviceFile, own []netip.Prefix) api.Enrolment {
+	options := fmt.Sprintf("%q %q %v %v %v %d %v", f.Endpoint, f.DNS, f.AllowedIPs, f.AllowCluster, f.IPv4Only, f.MTU, own)
+	e, ok := c.enrolments[options]
+	if ok {
+		return e
+	}
+	e = c.settings.enrolment(f, own)
+	unusable := func(p netip.Prefix) bool { return f.IPv4Only && !p.Addr().Is4() || p.Addr().Is4In6() }
+	if e.AllowedIPs = slices.DeleteFunc(slices.Clone(e.AllowedIPs), unusable); len(e.AllowedIPs) == 0 { // as in a file
+		e.AllowedIPs = slices.DeleteFunc(slices.Clone(defaultRoutes), unusable)
+	}
+	if len(c.enrolments) < maxEnrolments {
+		c.enrolments[options] = e
+	}
+	return e
+}
+
+// gatewaysFor lists where a device reaches the cluster: the endpoint of its file if that is no gateway's own, the running
+// gateways in the order of its successors, then the virtual addresses and the public name, and last the dead backups.
+func (s *clientSettings) gatewaysFor(device cluster.Key, f cluster.DeviceFile, backups []cluster.BackupGateway) (all []control.Gateway) {
+	add := func(g control.Gateway) {
+		if ip, ok := parseEndpoint(g.Endpoint); ok && reachable(ip, f) && g.Valid() {
+			all = append(all, g)
+		}
+	}
+	addShared := func(endpoint string) {
+		if !slices.ContainsFunc(all, func(g control.Gateway) bool { return g.Endpoint == endpoint }) {
+			add(control.Gateway{Name: endpoint, Endpoint: endpoint})
+		}
+	}
+	if f.Gateway.IsZero() {
+		addShared(f.Endpoint)
+	}
+	var running []placement.Candidate
+	var shared []string
+	for _, g := range s.gateways {
+		if g.alive {
+			running = append(running, placement.Candidate{Node: g.Node, Capacity: max(g.Capacity, 1), Standby: g.Standby})
+			shared = append(shared, g.virtualEndpoints()...)
+		}
+	}
+	for _, n := range placement.Successors(device, cluster.Node{}, running) {
+		g := s.gateways.byNode(n)
+		backup := slices.ContainsFunc(backups, func(b cluster.BackupGateway) bool { return b.Node == n })
+		add(control.Gateway{Name: g.Name, Endpoint: g.Public, PublicKey: g.WireGuard, Backup: backup})
+	}
+	for _, endpoint := range append(shared, publicEndpointOf(s.names)) {
+		addShared(endpoint)
+	}
+	for _, b := range backups {
+		if g := s.gateways.byNode(b.Node); !g.alive {
+			add(control.Gateway{Name: g.Name, Endpoint: g.Public, PublicKey: g.WireGuard, Backup: true, Down: true})
+		}
+	}
+	return all
+}
+
+// virtualEndpoints returns the gateway's virtual addresses with its port. As for files, they count only if its public
+// address is its host's own: otherwise devices reach it through a router.
+func (g fileGateway) virtualEndpoints() (all []string) {
+	public, err := netip.ParseAddrPort(g.Public)
+	if err != nil || !slices.ContainsFunc(g.Mesh, func(a netip.AddrPort) bool { return a.Addr() == g.ip }) {
+		return nil
+	}
+	for _, a := range g.Virtual {
+		if a.Is4() == g.ip.Is4() {
+			all = append(all, netip.AddrPortFrom(a, public.Port()).String())
+		}
+	}
+	return all
+}

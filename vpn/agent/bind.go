@@ -1,0 +1,100 @@
+package agent
+
+import (
+	"bytes"
+	"net/netip"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.zx2c4.com/wireguard/conn"
+	"golang.zx2c4.com/wireguard/device"
+)
+
+// searchBind lets the search decide where and when initiations for the cluster go.
+//
+// WireGuard can complete only its latest handshake, so a new initiation for each gateway would end the earlier attempts.
+// During a search the bind therefore holds the initiation back, and the search sends copies of it. Gateways treat a copy
+// as a replay once they know its timestamp, and of two responses the device takes the first.
+type searchBind struct {
+	conn.Bind
+	searching atomic.Bool
+	received  signal // a datagram has arrived during a search
+
+	mu         sync.Mutex           // guards the fields below
+	cluster    device.CookieChecker // recognizes initiations for the cluster's key by their mac1
+	initiation []byte               // the latest for the cluster; nil: none
+	lastSent   time.Time            // of an initiation for the cluster
+}
+
+// Open implements conn.Bind.
+func (b *searchBind) Open(port uint16) ([]conn.ReceiveFunc, uint16, error) {
+	receivers, port, err := b.Bind.Open(port)
+	for i, receive := range receivers {
+		receivers[i] = func(packets [][]byte, sizes []int, from []conn.Endpoint) (int, error) {
+			n, err := receive(packets, sizes, from)
+			if n > 0 && b.searching.Load() {
+				b.received.raise()
+			}
+			return n, err
+		}
+	}
+	return receivers, port, err
+}
+
+// Send implements conn.Bind.
+func (b *searchBind) Send(messages [][]byte, to conn.Endpoint) error {
+	if m := messages[0]; len(m) == device.MessageInitiationSize && m[0] == device.MessageInitiationType && b.hold(m) {
+		return nil
+	}
+	return b.Bind.Send(messages, to)
+}
+
+// hold reports whether an initiation is left to the search.
+func (b *searchBind) hold(initiation []byte) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if !b.cluster.CheckMAC1(initiation) {
+		return false
+	}
+	if b.searching.Load() {
+		b.initiation = bytes.Clone(initiation)
+		return true
+	}
+	b.lastSent = time.Now()
+	return false
+}
+
+func (b *searchBind) setClusterKey(k key) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.cluster.Init(device.NoisePublicKey(k))
+	b.initiation = nil
+}
+
+// sendInitiation sends a copy of the initiation that was held back last.
+func (b *searchBind) sendInitiation(to netip.AddrPort) error {
+	endpoint, err := b.ParseEndpoint(to.String())
+	if err != nil {
+		return err
+	}
+	b.mu.Lock()
+	initiation := b.initiation
+	b.lastSent = time.Now()
+	b.mu.Unlock()
+	if initiation == nil {
+		return nil
+	}
+	return b.Bind.Send([][]byte{initiation}, endpoint)
+}
+
+// initiationGap is the least time between two new initiations. A gateway ignores the second within 20 ms, and their
+// timestamps step by 17 ms.
+const initiationGap = 50 * time.Millisecond
+
+// untilNextInitiation returns how long a new initiation has to wait. It may be negative.
+func (b *searchBind) untilNextInitiation() time.Duration {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return time.Until(b.lastSent.Add(initiationGap))
+}

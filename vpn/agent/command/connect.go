@@ -1,0 +1,184 @@
+package command
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"os"
+	"os/signal"
+	"runtime"
+	"runtime/debug"
+	"strings"
+	"syscall"
+
+	"github.com/urfave/cli/v2"
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/vpn/agent"
+	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/agent/host"
+	"gatemesh/vpn/agent/proxy"
+)
+
+// gcPercent replaces the default of GOGC. Most of the heap is packet buffers that are never touched, and by default as
+// much garbage again would become resident.
+const gcPercent = 10
+
+func connect(c *cli.Context, version string) error {
+	proxyConfig, err := readProxyFlags(c)
+	if err != nil {
+		return err
+	}
+	changes, err := readStateChanges(c)
+	if err != nil {
+		return err
+	}
+	dir, err := stateDir(c)
+	if err != nil {
+		return err
+	}
+	store, err := agent.OpenStore(dir, changes)
+	if err != nil {
+		return err
+	}
+	defer store.Close()
+	listener, err := store.Listen()
+	if err != nil {
+		return err
+	}
+	defer listener.Close()
+	if os.Getenv("GOGC") == "" {
+		debug.SetGCPercent(gcPercent)
+	}
+
+	// The client has changes to undo, so neither a closed pipe nor a closed terminal may kill the process.
+	signal.Ignore(syscall.SIGPIPE)
+	ctx := c.Context
+	if !signal.Ignored(syscall.SIGHUP) { // as by nohup
+		var stop func()
+		ctx, stop = signal.NotifyContext(ctx, syscall.SIGHUP)
+		defer stop()
+	}
+
+	log := newLog(c)
+	if f := changes.File; f != nil && len(f.Ignored) > 0 {
+		log.Warn("the client ignores some settings of the file", "settings", strings.Join(f.Ignored, ", "))
+	}
+	hostname, _ := os.Hostname() // the report may lack it
+	options := agent.Options{Log: log, Report: control.Report{Version: version, OS: runtime.GOOS + "/" + runtime.GOARCH, Hostname: hostname}}
+	runNetwork, err := openNetwork(c, proxyConfig, &options)
+	if err != nil {
+		return err
+	}
+	client, err := agent.New(store, options)
+	if err != nil {
+		return errors.Join(err, options.Network.Close())
+	}
+
+	group, ctx := errgroup.WithContext(ctx)
+	group.Go(func() error { return client.Run(ctx) })
+	group.Go(func() error { return runNetwork(ctx) })
+	group.Go(func() error { client.ServeStatus(ctx, listener); return nil })
+	group.Go(func() error {
+		if err := host.Watch(ctx, options.Interface, client.NetworkChanged); err != nil {
+			log.Warn("cannot watch the network; a change is noticed only when packets go unanswered", "error", err)
+		}
+		return nil
+	})
+	return group.Wait()
+}
+
+func newLog(c *cli.Context) *slog.Logger {
+	level := slog.LevelInfo
+	if c.Bool("debug") {
+		level = slog.LevelDebug
+	}
+	return slog.New(slog.NewTextHandler(c.App.ErrWriter, &slog.HandlerOptions{Level: level}))
+}
+
+// readStateChanges reads the device's file and the flags that change the state.
+func readStateChanges(c *cli.Context) (agent.OpenOptions, error) {
+	o := agent.OpenOptions{Replace: c.Bool("replace")}
+	if prefer := c.String("prefer"); prefer == "none" {
+		o.Preferred = new("")
+	} else if c.IsSet("prefer") {
+		if err := agent.CheckEndpoint(prefer); err != nil {
+			return o, usagef("--prefer: %w, such as vpn.example.org:51820", err)
+		}
+		o.Preferred = &prefer
+	}
+	switch {
+	case c.NArg() > 1:
+		return o, usagef("unexpected argument after FILE")
+	case c.NArg() == 0 && o.Replace:
+		return o, usagef("--replace needs a FILE")
+	case c.NArg() == 0:
+		return o, nil
+	}
+	const hint = "`gatemesh device add NAME >NAME.conf` at a gateway writes a device's file"
+	path := c.Args().First()
+	text, err := agent.ReadFile(path, agent.MaxFileSize)
+	if failure, ok := errors.AsType[*fs.PathError](err); ok { // without the argument, which may be a pasted secret
+		return o, &agent.Error{Err: fmt.Errorf("cannot read the device's file: %w", failure.Err), Hint: hint}
+	} else if err != nil {
+		return o, err
+	}
+	file, err := agent.ParseFile(text)
+	if err != nil {
+		return o, &agent.Error{Err: fmt.Errorf("%s is not a usable device file: %w", path, err), Hint: hint}
+	}
+	o.File = &file
+	return o, nil
+}
+
+func wantsProxy(c *cli.Context) bool { return c.IsSet("proxy") || c.IsSet("forward") }
+
+// readProxyFlags returns the proxy's ports. With --forward alone there is no SOCKS5 and HTTP proxy.
+func readProxyFlags(c *cli.Context) (config proxy.Config, err error) {
+	if wantsProxy(c) && c.IsSet("interface") {
+		return config, usagef("--interface cannot be combined with --proxy or --forward")
+	}
+	if c.IsSet("proxy") || !c.IsSet("forward") {
+		if config.Listen, err = proxy.ParseListen(c.String("proxy")); err != nil {
+			return config, usagef("--proxy: %w", err)
+		}
+	}
+	for _, s := range c.StringSlice("forward") {
+		forward, err := proxy.ParseForward(s)
+		if err != nil {
+			return config, usagef("--forward: %w", err)
+		}
+		config.Forwards = append(config.Forwards, forward)
+	}
+	return config, nil
+}
+
+// openNetwork opens an interface if the system allows it and the flags ask for nothing else, and otherwise the proxy. It
+// completes the options, and returns the function that runs the network.
+func openNetwork(c *cli.Context, config proxy.Config, o *agent.Options) (func(context.Context) error, error) {
+	if !wantsProxy(c) {
+		name := c.String("interface")
+		h, err := host.Open(host.Config{Name: name, Log: o.Log})
+		if err == nil {
+			o.Network, o.Interface, o.Mark, o.Lookup = h, name, h.Mark(), h.Resolver().LookupNetIP
+			o.Log.Info("created the network interface", "interface", name)
+			return h.Run, nil
+		}
+		if c.IsSet("interface") || !errors.Is(err, host.ErrNoPermission) && !errors.Is(err, host.ErrUnsupported) {
+			return nil, &agent.Error{Err: err, Hint: "with --proxy " + defaultProxy + " the client needs no interface"}
+		}
+		o.Log.Info("no network interface; only programs that use the proxy reach the tunnel", "reason", err)
+	}
+	config.Log = o.Log
+	p, err := proxy.New(config)
+	if err != nil {
+		return nil, &agent.Error{Err: err, Hint: "name another port with --proxy or --forward"}
+	}
+	if o.Network = p; p.Addr().IsValid() {
+		o.Proxy = p.Addr().String()
+		o.Log.Info("the SOCKS5 and HTTP proxy is listening", "address", o.Proxy)
+	}
+	return p.Run, nil
+}

@@ -1,0 +1,191 @@
+package control
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+)
+
+const (
+	firstRetry  = 250 * time.Millisecond // after which a request for a chunk is repeated; doubles up to
+	maxRetry    = 2 * time.Second        // this
+	fetchWindow = 8                      // requests for chunks that are under way at once
+)
+
+// ErrProtocol says that the gateway does not speak this client's version of the protocol.
+var ErrProtocol = errors.New("the gateway speaks another version of the client protocol")
+
+var errChanged = errors.New("configuration changed while it was fetched")
+
+// ClientConfig is what NewClient needs.
+type ClientConfig struct {
+	Source  netip.Addr // one of the device's own addresses
+	Report  Report
+	Send    func(packet []byte) // sends an IP packet into the tunnel, and may keep it; called from several goroutines
+	Changed func()              // the gateway asks for a Fetch; called by Receive, so it must not block; nil: none
+}
+
+// Client is the device's end of the protocol. It has no goroutine, and its methods may be called concurrently.
+type Client struct {
+	cfg     ClientConfig
+	version atomic.Uint64 // that Fetch returned last
+
+	mu      sync.Mutex // guards the fields below
+	lastID  uint32
+	waiting map[uint32]chan answer // by the ID of the request; capacity 1
+}
+
+type answer struct {
+	message
+	size int // of the IP packet
+}
+
+// NewClient returns a client. Until its first Fetch the gateway counts it as out of date, and pushes a few times.
+func NewClient(cfg ClientConfig) *Client {
+	return &Client{cfg: cfg, lastID: rand.Uint32(), waiting: map[uint32]chan answer{}}
+}
+
+// Receive takes every decrypted IP packet, and reports whether it came from the server's address: then it is not for the
+// host. It never blocks, and does not keep the packet.
+func (c *Client) Receive(packet []byte) bool {
+	if src, _ := addresses(packet); src != server4 && src != server6 {
+		return false
+	}
+	switch m, size, ok := parsePacket(packet); {
+	case !ok:
+	case m.protocol == Protocol && m.kind == kindPush:
+		if c.cfg.Changed != nil && (m.version == 0 || m.version != c.version.Load()) {
+			c.cfg.Changed()
+		}
+	default:
+		m.body = slices.Clone(m.body)
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		select {
+		case c.waiting[m.id] <- answer{m, size}:
+		default: // late, or a duplicate
+		}
+	}
+	return true
+}
+
+func (c *Client) send(m message, size int) {
+	c.cfg.Send(m.appendPacket(nil, c.cfg.Source, serverFor(c.cfg.Source), size))
+}
+
+// exchange sends a request, padded to size, and waits for its answer. It repeats the request after retry; 0: never.
+func (c *Client) exchange(ctx context.Context, m message, size int, retry time.Duration) (answer, error) {
+	answers := make(chan answer, 1)
+	c.mu.Lock()
+	c.lastID = max(c.lastID+1, 1) // 0 is for requests whose answer nobody waits for
+	m.id = c.lastID
+	c.waiting[m.id] = answers
+	c.mu.Unlock()
+	defer func() {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		delete(c.waiting, m.id)
+	}()
+	for ; ; retry = min(2*retry, maxRetry) {
+		c.send(m, size)
+		var again <-chan time.Time
+		if retry > 0 {
+			again = time.After(retry)
+		}
+		select {
+		case <-ctx.Done():
+			return answer{}, fmt.Errorf("no answer from the gateway: %w", context.Cause(ctx))
+		case <-again:
+		case a := <-answers:
+			if a.protocol != Protocol {
+				return answer{}, fmt.Errorf("%w: %d, not %d", ErrProtocol, a.protocol, Protocol)
+			}
+			return a, nil
+		}
+	}
+}
+
+// Pong is the answer to a ping.
+type Pong struct {
+	Gateway string // name of the gateway that serves the device
+	Version uint64 // of the device's Config there; 0: the gateway cannot build one
+	RTT     time.Duration
+}
+
+// Ping sends one probe and waits for the answer until ctx ends. Both are padded to an IP packet of size bytes, at most
+// MaxPacket; 0: as small as possible. The error may wrap the cause of ctx, or ErrProtocol.
+func (c *Client) Ping(ctx context.Context, size int) (Pong, error) {
+	if size > MaxPacket {
+		return Pong{}, fmt.Errorf("a ping has at most %d bytes, not %d", MaxPacket, size)
+	}
+	start := time.Now()
+	a, err := c.exchange(ctx, message{kind: kindPing, version: c.version.Load()}, size, 0)
+	if err != nil {
+		return Pong{}, err
+	}
+	if a.kind != kindPong || a.size < size || !printable(string(a.body), maxName) {
+		return Pong{}, errors.New("the gateway's answer to a ping is malformed")
+	}
+	return Pong{Gateway: string(a.body), Version: a.version, RTT: time.Since(start)}, nil
+}
+
+// Fetch sends the Report and returns the device's validated Config. It repeats lost requests, and starts again if the
+// Config changes meanwhile, until ctx ends. The error may wrap the cause of ctx, or ErrProtocol.
+func (c *Client) Fetch(ctx context.Context) (Config, error) {
+	encoded, err := c.fetchChunks(ctx)
+	for errors.Is(err, errChanged) && ctx.Err() == nil {
+		encoded, err = c.fetchChunks(ctx)
+	}
+	if err != nil {
+		return Config{}, err
+	}
+	config, err := encoded.decode()
+	if err != nil {
+		return Config{}, err
+	}
+	c.version.Store(config.Version)
+	c.send(message{kind: kindPing, version: config.Version}, 0) // the acknowledgement; every later ping repeats it
+	return config, nil
+}
+
+// fetchChunks learns version and size from the first chunk, and then asks for the others.
+func (c *Client) fetchChunks(ctx context.Context) (Encoded, error) {
+	first, err := c.fetchChunk(ctx, 0, c.cfg.Report.encode())
+	if err != nil {
+		return Encoded{}, err
+	}
+	data := make([]byte, first.position)
+	copy(data, first.body)
+	g, ctx := errgroup.WithContext(ctx)
+	g.SetLimit(fetchWindow)
+	for offset := chunkSize; offset < len(data); offset += chunkSize {
+		g.Go(func() error {
+			if ctx.Err() != nil {
+				return context.Cause(ctx)
+			}
+			a, err := c.fetchChunk(ctx, offset, nil)
+			if err == nil && a.version != first.version {
+				return errChanged
+			}
+			copy(data[offset:min(offset+chunkSize, len(data))], a.body) // the version reveals a chunk of the wrong size
+			return err
+		})
+	}
+	return Encoded{first.version, data}, g.Wait()
+}
+
+func (c *Client) fetchChunk(ctx context.Context, offset int, body []byte) (answer, error) {
+	a, err := c.exchange(ctx, message{kind: kindFetch, position: uint32(offset), body: body}, 0, firstRetry)
+	if err == nil && (a.kind != kindChunk || a.position > maxConfigSize) {
+		return answer{}, errors.New("the gateway's configuration is malformed or too large")
+	}
+	return a, err
+}

@@ -1,0 +1,196 @@
+package control
+
+import (
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/fxamacker/cbor/v2"
+)
+
+// Limits of a Config.
+const (
+	maxConfigSize = 512 << 10 // bytes, encoded
+	maxItems      = 1 << 15   // of any list
+	maxGateways   = 1024
+	maxDNS        = 16 // resolvers, and search domains
+	maxName       = 260
+	minMTU        = 576
+)
+
+// Config is what a client follows. It has no secrets.
+type Config struct {
+	Version    uint64         `cbor:"-"`          // a hash of the rest, equal at all gateways for equal content; never 0
+	Name       string         `cbor:"1,keyasint"` // of the device
+	ClusterKey [32]byte       `cbor:"2,keyasint"` // the cluster's current WireGuard public key
+	Addresses  []netip.Prefix `cbor:"3,keyasint"`
+	Gateways   []Gateway      `cbor:"4,keyasint,omitempty"`  // all running ones, in an order that is stable for this device; then Down ones
+	Preferred  string         `cbor:"5,keyasint,omitempty"`  // balancer, HOST:PORT, set centrally for a tag; "": none
+	Routes     []netip.Prefix `cbor:"6,keyasint,omitempty"`  // explicit, default routes included
+	DNS        []netip.Addr   `cbor:"7,keyasint,omitempty"`  // none: the device keeps its resolver
+	Domains    []string       `cbor:"8,keyasint,omitempty"`  // search domains; with "~" in front, only for routing queries
+	InsideDNS  bool           `cbor:"9,keyasint,omitempty"`  // DNS is the cluster's own server
+	MTU        int            `cbor:"10,keyasint,omitempty"` // in bytes; 0: the client chooses
+	Networks   []netip.Prefix `cbor:"11,keyasint,omitempty"` // behind this device, if it is a branch router
+	Keep       Keep           `cbor:"12,keyasint"`
+}
+
+// Keep names the settings that the client takes from its file, because the cluster neither wrote that file nor has a
+// setting for them. The values in the Config are defaults, for a file without routes or MTU.
+type Keep struct {
+	Routes bool `cbor:"1,keyasint,omitempty"`
+	DNS    bool `cbor:"2,keyasint,omitempty"` // and Domains
+	MTU    bool `cbor:"3,keyasint,omitempty"`
+}
+
+// Gateway is an endpoint of the cluster. A virtual address, the public name and any other endpoint that belongs to no
+// single gateway have the endpoint as their Name, and no PublicKey.
+type Gateway struct {
+	Name      string   `cbor:"1,keyasint"`
+	Endpoint  string   `cbor:"2,keyasint"`           // HOST:PORT
+	PublicKey [32]byte `cbor:"3,keyasint"`           // the gateway's own key; zero: none
+	Backup    bool     `cbor:"4,keyasint,omitempty"` // hold a path open to it as a spare peer (docs/nat.md)
+	Down      bool     `cbor:"5,keyasint,omitempty"` // a backup gateway that does not seem to be running
+}
+
+var (
+	hostName = regexp.MustCompile(`^[\w.-]+$`)
+	domain   = regexp.MustCompile(`^~?(\w[\w-]*\.)*[a-zA-Z][\w-]*\.?$`)
+)
+
+// printable reports whether s is valid UTF-8 of at most limit bytes, without control characters.
+func printable(s string, limit int) bool {
+	return len(s) <= limit && utf8.ValidString(s) && !strings.ContainsFunc(s, func(r rune) bool { return !unicode.IsPrint(r) })
+}
+
+func validAddr(a netip.Addr) bool { return a.IsValid() && a.Zone() == "" && !a.Is4In6() }
+
+func validEndpoint(s string) bool {
+	host, port, _ := net.SplitHostPort(s) // both are empty after an error
+	a, _ := netip.ParseAddr(host)
+	n, err := strconv.ParseUint(port, 10, 16)
+	return err == nil && n != 0 && len(s) <= maxName && (hostName.MatchString(host) || a.IsValid() && a.Zone() == "")
+}
+
+// Valid reports whether a client accepts the gateway.
+func (g Gateway) Valid() bool {
+	return printable(g.Name, maxName) && validEndpoint(g.Endpoint) && (!g.Backup || g.PublicKey != [32]byte{})
+}
+
+// Validate returns an error unless a client can apply c. The texts of a valid Config are safe to print, and to write
+// into resolv.conf or WireGuard's configuration. It does not check the version.
+func (c Config) Validate() error {
+	invalidPrefix := func(p netip.Prefix) bool { return !p.IsValid() || !validAddr(p.Addr()) }
+	invalidList := func(all []netip.Prefix) bool { return len(all) > maxItems || slices.ContainsFunc(all, invalidPrefix) }
+	invalidDomain := func(s string) bool { return len(s) > maxName || !domain.MatchString(s) }
+	var part string
+	switch {
+	case !printable(c.Name, maxName):
+		part = "device name"
+	case c.ClusterKey == [32]byte{}:
+		part = "cluster key"
+	case len(c.Addresses) == 0 || invalidList(c.Addresses):
+		part = "addresses"
+	case len(c.Gateways) > maxGateways || slices.ContainsFunc(c.Gateways, func(g Gateway) bool { return !g.Valid() }):
+		part = "gateways"
+	case c.Preferred != "" && !validEndpoint(c.Preferred):
+		part = "preferred balancer"
+	case invalidList(c.Routes):
+		part = "routes"
+	case len(c.DNS) > maxDNS || slices.ContainsFunc(c.DNS, func(a netip.Addr) bool { return !validAddr(a) }):
+		part = "DNS servers"
+	case len(c.Domains) > maxDNS || slices.ContainsFunc(c.Domains, invalidDomain):
+		part = "search domains"
+	case c.MTU != 0 && (c.MTU < minMTU || c.MTU > MaxPacket):
+		part = "MTU"
+	case invalidList(c.Networks):
+		part = "networks"
+	default:
+		return nil
+	}
+	return fmt.Errorf("configuration has invalid %s", part)
+}
+
+// Encoded is a Config as a gateway serves it. The zero value stands for none: pings are answered with version 0, and
+// requests for chunks are not answered.
+type Encoded struct {
+	version uint64
+	data    []byte
+}
+
+// Version returns [Config.Version].
+func (e Encoded) Version() uint64 { return e.version }
+
+// Encode ignores c.Version. It returns an error if c is invalid or too large.
+func Encode(c Config) (Encoded, error) {
+	if err := c.Validate(); err != nil {
+		return Encoded{}, err
+	}
+	data, err := cbor.Marshal(c)
+	if err != nil {
+		return Encoded{}, fmt.Errorf("encode configuration: %w", err)
+	}
+	if len(data) > maxConfigSize {
+		return Encoded{}, fmt.Errorf("configuration has %d bytes, more than %d", len(data), maxConfigSize)
+	}
+	return Encoded{versionOf(data), data}, nil
+}
+
+func versionOf(data []byte) uint64 {
+	hash := sha256.Sum256(data)
+	return be.Uint64(hash[:]) | 1
+}
+
+// decoder skips unknown fields, so fields can be added without a new protocol version.
+var decoder, _ = cbor.DecOptions{MaxArrayElements: maxItems, MaxMapPairs: 64, MaxNestedLevels: 8}.DecMode() // the options are valid
+
+func (e Encoded) decode() (Config, error) {
+	if versionOf(e.data) != e.version {
+		return Config{}, errors.New("configuration does not match its version")
+	}
+	c := Config{Version: e.version}
+	if err := decoder.Unmarshal(e.data, &c); err != nil {
+		return Config{}, fmt.Errorf("decode configuration: %w", err)
+	}
+	if err := c.Validate(); err != nil {
+		return Config{}, err
+	}
+	return c, nil
+}
+
+// maxReportField is the size of each field of a Report at most, in bytes.
+const maxReportField = 64
+
+// Report is what a client says about itself. A client cuts each field to 64 bytes and drops what is not printable.
+type Report struct{ Version, OS, Hostname string }
+
+// encode returns the fields, separated by line feeds.
+func (r Report) encode() []byte {
+	var b []byte
+	for _, field := range []string{r.Version, r.OS, r.Hostname} {
+		end := len(b) + maxReportField
+		for _, c := range field {
+			if unicode.IsPrint(c) && len(b)+utf8.RuneLen(c) <= end {
+				b = utf8.AppendRune(b, c)
+			}
+		}
+		b = append(b, '\n')
+	}
+	return b[:len(b)-1]
+}
+
+func parseReport(b []byte) (Report, bool) {
+	fields := strings.SplitN(string(b), "\n", 3)
+	if len(fields) != 3 || slices.ContainsFunc(fields, func(s string) bool { return !printable(s, maxReportField) }) {
+		return Report{}, false
+	}
+	return Report{fields[0], fields[1], fields[2]}, true
+}

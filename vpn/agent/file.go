@@ -1,0 +1,223 @@
+package agent
+
+import (
+	"bytes"
+	"cmp"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
+	"unicode"
+
+	"gatemesh/vpn/agent/control"
+)
+
+// MaxFileSize is the largest device file that ParseFile accepts, in bytes.
+const MaxFileSize = 1 << 20
+
+// Comments in which `gatemesh device add` names the device and its backup gateways.
+const (
+	titleComment  = "# gatemesh: "
+	backupComment = "# backup gateway "
+)
+
+// File is a device's configuration file in the format of wg-quick(8).
+type File struct {
+	// Ignored lists the keys of wg-quick that the file has and the client does not act on, such as PostUp.
+	Ignored []string
+
+	state State
+}
+
+// filePeer is a [Peer] section.
+type filePeer struct {
+	name, endpoint          string
+	publicKey, presharedKey key
+	allowedIPs              []netip.Prefix
+	keepalive               uint16
+}
+
+var (
+	ignoredKeys   = []string{"PreUp", "PostUp", "PreDown", "PostDown", "Table", "FwMark", "SaveConfig"}
+	errUnknownKey = errors.New("not a setting of this section")
+)
+
+// ParseFile reads a device's file. The peer with AllowedIPs is the cluster, and the others are backup gateways. Errors
+// quote nothing from the file, because any line may hold a secret.
+func ParseFile(text []byte) (File, error) {
+	if len(text) > MaxFileSize {
+		return File{}, fmt.Errorf("it is larger than %d bytes", MaxFileSize)
+	}
+	f := File{state: State{Format: stateFormat, FileHash: sha256.Sum256(text)}}
+	var peers []*filePeer
+	set := func(string, string) error { return errors.New("expected [Interface]") }
+	peerName, number := "", 0
+	for line := range strings.Lines(string(bytes.TrimPrefix(text, []byte("\ufeff")))) {
+		number++
+		line = strings.TrimSpace(line)
+		if name, ok := strings.CutPrefix(line, titleComment); ok && printable(name) {
+			f.state.Config.Name = name
+		}
+		if name, ok := strings.CutPrefix(line, backupComment); ok && printable(name) {
+			peerName = name
+		}
+		line, _, _ = strings.Cut(line, "#")
+		name, value, _ := strings.Cut(line, "=")
+		switch name = strings.ToLower(strings.TrimSpace(name)); name {
+		case "":
+		case "[interface]":
+			set = f.set
+		case "[peer]":
+			peer := &filePeer{name: peerName}
+			peers, set, peerName = append(peers, peer), peer.set, ""
+		default:
+			if err := set(name, strings.TrimSpace(value)); err != nil {
+				return File{}, fmt.Errorf("line %d: %w", number, err)
+			}
+		}
+	}
+	if err := f.addPeers(peers); err != nil {
+		return File{}, err
+	}
+	c := f.state.Config
+	f.state.FileSettings = fileSettings{Routes: c.Routes, DNS: c.DNS, Domains: c.Domains, MTU: c.MTU}
+	return f, f.state.validate()
+}
+
+// set takes a line of the [Interface] section.
+func (f *File) set(name, value string) (err error) {
+	config := &f.state.Config
+	switch name {
+	case "privatekey":
+		return f.state.PrivateKey.UnmarshalText([]byte(value))
+	case "address":
+		config.Addresses, err = appendPrefixes(config.Addresses, value)
+	case "listenport":
+		f.state.ListenPort, err = parseNumber(value)
+	case "mtu":
+		var mtu uint16
+		mtu, err = parseNumber(value)
+		config.MTU = int(mtu)
+	case "dns":
+		for _, item := range splitList(value) {
+			if addr, err := netip.ParseAddr(item); err == nil {
+				config.DNS = append(config.DNS, addr)
+			} else if isHostName(strings.TrimPrefix(item, "~")) {
+				config.Domains = append(config.Domains, item)
+			} else {
+				return errors.New("expected IP addresses and domains")
+			}
+		}
+	default:
+		i := slices.IndexFunc(ignoredKeys, func(k string) bool { return strings.EqualFold(k, name) })
+		if i < 0 {
+			return errUnknownKey
+		}
+		if !slices.Contains(f.Ignored, ignoredKeys[i]) {
+			f.Ignored = append(f.Ignored, ignoredKeys[i])
+		}
+	}
+	return err
+}
+
+// set takes a line of a [Peer] section.
+func (p *filePeer) set(name, value string) (err error) {
+	switch name {
+	case "publickey":
+		return p.publicKey.UnmarshalText([]byte(value))
+	case "presharedkey":
+		return p.presharedKey.UnmarshalText([]byte(value))
+	case "allowedips":
+		p.allowedIPs, err = appendPrefixes(p.allowedIPs, value)
+	case "endpoint":
+		p.endpoint, err = value, CheckEndpoint(value)
+	case "persistentkeepalive":
+		if value != "off" {
+			p.keepalive, err = parseNumber(value)
+		}
+	default:
+		return errUnknownKey
+	}
+	return err
+}
+
+// addPeers completes the state with the cluster's peer and the backup gateways.
+func (f *File) addPeers(peers []*filePeer) error {
+	s := &f.state
+	var cluster *filePeer
+	for _, p := range peers {
+		switch {
+		case p.publicKey == key{} || p.endpoint == "":
+			return errors.New("a [Peer] lacks its PublicKey or its Endpoint")
+		case len(p.allowedIPs) == 0:
+			s.Config.Gateways = append(s.Config.Gateways,
+				control.Gateway{Name: cmp.Or(p.name, p.endpoint), Endpoint: p.endpoint, PublicKey: p.publicKey, Backup: true})
+		case cluster != nil:
+			return errors.New("it has several peers with AllowedIPs, and only one can be the cluster")
+		default:
+			cluster = p
+		}
+	}
+	if cluster == nil {
+		return errors.New("it has no [Peer] with AllowedIPs")
+	}
+	s.PresharedKey, s.Keepalive, s.FileEndpoint, s.Last = cluster.presharedKey, cluster.keepalive, cluster.endpoint, cluster.endpoint
+	s.WorkingKey, s.Config.ClusterKey = cluster.publicKey, cluster.publicKey
+	for _, p := range cluster.allowedIPs {
+		s.Config.Routes = append(s.Config.Routes, p.Masked())
+	}
+	if !slices.Contains(endpointsOf(s.Config.Gateways), cluster.endpoint) {
+		s.Config.Gateways = slices.Insert(s.Config.Gateways, 0, control.Gateway{Name: cluster.endpoint, Endpoint: cluster.endpoint})
+	}
+	return nil
+}
+
+// CheckEndpoint returns an error unless s is HOST:PORT. The error does not quote s.
+func CheckEndpoint(s string) error {
+	host, portText, err := net.SplitHostPort(s)
+	port, _ := parseNumber(portText)
+	if _, notAddr := netip.ParseAddr(host); err != nil || port == 0 || notAddr != nil && !isHostName(host) || !printable(s) {
+		return errors.New("expected HOST:PORT")
+	}
+	return nil
+}
+
+func isHostName(s string) bool {
+	const allowed = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789.-_"
+	return s != "" && len(s) <= 254 && strings.Trim(s, allowed) == ""
+}
+
+func printable(s string) bool {
+	return !strings.ContainsFunc(s, func(r rune) bool { return !unicode.IsPrint(r) })
+}
+
+func splitList(s string) []string {
+	return strings.FieldsFunc(s, func(r rune) bool { return r == ',' || unicode.IsSpace(r) })
+}
+
+func parseNumber(s string) (uint16, error) {
+	n, err := strconv.ParseUint(s, 10, 16)
+	if err != nil {
+		return 0, errors.New("expected a number up to 65535")
+	}
+	return uint16(n), nil
+}
+
+// appendPrefixes parses a list of prefixes. An address without a length stands for itself.
+func appendPrefixes(prefixes []netip.Prefix, list string) ([]netip.Prefix, error) {
+	for _, item := range splitList(list) {
+		p, _ := netip.ParsePrefix(item)
+		if addr, err := netip.ParseAddr(item); err == nil {
+			p = netip.PrefixFrom(addr, addr.BitLen())
+		}
+		if !p.IsValid() {
+			return nil, errors.New("expected IP addresses or prefixes")
+		}
+		prefixes = append(prefixes, p)
+	}
+	return prefixes, nil
+}

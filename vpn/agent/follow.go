@@ -1,0 +1,162 @@
+package agent
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/agent/host"
+)
+
+const (
+	fetchTimeout  = 30 * time.Second
+	lookupTimeout = 5 * time.Second
+	// maxFollowWait is the longest wait before a failed step of following the cluster is repeated.
+	maxFollowWait = time.Minute
+	// keyTrial is how long a handshake under a new cluster key may take, and keyPoll how often it is looked for.
+	keyTrial = 3 * time.Second
+	keyPoll  = 2 * time.Millisecond
+)
+
+// follow keeps the device's configuration equal to the cluster's, until ctx ends.
+func (a *Agent) follow(ctx context.Context) {
+	for wait := time.Second; ; {
+		a.outdated.clear()
+		var retry <-chan time.Time
+		if err := errors.Join(a.fetch(ctx), a.apply(), a.holdPathsOpen(ctx), a.adoptKey(ctx)); err == nil {
+			wait = time.Second
+		} else if ctx.Err() == nil {
+			if wait == time.Second {
+				a.log.Warn("cannot follow the cluster's configuration; retrying", "error", err)
+			}
+			retry, wait = time.After(wait), min(2*wait, maxFollowWait)
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-a.outdated:
+		case <-retry:
+		}
+	}
+}
+
+// fetch gets the configuration from the gateway and saves it.
+func (a *Agent) fetch(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
+	defer cancel()
+	config, err := a.client.Load().Fetch(ctx)
+	if err != nil {
+		return fmt.Errorf("fetch the configuration: %w", err)
+	}
+	before := a.store.State()
+	after := before
+	after.follow(config)
+	if err := after.validate(); err != nil { // the next start would refuse it
+		return fmt.Errorf("the gateway's configuration: %w", err)
+	}
+	addr, gateway := a.tunnel.clusterPeer().endpoint, a.connection().pong.Gateway
+	a.save(func(s *State) {
+		s.follow(config)
+		s.use(addr, gateway)
+	})
+	if config.Version != before.Config.Version {
+		a.log.Info("new configuration", "gateways", len(config.Gateways), "routes", len(after.Config.Routes))
+	}
+	if after.Config.MTU != before.Config.MTU {
+		a.pathChanged.raise()
+	}
+	return nil
+}
+
+// apply gives the saved configuration to WireGuard and to the network. Until a gateway has answered, the network gets
+// only addresses and MTU: a disabled device, or one behind a captive portal, keeps its own routes and DNS.
+func (a *Agent) apply() error {
+	a.applying.Lock()
+	defer a.applying.Unlock()
+	config := a.store.State().Config
+	if source := sourceAddress(config.Addresses); source != a.source {
+		a.source = source
+		a.client.Store(control.NewClient(control.ClientConfig{
+			Source: source, Report: a.options.Report, Send: a.tap.inject, Changed: a.outdated.raise,
+		}))
+	}
+	a.tap.setMTU(configuredMTU(config))
+	settings := host.Settings{Addresses: config.Addresses, MTU: a.mtu(config)}
+	if a.answered.Load() {
+		settings.Routes, settings.Networks, settings.DNS, settings.Domains = config.Routes, config.Networks, config.DNS, config.Domains
+	}
+	err := errors.Join(a.tunnel.setAllowed(slices.Concat(config.Routes, control.ServerPrefixes())), a.options.Network.Apply(settings))
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.current.applyErr = err
+	return err
+}
+
+// sourceAddress returns the address from which the client's own packets come. IPv4 has the smaller header.
+func sourceAddress(addresses []netip.Prefix) netip.Addr {
+	return addresses[max(0, slices.IndexFunc(addresses, func(p netip.Prefix) bool { return p.Addr().Is4() }))].Addr()
+}
+
+// holdPathsOpen keeps a spare peer for each backup gateway (docs/nat.md). It looks up the names of all gateways, so that
+// check finds their addresses.
+func (a *Agent) holdPathsOpen(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	defer cancel()
+	var lookups errgroup.Group
+	lookups.SetLimit(16)
+	for _, endpoint := range distinct(endpointsOf(a.store.State().Config.Gateways)) {
+		lookups.Go(func() error {
+			_, _ = a.resolve(ctx, endpoint) // after a failure the last addresses are used
+			return nil
+		})
+	}
+	_ = lookups.Wait()
+	state, current := a.store.State(), a.tunnel.clusterPeer().endpoint
+	spares := map[key]netip.AddrPort{}
+	var unresolved error
+	for _, g := range state.Config.Gateways {
+		addrs := state.addressesOf(g.Endpoint)
+		sameFamily := slices.IndexFunc(addrs, func(a netip.AddrPort) bool { return a.Addr().Is4() == current.Addr().Is4() })
+		switch {
+		case !g.Backup, g.Down && len(addrs) == 0:
+		case len(addrs) == 0:
+			unresolved = fmt.Errorf("cannot look up the backup gateway %s", g.Endpoint)
+		default:
+			spares[g.PublicKey] = addrs[max(0, sameFamily)]
+		}
+	}
+	return cmp.Or(a.tunnel.setSpares(spares), unresolved)
+}
+
+// adoptKey changes to the cluster's new WireGuard key, if there is one. The old key carries the traffic until a handshake
+// under the new key is complete, and stays on disk until a ping under the new key is answered.
+func (a *Agent) adoptKey(ctx context.Context) error {
+	next := key(a.store.State().Config.ClusterKey)
+	if next == a.tunnel.clusterKey() || !sleep(ctx, a.tunnel.bind.untilNextInitiation()) {
+		return nil
+	}
+	defer a.tunnel.abandon(next)
+	if err := a.tunnel.initiate(next, a.tunnel.clusterPeer().endpoint); err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, keyTrial)
+	defer cancel()
+	for a.tunnel.peers()[next].handshake == "" { // WireGuard has no event for this
+		if !sleep(ctx, keyPoll) {
+			return errors.New("the gateway does not answer under the cluster's new key; the old key stays in use")
+		}
+	}
+	if err := a.tunnel.setClusterKey(next); err != nil {
+		return err
+	}
+	a.log.Info("changed to the cluster's new key")
+	a.doubt.raise()
+	return nil
+}

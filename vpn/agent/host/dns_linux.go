@@ -1,0 +1,278 @@
+package host
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"net"
+	"net/netip"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"reflect"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/godbus/dbus/v5"
+	"golang.org/x/sys/unix"
+)
+
+const (
+	resolvConf         = "/etc/resolv.conf"
+	resolvedUplinkConf = "/run/systemd/resolve/resolv.conf"
+	resolvconfRecord   = "tun99.gatemesh" // Debian's resolvconf puts tun* first, and openresolv tun[0-9]*
+	dnsTimeout         = 10 * time.Second
+)
+
+// nameService installs the tunnel's name servers with the host's manager.
+type nameService struct {
+	linkIndex int
+	log       *slog.Logger
+
+	manager dnsManager // that has the plan; "": none
+	plan    dnsPlan
+	content string   // of resolv.conf when the plan was installed
+	lock    *os.File // held while resolv.conf or resolvconf has the plan; see lockDNS
+
+	outside atomic.Pointer[[]netip.Addr] // the host's own servers
+}
+
+// apply installs the plan, unless neither the plan nor resolv.conf has changed.
+func (d *nameService) apply(plan dnsPlan) error {
+	content, err := readResolvConf()
+	if err != nil {
+		return err
+	}
+	defer d.findOutsideServers()
+	if reflect.DeepEqual(plan, d.plan) && content == d.content {
+		return nil
+	}
+	var manager dnsManager
+	if len(plan.servers) > 0 {
+		manager = chooseManager(withoutTunnel(content), resolvedRuns(), hasResolvconf())
+	}
+	if manager != d.manager {
+		if err := d.install(d.manager, dnsPlan{}); err != nil { // the former manager may be gone
+			d.log.Warn("cannot remove the tunnel's name servers", "manager", d.manager, "error", err)
+		}
+		d.manager = manager
+	}
+	d.plan, d.content = plan, "\x00" // no file has this content, so a failure is tried again
+	if err := d.install(manager, plan); err != nil {
+		return fmt.Errorf("set name servers with %s: %w", manager, err)
+	}
+	d.log.Debug("name servers set", "manager", manager, "servers", plan.servers, "domains", plan.domains)
+	if manager == managerFile {
+		d.content = withTunnel(content, plan)
+		return nil
+	}
+	d.content, err = readResolvConf()
+	return err
+}
+
+// remove undoes what this process has installed, or one that crashed. systemd-resolved forgets a link that is deleted.
+func (d *nameService) remove() error {
+	managers := []dnsManager{managerFile, managerResolvconf}
+	if d.manager == managerResolvconf {
+		slices.Reverse(managers) // the lock that is held comes first
+	}
+	var errs []error
+	for _, manager := range managers {
+		if manager == managerResolvconf && !hasResolvconf() {
+			d.unlock()
+			continue
+		}
+		// Without a record, some versions of resolvconf fail in spite of -f.
+		if err := d.install(manager, dnsPlan{}); manager == managerFile || manager == d.manager {
+			errs = append(errs, err)
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// install hands the plan to a manager. An empty plan removes the former one, unless that belongs to a running client.
+func (d *nameService) install(manager dnsManager, plan dnsPlan) (err error) {
+	switch manager {
+	case "":
+		return nil
+	case managerResolved:
+		return configureResolved(d.linkIndex, plan)
+	}
+	removing := len(plan.servers) == 0
+	if d.lock == nil {
+		if d.lock, err = lockDNS(manager); err != nil {
+			if removing {
+				return nil
+			}
+			return err
+		}
+	}
+	if removing {
+		defer d.unlock()
+	}
+	if manager == managerResolvconf {
+		return runResolvconf(plan)
+	}
+	return editResolvConf(plan)
+}
+
+func (d *nameService) unlock() {
+	if d.lock != nil {
+		_ = d.lock.Close() // nothing was written
+		d.lock = nil
+	}
+}
+
+// findOutsideServers notes the servers that the host would ask without the tunnel. It looks behind the stub of
+// systemd-resolved, whose own queries carry no mark and would enter the tunnel.
+func (d *nameService) findOutsideServers() {
+	content, _ := readResolvConf() // apply reports the error
+	servers := nameServers(withoutTunnel(content))
+	if slices.Contains(servers, resolvedStub) {
+		uplink, _ := os.ReadFile(resolvedUplinkConf) // without it, the stub is asked
+		servers = nameServers(string(uplink))
+	}
+	others := slices.DeleteFunc(slices.Clone(servers), func(a netip.Addr) bool { return slices.Contains(d.plan.servers, a) })
+	if d.manager != managerFile && len(others) > 0 { // without others, the host uses a server of the tunnel itself
+		servers = others
+	}
+	d.outside.Store(&servers)
+}
+
+// outsideServers may be called concurrently with the other methods.
+func (d *nameService) outsideServers() []netip.Addr {
+	return *d.outside.Load()
+}
+
+// resolvedRuns reports whether systemd-resolved runs in this network namespace and answers on the bus. The bus alone may
+// lead to the resolver of another namespace, where the tunnel's interface index means another link.
+func resolvedRuns() bool {
+	conn, err := net.DialTimeout("tcp", netip.AddrPortFrom(resolvedStub, 53).String(), time.Second)
+	if err != nil {
+		return false
+	}
+	_ = conn.Close()
+	return callResolved("org.freedesktop.DBus.Peer.Ping") == nil
+}
+
+func callResolved(method string, args ...any) error {
+	ctx, cancel := context.WithTimeout(context.Background(), dnsTimeout)
+	defer cancel()
+	bus, err := dbus.ConnectSystemBus(dbus.WithContext(ctx))
+	if err != nil {
+		return fmt.Errorf("connect to the system bus: %w", err)
+	}
+	defer bus.Close()
+	return bus.Object("org.freedesktop.resolve1", "/org/freedesktop/resolve1").CallWithContext(ctx, method, 0, args...).Err
+}
+
+// configureResolved sets the link's DNS by org.freedesktop.resolve1(5).
+func configureResolved(linkIndex int, plan dnsPlan) error {
+	const manager = "org.freedesktop.resolve1.Manager."
+	link := int32(linkIndex)
+	if len(plan.servers) == 0 {
+		return callResolved(manager+"RevertLink", link)
+	}
+	var servers []resolvedServer
+	for _, a := range plan.servers {
+		family := int32(unix.AF_INET6)
+		if a.Is4() {
+			family = unix.AF_INET
+		}
+		servers = append(servers, resolvedServer{family, a.AsSlice()})
+	}
+	var domains []resolvedDomain
+	for _, name := range plan.domains {
+		name, routingOnly := strings.CutPrefix(name, "~")
+		domains = append(domains, resolvedDomain{name, routingOnly})
+	}
+	if plan.exclusive {
+		domains = append(domains, resolvedDomain{".", true})
+	}
+	return errors.Join(
+		callResolved(manager+"SetLinkDomains", link, domains),
+		callResolved(manager+"SetLinkDefaultRoute", link, plan.exclusive),
+		callResolved(manager+"SetLinkDNS", link, servers),
+	)
+}
+
+type resolvedServer struct {
+	Family  int32
+	Address []byte
+}
+
+type resolvedDomain struct {
+	Name        string
+	RoutingOnly bool
+}
+
+func hasResolvconf() bool {
+	_, err := exec.LookPath("resolvconf")
+	return err == nil
+}
+
+// runResolvconf adds or deletes the tunnel's record. The record is never exclusive (-x), which only openresolv offers and
+// which would hide the servers that are needed to find a gateway.
+func runResolvconf(plan dnsPlan) error {
+	ctx, cancel := context.WithTimeout(context.Background(), dnsTimeout)
+	defer cancel()
+	args := []string{"-a", resolvconfRecord} // with a metric, openresolv would put the record last
+	if len(plan.servers) == 0 {
+		args = []string{"-d", resolvconfRecord, "-f"}
+	}
+	cmd := exec.CommandContext(ctx, "resolvconf", args...)
+	cmd.Stdin, cmd.WaitDelay = strings.NewReader(plan.directives()), time.Second
+	if output, err := cmd.CombinedOutput(); err != nil {
+		return fmt.Errorf("resolvconf %s: %w: %.200q", args[0], err, strings.TrimSpace(string(output)))
+	}
+	return nil
+}
+
+// readResolvConf treats a missing file as an empty one, as resolvers do.
+func readResolvConf() (string, error) {
+	content, err := os.ReadFile(resolvConf)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return "", fmt.Errorf("read name servers: %w", err)
+	}
+	return string(content), nil
+}
+
+// editResolvConf writes the plan into resolv.conf, or into the file that it links to.
+func editResolvConf(plan dnsPlan) error {
+	content, err := readResolvConf()
+	edited := withTunnel(content, plan)
+	if err != nil || edited == content {
+		return err
+	}
+	if path, err := filepath.EvalSymlinks(resolvConf); err == nil {
+		// In a container the file is a mount point, which cannot be replaced. After other errors, such as a full disk,
+		// writing in place could leave an empty file.
+		err := replaceFile(path, edited)
+		if !errors.Is(err, unix.EBUSY) && !errors.Is(err, unix.EROFS) {
+			return err
+		}
+	}
+	return os.WriteFile(resolvConf, []byte(edited), 0o644)
+}
+
+// replaceFile replaces a file atomically, and keeps its permissions.
+func replaceFile(path, content string) error {
+	old, err := os.Stat(path)
+	if err != nil {
+		return err
+	}
+	f, err := os.CreateTemp(filepath.Dir(path), ".resolv.conf.gatemesh")
+	if err != nil {
+		return err
+	}
+	defer os.Remove(f.Name())
+	_, err = f.WriteString(content)
+	if err := errors.Join(err, f.Chmod(old.Mode().Perm()), f.Sync(), f.Close()); err != nil {
+		return err
+	}
+	return os.Rename(f.Name(), path)
+}

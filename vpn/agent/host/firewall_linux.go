@@ -1,0 +1,282 @@
+package host
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"net/netip"
+	"os"
+	"reflect"
+	"slices"
+	"strings"
+
+	"github.com/google/nftables"
+	"github.com/google/nftables/binaryutil"
+	"github.com/google/nftables/expr"
+	"github.com/google/nftables/userdata"
+	"github.com/mdlayher/netlink"
+	"golang.org/x/sys/unix"
+)
+
+var (
+	nftTable = &nftables.Table{Family: nftables.TableFamilyINet, Name: "gmconnect"}
+
+	preroutingChain = baseChain("prerouting", nftables.ChainHookPrerouting, nftables.ChainPriorityMangle)
+	outputChain     = baseChain("output", nftables.ChainHookOutput, nftables.ChainPriorityMangle)
+	forwardChain    = baseChain("forward", nftables.ChainHookForward, nftables.ChainPriorityFilter)
+
+	// savedChain sees no packets. The comments of its rules hold the former values of kernel settings, so that this
+	// record exists as long as the rules that restrict forwarding. A copy in runDir outlasts a flush of the ruleset.
+	savedChain = &nftables.Chain{Table: nftTable, Name: "saved"}
+)
+
+func baseChain(name string, hook *nftables.ChainHook, priority *nftables.ChainPriority) *nftables.Chain {
+	return &nftables.Chain{Table: nftTable, Name: name, Type: nftables.ChainTypeFilter, Hooknum: hook, Priority: priority}
+}
+
+// firewallPlan is all that the nftables table is made from.
+type firewallPlan struct {
+	tunnel    string
+	addresses []netip.Prefix
+	branch    []branchLink
+	bridges   []string
+	saved     sysctls // the host's own values of the settings that the client changes
+}
+
+// firewall keeps the nftables table and the kernel settings, which depend on each other.
+type firewall struct {
+	plan    firewallPlan // what is installed
+	copyErr error        // of the last attempt to copy plan.saved to runDir
+}
+
+// apply installs the rules before it switches forwarding on, and switches it off before it removes rules.
+func (f *firewall) apply(tunnel string, s Settings, branch []branchLink, n network) error {
+	plan := firewallPlan{tunnel: tunnel, addresses: s.Addresses, branch: branch, saved: sysctls{}}
+	if len(plan.branch) > 0 {
+		plan.bridges = n.bridges
+	}
+	own := ownSysctls(readSysctls(), f.plan.saved)
+	want, obsolete := planSysctls(own, tunnel, plan.branch), sysctls{}
+	for key, value := range own {
+		if _, wanted := want[key]; wanted {
+			plan.saved[key] = value
+		} else if _, changed := f.plan.saved[key]; changed {
+			obsolete[key] = value
+		}
+	}
+	if err := writeSysctls(obsolete); err != nil {
+		return err
+	}
+	if !reflect.DeepEqual(plan, f.plan) || !plan.installed() {
+		if err := replaceTable(plan.rules()); err != nil {
+			return err
+		}
+	}
+	f.plan, f.copyErr = plan, writeSavedCopy(plan.saved)
+	return writeSysctls(want)
+}
+
+// remove restores the kernel settings and deletes the table, be it of this process or of one that crashed.
+func (f *firewall) remove() error {
+	saved := f.plan.saved
+	exists := tableExists()
+	if saved == nil {
+		saved = readSavedCopy()
+		if exists {
+			inTable, err := readSaved()
+			if err != nil {
+				return err
+			}
+			maps.Copy(saved, inTable)
+		}
+	}
+	own := ownSysctls(readSysctls(), saved)
+	maps.DeleteFunc(own, func(key, _ string) bool { return saved[key] == "" })
+	if err := writeSysctls(own); err != nil {
+		return err // while forwarding is on, the rules must stay
+	}
+	err := writeSavedCopy(nil)
+	if exists {
+		err = errors.Join(err, replaceTable(nil))
+	}
+	return err
+}
+
+func tableExists() bool {
+	tables, _ := new(nftables.Conn).ListTablesOfFamily(nftTable.Family) // the kernel may lack nftables
+	return slices.ContainsFunc(tables, func(t *nftables.Table) bool { return t.Name == nftTable.Name })
+}
+
+// installed reports whether each chain has the plan's rules, judged by their comments. Reloading the host's firewall
+// often deletes all tables.
+func (p firewallPlan) installed() bool {
+	want := map[*nftables.Chain][]*nftables.Rule{}
+	for _, r := range p.rules() {
+		want[r.Chain] = append(want[r.Chain], r)
+	}
+	for chain, rules := range want {
+		have, err := new(nftables.Conn).GetRules(nftTable, chain)
+		if err != nil || !slices.EqualFunc(have, rules, func(a, b *nftables.Rule) bool { return slices.Equal(a.UserData, b.UserData) }) {
+			return false
+		}
+	}
+	return true
+}
+
+// replaceTable replaces the table in one transaction. Without rules it deletes the table.
+func replaceTable(rules []*nftables.Rule) error {
+	conn, err := nftables.New(nftables.WithSockOptions(func(c *netlink.Conn) error {
+		// The transaction is one message, and each rule is acknowledged by one.
+		return errors.Join(c.SetWriteBuffer(8<<20), c.SetReadBuffer(8<<20))
+	}))
+	if err != nil {
+		return fmt.Errorf("open nftables: %w", err)
+	}
+	conn.DelTable(conn.AddTable(nftTable)) // deleting a table that does not exist would fail
+	var chains []*nftables.Chain
+	for _, r := range rules {
+		if len(chains) == 0 {
+			conn.AddTable(nftTable)
+		}
+		if !slices.Contains(chains, r.Chain) {
+			chains = append(chains, conn.AddChain(r.Chain))
+		}
+		conn.AddRule(r)
+	}
+	if err := conn.Flush(); err != nil {
+		return fmt.Errorf("write nftables table %s: %w", nftTable.Name, err)
+	}
+	return nil
+}
+
+// bootID marks the saved settings, because a saved ruleset can bring the table back after a reboot.
+func bootID() string {
+	id, _ := os.ReadFile("/proc/sys/kernel/random/boot_id") // without it, all boots count as one
+	return fmt.Sprintf("boot:%.8s", id)
+}
+
+func readSaved() (sysctls, error) {
+	conn, saved := new(nftables.Conn), sysctls{}
+	rules, err := conn.GetRules(nftTable, savedChain)
+	if err != nil && !errors.Is(err, unix.ENOENT) {
+		return nil, fmt.Errorf("read nftables table %s: %w", nftTable.Name, err)
+	}
+	for _, r := range rules {
+		comment, _ := userdata.GetString(r.UserData, userdata.TypeComment)
+		if fields := strings.Fields(comment); len(fields) == 3 && fields[0] == bootID() {
+			saved[fields[1]] = fields[2]
+		}
+	}
+	return saved, nil
+}
+
+// ruleList collects the rules of the table.
+type ruleList []*nftables.Rule
+
+func (l *ruleList) add(chain *nftables.Chain, comment string, parts ...[]expr.Any) {
+	*l = append(*l, &nftables.Rule{
+		Table: nftTable, Chain: chain, Exprs: slices.Concat(parts...),
+		UserData: userdata.AppendString(nil, userdata.TypeComment, comment),
+	})
+}
+
+func (p firewallPlan) rules() (l ruleList) {
+	// Replies to the tunnel's own sockets get their mark, or reverse path filters would expect them from the tunnel.
+	mark := binaryutil.NativeEndian.PutUint32(socketMark)
+	l.add(outputChain, "remember the mark", meta(expr.MetaKeyMARK, expr.CmpOpEq, mark),
+		[]expr.Any{&expr.Ct{Key: expr.CtKeyMARK, Register: 1, SourceRegister: true}})
+	l.add(preroutingChain, "mark replies", []expr.Any{
+		&expr.Ct{Key: expr.CtKeyMARK, Register: 1},
+		&expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: mark},
+		&expr.Meta{Key: expr.MetaKeyMARK, Register: 1, SourceRegister: true},
+	})
+	for _, a := range p.addresses {
+		l.add(preroutingChain, "tunnel address from outside", notFromLink(p.tunnel), notFromLink("lo"), toPrefix(a), drop)
+	}
+	p.addForwardRules(&l)
+	for _, key := range slices.Sorted(maps.Keys(p.saved)) {
+		l.add(savedChain, bootID()+" "+key+" "+p.saved[key], []expr.Any{&expr.Counter{}})
+	}
+	return l
+}
+
+// addForwardRules lets the branch's networks and the tunnel reach each other. It drops all other forwarding from or to the
+// tunnel, and all that the host forwards only because of the client's settings.
+//
+// Established connections get no exception: they would leave by the default route when the branch's link goes down.
+func (p firewallPlan) addForwardRules(l *ruleList) {
+	l.add(forwardChain, "clamp MSS", fromLink(p.tunnel), clampMSS)
+	l.add(forwardChain, "clamp MSS", toLink(p.tunnel), clampMSS)
+	for _, b := range p.branch {
+		l.add(forwardChain, "to the branch", fromLink(p.tunnel), toLink(b.link), toPrefix(b.network), accept)
+		l.add(forwardChain, "from the branch", fromLink(b.link), toLink(p.tunnel), fromPrefix(b.network), accept)
+	}
+	l.add(forwardChain, "not to the branch", fromLink(p.tunnel), drop)
+	l.add(forwardChain, "not from the branch", toLink(p.tunnel), drop)
+	for _, name := range p.bridges { // with br_netfilter, switched frames pass the forward hook too
+		l.add(forwardChain, "bridged", fromLink(name), toLink(name), accept)
+	}
+	for _, key := range slices.Sorted(maps.Keys(p.saved)) {
+		switch family, link, name := sysctlKey(key); {
+		case family == "ipv4" && name == "forwarding":
+			l.add(forwardChain, "not a router", ofFamily(unix.NFPROTO_IPV4), fromLink(link), drop)
+		case name == "force_forwarding":
+			l.add(forwardChain, "forwarded before", ofFamily(unix.NFPROTO_IPV6), fromLink(link), accept)
+		}
+	}
+	if p.saved[ipv6Forwarding] != "" {
+		l.add(forwardChain, "not a router", ofFamily(unix.NFPROTO_IPV6), drop)
+	}
+}
+
+var (
+	accept = []expr.Any{&expr.Verdict{Kind: expr.VerdictAccept}}
+	drop   = []expr.Any{&expr.Counter{}, &expr.Verdict{Kind: expr.VerdictDrop}}
+
+	// clampMSS is "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu". It never raises the size.
+	clampMSS = append(meta(expr.MetaKeyL4PROTO, expr.CmpOpEq, []byte{unix.IPPROTO_TCP}),
+		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 13, Len: 1},
+		&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: 1, Mask: []byte{0x06}, Xor: []byte{0}},
+		&expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: []byte{0x02}},
+		&expr.Rt{Register: 1, Key: expr.RtTCPMSS},
+		&expr.Byteorder{SourceRegister: 1, DestRegister: 1, Op: expr.ByteorderHton, Len: 2, Size: 2},
+		&expr.Exthdr{SourceRegister: 1, Op: expr.ExthdrOpTcpopt, Type: 2, Offset: 2, Len: 2},
+	)
+)
+
+func meta(key expr.MetaKey, op expr.CmpOp, value []byte) []expr.Any {
+	return []expr.Any{&expr.Meta{Key: key, Register: 1}, &expr.Cmp{Op: op, Register: 1, Data: value}}
+}
+
+func linkName(name string) []byte {
+	padded := make([]byte, unix.IFNAMSIZ)
+	copy(padded, name)
+	return padded
+}
+
+func fromLink(name string) []expr.Any { return meta(expr.MetaKeyIIFNAME, expr.CmpOpEq, linkName(name)) }
+
+func notFromLink(name string) []expr.Any {
+	return meta(expr.MetaKeyIIFNAME, expr.CmpOpNeq, linkName(name))
+}
+
+func toLink(name string) []expr.Any { return meta(expr.MetaKeyOIFNAME, expr.CmpOpEq, linkName(name)) }
+
+func ofFamily(family byte) []expr.Any { return meta(expr.MetaKeyNFPROTO, expr.CmpOpEq, []byte{family}) }
+
+func fromPrefix(p netip.Prefix) []expr.Any { return inPrefix(p, 12, 8) }
+func toPrefix(p netip.Prefix) []expr.Any   { return inPrefix(p, 16, 24) }
+
+// inPrefix matches the address at an offset of the IPv4 or IPv6 header.
+func inPrefix(p netip.Prefix, offset4, offset6 uint32) []expr.Any {
+	family, offset, size := byte(unix.NFPROTO_IPV6), offset6, uint32(net.IPv6len)
+	if p.Addr().Is4() {
+		family, offset, size = unix.NFPROTO_IPV4, offset4, net.IPv4len
+	}
+	return append(ofFamily(family),
+		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseNetworkHeader, Offset: offset, Len: size},
+		&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: size, Mask: net.CIDRMask(p.Bits(), p.Addr().BitLen()), Xor: make([]byte, size)},
+		&expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: p.Addr().AsSlice()},
+	)
+}

@@ -1,0 +1,255 @@
+package host
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"maps"
+	"net"
+	"net/netip"
+	"os"
+	"slices"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+	"golang.zx2c4.com/wireguard/tun"
+
+	"gatemesh/node/idle"
+)
+
+// linkAlias marks the client's interface. The routing table and the firewall table exist once per network namespace, and
+// the interface ends with its process, so it serves as the lock.
+const linkAlias = "gatemesh client"
+
+// Host is the TUN interface and all that the client has changed for it. Its methods may be called concurrently.
+type Host struct {
+	name     string
+	index    int
+	device   tun.Device
+	resolver *net.Resolver
+	log      *slog.Logger
+
+	mu       sync.Mutex // guards the rest
+	closed   bool
+	settings *Settings // nil before the first Apply
+	failed   bool      // the last attempt to apply the settings
+	dns      nameService
+	firewall firewall
+	warnings map[string]string // the last details by message
+}
+
+// Open creates the TUN interface, and undoes what a crashed client has left. The interface has no address or route until
+// Apply. Errors match ErrNoPermission, ErrUnsupported or ErrInUse where those apply.
+func Open(c Config) (*Host, error) {
+	h := &Host{name: cmp.Or(c.Name, DefaultName), log: cmp.Or(c.Log, slog.New(slog.DiscardHandler)), warnings: map[string]string{}}
+	if err := h.createLink(); err != nil {
+		return nil, fmt.Errorf("create interface %s: %w", h.name, err)
+	}
+	h.dns.linkIndex, h.dns.log = h.index, h.log
+	if err := h.undo(); err != nil {
+		h.log.Warn("cannot undo all changes of an earlier run", "error", err)
+	}
+	h.dns.findOutsideServers()
+	h.resolver = NewResolver(h.dns.outsideServers, dialMarked)
+	return h, nil
+}
+
+func (h *Host) createLink() (err error) {
+	if err := checkLinks(h.name, 0); err != nil {
+		return err
+	}
+	if _, err := os.Stat("/dev/net/tun"); errors.Is(err, fs.ErrNotExist) {
+		return fmt.Errorf("%w: /dev/net/tun does not exist", ErrUnsupported)
+	}
+	switch h.device, err = tun.CreateTUN(h.name, DefaultMTU); {
+	case errors.Is(err, fs.ErrPermission):
+		return ErrNoPermission
+	case errors.Is(err, unix.ENODEV):
+		return ErrUnsupported
+	case errors.Is(err, unix.EBUSY):
+		return ErrInUse
+	case err != nil:
+		return err
+	}
+	link, err := netlink.LinkByName(h.name)
+	if err == nil {
+		h.index = link.Attrs().Index
+		err = netlink.LinkSetAlias(link, linkAlias)
+	}
+	if err == nil {
+		err = checkLinks(h.name, h.index) // another client may be starting at the same time
+	}
+	if err != nil {
+		_ = h.device.Close()
+	}
+	return err
+}
+
+// checkLinks returns an error if an interface other than own has the name, or belongs to a client.
+func checkLinks(name string, own int) error {
+	links, err := dump(netlink.LinkList)
+	if err != nil {
+		return fmt.Errorf("list interfaces: %w", err)
+	}
+	for _, l := range links {
+		switch link := l.Attrs(); {
+		case link.Index == own:
+		case link.Alias == linkAlias:
+			return fmt.Errorf("%w, on interface %s", ErrInUse, link.Name)
+		case link.Name == name:
+			return errors.New("another interface has this name")
+		}
+	}
+	return nil
+}
+
+// Device returns the TUN interface. Close closes it, but the caller may do so earlier.
+func (h *Host) Device() tun.Device { return h.device }
+
+// Mark returns the value of SO_MARK with which a socket's packets go round the tunnel.
+func (*Host) Mark() uint32 { return socketMark }
+
+// Resolver returns a resolver that asks the host's own name servers, outside the tunnel.
+func (h *Host) Resolver() *net.Resolver { return h.resolver }
+
+func dialMarked(ctx context.Context, network string, to netip.AddrPort) (net.Conn, error) {
+	dialer := net.Dialer{Control: func(_, _ string, c syscall.RawConn) (err error) {
+		failure := c.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_MARK, socketMark) })
+		return errors.Join(failure, err)
+	}}
+	return dialer.DialContext(ctx, network, to.String())
+}
+
+// Apply changes what differs from the settings; connections go on. Invalid settings change nothing. After any other
+// error the remaining parts are applied, and Run tries again. It returns os.ErrClosed after Close.
+func (h *Host) Apply(s Settings) error {
+	s, err := s.Normalize()
+	if err != nil {
+		return err
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.closed {
+		return os.ErrClosed
+	}
+	h.settings = &s
+	err = h.reconcile()
+	h.failed = err != nil
+	return err
+}
+
+// Run applies the settings again when the host's network changes, and every 3 s for resolv.conf and the firewall. It logs
+// failures and tries again. It returns nil when ctx ends, and an error if the kernel's messages cannot be read.
+func (h *Host) Run(ctx context.Context) error {
+	events, err := subscribe()
+	if err != nil {
+		return err
+	}
+	defer events.close()
+	for changed := true; ctx.Err() == nil; {
+		h.repair(changed)
+		if changed, err = events.wait(ctx, time.Now().Add(idle.Until(idle.Period))); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// repair applies the settings if the network has changed, or if somebody has replaced resolv.conf or the firewall.
+func (h *Host) repair(networkChanged bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.closed || h.settings == nil {
+		return
+	}
+	var err error
+	if networkChanged || h.failed || h.firewall.plan.tunnel != "" && !h.firewall.plan.installed() {
+		err = h.reconcile()
+	} else {
+		err = h.dns.apply(h.dns.plan)
+	}
+	h.failed = err != nil
+	h.warn("cannot apply the tunnel's settings", h.failed, "error", err)
+}
+
+// reconcile compares the host with the settings, and changes the difference.
+func (h *Host) reconcile() error {
+	s := *h.settings
+	link, err := netlink.LinkByIndex(h.index)
+	if err != nil {
+		return fmt.Errorf("find interface %s: %w", h.name, err)
+	}
+	n, err := readNetwork(h.name)
+	if err != nil {
+		return err
+	}
+	if err := setLink(link, s.MTU); err != nil {
+		return err
+	}
+	if disabled, _ := readSysctl("ipv6/conf/" + h.name + "/disable_ipv6"); disabled != "0" {
+		s.Addresses = slices.DeleteFunc(slices.Clone(s.Addresses), func(p netip.Prefix) bool { return p.Addr().Is6() })
+	}
+	branch, missing := planBranch(s.Networks, n)
+	h.warn("no interface leads to a network of this branch router; its traffic is dropped", len(missing) > 0, "networks", missing)
+	firewallErr := h.firewall.apply(h.name, s, branch, n)
+	h.warn("cannot save the host's kernel settings in "+runDir, h.firewall.copyErr != nil, "error", h.firewall.copyErr)
+	if firewallErr != nil && slices.Contains(s.Routes, netip.PrefixFrom(netip.IPv4Unspecified(), 0)) && h.dropsReplies() {
+		// The kernel would drop the gateway's replies, and the host would have no network at all.
+		firewallErr = fmt.Errorf("a default route under strict rp_filter needs nftables and src_valid_mark; "+
+			"load the module nf_tables, or set net.ipv4.conf.all.rp_filter=2: %w", firewallErr)
+		s.Routes = nil
+	} else if len(s.Networks) == 0 { // other clients work without nftables
+		h.warn("cannot install the firewall rules", firewallErr != nil, "error", firewallErr)
+		firewallErr = nil
+	}
+	local := localPrefixes(s, n)
+	routes, omitted := planRoutes(s, local)
+	h.warn("routes that lie in a local network stay outside the tunnel", len(omitted) > 0, "routes", omitted)
+	if len(families()) == 1 {
+		maps.DeleteFunc(routes, func(p netip.Prefix, _ int) bool { return p.Addr().Is6() })
+	}
+	dns := planDNS(s, local)
+	h.warn("no name server is reached through the tunnel; the host's DNS stays as it is", len(s.DNS) > 0 && len(dns.servers) == 0, "servers", s.DNS)
+	return errors.Join(firewallErr, setAddresses(link, s.Addresses), setRoutes(h.index, routes), setPolicyRules(true), h.dns.apply(dns))
+}
+
+// dropsReplies reports whether strict reverse path filtering would drop the gateway's replies under a default route. It does
+// not if the rules of an earlier call are still in force.
+func (h *Host) dropsReplies() bool {
+	sysctls := readSysctls()
+	marked := h.firewall.plan.tunnel != "" && h.firewall.plan.installed() && sysctls[srcValidMark] == "1"
+	return strictReversePath(sysctls) && !marked
+}
+
+// warn logs a lasting condition when it begins, and when its details change.
+func (h *Host) warn(message string, holds bool, key string, value any) {
+	if !holds {
+		delete(h.warnings, message)
+	} else if details := fmt.Sprint(value); h.warnings[message] != details {
+		h.warnings[message] = details
+		h.log.Warn(message, key, value)
+	}
+}
+
+// Close undoes all changes and deletes the interface. Further calls do nothing.
+func (h *Host) Close() error {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.closed {
+		return nil
+	}
+	h.closed = true
+	err := h.undo()
+	_ = h.device.Close() // fails only if the caller has closed it
+	return err
+}
+
+func (h *Host) undo() error {
+	return errors.Join(h.dns.remove(), setPolicyRules(false), setRoutes(0, nil), h.firewall.remove())
+}

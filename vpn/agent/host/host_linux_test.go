@@ -1,0 +1,350 @@
+package host
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"runtime"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/google/nftables"
+	"github.com/mdlayher/netlink"
+	"github.com/miekg/dns"
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sys/unix"
+	"gvisor.dev/gvisor/pkg/tcpip/header"
+)
+
+func fullTunnel() Settings {
+	return Settings{
+		Addresses: prefixes("100.64.0.2/32 fd00::2/128"), Routes: prefixes("0.0.0.0/0 ::/0"),
+		DNS: addresses("100.64.0.1"), Domains: []string{"corp"},
+	}
+}
+
+func branchRouter() Settings {
+	s := fullTunnel()
+	s.Routes, s.Networks = prefixes("10.0.0.0/8 fd10::/48"), prefixes("10.20.0.0/16 fd20::/48")
+	return s
+}
+
+// background runs a function until the test ends.
+func background(t *testing.T, run func(context.Context) error) {
+	var group errgroup.Group
+	group.Go(func() error { return run(t.Context()) })
+	t.Cleanup(func() { must(t, group.Wait()) })
+}
+
+func TestKernelRoutes(t *testing.T) {
+	inNamespace(t, func(m machine) {
+		before, s := m.state(), fullTunnel()
+		s.Routes = append(s.Routes, prefixes("192.168.1.0/24 192.168.1.7/32 2001:db8::7/128")...)
+		h := m.open(s)
+		mark := fmt.Sprint(" mark ", h.Mark())
+		m.checkRoutes("203.0.113.1", DefaultName, "2001:db8:1::1", DefaultName, "203.0.113.1"+mark, "wan", "2001:db8:1::1"+mark, "wan",
+			"192.168.1.7", "wan", "192.168.1.8", "wan", "2001:db8::7", "wan", "10.20.0.9", "lan")
+
+		s.Addresses, s.Routes, s.MTU = prefixes("100.64.0.3/32 fd00::2/128"), prefixes("10.0.0.0/8 ::/0"), 1200
+		must(t, h.Apply(s))
+		m.checkRoutes("203.0.113.1", "wan", "10.1.1.1", DefaultName, "10.20.0.9", "lan")
+		if got := m.ip("addr show " + DefaultName); !strings.Contains(got, "mtu 1200") || strings.Contains(got, "100.64.0.2") {
+			t.Error(got)
+		}
+		if _, err := net.Dial("udp", "[2001:db8:1::1]:9"); err == nil {
+			t.Error("IPv6 goes round a tunnel that cannot carry it")
+		}
+		must(t, h.Apply(fullTunnel()))
+		m.checkRoutes("2001:db8:1::1", DefaultName)
+
+		must(t, errors.Join(h.Close(), h.Close()))
+		if after := m.state(); after != before {
+			t.Errorf("before:\n%s\nafter:\n%s", before, after)
+		}
+	})
+}
+
+func TestKernelApplyIsQuiet(t *testing.T) {
+	inNamespace(t, func(m machine) {
+		h := m.open(branchRouter())
+		events, err := subscribe()
+		must(t, err)
+		for range 100 { // the kernel's own messages about new links end at some time
+			must(t, h.Apply(branchRouter()))
+			if changed, err := events.wait(t.Context(), time.Now().Add(settleTime)); !changed {
+				must(t, err)
+				return
+			}
+		}
+		t.Error("each Apply changes the host, so Run would never rest")
+	})
+}
+
+func TestKernelRunFollowsHost(t *testing.T) {
+	inNamespace(t, func(m machine) {
+		background(t, m.open(fullTunnel()).Run)
+		routed := func(link string) func() bool {
+			return func() bool { return strings.Contains(m.ip("route get 172.16.0.9"), link) }
+		}
+		m.ip("addr add 172.16.0.1/24 dev lan")
+		m.eventually("a new subnet is local", routed("dev lan"))
+		m.ip("addr del 172.16.0.1/24 dev lan")
+		m.eventually("a former subnet is in the tunnel", routed(DefaultName))
+		m.ip(fmt.Sprint("rule del priority ", rulePriority))
+		m.eventually("a deleted rule is back", routed(DefaultName))
+	})
+}
+
+func TestKernelBranchRouter(t *testing.T) {
+	inNamespace(t, func(m machine) {
+		before := m.state()
+		h := m.open(branchRouter())
+		check := func() {
+			m.checkForwarded(m.lan, h.Device(), "10.20.0.9", "10.1.0.1", 1380)
+			m.checkForwarded(h.Device(), m.lan, "10.1.0.1", "10.20.0.9", 1380)
+			m.checkForwarded(m.lan, h.Device(), "fd20::9", "fd10::1", 1360)
+			m.checkForwarded(h.Device(), m.lan, "fd10::1", "fd20::9", 1360)
+			m.checkForwarded(m.lan, m.wan, "10.20.0.9", "203.0.113.1", 0)
+			m.checkForwarded(m.lan, m.wan, "fd20::9", "2001:db8:1::1", 0)
+			m.checkForwarded(m.wan, m.lan, "192.168.1.9", "10.20.0.9", 0)
+			m.checkForwarded(m.wan, m.lan, "2001:db8::9", "fd20::9", 0)
+			m.checkForwarded(h.Device(), m.wan, "10.1.0.1", "192.168.1.9", 0)
+			m.checkForwarded(m.wan, h.Device(), "fd20::9", "fd10::1", 0)
+			m.checkForwarded(m.wan, m.wan, "192.168.1.9", "100.64.0.2", 0) // no reset reveals the address
+		}
+		check()
+		must(t, replaceTable(nil)) // as a reload of the host's firewall does
+		h.repair(false)
+		check()
+		conn := new(nftables.Conn)
+		conn.FlushChain(forwardChain)
+		must(t, conn.Flush())
+		h.repair(false)
+		check()
+		if !h.firewall.plan.installed() {
+			t.Error("an intact table would be replaced at each check")
+		}
+
+		must(t, h.Apply(fullTunnel()))
+		m.checkForwarded(m.lan, h.Device(), "10.20.0.9", "10.1.0.1", 0)
+		m.checkForwarded(m.wan, m.lan, "2001:db8::9", "fd20::9", 0)
+		must(t, h.Apply(branchRouter()))
+		must(t, h.Close())
+		if after := m.state(); after != before {
+			t.Errorf("before:\n%s\nafter:\n%s", before, after)
+		}
+	})
+}
+
+func TestKernelRouterStaysRouter(t *testing.T) {
+	inNamespace(t, func(m machine) {
+		must(t, writeSysctls(sysctls{ipv4Forwarding: "1", ipv6Forwarding: "1"}))
+		h := m.open(branchRouter())
+		m.checkForwarded(m.wan, h.Device(), "10.20.0.9", "10.1.0.1", 0)
+		for range 2 {
+			m.checkForwarded(m.lan, m.wan, "10.20.0.9", "203.0.113.1", 1460)
+			m.checkForwarded(m.lan, m.wan, "fd20::9", "2001:db8:1::1", 1460)
+			must(t, h.Close())
+		}
+	})
+}
+
+func TestKernelRouterKeepsTunnelClosed(t *testing.T) {
+	inNamespace(t, func(m machine) {
+		must(t, writeSysctls(sysctls{ipv4Forwarding: "1", ipv6Forwarding: "1"}))
+		h := m.open(Settings{})
+		for _, s := range []Settings{fullTunnel(), branchRouter()} {
+			must(t, h.Apply(s))
+			m.checkForwarded(h.Device(), m.wan, "10.1.0.1", "192.168.1.9", 0)
+			m.checkForwarded(h.Device(), m.wan, "fd10::1", "2001:db8::9", 0)
+			m.checkForwarded(m.wan, h.Device(), "192.168.1.9", "10.1.0.1", 0)
+			m.checkForwarded(m.wan, h.Device(), "2001:db8::9", "fd10::1", 0)
+			m.checkForwarded(m.wan, m.lan, "192.168.1.9", "10.20.0.9", 1460)
+		}
+	})
+}
+
+func TestKernelBranchLinkDown(t *testing.T) {
+	inNamespace(t, func(m machine) {
+		h := m.open(branchRouter())
+		m.ip("link set lan down")
+		h.repair(true)
+		m.checkForwarded(h.Device(), m.wan, "10.1.0.1", "10.20.0.9", 0)
+		m.checkForwarded(m.wan, h.Device(), "10.20.0.9", "10.1.0.1", 0)
+		if !strings.Contains(fmt.Sprint(h.warnings), "10.20.0.0/16") {
+			t.Errorf("warnings: %v", h.warnings)
+		}
+	})
+}
+
+func TestKernelCrashAndFlush(t *testing.T) {
+	inNamespace(t, func(m machine) {
+		before := m.state()
+		m.crash(m.open(branchRouter()))
+		must(t, replaceTable(nil))
+		h, err := Open(Config{})
+		must(t, err)
+		m.crash(h)
+		if after := m.state(); after != before {
+			t.Errorf("before:\n%s\nafter:\n%s", before, after)
+		}
+	})
+}
+
+// blockNftables makes the client's changes to nftables fail: another socket owns a table of the same name.
+func (m machine) blockNftables() {
+	conn, err := netlink.Dial(unix.NETLINK_NETFILTER, nil)
+	must(m.t, err)
+	m.t.Cleanup(func() { conn.Close() })
+	const owner = 2 // NFT_TABLE_F_OWNER
+	table, err := netlink.MarshalAttributes([]netlink.Attribute{
+		{Type: unix.NFTA_TABLE_NAME, Data: []byte(nftTable.Name + "\x00")}, {Type: unix.NFTA_TABLE_FLAGS, Data: []byte{0, 0, 0, owner}},
+	})
+	must(m.t, err)
+	message := func(kind netlink.HeaderType, data ...byte) netlink.Message {
+		return netlink.Message{Header: netlink.Header{Type: kind, Flags: netlink.Request}, Data: data}
+	}
+	_, err = conn.SendMessages([]netlink.Message{
+		message(unix.NFNL_MSG_BATCH_BEGIN, 0, 0, 0, unix.NFNL_SUBSYS_NFTABLES),
+		message(unix.NFNL_SUBSYS_NFTABLES<<8|unix.NFT_MSG_NEWTABLE, append([]byte{unix.NFPROTO_INET, 0, 0, 0}, table...)...),
+		message(unix.NFNL_MSG_BATCH_END, 0, 0, 0, unix.NFNL_SUBSYS_NFTABLES),
+	})
+	must(m.t, err)
+}
+
+func TestKernelWithoutNftables(t *testing.T) {
+	inNamespace(t, func(m machine) {
+		m.blockNftables()
+		must(t, writeSysctls(sysctls{"ipv4/conf/all/rp_filter": "2"}))
+		h := m.open(fullTunnel())
+		m.checkRoutes("203.0.113.1", DefaultName)
+		must(t, writeSysctls(sysctls{"ipv4/conf/all/rp_filter": "1"}))
+		if err := h.Apply(fullTunnel()); err == nil || !strings.Contains(err.Error(), "rp_filter=2") {
+			t.Errorf("got %v, want an error with a hint", err)
+		}
+		m.checkRoutes("203.0.113.1", "wan")
+		m.checkResolvConf(hostResolvConf)
+	})
+}
+
+func TestKernelCrash(t *testing.T) {
+	inNamespace(t, func(m machine) {
+		must(t, writeSysctls(sysctls{"ipv4/conf/wan/rp_filter": "1", "ipv6/conf/lan/forwarding": "1"}))
+		before := m.state()
+		s := branchRouter()
+		s.DNS = addresses("10.1.0.53")
+		h := m.open(s)
+		m.checkServers(h, "10.1.0.53 192.168.1.1", "192.168.1.1")
+		running := m.state()
+		if _, err := Open(Config{Name: "second"}); !errors.Is(err, ErrInUse) || m.state() != running {
+			t.Errorf("a second client: %v", err)
+		}
+		m.crash(h)
+		must(t, writeSavedCopy(nil)) // the table alone is enough
+		m.checkRoutes("10.1.0.1", "wan")
+		m.checkForwarded(m.lan, m.wan, "10.20.0.9", "203.0.113.1", 0)
+
+		h, err := Open(Config{})
+		must(t, err)
+		must(t, h.Device().Close())
+		if after := m.state(); after != before {
+			t.Errorf("before:\n%s\nafter:\n%s", before, after)
+		}
+	})
+}
+
+func TestKernelManyNetworks(t *testing.T) {
+	inNamespace(t, func(m machine) {
+		s := branchRouter()
+		for i := range 256 {
+			s.Networks = append(s.Networks, netip.MustParsePrefix(fmt.Sprintf("172.16.%d.0/24", i)))
+		}
+		must(t, m.open(s).Close())
+	})
+}
+
+// The host's name server lies beyond the router, so strict reverse path filtering expects its answers from the tunnel.
+func TestKernelResolverGoesRoundTunnel(t *testing.T) {
+	inNamespace(t, func(m machine) {
+		m.write(resolvConf, "nameserver 203.0.113.53\n")
+		must(t, writeSysctls(sysctls{"ipv4/conf/all/rp_filter": "1"}))
+		h := m.open(fullTunnel())
+		background(t, func(context.Context) error {
+			found, err := h.Resolver().LookupNetIP(context.Background(), "ip4", "vpn.example.")
+			if len(found) != 1 {
+				return fmt.Errorf("found %v: %w", found, err)
+			}
+			return nil
+		})
+		packet := m.next(m.wan, patience)
+		if packet == nil || packet.DestinationAddress().String() != "203.0.113.53" {
+			t.Fatalf("the query is %v", packet)
+		}
+		var query, reply dns.Msg
+		must(t, query.Unpack(header.UDP(packet.Payload()).Payload()))
+		record, _ := dns.NewRR("vpn.example. A 203.0.113.1")
+		reply.SetReply(&query).Answer = []dns.RR{record}
+		packed, err := reply.Pack()
+		must(t, err)
+		udp := header.UDP(append(make([]byte, 8), packed...))
+		udp.Encode(&header.UDPFields{SrcPort: 53, DstPort: header.UDP(packet.Payload()).SourcePort(), Length: uint16(len(udp))})
+		m.injectPayload(m.wan, packet.DestinationAddress(), packet.SourceAddress(), unix.IPPROTO_UDP, udp)
+	})
+}
+
+func TestKernelWithoutIPv6(t *testing.T) {
+	inNamespace(t, func(m machine) {
+		m.write(sysctlDir+"ipv6/conf/default/disable_ipv6", "1")
+		m.open(fullTunnel())
+		m.checkRoutes("203.0.113.1", DefaultName)
+	})
+}
+
+func TestKernelNoPermission(t *testing.T) {
+	inNamespace(t, func(machine) {
+		before, err := describeNetwork("")
+		must(t, err)
+		runtime.LockOSThread() // capabilities belong to a thread
+		must(t, unix.Capset(&unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}, &new([2]unix.CapUserData)[0]))
+		if _, err := Open(Config{}); !errors.Is(err, ErrNoPermission) {
+			t.Error(err)
+		}
+		if after, err := describeNetwork(""); err != nil || fmt.Sprint(after) != fmt.Sprint(before) {
+			t.Errorf("without privileges: %q, %v; want %q", after, err, before)
+		}
+		_, err = subscribe()
+		must(t, err)
+	})
+}
+
+func TestKernelWatch(t *testing.T) {
+	inNamespace(t, func(m machine) {
+		before, err := describeNetwork(DefaultName)
+		must(t, err)
+		m.open(fullTunnel())
+		m.ip("addr change 192.168.1.2/24 dev wan valid_lft 900 preferred_lft 900")
+		if after, err := describeNetwork(DefaultName); fmt.Sprint(after) != fmt.Sprint(before) {
+			t.Errorf("the tunnel or a renewed lease counts as a change: %q, %q, %v", before, after, err)
+		}
+		var calls atomic.Int32
+		background(t, func(ctx context.Context) error { return Watch(ctx, DefaultName, func() { calls.Add(1) }) })
+		router := 10
+		m.eventually("another router is noticed", func() bool { // also waits until Watch has begun
+			router = router%200 + 11
+			m.ip(fmt.Sprint("route replace default via 192.168.1.", router))
+			return calls.Load() > 0
+		})
+		before, err = describeNetwork(DefaultName)
+		must(t, err)
+		seen := calls.Load() // a late call for the router may still raise it
+		m.ip("link set lan down")
+		if after, err := describeNetwork(DefaultName); err != nil || fmt.Sprint(after) == fmt.Sprint(before) {
+			t.Errorf("a lost link is no change: %q, %v", after, err)
+		}
+		m.eventually("a lost link is noticed", func() bool { return calls.Load() > seen })
+	})
+}

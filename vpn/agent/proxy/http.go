@@ -1,0 +1,139 @@
+package proxy
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"net/http/httputil"
+	"time"
+)
+
+const (
+	maxHeaderBytes  = 64 << 10
+	httpIdleTimeout = time.Minute
+)
+
+// newHTTPServer returns the HTTP proxy: CONNECT (RFC 9110, section 9.3.6) and requests in absolute form (RFC 9112,
+// section 3.2.2). A web page can make a browser send neither.
+func (p *Proxy) newHTTPServer(ctx context.Context) *http.Server {
+	errorLog := slog.NewLogLogger(p.log.Handler(), slog.LevelDebug)
+	plain := &httputil.ReverseProxy{
+		Rewrite:       func(r *httputil.ProxyRequest) { r.Out.URL.RawQuery = r.In.URL.RawQuery },
+		FlushInterval: -1,
+		ErrorLog:      errorLog,
+		ErrorHandler:  func(w http.ResponseWriter, _ *http.Request, err error) { writeFailure(w, err) },
+		Transport:     plainTransport{p},
+	}
+	return &http.Server{
+		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			switch {
+			case r.Method == http.MethodConnect:
+				p.serveConnect(ctx, w, r)
+			case r.URL.Scheme == "http" && r.URL.Host != "":
+				plain.ServeHTTP(w, r)
+			default:
+				http.Error(w, fmt.Sprintf("gatemesh: this is a proxy; try curl --proxy http://%s URL", p.Addr()), http.StatusBadRequest)
+			}
+		}),
+		BaseContext:       func(net.Listener) context.Context { return ctx },
+		ReadHeaderTimeout: requestTimeout,
+		IdleTimeout:       httpIdleTimeout,
+		MaxHeaderBytes:    maxHeaderBytes,
+		ErrorLog:          errorLog,
+	}
+}
+
+// plainTransport makes one connection for each request, so that each is checked against the current routes.
+type plainTransport struct{ proxy *Proxy }
+
+// RoundTrip dials within the request, and so within the client's slot. A dial of http.Transport outlives its request.
+func (t plainTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+	to, err := parseTarget(net.JoinHostPort(r.URL.Hostname(), cmp.Or(r.URL.Port(), "80")))
+	if err != nil {
+		return nil, err
+	}
+	server, err := t.proxy.dial(r.Context(), to)
+	if err != nil {
+		return nil, err
+	}
+	transport := &http.Transport{
+		DialContext:            func(context.Context, string, string) (net.Conn, error) { return server, nil },
+		DisableKeepAlives:      true,
+		DisableCompression:     true,
+		MaxResponseHeaderBytes: 1 << 20,
+	}
+	response, err := transport.RoundTrip(r)
+	if err != nil {
+		_ = server.Close() // the transport may not have taken it
+	}
+	return response, err
+}
+
+// serveConnect does not use the request's context, which ends when a client has sent all its data and half-closes.
+func (p *Proxy) serveConnect(ctx context.Context, w http.ResponseWriter, r *http.Request) {
+	to, err := parseTarget(r.URL.Host)
+	if err != nil {
+		http.Error(w, "gatemesh: "+err.Error(), http.StatusBadRequest)
+		return
+	}
+	server, err := p.dial(ctx, to)
+	if err != nil {
+		w.Header().Set("Connection", "close") // data for the server may follow the request
+		writeFailure(w, err)
+		return
+	}
+	conn, buffered, err := http.NewResponseController(w).Hijack()
+	client, ok := conn.(*clientConn)
+	if err != nil || !ok {
+		_ = server.Close()
+		return
+	}
+	early, _ := buffered.Peek(buffered.Reader.Buffered()) // cannot fail
+	client.unread(early)
+	client.relay(ctx, server, []byte("HTTP/1.1 200 Connection established\r\n\r\n"))
+}
+
+func writeFailure(w http.ResponseWriter, err error) {
+	status := http.StatusBadGateway
+	switch {
+	case errors.Is(err, errNotRouted):
+		status = http.StatusForbidden
+	case errors.Is(err, errNotReady):
+		status = http.StatusServiceUnavailable
+	case errors.Is(err, errNoAnswer):
+		status = http.StatusGatewayTimeout
+	}
+	http.Error(w, "gatemesh: "+err.Error(), status)
+}
+
+// connQueue is a net.Listener for the connections that have turned out not to be SOCKS.
+type connQueue struct {
+	ctx   context.Context // ends Accept
+	addr  net.Addr
+	conns chan net.Conn
+}
+
+func (q connQueue) Accept() (net.Conn, error) {
+	select {
+	case conn := <-q.conns:
+		return conn, nil
+	case <-q.ctx.Done():
+		return nil, net.ErrClosed
+	}
+}
+
+func (q connQueue) Addr() net.Addr { return q.addr }
+func (connQueue) Close() error     { return nil }
+
+// serve hands a connection to the HTTP server, and waits until it is closed.
+func (q connQueue) serve(client *clientConn) {
+	select {
+	case q.conns <- client:
+		<-client.closed
+	case <-q.ctx.Done():
+	}
+}

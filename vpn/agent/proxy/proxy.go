@@ -1,0 +1,235 @@
+// Package proxy lets programs use the client's tunnel without privileges, on any system. It runs a TCP/IP stack in the
+// process, and offers a SOCKS5 and HTTP proxy and TCP port forwards on loopback. Every user of the host can use them.
+//
+//	program ─► loopback port ─► SOCKS5, HTTP or forward ─► gVisor's stack ─► Device ─► tunnel
+package proxy
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"net/netip"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/time/rate"
+	"golang.zx2c4.com/wireguard/tun"
+
+	"gatemesh/vpn/agent/host"
+)
+
+const (
+	maxConns       = 512              // at all ports together; further clients wait
+	requestTimeout = 10 * time.Second // for a client to say where it wants to go
+	acceptPause    = 100 * time.Millisecond
+)
+
+// Config is what [New] needs.
+type Config struct {
+	Listen   netip.AddrPort // of the SOCKS5 and HTTP proxy, on loopback; port 0: any; the zero value: only forwards
+	Forwards []Forward
+	Log      *slog.Logger // nil: no log
+}
+
+// Proxy is the userspace end of the tunnel. Its methods may be called concurrently.
+type Proxy struct {
+	stack    *netStack
+	listener *net.TCPListener // nil: none
+	forwards map[*net.TCPListener]target
+	slots    chan struct{} // holds one element for each open connection
+	log      *slog.Logger
+	logLimit rate.Sometimes
+
+	hostResolver, tunnelResolver *net.Resolver
+
+	applying sync.Mutex
+	settings atomic.Pointer[host.Settings]
+
+	closed context.Context // ends at Close
+	cancel context.CancelFunc
+}
+
+// New listens at all ports, or at none if it returns an error. Connections are served by Run, and fail until Apply.
+func New(c Config) (*Proxy, error) {
+	stack, err := newNetStack()
+	if err != nil {
+		return nil, err
+	}
+	p := &Proxy{
+		stack:        stack,
+		forwards:     map[*net.TCPListener]target{},
+		slots:        make(chan struct{}, maxConns),
+		log:          cmp.Or(c.Log, slog.New(slog.DiscardHandler)),
+		logLimit:     rate.Sometimes{First: 10, Interval: time.Second},
+		hostResolver: net.DefaultResolver,
+	}
+	p.closed, p.cancel = context.WithCancel(context.Background())
+	p.settings.Store(&host.Settings{})
+	p.tunnelResolver = host.NewResolver(func() []netip.Addr { return nameServers(*p.settings.Load()) }, stack.dial)
+	if err := p.listen(c); err != nil {
+		_ = p.Close()
+		return nil, err
+	}
+	return p, nil
+}
+
+func (p *Proxy) listen(c Config) (err error) {
+	if c.Listen.IsValid() {
+		if p.listener, err = listenLoopback(c.Listen); err != nil {
+			return fmt.Errorf("start the proxy: %w", err)
+		}
+	}
+	for _, f := range c.Forwards {
+		to, err := parseTarget(f.Target)
+		if err != nil {
+			return err
+		}
+		listener, err := listenLoopback(f.Listen)
+		if err != nil {
+			return fmt.Errorf("forward to %s: %w", to, err)
+		}
+		p.forwards[listener] = to
+		p.log.Info("forwarding a port", "listen", listener.Addr().String(), "destination", f.Target)
+	}
+	return nil
+}
+
+func listenLoopback(address netip.AddrPort) (*net.TCPListener, error) {
+	if err := checkLoopback(address); err != nil {
+		return nil, err
+	}
+	return net.ListenTCP("tcp", net.TCPAddrFromAddrPort(address))
+}
+
+// Device returns the stack's end of the tunnel. Close closes it, but the caller may do so earlier.
+func (p *Proxy) Device() tun.Device { return p.stack }
+
+// Addr returns the address of the SOCKS5 and HTTP proxy, or the zero value if there is none.
+func (p *Proxy) Addr() netip.AddrPort {
+	if p.listener == nil {
+		return netip.AddrPort{}
+	}
+	return netip.MustParseAddrPort(p.listener.Addr().String())
+}
+
+// Apply sets addresses, routes, DNS and MTU, and ignores Networks. Open connections go on unless their source address is
+// removed. Invalid settings change nothing. It returns os.ErrClosed after Close.
+func (p *Proxy) Apply(s host.Settings) error {
+	s, err := s.Normalize()
+	if err != nil {
+		return err
+	}
+	p.applying.Lock()
+	defer p.applying.Unlock()
+	if err := p.stack.configure(s.Addresses, s.MTU); err != nil {
+		return err
+	}
+	if old := p.settings.Swap(&s); len(s.Networks) > 0 && len(old.Networks) == 0 {
+		p.log.Warn("the proxy cannot route the networks behind this device; that needs root on Linux", "networks", s.Networks)
+	}
+	return nil
+}
+
+// Run serves connections until ctx ends or Close is called. Then it closes the ports and all connections, and returns
+// nil. It must be called at most once.
+func (p *Proxy) Run(ctx context.Context) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(p.closed, cancel)()
+
+	var group errgroup.Group
+	if p.listener != nil {
+		queue := connQueue{ctx, p.listener.Addr(), make(chan net.Conn)}
+		group.Go(func() error {
+			_ = p.newHTTPServer(ctx).Serve(queue) // fails only when ctx has ended
+			return nil
+		})
+		p.accept(ctx, &group, p.listener, func(client *clientConn) { p.serveProxy(ctx, client, queue) })
+	}
+	for listener, to := range p.forwards {
+		p.accept(ctx, &group, listener, func(client *clientConn) { p.serveForward(ctx, client, to) })
+	}
+	<-ctx.Done()
+	p.closeListeners()
+	return group.Wait()
+}
+
+// accept starts a goroutine that serves each connection of a listener in a further goroutine.
+func (p *Proxy) accept(ctx context.Context, group *errgroup.Group, listener *net.TCPListener, serve func(*clientConn)) {
+	group.Go(func() error {
+		for {
+			socket, err := listener.AcceptTCP()
+			if errors.Is(err, net.ErrClosed) {
+				return nil
+			}
+			if err != nil { // such as too many open files
+				p.logLimit.Do(func() { p.log.Warn("proxy cannot accept a connection", "error", err) })
+				time.Sleep(acceptPause)
+				continue
+			}
+			if len(p.slots) == cap(p.slots) {
+				p.logLimit.Do(func() { p.log.Warn("proxy has too many connections; further ones wait", "limit", cap(p.slots)) })
+			}
+			p.slots <- struct{}{} // when ctx ends, all slots become free
+			group.Go(func() error {
+				client := newClientConn(socket)
+				defer func() { <-p.slots }()
+				defer client.Close()
+				defer context.AfterFunc(ctx, client.reset)()
+				serve(client)
+				return nil
+			})
+		}
+	})
+}
+
+// serveProxy tells SOCKS from HTTP by the first byte.
+func (p *Proxy) serveProxy(ctx context.Context, client *clientConn, httpQueue connQueue) {
+	_ = client.SetDeadline(time.Now().Add(requestTimeout))
+	var first [1]byte
+	if _, err := io.ReadFull(client, first[:]); err != nil {
+		return
+	}
+	client.unread(first[:])
+	switch first[0] {
+	case socksVersion:
+		p.serveSOCKS(ctx, client)
+	case 4:
+		p.logLimit.Do(func() { p.log.Warn("proxy refuses SOCKS4; set the program to SOCKS5") })
+		client.refuse([]byte{0, 91, 0, 0, 0, 0, 0, 0}) // "request rejected"
+	default:
+		_ = client.SetDeadline(time.Time{})
+		httpQueue.serve(client)
+	}
+}
+
+func (p *Proxy) serveForward(ctx context.Context, client *clientConn, to target) {
+	server, err := p.dial(ctx, to)
+	if err != nil {
+		client.reset()
+		return
+	}
+	client.relay(ctx, server, nil)
+}
+
+// Close closes the ports and the device, and ends Run. Further calls do nothing.
+func (p *Proxy) Close() error {
+	p.cancel()
+	p.closeListeners()
+	return p.stack.Close()
+}
+
+func (p *Proxy) closeListeners() {
+	if p.listener != nil {
+		_ = p.listener.Close() // fails only if it is closed
+	}
+	for listener := range p.forwards {
+		_ = listener.Close()
+	}
+}

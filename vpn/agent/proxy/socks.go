@@ -1,0 +1,129 @@
+package proxy
+
+import (
+	"cmp"
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"net/netip"
+	"slices"
+)
+
+// Numbers of SOCKS5, RFC 1928.
+const (
+	socksVersion = 5
+
+	methodNone         = 0x00
+	methodUnacceptable = 0xff
+
+	commandConnect = 1
+
+	addressIPv4 = 1
+	addressName = 3
+	addressIPv6 = 4
+)
+
+// socksReply is the code in the answer to a request. As an error, it is the answer that the client is to get.
+type socksReply byte
+
+const (
+	replySucceeded          socksReply = 0
+	replyFailure            socksReply = 1
+	replyNotAllowed         socksReply = 2
+	replyNetworkUnreachable socksReply = 3
+	replyHostUnreachable    socksReply = 4
+	replyRefused            socksReply = 5
+	replyBadCommand         socksReply = 7
+	replyBadAddressType     socksReply = 8
+)
+
+func (r socksReply) Error() string { return fmt.Sprintf("SOCKS reply %d", byte(r)) }
+
+// message returns the whole answer. Its bound address is 0.0.0.0:0, as that of OpenSSH.
+func (r socksReply) message() []byte {
+	return []byte{socksVersion, byte(r), 0, addressIPv4, 0, 0, 0, 0, 0, 0}
+}
+
+func (p *Proxy) serveSOCKS(ctx context.Context, client *clientConn) {
+	to, err := readSOCKSRequest(client)
+	if err != nil {
+		if reply, ok := errors.AsType[socksReply](err); ok {
+			client.refuse(reply.message())
+		}
+		return
+	}
+	server, err := p.dial(ctx, to)
+	if err != nil {
+		client.refuse(socksReplyFor(err).message())
+		return
+	}
+	client.relay(ctx, server, replySucceeded.message())
+}
+
+func socksReplyFor(err error) socksReply {
+	switch {
+	case errors.Is(err, errNotRouted):
+		return replyNotAllowed
+	case errors.Is(err, errNotReady):
+		return replyNetworkUnreachable
+	case errors.Is(err, errRefused):
+		return replyRefused
+	}
+	return replyHostUnreachable
+}
+
+// readSOCKSRequest negotiates the method and reads a CONNECT request: at most 519 bytes, and none beyond the request.
+func readSOCKSRequest(conn io.ReadWriter) (target, error) {
+	r := fieldReader{from: conn}
+	version, methods := r.byte(), r.bytes(int(r.byte()))
+	if r.err != nil {
+		return target{}, r.err
+	}
+	if version != socksVersion || !slices.Contains(methods, methodNone) {
+		_, err := conn.Write([]byte{socksVersion, methodUnacceptable})
+		return target{}, errors.Join(errors.New("no acceptable SOCKS method"), err)
+	}
+	if _, err := conn.Write([]byte{socksVersion, methodNone}); err != nil {
+		return target{}, err
+	}
+	version, command, _, addressType := r.byte(), r.byte(), r.byte(), r.byte()
+	var to target
+	switch addressType {
+	case addressIPv4:
+		to.host = netip.AddrFrom4([4]byte(r.bytes(4))).String()
+	case addressIPv6:
+		to.host = netip.AddrFrom16([16]byte(r.bytes(16))).String()
+	case addressName:
+		to.host = string(r.bytes(int(r.byte())))
+	default:
+		return target{}, cmp.Or[error](r.err, replyBadAddressType)
+	}
+	to.port = binary.BigEndian.Uint16(r.bytes(2))
+	switch {
+	case r.err != nil:
+		return target{}, r.err
+	case command != commandConnect:
+		return target{}, replyBadCommand
+	case version != socksVersion || to.port == 0 || !validHost.MatchString(to.host):
+		return target{}, replyFailure
+	}
+	return to, nil
+}
+
+// fieldReader reads fields of known length. After the first error, which it keeps, all fields are zero.
+type fieldReader struct {
+	from io.Reader
+	err  error
+}
+
+func (r *fieldReader) bytes(n int) []byte {
+	field := make([]byte, n)
+	if r.err == nil {
+		_, r.err = io.ReadFull(r.from, field)
+	}
+	return field
+}
+
+func (r *fieldReader) byte() byte { return r.bytes(1)[0] }

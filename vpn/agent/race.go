@@ -1,0 +1,98 @@
+package agent
+
+import (
+	"context"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/vpn/agent/control"
+)
+
+// signal wakes one goroutine. Raising it several times before that goroutine looks counts as once.
+type signal chan struct{}
+
+func newSignal() signal { return make(signal, 1) }
+
+func (s signal) raise() {
+	select {
+	case s <- struct{}{}:
+	default:
+	}
+}
+
+func (s signal) clear() {
+	select {
+	case <-s:
+	default:
+	}
+}
+
+// sleep waits for d, and reports whether ctx is still live.
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-ctx.Done():
+	case <-time.After(d):
+	}
+	return ctx.Err() == nil
+}
+
+// race is a set of attempts that the first answered ping ends. A later attempt does not end an earlier one, so a slow
+// path can still win.
+type race struct {
+	ctx    context.Context
+	cancel context.CancelFunc
+	client *control.Client
+	group  errgroup.Group
+	winner atomic.Pointer[control.Pong]
+	// refusal is why a gateway's answer did not count, such as another version of the protocol.
+	refusal atomic.Pointer[error]
+}
+
+// newRace starts a race. The caller must call finish.
+func (a *Agent) newRace(ctx context.Context) *race {
+	r := &race{client: a.client.Load()}
+	r.ctx, r.cancel = context.WithCancel(ctx)
+	return r
+}
+
+// run calls f in a goroutine. f must return when the race is over.
+func (r *race) run(f func()) {
+	r.group.Go(func() error {
+		f()
+		return nil
+	})
+}
+
+// ping sends a ping that may be answered until the race is over.
+func (r *race) ping() {
+	r.run(func() {
+		if pong, err := r.client.Ping(r.ctx, 0); err == nil {
+			r.winner.CompareAndSwap(nil, &pong)
+			r.cancel()
+		} else if r.ctx.Err() == nil {
+			r.refusal.Store(&err)
+		}
+	})
+}
+
+// wait waits for d, and reports whether the race is still open.
+func (r *race) wait(d time.Duration) bool { return sleep(r.ctx, d) }
+
+// pingEvery sends n pings and waits for gap after each. It reports whether the race is still open.
+func (r *race) pingEvery(gap time.Duration, n int) bool {
+	for range n {
+		if r.ping(); !r.wait(gap) {
+			return false
+		}
+	}
+	return true
+}
+
+// finish ends the race, and returns the first answer; nil: there was none.
+func (r *race) finish() *control.Pong {
+	r.cancel()
+	_ = r.group.Wait() // run returns no errors
+	return r.winner.Load()
+}

@@ -1,0 +1,246 @@
+package agent
+
+import (
+	"bytes"
+	"encoding/base64"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+
+	"gatemesh/node/datadir"
+	"gatemesh/vpn/agent/control"
+)
+
+// Names in the state directory.
+const (
+	stateFile  = "client.json"
+	lockFile   = "client.lock"
+	socketFile = "client.sock"
+)
+
+const (
+	stateFormat  = 1
+	maxStateSize = 16 << 20 // bytes
+)
+
+// key is a WireGuard key. Its text form is base64.
+type key [32]byte
+
+func (k key) MarshalText() ([]byte, error) { return base64.StdEncoding.AppendEncode(nil, k[:]), nil }
+
+func (k *key) UnmarshalText(text []byte) error {
+	b, err := base64.StdEncoding.AppendDecode(nil, text)
+	if err != nil || len(b) != len(k) {
+		return errors.New("expected a key of 32 bytes in base64")
+	}
+	*k = key(b)
+	return nil
+}
+
+// State is what the client keeps between two starts. Its slices and maps are replaced, never changed in place.
+type State struct {
+	Format int `json:"format"`
+
+	// From the device's file.
+	FileHash     key          `json:"file_hash"` // SHA-256
+	FileEndpoint string       `json:"file_endpoint"`
+	PrivateKey   key          `json:"private_key"`
+	PresharedKey key          `json:"preshared_key"`         // zero: none
+	ListenPort   uint16       `json:"listen_port,omitempty"` // 0: any
+	Keepalive    uint16       `json:"keepalive,omitempty"`   // seconds; 0: the default
+	FileSettings fileSettings `json:"file_settings"`
+
+	Preferred  string                      `json:"preferred,omitempty"` // set on the device; overrides Config.Preferred
+	Last       string                      `json:"last"`                // endpoint of the gateway that was used last
+	Former     []string                    `json:"former,omitempty"`    // endpoints that have left the list, newest first
+	Resolved   map[string][]netip.AddrPort `json:"resolved,omitempty"`  // the last lookup of each endpoint with a host name
+	WorkingKey key                         `json:"working_key"`         // the cluster key under which a ping was last answered
+	Config     control.Config              `json:"config"`
+}
+
+// fileSettings are the values of the device's file that [control.Keep] can ask for.
+type fileSettings struct {
+	Routes  []netip.Prefix `json:"routes,omitempty"`
+	DNS     []netip.Addr   `json:"dns,omitempty"`
+	Domains []string       `json:"domains,omitempty"`
+	MTU     int            `json:"mtu,omitempty"`
+}
+
+// fill returns c with the values that it leaves to the file.
+func (f fileSettings) fill(c control.Config) control.Config {
+	if c.Keep.Routes && len(f.Routes) > 0 {
+		c.Routes = f.Routes
+	}
+	if c.Keep.DNS {
+		c.DNS, c.Domains = f.DNS, f.Domains
+	}
+	if c.Keep.MTU && f.MTU != 0 {
+		c.MTU = f.MTU
+	}
+	return c
+}
+
+func (s *State) validate() error {
+	c, file := &s.Config, &s.FileSettings
+	switch {
+	case s.PrivateKey == key{}:
+		return errors.New("it has no private key")
+	case s.WorkingKey == key{} || c.ClusterKey == key{}:
+		return errors.New("it has no public key of the cluster")
+	case len(c.Addresses) == 0:
+		return errors.New("it has no address")
+	case CheckEndpoint(s.FileEndpoint) != nil:
+		return errors.New("it has no endpoint")
+	case c.MTU != 0 && (c.MTU < 576 || c.MTU > 65535):
+		return errors.New("its MTU is not between 576 and 65535")
+	case slices.Contains(slices.Concat(c.Addresses, c.Routes, c.Networks, file.Routes), netip.Prefix{}),
+		slices.Contains(slices.Concat(c.DNS, file.DNS), netip.Addr{}):
+		return errors.New("it has an empty address")
+	}
+	return nil
+}
+
+// Store is a state directory that this process has locked. Its methods may be called concurrently.
+type Store struct {
+	dir  string
+	lock *os.File
+
+	mu      sync.Mutex // guards the fields below
+	state   State
+	written []byte // the content of the state file
+}
+
+// ErrOtherDevice says that the state directory belongs to a device with another private key.
+var ErrOtherDevice = errors.New("belongs to a device with another key")
+
+// OpenOptions says what OpenStore changes in the state.
+type OpenOptions struct {
+	// File is imported, unless it is the file that was imported last: then the state, which is newer, stays. nil: the
+	// directory must have a state.
+	File *File
+	// Replace allows File to replace the state of another device.
+	Replace bool
+	// Preferred sets the endpoint that is tried first; "" clears it. nil: unchanged.
+	Preferred *string
+}
+
+// OpenStore locks a state directory, which it creates for a file to import, and reads the state. After an error the
+// state on disk is unchanged. Errors are of type [*Error].
+func OpenStore(dir string, o OpenOptions) (*Store, error) {
+	if _, err := os.Stat(filepath.Join(dir, stateFile)); o.File == nil && errors.Is(err, fs.ErrNotExist) {
+		return nil, hintf("name the device's file at the first start; `gatemesh device add NAME` prints one", "%s has no device yet", dir)
+	}
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return nil, unwritable(err)
+	}
+	lock, err := os.OpenFile(filepath.Join(dir, lockFile), os.O_RDWR|os.O_CREATE, 0o600)
+	if err != nil {
+		return nil, unwritable(err)
+	}
+	s := &Store{dir: dir, lock: lock}
+	if err := s.open(o); err != nil {
+		_ = lock.Close() // err says more
+		return nil, err
+	}
+	return s, nil
+}
+
+func unwritable(err error) error {
+	return hintf("name a writable directory with --state", "cannot write to the state directory: %w", err)
+}
+
+func (s *Store) open(o OpenOptions) error {
+	switch locked, err := tryLock(s.lock); {
+	case err != nil:
+		return hintf("name a directory on a local disk with --state", "cannot lock %s: %w", s.dir, err)
+	case !locked:
+		return hintf("stop that client, or name another directory with --state", "another client is running on %s", s.dir)
+	}
+	err := s.read()
+	if err != nil && (o.File == nil || !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, errDamaged) && !o.Replace) {
+		return err
+	}
+	state := s.state
+	if o.File != nil && (o.File.state.FileHash != state.FileHash || o.Replace) {
+		if err == nil && o.File.state.PrivateKey != state.PrivateKey && !o.Replace {
+			return hintf("add --replace to forget that device, or name another directory with --state", "%s %w", s.dir, ErrOtherDevice)
+		}
+		state = o.File.state
+		state.Preferred = s.state.Preferred
+	}
+	if o.Preferred != nil {
+		state.Preferred = *o.Preferred
+	}
+	if err := s.update(func(saved *State) { *saved = state }); err != nil {
+		return unwritable(err)
+	}
+	return nil
+}
+
+var errDamaged = errors.New("is damaged")
+
+// read loads the state file. After an error the state is empty.
+func (s *Store) read() error {
+	path := filepath.Join(s.dir, stateFile)
+	text, err := ReadFile(path, maxStateSize)
+	if err != nil {
+		return hintf("run the client as the user who owns the directory", "cannot read the state: %w", err)
+	}
+	var state State
+	malformed := json.Unmarshal(text, &state) // its message may quote a secret
+	if state.Format > stateFormat {
+		return hintf("update this program, or name the device's file and add --replace", "a newer version wrote %s", path)
+	}
+	if malformed != nil || state.Format != stateFormat || state.validate() != nil {
+		return hintf("name the device's file to import it again", "%s %w", path, errDamaged)
+	}
+	s.state, s.written = state, text
+	return nil
+}
+
+// ReadFile returns the first limit+1 bytes of a file, so that its parser can refuse a larger one.
+func ReadFile(path string, limit int64) ([]byte, error) {
+	f, err := os.Open(path)
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	return io.ReadAll(io.LimitReader(f, limit+1))
+}
+
+// State returns the current state.
+func (s *Store) State() State {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.state
+}
+
+// update changes the state, and writes it if it differs from the file. If that fails the change stays in memory, and the
+// next update writes it.
+func (s *Store) update(change func(*State)) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	change(&s.state)
+	text, err := json.Marshal(s.state)
+	if err != nil {
+		return fmt.Errorf("encode the state: %w", err)
+	}
+	if bytes.Equal(text, s.written) {
+		return nil
+	}
+	if err := datadir.WriteFile(filepath.Join(s.dir, stateFile), text); err != nil {
+		return err
+	}
+	s.written = text
+	return nil
+}
+
+// Close releases the lock.
+func (s *Store) Close() error { return s.lock.Close() }

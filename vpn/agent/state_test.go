@@ -1,0 +1,181 @@
+package agent
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"os"
+	"path/filepath"
+	"runtime"
+	"strings"
+	"testing"
+)
+
+const (
+	secret     = "c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0MTI="
+	sampleFile = "\ufeff# gatemesh: laptop\r\n" + `[Interface]
+PrivateKey = ` + secret + `
+Address = 100.64.0.2/32, fd00::2
+DNS = 100.64.0.1, example.org # inside
+PostUp = true
+
+[Peer]
+PublicKey = AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=
+AllowedIPs = 10.1.2.3/8
+AllowedIPs = ::/0
+Endpoint = vpn.example.org:51820
+PersistentKeepalive = 25
+
+# backup gateway b
+[Peer]
+PublicKey = AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI=
+Endpoint = [2001:db8::2]:51820
+`
+)
+
+func mustParse(t *testing.T, text string) *File {
+	t.Helper()
+	f, err := ParseFile([]byte(text))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return &f
+}
+
+func TestParseFile(t *testing.T) {
+	f := mustParse(t, sampleFile)
+	c := f.state.Config
+	got, _ := json.Marshal([]any{c.Name, c.Addresses, c.Routes, c.DNS, c.Domains, f.state.order(), c.Gateways[1].Name, c.Gateways[1].Backup, f.Ignored})
+	const want = `["laptop",["100.64.0.2/32","fd00::2/128"],["10.0.0.0/8","::/0"],["100.64.0.1"],["example.org"],` +
+		`["vpn.example.org:51820","[2001:db8::2]:51820"],"b",true,["PostUp"]]`
+	if string(got) != want {
+		t.Errorf("%s\nwant %s", got, want)
+	}
+}
+
+func TestParseFileRefuses(t *testing.T) {
+	for _, c := range [][3]string{
+		{"PrivateKey = " + secret, "", "it has no private key"},
+		{"PrivateKey = ", "PrivateKey = x", "line 3: expected a key"},
+		{"PrivateKey = ", "", "line 3: not a setting"},
+		{"[Interface]", "", "line 3: expected [Interface]"},
+		{"Address = 100.64.0.2/32, fd00::2", "", "it has no address"},
+		{"100.64.0.2/32", secret, "line 4: expected IP addresses"},
+		{"example.org #", secret + " #", "line 5: expected IP addresses and domains"},
+		{"PostUp = true", "MTU = 100", "its MTU"},
+		{"vpn.example.org:51820", "vpn.example.org", "line 12: expected HOST:PORT"},
+		{"Endpoint = vpn.example.org:51820", "", "lacks its PublicKey or its Endpoint"},
+		{"Endpoint = [", "AllowedIPs = ::/1\nEndpoint = [", "several peers"},
+		{"AllowedIPs = 10.1.2.3/8\nAllowedIPs = ::/0", "", "no [Peer] with AllowedIPs"},
+		{"true", strings.Repeat("x", MaxFileSize), "larger than"},
+	} {
+		_, err := ParseFile([]byte(strings.Replace(sampleFile, c[0], c[1], 1)))
+		if err == nil || !strings.Contains(err.Error(), c[2]) || strings.Contains(strings.ToLower(err.Error()), strings.ToLower(secret[:8])) {
+			t.Errorf("without %q: %v, want %q", c[0], err, c[2])
+		}
+	}
+}
+
+// Whatever is imported must be readable at the next start.
+func FuzzParseFile(f *testing.F) {
+	f.Add([]byte(sampleFile))
+	f.Fuzz(func(t *testing.T, text []byte) {
+		file, err := ParseFile(text)
+		if err != nil {
+			return
+		}
+		var again State
+		saved, err := json.Marshal(file.state)
+		if err := errors.Join(err, json.Unmarshal(saved, &again), again.validate()); err != nil {
+			t.Fatal(err)
+		}
+		again.plan(1)
+	})
+}
+
+// reopen opens and closes a store, and returns its state.
+func reopen(t *testing.T, dir string, o OpenOptions) State {
+	t.Helper()
+	s, err := OpenStore(dir, o)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer s.Close()
+	return s.State()
+}
+
+// refused fails unless OpenStore returns one line with a hint, and leaves the state file as it is.
+func refused(t *testing.T, dir string, o OpenOptions, want string) {
+	t.Helper()
+	before, _ := os.ReadFile(filepath.Join(dir, stateFile))
+	_, err := OpenStore(dir, o)
+	e, ok := errors.AsType[*Error](err)
+	if !ok || e.Hint == "" || !strings.Contains(e.Error(), want) || strings.Contains(e.Error(), "\n") || strings.Contains(e.Error(), secret[:8]) {
+		t.Errorf("%v, want %q with a hint", err, want)
+	}
+	if after, _ := os.ReadFile(filepath.Join(dir, stateFile)); !bytes.Equal(before, after) {
+		t.Errorf("%s: the state has changed", want)
+	}
+}
+
+func TestStoreImport(t *testing.T) {
+	dir, file := filepath.Join(t.TempDir(), "state"), mustParse(t, sampleFile)
+	refused(t, dir, OpenOptions{}, "has no device yet")
+	s, err := OpenStore(dir, OpenOptions{File: file, Preferred: new("lb:1")})
+	if err != nil {
+		t.Fatal(err)
+	}
+	refused(t, dir, OpenOptions{Preferred: new("")}, "another client is running")
+	if err := errors.Join(s.update(func(s *State) { s.Last = "learned:1" }), s.Close()); err != nil {
+		t.Fatal(err)
+	}
+	if info, err := os.Stat(filepath.Join(dir, stateFile)); err != nil || runtime.GOOS != "windows" && info.Mode().Perm() != 0o600 {
+		t.Errorf("%v, %v", info, err)
+	}
+	for _, o := range []OpenOptions{{}, {File: file}} {
+		if s := reopen(t, dir, o); s.Last != "learned:1" || s.Preferred != "lb:1" {
+			t.Errorf("a later start has lost something: %q, %q", s.Last, s.Preferred)
+		}
+	}
+	renewed := mustParse(t, strings.Replace(sampleFile, "vpn.example", "new.example", 1))
+	if s := reopen(t, dir, OpenOptions{File: renewed}); s.Last != "new.example.org:51820" || s.Preferred != "lb:1" {
+		t.Errorf("after a renewed file: %q, %q", s.Last, s.Preferred)
+	}
+	other := mustParse(t, strings.Replace(sampleFile, secret, "A"+secret[1:], 1))
+	refused(t, dir, OpenOptions{File: other}, "another key")
+	if s := reopen(t, dir, OpenOptions{File: other, Replace: true, Preferred: new("")}); s.PrivateKey != other.state.PrivateKey || s.Preferred != "" {
+		t.Error("the device was not replaced")
+	}
+}
+
+func TestStoreDamaged(t *testing.T) {
+	dir, file := t.TempDir(), mustParse(t, sampleFile)
+	reopen(t, dir, OpenOptions{File: file})
+	path := filepath.Join(dir, stateFile)
+	b, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	good := string(b)
+	write := func(text string) {
+		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for _, text := range []string{"", "{}", good[:len(good)/2], strings.Replace(good, secret, secret[1:], 1), strings.Replace(good, "10.0.0.0/8", "", 1)} {
+		write(text)
+		refused(t, dir, OpenOptions{}, "is damaged")
+		reopen(t, dir, OpenOptions{File: file})
+		reopen(t, dir, OpenOptions{})
+	}
+	write(strings.Replace(good, `"format":1`, `"format":2`, 1))
+	refused(t, dir, OpenOptions{File: file}, "a newer version")
+}
+
+func TestStoreUnwritable(t *testing.T) {
+	notDir := filepath.Join(t.TempDir(), "file") // which stops root, too
+	if err := os.WriteFile(notDir, nil, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	refused(t, filepath.Join(notDir, "state"), OpenOptions{File: mustParse(t, sampleFile)}, "cannot write to the state directory")
+}

@@ -1,0 +1,153 @@
+package agent
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"net"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+)
+
+// Values of Status.State.
+const (
+	Connected    = "connected"
+	Degraded     = "degraded" // the tunnel answers, but the device's addresses, routes or DNS could not be set
+	NotConnected = "not connected"
+)
+
+// Status is what `gatemesh connect status` shows.
+type Status struct {
+	State   string `json:"state"`
+	Reason  string `json:"reason,omitempty"`  // why the state is not Connected
+	Warning string `json:"warning,omitempty"` // why the state cannot be saved
+	Device  string `json:"device"`
+
+	// Only while the tunnel answers.
+	Gateway     string         `json:"gateway,omitempty"` // the one that serves the device
+	Endpoint    netip.AddrPort `json:"endpoint,omitzero"` // where the client sends to, which may be another gateway
+	Transport   string         `json:"transport,omitempty"`
+	RoundTripMS float64        `json:"round_trip_ms,omitempty"`
+
+	Interface string          `json:"interface,omitempty"`
+	Proxy     string          `json:"proxy,omitempty"` // address of the SOCKS5 and HTTP proxy
+	MTU       int             `json:"mtu"`
+	Addresses []netip.Prefix  `json:"addresses"`
+	Routes    []netip.Prefix  `json:"routes"`
+	DNS       []netip.Addr    `json:"dns,omitempty"`
+	Preferred string          `json:"preferred,omitempty"`
+	Gateways  []GatewayStatus `json:"gateways"`
+}
+
+// GatewayStatus is an entry of the client's list of gateways.
+type GatewayStatus struct {
+	Name     string `json:"name"`
+	Endpoint string `json:"endpoint"`
+	Default  bool   `json:"default"` // the next search begins here, after the preferred endpoint
+	Backup   bool   `json:"backup"`  // the client holds a path open to it
+}
+
+// Status describes the client. It reports a connection only if a ping that it sends now is answered, and waits for that
+// for about a second, longer on a slow path.
+func (a *Agent) Status(ctx context.Context) Status {
+	status := Status{State: NotConnected, Reason: a.connection().reason, Interface: a.options.Interface, Proxy: a.options.Proxy}
+	if status.Reason == "" {
+		r := a.newRace(ctx)
+		r.pingEvery(a.pingGap(), 4)
+		if pong := r.finish(); pong != nil {
+			status.State, status.Gateway, status.Endpoint = Connected, pong.Gateway, a.tunnel.clusterPeer().endpoint
+			status.Transport, status.RoundTripMS = "udp", float64(pong.RTT.Microseconds())/1000
+		} else {
+			status.Reason = reasonSilent
+			a.doubt.raise()
+		}
+	}
+	current, state := a.connection(), a.store.State()
+	if status.State == Connected && current.applyErr != nil {
+		status.State, status.Reason = Degraded, current.applyErr.Error()
+	}
+	if current.saveErr != nil {
+		status.Warning = "cannot save the state: " + current.saveErr.Error()
+	}
+	config := state.Config
+	status.Device, status.Preferred, status.MTU = config.Name, state.preferred(), a.mtu(config)
+	status.Addresses, status.Routes, status.DNS = config.Addresses, config.Routes, config.DNS
+	for _, g := range config.Gateways {
+		if !g.Down {
+			status.Gateways = append(status.Gateways, GatewayStatus{g.Name, g.Endpoint, g.Endpoint == state.Last, g.Backup})
+		}
+	}
+	return status
+}
+
+const (
+	// maxSocketPath is how long the path of a unix socket can be on every system, in bytes.
+	maxSocketPath = 103
+	statusTimeout = 15 * time.Second
+)
+
+// Listen opens the status socket in the state directory, for this user only. It replaces the socket of a client that has
+// crashed.
+func (s *Store) Listen() (net.Listener, error) {
+	path := filepath.Join(s.dir, socketFile)
+	if len(path) > maxSocketPath {
+		return nil, hintf("name a shorter directory with --state", "the socket's path %s is longer than %d bytes", path, maxSocketPath)
+	}
+	if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return nil, unwritable(err)
+	}
+	l, err := net.Listen("unix", path)
+	if err != nil {
+		return nil, unwritable(err)
+	}
+	_ = os.Chmod(path, 0o600) // Windows has no such modes; the status holds no secret
+	return l, nil
+}
+
+// ServeStatus writes the status as JSON to every connection, until ctx ends. It closes l.
+func (a *Agent) ServeStatus(ctx context.Context, l net.Listener) {
+	defer l.Close()
+	defer context.AfterFunc(ctx, func() { _ = l.Close() })()
+	var requests errgroup.Group
+	requests.SetLimit(8)
+	for ctx.Err() == nil {
+		c, err := l.Accept()
+		if err != nil { // out of file descriptors, for instance, which must not end the tunnel
+			sleep(ctx, time.Second)
+			continue
+		}
+		requests.Go(func() error {
+			defer c.Close()
+			_ = c.SetDeadline(time.Now().Add(statusTimeout))
+			return json.NewEncoder(c).Encode(a.Status(ctx))
+		})
+	}
+	_ = requests.Wait() // an error means that the reader went away
+}
+
+// ReadStatus asks the client that runs on a state directory.
+func ReadStatus(ctx context.Context, dir string) (Status, error) {
+	c, err := new(net.Dialer).DialContext(ctx, "unix", filepath.Join(dir, socketFile))
+	if errors.Is(err, fs.ErrPermission) {
+		return Status{}, hintf("run this as the client's user, with sudo for instance", "not allowed to ask the client on %s", dir)
+	}
+	if err != nil {
+		return Status{}, hintf("start the client, or name its directory with --state; one that root started needs sudo",
+			"no client is running on %s", dir)
+	}
+	defer c.Close()
+	defer context.AfterFunc(ctx, func() { _ = c.Close() })()
+	_ = c.SetDeadline(time.Now().Add(statusTimeout)) // fails only if c is closed, and then the read does
+	var status Status
+	if err := json.NewDecoder(io.LimitReader(c, maxStateSize)).Decode(&status); err != nil {
+		return Status{}, fmt.Errorf("read the client's status: %w", err)
+	}
+	return status, nil
+}

@@ -1,0 +1,244 @@
+package agent
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+
+	"golang.zx2c4.com/wireguard/conn"
+	"golang.zx2c4.com/wireguard/device"
+	"golang.zx2c4.com/wireguard/tun"
+)
+
+// defaultKeepalive holds a router's mapping open, in seconds. Some forget a flow after 30 s.
+const defaultKeepalive = 25
+
+// peerAdded is called with every peer that may be new. Tests on a fake clock need it.
+var peerAdded = func(*device.Peer) {}
+
+// tunnel is the WireGuard device with its peers: the cluster, which has all allowed IPs, and spare peers for the backup
+// gateways. Its methods may be called concurrently.
+type tunnel struct {
+	device       *device.Device
+	bind         *searchBind
+	presharedKey key
+	listenPort   uint16
+	keepalive    uint16
+
+	mu      sync.Mutex // guards the fields below, and orders changes of the device
+	cluster key
+	allowed []netip.Prefix
+	spares  map[key]netip.AddrPort
+}
+
+// openTunnel starts WireGuard without peers. mark is the sockets' fwmark; 0: none.
+func openTunnel(s State, packets tun.Device, bind conn.Bind, mark uint32, log *slog.Logger) (*tunnel, error) {
+	t := &tunnel{
+		bind:         &searchBind{Bind: bind, received: newSignal()},
+		presharedKey: s.PresharedKey, listenPort: s.ListenPort, keepalive: cmp.Or(s.Keepalive, defaultKeepalive),
+	}
+	t.bind.searching.Store(true)
+	logger := &device.Logger{Verbosef: device.DiscardLogf, Errorf: device.DiscardLogf}
+	if log.Enabled(context.Background(), slog.LevelDebug) { // its errors repeat for each packet while the network is down
+		logger.Errorf = func(format string, args ...any) { log.Debug("wireguard", "message", fmt.Sprintf(format, args...)) }
+	}
+	t.device = device.NewDevice(packets, t.bind, logger)
+	err := t.set("private_key=%x\nlisten_port=%d\nfwmark=%d\n", s.PrivateKey[:], s.ListenPort, mark)
+	if err == nil {
+		err = t.device.Up()
+	}
+	if err != nil {
+		t.device.Close()
+		return nil, fmt.Errorf("open the UDP socket: %w", err)
+	}
+	return t, nil
+}
+
+// set configures the device in the text protocol of https://www.wireguard.com/xplatform/.
+func (t *tunnel) set(format string, args ...any) error {
+	if err := t.device.IpcSet(fmt.Sprintf(format, args...)); err != nil {
+		return fmt.Errorf("configure WireGuard: %w", err)
+	}
+	return nil
+}
+
+// setPeer adds or changes a peer. t.mu is held.
+func (t *tunnel) setPeer(k key, lines string) error {
+	err := t.set("public_key=%x\npreshared_key=%x\n%s", k[:], t.presharedKey[:], lines)
+	if p := t.peer(k); p != nil {
+		peerAdded(p)
+	} else if err == nil {
+		return errors.New("configure WireGuard: a peer has the public key of this device")
+	}
+	return err
+}
+
+func (t *tunnel) peer(k key) *device.Peer { return t.device.LookupPeer(device.NoisePublicKey(k)) }
+
+func endpointLine(addr netip.AddrPort) string { return fmt.Sprintf("endpoint=%v\n", addr) }
+
+func (t *tunnel) keepaliveLine() string {
+	return fmt.Sprintf("persistent_keepalive_interval=%d\n", t.keepalive)
+}
+
+// allowedLines adds prefixes to a peer's allowed IPs, or with the sign "-" removes them.
+func allowedLines(sign string, prefixes []netip.Prefix) string {
+	var b strings.Builder
+	for _, p := range prefixes {
+		fmt.Fprintf(&b, "allowed_ip=%s%v\n", sign, p)
+	}
+	return b.String()
+}
+
+func (t *tunnel) clusterKey() key {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.cluster
+}
+
+// setClusterKey moves the allowed IPs to the peer with that key, and removes the cluster's previous peer.
+func (t *tunnel) setClusterKey(k key) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if k == t.cluster {
+		return nil
+	}
+	t.bind.setClusterKey(k)
+	if err := t.setPeer(k, allowedLines("", t.allowed)+t.keepaliveLine()); err != nil {
+		t.bind.setClusterKey(t.cluster)
+		return err
+	}
+	t.device.RemovePeer(device.NoisePublicKey(t.cluster))
+	t.cluster = k
+	return nil
+}
+
+// setAllowed changes the cluster's allowed IPs by difference, so that no packet for a remaining one is dropped.
+func (t *tunnel) setAllowed(prefixes []netip.Prefix) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	gone := slices.DeleteFunc(slices.Clone(t.allowed), func(p netip.Prefix) bool { return slices.Contains(prefixes, p) })
+	t.allowed = prefixes
+	return t.setPeer(t.cluster, allowedLines("", prefixes)+allowedLines("-", gone))
+}
+
+// setSpares makes these the spare peers, by their keys. Those that stay keep their sessions.
+func (t *tunnel) setSpares(spares map[key]netip.AddrPort) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	before := t.spares
+	t.spares = map[key]netip.AddrPort{}
+	for k, addr := range before {
+		if _, stays := spares[k]; stays {
+			t.spares[k] = addr
+		} else if k != t.cluster {
+			t.device.RemovePeer(device.NoisePublicKey(k))
+		}
+	}
+	for k, addr := range spares {
+		if k == t.cluster || t.spares[k] == addr {
+			continue
+		}
+		if err := t.setPeer(k, endpointLine(addr)+t.keepaliveLine()); err != nil {
+			return err
+		}
+		t.spares[k] = addr
+	}
+	return nil
+}
+
+// sendTo sends the cluster's packets to another address, under the same session keys.
+func (t *tunnel) sendTo(addr netip.AddrPort) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.setPeer(t.cluster, endpointLine(addr))
+}
+
+// initiate gives up the session with a peer, which it adds if need be, and makes a new initiation for addr.
+func (t *tunnel) initiate(k key, addr netip.AddrPort) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if err := t.setPeer(k, endpointLine(addr)); err != nil {
+		return err
+	}
+	p := t.peer(k)
+	p.ExpireCurrentKeypairs() // also lifts the limit of one initiation in 5 s
+	return p.SendHandshakeInitiation(false)
+}
+
+// abandon removes a peer that initiate has added, unless it has become the cluster's.
+func (t *tunnel) abandon(k key) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if k != t.cluster {
+		t.device.RemovePeer(device.NoisePublicKey(k))
+	}
+}
+
+// changePort takes a new source port, unless the device's file names one. Sessions stay.
+func (t *tunnel) changePort() error {
+	if err := t.set("listen_port=%d\n", t.listenPort); err != nil {
+		return err
+	}
+	t.device.SendKeepalivesToPeersWithCurrentKeypair()
+	return nil
+}
+
+// announce shows all peers the device's current address. WireGuard keeps sending from the local address at which a
+// peer's last message arrived; setting the endpoint again ends that.
+func (t *tunnel) announce() error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for k, p := range t.peers() {
+		if !p.endpoint.IsValid() {
+			continue
+		}
+		if err := t.setPeer(k, endpointLine(p.endpoint)); err != nil {
+			return err
+		}
+	}
+	t.device.SendKeepalivesToPeersWithCurrentKeypair()
+	return nil
+}
+
+// peerState is what WireGuard knows of a peer.
+type peerState struct {
+	endpoint  netip.AddrPort
+	handshake string // changes with each completed handshake; "": none yet
+}
+
+// clusterPeer returns the state of the cluster's peer.
+func (t *tunnel) clusterPeer() peerState {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.peers()[t.cluster]
+}
+
+func (t *tunnel) peers() map[key]peerState {
+	text, _ := t.device.IpcGet() // fails only if writing to memory does
+	peers := map[key]peerState{}
+	var k device.NoisePublicKey
+	for line := range strings.Lines(text) {
+		name, value, _ := strings.Cut(strings.TrimSpace(line), "=")
+		p := peers[key(k)]
+		switch {
+		case name == "public_key":
+			_ = k.FromHex(value) // the device has written it
+			continue
+		case name == "endpoint":
+			p.endpoint, _ = netip.ParseAddrPort(value) // likewise
+		case strings.HasPrefix(name, "last_handshake_time") && value != "0":
+			p.handshake += value
+		default:
+			continue
+		}
+		peers[key(k)] = p
+	}
+	return peers
+}
