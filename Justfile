@@ -8,7 +8,7 @@ default:
 build:
     go build -trimpath -o bin/gatemesh .
 
-# Run the tests in their small form: 2 to 3 minutes
+# Run the tests in their small form: 3 to 4 minutes
 test *flags:
     go test ./... {{flags}}
 
