@@ -135,7 +135,7 @@ func (r *round) pingWhenHeard() {
 	}
 }
 
-// attempt tries an endpoint. A host name is looked up anew; known are its addresses from the last time.
+// attempt tries an endpoint. A host name is looked up again; known are its addresses from the last time.
 func (r *round) attempt(endpoint string, known []netip.AddrPort) {
 	if _, err := netip.ParseAddrPort(endpoint); err == nil {
 		r.sendToEach(known)
