@@ -1,8 +1,10 @@
 package cluster
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
+	"io"
 	"maps"
 	"os"
 	"path/filepath"
@@ -12,15 +14,44 @@ import (
 	"github.com/dgraph-io/badger/v4"
 )
 
+// sparseFile is the content of a file. Badger's logs are mostly megabytes of trailing zeros.
+type sparseFile struct {
+	data string // zeros follow
+	size int64
+}
+
+func readSparse(path string) (sparseFile, error) {
+	f, err := os.Open(path)
+	if err != nil {
+		return sparseFile{}, err
+	}
+	defer f.Close()
+	var data []byte
+	var size int
+	for chunk, zeros := make([]byte, 64<<10), make([]byte, 64<<10); ; {
+		n, err := f.Read(chunk)
+		if err == io.EOF {
+			return sparseFile{string(data), int64(size)}, nil
+		}
+		if err != nil {
+			return sparseFile{}, err
+		}
+		if !bytes.Equal(chunk[:n], zeros[:n]) {
+			data = append(append(data, make([]byte, size-len(data))...), chunk[:n]...)
+		}
+		size += n
+	}
+}
+
 // filesOf returns the contents of all files except the lock.
-func filesOf(t *testing.T, dir string) map[string]string {
+func filesOf(t *testing.T, dir string) map[string]sparseFile {
 	t.Helper()
-	files := map[string]string{}
+	files := map[string]sparseFile{}
 	entries, err := os.ReadDir(dir)
 	check(t, err)
 	for _, e := range entries {
-		if b, err := os.ReadFile(filepath.Join(dir, e.Name())); err == nil && e.Name() != "LOCK" {
-			files[e.Name()] = string(b)
+		if f, err := readSparse(filepath.Join(dir, e.Name())); err == nil && e.Name() != "LOCK" {
+			files[e.Name()] = f
 		}
 	}
 	return files
@@ -32,8 +63,8 @@ func copyStore(t *testing.T, to, from string) {
 	check(t, os.MkdirAll(to, 0o700))
 	for name, content := range filesOf(t, from) {
 		path := filepath.Join(to, name)
-		check(t, os.WriteFile(path, []byte(strings.TrimRight(content, "\x00")), 0o600))
-		check(t, os.Truncate(path, int64(len(content))))
+		check(t, os.WriteFile(path, []byte(content.data), 0o600))
+		check(t, os.Truncate(path, content.size))
 	}
 }
 
