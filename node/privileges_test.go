@@ -136,3 +136,60 @@ func TestInvitationOutlastsNoRight(t *testing.T) {
 		}
 	})
 }
+
+// An operator cannot undo an administrator's revocation of a device that rules give more than others.
+func TestOperatorRevivesNoPrivilegedDevice(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "restore, enable, expiry and owner", 1, 0, func(f *fleet) {
+		g, admin := f.gateways[0], f.t.Context()
+		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator, Origin: "https://a"})
+		details := func(name, value string) map[string]string { return map[string]string{name: value} }
+		var printer api.Enrolment
+		devices := []api.NewDevice{
+			{Name: "plain"},
+			{Name: "named"},
+			{Name: "boss", Details: details("tags", "admins")},
+			{Name: "office", Networks: []netip.Prefix{netip.MustParsePrefix("10.20.0.0/16")}},
+			{Name: "printer"},
+		}
+		for _, d := range devices {
+			d.PublicKey = newPublicKey()
+			printer = succeeds(g.AddDevice(admin, d))
+		}
+		f.changeRules(g, api.RuleChange{Add: []api.NewRule{
+			{From: "tag:admins", To: "devices"}, {From: "named", To: "devices"}, {From: printer.Device.Addresses[0], To: "devices"},
+		}})
+		for _, d := range devices {
+			check := func(what string, err error) {
+				e, _ := errors.AsType[*api.Error](err)
+				if d.Name == "plain" && err != nil || d.Name != "plain" && (e == nil || e.Code != api.Forbidden) {
+					f.t.Errorf("%s %s: %v", what, d.Name, err)
+				}
+			}
+			change := func(c api.DeviceChange) error {
+				_, err := g.ChangeDevice(operator, d.Name, c)
+				return err
+			}
+			restrictions := map[string]string{"expires": "2040-01-01T00:00:00Z", "owner": strings.Repeat("a", 32) + " anna"}
+			succeeds(g.ChangeDevice(admin, d.Name, api.DeviceChange{Details: restrictions}))
+			f.ok(change(api.DeviceChange{Enabled: new(true), Details: restrictions})) // changes nothing
+			f.ok(change(api.DeviceChange{Enabled: new(false), Details: details("expires", "2039-01-01T00:00:00Z")}))
+			check("enable", change(api.DeviceChange{Enabled: new(true)}))
+			check("extend", change(api.DeviceChange{Details: details("expires", "2041-01-01T00:00:00Z")}))
+			check("clear the expiry of", g.SetDetails(operator, api.DetailChange{Devices: []string{d.Name}, Details: details("expires", "")}))
+			check("detach", change(api.DeviceChange{Details: details("owner", "")}))
+			f.ok(g.RemoveDevice(admin, d.Name))
+			_, err := g.RestoreDevice(operator, d.Name)
+			if check("restore", err); err != nil {
+				succeeds(g.RestoreDevice(admin, d.Name))
+			}
+		}
+
+		key := succeeds(g.ShowDevice(admin, "named")).ID
+		f.ok(g.RemoveDevice(admin, "named"))
+		succeeds(g.AddDevice(operator, api.NewDevice{Name: "named", PublicKey: key}))
+		if _, err := g.RekeyDevice(operator, "named", api.NewKey{PublicKey: newPublicKey()}); err != nil {
+			f.t.Errorf("a rule names the device that an operator has added with the name and key of a removed one: %v", err)
+		}
+	})
+}

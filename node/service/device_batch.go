@@ -148,7 +148,7 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) error {
 		}
 		devices = append(devices, d)
 	}
-	err := s.mayRetag(ctx, devices, c)
+	err := s.mayChangeDetails(ctx, devices, c)
 	if err == nil {
 		err = s.setDetails(ctx, devices, c)
 	}
@@ -158,13 +158,15 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) error {
 	return deviceError("", err)
 }
 
-// mayRetag refuses a change that gives a device a tag which the caller may not assign.
-func (s *Service) mayRetag(ctx context.Context, devices []cluster.Device, c api.DetailChange) error {
+// mayChangeDetails refuses a change that gives a device a tag which the caller may not assign, or that lifts the limits
+// of a privileged device.
+func (s *Service) mayChangeDetails(ctx context.Context, devices []cluster.Device, c api.DetailChange) error {
 	return s.checkPrivileges(ctx, func(p privileges) error {
 		for _, d := range devices {
 			set, err1 := retagged(d, c.Details, nil, nil) // is written before tags are added and removed
 			after, err2 := retagged(d, c.Details, c.Tag, c.Untag)
-			if err := cmp.Or(err1, err2, p.mayAssign(d.Tags, set.Tags), p.mayAssign(d.Tags, after.Tags)); err != nil {
+			err := cmp.Or(err1, err2, p.mayAssign(d.Tags, set.Tags), p.mayAssign(d.Tags, after.Tags), p.mayLiftLimits(d, c.Details))
+			if err != nil {
 				return err
 			}
 		}

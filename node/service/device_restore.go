@@ -63,6 +63,9 @@ func (s *Service) RestoreDevice(ctx context.Context, ref string) (api.Device, er
 			"only the gateway that removed it can restore it, and not after a restart; `gatemesh device add` makes a new one",
 			"no device called %.64q was removed at this gateway in the last %.0f minutes", ref, api.UndoTime.Minutes())
 	}
+	if err := s.checkPrivileges(ctx, func(p privileges) error { return p.mayGrantAccess("restore", d.Device) }); err != nil {
+		return api.Device{}, err
+	}
 	var exists *cluster.ExistsError
 	var address *cluster.AddressError
 	switch err := done(s.store.RestoreDevice(once(ctx, 0), d)); {

@@ -156,7 +156,10 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 		d, err = s.store.FindDevice(*c.Name)
 	}
 	if err == nil {
-		err = s.mayRetag(ctx, []cluster.Device{d}, api.DetailChange{Details: c.Details})
+		err = s.mayChangeDetails(ctx, []cluster.Device{d}, api.DetailChange{Details: c.Details})
+	}
+	if err == nil && c.Enabled != nil && *c.Enabled && !d.Enabled {
+		err = s.checkPrivileges(ctx, func(p privileges) error { return p.mayGrantAccess("enable", d) })
 	}
 	if err == nil && c.Networks != nil { // first: it is the likeliest to be refused
 		err = s.setNetworks(ctx, d, c.Networks)
@@ -190,7 +193,7 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 	}
 	d, err := s.findOnce(ctx, ref)
 	if err == nil {
-		err = s.checkPrivileges(ctx, func(p privileges) error { return p.mayRekey(d) })
+		err = s.checkPrivileges(ctx, func(p privileges) error { return p.mayGrantAccess("rekey", d) })
 	}
 	var f cluster.DeviceFile
 	if err == nil {

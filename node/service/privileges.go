@@ -3,16 +3,20 @@ package service
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
+	"strings"
+	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 )
 
 // privileges says what about a device gives it more rights than other devices have. Only administrators write rules, so
-// no other role may get such a device: by a tag, by an address, or by giving the device a key of their own.
+// no other role may get such a device: by a tag, by an address, by giving the device a key of their own, or by undoing
+// its revocation.
 type privileges struct {
 	role     string                // of the caller
 	rules    []cluster.Rule        // all rules
@@ -67,7 +71,7 @@ func (p privileges) mayAssign(before, after cluster.Tags) error {
 		}
 		if listed || p.named(func(e cluster.Selector) bool { return e.Kind == cluster.SelectTag && e.Name == tag }) {
 			hint := fmt.Sprintf("it needs the role admin, or `gatemesh cluster set %s %s=%s`", cluster.SettingTagRoles, tag, p.role)
-			return api.Errorf(api.Forbidden, hint, "the role %s may not assign the tag %s, or rekey a device that has it", p.role, tag)
+			return api.Errorf(api.Forbidden, hint, "the role %s may not assign the tag %s", p.role, tag)
 		}
 	}
 	return nil
@@ -90,13 +94,35 @@ func (p privileges) mayUse(addresses []netip.Addr) error {
 	return nil
 }
 
-// mayRekey refuses a device that the role could not have made itself.
-func (p privileges) mayRekey(d cluster.Device) error {
+// mayGrantAccess refuses an action that lets a device connect, if the role could not have made that device itself. action is
+// a verb for the message.
+func (p privileges) mayGrantAccess(action string, d cluster.Device) error {
+	hint, reason := "it needs the role admin", ""
+	refusal, refused := errors.AsType[*api.Error](cmp.Or(p.mayAssign("", d.Tags), p.mayUse(d.Addresses)))
 	switch {
 	case len(d.Networks) > 0:
-		return api.Errorf(api.Forbidden, "it needs the role admin", "the role %s may not rekey %s, which has networks behind it", p.role, d.Name)
+		reason = "it has networks behind it"
 	case d.RuleID != "" && p.named(func(e cluster.Selector) bool { return e.Device == d.RuleID }):
-		return api.Errorf(api.Forbidden, "it needs the role admin", "the role %s may not rekey %s, which a rule names", p.role, d.Name)
+		reason = "a rule names it"
+	case refused:
+		hint, reason = refusal.Hint, refusal.Message
+	default:
+		return nil
 	}
-	return cmp.Or(p.mayAssign("", d.Tags), p.mayUse(d.Addresses))
+	return api.Errorf(api.Forbidden, hint, "the role %s may not %s %s: %s", p.role, action, d.Name, reason)
+}
+
+// mayLiftLimits is mayGrantAccess for details that postpone the end of a device: a later expiry or none, or another owner or
+// none. It leaves invalid details to the write, which reports them.
+func (p privileges) mayLiftLimits(d cluster.Device, details map[string]string) error {
+	normal, _ := cluster.NormalDetails(details)
+	if text, set := normal[cluster.DetailExpires]; set && !d.Expires.IsZero() {
+		if expires, err := time.Parse(time.RFC3339, text); err != nil || expires.After(d.Expires) {
+			return p.mayGrantAccess("postpone the expiry of", d)
+		}
+	}
+	if text, set := normal[cluster.DetailOwner]; set && d.OwnerID != "" && !strings.HasPrefix(text, d.OwnerID) {
+		return p.mayGrantAccess("change the owner of", d)
+	}
+	return nil
 }
