@@ -8,6 +8,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/directory"
 )
 
 const maxAPITokens = 1000
@@ -47,13 +48,52 @@ func (m *Manager) maker(ctx context.Context) (string, error) {
 	return parent.Person, nil
 }
 
-// CheckAPITokenMakers warns of the open API tokens of people who are disabled or removed. The tokens stay valid, since
-// programs may depend on them.
+// tokenRole returns the role that an API token has now, which is never more than its maker has. If that leaves none, the error
+// is an *api.Error.
+func (m *Manager) tokenRole(g cluster.Grant) (string, error) {
+	if g.Person == "" {
+		return g.Role, nil
+	}
+	o, err := m.store.Owner(g.Person)
+	switch {
+	case err != nil:
+		return "", err
+	case o.ID == "": // made with the setup link
+		return g.Role, nil
+	case o.Disabled:
+		return "", api.Errorf(api.Unauthenticated, makeToken, "the API token is suspended, because its maker %s is disabled or removed", o.Name)
+	}
+	makerRole, err := m.ownerRole(o)
+	switch {
+	case err != nil:
+		return "", err
+	case makerRole == api.RoleAdmin || makerRole == g.Role:
+		return g.Role, nil
+	case g.Role == api.RoleAdmin && (makerRole == api.RoleOperator || makerRole == api.RoleViewer):
+		return makerRole, nil
+	}
+	return "", api.Errorf(api.Unauthenticated, makeToken, "the API token is suspended, because its maker %s no longer has the role %s",
+		o.Name, g.Role)
+}
+
+// ownerRole returns the present role of a person; "": none. For a person of a directory it follows from the groups that were
+// reported last.
+func (m *Manager) ownerRole(o cluster.Owner) (string, error) {
+	if o.Method == cluster.MethodPassword {
+		u, err := m.store.User(o.Name)
+		return u.Role, err
+	}
+	_, roles := m.serverOf(m.usableDirectory(), o.Method)
+	return directory.Role(roles, ownerStateOf(o).Groups), nil
+}
+
+// CheckAPITokenMakers warns of the API tokens that are suspended because of their makers, since programs may depend on them.
 func (m *Manager) CheckAPITokenMakers() []api.Check {
 	all, _ := m.store.Grants(cluster.GrantAPIToken) // other checks report a store that cannot be read
 	var names []string
 	for _, g := range all {
-		if o, _ := m.store.Owner(g.Person); o.Disabled && m.isOpen(g) {
+		if _, err := m.tokenRole(g); err != nil && m.isOpen(g) {
+			o, _ := m.store.Owner(g.Person)
 			names = append(names, g.Name+" ("+o.Name+")")
 		}
 	}
@@ -61,8 +101,9 @@ func (m *Manager) CheckAPITokenMakers() []api.Check {
 		return nil
 	}
 	return []api.Check{{
-		Name: "token makers", Result: api.Warn, Text: "these API tokens were made by people who are disabled or removed: " + someNames(names),
-		Hint: "replace them: `gatemesh api-token revoke NAME`; `gatemesh token list` shows the join tokens, which stay valid too",
+		Name: "token makers", Result: api.Warn,
+		Text: "these API tokens are suspended, because their makers are demoted, disabled or removed: " + someNames(names),
+		Hint: "`gatemesh api-token revoke NAME`, and create new ones for the programs that are still needed",
 	}}
 }
 
@@ -136,10 +177,13 @@ func (m *Manager) apiToken(g cluster.Grant) api.APIToken {
 		ID: g.ID.String(), Name: g.Name, Role: g.Role, State: api.TokenOpen, CreatedBy: g.From,
 		Created: g.Created.Truncate(time.Second), Expires: g.Expires,
 	}
-	if g.Void {
-		t.State = api.TokenSuspended
-	} else if m.expired(g) {
+	switch role, err := m.tokenRole(g); {
+	case !g.Void && m.expired(g):
 		t.State = api.TokenExpired
+	case g.Void || err != nil:
+		t.State = api.TokenSuspended
+	default:
+		t.Role = role
 	}
 	return t
 }

@@ -106,5 +106,9 @@ func (m *Manager) tokenHolder(id cluster.GrantID) (api.Caller, error) {
 	case m.expired(g):
 		return api.Caller{}, api.Errorf(api.Unauthenticated, makeToken, "the API token has expired")
 	}
-	return api.Caller{ID: id.String(), Name: g.Name, Role: g.Role, Method: api.ByAPIToken, Login: id.String(), Expires: g.Expires}, nil
+	role, err := m.tokenRole(g)
+	if err != nil {
+		return api.Caller{}, err
+	}
+	return api.Caller{ID: id.String(), Name: g.Name, Role: role, Method: api.ByAPIToken, Login: id.String(), Expires: g.Expires}, nil
 }

@@ -345,11 +345,12 @@ func TestAPITokensOfAPersonWhoHasLeft(t *testing.T) {
 	withGateway(t, func(t *testing.T, g gateway) {
 		p := g.newProvider()
 		anna := p.logIn("anna", "anna")
-		by := anna.Caller
+		by, secret := anna.Caller, ""
 		for _, name := range []string{"parent", "child"} {
 			token, err := g.CreateAPIToken(api.WithCaller(g.ctx, by), api.NewAPIToken{Name: name, Role: api.RoleAdmin})
 			must(t, err)
-			by, err = g.Authenticate(g.ctx, token.Secret)
+			secret = token.Secret
+			by, err = g.Authenticate(g.ctx, secret)
 			must(t, err)
 		}
 		must(t, errors.Join(g.RevokeLogin(g.ctx, anna.Login), g.RevokeAPIToken(g.ctx, "parent")))
@@ -357,8 +358,15 @@ func TestAPITokensOfAPersonWhoHasLeft(t *testing.T) {
 		if checks := g.CheckAPITokenMakers(); len(checks) > 0 {
 			t.Error(checks)
 		}
+		p.Groups["staff"] = api.RoleViewer
+		must(t, g.SetDirectory(g.ctx, api.Directory{OIDC: &p.OIDC}))
+		if c, err := g.Authenticate(g.ctx, secret); c.Role != api.RoleViewer {
+			t.Errorf("the token of a demoted person has the role %q: %v", c.Role, err)
+		}
 		p.answers["anna"] = errNoRole
 		p.round("")
+		_, err := g.Authenticate(g.ctx, secret)
+		refused(t, err, api.Unauthenticated, "anna is disabled")
 		if got := fmt.Sprint(g.CheckAPITokenMakers()); !strings.Contains(got, "removed: child (anna)") {
 			t.Error(got)
 		}

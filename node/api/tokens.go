@@ -33,7 +33,7 @@ const (
 	TokenUsed      = "used up"
 	TokenExpired   = "expired"
 	TokenRevoked   = "revoked"
-	TokenSuspended = "suspended"    // an API token from before an eviction
+	TokenSuspended = "suspended"    // an API token from before an eviction, or whose maker lacks its rights
 	TokenInvalid   = "key replaced" // the cluster key that it was made under was replaced
 	// TokenWaiting is open, but this gateway issued it and accepts it only after it has connected to another gateway since
 	// its start.

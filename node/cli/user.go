@@ -109,8 +109,8 @@ func userRecoveryCodes(c *cli.Context) error {
 	})
 }
 
-const offboardHelp = "The user's logins end, and the invitations that they have made are revoked. API tokens and join tokens\n" +
-	"stay valid. If the user has devices, invitations or API tokens, the command lists them and asks first."
+const offboardHelp = "The user's logins end, their invitations are revoked, and their API tokens are suspended.\n" +
+	"If the user has any of these or devices, the command lists them and asks first."
 
 func setUserDisabled(disabled bool) func(api.Service, context.Context, string) error {
 	return func(s api.Service, ctx context.Context, name string) error {
@@ -160,7 +160,7 @@ func printOffboarding(w io.Writer, u api.User, tokens []api.Token) {
 		fmt.Fprintf(w, "This revokes %s that %s has made.\n", count(u.Invitations, "invitation"), u.Name)
 	}
 	for _, name := range u.APITokens {
-		fmt.Fprintf(w, "The API token %s, made by %s, stays valid; `gatemesh api-token revoke` ends it.\n", name, u.Name)
+		fmt.Fprintf(w, "This suspends the API token %s that %s has made.\n", name, u.Name)
 	}
 	open := func(t api.Token) bool { return t.State == api.TokenOpen || t.State == api.TokenWaiting }
 	if u.Role == api.RoleAdmin && slices.ContainsFunc(tokens, open) {
