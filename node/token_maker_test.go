@@ -55,3 +55,30 @@ func TestAPITokensFollowTheirMaker(t *testing.T) {
 		wantRoles("removed, and a namesake added", "", "")
 	})
 }
+
+func TestJoinTokensEndWithTheirMaker(t *testing.T) {
+	t.Parallel()
+	withAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
+		ctx := t.Context()
+		create := func(at *nodetest.Gateway, by api.Caller, label string) {
+			succeeds(at.CreateToken(api.WithCaller(ctx, by), api.NewToken{Label: label, Host: "10.0.0.0/8"}))
+		}
+		program := succeeds(a.CreateAPIToken(api.WithCaller(ctx, l.Caller), api.NewAPIToken{Name: "ci", Role: api.RoleAdmin}))
+		create(a, l.Caller, "by login")
+		create(a, succeeds(a.Authenticate(ctx, program.Secret)), "by API token")
+		create(a, api.Caller{}, "socket")
+		b.Disconnect()
+		succeeds(a.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(true)}))
+		create(b, l.Caller, "in a split")
+		b.Reconnect()
+		w.WaitReady(time.Minute, a, b)
+		time.Sleep(2 * time.Second)
+		succeeds(a.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(false)}))
+		tokens := succeeds(b.ListTokens(ctx))
+		for _, token := range tokens {
+			if (token.State == api.TokenRevoked) == (token.Label == "socket") || token.Host != "10.0.0.0/8" || len(tokens) != 4 {
+				t.Errorf("one of %d: %+v", len(tokens), token)
+			}
+		}
+	})
+}

@@ -84,7 +84,7 @@ func (m *Manager) onChange(refs []cluster.Ref) {
 	if kinds["user"] || kinds["setting"] {
 		m.endSetupIfDone()
 	}
-	if kinds["user"] || kinds["owner"] || kinds["device"] || kinds[string(cluster.GrantInvitation)] {
+	if kinds["user"] || kinds["owner"] || kinds["device"] || kinds["token"] || kinds[string(cluster.GrantInvitation)] {
 		select {
 		case m.offboardDue <- struct{}{}:
 		default:

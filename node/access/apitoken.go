@@ -23,7 +23,7 @@ func (m *Manager) CreateAPIToken(ctx context.Context, t api.NewAPIToken) (out ap
 		return out, err
 	}
 	g := cluster.Grant{Kind: cluster.GrantAPIToken, Name: t.Name, From: creator(ctx), GrantState: cluster.GrantState{Role: t.Role}}
-	if g.Person, err = m.maker(ctx); err != nil {
+	if g.Person, err = m.Maker(ctx); err != nil {
 		return out, err
 	}
 	secret := newSecret(apiTokenPrefix)
@@ -34,8 +34,8 @@ func (m *Manager) CreateAPIToken(ctx context.Context, t api.NewAPIToken) (out ap
 	return api.MintedAPIToken{APIToken: m.apiToken(g), Secret: secret}, nil
 }
 
-// maker returns the ID of the person who makes an API token, directly or with another token; "": none.
-func (m *Manager) maker(ctx context.Context) (string, error) {
+// Maker returns the ID of the person who makes an API token or a join token, directly or with an API token; "": none.
+func (m *Manager) Maker(ctx context.Context) (string, error) {
 	c := api.CallerOf(ctx)
 	if c.Method != api.ByAPIToken {
 		return c.ID, m.registerOwner(ctx)

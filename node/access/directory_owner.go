@@ -88,7 +88,7 @@ func (m *Manager) copyToOwner(ctx context.Context, login string) error {
 	})
 }
 
-// registerOwner is called before the caller gets a device, an invitation or an API token. It makes sure that a person of a directory is
+// registerOwner is called before the caller gets a device, an invitation or a token. It makes sure that a person of a directory is
 // rechecked after the login has ended.
 func (m *Manager) registerOwner(ctx context.Context) error {
 	c := api.CallerOf(ctx)

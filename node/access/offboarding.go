@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/node/membership"
 )
 
 // The gateway that disables an owner also disables the devices that it knows. Every gateway watches for the rest: devices
@@ -17,11 +18,12 @@ const (
 	offboardRetry = 10 * time.Second
 )
 
-// Holdings is what outlasts the logins of a person. Devices and invitations end when the person is disabled or removed.
+// Holdings is what outlasts the logins of a person. All of it ends when the person is disabled or removed.
 type Holdings struct {
 	Devices     []cluster.Key
 	Invitations []cluster.GrantID // that the person has made, and with which a device can still be added
 	APITokens   []string          // names of the open ones that the person has made
+	JoinTokens  []cluster.TokenID // that the person has made, and with which a gateway can still join
 }
 
 // Holdings returns those of all people who have any, by [api.Caller.ID].
@@ -50,11 +52,25 @@ func (m *Manager) Holdings() (map[string]Holdings, error) {
 			all[g.Person] = h
 		}
 	}
-	return all, cmp.Or(err, failed)
+	return all, cmp.Or(err, failed, m.addJoinTokens(all))
+}
+
+// addJoinTokens adds the usable join tokens to the holdings of their makers.
+func (m *Manager) addJoinTokens(all map[string]Holdings) error {
+	const leeway = 2 * time.Minute // the issuer has another clock, and accepts a token for a minute after its expiry
+	tokens, err := m.store.Tokens()
+	for _, t := range tokens {
+		if maker := membership.TokenMaker(t); maker != "" && !t.Revoked && t.Spent < t.Uses && m.cfg.Now().Before(t.Expires.Add(leeway)) {
+			h := all[maker]
+			h.JoinTokens = append(h.JoinTokens, t.ID)
+			all[maker] = h
+		}
+	}
+	return err
 }
 
 // ApplyOwnerState makes a person's devices follow the person's state. If the person is disabled or removed, it disables the
-// devices and revokes the invitations; otherwise it enables the devices that were disabled for that reason.
+// devices and revokes the invitations and join tokens; otherwise it enables the devices that were disabled for that reason.
 func (m *Manager) ApplyOwnerState(ctx context.Context, id string) error {
 	o, err := m.store.Owner(id)
 	if err != nil {
@@ -81,6 +97,11 @@ func (m *Manager) offboard(ctx context.Context, h Holdings) error {
 			err = m.store.RevokeGrants(ctx, cluster.GrantInvitation, some...)
 		}
 	}
+	for _, id := range h.JoinTokens {
+		if err == nil {
+			err = m.store.RevokeToken(ctx, id)
+		}
+	}
 	return err
 }
 
@@ -97,7 +118,8 @@ func (m *Manager) enabledDevices(keys []cluster.Key) (enabled []cluster.Key, err
 	return enabled, nil
 }
 
-// RunOffboarding disables the devices and revokes the invitations of disabled owners, until ctx ends. It enables devices only
+// RunOffboarding disables the devices and revokes the invitations and join tokens of disabled owners, until ctx ends.
+// It enables devices only
 // when it sees their owner change from disabled to enabled, since it may have disabled them on outdated knowledge. If it enabled
 // any others, a gateway that has not yet heard that an owner is disabled would undo the work of the other gateways.
 func (m *Manager) RunOffboarding(ctx context.Context) error {

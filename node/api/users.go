@@ -29,6 +29,7 @@ type User struct {
 	// Devices are the names of the user's own devices, sorted. They are disabled when the user is disabled or removed.
 	Devices     []string `json:"devices"`
 	Invitations int      `json:"invitations"` // made by the user and not yet used; they are revoked then
+	JoinTokens  int      `json:"join_tokens"` // the same
 	// APITokens are the names of the open API tokens that the user has made, also with other tokens. They are
 	// suspended while the user is disabled or removed.
 	APITokens []string `json:"api_tokens"`

@@ -109,8 +109,8 @@ func userRecoveryCodes(c *cli.Context) error {
 	})
 }
 
-const offboardHelp = "The user's logins end, their invitations are revoked, and their API tokens are suspended.\n" +
-	"If the user has any of these or devices, the command lists them and asks first."
+const offboardHelp = "The user's logins end, their invitations and join tokens are revoked, and their API tokens are\n" +
+	"suspended. If the user has any of these or devices, the command lists them and asks first."
 
 func setUserDisabled(disabled bool) func(api.Service, context.Context, string) error {
 	return func(s api.Service, ctx context.Context, name string) error {
@@ -127,7 +127,6 @@ func offboardUser(verb string, do func(api.Service, context.Context, string) err
 			return err
 		}
 		var user api.User // stays empty for an unknown name, which do refuses
-		var tokens []api.Token
 		err = ask(c, func(s api.Service) error {
 			users, err := s.ListUsers(c.Context)
 			if err != nil {
@@ -136,14 +135,13 @@ func offboardUser(verb string, do func(api.Service, context.Context, string) err
 			if i := slices.IndexFunc(users, func(u api.User) bool { return u.Name == name }); i >= 0 {
 				user = users[i]
 			}
-			tokens, err = s.ListTokens(c.Context)
-			return err
+			return nil
 		})
 		if err != nil {
 			return err
 		}
-		printOffboarding(c.App.ErrWriter, user, tokens)
-		if len(user.Devices)+user.Invitations+len(user.APITokens) > 0 && !c.Bool(yesFlag.Name) {
+		printOffboarding(c.App.ErrWriter, user)
+		if len(user.Devices)+user.Invitations+user.JoinTokens+len(user.APITokens) > 0 && !c.Bool(yesFlag.Name) {
 			if err := confirm(c, verb+" "+name+"?", "--yes"); err != nil {
 				return err
 			}
@@ -152,7 +150,7 @@ func offboardUser(verb string, do func(api.Service, context.Context, string) err
 	}
 }
 
-func printOffboarding(w io.Writer, u api.User, tokens []api.Token) {
+func printOffboarding(w io.Writer, u api.User) {
 	if len(u.Devices) > 0 {
 		fmt.Fprintf(w, "This disables %s of %s: %s\n", count(len(u.Devices), "device"), u.Name, strings.Join(u.Devices, ", "))
 	}
@@ -162,9 +160,11 @@ func printOffboarding(w io.Writer, u api.User, tokens []api.Token) {
 	for _, name := range u.APITokens {
 		fmt.Fprintf(w, "This suspends the API token %s that %s has made.\n", name, u.Name)
 	}
-	open := func(t api.Token) bool { return t.State == api.TokenOpen || t.State == api.TokenWaiting }
-	if u.Role == api.RoleAdmin && slices.ContainsFunc(tokens, open) {
-		fmt.Fprintf(w, "Open join tokens stay valid, and %s may know them; see `gatemesh token list`.\n", u.Name)
+	if u.JoinTokens > 0 {
+		fmt.Fprintf(w, "This revokes %s that %s has made.\n", count(u.JoinTokens, "join token"), u.Name)
+	}
+	if u.Role == api.RoleAdmin {
+		fmt.Fprintf(w, "As an administrator, %s may know the cluster key; see `gatemesh key rotate`.\n", u.Name)
 	}
 }
 

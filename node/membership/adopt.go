@@ -138,7 +138,7 @@ func (m *Manager) checkWouldAdmit(at netip.AddrPort) error {
 // issueTokenFor makes a join token that only the gateway with this key can use.
 func (m *Manager) issueTokenFor(ctx context.Context, key ed25519.PublicKey, label string) (IssuedToken, error) {
 	id := cluster.NodeOf(key)
-	return m.IssueToken(ctx, api.NewToken{TTL: int(boundTokenTTL.Seconds()), Uses: 1, Label: label[:min(len(label), 255)]}, &id)
+	return m.IssueToken(ctx, api.NewToken{TTL: int(boundTokenTTL.Seconds()), Uses: 1, Label: label[:min(len(label), 255)]}, "", &id)
 }
 
 // waitAdmitted waits until a gateway is a member. It returns false if that takes too long.

@@ -33,11 +33,12 @@ const (
 
 // tokenTerms is what the store keeps of a join token in cluster.Token.Purpose:
 //
-//	join KEY [standby] [from PREFIX]
+//	join KEY [standby] [from PREFIX] [by PERSON]
 type tokenTerms struct {
 	key     string // keyName in hex
 	standby bool
 	host    string
+	maker   string // see cluster.PersonID; "": none
 }
 
 const tokenPurpose = "join"
@@ -49,6 +50,9 @@ func (t tokenTerms) String() string {
 	}
 	if t.host != "" {
 		words = append(words, "from", t.host)
+	}
+	if t.maker != "" {
+		words = append(words, "by", t.maker)
 	}
 	return strings.Join(words, " ")
 }
@@ -66,9 +70,17 @@ func parseTokenTerms(s string) (t tokenTerms, ok bool) {
 			t.standby = true
 		case words[1+i] == "from":
 			t.host = w
+		case words[1+i] == "by":
+			t.maker = w
 		}
 	}
 	return t, true
+}
+
+// TokenMaker returns the [cluster.PersonID] of the person who has made a join token; "": none.
+func TokenMaker(t cluster.Token) string {
+	terms, _ := parseTokenTerms(t.Purpose)
+	return terms.maker
 }
 
 // IssuedToken is a new token, as the store has it and as a newcomer needs it.
@@ -78,8 +90,8 @@ type IssuedToken struct {
 }
 
 // IssueToken makes a join token. If only is not nil, no other gateway can use it. Zero fields of want mean defaults; an
-// *api.Error says what cannot be.
-func (m *Manager) IssueToken(ctx context.Context, want api.NewToken, only *cluster.Node) (out IssuedToken, err error) {
+// *api.Error says what cannot be. maker is what [TokenMaker] returns.
+func (m *Manager) IssueToken(ctx context.Context, want api.NewToken, maker string, only *cluster.Node) (out IssuedToken, err error) {
 	if err := checkNewToken(&want); err != nil {
 		return out, err
 	}
@@ -87,7 +99,7 @@ func (m *Manager) IssueToken(ctx context.Context, want api.NewToken, only *clust
 	if err != nil {
 		return out, err
 	}
-	terms := tokenTerms{fmt.Sprintf("%x", keyName(key)), want.Standby, want.Host}
+	terms := tokenTerms{fmt.Sprintf("%x", keyName(key)), want.Standby, want.Host, maker}
 	expires := m.cfg.Now().Add(time.Duration(want.TTL) * time.Second).Truncate(time.Second)
 	out.Token, err = m.store.MintToken(ctx, terms.String(), want.Label, want.Uses, expires, [32]byte{})
 	if err != nil {

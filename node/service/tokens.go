@@ -16,7 +16,11 @@ func (s *Service) CreateToken(ctx context.Context, want api.NewToken) (out api.M
 	if _, err := s.started(); err != nil {
 		return out, err
 	}
-	t, err := s.membership.IssueToken(ctx, want, nil)
+	maker, err := s.cfg.Access.Maker(ctx)
+	if err != nil {
+		return out, err
+	}
+	t, err := s.membership.IssueToken(ctx, want, maker, nil)
 	if err != nil {
 		return out, deviceError("", err)
 	}

@@ -834,6 +834,7 @@ export interface User {
   disabled: boolean
   devices: Array<string> | null
   invitations: number
+  join_tokens: number
   api_tokens: Array<string> | null
 }
 

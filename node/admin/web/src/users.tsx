@@ -90,14 +90,15 @@ const renewRecoveryCodes = (u: User) =>
 /** What ends when a user is disabled or removed. */
 const Offboarding = ({ u }: { u: User }) => (
   <>
-    <p>{isMe(u) ? "This is you. Your" : "Their"} logins end at once. API tokens and join tokens stay valid.</p>
-    {!!u.api_tokens?.length && <Note tone="warn">Revoke the API tokens that they have made: {names(u.api_tokens)}.</Note>}
+    <p>{isMe(u) ? "This is you. Your" : "Their"} logins end at once.</p>
+    {!!u.api_tokens?.length && <Note tone="warn">This suspends the API tokens that they have made: {names(u.api_tokens)}.</Note>}
     {!!u.devices?.length && (
       <Note tone="warn">
         This disables {count(u.devices.length, "device")}: {names(u.devices)}.
       </Note>
     )}
     {u.invitations > 0 && <Note tone="warn">This revokes {count(u.invitations, "invitation")}.</Note>}
+    {u.join_tokens > 0 && <Note tone="warn">This revokes {count(u.join_tokens, "join token")}.</Note>}
   </>
 )
 
