@@ -29,7 +29,7 @@ var mayImport = map[string][]string{
 		"node/alert", "node/alert/notify", "node/outbound", "+cluster/placement", "+node/agefile", "+node/nodetest", "+vpn/vpntest", "+mesh/meshtest",
 	},
 	"node/service": {
-		"node/wgquick", "node/agefile", "node/network", "node/dns", "node/metrics", "node/history", "node/alert",
+		"node/wgquick", "node/agefile", "node/network", "node/dns", "node/metrics", "node/history", "node/alert", "node/outbound",
 		"node/access", "node/directory", "node/session", "node/membership", "node/vip", "node/replication", "node/datadir", "node/api",
 		"cluster", "cluster/placement", "mesh", "mesh/discovery", "vpn", "vpn/filter", "vpn/tun", "node/diagnostics", "vpn/agent/control",
 	},

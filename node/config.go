@@ -76,7 +76,7 @@ type Config struct {
 	Import *api.WireGuardServer
 	// ForgetEviction starts a gateway that stopped because members said that it was evicted. If they are right, it stops again.
 	ForgetEviction bool
-	// AllowLocalServers lets receivers of alerts and directories have loopback and link-local addresses.
+	// AllowLocalServers lets receivers of alerts, directories, probes and resolvers have loopback and link-local addresses.
 	AllowLocalServers bool
 	// OpenFirewall permits rules in the host's firewall that let the packets of devices be forwarded.
 	OpenFirewall bool
@@ -164,6 +164,9 @@ func (c *Config) Validate() error {
 	}
 	if c.Probe == nil {
 		c.Probe = probeNetwork
+	}
+	if c.DialDNS == nil {
+		c.DialDNS = new(net.Dialer).DialContext
 	}
 	if c.ProbeExit == nil {
 		c.ProbeExit = network.Probe
@@ -259,3 +262,23 @@ func (c Config) Reset() Config {
 }
 
 func (c *Config) outbound() outbound.Dialer { return outbound.Dialer{AllowLocal: c.AllowLocalServers} }
+
+// probeExit is ProbeExit for the addresses that outbound allows. Another gateway may have stored any address.
+func (c *Config) probeExit(ctx context.Context, to netip.AddrPort) error {
+	if err := c.outbound().CheckProbe(to); err != nil {
+		return err
+	}
+	return c.ProbeExit(ctx, to)
+}
+
+// dialDNS is DialDNS for the addresses that outbound allows.
+func (c *Config) dialDNS(ctx context.Context, protocol, address string) (net.Conn, error) {
+	at, err := netip.ParseAddrPort(address)
+	if err == nil {
+		err = c.outbound().CheckResolver(at)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return c.DialDNS(ctx, protocol, address)
+}

@@ -62,6 +62,6 @@ func (n *Node) openDNS(ctx context.Context, outside *dns.Sockets, engine *vpn.Ga
 	}
 	return dns.New(dns.Config{
 		Self: n.self, Store: n.store, Engine: engine, Mesh: peers, Outside: outside, Loads: n.sessions.Loads,
-		Resolve: n.cfg.Resolve, Dial: n.cfg.DialDNS, Log: n.log.With("component", "dns"),
+		Resolve: n.cfg.Resolve, Dial: n.cfg.dialDNS, Log: n.log.With("component", "dns"),
 	})
 }

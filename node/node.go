@@ -88,7 +88,7 @@ func New(cfg Config) (*Node, error) {
 	}
 	n.openHistory()
 	n.pool, n.host = newPoolRouter(n.store, n.log), network.NewHost(n.self, n.store, n.log)
-	n.exits = network.NewExits(network.ExitsConfig{Self: n.self, Store: n.store, Probe: cfg.ProbeExit, Log: n.log})
+	n.exits = network.NewExits(network.ExitsConfig{Self: n.self, Store: n.store, Probe: n.cfg.probeExit, Log: n.log})
 	n.uplink = n.newUplink()
 	n.membership = membership.New(membership.Config{
 		Data: cfg.Data, Dir: n.dir, Identity: n.key, Store: n.store, Listen: cfg.Mesh, Version: cfg.Version,
@@ -126,7 +126,7 @@ func New(cfg Config) (*Node, error) {
 		Self: n.self, Store: n.store, Membership: n.membership, Sessions: n.sessions, Events: n.events, Virtual: n.virtual,
 		Access: n.access, Data: cfg.Data, Listen: cfg.Listen, Mesh: cfg.Mesh, Capacity: cfg.Capacity, Dataplane: cfg.Dataplane,
 		Version: cfg.Version, Started: cfg.Now(), Now: cfg.Now, Log: n.log, Stop: n.endRun,
-		Diagnostics: n.ownDiagnostics(recent), History: n.history.History,
+		Diagnostics: n.ownDiagnostics(recent), History: n.history.History, Outbound: cfg.outbound(),
 		Network: cfg.Network, NoUDP: cfg.Bind != nil, KnowsPublic: cfg.Public != "" || len(cfg.Virtual) > 0,
 	})
 	n.clients = follow.New(follow.Config{

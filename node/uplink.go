@@ -10,7 +10,7 @@ import (
 // newUplink builds what hands the devices over while the gateway's probe fails.
 func (n *Node) newUplink() *network.Uplink {
 	return network.NewUplink(network.UplinkConfig{
-		Self: n.self, Store: n.store, Probe: n.cfg.ProbeExit, Publish: n.events.Publish, Log: n.log,
+		Self: n.self, Store: n.store, Probe: n.cfg.probeExit, Publish: n.events.Publish, Log: n.log,
 		Away: func(why string) { n.sessions.SetFault(session.UplinkDown, why) },
 	})
 }

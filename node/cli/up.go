@@ -79,7 +79,7 @@ func upCommand() *cli.Command {
 				EnvVars: env("OPEN_FIREWALL"),
 			},
 			&cli.BoolFlag{
-				Name: "allow-local-servers", Usage: "let receivers of alerts and directories have loopback or link-local addresses",
+				Name: "allow-local-servers", Usage: "let receivers, directories, probes and resolvers be loopback or link-local",
 				EnvVars: env("ALLOW_LOCAL_SERVERS"),
 			},
 			&cli.BoolFlag{Name: "forget-eviction", Usage: "start although members have said that this gateway was evicted, and ask them again"},

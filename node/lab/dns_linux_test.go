@@ -124,7 +124,7 @@ func TestLabDNS(t *testing.T) {
 			if dataplane == "tun" { // a resolver on a device
 				serveDNS(t, l.device.Node, conf.Addresses[0].Addr(), answerAnything)
 				g.CLI("rule", "allow", "--from", "gateways", "--to", "Anna:udp/53,tcp/53")
-				g.CLI("dns", "set", "--resolvers", "anna.example.com="+v4+",example.com=127.0.0.1:1")
+				g.CLI("dns", "set", "--resolvers", "anna.example.com="+v4+",example.com="+g.Addr.String()+":1")
 				inside("dig +short nas.anna.example.com; dig www.example.com", "203.0.113.1 ;", "SERVFAIL")
 			}
 

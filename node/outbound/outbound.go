@@ -1,6 +1,6 @@
-// Package outbound opens connections to servers that administrators name through the API: receivers of alerts, LDAP
-// servers and OpenID providers. Such an administrator need not be one of the host, so the host's loopback services and its
-// cloud's metadata service are refused (server-side request forgery, CWE-918).
+// Package outbound guards connections to servers that administrators name through the API: receivers of alerts, LDAP
+// servers, OpenID providers, resolvers and the targets of probes. Such an administrator need not be one of the host, so the
+// host's loopback services and its cloud's metadata service are refused (server-side request forgery, CWE-918).
 package outbound
 
 import (
@@ -42,6 +42,23 @@ func (d Dialer) Proxy(r *http.Request) (*url.URL, error) {
 		}
 	}
 	return http.ProxyFromEnvironment(r)
+}
+
+// CheckProbe returns an *api.Error for a TCP probe of a local address. Port 0 stands for ICMP echo, which reaches no service.
+func (d Dialer) CheckProbe(to netip.AddrPort) error {
+	if to.Port() == 0 {
+		return nil
+	}
+	return d.check(to.Addr())
+}
+
+// CheckResolver returns an *api.Error for a resolver at a local address, unless it has port 53: the resolvers of hosts and of
+// clouds are there, and gateways ask them by default.
+func (d Dialer) CheckResolver(at netip.AddrPort) error {
+	if at.Port() == 53 {
+		return nil
+	}
+	return d.check(at.Addr())
 }
 
 func (d Dialer) check(a netip.Addr) error {

@@ -186,6 +186,12 @@ func (s *Service) changedSettings(ctx context.Context, want map[string]string) (
 	if err := s.running.Load().DNS.CheckSettings(settings); err != nil {
 		return nil, nil, err
 	}
+	resolvers, _ := cluster.ParseResolvers(string(settings[cluster.SettingDNSResolvers])) // checked above
+	for _, r := range resolvers {
+		if err := s.cfg.Outbound.CheckResolver(r.Addr); err != nil {
+			return nil, nil, err
+		}
+	}
 	if prefix, ok := settings[cluster.SettingPool]; ok {
 		return settings, changes, s.checkNewPool(ctx, string(prefix))
 	}

@@ -163,6 +163,9 @@ func (s *Service) ChangeGateway(ctx context.Context, ref string, c api.GatewayCh
 		return api.Gateway{}, err
 	}
 	probe, err := parseGatewayProbe(c.Probe)
+	if err == nil {
+		err = s.cfg.Outbound.CheckProbe(probe)
+	}
 	if err != nil {
 		return api.Gateway{}, err
 	}

@@ -23,6 +23,7 @@ import (
 	"gatemesh/node/history"
 	"gatemesh/node/membership"
 	"gatemesh/node/network"
+	"gatemesh/node/outbound"
 	"gatemesh/node/replication"
 	"gatemesh/node/session"
 	"gatemesh/node/vip"
@@ -40,6 +41,7 @@ type Config struct {
 	Virtual    *vip.Keeper
 	Access     *access.Manager
 	History    *history.History
+	Outbound   outbound.Dialer // says which addresses of servers may be stored
 
 	Data      string // the data directory
 	Listen    string // address for devices, as configured; "": the cluster's port
