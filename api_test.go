@@ -46,7 +46,7 @@ func startHTTPS(t *testing.T) *httpsGateway {
 		Timeout:       3 * time.Minute,
 	}}
 	up := exec.Command("gatemesh", "up", "--name", "gwa", "--data", data, "--socket", g.socket, "--dataplane", "userspace",
-		"--listen", ":"+listen, "--mesh", "127.0.0.1:"+mesh, "--admin", "127.0.0.1:"+admin)
+		"--listen", ":"+listen, "--mesh", "127.0.0.1:"+mesh, "--admin", "127.0.0.1:"+admin, "--allow-local-servers")
 	if err := cmp.Or(err1, err2, err3, up.Start()); err != nil {
 		t.Fatal(err)
 	}

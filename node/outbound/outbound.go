@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"net/netip"
 	"net/url"
+	"strings"
 	"syscall"
 
 	"gatemesh/node/api"
@@ -36,12 +37,26 @@ func (d Dialer) DialContext(ctx context.Context, network, address string) (net.C
 
 // Proxy is [http.ProxyFromEnvironment], but refuses a URL with a local address. Where a name leads is up to the proxy.
 func (d Dialer) Proxy(r *http.Request) (*url.URL, error) {
-	if a, err := netip.ParseAddr(r.URL.Hostname()); err == nil {
-		if err := d.check(a); err != nil {
-			return nil, err
-		}
+	if err := d.CheckURL(r.URL.String()); err != nil {
+		return nil, err
 	}
 	return http.ProxyFromEnvironment(r)
+}
+
+// CheckURL returns an *api.Error if the host of a URL is a local address, or "localhost". It resolves no name, and leaves an
+// invalid URL to its user.
+func (d Dialer) CheckURL(text string) error {
+	var host string
+	if u, err := url.Parse(text); err == nil {
+		host = u.Hostname()
+	}
+	if strings.EqualFold(strings.TrimSuffix(host, "."), "localhost") {
+		return d.check(netip.IPv6Loopback())
+	}
+	if a, err := netip.ParseAddr(host); err == nil {
+		return d.check(a)
+	}
+	return nil
 }
 
 // CheckProbe returns an *api.Error for a TCP probe of a local address. Port 0 stands for ICMP echo, which reaches no service.

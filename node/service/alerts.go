@@ -40,6 +40,9 @@ func (s *Service) ListReceivers(context.Context) ([]api.Receiver, error) {
 
 // AddReceiver implements [api.Alerts].
 func (s *Service) AddReceiver(ctx context.Context, n api.NewReceiver) (api.Receiver, error) {
+	if err := s.cfg.Outbound.CheckURL(n.URL); err != nil {
+		return api.Receiver{}, err
+	}
 	err := s.doOnce(ctx, func(ctx context.Context) error { return s.running.Load().Alerts.AddReceiver(ctx, n) })
 	if err != nil {
 		return api.Receiver{}, err

@@ -23,6 +23,12 @@ func (s *Service) Directory(context.Context) (api.Directory, error) {
 func (s *Service) SetDirectory(ctx context.Context, d api.Directory) (api.Directory, error) {
 	err := s.doOnce(ctx, func(ctx context.Context) error {
 		complete, err := s.cfg.Access.CompleteDirectory(d)
+		if err == nil && d.LDAP != nil {
+			err = s.cfg.Outbound.CheckURL(d.LDAP.URL)
+		}
+		if err == nil && d.OIDC != nil {
+			err = s.cfg.Outbound.CheckURL(d.OIDC.Issuer)
+		}
 		if err != nil {
 			return err
 		}
