@@ -88,7 +88,7 @@ var mayImport = map[string][]string{
 	"vpn/agent/control": {},
 	"vpn/agent": {
 		"vpn/agent/control", "vpn/agent/host", "vpn/udp", "node/datadir",
-		"+node/nodetest", "+node/api", "+node/wgquick", "+vpn/vpntest",
+		"+node", "+node/nodetest", "+node/api", "+node/wgquick", "+vpn/vpntest",
 	},
 	"vpn/agent/command":          {"vpn/agent", "vpn/agent/control", "vpn/agent/host", "vpn/agent/proxy"},
 	"vpn/agent/gatemesh-connect": {"vpn/agent", "vpn/agent/command"},

@@ -155,14 +155,14 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 		if f.devicesAt(b, 3); reaches() {
 			f.t.Error("an outdated gateway passes flows of devices that cannot move")
 		}
+		if d.Ping(nodetest.Inner, 200*time.Millisecond) {
+			f.t.Error("an outdated gateway answers a device, which may have been disabled")
+		}
 		if shown := succeeds(b.ListRules(ctx)); !reflect.DeepEqual(shown, rules) {
 			f.t.Errorf("the outdated gateway shows %+v, want %+v", shown, rules)
 		}
 		succeeds(a.Drain(ctx, api.Drain{Undo: true}))
 		f.Wait("the device moves", 5*time.Second, func() bool { return d.Ping(nodetest.Inner, 100*time.Millisecond) && d.At(f.t, a, b) == a })
-		// Until a has heard the device, b takes it back if a ends its session.
-		f.Wait("a hears the device", time.Second, func() bool { return d.Ping(nodetest.Inner, 100*time.Millisecond) })
-		time.Sleep(time.Second)
 		if s, err := b.Status(ctx); err != nil || s.Ready || !strings.Contains(s.NotReady, "disk is full") {
 			f.t.Errorf("status %+v, %v", s, err)
 		}

@@ -35,3 +35,17 @@ func TestOnlyTheGatewaySendsFromControlAddresses(t *testing.T) {
 		}
 	}
 }
+
+func TestControlAddressesCloseWithTheServices(t *testing.T) {
+	g := idle(t)
+	g.cfg.ControlAddrs[0] = netip.MustParseAddr("169.254.255.1")
+	device, _ := live(t, g, netip.MustParseAddr("10.0.0.2"))
+	var p filter.Packet
+	p.Parse(udpPacket("10.0.0.2", "169.254.255.1", 7, 7, 0))
+	for closed, want := range map[bool]hopKind{false: toControl, true: denied} {
+		g.SetFilter(filter.Compile(filter.Policy{NoServices: closed}), false)
+		if h := g.fromDevice(device, &p, g.now()); h.kind != want {
+			t.Errorf("closed: %v: %+v", closed, h)
+		}
+	}
+}

@@ -77,6 +77,9 @@ func (g *Gateway) fromDevice(from *peer, p *filter.Packet, now time.Duration) ho
 		return hop{kind: badSource}
 	}
 	if g.isControl(p.Dst) {
+		if !f.OffersServices() {
+			return hop{}
+		}
 		return hop{kind: toControl}
 	}
 	passes, forDevice := f.Judge(p, filter.FromDevice, &from.flows, now)

@@ -222,10 +222,14 @@ func (r *Rules) update(always bool) (*CompiledRules, error) {
 	return r.current, nil
 }
 
-// denyAll gives the engine a filter with both defaults at deny and no rule.
+// denyAll gives the engine a filter with both defaults at deny, no rule, and none of the gateway's own services: any device
+// may have been disabled.
 func (r *Rules) denyAll() {
 	closed := cluster.Rulebook{Defaults: cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny}}
-	r.cfg.SetFilter(RuleState{Rulebook: closed, Branches: r.current.Branches, Layout: r.current.Layout}.Compile().filter, false)
+	s := RuleState{Rulebook: closed, Branches: r.current.Branches, Layout: r.current.Layout}
+	p, _ := s.policy(s.selection())
+	p.NoServices = true
+	r.cfg.SetFilter(filter.Compile(p), false)
 }
 
 func (r *Rules) swapStale(next staleRules) (last staleRules) {

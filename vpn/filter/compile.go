@@ -69,7 +69,7 @@ type compiler struct {
 func Compile(p Policy) *Filter {
 	c := &compiler{words: (len(p.Rules) + 63) / 64, labels: map[netip.Prefix]*label{}}
 	f := &Filter{
-		memo: newMemo(), betweenDevices: p.BetweenDevices, withNetworks: p.WithNetworks,
+		memo: newMemo(), betweenDevices: p.BetweenDevices, withNetworks: p.WithNetworks, noServices: p.NoServices,
 		portless: c.noRules(), naming: c.noRules(), guarded: map[netip.AddrPort]bool{},
 	}
 	var guarded []netip.Addr

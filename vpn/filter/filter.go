@@ -43,7 +43,7 @@ type Filter struct {
 	guarded      map[netip.AddrPort]bool
 	guardedPorts []uint16
 
-	betweenDevices, withNetworks bool
+	betweenDevices, withNetworks, noServices bool
 }
 
 // class stands for addresses that the policy does not tell apart.
@@ -168,7 +168,7 @@ func (f *Filter) decideSpecial(src *class, dst end, protocol uint8, to port) (d 
 	case dst.traits&(isNAT64|isDevice) == isNAT64:
 		return f.decideTranslated(src, *dst.addr, protocol, to)
 	case dst.traits&isInner != 0 && (dns || protocol == ICMP && (to == 0 || to == somePort)):
-		return Decision{Allowed: true, Reason: ByInner}, true
+		return Decision{Allowed: !f.noServices, Reason: ByInner}, true
 	case f.guardsPort(dst, protocol, to):
 		d.Reason = ByGuard
 	case dst.traits&isLinkLocal != 0, dst.traits&isMetadata != 0 && !dns:
@@ -338,6 +338,9 @@ func (f *Filter) Guards(p *Packet) bool {
 	forth, _ := p.ports()
 	return f.decide(f.classOf(p.Src).asDevice, dst, p.Protocol, forth).guarded()
 }
+
+// OffersServices is the opposite of Policy.NoServices.
+func (f *Filter) OffersServices() bool { return f == nil || !f.noServices }
 
 // IsDevice reports whether an address is that of a device, or lies behind one.
 func (f *Filter) IsDevice(a netip.Addr) bool {

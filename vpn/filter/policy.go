@@ -20,6 +20,8 @@ type Policy struct {
 	// Inner are the addresses that every gateway has inside the tunnel. They are no devices, and always answer echo
 	// requests and port 53.
 	Inner []netip.Addr
+	// NoServices closes what a gateway itself offers every device: Inner, and the engine's control addresses.
+	NoServices bool
 
 	BetweenDevices bool // what no rule allows passes between two devices
 	WithNetworks   bool // and from a device to what lies behind gateways, and from Routed to a device
