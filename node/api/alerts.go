@@ -110,9 +110,9 @@ type NewReceiver struct {
 	// else http(s)://. PagerDuty and Opsgenie have a default.
 	URL        string   `json:"url,omitempty"`
 	User       string   `json:"user,omitempty"`
-	Secret     string   `json:"secret,omitempty"` // User's password; without a User the service's key, or a bearer token
-	CA         string   `json:"ca,omitempty"`     // PEM; "": those that the host trusts
-	From       string   `json:"from,omitempty"`   // of e-mail
+	Secret     string   `json:"secret,omitempty"`              // User's password; without a User the service's key, or a bearer token
+	CA         string   `json:"ca,omitempty" multiline:"true"` // PEM; "": those that the host trusts
+	From       string   `json:"from,omitempty"`                // of e-mail
 	To         []string `json:"to,omitempty"`
 	Categories []string `json:"categories,omitempty"` // none: all
 	Severity   string   `json:"severity,omitempty"`   // the lowest that it gets; "": all

@@ -194,6 +194,7 @@ func (c *Client) accept(resp *http.Response, err error) (*http.Response, error) 
 	defer resp.Body.Close()
 	var p Problem
 	err = json.NewDecoder(io.LimitReader(resp.Body, maxAnswer)).Decode(&p)
+	joinLines(&p)
 	e := &Error{Code: p.Code, Message: p.Detail, Hint: p.Hint, Fields: p.Fields}
 	if err != nil || e.Message == "" {
 		if resp.StatusCode == http.StatusNotFound {
@@ -213,6 +214,7 @@ func answer[Out any](resp *http.Response) (out Out, err error) {
 	if err := json.NewDecoder(io.LimitReader(resp.Body, maxAnswer)).Decode(&out); err != nil {
 		return out, fmt.Errorf("answer of the gateway: %w", err)
 	}
+	joinLines(&out)
 	return out, nil
 }
 

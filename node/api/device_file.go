@@ -59,7 +59,7 @@ type Enrolment struct {
 	// FollowsNetworks says that AllowedIPs were worked out from the cluster's networks, and replace those of an old file.
 	FollowsNetworks bool `json:"follows_networks,omitempty"`
 	// Text is all of it as a file for wg-quick and the apps, with KeyPlaceholder for the private key.
-	Text string `json:"text,omitempty"`
+	Text string `json:"text,omitempty" multiline:"true"`
 }
 
 // KeyPlaceholder stands for the private key in a device's file. No gateway ever sees that key.

@@ -23,9 +23,9 @@ type Directory struct {
 
 // LDAP is an LDAP server or an Active Directory controller.
 type LDAP struct {
-	URL          string `json:"url"`          // ldaps://HOST[:PORT], or ldap://HOST[:PORT] with StartTLS
-	CA           string `json:"ca,omitempty"` // PEM; "": those that the host trusts
-	BindDN       string `json:"bind_dn"`      // of the service account that searches
+	URL          string `json:"url"`                           // ldaps://HOST[:PORT], or ldap://HOST[:PORT] with StartTLS
+	CA           string `json:"ca,omitempty" multiline:"true"` // PEM; "": those that the host trusts
+	BindDN       string `json:"bind_dn"`                       // of the service account that searches
 	BindPassword string `json:"bind_password,omitempty"`
 	BaseDN       string `json:"base_dn"`
 	// Filter finds a person by what they type, which stands for {name}; "": by uid, sAMAccountName or userPrincipalName.
@@ -40,7 +40,7 @@ func (l LDAP) SameAccount(o LDAP) bool { return l.URL == o.URL && l.CA == o.CA &
 type OIDC struct {
 	Name         string            `json:"name"` // on the login page
 	Issuer       string            `json:"issuer"`
-	CA           string            `json:"ca,omitempty"` // PEM; "": those that the host trusts
+	CA           string            `json:"ca,omitempty" multiline:"true"` // PEM; "": those that the host trusts
 	ClientID     string            `json:"client_id"`
 	ClientSecret string            `json:"client_secret,omitempty"`
 	GroupsClaim  string            `json:"groups_claim,omitempty"` // "": groups

@@ -79,6 +79,9 @@ func appendDevices(devices []Device, r io.Reader) ([]Device, error) {
 		}
 		err := unmarshal(b, &some)
 		if err == nil {
+			if bytes.IndexByte(b, '\\') >= 0 { // JSON has no line feed without an escape, and long lists are slow to walk
+				joinLines(&some)
+			}
 			devices = append(devices, some...)
 		}
 		return err

@@ -3,6 +3,7 @@ package api
 import (
 	"bytes"
 	"encoding/json"
+	"errors"
 	"net/netip"
 	"reflect"
 	"slices"
@@ -34,7 +35,9 @@ func TestLongLists(t *testing.T) {
 			}
 		}
 		read, err := appendDevices([]Device{}, &got)
-		if devices = nil; err != nil || json.Unmarshal(want.Bytes(), &devices) != nil || !reflect.DeepEqual(read, devices) {
+		devices = nil
+		err = errors.Join(err, json.Unmarshal(want.Bytes(), &devices))
+		if joinLines(&devices); err != nil || !reflect.DeepEqual(read, devices) {
 			t.Fatalf("read %d devices that differ from the %d: %v", len(read), n, err)
 		}
 	})

@@ -81,6 +81,7 @@ func (c *Client) Monitor(ctx context.Context, f func(Event) error) error {
 			}
 			return fmt.Errorf("events of the gateway: %w", err)
 		}
+		joinLines(&e)
 		if err := f(e); err != nil {
 			return err
 		}

@@ -46,9 +46,9 @@ type Authorities interface {
 // Authority is the cluster's certificate authority. Its certificate changes with the cluster's names, its key and so its
 // Fingerprint only with an eviction.
 type Authority struct {
-	Certificate string    `json:"certificate"` // PEM
-	Fingerprint string    `json:"fingerprint"` // SHA-256 of its public key (SubjectPublicKeyInfo), hex
-	Names       []string  `json:"names"`       // the only names and addresses for which it can sign
+	Certificate string    `json:"certificate" multiline:"true"` // PEM
+	Fingerprint string    `json:"fingerprint"`                  // SHA-256 of its public key (SubjectPublicKeyInfo), hex
+	Names       []string  `json:"names"`                        // the only names and addresses for which it can sign
 	Expires     time.Time `json:"expires"`
 }
 

@@ -10,7 +10,8 @@ import (
 
 // escapingWriter is what commands print to. Much of their text comes from other gateways, devices and directories, so it
 // replaces every character that could control a terminal by \uXXXX, which leaves the meaning of JSON unchanged. Line feeds
-// and tabs pass. It may be used from several goroutines.
+// and tabs pass; api.Client has removed the line feeds from such text.
+// It may be used from several goroutines.
 type escapingWriter struct {
 	w io.Writer
 

@@ -41,9 +41,9 @@ func FuzzEscapingWriter(f *testing.F) {
 	})
 }
 
-// Text that another gateway has written reaches the terminal escaped: in a report, in a table, and in an error.
+// Text that another gateway has written reaches the terminal escaped and on one line: in a report, in a table, and in an error.
 func TestCommandsEscapeControlCharacters(t *testing.T) {
-	const name = "gw\x1b[1m"
+	const name = "gw\x1b[1m\nforged"
 	socket := filepath.Join(t.TempDir(), "s")
 	listener, err := net.Listen("unix", socket)
 	if err != nil {
@@ -55,16 +55,20 @@ func TestCommandsEscapeControlCharacters(t *testing.T) {
 			_ = api.WriteJSON(w, []api.Eviction{{Name: name}})
 		case "/v1/sync":
 			_ = api.WriteJSON(w, api.Sync{Peers: []api.SyncPeer{{Name: name}}})
+		case "/v1/devices":
+			_ = api.WriteJSON(w, []api.Device{{Name: name}})
+		case "/v1/events":
+			_ = api.WriteJSON(w, api.Event{Kind: api.EventUp, Gateway: name})
 		default:
 			api.Refuse(w, api.Errorf(api.Unavailable, "", "%s does not answer", name))
 		}
 	})}
 	go func() { _ = server.Serve(listener) }()
 	defer server.Close()
-	for _, command := range []string{"gateway evicted", "sync status", "resync other"} {
+	for _, command := range []string{"gateway evicted", "sync status", "resync other", "device list", "monitor"} {
 		var out bytes.Buffer
 		Main(append([]string{"gatemesh", "--socket", socket}, strings.Fields(command)...), &out, &out)
-		if strings.Contains(out.String(), "\x1b") || !strings.Contains(out.String(), `gw\u001b[1m`) {
+		if strings.Contains(out.String(), "\x1b") || !strings.Contains(out.String(), `gw\u001b[1m forged`) {
 			t.Errorf("%s: %q", command, &out)
 		}
 	}

@@ -182,7 +182,7 @@ func (m *Manager) stopEvicted() error {
 	m.eviction.mu.Lock()
 	e.Removed = m.eviction.removed
 	for id := range m.eviction.refusals {
-		e.By = append(e.By, cmp.Or(names[id], id.String()))
+		e.By = append(e.By, cmp.Or(api.OneLine(names[id]), id.String()))
 	}
 	m.eviction.mu.Unlock()
 	slices.Sort(e.By)

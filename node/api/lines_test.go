@@ -1,0 +1,33 @@
+package api
+
+import (
+	"reflect"
+	"testing"
+)
+
+func TestJoinLines(t *testing.T) {
+	type embedded struct{ Inner string }
+	type all struct {
+		embedded
+		Enrolment
+		Name   *string
+		Groups map[string][]string
+		Any    any
+		LDAP   *LDAP
+		Root   Authority
+		Zip    []byte
+	}
+	build := func(text string) all {
+		const lines = "a\nb"
+		return all{
+			embedded:  embedded{text},
+			Enrolment: Enrolment{Endpoint: text, DNS: []string{text}, Text: lines},
+			Name:      &text, Groups: map[string][]string{text: {text}}, Any: []any{text, nil},
+			LDAP: &LDAP{URL: text, CA: lines}, Root: Authority{Certificate: lines}, Zip: []byte(lines),
+		}
+	}
+	got := build("a\nb")
+	if joinLines(&got); !reflect.DeepEqual(got, build("a b")) {
+		t.Errorf("%+v", got)
+	}
+}
