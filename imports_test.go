@@ -25,18 +25,20 @@ var mayImport = map[string][]string{
 		"node/service", "node/session", "node/vip", "node/membership", "node/replication", "node/datadir", "node/api",
 		"node/admin", "node/access", "node/certificate", "node/network", "node/dns", "+node/directory/directorytest",
 		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/filter", "vpn/tun", "node/diagnostics", "node/health", "node/history", "cluster/disk",
-		"node/follow", "vpn/agent/control",
+		"node/follow", "node/deviceport", "vpn/agent/control",
 		"node/alert", "node/alert/notify", "node/outbound", "+cluster/placement", "+node/agefile", "+node/nodetest", "+vpn/vpntest", "+mesh/meshtest",
 	},
 	"node/service": {
 		"node/wgquick", "node/agefile", "node/network", "node/dns", "node/metrics", "node/history", "node/alert", "node/outbound",
 		"node/access", "node/directory", "node/session", "node/membership", "node/vip", "node/replication", "node/datadir", "node/api",
 		"cluster", "cluster/placement", "mesh", "mesh/discovery", "vpn", "vpn/filter", "vpn/tun", "node/diagnostics", "vpn/agent/control",
+		"node/deviceport",
 	},
 	"node/session":         {"node/api", "node/vip", "cluster", "cluster/placement", "mesh", "vpn", "+vpn/vpntest"},
 	"node/network":         {"node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/filter", "vpn/tun"},
 	"node/dns":             {"node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/tun"},
 	"node/follow":          {"cluster", "vpn", "vpn/agent/control"},
+	"node/deviceport":      {"vpn/agent/control", "vpn/wsconn", "+mesh/meshtest"},
 	"node/history":         {"node/api", "node/datadir", "cluster", "mesh", "vpn"},
 	"node/replication":     {"node/api", "cluster", "mesh"},
 	"node/metrics":         {"node/api", "node/dns", "node/health", "node/session", "vpn"},
@@ -81,17 +83,18 @@ var mayImport = map[string][]string{
 	"vpn/filter":        {"vpn/tun", "+vpn/vpntest"},
 	"vpn/udp":           {"vpn/poll"},
 	"vpn/poll":          {},
+	"vpn/wsconn":        {},
 	"vpn/client":        {"+vpn/vpntest"},
 	"vpn/vpntest":       {"vpn", "vpn/client"},
 	"bench":             {"node/api", "vpn/client", "+node", "+node/service", "+node/membership", "+mesh/meshtest", "+vpn", "+vpn/vpntest"},
 
 	"vpn/agent/control": {},
 	"vpn/agent": {
-		"vpn/agent/control", "vpn/agent/host", "vpn/udp", "node/datadir",
+		"vpn/agent/control", "vpn/agent/host", "vpn/udp", "vpn/wsconn", "node/datadir",
 		"+node", "+node/nodetest", "+node/api", "+node/wgquick", "+vpn/vpntest",
 	},
 	"vpn/agent/command":          {"vpn/agent", "vpn/agent/control", "vpn/agent/host", "vpn/agent/proxy"},
-	"vpn/agent/gatemesh-connect": {"vpn/agent", "vpn/agent/command"},
+	"vpn/agent/gatemesh-connect": {"vpn/agent", "vpn/agent/command", "+vpn/agent/control"},
 }
 
 // TestImports holds the arrows between the packages, and fails for a package

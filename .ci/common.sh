@@ -13,7 +13,7 @@ install_packages() {
 	local p missing=()
 	for p in wireguard-tools wireguard-go iperf3 nftables iptables iproute2 iputils-ping procps util-linux sqlite3 ethtool \
 		bind9-dnsutils chromium zbar-tools slapd samba samba-ad-provision samba-dsdb-modules samba-vfs-modules \
-		prometheus prometheus-alertmanager socat systemd dbus-daemon; do
+		prometheus prometheus-alertmanager socat tinyproxy-bin systemd dbus-daemon; do
 		[ "$(dpkg-query -Wf '${db:Status-Status}' "$p" 2>/dev/null)" = installed ] || missing+=("$p")
 	done
 	command -v npm >/dev/null || missing+=(npm)

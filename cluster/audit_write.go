@@ -129,7 +129,7 @@ func auditRecordOf(r ref, was, is *entity) AuditRecord {
 		rec.Changes = nil
 	case kindToken:
 		rec.Action, name = tokenAction(was, is)
-	case string(GrantLogin), string(GrantAPIToken), string(GrantInvitation):
+	case string(GrantLogin), string(GrantAPIToken), string(GrantInvitation), string(GrantEnrolKey):
 		rec.Action, rec.Changes = grantAction(r, was, is)
 	case kindAdmission:
 		rec.Action = "admit"
@@ -208,7 +208,8 @@ func auditText(r ref, field string, c *cell) string {
 		if field == fieldFile {
 			c = &cell{value: []byte(decodeDeviceFile(c.value).endpoints())}
 		}
-		text = field == fieldRuleID || field == fieldName || field == fieldFile || field == fieldKeyInUse || field == fieldCreated || field == fieldClockReset
+		text = field == fieldRuleID || field == fieldName || field == fieldFile || field == fieldKeyInUse || field == fieldCreated ||
+			field == fieldClockReset || field == fieldEnrolment
 	case kindGateway, KindNetwork:
 		text = true
 	case KindRule, KindExpectation:

@@ -44,6 +44,7 @@ type Device struct {
 	Enabled      bool
 	Created      time.Time // to the millisecond
 	RuleID       string    // by which rules name it; "": none ever has
+	Enrolment    Enrolment
 	Details
 }
 
@@ -52,7 +53,7 @@ func deviceRef(k Key) ref { return refOf(kindDevice, k[:]) }
 // claimedDevice builds a Device from its entity, with all addresses that it claims.
 func claimedDevice(key Key, e *entity) Device {
 	d := Device{Key: key, Name: string(e.value(fieldName)), Created: parseTime(string(e.value(fieldCreated))), Enabled: enabled(e)}
-	d.Details, d.RuleID = detailsOf(e), ruleIDOf(e)
+	d.Details, d.RuleID, d.Enrolment = detailsOf(e), ruleIDOf(e), enrolmentOf(e)
 	if psk := e.value(fieldPSK); len(psk) == len(Key{}) {
 		d.PresharedKey = Key(psk)
 	}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/base64"
 	"fmt"
+	"net"
 	"net/netip"
 	"slices"
 	"strconv"
@@ -44,6 +45,27 @@ type Gateway struct {
 	Probe      netip.AddrPort // what it must reach to serve devices; port 0: by ICMP echo, else by TCP; zero: nothing
 
 	Site string // where it stands, such as berlin; "": nowhere in particular
+
+	// TCP is where devices reach its device port: HOST:PORT, :PORT at the host of Public, or TCPOff; "": at Public.
+	TCP string
+}
+
+// TCPOff is the value of Gateway.TCP for a gateway without a device port.
+const TCPOff = "off"
+
+// TCPEndpoint returns the HOST:PORT at which devices reach the gateway's device port while that is open; "": nowhere.
+func (g Gateway) TCPEndpoint() string {
+	switch host, _, err := net.SplitHostPort(g.Public); {
+	case g.TCP == TCPOff:
+		return ""
+	case g.TCP == "":
+		return g.Public
+	case g.TCP[0] != ':':
+		return g.TCP
+	case err == nil:
+		return net.JoinHostPort(host, g.TCP[1:])
+	}
+	return ""
 }
 
 // HasGatewayKey reports whether the gateway answers under its own key.
@@ -98,6 +120,7 @@ var gatewayFields = []struct {
 	{fieldSite, func(g *Gateway) string { return g.Site }, func(g *Gateway, v string) { g.Site = v }},
 	{fieldHealth, func(g *Gateway) string { return portText(g.HealthPort) }, func(g *Gateway, v string) { g.HealthPort = portOfText(v) }},
 	{fieldProbe, func(g *Gateway) string { return ProbeText(g.Probe) }, func(g *Gateway, v string) { g.Probe = ParseProbe(v) }},
+	{fieldTCP, func(g *Gateway) string { return g.TCP }, func(g *Gateway, v string) { g.TCP = v }},
 }
 
 const (
@@ -111,6 +134,7 @@ const (
 	fieldSite      = "site"
 	fieldHealth    = "health"
 	fieldProbe     = "probe"
+	fieldTCP       = "tcp"
 
 	roleActive  = "active"
 	roleStandby = "standby"
@@ -118,7 +142,7 @@ const (
 
 // optionalGatewayFields are not written while they are empty.
 var optionalGatewayFields = []string{
-	fieldAdmin, fieldDataplane, fieldVirtual, fieldSite, fieldFurther, fieldLinks, fieldDNS, fieldHealth, fieldProbe,
+	fieldAdmin, fieldDataplane, fieldVirtual, fieldSite, fieldFurther, fieldLinks, fieldDNS, fieldHealth, fieldProbe, fieldTCP,
 }
 
 // ProbeText returns ADDRESS, or ADDRESS:PORT for TCP, as people write what is probed; "" for zero.

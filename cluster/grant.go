@@ -23,9 +23,10 @@ const (
 	GrantLogin      GrantKind = "login"
 	GrantAPIToken   GrantKind = "api-token"
 	GrantInvitation GrantKind = "invitation"
+	GrantEnrolKey   GrantKind = "enrol-key"
 )
 
-var grantKinds = []GrantKind{GrantLogin, GrantAPIToken, GrantInvitation}
+var grantKinds = []GrantKind{GrantLogin, GrantAPIToken, GrantInvitation, GrantEnrolKey}
 
 // Fields of a grant, besides fieldName, fieldRole and fieldSecret.
 const (
@@ -52,7 +53,7 @@ func ParseGrantID(s string) (id GrantID, ok bool) {
 
 func (id GrantID) String() string { return hex.EncodeToString(id[:]) }
 
-// Grant is a login, an API token or an invitation.
+// Grant is a login, an API token, an invitation or an enrol key.
 type Grant struct {
 	Kind             GrantKind
 	ID               GrantID
@@ -62,10 +63,13 @@ type Grant struct {
 	From             string            // the address of a login; who has made another grant
 	Details          map[string]string // of an invited device
 	Created, Expires time.Time         // to the millisecond
+	Enrol            EnrolTerms        // of an enrol key
+	Used             int               // how many devices have enrolled with it, as far as this gateway knows
 	GrantState
 
 	// Void says that an evicted gateway has written it, or that it is from before an eviction: that gateway may have seen
-	// the secret in a request, or have had another gateway make the grant.
+	// the secret in a request, or have had another gateway make the grant. An enrol key is also void once its
+	// WireGuard key is retired.
 	Void bool
 }
 
@@ -94,6 +98,7 @@ type wireTerms struct {
 	From      string            `cbor:"5,keyasint,omitempty"`
 	Details   map[string]string `cbor:"6,keyasint,omitempty"`
 	Evictions []byte            `cbor:"7,keyasint,omitempty"` // hash of those that were known
+	Enrol     EnrolTerms        `cbor:"8,keyasint,omitzero"`
 }
 
 func grantRef(kind GrantKind, id GrantID) ref { return refOf(string(kind), id[:]) }
@@ -113,7 +118,7 @@ func (s *Store) AddGrant(ctx context.Context, g Grant) error {
 		fields := g.fields()
 		fields[fieldName] = []byte(brief(g.Name))
 		fields[fieldTerms], err = encoder.Marshal(wireTerms{
-			g.Created.UnixMilli(), g.Expires.UnixMilli(), g.Method, []byte(g.Person), brief(g.From), g.Details, v.hash(),
+			g.Created.UnixMilli(), g.Expires.UnixMilli(), g.Method, []byte(g.Person), brief(g.From), g.Details, v.hash(), g.Enrol,
 		})
 		if err != nil {
 			return fmt.Errorf("encode %s: %w", g.Kind, err)
@@ -240,7 +245,7 @@ func (v *evictionEffects) grantOf(s source, kind GrantKind, id GrantID, w *wireT
 	g := Grant{
 		Kind: kind, ID: id, Name: string(e.value(fieldName)), Method: w.Method, Person: string(w.Person), From: w.From,
 		Details: w.Details, Created: time.UnixMilli(w.Created).UTC(), Expires: time.UnixMilli(w.Expires).UTC(),
-		GrantState: grantStateOf(e), Void: !bytes.Equal(w.Evictions, v.hash()),
+		GrantState: grantStateOf(e), Void: !bytes.Equal(w.Evictions, v.hash()), Enrol: w.Enrol, Used: usesOf(e),
 	}
 	for i := range e.cells {
 		_, evicted := v.evicted[e.cells[i].stamp.replica.node()]
@@ -250,7 +255,12 @@ func (v *evictionEffects) grantOf(s source, kind GrantKind, id GrantID, w *wireT
 		}
 		g.Void = g.Void || evicted || ignored
 	}
-	return g, nil
+	if kind != GrantEnrolKey || g.Void {
+		return g, nil
+	}
+	var err error
+	g.Void, err = v.enrolKeyEnded(s, &g)
+	return g, err
 }
 
 // revives reports whether a cell of a backup could bring back a grant that was revoked after the backup was made.

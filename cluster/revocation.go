@@ -44,7 +44,7 @@ func mayRevoke(r ref, field string) bool {
 	switch r.kind() {
 	case kindDevice:
 		return isOff(field) || slices.Contains([]string{"", DetailTags, DetailExpires, fieldPSK, fieldNetworks}, field)
-	case KindRule, string(GrantAPIToken), string(GrantInvitation):
+	case KindRule, string(GrantAPIToken), string(GrantInvitation), string(GrantEnrolKey):
 		return field == ""
 	case kindUser:
 		return field != fieldUsedTOTP

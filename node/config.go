@@ -95,6 +95,11 @@ type Config struct {
 	// HealthMetrics has that port serve /metrics, too.
 	HealthMetrics bool
 
+	// TCP is the [address]:port of the device port (package deviceport), or TCPOff; "": TCPAuto.
+	TCP string
+	// TCPPublic is the host:port at which devices reach that port, as through a reverse proxy; "": at the host of Public.
+	TCPPublic string
+
 	// Admin is the [address]:port of the web page and the API, TCP; "": there is none.
 	Admin string
 	// AdminOptional lets the gateway start while that port is taken.
@@ -223,7 +228,7 @@ func (c *Config) Validate() error {
 			return api.Hintf("the default is "+DefaultPool, "pool %s: %w", c.Pool, err)
 		}
 	}
-	return cmp.Or(c.chooseLAN(), c.validateVirtual(), c.validateAdmin(), c.validateDNS(), c.validateHealth())
+	return cmp.Or(c.chooseLAN(), c.validateVirtual(), c.validateAdmin(), c.validateDNS(), c.validateHealth(), c.validateTCP())
 }
 
 // chooseLAN sets LAN according to MDNS and Mesh.

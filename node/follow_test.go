@@ -200,6 +200,18 @@ func TestHostsBehindABranchCannotAsk(t *testing.T) {
 				f.t.Error("a host behind the branch got an answer")
 			}
 		}
+		if _, err := f.follower(d, netip.MustParseAddr("198.51.100.7"), testReport).ping(0); err == nil {
+			f.t.Error("a source outside the branch's networks and the pool got an answer")
+		}
+		forger := f.follower(d, d.Inner.Next(), testReport) // or the router, from a former address
+		if _, err := forger.ping(0); err != nil {
+			f.t.Errorf("from the pool: %v", err)
+		}
+		forger.fetch()
+		time.Sleep(time.Second)
+		if client := forger.shown(f.last()).Client; client != nil {
+			f.t.Errorf("a report from another address was recorded: %+v", client)
+		}
 		if got := f.follower(d, d.Inner, testReport).fetch().Networks; !slices.Equal(got, branchLANs) {
 			f.t.Errorf("networks %v", got)
 		}

@@ -321,6 +321,10 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	if err != nil {
 		return err
 	}
+	tcp, err := n.newDevicePort(ctx, engine)
+	if err != nil {
+		return err
+	}
 	n.alerts = n.newAlerts(joined, peers)
 	n.service.Start(service.Running{
 		Cluster: joined, Dataplane: plane.kind, Host: plane.host, CheckEcho: plane.checkEcho,
@@ -328,7 +332,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		CheckPool: n.checkPool, PoolState: n.pool.standing, Exits: n.exits.Describe, CheckRoutes: n.host.Check, MTU: setup.mtu,
 		CheckImport:  func(port uint16, pool cluster.Pool) error { return n.checkImport(port, pool, engine.Port()) },
 		CheckRestart: func() []api.Check { return n.checkRestart(setup) },
-		Admin:        web.describe, CheckAdmin: web.check, Authority: web.authority,
+		Admin:        web.describe, CheckAdmin: web.check, Authority: web.authority, CheckDevicePort: tcp.check,
 	})
 	imports := n.watchImports()
 	n.startHistory(engine, peers)
@@ -358,6 +362,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	}
 	g.Go(func() error { return names.Run(ctx) })
 	g.Go(func() error { return n.clients.Run(ctx, engine) })
+	g.Go(func() error { return tcp.Run(ctx) })
 	g.Go(func() error { return n.alerts.Run(ctx) })
 	g.Go(func() error { return n.runNext(ctx) })
 	n.liveness.Watch(func() { n.sessions.Ping(ctx) })

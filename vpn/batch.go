@@ -44,6 +44,7 @@ func (g *Gateway) movePackets(ctx context.Context, group *errgroup.Group) {
 	if len(queues) == 0 {
 		group.Go(func() error { return g.transmit(ctx) })
 	}
+	g.startStreams(queues, mergesUDP)
 	var sockets []udp.Socket
 	families := 1
 	if bind, ok := g.cfg.Bind.(udp.SegmentBind); ok && !g.cfg.Portable {

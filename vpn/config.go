@@ -48,7 +48,7 @@ type Config struct {
 	ControlAddrs [2]netip.Addr
 }
 
-// ControlFunc is a [QueryFunc] for device k. The packet's source is among the device's allowed IPs. A later answer goes
+// ControlFunc is a [QueryFunc] for device k. The packet may have any source but ControlAddrs. A later answer goes
 // through [Gateway.Deliver].
 type ControlFunc func(k Key, answer, packet []byte) []byte
 

@@ -73,7 +73,9 @@ func (g *Gateway) isControl(a netip.Addr) bool {
 // fromDevice decides about a packet of a device.
 func (g *Gateway) fromDevice(from *peer, p *filter.Packet, now time.Duration) hop {
 	f := g.routes.policy.Load()
-	if about, isError := p.About(); g.allowed.lookup(p.Src) != from || isError && g.allowed.lookup(about) != from || g.isControl(p.Src) {
+	about, isError := p.About()
+	foreign := g.allowed.lookup(p.Src) != from || isError && g.allowed.lookup(about) != from
+	if foreign && !g.isControl(p.Dst) || g.isControl(p.Src) { // a client asks for its new address from its old one
 		return hop{kind: badSource}
 	}
 	if g.isControl(p.Dst) {

@@ -58,6 +58,7 @@ type Gateway struct {
 	identities         clusterIdentities
 	pinholes           *pinholeTable
 	channels           *channelTable
+	streams            streamTable
 	knownSources       *knownSources
 	staticSecrets      staticSecretCache
 	sendDeadline       atomic.Int64 // on the engine's clock; see SetSendDeadline
@@ -188,6 +189,7 @@ func (g *Gateway) Run(ctx context.Context) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return g.unblock(ctx, cancel, closeIO) })
 	g.movePackets(ctx, group)
+	defer g.streams.receivers.Store(nil)
 	for range workers(runtime.GOMAXPROCS(0)) {
 		group.Go(func() error { return g.handshakeWorker(ctx) })
 	}
@@ -331,7 +333,7 @@ func (g *Gateway) sendUnfenced(messages [][]byte, to *endpoint) {
 		if to.single.Load() {
 			n = 1
 		}
-		err := g.cfg.Bind.Send(messages[:n], to.form())
+		err := g.write(messages[:n], to.form())
 		if n > 1 && tooLarge(err) {
 			to.single.Store(true)
 			continue // sends all again: the device drops those that did leave as replays

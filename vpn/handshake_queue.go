@@ -86,7 +86,7 @@ func newHandshakeQueue() *handshakeQueue {
 // nothing or have a wrong mac1 are dropped before they take a place.
 func (g *Gateway) enqueue(m []byte, from conn.Endpoint, injected bool) {
 	kind := messageType(m)
-	pinhole := !injected && (g.pinholes.addressed(m) || g.answeredTrunk(m) != nil)
+	pinhole := !injected && !IsStream(addrPort(from)) && (g.pinholes.addressed(m) || g.answeredTrunk(m) != nil)
 	if kind != typeInitiation && !pinhole && g.awaitingPeer(m) == nil {
 		g.count.badHandshake.Add(1)
 		g.reportStrayResponse(m, from)

@@ -33,6 +33,9 @@ func (g *Gateway) parseEndpoint(addr netip.AddrPort) (conn.Endpoint, error) {
 	if !addr.IsValid() || addr.Port() == 0 {
 		return nil, fmt.Errorf("address %v of a device is not usable", addr)
 	}
+	if IsStream(addr) {
+		return &streamEndpoint{addr}, nil
+	}
 	return g.cfg.Bind.ParseEndpoint(netip.AddrPortFrom(addr.Addr().Unmap(), addr.Port()).String())
 }
 

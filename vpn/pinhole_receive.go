@@ -146,7 +146,7 @@ func (t *pinholeTable) freeIndex() uint32 {
 // pinholeMessage handles a transport message if its receiver index is that of a pinhole, and reports whether it is.
 func (g *Gateway) pinholeMessage(m []byte, from conn.Endpoint, now time.Duration) bool {
 	t, index := g.pinholes, le.Uint32(m[4:])
-	if index&pinholeBit == 0 {
+	if index&pinholeBit == 0 || IsStream(addrPort(from)) {
 		return false
 	}
 	t.mu.Lock()

@@ -58,10 +58,11 @@ func (g *Gateway) directEndpoint(addr netip.AddrPort, local netip.Addr) (*endpoi
 	return newEndpoint(ep), nil
 }
 
-// withTrial returns the endpoint of a channel that tries addr first, if that is usable.
+// withTrial returns the endpoint of a channel that tries addr first, if that is usable. A device that needs a stream
+// gets no trial: it may receive UDP that it cannot answer.
 func (g *Gateway) withTrial(c *channel, addr netip.AddrPort, d time.Duration) *endpoint {
 	direct, err := g.directEndpoint(addr, netip.Addr{})
-	if err != nil {
+	if err != nil || IsStream(c.Addr) || IsStream(addr) {
 		return c.device
 	}
 	return &endpoint{Endpoint: c.device.Endpoint, addr: c.Addr, src: c.Local, via: c, direct: direct, trialEnd: g.now() + d}

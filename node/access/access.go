@@ -9,7 +9,7 @@
 //	directory.go      LDAP and OpenID settings   directory_*.go  their people log in, and are rechecked
 //	offboarding.go    devices end with their owner
 //	writes.go         one person cannot flood the audit log
-//	recovery.go       recovery codes
+//	recovery.go       recovery codes             enrol_key.go    keys with which devices add themselves
 package access
 
 import (
@@ -99,6 +99,7 @@ var kept = map[cluster.GrantKind]time.Duration{
 	cluster.GrantLogin:      0,
 	cluster.GrantAPIToken:   30 * day, // the list tells why a program has stopped working
 	cluster.GrantInvitation: invitedTime,
+	cluster.GrantEnrolKey:   30 * day, // a device is told that its key has expired
 }
 
 // Run deletes expired grants every hour, until ctx ends.

@@ -130,8 +130,10 @@ func (m *Manager) grantNamed(ctx context.Context, g *cluster.Grant, secret strin
 	return m.grant(ctx, g, secret, ttl)
 }
 
-// isOpen reports whether the secret of an API token or an invitation can still be used.
-func (m *Manager) isOpen(g cluster.Grant) bool { return !g.Void && !m.expired(g) && g.SpentBy == "" }
+// isOpen reports whether the secret of an API token, an invitation or an enrol key can still be used.
+func (m *Manager) isOpen(g cluster.Grant) bool {
+	return !g.Void && !m.expired(g) && g.SpentBy == "" && (g.Kind != cluster.GrantEnrolKey || g.Used < g.Enrol.Uses)
+}
 
 // EndedByEviction returns the sorted names of the API tokens and unused invitations that evictions have ended before their
 // time, and those of the people whose OpenID refresh token was stored before an eviction.

@@ -23,6 +23,7 @@ type Holdings struct {
 	Devices     []cluster.Key
 	Invitations []cluster.GrantID // that the person has made, and with which a device can still be added
 	APITokens   []string          // names of the open ones that the person has made
+	EnrolKeys   []string          // likewise
 	JoinTokens  []cluster.TokenID // that the person has made, and with which a gateway can still join
 }
 
@@ -49,6 +50,15 @@ func (m *Manager) Holdings() (map[string]Holdings, error) {
 		if g.Person != "" && m.isOpen(g) {
 			h := all[g.Person]
 			h.APITokens = append(h.APITokens, g.Name)
+			all[g.Person] = h
+		}
+	}
+	err = cmp.Or(err, failed)
+	keys, failed := m.store.Grants(cluster.GrantEnrolKey)
+	for _, g := range keys {
+		if g.Person != "" && m.isOpen(g) {
+			h := all[g.Person]
+			h.EnrolKeys = append(h.EnrolKeys, g.Name)
 			all[g.Person] = h
 		}
 	}

@@ -13,7 +13,7 @@ import (
 
 // routes are all pages.
 var routes = []string{
-	"", "devices", "devices/till", "invitations", "gateways", "networks", "me", "account",
+	"", "devices", "devices/till", "invitations", "enrol-keys", "gateways", "networks", "me", "account",
 	"alerts", "alerts/receivers", "alerts/rules", "history", "history?of=till",
 	"settings/cluster", "settings/users", "settings/directory", "settings/tokens", "settings/keys", "settings/backup",
 	"settings/conflicts", "settings/audit", "settings/health",
@@ -27,17 +27,17 @@ func TestBrowserRoles(t *testing.T) {
 	g.AddDevice("till")
 	const (
 		everybody = "Skip to content, Add my device, Log out, Change password, Set up codes, Download certificate"
-		devices   = "Invite, Add a list, Add device, Actions for till, Edit, Disable"
+		devices   = "Invite, Create enrol key, Add a list, Add device, Actions for till, Edit, Disable"
 		reading   = "Verify, Run checks"
 		staff     = ", Copy public key, Test, Show, Earlier, Later, Zoom out, "
 		watching  = "Overview, Alerts, Firing and solved, Receivers, Rules, History, Devices, Networks, My devices, "
 	)
 	for _, want := range []struct{ role, navigation, buttons string }{
 		{"user", "My devices", everybody},
-		{"operator", watching + "All devices, Invitations", everybody + staff + devices},
+		{"operator", watching + "All devices, Invitations, Enrol keys", everybody + staff + devices},
 		{"viewer", watching + "Gateways, Settings, Cluster, Keys, Conflicts, Audit log, Health", everybody + staff + reading},
 		{
-			"admin", watching + "Gateways, Settings, All devices, Invitations, " +
+			"admin", watching + "Gateways, Settings, All devices, Invitations, Enrol keys, " +
 				"Cluster, Users, Directory, API tokens, Keys, Backup, Conflicts, Audit log, Health",
 			"", // TestBrowserTour uses them
 		},

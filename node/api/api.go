@@ -38,6 +38,7 @@ type Service interface {
 	APITokens
 	Directories
 	Invitations
+	EnrolKeys
 	Setups
 	Overviews
 	Histories
@@ -99,9 +100,9 @@ type DeviceQuery struct {
 	Gateway string `query:"gateway"` // name of the one that serves it; "": any
 }
 
-// DeviceStates are the values of DeviceQuery.State. "offline" devices could connect. "dependent" ones are those that a
-// [Loss] counts as cut off. "problems" are devices with Problems or Conflicts, and the dependent ones.
-var DeviceStates = []string{"connected", "offline", "disabled", "expired", "dependent", "problems"}
+// DeviceStates are the values of DeviceQuery.State. "offline" devices could connect, and "pending" ones await approval.
+// "dependent" ones are those that a [Loss] counts as cut off. "problems" are devices with Problems or Conflicts, and the dependent ones.
+var DeviceStates = []string{"connected", "offline", "pending", "disabled", "expired", "dependent", "problems"}
 
 // DeviceSorts are the values of DeviceQuery.Sort.
 var DeviceSorts = []string{"name", "address", "gateway", "last_handshake", "traffic", "expires"}
@@ -250,7 +251,7 @@ type Device struct {
 	Networks      []netip.Prefix `json:"networks,omitempty"` // behind it
 	Unrouted      []string       `json:"unrouted,omitempty"` // those of them that are not routed, each with the reason
 	Gateway       string         `json:"gateway"`            // name of its gateway; "" if not connected
-	Endpoint      string         `json:"endpoint"`           // "" if not connected
+	Endpoint      string         `json:"endpoint"`           // HOST:PORT, with /tcp after it over WebSocket; "" if not connected
 	LastHandshake *time.Time     `json:"last_handshake"`     // nil: unknown to all running gateways
 	Since         *time.Time     `json:"since"`              // from when its gateway has served it; nil: not connected, or unknown
 	RxBytes       uint64         `json:"rx_bytes"`           // received from the device
@@ -272,7 +273,8 @@ type Device struct {
 	File  *DeviceFile `json:"file"`  // nil: none was recorded
 	Reach *Reach      `json:"reach"` // nil: not connected
 
-	Client *DeviceClient `json:"client,omitempty"` // nil: it uses its file, as stock WireGuard does
+	Client    *DeviceClient    `json:"client,omitempty"`    // nil: it uses its file, as stock WireGuard does
+	Enrolment *DeviceEnrolment `json:"enrolment,omitempty"` // nil: somebody else has added it
 
 	Preference *Preference `json:"preference,omitempty"` // that counts for it; nil: none, or it is in a list
 }

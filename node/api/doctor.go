@@ -39,3 +39,6 @@ func doctorRoutes(mux *router, s Doctors) {
 
 // AddressCheck is the name of the Check that warns while a gateway has no good address to tell others.
 const AddressCheck = "address"
+
+// DevicePortCheck is the name of the check of the TCP port for devices.
+const DevicePortCheck = "tcp"

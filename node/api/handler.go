@@ -56,6 +56,7 @@ func serviceRoutes(mux *router, s Service) {
 	apiTokenRoutes(mux, s)
 	directoryRoutes(mux, s)
 	invitationRoutes(mux, s)
+	enrolKeyRoutes(mux, s)
 	setupRoutes(mux, s)
 	overviewRoutes(mux, s)
 	routeQuery(mux, "GET /v1/history", s.History)

@@ -33,6 +33,8 @@ type User struct {
 	// APITokens are the names of the open API tokens that the user has made, also with other tokens. They are
 	// suspended while the user is disabled or removed.
 	APITokens []string `json:"api_tokens"`
+	// EnrolKeys are the names of the open enrol keys that the user has made. They enrol nothing while the user is disabled or removed.
+	EnrolKeys []string `json:"enrol_keys,omitempty"`
 }
 
 // NewUser describes a user to add.

@@ -143,7 +143,7 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 		{"This gateway", []*cli.Command{
 			upCommand(), setupLinkCommand(), statusCommand(), doctorCommand(), monitorCommand(), drainCommand(), adoptionCodeCommand(),
 		}},
-		{"Devices", []*cli.Command{deviceCommand(), addressCommand(), importCommand(), command.New(Version())}},
+		{"Devices", []*cli.Command{deviceCommand(), enrolKeyCommand(), addressCommand(), importCommand(), command.New(Version())}},
 		{"Gateways", []*cli.Command{gatewayCommand(), policyCommand(), tokenCommand(), keyCommand(), certificateCommand(), poolCommand()}},
 		{"Networks", []*cli.Command{networkCommand(), ruleCommand()}},
 		{"Cluster", []*cli.Command{

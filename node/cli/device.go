@@ -41,6 +41,10 @@ func deviceCommand() *cli.Command {
 			{Name: "disable", Usage: "disconnect a device and refuse it until it is enabled", ArgsUsage: ref, Action: deviceEnable(false)},
 			{Name: "enable", Usage: "let a disabled device connect again", ArgsUsage: ref, Action: deviceEnable(true)},
 			{
+				Name: "approve", Usage: "let a device connect that has enrolled and awaits approval", ArgsUsage: ref, Action: deviceApprove,
+				Description: "`gatemesh device list --state pending` lists them. `gatemesh device remove` rejects one.",
+			},
+			{
 				Name: "rekey", Usage: "replace a device's key and preshared key, and print its new configuration", ArgsUsage: ref,
 				Flags: fileFlags(publicKeyFlag, noPresharedFlag), Action: deviceRekey,
 			},
@@ -135,7 +139,9 @@ func printDevices(w io.Writer, devices []api.Device, now time.Time) error {
 	cells := make([]string, 0, len(devices)*len(header))
 	for _, d := range devices {
 		state := dash(d.Gateway)
-		if !d.Enabled {
+		if d.Enrolment != nil && d.Enrolment.Pending {
+			state = "pending"
+		} else if !d.Enabled {
 			state = "disabled"
 		} else if d.Expired {
 			state = "expired"

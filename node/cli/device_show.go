@@ -55,6 +55,9 @@ func deviceText(d api.Device, now time.Time) string {
 		row("not routed", text)
 	}
 	row("enabled", strconv.FormatBool(d.Enabled))
+	if d.Enrolment != nil {
+		row("enrolled", enrolmentText(d))
+	}
 	if d.Expired {
 		row("expired", expiryText(d))
 	} else if d.Expires != nil {

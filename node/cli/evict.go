@@ -53,7 +53,7 @@ func evictCommand() *cli.Command {
 	return &cli.Command{
 		Name: "evict", Usage: "shut out a gateway that is in the wrong hands, and replace the keys", ArgsUsage: "NAME",
 		Description: "For a gateway that is lost or stolen. Its devices move to the other gateways, the cluster key and the gossip key\n" +
-			"are replaced, and all join tokens, API tokens, invitations, logins and passwords end. Its recent changes stay and\n" +
+			"are replaced, and all join tokens, API tokens, enrol keys, invitations, logins and passwords end. Its recent changes stay and\n" +
 			"are listed for review, here and by `gatemesh gateway evicted`. To take a gateway out of service use\n" +
 			"`gatemesh gateway reset` there instead, and for one that is dead `gatemesh gateway remove`.\n\n" +
 			"The thief may have joined a gateway of their own. With --since, gateways that joined since then get the new keys\n" +
@@ -69,7 +69,7 @@ func evictCommand() *cli.Command {
 			if err != nil {
 				return err
 			}
-			question := "All passwords, API tokens and invitations will end, and every device will need a new file. Evict %s for good?"
+			question := "All passwords, API tokens, enrol keys and invitations will end, and every device will need a new file. Evict %s for good?"
 			if since.IsZero() {
 				question = "Without --since every other gateway gets the new keys, also one that a thief has joined. " + question
 			}

@@ -45,6 +45,11 @@ func upCommand() *cli.Command {
 				DefaultText: fmt.Sprintf("the cluster's gateway-port, or :%d", node.DefaultPort),
 			},
 			&cli.StringFlag{Name: "public", Usage: "`HOST:PORT` address that devices connect to", DefaultText: "follows the host", EnvVars: env("PUBLIC")},
+			&cli.StringFlag{
+				Name: "tcp", Usage: "`[ADDR]:PORT|off` TCP address for clients; auto: the port of --listen, while clients need it",
+				Value: node.TCPAuto, EnvVars: env("TCP"),
+			},
+			&cli.StringFlag{Name: "tcp-public", Usage: "`HOST:PORT` address that is forwarded or proxied to --tcp", Value: "none", EnvVars: env("TCP_PUBLIC")},
 			&cli.StringFlag{Name: "mesh", Usage: "`[ADDR]:PORT` TCP and UDP address for other gateways", Value: node.DefaultMesh, EnvVars: env("MESH")},
 			&cli.StringFlag{Name: "mesh-public", Usage: "`HOST:PORT` address that is forwarded to --mesh, TCP and UDP", Value: "none", EnvVars: env("MESH_PUBLIC")},
 			&cli.StringFlag{
@@ -193,6 +198,10 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 	}
 	if s := given.value("mesh-public", "none"); s != "none" {
 		cfg.MeshPublic = s
+	}
+	cfg.TCP = given.value("tcp", node.TCPAuto)
+	if s := given.value("tcp-public", "none"); s != "none" {
+		cfg.TCPPublic = s
 	}
 	if s := given.value("site", "none"); s != "none" {
 		cfg.Site = s

@@ -109,7 +109,7 @@ func userRecoveryCodes(c *cli.Context) error {
 	})
 }
 
-const offboardHelp = "The user's logins end, their invitations and join tokens are revoked, and their API tokens are\n" +
+const offboardHelp = "The user's logins end, their invitations and join tokens are revoked, and their API tokens and enrol keys are\n" +
 	"suspended. If the user has any of these or devices, the command lists them and asks first."
 
 func setUserDisabled(disabled bool) func(api.Service, context.Context, string) error {
@@ -141,7 +141,7 @@ func offboardUser(verb string, do func(api.Service, context.Context, string) err
 			return err
 		}
 		printOffboarding(c.App.ErrWriter, user)
-		if len(user.Devices)+user.Invitations+user.JoinTokens+len(user.APITokens) > 0 && !c.Bool(yesFlag.Name) {
+		if len(user.Devices)+user.Invitations+user.JoinTokens+len(user.APITokens)+len(user.EnrolKeys) > 0 && !c.Bool(yesFlag.Name) {
 			if err := confirm(c, verb+" "+name+"?", "--yes"); err != nil {
 				return err
 			}
@@ -156,6 +156,9 @@ func printOffboarding(w io.Writer, u api.User) {
 	}
 	if u.Invitations > 0 {
 		fmt.Fprintf(w, "This revokes %s that %s has made.\n", count(u.Invitations, "invitation"), u.Name)
+	}
+	for _, name := range u.EnrolKeys {
+		fmt.Fprintf(w, "This suspends the enrol key %s that %s has made; the devices that have enrolled with it stay.\n", name, u.Name)
 	}
 	for _, name := range u.APITokens {
 		fmt.Fprintf(w, "This suspends the API token %s that %s has made.\n", name, u.Name)

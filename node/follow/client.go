@@ -1,6 +1,8 @@
 package follow
 
 import (
+	"net/netip"
+	"slices"
 	"time"
 
 	"golang.org/x/time/rate"
@@ -37,7 +39,7 @@ type client struct {
 	config  control.Encoded
 	backups []cluster.BackupGateway // in config
 
-	heard  bool            // it has sent a request from one of its own addresses
+	heard  bool            // it has sent a request
 	has    uint64          // the version in its last ping
 	report *control.Report // that it has sent, until the store has it
 
@@ -52,6 +54,29 @@ func newClient(k cluster.Key) *client {
 		key: k, pings: rate.NewLimiter(requestRate, requestBurst), fetches: rate.NewLimiter(requestRate, requestBurst),
 		saves: rate.NewLimiter(rate.Every(saveInterval), saveBurst),
 	}
+}
+
+// sender is who has sent a request, judged by its source address.
+type sender int
+
+const (
+	fromStranger sender = iota // gets no answer
+	fromUnknown                // the device or a host behind it: gets an answer, but changes nothing
+	fromDevice
+)
+
+// senderOf judges a source address. A client whose address has changed, as after a conflict, asks from its old address in the
+// pool until it has learned the new one. A host behind a branch can forge such an address.
+func (c *client) senderOf(source netip.Addr, pool []netip.Prefix) sender {
+	switch {
+	case slices.Contains(c.device.Addresses, source):
+		return fromDevice
+	case !slices.ContainsFunc(pool, func(p netip.Prefix) bool { return p.Contains(source) }):
+		return fromStranger
+	case len(c.device.Networks) > 0:
+		return fromUnknown
+	}
+	return fromDevice
 }
 
 func (c *client) allows(r control.Request, now time.Time) bool {

@@ -5,7 +5,7 @@ package follow
 
 import (
 	"log/slog"
-	"slices"
+	"net/netip"
 	"sync"
 	"time"
 
@@ -44,7 +44,8 @@ type Server struct {
 
 	mu      sync.Mutex // guards the fields below, and the clients
 	name    string
-	stale   bool // Configs needs a Refresh
+	pool    []netip.Prefix // with the earlier prefixes
+	stale   bool           // Configs needs a Refresh
 	clients map[cluster.Key]*client
 	unread  map[cluster.Key]*client // to be read from the store
 	pushing map[cluster.Key]*client
@@ -92,7 +93,10 @@ func (s *Server) clientOf(k cluster.Key) *client {
 // answer appends the answer to a request, if there is one. s.mu is held, and the device has been read.
 func (s *Server) answer(c *client, r control.Request, b []byte) []byte {
 	now := time.Now()
-	if !slices.Contains(c.device.Addresses, r.Source) || !c.allows(r, now) {
+	switch from := c.senderOf(r.Source, s.pool); {
+	case from == fromUnknown && c.fetches.AllowN(now, 1): // also a ping: a client fetches only after a pong
+		return r.AppendAnswer(b, s.name, c.config)
+	case from != fromDevice || !c.allows(r, now):
 		return b
 	}
 	c.silent = 0

@@ -103,13 +103,17 @@ func (s *Server) update(engine Engine) (err error) {
 func (s *Server) refresh() ([]*client, error) {
 	changed, err := s.cfg.Configs.Refresh()
 	name := s.cfg.Name()
+	pool, poolErr := s.cfg.Store.Pool()
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if err = cmp.Or(err, poolErr); poolErr == nil {
+		s.pool = pool.All()
+	}
 	s.name, s.stale = name, s.stale || err != nil
 	if !changed {
 		return nil, err
 	}
-	return slices.Collect(maps.Values(s.clients)), nil
+	return slices.Collect(maps.Values(s.clients)), err
 }
 
 // read reads a client's device, and builds its configuration.

@@ -8,7 +8,7 @@
 // A missing program is a failure. On Debian:
 //
 //	apt-get install wireguard-tools wireguard-go iperf3 nftables iproute2 iputils-ping procps util-linux
-//	apt-get install iptables ethtool bind9-dnsutils prometheus # for the long run
+//	apt-get install iptables ethtool bind9-dnsutils prometheus tinyproxy-bin # for the long run
 //
 // A check is of one of two kinds. Must and Eventually fail the test: they state safety properties, counts, and that a
 // device comes back. Measure logs a time, a loss or a cost beside its target, and never fails.

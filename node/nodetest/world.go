@@ -25,7 +25,7 @@ import (
 // Inner is the address of every gateway inside the tunnel.
 var Inner = netip.MustParseAddr("100.64.0.1")
 
-// DevicePort is the UDP port of every gateway.
+// DevicePort is the UDP and TCP port of every gateway.
 const DevicePort = 51820
 
 // World is the gateways, the devices and what lies between them.
@@ -63,6 +63,27 @@ func (w *World) resolve(ctx context.Context, _, host string) ([]netip.Addr, erro
 	}
 	<-ctx.Done()
 	return nil, ctx.Err()
+}
+
+// Dialer returns a function like [net.Dialer.DialContext] for a device at that address. Its connections pass Net, so
+// faults of the Internet do not touch them. Call it once for each process of the device.
+func (w *World) Dialer(from netip.Addr) func(ctx context.Context, network, address string) (net.Conn, error) {
+	host := w.Net.Host(from)
+	return func(ctx context.Context, _, address string) (net.Conn, error) {
+		name, port, err := membership.SplitPort(address)
+		if err != nil {
+			return nil, err
+		}
+		addr, err := netip.ParseAddr(name)
+		if err != nil {
+			found, err := w.resolve(ctx, "ip", name)
+			if err != nil {
+				return nil, err
+			}
+			addr = found[0]
+		}
+		return host.Dial(ctx, netip.AddrPortFrom(addr, port))
+	}
 }
 
 // Gateway is one gateway and its data directory, which outlives its processes.

@@ -11,6 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/node/api"
+	"gatemesh/node/deviceport"
 	"gatemesh/vpn/agent/control"
 )
 
@@ -31,6 +32,7 @@ type ClientConfigs struct {
 type clientSettings struct {
 	fileSettings
 	key        cluster.Key
+	pin        control.Pin
 	balancers  cluster.Balancers
 	gatewayMTU int // 0: not set
 }
@@ -47,10 +49,14 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	key, err2 := s.currentKey()
 	balancers, err3 := s.store.AdminSetting(cluster.SettingClientBalancers)
 	mtu, err4 := s.store.AdminSetting(cluster.SettingGatewayMTU)
-	if err := cmp.Or(err1, err2, err3, err4); err != nil {
+	keys, err5 := s.store.WireGuardKeys()
+	if err := cmp.Or(err1, err2, err3, err4, err5); err != nil {
 		return false, err
 	}
 	next := clientSettings{fileSettings: files, key: key}
+	if i := keys.Index(key); i >= 0 {
+		next.pin = deviceport.PinOf(keys[i].Secret)
+	}
 	next.balancers, _ = cluster.ParseBalancers(balancers) // checked when it was set
 	next.gatewayMTU, _ = strconv.Atoi(mtu)                // 0 if empty
 	if reflect.DeepEqual(next, c.settings) {
@@ -76,7 +82,7 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 	e := c.enrolment(f, d.Networks)
 	config := control.Config{
 		Name: d.Name, ClusterKey: s.key, Gateways: s.gatewaysFor(d.Key, from, backups), Preferred: s.balancers.For(d.Tags),
-		Routes: e.AllowedIPs, InsideDNS: e.InsideDNS, MTU: cmp.Or(e.MTU, s.gatewayMTU), Networks: d.Networks,
+		Routes: e.AllowedIPs, InsideDNS: e.InsideDNS, MTU: cmp.Or(e.MTU, s.gatewayMTU), Networks: d.Networks, Pin: s.pin,
 	}
 	if recorded.Imported || recorded.Endpoint == "" { // the cluster has not written the file
 		config.Keep = control.Keep{
@@ -150,6 +156,9 @@ func (c *ClientConfigs) enrolment(f cluster.DeviceFile, own []netip.Prefix) api.
 // gateways in the order of its successors, then the virtual addresses and the public name, and last the dead backups.
 func (s *clientSettings) gatewaysFor(device cluster.Key, f cluster.DeviceFile, backups []cluster.BackupGateway) (all []control.Gateway) {
 	add := func(g control.Gateway) {
+		if !g.Valid() { // it is still of use without its device port
+			g.TCP = ""
+		}
 		if ip, ok := parseEndpoint(g.Endpoint); ok && reachable(ip, f) && g.Valid() {
 			all = append(all, g)
 		}
@@ -173,7 +182,7 @@ func (s *clientSettings) gatewaysFor(device cluster.Key, f cluster.DeviceFile, b
 	for _, n := range placement.Successors(device, cluster.Node{}, running) {
 		g := s.gateways.byNode(n)
 		backup := slices.ContainsFunc(backups, func(b cluster.BackupGateway) bool { return b.Node == n })
-		add(control.Gateway{Name: g.Name, Endpoint: g.Public, PublicKey: g.WireGuard, Backup: backup})
+		add(control.Gateway{Name: g.Name, Endpoint: g.Public, PublicKey: g.WireGuard, Backup: backup, TCP: g.TCPEndpoint()})
 	}
 	for _, endpoint := range append(shared, publicEndpointOf(s.names)) {
 		addShared(endpoint)

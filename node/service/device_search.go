@@ -134,8 +134,10 @@ func (s *Service) stateFilter(
 		return isConnected, nil
 	case "offline":
 		return func(d *indexedDevice) bool { return d.Enabled && !isConnected(d) && !s.sessions.Expired(d.Device) }, nil
+	case "pending":
+		return func(d *indexedDevice) bool { return d.Enrolment.Pending }, nil
 	case "disabled":
-		return func(d *indexedDevice) bool { return !d.Enabled }, nil
+		return func(d *indexedDevice) bool { return !d.Enabled && !d.Enrolment.Pending }, nil
 	case "expired":
 		return func(d *indexedDevice) bool { return s.sessions.Expired(d.Device) }, nil
 	}

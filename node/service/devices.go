@@ -10,6 +10,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/session"
+	"gatemesh/vpn"
 )
 
 // ListDevices implements [api.Devices].
@@ -249,7 +250,7 @@ func (s *Service) device(d *indexedDevice, names map[cluster.Node]string, stats 
 	out := api.Device{Name: d.Name, ID: d.id, Enabled: d.Enabled, Addresses: d.addresses, Networks: d.Networks}
 	v := s.sessions.Device(d.Key, stats)
 	if v.Connected {
-		out.Gateway, out.Endpoint = names[v.Gateway], v.Endpoint.String()
+		out.Gateway, out.Endpoint = names[v.Gateway], vpn.AddrText(v.Endpoint)
 		out.Reach = s.sessions.Reach(d.Key, func(n cluster.Node) string { return gatewayName(n, names) })
 	}
 	if !v.Since.IsZero() {
@@ -261,6 +262,9 @@ func (s *Service) device(d *indexedDevice, names map[cluster.Node]string, stats 
 	out.CallAt, out.Keepalive, out.Tags = d.Endpoint, int(d.Keepalive), d.Tags.List()
 	if !d.Expires.IsZero() {
 		out.Expires = new(d.Expires)
+	}
+	if e := d.Enrolment; e != (cluster.Enrolment{}) {
+		out.Enrolment = &api.DeviceEnrolment{Key: e.Key.String(), Ephemeral: e.Ephemeral, Pending: e.Pending}
 	}
 	if d.Enabled && !out.Expired && d.ExpiredAt(s.cfg.Now().Add(api.ExpiryWarning)) {
 		out.Problems = append(out.Problems, api.ExpiresSoon)

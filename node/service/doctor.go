@@ -69,7 +69,7 @@ func (s *Service) gatewayChecks(r *Running) []api.Check {
 		})
 	}
 	return slices.Concat(all, hostChecks(r), s.checkRelays(r), s.checkVirtual(), r.CheckRestart(), r.CheckAdmin(), r.DNS.Check(),
-		s.cfg.History.Check())
+		r.CheckDevicePort(), s.cfg.History.Check())
 }
 
 // CheckDirectory checks that other users of the host cannot read the secrets in a data directory. It may be missing.

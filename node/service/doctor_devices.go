@@ -4,6 +4,7 @@ import (
 	"fmt"
 
 	"gatemesh/node/api"
+	"gatemesh/vpn"
 )
 
 // maxDeviceChecks keeps the status readable after a power cut has set back the clocks of a whole site.
@@ -28,7 +29,7 @@ func (s *Service) checkDevices() (all []api.Check) {
 			c.Text = fmt.Sprintf("device %s is locked out: its clock went back, so its handshakes look like replays", a.Name)
 			c.Hint = fmt.Sprintf("`gatemesh device reset-clock %s` lets it in again", a.Name)
 		default:
-			c.Text = fmt.Sprintf("device %s is used at two addresses at once: %s and %s", a.Name, a.Addresses[0], a.Addresses[1])
+			c.Text = fmt.Sprintf("device %s is used at two addresses at once: %s and %s", a.Name, vpn.AddrText(a.Addresses[0]), vpn.AddrText(a.Addresses[1]))
 			c.Hint = fmt.Sprintf("give each machine its own file with `gatemesh device add`; if one is not yours, `gatemesh device rekey %s`", a.Name)
 		}
 		all = append(all, c)

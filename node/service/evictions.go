@@ -178,7 +178,7 @@ func exposedSecrets(wireGuard api.Exposure) []api.Exposure {
 			What:   "hashes of the users' passwords, and all passwords that were typed into its page",
 			Remedy: "`gatemesh user password NAME` for each, since the old ones are refused; a directory's people change theirs",
 		},
-		{What: "logins, API tokens and invitations", Remedy: "all have ended", Done: true},
+		{What: "logins, API tokens, invitations and enrol keys", Remedy: "all have ended", Done: true},
 		{What: "secrets of one-time codes", Remedy: "`gatemesh user reset-totp NAME` for each, who then switches them on again"},
 		{What: "preshared keys of the devices", Remedy: "`gatemesh device rekey`; or `gatemesh config apply` before you renew the files"},
 		{

@@ -14,6 +14,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/history"
+	"gatemesh/vpn"
 )
 
 const (
@@ -189,7 +190,7 @@ func (s *Service) stays(q history.Query, all []history.Stay, name func(cluster.N
 	for i, st := range all {
 		told := api.Stay{Gateway: name(st.Gateway), From: st.From, Until: &st.Until, Cause: st.Cause}
 		if st.Endpoint.IsValid() {
-			told.Endpoint = st.Endpoint.String()
+			told.Endpoint = vpn.AddrText(st.Endpoint)
 		}
 		if i == len(all)-1 && connected && owner == st.Gateway && s.cfg.Now().Sub(st.Until) < 2*history.FineStep {
 			told.Until = nil

@@ -91,6 +91,8 @@ type Running struct {
 	Admin      func() *api.AdminPort // nil result: it is off, or its port is taken
 	CheckAdmin func() []api.Check    // the admin port and its certificate
 	Authority  func(context.Context) (api.Authority, error)
+
+	CheckDevicePort func() []api.Check // the TCP port for devices
 }
 
 // Service implements [api.Service]. Until Start is called it refuses most requests with [api.Unavailable].
@@ -101,6 +103,9 @@ type Service struct {
 	membership *membership.Manager
 	sessions   *session.Manager
 	log        *slog.Logger
+	limitedLog *mesh.LimitedLog // for what devices can cause
+
+	enrolledHere sync.Map // from cluster.Key to cluster.GrantID: the uses of enrol keys that this process has counted
 
 	running   atomic.Pointer[Running]   // nil until Start
 	waiting   atomic.Pointer[api.Error] // see SetWaiting
@@ -135,7 +140,7 @@ func New(cfg Config) *Service {
 	s := &Service{
 		cfg: cfg, self: cfg.Self, store: cfg.Store, membership: cfg.Membership, sessions: cfg.Sessions, log: cfg.Log,
 		adding: make(chan struct{}, 1), scrypt: make(chan struct{}, 1), ruling: make(chan struct{}, 1),
-		scraping: make(chan struct{}, 1),
+		scraping: make(chan struct{}, 1), limitedLog: mesh.NewLimitedLog(cfg.Log),
 	}
 	s.collector = s.newCollector()
 	s.index.store, s.exposure.dear, s.metrics.dear = cfg.Store, true, true
@@ -154,11 +159,12 @@ func (s *Service) Start(r Running) {
 	r.Mesh.Handle(kindProblems, s.onProblems)
 }
 
-// Run trims the audit log and records the cluster's load, until ctx ends. Start must have been called.
+// Run trims the audit log, records the cluster's load and looks after enrolled devices, until ctx ends. Start must have been called.
 func (s *Service) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return s.auditLoop(ctx) })
 	g.Go(func() error { return s.loadLoop(ctx) })
+	g.Go(func() error { return s.enrolledLoop(ctx) })
 	return g.Wait()
 }
 

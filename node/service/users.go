@@ -54,7 +54,7 @@ func (s *Service) describeUsers(users ...cluster.User) ([]api.User, error) {
 		out = append(out, api.User{
 			Name: u.Name, Role: u.Role, Created: u.Created, TOTP: u.TOTP != "", Disabled: u.Disabled,
 			TOTPMissing: required && u.TOTP == "", RecoveryCodes: u.RecoveryCodes, Devices: devices, Invitations: len(h.Invitations),
-			APITokens: append([]string{}, h.APITokens...), JoinTokens: len(h.JoinTokens),
+			APITokens: append([]string{}, h.APITokens...), JoinTokens: len(h.JoinTokens), EnrolKeys: h.EnrolKeys,
 		})
 	}
 	return out, nil

@@ -114,11 +114,18 @@ func (s *Service) RetireKey(ctx context.Context, ref string, q api.Retirement) (
 	if err != nil {
 		return nil, err
 	}
+	enrolKeys, err := s.enrolKeysOf(keys)
+	if err != nil {
+		return nil, err
+	}
 	switch devices := api.DevicesOf(keys); {
 	case q.Force:
 	case len(devices) > 0:
 		return nil, api.Errorf(api.Unavailable, renewFilesHint+"; --force locks them out until then",
 			"devices that still need the old key (%d): %s", len(devices), nameFew(devices))
+	case len(enrolKeys) > 0:
+		return nil, api.Errorf(api.Unavailable, "create new ones, and `gatemesh enrol-key revoke` these; --force ends them",
+			"enrol keys that still need the old key: %s", nameFew(enrolKeys))
 	case len(offline) > 0:
 		return nil, api.Errorf(api.Unavailable, "wait for them, or use --force",
 			"gateways that are offline may have given out files with the old key: %s", nameFew(offline))

@@ -100,7 +100,7 @@ func (m *Manager) answerRoute(i steeredInitiation, from cluster.Node) vpn.Route 
 		return vpn.Route{Addr: i.From}
 	}
 	r := vpn.Route{Addr: i.From, Local: i.Local, Proxy: from}
-	if last, _ := m.table.Latest(i.Device); !m.Pinned(last) {
+	if !m.Pinned(m.latestAt(i.Device, i.From)) {
 		r.Direct = i.From
 	}
 	return r

@@ -22,6 +22,7 @@ var (
 	byProxy   = prospect{api.Survives, "the device goes on sending to the same gateway", ""}
 	byVirtual = prospect{api.Survives, "another gateway takes the virtual address", ""}
 	byRoaming = prospect{api.Survives, "the device has followed another gateway before", ""}
+	byClient  = prospect{api.Survives, "the device's client connects to another gateway by TCP", ""}
 	byPath    = prospect{api.Likely, "a path is open, and nearly all clients follow", ""}
 	untried   = prospect{api.Uncertain, "no other path is open, and behind a router the device would need one", newFileHint}
 	noPath    = prospect{api.CutOff, "the device hears no other gateway, as is usual behind a router", newFileHint}
@@ -40,6 +41,7 @@ type footing struct {
 	gateway bool // another one can serve it
 	path    bool // it holds a path open to such a gateway
 	virtual bool // it sends to a virtual address that another gateway can hold
+	tcp     bool // it is connected by TCP, which only our own client does
 	roaming placement.Roaming
 }
 
@@ -48,6 +50,8 @@ func (f footing) prospect() prospect {
 	switch {
 	case !f.gateway:
 		return noGateway
+	case f.tcp:
+		return byClient
 	case f.virtual:
 		return byVirtual
 	case f.roaming == placement.Fixed:
@@ -65,7 +69,7 @@ func (f footing) prospect() prospect {
 // footingOf reads only what all gateways know, so they come to the same answer.
 func (m *Manager) footingOf(row placement.Session, candidates []placement.Candidate) footing {
 	virtual, _ := m.cfg.Virtual.Lookup(row.Local)
-	f := footing{gateway: !row.Proxy.IsZero(), virtual: len(virtual.Next) > 0, roaming: row.Roaming}
+	f := footing{gateway: !row.Proxy.IsZero(), virtual: len(virtual.Next) > 0, tcp: vpn.IsStream(row.Endpoint), roaming: row.Roaming}
 	open := m.paths.gateways(row.Device)
 	for _, c := range candidates {
 		if c.Node != row.Front() {

@@ -182,7 +182,7 @@ func (m *Manager) probeLoop(ctx context.Context) error {
 		}
 		var toward []netip.Addr
 		for _, s := range sample(slices.Collect(m.table.Owned())) {
-			toward = append(toward, s.Endpoint.Addr())
+			toward = append(toward, vpn.SourceIP(s.Endpoint))
 		}
 		if began := time.Now(); m.cfg.Probe(ctx, toward) {
 			m.partition.mu.Lock()

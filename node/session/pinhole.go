@@ -97,7 +97,7 @@ func (m *Manager) closeLeftPath(row placement.Session) {
 // answerAtPinhole sends a response to the device's pinhole, too, if it went elsewhere. Neither address is sure: the one
 // that another gateway saw is closed behind a symmetric NAT, and the pinhole is out of date after a reboot.
 func (m *Manager) answerAtPinhole(k cluster.Key, answered netip.AddrPort) {
-	if at := m.addressOf(k, answered); at != answered {
+	if at := m.addressOf(k, answered); at != answered && !vpn.IsStream(answered) {
 		m.engine.RepeatResponse(k, at)
 	}
 }

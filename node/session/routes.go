@@ -22,9 +22,20 @@ func (m *Manager) frontOf(row placement.Session) cluster.Node {
 }
 
 // Pinned reports whether the device of a row is known to answer only to the address that it knocked at. One behind a NAT
-// ceases to be as soon as a new file opens a pinhole.
+// ceases to be as soon as a new file opens a pinhole. A device on TCP hears only the gateway that has its connection.
 func (m *Manager) Pinned(row placement.Session) bool {
-	return row.Roaming == placement.Fixed || row.Roaming == placement.Filtered && len(m.paths.gateways(row.Device)) == 0
+	return vpn.IsStream(row.Endpoint) || row.Roaming == placement.Fixed ||
+		row.Roaming == placement.Filtered && len(m.paths.gateways(row.Device)) == 0
+}
+
+// latestAt returns the latest row of a device whose initiation comes from an address. The row's endpoint is that address
+// if TCP is involved, because the transport of the initiation decides whether the device is pinned.
+func (m *Manager) latestAt(k cluster.Key, from netip.AddrPort) placement.Session {
+	last, _ := m.table.Latest(k)
+	if last.Device = k; vpn.IsStream(from) || vpn.IsStream(last.Endpoint) {
+		last.Roaming, last.Endpoint = last.RoamingAt(from), from
+	}
+	return last
 }
 
 // Proxied returns the sessions of other gateways whose datagrams this one passes on, unsorted.
@@ -122,6 +133,9 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 		invited = m.steering.wasSteered(e.Device)
 	}
 	delete(m.invited, e.Device)
+	if vpn.IsStream(e.Endpoint) { // that says nothing about the device's UDP
+		return known
+	}
 	if proxy.IsZero() {
 		if invited && !(e.Local.IsValid() && e.Local == last.Local) { // else the address came here, not the device
 			return known.After(true, m.hasPinhole(e.Device, m.self))
@@ -134,7 +148,7 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 	// It may be proxied only because one datagram was lost. If nothing has changed since the last trial, one keepalive will do.
 	_, open := m.paths.address(e.Device, m.self)
 	at, trial := e.Endpoint, vpn.DirectTrial
-	if served && last.Proxy.IsZero() {
+	if served && last.Proxy.IsZero() && !vpn.IsStream(last.Endpoint) {
 		at = last.Endpoint
 	} else if served && !last.Claimed && last.Endpoint == e.Endpoint && !open {
 		trial = 0

@@ -1,10 +1,12 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"net"
 	"net/netip"
+	"path/filepath"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -40,6 +42,7 @@ type Options struct {
 	Mark uint32    // the sockets' fwmark; 0: none
 	// Lookup resolves host names outside the tunnel, as [net.Resolver.LookupNetIP]. nil: the system's resolver.
 	Lookup func(ctx context.Context, network, host string) ([]netip.Addr, error)
+	Dialer Dialer           // for TCP, outside the tunnel
 	Now    func() time.Time // the wall clock; nil: time.Now
 }
 
@@ -50,6 +53,7 @@ type Agent struct {
 	store   *Store
 	tap     *tap
 	tunnel  *tunnel
+	tcp     *tcpBind
 	client  atomic.Pointer[control.Client]
 
 	answered atomic.Bool // a gateway has answered a ping since the start
@@ -59,6 +63,10 @@ type Agent struct {
 	doubt          signal // the tunnel is to be checked now
 	outdated       signal // the gateway has another configuration
 	pathChanged    signal // the path MTU is to be measured
+	roundFailed    signal // a round of the search has ended without an answer
+
+	transportChanged signal     // between UDP and TCP
+	returns          udpReturns // only returnToUDP uses it
 
 	applying sync.Mutex // held by apply; guards source
 	source   netip.Addr // of client
@@ -70,6 +78,7 @@ type Agent struct {
 // connection is what the client has seen last.
 type connection struct {
 	reason   string // why it is not connected; "": it is
+	verdict  string // why the cluster refuses the device, by its device port; takes the place of other reasons
 	pong     control.Pong
 	endpoint netip.AddrPort
 	pathMTU  int   // 0: the configured MTU passes, or nothing is known
@@ -92,14 +101,19 @@ func New(store *Store, o Options) (*Agent, error) {
 	a := &Agent{
 		options: o, log: o.Log, store: store, current: connection{reason: reasonStarting},
 		woke: newSignal(), networkChanged: newSignal(), doubt: newSignal(), outdated: newSignal(), pathChanged: newSignal(),
+		roundFailed: newSignal(), transportChanged: newSignal(),
 	}
+	a.tcp = newTCPBind(o.Bind, o.Dialer, a.doubt.raise)
 	a.tap = newTap(o.Network.Device(), func(packet []byte) bool {
 		client := a.client.Load()
 		return client != nil && client.Receive(packet)
 	})
+	if store.damaged {
+		a.log.Warn("the state is damaged; it is replaced, and a copy is kept", "copy", filepath.Join(store.dir, damagedFile))
+	}
 	state := store.State()
 	var err error
-	if a.tunnel, err = openTunnel(state, a.tap, o.Bind, o.Mark, a.log); err != nil {
+	if a.tunnel, err = openTunnel(state, a.tap, a.tcp, o.Mark, a.log); err != nil {
 		return nil, err
 	}
 	if err := a.tunnel.setClusterKey(state.WorkingKey); err != nil {
@@ -112,13 +126,19 @@ func New(store *Store, o Options) (*Agent, error) {
 	return a, nil
 }
 
-// Run keeps the device connected until ctx ends or the network's device fails. Then it closes the network.
+// Run enrols the device if that is due, and keeps it connected until ctx ends or the network's device fails. Then it closes
+// the network. If the cluster refuses the enrol key, Run returns an [*Error].
 func (a *Agent) Run(ctx context.Context) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(a.tap.readDevice)
 	group.Go(func() error { a.tap.discardEvents(ctx); return nil })
 	group.Go(func() error { a.watchClock(ctx); return nil })
+	group.Go(func() error { a.explainFailures(ctx); return nil })
 	group.Go(func() error {
+		if err := a.enrol(ctx); err != nil || ctx.Err() != nil {
+			a.tunnel.device.Close()
+			return cmp.Or(a.options.Network.Close(), err)
+		}
 		for pong := a.search(ctx); pong != nil; pong = a.search(ctx) {
 			if !a.answered.Swap(true) {
 				_ = a.apply() // follow applies again, and reports the error
@@ -132,6 +152,7 @@ func (a *Agent) Run(ctx context.Context) error {
 			a.save(func(s *State) { s.use(addr, "") }) // the cluster may have moved the device since the last ping
 		}
 		a.tunnel.device.Close()
+		a.tcp.wait()
 		return a.options.Network.Close()
 	})
 	return group.Wait()
@@ -145,6 +166,7 @@ func (a *Agent) stayConnected(ctx context.Context) error {
 	group.Go(func() error { return a.awaitSleep(ctx) })
 	group.Go(func() error { a.follow(ctx); return nil })
 	group.Go(func() error { a.measurePath(ctx); return nil })
+	group.Go(func() error { a.returnToUDP(ctx); return nil })
 	return group.Wait()
 }
 
@@ -164,18 +186,23 @@ func (a *Agent) setConnected(pong control.Pong, clusterKey key) {
 	endpoint := a.tunnel.clusterPeer().endpoint
 	a.mu.Lock()
 	before := a.current
-	a.current.reason, a.current.pong, a.current.endpoint = "", pong, endpoint
+	a.current.reason, a.current.verdict, a.current.pong, a.current.endpoint = "", "", pong, endpoint
 	a.mu.Unlock()
 	moved := endpoint != before.endpoint || pong.Gateway != before.pong.Gateway
 	if moved || before.reason != "" {
-		a.log.Info("connected", "gateway", pong.Gateway, "endpoint", endpoint)
+		name, transport := a.tcp.describe(endpoint)
+		a.log.Info("connected", "gateway", pong.Gateway, "endpoint", name, "transport", transport)
 		a.pathChanged.raise()
 	}
+	if isTCP(endpoint) != isTCP(before.endpoint) {
+		a.transportChanged.raise()
+		a.outdated.raise() // only UDP has spare peers
+	}
 	state := a.store.State()
-	if moved || clusterKey != state.WorkingKey || before.saveErr != nil {
+	if moved || clusterKey != state.WorkingKey || before.saveErr != nil || state.Enrolment.Barred {
 		a.save(func(s *State) {
 			s.use(endpoint, pong.Gateway)
-			s.WorkingKey = clusterKey
+			s.WorkingKey, s.Enrolment.Barred = clusterKey, false
 		})
 	}
 	if pong.Version != state.Config.Version {
@@ -186,7 +213,7 @@ func (a *Agent) setConnected(pong control.Pong, clusterKey key) {
 func (a *Agent) setDisconnected(reason string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if reason != a.current.reason {
+	if reason = cmp.Or(a.current.verdict, reason); reason != a.current.reason {
 		a.log.Warn("not connected", "reason", reason)
 	}
 	a.current.reason = reason

@@ -217,6 +217,7 @@ func TestFollowsSettings(t *testing.T) {
 			w.t.Errorf("WireGuard does not agree with the routes %v", w.settings.Load().Routes)
 		}
 		w.stop()
+		w.blockTCP()
 		w.Internet.Down(w.addr, true)
 		w.settings.Store(nil)
 		w.start()
@@ -305,6 +306,7 @@ func TestNotConnectedWhileNothingPasses(t *testing.T) {
 				w.t.Errorf("%+v, want the reason %q", s, reason)
 			}
 		}
+		w.blockTCP()
 		w.drop.Store(new(func(_ uint16, m []byte) bool { return m[0] == 4 }))
 		expect("stopped answering")
 		time.Sleep(8 * time.Second)
@@ -362,6 +364,7 @@ func TestNetworkChanged(t *testing.T) {
 			w.t.Errorf("an idle device is still at %s, %v", d.Endpoint, err)
 		}
 
+		w.blockTCP()
 		w.Internet.Down(to.Addr(), true)
 		w.Internet.Down(w.addr, true)
 		time.Sleep(50 * time.Second)

@@ -80,7 +80,11 @@ func (a *Agent) fetch(ctx context.Context) error {
 func (a *Agent) apply() error {
 	a.applying.Lock()
 	defer a.applying.Unlock()
-	config := a.store.State().Config
+	state := a.store.State()
+	if !state.configured() {
+		return nil
+	}
+	config := state.Config
 	if source := sourceAddress(config.Addresses); source != a.source {
 		a.source = source
 		a.client.Store(control.NewClient(control.ClientConfig{
@@ -105,8 +109,11 @@ func sourceAddress(addresses []netip.Prefix) netip.Addr {
 }
 
 // holdPathsOpen keeps a spare peer for each backup gateway (docs/nat.md). It looks up the names of all gateways, so that
-// check finds their addresses.
+// check finds their addresses. Over TCP it does neither.
 func (a *Agent) holdPathsOpen(ctx context.Context) error {
+	if a.onTCP() {
+		return a.tunnel.setSpares(nil)
+	}
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
 	var lookups errgroup.Group
@@ -148,10 +155,8 @@ func (a *Agent) adoptKey(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, keyTrial)
 	defer cancel()
-	for a.tunnel.peers()[next].handshake == "" { // WireGuard has no event for this
-		if !sleep(ctx, keyPoll) {
-			return errors.New("the gateway does not answer under the cluster's new key; the old key stays in use")
-		}
+	if !a.tunnel.awaitHandshake(ctx, next, keyPoll) {
+		return errors.New("the gateway does not answer under the cluster's new key; the old key stays in use")
 	}
 	if err := a.tunnel.setClusterKey(next); err != nil {
 		return err

@@ -3,6 +3,8 @@ package agent
 import (
 	"context"
 	"errors"
+	"net/netip"
+	"slices"
 	"time"
 
 	"gatemesh/vpn/agent/control"
@@ -16,6 +18,11 @@ const (
 	idlePing = 34 * time.Second
 	// congestionWait is how long pings may go unanswered while other packets still arrive.
 	congestionWait = 5 * time.Second
+	// tcpRepairPings is how many pings another gateway gets over TCP. After a failover the successor does not answer the
+	// first: it makes a handshake before it trusts the new connection.
+	tcpRepairPings = 5
+	// tcpRoundTrips is how many round trips a new connection takes: TCP, a proxy, TLS and the upgrade.
+	tcpRoundTrips = 4
 
 	// clockPeriod is how often the wall clock is read, and sleepGap the step that counts as sleep.
 	clockPeriod = 500 * time.Millisecond
@@ -46,6 +53,7 @@ func (a *Agent) monitor(ctx context.Context) error {
 				continue
 			case <-a.doubt:
 			case <-a.networkChanged:
+				a.tcp.keepOnly(netip.AddrPort{}) // a connection is bound to the old address
 				a.logFailure(a.tunnel.announce())
 				a.pathChanged.raise()
 			}
@@ -60,35 +68,53 @@ func (a *Agent) monitor(ctx context.Context) error {
 	}
 }
 
-// check pings the gateway, and repairs the path if there is no answer: it sends to each other gateway, then from a new
-// source port. All gateways pass a message on to the session's owner, so neither needs a handshake. It returns nil if
-// nothing has helped.
+// check pings the gateway, and repairs the path if there is no answer. It returns nil if nothing has helped.
 func (a *Agent) check(ctx context.Context) *control.Pong {
 	r := a.newRace(ctx)
 	gap := a.pingGap()
 	for start := time.Now(); ; {
 		received := a.tap.received.Load()
-		if !r.pingEvery(gap, 2) {
+		down := func() bool { return a.tcp.isDown(a.tunnel.clusterPeer().endpoint) }
+		if !r.pingEvery(gap, 1) || !down() && !r.pingEvery(gap, 1) {
 			return r.finish()
 		}
-		if a.tap.received.Load() == received || time.Since(start) >= congestionWait {
+		if down() || a.tap.received.Load() == received || time.Since(start) >= congestionWait {
 			break
 		}
 	}
 	a.setDisconnected(reasonSilent)
+	a.repair(r, gap)
+	pong := r.finish()
+	a.tcp.keepOnly(a.tunnel.clusterPeer().endpoint)
+	if a.onTCP() {
+		a.doubt.raise() // the last ping may have led the gateway to a connection that is closed now
+	}
+	return pong
+}
+
+// repair sends to each other gateway by the same transport, then from a new source port, until the race is over. All
+// gateways pass a message on to the session's owner, so neither needs a handshake.
+func (a *Agent) repair(r *race, gap time.Duration) {
 	state, current := a.store.State(), a.tunnel.clusterPeer().endpoint
-	for _, addr := range state.alternatives(current) {
+	others, pings, lastWait := state.alternatives(current), 1, gap-attemptGap
+	if isTCP(current) {
+		others, pings, lastWait = nil, tcpRepairPings, lastWait+tcpRoundTrips*a.roundTrip()
+		for _, endpoint := range state.overTCP(state.repairOrder()) {
+			others = append(others, a.tcp.address(endpoint))
+		}
+		others = slices.DeleteFunc(others, func(addr netip.AddrPort) bool { return addr == current })
+	}
+	for _, addr := range others {
 		a.logFailure(a.tunnel.sendTo(addr))
-		if !r.pingEvery(attemptGap, 1) {
-			return r.finish()
+		if !r.pingEvery(attemptGap/time.Duration(pings), pings) {
+			return
 		}
 	}
 	a.logFailure(a.tunnel.sendTo(current))
-	if r.wait(gap - attemptGap) { // answers to the old port are lost from here on
+	if r.wait(lastWait) { // answers to the old port are lost from here on
 		a.logFailure(a.tunnel.changePort())
 		r.pingEvery(gap, 2)
 	}
-	return r.finish()
 }
 
 // pingGap is how long a ping is given before the next one follows.

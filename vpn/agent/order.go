@@ -30,12 +30,29 @@ func (s *State) order() []string {
 // Every second pass begins further down the order. A gateway that hears the device but cannot reach it uses up the
 // initiation's timestamp, and the gateways after it would refuse their copies for ever.
 func (s *State) plan(round int) (key, []string) {
-	keys := slices.Compact([]key{s.WorkingKey, s.Config.ClusterKey})
-	order := s.order()
-	if pass := round / len(keys); pass%2 == 1 {
+	keys, order := s.clusterKeys(), s.order()
+	if pass := s.pass(round); pass%2 == 1 {
 		order = rotate(order, (pass+1)/2%len(order))
 	}
 	return keys[round%len(keys)], order
+}
+
+func (s *State) clusterKeys() []key { return slices.Compact([]key{s.WorkingKey, s.Config.ClusterKey}) }
+
+// pass returns how often each cluster key was tried before a round.
+func (s *State) pass(round int) int { return round / len(s.clusterKeys()) }
+
+// overTCP returns the TCP endpoint of each UDP endpoint, each once. Unless the cluster names another, it is the same HOST:PORT.
+func (s *State) overTCP(endpoints []string) []string {
+	named := map[string]string{}
+	for _, g := range s.Config.Gateways {
+		named[g.Endpoint] = cmp.Or(named[g.Endpoint], g.TCP)
+	}
+	var all []string
+	for _, e := range endpoints {
+		all = append(all, cmp.Or(named[e], e))
+	}
+	return distinct(all)
 }
 
 // roundWait returns how long a round of the search waits for an answer after its last attempt.
@@ -55,7 +72,11 @@ func (s *State) follow(c control.Config) {
 	former := slices.DeleteFunc(distinct(slices.Concat(endpointsOf(s.Config.Gateways), s.Former)), func(e string) bool {
 		return e == s.FileEndpoint || slices.Contains(listed, e)
 	})
+	s.Enrolment.Used = s.used()
 	s.Config, s.Former = s.FileSettings.fill(c), former[:min(len(former), maxFormer)]
+	if e := &s.Enrolment; e.exists() {
+		e.Key.Pin, e.NamedPin = cmp.Or(c.Pin, e.Key.Pin), control.Pin{}
+	}
 	order := s.order()
 	s.Resolved = maps.Clone(s.Resolved)
 	maps.DeleteFunc(s.Resolved, func(e string, _ []netip.AddrPort) bool { return !slices.Contains(order, e) })
@@ -85,12 +106,17 @@ func (s *State) addressesOf(endpoint string) []netip.AddrPort {
 	return s.Resolved[endpoint]
 }
 
-// alternatives returns the addresses to send to when current does not answer: those of the listed gateways, then the
-// preferred endpoint's.
-func (s *State) alternatives(current netip.AddrPort) []netip.AddrPort {
+// repairOrder returns the endpoints to send to when the current one does not answer: the listed gateways, then the
+// preferred endpoint, which may be "".
+func (s *State) repairOrder() []string {
 	list := endpointsOf(s.Config.Gateways)
+	return append(rotate(list, max(0, slices.Index(list, s.Last))), s.preferred())
+}
+
+// alternatives returns the UDP addresses of repairOrder, without current.
+func (s *State) alternatives(current netip.AddrPort) []netip.AddrPort {
 	var addrs []netip.AddrPort
-	for _, endpoint := range append(rotate(list, max(0, slices.Index(list, s.Last))), s.preferred()) {
+	for _, endpoint := range s.repairOrder() {
 		addrs = append(addrs, s.addressesOf(endpoint)...)
 	}
 	return slices.DeleteFunc(distinct(addrs), func(a netip.AddrPort) bool { return a == current })

@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -26,13 +27,18 @@ const (
 	maxAddresses = 8
 	// roundsPerPort is how many rounds use one source port. A gateway under load binds its cookie to the port.
 	roundsPerPort = 4
+	// tcpDelay is the head start of UDP.
+	tcpDelay = 300 * time.Millisecond
+	// tcpPatience is how long the first round waits for a response once a connection is open, beyond the time that opening took.
+	tcpPatience = time.Second
 )
 
 // Reasons for which the client is not connected.
 const (
 	reasonStarting = "looking for a gateway"
 	reasonSilent   = "the gateway has stopped answering; trying the others"
-	reasonNoAnswer = "no gateway answers: this device may be disabled or removed, the gateways may be down, or the network may block UDP"
+	reasonNoAnswer = "no gateway answers: this device may be disabled or removed, the gateways may be down, or the network may block them"
+	reasonRefused  = "a gateway is reached over TCP, but does not answer: this device may be disabled or removed"
 	reasonNoPong   = "a gateway completes the handshake, but nothing comes back through the tunnel"
 )
 
@@ -40,20 +46,26 @@ const (
 func (a *Agent) search(ctx context.Context) *control.Pong {
 	a.tunnel.bind.searching.Store(true)
 	a.logFailure(a.tunnel.setSpares(nil)) // a gateway would answer their handshakes with one of its own, out of order
+	a.tcp.keepOnly(netip.AddrPort{})
+	reachedByTCP := false
 	for number := 0; ctx.Err() == nil; number++ {
 		if number%roundsPerPort == roundsPerPort-1 {
 			a.logFailure(a.tunnel.changePort())
 		}
 		r := &round{race: a.newRace(ctx), agent: a}
-		interrupted := r.try(number)
+		interrupted := r.try(number, reachedByTCP)
 		if pong := r.finish(); pong != nil {
 			a.tunnel.bind.searching.Store(false)
+			a.tcp.keepOnly(a.tunnel.clusterPeer().endpoint)
 			return pong
 		}
+		reachedByTCP = r.reachedByTCP
 		if ctx.Err() == nil {
 			a.setDisconnected(r.reason())
+			a.roundFailed.raise()
 		}
 		if interrupted {
+			a.tcp.keepOnly(netip.AddrPort{})
 			number = -1
 		}
 	}
@@ -72,10 +84,16 @@ type round struct {
 	initiated bool
 	sent      bool  // at least one datagram has left
 	err       error // the first failure to look up or to send
+
+	reachedByTCP bool  // a WebSocket was open
+	tcpErr       error // the first failure to connect
 }
 
 // try runs the round. It reports whether it ended early because the device woke or its network changed.
-func (r *round) try(number int) (interrupted bool) {
+//
+// TCP follows UDP by tcpDelay. But if UDP passes in one direction only, or only for handshakes, it uses up the initiation
+// every time. So every second pass begins with TCP, if a gateway was reached by TCP in the round before.
+func (r *round) try(number int, reachedByTCP bool) (interrupted bool) {
 	a := r.agent
 	state := a.store.State()
 	var endpoints []string
@@ -90,13 +108,54 @@ func (r *round) try(number int) (interrupted bool) {
 	a.woke.clear()
 	a.networkChanged.clear()
 	r.run(r.pingWhenHeard)
+	overTCP := state.overTCP(state.order())
+	switch {
+	case endpoints == nil:
+	case reachedByTCP && state.pass(number)%2 == 1:
+		r.tryTCP(overTCP, number)
+	default:
+		r.run(func() {
+			if r.wait(tcpDelay) {
+				r.tryTCP(overTCP, number)
+			}
+		})
+	}
 	for _, endpoint := range endpoints {
-		r.run(func() { r.attempt(endpoint, state.addressesOf(endpoint)) })
-		if !r.wait(attemptGap) {
+		if r.ctx.Err() != nil {
 			return false
 		}
+		r.run(func() { r.attempt(endpoint, state.addressesOf(endpoint)) })
+		r.wait(attemptGap)
 	}
 	return r.await(roundWait(number))
+}
+
+// tryTCP begins an attempt at each TCP endpoint in turn.
+func (r *round) tryTCP(endpoints []string, number int) {
+	for _, endpoint := range endpoints {
+		r.run(func() { r.attemptTCP(r.agent.tcp.address(endpoint), number) })
+		if !r.wait(attemptGap) {
+			return
+		}
+	}
+}
+
+// attemptTCP connects and sends the initiation. It ends the first round if no response comes, so that TCP goes first soon.
+func (r *round) attemptTCP(addr netip.AddrPort, number int) {
+	began := time.Now()
+	err := r.agent.tcp.connect(r.ctx, addr)
+	if r.ctx.Err() != nil {
+		return
+	}
+	r.mu.Lock()
+	r.reachedByTCP, r.tcpErr = r.reachedByTCP || err == nil, cmp.Or(r.tcpErr, err)
+	r.mu.Unlock()
+	if err != nil {
+		return
+	}
+	if r.note(r.send(addr)); number == 0 && r.wait(tcpPatience+time.Since(began)) && !r.answered() {
+		r.cancel()
+	}
 }
 
 // await waits for a late answer. Packets of the device shorten a long wait to retryWait.
@@ -205,10 +264,17 @@ func (r *round) reason() string {
 		return (*refusal).Error()
 	case r.answered():
 		return reasonNoPong
-	case r.sent || r.err == nil:
-		return reasonNoAnswer
+	case r.reachedByTCP:
+		return reasonRefused
 	}
-	return r.err.Error()
+	reason := reasonNoAnswer
+	if !r.sent && r.err != nil {
+		reason = r.err.Error()
+	}
+	if r.tcpErr != nil {
+		reason += "; over TCP: " + r.tcpErr.Error()
+	}
+	return reason
 }
 
 // resolve returns the addresses of an endpoint. It looks a host name up, and saves the result.

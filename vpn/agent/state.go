@@ -2,6 +2,7 @@ package agent
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/base64"
 	"encoding/json"
 	"errors"
@@ -23,6 +24,11 @@ const (
 	stateFile  = "client.json"
 	lockFile   = "client.lock"
 	socketFile = "client.sock"
+	// enrolmentFile holds the state of a new device until a gateway has accepted it. So a refusal leaves stateFile as it was.
+	enrolmentFile = "enrolment.json"
+	// previousFile holds the device that was replaced because it seemed to be from another machine. Only SameDevice uses it.
+	previousFile = stateFile + ".previous"
+	damagedFile  = stateFile + ".damaged" // the last stateFile that was replaced because it could not be decoded
 )
 
 const (
@@ -48,7 +54,7 @@ func (k *key) UnmarshalText(text []byte) error {
 type State struct {
 	Format int `json:"format"`
 
-	// From the device's file.
+	// From the device's file, or from its enrolment.
 	FileHash     key          `json:"file_hash"` // SHA-256
 	FileEndpoint string       `json:"file_endpoint"`
 	PrivateKey   key          `json:"private_key"`
@@ -56,6 +62,7 @@ type State struct {
 	ListenPort   uint16       `json:"listen_port,omitempty"` // 0: any
 	Keepalive    uint16       `json:"keepalive,omitempty"`   // seconds; 0: the default
 	FileSettings fileSettings `json:"file_settings"`
+	Enrolment    enrolment    `json:"enrolment,omitzero"`
 
 	Preferred  string                      `json:"preferred,omitempty"` // set on the device; overrides Config.Preferred
 	Last       string                      `json:"last"`                // endpoint of the gateway that was used last
@@ -92,6 +99,10 @@ func (s *State) validate() error {
 	switch {
 	case s.PrivateKey == key{}:
 		return errors.New("it has no private key")
+	case s.Enrolment.exists() && len(s.Enrolment.Key.Addresses) == 0:
+		return errors.New("its enrol key has no address")
+	case s.Enrolment.exists() && !s.configured():
+		return nil
 	case s.WorkingKey == key{} || c.ClusterKey == key{}:
 		return errors.New("it has no public key of the cluster")
 	case len(c.Addresses) == 0:
@@ -109,12 +120,14 @@ func (s *State) validate() error {
 
 // Store is a state directory that this process has locked. Its methods may be called concurrently.
 type Store struct {
-	dir  string
-	lock *os.File
+	dir     string
+	lock    *os.File
+	damaged bool // stateFile was damaged at the start
 
 	mu      sync.Mutex // guards the fields below
 	state   State
-	written []byte // the content of the state file
+	written []byte // the content of the file that holds state
+	keepAs  string // the name under which stateFile is copied before it is next written; "": none
 }
 
 // ErrOtherDevice says that the state directory belongs to a device with another private key.
@@ -122,20 +135,31 @@ var ErrOtherDevice = errors.New("belongs to a device with another key")
 
 // OpenOptions says what OpenStore changes in the state.
 type OpenOptions struct {
-	// File is imported, unless it is the file that was imported last: then the state, which is newer, stays. nil: the
-	// directory must have a state.
+	// File is imported, unless it is the file that was imported last: then the state, which is newer, stays.
 	File *File
-	// Replace allows File to replace the state of another device.
+	// Key enrols a new device, unless the directory has a device that has enrolled in the same cluster. Without File and Key
+	// the directory must have a state.
+	Key *control.EnrolKey
+	// Replace allows File or Key to replace the state of another device.
 	Replace bool
+	// Machine is where the client runs. If the directory's device has enrolled on another machine, a new device enrols,
+	// unless SameDevice is set. SameDevice also undoes such an enrolment.
+	Machine    Machine
+	SameDevice bool
 	// Preferred sets the endpoint that is tried first; "" clears it. nil: unchanged.
 	Preferred *string
 }
 
-// OpenStore locks a state directory, which it creates for a file to import, and reads the state. After an error the
+// OpenStore locks a state directory, which it creates for a file or an enrol key, and reads the state. After an error the
 // state on disk is unchanged. Errors are of type [*Error].
 func OpenStore(dir string, o OpenOptions) (*Store, error) {
-	if _, err := os.Stat(filepath.Join(dir, stateFile)); o.File == nil && errors.Is(err, fs.ErrNotExist) {
-		return nil, hintf("name the device's file at the first start; `gatemesh device add NAME` prints one", "%s has no device yet", dir)
+	missing := func(name string) bool {
+		_, err := os.Stat(filepath.Join(dir, name))
+		return errors.Is(err, fs.ErrNotExist)
+	}
+	if o.File == nil && o.Key == nil && missing(stateFile) && missing(enrolmentFile) {
+		const hint = "name an enrol key or the device's file at the first start; `gatemesh enrol-key create` and `gatemesh device add` print them"
+		return nil, hintf(hint, "%s has no device yet", dir)
 	}
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, unwritable(err)
@@ -163,17 +187,9 @@ func (s *Store) open(o OpenOptions) error {
 	case !locked:
 		return hintf("stop that client, or name another directory with --state", "another client is running on %s", s.dir)
 	}
-	err := s.read()
-	if err != nil && (o.File == nil || !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, errDamaged) && !o.Replace) {
+	state, err := s.chooseState(o)
+	if err != nil {
 		return err
-	}
-	state := s.state
-	if o.File != nil && (o.File.state.FileHash != state.FileHash || o.Replace) {
-		if err == nil && o.File.state.PrivateKey != state.PrivateKey && !o.Replace {
-			return hintf("add --replace to forget that device, or name another directory with --state", "%s %w", s.dir, ErrOtherDevice)
-		}
-		state = o.File.state
-		state.Preferred = s.state.Preferred
 	}
 	if o.Preferred != nil {
 		state.Preferred = *o.Preferred
@@ -184,25 +200,59 @@ func (s *Store) open(o OpenOptions) error {
 	return nil
 }
 
+// chooseState reads the directory, and returns the state to start with.
+func (s *Store) chooseState(o OpenOptions) (state State, err error) {
+	saved, text, err := s.read(stateFile)
+	unanswered, _, unansweredErr := s.read(enrolmentFile) // after an error the device gets new keys
+	named, missing := o.File != nil || o.Key != nil, errors.Is(err, fs.ErrNotExist)
+	switch {
+	case err == nil, named && (missing || errors.Is(err, errDamaged) || o.Replace):
+	case !missing:
+		return State{}, err
+	case !unanswered.applying():
+		return State{}, cmp.Or(unansweredErr, err)
+	}
+	if s.written, s.damaged = text, errors.Is(err, errDamaged); s.damaged {
+		s.keepAs = damagedFile
+	}
+	switch {
+	case o.File == nil:
+		previous, _, _ := s.read(previousFile) // usually there is none
+		if state, err = o.startingState(saved, unanswered, previous); state.applying() && state.Enrolment.Copied {
+			s.keepAs = previousFile
+		}
+	case o.File.state.FileHash == saved.FileHash && !o.Replace:
+		return saved, nil
+	case err == nil && o.File.state.PrivateKey != saved.PrivateKey && !o.Replace:
+		err = ErrOtherDevice
+	default:
+		state, err = o.File.state, nil
+		state.Preferred = saved.Preferred
+	}
+	if err != nil {
+		return State{}, hintf("add --replace to forget that device, or name another directory with --state", "%s %w", s.dir, err)
+	}
+	return state, nil
+}
+
 var errDamaged = errors.New("is damaged")
 
-// read loads the state file. After an error the state is empty.
-func (s *Store) read() error {
-	path := filepath.Join(s.dir, stateFile)
+// read returns the state in a file of the directory, and the file's content. After an error both are empty.
+func (s *Store) read(name string) (State, []byte, error) {
+	path := filepath.Join(s.dir, name)
 	text, err := ReadFile(path, maxStateSize)
 	if err != nil {
-		return hintf("run the client as the user who owns the directory", "cannot read the state: %w", err)
+		return State{}, nil, hintf("run the client as the user who owns the directory", "cannot read the state: %w", err)
 	}
 	var state State
 	malformed := json.Unmarshal(text, &state) // its message may quote a secret
 	if state.Format > stateFormat {
-		return hintf("update this program, or name the device's file and add --replace", "a newer version wrote %s", path)
+		return State{}, nil, hintf("update this program, or name the device's file and add --replace", "a newer version wrote %s", path)
 	}
 	if malformed != nil || state.Format != stateFormat || state.validate() != nil {
-		return hintf("name the device's file to import it again", "%s %w", path, errDamaged)
+		return State{}, nil, hintf("name the device's file to import it again, or an enrol key", "%s %w", path, errDamaged)
 	}
-	s.state, s.written = state, text
-	return nil
+	return state, text, nil
 }
 
 // ReadFile returns the first limit+1 bytes of a file, so that its parser can refuse a larger one.
@@ -235,10 +285,37 @@ func (s *Store) update(change func(*State)) error {
 	if bytes.Equal(text, s.written) {
 		return nil
 	}
-	if err := datadir.WriteFile(filepath.Join(s.dir, stateFile), text); err != nil {
+	name := stateFile
+	if s.state.applying() {
+		name = enrolmentFile
+	} else if err := s.keepCopy(); err != nil {
 		return err
 	}
-	s.written = text
+	if err := datadir.WriteFile(filepath.Join(s.dir, name), text); err != nil {
+		return err
+	}
+	if s.written = text; name == stateFile {
+		_ = os.Remove(filepath.Join(s.dir, enrolmentFile)) // usually there is none
+		if !s.state.Enrolment.Copied {
+			_ = os.Remove(filepath.Join(s.dir, previousFile)) // likewise
+		}
+	}
+	return nil
+}
+
+// keepCopy copies stateFile to s.keepAs, once. s.mu is held.
+func (s *Store) keepCopy() error {
+	if s.keepAs == "" {
+		return nil
+	}
+	text, err := ReadFile(filepath.Join(s.dir, stateFile), maxStateSize)
+	if err == nil {
+		err = datadir.WriteFile(filepath.Join(s.dir, s.keepAs), text)
+	}
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	s.keepAs = ""
 	return nil
 }
 

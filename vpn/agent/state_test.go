@@ -9,6 +9,8 @@ import (
 	"runtime"
 	"strings"
 	"testing"
+
+	"gatemesh/vpn/agent/control"
 )
 
 const (
@@ -178,4 +180,44 @@ func TestStoreUnwritable(t *testing.T) {
 		t.Fatal(err)
 	}
 	refused(t, filepath.Join(notDir, "state"), OpenOptions{File: mustParse(t, sampleFile)}, "cannot write to the state directory")
+}
+
+// A service names the first key at every boot, also after an eviction has brought a new pin.
+func TestOldEnrolKeysAreIgnored(t *testing.T) {
+	newKey := func(secret string, pin byte) *control.EnrolKey {
+		return &control.EnrolKey{Secret: secret, Pin: control.Pin{pin}, Addresses: []string{"gateway:1"}}
+	}
+	start := func(s State, o OpenOptions) State {
+		s, err := o.startingState(s, State{}, State{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return s
+	}
+	answered := func(s State, pin byte) State {
+		s.accept(control.DeviceAnswer{State: control.DeviceActive, Config: control.Config{Pin: control.Pin{pin}}})
+		return s
+	}
+	first, second := newKey("first", 1), newKey("second", 2)
+	enrolled := answered(start(State{}, OpenOptions{Key: first, Machine: Machine{ID: "original"}}), 1)
+	renewed := answered(start(enrolled, OpenOptions{Key: second}), 2)
+	for name, s := range map[string]State{
+		"a second key":         renewed,
+		"a pushed pin":         answered(enrolled, 2),
+		"a replaced device":    answered(start(enrolled, OpenOptions{Key: second, Replace: true}), 2),
+		"a copy":               answered(start(renewed, OpenOptions{Machine: Machine{ID: "copy"}}), 2),
+		"a key with equal pin": start(enrolled, OpenOptions{Key: newKey("second", 1)}),
+	} {
+		for _, old := range []*control.EnrolKey{first, newKey("unused", 1)} {
+			if pin, _ := s.devicePort(); old != first && old.Pin == pin {
+				continue
+			}
+			if got := start(s, OpenOptions{Key: old}).Enrolment; got.Key.Secret != s.Enrolment.Key.Secret || got.NamedPin != s.Enrolment.NamedPin {
+				t.Errorf("after %s the key %q is accepted", name, old.Secret)
+			}
+		}
+		if got := start(s, OpenOptions{Key: newKey("third", 3)}).Enrolment; got.NamedPin != (control.Pin{3}) {
+			t.Errorf("after %s a new key is ignored", name)
+		}
+	}
 }

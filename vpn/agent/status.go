@@ -23,6 +23,12 @@ const (
 	NotConnected = "not connected"
 )
 
+// Values of Status.Transport.
+const (
+	TransportUDP       = "udp"
+	TransportWebSocket = "websocket"
+)
+
 // Status is what `gatemesh connect status` shows.
 type Status struct {
 	State   string `json:"state"`
@@ -31,10 +37,10 @@ type Status struct {
 	Device  string `json:"device"`
 
 	// Only while the tunnel answers.
-	Gateway     string         `json:"gateway,omitempty"` // the one that serves the device
-	Endpoint    netip.AddrPort `json:"endpoint,omitzero"` // where the client sends to, which may be another gateway
-	Transport   string         `json:"transport,omitempty"`
-	RoundTripMS float64        `json:"round_trip_ms,omitempty"`
+	Gateway     string  `json:"gateway,omitempty"`  // the one that serves the device
+	Endpoint    string  `json:"endpoint,omitempty"` // HOST:PORT; where the client sends to, which may be another gateway
+	Transport   string  `json:"transport,omitempty"`
+	RoundTripMS float64 `json:"round_trip_ms,omitempty"`
 
 	Interface string          `json:"interface,omitempty"`
 	Proxy     string          `json:"proxy,omitempty"` // address of the SOCKS5 and HTTP proxy
@@ -62,8 +68,8 @@ func (a *Agent) Status(ctx context.Context) Status {
 		r := a.newRace(ctx)
 		r.pingEvery(a.pingGap(), 4)
 		if pong := r.finish(); pong != nil {
-			status.State, status.Gateway, status.Endpoint = Connected, pong.Gateway, a.tunnel.clusterPeer().endpoint
-			status.Transport, status.RoundTripMS = "udp", float64(pong.RTT.Microseconds())/1000
+			status.State, status.Gateway, status.RoundTripMS = Connected, pong.Gateway, float64(pong.RTT.Microseconds())/1000
+			status.Endpoint, status.Transport = a.tcp.describe(a.tunnel.clusterPeer().endpoint)
 		} else {
 			status.Reason = reasonSilent
 			a.doubt.raise()

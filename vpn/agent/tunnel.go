@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"time"
 
 	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/device"
@@ -178,7 +179,19 @@ func (t *tunnel) abandon(k key) {
 	defer t.mu.Unlock()
 	if k != t.cluster {
 		t.device.RemovePeer(device.NoisePublicKey(k))
+		delete(t.spares, k)
 	}
+}
+
+// awaitHandshake reports whether a new peer completes a handshake before ctx ends. WireGuard has no event for this, so it
+// looks at that interval.
+func (t *tunnel) awaitHandshake(ctx context.Context, k key, interval time.Duration) bool {
+	for t.peers()[k].handshake == "" {
+		if !sleep(ctx, interval) {
+			return false
+		}
+	}
+	return true
 }
 
 // changePort takes a new source port, unless the device's file names one. Sessions stay.

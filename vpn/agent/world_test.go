@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"net"
+	"net/http"
 	"net/netip"
 	"sync"
 	"sync/atomic"
@@ -31,6 +33,7 @@ type world struct {
 	addr, inner netip.Addr
 	slept       atomic.Int64 // by how much the device's wall clock is ahead
 	failApply   atomic.Bool
+	dials       atomic.Int64                                           // TCP connections that the device has begun
 	drop        atomic.Pointer[func(port uint16, message []byte) bool] // of what the device sends
 
 	// Of the running client.
@@ -118,10 +121,16 @@ func (w *world) start() {
 	w.must(err)
 	w.tun, w.bind = vpntest.NewTUN(0), w.Internet.Bind(w.addr)
 	w.takeInitiations()
+	direct := w.Dialer(w.addr)
+	dial := func(ctx context.Context, network, address string) (net.Conn, error) {
+		w.dials.Add(1)
+		return direct(ctx, network, address)
+	}
 	w.agent, err = agent.New(w.store, agent.Options{
 		Network: network{w, w.tun}, Bind: filteredBind{w.bind, w}, Lookup: w.lookup,
-		Now: func() time.Time { return time.Now().Add(time.Duration(w.slept.Load())) },
-		Log: slog.New(slog.NewTextHandler(w.t.Output(), nil)).With("device", "laptop"),
+		Dialer: agent.Dialer{Direct: dial, Proxy: http.ProxyURL(nil)},
+		Now:    func() time.Time { return time.Now().Add(time.Duration(w.slept.Load())) },
+		Log:    slog.New(slog.NewTextHandler(w.t.Output(), nil)).With("device", "laptop"),
 	})
 	w.must(err)
 	ctx, cancel := context.WithCancel(context.Background())

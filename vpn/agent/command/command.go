@@ -22,20 +22,25 @@ func usagef(format string, args ...any) error { return &UsageError{fmt.Errorf(fo
 // defaultProxy is the address of the proxy unless --proxy names another. The port is that of SOCKS (RFC 1928).
 const defaultProxy = "127.0.0.1:1080"
 
+// keyVariable holds an enrol key or file:PATH, for a command line without an argument.
+const keyVariable = "GATEMESH_ENROL_KEY"
+
 // New returns the command `connect`. The client reports version to the cluster. Errors may be a [*UsageError] or an
 // [*agent.Error].
 func New(version string) *cli.Command {
 	return &cli.Command{
 		Name:      "connect",
 		Usage:     "connect this device to a cluster, and keep it connected",
-		ArgsUsage: "[FILE]",
-		Description: "FILE is the device's file from `gatemesh device add`. It is needed at the first start only: from then on the\n" +
-			"client follows the cluster's gateways, routes, DNS and key. As root on Linux it creates a network interface.\n" +
-			"Otherwise it offers a SOCKS5 and HTTP proxy on loopback.",
+		ArgsUsage: "[KEY|FILE]",
+		Description: "KEY is an enrol key from `gatemesh enrol-key create`, with which the device adds itself. Give it as file:PATH or in\n" +
+			"$" + keyVariable + ", since other users can read a command line. FILE is a device's file from `gatemesh device add`.\n" +
+			"Either is needed at the first start only: from then on the client follows the cluster's gateways, routes, DNS and key.\n" +
+			"As root on Linux it creates a network interface. Otherwise it offers a SOCKS5 and HTTP proxy on loopback.",
 		Flags: []cli.Flag{
 			stateFlag(),
 			&cli.StringFlag{Name: "prefer", Usage: "`HOST:PORT` balancer or gateway to try first; remembered; none forgets it"},
-			&cli.BoolFlag{Name: "replace", Usage: "import FILE even if the state directory belongs to another device"},
+			&cli.BoolFlag{Name: "replace", Usage: "use KEY or FILE even if the state directory belongs to another device"},
+			&cli.BoolFlag{Name: "same-device", Usage: "keep the enrolled device although its hardware has changed; give it once"},
 			&cli.StringFlag{Name: "interface", Usage: "`NAME` of the network interface", Value: host.DefaultName},
 			&cli.StringFlag{Name: "proxy", Usage: "`[ADDRESS:]PORT` run the proxy there, instead of an interface", Value: defaultProxy},
 			&cli.StringSliceFlag{

@@ -1,6 +1,7 @@
 package command
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -98,9 +99,9 @@ func newLog(c *cli.Context) *slog.Logger {
 	return slog.New(slog.NewTextHandler(c.App.ErrWriter, &slog.HandlerOptions{Level: level}))
 }
 
-// readStateChanges reads the device's file and the flags that change the state.
+// readStateChanges reads the enrol key or the device's file, and the flags that change the state.
 func readStateChanges(c *cli.Context) (agent.OpenOptions, error) {
-	o := agent.OpenOptions{Replace: c.Bool("replace")}
+	o := agent.OpenOptions{Replace: c.Bool("replace"), SameDevice: c.Bool("same-device"), Machine: agent.ThisMachine()}
 	if prefer := c.String("prefer"); prefer == "none" {
 		o.Preferred = new("")
 	} else if c.IsSet("prefer") {
@@ -109,28 +110,44 @@ func readStateChanges(c *cli.Context) (agent.OpenOptions, error) {
 		}
 		o.Preferred = &prefer
 	}
-	switch {
+	switch source := cmp.Or(c.Args().First(), os.Getenv(keyVariable)); {
 	case c.NArg() > 1:
-		return o, usagef("unexpected argument after FILE")
-	case c.NArg() == 0 && o.Replace:
-		return o, usagef("--replace needs a FILE")
-	case c.NArg() == 0:
-		return o, nil
-	}
-	const hint = "`gatemesh device add NAME >NAME.conf` at a gateway writes a device's file"
-	path := c.Args().First()
-	text, err := agent.ReadFile(path, agent.MaxFileSize)
-	if failure, ok := errors.AsType[*fs.PathError](err); ok { // without the argument, which may be a pasted secret
-		return o, &agent.Error{Err: fmt.Errorf("cannot read the device's file: %w", failure.Err), Hint: hint}
-	} else if err != nil {
+		return o, usagef("unexpected argument after KEY or FILE")
+	case source != "":
+		err := readSource(source, &o)
 		return o, err
+	case o.Replace:
+		return o, usagef("--replace needs a KEY or a FILE")
+	}
+	return o, nil
+}
+
+// readSource sets o.Key or o.File from an enrol key, or from the PATH or file:PATH of an enrol key or a device's file.
+func readSource(source string, o *agent.OpenOptions) (err error) {
+	const hint = "at a gateway, `gatemesh enrol-key create` prints an enrol key (gme1-…), and `gatemesh device add NAME` a device's file"
+	path, text := strings.TrimPrefix(source, "file:"), []byte(source)
+	if !control.IsEnrolKey(source) {
+		text, err = agent.ReadFile(path, agent.MaxFileSize)
+	}
+	if failure, ok := errors.AsType[*fs.PathError](err); ok { // without the argument, which may be a pasted secret
+		return &agent.Error{Err: fmt.Errorf("cannot read the device's file or enrol key: %w", failure.Err), Hint: hint}
+	} else if err != nil {
+		return err
+	}
+	if unmarked := strings.TrimPrefix(string(text), "\ufeff"); control.IsEnrolKey(unmarked) {
+		key, err := control.ParseEnrolKey(unmarked)
+		if err != nil {
+			return &agent.Error{Err: err, Hint: "copy the whole key again"}
+		}
+		o.Key = &key
+		return nil
 	}
 	file, err := agent.ParseFile(text)
 	if err != nil {
-		return o, &agent.Error{Err: fmt.Errorf("%s is not a usable device file: %w", path, err), Hint: hint}
+		return &agent.Error{Err: fmt.Errorf("%s is neither an enrol key nor a usable device file: %w", path, err), Hint: hint}
 	}
 	o.File = &file
-	return o, nil
+	return nil
 }
 
 func wantsProxy(c *cli.Context) bool { return c.IsSet("proxy") || c.IsSet("forward") }
@@ -163,6 +180,7 @@ func openNetwork(c *cli.Context, config proxy.Config, o *agent.Options) (func(co
 		h, err := host.Open(host.Config{Name: name, Log: o.Log})
 		if err == nil {
 			o.Network, o.Interface, o.Mark, o.Lookup = h, name, h.Mark(), h.Resolver().LookupNetIP
+			o.Dialer.Direct = h.Dialer().DialContext
 			o.Log.Info("created the network interface", "interface", name)
 			return h.Run, nil
 		}

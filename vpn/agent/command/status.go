@@ -45,7 +45,7 @@ func status(c *cli.Context) error {
 
 func printStatus(w io.Writer, s agent.Status) error {
 	var gateway, roundTrip string
-	if s.Endpoint.IsValid() {
+	if s.Endpoint != "" {
 		gateway, roundTrip = fmt.Sprintf("%s, via %v", s.Gateway, s.Endpoint), fmt.Sprintf("%.1f ms", s.RoundTripMS)
 	}
 	table := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)

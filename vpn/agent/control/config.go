@@ -41,6 +41,7 @@ type Config struct {
 	MTU        int            `cbor:"10,keyasint,omitempty"` // in bytes; 0: the client chooses
 	Networks   []netip.Prefix `cbor:"11,keyasint,omitempty"` // behind this device, if it is a branch router
 	Keep       Keep           `cbor:"12,keyasint"`
+	Pin        Pin            `cbor:"13,keyasint"` // of the device port, for ClusterKey
 }
 
 // Keep names the settings that the client takes from its file, because the cluster neither wrote that file nor has a
@@ -59,6 +60,7 @@ type Gateway struct {
 	PublicKey [32]byte `cbor:"3,keyasint"`           // the gateway's own key; zero: none
 	Backup    bool     `cbor:"4,keyasint,omitempty"` // hold a path open to it as a spare peer (docs/nat.md)
 	Down      bool     `cbor:"5,keyasint,omitempty"` // a backup gateway that does not seem to be running
+	TCP       string   `cbor:"6,keyasint,omitempty"` // HOST:PORT of its device port; "": none, or not known
 }
 
 var (
@@ -82,7 +84,8 @@ func validEndpoint(s string) bool {
 
 // Valid reports whether a client accepts the gateway.
 func (g Gateway) Valid() bool {
-	return printable(g.Name, maxName) && validEndpoint(g.Endpoint) && (!g.Backup || g.PublicKey != [32]byte{})
+	return printable(g.Name, maxName) && validEndpoint(g.Endpoint) && (g.TCP == "" || validEndpoint(g.TCP)) &&
+		(!g.Backup || g.PublicKey != [32]byte{})
 }
 
 // Validate returns an error unless a client can apply c. The texts of a valid Config are safe to print, and to write

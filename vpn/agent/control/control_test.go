@@ -17,7 +17,7 @@ var sources = []netip.Addr{netip.MustParseAddr("100.64.0.2"), netip.MustParseAdd
 func exampleConfig(routes int) Config {
 	c := Config{
 		Name: "laptop", ClusterKey: [32]byte{1}, Addresses: []netip.Prefix{netip.MustParsePrefix("100.64.0.2/32")},
-		Gateways:  []Gateway{{"a", "192.0.2.1:51820", [32]byte{2}, true, false}, {Name: "b", Endpoint: "[2001:db8::1]:51820"}},
+		Gateways:  []Gateway{{"a", "192.0.2.1:51820", [32]byte{2}, true, false, "192.0.2.1:443"}, {Name: "b", Endpoint: "[2001:db8::1]:51820"}},
 		Preferred: "vpn.example.org:51820", DNS: sources, Domains: []string{"~example.org"}, InsideDNS: true, MTU: 1420,
 		Networks: []netip.Prefix{netip.MustParsePrefix("fd20::/48")},
 	}

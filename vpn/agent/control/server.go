@@ -4,7 +4,7 @@ import "net/netip"
 
 // Request is a client's request, as the gateway sees it. It does not refer to the packet.
 type Request struct {
-	Source netip.Addr // the caller must check that it is one of the device's own addresses
+	Source netip.Addr // the caller must check that it is not the address of a host behind the device
 	Ping   bool       // false: a request for a chunk, or one in another protocol version
 	Has    uint64     // of a ping: the version that the client has fetched last; 0: none
 	Report *Report    // nil: none

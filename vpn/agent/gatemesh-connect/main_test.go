@@ -8,6 +8,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"gatemesh/vpn/agent/control"
 )
 
 const deviceFile = `[Interface]
@@ -51,7 +53,18 @@ func TestCommandLine(t *testing.T) {
 	expect(2, "invalid port forward", file, "-L", "80")
 	expect(0, "--prefer ", "--help")
 	expect(0, "--json ", "status", "-h")
-	expect(2, "needs a FILE", "--replace")
+	expect(2, "needs a KEY or a FILE", "--replace")
+	key := control.EnrolKey{Secret: "harmless", Addresses: []string{"127.0.0.1:9"}}.Text()
+	keyFile := filepath.Join(dir, "key")
+	if err := os.WriteFile(keyFile, []byte(key[:len(key)-3]+"\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	expect(1, "mistyped or incomplete\nhint: ", "file:"+keyFile)
+	for _, mistyped := range []string{key[1:], key[:20] + key[21:]} {
+		if status, output := call(t.Context(), mistyped); status != 1 || strings.Contains(output, key[30:50]) {
+			t.Errorf("a mistyped key: status %d: %s", status, output)
+		}
+	}
 
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan int)
@@ -74,4 +87,6 @@ func TestCommandLine(t *testing.T) {
 		t.Error("a signal is no error")
 	}
 	expect(1, "no client is running", "status", "--state", state)
+	t.Setenv("GATEMESH_ENROL_KEY", key)
+	expect(1, "belongs to a device with another key\nhint: add --replace", "--state", state)
 }

@@ -118,12 +118,16 @@ func (*Host) Mark() uint32 { return socketMark }
 // Resolver returns a resolver that asks the host's own name servers, outside the tunnel.
 func (h *Host) Resolver() *net.Resolver { return h.resolver }
 
+// Dialer returns a dialer whose lookups and connections go round the tunnel.
+func (h *Host) Dialer() *net.Dialer { return &net.Dialer{Resolver: h.resolver, Control: markSocket} }
+
 func dialMarked(ctx context.Context, network string, to netip.AddrPort) (net.Conn, error) {
-	dialer := net.Dialer{Control: func(_, _ string, c syscall.RawConn) (err error) {
-		failure := c.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_MARK, socketMark) })
-		return errors.Join(failure, err)
-	}}
-	return dialer.DialContext(ctx, network, to.String())
+	return (&net.Dialer{Control: markSocket}).DialContext(ctx, network, to.String())
+}
+
+func markSocket(_, _ string, c syscall.RawConn) (err error) {
+	failure := c.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_MARK, socketMark) })
+	return errors.Join(failure, err)
 }
 
 // Apply changes what differs from the settings; connections go on. Invalid settings change nothing. After any other

@@ -27,6 +27,9 @@ func (*Host) Mark() uint32 { return 0 }
 // Resolver returns the system's resolver.
 func (*Host) Resolver() *net.Resolver { return net.DefaultResolver }
 
+// Dialer returns the system's dialer.
+func (*Host) Dialer() *net.Dialer { return new(net.Dialer) }
+
 // Run returns ErrUnsupported.
 func (*Host) Run(context.Context) error { return ErrUnsupported }
 

@@ -8,6 +8,7 @@ import { asRefusal, identify, may, me, type Refusal, roles } from "./api"
 import { DevicePage } from "./device"
 import { Devices } from "./devices"
 import { close, Overlays, unsaved } from "./dialog"
+import { EnrolKeys } from "./enrol_keys"
 import { names, number, seconds } from "./format"
 import { Gateways } from "./gateways"
 import { HistoryPage } from "./history"
@@ -55,6 +56,7 @@ function currentPage() {
   if (section == "history") return <HistoryPage />
   if (section == "devices") return ref ? <DevicePage key={ref} id={ref} /> : <Devices />
   if (section == "invitations" && may.operate()) return <Invitations />
+  if (section == "enrol-keys" && may.operate()) return <EnrolKeys />
   if (section == "gateways" && may.view()) return <Gateways />
   if (section == "networks") return <Networks />
   if (section == "settings" && may.view()) return <Settings />
@@ -99,7 +101,7 @@ function Sidebar({ onSkip }: { onSkip: () => void }) {
   const o = overview.value.data,
     { name, role } = me.value!
   const firing = useRead<ClusterAlert[]>(may.watch() && "/alerts", { on: ["gateways", "other"], gap: 1000, every: 10_000 }).data
-  let section = route.value[0] == "invitations" ? "devices" : route.value[0]
+  let section = ["invitations", "enrol-keys"].includes(route.value[0]) ? "devices" : route.value[0]
   if (!may.watch() && section != "account") section = "me"
   const item = (to: string, icon: IconName, label: string, n?: number, warn?: boolean) => (
     <a href={"#/" + to} aria-current={section == to ? "page" : undefined}>

@@ -13,6 +13,7 @@ import { Badge, Card, Checks, Copy, Empty, Facts, Heading, Icon, Loaded, Note, S
 const url = (d: Device) => path`/devices/${d.id}`
 
 export function DeviceState({ device: d }: { device: Device }) {
+  if (d.enrolment?.pending) return <State tone="warn">Awaiting approval</State>
   if (!d.enabled) return <State tone="idle">Disabled</State>
   if (d.expired) return <State tone="fail">Expired</State>
   return d.gateway ? (
@@ -30,6 +31,7 @@ export const Marks = ({ device: d }: { device: Device }) => (
     {d.tags?.map(t => (
       <Badge>{t}</Badge>
     ))}
+    {d.enrolment?.ephemeral && <Badge>ephemeral</Badge>}
     {!!d.conflicts?.length && <Badge tone="warn">conflict</Badge>}
     {d.reach?.dependent && <Badge tone="warn">at risk</Badge>}
     {d.problems?.map(p => (
@@ -127,7 +129,10 @@ export const deviceActions = (d: Device): (MenuItem | false)[] => [
   ["Edit", () => edit(d)],
   d.enabled
     ? ["Disable", () => disable(d)]
-    : ["Enable", () => attempt(() => send("PATCH", url(d), { enabled: true }), `Enabled ${d.name}.`)],
+    : [
+        d.enrolment?.pending ? "Approve" : "Enable",
+        () => attempt(() => send("PATCH", url(d), { enabled: true }), `Enabled ${d.name}.`),
+      ],
   ["Renew file", () => renewFile(d)],
   ["New key", () => show(<Rekey device={d} />)],
   ["Remove", () => removeDevice(d), true],

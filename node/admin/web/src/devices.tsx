@@ -23,7 +23,7 @@ export function showDevices(by: Partial<typeof everything>) {
   go("#/devices")
 }
 
-/** What the list of devices and that of invitations have above them. */
+/** What the lists of devices, invitations and enrol keys have above them. */
 export function DevicesHeading() {
   const status = overview.value.data?.status
   const tab = (to: string, label: string) => (
@@ -49,6 +49,7 @@ export function DevicesHeading() {
         <nav class="tabs" aria-label="Devices">
           {tab("devices", "All devices")}
           {tab("invitations", "Invitations")}
+          {tab("enrol-keys", "Enrol keys")}
         </nav>
       )}
     </>
@@ -59,6 +60,7 @@ const states = [
   ["", "Any state"],
   ["connected", "Connected"],
   ["offline", "Offline"],
+  ["pending", "Awaiting approval"],
   ["disabled", "Disabled"],
   ["expired", "Expired"],
   ["dependent", "At risk"],

@@ -12,7 +12,7 @@ export const evict = (g: Gateway) =>
     <>
       <p>For a gateway that is lost or stolen. This cannot be undone. Afterwards this page lists what to review.</p>
       <ul class="bullets">
-        <li>Its devices move to the other gateways, and all join tokens, API tokens and invitations end.</li>
+        <li>Its devices move to the other gateways, and all join tokens, API tokens, enrol keys and invitations end.</li>
         <li>The cluster key, the gossip key and the WireGuard key are replaced.</li>
         <li>
           <b>Every device needs a new file</b> ({count(overview.value.data?.status.devices ?? 0, "device")}). The old files work

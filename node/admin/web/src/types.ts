@@ -227,6 +227,7 @@ export interface Device {
   file: DeviceFile | null
   reach: Reach | null
   client?: DeviceClient | null
+  enrolment?: DeviceEnrolment | null
   preference?: Preference | null
 }
 
@@ -243,6 +244,12 @@ export interface DeviceClient {
   version: string
   os: string
   hostname: string
+}
+
+export interface DeviceEnrolment {
+  key: string
+  ephemeral: boolean
+  pending: boolean
 }
 
 export interface DeviceFile {
@@ -280,6 +287,20 @@ export interface DuplicateCluster {
   created: string
   gateway: string
   older: boolean
+}
+
+export interface EnrolKey {
+  id: string
+  name: string
+  state: string
+  uses: number
+  spent: number
+  tags?: Array<string> | null
+  approve: boolean
+  ephemeral: boolean
+  created_by: string
+  created: string
+  expires: string
 }
 
 export interface Enrolment {
@@ -541,6 +562,22 @@ export interface MintedAPIToken {
   created: string
   expires: string
   token: string
+}
+
+export interface MintedEnrolKey {
+  id: string
+  name: string
+  state: string
+  uses: number
+  spent: number
+  tags?: Array<string> | null
+  approve: boolean
+  ephemeral: boolean
+  created_by: string
+  created: string
+  expires: string
+  key: string
+  addresses: Array<string> | null
 }
 
 export interface MintedToken {
@@ -836,6 +873,7 @@ export interface User {
   invitations: number
   join_tokens: number
   api_tokens: Array<string> | null
+  enrol_keys?: Array<string> | null
 }
 
 export interface VirtualAddress {

@@ -98,6 +98,7 @@ const Offboarding = ({ u }: { u: User }) => (
       </Note>
     )}
     {u.invitations > 0 && <Note tone="warn">This revokes {count(u.invitations, "invitation")}.</Note>}
+    {!!u.enrol_keys?.length && <Note tone="warn">This suspends the enrol keys {u.enrol_keys.join(", ")}.</Note>}
     {u.join_tokens > 0 && <Note tone="warn">This revokes {count(u.join_tokens, "join token")}.</Note>}
   </>
 )

@@ -1,0 +1,290 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/dgraph-io/badger/v4"
+)
+
+// An enrol key is a grant with which devices add themselves, at any gateway. Its uses are a grow-only counter: each gateway
+// counts its own in the rank of a cell, fieldUsed and its node, and refuses a device when the sum that it knows has reached
+// the limit. So gateways that have not heard of each other's uses can together exceed the limit. A second such
+// counter, fieldRefunded, takes back the uses of devices that two gateways have added at the same time.
+
+const (
+	// fieldEnrolment is the ID of the enrol key with which a device was added, followed by ephemeralMark if that applies.
+	fieldEnrolment = "enrolment"
+	ephemeralMark  = " ephemeral"
+	// fieldRefunded and a node is a field of an enrol key.
+	fieldRefunded = "refunded/"
+	// fieldUnapproved disables a device until it is enabled for the first time.
+	fieldUnapproved = fieldOff + "approval"
+
+	// maxHostName leaves room in a name for the longest suffix of freeName.
+	maxHostName = MaxName - 15
+)
+
+// EnrolTerms says what an enrol key allows.
+type EnrolTerms struct {
+	Uses      int  `cbor:"1,keyasint"`           // how many devices may enrol
+	Tags      Tags `cbor:"2,keyasint,omitempty"` // of each device
+	Approve   bool `cbor:"3,keyasint,omitempty"` // devices are disabled until somebody approves them
+	Ephemeral bool `cbor:"4,keyasint,omitempty"` // devices are removed some time after their last session
+
+	// WireGuard is the cluster's key from which the pin in the enrol key's text is derived.
+	WireGuard KeyID `cbor:"5,keyasint"`
+}
+
+// Enrolment says how a device has added itself. It is zero for a device that somebody else has added.
+type Enrolment struct {
+	Key       GrantID // of the enrol key, which may be gone
+	Ephemeral bool
+	Pending   bool // the device awaits approval, and is not enabled
+}
+
+func enrolmentOf(e *entity) Enrolment {
+	value := e.value(fieldEnrolment)
+	if len(value) == 0 {
+		return Enrolment{}
+	}
+	text, ephemeral := strings.CutSuffix(string(value), ephemeralMark)
+	id, _ := ParseGrantID(text)
+	unapproved := e.get(fieldUnapproved)
+	return Enrolment{Key: id, Ephemeral: ephemeral, Pending: unapproved != nil && unapproved.rank%2 == 1}
+}
+
+// usesOf returns how many devices have enrolled with a key.
+func usesOf(e *entity) (n int) {
+	for i := range e.cells {
+		if strings.HasPrefix(e.cells[i].field, fieldUsed) {
+			n += int(e.cells[i].rank)
+		} else if strings.HasPrefix(e.cells[i].field, fieldRefunded) {
+			n -= int(e.cells[i].rank)
+		}
+	}
+	return n
+}
+
+// enrolKeyEnded reports whether the WireGuard key of an enrol key is retired.
+func (v *evictionEffects) enrolKeyEnded(s source, g *Grant) (bool, error) {
+	r, err := readKeyring(s, v)
+	return !slices.ContainsFunc(r.Of(WireGuardKey), func(k SharedKey) bool { return k.ID == g.Enrol.WireGuard }), err
+}
+
+// CheckEnrolment returns why no further device can enrol with an enrol key: ErrRevoked if it is void, ErrExpired or ErrSpent.
+func (g Grant) CheckEnrolment(now time.Time) error {
+	switch {
+	case g.Void:
+		return ErrRevoked
+	case !now.Before(g.Expires):
+		return ErrExpired
+	case g.Used >= g.Enrol.Uses:
+		return ErrSpent
+	}
+	return nil
+}
+
+// Applicant is a device that asks to be enrolled.
+type Applicant struct {
+	Key, PresharedKey Key
+	File              DeviceFile
+	Client            Client // the device's name is made of its Hostname
+}
+
+// EnrolDevice adds a device and counts the use of the enrol key in one transaction. Errors: ErrNotFound (wrapped) for the
+// enrol key, those of [Grant.CheckEnrolment], and those of AddDevice.
+func (s *Store) EnrolDevice(ctx context.Context, id GrantID, a Applicant) (Device, error) {
+	if err := validKey(a.Key); err != nil {
+		return Device{}, err
+	}
+	client, err := encoder.Marshal(a.Client)
+	if err != nil {
+		return Device{}, fmt.Errorf("encode client: %w", err)
+	}
+	now := s.clock.now()
+	return s.updateDevice(ctx, a.File, func(t *tx) (Device, error) {
+		if err := t.checkKeyFree(a.Key); err != nil {
+			return Device{}, err
+		}
+		terms, err := t.useEnrolKey(id, now)
+		if err != nil {
+			return Device{}, err
+		}
+		name, err := t.freeName(nameOfHost(a.Client.Hostname), a.Key)
+		if err != nil {
+			return Device{}, err
+		}
+		if _, err := t.addDevice(name, a.Key, &a.PresharedKey, now); err != nil {
+			return Device{}, err
+		}
+		r, enrolment := deviceRef(a.Key), id.String()
+		if terms.Ephemeral {
+			enrolment += ephemeralMark
+		}
+		err = cmp.Or(t.put(r, fieldEnrolment, []byte(enrolment)), t.put(r, fieldClient, client),
+			t.putDetails(a.Key, map[string]string{DetailTags: string(terms.Tags)}))
+		if err == nil && terms.Approve {
+			err = t.write(r, cell{field: fieldUnapproved, rank: 1})
+		}
+		return claimedDevice(a.Key, t.entities[r]), err
+	})
+}
+
+// useEnrolKey counts one use of an enrol key, if the key allows it.
+func (t *tx) useEnrolKey(id GrantID, now time.Time) (EnrolTerms, error) {
+	r := grantRef(GrantEnrolKey, id)
+	e, err := t.entity(r)
+	if err != nil {
+		return EnrolTerms{}, err
+	}
+	w, ok := decodeTerms(id[:], e)
+	if !ok {
+		return EnrolTerms{}, fmt.Errorf("%s %s: %w", GrantEnrolKey, id, ErrNotFound)
+	}
+	evictions, err := readEvictionEffects(t)
+	if err != nil {
+		return EnrolTerms{}, err
+	}
+	g, err := evictions.grantOf(t, GrantEnrolKey, id, &w, e)
+	if err := cmp.Or(err, g.CheckEnrolment(now)); err != nil {
+		return EnrolTerms{}, err
+	}
+	return g.Enrol, t.increment(r, e, fieldUsed)
+}
+
+// increment adds one to this gateway's part of a counter of e.
+func (t *tx) increment(r ref, e *entity, counter string) error {
+	count := cell{field: counter + t.replica.node().String(), rank: 1}
+	if c := e.get(count.field); c != nil {
+		count.rank += c.rank
+	}
+	return t.write(r, count)
+}
+
+// RefundIfReplaced takes back the use that this gateway has counted for a device, if another gateway's enrolment of the same
+// device has replaced its own. It reports whether that was so; then it must not be called again. It usually only reads.
+func (s *Store) RefundIfReplaced(ctx context.Context, id GrantID, device Key) (replaced bool, err error) {
+	err = s.view(func(txn *badger.Txn) error {
+		e, err := readEntity(snapshot{txn}, deviceRef(device))
+		if err == nil && e.alive() && enrolmentOf(e).Key == id {
+			replaced = e.get(fieldEnrolment).stamp.replica.node() != s.node
+		}
+		return err
+	})
+	if err != nil || !replaced {
+		return false, err
+	}
+	return true, s.update(ctx, func(t *tx) error {
+		r := grantRef(GrantEnrolKey, id)
+		e, err := t.entity(r)
+		if err != nil || !e.alive() {
+			return err
+		}
+		return t.increment(r, e, fieldRefunded)
+	})
+}
+
+// nameOfHost returns a valid device name: the first label of a host name, in lower case.
+func nameOfHost(host string) string {
+	label, _, _ := strings.Cut(strings.ToLower(host), ".")
+	name := strings.Map(func(r rune) rune {
+		if 'a' <= r && r <= 'z' || '0' <= r && r <= '9' {
+			return r
+		}
+		return '-'
+	}, label)
+	return cmp.Or(strings.Trim(name[:min(len(name), maxHostName)], "-"), "device")
+}
+
+// freeName returns name if no other device has it, and otherwise name with a suffix from the device's key. So gateways that
+// rename a device at the same time agree. It returns an *ExistsError if those are taken, too.
+func (t *tx) freeName(name string, key Key) (free string, err error) {
+	stem := name[:min(len(name), maxHostName)] + "-"
+	for _, free = range []string{name, stem + hex.EncodeToString(key[:3]), stem + hex.EncodeToString(key[:7])} {
+		err = t.checkNameFree(free, key)
+		if _, taken := errors.AsType[*ExistsError](err); !taken {
+			break
+		}
+	}
+	return free, err
+}
+
+// SettleName renames the enrolled devices that share a name with another device, as after concurrent enrolments at
+// different gateways. A device that somebody has added keeps the name, or else the oldest. It usually only reads.
+func (s *Store) SettleName(ctx context.Context, name string) error {
+	var losers []Key
+	err := s.view(func(txn *badger.Txn) (err error) {
+		losers, err = nameLosers(snapshot{txn}, name)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	for _, key := range losers { // one transaction each, since the index of names changes only at its end
+		err := s.update(ctx, func(t *tx) error {
+			if still, err := nameLosers(t, name); err != nil || !slices.Contains(still, key) {
+				return err
+			}
+			if _, err := t.aliveDevice(key); err != nil {
+				return err
+			}
+			free, err := t.freeName(name, key)
+			if err != nil {
+				return err
+			}
+			return t.put(deviceRef(key), fieldName, []byte(free))
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// nameLosers returns the enrolled devices that must give up a name.
+func nameLosers(r reader, name string) (losers []Key, err error) {
+	b, err := r.get(nameKey(name))
+	keys := decodeKeys(b)
+	if err != nil || len(keys) < 2 {
+		return nil, err
+	}
+	var enrolled []Device
+	for _, k := range keys {
+		e, err := readShown(r, deviceRef(k))
+		if err != nil {
+			return nil, err
+		}
+		if d := claimedDevice(k, e); d.Enrolment != (Enrolment{}) {
+			enrolled = append(enrolled, d)
+		}
+	}
+	if len(enrolled) == len(keys) {
+		slices.SortStableFunc(enrolled, func(a, b Device) int { return a.Created.Compare(b.Created) })
+		enrolled = enrolled[1:]
+	}
+	for _, d := range enrolled {
+		losers = append(losers, d.Key)
+	}
+	return losers, nil
+}
+
+// EnrolledDevices returns the keys of the devices that have enrolled themselves, some perhaps twice.
+func (s *Store) EnrolledDevices() ([]Key, error) { return s.DevicesWith(fieldEnrolment) }
+
+// HasEnrolKeys reports whether there is an enrol key, even one that is no longer open.
+func (s *Store) HasEnrolKeys() (found bool, err error) {
+	err = s.view(func(txn *badger.Txn) error {
+		return eachOf(txn, string(GrantEnrolKey), func(_ []byte, e *entity) error {
+			found = found || e.alive()
+			return nil
+		})
+	})
+	return found, err
+}

@@ -1,0 +1,103 @@
+// Keys with which devices add themselves.
+import { path, post, remove } from "./api"
+import { DevicesHeading } from "./devices"
+import { Dialog, Done, show } from "./dialog"
+import { confirm, Field, FormDialog, listOf, Select, Tick, type Values } from "./form"
+import { capital, count, moment, number } from "./format"
+import { useRead } from "./live"
+import type { EnrolKey, MintedEnrolKey } from "./types"
+import { Badge, Copyable, Empty, Loaded, State, Table, When } from "./ui"
+
+function CreateKey() {
+  async function create(v: Values) {
+    const k = await post<MintedEnrolKey>("/enrol-keys", {
+      name: v.name,
+      uses: +v.uses,
+      ttl: +v.ttl,
+      tags: listOf(v.tags),
+      approve: "approve" in v,
+      ephemeral: "ephemeral" in v,
+    })
+    show(
+      <Dialog title={"Enrol key " + k.name}>
+        <p>
+          It is shown only now, and adds {count(k.uses, "device")} until {moment(k.expires)}.
+        </p>
+        <Copyable text={k.key} what="key" />
+        <p>
+          Save it in a file on the device, and run <code>gatemesh connect file:PATH</code> there. The device must reach one of
+          these over TCP: {k.addresses?.join(", ")}.
+        </p>
+        <Done />
+      </Dialog>,
+    )
+  }
+  return (
+    <FormDialog title="Create an enrol key" submit="Create key" run={create}>
+      <Field label="Name" name="name" required maxLength={63} placeholder="kiosks" />
+      <Field label="Number of devices" name="uses" type="number" required min={1} defaultValue="1" />
+      <Field label="Tags" name="tags" hint="Of each device, separated by commas." />
+      <Select
+        label="The key works for"
+        name="ttl"
+        initial={2592000}
+        options={[
+          [86400, "1 day"],
+          [2592000, "30 days"],
+          [31536000, "1 year"],
+        ]}
+      />
+      <Tick label="Require approval" name="approve" hint="Each device waits until you approve it." />
+      <Tick label="Ephemeral" name="ephemeral" hint="Each device is removed 30 minutes after its last session." />
+    </FormDialog>
+  )
+}
+
+const revoke = (k: EnrolKey) =>
+  confirm(`Revoke the enrol key ${k.name}?`, <p>No further device can enrol with it. Its devices stay.</p>, {
+    submit: "Revoke key",
+    danger: true,
+    run: () => remove(path`/enrol-keys/${k.id}`).then(() => "Revoked the key."),
+  })
+
+const name = (k: EnrolKey) => (
+  <>
+    {k.name}
+    {[...(k.tags ?? []), k.approve && "approval", k.ephemeral && "ephemeral"].map(t => t && <Badge>{t}</Badge>)}
+  </>
+)
+
+export function EnrolKeys() {
+  const empty = (
+    <Empty icon="devices" title="No enrol keys">
+      <p>With one key, many devices that run gatemesh connect add themselves.</p>
+    </Empty>
+  )
+  return (
+    <>
+      <DevicesHeading />
+      <div class="toolbar">
+        <button onClick={() => show(<CreateKey />)}>Create enrol key</button>
+      </div>
+      <div class="card">
+        <Loaded read={useRead<EnrolKey[]>("/enrol-keys", { on: ["other", "devices"] })}>
+          {rows => (
+            <Table
+              rows={rows}
+              id={k => k.id}
+              empty={empty}
+              columns={[
+                { head: "Name", class: "name", cell: name },
+                { head: "State", cell: k => <State tone={k.state == "open" ? "ok" : "idle"}>{capital(k.state)}</State> },
+                { head: "Used", cell: k => `${number(k.spent)} of ${number(k.uses)}` },
+                { head: "Created by", class: "lg", cell: k => k.created_by },
+                { head: "Key ends", class: "md", cell: k => <When time={k.expires} /> },
+                { head: "Actions", class: "act", cell: k => <button onClick={() => revoke(k)}>Revoke</button> },
+              ]}
+            />
+          )}
+        </Loaded>
+      </div>
+    </>
+  )
+}

@@ -1,0 +1,175 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"strconv"
+	"sync"
+
+	"gatemesh/cluster"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/deviceport"
+	"gatemesh/node/membership"
+	"gatemesh/vpn"
+	"gatemesh/vpn/agent/control"
+)
+
+// Values of Config.TCP beside an address.
+const (
+	TCPAuto = "auto" // the WireGuard port's number, open while the cluster has use for it
+	TCPOff  = cluster.TCPOff
+)
+
+// validateTCP returns an error for a device port that no host could serve, and gives its address one form.
+func (c *Config) validateTCP() error {
+	if c.TCPPublic != "" {
+		host, port, _ := membership.SplitPort(c.TCPPublic)
+		if port == 0 || len(host) > 253 || membership.CheckPublic(c.TCPPublic) != nil {
+			return api.Hintf("use --tcp-public HOST:PORT as devices reach it", "public TCP address %.80q is not HOST:PORT", c.TCPPublic)
+		}
+	}
+	if c.TCP = cmp.Or(c.TCP, TCPAuto); c.TCP == TCPAuto || c.TCP == TCPOff {
+		return nil
+	}
+	host, port, err := membership.SplitPort(c.TCP)
+	if _, notAddr := netip.ParseAddr(host); err != nil || port == 0 || host != "" && host != "localhost" && notAddr != nil {
+		return api.Hintf("use --tcp :443, --tcp ADDRESS:PORT, --tcp auto or --tcp off", "TCP address %.80q is not [ADDR]:PORT", c.TCP)
+	}
+	c.TCP = net.JoinHostPort(host, strconv.Itoa(int(port)))
+	return nil
+}
+
+// publishedTCP returns the value of cluster.Gateway.TCP.
+func (c *Config) publishedTCP() string {
+	switch {
+	case c.TCP == TCPOff:
+		return cluster.TCPOff
+	case c.TCPPublic != "" || c.TCP == TCPAuto:
+		return c.TCPPublic
+	}
+	_, port, _ := membership.SplitPort(c.TCP) // was checked
+	return fmt.Sprintf(":%d", port)
+}
+
+// devicePort is the TCP port for devices, with what decides whether it is open.
+type devicePort struct {
+	*deviceport.Port
+	cfg     *Config
+	store   *cluster.Store
+	address string               // at which it listens
+	clients map[cluster.Key]bool // devices that follow the cluster; nil: not read yet. Only wanted uses it
+
+	mu      sync.Mutex           // guards the field below
+	changed map[cluster.Key]bool // devices, since wanted has read them
+}
+
+// newDevicePort publishes the port's address and returns the port, which its Run opens. The gateway's entry has been written.
+func (n *Node) newDevicePort(ctx context.Context, engine *vpn.Gateway) (*devicePort, error) {
+	p := &devicePort{cfg: &n.cfg, store: n.store, address: n.cfg.TCP, changed: map[cluster.Key]bool{}}
+	if p.address == TCPAuto {
+		p.address = fmt.Sprintf(":%d", engine.Port())
+	}
+	p.Port = deviceport.New(deviceport.Config{
+		Listen: func() (net.Listener, error) { return cmp.Or(n.cfg.Network, mesh.System).Listen(p.address) },
+		Wanted: p.wanted, Secrets: p.secrets, Log: n.log.With("component", "deviceport"),
+	})
+	p.Handle(deviceport.TunnelPattern, deviceport.TunnelHandler(func(source netip.AddrPort, send func([][]byte)) deviceport.Stream {
+		return engine.OpenStream(source, send)
+	}))
+	p.Handle(control.DevicePattern, control.DeviceHandler(n.service.AnswerDevice))
+	n.store.Subscribe(p.onChange)
+	if own, err := n.store.Gateway(n.self); err == nil && own.TCP != n.cfg.publishedTCP() {
+		err := n.store.EditGateway(ctx, n.self, func(g *cluster.Gateway) { g.TCP = n.cfg.publishedTCP() })
+		if err != nil && !errors.Is(err, cluster.ErrReadOnly) {
+			return nil, fmt.Errorf("write own entry: %w", err)
+		}
+	}
+	return p, nil
+}
+
+// onChange is called by the store after each commit. It does not block.
+func (p *devicePort) onChange(refs []cluster.Ref) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, ref := range refs {
+		if ref.Kind != "device" || p.cfg.TCP != TCPAuto {
+			continue
+		}
+		if k, err := cluster.ParseKey(ref.ID); err == nil {
+			p.changed[k] = true
+		}
+	}
+	p.Changed()
+}
+
+// wanted is deviceport.Config.Wanted. An administrator who names an address opens the port for good.
+func (p *devicePort) wanted() (bool, error) {
+	if p.cfg.TCP != TCPAuto {
+		return p.cfg.TCP != TCPOff, nil
+	}
+	if clients, err := p.hasClients(); clients || err != nil {
+		return clients, err
+	}
+	return p.store.HasEnrolKeys()
+}
+
+// hasClients reports whether a device follows the cluster. It reads all devices once, and then those that have changed.
+func (p *devicePort) hasClients() (bool, error) {
+	p.mu.Lock()
+	changed := p.changed
+	p.changed = map[cluster.Key]bool{}
+	p.mu.Unlock()
+	clients := p.clients
+	p.clients = nil // after an error all devices are read again
+	if clients == nil {
+		clients = map[cluster.Key]bool{}
+		err := p.store.ScanDevices(func(d cluster.Device, f *cluster.DeviceFile) {
+			if f.Client != nil {
+				clients[d.Key] = true
+			}
+		})
+		if err != nil {
+			return false, err
+		}
+	}
+	for k := range changed {
+		f, err := p.store.DeviceFile(k)
+		if err != nil && !errors.Is(err, cluster.ErrNotFound) {
+			return false, err
+		}
+		if delete(clients, k); f.Client != nil {
+			clients[k] = true
+		}
+	}
+	p.clients = clients
+	return len(clients) > 0, nil
+}
+
+// secrets is deviceport.Config.Secrets.
+func (p *devicePort) secrets() (secrets [][32]byte, err error) {
+	keys, err := p.store.WireGuardKeys()
+	for _, k := range keys {
+		secrets = append(secrets, k.Secret)
+	}
+	return secrets, err
+}
+
+// check is service.Running.CheckDevicePort. It says nothing while the port is not wanted.
+func (p *devicePort) check() []api.Check {
+	switch s := p.State(); {
+	case s.Err != nil:
+		return []api.Check{{
+			Name: api.DevicePortCheck, Result: api.Warn,
+			Text: fmt.Sprintf("clients cannot enrol here, or connect where UDP is blocked: %v", s.Err),
+			Hint: "the gateway keeps trying; or choose another port with --tcp, or none with --tcp off",
+		}}
+	case s.Open:
+		return []api.Check{{Name: api.DevicePortCheck, Result: api.OK, Text: "listening for clients at TCP " + p.address}}
+	}
+	return nil
+}

@@ -1,0 +1,86 @@
+package deviceport
+
+import (
+	"context"
+	"crypto/tls"
+	"log/slog"
+	"net"
+	"net/netip"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/mesh/meshtest"
+	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/wsconn"
+)
+
+// fakeStream is in use from its first datagram on.
+type fakeStream struct{ used, closed atomic.Bool }
+
+func (s *fakeStream) Receive([][]byte) { s.used.Store(true) }
+func (s *fakeStream) InUse() bool      { return s.used.Load() }
+func (s *fakeStream) Close()           { s.closed.Store(true) }
+
+func TestTunnelStaysOpenOnlyForASession(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		network, at := meshtest.NewNetwork(1), netip.AddrPortFrom(meshtest.Addr(1), 443)
+		p := New(Config{
+			Listen: func() (net.Listener, error) { return network.Host(at.Addr()).Listen(":443") },
+			Wanted: func() (bool, error) { return true, nil }, Secrets: func() ([][32]byte, error) { return [][32]byte{{1}}, nil },
+			Log: slog.New(slog.DiscardHandler),
+		})
+		opened := make(chan *fakeStream)
+		p.Handle(TunnelPattern, TunnelHandler(func(netip.AddrPort, func([][]byte)) Stream {
+			s := new(fakeStream)
+			opened <- s
+			return s
+		}))
+		go func() { _ = p.Run(t.Context()) }()
+		synctest.Wait()
+		host := network.Host(meshtest.Addr(2))
+		dial := func() net.Conn {
+			c, err := host.Dial(t.Context(), at)
+			if err != nil {
+				t.Fatal(err)
+			}
+			context.AfterFunc(t.Context(), func() { _ = c.Close() })
+			return c
+		}
+		connect := func(datagrams ...[]byte) *fakeStream {
+			c := tls.Client(dial(), control.TLSConfig(p.Pin()))
+			if err := c.HandshakeContext(t.Context()); err != nil {
+				t.Fatal(err)
+			}
+			socket, err := wsconn.Upgrade(t.Context(), c, at.String())
+			if err != nil {
+				t.Fatal(err)
+			}
+			q := wsconn.NewQueue()
+			q.Send(datagrams)
+			go func() { _ = socket.Run(t.Context(), q, func([][]byte) {}) }()
+			return <-opened
+		}
+
+		device, evicted := connect([]byte{1}), connect()
+		for range maxStrangers + 1 { // from the device's own address, as behind a NAT
+			time.Sleep(time.Millisecond)
+			dial()
+		}
+		if time.Sleep(time.Second); device.closed.Load() || !evicted.closed.Load() {
+			t.Errorf("a flood has closed the device: %v, the stranger: %v", device.closed.Load(), evicted.closed.Load())
+		}
+		stranger := connect()
+		if time.Sleep(11 * time.Second); !stranger.closed.Load() {
+			t.Error("a connection without a session is open after 11 s")
+		}
+		if time.Sleep(time.Minute); device.closed.Load() {
+			t.Error("the device's connection was closed")
+		}
+		device.used.Store(false)
+		if time.Sleep(11 * time.Second); !device.closed.Load() {
+			t.Error("the connection outlasts its session")
+		}
+	})
+}

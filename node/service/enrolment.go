@@ -1,0 +1,268 @@
+package service
+
+import (
+	"context"
+	"crypto/hmac"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/deviceport"
+	"gatemesh/vpn/agent/control"
+)
+
+// CreateEnrolKey implements [api.EnrolKeys].
+func (s *Service) CreateEnrolKey(ctx context.Context, want api.NewEnrolKey) (out api.MintedEnrolKey, err error) {
+	r, err := s.started()
+	if err != nil {
+		return out, err
+	}
+	tags, err := cluster.Tags("").With(want.Tags, nil)
+	if err != nil {
+		return out, deviceError("", err)
+	}
+	if err := s.checkPrivileges(ctx, func(p privileges) error { return p.mayAssign("", tags) }); err != nil {
+		return out, err
+	}
+	keys, err := s.store.WireGuardKeys()
+	if err != nil {
+		return out, err
+	} else if len(keys) == 0 {
+		return out, errNoWireGuardKey
+	}
+	key := control.EnrolKey{Cluster: [8]byte(r.Cluster.ID[:8]), Pin: deviceport.PinOf(keys[0].Secret), WireGuard: keys[0].Public}
+	if key.Addresses, err = s.enrolAddresses(want.Addresses); err != nil {
+		return out, err
+	}
+	if out.EnrolKey, key.Secret, err = s.cfg.Access.CreateEnrolKey(ctx, want, keys[0].ID); err != nil {
+		return out, deviceError(want.Name, err)
+	}
+	out.Secret, out.Addresses = key.Text(), key.Addresses
+	return out, nil
+}
+
+// ListEnrolKeys implements [api.EnrolKeys].
+func (s *Service) ListEnrolKeys(ctx context.Context) ([]api.EnrolKey, error) {
+	if _, err := s.started(); err != nil {
+		return nil, err
+	}
+	return s.cfg.Access.ListEnrolKeys(ctx)
+}
+
+// RevokeEnrolKey implements [api.EnrolKeys].
+func (s *Service) RevokeEnrolKey(ctx context.Context, ref string) error {
+	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeEnrolKey(ctx, ref) })
+}
+
+// AnswerDevice tells a device its state, and first enrols it if it is unknown and has an enrol key. Anybody can send the
+// request. from is the sender's address, for the audit log.
+func (s *Service) AnswerDevice(ctx context.Context, from string, r control.DeviceRequest) control.DeviceAnswer {
+	answer, err := s.answerDevice(ctx, from, r)
+	for cause, state := range map[error]control.DeviceState{
+		cluster.ErrNotFound: control.KeyUnknown, cluster.ErrRevoked: control.KeyEnded, cluster.ErrExpired: control.KeyExpired,
+		cluster.ErrSpent: control.KeyUsedUp, cluster.ErrInvalidKey: control.DeviceRefused, errEnrolmentRefused: control.DeviceRefused,
+	} {
+		if errors.Is(err, cause) {
+			answer.State = state
+		}
+	}
+	if answer.State == "" {
+		answer.State = control.GatewayUnavailable
+	}
+	if ctx.Err() == nil && (answer.State == control.GatewayUnavailable || answer.State == control.DeviceRefused) {
+		s.limitedLog.Warn("cannot enrol a device", "from", from, "err", err)
+	}
+	return answer
+}
+
+// errEnrolmentRefused says that a valid enrol key cannot add a device. The reason is for the log only.
+var errEnrolmentRefused = errors.New("enrolment refused")
+
+func (s *Service) answerDevice(ctx context.Context, from string, r control.DeviceRequest) (control.DeviceAnswer, error) {
+	if _, err := s.started(); err != nil {
+		return control.DeviceAnswer{}, err
+	}
+	// Such a gateway may lack the revocation of the device or of the enrol key.
+	if err := s.store.Refusal(); err != nil {
+		return control.DeviceAnswer{}, err
+	} else if s.store.Outdated() {
+		return control.DeviceAnswer{}, errors.New("this gateway lacks changes of other gateways")
+	}
+	d, proven, err := s.provenDevice(r)
+	switch {
+	case err != nil:
+		return control.DeviceAnswer{}, err
+	case !proven && r.Enrol == nil:
+		return control.DeviceAnswer{State: control.DeviceUnknown}, nil
+	case !proven:
+		failure := s.enrol(ctx, from, r)
+		if d, proven, err = s.provenDevice(r); err != nil || !proven { // a concurrent copy of the request may have added the device
+			return control.DeviceAnswer{}, errors.Join(failure, err)
+		}
+	}
+	return s.describeToDevice(d)
+}
+
+// provenDevice returns the device of a request, if it exists and the sender has its preshared key.
+func (s *Service) provenDevice(r control.DeviceRequest) (d cluster.Device, proven bool, err error) {
+	d, err = s.store.Device(r.PublicKey)
+	if errors.Is(err, cluster.ErrNotFound) {
+		err = nil
+	}
+	proof := control.Proof(r.PublicKey, d.PresharedKey)
+	return d, hmac.Equal(proof[:], r.Proof[:]) && d.PresharedKey != cluster.Key{}, err
+}
+
+// enrol adds the device of a request, and gives the other gateways time to learn of it.
+func (s *Service) enrol(ctx context.Context, from string, r control.DeviceRequest) error {
+	g, err := s.store.Grant(cluster.GrantEnrolKey, cluster.GrantIDOf(r.Enrol.Secret))
+	if err != nil {
+		return err
+	}
+	role, err := s.cfg.Access.CheckEnrolKey(g)
+	if err != nil {
+		return err
+	}
+	if err := s.checkKeyProof(g, r); err != nil {
+		return err
+	}
+	f, err := s.planFile(r.PublicKey, r.PublicKey, api.FileOptions{}, nil)
+	if err != nil {
+		return err
+	}
+	report := r.Enrol.Report
+	applicant := cluster.Applicant{
+		Key: r.PublicKey, PresharedKey: r.Enrol.PresharedKey, File: f,
+		Client: cluster.Client{Version: report.Version, OS: report.OS, Hostname: report.Hostname, Backups: f.Backups},
+	}
+	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "enrol key " + g.Name, Source: from})
+	// A rule may have come to name one of the tags since the key was created.
+	err = s.checkPrivileges(api.WithCaller(ctx, api.Caller{Role: role}), func(p privileges) error { return p.mayAssign("", g.Enrol.Tags) })
+	var d cluster.Device
+	if err == nil {
+		want := cluster.DesiredDevice{Key: r.PublicKey, Details: map[string]string{cluster.DetailTags: string(g.Enrol.Tags)}}
+		err = s.addingDevices(ctx, []cluster.DesiredDevice{want}, func() (err error) {
+			d, err = s.store.EnrolDevice(ctx, g.ID, applicant)
+			return err
+		})
+	}
+	_, taken := errors.AsType[*cluster.ExistsError](err)
+	if refusal, ok := errors.AsType[*api.Error](err); taken || ok && refusal.Code != api.Unavailable {
+		return fmt.Errorf("%w with the key %s: %w", errEnrolmentRefused, g.Name, err)
+	} else if err != nil {
+		return err
+	}
+	s.enrolledHere.Store(d.Key, g.ID)
+	s.log.Info("device enrolled", "device", d.Name, "key", g.Name, "from", from, "addresses", d.Addresses, "pending", d.Enrolment.Pending)
+	s.Spread(ctx)
+	return nil
+}
+
+// checkKeyProof refuses an enrolment with the key g unless its sender has the device's private key.
+func (s *Service) checkKeyProof(g cluster.Grant, r control.DeviceRequest) error {
+	keys, err := s.store.WireGuardKeys()
+	if err != nil {
+		return err
+	}
+	for _, k := range keys {
+		if k.ID == g.Enrol.WireGuard && r.ProvesPrivateKey(k.Secret) {
+			return nil
+		}
+	}
+	return fmt.Errorf("%w with the key %s: the sender does not prove that it has the device's private key", errEnrolmentRefused, g.Name)
+}
+
+// describeToDevice returns the state of a device, and its configuration if it may connect.
+func (s *Service) describeToDevice(d cluster.Device) (control.DeviceAnswer, error) {
+	answer := control.DeviceAnswer{State: control.DeviceActive, Name: d.Name, Ephemeral: d.Enrolment.Ephemeral}
+	switch {
+	case d.Enrolment.Pending:
+		answer.State = control.DevicePending
+	case !d.Enabled:
+		answer.State = control.DeviceDisabled
+	case s.sessions.Expired(d):
+		answer.State = control.DeviceExpired
+	default:
+		configs := s.ClientConfigs()
+		f, err := s.store.DeviceFile(d.Key)
+		if err == nil {
+			_, err = configs.Refresh()
+		}
+		if err != nil {
+			return control.DeviceAnswer{}, err
+		}
+		answer.Config, _ = configs.For(d, f)
+	}
+	return answer, nil
+}
+
+// enrolAddresses returns the addresses for a new enrol key.
+func (s *Service) enrolAddresses(given []string) ([]string, error) {
+	if len(given) > control.MaxEnrolAddresses {
+		return nil, api.Errorf(api.Invalid, "name a balancer instead", "an enrol key holds at most %d addresses", control.MaxEnrolAddresses)
+	}
+	for _, address := range given {
+		if !validTCPEndpoint(address) {
+			return nil, api.Errorf(api.Invalid, "write it like vpn.example.org:51820", "--address %.80q is not HOST:PORT", address)
+		}
+	}
+	gateways, err := s.fileGateways()
+	if err != nil {
+		return nil, err
+	}
+	public, err := s.publicEndpoint()
+	if err != nil {
+		return nil, err
+	}
+	all := gateways.enrolAddresses(given, public)
+	if len(all) == 0 {
+		return nil, api.Errorf(api.Unavailable, "start a gateway with --tcp auto, or name its address with --address",
+			"no gateway has a TCP address at which devices could enrol")
+	}
+	return all, nil
+}
+
+// enrolAddresses lists where devices enrol: the given addresses, the cluster's public name if there is one, the running
+// gateways, and then the others. All devices try them in this order, so most enrol at one gateway, which counts uses exactly.
+func (all fileGateways) enrolAddresses(given []string, public string) (addresses []string) {
+	candidates := slices.Clone(given)
+	publicHost, _, _ := net.SplitHostPort(public) // "" for none
+	var running, stopped []string
+	for _, g := range all {
+		if _, port, err := net.SplitHostPort(g.TCPEndpoint()); err == nil && publicHost != "" {
+			candidates = append(candidates, net.JoinHostPort(publicHost, port))
+		}
+		if g.alive {
+			running = append(running, g.TCPEndpoint())
+		} else {
+			stopped = append(stopped, g.TCPEndpoint())
+		}
+	}
+	for _, a := range slices.Concat(candidates, running, stopped) {
+		if validTCPEndpoint(a) && !slices.Contains(addresses, a) && len(addresses) < control.MaxEnrolAddresses {
+			addresses = append(addresses, a)
+		}
+	}
+	return addresses
+}
+
+// validTCPEndpoint reports whether a client accepts a HOST:PORT, and could connect to it.
+func validTCPEndpoint(address string) bool {
+	_, ok := parseEndpoint(address)
+	return ok && control.Gateway{Endpoint: address}.Valid()
+}
+
+// enrolKeysOf returns the names of the open enrol keys that would end with these WireGuard keys.
+func (s *Service) enrolKeysOf(keys []api.Key) (names []string, err error) {
+	all, err := s.store.Grants(cluster.GrantEnrolKey)
+	for _, g := range all {
+		pinned := func(k api.Key) bool { return k.ID == g.Enrol.WireGuard.String() }
+		if g.CheckEnrolment(s.cfg.Now()) == nil && slices.ContainsFunc(keys, pinned) {
+			names = append(names, g.Name)
+		}
+	}
+	return names, err
+}

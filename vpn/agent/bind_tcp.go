@@ -1,0 +1,301 @@
+package agent
+
+import (
+	"context"
+	"crypto/tls"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"golang.zx2c4.com/wireguard/conn"
+
+	"gatemesh/vpn/wsconn"
+)
+
+const (
+	// dialTimeout limits the connection, the proxy, TLS and the upgrade together.
+	dialTimeout = 15 * time.Second
+	// redialGap is the least time between two connections to one endpoint.
+	redialGap = attemptGap
+)
+
+// tcpBind adds WebSockets to a bind of UDP sockets. WireGuard knows only IP addresses, and an HTTP proxy may be the only
+// one that can look a name up. So each TCP endpoint gets an address in ff00::/8, where no gateway can be, and sending to
+// that address opens a connection.
+type tcpBind struct {
+	conn.Bind
+	dialer   Dialer
+	lost     func() // the other end has closed a connection, or it has failed
+	incoming chan delivery
+	streams  errgroup.Group
+
+	mu        sync.Mutex    // guards the fields below, and tcpEndpoint.stream
+	closed    chan struct{} // of the last Open; nil: the bind is closed
+	endpoints map[netip.AddrPort]*tcpEndpoint
+	addresses map[string]netip.AddrPort
+}
+
+// tcpEndpoint is a gateway's device port as a conn.Endpoint.
+type tcpEndpoint struct {
+	addr   netip.AddrPort
+	name   string  // HOST:PORT
+	stream *stream // the latest; nil: none
+}
+
+func (*tcpEndpoint) ClearSrc()             {}
+func (*tcpEndpoint) SrcToString() string   { return "" }
+func (*tcpEndpoint) SrcIP() netip.Addr     { return netip.Addr{} }
+func (e *tcpEndpoint) DstToString() string { return e.addr.String() }
+func (e *tcpEndpoint) DstIP() netip.Addr   { return e.addr.Addr() }
+func (e *tcpEndpoint) DstToBytes() []byte  { return []byte(e.name) }
+
+// stream is one connection, from the start of dialing.
+type stream struct {
+	queue  *wsconn.Queue
+	began  time.Time
+	ctx    context.Context // ends with the connection
+	cancel context.CancelFunc
+	dialed chan struct{} // closed when the connection is open or err is set
+	err    error
+	from   atomic.Pointer[conn.Endpoint] // what WireGuard is told that its datagrams come from
+}
+
+// delivery is datagrams that wait for WireGuard.
+type delivery struct {
+	datagrams [][]byte
+	from      conn.Endpoint
+	taken     chan int // how many of them; capacity 1
+}
+
+func newTCPBind(udp conn.Bind, dialer Dialer, lost func()) *tcpBind {
+	return &tcpBind{
+		Bind: udp, dialer: dialer, lost: lost, incoming: make(chan delivery),
+		endpoints: map[netip.AddrPort]*tcpEndpoint{}, addresses: map[string]netip.AddrPort{},
+	}
+}
+
+// isTCP reports whether an address is one of tcpBind.address.
+func isTCP(addr netip.AddrPort) bool { return addr.Addr().Is6() && addr.Addr().As16()[0] == 0xff }
+
+// address returns the address that stands for the TCP endpoint HOST:PORT.
+func (b *tcpBind) address(name string) netip.AddrPort {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	addr, ok := b.addresses[name]
+	if !ok {
+		ip := [16]byte{0xff}
+		binary.BigEndian.PutUint32(ip[12:], uint32(len(b.addresses)))
+		addr = netip.AddrPortFrom(netip.AddrFrom16(ip), 1)
+		b.addresses[name], b.endpoints[addr] = addr, &tcpEndpoint{addr: addr, name: name}
+	}
+	return addr
+}
+
+// describe returns HOST:PORT and the transport of any address.
+func (b *tcpBind) describe(addr netip.AddrPort) (endpoint, transport string) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if e := b.endpoints[addr]; e != nil {
+		return e.name, TransportWebSocket
+	}
+	return addr.String(), TransportUDP
+}
+
+// ParseEndpoint implements conn.Bind.
+func (b *tcpBind) ParseEndpoint(s string) (conn.Endpoint, error) {
+	addr, _ := netip.ParseAddrPort(s) // the other bind reports the error
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if e := b.endpoints[addr]; e != nil {
+		return e, nil
+	}
+	return b.Bind.ParseEndpoint(s)
+}
+
+// Open implements conn.Bind.
+func (b *tcpBind) Open(port uint16) ([]conn.ReceiveFunc, uint16, error) {
+	receivers, port, err := b.Bind.Open(port)
+	if err != nil {
+		return nil, 0, err
+	}
+	closed := make(chan struct{})
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.closed = closed
+	return append(receivers, func(packets [][]byte, sizes []int, from []conn.Endpoint) (int, error) {
+		select {
+		case <-closed:
+			return 0, net.ErrClosed
+		case d := <-b.incoming:
+			n := min(len(packets), len(d.datagrams))
+			for i, datagram := range d.datagrams[:n] {
+				sizes[i], from[i] = copy(packets[i], datagram), d.from
+			}
+			d.taken <- n
+			return n, nil
+		}
+	}), port, nil
+}
+
+// Close implements conn.Bind. It ends all connections; wait waits for that.
+func (b *tcpBind) Close() error {
+	b.mu.Lock()
+	if b.closed != nil {
+		close(b.closed)
+		b.closed = nil
+	}
+	b.mu.Unlock()
+	b.keepOnly(netip.AddrPort{})
+	return b.Bind.Close()
+}
+
+func (b *tcpBind) wait() { _ = b.streams.Wait() } // they return no errors
+
+// keepOnly ends all connections but the one to addr.
+func (b *tcpBind) keepOnly(addr netip.AddrPort) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for _, e := range b.endpoints {
+		if e.addr != addr && e.stream != nil {
+			e.stream.cancel()
+			e.stream = nil
+		}
+	}
+}
+
+// leaveFor makes the datagrams of the open connections seem to come from a UDP address. So those that are still on their
+// way arrive, and do not lead WireGuard back to TCP. The gateways close the connections.
+func (b *tcpBind) leaveFor(addr netip.AddrPort) error {
+	udp, err := b.Bind.ParseEndpoint(addr.String())
+	if err != nil {
+		return err
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for _, e := range b.endpoints {
+		if e.stream != nil {
+			e.stream.from.Store(&udp)
+		}
+	}
+	return nil
+}
+
+// Send implements conn.Bind. It does not block on a connection.
+func (b *tcpBind) Send(messages [][]byte, to conn.Endpoint) error {
+	e, ok := to.(*tcpEndpoint)
+	if !ok {
+		return b.Bind.Send(messages, to)
+	}
+	s, err := b.streamTo(e.addr)
+	if err == nil {
+		s.queue.Send(messages)
+	}
+	return err
+}
+
+// connect returns when the connection to a result of address is open.
+func (b *tcpBind) connect(ctx context.Context, addr netip.AddrPort) error {
+	s, err := b.streamTo(addr)
+	if err != nil {
+		return err
+	}
+	select {
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-s.dialed:
+		return s.err
+	}
+}
+
+// isDown reports whether addr is a TCP endpoint whose latest connection has ended or could not be opened.
+func (b *tcpBind) isDown(addr netip.AddrPort) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	e := b.endpoints[addr]
+	return e != nil && e.stream != nil && e.stream.ctx.Err() != nil
+}
+
+// streamTo returns the connection to a result of address. It begins a new one if need be.
+func (b *tcpBind) streamTo(addr netip.AddrPort) (*stream, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	e := b.endpoints[addr]
+	if b.closed == nil {
+		return nil, net.ErrClosed
+	}
+	if s := e.stream; s != nil && (s.ctx.Err() == nil || time.Since(s.began) < redialGap) {
+		return s, nil
+	}
+	s := &stream{queue: wsconn.NewQueue(), began: time.Now(), dialed: make(chan struct{})}
+	s.ctx, s.cancel = context.WithCancel(context.Background())
+	s.from.Store(new(conn.Endpoint(e)))
+	e.stream = s
+	b.streams.Go(func() error {
+		b.run(s, e.name)
+		return nil
+	})
+	return s, nil
+}
+
+// run opens a connection, and carries datagrams until it ends.
+func (b *tcpBind) run(s *stream, name string) {
+	defer s.cancel()
+	socket, err := b.dial(s.ctx, name)
+	if err != nil {
+		s.err = fmt.Errorf("%s: %.200s", name, stableText(err))
+	}
+	if close(s.dialed); err != nil {
+		return
+	}
+	taken := make(chan int, 1)
+	_ = socket.Run(s.ctx, s.queue, func(datagrams [][]byte) { // the next connection tells what is wrong
+		for len(datagrams) > 0 {
+			select {
+			case <-s.ctx.Done():
+				return
+			case b.incoming <- delivery{datagrams, *s.from.Load(), taken}:
+				datagrams = datagrams[<-taken:]
+			}
+		}
+	})
+	if s.ctx.Err() == nil {
+		s.cancel() // first, so that the check opens a new connection
+		b.lost()
+	}
+}
+
+// dial opens a WebSocket. It accepts any certificate: WireGuard authenticates both ends and every datagram, as over UDP,
+// and nothing else is sent. A reverse proxy or an inspecting firewall has a certificate that the cluster does not know.
+func (b *tcpBind) dial(ctx context.Context, name string) (*wsconn.Conn, error) {
+	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
+	defer cancel()
+	raw, err := b.dialer.DialContext(ctx, "tcp", name)
+	if err != nil {
+		return nil, err
+	}
+	host, _, _ := net.SplitHostPort(name) // it was dialed
+	c := tls.Client(raw, &tls.Config{ServerName: host, InsecureSkipVerify: true, DynamicRecordSizingDisabled: true})
+	if err := c.HandshakeContext(ctx); err != nil {
+		_ = raw.Close() // err says more
+		return nil, err
+	}
+	return wsconn.Upgrade(ctx, c, name)
+}
+
+// stableText returns the text of an error without source ports, so that a failure that repeats is logged once.
+func stableText(err error) string {
+	if lookup, ok := errors.AsType[*net.DNSError](err); ok {
+		return "cannot look up " + lookup.Name
+	}
+	if op, ok := errors.AsType[*net.OpError](err); ok && op.Err != nil {
+		return strings.Replace(err.Error(), op.Error(), op.Err.Error(), 1)
+	}
+	return err.Error()
+}

@@ -1,0 +1,141 @@
+package vpn
+
+import (
+	"crypto/rand"
+	"net/netip"
+	"sync"
+	"sync/atomic"
+
+	"golang.zx2c4.com/wireguard/conn"
+
+	"gatemesh/vpn/tun"
+)
+
+// A stream is a TCP connection that carries the datagrams of one device. It has an address of its own, which takes the
+// place of the device's UDP address in the engine and in the whole cluster. So roaming, proxies and failover work as for a
+// device behind a NAT that lets only one gateway in. The address is in ff00::/8, which is multicast and therefore never
+// the source of a datagram (RFC 4291, section 2.7):
+//
+//	ff │ ff ff ff, the IPv4 address, 00 │ 7 random bytes      with the TCP source port
+//	ff │ the /64 of the IPv6 address    │ 7 random bytes
+//
+// Limits per /64 therefore apply to an IPv4 address or a /56. The random bytes keep connections apart that have the same
+// source, such as those of reverse proxies on the loopback interfaces of two gateways.
+
+// IsStream reports whether an address of a device is that of a [Stream]. Only the gateway with the connection reaches it.
+func IsStream(addr netip.AddrPort) bool { return addr.Addr().Is6() && addr.Addr().As16()[0] == 0xff }
+
+func newStreamAddr(source netip.AddrPort) netip.AddrPort {
+	b := [16]byte{0xff, 0xff, 0xff, 0xff}
+	if ip := source.Addr().Unmap(); ip.Is4() {
+		copy(b[4:8], ip.AsSlice())
+	} else {
+		copy(b[1:9], ip.AsSlice())
+	}
+	rand.Read(b[9:])
+	return netip.AddrPortFrom(netip.AddrFrom16(b), source.Port())
+}
+
+// SourceIP returns the IP address that a device's datagrams come from. Of a stream over IPv6 only the /64 is known.
+func SourceIP(addr netip.AddrPort) netip.Addr {
+	b := addr.Addr().As16()
+	switch {
+	case !IsStream(addr):
+		return addr.Addr()
+	case b[1] == 0xff:
+		return netip.AddrFrom4([4]byte(b[4:8]))
+	}
+	var network [16]byte
+	copy(network[:], b[1:9])
+	return netip.AddrFrom16(network)
+}
+
+// AddrText returns the address of a device for people: HOST:PORT, and for a stream HOST:PORT/tcp.
+func AddrText(addr netip.AddrPort) string {
+	if IsStream(addr) {
+		return netip.AddrPortFrom(SourceIP(addr), addr.Port()).String() + "/tcp"
+	}
+	return addr.String()
+}
+
+// streamEndpoint is the address of a stream as a conn.Endpoint. It is never passed to the bind.
+type streamEndpoint struct{ netip.AddrPort }
+
+func (*streamEndpoint) ClearSrc()             {}
+func (*streamEndpoint) SrcToString() string   { return "" }
+func (*streamEndpoint) SrcIP() netip.Addr     { return netip.Addr{} }
+func (e *streamEndpoint) DstToString() string { return e.String() }
+func (e *streamEndpoint) DstIP() netip.Addr   { return e.Addr() }
+func (e *streamEndpoint) DstToBytes() []byte  { return e.AppendTo(nil) }
+
+// streamTable has the open streams.
+type streamTable struct {
+	open      sync.Map                       // *Stream by its netip.AddrPort
+	receivers atomic.Pointer[chan *receiver] // idle ones, which all streams share; nil: Run is not running
+}
+
+// startStreams makes one receiver for each shard.
+func (g *Gateway) startStreams(queues []tun.Queue, mergesUDP bool) {
+	receivers := make(chan *receiver, tun.MaxQueues())
+	for i := range cap(receivers) {
+		receivers <- &receiver{g: g, super: writerOf(queues, i, mergesUDP)}
+	}
+	g.streams.receivers.Store(&receivers)
+}
+
+// Stream is the engine's end of a TCP connection that carries a device's datagrams.
+type Stream struct {
+	g    *Gateway
+	from *streamEndpoint
+	send func(datagrams [][]byte)
+}
+
+// OpenStream adds a connection from that source. The packet path calls send, from several goroutines: it must not block,
+// and must copy what it keeps. The caller must call Close.
+func (g *Gateway) OpenStream(source netip.AddrPort, send func(datagrams [][]byte)) *Stream {
+	s := &Stream{g: g, from: &streamEndpoint{newStreamAddr(source)}, send: send}
+	g.streams.open.Store(s.from.AddrPort, s)
+	return s
+}
+
+// Receive handles datagrams as if a socket had received them, and may overwrite them. It drops what only other gateways
+// send, and everything while Run is not running.
+func (s *Stream) Receive(datagrams [][]byte) {
+	g := s.g
+	receivers := g.streams.receivers.Load()
+	if receivers == nil {
+		return
+	}
+	r := <-*receivers
+	now := g.now()
+	for _, m := range datagrams {
+		if messageType(m) == 0 {
+			g.count.malformed.Add(1)
+			continue
+		}
+		r.datagram(m, len(m), s.from, now)
+	}
+	r.flush(now)
+	*receivers <- r
+}
+
+// InUse reports whether the stream is the confirmed address of a session, here or at a gateway whose proxy this one is.
+// A device has one such address.
+func (s *Stream) InUse() bool {
+	return s.g.knownSources.has(s.from.AddrPort) || s.g.channels.uplinksOf(s.from.AddrPort).inUse != nil
+}
+
+// Close removes the stream. The session stays, and what is sent to the stream's address is lost.
+func (s *Stream) Close() { s.g.streams.open.Delete(s.from.AddrPort) }
+
+// write is the bind's Send, also for the address of a stream.
+func (g *Gateway) write(messages [][]byte, to conn.Endpoint) error {
+	e, ok := to.(*streamEndpoint)
+	if !ok {
+		return g.cfg.Bind.Send(messages, to)
+	}
+	if s, open := g.streams.open.Load(e.AddrPort); open {
+		s.(*Stream).send(messages)
+	}
+	return nil
+}

@@ -1,0 +1,88 @@
+package vpn_test
+
+import (
+	"context"
+	"net/netip"
+	"testing"
+	"time"
+
+	"golang.zx2c4.com/wireguard/conn"
+
+	"gatemesh/vpn"
+	"gatemesh/vpn/vpntest"
+)
+
+// streamFrom opens a stream, and joins it to a UDP address that stands for the connection. There a stock client can use it.
+func (w *world) streamFrom(g *gateway, source string, at, device netip.AddrPort) *vpn.Stream {
+	s := g.OpenStream(netip.MustParseAddrPort(source), func(datagrams [][]byte) {
+		for _, d := range datagrams {
+			w.net.Send(at, device, d)
+		}
+	})
+	bind := w.net.Bind(at.Addr())
+	receive, _, err := bind.Open(at.Port())
+	if err != nil {
+		w.t.Fatal(err)
+	}
+	context.AfterFunc(w.t.Context(), func() { _ = bind.Close() })
+	go func() {
+		buffers, sizes, from := [][]byte{make([]byte, 2048)}, []int{0}, []conn.Endpoint{nil}
+		for {
+			if _, err := receive[0](buffers, sizes, from); err != nil {
+				return
+			}
+			s.Receive([][]byte{buffers[0][:sizes[0]:sizes[0]]})
+		}
+	}()
+	return s
+}
+
+var (
+	streamAt     = netip.MustParseAddrPort("198.18.0.1:443")
+	streamDevice = netip.MustParseAddrPort("203.0.0.1:40000") // client 1
+)
+
+func TestStreamCarriesASession(t *testing.T) {
+	for source, want := range map[string]string{
+		"198.51.100.7:5000":          "198.51.100.7:5000/tcp",
+		"[2001:db8:1:2ff::abc]:5000": "[2001:db8:1:2ff::]:5000/tcp",
+	} {
+		bubble(t, func(t *testing.T, w *world) {
+			g := w.gateway("192.0.2.1")
+			s := w.streamFrom(g, source, streamAt, streamDevice)
+			sameSource := g.OpenStream(netip.MustParseAddrPort(source), func([][]byte) { t.Error("sent to another connection") })
+			if s.InUse() {
+				t.Error("in use without a session")
+			}
+			c := w.client(1, streamAt)
+			c.ping(t)
+			session, _ := g.session(c.key)
+			if got := vpn.AddrText(session.Endpoint); got != want || !s.InUse() || sameSource.InUse() {
+				t.Errorf("at %s, want %s; in use: %v, the other connection: %v", got, want, s.InUse(), sameSource.InUse())
+			}
+			if s.Close(); g.reach(c, time.Second) || w.dataFrom(g.addr.Addr()) > 0 {
+				t.Error("a packet has left by a closed stream, or by UDP")
+			}
+			g.nothingRefused(t)
+		})
+	}
+}
+
+func TestStreamOpensNoPinhole(t *testing.T) {
+	bubbleOn(t, []string{"portable"}, func(t *testing.T, w *world) {
+		private, public := vpntest.NewKey()
+		g := w.gateway("192.0.2.1", func(c *vpn.Config) { c.GatewayKey = private })
+		w.streamFrom(g, "198.51.100.7:5000", streamAt, streamDevice)
+		time.Sleep(time.Second)
+		for i, at := range []netip.AddrPort{streamAt, g.addr} {
+			c := w.client(i+1, g.addr, func(c *vpntest.ClientConfig, _ *vpn.Device) { c.Spares = []vpntest.Spare{{Key: public, Endpoint: at}} })
+			time.Sleep(6 * time.Second)
+			if _, open := g.Pinhole(c.key); open != (at == g.addr) {
+				t.Errorf("through %v: open: %v", at, open)
+			}
+		}
+		if s := g.Stats(); s.PinholeResponses != 1 {
+			t.Errorf("%d responses to spare peers", s.PinholeResponses)
+		}
+	})
+}

@@ -1,0 +1,244 @@
+// Package wsconn carries datagrams over a WebSocket (RFC 6455), for networks that block UDP. It has both ends.
+//
+// A binary message holds one or more whole datagrams, each after its length in two bytes, big-endian. See
+// docs/client-tcp.md.
+package wsconn
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"sync"
+
+	"github.com/coder/websocket"
+	"golang.org/x/sync/errgroup"
+)
+
+// Path is the URL path of the WebSocket.
+const Path = "/v1/wireguard"
+
+const (
+	prefixSize = 2
+	maxMessage = 1<<16 - 1 // bytes; the last one of a buffer stays free, to see the end of a message
+	maxQueued  = 8         // messages that wait for the connection
+	maxHeader  = 16 << 10  // of the server's answer, in bytes
+)
+
+var errMalformed = errors.New("malformed WebSocket message")
+
+type buffer [maxMessage + 1]byte
+
+// buffers are shared, so that an idle connection holds none.
+var buffers = sync.Pool{New: func() any { return new(buffer) }}
+
+// Queue holds the datagrams that wait for one connection. It can be filled before the connection is open.
+type Queue struct {
+	filled chan struct{} // capacity 1
+
+	mu       sync.Mutex // guards the field below
+	messages [][]byte   // each is the start of a buffer
+}
+
+// NewQueue returns an empty queue.
+func NewQueue() *Queue { return &Queue{filled: make(chan struct{}, 1)} }
+
+// Send copies datagrams into the queue. It never blocks: like a router, it drops what exceeds its 512 KiB.
+func (q *Queue) Send(datagrams [][]byte) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for _, d := range datagrams {
+		size := prefixSize + len(d)
+		if n := len(q.messages); n == 0 || len(q.messages[n-1])+size > maxMessage {
+			if n == maxQueued || size > maxMessage {
+				continue
+			}
+			q.messages = append(q.messages, buffers.Get().(*buffer)[:0])
+		}
+		last := &q.messages[len(q.messages)-1]
+		*last = append(binary.BigEndian.AppendUint16(*last, uint16(len(d))), d...)
+	}
+	select {
+	case q.filled <- struct{}{}:
+	default:
+	}
+}
+
+// take removes the oldest message; nil: there is none.
+func (q *Queue) take() []byte {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if len(q.messages) == 0 {
+		return nil
+	}
+	m := q.messages[0]
+	q.messages[0], q.messages = nil, q.messages[1:]
+	return m
+}
+
+// split appends the datagrams of a message. They share its memory, and none has room to grow into the next.
+func split(datagrams [][]byte, m []byte) ([][]byte, error) {
+	for len(m) > 0 {
+		if len(m) < prefixSize {
+			return nil, errMalformed
+		}
+		end := prefixSize + int(binary.BigEndian.Uint16(m))
+		if end == prefixSize || end > len(m) {
+			return nil, errMalformed
+		}
+		datagrams, m = append(datagrams, m[prefixSize:end:end]), m[end:]
+	}
+	return datagrams, nil
+}
+
+// Conn is an open WebSocket. Its owner must call Run.
+type Conn struct {
+	socket *websocket.Conn
+	cork   *corkedConn // nil at the server, which writes a message in one piece
+}
+
+// Accept upgrades a request. After an error it has answered the request.
+func Accept(w http.ResponseWriter, r *http.Request) (*Conn, error) {
+	socket, err := websocket.Accept(w, r, nil)
+	if err != nil {
+		return nil, err
+	}
+	return &Conn{socket: socket}, nil
+}
+
+// Upgrade opens the WebSocket on a new TLS connection to host, which is HOST:PORT. It follows no redirect. ctx limits only
+// the upgrade. After an error c is closed.
+func Upgrade(ctx context.Context, c net.Conn, host string) (*Conn, error) {
+	cork := &corkedConn{Conn: c}
+	client := &http.Client{
+		Transport: &http.Transport{
+			DialTLSContext:         func(context.Context, string, string) (net.Conn, error) { return cork, nil },
+			MaxResponseHeaderBytes: maxHeader, DisableCompression: true,
+		},
+		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+	}
+	socket, answer, err := websocket.Dial(ctx, "wss://"+host+Path, &websocket.DialOptions{HTTPClient: client}) //nolint:bodyclose // Dial closes it
+	if err == nil {
+		return &Conn{socket, cork}, nil
+	}
+	_ = c.Close() // err says more
+	if answer != nil && answer.StatusCode != http.StatusSwitchingProtocols {
+		return nil, fmt.Errorf("the server is not a gateway: it answers %d %s", answer.StatusCode, http.StatusText(answer.StatusCode))
+	}
+	return nil, err
+}
+
+// Run sends what is put into the queue, and passes the datagrams of each message to receive, which may overwrite them
+// but not keep them. It closes the connection and returns an error when the connection fails or ctx ends.
+func (c *Conn) Run(ctx context.Context, q *Queue, receive func(datagrams [][]byte)) error {
+	c.socket.SetReadLimit(-1) // read has the limit
+	group, ctx := errgroup.WithContext(ctx)
+	calls := context.WithoutCancel(ctx) // closing ends them; a context that can end would cost allocations for each
+	group.Go(func() error {
+		<-ctx.Done()
+		_ = c.socket.CloseNow() // the first error says more
+		return ctx.Err()
+	})
+	group.Go(func() error { return c.read(calls, receive) })
+	group.Go(func() error {
+		for {
+			select {
+			case <-ctx.Done():
+				return ctx.Err()
+			case <-q.filled:
+			}
+			for m := q.take(); m != nil; m = q.take() {
+				if err := c.write(calls, m); err != nil {
+					return err
+				}
+			}
+		}
+	})
+	return group.Wait()
+}
+
+func (c *Conn) read(ctx context.Context, receive func([][]byte)) error {
+	var datagrams [][]byte
+	for {
+		kind, r, err := c.socket.Reader(ctx)
+		if err != nil {
+			return err
+		}
+		b := buffers.Get().(*buffer)
+		n, err := readMessage(r, b)
+		if err != nil {
+			return err
+		}
+		if datagrams, err = split(datagrams[:0], b[:n]); err != nil || kind != websocket.MessageBinary {
+			return errMalformed
+		}
+		receive(datagrams)
+		clear(datagrams)
+		buffers.Put(b)
+	}
+}
+
+// readMessage reads r to its end, and returns the size.
+func readMessage(r io.Reader, b *buffer) (size int, err error) {
+	for err == nil && size <= maxMessage {
+		var n int
+		n, err = r.Read(b[size:])
+		size += n
+	}
+	switch {
+	case size > maxMessage:
+		return 0, errMalformed
+	case err == io.EOF: //nolint:errorlint // a wrapped EOF is the end of the connection, in the middle of the message
+		return size, nil
+	}
+	return 0, err
+}
+
+// write sends a message of the queue, and frees its buffer.
+func (c *Conn) write(ctx context.Context, m []byte) error {
+	defer buffers.Put((*buffer)(m[:cap(m)]))
+	send := func() error { return c.socket.Write(ctx, websocket.MessageBinary, m) }
+	if c.cork == nil {
+		return send()
+	}
+	return c.cork.together(send)
+}
+
+// corkedConn can join writes. A WebSocket client masks and writes 4 KiB at a time, and each piece would cost a TLS record
+// and a system call.
+type corkedConn struct {
+	net.Conn
+
+	mu     sync.Mutex // guards the fields below, and orders writes
+	corked bool
+	held   []byte
+}
+
+// together joins the writes that happen during f. Only one goroutine may call it.
+func (c *corkedConn) together(f func() error) error {
+	c.mu.Lock()
+	c.corked = true
+	c.mu.Unlock()
+	err := f()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if err == nil {
+		_, err = c.Conn.Write(c.held)
+	}
+	c.corked, c.held = false, c.held[:0]
+	return err
+}
+
+// Write implements net.Conn.
+func (c *corkedConn) Write(b []byte) (int, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !c.corked {
+		return c.Conn.Write(b)
+	}
+	c.held = append(c.held, b...)
+	return len(b), nil
+}
