@@ -176,6 +176,15 @@ func somePolicy(t *rapid.T, addrs *rapid.Generator[netip.Addr]) Policy {
 	return p
 }
 
+// packetAt identifies a packet and its time. The filter remembers for a second that a packet has passed, so its repetition
+// passes without changing the flow's record.
+type packetAt struct {
+	flow
+	asked Direction
+	opens bool
+	now   time.Duration
+}
+
 func TestAgainstReference(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		family := someFamilies.Draw(t, "family")
@@ -193,7 +202,7 @@ func TestAgainstReference(t *testing.T) {
 		r, flows, now := reference{records: map[flow]record{}}, new(Flows), start
 		for range 2 { // flows outlast a policy
 			r.Policy = somePolicy(t, addrs)
-			filter := Compile(r.Policy)
+			filter, passed := Compile(r.Policy), map[packetAt]bool{}
 			for range 30 {
 				f, d := rapid.SampledFrom(some).Draw(t, "flow"), Direction(rapid.IntRange(0, 1).Draw(t, "direction"))
 				src, dst := r.host(f.device.Addr()), r.host(f.other.Addr())
@@ -209,7 +218,9 @@ func TestAgainstReference(t *testing.T) {
 				if d == ToDevice && rapid.Bool().Draw(t, "from a network") {
 					asked = FromNetwork
 				}
-				passes := (asked != FromNetwork || !dst.device) && r.pass(f, d, opens, now)
+				this := packetAt{f, asked, opens, now}
+				passes := passed[this] || (asked != FromNetwork || !dst.device) && r.pass(f, d, opens, now)
+				passed[this] = passes
 				for range 2 { // the second time from memory
 					if got, device := filter.Judge(&p, asked, flows, now); got != passes || device != dst.device {
 						t.Fatalf("%+v in direction %d passes: %v, with a device: %v", p, asked, got, device)
