@@ -48,6 +48,9 @@ func TestLabSoak(t *testing.T) {
 		s.arrive(g)
 	}
 	w := captureAll(gws)
+	if _, err := gws[0].Process.Goroutines(); err != nil { // the first call reads the program's debug information, which is slow
+		t.Fatal(err)
+	}
 
 	ctx, cancel := context.WithTimeout(t.Context(), length)
 	defer cancel()
