@@ -207,14 +207,17 @@ func TestLabConnectGatewaysReplaced(t *testing.T) {
 		awaitList()
 		began := time.Now()
 		gws[0].Stop()
+		t.Logf("%s drained: %v", gws[0].Name, clockTimes(began, time.Now()))
 		drains, gws = append(drains, [2]time.Time{began, time.Now()}), gws[1:]
 		awaitList()
 		lab.Observe(2 * time.Second)
 	}
 	answered, inside, outside := 0, 0, 0
-	for _, ping := range pings {
+	for i, ping := range pings {
 		log := ping.Log()
-		answered += len(log.Replies)
+		if answered += len(log.Replies); len(log.Lost) > 0 {
+			t.Logf("%s (%s) lost pings at %v", clients[i].name, clients[i].Router, clockTimes(log.Lost...))
+		}
 		for _, sent := range log.Lost {
 			if slices.ContainsFunc(drains, func(d [2]time.Time) bool { return !sent.Before(d[0]) && !sent.After(d[1]) }) {
 				inside++
@@ -231,6 +234,14 @@ func TestLabConnectGatewaysReplaced(t *testing.T) {
 		c.start()
 	}
 	awaitList()
+}
+
+// clockTimes returns minutes and seconds, for comparison with the logs.
+func clockTimes(times ...time.Time) (texts []string) {
+	for _, t := range times {
+		texts = append(texts, t.Format("04:05.0"))
+	}
+	return texts
 }
 
 // TestLabConnectGaps measures the silence after each fault, for `gatemesh connect` and for a stock client.
