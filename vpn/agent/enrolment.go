@@ -49,7 +49,7 @@ func (s *State) used() []string {
 	return all
 }
 
-// isNew reports whether the device has neither had an enrol key, nor left the pin of that key.
+// isNew reports whether the device has never used k, and the pin of k is not a pin that has been replaced.
 func (s *State) isNew(k control.EnrolKey) bool {
 	used := s.used()
 	pin, _ := s.devicePort()
@@ -117,8 +117,9 @@ func (o OpenOptions) startingState(saved, unanswered, previous State) (State, er
 		e.Key, e.NamedPin = *o.Key, o.Key.Pin
 	}
 	moved, before := e.Machine.differs(o.Machine), previous.Enrolment
+	back := moved && !before.Machine.differs(o.Machine) && (o.SameDevice || before.Machine.sharesMAC(o.Machine))
 	switch {
-	case o.SameDevice && e.Copied && before.exists() && (!moved || !before.Machine.differs(o.Machine)):
+	case e.Copied && before.exists() && (back || o.SameDevice && !moved):
 		// Only the identity returns. The previous configuration may have keys that the cluster has left since.
 		state := o.successor(saved, State{})
 		state.PrivateKey, state.PresharedKey = previous.PrivateKey, previous.PresharedKey

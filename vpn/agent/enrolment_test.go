@@ -397,6 +397,21 @@ func TestClonedImageEnrolsAnew(t *testing.T) {
 }
 
 // A laptop has only Wi-Fi at one start, and only its dock at the next.
+// A laptop whose adapters take turns is mistaken for a copy once, and not at each change.
+func TestPreviousDeviceReturnsOnItsMachine(t *testing.T) {
+	inFleet(t, 1, func(f *fleet) {
+		c := f.newClient().enrol(f.createKey(api.NewEnrolKey{Uses: 9})).connects(time.Second)
+		for i, mac := range []string{"dock", c.machine.MACs[0], "dock"} {
+			f.must(c.stop())
+			c.machine.MACs = []string{mac}
+			if name := c.start(agent.OpenOptions{}).connects(time.Second).status().Device; (name == "kiosk") != (i > 0) {
+				f.t.Fatalf("at start %d the device is %q", i, name)
+			}
+		}
+		f.wantDevices(2)
+	})
+}
+
 func TestSameDeviceUndoesAnEnrolmentAsACopy(t *testing.T) {
 	inFleet(t, 1, func(f *fleet) {
 		c := f.newClient().enrol(f.createKey(api.NewEnrolKey{Uses: 9})).connects(time.Second)

@@ -71,8 +71,11 @@ func (m Machine) differs(now Machine) bool {
 	if !uuids && !macs {
 		return m.ID != "" && now.ID != "" && m.ID != now.ID
 	}
-	sharesMAC := slices.ContainsFunc(m.MACs, func(mac string) bool { return slices.Contains(now.MACs, mac) })
-	return uuids && m.UUID != now.UUID || macs && !sharesMAC
+	return uuids && m.UUID != now.UUID || macs && !m.sharesMAC(now)
+}
+
+func (m Machine) sharesMAC(other Machine) bool {
+	return slices.ContainsFunc(m.MACs, func(mac string) bool { return slices.Contains(other.MACs, mac) })
 }
 
 // maxMACs bounds the adapters that a Machine remembers.

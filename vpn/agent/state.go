@@ -26,7 +26,8 @@ const (
 	socketFile = "client.sock"
 	// enrolmentFile holds the state of a new device until a gateway has accepted it. So a refusal leaves stateFile as it was.
 	enrolmentFile = "enrolment.json"
-	// previousFile holds the device that was replaced because it seemed to be from another machine. Only SameDevice uses it.
+	// previousFile holds the device that was replaced because it seemed to be from another machine.
+	// That device returns on its own machine, or with SameDevice.
 	previousFile = stateFile + ".previous"
 	damagedFile  = stateFile + ".damaged" // the last stateFile that was replaced because it could not be decoded
 )
