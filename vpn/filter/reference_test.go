@@ -177,7 +177,7 @@ func somePolicy(t *rapid.T, addrs *rapid.Generator[netip.Addr]) Policy {
 }
 
 // packetAt identifies a packet and its time. The filter remembers for a second that a packet has passed, so its repetition
-// passes without changing the flow's record.
+// passes without changing the flow's record. The test's pauses are either zero or longer than that second.
 type packetAt struct {
 	flow
 	asked Direction
