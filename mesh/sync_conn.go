@@ -227,10 +227,10 @@ func (x *syncConn) write() error {
 	pace := rate.NewLimiter(rate.Every(deltaInterval), deltaBurst)
 	for {
 		begun, err := x.beginDeltas()
+		streams = append(streams, begun...)
 		if err != nil {
 			return err
 		}
-		streams = append(streams, begun...)
 		if len(streams) > 0 {
 			s := streams[0]
 			more, err := x.sendPart(s)
@@ -258,7 +258,8 @@ func (x *syncConn) write() error {
 	}
 }
 
-// beginDeltas sends the digests that are due and returns the deltas to send.
+// beginDeltas sends the digests that are due and returns the deltas to send. The caller must stop each of
+// these deltas, also if the error is not nil.
 func (x *syncConn) beginDeltas() ([]*deltaStream, error) {
 	var begun []*deltaStream
 	for _, r := range x.states {
