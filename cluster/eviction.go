@@ -260,6 +260,32 @@ func (s *Store) Suspended() (all []Admission, err error) {
 	return all, err
 }
 
+// ExclusionCause returns the eviction or removal because of which n is no member: by evicted or removed subject. subject is n, or
+// the gateway whose eviction suspended n. ok is false if n is a member, or if no single eviction or removal is the cause.
+func (s *Store) ExclusionCause(n Node) (subject, by Node, ok bool, err error) {
+	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
+		if x, evicted := v.evicted[n]; evicted {
+			subject, by, ok = n, x.By, true
+			return nil
+		}
+		if at, removed := v.removed[n]; removed {
+			subject, by, ok = n, at.replica.node(), true
+			return nil
+		}
+		a, valid, err := v.admissionOf(snapshot{txn}, n)
+		if err != nil || valid {
+			return err
+		}
+		for _, x := range v.counted { // the newest, which n is least likely to have
+			if x.suspends(n, a.knownEvictions) {
+				subject, by, ok = x.Node, x.By, true
+			}
+		}
+		return nil
+	})
+	return subject, by, ok, err
+}
+
 // WrittenEntity lists what a gateway wrote last in one entity, for review.
 type WrittenEntity struct {
 	Ref    Ref

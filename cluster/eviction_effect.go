@@ -6,7 +6,6 @@ import (
 	"encoding/binary"
 	"maps"
 	"slices"
-	"time"
 
 	"github.com/dgraph-io/badger/v4"
 )
@@ -19,8 +18,8 @@ type evictionEffects struct {
 	counted []Eviction
 	// Hashes of all evictions, even ignored ones, sorted. Only a gateway that received an eviction can know its hash.
 	hashes []uint64
-	// When gateways were removed that were not evicted.
-	removed map[Node]time.Time
+	// The stamps of the removals of gateways that were not evicted.
+	removed map[Node]stamp
 }
 
 // cachedEffects caches the effects for one version of the admissions.
@@ -229,15 +228,21 @@ func (v *evictionEffects) admissionOf(s source, n Node) (Admission, bool, error)
 }
 
 // screen reports whether any eviction lists a gateway as trusted, and whether each one either does or is among the known
-// ones. An eviction that cannot be read suspends nobody.
+// ones.
 func (v *evictionEffects) screen(n Node, known []uint64) (listed, passes bool) {
 	for _, x := range v.counted {
-		if x.trusted != nil && !x.trusted[n] && !slices.Contains(known, x.hash) {
+		if x.suspends(n, known) {
 			return false, false
 		}
 		listed = listed || x.trusted[n]
 	}
 	return listed, true
+}
+
+// suspends reports whether the eviction suspends gateway n, whose admission names the known evictions. An eviction that cannot be
+// read suspends nobody.
+func (v *Eviction) suspends(n Node, known []uint64) bool {
+	return v.trusted != nil && !v.trusted[n] && !slices.Contains(known, v.hash)
 }
 
 // inStolenPeriod reports whether a cell may be the work of somebody who had an evicted gateway's secrets: its writer did

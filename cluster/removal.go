@@ -3,7 +3,6 @@ package cluster
 import (
 	"context"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -27,7 +26,7 @@ func (e *entity) removed() bool {
 
 // addRemovals takes in the removals that count. All evictions must be known: an evicted gateway cannot remove in return.
 func (v *evictionEffects) addRemovals(s source, cells map[Node][]cell) error {
-	v.removed = map[Node]time.Time{}
+	v.removed = map[Node]stamp{}
 	for n, all := range cells {
 		for i := range all {
 			ignored, err := v.ignored(s, &all[i])
@@ -35,7 +34,7 @@ func (v *evictionEffects) addRemovals(s source, cells map[Node][]cell) error {
 				return err
 			}
 			if _, evicted := v.evicted[n]; !evicted && !ignored {
-				v.removed[n] = all[i].stamp.wallTime()
+				v.removed[n] = all[i].stamp
 			}
 		}
 	}
@@ -60,7 +59,10 @@ func (s *Store) RemoveGateway(ctx context.Context, n Node) error {
 // Removals returns when gateways were removed, without those that were also evicted. The caller owns the map.
 func (s *Store) Removals() (all map[Node]time.Time, err error) {
 	err = s.viewMembership(func(_ *badger.Txn, v *evictionEffects) error {
-		all = maps.Clone(v.removed)
+		all = make(map[Node]time.Time, len(v.removed))
+		for n, at := range v.removed {
+			all[n] = at.wallTime()
+		}
 		return nil
 	})
 	return all, err

@@ -134,8 +134,16 @@ func (l *link) block(why reason) {
 	if x != nil {
 		x.wire.close()
 	}
-	l.sendFinal(encode(kindRefuse, refusal{Code: why}))
+	l.sendFinal(encode(kindRefuse, refusal{Code: why, Cause: l.mesh.exclusionCause(l.id, why)}))
 	time.AfterFunc(goodbyeTimeout, func() { l.close(errBlocked) })
+}
+
+// exclusionCause returns refusal.Cause for a peer that is refused for this reason. The caller does not hold m.mu.
+func (m *Mesh) exclusionCause(peer ID, why reason) []byte {
+	if m.cfg.ExclusionCause == nil || !why.excludes() {
+		return nil
+	}
+	return m.cfg.ExclusionCause(peer)
 }
 
 // checkAdmitted returns an error if the peer of a link would not be admitted now. Such a peer gets
@@ -155,7 +163,7 @@ func (m *Mesh) checkAdmitted(l *link) error {
 func (m *Mesh) onRefusal(peer ed25519.PublicKey, body []byte) error {
 	err := parseRefusal(body)
 	var no *RefusedError
-	if !errors.As(err, &no) || no.code != refusedEvicted && no.code != refusedRemoved && no.code != refusedSuspended {
+	if !errors.As(err, &no) || !no.code.excludes() {
 		return err
 	}
 	if m.cfg.Admit == nil || m.cfg.Admit(peer, nil) != nil {
@@ -167,6 +175,7 @@ func (m *Mesh) onRefusal(peer ed25519.PublicKey, body []byte) error {
 		member := Member{ID: IDOf(peer), Key: peer}
 		m.events = append(m.events, Event{
 			Kind: RefusedByPeer, Member: member, Evicted: no.code != refusedSuspended, Removed: no.code == refusedRemoved,
+			Cause: no.cause,
 		})
 		wake(m.eventsReady)
 	}

@@ -178,7 +178,7 @@ func (m *Mesh) refuse(w *wire, theirs hello, code reason) error {
 		e.Reason += fmt.Sprintf(": it speaks %s of the protocol, we %s", versionRange(theirs.ProtoMin, theirs.ProtoMax),
 			versionRange(protoMin, protoMax))
 	}
-	w.refuse(code, text)
+	w.refuseWith(refusal{Code: code, Text: clipText(text, maxReason), Cause: m.exclusionCause(IDOf(w.key), code)})
 	return e
 }
 

@@ -116,9 +116,15 @@ func (r reason) String() string {
 
 // refusal is the body of kindRefuse.
 type refusal struct {
-	Code reason `cbor:"1,keyasint"`
-	Text string `cbor:"2,keyasint,omitempty"`
-	Hint string `cbor:"3,keyasint,omitempty"`
+	Code  reason `cbor:"1,keyasint"`
+	Text  string `cbor:"2,keyasint,omitempty"`
+	Hint  string `cbor:"3,keyasint,omitempty"`
+	Cause []byte `cbor:"4,keyasint,omitempty"` // see Config.ExclusionCause
+}
+
+// excludes reports whether the reason says that the refused gateway was evicted, removed or suspended.
+func (r reason) excludes() bool {
+	return r == refusedEvicted || r == refusedRemoved || r == refusedSuspended
 }
 
 // RefusedError means that the other gateway refused this one. When Config.Secrets, Accept, Login or
@@ -130,6 +136,7 @@ type RefusedError struct {
 	// again is useless.
 	Final bool
 	code  reason
+	cause []byte
 	byUs  bool
 }
 
@@ -146,7 +153,7 @@ func parseRefusal(body []byte) error {
 	if err := decode(body, &r); err != nil {
 		return err
 	}
-	if len(r.Text) > maxReason || len(r.Hint) > maxReason {
+	if len(r.Text) > maxReason || len(r.Hint) > maxReason || len(r.Cause) > maxReason {
 		return fmt.Errorf("%w: refusal out of bounds", errFrame)
 	}
 	printable := func(c rune) rune { // the sender may be a stranger, and the reader a terminal
@@ -156,7 +163,7 @@ func parseRefusal(body []byte) error {
 		return c
 	}
 	r.Text, r.Hint = strings.Map(printable, r.Text), strings.Map(printable, r.Hint)
-	e := &RefusedError{Reason: r.Code.String(), Hint: r.Hint, code: r.Code}
+	e := &RefusedError{Reason: r.Code.String(), Hint: r.Hint, code: r.Code, cause: r.Cause}
 	switch {
 	case r.Text != "" && r.Code == refusedPolicy:
 		e.Reason = r.Text

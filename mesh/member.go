@@ -129,6 +129,7 @@ type Event struct {
 	Gap     time.Duration // for Stalled: how long this process did not run
 	Evicted bool          // for RefusedByPeer: evicted for good
 	Removed bool          // with Evicted: see ErrRemoved
+	Cause   []byte        // for RefusedByPeer: what the peer's Config.ExclusionCause returned; may be nil
 }
 
 // maxEvents bounds the queue of events. When it is full, heartbeats are dropped: the next one

@@ -53,6 +53,10 @@ type Config struct {
 	// newcomer receives the one called "config" when it joins.
 	States map[string]State
 
+	// ExclusionCause returns what to tell an evicted, removed or suspended peer about the cause: at most
+	// 256 bytes, which arrive as Event.Cause. It may be nil, and may return nil.
+	ExclusionCause func(peer ID) []byte
+
 	// Admit returns nil if the holder of the key is a member of the cluster, or the reason why it
 	// is not. The peer is told if that is ErrEvicted or ErrSuspended. voucher is what the peer got
 	// from the gateway that admitted it, at most 4 KiB, or nil. If Admit is nil, every key is

@@ -173,7 +173,7 @@ func (w *wire) refuseFor(err error) {
 	r := refusal{Code: refusedFailed, Text: err.Error()}
 	var no *RefusedError
 	if errors.As(err, &no) {
-		r = refusal{refusedPolicy, no.Reason, no.Hint}
+		r = refusal{Code: refusedPolicy, Text: no.Reason, Hint: no.Hint}
 	}
 	r.Text, r.Hint = clipText(r.Text, maxReason), clipText(r.Hint, maxReason)
 	w.refuseWith(r)

@@ -104,6 +104,40 @@ func TestEvictedGatewayEvicts(t *testing.T) {
 	})
 }
 
+// One member evicts a gateway and suspends two. They stop serving, although they outnumber the member.
+func TestExcludedGatewaysDoNotKeepEachOtherServing(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 36)
+		a := w.Gateway(1, "a")
+		a.Start()
+		w.WaitReady(6*time.Second, a)
+		time.Sleep(time.Minute)
+		since := time.Now()
+		b, c, d := w.Gateway(2, "b"), w.Gateway(3, "c"), w.Gateway(4, "d")
+		for _, g := range []*nodetest.Gateway{b, c, d} {
+			g.Start()
+		}
+		w.WaitReady(10*time.Second, a, b, c, d)
+		_, err := a.EvictGateway(t.Context(), "b", api.EvictOptions{Since: since})
+		noError(t, err)
+		if err := b.Ended(10 * time.Second); err == nil || !strings.Contains(err.Error(), "evicted") {
+			t.Errorf("b ended with %v", err)
+		}
+		time.Sleep(2 * time.Minute) // longer than one refusal counts
+		for _, g := range []*nodetest.Gateway{c, d} {
+			if st, err := g.Status(t.Context()); err != nil || st.State != "silenced" {
+				t.Errorf("%s is %s, %v", g.Name, st.State, err)
+			}
+		}
+		for _, name := range []string{"c", "d"} {
+			_, err := a.ReadmitGateway(t.Context(), name)
+			noError(t, err)
+		}
+		w.WaitReady(time.Minute, a, c, d)
+	})
+}
+
 // A password that the evicted gateway may know cannot be used to join any more, and the eviction lists it.
 func TestPasswordsAfterEviction(t *testing.T) {
 	t.Parallel()

@@ -254,7 +254,8 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		Advertise: n.membership.MeshPublic, AddrsChanged: n.membership.OnAddrsChanged,
 		States:  map[string]mesh.State{replication.State: n.store, "sessions": n.sessions.Table()},
 		Secrets: n.membership.Secrets, Admit: n.membership.Admit, Accept: n.membership.Accept,
-		Adoption: n.membership.Adoption(), Login: n.membership.AcceptLogin, KnownAddrs: n.membership.KnownAddresses,
+		ExclusionCause: n.membership.ExclusionCause,
+		Adoption:       n.membership.Adoption(), Login: n.membership.AcceptLogin, KnownAddrs: n.membership.KnownAddresses,
 		Rest:      n.isAlone() && len(n.cfg.Virtual) == 0, // a virtual address lasts only while heartbeats renew it
 		Heartbeat: n.sessions.Heartbeat, Events: n.onMeshEvent, Log: n.log.With("component", "mesh"),
 	})

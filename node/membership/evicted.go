@@ -16,12 +16,15 @@ import (
 )
 
 // Nobody replicates to an evicted gateway, so its own store may not say that it was evicted. It finds out when members
-// refuse its connections. It believes them if more members refuse it than are connected to it: then a single member
-// that lies cannot stop a gateway, and a few members that were evicted together cannot keep each other going.
-// The same holds for a gateway that was removed as dead and runs again.
+// refuse its connections. The same holds for a gateway that is suspended, or was removed as dead and runs again.
+//
+// A refusal names the eviction that causes it, and the gateway that wrote that eviction. One such refusal is enough if the
+// writer is a member here, because the store would accept the eviction itself from that writer. So gateways that were
+// excluded together cannot keep each other going. If the writer is no member here, it may be an evicted gateway that evicted
+// in return; then, and if no cause is named, more members must refuse this gateway than are connected to it.
 
 const (
-	// evictionGrace is how long a gateway must be outvoted before it ends. It serves no devices meanwhile.
+	// evictionGrace is how long a gateway must seem evicted before it ends. It serves no devices meanwhile.
 	evictionGrace = 2 * time.Second
 	evictionPoll  = 50 * time.Millisecond
 	// refusalExpiry is how long a refusal counts. A member that refuses this gateway is dialed more often than that.
@@ -32,7 +35,7 @@ const (
 const rejoinHint = "its key is never admitted again: to have this machine back, start it with an empty --data directory " +
 	"and a new key or token"
 
-// errEvicted is why the store refuses changes while this gateway is outvoted: nobody would replicate them.
+// errEvicted is why the store refuses changes while this gateway seems evicted: nobody would replicate them.
 var errEvicted = &cluster.ReadOnlyReason{
 	Reason: "this gateway was evicted from its cluster and refuses changes",
 	Advice: "make the change at another gateway",
@@ -52,24 +55,51 @@ type evictionWatch struct {
 type refusal struct {
 	evicted bool // otherwise this gateway is suspended until another member approves it
 	at      time.Time
+	cause   []byte // see ExclusionCause
 }
 
 func newEvictionWatch() *evictionWatch {
 	return &evictionWatch{changed: make(chan struct{}, 1), refusals: map[cluster.Node]refusal{}}
 }
 
-// evaluateRefusals returns whether more members refuse this gateway than are connected to it, and whether one of them
-// says that it was evicted.
-func evaluateRefusals(refusals map[cluster.Node]refusal, connected int, now time.Time) (silenced, evicted bool) {
-	against := 0
+// evaluateRefusals returns whether this gateway believes the refusals, and whether one that it believes says that it was
+// evicted. It believes those with a credible cause, and all of them if they outnumber the connected members.
+func evaluateRefusals(refusals map[cluster.Node]refusal, connected int, credible func(cause []byte) bool, now time.Time,
+) (silenced, evicted bool) {
+	var recent []refusal
 	for _, r := range refusals {
 		if now.Sub(r.at) < refusalExpiry {
-			against++
-			evicted = evicted || r.evicted
+			recent = append(recent, r)
 		}
 	}
-	silenced = against > connected
-	return silenced, silenced && evicted
+	for _, r := range recent {
+		if len(recent) > connected || credible(r.cause) {
+			silenced, evicted = true, evicted || r.evicted
+		}
+	}
+	return silenced, evicted
+}
+
+// ExclusionCause is [mesh.Config.ExclusionCause]: the node that was evicted or removed, followed by the node that did it.
+// It tells nothing else of the eviction, whose hash must stay unknown to the evicted gateway.
+func (m *Manager) ExclusionCause(peer mesh.ID) []byte {
+	subject, by, ok, err := m.store.ExclusionCause(cluster.Node(peer))
+	if err != nil || !ok {
+		return nil // the peer counts refusals instead
+	}
+	return slices.Concat(subject[:], by[:])
+}
+
+// isCredible reports whether the cause of a refusal is an eviction or removal that a member wrote and that this gateway lacks.
+// If this gateway has the eviction, its own store decides: the refusing member may not know yet that it was admitted again.
+func (m *Manager) isCredible(cause []byte) bool {
+	const size = len(cluster.Node{})
+	if len(cause) != 2*size {
+		return false
+	}
+	_, known, err1 := m.store.Evicted(cluster.Node(cause[:size]))
+	_, member, err2 := m.store.Admitted(cluster.Node(cause[size:]))
+	return err1 == nil && err2 == nil && member && !known
 }
 
 // Silenced says whether this gateway must neither send to devices nor take any over, because it seems to be evicted or
@@ -83,7 +113,7 @@ func (m *Manager) OnMeshEvent(e mesh.Event) {
 	switch e.Kind {
 	case mesh.RefusedByPeer:
 		r, known := m.eviction.refusals[id]
-		m.eviction.refusals[id] = refusal{r.evicted || e.Evicted, time.Now()}
+		m.eviction.refusals[id] = refusal{r.evicted || e.Evicted, time.Now(), e.Cause}
 		m.eviction.removed = m.eviction.removed || e.Removed
 		if !known {
 			m.log.Warn("a member refuses this gateway", "member", id, "evicted", e.Evicted)
@@ -114,7 +144,7 @@ func (m *Manager) evaluateEviction() (evicted bool) {
 			connected++
 		}
 	}
-	silenced, evicted := evaluateRefusals(m.eviction.refusals, connected, time.Now())
+	silenced, evicted := evaluateRefusals(m.eviction.refusals, connected, m.isCredible, time.Now())
 	if a, valid, err := m.store.Admitted(m.self); err == nil && !valid && a.Key != nil {
 		silenced = true
 	}

@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -17,7 +18,9 @@ import (
 
 func TestEvaluateRefusals(t *testing.T) {
 	now := time.Unix(1e9, 0)
-	by := func(evicted bool, ago time.Duration) refusal { return refusal{evicted, now.Add(-ago)} }
+	by := func(evicted bool, ago time.Duration) refusal { return refusal{evicted: evicted, at: now.Add(-ago)} }
+	withCause := func(r refusal) refusal { r.cause = []byte{1}; return r }
+	credible := func(cause []byte) bool { return cause != nil }
 	for _, c := range []struct {
 		name              string
 		refusals          []refusal
@@ -26,7 +29,10 @@ func TestEvaluateRefusals(t *testing.T) {
 	}{
 		{"nobody refuses", nil, 0, false, false},
 		{"alone with one that refuses", []refusal{by(true, 0)}, 0, true, true},
-		{"one lies", []refusal{by(true, 0)}, 1, false, false},
+		{"one without a cause", []refusal{by(true, 0)}, 1, false, false},
+		{"one with a cause", []refusal{withCause(by(true, 0))}, 3, true, true},
+		{"only the suspension has a cause", []refusal{withCause(by(false, 0)), by(true, 0)}, 3, true, false},
+		{"a cause long ago", []refusal{withCause(by(true, refusalExpiry))}, 1, false, false},
 		{"two refuse, one was evicted, too", []refusal{by(true, 0), by(true, 0)}, 1, true, true},
 		{"suspended", []refusal{by(false, 0), by(false, 0)}, 1, true, false},
 		{"one knows more", []refusal{by(false, 0), by(true, 0)}, 0, true, true},
@@ -37,13 +43,13 @@ func TestEvaluateRefusals(t *testing.T) {
 		for i, r := range c.refusals {
 			refusals[cluster.Node{byte(i)}] = r
 		}
-		if silenced, evicted := evaluateRefusals(refusals, c.connected, now); silenced != c.silenced || evicted != c.evicted {
+		if silenced, evicted := evaluateRefusals(refusals, c.connected, credible, now); silenced != c.silenced || evicted != c.evicted {
 			t.Errorf("%s: silenced %v, evicted %v", c.name, silenced, evicted)
 		}
 	}
 }
 
-// The refusal of a member that was evicted itself does not count, even if it came before.
+// The refusal of a member that was evicted itself does not count, even if it came before. Nor does an eviction by it.
 func TestRefusalsOfNonMembers(t *testing.T) {
 	_, key := datadir.NewSeed()
 	self := cluster.NodeOf(key.Public().(ed25519.PublicKey))
@@ -69,8 +75,20 @@ func TestRefusalsOfNonMembers(t *testing.T) {
 	if m.dropNonMembers(refusals); len(refusals) != 2 {
 		t.Fatalf("%d members refuse", len(refusals))
 	}
+	cause := func(subject, by cluster.Node) []byte { return slices.Concat(subject[:], by[:]) }
+	if !m.isCredible(cause(self, ids[2])) || !m.isCredible(cause(ids[2], ids[1])) {
+		t.Error("an eviction by a member is not believed")
+	}
 	if err := store.Evict(ctx, ids[2]); err != nil {
 		t.Fatal(err)
+	}
+	for name, c := range map[string][]byte{
+		"by an evicted gateway": cause(self, ids[2]), "by a stranger": cause(self, cluster.Node{1}),
+		"that the store has": cause(ids[2], ids[1]), "that is cut short": cause(self, ids[1])[1:],
+	} {
+		if m.isCredible(c) {
+			t.Errorf("an eviction %s is believed", name)
+		}
 	}
 	if m.dropNonMembers(refusals); len(refusals) != 1 || !refusals[ids[1]].evicted {
 		t.Errorf("%v", refusals)
