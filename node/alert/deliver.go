@@ -249,7 +249,8 @@ func (m *Manager) Checks() (all []api.Check) {
 	return all
 }
 
-// Test implements [api.Alerts.TestReceivers]. The test alert is solved at once, so that no incident stays open.
+// Test implements [api.Alerts.TestReceivers]. The test alert is solved at once, so that no incident stays open. A receiver
+// that fails the test counts as failing until a message reaches it.
 func (m *Manager) Test(ctx context.Context, name string) ([]api.Check, error) {
 	s, err := m.current()
 	if err != nil {
@@ -297,18 +298,20 @@ func (m *Manager) test(ctx context.Context, r receiver, firing, solved notify.Me
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if err == nil { // of a failure the caller hears
-		m.reached(r.key)
-		for _, p := range m.peers {
-			p.reached = append(p.reached, r.key)
-		}
-	}
 	if err != nil {
+		if ctx.Err() == nil { // else the caller has hung up
+			m.outboxes[r.key] = cmp.Or(m.outboxes[r.key], &outbox{})
+			m.outboxes[r.key].failure = asFailure(err)
+		}
 		return api.Check{Name: r.Name, Result: api.Fail, Text: err.Error(), Hint: asFailure(err).Hint}
 	}
+	m.reached(r.key)
+	for _, p := range m.peers {
+		p.reached = append(p.reached, r.key)
+	}
 	text := fmt.Sprintf("%s has sent a test alert and its end to %s", firing.Sender, notify.Server(r.NewReceiver))
-	if strings.HasPrefix(r.URL, "udp:") {
-		text += "; UDP does not tell whether they arrive"
+	if r.Kind == api.ToSyslog {
+		text += "; they were not refused, but syslog confirms nothing: look for them there"
 	}
 	return api.Check{Name: r.Name, Result: api.OK, Text: text}
 }

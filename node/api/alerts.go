@@ -102,20 +102,29 @@ const (
 // ReceiverKinds lists them.
 var ReceiverKinds = []string{ToEmail, ToWebhook, ToSlack, ToTeams, ToDiscord, ToNtfy, ToPagerDuty, ToOpsgenie, ToSyslog, ToAlertmanager}
 
-// NewReceiver describes where alerts go. URL and Secret are never shown again.
+// How syslog messages are separated on a TCP connection (RFC 6587 section 3.4).
+const (
+	FramingOctetCounting = "octet-counting"
+	FramingNewline       = "newline"
+)
+
+// NewReceiver describes where alerts go. URL, Secret and Key are never shown again.
 type NewReceiver struct {
 	Name string `json:"name"`
 	Kind string `json:"kind"` // one of ReceiverKinds
 	// URL is smtp:// (STARTTLS), smtps:// or smtp+plain://HOST[:PORT] for e-mail; udp://, tcp:// or tls://HOST[:PORT] for syslog;
 	// else http(s)://. PagerDuty and Opsgenie have a default.
-	URL        string   `json:"url,omitempty"`
-	User       string   `json:"user,omitempty"`
-	Secret     string   `json:"secret,omitempty"`              // User's password; without a User the service's key, or a bearer token
-	CA         string   `json:"ca,omitempty" multiline:"true"` // PEM; "": those that the host trusts
-	From       string   `json:"from,omitempty"`                // of e-mail
-	To         []string `json:"to,omitempty"`
-	Categories []string `json:"categories,omitempty"` // none: all
-	Severity   string   `json:"severity,omitempty"`   // the lowest that it gets; "": all
+	URL         string   `json:"url,omitempty"`
+	User        string   `json:"user,omitempty"`
+	Secret      string   `json:"secret,omitempty"`                       // User's password; without a User the service's key, or a bearer token
+	CA          string   `json:"ca,omitempty" multiline:"true"`          // PEM; "": those that the host trusts
+	Certificate string   `json:"certificate,omitempty" multiline:"true"` // PEM, for a server that wants a client certificate
+	Key         string   `json:"key,omitempty" multiline:"true"`         // PEM, of Certificate
+	Framing     string   `json:"framing,omitempty"`                      // of syslog over TCP or TLS: newline or octet-counting; "": the latter
+	From        string   `json:"from,omitempty"`                         // of e-mail
+	To          []string `json:"to,omitempty"`
+	Categories  []string `json:"categories,omitempty"` // none: all
+	Severity    string   `json:"severity,omitempty"`   // the lowest that it gets; "": all
 }
 
 // Receiver is a [NewReceiver] without its secrets.

@@ -38,13 +38,15 @@ func (l LDAP) SameAccount(o LDAP) bool { return l.URL == o.URL && l.CA == o.CA &
 
 // OIDC is an OpenID Connect provider.
 type OIDC struct {
-	Name         string            `json:"name"` // on the login page
-	Issuer       string            `json:"issuer"`
-	CA           string            `json:"ca,omitempty" multiline:"true"` // PEM; "": those that the host trusts
-	ClientID     string            `json:"client_id"`
-	ClientSecret string            `json:"client_secret,omitempty"`
-	GroupsClaim  string            `json:"groups_claim,omitempty"` // "": groups
-	Groups       map[string]string `json:"groups"`                 // name of a group, or EveryGroup → one of Roles
+	Name         string `json:"name"` // on the login page
+	Issuer       string `json:"issuer"`
+	CA           string `json:"ca,omitempty" multiline:"true"` // PEM; "": those that the host trusts
+	ClientID     string `json:"client_id"`
+	ClientSecret string `json:"client_secret,omitempty"`
+	GroupsClaim  string `json:"groups_claim,omitempty"` // "": groups
+	// Scopes are requested beside openid. None: profile, email, offline_access and the groups claim, as far as the provider lists them.
+	Scopes []string          `json:"scopes,omitempty"`
+	Groups map[string]string `json:"groups"` // name of a group, or EveryGroup → one of Roles
 }
 
 // SameAccount reports whether the client secret would go where that of o goes.

@@ -31,6 +31,9 @@ func receiverCommand() *cli.Command {
 				&cli.StringFlag{Name: "user", Usage: "`NAME` with which gateways log in"},
 				&cli.StringFlag{Name: "secret", Usage: "`file:PATH` password, key or token; " + fmt.Sprintf(fromEnvOrAsked, receiverSecret.env[0])},
 				&cli.StringFlag{Name: "ca", Usage: "`PATH` PEM file of the authority that has signed the server's certificate", DefaultText: "the host's"},
+				&cli.StringFlag{Name: "cert", Usage: "`PATH` PEM file of a client certificate, if the server wants one"},
+				&cli.StringFlag{Name: "key", Usage: "`PATH` PEM file of its private key"},
+				&cli.StringFlag{Name: "framing", Usage: "`METHOD` for syslog over TCP or TLS: octet-counting or newline", DefaultText: api.FramingOctetCounting},
 				&cli.StringFlag{Name: "from", Usage: "`ADDRESS` sender of e-mail"},
 				&cli.StringFlag{Name: "to", Usage: "`ADDRESSES` its recipients, separated by commas"},
 				&cli.StringFlag{Name: "categories", Usage: "`NAMES` some of " + strings.Join(api.AlertCategories, ", "), DefaultText: "all"},
@@ -50,14 +53,16 @@ func receiverAdd(c *cli.Context) error {
 	}
 	r := api.NewReceiver{
 		Name: args[0], Kind: args[1], URL: c.String("url"), User: c.String("user"), From: c.String("from"), To: commaFields(c.String("to")),
-		Categories: commaFields(c.String("categories")), Severity: c.String("severity"),
+		Categories: commaFields(c.String("categories")), Severity: c.String("severity"), Framing: c.String("framing"),
 	}
 	if err := readReceiverSecrets(c, &r); err != nil {
 		return err
 	}
-	if path := c.String("ca"); path != "" {
-		if r.CA, err = readSecretFile(path); err != nil {
-			return err
+	for flag, field := range map[string]*string{"ca": &r.CA, "cert": &r.Certificate, "key": &r.Key} {
+		if path := c.String(flag); path != "" {
+			if *field, err = readSecretFile(path); err != nil {
+				return err
+			}
 		}
 	}
 	return printResult(c, func(s api.Service) (api.Receiver, error) { return s.AddReceiver(c.Context, r) }, func(r api.Receiver) string {

@@ -46,6 +46,10 @@ func directoryCommand() *cli.Command {
 					&cli.StringFlag{Name: "client-secret", Usage: "`file:PATH` its secret; " + fmt.Sprintf(fromEnvOrAsked, clientSecret.env[0])},
 					&cli.StringFlag{Name: "name", Usage: "`TEXT` that the login page calls the provider", DefaultText: defaultProviderName},
 					&cli.StringFlag{Name: "groups-claim", Usage: "`CLAIM` that lists a person's groups", DefaultText: "groups"},
+					&cli.StringSliceFlag{
+						Name: "scope", Usage: "`NAMES` all scopes to request beside openid, separated by commas",
+						DefaultText: "those of profile,email,groups,offline_access that the provider lists",
+					},
 				),
 			},
 			{
@@ -143,6 +147,9 @@ func directoryOIDC(c *cli.Context) error {
 		o := was
 		err = applyDirectoryFlags(c, &o.CA, &o.Groups,
 			map[string]*string{"issuer": &o.Issuer, "client-id": &o.ClientID, "name": &o.Name, "groups-claim": &o.GroupsClaim})
+		if c.IsSet("scope") {
+			o.Scopes = commaFields(strings.Join(c.StringSlice("scope"), ","))
+		}
 		if err == nil && (o.Issuer == "" || o.ClientID == "" || o.Groups == nil) {
 			err = usagef("an OpenID provider needs --issuer, --client-id and --group")
 		}
@@ -266,6 +273,7 @@ func directoryText(d api.Directory) string {
 		line("  name", o.Name)
 		line("  client-id", o.ClientID)
 		line("  groups-claim", cmp.Or(o.GroupsClaim, "groups"))
+		line("  scope", cmp.Or(strings.Join(o.Scopes, ","), "as the provider lists them"))
 		common(o.CA, o.Groups)
 	}
 	return b.String()

@@ -36,6 +36,8 @@ type Person struct {
 	Groups []string
 	// Handle is what Recheck needs; "": the person cannot be rechecked. That of an OpenID provider is a secret.
 	Handle string
+
+	groupsSent string // describes what an OpenID provider has sent, also groups without a role
 }
 
 // Role returns the highest role that roles gives to one of the groups or to everybody; "": none.

@@ -26,7 +26,8 @@ type LDAP struct {
 const (
 	placeholder = "{name}"
 	// defaultFilter finds the people, but not the computers, of an Active Directory, and else entries by uid.
-	defaultFilter = "(|(&(sAMAccountType=805306368)(|(sAMAccountName={name})(userPrincipalName={name})))(&(uid={name})(entryUUID=*)))"
+	defaultFilter = "(|(&(sAMAccountType=805306368)(|(sAMAccountName={name})(userPrincipalName={name})))" +
+		"(&(uid={name})(|(nsUniqueId=*)(entryUUID=*))))"
 )
 
 // Source stands for the settings that say who people are. A login is void under another one.

@@ -40,10 +40,59 @@ func (l LDAP) Test(ctx context.Context, name string) []api.Check {
 			exists("ldap group", group, "check the group's DN, and that the bind account may read it")
 		}
 	}
+	checks = append(checks, l.testPeople(ctx, c))
 	if name != "" {
 		checks = append(checks, l.testPerson(ctx, c, name))
 	}
 	return checks
+}
+
+// testPeople looks for a person who could log in: the filter finds the entry, and the bind account can read its ID and groups.
+func (l LDAP) testPeople(ctx context.Context, c *ldap.Conn) api.Check {
+	const check = "ldap people"
+	e, err := l.anybody(c, l.filter("*"))
+	switch {
+	case err != nil:
+		return ldapFault(ctx, err).Check(check)
+	case e == nil:
+		return api.Check{
+			Name: check, Result: api.Fail, Text: "the filter finds no person below the base DN, so nobody can log in",
+			Hint: "check the filter, and that the bind account may read uid and one of entryUUID and nsUniqueId",
+		}
+	case e.handle() == "":
+		return errNoHandle.Check(check)
+	case l.Groups[api.EveryGroup] != "" || strings.HasPrefix(e.handle(), guidPrefix): // memberOf lacks nested and primary groups
+		return passed(check, "the filter finds people, such as %s", printable(e.DN, maxText))
+	}
+	var groups strings.Builder
+	for _, group := range slices.Sorted(maps.Keys(l.Groups)) {
+		groups.WriteString("(memberOf=" + ldap.EscapeFilter(group) + ")")
+	}
+	if e, err = l.anybody(c, "(&"+l.filter("*")+"(|"+groups.String()+"))"); err != nil {
+		return ldapFault(ctx, err).Check(check)
+	} else if e == nil || e.get("memberOf") == "" {
+		return api.Check{
+			Name: check, Result: api.Fail, Text: "no person's memberOf names a group with a role, so nobody can log in",
+			Hint: "add a member; OpenLDAP needs the overlay memberof, 389 Directory Server the MemberOf plugin",
+		}
+	}
+	return passed(check, "people have a role, such as %s", printable(e.DN, maxText))
+}
+
+// anybody returns an entry that matches and is not the bind account, which may be able to read only itself; nil: there is none.
+func (l LDAP) anybody(c *ldap.Conn, filter string) (*entry, error) {
+	found, err := c.Search(&ldap.SearchRequest{
+		BaseDN: l.BaseDN, Scope: ldap.ScopeWholeSubtree, Filter: filter, Attributes: personAttributes, SizeLimit: 2, EnforceSizeLimit: true,
+	})
+	if err != nil && !exceedsSizeLimit(err) {
+		return nil, err
+	}
+	for _, e := range found.Entries {
+		if !sameDN(e.DN, l.BindDN) {
+			return &entry{e}, nil
+		}
+	}
+	return nil, nil
 }
 
 func (l LDAP) testPerson(ctx context.Context, c *ldap.Conn, name string) api.Check {

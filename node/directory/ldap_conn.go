@@ -105,12 +105,17 @@ func searchOne(c *ldap.Conn, base string, scope int, filter string, attributes .
 		BaseDN: base, Scope: scope, Filter: filter, Attributes: attributes, SizeLimit: 1, EnforceSizeLimit: true,
 	})
 	switch {
-	case errors.Is(err, ldap.ErrSizeLimitExceeded) || ldap.IsErrorWithCode(err, ldap.LDAPResultSizeLimitExceeded):
+	case exceedsSizeLimit(err):
 		return nil, errSeveral
 	case err != nil || len(found.Entries) == 0:
 		return nil, err
 	}
 	return found.Entries[0], nil
+}
+
+// exceedsSizeLimit reports whether the server or go-ldap has ended a search at its limit.
+func exceedsSizeLimit(err error) bool {
+	return errors.Is(err, ldap.ErrSizeLimitExceeded) || ldap.IsErrorWithCode(err, ldap.LDAPResultSizeLimitExceeded)
 }
 
 // read returns the entry with a DN; nil: this server has none.

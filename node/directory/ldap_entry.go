@@ -16,32 +16,42 @@ import (
 // entry is that of a person.
 type entry struct{ *ldap.Entry }
 
+// personAttributes are those that a search for a person asks for.
+var personAttributes = []string{
+	"objectGUID", "nsUniqueId", "entryUUID", "sAMAccountName", "uid", "cn", "memberOf",
+	"userAccountControl", "accountExpires", "pwdAccountLockedTime", "pwdEndTime", "nsAccountLock",
+}
+
+var errNoHandle = &Fault{
+	ldapServer + " does not tell people apart", "an entry has none of objectGUID, entryUUID and nsUniqueId",
+	"let the bind account read one of them",
+}
+
 // find returns the only person that a filter finds; nil: nobody.
 func (l LDAP) find(c *ldap.Conn, filter string) (*entry, error) {
-	found, err := searchOne(c, l.BaseDN, ldap.ScopeWholeSubtree, filter,
-		"objectGUID", "entryUUID", "sAMAccountName", "uid", "cn", "memberOf",
-		"userAccountControl", "accountExpires", "pwdAccountLockedTime", "pwdEndTime", "nsAccountLock")
+	found, err := searchOne(c, l.BaseDN, ldap.ScopeWholeSubtree, filter, personAttributes...)
 	if found == nil {
 		return nil, err
 	}
 	e := &entry{found}
 	if h := e.handle(); h == "" || len(h) > maxName {
-		return nil, &Fault{
-			ldapServer + " does not tell people apart", "an entry has neither objectGUID nor entryUUID",
-			"let the bind account read one of them",
-		}
+		return nil, errNoHandle
 	}
 	return e, nil
 }
 
 func (e *entry) get(attribute string) string { return e.GetEqualFoldAttributeValue(attribute) }
 
-// guidPrefix marks the handles of an Active Directory.
-const guidPrefix = "guid:"
+// Prefixes of the handles of an Active Directory, and of 389 Directory Server.
+const guidPrefix, nsPrefix = "guid:", "ns:"
 
+// handle prefers nsUniqueId to entryUUID, which an entry of 389 Directory Server may get later, and its readers may not see.
 func (e *entry) handle() string {
 	if guid := e.GetEqualFoldRawAttributeValue("objectGUID"); len(guid) > 0 {
 		return guidPrefix + hex.EncodeToString(guid)
+	}
+	if id := e.get("nsUniqueId"); id != "" {
+		return nsPrefix + id
 	}
 	return e.get("entryUUID")
 }
@@ -50,6 +60,9 @@ func handleFilter(handle string) string {
 	if digits, ok := strings.CutPrefix(handle, guidPrefix); ok {
 		guid, _ := hex.DecodeString(digits) // a damaged one finds nobody
 		return "(objectGUID=" + ldap.EscapeFilter(string(guid)) + ")"
+	}
+	if id, ok := strings.CutPrefix(handle, nsPrefix); ok {
+		return "(nsUniqueId=" + ldap.EscapeFilter(id) + ")"
 	}
 	return "(entryUUID=" + ldap.EscapeFilter(handle) + ")"
 }

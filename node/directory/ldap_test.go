@@ -201,6 +201,25 @@ func TestOpenLDAP(t *testing.T) {
 	s := directorytest.OpenLDAP(t)
 	l := localLDAP(s.Settings)
 	testServer(t, s)
+	t.Run("nobody has a role", func(t *testing.T) {
+		s.AddGroup(t, "machines", "gatemesh")
+		empty := l
+		empty.Groups = map[string]string{dn("machines"): api.RoleUser}
+		wantCheck(t, empty.Test(t.Context(), ""), api.Fail, "no person's memberOf")
+	})
+	t.Run("nsUniqueId instead of entryUUID", func(t *testing.T) {
+		s.AddPerson(t, "limited", password)
+		limited := l
+		limited.BindDN, limited.BindPassword = dn("limited"), password
+		wantCheck(t, limited.Test(t.Context(), ""), api.Fail, "finds no person")
+		custom := limited
+		custom.Filter = "(uid={name})"
+		wantCheck(t, custom.Test(t.Context(), ""), api.Fail, "does not tell people apart")
+		s.Set(t, dn("oscar"), "objectClass", "inetOrgPerson", "extensibleObject")
+		s.Set(t, dn("oscar"), "nsUniqueId", "5d2e8a01-1dd211b2-80c3a7f1-00000000")
+		wantCheck(t, limited.Test(t.Context(), ""), api.OK, "such as cn=oscar")
+		wantRecheck(t, l, login(t, limited, "oscar"), nil)
+	})
 	t.Run("more people than one search returns", func(t *testing.T) {
 		admin := s.Admin(t)
 		defer admin.Close()

@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"regexp"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/coreos/go-oidc/v3/oidc"
@@ -87,7 +88,8 @@ func (o OpenID) Finish(ctx context.Context, origin string, back api.OpenIDCallba
 		return Person{}, o.fault(err)
 	}
 	if Role(o.Groups, person.Groups) == "" {
-		return Person{}, noRole(person.Name)
+		return Person{}, api.Errorf(api.Forbidden, "ask an administrator to add you to one, or to check `gatemesh directory oidc --scope`",
+			"%q is in no group that may use this VPN; %s", person.Name, person.groupsSent)
 	}
 	return person, nil
 }
@@ -191,6 +193,9 @@ func (o OpenID) person(ctx context.Context, p *provider, token *oauth2.Token, no
 	if !known && nonce == "" && Role(o.Groups, nil) == "" { // also the result of a wrong setting at the provider
 		return person, fmt.Errorf("%w: the groups claim is missing", ErrGone)
 	}
+	if person.groupsSent = fmt.Sprintf("the provider has sent no claim %q", o.claim()); known {
+		person.groupsSent = "the provider has sent the groups: " + cmp.Or(printable(strings.Join(groups, ", "), maxText), "none")
+	}
 	groups = slices.DeleteFunc(groups, func(g string) bool { return g == api.EveryGroup || o.Groups[g] == "" })
 	slices.Sort(groups)
 	person.Groups = slices.Compact(groups)
@@ -209,6 +214,7 @@ func (o OpenID) Test(ctx context.Context, origin string) []api.Check {
 	}
 	checks := []api.Check{passed("oidc", "%s answers; it must allow the redirect URI %s%s",
 		o.Issuer, cmp.Or(origin, "https://GATEWAY:PORT"), api.OpenIDCallbackPath)}
+	checks = append(checks, passed("oidc scopes", "logins request %s", strings.Join(p.client.Scopes, " ")))
 	// A provider checks the client before the code.
 	p.client.RedirectURL = cmp.Or(origin, "https://localhost") + api.OpenIDCallbackPath
 	_, err = p.client.Exchange(ctx, rand.Text(), oauth2.VerifierOption(oauth2.GenerateVerifier()))
@@ -222,8 +228,9 @@ func (o OpenID) Test(ctx context.Context, origin string) []api.Check {
 	}
 	if !slices.Contains(p.client.Scopes, oidc.ScopeOfflineAccess) {
 		checks = append(checks, api.Check{
-			Name: "oidc recheck", Result: api.Warn, Hint: "allow the scope offline_access at the provider",
-			Text: "the provider offers no refresh tokens; a login without one cannot be rechecked, and ends after an hour",
+			Name: "oidc recheck", Result: api.Warn,
+			Hint: "allow the scope offline_access at the provider; if the provider does not list it, name all scopes with --scope",
+			Text: "logins do not request offline_access; a login without a refresh token cannot be rechecked, and ends after an hour",
 		})
 	}
 	return checks

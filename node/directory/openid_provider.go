@@ -67,7 +67,7 @@ func (o OpenID) discover(ctx context.Context, origin string) (*provider, error) 
 	}
 	p := &provider{found, oauth2.Config{
 		ClientID: o.ClientID, ClientSecret: o.ClientSecret, Endpoint: found.Endpoint(), RedirectURL: origin + api.OpenIDCallbackPath,
-		Scopes: []string{oidc.ScopeOpenID},
+		Scopes: o.scopes(offer.Scopes),
 	}}
 	endpoints := []string{p.client.Endpoint.AuthURL, p.client.Endpoint.TokenURL, offer.Keys}
 	if info := found.UserInfoEndpoint(); info != "" {
@@ -78,18 +78,30 @@ func (o OpenID) discover(ctx context.Context, origin string) (*provider, error) 
 			return nil, o.fault(fmt.Errorf("its endpoint %q is not https", endpoint))
 		}
 	}
-	for _, scope := range []string{oidc.ScopeProfile, oidc.ScopeEmail, oidc.ScopeOfflineAccess, o.claim()} {
-		// Some providers refuse a scope that they do not know. One that lists none is asked for the standard ones.
-		if slices.Contains(offer.Scopes, scope) || offer.Scopes == nil && scope != o.claim() {
-			p.client.Scopes = append(p.client.Scopes, scope)
-		}
-	}
 	// Left to itself, oauth2 tries both ways, and so sends a code or refresh token twice.
 	p.client.Endpoint.AuthStyle = oauth2.AuthStyleInHeader
 	if len(offer.Methods) > 0 && !slices.Contains(offer.Methods, "client_secret_basic") {
 		p.client.Endpoint.AuthStyle = oauth2.AuthStyleInParams
 	}
 	return p, nil
+}
+
+// scopes returns those to request of a provider that lists these in its discovery document.
+func (o OpenID) scopes(listed []string) []string {
+	wanted := o.Scopes
+	if len(wanted) == 0 {
+		// Some providers refuse a scope that they do not know. One that lists none is asked for the standard ones.
+		wanted = slices.DeleteFunc([]string{oidc.ScopeProfile, oidc.ScopeEmail, oidc.ScopeOfflineAccess, o.claim()}, func(scope string) bool {
+			return !slices.Contains(listed, scope) && (listed != nil || scope == o.claim())
+		})
+	}
+	all := []string{oidc.ScopeOpenID}
+	for _, scope := range wanted {
+		if !slices.Contains(all, scope) {
+			all = append(all, scope)
+		}
+	}
+	return all
 }
 
 // oauthError returns the code with which the token endpoint has refused (RFC 6749, section 5.2); "": none.

@@ -133,6 +133,8 @@ func TestOpenIDAnswers(t *testing.T) {
 		{name: "other issuer", id: claims{"iss": server.URL + "/"}, want: "different provider"},
 		{name: "other subject", info: claims{"sub": "2"}, want: "another person"},
 		{name: "group called *", info: claims{"realm": claims{"roles": "*"}}, want: "in no group"},
+		{name: "other groups", info: claims{"realm": claims{"roles": []any{"staff", "a\nb"}}}, want: "has sent the groups: staff, a b"},
+		{name: "no groups", info: claims{"realm": nil}, want: `has sent no claim "realm.roles"`},
 		{name: "huge", info: claims{"x": strings.Repeat("x", maxAnswer)}, want: "too large"},
 		{name: "plain endpoint", offered: claims{"token_endpoint": "http://127.0.0.1:1/token"}, want: "is not https"},
 	} {
@@ -155,6 +157,17 @@ func TestOpenIDAnswers(t *testing.T) {
 		p, err := o.Finish(t.Context(), origin, back)
 		if c.want == "" && (err != nil || p.Name != "al ice") || c.want != "" && (err == nil || !strings.Contains(err.Error(), c.want)) {
 			t.Errorf("%s: %+v, %v", c.name, p, err)
+		}
+	}
+	answers["/.well-known/openid-configuration"].(claims)["token_endpoint"] = server.URL + "/token"
+	answers["/.well-known/openid-configuration"].(claims)["scopes_supported"] = []string{"openid", "profile", "phone"}
+	for want, scopes := range map[string][]string{
+		"scope=openid+profile&":               nil,
+		"scope=openid+groups+offline_access&": {"groups", "openid", "offline_access"},
+	} {
+		o.Scopes = scopes
+		if start, err := o.Begin(t.Context(), origin); err != nil || !strings.Contains(start.URL, want) {
+			t.Errorf("with the scopes %q: %s, %v", scopes, start.URL, err)
 		}
 	}
 	o.CA = ""

@@ -5,6 +5,7 @@ import (
 	"maps"
 	"net/netip"
 	"net/url"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -71,8 +72,11 @@ func isFilter(filter string) bool {
 		func(inexact string) bool { return strings.Contains(filter, inexact) })
 }
 
+// scopeToken is the syntax of RFC 6749, section 3.3.
+var scopeToken = regexp.MustCompile(`^[!#-\[\]-~]+$`)
+
 func validateOIDC(s api.OIDC) error {
-	if err := validateCommon(s.CA, s.Groups, s.Issuer, s.ClientID, s.ClientSecret, s.GroupsClaim); err != nil {
+	if err := validateCommon(s.CA, s.Groups, s.Issuer, s.ClientID, s.ClientSecret, s.GroupsClaim, strings.Join(s.Scopes, " ")); err != nil {
 		return err
 	}
 	u, ok := parseURL(s.Issuer)
@@ -81,6 +85,8 @@ func validateOIDC(s api.OIDC) error {
 		return api.Errorf(api.Invalid, "write https://HOST[/PATH]; http:// is for loopback only", "the issuer's URL is not valid")
 	case s.Name == "" || s.Name != printable(s.Name, maxName):
 		return api.Errorf(api.Invalid, "the login page shows it; use up to 64 characters", "the provider's name is missing or not valid")
+	case slices.ContainsFunc(s.Scopes, func(scope string) bool { return !scopeToken.MatchString(scope) }):
+		return api.Errorf(api.Invalid, "write them like profile,email,groups,offline_access", "a scope is not valid")
 	case s.ClientID == "":
 		return api.Errorf(api.Invalid, "register gatemesh at the provider as a web application", "the client ID is missing")
 	case s.ClientSecret == "":

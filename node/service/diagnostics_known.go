@@ -119,7 +119,7 @@ func (s *Service) knownReceivers(k *diagnostics.Known) error {
 		if !strings.HasPrefix(name, alert.ReceiverPrefix) || json.Unmarshal(setting.Settings, &r) != nil {
 			continue
 		}
-		k.Secrets, k.Names = append(k.Secrets, r.Secret), append(k.Names, r.Name, r.User)
+		k.Secrets, k.Names = append(k.Secrets, r.Secret, r.Key), append(k.Names, r.Name, r.User)
 		knownServer(k, r.URL)
 		if u, err := url.Parse(r.URL); err == nil {
 			k.Secrets = append(k.Secrets, u.RequestURI())

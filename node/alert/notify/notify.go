@@ -30,7 +30,7 @@ type Sender struct {
 	Outbound outbound.Dialer
 }
 
-// Send returns nil if the receiver has accepted the message; by UDP, if it has left.
+// Send returns nil if the receiver has accepted the message; for syslog, if the receiver has not refused it.
 func (s Sender) Send(ctx context.Context, r api.NewReceiver, m Message) error {
 	u, err := parseURL(r)
 	if err != nil {
@@ -71,6 +71,9 @@ func tlsConfig(r api.NewReceiver, u *url.URL) *tls.Config {
 	if r.CA != "" {
 		c.RootCAs = x509.NewCertPool()
 		c.RootCAs.AppendCertsFromPEM([]byte(r.CA))
+	}
+	if pair, err := tls.X509KeyPair([]byte(r.Certificate), []byte(r.Key)); err == nil { // see Check
+		c.Certificates = []tls.Certificate{pair}
 	}
 	return c
 }

@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"encoding/json"
 	"encoding/pem"
 	"errors"
@@ -268,6 +269,71 @@ func TestSyslog(t *testing.T) {
 	}
 }
 
+// serveSyslog passes on all that arrives on each connection, and closes a connection that fails.
+func serveSyslog(ln net.Listener) <-chan string {
+	got := make(chan string, 10)
+	go func() {
+		for {
+			c, err := ln.Accept()
+			if err != nil {
+				return
+			}
+			if b, _ := io.ReadAll(c); len(b) > 0 {
+				got <- string(b)
+			}
+			c.Close()
+		}
+	}()
+	return got
+}
+
+// A write to each of these servers succeeds. The wait for the refusal is long here, so that load cannot fail the test.
+func TestSyslogRefusals(t *testing.T) {
+	config, ca := certificate()
+	config.ClientAuth = tls.RequireAnyClientCert
+	firing, _ := messages()
+	ln := listen(t, config)
+	serveSyslog(ln)
+	patient := Sender{Dial: func(ctx context.Context, network, address string) (net.Conn, error) {
+		c, err := local.Outbound.DialContext(ctx, network, address)
+		return noDeadline{c}, err
+	}}
+	for url, want := range map[string]string{
+		"tls://" + ln.Addr().String(): "refuses the message",
+		"tcp://" + ln.Addr().String(): "has not taken the message",
+		"udp://127.0.0.1:9":           "read",
+	} {
+		send(t, patient, api.NewReceiver{Kind: api.ToSyslog, URL: url, CA: ca}, firing, want)
+	}
+}
+
+type noDeadline struct{ net.Conn }
+
+func (noDeadline) SetReadDeadline(time.Time) error { return nil }
+
+func TestSyslogWithClientCertificateAndNewline(t *testing.T) {
+	config, ca := certificate()
+	config.ClientAuth = tls.RequireAnyClientCert
+	key, err := x509.MarshalPKCS8PrivateKey(config.Certificates[0].PrivateKey)
+	if err != nil {
+		t.Fatal(err)
+	}
+	firing, _ := messages()
+	firing.Alerts[0].Details = []string{"two\nlines"}
+	ln := listen(t, config)
+	got := serveSyslog(ln)
+	send(t, local, api.NewReceiver{
+		Kind: api.ToSyslog, URL: "tls://" + ln.Addr().String(), CA: ca, Framing: api.FramingNewline,
+		Certificate: ca, Key: string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})),
+	}, firing, "")
+	if t.Failed() {
+		return
+	}
+	if line := <-got; !strings.HasPrefix(line, "<26>1 ") || !strings.HasSuffix(line, "two lines\n") {
+		t.Errorf("%q", line)
+	}
+}
+
 func TestCheck(t *testing.T) {
 	for want, r := range map[string]api.NewReceiver{
 		"no kind":          {Kind: "slak"},
@@ -279,6 +345,9 @@ func TestCheck(t *testing.T) {
 		"unencrypted":      {Kind: api.ToWebhook, URL: "http://hook", Secret: secret},
 		"needs a key":      {Kind: api.ToPagerDuty},
 		"no certificate":   {Kind: api.ToNtfy, URL: "https://hook", CA: secret},
+		"needs TLS":        {Kind: api.ToSyslog, URL: "tcp://log", Certificate: "x", Key: secret},
+		"do not match":     {Kind: api.ToSyslog, URL: "tls://log", Key: secret},
+		"has a framing":    {Kind: api.ToSyslog, URL: "udp://log", Framing: api.FramingNewline},
 		"no e-mail":        {Kind: api.ToEmail, URL: "smtp://mail", From: "a@b\r\nBcc: c@d", To: []string{"c@d"}},
 	} {
 		if text := fmt.Sprint(Check(r)); !strings.Contains(text, want) || strings.Contains(text, secret) {

@@ -2,6 +2,7 @@ package notify
 
 import (
 	"cmp"
+	"crypto/tls"
 	"crypto/x509"
 	"net"
 	"net/mail"
@@ -19,6 +20,7 @@ import (
 const (
 	maxURL        = 2048 // bytes, also of User, Secret and an address
 	maxCA         = 32 << 10
+	maxKeyPair    = 16 << 10
 	maxRecipients = 20
 )
 
@@ -79,7 +81,9 @@ func Check(r api.NewReceiver) error {
 	if err != nil {
 		return err
 	}
-	invalid := func(hint, text string) error { return api.Errorf(api.Invalid, hint, "%s", text) }
+	if err := checkClientCertificate(r, u); err != nil {
+		return err
+	}
 	addr, _ := netip.ParseAddr(u.Hostname())
 	needsKey := defaultURLs[r.Kind] != ""
 	switch {
@@ -89,6 +93,10 @@ func Check(r api.NewReceiver) error {
 		return invalid("give a PEM file of at most 32 KiB", "the authority has no certificate")
 	case r.Kind == api.ToSyslog && r.User+r.Secret != "":
 		return invalid("leave them out", "syslog has no user and no secret")
+	case r.Framing != "" && (r.Kind != api.ToSyslog || u.Scheme == "udp"):
+		return invalid("leave out --framing", "only syslog over TCP or TLS has a framing")
+	case !slices.Contains([]string{"", api.FramingOctetCounting, api.FramingNewline}, r.Framing):
+		return invalid("use "+api.FramingOctetCounting+" or "+api.FramingNewline, "there is no such framing")
 	case needsKey && (r.Secret == "" || r.User != ""):
 		return invalid("give the integration's key with --secret", r.Kind+" needs a key, and no user")
 	case r.User != "" && r.Secret == "" || r.Kind == api.ToEmail && r.User == "" && r.Secret != "":
@@ -109,3 +117,21 @@ func Check(r api.NewReceiver) error {
 	}
 	return nil
 }
+
+func checkClientCertificate(r api.NewReceiver, u *url.URL) error {
+	const hint = "give the certificate with --cert and its unencrypted key with --key, both in PEM"
+	switch size := len(r.Certificate) + len(r.Key); {
+	case size == 0:
+		return nil
+	case size > maxKeyPair:
+		return invalid(hint, "the client certificate and its key are larger than 16 KiB")
+	case !slices.Contains([]string{"https", "smtp", "smtps", "tls"}, u.Scheme):
+		return invalid("use a scheme with TLS", "a client certificate needs TLS")
+	}
+	if _, err := tls.X509KeyPair([]byte(r.Certificate), []byte(r.Key)); err != nil {
+		return invalid(hint, "the client certificate or its key is missing or damaged, or they do not match")
+	}
+	return nil
+}
+
+func invalid(hint, text string) error { return api.Errorf(api.Invalid, hint, "%s", text) }

@@ -2,7 +2,7 @@
 import { useState } from "preact/hooks"
 import { asRefusal, post, roles, send } from "./api"
 import { show } from "./dialog"
-import { confirm, expecting, Field, FormDialog, Lines, More, type Submission, type Values, valuesOf } from "./form"
+import { confirm, expecting, Field, FormDialog, Lines, listOf, More, type Submission, type Values, valuesOf } from "./form"
 import { useRead } from "./live"
 import type { Check, Directory, LDAP, OIDC } from "./types"
 import { Card, Checks, Copyable, Facts, Icon, Loaded } from "./ui"
@@ -72,7 +72,7 @@ function serverOf(kind: Kind, v: Values): LDAP | OIDC {
   const { url, ca, bind_dn, bind_password, base_dn, filter, name, issuer, client_id, client_secret, groups_claim } = v
   return kind == "ldap"
     ? { url, ca, bind_dn, bind_password, base_dn, filter, groups }
-    : { name, issuer, ca, client_id, client_secret, groups_claim, groups }
+    : { name, issuer, ca, client_id, client_secret, groups_claim, scopes: listOf(v.scopes ?? ""), groups }
 }
 
 const kept = "Empty: it stays, unless the server changes."
@@ -124,6 +124,13 @@ const OIDCFields = ({ oidc }: { oidc: OIDC | null }) => (
     <More>
       <Authority pem={oidc?.ca} />
       <Field label="Claim with the groups" name="groups_claim" defaultValue={oidc?.groups_claim} placeholder="groups" />
+      <Field
+        label="Scopes"
+        name="scopes"
+        defaultValue={oidc?.scopes?.join(" ")}
+        placeholder="profile email groups offline_access"
+        hint="Empty: those of these four that the provider lists."
+      />
     </More>
   </>
 )

@@ -39,9 +39,10 @@ function AddReceiver() {
     <FormDialog
       title="Add a receiver"
       submit="Add and test"
-      run={async ({ name, url, user, secret, ca, from, to, severity, ...ticked }) => {
+      run={async ({ name, url, user, secret, ca, certificate, key, framing, from, to, severity, ...ticked }) => {
         const wanted = { severity, categories: categories.filter(c => c in ticked) }
-        await post("/receivers", { name, kind, url, user, secret, ca, from, to: listOf(to ?? ""), ...wanted })
+        const tls = { ca, certificate, key }
+        await post("/receivers", { name, kind, url, user, secret, ...tls, framing, from, to: listOf(to ?? ""), ...wanted })
         show(<Test name={name} />)
       }}>
       <Field label="Receiver name" name="name" required maxLength={63} placeholder="on-call" />
@@ -55,6 +56,16 @@ function AddReceiver() {
           placeholder={k.url}
           hint={k.key ? "Empty: the service's usual one." : (k.hint ?? "Only its host is shown again.")}
         />
+        {kind == "syslog" && (
+          <Select
+            label="Framing over TCP and TLS"
+            name="framing"
+            options={[
+              ["", "Octet counting"],
+              ["newline", "Newline, as for the network() source of syslog-ng"],
+            ]}
+          />
+        )}
         {mail && <Field label="Sender" name="from" required placeholder="gatemesh@example.com" />}
         {mail && <Field label="Recipients" name="to" required hint="Addresses, separated by commas." />}
         {k.login && (
@@ -80,6 +91,8 @@ function AddReceiver() {
           ))}
         </fieldset>
         <Lines label="Certificate authority" name="ca" hint="In PEM. Empty: those that the gateways' hosts trust." />
+        <Lines label="Client certificate" name="certificate" hint="In PEM, if the server wants one." />
+        <Lines label="Key of the client certificate" name="key" hint="In PEM. It is not shown again." />
       </More>
     </FormDialog>
   )
@@ -152,7 +165,7 @@ export const Receivers = ({ read }: { read: Read<Receiver[]> }) => (
                     </small>
                   </>
                 ) : (
-                  <State tone="ok">No failure known</State>
+                  <State tone="idle">No failure known</State>
                 ),
             },
             may.administer() && {

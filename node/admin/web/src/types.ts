@@ -623,6 +623,7 @@ export interface OIDC {
   client_id: string
   client_secret?: string
   groups_claim?: string
+  scopes?: Array<string> | null
   groups: Record<string, string> | null
 }
 
