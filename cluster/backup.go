@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"hash"
 	"io"
+	"net/netip"
 	"slices"
 	"time"
 )
@@ -19,18 +20,21 @@ import (
 //	kind     1 byte
 //	body     h  CBOR: format, cluster, date, program version; the first frame
 //	         p  a part of a delta for an empty store, see Delta
+//	         a  the address of a connected device: its key, then ADDRESS:PORT as text
 //	         e  CBOR: counts, SHA-256 of everything before this frame; the last frame
 //
-// It holds cells only, nothing that belongs to one disk such as the identity or device timestamps. It is not
-// encrypted.
+// It holds nothing that belongs to one disk, such as the identity or device timestamps. It is not encrypted.
 const (
 	backupMagic  = "gatemesh backup\n"
 	backupFormat = 2        // 1 was never released
 	maxBackup    = 16 << 30 // bytes
 
-	frameHead = 'h'
-	framePart = 'p'
-	frameEnd  = 'e'
+	frameHead    = 'h'
+	framePart    = 'p'
+	frameAddress = 'a'
+	frameEnd     = 'e'
+
+	maxEndpoints = 1 << 20 // that are read; further ones are skipped
 )
 
 // Backup describes a backup.
@@ -40,6 +44,8 @@ type Backup struct {
 	Version string    // of the program that wrote it; at most 255 bytes
 	Cells   uint64
 	Devices uint64 // without deleted ones
+	// Endpoints are the addresses of the devices that were connected; nil: none.
+	Endpoints map[Key]netip.AddrPort
 }
 
 type wireBackupHead struct {
@@ -65,7 +71,23 @@ func (b *Backup) count(p part) {
 	}
 }
 
-// Backup writes one committed state. b gives Cluster, Made and Version; the result also has the counts. Changes go on
+// addEndpoint takes the body of a frameAddress, and reports whether it is well-formed.
+func (b *Backup) addEndpoint(body []byte) bool {
+	const size = len(Key{})
+	at, err := netip.ParseAddrPort(string(body[min(size, len(body)):]))
+	if err != nil || len(body) > size+128 {
+		return false
+	}
+	if b.Endpoints == nil {
+		b.Endpoints = map[Key]netip.AddrPort{}
+	}
+	if len(b.Endpoints) < maxEndpoints {
+		b.Endpoints[Key(body[:size])] = at
+	}
+	return true
+}
+
+// Backup writes one committed state. b gives all but the counts, which the result has. Changes go on
 // meanwhile, but Close waits. After an error the stream is incomplete, and ReadBackup refuses it.
 func (s *Store) Backup(w io.Writer, b Backup) (Backup, error) {
 	b.Cells, b.Devices = 0, 0
@@ -85,6 +107,9 @@ func (s *Store) Backup(w io.Writer, b Backup) (Backup, error) {
 		if bw.err != nil {
 			break
 		}
+	}
+	for k, at := range b.Endpoints {
+		bw.frame(frameAddress, at.AppendTo(k[:]))
 	}
 	bw.frame(frameEnd, must(encoder.Marshal(wireBackupEnd{b.Cells, b.Devices, bw.sum.Sum(nil)})))
 	if bw.err != nil {
@@ -194,6 +219,10 @@ func (r *backupReader) read(part func([]byte) error) (b Backup, err error) {
 			return b, err
 		case kind == frameEnd:
 			return b, r.end(body, b, sum)
+		case kind == frameAddress && b.addEndpoint(body):
+			continue
+		case kind == frameAddress:
+			return b, r.fault("has a damaged address")
 		case kind != framePart:
 			return b, r.fault("has a frame of an unknown kind")
 		}

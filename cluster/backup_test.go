@@ -6,6 +6,8 @@ import (
 	"errors"
 	"io"
 	"math/rand/v2"
+	"net/netip"
+	"reflect"
 	"strings"
 	"testing"
 	"time"
@@ -16,11 +18,14 @@ import (
 func backupOf(t testing.TB, s *Store) []byte {
 	t.Helper()
 	var b bytes.Buffer
-	made, err := s.Backup(&b, Backup{Cluster: [16]byte{7}, Made: time.Unix(1e9, 0).UTC(), Version: "v1"})
+	made, err := s.Backup(&b, Backup{
+		Cluster: [16]byte{7}, Made: time.Unix(1e9, 0).UTC(), Version: "v1",
+		Endpoints: map[Key]netip.AddrPort{{1}: netip.MustParseAddrPort("[2001:db8::1]:4000")},
+	})
 	check(t, err)
 	read, err := ReadBackup(bytes.NewReader(b.Bytes()), nil)
 	check(t, err)
-	if read != made {
+	if !reflect.DeepEqual(read, made) {
 		t.Fatalf("read %+v, made %+v", read, made)
 	}
 	return b.Bytes()

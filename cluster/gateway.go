@@ -252,29 +252,31 @@ func (s *Store) EditGateway(ctx context.Context, n Node, edit func(*Gateway)) er
 	if n.IsZero() {
 		return fmt.Errorf("gateway without a node: %w", ErrNotFound)
 	}
-	return s.update(ctx, func(t *tx) error {
-		r := gatewayRef(n)
-		e, err := t.entity(r)
-		if err != nil {
+	return s.update(ctx, func(t *tx) error { return t.editGateway(n, edit) })
+}
+
+func (t *tx) editGateway(n Node, edit func(*Gateway)) error {
+	r := gatewayRef(n)
+	e, err := t.entity(r)
+	if err != nil {
+		return err
+	}
+	g := gatewayOf(n, e)
+	edit(&g)
+	for _, f := range gatewayFields {
+		v := f.get(&g)
+		if err := checkLength("gateway's "+f.name, len(v), 4<<10); err != nil {
 			return err
 		}
-		g := gatewayOf(n, e)
-		edit(&g)
-		for _, f := range gatewayFields {
-			v := f.get(&g)
-			if err := checkLength("gateway's "+f.name, len(v), 4<<10); err != nil {
-				return err
-			}
-			optional := slices.Contains(optionalGatewayFields, f.name)
-			if c := e.get(f.name); c != nil && string(c.value) == v || c == nil && v == "" && optional {
-				continue
-			}
-			if err := t.put(r, f.name, []byte(v)); err != nil {
-				return err
-			}
+		optional := slices.Contains(optionalGatewayFields, f.name)
+		if c := e.get(f.name); c != nil && string(c.value) == v || c == nil && v == "" && optional {
+			continue
 		}
-		return nil
-	})
+		if err := t.put(r, f.name, []byte(v)); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // Gateway returns a gateway, or an error that wraps ErrNotFound.

@@ -44,16 +44,18 @@ func (v *evictionEffects) addRemovals(s source, cells map[Node][]cell) error {
 // RemoveGateway ends the membership of another gateway for good, so that no member waits for it any more. It can still
 // be evicted. It returns an error that wraps ErrNotFound.
 func (s *Store) RemoveGateway(ctx context.Context, n Node) error {
-	return s.update(ctx, func(t *tx) error {
-		e, err := t.entity(admissionRef(n))
-		if err != nil {
-			return err
-		}
-		if _, ok := decodeAdmission(n[:], e); !ok || n == s.node {
-			return fmt.Errorf("gateway %s: %w", n, ErrNotFound)
-		}
-		return t.put(admissionRef(n), fieldRemoved+s.node.String(), nil)
-	})
+	return s.update(ctx, func(t *tx) error { return s.removeGateway(t, n) })
+}
+
+func (s *Store) removeGateway(t *tx, n Node) error {
+	e, err := t.entity(admissionRef(n))
+	if err != nil {
+		return err
+	}
+	if _, ok := decodeAdmission(n[:], e); !ok || n == s.node {
+		return fmt.Errorf("gateway %s: %w", n, ErrNotFound)
+	}
+	return t.put(admissionRef(n), fieldRemoved+s.node.String(), nil)
 }
 
 // Removals returns when gateways were removed, without those that were also evicted. The caller owns the map.

@@ -61,6 +61,7 @@ type Config struct {
 	Token     *membership.JoinToken  // joins with it instead of Key and Join; nil: none
 	Login     *membership.Login      // gets a token from the member at Join; nil: no login
 	Capacity  int                    // devices that it serves at most; 0: DefaultCapacity
+	Replace   string                 // name or ID of a lost gateway whose place a joining or restored one takes
 	Standby   bool                   // takes devices only while no active gateway has room
 	Site      string                 // where it stands, such as berlin; "": nowhere in particular
 	Pool      netip.Prefix           // IPv4 addresses for devices of a new cluster; zero: DefaultPool
@@ -263,6 +264,7 @@ func (c *Config) listenPort(fallback uint16) (uint16, error) {
 // the cluster that it has left is removed.
 func (c Config) Reset() Config {
 	c.Key, c.Join, c.Token, c.Login, c.Pool, c.Import = nil, "", nil, nil, netip.Prefix{}, nil
+	c.Replace = ""
 	return c
 }
 

@@ -400,7 +400,7 @@ func (n *Node) isAlone() bool {
 // readyWait bounds how long a gateway waits for the state of a peer before it serves devices. Alone it serves, too.
 const readyWait = 2 * time.Second
 
-// becomeReady begins to serve devices once this gateway knows what the others know.
+// becomeReady begins to serve devices once this gateway knows what the others know, and then finishes a restore or replacement.
 func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster, changes *reconciler) error {
 	wait := readyWait
 	if n.isAlone() {
@@ -417,7 +417,10 @@ func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster, chang
 	if n.cfg.Ready != nil {
 		n.cfg.Ready()
 	}
-	return nil
+	var g errgroup.Group
+	g.Go(func() error { n.callRestored(ctx); return nil })
+	n.membership.ReplaceAtStart(ctx, n.cfg.Replace)
+	return g.Wait()
 }
 
 // onMeshEvent hands an event of the mesh to all parts that follow the other gateways.

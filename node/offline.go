@@ -1,19 +1,14 @@
 package node
 
 import (
-	"context"
-	"crypto/ed25519"
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"os"
 	"path/filepath"
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
-	"gatemesh/node/membership"
 	"gatemesh/node/service"
 )
 
@@ -68,72 +63,3 @@ func CheckBackup(r io.Reader) (api.Restored, error) { return service.CheckBackup
 
 // ExplainBackup adds a hint to an error of [CheckBackup].
 func ExplainBackup(err error) error { return service.ExplainBackup(err) }
-
-// RestoreInto makes a data directory from a backup that was checked before. The directory must be empty or missing. It
-// becomes that of a new gateway in the backup's cluster, which starts alone and is admitted by the old members as soon
-// as they answer. After an error the directory is as it was.
-func RestoreInto(ctx context.Context, cfg Config, r io.Reader) (out api.Restored, err error) {
-	entries, err := os.ReadDir(cfg.Data)
-	switch {
-	case err != nil && !errors.Is(err, fs.ErrNotExist):
-		return out, unwritable(err)
-	case len(entries) > 0:
-		return out, api.Hintf("name an empty one with --data; or start the gateway, to merge the backup into its cluster",
-			"data directory %s is not empty", cfg.Data)
-	}
-	missing := err != nil
-	n, err := New(cfg)
-	if err != nil {
-		return out, err // the files in the directory may be of another gateway that started just now
-	}
-	defer func() {
-		if err != nil {
-			err = errors.Join(err, clearDir(cfg.Data, missing))
-		}
-	}()
-	ctx, stop := context.WithCancel(cluster.WithActor(ctx, cluster.Actor{Name: "restore"}))
-	done := make(chan error, 1)
-	go func() { done <- n.store.Run(ctx) }()
-	b, err := n.restoreInto(ctx, r)
-	stop()
-	return service.Summary(b), errors.Join(err, <-done, n.Close())
-}
-
-func (n *Node) restoreInto(ctx context.Context, r io.Reader) (cluster.Backup, error) {
-	now := n.cfg.Now()
-	// First: after a crash the next start must not take the directory for complete.
-	if err := n.dir.Apply(datadir.BeginRestore(now)); err != nil {
-		return cluster.Backup{}, err
-	}
-	b, err := n.store.Restore(ctx, r)
-	if err == nil {
-		err = n.store.MarkRestored(ctx)
-	}
-	if err != nil {
-		return b, err
-	}
-	public := n.key.Public().(ed25519.PublicKey)
-	err = n.store.Admit(ctx, cluster.Admission{
-		Key: public, Name: n.cfg.Name, Sponsor: n.self, At: now, Statement: cluster.SignAdmission(n.key, b.Cluster, public, now),
-	})
-	if err != nil {
-		return b, fmt.Errorf("admit restored gateway: %w", err)
-	}
-	c, ok, err := membership.LoadCluster(n.store, n.self)
-	if err == nil && (!ok || c.ID != b.Cluster) {
-		err = errors.New("the backup lacks the cluster's settings")
-	}
-	return b, err
-}
-
-// clearDir removes the contents of a directory, and the directory itself if it is to be missing.
-func clearDir(dir string, missing bool) error {
-	if missing {
-		return os.RemoveAll(dir)
-	}
-	entries, err := os.ReadDir(dir)
-	for _, e := range entries {
-		err = errors.Join(err, os.RemoveAll(filepath.Join(dir, e.Name())))
-	}
-	return err
-}

@@ -5,7 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net/netip"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -15,6 +17,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 	"gatemesh/node/testenv"
+	"gatemesh/vpn/vpntest"
 )
 
 // namesAt returns the names of the devices that a gateway knows.
@@ -111,6 +114,91 @@ func testRestoredGateway(t *testing.T, alone bool) {
 			t.Errorf("audit of %s: %+v %v", g.Name, r, err)
 		}
 	}
+}
+
+// All gateways are lost. One is restored, two new ones replace the others, and no device's file changes.
+func TestRestoreAfterTotalLoss(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w, server := nodetest.New(t, 902), netip.MustParseAddr("10.99.0.5")
+		var heard sync.Map // the sources of packets for the server
+		exit := func(c *node.Config) {
+			tun := vpntest.NewTUN(0)
+			tun.Handle(func(p []byte) { heard.Store(netip.AddrFrom4([4]byte(p[12:16])), nil) })
+			c.TUN = tun
+		}
+		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
+		a.Start(func(cfg *node.Config) { cfg.Site, cfg.Capacity = "berlin", 500 })
+		w.WaitReady(10*time.Second, a)
+		b.Start(exit)
+		c.Start(exit)
+		w.WaitReady(10*time.Second, a, b, c)
+		_, err := a.AddNetwork(t.Context(), api.NewNetwork{
+			Name: "servers", Prefixes: []netip.Prefix{netip.PrefixFrom(server, 24).Masked()}, Via: []string{"b", "c"},
+		})
+		noError(t, err)
+		var devices []*nodetest.Device
+		for i := range testenv.Size(6, 40) {
+			options := []nodetest.Option{nodetest.NewFile}
+			if i%2 == 0 {
+				options = append(options, nodetest.Behind(vpntest.PortKept))
+			}
+			devices = append(devices, w.Device(i+1, fmt.Sprint("d", i), a, []*nodetest.Gateway{a, b, c}[i%3], options...))
+		}
+		time.Sleep(30 * time.Second)
+		var backup bytes.Buffer
+		noError(t, c.Backup(t.Context(), &backup))
+		for _, g := range []*nodetest.Gateway{a, b, c} {
+			g.Kill()
+		}
+		time.Sleep(time.Minute)
+
+		a, b, c = w.Gateway(1, "a"), w.Gateway(4, "b"), w.Gateway(5, "c") // the last two at other addresses
+		if _, err := node.RestoreInto(t.Context(), node.Config{Data: a.Dir(), Replace: "x"}, bytes.NewReader(backup.Bytes())); err == nil {
+			t.Fatal("restored in the place of an unknown gateway")
+		}
+		_, err = node.RestoreInto(t.Context(), node.Config{Data: a.Dir(), Replace: "a"}, &backup)
+		noError(t, err)
+		a.Start(func(cfg *node.Config) { cfg.Name = "" })
+		for _, g := range []*nodetest.Gateway{b, c} {
+			g.Start(exit, func(cfg *node.Config) { cfg.Name, cfg.Replace, cfg.Join = "", g.Name, a.Addr.String() })
+		}
+		time.Sleep(40 * time.Second)
+		for _, d := range devices {
+			d.TUN.Inject(vpntest.Packet(d.Inner, server, 17, []byte{3, 232, 0, 7, 0, 8, 0, 0}))
+			time.Sleep(100 * time.Millisecond)
+			if _, ok := heard.Load(d.Inner); !ok {
+				t.Errorf("%s does not reach the server", d.Name)
+			}
+		}
+		a.Stop()
+		a.Start(func(cfg *node.Config) { cfg.Name = "" })
+		w.WaitReady(20*time.Second, a, b, c)
+		all, err := b.ListGateways(t.Context())
+		noError(t, err)
+		if len(all) != 3 || all[0].Name+all[1].Name+all[2].Name != "abc" || all[0].Site != "berlin" || all[0].Capacity != 500 {
+			t.Errorf("%+v", all)
+		}
+	})
+}
+
+func TestLivingGatewayIsNotReplaced(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 903)
+		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
+		replaceA := func(cfg *node.Config) { cfg.Replace = "a" }
+		a.Start()
+		w.WaitReady(10*time.Second, a)
+		b.Start(replaceA)
+		w.Wait("the refusal", 20*time.Second, func() bool { return w.Logged("it is alive") == 1 })
+		a.Kill()
+		b.Stop()
+		b.Start(replaceA) // the flag has stayed
+		time.Sleep(20 * time.Second)
+		a.Start()
+		w.WaitReady(20*time.Second, a, b)
+	})
 }
 
 // Nothing is restored from a backup that ends too early, neither into a running gateway nor into a directory.

@@ -27,6 +27,10 @@ type Restored struct {
 	Devices uint64    `json:"devices"` // in the backup
 	Before  int       `json:"before"`  // devices of the cluster before the restore
 	After   int       `json:"after"`   // and after
+
+	// Of a restore into a data directory: the gateway whose place the new one has taken, or else the one that ran on this host.
+	Replaced     string `json:"replaced,omitempty"`
+	FormerOnHost string `json:"former_on_host,omitempty"`
 }
 
 // Backup implements [Backups].

@@ -92,8 +92,10 @@ func restoreCommand() *cli.Command {
 		Name: "restore", Usage: "restore a backup", ArgsUsage: "FILE|-",
 		Description: "If a gateway runs, the backup is merged into its cluster: lost records come back, newer ones stay, and what was\n" +
 			"deleted since stays deleted. If none runs, an empty data directory becomes that of a new gateway of the same\n" +
-			"cluster. Start it with `gatemesh up`; it serves devices at once and contacts the cluster's other members.",
+			"cluster. Start it with `gatemesh up`; it serves devices at once and contacts the cluster's other members.\n" +
+			"After the loss of all gateways, restore one with --as, and start the others with `gatemesh up --replace NAME`.",
 		Flags: []cli.Flag{
+			&cli.StringFlag{Name: "as", Usage: "`GATEWAY` that is lost: the new one takes its name, settings and networks, and removes it"},
 			&cli.StringFlag{Name: "identity-file", Usage: "`PATH` file with age identities, AGE-SECRET-KEY-1…"},
 			passphraseFlag,
 			&cli.StringFlag{Name: "data", Usage: "`DIR` data directory", DefaultText: "as for up"},
@@ -140,8 +142,16 @@ func restore(c *cli.Context) error {
 	}
 	made := r.Made.Local().Format(time.DateTime)
 	if dir != "" {
-		_, err = fmt.Fprintf(c.App.Writer, "%s is a gateway of cluster %s as of %s: %d devices\nstart it with: %s up --data %s\n",
-			dir, r.Cluster, made, r.Devices, self(), quote(dir))
+		start := fmt.Sprintf("%s up --data %s", self(), quote(dir))
+		text := fmt.Sprintf("%s is a gateway of cluster %s as of %s: %d devices\n", dir, r.Cluster, made, r.Devices)
+		if r.Replaced != "" {
+			text += fmt.Sprintf("it has the name, settings and networks of %s\n", api.OneLine(r.Replaced))
+		}
+		text += "start it with: " + start + "\n"
+		if name := api.OneLine(r.FormerOnHost); name != "" {
+			text += fmt.Sprintf("%s ran on this host; if it is lost, take its place with: %s --replace %s\n", name, start, quote(name))
+		}
+		_, err = fmt.Fprint(c.App.Writer, text)
 		return err
 	}
 	_, err = fmt.Fprintf(c.App.Writer, "merged a backup of %s with %d devices: the cluster had %d and has %d\n", made, r.Devices, r.Before, r.After)
@@ -150,7 +160,11 @@ func restore(c *cli.Context) error {
 
 // restoreTo restores into the running gateway; if none runs, into a data directory, which it returns.
 func restoreTo(c *cli.Context, r io.Reader) (out api.Restored, dir string, err error) {
+	errRunning := usagef("--as is for a restore into an empty data directory, not into a running gateway")
 	if isRemote(c) {
+		if c.IsSet("as") {
+			return out, "", errRunning
+		}
 		err = ask(c, func(s api.Service) (err error) { out, err = s.Restore(c.Context, r); return err })
 		return out, "", err
 	}
@@ -162,6 +176,8 @@ func restoreTo(c *cli.Context, r io.Reader) (out api.Restored, dir string, err e
 	defer client.Close()
 	_, err = client.Status(c.Context)
 	switch {
+	case err == nil && c.IsSet("as"):
+		return out, "", errRunning
 	case err == nil:
 		out, err = client.Restore(c.Context, r)
 		return out, "", err
@@ -172,7 +188,7 @@ func restoreTo(c *cli.Context, r io.Reader) (out api.Restored, dir string, err e
 	if err != nil {
 		return out, "", err
 	}
-	out, err = node.RestoreInto(c.Context, node.Config{Data: dir, Version: Version(), Log: log}, r)
+	out, err = node.RestoreInto(c.Context, node.Config{Data: dir, Replace: c.String("as"), Version: Version(), Log: log}, r)
 	return out, dir, err
 }
 

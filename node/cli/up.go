@@ -67,6 +67,7 @@ func upCommand() *cli.Command {
 			&cli.StringFlag{Name: "dns", Usage: "`[ADDR]:PORT` UDP and TCP address that answers for the cluster's public name", Value: "none", EnvVars: env("DNS")},
 			&cli.StringFlag{Name: "health", Usage: "`[ADDR]:PORT` plain HTTP address for /livez, /readyz, /healthz and /role", Value: "none", EnvVars: env("HEALTH")},
 			&cli.BoolFlag{Name: "health-metrics", Usage: "serve /metrics there too, to anybody", EnvVars: env("HEALTH_METRICS")},
+			&cli.StringFlag{Name: "replace", Usage: "`GATEWAY` that is lost: when joining, take its name, settings and networks, and remove it", EnvVars: env("REPLACE")},
 			&cli.StringFlag{Name: "capacity", Usage: "`N` devices to serve at most", Value: strconv.Itoa(node.DefaultCapacity), EnvVars: env("CAPACITY")},
 			&cli.BoolFlag{
 				Name: "standby", Usage: "serve devices only while no active gateway has room",
@@ -221,6 +222,7 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 	if err := readAdmin(given, &cfg); err != nil {
 		return cfg, err
 	}
+	cfg.Replace = given.forThisStart("replace")
 	capacity := given.value("capacity", strconv.Itoa(node.DefaultCapacity))
 	if cfg.Capacity, err = strconv.Atoi(capacity); err != nil {
 		return cfg, usagef("capacity %q is not a number", capacity)

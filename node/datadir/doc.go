@@ -6,6 +6,7 @@
 //	state.json     the version of the directory, and the [State]: what is pending of its membership
 //	running        which process has the store open
 //	flags.json     flags of the last start that succeeded
+//	endpoints      after a restore: the addresses of the devices that were connected, until they have been called
 //	adoption-code  code with which another cluster may adopt this gateway
 //
 // The store knows whether the gateway is in a cluster. A [State] says what must happen first, or keeps the gateway from

@@ -19,7 +19,9 @@ func (s *Service) Backup(ctx context.Context, w io.Writer) error {
 	if err != nil {
 		return err
 	}
-	b, err := s.store.Backup(w, cluster.Backup{Cluster: r.Cluster.ID, Made: s.cfg.Now(), Version: s.cfg.Version})
+	b, err := s.store.Backup(w, cluster.Backup{
+		Cluster: r.Cluster.ID, Made: s.cfg.Now(), Version: s.cfg.Version, Endpoints: s.sessions.Endpoints(),
+	})
 	if err != nil {
 		return err
 	}

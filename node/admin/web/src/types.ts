@@ -693,6 +693,8 @@ export interface Restored {
   devices: number
   before: number
   after: number
+  replaced?: string
+  former_on_host?: string
 }
 
 export interface Resynced {

@@ -1,0 +1,128 @@
+package membership
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/datadir"
+)
+
+// A new gateway replaces a lost one: it takes the name, public address, capacity, role, site and networks, and the lost gateway
+// is removed. It cannot take the gateway key, which no other gateway and no backup has.
+
+const (
+	// replaceWait is how long a gateway must be absent before a newcomer, which has to find the others first, replaces it.
+	replaceWait = 10 * time.Second
+	replacePoll = 250 * time.Millisecond
+)
+
+// inherit copies the settings of old into own, except those that own has from flags. They count as an administrator's changes,
+// so they last until a flag changes. An address that old has only detected is not copied.
+func inherit(own *cluster.Gateway, old cluster.Gateway) {
+	if own.Told == "" { // it has never started
+		usual := Advertised{Capacity: DefaultCapacity}
+		text, _ := json.Marshal(lastApplied{usual, usual}) // a struct of texts and numbers always encodes
+		own.Told, own.Format = string(text), cluster.Format
+	}
+	flags, was := lastAppliedBy(*own).Flags, lastAppliedBy(old)
+	if flags.Name == "" {
+		own.Name = old.Name
+	}
+	if detected := was.Flags.Public == "" && old.Public == was.Wrote.Public; flags.Public == "" && !detected {
+		own.Public = old.Public
+	}
+	if flags.Capacity == DefaultCapacity {
+		own.Capacity = old.Capacity
+	}
+	if flags.Site == "" {
+		own.Site = old.Site
+	}
+	own.Standby = own.Standby || old.Standby
+}
+
+// otherMembers returns the entries of the members other than self.
+func otherMembers(store *cluster.Store, self cluster.Node) ([]cluster.Gateway, error) {
+	all, err := store.Members()
+	if err != nil {
+		return nil, fmt.Errorf("read gateways: %w", err)
+	}
+	return slices.DeleteFunc(all, func(g cluster.Gateway) bool { return g.Node == self }), nil
+}
+
+// findOther returns the member with a name or ID, other than self. Errors have a hint.
+func findOther(store *cluster.Store, self cluster.Node, ref string) (cluster.Gateway, error) {
+	all, err := otherMembers(store, self)
+	if err != nil {
+		return cluster.Gateway{}, err
+	}
+	g, err := cluster.MatchGateway(all, ref)
+	if errors.Is(err, cluster.ErrNotFound) {
+		var names []string
+		for _, other := range all {
+			names = append(names, api.OneLine(other.Name))
+		}
+		return g, api.Errorf(api.NotFound, "the gateways are: "+strings.Join(names, ", "), "there is no gateway %q to replace", ref)
+	}
+	return g, err
+}
+
+// Replace has the gateway self, which does not run, replace the member with a name or ID. It returns that member's name.
+func Replace(ctx context.Context, store *cluster.Store, self cluster.Node, ref string) (string, error) {
+	old, err := findOther(store, self, ref)
+	if err != nil {
+		return "", err
+	}
+	return old.Name, store.ReplaceGateway(ctx, old.Node, inherit)
+}
+
+// FormerOnHost returns the name of the only member other than self that had this host name or one of these addresses; "": none.
+func FormerOnHost(store *cluster.Store, self cluster.Node, hostname string, addrs []netip.Addr) (string, error) {
+	all, err := otherMembers(store, self)
+	all = slices.DeleteFunc(all, func(g cluster.Gateway) bool {
+		return (hostname == "" || g.Hostname != hostname) && !slices.ContainsFunc(g.Mesh, func(a netip.AddrPort) bool {
+			return !a.Addr().IsLoopback() && slices.Contains(addrs, a.Addr())
+		})
+	})
+	if len(all) != 1 {
+		return "", err
+	}
+	return all[0].Name, nil
+}
+
+// ReplaceAtStart has this gateway replace the member with a name or ID, unless that member shows up. Only a gateway that has
+// just joined or was restored does so: the flag may stay in a service's settings. A failure is logged, and the gateway runs on.
+func (m *Manager) ReplaceAtStart(ctx context.Context, ref string) {
+	restored := m.Phase() == datadir.Restored
+	if ref == "" || !m.cluster.Joined && !restored {
+		return
+	}
+	old, err := findOther(m.store, m.self, ref)
+	if err != nil && m.Self().Name == ref {
+		return // an earlier start has done it
+	}
+	for end := time.Now().Add(replaceWait); err == nil && time.Now().Before(end); {
+		if err = sleep(ctx, replacePoll); m.Alive()[old.Node] {
+			err = errors.New("it is alive")
+		}
+	}
+	if err == nil && !restored && len(m.Alive()) == 1 {
+		err = errors.New("this gateway reaches no member, and cannot tell whether it is dead")
+	}
+	if err == nil {
+		err = m.store.ReplaceGateway(cluster.WithActor(ctx, cluster.Actor{Name: "up --replace"}), old.Node, inherit)
+	}
+	switch {
+	case err == nil:
+		m.log.Info("gateway replaced", "gateway", old.Name, "id", old.Node)
+	case ctx.Err() == nil:
+		m.log.Error("gateway not replaced", "gateway", ref, "err", err)
+	}
+}
