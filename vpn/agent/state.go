@@ -162,7 +162,7 @@ func OpenStore(dir string, o OpenOptions) (*Store, error) {
 		const hint = "name an enrol key or the device's file at the first start; `gatemesh enrol-key create` and `gatemesh device add` print them"
 		return nil, hintf(hint, "%s has no device yet", dir)
 	}
-	if err := os.MkdirAll(dir, 0o700); err != nil {
+	if err := makePrivateDir(dir); err != nil {
 		return nil, unwritable(err)
 	}
 	lock, err := os.OpenFile(filepath.Join(dir, lockFile), os.O_RDWR|os.O_CREATE, 0o600)

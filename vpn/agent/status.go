@@ -145,7 +145,7 @@ func ReadStatus(ctx context.Context, dir string) (Status, error) {
 		return Status{}, hintf("run this as the client's user, with sudo for instance", "not allowed to ask the client on %s", dir)
 	}
 	if err != nil {
-		return Status{}, hintf("start the client, or name its directory with --state; one that root started needs sudo",
+		return Status{}, hintf("start the client, or name its directory with --state; to ask a client of root or a service, use sudo or an administrator",
 			"no client is running on %s", dir)
 	}
 	defer c.Close()

@@ -28,14 +28,14 @@ const keyVariable = "GATEMESH_ENROL_KEY"
 // New returns the command `connect`. The client reports version to the cluster. Errors may be a [*UsageError] or an
 // [*agent.Error].
 func New(version string) *cli.Command {
-	return &cli.Command{
+	return withService(&cli.Command{
 		Name:      "connect",
 		Usage:     "connect this device to a cluster, and keep it connected",
 		ArgsUsage: "[KEY|FILE]",
 		Description: "KEY is an enrol key from `gatemesh enrol-key create`, with which the device adds itself. Give it as file:PATH or in\n" +
 			"$" + keyVariable + ", since other users can read a command line. FILE is a device's file from `gatemesh device add`.\n" +
 			"Either is needed at the first start only: from then on the client follows the cluster's gateways, routes, DNS and key.\n" +
-			"As root on Linux it creates a network interface. Otherwise it offers a SOCKS5 and HTTP proxy on loopback.",
+			"As root or administrator it creates a network interface. Otherwise it offers a SOCKS5 and HTTP proxy on loopback.",
 		Flags: []cli.Flag{
 			stateFlag(),
 			&cli.StringFlag{Name: "prefer", Usage: "`HOST:PORT` balancer or gateway to try first; remembered; none forgets it"},
@@ -56,20 +56,17 @@ func New(version string) *cli.Command {
 			Flags:  []cli.Flag{stateFlag(), &cli.BoolFlag{Name: "json", Usage: "print JSON"}},
 			Action: status,
 		}},
-	}
+	})
 }
 
 func stateFlag() cli.Flag {
 	return &cli.StringFlag{
 		Name: "state", Usage: "`DIR` holds the device's key and what the client has learned", EnvVars: []string{"GATEMESH_CONNECT_STATE"},
-		DefaultText: rootState + " for root, otherwise in the user's home",
+		DefaultText: systemStateText + ", otherwise in the user's home",
 	}
 }
 
-const (
-	stateName = "gatemesh-connect"
-	rootState = "/var/lib/" + stateName
-)
+const stateName = "gatemesh-connect"
 
 // stateDir returns the state directory. --state may stand before or after `status`.
 func stateDir(c *cli.Context) (string, error) {
@@ -90,8 +87,8 @@ func stateDir(c *cli.Context) (string, error) {
 
 // defaultState is the system's directory for root, and otherwise the user's own (XDG base directory specification).
 func defaultState() (string, error) {
-	if os.Geteuid() == 0 {
-		return rootState, nil
+	if dir, err := systemState(); dir != "" || err != nil {
+		return dir, err
 	}
 	if dir := os.Getenv("XDG_STATE_HOME"); filepath.IsAbs(dir) {
 		return filepath.Join(dir, stateName), nil

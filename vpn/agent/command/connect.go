@@ -176,12 +176,11 @@ func readProxyFlags(c *cli.Context) (config proxy.Config, err error) {
 // completes the options, and returns the function that runs the network.
 func openNetwork(c *cli.Context, config proxy.Config, o *agent.Options) (func(context.Context) error, error) {
 	if !wantsProxy(c) {
-		name := c.String("interface")
-		h, err := host.Open(host.Config{Name: name, Log: o.Log})
+		h, err := host.Open(host.Config{Name: c.String("interface"), Log: o.Log})
 		if err == nil {
-			o.Network, o.Interface, o.Mark, o.Lookup = h, name, h.Mark(), h.Resolver().LookupNetIP
-			o.Dialer.Direct = h.Dialer().DialContext
-			o.Log.Info("created the network interface", "interface", name)
+			o.Network, o.Interface, o.Mark, o.Bind = h, h.Name(), h.Mark(), h.Bind()
+			o.Lookup, o.Dialer.Direct = h.Resolver().LookupNetIP, h.DialContext
+			o.Log.Info("created the network interface", "interface", h.Name())
 			return h.Run, nil
 		}
 		if c.IsSet("interface") || !errors.Is(err, host.ErrNoPermission) && !errors.Is(err, host.ErrUnsupported) {

@@ -1,5 +1,6 @@
 // Package host connects the client's tunnel to the operating system: a TUN interface, addresses, routes, DNS and, for a
-// branch router, forwarding. That needs Linux and CAP_NET_ADMIN. [Settings], [Watch] and [NewResolver] work everywhere.
+// branch router on Linux, forwarding. That needs CAP_NET_ADMIN on Linux, root on macOS, and an administrator and
+// wintun.dll on Windows. [Settings], [Watch] and [NewResolver] work everywhere.
 //
 // The package keeps nothing in the client's state directory. Each change either ends with the interface or carries what
 // is needed to undo it, so [Open] can clean up after a crash even if the client's state is lost.
@@ -15,7 +16,8 @@ import (
 	"strings"
 )
 
-// DefaultName is the name of the TUN interface unless [Config] gives another.
+// DefaultName is the name of the TUN interface unless [Config] gives another. macOS allows only utunN, so there the
+// default stands for the first free name of that form.
 const DefaultName = "gmconnect0"
 
 // DefaultMTU is the tunnel's MTU in bytes unless [Settings] gives another.
@@ -116,4 +118,29 @@ func masked(prefixes []netip.Prefix) (all []netip.Prefix) {
 	}
 	slices.SortFunc(all, netip.Prefix.Compare)
 	return slices.Compact(all)
+}
+
+// Warnings of all systems.
+const (
+	warnLocalRoutes  = "routes that lie in a local network stay outside the tunnel"
+	warnNoNameServer = "no name server is reached through the tunnel; the host's DNS stays as it is"
+	warnNotApplied   = "cannot apply the tunnel's settings"
+)
+
+// warnings logs lasting conditions without repeating them.
+type warnings struct {
+	logger  *slog.Logger
+	details map[string]string // the last details by message
+}
+
+func newWarnings(log *slog.Logger) warnings { return warnings{log, map[string]string{}} }
+
+// warn logs a condition when it begins, and when its details change.
+func (w warnings) warn(message string, holds bool, key string, value any) {
+	if !holds {
+		delete(w.details, message)
+	} else if details := fmt.Sprint(value); w.details[message] != details {
+		w.details[message] = details
+		w.logger.Warn(message, key, value)
+	}
 }

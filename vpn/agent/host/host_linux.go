@@ -18,6 +18,7 @@ import (
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
+	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/tun"
 
 	"gatemesh/node/idle"
@@ -41,13 +42,14 @@ type Host struct {
 	failed   bool      // the last attempt to apply the settings
 	dns      nameService
 	firewall firewall
-	warnings map[string]string // the last details by message
+	warnings
 }
 
 // Open creates the TUN interface, and undoes what a crashed client has left. The interface has no address or route until
 // Apply. Errors match ErrNoPermission, ErrUnsupported or ErrInUse where those apply.
 func Open(c Config) (*Host, error) {
-	h := &Host{name: cmp.Or(c.Name, DefaultName), log: cmp.Or(c.Log, slog.New(slog.DiscardHandler)), warnings: map[string]string{}}
+	h := &Host{name: cmp.Or(c.Name, DefaultName), log: cmp.Or(c.Log, slog.New(slog.DiscardHandler))}
+	h.warnings = newWarnings(h.log)
 	if err := h.createLink(); err != nil {
 		return nil, fmt.Errorf("create interface %s: %w", h.name, err)
 	}
@@ -112,14 +114,22 @@ func checkLinks(name string, own int) error {
 // Device returns the TUN interface. Close closes it, but the caller may do so earlier.
 func (h *Host) Device() tun.Device { return h.device }
 
+// Name returns the name of the TUN interface.
+func (h *Host) Name() string { return h.name }
+
+// Bind returns nil: with Mark, any UDP socket stays outside the tunnel.
+func (*Host) Bind() conn.Bind { return nil }
+
 // Mark returns the value of SO_MARK with which a socket's packets go round the tunnel.
 func (*Host) Mark() uint32 { return socketMark }
 
 // Resolver returns a resolver that asks the host's own name servers, outside the tunnel.
 func (h *Host) Resolver() *net.Resolver { return h.resolver }
 
-// Dialer returns a dialer whose lookups and connections go round the tunnel.
-func (h *Host) Dialer() *net.Dialer { return &net.Dialer{Resolver: h.resolver, Control: markSocket} }
+// DialContext is [net.Dialer.DialContext] outside the tunnel, for both the lookup and the connection.
+func (h *Host) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
+	return (&net.Dialer{Resolver: h.resolver, Control: markSocket}).DialContext(ctx, network, address)
+}
 
 func dialMarked(ctx context.Context, network string, to netip.AddrPort) (net.Conn, error) {
 	return (&net.Dialer{Control: markSocket}).DialContext(ctx, network, to.String())
@@ -179,7 +189,7 @@ func (h *Host) repair(networkChanged bool) {
 		err = h.dns.apply(h.dns.plan)
 	}
 	h.failed = err != nil
-	h.warn("cannot apply the tunnel's settings", h.failed, "error", err)
+	h.warn(warnNotApplied, h.failed, "error", err)
 }
 
 // reconcile compares the host with the settings, and changes the difference.
@@ -214,12 +224,12 @@ func (h *Host) reconcile() error {
 	}
 	local := localPrefixes(s, n)
 	routes, omitted := planRoutes(s, local)
-	h.warn("routes that lie in a local network stay outside the tunnel", len(omitted) > 0, "routes", omitted)
+	h.warn(warnLocalRoutes, len(omitted) > 0, "routes", omitted)
 	if len(families()) == 1 {
 		maps.DeleteFunc(routes, func(p netip.Prefix, _ int) bool { return p.Addr().Is6() })
 	}
 	dns := planDNS(s, local)
-	h.warn("no name server is reached through the tunnel; the host's DNS stays as it is", len(s.DNS) > 0 && len(dns.servers) == 0, "servers", s.DNS)
+	h.warn(warnNoNameServer, len(s.DNS) > 0 && len(dns.servers) == 0, "servers", s.DNS)
 	return errors.Join(firewallErr, setAddresses(link, s.Addresses), setRoutes(h.index, routes), setPolicyRules(true), h.dns.apply(dns))
 }
 
@@ -229,16 +239,6 @@ func (h *Host) dropsReplies() bool {
 	sysctls := readSysctls()
 	marked := h.firewall.plan.tunnel != "" && h.firewall.plan.installed() && sysctls[srcValidMark] == "1"
 	return strictReversePath(sysctls) && !marked
-}
-
-// warn logs a lasting condition when it begins, and when its details change.
-func (h *Host) warn(message string, holds bool, key string, value any) {
-	if !holds {
-		delete(h.warnings, message)
-	} else if details := fmt.Sprint(value); h.warnings[message] != details {
-		h.warnings[message] = details
-		h.log.Warn(message, key, value)
-	}
 }
 
 // Close undoes all changes and deletes the interface. Further calls do nothing.

@@ -3,35 +3,20 @@
 package host
 
 import (
-	"context"
-	"net"
-
-	"golang.zx2c4.com/wireguard/tun"
+	"cmp"
+	"fmt"
 )
 
-// Host cannot be opened on this system.
-type Host struct{}
+// Host is the TUN interface and all that the client has changed for it. Its methods may be called concurrently.
+type Host struct{ *sharedHost }
 
-// Open returns ErrUnsupported.
-func Open(Config) (*Host, error) { return nil, ErrUnsupported }
-
-// Device returns nil.
-func (*Host) Device() tun.Device { return nil }
-
-// Apply returns ErrUnsupported.
-func (*Host) Apply(Settings) error { return ErrUnsupported }
-
-// Mark returns 0.
-func (*Host) Mark() uint32 { return 0 }
-
-// Resolver returns the system's resolver.
-func (*Host) Resolver() *net.Resolver { return net.DefaultResolver }
-
-// Dialer returns the system's dialer.
-func (*Host) Dialer() *net.Dialer { return new(net.Dialer) }
-
-// Run returns ErrUnsupported.
-func (*Host) Run(context.Context) error { return ErrUnsupported }
-
-// Close does nothing.
-func (*Host) Close() error { return nil }
+// Open creates the TUN interface, and undoes what a crashed client has left. The interface has no address or route until
+// Apply. Errors match ErrNoPermission, ErrUnsupported or ErrInUse where those apply.
+func Open(c Config) (*Host, error) {
+	name := cmp.Or(c.Name, DefaultName)
+	s, err := openSystem(name)
+	if err != nil {
+		return nil, fmt.Errorf("create interface %s: %w", name, err)
+	}
+	return &Host{newSharedHost(s, c.Log)}, nil
+}

@@ -24,6 +24,24 @@ func addresses(s string) (all []netip.Addr) {
 	return all
 }
 
+func testNetwork() network {
+	router := netip.MustParseAddr("192.168.1.1")
+	route := func(to, link string, via netip.Addr) hostRoute {
+		return hostRoute{to: netip.MustParsePrefix(to), via: via, link: link}
+	}
+	address := func(p string) hostAddress { return hostAddress{Prefix: netip.MustParsePrefix(p)} }
+	own := map[string][]hostAddress{"wan": {address("192.168.1.2/24"), address("2001:db8::2/64")}, "other": {address("10.9.9.9/1")}}
+	return network{addresses: own, routes: []hostRoute{
+		route("10.9.0.0/16", "wan", netip.Addr{}), // not attached: the address is that of another link
+		route("2001:db8:7::/48", "wan", netip.Addr{}),
+		route("0.0.0.0/0", "wan", router),
+		route("192.168.1.0/24", "wan", netip.Addr{}),
+		route("0.0.0.0/1", "other", netip.Addr{}),
+		route("172.16.0.0/12", "wan", router),
+		route("2001:db8::/64", "wan", netip.Addr{}),
+	}}
+}
+
 func TestNormalize(t *testing.T) {
 	both := prefixes("100.64.0.2/10 fd00::2/64 100.64.0.2/32")
 	for want, s := range map[string]Settings{

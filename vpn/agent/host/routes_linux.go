@@ -58,7 +58,7 @@ func destination(r netlink.Route) netip.Prefix {
 
 // readNetwork reads the host's links, addresses and routes, except those of the interface named ignore.
 func readNetwork(ignore string) (network, error) {
-	n := network{links: map[int]string{}, addresses: map[string][]netlink.Addr{}}
+	n := newNetwork()
 	links, err := dump(netlink.LinkList)
 	if err != nil {
 		return n, fmt.Errorf("list interfaces: %w", err)
@@ -77,7 +77,8 @@ func readNetwork(ignore string) (network, error) {
 	}
 	for _, a := range addresses {
 		if name, ok := n.links[a.LinkIndex]; ok {
-			n.addresses[name] = append(n.addresses[name], a)
+			p, _ := netipx.FromStdIPNet(a.IPNet)
+			n.addresses[name] = append(n.addresses[name], hostAddress{p, a.Flags&unix.IFA_F_TENTATIVE != 0})
 		}
 	}
 	routes, err := listRoutes(unix.RT_TABLE_MAIN)

@@ -41,21 +41,7 @@ func Watch(ctx context.Context, ignore string, changed func()) error {
 // describeNetwork lists the host's usable addresses and its routes.
 func describeNetwork(ignore string) (lines []string, err error) {
 	n, err := readNetwork(ignore)
-	if err != nil {
-		return nil, err
-	}
-	for name, addresses := range n.addresses {
-		for _, a := range addresses {
-			if a.IP.IsGlobalUnicast() && a.Flags&unix.IFA_F_TENTATIVE == 0 {
-				lines = append(lines, name+" "+a.IPNet.String())
-			}
-		}
-	}
-	for _, r := range n.routes {
-		lines = append(lines, fmt.Sprintln(r.link, r.to, r.via, r.metric))
-	}
-	slices.Sort(lines)
-	return lines, nil
+	return n.describe(ignore), err
 }
 
 // subscription receives the kernel's messages about links, addresses, routes and rules. Their content is not used.

@@ -6,25 +6,6 @@ import (
 	"strings"
 )
 
-// dnsPlan is the tunnel's part of the host's name resolution. Without servers, the host's DNS is left alone.
-type dnsPlan struct {
-	servers   []netip.Addr
-	domains   []string
-	exclusive bool // all names go to the servers, not only those in the domains
-}
-
-// planDNS uses only the servers that are reached through the tunnel: on another network, an address in an attached subnet
-// belongs to a stranger or to nobody.
-func planDNS(s Settings, local []netip.Prefix) dnsPlan {
-	servers := slices.DeleteFunc(slices.Clone(s.DNS), func(a netip.Addr) bool { return !s.Reaches(a) || containsAddr(local, a) })
-	if len(servers) == 0 {
-		return dnsPlan{}
-	}
-	fullTunnel := slices.ContainsFunc(s.Routes, func(p netip.Prefix) bool { return p.Bits() == 0 })
-	domains := slices.DeleteFunc(slices.Clone(s.Domains), func(d string) bool { return d == "~." })
-	return dnsPlan{servers, domains, fullTunnel || len(domains) == 0 || slices.Contains(s.Domains, "~.")}
-}
-
 // dnsManager is the program that owns /etc/resolv.conf.
 type dnsManager string
 

@@ -1,0 +1,65 @@
+package host
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+)
+
+// dnsPlan is the tunnel's part of the host's name resolution. Without servers, the host's DNS is left alone.
+type dnsPlan struct {
+	servers   []netip.Addr
+	domains   []string
+	exclusive bool // all names go to the servers, not only those in the domains
+}
+
+// planDNS uses only the servers that are reached through the tunnel: on another network, an address in an attached subnet
+// belongs to a stranger or to nobody.
+func planDNS(s Settings, local []netip.Prefix) dnsPlan {
+	servers := slices.DeleteFunc(slices.Clone(s.DNS), func(a netip.Addr) bool { return !s.Reaches(a) || containsAddr(local, a) })
+	if len(servers) == 0 {
+		return dnsPlan{}
+	}
+	fullTunnel := slices.ContainsFunc(s.Routes, func(p netip.Prefix) bool { return p.Bits() == 0 })
+	domains := slices.DeleteFunc(slices.Clone(s.Domains), func(d string) bool { return d == "~." })
+	return dnsPlan{servers, domains, fullTunnel || len(domains) == 0 || slices.Contains(s.Domains, "~.")}
+}
+
+// scutilScript returns the commands for scutil(8) of macOS that install the plan, or that remove an earlier plan. Search
+// domains need a key of their own, since SupplementalMatchDomainsNoSearch applies to a whole key.
+func (p dnsPlan) scutilScript() string {
+	var matchOnly []string
+	for _, domain := range p.domains {
+		if name, ok := strings.CutPrefix(domain, "~"); ok {
+			matchOnly = append(matchOnly, name)
+		}
+	}
+	if p.exclusive {
+		matchOnly = append(matchOnly, `""`) // matches all names
+	}
+	var script strings.Builder
+	for noSearch, domains := range [][]string{SearchDomains(p.domains), matchOnly} {
+		key := "State:/Network/Service/gatemesh-" + []string{"search", "match"}[noSearch] + "/DNS"
+		if len(domains) == 0 {
+			fmt.Fprintf(&script, "remove %s\n", key)
+			continue
+		}
+		fmt.Fprintf(&script, "d.init\nd.add ServerAddresses * %s\n", strings.Trim(fmt.Sprint(p.servers), "[]"))
+		fmt.Fprintf(&script, "d.add SupplementalMatchDomains * %s\n", strings.Join(domains, " "))
+		fmt.Fprintf(&script, "d.add SupplementalMatchDomainsNoSearch # %d\nset %s\n", noSearch, key)
+	}
+	return script.String()
+}
+
+// scutilServers returns the name servers in a DNS dictionary that scutil(8) has printed.
+func scutilServers(output string) (servers []netip.Addr) {
+	_, list, _ := strings.Cut(output, "ServerAddresses")
+	list, _, _ = strings.Cut(list, "}")
+	for field := range strings.FieldsSeq(list) {
+		if a, err := netip.ParseAddr(field); err == nil {
+			servers = append(servers, a)
+		}
+	}
+	return servers
+}

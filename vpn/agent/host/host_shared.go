@@ -1,0 +1,315 @@
+package host
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/netip"
+	"os"
+	"reflect"
+	"slices"
+	"sync"
+	"syscall"
+	"time"
+
+	"golang.zx2c4.com/wireguard/conn"
+	"golang.zx2c4.com/wireguard/tun"
+
+	"gatemesh/node/idle"
+)
+
+// system is a new TUN interface on Windows or macOS, and the calls that configure it. Addresses and routes end with the
+// interface. Only nameServers is called concurrently.
+type system struct {
+	name   string
+	device tun.Device
+
+	readNetwork func() (network, error) // with the TUN interface
+	nameServers func() []netip.Addr     // the host's own; nil if they cannot be read
+	setMTU      func(mtu int) error
+	setAddress  func(address netip.Prefix, wanted bool) error
+	setRoute    func(to netip.Prefix, wanted bool) error
+	setDNS      func(dnsPlan) error // an empty plan also removes the plan of a crashed client
+	unlock      func()              // lets another client start
+}
+
+// sharedHost is the Host of Windows and macOS, where the tunnel shares one routing table with the host and sockets have
+// no mark. Each address that the client sends to is cut out of the tunnel's routes first. It builds on all systems, so
+// that it can be tested there.
+type sharedHost struct {
+	system   system
+	resolver *net.Resolver
+	gateways recentSet // and HTTP proxies
+	lookups  recentSet // name servers of the host
+
+	mu       sync.Mutex // guards the rest
+	closed   bool
+	settings *Settings             // nil before the first Apply
+	mtu      int                   // that is set; 0: none
+	routes   map[netip.Prefix]bool // that the client has added
+	dns      *dnsPlan              // that is installed; nil: not known
+	warnings
+}
+
+func newSharedHost(s system, log *slog.Logger) *sharedHost {
+	h := &sharedHost{system: s, routes: map[netip.Prefix]bool{}, warnings: newWarnings(cmp.Or(log, slog.New(slog.DiscardHandler)))}
+	h.resolver = NewResolver(s.nameServers, func(ctx context.Context, network string, to netip.AddrPort) (net.Conn, error) {
+		_ = h.keepOutside(&h.lookups, to.Addr()) // otherwise the query takes the tunnel, which may work
+		return new(net.Dialer).DialContext(ctx, network, to.String())
+	})
+	err := h.applyDNS(dnsPlan{})
+	h.warn("cannot undo all changes of an earlier run", err != nil, "error", err)
+	return h
+}
+
+// Device returns the TUN interface. Close closes it.
+func (h *sharedHost) Device() tun.Device { return h.system.device }
+
+// Name returns the name of the TUN interface.
+func (h *sharedHost) Name() string { return h.system.name }
+
+// Mark returns 0: these systems have no socket mark.
+func (*sharedHost) Mark() uint32 { return 0 }
+
+// Resolver returns a resolver that asks the host's own name servers, outside the tunnel.
+func (h *sharedHost) Resolver() *net.Resolver { return h.resolver }
+
+// Bind returns new UDP sockets whose datagrams stay outside the tunnel.
+func (h *sharedHost) Bind() conn.Bind { return outsideBind{conn.NewStdNetBind(), h} }
+
+type outsideBind struct {
+	conn.Bind
+	host *sharedHost
+}
+
+func (b outsideBind) Send(messages [][]byte, to conn.Endpoint) error {
+	if err := b.host.keepOutside(&b.host.gateways, to.DstIP()); err != nil {
+		return err
+	}
+	return b.Bind.Send(messages, to)
+}
+
+// DialContext is [net.Dialer.DialContext] for TCP outside the tunnel, for both the lookup and the connection.
+func (h *sharedHost) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
+	dialer := net.Dialer{Resolver: h.resolver, Control: func(_, address string, _ syscall.RawConn) error {
+		to, _ := netip.ParseAddrPort(address) // package net passes a literal address
+		return h.keepOutside(&h.gateways, to.Addr())
+	}}
+	c, err := dialer.DialContext(ctx, network, address)
+	if err != nil {
+		return nil, err
+	}
+	to, _ := netip.ParseAddrPort(c.RemoteAddr().String()) // likewise
+	return outsideConn{c, h, to.Addr()}, nil
+}
+
+type outsideConn struct {
+	net.Conn
+	host *sharedHost
+	to   netip.Addr
+}
+
+func (c outsideConn) Write(b []byte) (int, error) {
+	if err := c.host.keepOutside(&c.host.gateways, c.to); err != nil {
+		return 0, err
+	}
+	return c.Conn.Write(b)
+}
+
+// keepOutside adds an address to a set. It returns an error if a route of the tunnel still covers the address, where a
+// WireGuard datagram would loop.
+func (h *sharedHost) keepOutside(set *recentSet, a netip.Addr) error {
+	if a = a.Unmap().WithZone(""); set.refresh(a) {
+		return nil
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if set.add(a); h.routed(a) {
+		h.repair()
+	}
+	if h.routed(a) {
+		set.remove(a)
+		return fmt.Errorf("cannot take %s out of the tunnel's routes", a)
+	}
+	return nil
+}
+
+// routed reports whether a route that the client has added covers the address.
+func (h *sharedHost) routed(a netip.Addr) bool {
+	for to := range h.routes {
+		if to.Contains(a) {
+			return true
+		}
+	}
+	return false
+}
+
+// Apply changes what differs from the settings; connections go on. Invalid settings change nothing. After any other
+// error Run tries again. It returns os.ErrClosed after Close.
+func (h *sharedHost) Apply(s Settings) error {
+	s, err := s.Normalize()
+	if err != nil {
+		return err
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.closed {
+		return os.ErrClosed
+	}
+	h.settings = &s
+	return h.reconcile()
+}
+
+// Run compares the host with the settings every 3 s, and logs failures. It returns nil when ctx ends.
+func (h *sharedHost) Run(ctx context.Context) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(idle.Until(idle.Period)):
+		}
+		h.mu.Lock()
+		h.repair()
+		h.mu.Unlock()
+	}
+}
+
+// repair applies the last settings again. h.mu is held.
+func (h *sharedHost) repair() {
+	if !h.closed && h.settings != nil {
+		err := h.reconcile()
+		h.warn(warnNotApplied, err != nil, "error", err)
+	}
+}
+
+// reconcile compares the host with the settings, and changes the difference.
+func (h *sharedHost) reconcile() error {
+	s := *h.settings
+	n, err := h.system.readNetwork()
+	if err != nil {
+		return err
+	}
+	if s.Addresses, err = h.applyLink(s, n.addresses[h.system.name]); err != nil {
+		return err
+	}
+	present, others := map[netip.Prefix]bool{}, n
+	others.routes = nil
+	for _, r := range n.routes {
+		if r.link == h.system.name {
+			present[r.to] = true
+		} else {
+			others.routes = append(others.routes, r)
+		}
+	}
+	local := localPrefixes(s, others)
+	omitted := slices.DeleteFunc(slices.Clone(s.Routes), func(p netip.Prefix) bool { return !anyCovers(local, p) })
+	h.warn(warnLocalRoutes, len(omitted) > 0, "routes", omitted)
+	h.warn("the client sets up forwarding for a branch router only on Linux", len(s.Networks) > 0, "networks", s.Networks)
+
+	// A name server of both the host and the tunnel stays inside, or all programs would ask it outside.
+	lookups := slices.DeleteFunc(h.lookups.prefixes(), func(p netip.Prefix) bool { return slices.Contains(s.DNS, p.Addr()) })
+	excluded := slices.Concat(local, h.gateways.prefixes(), lookups)
+	dns := planDNS(s, excluded)
+	h.warn(warnNoNameServer, len(s.DNS) > 0 && len(dns.servers) == 0, "servers", s.DNS)
+	return errors.Join(h.applyRoutes(s, planSharedRoutes(s.Routes, excluded), present), h.applyDNS(dns))
+}
+
+// applyLink sets the MTU and the addresses, and returns the addresses that are set. A host may have IPv6 switched off, so
+// a device that also has an IPv4 address goes on without IPv6.
+func (h *sharedHost) applyLink(s Settings, have []hostAddress) (set []netip.Prefix, err error) {
+	missing := func(p netip.Prefix) bool {
+		return !slices.ContainsFunc(have, func(a hostAddress) bool { return a.Addr() == p.Addr() })
+	}
+	if s.MTU != h.mtu || slices.ContainsFunc(s.Addresses, missing) { // Windows has an MTU per family, and adds families late
+		if err := h.system.setMTU(s.MTU); err != nil {
+			return nil, fmt.Errorf("set MTU %d: %w", s.MTU, err)
+		}
+		h.mtu = s.MTU
+	}
+	var ipv6Err error
+	for _, p := range s.Addresses {
+		var err error
+		if missing(p) {
+			err = h.system.setAddress(p, true)
+		}
+		switch {
+		case err == nil:
+			set = append(set, p)
+		case p.Addr().Is6() && s.hasFamilyOf(netip.IPv4Unspecified()):
+			ipv6Err = err
+		default:
+			return nil, fmt.Errorf("add address %s: %w", p, err)
+		}
+	}
+	h.warn("cannot set the IPv6 address; the tunnel carries only IPv4", ipv6Err != nil, "error", ipv6Err)
+	for _, a := range have {
+		if !containsAddr(s.Addresses, a.Addr()) && !a.Addr().IsLinkLocalUnicast() {
+			if err := h.system.setAddress(a.Prefix, false); err != nil {
+				return nil, fmt.Errorf("delete address %s: %w", a.Prefix, err)
+			}
+		}
+	}
+	return set, nil
+}
+
+// applyRoutes adds before it deletes, so that no destination of both the old and the new routes leaves the tunnel in
+// between. present are the routes of the interface, including those that the system has added.
+func (h *sharedHost) applyRoutes(s Settings, plan []netip.Prefix, present map[netip.Prefix]bool) error {
+	var failure, familyErr error
+	wanted := map[netip.Prefix]bool{}
+	for _, to := range plan {
+		if wanted[to] = true; present[to] {
+			continue
+		}
+		switch err := h.system.setRoute(to, true); {
+		case err == nil:
+			h.routes[to] = true
+		case s.hasFamilyOf(to.Addr()):
+			failure = cmp.Or(failure, fmt.Errorf("add route %s: %w", to, err))
+		default:
+			familyErr = err
+		}
+	}
+	h.warn("cannot block the routes of an IP version that the tunnel does not carry", familyErr != nil, "error", familyErr)
+	for to := range h.routes {
+		if wanted[to] {
+			continue
+		}
+		if present[to] {
+			if err := h.system.setRoute(to, false); err != nil {
+				failure = cmp.Or(failure, fmt.Errorf("delete a route: %w", err))
+				continue
+			}
+		}
+		delete(h.routes, to)
+	}
+	return failure
+}
+
+func (h *sharedHost) applyDNS(plan dnsPlan) error {
+	if h.dns != nil && reflect.DeepEqual(*h.dns, plan) {
+		return nil
+	}
+	h.dns = nil
+	if err := h.system.setDNS(plan); err != nil {
+		return fmt.Errorf("set name servers: %w", err)
+	}
+	h.dns = &plan
+	return nil
+}
+
+// Close removes the name servers and deletes the interface, with its addresses and routes. Further calls do nothing.
+func (h *sharedHost) Close() error {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.closed {
+		return nil
+	}
+	h.closed = true
+	defer h.system.unlock()
+	clear(h.routes)
+	return errors.Join(h.applyDNS(dnsPlan{}), h.system.device.Close())
+}

@@ -1,0 +1,164 @@
+package host
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+
+	"go4.org/netipx"
+	"golang.org/x/sys/windows"
+	"golang.zx2c4.com/wireguard/tun"
+	"golang.zx2c4.com/wireguard/windows/tunnel/winipcfg"
+)
+
+// DriverFile is the library with the Wintun driver. It is not part of this program.
+const DriverFile = "wintun.dll"
+
+// adapterGUID is fixed, so that Windows does not create a new network profile at each start.
+var adapterGUID = windows.GUID{Data1: 0x676d6301, Data2: 0x5c1e, Data3: 0x4b7a, Data4: [8]byte{0x9d, 0x42, 0x1f, 0x83, 0xa6, 0x0b, 0xe5, 0x77}}
+
+// ipv4NextHop stands for the other end of the tunnel. Without a next hop, Windows would treat the last address of each
+// route as a broadcast address. Wintun has no link layer, so no host needs to have this address.
+var ipv4NextHop = netip.MustParseAddr("169.254.255.109")
+
+// CheckDriver returns an error that matches ErrUnsupported, and says where to get DriverFile, if that cannot be loaded.
+func CheckDriver() error {
+	library, err := windows.LoadLibraryEx(DriverFile, 0, windows.LOAD_LIBRARY_SEARCH_APPLICATION_DIR|windows.LOAD_LIBRARY_SEARCH_SYSTEM32)
+	if err != nil {
+		return fmt.Errorf("%w without %s: get the file for this processor from https://www.wintun.net, and put it beside this program",
+			ErrUnsupported, DriverFile)
+	}
+	return windows.FreeLibrary(library)
+}
+
+// adapter is a Wintun interface. Windows removes it when its process ends.
+type adapter struct{ luid winipcfg.LUID }
+
+func openSystem(name string) (system, error) {
+	if !windows.GetCurrentProcessToken().IsElevated() {
+		return system{}, ErrNoPermission
+	}
+	if err := CheckDriver(); err != nil {
+		return system{}, err
+	}
+	lock, err := windows.CreateMutex(nil, false, windows.StringToUTF16Ptr(`Global\gatemesh-host`)) // exists while a handle is open
+	unlock := func() { _ = windows.CloseHandle(lock) }
+	if errors.Is(err, windows.ERROR_ALREADY_EXISTS) || errors.Is(err, windows.ERROR_ACCESS_DENIED) {
+		unlock()
+		return system{}, ErrInUse
+	} else if err != nil {
+		return system{}, fmt.Errorf("take the lock: %w", err)
+	}
+	device, err := tun.CreateTUNWithRequestedGUID(name, &adapterGUID, DefaultMTU)
+	if err != nil {
+		unlock()
+		return system{}, err
+	}
+	a := adapter{winipcfg.LUID(device.(*tun.NativeTun).LUID())}
+	return system{
+		name: name, device: device, unlock: unlock, readNetwork: readNetwork, nameServers: a.hostNameServers,
+		setMTU: a.setMTU, setAddress: a.setAddress, setRoute: a.setRoute, setDNS: a.setDNS,
+	}, nil
+}
+
+// setMTU also gives the interface the lowest metric, so that Windows asks its name servers first.
+func (a adapter) setMTU(mtu int) error {
+	set := func(family winipcfg.AddressFamily, mtu int) error {
+		row, err := a.luid.IPInterface(family)
+		if err != nil {
+			return err
+		}
+		row.NLMTU, row.UseAutomaticMetric, row.Metric, row.DadTransmits = uint32(mtu), false, 0, 0
+		row.RouterDiscoveryBehavior = winipcfg.RouterDiscoveryDisabled
+		row.ManagedAddressConfigurationSupported, row.OtherStatefulConfigurationSupported = false, false
+		return row.Set()
+	}
+	if err := set(windows.AF_INET6, max(mtu, minIPv6MTU)); err != nil && !errors.Is(err, windows.ERROR_NOT_FOUND) { // IPv6 may be off
+		return err
+	}
+	return set(windows.AF_INET, mtu)
+}
+
+func (a adapter) setAddress(p netip.Prefix, wanted bool) error {
+	if wanted {
+		return a.luid.AddIPAddress(p)
+	}
+	return a.luid.DeleteIPAddress(p)
+}
+
+func (a adapter) setRoute(to netip.Prefix, wanted bool) error {
+	nextHop := netip.IPv6Unspecified()
+	if to.Addr().Is4() {
+		nextHop = ipv4NextHop
+	}
+	if wanted {
+		return a.luid.AddRoute(to, nextHop, 0)
+	}
+	return a.luid.DeleteRoute(to, nextHop)
+}
+
+// setDNS sets the name servers of the interface, which get all names.
+func (a adapter) setDNS(plan dnsPlan) error {
+	search := SearchDomains(plan.domains)
+	if _, err := a.luid.IPInterface(windows.AF_INET6); err == nil { // IPv6 may be off
+		if err := a.luid.SetDNS(windows.AF_INET6, plan.servers, search); err != nil {
+			return err
+		}
+	}
+	return a.luid.SetDNS(windows.AF_INET, plan.servers, search)
+}
+
+// hostNameServers returns the name servers of the other interfaces that are up and have a router.
+func (a adapter) hostNameServers() (servers []netip.Addr) {
+	links, _ := winipcfg.GetAdaptersAddresses(windows.AF_UNSPEC, winipcfg.GAAFlagIncludeGateways) // without them, the system's are asked
+	for _, link := range links {
+		if link.LUID == a.luid || link.OperStatus != winipcfg.IfOperStatusUp || link.FirstGatewayAddress == nil {
+			continue
+		}
+		for server := link.FirstDNSServerAddress; server != nil; server = server.Next {
+			address, _ := netipx.FromStdIP(server.Address.IP())
+			if address.IsValid() && !siteLocal.Contains(address) && !address.IsLinkLocalUnicast() {
+				servers = append(servers, address)
+			}
+		}
+	}
+	return servers
+}
+
+// siteLocal has the name servers that Windows lists for an interface without any (RFC 3879 has deprecated the range).
+var siteLocal = netip.MustParsePrefix("fec0::/10")
+
+// readNetwork reads the links that are up, with their addresses and routes.
+func readNetwork() (network, error) {
+	n, names := newNetwork(), map[winipcfg.LUID]string{}
+	links, err := winipcfg.GetAdaptersAddresses(windows.AF_UNSPEC, winipcfg.GAAFlagSkipAnycast|winipcfg.GAAFlagSkipMulticast|winipcfg.GAAFlagSkipDNSServer)
+	if err != nil {
+		return n, fmt.Errorf("list interfaces: %w", err)
+	}
+	for _, link := range links {
+		if link.OperStatus != winipcfg.IfOperStatusUp {
+			continue
+		}
+		name := link.FriendlyName()
+		names[link.LUID] = name
+		for a := link.FirstUnicastAddress; a != nil; a = a.Next {
+			ip, _ := netipx.FromStdIP(a.Address.IP())
+			address := hostAddress{netip.PrefixFrom(ip, int(a.OnLinkPrefixLength)), a.DadState == windows.IpDadStateTentative}
+			n.addresses[name] = append(n.addresses[name], address)
+		}
+	}
+	rows, err := winipcfg.GetIPForwardTable2(windows.AF_UNSPEC)
+	if err != nil {
+		return n, fmt.Errorf("list routes: %w", err)
+	}
+	for _, row := range rows {
+		r := hostRoute{to: row.DestinationPrefix.Prefix(), link: names[row.InterfaceLUID], metric: int(row.Metric)}
+		if via := row.NextHop.Addr(); !via.IsUnspecified() {
+			r.via = via
+		}
+		if r.link != "" && r.to.IsValid() {
+			n.routes = append(n.routes, r)
+		}
+	}
+	return n, nil
+}
