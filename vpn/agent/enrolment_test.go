@@ -98,6 +98,7 @@ type thinClient struct {
 
 	// Of the running client.
 	agent    *agent.Agent
+	store    *agent.Store
 	tun      *vpntest.TUN
 	settings atomic.Pointer[host.Settings]
 	log      lockedBuffer
@@ -148,7 +149,7 @@ func (c *thinClient) start(o agent.OpenOptions) *thinClient {
 		}
 		return conn, err
 	}
-	c.tun = vpntest.NewTUN(0)
+	c.store, c.tun = store, vpntest.NewTUN(0)
 	c.settings.Store(nil)
 	c.ended.Store(false)
 	c.agent, err = agent.New(store, agent.Options{
@@ -258,7 +259,32 @@ func TestFleetEnrolsWhileTheIssuerIsDead(t *testing.T) {
 		if err != nil || keys[0].Spent != n || keys[0].State != api.TokenUsed {
 			f.t.Errorf("%+v, %v", keys, err)
 		}
+		f.wantChangesToReach(clients, f.gateways[1])
 	})
+}
+
+// wantChangesToReach makes three changes at a gateway, and checks that all clients have applied each within 2 s.
+func (f *fleet) wantChangesToReach(clients []*thinClient, at *nodetest.Gateway) {
+	reaches := func(what string, applied func(*thinClient) bool) {
+		start := time.Now()
+		f.Wait(what, 2*time.Second, func() bool {
+			return !slices.ContainsFunc(clients, func(c *thinClient) bool { return !applied(c) })
+		})
+		f.t.Logf("%s has reached %d clients in %v on the fake clock", what, len(clients), time.Since(start))
+	}
+	route, server := netip.MustParsePrefix("10.99.0.0/24"), netip.MustParseAddr("10.99.0.53")
+	_, err := at.ChangeSettings(f.t.Context(), map[string]string{"device-allowed-ips": "100.64.0.0/10," + route.String()})
+	f.must(err)
+	reaches("a new route", func(c *thinClient) bool { return slices.Contains(c.settings.Load().Routes, route) })
+
+	_, err = at.ChangeSettings(f.t.Context(), map[string]string{"device-dns": server.String()})
+	f.must(err)
+	reaches("a new name server", func(c *thinClient) bool { return slices.Contains(c.settings.Load().DNS, server) })
+
+	old := clients[0].store.State().WorkingKey // changes when a ping under the new key is answered
+	_, err = at.RotateKey(f.t.Context(), api.KeyWireGuard, api.Rotation{})
+	f.must(err)
+	reaches("a new key", func(c *thinClient) bool { return c.store.State().WorkingKey != old })
 }
 
 func TestEnrolmentRefusals(t *testing.T) {
