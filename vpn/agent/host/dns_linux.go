@@ -190,12 +190,12 @@ func configureResolved(linkIndex int, plan dnsPlan) error {
 		name, routingOnly := strings.CutPrefix(name, "~")
 		domains = append(domains, resolvedDomain{name, routingOnly})
 	}
-	if plan.exclusive {
+	if plan.allNames {
 		domains = append(domains, resolvedDomain{".", true})
 	}
 	return errors.Join(
 		callResolved(manager+"SetLinkDomains", link, domains),
-		callResolved(manager+"SetLinkDefaultRoute", link, plan.exclusive),
+		callResolved(manager+"SetLinkDefaultRoute", link, plan.allNames),
 		callResolved(manager+"SetLinkDNS", link, servers),
 	)
 }

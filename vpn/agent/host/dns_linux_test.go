@@ -208,6 +208,8 @@ func TestKernelFakeResolved(t *testing.T) {
 		split := fullTunnel()
 		split.Routes, split.Domains = prefixes("100.64.0.0/10"), []string{"corp", "~lab"}
 		check(split, " [{corp false} {lab true}]; false; [{2 [100 64 0 1]}];")
+		split.Domains = []string{"gatemesh.internal"} // as with inside DNS, which also resolves the company's names
+		check(split, " [{gatemesh.internal false} {. true}]; true; [{2 [100 64 0 1]}];")
 		check(Settings{}, " revert;")
 	})
 }

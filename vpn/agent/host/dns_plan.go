@@ -11,11 +11,15 @@ import (
 type dnsPlan struct {
 	servers   []netip.Addr
 	domains   []string
-	exclusive bool // all names go to the servers, not only those in the domains
+	allNames  bool // go to the servers, not only those in the domains
+	exclusive bool // resolv.conf does not keep the host's servers as a fallback
 }
 
 // planDNS uses only the servers that are reached through the tunnel: on another network, an address in an attached subnet
 // belongs to a stranger or to nobody.
+//
+// As with wg-quick, a search domain does not limit the names that go to the servers: they may know further internal
+// zones. Only a domain with "~" asks for split DNS.
 func planDNS(s Settings, local []netip.Prefix) dnsPlan {
 	servers := slices.DeleteFunc(slices.Clone(s.DNS), func(a netip.Addr) bool { return !s.Reaches(a) || containsAddr(local, a) })
 	if len(servers) == 0 {
@@ -23,7 +27,9 @@ func planDNS(s Settings, local []netip.Prefix) dnsPlan {
 	}
 	fullTunnel := slices.ContainsFunc(s.Routes, func(p netip.Prefix) bool { return p.Bits() == 0 })
 	domains := slices.DeleteFunc(slices.Clone(s.Domains), func(d string) bool { return d == "~." })
-	return dnsPlan{servers, domains, fullTunnel || len(domains) == 0 || slices.Contains(s.Domains, "~.")}
+	exclusive := fullTunnel || len(domains) == 0 || slices.Contains(s.Domains, "~.")
+	split := len(SearchDomains(domains)) < len(domains)
+	return dnsPlan{servers: servers, domains: domains, allNames: exclusive || !split, exclusive: exclusive}
 }
 
 // scutilScript returns the commands for scutil(8) of macOS that install the plan, or that remove an earlier plan. Search
@@ -35,7 +41,7 @@ func (p dnsPlan) scutilScript() string {
 			matchOnly = append(matchOnly, name)
 		}
 	}
-	if p.exclusive {
+	if p.allNames {
 		matchOnly = append(matchOnly, `""`) // matches all names
 	}
 	var script strings.Builder

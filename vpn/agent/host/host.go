@@ -50,8 +50,8 @@ type Settings struct {
 	DNS       []netip.Addr   // name servers; only those that are reached through the tunnel are used
 	MTU       int            // in bytes, 576 to 65535; 0: DefaultMTU. Below 1280 the tunnel carries no IPv6
 
-	// Domains are search domains. Where the system can split DNS, only their names go to the tunnel's servers, unless
-	// there is no domain, or a default route. As in systemd, "~example.org" is not searched, and "~." means all names.
+	// Domains are search domains. As in systemd, "~example.org" is not searched, and "~." means all names. All names go to
+	// the tunnel's servers, unless a domain has "~", there is no default route, and the system can split DNS.
 	Domains []string
 }
 

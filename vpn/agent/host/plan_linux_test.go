@@ -54,18 +54,19 @@ func describeBranch(links []branchLink) (text string) {
 func TestPlanDNS(t *testing.T) {
 	for _, c := range []struct {
 		name, routes, servers, domains, want string
-		exclusive                            bool
+		allNames, exclusive                  bool
 	}{
-		{"split", "10.0.0.0/8", "10.0.0.53", "a ~b", "nameserver 10.0.0.53\nsearch a\n", false},
-		{"no domain", "10.0.0.0/8", "10.0.0.53", "", "nameserver 10.0.0.53\n", true},
-		{"all names", "10.0.0.0/8", "10.0.0.53", "a ~.", "nameserver 10.0.0.53\nsearch a\n", true},
-		{"default route", "0.0.0.0/0", "10.0.0.53", "a", "nameserver 10.0.0.53\nsearch a\n", true},
-		{"not routed", "10.0.0.0/8", "192.0.2.53", "a", "", false},
-		{"attached, or no address", "0.0.0.0/0 ::/0", "192.168.1.53 fd00::53 10.0.0.53", "", "nameserver 10.0.0.53\n", true},
+		{"split", "10.0.0.0/8", "10.0.0.53", "a ~b", "nameserver 10.0.0.53\nsearch a\n", false, false},
+		{"a search domain, as with inside DNS", "10.0.0.0/8", "10.0.0.53", "a", "nameserver 10.0.0.53\nsearch a\n", true, false},
+		{"no domain", "10.0.0.0/8", "10.0.0.53", "", "nameserver 10.0.0.53\n", true, true},
+		{"all names", "10.0.0.0/8", "10.0.0.53", "a ~.", "nameserver 10.0.0.53\nsearch a\n", true, true},
+		{"default route", "0.0.0.0/0", "10.0.0.53", "a", "nameserver 10.0.0.53\nsearch a\n", true, true},
+		{"not routed", "10.0.0.0/8", "192.0.2.53", "a", "", false, false},
+		{"attached, or no address", "0.0.0.0/0 ::/0", "192.168.1.53 fd00::53 10.0.0.53", "", "nameserver 10.0.0.53\n", true, true},
 	} {
 		s := Settings{Addresses: prefixes("100.64.0.2/32"), Routes: prefixes(c.routes), DNS: addresses(c.servers), Domains: strings.Fields(c.domains)}
-		if plan := planDNS(s, localPrefixes(s, testNetwork())); plan.directives() != c.want || plan.exclusive != c.exclusive {
-			t.Errorf("%s: %q, exclusive: %v", c.name, plan.directives(), plan.exclusive)
+		if plan := planDNS(s, localPrefixes(s, testNetwork())); plan.directives() != c.want || plan.allNames != c.allNames || plan.exclusive != c.exclusive {
+			t.Errorf("%s: %+v", c.name, plan)
 		}
 	}
 }
@@ -98,7 +99,7 @@ func FuzzResolvConf(f *testing.F) {
 		if strings.Contains(content, "gatemesh") {
 			t.Skip()
 		}
-		plan := dnsPlan{addresses("10.0.0.53"), []string{"corp"}, exclusive}
+		plan := dnsPlan{servers: addresses("10.0.0.53"), domains: []string{"corp"}, exclusive: exclusive}
 		edited, want := withTunnel(content, plan), plan.servers
 		if !exclusive {
 			want = slices.Concat(want, nameServers(content))
