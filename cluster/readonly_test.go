@@ -61,7 +61,7 @@ func TestReplaceReadOnlyReason(t *testing.T) {
 	s.ReplaceReadOnlyReason(second)
 	s.ClearReadOnly(first)
 	if s.Refusal() != error(second) {
-		t.Errorf("sealed anew: %v", s.Refusal())
+		t.Errorf("sealed again: %v", s.Refusal())
 	}
 	s.ClearReadOnly(second)
 	check(t, s.Refusal())

@@ -136,7 +136,7 @@ func TestKeysAreTakenOver(t *testing.T) {
 		}
 		time.Sleep(10 * time.Second)
 		if lost, _ := stopLater(); lost > 0 {
-			t.Errorf("%d pings lost while keys were made anew", lost)
+			t.Errorf("%d pings lost while keys were made again", lost)
 		}
 		if n := len(seen.take(1)); n < 3 || n > 6 {
 			t.Errorf("%d initiations after the takeover of three devices, want one each, paced", n)
@@ -444,7 +444,7 @@ func TestClockBehind(t *testing.T) {
 				return true
 			})
 			t.Logf("answered %v after the death of %s", took, g.Name)
-			time.Sleep(4 * time.Second) // their keys are made anew
+			time.Sleep(4 * time.Second) // their keys are made again
 		}
 		die(c)
 		die(b) // all are at a, whose clock is behind
@@ -538,7 +538,7 @@ func TestReplays(t *testing.T) {
 			t.Error("nothing was accepted even once: the test has lost its aim")
 		}
 		time.Sleep(5 * time.Second)
-		replay("keys made anew", gateways[:2], 0)
+		replay("keys made again", gateways[:2], 0)
 		atRest(t, devices, a, b)
 		time.Sleep(2 * time.Second)
 		for _, d := range devices {

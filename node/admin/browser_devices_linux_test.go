@@ -53,7 +53,7 @@ func TestBrowserDevices(t *testing.T) {
 	p.click("Show all devices")
 	p.rows("scale", "till-1", "till-2")
 
-	// A client takes 15 s to give up a session that its gateway has dropped. One that starts anew calls at once.
+	// A client takes 15 s to give up a session that its gateway has dropped. One that starts again calls at once.
 	works := func(name string, want bool) {
 		t.Helper()
 		c := clients[name]

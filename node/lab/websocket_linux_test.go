@@ -42,7 +42,7 @@ func (l *roadLaptop) status() (s struct{ State, Gateway, Transport string }) {
 	return s
 }
 
-// restart starts the client anew, and waits until it reaches the server by that transport.
+// restart starts the client again, and waits until it reaches the server by that transport.
 func (l *roadLaptop) restart(what, transport string, env []string, args ...string) {
 	if l.client != nil {
 		l.client.Stop()

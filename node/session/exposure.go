@@ -18,7 +18,7 @@ type Gateway struct {
 	Sessions int
 	Capacity int
 
-	Run    uint64    // changes when Rx and Tx begin anew
+	Run    uint64    // changes when Rx and Tx begin again
 	Rx, Tx uint64    // bytes from and to devices
 	At     time.Time // of Rx and Tx, by the monotonic clock
 }

@@ -128,7 +128,7 @@ func (l *moveLog) count(k cluster.Key, served bool) {
 		return
 	case !served:
 		p.Devices--
-	case l.now().UnixMilli()-p.Time > 2*moveWindow[p.Cause].Milliseconds(): // it has connected anew
+	case l.now().UnixMilli()-p.Time > 2*moveWindow[p.Cause].Milliseconds(): // it has connected again
 		return
 	default:
 		if p.Devices++; !p.heard.IsZero() {

@@ -83,6 +83,7 @@ func (s *State) deviceRequest(report control.Report) control.DeviceRequest {
 // accept records an answer that says that the cluster has the device.
 func (s *State) accept(answer control.DeviceAnswer) {
 	active := answer.State == control.DeviceActive
+	s.newer = nil
 	if s.Enrolment.exists() {
 		s.Enrolment.Accepted, s.Enrolment.Ephemeral, s.Enrolment.Barred = true, answer.Ephemeral, !active
 	}
@@ -123,9 +124,9 @@ func (o OpenOptions) startingState(saved, unanswered, previous State) (State, er
 		// Only the identity returns. The previous configuration may have keys that the cluster has left since.
 		state := o.successor(saved, State{})
 		state.PrivateKey, state.PresharedKey = previous.PrivateKey, previous.PresharedKey
-		restored := &state.Enrolment
-		restored.Accepted, restored.Ephemeral, restored.Barred = true, before.Ephemeral, before.Barred
-		restored.Machine = before.Machine.updated(e.Machine).updated(o.Machine)
+		state.Enrolment.Accepted, state.Enrolment.Machine = true, before.Machine.updated(e.Machine).updated(o.Machine)
+		e.Machine = e.Machine.updated(o.Machine)
+		state.newer = &saved
 		return state, nil
 	case o.SameDevice || !moved:
 		e.Machine, e.Copied = e.Machine.updated(o.Machine), e.Copied && !o.SameDevice

@@ -396,7 +396,7 @@ func TestLaggingGatewayDoesNotOverruleABusyOne(t *testing.T) {
 	})
 }
 
-func TestClonedImageEnrolsAnew(t *testing.T) {
+func TestClonedImageEnrolsAgain(t *testing.T) {
 	inFleet(t, 1, func(f *fleet) {
 		original := f.newClient().enrol(f.createKey(api.NewEnrolKey{Uses: 2})).connects(time.Second)
 		clone := func() *thinClient {
@@ -422,7 +422,6 @@ func TestClonedImageEnrolsAnew(t *testing.T) {
 	})
 }
 
-// A laptop has only Wi-Fi at one start, and only its dock at the next.
 // A laptop whose adapters take turns is mistaken for a copy once, and not at each change.
 func TestPreviousDeviceReturnsOnItsMachine(t *testing.T) {
 	inFleet(t, 1, func(f *fleet) {
@@ -438,6 +437,7 @@ func TestPreviousDeviceReturnsOnItsMachine(t *testing.T) {
 	})
 }
 
+// A laptop has only Wi-Fi at one start, and only its dock at the next.
 func TestSameDeviceUndoesAnEnrolmentAsACopy(t *testing.T) {
 	inFleet(t, 1, func(f *fleet) {
 		c := f.newClient().enrol(f.createKey(api.NewEnrolKey{Uses: 9})).connects(time.Second)
@@ -453,6 +453,41 @@ func TestSameDeviceUndoesAnEnrolmentAsACopy(t *testing.T) {
 			}
 		}
 		f.wantDevices(2)
+	})
+}
+
+func TestNewerDeviceStaysUnlessThePreviousIsActive(t *testing.T) {
+	inFleet(t, 1, func(f *fleet) {
+		g, ctx := f.gateways[0], f.t.Context()
+		c := f.newClient().enrol(f.createKey(api.NewEnrolKey{Uses: 9, Ephemeral: true})).connects(time.Second)
+		wifi := c.machine.MACs[0]
+		restart := func(mac string, same bool) *thinClient {
+			f.must(c.stop())
+			c.machine.MACs = []string{mac}
+			return c.start(agent.OpenOptions{SameDevice: same})
+		}
+		newer := restart("dock", false).connects(time.Second).status().Device
+		wantNewer := func(when, mac string, same bool) {
+			if name := restart(mac, same).connects(time.Second).status().Device; name != newer {
+				f.t.Fatalf("%s: the device is %q, want %q", when, name, newer)
+			}
+		}
+		c.wrap = func(conn net.Conn) net.Conn { return &deaf{Conn: conn} }
+		restart("dock", true).says("without an answer", time.Second)
+		c.wrap = nil
+		wantNewer("after no gateway has answered", "dock", false)
+
+		_, err := g.ChangeDevice(ctx, "kiosk", api.DeviceChange{Enabled: new(false)})
+		f.must(err)
+		wantNewer("the previous device is disabled", "dock", true)
+		f.must(g.RemoveDevice(ctx, "kiosk"))
+		wantNewer("the previous device is removed", wifi, false)
+		wantNewer("at the next start", wifi, false)
+		wantNewer("on other hardware", "other", true)
+		f.wantDevices(1)
+		if _, err := os.Stat(filepath.Join(c.dir, "client.json.previous")); err != nil || !strings.Contains(c.log.String(), "keeping the newer device") {
+			f.t.Errorf("the previous device's keys: %v, log:\n%s", err, &c.log)
+		}
 	})
 }
 

@@ -17,6 +17,12 @@ import (
 
 // restartOnSmallDisk returns the switch that fills the gateway's disk.
 func (w *world) restartOnSmallDisk(g *nodetest.Gateway) *atomic.Bool {
+	full := startOnSmallDisk(g)
+	w.WaitReady(15*time.Second, w.gateways...)
+	return full
+}
+
+func startOnSmallDisk(g *nodetest.Gateway) *atomic.Bool {
 	full := new(atomic.Bool)
 	g.Stop()
 	g.Start(func(cfg *node.Config) {
@@ -27,7 +33,6 @@ func (w *world) restartOnSmallDisk(g *nodetest.Gateway) *atomic.Bool {
 			return 200 << 20, 200 << 20, nil
 		}
 	})
-	w.WaitReady(15*time.Second, w.gateways...)
 	return full
 }
 
@@ -90,5 +95,26 @@ func TestSingleGatewayServesOnAFullDisk(t *testing.T) {
 		if status := w.status(); status.State != agent.Connected {
 			w.t.Errorf("%+v", status)
 		}
+	})
+}
+
+func TestReadOnlyGatewayHidesNoRefusal(t *testing.T) {
+	inFleet(t, 2, func(f *fleet) {
+		g, ctx := f.gateways[0], f.t.Context()
+		full := startOnSmallDisk(f.gateways[1])
+		f.WaitReady(15*time.Second, f.gateways...)
+		removed := f.newClient().enrol(f.createKey(api.NewEnrolKey{})).connects(time.Second)
+		f.must(removed.stop())
+		revoked := f.createKey(api.NewEnrolKey{Name: "gone"})
+		f.must(g.RevokeEnrolKey(ctx, "gone"))
+		f.must(g.RemoveDevice(ctx, "kiosk"))
+		time.Sleep(time.Second)
+		full.Store(true)
+		time.Sleep(4 * time.Second)
+
+		f.must(removed.start(agent.OpenOptions{}).says("do not know this device", 10*time.Second).stop())
+		c := f.newClient().enrol(revoked).says("revoked", time.Second).says("out of disk space", 0)
+		time.Sleep(35 * time.Second)
+		c.isRefused("revoked", "enrol-key create")
 	})
 }

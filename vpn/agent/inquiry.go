@@ -25,6 +25,9 @@ const (
 	// The wait between two inquiries doubles from minInquiryWait to maxInquiryWait.
 	minInquiryWait = time.Second
 	maxInquiryWait = 30 * time.Second
+	// maxDisputed is how many inquiries in a row may end with a refusal by some gateways and no answer by others, before
+	// the refusal is final. They take 31 to 47 s. A read-only gateway may not answer for days.
+	maxDisputed = 6
 )
 
 const newKeyHint = "`gatemesh enrol-key create` at a gateway makes a new key"
@@ -48,19 +51,33 @@ func (a *Agent) enrol(ctx context.Context) error {
 		a.log.Warn("the state directory was copied from another machine; enrolling as a new device",
 			"hint", "if this is the same machine, start the client once with --same-device")
 	}
+	disputed := 0
 	for wait := minInquiryWait; ; wait = min(2*wait, maxInquiryWait) {
 		if state := a.store.State(); state.configured() {
 			return nil
 		}
 		result, err := a.inquire(ctx)
+		if err == nil || result == "" {
+			disputed = 0
+		} else if disputed++; disputed >= maxDisputed {
+			err = nil
+		}
 		switch verdict, state := verdicts[result], a.store.State(); {
 		case ctx.Err() != nil:
 			return nil
 		case state.configured():
 			a.log.Info("enrolled", "device", state.Config.Name)
 			return nil
+		case err != nil && result != "":
+			a.setDisconnected(verdict.reason + "; asking again, since another gateway may know better: " + err.Error())
 		case err != nil:
 			a.setDisconnected("cannot enrol: " + err.Error())
+		case state.newer != nil:
+			a.log.Warn("the previous device cannot connect; keeping the newer device", "previous", result, "device", state.newer.Config.Name)
+			if err := a.resumeNewer(); err != nil {
+				return err
+			}
+			continue
 		case verdict.hint != "" && state.Enrolment.Copied:
 			return hintf(verdict.hint+"; if this is no copy but the same device with new hardware, add --same-device",
 				"the state directory is from another machine, and %s", verdict.reason)
@@ -76,6 +93,21 @@ func (a *Agent) enrol(ctx context.Context) error {
 		case <-time.After(wait + rand.N(wait/2)): // devices that were switched on together must not retry together
 		}
 	}
+}
+
+// resumeNewer gives up the return of the previous device.
+func (a *Agent) resumeNewer() error {
+	a.save(func(s *State) {
+		s.newer.Preferred = s.Preferred
+		*s = *s.newer
+	})
+	state := a.store.State()
+	if err := a.tunnel.setIdentity(state.PrivateKey, state.PresharedKey); err != nil {
+		return err
+	}
+	a.logFailure(a.tunnel.setClusterKey(state.WorkingKey))
+	_ = a.apply() // follow applies again, and reports the error
+	return nil
 }
 
 // explainFailures makes an inquiry after a round of the search has failed, until ctx ends. WireGuard does not answer a
@@ -123,13 +155,14 @@ func (a *Agent) setVerdict(reason string) {
 }
 
 // inquire asks the gateways, and saves and applies the answer. Without an error the result is DeviceActive or a key of verdicts.
+// With an error it is "", or the refusal of some gateways while another one gave no answer.
 func (a *Agent) inquire(ctx context.Context) (control.DeviceState, error) {
 	state := a.store.State()
 	wasConfigured := state.configured()
 	pin, addresses := state.devicePort()
 	config := control.TLSConfig(distinct([]control.Pin{pin, state.Enrolment.NamedPin})...)
 	answer, err := a.askGateways(ctx, config, addresses, state.deviceRequest(a.options.Report))
-	if err != nil || !answer.State.Exists() {
+	if err != nil || !answer.State.Exists() || state.newer != nil && answer.State != control.DeviceActive {
 		return answer.State, err
 	}
 	state.accept(answer)
@@ -153,6 +186,7 @@ type portConnection struct {
 
 // askGateways races connections to the addresses, but sends the request over one connection at a time: two gateways would
 // both count a use of the enrol key. After a refusal that may be due to one gateway's lag or clock, it asks the others, too.
+// If one of those is busy and so may know better, it returns both the refusal and an error.
 func (a *Agent) askGateways(
 	ctx context.Context, config *tls.Config, addresses []string, r control.DeviceRequest,
 ) (control.DeviceAnswer, error) {
@@ -191,10 +225,13 @@ func (a *Agent) askGateways(
 			}
 		}
 	}
-	if refusal.State != "" && !errors.Is(errors.Join(failures...), errPortBusy) { // a busy gateway may know better
-		return refusal, nil
+	if refusal.State == "" {
+		return refusal, mostTelling(failures)
 	}
-	return control.DeviceAnswer{}, mostTelling(failures)
+	if i := slices.IndexFunc(failures, func(err error) bool { return errors.Is(err, errPortBusy) }); i >= 0 {
+		return refusal, failures[i]
+	}
+	return refusal, nil
 }
 
 // Failures at one address. Their texts do not vary, so that the log has each once.

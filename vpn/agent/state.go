@@ -27,7 +27,7 @@ const (
 	// enrolmentFile holds the state of a new device until a gateway has accepted it. So a refusal leaves stateFile as it was.
 	enrolmentFile = "enrolment.json"
 	// previousFile holds the device that was replaced because it seemed to be from another machine.
-	// That device returns on its own machine, or with SameDevice.
+	// That device returns on its own machine, or with SameDevice, if the cluster still has it.
 	previousFile = stateFile + ".previous"
 	damagedFile  = stateFile + ".damaged" // the last stateFile that was replaced because it could not be decoded
 )
@@ -71,6 +71,10 @@ type State struct {
 	Resolved   map[string][]netip.AddrPort `json:"resolved,omitempty"`  // the last lookup of each endpoint with a host name
 	WorkingKey key                         `json:"working_key"`         // the cluster key under which a ping was last answered
 	Config     control.Config              `json:"config"`
+
+	// newer is set while the device of previousFile is to return, and no gateway has said that it is active. It is the
+	// device of stateFile, which stays on disk until then.
+	newer *State
 }
 
 // fileSettings are the values of the device's file that [control.Keep] can ask for.
@@ -125,10 +129,11 @@ type Store struct {
 	lock    *os.File
 	damaged bool // stateFile was damaged at the start
 
-	mu      sync.Mutex // guards the fields below
-	state   State
-	written []byte // the content of the file that holds state
-	keepAs  string // the name under which stateFile is copied before it is next written; "": none
+	mu           sync.Mutex // guards the fields below
+	state        State
+	written      []byte // the content of the file that holds state
+	dropPrevious bool   // previousFile is deleted when stateFile gets a device that is no copy
+	keepAs       string // the name under which stateFile is copied before it is next written; "": none
 }
 
 // ErrOtherDevice says that the state directory belongs to a device with another private key.
@@ -233,6 +238,7 @@ func (s *Store) chooseState(o OpenOptions) (state State, err error) {
 	if err != nil {
 		return State{}, hintf("add --replace to forget that device, or name another directory with --state", "%s %w", s.dir, err)
 	}
+	s.dropPrevious = o.Replace || state.newer != nil
 	return state, nil
 }
 
@@ -278,7 +284,9 @@ func (s *Store) State() State {
 func (s *Store) update(change func(*State)) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	change(&s.state)
+	if change(&s.state); s.state.newer != nil {
+		return nil
+	}
 	text, err := json.Marshal(s.state)
 	if err != nil {
 		return fmt.Errorf("encode the state: %w", err)
@@ -297,7 +305,7 @@ func (s *Store) update(change func(*State)) error {
 	}
 	if s.written = text; name == stateFile {
 		_ = os.Remove(filepath.Join(s.dir, enrolmentFile)) // usually there is none
-		if !s.state.Enrolment.Copied {
+		if s.dropPrevious && !s.state.Enrolment.Copied {
 			_ = os.Remove(filepath.Join(s.dir, previousFile)) // likewise
 		}
 	}

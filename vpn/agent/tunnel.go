@@ -61,6 +61,14 @@ func openTunnel(s State, packets tun.Device, bind conn.Bind, mark uint32, log *s
 	return t, nil
 }
 
+// setIdentity replaces the device's keys. It must be called before the first peer is added.
+func (t *tunnel) setIdentity(private, preshared key) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.presharedKey = preshared
+	return t.set("private_key=%x\n", private[:])
+}
+
 // set configures the device in the text protocol of https://www.wireguard.com/xplatform/.
 func (t *tunnel) set(format string, args ...any) error {
 	if err := t.device.IpcSet(fmt.Sprintf(format, args...)); err != nil {
