@@ -76,6 +76,24 @@ func changeSettings(t *testing.T, g *nodetest.Gateway, values map[string]string)
 	time.Sleep(100 * time.Millisecond)
 }
 
+// answersQueries lets a gateway reach resolvers. Each answers with its own address.
+func answersQueries(c *node.Config) {
+	c.DialDNS = func(_ context.Context, _, address string) (net.Conn, error) {
+		near, far := net.Pipe()
+		go func() {
+			b, q := make([]byte, 512), new(dns.Msg)
+			if n, _ := far.Read(b); q.Unpack(b[:n]) == nil {
+				m := new(dns.Msg).SetReply(q)
+				rr, _ := dns.NewRR(q.Question[0].Name + " A " + netip.MustParseAddrPort(address).Addr().String())
+				m.Answer = []dns.RR{rr}
+				b, _ = m.Pack()
+				_, _ = far.Write(b)
+			}
+		}()
+		return near, nil
+	}
+}
+
 func TestDNSInside(t *testing.T) {
 	t.Parallel()
 	withFleet(t, "names follow the store", 2, 1, func(f *fleet) {
@@ -111,23 +129,7 @@ func TestDNSInside(t *testing.T) {
 		want("d1.vpn.example", d.Inner.String())
 	})
 
-	// Only the last gateway has a route to the resolver. It answers with an address of its own.
-	dial := func(c *node.Config) {
-		c.DialDNS = func(_ context.Context, _, address string) (net.Conn, error) {
-			near, far := net.Pipe()
-			go func() {
-				b, q := make([]byte, 512), new(dns.Msg)
-				if n, _ := far.Read(b); q.Unpack(b[:n]) == nil {
-					m := new(dns.Msg).SetReply(q)
-					rr, _ := dns.NewRR(q.Question[0].Name + " A " + netip.MustParseAddrPort(address).Addr().String())
-					m.Answer = []dns.RR{rr}
-					b, _ = m.Pack()
-					_, _ = far.Write(b)
-				}
-			}()
-			return near, nil
-		}
-	}
+	// Only the last gateway has a route to the resolver.
 	withFleet(t, "a resolver behind another gateway", 2, 1, func(f *fleet) {
 		t, a, d := f.t, f.gateways[0], f.devices[0]
 		changeSettings(t, a, map[string]string{"dns": "on", "dns-resolvers": "corp.example=10.99.0.53"})
@@ -142,7 +144,7 @@ func TestDNSInside(t *testing.T) {
 		if got := lookUpInside(d, "wiki.corp.example"); got != "10.99.0.53" {
 			t.Errorf("with the network: %s", got)
 		}
-	}, dial)
+	}, answersQueries)
 }
 
 func TestDNSOutside(t *testing.T) {

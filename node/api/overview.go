@@ -18,7 +18,7 @@ type Overviews interface {
 type Overview struct {
 	Status   Status    `json:"status"`
 	Gateways []Gateway `json:"gateways"`
-	// CanLoseOne says that every connected device stays connected whichever gateway dies now.
+	// CanLoseOne says that every connected device keeps its connection, its networks and its names whichever gateway dies now.
 	CanLoseOne bool   `json:"can_lose_one"`
 	Because    string `json:"because"` // why, or why not: ends "You can(not) lose any one gateway, because …"
 	Hint       string `json:"hint"`    // what would make it true

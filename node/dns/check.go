@@ -76,6 +76,9 @@ func listensAt(g cluster.Gateway, at netip.AddrPort) bool {
 	return own && strings.HasSuffix(g.DNS, fmt.Sprintf(":%d", at.Port()))
 }
 
+// LeadsTo reports whether the public name can lead to a gateway.
+func LeadsTo(d cluster.DNS, g cluster.Gateway) bool { return leftOut(g, d) == nil }
+
 // leftOut returns why the public name cannot lead to a gateway, or nil.
 func leftOut(g cluster.Gateway, d cluster.DNS) *api.Error {
 	switch _, name, port := publicHost(g); {

@@ -20,11 +20,15 @@ import (
 // space, and the query; the answer is the resolver's.
 const kindQuery = "dns"
 
-// exchange asks a resolver from this host, or from the gateways that offer the network in which it lies.
+// exchange asks a resolver from this host, or from the gateways that offer the network in which it lies. Among these it
+// begins with this gateway, and goes on to the others: this host may have lost its connection to the network.
 func (s *Server) exchange(ctx context.Context, r *resolver, q question) (*dns.Msg, error) {
 	via := exitsTo(r.addr.Addr(), s.view.Load().networks)
-	if r.ofHost || len(via) == 0 || slices.Contains(via, s.cfg.Self) {
+	if r.ofHost || len(via) == 0 {
 		return s.exchangeHere(ctx, r.addr, q)
+	}
+	if i := slices.Index(via, s.cfg.Self); i > 0 {
+		via = slices.Concat(via[i:], via[:i])
 	}
 	query, err := q.message().Pack()
 	if err != nil {
@@ -32,14 +36,28 @@ func (s *Server) exchange(ctx context.Context, r *resolver, q question) (*dns.Ms
 	}
 	payload, first := append([]byte(r.addr.String()+" "), query...), r.health().exit
 	for i := 0; i < len(via) && (i == 0 || ctx.Err() == nil); i++ {
-		var b []byte
-		if b, err = s.cfg.Mesh.Call(ctx, mesh.ID(via[(first+i)%len(via)]), kindQuery, payload); err == nil {
-			m := new(dns.Msg)
-			return m, m.Unpack(b)
+		var m *dns.Msg
+		if exit := via[(first+i)%len(via)]; exit == s.cfg.Self {
+			m, err = s.exchangeHere(ctx, r.addr, q)
+		} else {
+			m, err = s.exchangeAt(ctx, exit, payload)
+		}
+		if err == nil {
+			return m, nil
 		}
 		r.update(func(h *health) { h.exit = (first + i + 1) % len(via) })
 	}
 	return nil, fmt.Errorf("ask through the gateways of its network: %w", err)
+}
+
+// exchangeAt sends a request of kindQuery to another gateway.
+func (s *Server) exchangeAt(ctx context.Context, exit cluster.Node, payload []byte) (*dns.Msg, error) {
+	b, err := s.cfg.Mesh.Call(ctx, mesh.ID(exit), kindQuery, payload)
+	if err != nil {
+		return nil, err
+	}
+	m := new(dns.Msg)
+	return m, m.Unpack(b)
 }
 
 // exitsTo returns the gateways that offer the network of an address.

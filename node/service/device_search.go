@@ -141,13 +141,13 @@ func (s *Service) stateFilter(
 	case "expired":
 		return func(d *indexedDevice) bool { return s.sessions.Expired(d.Device) }, nil
 	}
-	e, err := s.exposed(ctx, s.sessions.Gateways())
+	e, err := s.deviceNeeds(ctx, s.sessions.Gateways())
 	if state == "dependent" {
-		return func(d *indexedDevice) bool { return e.devices[d.Key] }, err
+		return func(d *indexedDevice) bool { return e.dependent[d.Key] }, err
 	}
 	soon := s.cfg.Now().Add(api.ExpiryWarning)
 	return func(d *indexedDevice) bool {
-		if e.devices[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) || v.keys.Index(d.file.KeyInUse) != 0 {
+		if e.dependent[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) || v.keys.Index(d.file.KeyInUse) != 0 {
 			return true
 		}
 		return d.Enabled && !s.sessions.Expired(d.Device) && (d.ExpiredAt(soon) || v.gateways.problem(*d.file) != "")

@@ -3,6 +3,7 @@ package service
 import (
 	"cmp"
 	"context"
+	"maps"
 	"slices"
 	"time"
 
@@ -38,12 +39,19 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 	names, err1 := s.store.GatewayNames()
 	absent, err2 := s.absentGateways(r, living, names)
 	conflicts, err3 := s.indexConflicts(ctx)
-	e, err4 := s.exposed(ctx, living)
-	if err := cmp.Or(err1, err2, err3, err4); err != nil {
+	devices, err4 := s.deviceNeeds(ctx, living)
+	in, err5 := s.infrastructure(r)
+	if err := cmp.Or(err1, err2, err3, err4, err5); err != nil {
 		return o, err
 	}
 	name := func(n cluster.Node) string { return gatewayName(n, names) }
-	v := judge(o.Status.Gateway, e.hosts(living, name), absent)
+	defect := func(n cluster.Node) (c api.Check) {
+		if answer := problems[n.String()]; answer != nil {
+			c = defectOf(answer())
+		}
+		return c
+	}
+	v := judge(model{o.Status.Gateway, hostsOf(living, name, defect), absent, slices.Concat(devices.needs, in.needs())})
 	o.CanLoseOne, o.Because, o.Hint, o.Losses = v.yes, v.because, v.hint, v.losses
 	o.Moves, o.Conflicts = s.sessions.Moves(name), conflicts.count
 	o.Alarms = s.alarms(o.Status, o.Gateways, absent, problems)
@@ -72,34 +80,36 @@ func (s *Service) absentGateways(r *Running, living []session.Gateway, names map
 	return absent, err
 }
 
-// exposure is what the death of each host would do to the connected devices.
-type exposure struct {
-	groups  [][]cluster.Node // the gateways of each host
-	risks   []risk           // of each group
-	devices map[cluster.Key]bool
+// deviceNeeds is the connections of devices, as far as they depend on one host.
+type deviceNeeds struct {
+	needs     []need
+	dependent map[cluster.Key]bool
 }
 
-// exposed reads every session, so it does that again only when gateways have changed, or after a while.
-func (s *Service) exposed(ctx context.Context, living []session.Gateway) (exposure, error) {
-	return s.exposure.get(ctx, s.gatewayVersion(living), overviewAge, func() (exposure, error) {
-		e := exposure{groups: byHost(living), devices: map[cluster.Key]bool{}}
+// deviceNeeds reads every session, so it does that again only when gateways have changed, or after a while.
+func (s *Service) deviceNeeds(ctx context.Context, living []session.Gateway) (deviceNeeds, error) {
+	return s.exposure.get(ctx, s.gatewayVersion(living), overviewAge, func() (deviceNeeds, error) {
+		d := deviceNeeds{dependent: map[cluster.Key]bool{}}
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*pollPatience) // the result is for others, too
 		defer cancel()
-		for _, x := range s.sessions.Exposures(ctx, e.groups) {
-			keys := slices.Concat(x.Certain, x.Uncertain)
-			for _, k := range keys {
-				e.devices[k] = true
+		for _, e := range s.sessions.Exposures(ctx, living) {
+			for _, k := range e.Devices {
+				d.dependent[k] = true
 			}
-			e.risks = append(e.risks, risk{len(x.Certain), len(x.Uncertain), s.fewNames(keys), x.Hint})
+			d.needs = append(d.needs, need{
+				providers: e.Gateways, uncertain: e.Uncertain, hint: e.Hint, devices: len(e.Devices), names: s.fewNames(e.Devices),
+			})
 		}
-		return e, nil
+		return d, nil
 	})
 }
 
+// fewDevices is how many devices a sentence names.
+const fewDevices = 3
+
 // fewNames returns the sorted names of devices; none if they are too many for a sentence.
 func (s *Service) fewNames(devices []cluster.Key) (names []string) {
-	const few = 3
-	if len(devices) > few {
+	if len(devices) > fewDevices {
 		return nil
 	}
 	for _, k := range devices {
@@ -110,36 +120,20 @@ func (s *Service) fewNames(devices []cluster.Key) (names []string) {
 	return names
 }
 
-// byHost groups gateways by their machine.
-func byHost(living []session.Gateway) (groups [][]cluster.Node) {
-	var first []session.Gateway // of each group
+// hostsOf groups gateways by their machine. The hosts are sorted by name.
+func hostsOf(living []session.Gateway, name func(cluster.Node) string, defect func(cluster.Node) api.Check) []host {
+	byID := map[uint64]host{}
 	for _, g := range living {
-		i := slices.IndexFunc(first, func(o session.Gateway) bool { return g.Host == o.Host })
-		if i < 0 {
-			i, first, groups = len(first), append(first, g), append(groups, nil)
-		}
-		groups[i] = append(groups[i], g.Node)
-	}
-	return groups
-}
-
-// hosts joins the exposure with the present load of the same gateways. They are sorted by name.
-func (e exposure) hosts(living []session.Gateway, name func(cluster.Node) string) []host {
-	hosts := make([]host, len(e.groups))
-	for i, group := range e.groups {
-		h := host{risk: e.risks[i]}
-		for _, g := range living {
-			if !slices.Contains(group, g.Node) {
-				continue
-			}
-			h.gateways, h.devices = append(h.gateways, name(g.Node)), h.devices+g.Sessions
-			if g.Takes {
-				h.takers, h.capacity, h.load = append(h.takers, name(g.Node)), h.capacity+g.Capacity, h.load+g.Sessions
+		h := byID[g.Host]
+		h.nodes, h.gateways, h.devices = append(h.nodes, g.Node), append(h.gateways, name(g.Node)), h.devices+g.Sessions
+		if g.Takes {
+			h.takers, h.capacity, h.load = append(h.takers, name(g.Node)), h.capacity+g.Capacity, h.load+g.Sessions
+			if c := defect(g.Node); c.Text != "" {
+				h.defect = api.Alarm{Gateway: name(g.Node), Check: c}
 			}
 		}
 		slices.Sort(h.gateways)
-		hosts[i] = h
+		byID[g.Host] = h
 	}
-	slices.SortFunc(hosts, func(a, b host) int { return slices.Compare(a.gateways, b.gateways) })
-	return hosts
+	return slices.SortedFunc(maps.Values(byID), func(a, b host) int { return slices.Compare(a.gateways, b.gateways) })
 }

@@ -126,7 +126,7 @@ type Service struct {
 	index     deviceIndex
 	load      loadHistory
 	overview  cached[api.Overview]
-	exposure  cached[exposure]
+	exposure  cached[deviceNeeds]
 	metrics   cached[[]byte]
 	conflicts cached[conflictIndex]
 	stats     polled[session.Stats]

@@ -6,25 +6,44 @@ import (
 	"slices"
 	"strings"
 
+	"gatemesh/cluster"
 	"gatemesh/node/api"
 )
 
+// model is everything that devices need, and the gateways that provide it.
+type model struct {
+	self   string // the gateway that judges
+	hosts  []host
+	absent []absentGateway
+	needs  []need
+}
+
 // host is the living gateways of one machine. They die together.
 type host struct {
+	nodes    []cluster.Node
 	gateways []string
 	devices  int // that they serve
 
-	takers         []string // those that take devices
-	capacity, load int      // of the takers, in devices
-
-	risk
+	takers         []string  // those that take devices
+	capacity, load int       // of the takers, in devices
+	defect         api.Alarm // of a taker, see defectOf; zero: none
 }
 
-// risk is the devices that cannot do without a host although there are others.
-type risk struct {
-	certain, uncertain int
-	names              []string // nil: too many
-	hint               string
+// need is something that works as long as one of its providers lives: a part of the infrastructure, or the connection of
+// some devices.
+type need struct {
+	providers []cluster.Node // living gateways; none: it has failed already
+	uncertain bool           // it may work without them
+	hint      string         // how to get another provider
+
+	subject string   // such as `network "servers"`; "" for devices
+	devices int      // how many
+	names   []string // of the devices; nil: too many
+}
+
+// failsWithout reports whether a host has all providers of a need that is met now.
+func (n need) failsWithout(h host) bool {
+	return len(n.providers) > 0 && !slices.ContainsFunc(n.providers, func(p cluster.Node) bool { return !slices.Contains(h.nodes, p) })
 }
 
 // absentGateway is a member that this gateway does not hear.
@@ -57,12 +76,12 @@ type death struct {
 	because, hint string
 }
 
-// judge decides for the gateway called self. It names the gravest reason for a no, and for a yes the closest case.
-func judge(self string, hosts []host, absent []absentGateway) verdict {
+// judge takes each host out of the model. It names the gravest reason for a no, and for a yes the closest case.
+func judge(m model) verdict {
 	var v verdict
 	var worst death
-	for i, h := range hosts {
-		d := dies(h, slices.Delete(slices.Clone(hosts), i, i+1))
+	for i, h := range m.hosts {
+		d := m.without(i)
 		if i == 0 || cmp.Or(d.outcome-worst.outcome, d.cutOff-worst.cutOff, cmp.Compare(d.share, worst.share)) > 0 {
 			worst = d
 		}
@@ -77,16 +96,19 @@ func judge(self string, hosts []host, absent []absentGateway) verdict {
 	slices.SortFunc(v.losses, func(a, b api.Loss) int { return cmp.Compare(a.Gateway, b.Gateway) })
 	v.yes, v.because, v.hint = worst.outcome == fits, worst.because, worst.hint
 	var unseen, stopped []string
-	for _, g := range absent {
+	for _, g := range m.absent {
 		if g.stopped {
 			stopped = append(stopped, g.name)
 		} else {
 			unseen = append(unseen, g.name)
 		}
 	}
+	if i := slices.IndexFunc(m.needs, func(n need) bool { return len(n.providers) == 0 }); i >= 0 && worst.outcome < endsService {
+		v.yes, v.because, v.hint = false, m.needs[i].subject+" is unreachable now", m.needs[i].hint
+	}
 	switch {
 	case len(unseen) > 0:
-		v.yes, v.because = false, fmt.Sprintf("%s cannot see %s, which may have died or may serve devices beyond a split", self, listed(unseen))
+		v.yes, v.because = false, fmt.Sprintf("%s cannot see %s, which may have died or may serve devices beyond a split", m.self, listed(unseen))
 		v.hint = "check the hosts and the network between them; remove a gateway that is gone for good with `gatemesh gateway remove NAME`"
 	case len(stopped) > 0:
 		v.because += fmt.Sprintf("; %s %s down already", listed(stopped), byNumber(len(stopped), "is", "are"))
@@ -97,27 +119,29 @@ func judge(self string, hosts []host, absent []absentGateway) verdict {
 	return v
 }
 
-// dies returns what would happen without a host.
-func dies(h host, others []host) death {
-	var rest host
-	for _, o := range others {
+// without returns what would happen without the host at an index.
+func (m model) without(index int) death {
+	h, rest := m.hosts[index], host{}
+	for _, o := range slices.Delete(slices.Clone(m.hosts), index, index+1) {
 		rest.gateways, rest.takers = append(rest.gateways, o.gateways...), append(rest.takers, o.takers...)
-		rest.capacity, rest.load = rest.capacity+o.capacity, rest.load+o.load
+		rest.capacity, rest.load, rest.defect = rest.capacity+o.capacity, rest.load+o.load, cmp.Or(rest.defect, o.defect)
 	}
 	slices.Sort(rest.takers)
 	dead, takers, load := listed(h.gateways), listed(rest.takers), rest.load+h.devices
 	if len(h.gateways) > 1 {
 		dead = "the host of " + dead
 	}
-	d := death{cutOff: h.certain + h.uncertain, share: float64(load) / float64(max(rest.capacity, 1))}
+	d := damage(slices.DeleteFunc(slices.Clone(m.needs), func(n need) bool { return !n.failsWithout(h) }))
+	d.share = float64(load) / float64(max(rest.capacity, 1))
 	switch {
 	case len(rest.takers) == 0:
 		d.outcome, d.cutOff = endsService, h.devices
 		d.because, d.hint = nobodyLeft(h.gateways, dead, rest.gateways)
-	case h.certain > 0:
-		d.outcome, d.because, d.hint = cutsOff, h.risk.text(dead), h.hint
-	case h.uncertain > 0:
-		d.outcome, d.because, d.hint = mayCutOff, h.risk.text(dead), h.hint
+	case d.outcome != fits:
+		d.because = fmt.Sprintf("without %s, %s", dead, d.because)
+	case h.devices > 0 && rest.defect.Gateway != "":
+		d.outcome, d.hint = mayCutOff, cmp.Or(rest.defect.Hint, "see `gatemesh doctor` there")
+		d.because = fmt.Sprintf("without %s, devices might move to %s, where %s", dead, rest.defect.Gateway, rest.defect.Text)
 	case load > rest.capacity:
 		d.outcome = overloads
 		d.because = fmt.Sprintf("without %s, %s would have %s and room for %d", dead, takers, countDevices(load), rest.capacity)
@@ -144,17 +168,38 @@ func nobodyLeft(gateways []string, dead string, idle []string) (because, hint st
 	return dead + " is the only gateway that runs", "start a second one on another machine; `gatemesh token create` prints the command"
 }
 
-func (r risk) text(dead string) string {
-	text := countDevices(r.certain) + " would be cut off"
-	if r.certain == 0 {
-		text = countDevices(r.uncertain) + " might be cut off"
-	} else if r.uncertain > 0 {
-		text += fmt.Sprintf(" and %d more might", r.uncertain)
+// damage sums up the needs that have failed. The hint is for the first thing that it names.
+func damage(failed []need) (d death) {
+	var effects []string
+	for _, kind := range []struct {
+		uncertain bool
+		verb      string
+		outcome   int
+	}{{false, "would", cutsOff}, {true, "might", mayCutOff}} {
+		var subjects, names []string
+		devices := 0
+		for _, n := range failed {
+			if n.uncertain != kind.uncertain {
+				continue
+			}
+			d.outcome, d.hint = max(d.outcome, kind.outcome), cmp.Or(d.hint, n.hint)
+			if devices, names = devices+n.devices, append(names, n.names...); n.subject != "" {
+				subjects = append(subjects, n.subject)
+			}
+		}
+		if d.cutOff += devices; devices > 0 {
+			text := fmt.Sprintf("%s %s be cut off", countDevices(devices), kind.verb)
+			if slices.Sort(names); len(names) == devices && devices <= fewDevices {
+				text += " (" + strings.Join(names, ", ") + ")"
+			}
+			effects = append(effects, text)
+		}
+		if len(subjects) > 0 {
+			effects = append(effects, fmt.Sprintf("%s %s be unreachable", listed(subjects), kind.verb))
+		}
 	}
-	if len(r.names) > 0 {
-		text += " (" + strings.Join(r.names, ", ") + ")"
-	}
-	return fmt.Sprintf("without %s, %s", dead, text)
+	d.because = strings.Join(effects, ", and ")
+	return d
 }
 
 func countDevices(n int) string { return fmt.Sprint(n, byNumber(n, " device", " devices")) }

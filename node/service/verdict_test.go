@@ -1,20 +1,26 @@
 package service
 
 import (
-	"reflect"
 	"strings"
 	"testing"
 
 	"gatemesh/cluster"
+	"gatemesh/node/api"
 	"gatemesh/node/session"
 )
 
+func nodesOf(names string) (nodes []cluster.Node) {
+	for _, name := range strings.Fields(names) {
+		nodes = append(nodes, cluster.Node{name[0]})
+	}
+	return nodes
+}
+
 func TestJudge(t *testing.T) {
 	on := func(names string, devices, capacity int) host {
-		return host{gateways: strings.Fields(names), takers: strings.Fields(names), devices: devices, load: devices, capacity: capacity}
+		return host{nodes: nodesOf(names), gateways: strings.Fields(names), takers: strings.Fields(names), devices: devices, load: devices, capacity: capacity}
 	}
 	drained := func(name string, devices int) host { return host{gateways: []string{name}, devices: devices} }
-	with := func(h host, r risk) host { h.risk = r; return h }
 	for _, c := range []struct {
 		hosts   []host
 		absent  []absentGateway
@@ -30,11 +36,6 @@ func TestJudge(t *testing.T) {
 		{[]host{on("a b", 8, 20), on("c", 2, 10)}, nil, "", "without the host of a and b, c would serve 10 devices at 100 % of its capacity"},
 		{[]host{on("a b", 9, 20), on("c", 2, 10)}, nil, "a b", "without the host of a and b, c would have 11 devices and room for 10"},
 		{[]host{on("a", 1, 10), drained("b", 1)}, nil, "a", "without a no gateway would take devices: b is drained or not ready"},
-		{
-			[]host{with(on("a", 3, 10), risk{0, 2, nil, "h"}), with(on("b", 3, 10), risk{1, 0, []string{"x"}, "h"})},
-			nil, "a b", "without b, 1 device would be cut off (x)",
-		},
-		{[]host{with(on("a", 9, 10), risk{2, 3, nil, "h"}), on("b", 9, 10)}, nil, "a b", "without a, 2 devices would be cut off and 3 more might"},
 		{[]host{on("a", 1, 10)}, []absentGateway{{"b", true}}, "a", "a is the only gateway that runs; b is down already"},
 		{
 			[]host{on("a", 1, 10), on("b", 1, 10)},
@@ -42,7 +43,7 @@ func TestJudge(t *testing.T) {
 			"-", "a cannot see d, which may have died or may serve devices beyond a split",
 		},
 	} {
-		v := judge("a", c.hosts, c.absent)
+		v := judge(model{self: "a", hosts: c.hosts, absent: c.absent})
 		var unsafe []string
 		for _, l := range v.losses {
 			if !l.Safe {
@@ -55,11 +56,42 @@ func TestJudge(t *testing.T) {
 	}
 }
 
-func TestByHost(t *testing.T) {
-	a, b, c := cluster.Node{1}, cluster.Node{2}, cluster.Node{3}
-	living := []session.Gateway{{Node: a, Host: 1}, {Node: b, Host: 2}, {Node: c, Host: 1}}
-	got := byHost(living)
-	if want := [][]cluster.Node{{a, c}, {b}}; !reflect.DeepEqual(got, want) {
-		t.Errorf("%v, want %v", got, want)
+func TestJudgeNeeds(t *testing.T) {
+	var living []session.Gateway // a and b share a host
+	for i, n := range nodesOf("a b c d") {
+		living = append(living, session.Gateway{Node: n, Host: uint64(max(i, 1)), Takes: true, Sessions: 1, Capacity: 9})
+	}
+	thing := func(subject, providers string) need {
+		return need{subject: subject, providers: nodesOf(providers), hint: "h"}
+	}
+	devices := func(n int, providers string, uncertain bool, names ...string) need {
+		return need{devices: n, names: names, providers: nodesOf(providers), uncertain: uncertain, hint: "h"}
+	}
+	for _, c := range []struct {
+		needs     []need
+		defective string
+		because   string
+	}{
+		{[]need{thing("x", "a c"), thing("y", "c d")}, "", "without the host of a and b, c and d would serve 4 devices at 23 % of their capacity"},
+		{[]need{thing("x", "a b")}, "", "without the host of a and b, x would be unreachable"},
+		{[]need{thing("x", "c"), thing("y", "c"), thing("z", "c d")}, "", "without c, x and y would be unreachable"},
+		{[]need{thing("x", "")}, "", "x is unreachable now"},
+		{[]need{devices(2, "c", true), devices(1, "d", false, "anna")}, "", "without d, 1 device would be cut off (anna)"},
+		{
+			[]need{devices(4, "c", false), devices(1, "c", false, "anna"), devices(1, "c", true, "bob"), thing("x", "c")},
+			"", "without c, 5 devices would be cut off, and x would be unreachable, and 1 device might be cut off (bob)",
+		},
+		{nil, "d", "without the host of a and b, devices might move to d, where it is broken"},
+	} {
+		name := func(n cluster.Node) string { return string(n[:1]) }
+		hosts := hostsOf(living, name, func(n cluster.Node) api.Check {
+			if name(n) != c.defective {
+				return defectOf([]api.Check{{Name: "clock", Text: "it is late"}})
+			}
+			return defectOf([]api.Check{{Name: "firewall", Text: "it is broken"}})
+		})
+		if v := judge(model{hosts: hosts, needs: c.needs}); v.because != c.because || v.yes != strings.Contains(c.because, "%") {
+			t.Errorf("%+v\nwant because %s", v, c.because)
+		}
 	}
 }

@@ -1,13 +1,15 @@
 package session
 
 import (
+	"cmp"
 	"context"
+	"maps"
 	"slices"
 	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
-	"gatemesh/node/api"
+	"gatemesh/vpn"
 )
 
 // Gateway is what a living gateway last said of itself.
@@ -47,11 +49,12 @@ func (p *peers) gateways() (all []Gateway) {
 	return all
 }
 
-// Exposure is the connected devices that the death of some gateways would cut off, and those that it might, although
-// another gateway could serve them.
+// Exposure is connected devices whose connection depends on the gateways of one host.
 type Exposure struct {
-	Certain, Uncertain []cluster.Key
-	Hint               string // what would help one of them
+	Gateways  []cluster.Node // the devices stay connected as long as one of these lives
+	Devices   []cluster.Key
+	Uncertain bool   // other gateways may reach the devices, but none has tried
+	Hint      string // what would help the devices
 }
 
 const (
@@ -61,56 +64,65 @@ const (
 	maxAsked = 512
 )
 
-// Exposures returns the Exposure of each group of gateways that die together. Unlike Dependents it includes devices that
-// hold no path open although their files name backup gateways, unless their owners say that they are silent: a firewall
-// may block the paths. It waits for these answers until ctx ends, at most a second.
-func (m *Manager) Exposures(ctx context.Context, groups [][]cluster.Node) []Exposure {
-	out, doubtful := make([]Exposure, len(groups)), map[cluster.Key]int{}
-	survivors := make([][]placement.Candidate, len(groups))
-	for i, dead := range groups {
-		survivors[i] = slices.DeleteFunc(m.servingCandidates(), func(c placement.Candidate) bool { return slices.Contains(dead, c.Node) })
+// Exposures returns the connected devices that only the gateways of one host are known to reach, although other hosts take
+// devices. Unlike Dependents it includes devices that hold no path open although their files name backup gateways, unless
+// their owners say that they are silent: a firewall may block the paths. It waits for these answers until ctx ends, at
+// most a second. living is the result of Gateways.
+func (m *Manager) Exposures(ctx context.Context, living []Gateway) (all []Exposure) {
+	hosts, takers := map[cluster.Node]uint64{}, []cluster.Node(nil)
+	for _, g := range living {
+		if hosts[g.Node] = g.Host; g.Takes {
+			takers = append(takers, g.Node)
+		}
 	}
-	var asked []cluster.Key
-	now := m.store.Now()
+	add := func(k cluster.Key, gateways []cluster.Node, p prospect) {
+		e := Exposure{Gateways: gateways, Uncertain: p == untried, Hint: p.hint}
+		i := slices.IndexFunc(all, func(o Exposure) bool {
+			return o.Uncertain == e.Uncertain && o.Hint == e.Hint && slices.Equal(o.Gateways, gateways)
+		})
+		if i < 0 {
+			i, all = len(all), append(all, e)
+		}
+		all[i].Devices = append(all[i].Devices, k)
+	}
+	asked, now := map[cluster.Key][]cluster.Node{}, m.store.Now()
 	for row := range m.table.Owned() {
-		i := slices.IndexFunc(groups, func(dead []cluster.Node) bool { return slices.Contains(dead, row.Front()) })
-		if i < 0 || !m.isConnected(row, now) {
+		host, known := hosts[m.frontOf(row)]
+		elsewhere := func(n cluster.Node) bool { h, lives := hosts[n]; return lives && h != host }
+		if !known || !m.isConnected(row, now) || !slices.ContainsFunc(takers, elsewhere) {
 			continue
 		}
-		switch p := m.footingWithout(groups[i], row, survivors[i]).prospect(); {
-		case p == noGateway:
-		case p.outcome == api.CutOff:
-			out[i].Certain, out[i].Hint = append(out[i].Certain, row.Device), max(out[i].Hint, p.hint)
-		case p.outcome != api.Uncertain:
-		case now.Sub(row.Since) < pathsWithin && !m.isDependent(row.Device, p):
+		switch gateways, p := m.reachedBy(row, takers), (footing{gateway: true, roaming: row.Roaming}).prospect(); {
+		case slices.ContainsFunc(gateways, elsewhere):
+		case p != untried || m.isDependent(row.Device, p):
+			add(row.Device, gateways, p)
+		case now.Sub(row.Since) < pathsWithin:
 		case len(asked) == maxAsked:
-			out[i].Uncertain = append(out[i].Uncertain, row.Device)
+			add(row.Device, gateways, p)
 		default:
-			asked, doubtful[row.Device] = append(asked, row.Device), i
+			asked[row.Device] = gateways
 		}
 	}
 	if len(asked) > 0 {
-		stats := m.Stats(ctx, asked...)
-		for k, i := range doubtful {
-			if !stats.sessions[k].Silent || m.isDependent(k, untried) {
-				out[i].Uncertain = append(out[i].Uncertain, k)
+		stats := m.Stats(ctx, slices.Collect(maps.Keys(asked))...)
+		for k, gateways := range asked {
+			if !stats.sessions[k].Silent {
+				add(k, gateways, untried)
 			}
 		}
 	}
-	for i, e := range out {
-		if len(e.Certain) == 0 && len(e.Uncertain) > 0 {
-			out[i].Hint = untried.hint
-		}
-	}
-	return out
+	slices.SortFunc(all, func(a, b Exposure) int { return cmp.Compare(b.Hint, a.Hint) }) // the same order at all gateways
+	return all
 }
 
-// footingWithout is footingOf if the gateway that a device sends to dies together with others.
-func (m *Manager) footingWithout(dead []cluster.Node, row placement.Session, survivors []placement.Candidate) footing {
-	survives := func(n cluster.Node) bool { return !n.IsZero() && !slices.Contains(dead, n) }
+// reachedBy returns the gateways that are known to reach the device of a row. takers are the gateways that take devices.
+func (m *Manager) reachedBy(row placement.Session, takers []cluster.Node) []cluster.Node {
 	virtual, _ := m.cfg.Virtual.Lookup(row.Local)
-	f := m.footingOf(row, survivors)
-	f.gateway = len(survivors) > 0 || survives(row.Owner)
-	f.virtual = survives(virtual.Holder) || slices.ContainsFunc(virtual.Next, survives)
-	return f
+	gateways, open := append([]cluster.Node{m.frontOf(row)}, virtual.Next...), m.paths.gateways(row.Device)
+	for _, n := range takers {
+		if vpn.IsStream(row.Endpoint) || row.Roaming == placement.Follows || row.Roaming != placement.Fixed && slices.Contains(open, n) {
+			gateways = append(gateways, n)
+		}
+	}
+	return gateways
 }

@@ -131,6 +131,8 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 	invited = invited || served && !last.Proxy.IsZero()
 	if e.Kind == vpn.Confirmed && !e.Initiator && !e.Imported {
 		invited = m.steering.wasSteered(e.Device)
+	} else if e.Endpoint != last.Endpoint && !m.hasPinhole(e.Device, m.self) {
+		invited = false // it does not answer from where it was invited: something else led it here, such as a load balancer
 	}
 	delete(m.invited, e.Device)
 	if vpn.IsStream(e.Endpoint) { // that says nothing about the device's UDP

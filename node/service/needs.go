@@ -1,0 +1,194 @@
+package service
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+
+	"gatemesh/cluster"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/dns"
+	"gatemesh/node/vip"
+)
+
+// infrastructure is what devices use besides the gateway that serves them. Its methods are pure.
+type infrastructure struct {
+	gateways fileGateways
+	networks []exitNetwork
+	virtual  []vip.Status
+	names    cluster.DNS
+	members  []mesh.Member
+}
+
+// exitNetwork is a network with the state of its exits, in the order of Via.
+type exitNetwork struct {
+	cluster.Network
+	exits []api.Exit
+}
+
+func (s *Service) infrastructure(r *Running) (infrastructure, error) {
+	gateways, err1 := s.fileGateways()
+	networks, err2 := s.store.Networks()
+	names, err3 := s.store.DNS(nil)
+	in := infrastructure{gateways: gateways, virtual: s.cfg.Virtual.All(), names: names, members: r.Mesh.Members()}
+	for _, n := range networks {
+		in.networks = append(in.networks, exitNetwork{n, r.Exits(n)})
+	}
+	return in, cmp.Or(err1, err2, err3)
+}
+
+// needs returns each part of the infrastructure with the gateways that provide it.
+func (in infrastructure) needs() []need {
+	return slices.Concat(in.networkNeeds(), in.resolverNeeds(), in.publicNameNeeds(), in.virtualNeeds(), in.relayNeeds())
+}
+
+// living returns the living gateways that match.
+func (in infrastructure) living(match func(fileGateway) bool) (nodes []cluster.Node) {
+	for _, g := range in.gateways {
+		if g.alive && match(g) {
+			nodes = append(nodes, g.Node)
+		}
+	}
+	return nodes
+}
+
+// providers returns the exits that carry the network. An exit that has missed probes, or would masquerade a routed
+// network, counts only if there is no healthy exit.
+func (n exitNetwork) providers() []cluster.Node {
+	var healthy, used []cluster.Node
+	for i, e := range n.exits {
+		if e.Rank > 0 {
+			used = append(used, n.Via[i])
+		}
+		if e.Health == api.ExitHealthy || e.Health == api.ExitDraining {
+			healthy = append(healthy, n.Via[i])
+		}
+	}
+	if len(healthy) > 0 {
+		return healthy
+	}
+	return used
+}
+
+// networkNeeds returns the exits of each network, and the next hop of a routed network that has no virtual address. The
+// cluster cannot see the routes of a LAN, so any exit may be that next hop.
+func (in infrastructure) networkNeeds() (all []need) {
+	for _, n := range in.networks {
+		providers := n.providers()
+		all = append(all, need{
+			subject: fmt.Sprintf("network %q", n.Name), providers: providers,
+			hint: fmt.Sprintf("it needs working gateways on two hosts; see `gatemesh network show %s`", n.Name),
+		})
+		if !n.Routed || slices.ContainsFunc(n.Via, func(id cluster.Node) bool { return len(in.gateways.byNode(id).Virtual) > 0 }) {
+			continue
+		}
+		for _, exit := range providers {
+			all = append(all, need{
+				subject: fmt.Sprintf("the route back from network %q", n.Name), providers: []cluster.Node{exit}, uncertain: true,
+				hint: "start its gateways with the same --virtual-address, and make that address the LAN's next hop",
+			})
+		}
+	}
+	return all
+}
+
+// resolverNeeds returns a need for each domain whose resolvers all depend on gateways.
+func (in infrastructure) resolverNeeds() (all []need) {
+	if !in.names.Inside {
+		return nil
+	}
+	providers, independent := map[string][]cluster.Node{}, map[string]bool{}
+	for _, r := range in.names.Resolvers {
+		nodes, depends := in.providersOf(r.Addr.Addr())
+		providers[r.Domain], independent[r.Domain] = append(providers[r.Domain], nodes...), independent[r.Domain] || !depends
+	}
+	for _, domain := range slices.Sorted(maps.Keys(providers)) {
+		if !independent[domain] {
+			all = append(all, need{
+				subject: "every resolver for " + cmp.Or(domain, "devices"), providers: providers[domain],
+				hint: "add a resolver on another host with `gatemesh dns set --resolvers`",
+			})
+		}
+	}
+	return all
+}
+
+// providersOf returns the living gateways that an address depends on: the gateways whose hosts have the address, or else
+// the exits of its network. depends is false if the address is neither.
+func (in infrastructure) providersOf(a netip.Addr) (nodes []cluster.Node, depends bool) {
+	has := func(g fileGateway) bool {
+		return slices.Contains(g.Further, a) || slices.ContainsFunc(g.Mesh, func(m netip.AddrPort) bool { return m.Addr() == a })
+	}
+	if !a.IsLoopback() && slices.ContainsFunc(in.gateways, has) {
+		return in.living(has), true
+	}
+	for _, n := range in.networks {
+		if slices.ContainsFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Contains(a) }) {
+			return n.providers(), true
+		}
+	}
+	return nil, false
+}
+
+// publicNameNeeds returns the name servers of the public name, and the gateways that the name can lead to. If no gateway was
+// started with --dns, the name is somebody else's to serve.
+func (in infrastructure) publicNameNeeds() []need {
+	answers := func(g fileGateway) bool { return g.DNS != "" }
+	if in.names.PublicName == "" || !slices.ContainsFunc(in.gateways, answers) {
+		return nil
+	}
+	return []need{{
+		subject: "every name server of " + in.names.PublicName, providers: in.living(answers),
+		hint: "start gateways on two hosts with `gatemesh up --dns ADDRESS:53`",
+	}, {
+		subject:   "every address of " + in.names.PublicName,
+		providers: in.living(func(g fileGateway) bool { return dns.LeadsTo(in.names, g.Gateway) }),
+		hint:      "`gatemesh dns show` says why the name does not lead to the other gateways",
+	}}
+}
+
+// virtualNeeds includes the addresses that only dead gateways can hold.
+func (in infrastructure) virtualNeeds() (all []need) {
+	providers := map[netip.Addr][]cluster.Node{}
+	for _, g := range in.gateways {
+		for _, a := range g.Virtual {
+			providers[a] = nil
+		}
+	}
+	for _, v := range in.virtual {
+		providers[v.Addr] = slices.DeleteFunc(append(slices.Clone(v.Next), v.Holder), cluster.Node.IsZero)
+	}
+	for _, a := range slices.SortedFunc(maps.Keys(providers), netip.Addr.Compare) {
+		all = append(all, need{
+			subject: "virtual address " + a.String(), providers: providers[a],
+			hint: "start gateways on two hosts of that network with the same --virtual-address",
+		})
+	}
+	return all
+}
+
+// relayNeeds returns the relays of this gateway's connections. Whether another gateway could relay them is not known.
+func (in infrastructure) relayNeeds() (all []need) {
+	for _, m := range in.members {
+		if relay := cluster.Node(m.Relay); m.Linked && !relay.IsZero() {
+			all = append(all, need{
+				subject: "gateway " + in.gateways.byNode(cluster.Node(m.ID)).Name, providers: []cluster.Node{relay}, uncertain: true,
+				hint: "let the gateways reach each other's mesh port without a relay; see `gatemesh doctor`",
+			})
+		}
+	}
+	return all
+}
+
+// defectOf returns the first problem of a gateway that harms the devices that it serves, although it takes devices.
+func defectOf(problems []api.Check) api.Check {
+	for _, c := range problems {
+		if c.Name == "firewall" || c.Name == "routes" || c.Name == "dns" && c.Result == api.Fail {
+			return c
+		}
+	}
+	return api.Check{}
+}

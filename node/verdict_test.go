@@ -1,0 +1,477 @@
+package node_test
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"net"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/mesh/meshtest"
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
+	"gatemesh/vpn/vpntest"
+)
+
+var (
+	verdictClusters = flag.Int("node.verdicts", 0, "random clusters in TestVerdictAgainstKills; 0: a few")
+	verdictSeed     = flag.Uint64("node.verdict-seed", 1, "seed of the first of these clusters")
+)
+
+// recoveryTime is how long devices get to recover from a kill. It covers a client's new handshake and a keepalive.
+const recoveryTime = 30 * time.Second
+
+// TestVerdictAgainstKills builds random clusters, kills each host in turn, and compares what real packets reach before and
+// after with what the gateways had predicted. Nothing here uses the verdict's model.
+func TestVerdictAgainstKills(t *testing.T) {
+	t.Parallel()
+	clusters := testenv.Size(2, 20)
+	if *verdictClusters > 0 {
+		clusters = *verdictClusters
+	}
+	var total verdictScore
+	for i := range uint64(clusters) {
+		seed := *verdictSeed + i
+		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { newRandomCluster(t, seed).killEach(&total) })
+		})
+	}
+	t.Logf("%d clusters: %+v", clusters, total)
+	if total.WrongNo > 2+total.No/50 { // the margin is for small samples
+		t.Errorf("%d of %d times \"no\" was wrong, want at most 2 %%", total.WrongNo, total.No)
+	}
+}
+
+func TestVerdictOnNetworks(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "one of two exits is dead", 4, 0, func(f *fleet) {
+		prefixes := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
+		succeeds(f.last().AddNetwork(f.t.Context(), api.NewNetwork{Name: "servers", Prefixes: prefixes, Via: []string{"a", "b"}}))
+		time.Sleep(time.Second)
+		f.wantVerdict(true, "would have room")
+		f.gateways[0].Kill()
+		time.Sleep(time.Second)
+		f.wantVerdict(false, `without b, network "servers" would be unreachable; a is down already`, f.gateways[1:]...)
+		f.gateways[1].Kill()
+		time.Sleep(time.Second)
+		f.wantVerdict(false, `network "servers" is unreachable now`, f.gateways[2:]...)
+	})
+}
+
+// A load balancer, or a script that looks the endpoint up again, leads a device to its new gateway. That does not show that
+// the device would follow by itself.
+func TestVerdictAfterRedirection(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "behind a router", 1, 0, func(f *fleet) {
+		a := f.gateways[0]
+		d := f.repliesWithin(time.Second, f.Device(1, "anna", a, a, nodetest.Behind(vpntest.Symmetric)))
+		f.grow()
+		f.grow()
+		time.Sleep(5 * time.Second)
+		next := f.shown(a, d).Reach.Failures[0].Successor
+		a.Kill()
+		time.Sleep(500 * time.Millisecond)
+		d.SetEndpoint(f.t, netip.AddrPortFrom(f.gateways[next[0]-'a'].Addr, nodetest.DevicePort))
+		f.Wait("the device is served again", 20*time.Second, func() bool { return d.Ping(nodetest.Inner, 200*time.Millisecond) })
+		time.Sleep(4 * time.Second)
+		f.wantVerdict(false, "be cut off (anna)", f.gateways[1:]...)
+	})
+}
+
+// verdictScore counts kills by their prediction. Might is a "no" that says that it is not certain.
+type verdictScore struct{ Yes, WrongYes, No, WrongNo, Might, WrongMight int }
+
+// randomCluster is a cluster together with the world around it: LANs, resolvers and the hosts that gateways share.
+type randomCluster struct {
+	*fleet
+	random    *rand.Rand
+	members   []*randomGateway
+	lans      []randomLAN
+	servers   []netip.Addr // that devices ping
+	resolvers bool
+	public    bool
+	queries   atomic.Int64
+}
+
+type randomGateway struct {
+	*nodetest.Gateway
+	host                      string
+	capacity                  int
+	standby, virtual, nameDNS bool
+	tun                       atomic.Pointer[vpntest.TUN] // nil: it is dead
+}
+
+// randomLAN is a network behind gateways, with one server.
+type randomLAN struct {
+	server   netip.Addr
+	via      []*randomGateway
+	attached []*randomGateway // those of via whose cable is plugged in
+	routed   bool
+}
+
+func (c *randomCluster) chance(percent int) bool { return c.random.IntN(100) < percent }
+
+func (c *randomCluster) some(n int) (chosen []*randomGateway) {
+	for _, i := range c.random.Perm(len(c.members))[:min(n, len(c.members))] {
+		chosen = append(chosen, c.members[i])
+	}
+	return chosen
+}
+
+// few returns one, two or three gateways; mostly two.
+func (c *randomCluster) few() []*randomGateway {
+	return c.some([]int{1, 2, 2, 2, 3, 3}[c.random.IntN(6)])
+}
+
+func (c *randomCluster) living() []*randomGateway {
+	return slices.DeleteFunc(slices.Clone(c.members), func(g *randomGateway) bool { return g.tun.Load() == nil })
+}
+
+func newRandomCluster(t *testing.T, seed uint64) *randomCluster {
+	c := &randomCluster{fleet: &fleet{World: nodetest.New(t, seed), t: t}, random: rand.New(rand.NewPCG(seed, 31))}
+	c.plan()
+	for _, g := range c.members {
+		c.start(g)
+	}
+	c.WaitReady(20*time.Second, c.gateways...)
+	c.configure()
+	for i := range 2 + c.random.IntN(4) {
+		c.addDevice(i + 1)
+	}
+	time.Sleep(2 * time.Second)
+	if c.chance(15) {
+		_, err := c.some(1)[0].Drain(t.Context(), api.Drain{})
+		t.Log("drained a gateway:", err)
+	}
+	if len(c.members) > 2 && c.chance(35) {
+		c.kill(c.some(1))
+	}
+	return c
+}
+
+// plan chooses the gateways and the LANs.
+func (c *randomCluster) plan() {
+	small := c.chance(25)
+	for i := range 2 + c.random.IntN(5) {
+		g := &randomGateway{Gateway: c.Gateway(i+1, fmt.Sprint("g", i+1)), capacity: 100, standby: i > 0 && c.chance(20)}
+		if g.host = g.Name; i > 0 && c.chance(8) {
+			g.host = c.members[i-1].host
+		}
+		if small {
+			g.capacity = 1 + c.random.IntN(3)
+		}
+		c.members, c.gateways = append(c.members, g), append(c.gateways, g.Gateway)
+	}
+	var holders []*randomGateway
+	if c.chance(30) {
+		holders = c.few()
+	}
+	for _, g := range holders {
+		g.virtual = true
+	}
+	if c.public = c.chance(25); c.public {
+		for _, g := range c.few() {
+			g.nameDNS = true
+		}
+	}
+	for i := range c.random.IntN(3) {
+		lan := randomLAN{server: netip.AddrFrom4([4]byte{10, 99, byte(i), 5}), via: c.few(), routed: c.chance(5)}
+		if len(holders) > 0 && c.chance(50) {
+			lan.via, lan.routed = holders, true
+		}
+		if lan.attached = lan.via; len(lan.via) > 1 && !lan.routed && c.chance(25) {
+			lan.attached = lan.via[1:]
+		}
+		c.lans = append(c.lans, lan)
+	}
+}
+
+func (c *randomCluster) start(g *randomGateway) {
+	tun := vpntest.NewTUN(0)
+	tun.Handle(func(packet []byte) { c.answer(g, tun, packet) })
+	g.tun.Store(tun)
+	g.Start(func(cfg *node.Config) {
+		cfg.TUN, cfg.Dataplane, cfg.Host, cfg.Capacity, cfg.Standby = tun, node.DataplaneTUN, g.host, g.capacity, g.standby
+		cfg.ProbeExit = func(_ context.Context, to netip.AddrPort) error { return c.reach(g, to.Addr()) }
+		answersQueries(cfg)
+		dial := cfg.DialDNS
+		cfg.DialDNS = func(ctx context.Context, network, address string) (net.Conn, error) {
+			if err := c.reach(g, netip.MustParseAddrPort(address).Addr()); err != nil {
+				return nil, err
+			}
+			return dial(ctx, network, address)
+		}
+		if g.virtual {
+			nodetest.WithVirtual(cfg)
+		}
+		if g.nameDNS {
+			cfg.DNS = ":53"
+		}
+	})
+}
+
+// reach returns an error unless the host of a gateway reaches an address: a server on its LAN, or a living gateway's host.
+func (c *randomCluster) reach(from *randomGateway, to netip.Addr) error {
+	if slices.ContainsFunc(c.lans, func(l randomLAN) bool { return l.server == to && slices.Contains(l.attached, from) }) ||
+		slices.ContainsFunc(c.living(), func(g *randomGateway) bool { return g.Addr == to }) {
+		return nil
+	}
+	return errors.New("no route to host")
+}
+
+// answer is the host of a gateway and its LANs. A routed LAN replies through its next hop: the holder of the virtual
+// address, or else its first gateway.
+func (c *randomCluster) answer(g *randomGateway, tun *vpntest.TUN, packet []byte) {
+	if reply := vpntest.EchoReply(packet, nodetest.Inner); reply != nil {
+		tun.Inject(reply)
+	}
+	for _, lan := range c.lans {
+		reply, back := vpntest.EchoReply(packet, lan.server), tun
+		if reply == nil || !slices.Contains(lan.attached, g) {
+			continue
+		}
+		if lan.routed && slices.ContainsFunc(lan.via, func(g *randomGateway) bool { return g.virtual }) {
+			back = c.holderTUN()
+		} else if lan.routed {
+			back = lan.via[0].tun.Load()
+		}
+		if back != nil {
+			back.Inject(reply)
+		}
+	}
+}
+
+// holderTUN returns nil if no living gateway has the virtual address.
+func (c *randomCluster) holderTUN() *vpntest.TUN {
+	for _, g := range c.living() {
+		if g.HasVirtual() {
+			return g.tun.Load()
+		}
+	}
+	return nil
+}
+
+// configure tells the cluster of its LANs and names.
+func (c *randomCluster) configure() {
+	c.openBetweenDevices()
+	c.servers = []netip.Addr{nodetest.Inner}
+	var places []netip.Addr // for resolvers
+	for _, g := range c.some(2) {
+		if !g.nameDNS {
+			places = append(places, g.Addr)
+		}
+	}
+	for i, lan := range c.lans {
+		n := api.NewNetwork{
+			Name: fmt.Sprint("lan", i), Prefixes: []netip.Prefix{netip.PrefixFrom(lan.server, 24).Masked()},
+			Probe: lan.server.String(), Routed: lan.routed,
+		}
+		for _, g := range lan.via {
+			n.Via = append(n.Via, g.Name)
+		}
+		succeeds(c.last().AddNetwork(c.t.Context(), n))
+		c.t.Logf("network %+v, %d gateways attached", n, len(lan.attached))
+		c.servers, places = append(c.servers, lan.server), append(places, lan.server, lan.server)
+	}
+	if c.resolvers = c.chance(35) && len(places) > 0; c.resolvers {
+		first, second := places[c.random.IntN(len(places))], places[c.random.IntN(len(places))]
+		list := strings.Join(slices.Compact([]string{first.String(), second.String()}), ",")
+		changeSettings(c.t, c.last(), map[string]string{"dns": "on", "dns-resolvers": list})
+		c.t.Log("resolvers", list)
+	}
+	if c.public {
+		changeSettings(c.t, c.last(), map[string]string{"dns-public-name": "vpn.example.org"})
+	}
+}
+
+// addDevice connects a stock client: with or without a router, backup gateways, and a network behind it.
+func (c *randomCluster) addDevice(i int) {
+	first, name := c.some(1)[0], fmt.Sprint("d", i)
+	private, file := c.Enrol(first.Gateway, name)
+	var options []nodetest.Option
+	router := []vpntest.NAT{"", vpntest.Symmetric, vpntest.Symmetric, vpntest.PortKept}[c.random.IntN(4)]
+	if router != "" {
+		options = append(options, nodetest.Behind(router))
+	}
+	isNew := c.chance(75)
+	if isNew {
+		options = append(options, nodetest.NewFile)
+	} else if c.chance(70) { // otherwise the cluster has written a new file that the device has not loaded
+		succeeds(first.RenewDeviceFile(c.t.Context(), name, api.FileOptions{NoBackups: new(true)}))
+	}
+	if strings.HasPrefix(file.Endpoint, nodetest.Virtual.String()) {
+		options = append(options, nodetest.Toward(nodetest.Virtual))
+	}
+	if c.chance(15) {
+		host := netip.AddrFrom4([4]byte{10, 20, byte(i), 4})
+		succeeds(first.ChangeDevice(c.t.Context(), name, api.DeviceChange{Networks: []netip.Prefix{netip.PrefixFrom(host, 24).Masked()}}))
+		options = append(options, func(_ *nodetest.Device, cfg *vpntest.ClientConfig) { cfg.Addresses = append(cfg.Addresses, host) })
+		c.servers = append(c.servers, host)
+	}
+	c.t.Logf("%s: router %q, new file %v, endpoint %s, first at %s", name, router, isNew, file.Endpoint, first.Name)
+	time.Sleep(100 * time.Millisecond)
+	c.devices = append(c.devices, c.repliesWithin(6*time.Second, c.Connect(i, private, file, first.Gateway, options...)))
+}
+
+// kill ends gateways at once: their processes, or their whole host without a word.
+func (c *randomCluster) kill(gateways []*randomGateway) {
+	silently := c.chance(30)
+	for _, g := range gateways {
+		c.t.Logf("killing %s; silently: %v", g.Name, silently)
+		if g.tun.Store(nil); silently {
+			g.Disconnect()
+		}
+	}
+	for _, g := range gateways {
+		g.Kill()
+	}
+}
+
+// reachability is the set of things that work, such as "d1 reaches 10.99.0.5".
+type reachability map[string]bool
+
+// probe tries everything with real packets.
+func (c *randomCluster) probe() reachability {
+	var all sync.WaitGroup
+	var mu sync.Mutex // guards works
+	works := reachability{}
+	note := func(ok bool, what ...any) {
+		mu.Lock()
+		defer mu.Unlock()
+		if ok {
+			works[fmt.Sprint(what...)] = true
+		}
+	}
+	for _, d := range c.devices {
+		all.Go(func() {
+			if !d.Ping(nodetest.Inner, 300*time.Millisecond) {
+				return
+			}
+			for _, server := range c.servers {
+				note(d.Ping(server, 100*time.Millisecond), d.Name, " reaches ", server)
+			}
+			if c.resolvers {
+				_, err := netip.ParseAddr(lookUpInside(d, fmt.Sprintf("uncached%d.example.org", c.queries.Add(1))))
+				note(err == nil, d.Name, " resolves names")
+			}
+		})
+	}
+	note(c.public && c.publicNameWorks(), "the public name")
+	note(c.holderTUN() != nil, "the virtual address")
+	all.Wait()
+	return works
+}
+
+// publicNameWorks reports whether some name server leads the public name to a living gateway.
+func (c *randomCluster) publicNameWorks() bool {
+	socket := succeeds(c.Net.Host(meshtest.Addr(200)).ListenPacket(":4000"))
+	defer socket.Close()
+	for _, g := range c.members {
+		_, _ = socket.WriteTo(dnsQuery("vpn.example.org", 100), net.UDPAddrFromAddrPort(netip.AddrPortFrom(g.Addr, 53))) // most have none
+	}
+	defer time.AfterFunc(200*time.Millisecond, func() { socket.Close() }).Stop()
+	answer := make([]byte, 1232)
+	n, _, _ := socket.ReadFrom(answer)
+	first, _, _ := strings.Cut(dnsSummary(answer[:n]), " ")
+	return slices.ContainsFunc(c.living(), func(g *randomGateway) bool { return g.Addr.String() == first })
+}
+
+// missing probes until all of want works, at most for limit. It returns what does not work then.
+func (c *randomCluster) missing(want reachability, limit time.Duration) []string {
+	for end, pause := time.Now().Add(limit), time.Second; ; pause = min(2*pause, time.Until(end)) {
+		time.Sleep(pause)
+		works := c.probe()
+		lost := slices.DeleteFunc(slices.Sorted(maps.Keys(want)), func(what string) bool { return works[what] })
+		if len(lost) == 0 || !time.Now().Before(end) {
+			return lost
+		}
+	}
+}
+
+// overloaded reports whether the gateways that are not drained serve more devices than their capacities add up to.
+func (c *randomCluster) overloaded() bool {
+	room := 0
+	for _, g := range c.living() {
+		if own := role(c.t, g.Gateway, g.Name); !own.Draining {
+			room += g.capacity - own.Sessions
+		}
+	}
+	return room < 0
+}
+
+// predict returns the most hopeful answer of all living gateways.
+func (c *randomCluster) predict(victim string) (loss api.Loss) {
+	for _, g := range c.living() {
+		o := c.overview(g.Gateway)
+		l := o.Losses[slices.IndexFunc(o.Losses, func(l api.Loss) bool { return l.Gateway == victim })]
+		if o.CanLoseOne && !l.Safe {
+			c.t.Errorf("%s says yes despite %+v", g.Name, l)
+		}
+		if !loss.Safe {
+			loss = l
+		}
+	}
+	return loss
+}
+
+// killEach kills each living host, scores the prediction, and starts the host again. Each kill has a new prediction and a new
+// table, so it does not matter that the devices end up at other gateways.
+func (c *randomCluster) killEach(score *verdictScore) {
+	var hosts []string
+	for _, g := range c.living() {
+		hosts = append(hosts, g.host)
+	}
+	hosts = slices.Compact(hosts)
+	for i, host := range hosts {
+		victims := slices.DeleteFunc(c.living(), func(g *randomGateway) bool { return g.host != host })
+		time.Sleep(5 * time.Second) // probes of exits take 4 s to fail
+		before, said := c.probe(), c.predict(victims[0].Name)
+		c.kill(victims)
+		lost := c.missing(before, recoveryTime)
+		if c.overloaded() {
+			lost = append(lost, "capacity")
+		}
+		c.score(score, said, lost)
+		if i == len(hosts)-1 {
+			return
+		}
+		for _, g := range victims {
+			c.Net.Return(g.Addr)
+			c.start(g)
+		}
+		c.Wait("the host is back", time.Minute, func() bool {
+			s, err := victims[0].Status(c.t.Context())
+			return err == nil && s.Gateways == len(c.living())
+		})
+		c.missing(before, 3*time.Second)
+	}
+}
+
+func (c *randomCluster) score(s *verdictScore, said api.Loss, lost []string) {
+	all, wrong := &s.No, &s.WrongNo
+	if said.Safe {
+		all, wrong = &s.Yes, &s.WrongYes
+	} else if strings.Contains(said.Reason, "might") && !strings.Contains(said.Reason, "would") {
+		all, wrong = &s.Might, &s.WrongMight
+	}
+	if *all++; said.Safe == (len(lost) == 0) {
+		return
+	}
+	if *wrong++; said.Safe {
+		c.t.Errorf("wrong yes: without %s these have failed: %q", said.Gateway, lost)
+	} else {
+		c.t.Logf("wrong no: nothing has failed, despite %q", said.Reason)
+	}
+}
