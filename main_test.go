@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"bytes"
 	"cmp"
+	"context"
 	"crypto/rand"
 	"encoding/base64"
 	"errors"
@@ -50,7 +51,13 @@ func TestMain(m *testing.M) {
 	}
 	testenv.Oversubscribe()
 	testscript.Main(m, map[string]func(){
-		"gatemesh": func() { os.Exit(cli.Main(os.Args, os.Stdout, os.Stderr)) },
+		"gatemesh": func() {
+			// The host names in scripts are made up. What the machine's resolver says of them must not matter.
+			net.DefaultResolver = &net.Resolver{PreferGo: true, Dial: func(context.Context, string, string) (net.Conn, error) {
+				return nil, errors.New("scripts have no resolver")
+			}}
+			os.Exit(cli.Main(os.Args, os.Stdout, os.Stderr))
+		},
 	})
 }
 

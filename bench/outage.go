@@ -56,7 +56,7 @@ func (r *run) judgeCause(o outage, gateways []api.Gateway) error {
 	case o.moved == 0:
 		return api.Hintf(again, "no failover was measured: gateway %s served none of the run's devices", o.gateway)
 	case i < 0 || r.cluster.own != nil:
-	case gateways[i].State == api.Left:
+	case gateways[i].State == api.Left, gateways[i].State == api.Stopped:
 		return api.Hintf(again, "no failover was measured: gateway %s has stopped in good order", o.gateway)
 	case gateways[i].State == api.Alive:
 		r.result.Notes = append(r.result.Notes, fmt.Sprintf("Gateway %s is up again. Unless it was killed and has restarted, this was no failover.", o.gateway))

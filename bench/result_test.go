@@ -187,7 +187,7 @@ func TestNoFailoverIsTold(t *testing.T) {
 		state        string
 		moved, notes int
 		fails        bool
-	}{{api.Failed, 1, 0, false}, {api.Failed, 0, 0, true}, {api.Left, 1, 0, true}, {api.Alive, 1, 1, false}} {
+	}{{api.Failed, 1, 0, false}, {api.Failed, 0, 0, true}, {api.Left, 1, 0, true}, {api.Stopped, 1, 0, true}, {api.Alive, 1, 1, false}} {
 		r := &run{cluster: &Cluster{}}
 		err := r.judgeCause(outage{gateway: "a", moved: c.moved}, []api.Gateway{{Name: "a", State: c.state}})
 		if (err != nil) != c.fails || len(r.result.Notes) != c.notes {

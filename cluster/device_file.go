@@ -41,6 +41,12 @@ type DeviceFile struct {
 	// Imported says that another program wrote the file, so it may have options that are not recorded here.
 	Imported bool `cbor:"12,keyasint,omitempty"`
 
+	// Settings is a hash of the cluster's settings that the file's DNS and MTU lines come from; 0: they come from none.
+	Settings uint64 `cbor:"13,keyasint,omitempty"`
+
+	// Renewed says that an earlier file for the same key names other backup gateways. The device may still use that file.
+	Renewed bool `cbor:"14,keyasint,omitempty"`
+
 	// KeyInUse is the cluster's public key in the device's last handshake, or else in its first file; zero: the cluster's
 	// first key. It is written by SetKeysInUse, not with the file.
 	KeyInUse Key `cbor:"-"`

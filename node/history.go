@@ -82,8 +82,16 @@ func (n *Node) startHistory(engine *vpn.Gateway, peers *mesh.Mesh) {
 		}
 	}
 	n.history.Record(e)
-	n.history.Attach(engine, peers)
+	n.history.Attach(servedCounter{engine, n.sessions}, peers)
 }
+
+// servedCounter is the engine with a count that has each device at one gateway only, so that the history can add counts up.
+type servedCounter struct {
+	*vpn.Gateway
+	sessions *session.Manager
+}
+
+func (c servedCounter) Count() int { return c.sessions.Served() }
 
 // uptime returns for how long the host has run, where Linux says so.
 func uptime() (time.Duration, bool) {

@@ -126,7 +126,7 @@ func New(cfg Config) (*Node, error) {
 		Self: n.self, Store: n.store, Membership: n.membership, Sessions: n.sessions, Events: n.events, Virtual: n.virtual,
 		Access: n.access, Data: cfg.Data, Listen: cfg.Listen, Mesh: cfg.Mesh, Capacity: cfg.Capacity, Dataplane: cfg.Dataplane,
 		Version: cfg.Version, Started: cfg.Now(), Now: cfg.Now, Log: n.log, Stop: n.endRun,
-		Diagnostics: n.ownDiagnostics(recent), History: n.history.History, Outbound: cfg.outbound(),
+		Diagnostics: n.ownDiagnostics(recent), History: n.history.History, Outbound: cfg.outbound(), Resolve: cfg.Resolve,
 		Network: cfg.Network, NoUDP: cfg.Bind != nil, KnowsPublic: cfg.Public != "" || len(cfg.Virtual) > 0,
 	})
 	n.clients = follow.New(follow.Config{

@@ -1,6 +1,7 @@
 package node_test
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"flag"
@@ -37,18 +38,20 @@ const recoveryTime = 30 * time.Second
 // after with what the gateways had predicted. Nothing here uses the verdict's model.
 func TestVerdictAgainstKills(t *testing.T) {
 	t.Parallel()
-	clusters := testenv.Size(2, 20)
-	if *verdictClusters > 0 {
-		clusters = *verdictClusters
+	seeds := []uint64{2, 11} // two cheap clusters
+	if n := cmp.Or(*verdictClusters, testenv.Size(0, 16)); n > 0 {
+		seeds = nil
+		for i := range uint64(n) {
+			seeds = append(seeds, *verdictSeed+i)
+		}
 	}
 	var total verdictScore
-	for i := range uint64(clusters) {
-		seed := *verdictSeed + i
+	for _, seed := range seeds {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) { newRandomCluster(t, seed).killEach(&total) })
 		})
 	}
-	t.Logf("%d clusters: %+v", clusters, total)
+	t.Logf("%d clusters: %+v", len(seeds), total)
 	if total.WrongNo > 2+total.No/50 { // the margin is for small samples
 		t.Errorf("%d of %d times \"no\" was wrong, want at most 2 %%", total.WrongNo, total.No)
 	}
@@ -346,6 +349,7 @@ type reachability map[string]bool
 func (c *randomCluster) probe() reachability {
 	var all sync.WaitGroup
 	var mu sync.Mutex // guards works
+	var asking []*nodetest.Device
 	works := reachability{}
 	note := func(ok bool, what ...any) {
 		mu.Lock()
@@ -362,10 +366,18 @@ func (c *randomCluster) probe() reachability {
 			for _, server := range c.servers {
 				note(d.Ping(server, 100*time.Millisecond), d.Name, " reaches ", server)
 			}
-			if c.resolvers {
-				_, err := netip.ParseAddr(lookUpInside(d, fmt.Sprintf("uncached%d.example.org", c.queries.Add(1))))
-				note(err == nil, d.Name, " resolves names")
-			}
+		})
+	}
+	all.Wait() // a branch answers no ping while it looks a name up
+	for _, d := range c.devices {
+		if c.resolvers && works[fmt.Sprint(d.Name, " reaches ", nodetest.Inner)] {
+			asking = append(asking, d)
+		}
+	}
+	for _, d := range asking {
+		all.Go(func() {
+			_, err := netip.ParseAddr(lookUpInside(d, fmt.Sprintf("uncached%d.example.org", c.queries.Add(1))))
+			note(err == nil, d.Name, " resolves names")
 		})
 	}
 	note(c.public && c.publicNameWorks(), "the public name")

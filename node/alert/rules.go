@@ -68,7 +68,7 @@ var catalogue = []rule{
 	newRule(ruleAbsent, "cluster", warning, 10*minute, "a gateway that was stopped or drained has not come back"),
 	newRule("gateway-relayed", "cluster", warning, 15*minute, "two gateways reach each other only through a third", "relay").consequence(),
 	newRule("gateway-setup", "cluster", warning, 15*minute, "a gateway's address, admin port or settings need attention",
-		api.AddressCheck, "admin", api.DevicePortCheck, api.RestartCheck, "join"),
+		api.AddressCheck, "admin", api.DevicePortCheck, api.RestartCheck, "join", "endpoints"),
 	newRule("versions", "cluster", warning, 24*60*minute, "an update has not reached all gateways", "versions"),
 	newRule(ruleReceiver, "cluster", warning, minute, "alerts do not reach a receiver", checkReceivers).each(),
 	newRule("old-keys", "cluster", warning, 24*60*minute, "an old WireGuard key is in use; reads every device", CheckKeys).off(),
@@ -87,6 +87,7 @@ var catalogue = []rule{
 	newRule("branches", "tunnels", warning, minute, "a network behind a device is not routed", "branches"),
 	newRule("import", "tunnels", critical, 15*minute, "an import has not ended", "import"),
 	newRule("device-trouble", "tunnels", warning, minute, "a device is locked out, or used twice", "devices").each(),
+	newRule("devices-stranded", "tunnels", critical, 0, "the files of devices name a former gateway, and no running one", "files"),
 	newRule("devices-dependent", "tunnels", warning, 60*minute, "devices depend on one gateway; reads every session", CheckDependents).
 		consequence().off(),
 

@@ -102,7 +102,8 @@ type DeviceQuery struct {
 
 // DeviceStates are the values of DeviceQuery.State. "offline" devices could connect, and "pending" ones await approval.
 // "dependent" ones are those that a [Loss] counts as cut off. "problems" are devices with Problems or Conflicts, and the dependent ones.
-var DeviceStates = []string{"connected", "offline", "pending", "disabled", "expired", "dependent", "problems"}
+// "stranded" ones have the problem FileStranded.
+var DeviceStates = []string{"connected", "offline", "pending", "disabled", "expired", "dependent", "stranded", "problems"}
 
 // DeviceSorts are the values of DeviceQuery.Sort.
 var DeviceSorts = []string{"name", "address", "gateway", "last_handshake", "traffic", "expires"}
@@ -137,8 +138,10 @@ type Status struct {
 	Format    int    `json:"format"`   // newest data format that it understands
 	// Virtual lists the virtual addresses of the living gateways.
 	Virtual []VirtualAddress `json:"virtual_addresses"`
-	// Failed names the members that are not alive.
+	// Failed names the members that are neither alive nor Stopped.
 	Failed []string `json:"failed"`
+	// Stopped names the members that have ended in good order.
+	Stopped []string `json:"stopped"`
 	// Older names the gateways that do not understand that format yet. Until they are updated it is not used.
 	Older []string `json:"older"`
 	// AuthFailures counts packets that did not authenticate in this gateway's sessions since it started.
@@ -170,6 +173,8 @@ const (
 	Alive  = "alive"
 	Failed = "failed"
 	Left   = "left"
+	// Stopped is the state of a gateway that has ended in good order, as by SIGTERM.
+	Stopped = "stopped"
 	// Suspended is the state of a gateway that an eviction has left without keys until it is admitted again.
 	Suspended = "suspended"
 )
@@ -178,7 +183,7 @@ const (
 type Gateway struct {
 	Name      string    `json:"name"`
 	ID        string    `json:"id"`
-	State     string    `json:"state"` // Alive, Failed, Left or Suspended
+	State     string    `json:"state"` // Alive, Failed, Stopped, Left or Suspended
 	Serving   bool      `json:"serving"`
 	Draining  bool      `json:"draining"`
 	ReadOnly  bool      `json:"read_only"` // its disk is nearly full: it refuses changes

@@ -89,13 +89,18 @@ type DeviceClient struct {
 
 // Problems of a device that a new file ends.
 const (
-	FileNamesFormer  = "file names former gateway" // one that was evicted or removed, or has left
-	FileOldEndpoint  = "file has old endpoint"     // a gateway's public address has changed
-	FileLacksBackups = "file lacks backups"        // it names fewer than two living gateways, or one site only; a new one would name more
-	FileOldRoutes    = "file has old routes"       // networks have changed, and its allowed IPs depend on them
-	FileOldKey       = "uses old key"              // not the cluster's current WireGuard key, by its last handshake
-	FileRetiredKey   = "uses retired key"          // so it is not answered
+	FileNamesFormer  = "file names former gateway"     // one that was evicted or removed, or has left
+	FileOldEndpoint  = "file has old endpoint"         // a gateway's public address has changed
+	FileLacksBackups = "file lacks backups"            // it names fewer than two living gateways, or one site only; a new one would name more
+	FileOldRoutes    = "file has old routes"           // networks have changed, and its allowed IPs depend on them
+	FileOldSettings  = "file has old settings"         // a new one would have another DNS or MTU line
+	FileStranded     = "file names no running gateway" // so the device cannot connect
+	FileNotInUse     = "new file not in use"           // it was renewed, but the connected device holds no path open to one of its backup gateways
+	FileOldKey       = "uses old key"                  // not the cluster's current WireGuard key, by its last handshake
+	FileRetiredKey   = "uses retired key"              // so it is not answered
 )
 
 // FileProblems lists them.
-var FileProblems = []string{FileNamesFormer, FileOldEndpoint, FileLacksBackups, FileOldRoutes, FileOldKey, FileRetiredKey}
+var FileProblems = []string{
+	FileNamesFormer, FileOldEndpoint, FileLacksBackups, FileOldRoutes, FileOldSettings, FileStranded, FileNotInUse, FileOldKey, FileRetiredKey,
+}

@@ -20,11 +20,17 @@ func gatewayRemoveCommand() *cli.Command {
 			"have its disk, use `gatemesh gateway evict`, now or later. If it starts again, it is refused and ends.",
 		Flags: []cli.Flag{yesFlag, jsonFlag},
 		Action: func(c *cli.Context) error {
-			name, err := confirmedArg(c, "Remove %s for good?")
+			name, err := oneArg(c)
 			if err != nil {
 				return err
 			}
 			return ask(c, func(s api.Service) error {
+				if err := warnOfStranded(c, s); err != nil {
+					return err
+				}
+				if _, err := confirmedArg(c, "Remove %s for good?"); err != nil {
+					return err
+				}
 				g, err := s.RemoveGateway(c.Context, name)
 				if err != nil {
 					return err
@@ -38,6 +44,25 @@ func gatewayRemoveCommand() *cli.Command {
 			})
 		},
 	}
+}
+
+// warnOfStranded names the devices whose files lead to no running gateway.
+func warnOfStranded(c *cli.Context, s api.Service) error {
+	const few = 5
+	devices, total, err := s.SearchDevices(c.Context, api.DeviceQuery{State: "stranded", Page: api.Page{Limit: few}})
+	if err != nil || total == 0 {
+		return err
+	}
+	var names []string
+	for _, d := range devices {
+		names = append(names, d.Name)
+	}
+	if total > few {
+		names = append(names, fmt.Sprintf("and %d more", total-few))
+	}
+	fmt.Fprintf(c.App.ErrWriter, "warning: the files of these devices name no running gateway, so they cannot connect until they get new ones: %s\n"+
+		"hint: see `gatemesh device list --state stranded`; a new gateway at the same public address serves them, too\n", strings.Join(names, ", "))
+	return nil
 }
 
 // confirmedArg returns the only argument, after --yes or a yes to the question about it.

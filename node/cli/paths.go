@@ -75,8 +75,12 @@ func ask(c *cli.Context, f func(api.Service) error) error {
 	}
 	defer client.Close()
 	client.OnStored = func(s api.Stored) {
-		if s.Of > 1 {
-			fmt.Fprintf(c.App.ErrWriter, "stored on %d of %d gateways\n", s.On, s.Of)
+		switch {
+		case s.Of <= 1:
+		case s.On == 1:
+			fmt.Fprintln(c.App.ErrWriter, "stored only on this gateway so far; the others get it when they are reachable")
+		default: // the gateway answers as soon as it knows of a second copy, so the exact count says nothing
+			fmt.Fprintln(c.App.ErrWriter, "stored and replicated")
 		}
 	}
 	return f(client)

@@ -92,10 +92,14 @@ func statusText(st api.Status, o api.Overview) string {
 
 // gatewaysText counts the gateways, the bad news first.
 func gatewaysText(st api.Status) string {
+	text, all := "", len(st.Failed)+len(st.Stopped)+st.Gateways
 	if n := len(st.Failed); n > 0 {
-		return fmt.Sprintf("%d of %d failed: %s; %d alive", n, n+st.Gateways, strings.Join(st.Failed, ", "), st.Gateways)
+		text += fmt.Sprintf("%d of %d failed: %s; ", n, all, strings.Join(st.Failed, ", "))
 	}
-	return fmt.Sprintf("%d alive", st.Gateways)
+	if n := len(st.Stopped); n > 0 {
+		text += fmt.Sprintf("%d of %d stopped: %s; ", n, all, strings.Join(st.Stopped, ", "))
+	}
+	return text + fmt.Sprintf("%d alive", st.Gateways)
 }
 
 // stateText is what the gateway does for devices, and why it does not serve them.

@@ -54,7 +54,7 @@ func (r *recorder) pass(now time.Time, all bool) (records []record, busy bool) {
 	if all {
 		least = 1
 	}
-	r.connected += time.Duration(r.engine.Count()) * min(time.Since(r.passed), FineStep)
+	r.connected += time.Duration(r.engine.Count()) * min(time.Since(r.passed), 2*idlePeriod) // a stalled gateway serves nobody
 	r.carried, r.passed = stats.RxBytes+stats.TxBytes, time.Now()
 
 	var sum total

@@ -62,7 +62,7 @@ func (s *Service) AlertChecks(q alert.Query) (own, shared []api.Check) {
 			beyond(alert.CheckKeys, func(int) []api.Check { return s.checkWireGuardKeys() }),
 			beyond(alert.CheckDependents, func(int) []api.Check { return s.checkDependents() }))
 	}
-	return own, slices.Concat(s.gauges.dear, s.checkImported(), s.checkDevices(), s.checkBranches(), s.checkRules(),
+	return own, slices.Concat(s.gauges.dear, s.checkImported(), s.checkDevices(), s.checkBranches(), s.checkRules(), s.checkStranded(),
 		[]api.Check{s.checkVersions()}, beyond(alert.CheckCapacity, s.checkCapacity), beyond(alert.CheckTokens, s.checkAPITokens))
 }
 

@@ -4,7 +4,10 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"fmt"
+	"hash/fnv"
 	"net/netip"
+	"slices"
 	"strconv"
 
 	"gatemesh/cluster"
@@ -25,8 +28,10 @@ func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOpt
 	if err != nil {
 		return api.Enrolment{}, deviceError(ref, err)
 	}
+	old, err1 := s.store.DeviceFile(d.Key)
 	f, err := s.planFile(d.Key, d.Key, o, d.Networks)
-	if err == nil {
+	if err = cmp.Or(err, err1); err == nil {
+		f.Renewed = old.Renewed || !slices.Equal(old.Backups, f.Backups)
 		err = done(s.store.SetDeviceFile(once(ctx, 0), d.Key, f))
 	}
 	if err != nil {
@@ -71,18 +76,16 @@ func (s *Service) planCommonFile(old cluster.Key, o api.FileOptions, own []netip
 	if f, err = withOptions(f, o); err != nil {
 		return f, nil, err
 	}
-	gateways, err := s.fileGateways()
+	settings, err := s.fileSettings()
 	if err != nil {
 		return f, nil, err
 	}
-	f.ClusterKey, f.Imported = current, false
+	gateways := settings.gateways
+	f.ClusterKey, f.Imported, f.Renewed, f.Settings = current, false, false, settings.mark(f, own)
 	if f.Endpoint, f.Gateway = gateways.endpoint(f); f.Endpoint == "" {
-		if f.Endpoint, err = s.publicEndpoint(); err != nil {
+		if f.Endpoint, f.Gateway, err = s.newEndpoint(r, gateways); err != nil {
 			return f, nil, err
 		}
-	}
-	if f.Endpoint == "" {
-		f.Endpoint, f.Gateway = s.defaultEndpoint(r)
 	}
 	var coming []netip.Prefix
 	if s.store.Branch(old).Key != old { // it is being added
@@ -188,6 +191,30 @@ func (s fileSettings) enrolment(f cluster.DeviceFile, own []netip.Prefix) api.En
 	return e
 }
 
+// mark returns [cluster.DeviceFile.Settings] for a file that is written now.
+func (s fileSettings) mark(f cluster.DeviceFile, own []netip.Prefix) uint64 {
+	var used string
+	if f.DNS == "" && len(own) == 0 {
+		if used = s.dns; used == "" && s.names.Inside {
+			used = "inside " + s.names.Domain
+		}
+	}
+	if f.MTU == 0 && s.mtu != 0 {
+		used += fmt.Sprint(" MTU ", s.mtu)
+	}
+	if used == "" {
+		return 0
+	}
+	h := fnv.New64a()
+	h.Write([]byte(used))
+	return h.Sum64() | 1
+}
+
+// outdated reports whether a new file would have another DNS or MTU line. What another program wrote is not known.
+func (s fileSettings) outdated(f cluster.DeviceFile, own []netip.Prefix) bool {
+	return f.Client == nil && !f.Imported && f.Endpoint != "" && f.Settings != s.mark(f, own)
+}
+
 func backupsOf(f cluster.DeviceFile, gateways []cluster.Gateway) (all []api.BackupGateway) {
 	for _, b := range f.Backups {
 		for _, g := range gateways {
@@ -199,16 +226,25 @@ func backupsOf(f cluster.DeviceFile, gateways []cluster.Gateway) (all []api.Back
 	return all
 }
 
-// addFile adds to a device what its last file says, and what is wrong with that. problem is that of its gateways.
-func addFile(d *api.Device, f *cluster.DeviceFile, problem string, v *deviceView) {
-	if problem != "" && d.Enabled && !d.Expired {
-		d.Problems = append(d.Problems, problem)
+// fileProblems returns what is wrong with the last file of a device. problem is that of the file's gateways.
+func (s *Service) fileProblems(d *indexedDevice, problem string, v *deviceView) (all []string) {
+	add := func(wrong bool, problem string) {
+		if wrong {
+			all = append(all, problem)
+		}
 	}
+	add(problem != "", problem)
+	add(v.gateways.strands(*d.file), api.FileStranded)
+	add(v.routes.outdated(*d.file, d.Networks), api.FileOldRoutes)
+	add(v.outdated(*d.file, d.Networks), api.FileOldSettings)
+	add(s.sessions.UsesOlderFile(d.Key, d.file, v.stats), api.FileNotInUse)
+	return all
+}
+
+// addFile adds to a device what its last file says.
+func addFile(d *api.Device, f *cluster.DeviceFile, v *deviceView) {
 	if c := f.Client; c != nil {
 		d.Client = &api.DeviceClient{Version: c.Version, OS: c.OS, Hostname: c.Hostname}
-	}
-	if v.routes.outdated(*f, d.Networks) && d.Enabled && !d.Expired {
-		d.Problems = append(d.Problems, api.FileOldRoutes)
 	}
 	if f.Endpoint != "" {
 		d.File = &api.DeviceFile{Endpoint: f.Endpoint, Backups: []string{}, NoBackups: f.NoBackups}
@@ -232,5 +268,11 @@ func (s *Service) fileGateways() (fileGateways, error) {
 			members = append(members, g)
 		}
 	}
-	return newFileGateways(members, func(n cluster.Node) bool { return n == s.self || s.sessions.Peer(n).Alive }), nil
+	all := newFileGateways(members, func(n cluster.Node) bool { return n == s.self || s.sessions.Peer(n).Alive })
+	for i, g := range all {
+		if s.hostNames.isUnknown(g.Public) {
+			all[i].unresolved, all[i].distinct = true, false
+		}
+	}
+	return all, nil
 }

@@ -138,6 +138,8 @@ func (s *Service) stateFilter(
 		return func(d *indexedDevice) bool { return d.Enrolment.Pending }, nil
 	case "disabled":
 		return func(d *indexedDevice) bool { return !d.Enabled && !d.Enrolment.Pending }, nil
+	case "stranded":
+		return func(d *indexedDevice) bool { return s.isStranded(d, v.gateways) }, nil
 	case "expired":
 		return func(d *indexedDevice) bool { return s.sessions.Expired(d.Device) }, nil
 	}
@@ -150,7 +152,7 @@ func (s *Service) stateFilter(
 		if e.dependent[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) || v.keys.Index(d.file.KeyInUse) != 0 {
 			return true
 		}
-		return d.Enabled && !s.sessions.Expired(d.Device) && (d.ExpiredAt(soon) || v.gateways.problem(*d.file) != "")
+		return d.Enabled && !s.sessions.Expired(d.Device) && (d.ExpiredAt(soon) || len(s.fileProblems(d, v.gateways.problem(*d.file), &v)) > 0)
 	}, err
 }
 

@@ -61,9 +61,8 @@ func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error
 
 // deviceView is what the descriptions of all devices have in common.
 type deviceView struct {
+	fileSettings
 	names     map[cluster.Node]string
-	gateways  fileGateways
-	routes    clusterRoutes
 	keys      cluster.WireGuardKeys
 	stats     session.Stats
 	conflicts map[cluster.Key][]string
@@ -71,10 +70,9 @@ type deviceView struct {
 
 func (s *Service) deviceView(stats session.Stats, conflicts conflictIndex) (deviceView, error) {
 	names, err1 := s.store.GatewayNames()
-	gateways, err2 := s.fileGateways()
+	settings, err2 := s.fileSettings()
 	keys, err3 := s.store.WireGuardKeys()
-	routes, err4 := s.clusterRoutes(gateways)
-	return deviceView{names, gateways, routes, keys, stats, conflicts.byDevice}, cmp.Or(err1, err2, err3, err4)
+	return deviceView{settings, names, keys, stats, conflicts.byDevice}, cmp.Or(err1, err2, err3)
 }
 
 // devices describes devices in full.
@@ -90,7 +88,10 @@ func (s *Service) devices(some []*indexedDevice, v deviceView) []api.Device {
 		o := &out[i]
 		*o = s.device(d, v.names, v.stats)
 		addKey(o, d.file, v.keys)
-		addFile(o, d.file, problem, &v)
+		addFile(o, d.file, &v)
+		if o.Enabled && !o.Expired {
+			o.Problems = append(o.Problems, s.fileProblems(d, problem, &v)...)
+		}
 		addBranch(o, s.store.Branch(d.Key))
 		o.Conflicts = v.conflicts[d.Key]
 	}
@@ -251,7 +252,9 @@ func (s *Service) device(d *indexedDevice, names map[cluster.Node]string, stats 
 	v := s.sessions.Device(d.Key, stats)
 	if v.Connected {
 		out.Gateway, out.Endpoint = names[v.Gateway], vpn.AddrText(v.Endpoint)
-		out.Reach = s.sessions.Reach(d.Key, func(n cluster.Node) string { return gatewayName(n, names) })
+	}
+	if v.Connected || v.CutOff {
+		out.Reach = s.sessions.Reach(d.Key, stats, func(n cluster.Node) string { return gatewayName(n, names) })
 	}
 	if !v.Since.IsZero() {
 		out.Since = new(v.Since)

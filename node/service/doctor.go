@@ -45,7 +45,7 @@ func (s *Service) standingChecks(r *Running) []api.Check {
 
 // clusterChecks returns the standing checks in which all gateways come to the same result.
 func (s *Service) clusterChecks() []api.Check {
-	return slices.Concat(s.checkWireGuardKeys(), s.lightClusterChecks(), s.checkDependents())
+	return slices.Concat(s.checkWireGuardKeys(), s.lightClusterChecks(), s.checkDependents(), s.checkStranded())
 }
 
 // lightClusterChecks returns those of them that never read all devices from the store.
@@ -69,7 +69,7 @@ func (s *Service) gatewayChecks(r *Running) []api.Check {
 		})
 	}
 	return slices.Concat(all, hostChecks(r), s.checkRelays(r), s.checkVirtual(), r.CheckRestart(), r.CheckAdmin(), r.DNS.Check(),
-		r.CheckDevicePort(), s.cfg.History.Check())
+		r.CheckDevicePort(), s.cfg.History.Check(), s.checkHostNames())
 }
 
 // CheckDirectory checks that other users of the host cannot read the secrets in a data directory. It may be missing.

@@ -1,6 +1,7 @@
 package service
 
 import (
+	"context"
 	"fmt"
 	"strings"
 	"time"
@@ -19,7 +20,9 @@ type dependents struct {
 func (s *Service) checkDependents() []api.Check {
 	d := s.dependents.Load()
 	if begin := time.Now(); d == nil || !begin.Before(d.expires) {
-		certain, uncertain := s.sessions.Dependents()
+		ctx, cancel := context.WithTimeout(context.Background(), 2*pollPatience)
+		defer cancel()
+		certain, uncertain := s.sessions.Dependents(ctx)
 		d = &dependents{certain, uncertain, begin.Add(keepFor(time.Since(begin)))}
 		s.dependents.Store(d)
 	}

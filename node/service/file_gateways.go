@@ -20,6 +20,8 @@ type fileGateway struct {
 	alive    bool
 	ip       netip.Addr // of Public; zero for a host name
 	distinct bool       // it has a gateway key and a valid endpoint, and shares that with no living gateway
+
+	unresolved bool // its endpoint is a host name that does not exist
 }
 
 func newFileGateways(members []cluster.Gateway, alive func(cluster.Node) bool) (all fileGateways) {
@@ -28,7 +30,7 @@ func newFileGateways(members []cluster.Gateway, alive func(cluster.Node) bool) (
 		shared := slices.ContainsFunc(members, func(o cluster.Gateway) bool {
 			return o.Node != g.Node && o.Public == g.Public && alive(o.Node)
 		})
-		all = append(all, fileGateway{g, alive(g.Node), ip, valid && !shared && g.HasGatewayKey()})
+		all = append(all, fileGateway{Gateway: g, alive: alive(g.Node), ip: ip, distinct: valid && !shared && g.HasGatewayKey()})
 	}
 	return all
 }
@@ -68,8 +70,10 @@ func (all fileGateways) byEndpoint(endpoint string) (found fileGateway) {
 func (all fileGateways) endpoint(f cluster.DeviceFile) (string, cluster.Node) {
 	switch g := all.byNode(f.Gateway); {
 	case f.Gateway.IsZero():
-		f.Gateway = all.byEndpoint(f.Endpoint).Node
-	case g.alive:
+		if at := all.byEndpoint(f.Endpoint); !at.unresolved { // else the administrator insists on the name
+			f.Gateway = at.Node
+		}
+	case g.alive && !g.unresolved:
 		f.Endpoint = g.Public
 	default:
 		f.Endpoint = ""

@@ -113,6 +113,10 @@ func (s *Service) gateway(r *Running, g cluster.Gateway, members map[cluster.Nod
 		}
 	case mesh.Left:
 		out.State = api.Left
+	default:
+		if m.Stopped {
+			out.State = api.Stopped
+		}
 	}
 	return out
 }
@@ -161,6 +165,11 @@ func (s *Service) ChangeGateway(ctx context.Context, ref string, c api.GatewayCh
 	}
 	if err := s.checkChange(g, c); err != nil {
 		return api.Gateway{}, err
+	}
+	if c.Public != nil && *c.Public != g.Public {
+		if err := s.checkResolves(ctx, *c.Public); err != nil {
+			return api.Gateway{}, err
+		}
 	}
 	probe, err := parseGatewayProbe(c.Probe)
 	if err == nil {

@@ -204,9 +204,9 @@ func (s *Service) stays(q history.Query, all []history.Stay, name func(cluster.N
 
 // connectedAt counts the devices of a gateway, or of all if it is zero.
 func (s *Service) connectedAt(gateway cluster.Node) (n int) {
-	for _, g := range s.sessions.Gateways() {
-		if gateway.IsZero() || g.Node == gateway {
-			n += g.Sessions
+	for _, row := range s.sessions.Connected() {
+		if gateway.IsZero() || row.Owner == gateway {
+			n++
 		}
 	}
 	return n

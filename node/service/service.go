@@ -43,6 +43,8 @@ type Config struct {
 	History    *history.History
 	Outbound   outbound.Dialer // says which addresses of servers may be stored
 
+	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error) // as [net.Resolver.LookupNetIP]
+
 	Data      string // the data directory
 	Listen    string // address for devices, as configured; "": the cluster's port
 	Mesh      string // address for other gateways, as configured
@@ -122,6 +124,8 @@ type Service struct {
 
 	dependents atomic.Pointer[dependents] // the last count; nil: none yet
 
+	hostNames hostNames
+	stranded  strandedCount
 	changes   storeChanges
 	index     deviceIndex
 	load      loadHistory
@@ -146,6 +150,8 @@ func New(cfg Config) *Service {
 	s.index.store, s.exposure.dear, s.metrics.dear = cfg.Store, true, true
 	cfg.Store.Subscribe(s.index.onChange)
 	cfg.Store.Subscribe(s.changes.count)
+	s.hostNames.changed = make(chan struct{}, 1)
+	cfg.Store.Subscribe(s.hostNames.onChange)
 	return s
 }
 
@@ -159,12 +165,14 @@ func (s *Service) Start(r Running) {
 	r.Mesh.Handle(kindProblems, s.onProblems)
 }
 
-// Run trims the audit log, records the cluster's load and looks after enrolled devices, until ctx ends. Start must have been called.
+// Run trims the audit log, records the cluster's load, looks up public names and looks after enrolled devices, until ctx ends.
+// Start must have been called.
 func (s *Service) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return s.auditLoop(ctx) })
 	g.Go(func() error { return s.loadLoop(ctx) })
 	g.Go(func() error { return s.enrolledLoop(ctx) })
+	g.Go(func() error { return s.lookupLoop(ctx) })
 	return g.Wait()
 }
 

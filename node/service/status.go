@@ -59,26 +59,35 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 	if out.Virtual, err = s.virtualAddresses(); err != nil {
 		return api.Status{}, err
 	}
-	out.Failed, err = s.failedMembers(peers)
+	out.Failed, out.Stopped, err = s.missingMembers(peers)
 	return out, err
 }
 
-// failedMembers returns the names of the other members that are not alive among peers.
-func (s *Service) failedMembers(peers []mesh.Member) ([]string, error) {
+// offlineMembers returns the names of the other members that are not alive among peers.
+func (s *Service) offlineMembers(peers []mesh.Member) ([]string, error) {
+	failed, stopped, err := s.missingMembers(peers)
+	return append(failed, stopped...), err
+}
+
+// missingMembers is offlineMembers, divided by the cause.
+func (s *Service) missingMembers(peers []mesh.Member) (failed, stopped []string, err error) {
 	admissions, err := s.store.Admissions()
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	names, err := s.store.GatewayNames()
-	failed := []string{}
+	failed, stopped = []string{}, []string{}
 	for _, a := range admissions {
 		id := cluster.NodeOf(a.Key)
-		alive := func(m mesh.Member) bool { return cluster.Node(m.ID) == id && m.Status == mesh.Alive }
-		if id != s.self && !slices.ContainsFunc(peers, alive) {
+		switch i := slices.IndexFunc(peers, func(m mesh.Member) bool { return cluster.Node(m.ID) == id }); {
+		case id == s.self, i >= 0 && peers[i].Status == mesh.Alive:
+		case i >= 0 && peers[i].Stopped:
+			stopped = append(stopped, names[id])
+		default:
 			failed = append(failed, names[id])
 		}
 	}
-	return failed, err
+	return failed, stopped, err
 }
 
 // ClusterKey implements [api.Clusters].

@@ -110,7 +110,7 @@ func (s *Service) RetireKey(ctx context.Context, ref string, q api.Retirement) (
 	if keys, err = keysToRetire(keys, ref); err != nil {
 		return nil, err
 	}
-	offline, err := s.failedMembers(r.Mesh.Members())
+	offline, err := s.offlineMembers(r.Mesh.Members())
 	if err != nil {
 		return nil, err
 	}

@@ -2,6 +2,7 @@ package session
 
 import (
 	"cmp"
+	"context"
 	"maps"
 	"slices"
 	"time"
@@ -91,15 +92,39 @@ func (m *Manager) isDependent(k cluster.Key, p prospect) bool {
 	return p == noPath || p == noRoaming
 }
 
+// UsesOlderFile reports whether a device is heard, but holds no path open to a living backup gateway of its renewed file f.
+// A firewall that blocks the path looks the same.
+func (m *Manager) UsesOlderFile(k cluster.Key, f *cluster.DeviceFile, stats Stats) bool {
+	if !f.Renewed || f.Client != nil {
+		return false
+	}
+	s, known := stats.sessions[k]
+	row, owned := m.table.Owner(k)
+	if !known || s.Silent || !owned || m.store.Now().Sub(row.Since) < pathsWithin {
+		return false
+	}
+	open := m.paths.gateways(k)
+	return slices.ContainsFunc(f.Backups, func(b cluster.BackupGateway) bool { return m.lives(b.Node) && !slices.Contains(open, b.Node) })
+}
+
+// renewedInVain reports whether a device has no other path because it has not loaded its renewed file.
+func (m *Manager) renewedInVain(k cluster.Key, p prospect, stats Stats) bool {
+	if p != untried {
+		return false
+	}
+	f, err := m.store.DeviceFile(k)
+	return err == nil && m.UsesOlderFile(k, &f, stats)
+}
+
 // Reach describes the session of a device; nil if nobody owns it. name returns what a gateway is called.
-func (m *Manager) Reach(k cluster.Key, name func(cluster.Node) string) *api.Reach {
+func (m *Manager) Reach(k cluster.Key, stats Stats, name func(cluster.Node) string) *api.Reach {
 	row, owned := m.table.Owner(k)
 	if !owned {
 		return nil
 	}
 	candidates := m.servingCandidates()
 	p := m.footingOf(row, candidates).prospect()
-	r := &api.Reach{OpenPaths: []string{}, Dependent: m.isDependent(k, p)}
+	r := &api.Reach{OpenPaths: []string{}, Dependent: m.isDependent(k, p) || m.renewedInVain(k, p, stats)}
 	open := m.OpenPaths(k)
 	for _, n := range open {
 		r.OpenPaths = append(r.OpenPaths, name(n))
@@ -138,18 +163,33 @@ func (m *Manager) Reach(k cluster.Key, name func(cluster.Node) string) *api.Reac
 }
 
 // Dependents counts the connected devices that the death of one gateway would cut off, and those that it might.
-func (m *Manager) Dependents() (certain, uncertain int) {
+// It asks other gateways about devices with renewed files, until ctx ends.
+func (m *Manager) Dependents(ctx context.Context) (certain, uncertain int) {
 	candidates, now := m.servingCandidates(), m.store.Now()
+	var renewed []cluster.Key
 	for row := range m.table.Owned() {
 		switch p := m.footingOf(row, candidates).prospect(); {
-		case !hasKeys(row, now) || !m.isDependent(row.Device, p):
+		case !hasKeys(row, now):
+		case !m.isDependent(row.Device, p):
+			if p == untried && len(renewed) < maxAsked && m.isRenewed(row.Device) {
+				renewed = append(renewed, row.Device)
+			}
 		case p.outcome == api.CutOff:
 			certain++
 		default:
 			uncertain++
 		}
 	}
+	if len(renewed) > 0 {
+		stats := m.Stats(ctx, renewed...)
+		uncertain += len(slices.DeleteFunc(renewed, func(k cluster.Key) bool { return !m.renewedInVain(k, untried, stats) }))
+	}
 	return certain, uncertain
+}
+
+func (m *Manager) isRenewed(k cluster.Key) bool {
+	f, err := m.store.DeviceFile(k)
+	return err == nil && f.Renewed
 }
 
 // CertainDependents is the first count of Dependents. Unlike the second it needs nothing from the store.

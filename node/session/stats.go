@@ -88,12 +88,35 @@ func (m *Manager) ConnectedAt(k cluster.Key) (gateway cluster.Node, ok bool) {
 }
 
 func (m *Manager) isConnected(row placement.Session, now time.Time) bool {
-	return hasKeys(row, now) && m.lives(row.Owner)
+	return hasKeys(row, now) && m.routeLives(row)
+}
+
+// routeLives reports whether the owner of a row lives, and the gateway that the device sends to.
+func (m *Manager) routeLives(row placement.Session) bool {
+	return m.lives(row.Owner) && (row.Proxy.IsZero() || m.lives(m.frontOf(row)))
+}
+
+// Served counts the devices that this gateway serves. Unlike the engine's count it leaves out those that another gateway
+// may count: devices that were taken over and have not answered, and all while this gateway is isolated.
+func (m *Manager) Served() int {
+	if m.Has(Isolated) {
+		return 0
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	n := m.engine.Count() - len(m.claims)
+	for k, o := range m.ownership {
+		if _, claimed := m.claims[k]; o == initiating && !claimed && m.engine.Session(k).Confirmed {
+			n--
+		}
+	}
+	return max(n, 0)
 }
 
 // Device is the session of one device.
 type Device struct {
 	Connected        bool
+	CutOff           bool           // a gateway has its keys, but the gateway that it sends to is dead
 	Gateway          cluster.Node   // valid if Connected
 	Endpoint         netip.AddrPort // valid if Connected
 	Handshake        time.Time      // the last one; zero: none is known
@@ -115,7 +138,8 @@ func (m *Manager) Device(k cluster.Key, stats Stats) Device {
 	} else if !connected && owned && !stats.answered[owner.Owner] && m.peers.isAlive(owner.Owner) {
 		connected, s.Endpoint = true, owner.Endpoint
 	}
-	if connected && owned {
+	d.CutOff = connected && owned && !m.routeLives(owner)
+	if connected && owned && !d.CutOff {
 		d.Connected, d.Gateway, d.Endpoint = true, owner.Owner, s.Endpoint
 		if s.gateway == owner.Owner && s.Since > 0 {
 			d.Since = time.Unix(s.Since, 0).UTC()

@@ -149,6 +149,8 @@ function explain(d: Device, problem: string): [string, MenuItem] {
     return [`Its access ${d.expired ? "ended" : "ends"} on ${moment(d.expires!)}.`, ["Extend access", () => edit(d)]]
   if (d.client && problem == "uses old key")
     return ["Its client changes to the current key when it connects.", ["Renew its file", () => renewFile(d)]]
+  if (problem == "new file not in use")
+    return ["Load the renewed file on the device, and let it reach the backup gateways.", ["Renew its file", () => renewFile(d)]]
   return ["The device needs a new file.", ["Renew its file", () => renewFile(d)]]
 }
 

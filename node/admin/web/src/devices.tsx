@@ -64,6 +64,7 @@ const states = [
   ["disabled", "Disabled"],
   ["expired", "Expired"],
   ["dependent", "At risk"],
+  ["stranded", "No running gateway"],
   ["problems", "With problems"],
 ]
 

@@ -6,7 +6,7 @@ import { evict, Evictions } from "./evictions"
 import { confirm, expecting, Field, More } from "./form"
 import { count, duration, names } from "./format"
 import { AddGateway, JoinTokens, showAdoptionCode } from "./joining"
-import { gateways, overview, pageOf } from "./live"
+import { gateways, overview, pageOf, useRead } from "./live"
 import { GatewayLoad } from "./overview"
 import { historyLink } from "./route"
 import type { Drained, Gateway, RoleChanged } from "./types"
@@ -153,6 +153,13 @@ function changeRole(g: Gateway) {
   })
 }
 
+function Stranded() {
+  const { total } = useRead("/devices?state=stranded&limit=1")
+  return total ? (
+    <Note tone="warn">{count(total, "device")} cannot connect without a new file: the old one names no running gateway.</Note>
+  ) : null
+}
+
 const removeGateway = (g: Gateway) =>
   confirm(
     `Remove ${g.name} for good?`,
@@ -161,6 +168,7 @@ const removeGateway = (g: Gateway) =>
         For a gateway that is dead. Nothing waits for it any more, its name and address are free, and its join tokens are revoked.
         If it starts again, it is refused.
       </p>
+      <Stranded />
       <Note tone="warn">No key is replaced. If somebody else may have its disk, evict it instead.</Note>
     </>,
     { submit: "Remove gateway", danger: true, run: () => remove(url(g)).then(() => `Removed ${g.name}.`) },

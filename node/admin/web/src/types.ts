@@ -785,6 +785,7 @@ export interface Status {
   format: number
   virtual_addresses: Array<VirtualAddress> | null
   failed: Array<string> | null
+  stopped: Array<string> | null
   older: Array<string> | null
   auth_failures: number
   disk: Disk

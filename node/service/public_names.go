@@ -1,0 +1,150 @@
+package service
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+	"sync"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+// wg-quick refuses a whole file if one of its endpoints does not resolve. So each gateway looks up the host names that it
+// would write into files, and leaves out those that do not exist.
+
+const (
+	lookupPeriod  = time.Minute
+	lookupTimeout = 2 * time.Second
+)
+
+// hostNames is what this gateway's resolver has said of the host names in endpoints.
+type hostNames struct {
+	changed chan struct{} // capacity 1: there may be other names
+	unknown sync.Map      // its keys are the names that do not exist
+}
+
+func (h *hostNames) onChange(refs []cluster.Ref) {
+	if slices.ContainsFunc(refs, func(r cluster.Ref) bool { return r.Kind == "gateway" || r.ID == cluster.SettingDNSPublicName }) {
+		select {
+		case h.changed <- struct{}{}:
+		default:
+		}
+	}
+}
+
+// isUnknown reports whether an endpoint has a host name that does not exist.
+func (h *hostNames) isUnknown(endpoint string) bool {
+	_, unknown := h.unknown.Load(hostNameOf(endpoint))
+	return unknown
+}
+
+// hostNameOf returns "" for an endpoint that is invalid or has an address.
+func hostNameOf(endpoint string) string {
+	if ip, ok := parseEndpoint(endpoint); !ok || ip.IsValid() {
+		return ""
+	}
+	name, _, _ := net.SplitHostPort(endpoint)
+	return name
+}
+
+// lookUp returns an error unless a name resolves. unknown says that the name does not exist; after another error nothing
+// is known.
+func (s *Service) lookUp(ctx context.Context, name string) (unknown bool, err error) {
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	defer cancel()
+	_, err = s.cfg.Resolve(ctx, "ip", name)
+	failure, ok := errors.AsType[*net.DNSError](err)
+	return ok && failure.IsNotFound, err
+}
+
+// checkResolves returns an *api.Error for an endpoint whose host name does not exist.
+func (s *Service) checkResolves(ctx context.Context, endpoint string) error {
+	name := hostNameOf(endpoint)
+	if name == "" {
+		return nil
+	}
+	if unknown, _ := s.lookUp(ctx, name); unknown {
+		return api.Errorf(api.Invalid, "check the spelling, or create the DNS record first", "host name %s does not resolve", name)
+	}
+	s.hostNames.unknown.Delete(name)
+	return nil
+}
+
+// lookupLoop looks up the names of the gateways and of the cluster when they change, and again every lookupPeriod.
+func (s *Service) lookupLoop(ctx context.Context) error {
+	for {
+		gateways, _ := s.store.Gateways() // other checks report a store that cannot be read
+		public, _ := s.publicEndpoint()
+		names := []string{hostNameOf(public)}
+		for _, g := range gateways {
+			names = append(names, hostNameOf(g.Public))
+		}
+		slices.Sort(names)
+		var again <-chan time.Time
+		var lookups sync.WaitGroup
+		for _, name := range slices.Compact(names) {
+			if name != "" {
+				again = time.After(lookupPeriod)
+				lookups.Go(func() { s.watchName(ctx, name) })
+			}
+		}
+		lookups.Wait()
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-s.hostNames.changed:
+		case <-again:
+		}
+	}
+}
+
+// watchName records whether a name exists. A resolver that does not answer changes nothing.
+func (s *Service) watchName(ctx context.Context, name string) {
+	if unknown, err := s.lookUp(ctx, name); err == nil {
+		s.hostNames.unknown.Delete(name)
+	} else if unknown {
+		if _, was := s.hostNames.unknown.Swap(name, true); !was {
+			s.log.Warn("a public host name does not resolve, and is left out of new device files", "name", name)
+		}
+	}
+}
+
+// checkHostNames warns of the names that do not exist.
+func (s *Service) checkHostNames() (all []api.Check) {
+	warn := func(endpoint, of, hint string) {
+		all = append(all, warnIf(s.hostNames.isUnknown(endpoint), "endpoints", hint,
+			"%s, the public name of %s, does not resolve; new device files leave it out", hostNameOf(endpoint), of)...)
+	}
+	gateways, _ := s.store.Gateways() // other checks report a store that cannot be read
+	for _, g := range gateways {
+		warn(g.Public, g.Name, fmt.Sprintf("create the DNS record, or correct the name with `gatemesh gateway set %s --public HOST:PORT`", g.Name))
+	}
+	public, _ := s.publicEndpoint()
+	warn(public, "the cluster", "add the records that `gatemesh dns show` prints to your zone")
+	return all
+}
+
+// newEndpoint returns the endpoint for a file that has none, and whose address that is: the cluster's public name, else this
+// gateway's endpoint, else another living gateway's. It returns an *api.Error if none of them resolves.
+func (s *Service) newEndpoint(r *Running, gateways fileGateways) (string, cluster.Node, error) {
+	public, err := s.publicEndpoint()
+	if err != nil || public != "" && !s.hostNames.isUnknown(public) {
+		return public, cluster.Node{}, err
+	}
+	own, node := s.defaultEndpoint(r)
+	if !s.hostNames.isUnknown(own) {
+		return own, node, nil
+	}
+	for _, g := range gateways {
+		if g.alive && g.distinct && !g.ip.IsLoopback() {
+			return g.Public, g.Node, nil
+		}
+	}
+	return "", cluster.Node{}, api.Errorf(api.Unavailable,
+		"correct it with `gatemesh gateway set NAME --public HOST:PORT`; if only devices can resolve it, give it as --endpoint",
+		"this gateway's public name %s does not resolve, so wg-quick would refuse the file", hostNameOf(own))
+}

@@ -1,0 +1,60 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+// strands reports whether a file leads only to gateways that do not run. An endpoint that was no gateway's own, such as a
+// virtual address, may lead anywhere.
+func (all fileGateways) strands(f cluster.DeviceFile) bool {
+	lives := func(b cluster.BackupGateway) bool { return all.byNode(b.Node).alive }
+	return f.Client == nil && !f.Gateway.IsZero() && !all.byNode(f.Gateway).alive && !all.byEndpoint(f.Endpoint).alive &&
+		!slices.ContainsFunc(f.Backups, lives)
+}
+
+// isStranded reports whether a device is allowed to connect, but its file names no running gateway.
+func (s *Service) isStranded(d *indexedDevice, gateways fileGateways) bool {
+	return d.Enabled && gateways.strands(*d.file) && !s.sessions.Expired(d.Device)
+}
+
+// strandedCount is the number of stranded devices whose files name a former gateway.
+type strandedCount struct {
+	cached[int]
+	some atomic.Bool // the last count was not 0, so a change of devices may lower it
+}
+
+// checkStranded reports the devices that the removal of a gateway has cut off. A gateway that is only down has its own alarm.
+// Counting reads every device, so a count is kept until gateways change.
+func (s *Service) checkStranded() []api.Check {
+	state := [2]any{s.gatewayVersion(s.sessions.Gateways())}
+	if s.stranded.some.Load() {
+		state[1] = s.changes.read().devices
+	}
+	n, _ := s.stranded.get(context.Background(), state, time.Hour, s.countStranded) // other checks report a store that cannot be read
+	s.stranded.some.Store(n > 0)
+	return warnIf(n > 0, "files", "`gatemesh device list --state stranded` lists them; give each a new file with `gatemesh device file NAME`",
+		"%s cannot connect any more: %s a former gateway, and no running one", countDevices(n), byNumber(n, "its file names", "their files name"))
+}
+
+func (s *Service) countStranded() (n int, err error) {
+	gateways, err1 := s.fileGateways()
+	ever, err2 := s.store.AdmittedGateways()
+	evictions, err3 := s.store.Evictions()
+	if err := cmp.Or(err1, err2, err3); err != nil || len(ever)+len(evictions) <= len(gateways) { // there is no former gateway
+		return 0, err
+	}
+	devices, err := s.index.read()
+	for _, d := range devices {
+		if s.isStranded(d, gateways) && gateways.problem(*d.file) == api.FileNamesFormer {
+			n++
+		}
+	}
+	return n, err
+}
