@@ -61,7 +61,7 @@ type Config struct {
 	Token     *membership.JoinToken  // joins with it instead of Key and Join; nil: none
 	Login     *membership.Login      // gets a token from the member at Join; nil: no login
 	Capacity  int                    // devices that it serves at most; 0: DefaultCapacity
-	Replace   string                 // name or ID of a lost gateway whose place a joining or restored one takes
+	Replace   string                 // name or ID of a lost gateway whose place a joining gateway, or RestoreInto, takes
 	Standby   bool                   // takes devices only while no active gateway has room
 	Site      string                 // where it stands, such as berlin; "": nowhere in particular
 	Pool      netip.Prefix           // IPv4 addresses for devices of a new cluster; zero: DefaultPool

@@ -171,6 +171,7 @@ func TestRestoreAfterTotalLoss(t *testing.T) {
 				t.Errorf("%s does not reach the server", d.Name)
 			}
 		}
+		w.Wait("no lost gateway is awaited", 2*time.Minute, func() bool { return status(t, a).Reason == "" })
 		a.Stop()
 		a.Start(func(cfg *node.Config) { cfg.Name = "" })
 		w.WaitReady(20*time.Second, a, b, c)
@@ -186,10 +187,12 @@ func TestLivingGatewayIsNotReplaced(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 903)
-		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
+		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
 		replaceA := func(cfg *node.Config) { cfg.Replace = "a" }
 		a.Start()
 		w.WaitReady(10*time.Second, a)
+		c.Start()
+		w.WaitReady(10*time.Second, a, c)
 		b.Start(replaceA)
 		w.Wait("the refusal", 20*time.Second, func() bool { return w.Logged("it is alive") == 1 })
 		a.Kill()
@@ -197,7 +200,7 @@ func TestLivingGatewayIsNotReplaced(t *testing.T) {
 		b.Start(replaceA) // the flag has stayed
 		time.Sleep(20 * time.Second)
 		a.Start()
-		w.WaitReady(20*time.Second, a, b)
+		w.WaitReady(20*time.Second, a, b, c)
 	})
 }
 

@@ -95,7 +95,7 @@ func restoreCommand() *cli.Command {
 			"cluster. Start it with `gatemesh up`; it serves devices at once and contacts the cluster's other members.\n" +
 			"After the loss of all gateways, restore one with --as, and start the others with `gatemesh up --replace NAME`.",
 		Flags: []cli.Flag{
-			&cli.StringFlag{Name: "as", Usage: "`GATEWAY` that is lost: the new one takes its name, settings and networks, and removes it"},
+			&cli.StringFlag{Name: "as", Usage: "`GATEWAY` that is lost: the new one takes its name, settings and networks, and ends its membership for good"},
 			&cli.StringFlag{Name: "identity-file", Usage: "`PATH` file with age identities, AGE-SECRET-KEY-1…"},
 			passphraseFlag,
 			&cli.StringFlag{Name: "data", Usage: "`DIR` data directory", DefaultText: "as for up"},
@@ -145,11 +145,12 @@ func restore(c *cli.Context) error {
 		start := fmt.Sprintf("%s up --data %s", self(), quote(dir))
 		text := fmt.Sprintf("%s is a gateway of cluster %s as of %s: %d devices\n", dir, r.Cluster, made, r.Devices)
 		if r.Replaced != "" {
-			text += fmt.Sprintf("it has the name, settings and networks of %s\n", api.OneLine(r.Replaced))
+			text += fmt.Sprintf("it has the name, settings and networks of %s\n"+
+				"if that gateway still runs, it stops for good as soon as this one reaches its cluster\n", api.OneLine(r.Replaced))
 		}
 		text += "start it with: " + start + "\n"
 		if name := api.OneLine(r.FormerOnHost); name != "" {
-			text += fmt.Sprintf("%s ran on this host; if it is lost, take its place with: %s --replace %s\n", name, start, quote(name))
+			text += fmt.Sprintf("%s ran on this host; if it is lost for good, empty the directory and restore with --as %s\n", name, quote(name))
 		}
 		_, err = fmt.Fprint(c.App.Writer, text)
 		return err

@@ -36,7 +36,9 @@ func (m *Manager) rejoinAfterRestore(ctx context.Context) error {
 	members := m.KnownAddresses() // now, before newcomers join here that the cluster does not know
 	ids := m.unlinkedMembers()
 	m.log.Info("restored from a backup; contacting its members", "addresses", len(members))
-	for logged := false; len(members) > 0; {
+	isMember := func(n cluster.Node) bool { gone, err := m.store.Departed(n); return err != nil || !gone }
+	allReplaced := func() bool { return len(ids) > 0 && !slices.ContainsFunc(ids, isMember) }
+	for logged := false; len(members) > 0 && !allReplaced(); {
 		err := m.rejoinAny(ctx, append(m.findOnLAN(ctx, ids), members...))
 		if err == nil {
 			break

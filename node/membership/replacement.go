@@ -12,7 +12,6 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
 )
 
 // A new gateway replaces a lost one: it takes the name, public address, capacity, role, site and networks, and the lost gateway
@@ -98,22 +97,24 @@ func FormerOnHost(store *cluster.Store, self cluster.Node, hostname string, addr
 }
 
 // ReplaceAtStart has this gateway replace the member with a name or ID, unless that member shows up. Only a gateway that has
-// just joined or was restored does so: the flag may stay in a service's settings. A failure is logged, and the gateway runs on.
+// just joined does so: the flag may stay in a service's settings. A failure is logged, and the gateway runs on.
 func (m *Manager) ReplaceAtStart(ctx context.Context, ref string) {
-	restored := m.Phase() == datadir.Restored
-	if ref == "" || !m.cluster.Joined && !restored {
+	if ref == "" {
 		return
 	}
 	old, err := findOther(m.store, m.self, ref)
-	if err != nil && m.Self().Name == ref {
-		return // an earlier start has done it
+	if !m.cluster.Joined {
+		if err != nil {
+			return // an earlier start has done it
+		}
+		err = errors.New("--replace acts only at the start at which a gateway joins; reset this gateway and join again")
 	}
 	for end := time.Now().Add(replaceWait); err == nil && time.Now().Before(end); {
 		if err = sleep(ctx, replacePoll); m.Alive()[old.Node] {
 			err = errors.New("it is alive")
 		}
 	}
-	if err == nil && !restored && len(m.Alive()) == 1 {
+	if err == nil && len(m.Alive()) == 1 {
 		err = errors.New("this gateway reaches no member, and cannot tell whether it is dead")
 	}
 	if err == nil {

@@ -50,9 +50,11 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	balancers, err3 := s.store.AdminSetting(cluster.SettingClientBalancers)
 	mtu, err4 := s.store.AdminSetting(cluster.SettingGatewayMTU)
 	keys, err5 := s.store.WireGuardKeys()
-	if err := cmp.Or(err1, err2, err3, err4, err5); err != nil {
+	gateways, err6 := s.clientGateways() // a name that only devices can resolve does a client no harm
+	if err := cmp.Or(err1, err2, err3, err4, err5, err6); err != nil {
 		return false, err
 	}
+	files.gateways = gateways
 	next := clientSettings{fileSettings: files, key: key}
 	if i := keys.Index(key); i >= 0 {
 		next.pin = deviceport.PinOf(keys[i].Secret)

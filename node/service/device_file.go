@@ -254,8 +254,19 @@ func addFile(d *api.Device, f *cluster.DeviceFile, v *deviceView) {
 	}
 }
 
-// fileGateways returns the members of the cluster as they are now. Suspended gateways are none.
+// fileGateways is clientGateways for stock clients, whose files must have no name that does not resolve.
 func (s *Service) fileGateways() (fileGateways, error) {
+	all, err := s.clientGateways()
+	for i, g := range all {
+		if s.hostNames.isUnknown(g.Public) {
+			all[i].unresolved, all[i].distinct = true, false
+		}
+	}
+	return all, err
+}
+
+// clientGateways returns the members of the cluster as they are now, for our own clients. Suspended gateways are none.
+func (s *Service) clientGateways() (fileGateways, error) {
 	known, err := s.store.Gateways()
 	if err != nil {
 		return nil, err
@@ -268,11 +279,5 @@ func (s *Service) fileGateways() (fileGateways, error) {
 			members = append(members, g)
 		}
 	}
-	all := newFileGateways(members, func(n cluster.Node) bool { return n == s.self || s.sessions.Peer(n).Alive })
-	for i, g := range all {
-		if s.hostNames.isUnknown(g.Public) {
-			all[i].unresolved, all[i].distinct = true, false
-		}
-	}
-	return all, nil
+	return newFileGateways(members, func(n cluster.Node) bool { return n == s.self || s.sessions.Peer(n).Alive }), nil
 }

@@ -65,6 +65,12 @@ func (all fileGateways) byEndpoint(endpoint string) (found fileGateway) {
 	return found
 }
 
+// namesMember reports whether a file names a member, alive or not. A gateway that is cut off cannot tell which members live.
+func (all fileGateways) namesMember(f cluster.DeviceFile) bool {
+	return !all.byNode(f.Gateway).Node.IsZero() || !all.byEndpoint(f.Endpoint).Node.IsZero() ||
+		slices.ContainsFunc(f.Backups, func(b cluster.BackupGateway) bool { return !all.byNode(b.Node).Node.IsZero() })
+}
+
 // endpoint returns where the cluster's peer leads in the file that follows f, and whose address that is. It stays with
 // its gateway while that lives; an address that was no gateway's stays for good. "" leaves the choice to the caller.
 func (all fileGateways) endpoint(f cluster.DeviceFile) (string, cluster.Node) {

@@ -145,6 +145,6 @@ func (s *Service) newEndpoint(r *Running, gateways fileGateways) (string, cluste
 		}
 	}
 	return "", cluster.Node{}, api.Errorf(api.Unavailable,
-		"correct it with `gatemesh gateway set NAME --public HOST:PORT`; if only devices can resolve it, give it as --endpoint",
+		"correct it with `gatemesh gateway set NAME --public HOST:PORT`; if only devices can resolve it, add it to /etc/hosts of the gateways",
 		"this gateway's public name %s does not resolve, so wg-quick would refuse the file", hostNameOf(own))
 }

@@ -52,7 +52,7 @@ func (s *Service) countStranded() (n int, err error) {
 	}
 	devices, err := s.index.read()
 	for _, d := range devices {
-		if s.isStranded(d, gateways) && gateways.problem(*d.file) == api.FileNamesFormer {
+		if s.isStranded(d, gateways) && gateways.problem(*d.file) == api.FileNamesFormer && !gateways.namesMember(*d.file) {
 			n++
 		}
 	}
