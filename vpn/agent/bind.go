@@ -2,9 +2,11 @@ package agent
 
 import (
 	"bytes"
+	"errors"
 	"net/netip"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"golang.zx2c4.com/wireguard/conn"
@@ -27,12 +29,18 @@ type searchBind struct {
 	lastSent   time.Time            // of an initiation for the cluster
 }
 
+// errOversized is WSAEMSGSIZE, which Windows returns for a datagram that is larger than the buffer. Other systems truncate.
+const errOversized = syscall.Errno(10040)
+
 // Open implements conn.Bind.
 func (b *searchBind) Open(port uint16) ([]conn.ReceiveFunc, uint16, error) {
 	receivers, port, err := b.Bind.Open(port)
 	for i, receive := range receivers {
 		receivers[i] = func(packets [][]byte, sizes []int, from []conn.Endpoint) (int, error) {
 			n, err := receive(packets, sizes, from)
+			if errors.Is(err, errOversized) { // drop the datagram; an error would end WireGuard's receive loop
+				return 0, nil
+			}
 			if n > 0 && b.searching.Load() {
 				b.received.raise()
 			}

@@ -107,6 +107,12 @@ func (o OpenOptions) startingState(saved, unanswered, previous State) (State, er
 	case o.Key == nil && !e.exists():
 		return saved, nil
 	case o.Key == nil:
+		// A copy saves a new key only with its unanswered enrolment, and install-service names the key only once.
+		u := unanswered.Enrolment
+		if u.Copied && u.Key.Cluster == e.Key.Cluster && !u.Machine.differs(o.Machine) && saved.isNew(u.Key) {
+			e.Used = saved.used()
+			e.Key, e.NamedPin = u.Key, u.NamedPin
+		}
 	case !hasDevice || o.Replace:
 		return o.application(*o.Key, saved, unanswered), nil
 	case !e.exists():

@@ -25,9 +25,9 @@ const (
 	// The wait between two inquiries doubles from minInquiryWait to maxInquiryWait.
 	minInquiryWait = time.Second
 	maxInquiryWait = 30 * time.Second
-	// maxDisputed is how many inquiries in a row may end with a refusal by some gateways and no answer by others, before
-	// the refusal is final. They take 31 to 47 s. A read-only gateway may not answer for days.
-	maxDisputed = 6
+	// maxDisputed is how long inquiries may keep ending with a refusal by some gateways and no answer by others, before
+	// the refusal is final. A read-only gateway may not answer for days.
+	maxDisputed = 30 * time.Second
 )
 
 const newKeyHint = "`gatemesh enrol-key create` at a gateway makes a new key"
@@ -51,15 +51,17 @@ func (a *Agent) enrol(ctx context.Context) error {
 		a.log.Warn("the state directory was copied from another machine; enrolling as a new device",
 			"hint", "if this is the same machine, start the client once with --same-device")
 	}
-	disputed := 0
+	var disputedSince time.Time
 	for wait := minInquiryWait; ; wait = min(2*wait, maxInquiryWait) {
 		if state := a.store.State(); state.configured() {
 			return nil
 		}
 		result, err := a.inquire(ctx)
 		if err == nil || result == "" {
-			disputed = 0
-		} else if disputed++; disputed >= maxDisputed {
+			disputedSince = time.Time{}
+		} else if disputedSince.IsZero() {
+			disputedSince = time.Now()
+		} else if time.Since(disputedSince) >= maxDisputed {
 			err = nil
 		}
 		switch verdict, state := verdicts[result], a.store.State(); {

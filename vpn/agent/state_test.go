@@ -221,3 +221,34 @@ func TestOldEnrolKeysAreIgnored(t *testing.T) {
 		}
 	}
 }
+
+// install-service names the key, and the service then starts without one.
+func TestCopyKeepsANewEnrolKey(t *testing.T) {
+	start := func(o OpenOptions, saved, unanswered State) State {
+		s, err := o.startingState(saved, unanswered, State{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return s
+	}
+	original, clone := Machine{ID: "original"}, Machine{ID: "clone"}
+	oldKey, newKey := &control.EnrolKey{Secret: "old", Pin: control.Pin{1}}, &control.EnrolKey{Secret: "new", Pin: control.Pin{2}}
+	image := start(OpenOptions{Key: oldKey, Machine: original}, State{}, State{})
+	image.accept(control.DeviceAnswer{State: control.DeviceActive, Config: control.Config{Pin: oldKey.Pin}})
+
+	installed := start(OpenOptions{Key: newKey, Machine: clone}, image, State{})
+	s := installed
+	for i := range 2 {
+		s = start(OpenOptions{Machine: clone}, image, s)
+		if e := s.Enrolment; e.Key.Secret != "new" || e.NamedPin != newKey.Pin || s.PrivateKey != installed.PrivateKey {
+			t.Errorf("start %d: %+v", i, e)
+		}
+	}
+	if start(OpenOptions{Machine: Machine{ID: "third"}}, image, installed).Enrolment.Key.Secret != "old" {
+		t.Error("the key of another machine's enrolment is adopted")
+	}
+	replacement := start(OpenOptions{Key: newKey, Machine: original, Replace: true}, image, State{})
+	if start(OpenOptions{Machine: original}, image, replacement).Enrolment.Key.Secret != "old" {
+		t.Error("the key of a failed replacement is adopted")
+	}
+}

@@ -50,8 +50,9 @@ func systemState() (string, error) {
 // withService adds the flag and the subcommands for the Windows service.
 func withService(connect *cli.Command) *cli.Command {
 	// A replacement is complete only when a gateway has answered, so it is left to a start in the foreground.
+	// installService says why there is no --state.
 	installFlags := slices.DeleteFunc(slices.Clone(connect.Flags), func(f cli.Flag) bool {
-		return f.Names()[0] == "replace" || f.Names()[0] == "same-device"
+		return slices.Contains([]string{"replace", "same-device", "state"}, f.Names()[0])
 	})
 	connect.Subcommands = append(connect.Subcommands, &cli.Command{
 		Name: "install-service", Usage: "run the client as a Windows service, now and at every boot",
@@ -138,7 +139,11 @@ func connectToManager() (*mgr.Mgr, error) {
 }
 
 // installService saves the key or the file in the state directory, since every user can read a service's command line.
+// It uses only the default directory: another user may have created any other, and could then read or replace the state.
 func installService(c *cli.Context) error {
+	if c.String("state") != "" { // before the subcommand, or from the environment
+		return usagef("the service uses only the default state directory: omit --state, and unset GATEMESH_CONNECT_STATE")
+	}
 	if _, err := readProxyFlags(c); err != nil {
 		return err
 	}
@@ -146,9 +151,11 @@ func installService(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	dir, err := stateDir(c)
+	dir, err := systemState()
 	if err != nil {
 		return err
+	} else if dir == "" {
+		return &agent.Error{Err: errors.New("this user cannot install a service"), Hint: "run this as administrator"}
 	}
 	manager, err := connectToManager()
 	if err != nil {
@@ -165,6 +172,7 @@ func installService(c *cli.Context) error {
 	store, err := agent.OpenStore(dir, changes)
 	if advice, ok := errors.AsType[*agent.Error](err); ok {
 		advice.Hint = strings.Replace(advice.Hint, "add --replace", "start the client once without install-service and with --replace", 1)
+		advice.Hint = strings.TrimSuffix(advice.Hint, ", or name another directory with --state")
 	}
 	if err != nil {
 		return err

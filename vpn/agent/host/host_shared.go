@@ -127,6 +127,8 @@ func (h *sharedHost) keepOutside(set *recentSet, a netip.Addr) error {
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
+	set.setPending(a) // concurrent callers wait for h.mu, and so for the routes
+	defer set.setPending(netip.Addr{})
 	if set.add(a); h.routed(a) {
 		h.repair()
 	}

@@ -267,3 +267,15 @@ func TestScutil(t *testing.T) {
 		t.Error(got)
 	}
 }
+
+// A concurrent sender goes ahead without h.mu as soon as refresh returns true.
+func TestSharedTableHoldsSendersUntilRoutesChange(t *testing.T) {
+	f, h := openFake(t)
+	check(t, h.Apply(sharedSettings()))
+	gateway, early := netip.MustParseAddr("203.0.113.9"), false
+	f.refuse = func(netip.Prefix, bool) bool { early = early || h.gateways.refresh(gateway); return false }
+	check(t, f.send(h, gateway.String()))
+	if after := h.gateways.refresh(gateway); early || !after {
+		t.Errorf("a sender may go ahead during the change: %t, after the change: %t", early, after)
+	}
+}

@@ -41,11 +41,12 @@ const (
 // recentSet holds the addresses that the client has sent to lately. The zero value is empty. Its methods may be called
 // concurrently.
 type recentSet struct {
-	mu   sync.Mutex
-	used map[netip.Addr]time.Time
+	mu      sync.Mutex
+	used    map[netip.Addr]time.Time
+	pending netip.Addr // whose routes are being changed; zero: none
 }
 
-// refresh reports whether the set has the address, and if so notes that it is in use.
+// refresh reports whether the set has the address and the address is not pending. It notes that the address is in use.
 func (r *recentSet) refresh(a netip.Addr) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -53,7 +54,14 @@ func (r *recentSet) refresh(a netip.Addr) bool {
 	if ok {
 		r.used[a] = time.Now()
 	}
-	return ok
+	return ok && a != r.pending
+}
+
+// setPending makes refresh return false for the address, until the next call.
+func (r *recentSet) setPending(a netip.Addr) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.pending = a
 }
 
 // add adds an address. In a full set it replaces the least recently used address.

@@ -4,6 +4,9 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"os"
+	"path/filepath"
+	"unsafe"
 
 	"go4.org/netipx"
 	"golang.org/x/sys/windows"
@@ -41,14 +44,13 @@ func openSystem(name string) (system, error) {
 	if err := CheckDriver(); err != nil {
 		return system{}, err
 	}
-	lock, err := windows.CreateMutex(nil, false, windows.StringToUTF16Ptr(`Global\gatemesh-host`)) // exists while a handle is open
-	unlock := func() { _ = windows.CloseHandle(lock) }
-	if errors.Is(err, windows.ERROR_ALREADY_EXISTS) || errors.Is(err, windows.ERROR_ACCESS_DENIED) {
-		unlock()
+	lock, err := openLock()
+	if errors.Is(err, windows.ERROR_SHARING_VIOLATION) {
 		return system{}, ErrInUse
 	} else if err != nil {
 		return system{}, fmt.Errorf("take the lock: %w", err)
 	}
+	unlock := func() { _ = windows.CloseHandle(lock) }
 	device, err := tun.CreateTUNWithRequestedGUID(name, &adapterGUID, DefaultMTU)
 	if err != nil {
 		unlock()
@@ -59,6 +61,31 @@ func openSystem(name string) (system, error) {
 		name: name, device: device, unlock: unlock, readNetwork: readNetwork, nameServers: a.hostNameServers,
 		setMTU: a.setMTU, setAddress: a.setAddress, setRoute: a.setRoute, setDNS: a.setDNS,
 	}, nil
+}
+
+// openLock opens the lock file exclusively. Only administrators can create or open the file, whereas any user could hold a
+// named mutex.
+func openLock() (windows.Handle, error) {
+	programFiles, err := windows.KnownFolderPath(windows.FOLDERID_ProgramFiles, 0)
+	if err != nil {
+		return 0, err
+	}
+	dir := filepath.Join(programFiles, "gatemesh-connect")
+	if err := os.MkdirAll(dir, 0o755); err != nil {
+		return 0, err
+	}
+	path, err := windows.UTF16PtrFromString(filepath.Join(dir, "host.lock"))
+	if err != nil {
+		return 0, err
+	}
+	descriptor, err := windows.SecurityDescriptorFromString("O:BAD:P(A;;FA;;;SY)(A;;FA;;;BA)")
+	if err != nil {
+		return 0, err
+	}
+	attributes := windows.SecurityAttributes{SecurityDescriptor: descriptor}
+	attributes.Length = uint32(unsafe.Sizeof(attributes))
+	const noSharing = 0
+	return windows.CreateFile(path, windows.GENERIC_WRITE, noSharing, &attributes, windows.OPEN_ALWAYS, windows.FILE_ATTRIBUTE_NORMAL, 0)
 }
 
 // setMTU also gives the interface the lowest metric, so that Windows asks its name servers first.
