@@ -133,29 +133,35 @@ func (a *Agent) Run(ctx context.Context) error {
 	group.Go(a.tap.readDevice)
 	group.Go(func() error { a.tap.discardEvents(ctx); return nil })
 	group.Go(func() error { a.watchClock(ctx); return nil })
-	group.Go(func() error { a.explainFailures(ctx); return nil })
 	group.Go(func() error {
-		if err := a.enrol(ctx); err != nil || ctx.Err() != nil {
-			a.tunnel.device.Close()
-			return cmp.Or(a.options.Network.Close(), err)
-		}
-		for pong := a.search(ctx); pong != nil; pong = a.search(ctx) {
-			if !a.answered.Swap(true) {
-				_ = a.apply() // follow applies again, and reports the error
-			}
-			a.setConnected(*pong, a.tunnel.clusterKey())
-			if err := a.stayConnected(ctx); ctx.Err() == nil {
-				a.setDisconnected(err.Error())
-			}
-		}
-		if addr := a.tunnel.clusterPeer().endpoint; a.connection().reason == "" {
-			a.save(func(s *State) { s.use(addr, "") }) // the cluster may have moved the device since the last ping
+		err := a.enrol(ctx)
+		if err == nil && ctx.Err() == nil {
+			a.connect(ctx)
 		}
 		a.tunnel.device.Close()
 		a.tcp.wait()
-		return a.options.Network.Close()
+		return cmp.Or(a.options.Network.Close(), err)
 	})
 	return group.Wait()
+}
+
+// connect keeps the enrolled device connected until ctx ends. When it returns, nothing changes the tunnel or the network any more.
+func (a *Agent) connect(ctx context.Context) {
+	var inquiries errgroup.Group
+	inquiries.Go(func() error { a.explainFailures(ctx); return nil })
+	for pong := a.search(ctx); pong != nil; pong = a.search(ctx) {
+		if !a.answered.Swap(true) {
+			_ = a.apply() // follow applies again, and reports the error
+		}
+		a.setConnected(*pong, a.tunnel.clusterKey())
+		if err := a.stayConnected(ctx); ctx.Err() == nil {
+			a.setDisconnected(err.Error())
+		}
+	}
+	if addr := a.tunnel.clusterPeer().endpoint; a.connection().reason == "" {
+		a.save(func(s *State) { s.use(addr, "") }) // the cluster may have moved the device since the last ping
+	}
+	_ = inquiries.Wait() // explainFailures returns no error
 }
 
 // stayConnected returns when a new handshake is needed, and says why.

@@ -27,6 +27,7 @@ type searchBind struct {
 	cluster    device.CookieChecker // recognizes initiations for the cluster's key by their mac1
 	initiation []byte               // the latest for the cluster; nil: none
 	lastSent   time.Time            // of an initiation for the cluster
+	keepalive  chan struct{}        // closed when the next keepalive has been sent; nil: nobody waits
 }
 
 // errOversized is WSAEMSGSIZE, which Windows returns for a datagram that is larger than the buffer. Other systems truncate.
@@ -55,7 +56,29 @@ func (b *searchBind) Send(messages [][]byte, to conn.Endpoint) error {
 	if m := messages[0]; len(m) == device.MessageInitiationSize && m[0] == device.MessageInitiationType && b.hold(m) {
 		return nil
 	}
+	if len(messages[0]) == device.MessageKeepaliveSize {
+		defer b.keepaliveSent()
+	}
 	return b.Bind.Send(messages, to)
+}
+
+// nextKeepalive returns a channel that is closed when WireGuard next sends a keepalive to any peer.
+func (b *searchBind) nextKeepalive() <-chan struct{} {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.keepalive == nil {
+		b.keepalive = make(chan struct{})
+	}
+	return b.keepalive
+}
+
+func (b *searchBind) keepaliveSent() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.keepalive != nil {
+		close(b.keepalive)
+		b.keepalive = nil
+	}
 }
 
 // hold reports whether an initiation is left to the search.

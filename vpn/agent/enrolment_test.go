@@ -96,6 +96,8 @@ type thinClient struct {
 	machine agent.Machine
 	wrap    func(net.Conn) net.Conn // changes its TCP connections; nil: none
 
+	applying atomic.Pointer[func()] // is called at the start of each Apply; nil: nothing is
+
 	// Of the running client.
 	agent    *agent.Agent
 	store    *agent.Store
@@ -130,9 +132,16 @@ func (f *fleet) newClient() *thinClient {
 	return &thinClient{f: f, dir: f.t.TempDir(), addr: addr, machine: agent.Machine{MACs: []string{addr.String()}}}
 }
 
-func (c *thinClient) Device() tun.Device          { return c.tun }
-func (c *thinClient) Close() error                { return c.tun.Close() }
-func (c *thinClient) Apply(s host.Settings) error { c.settings.Store(&s); return nil }
+func (c *thinClient) Device() tun.Device { return c.tun }
+func (c *thinClient) Close() error       { return c.tun.Close() }
+
+func (c *thinClient) Apply(s host.Settings) error {
+	if hook := c.applying.Load(); hook != nil {
+		(*hook)()
+	}
+	c.settings.Store(&s)
+	return nil
+}
 
 // start starts the client. All clients have the same host name.
 func (c *thinClient) start(o agent.OpenOptions) *thinClient {
@@ -576,6 +585,27 @@ func TestDeviceIsToldItsState(t *testing.T) {
 			f.t.Errorf("a removed device made %d connections, and has the settings %v", dials, c.settings.Load())
 		}
 		f.wantDevices(0)
+	})
+}
+
+// A client that is stopped while it applies the answer to an inquiry closes the network only afterwards.
+func TestStopWaitsForAnInquiry(t *testing.T) {
+	inFleet(t, 1, func(f *fleet) {
+		c := f.newClient().enrol(f.createKey(api.NewEnrolKey{Uses: 1}))
+		c.connects(5 * time.Second)
+		_, err := f.gateways[0].ChangeDevice(f.t.Context(), "kiosk", api.DeviceChange{Enabled: new(false)})
+		f.must(err)
+		c.says("this device is disabled", 20*time.Second)
+		applying := make(chan struct{})
+		c.applying.Store(new(func() {
+			close(applying)
+			time.Sleep(time.Second)
+			if _, err := c.tun.Write([][]byte{{0}}, 0); err != nil {
+				f.t.Errorf("the network was closed during Apply: %v", err)
+			}
+		}))
+		<-applying
+		f.must(c.stop())
 	})
 }
 

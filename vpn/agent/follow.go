@@ -20,9 +20,8 @@ const (
 	lookupTimeout = 5 * time.Second
 	// maxFollowWait is the longest wait before a failed step of following the cluster is repeated.
 	maxFollowWait = time.Minute
-	// keyTrial is how long a handshake under a new cluster key may take, and keyPoll how often it is looked for.
+	// keyTrial is how long a handshake under a new cluster key may take.
 	keyTrial = 3 * time.Second
-	keyPoll  = 2 * time.Millisecond
 )
 
 // follow keeps the device's configuration equal to the cluster's, until ctx ends.
@@ -155,7 +154,7 @@ func (a *Agent) adoptKey(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, keyTrial)
 	defer cancel()
-	if !a.tunnel.awaitHandshake(ctx, next, keyPoll) {
+	if !a.tunnel.awaitHandshake(ctx, next) {
 		return errors.New("the gateway does not answer under the cluster's new key; the old key stays in use")
 	}
 	if err := a.tunnel.setClusterKey(next); err != nil {

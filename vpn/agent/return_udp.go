@@ -13,9 +13,8 @@ const (
 	// firstProbe is when UDP is first probed after the client has gone to TCP. The wait doubles up to maxProbeGap.
 	firstProbe  = 2 * time.Second
 	maxProbeGap = 30 * time.Second
-	// probeTimeout limits a probe with its lookup, beyond one round trip, and probePoll is how often its handshake is looked for.
+	// probeTimeout limits a probe with its lookup, beyond one round trip.
 	probeTimeout = 2 * time.Second
-	probePoll    = 100 * time.Millisecond
 
 	// A return to UDP has failed if the client is on TCP again within stableUDP. Some firewalls pass a handshake and
 	// block the flow later. Each failure costs seconds, so the next return waits longer, up to maxHoldoff.
@@ -102,5 +101,5 @@ func (a *Agent) probeGateway(ctx context.Context, g control.Gateway) (netip.Addr
 	addr := addrs[rand.N(len(addrs))]
 	a.tunnel.abandon(g.PublicKey) // a spare peer may have an earlier handshake
 	defer a.tunnel.abandon(g.PublicKey)
-	return addr, a.tunnel.initiate(g.PublicKey, addr) == nil && a.tunnel.awaitHandshake(ctx, g.PublicKey, probePoll)
+	return addr, a.tunnel.initiate(g.PublicKey, addr) == nil && a.tunnel.awaitHandshake(ctx, g.PublicKey)
 }

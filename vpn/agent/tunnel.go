@@ -10,7 +10,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"time"
 
 	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/device"
@@ -32,7 +31,7 @@ type tunnel struct {
 	listenPort   uint16
 	keepalive    uint16
 
-	mu      sync.Mutex // guards the fields below, and orders changes of the device
+	mu      sync.Mutex // guards the fields below; every change of the device holds it, because wireguard-go has hung otherwise
 	cluster key
 	allowed []netip.Prefix
 	spares  map[key]netip.AddrPort
@@ -191,19 +190,26 @@ func (t *tunnel) abandon(k key) {
 	}
 }
 
-// awaitHandshake reports whether a new peer completes a handshake before ctx ends. WireGuard has no event for this, so it
-// looks at that interval.
-func (t *tunnel) awaitHandshake(ctx context.Context, k key, interval time.Duration) bool {
-	for t.peers()[k].handshake == "" {
-		if !sleep(ctx, interval) {
+// awaitHandshake reports whether a new peer completes a handshake before ctx ends. WireGuard has no event for this, but
+// an initiator without packets to send confirms the session with a keepalive (WireGuard paper, section 6.3).
+func (t *tunnel) awaitHandshake(ctx context.Context, k key) bool {
+	for {
+		keepalive := t.bind.nextKeepalive()
+		if t.peers()[k].handshake != "" {
+			return true
+		}
+		select {
+		case <-ctx.Done():
 			return false
+		case <-keepalive:
 		}
 	}
-	return true
 }
 
 // changePort takes a new source port, unless the device's file names one. Sessions stay.
 func (t *tunnel) changePort() error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
 	if err := t.set("listen_port=%d\n", t.listenPort); err != nil {
 		return err
 	}
