@@ -68,7 +68,7 @@ var mayImport = map[string][]string{
 	"node/nodetest":     {"node", "node/service", "node/vip", "node/api", "node/membership", "node/datadir", "mesh/discovery", "mesh/meshtest", "vpn/vpntest"},
 	"node/agefile":      {"node/api"},
 	"node/wgquick":      {"node/api"},
-	"node/lab":          {"+node/labtest", "+node/api", "+node/membership", "+cluster", "+cluster/disk", "+vpn/agent", "+vpn/vpntest"},
+	"node/lab":          {"+node/labtest", "+node/api", "+node/membership", "+cluster", "+cluster/disk", "+vpn/agent", "+vpn/agent/control", "+vpn/agent/host", "+vpn/vpntest"},
 	"node/labtest":      {},
 	"cluster":           {"cluster/disk"},
 	"cluster/disk":      {},

@@ -30,6 +30,9 @@ type datagram struct {
 
 var _ conn.Bind = (*bind)(nil)
 
+// Bind returns a UDP socket on the node for a WireGuard device in this process.
+func (n *Node) Bind() conn.Bind { return &bind{node: n} }
+
 // Open implements conn.Bind.
 func (b *bind) Open(port uint16) ([]conn.ReceiveFunc, uint16, error) {
 	b.mu.Lock()
