@@ -53,35 +53,39 @@ func RestoreInto(ctx context.Context, cfg Config, r io.Reader) (out api.Restored
 	if out = service.Summary(b); err == nil {
 		err = n.takePlace(ctx, &out)
 	}
+	if err == nil { // last: without its admission the gateway refuses to start, so a crash leaves no half of a restore
+		err = n.admitRestored(ctx, b.Cluster)
+	}
 	stop()
 	return out, errors.Join(err, <-done, n.Close())
 }
 
 func (n *Node) restoreInto(ctx context.Context, r io.Reader) (cluster.Backup, error) {
-	now := n.cfg.Now()
 	// First: after a crash the next start must not take the directory for complete.
-	if err := n.dir.Apply(datadir.BeginRestore(now)); err != nil {
+	if err := n.dir.Apply(datadir.BeginRestore(n.cfg.Now())); err != nil {
 		return cluster.Backup{}, err
 	}
 	b, err := n.store.Restore(ctx, r)
 	if err == nil {
 		err = errors.Join(n.store.MarkRestored(ctx), n.saveEndpoints(b.Endpoints))
 	}
-	if err != nil {
-		return b, err
-	}
-	public := n.key.Public().(ed25519.PublicKey)
-	err = n.store.Admit(ctx, cluster.Admission{
-		Key: public, Name: n.cfg.Name, Sponsor: n.self, At: now, Statement: cluster.SignAdmission(n.key, b.Cluster, public, now),
+	return b, err
+}
+
+// admitRestored makes the gateway a member of the restored cluster.
+func (n *Node) admitRestored(ctx context.Context, id [16]byte) error {
+	public, now := n.key.Public().(ed25519.PublicKey), n.cfg.Now()
+	err := n.store.Admit(ctx, cluster.Admission{
+		Key: public, Name: n.cfg.Name, Sponsor: n.self, At: now, Statement: cluster.SignAdmission(n.key, id, public, now),
 	})
 	if err != nil {
-		return b, fmt.Errorf("admit restored gateway: %w", err)
+		return fmt.Errorf("admit restored gateway: %w", err)
 	}
 	c, ok, err := membership.LoadCluster(n.store, n.self)
-	if err == nil && (!ok || c.ID != b.Cluster) {
+	if err == nil && (!ok || c.ID != id) {
 		err = errors.New("the backup lacks the cluster's settings")
 	}
-	return b, err
+	return err
 }
 
 // clearDir removes the contents of a directory, and the directory itself if it is to be missing.

@@ -56,7 +56,7 @@ func backup(c *cli.Context) error {
 			err = datadir.ReplaceFile(path, write)
 		}
 		if err == nil {
-			fmt.Fprintf(c.App.ErrWriter, "backup of cluster %s: %d devices, %d records\n", b.Cluster, b.Devices, b.Records)
+			fmt.Fprintf(c.App.ErrWriter, "backup of cluster %s: %s, %d records\n", b.Cluster, count(b.Devices, "device"), b.Records)
 		}
 		return err
 	})
@@ -143,7 +143,7 @@ func restore(c *cli.Context) error {
 	made := r.Made.Local().Format(time.DateTime)
 	if dir != "" {
 		start := fmt.Sprintf("%s up --data %s", self(), quote(dir))
-		text := fmt.Sprintf("%s is a gateway of cluster %s as of %s: %d devices\n", dir, r.Cluster, made, r.Devices)
+		text := fmt.Sprintf("%s is a gateway of cluster %s as of %s: %s\n", dir, r.Cluster, made, count(r.Devices, "device"))
 		if r.Replaced != "" {
 			text += fmt.Sprintf("it has the name, settings and networks of %s\n"+
 				"if that gateway still runs, it stops for good as soon as this one reaches its cluster\n", api.OneLine(r.Replaced))
@@ -155,7 +155,7 @@ func restore(c *cli.Context) error {
 		_, err = fmt.Fprint(c.App.Writer, text)
 		return err
 	}
-	_, err = fmt.Fprintf(c.App.Writer, "merged a backup of %s with %d devices: the cluster had %d and has %d\n", made, r.Devices, r.Before, r.After)
+	_, err = fmt.Fprintf(c.App.Writer, "merged a backup of %s with %s: the cluster had %d and has %d\n", made, count(r.Devices, "device"), r.Before, r.After)
 	return err
 }
 

@@ -53,7 +53,7 @@ func eventText(e api.Event) string {
 	case e.Kind == api.EventDrained:
 		parts = append(parts, fmt.Sprint(e.Count))
 	case e.Count > 0:
-		parts = append(parts, fmt.Sprintf("%d devices", e.Count))
+		parts = append(parts, count(e.Count, "device"))
 	}
 	if e.Text != "" {
 		parts = append(parts, e.Text)

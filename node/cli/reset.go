@@ -33,7 +33,7 @@ func gatewayReset(c *cli.Context) error {
 		if c.Bool("json") {
 			return printJSON(c.App.Writer, r)
 		}
-		_, err = fmt.Fprintf(c.App.Writer, "left   cluster %s\nmoved  %d devices\ncopy   %s\n", r.Cluster, r.Moved, r.Saved)
+		_, err = fmt.Fprintf(c.App.Writer, "left   cluster %s\nmoved  %s\ncopy   %s\n", r.Cluster, count(r.Moved, "device"), r.Saved)
 		fmt.Fprintf(c.App.ErrWriter, "The gateway stops. `gatemesh up` creates a new cluster; with --join or --key it joins one.\n")
 		if r.Left > 0 {
 			fmt.Fprintf(c.App.ErrWriter, "%d devices have not connected to another gateway yet.\n", r.Left)
