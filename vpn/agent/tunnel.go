@@ -200,7 +200,7 @@ func (t *tunnel) awaitHandshake(ctx context.Context, k key) bool {
 		}
 		select {
 		case <-ctx.Done():
-			return false
+			return t.peers()[k].handshake != "" // as the responder it has sent no keepalive
 		case <-keepalive:
 		}
 	}
