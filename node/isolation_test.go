@@ -221,12 +221,12 @@ func TestLoneSurvivor(t *testing.T) {
 	}
 	withFleet(t, "of two", 2, 4, survive(900*time.Millisecond))
 	withFleet(t, "of two, idle", 2, 4, survive(900*time.Millisecond), asStandby)
-	withFleet(t, "of three", 3, 6, survive(2*time.Second))
-	withFleet(t, "of three, idle", 3, 4, survive(2*time.Second), asStandby)
+	withFleet(t, "of three", 3, 6, survive(3*time.Second))
+	withFleet(t, "of three, idle", 3, 4, survive(3*time.Second), asStandby)
 	withFleet(t, "of three, idle of late", 3, 3, func(f *fleet) {
 		f.suffer(f.last(), unharmed, unharmed, func() {})
 		f.devices = slices.DeleteFunc(f.devices, func(d *nodetest.Device) bool { return d.At(f.t, f.last()) != nil })
-		survive(2 * time.Second)(f)
+		survive(3 * time.Second)(f)
 	})
 }
 

@@ -193,13 +193,18 @@ func (g *Gateway) retrySoon(p *peer) {
 }
 
 // makeInitiation makes the next initiation to p and registers p for the response. The event reports the timestamp.
-func (g *Gateway) makeInitiation(p *peer, to *endpoint) (m [initiationSize]byte, e Event, err error) {
+func (g *Gateway) makeInitiation(p *peer, to *endpoint) ([initiationSize]byte, Event, error) {
+	return g.makeDatedInitiation(p, to, g.cfg.Now())
+}
+
+// makeDatedInitiation is makeInitiation with a given timestamp. If that is too early, the least that follows the last is used.
+func (g *Gateway) makeDatedInitiation(p *peer, to *endpoint, date time.Time) (m [initiationSize]byte, e Event, err error) {
 	local, err := g.indices.reserve()
 	if err != nil {
 		return m, e, err
 	}
 	p.mu.Lock()
-	ts, ok := nextSent(g.cfg.Now(), p.sent)
+	ts, ok := nextSent(date, p.sent)
 	if !ok || p.dead.Load() {
 		p.mu.Unlock()
 		g.indices.release(local)

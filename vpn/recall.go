@@ -42,6 +42,21 @@ func (g *Gateway) Recall(k Key, lead time.Duration) {
 	g.queueInitiation(p, true)
 }
 
+// Recheck sends one initiation to a device that has a session, with the least timestamp that follows this gateway's last
+// one. A device that has accepted an initiation of another gateway since then ignores it, and stays there.
+// [Gateway.KeyedWithin] tells whether the device has answered.
+func (g *Gateway) Recheck(k Key) {
+	p := g.peer(k)
+	if p == nil || p.current.Load() == nil {
+		return
+	}
+	if to := p.endpoint.Load(); to != nil {
+		if m, _, err := g.makeDatedInitiation(p, to, time.Unix(0, 0)); err == nil && g.send([][]byte{m[:]}, to) {
+			g.count.initiationsSent.Add(1)
+		}
+	}
+}
+
 // Call is Initiate for a device that has just shown itself on that route. It does not wait for RekeyTimeout: the last
 // initiation may have been sent while the device was off.
 func (g *Gateway) Call(k Key, to Route) {

@@ -171,7 +171,7 @@ func (r *receiver) opened(kp *keypair, m []byte, result openResult, from conn.En
 	if !kp.confirmed.Load() {
 		g.confirmKeypair(kp, newEndpoint(unmapEndpoint(from)))
 	}
-	if len(m) == keepaliveSize {
+	if len(m) == keepaliveSize || kp.peer.trunk != nil && g.handleLiveness(kp.peer, m[headerSize:len(m)-tagSize]) {
 		return
 	}
 	r.data = true

@@ -32,6 +32,10 @@ type trunk struct {
 	awaited     atomic.Int64 // when the first packet was sent since the gateway was last heard; 0: none
 	nextAttempt atomic.Int64 // before which no handshake is started
 
+	lastAttempt  time.Duration // of a handshake; guarded by the peer's lock
+	requestWaits atomic.Bool   // AskLiveness has asked for the handshake
+	liveness     atomic.Pointer[livenessResult]
+
 	rxBytes, txBytes, detoured, dropped atomic.Uint64 // see TrunkStats
 }
 
@@ -45,6 +49,7 @@ type trunkMember struct {
 type trunkTable struct {
 	identity *clusterIdentity // of the gateway key; nil: there is none
 	index    atomic.Pointer[trunkIndex]
+	liveness atomic.Uint32 // see SetLiveness
 
 	mu   sync.Mutex // serializes SetTrunks, and guards the field below
 	byID map[PartnerID]*trunk

@@ -42,7 +42,7 @@ func (g *Gateway) initiateTrunk(p *peer) {
 		targets = targets[:min(len(targets), 1)]
 	}
 	p.trunk.nextAttempt.Store(int64(now + min(trunkRetry<<min(p.attempts, 4), RekeyTimeout)))
-	p.attempts++
+	p.attempts, p.trunk.lastAttempt = p.attempts+1, now
 	p.mu.Unlock()
 	if len(targets) == 0 {
 		return
@@ -157,6 +157,9 @@ func (g *Gateway) finishTrunk(p *peer, m []byte, from *endpoint) {
 	g.useAtTrunk(p, kp, from, now)
 	p.mu.Unlock()
 	g.sendTrunkKeepalive(p, now)
+	if p.trunk.requestWaits.Swap(false) {
+		g.sendLiveness(p, livenessRequest, NoReply, now)
+	}
 }
 
 // confirmTrunk is confirmKeypair for a trunk.

@@ -9,6 +9,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"gatemesh/node/labtest"
+	"gatemesh/node/testenv"
 )
 
 func nodesOf(gws []*labtest.Gateway) (nodes []*labtest.Node) {
@@ -128,4 +129,48 @@ func TestLabOneWay(t *testing.T) {
 		t.Errorf("%d gateways were given up, %d devices moved", deaths, moves)
 	}
 	lab.Measure(lost == 0, "0 pings lost: %d", lost)
+}
+
+// TestLabBlockedMeshPort blocks the mesh port of one of four gateways. No device of the others moves. Then the others are
+// killed, and the last gateway serves all devices.
+func TestLabBlockedMeshPort(t *testing.T) {
+	testenv.SkipUnlessLong(t, "TestBlockedMeshPort has it on the fake clock")
+	for _, role := range []string{"active", "standby"} {
+		t.Run(role, func(t *testing.T) {
+			patient(t)
+			lab := newLab(t)
+			gws := gatewaysOf(t, lab, 4)
+			blocked := gws[3]
+			if role == "standby" {
+				gws[0].CLI("gateway", "demote", blocked.Name)
+			}
+			lab.Observe(time.Second)
+			c := newCrowd(lab, gws[0], 8)
+			c.up(t, time.Second, pingEvery)
+			lab.Observe(6 * time.Second) // the second handshake of some stock clients
+			owner, _ := c.owners(t, gws)
+			ofOthers, began, moved := func(i int) bool { return owner[i] != 3 }, time.Now(), map[int]bool{}
+			blocked.BlockPorts(meshPort)
+			for time.Since(began) < 40*time.Second {
+				lab.Observe(200 * time.Millisecond)
+				now, _ := c.owners(t, gws)
+				for i := range now {
+					if ofOthers(i) && now[i] != owner[i] {
+						moved[i] = true
+					}
+				}
+			}
+			_, _, lost := c.gaps(began, time.Now(), ofOthers)
+			killed := time.Now()
+			for _, g := range gws[:3] {
+				g.Kill()
+			}
+			c.waitAnswers(time.Now())
+			gaps, _, _ := c.gaps(killed, time.Now(), func(int) bool { return true })
+			c.stop()
+			lab.Must(len(moved) == 0, "no device of the others moves: %d", len(moved))
+			lab.Measure(lost == 0, "they lose no ping: %d", lost)
+			lab.Measure(gaps.P(1) <= 4*time.Second, "answers within 4 s of the death of the others: %v", gaps)
+		})
+	}
 }

@@ -77,14 +77,15 @@ func (m *Manager) callRound(ctx context.Context, lookups *errgroup.Group, now ti
 	}
 	virtual := m.cfg.Virtual.All()
 	electing := slices.ContainsFunc(virtual, func(v vip.Status) bool { return v.Holder.IsZero() && len(v.Next) > 0 })
-	if !m.Ready() || m.cfg.Silenced() || electing {
+	p := m.assess()
+	if !m.Ready() || m.cfg.Silenced() || electing || p.defers || p.reach == deferring {
 		return now
 	}
 	candidates, left := m.callers(), callBatch
 	for k, c := range m.callees.byKey {
 		if at, ok := c.due(); ok && left > 0 && !now.Before(at) {
 			row, owned := m.table.Owner(k)
-			served := owned && m.lives(row.Owner)
+			served := owned && (m.lives(row.Owner) || p.replies(row.Owner))
 			c.ours.Store(chooseCaller(candidates, virtual, c.configured) == m.self && (!served || row.Owner == m.self))
 			if c.check(owned, served, now) && c.ours.Load() {
 				left--

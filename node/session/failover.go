@@ -175,6 +175,7 @@ func (m *Manager) failoverLoop(ctx context.Context) error {
 	defer timer.Stop()
 	var planned []plannedTakeover
 	var recall recalls
+	var test *trial
 	was := connected
 	for {
 		select {
@@ -196,6 +197,7 @@ func (m *Manager) failoverLoop(ctx context.Context) error {
 			m.onProxyDown(dead)
 		}
 		p := m.assess() // after dueOwners, so that it knows of those
+		test = m.runTrial(test, planned, p, now)
 		planned = m.takeOverDue(planned, p, now)
 		if p.reach != was {
 			m.onReach(was, p)
@@ -206,9 +208,9 @@ func (m *Manager) failoverLoop(ctx context.Context) error {
 				m.engine.Recall(device, m.peers.lead())
 			}
 		}
-		if m.expireClaims(now) || len(planned) > 0 && !p.muted || m.failover.hasPending() {
+		if m.expireClaims(now) || len(planned) > 0 && !p.muted && !p.othersLive() || test != nil || m.failover.hasPending() {
 			timer.Reset(failoverInterval)
-		} else if recall.wanted(p, now) {
+		} else if recall.wanted(p, now) || len(planned) > 0 && !p.muted {
 			timer.Reset(recallInterval)
 		}
 	}
@@ -218,7 +220,8 @@ func (m *Manager) failoverLoop(ctx context.Context) error {
 // gateway had just answered: only this gateway knows where they are now.
 func (m *Manager) startFailover(dead cluster.Node, now time.Time) []plannedTakeover {
 	var answered map[cluster.Key]placement.Session
-	if !m.peers.isAlive(dead) && !m.isLinked(dead) && !m.Has(Isolated) { // otherwise it has come back, or may be alive
+	p := m.assess()
+	if !m.peers.isAlive(dead) && !m.isLinked(dead) && !m.Has(Isolated) && !p.replies(dead) { // else it is, or may be, alive
 		answered = m.steering.unconfirmed(dead, m.now(), m.rowOf)
 	}
 	sessions := slices.DeleteFunc(m.table.OwnedBy(dead), func(s placement.Session) bool {
@@ -257,7 +260,11 @@ func (m *Manager) takeOverDue(planned []plannedTakeover, p partition, now time.T
 	rest := planned[:0]
 	var sessions []placement.Session
 	for _, t := range planned {
-		held := p.holdsBack(t.session.Owner) || m.awaitsHolder(t.session, p)
+		held := p.holdsBack(t.session.Owner)
+		if held && m.frontOf(t.session) == m.self && m.Pinned(t.session) { // its owner reaches it only through this gateway
+			held = p.holdsBackCaller(t.session.Owner)
+		}
+		held = held || m.awaitsHolder(t.session, p)
 		if held {
 			t.at = now.Add(t.delay)
 		}

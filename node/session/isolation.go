@@ -5,13 +5,15 @@ import "time"
 // reach is what a gateway concludes about itself when other gateways fall silent. They may be dead, or this one may be
 // cut off or deaf. A device follows any authentic message, so a wrong claim takes it from a gateway that serves it well.
 //
-//	           hears no peer, or is outnumbered          the network answers
-//	connected ────────────────────────────────► listening ─────────────────► trying
-//	    ▲                                        ▲   │ nothing comes, or        │ no device answers
-//	    │ from listening and trying:             │   ▼ its devices have left    │
-//	    │ a device is heard                      │ isolated ◄───────────────────┘
-//	    │ from all: no gateway is lost           │   │ something comes
-//	                                           rejoining
+//	           hears no peer, or yields            a device or the network answers
+//	connected ──────────────────────────► listening ─────────────────────────────► trying; if outnumbered: onTrial
+//	    ▲                                 ▲ ▲ │  │ nothing comes, or                 │ no device answers,
+//	    │ from listening, trying and      │ │ │  ▼ its devices have left             │ or it is called back
+//	    │ onTrial: the others are dead    │ │ │ isolated ◄───────────────────────────┘
+//	    │ from all: no gateway is lost    │ │ │  │ something comes
+//	                                      │ rejoining
+//	                                      │   ▼ the other side replies, or has called a device back
+//	                                      deferring
 type reach uint8
 
 const (
@@ -20,6 +22,8 @@ const (
 	trying                 // takes devices over, and calls a few to learn whether it hears them
 	isolated               // sends nothing
 	rejoining              // gives the links time to come back, and with them the news of who serves which device
+	onTrial                // takes one device, to learn whether its owner calls it back; see trial
+	deferring              // serves whoever comes, and leaves all other devices to the other side, which is alive
 )
 
 const (
@@ -41,6 +45,8 @@ type signs struct {
 	device    bool      // a device was heard since then
 	called    bool      // an initiation was sent since then
 	network   time.Time // when the last probe began that the network answered
+	asked     bool      // the lost gateways have had the time to reply through their trunks
+	trial     trialResult
 }
 
 // isolation decides the reach of a gateway. It has no clock, and its owner serializes the calls.
@@ -51,6 +57,11 @@ type isolation struct {
 	called  bool      // an initiation was sent in that reach
 	retry   time.Time // before which an answer of the network does not end isolated
 	retries int
+
+	witnessed bool // that reach began with a sign of a device
+	recalled  bool // the device of the last trial was called back
+	passed    bool // the last trial has found the others dead
+	deferred  bool // sides.defers at the last observation
 
 	heard  time.Time // a device, last
 	streak int       // observations of devices without a pause of steadyGap
@@ -66,46 +77,62 @@ func (i *isolation) observe(s signs, now time.Time) {
 	}
 	i.called = i.called || s.called
 	next := i.next(s, now)
+	if i.deferred && !s.defers && next != connected && next != rejoining { // the other side has ceased to reply: start over
+		*i = isolation{reach: listening, since: now}
+		return
+	}
+	i.deferred, i.passed = s.defers, i.passed && !s.lostMore
 	i.muted = next == isolated || next == rejoining && i.muted && !s.device && !s.lostFewer
 	if next == i.reach {
 		return
 	}
 	switch {
 	case next == connected:
-		i.retry, i.retries = time.Time{}, 0
-	case next == isolated && (i.reach == trying || i.networkWorks(s)):
+		i.retry, i.retries, i.recalled = time.Time{}, 0, false
+	case s.trial == trialRecalled, next == isolated && (i.reach == trying || i.reach == onTrial || i.networkWorks(s)):
 		i.retry, i.retries = now.Add(firstRetry<<(2*min(i.retries, maxRetries))), i.retries+1
 	}
-	i.reach, i.since, i.called = next, now, false
+	i.recalled, i.passed = i.recalled || s.trial == trialRecalled, s.trial == trialPassed
+	i.reach, i.since, i.called, i.witnessed = next, now, false, s.device
 }
 
 func (i *isolation) next(s signs, now time.Time) reach {
-	age, sure := now.Sub(i.since), s.hearsPeer && !s.outnumbered
+	age := now.Sub(i.since)
 	switch {
 	case !s.anyLost:
 		return connected
 	case s.lostFewer && i.reach != connected:
 		return rejoining
+	case s.defers && (i.mayClaim() || i.reach == onTrial):
+		return listening
 	}
 	switch i.reach {
 	case connected:
-		if s.lostMore && !sure {
+		if s.lostMore && s.doubts() {
 			return listening
 		}
 	case listening:
-		return i.afterListening(s, age)
+		return i.afterListening(s, now)
 	case trying:
 		if s.device || age >= tryTime && !i.called {
 			return connected
 		} else if age >= tryTime {
 			return isolated
 		}
+	case onTrial:
+		return i.afterTrial(s)
+	case deferring:
+		if !s.defers && !i.backsOff(s, now) {
+			return listening
+		}
 	case isolated:
-		if s.device || sure || i.networkWorks(s) && i.mayRetry(now) {
+		if s.device || !s.defers && (s.hearsPeer && !s.outnumbered || i.networkWorks(s) && i.mayRetry(now)) {
 			return rejoining
 		}
 	case rejoining:
-		if age >= rejoinTime {
+		if age >= rejoinTime && i.muted && s.defers {
+			return isolated
+		} else if age >= rejoinTime {
 			return listening
 		}
 	}
@@ -114,19 +141,45 @@ func (i *isolation) next(s signs, now time.Time) reach {
 
 // afterListening uses the devices as witnesses. If the larger side lives, it takes those of this gateway at once. So
 // steady traffic that stops together with the heartbeats shows a split, and traffic that goes on shows a death.
-func (i *isolation) afterListening(s signs, age time.Duration) reach {
+func (i *isolation) afterListening(s signs, now time.Time) reach {
+	age := now.Sub(i.since)
 	deserted := s.outnumbered && i.streak >= steadyCount && i.since.Sub(i.heard) < listenTime
 	switch {
-	case s.outnumbered && age < leaveTime:
+	case s.outnumbered && age < leaveTime, s.doubts() && !s.asked:
 		return listening
+	case s.defers || i.backsOff(s, now):
+		// Where the other side takes over, packets for the devices that it has taken must not draw them back.
+		if s.device || !s.outnumbered || s.defers && !s.overtaken {
+			return deferring
+		}
+	case s.outnumbered && (s.device || i.networkWorks(s) && !deserted):
+		return onTrial
 	case s.device, s.hearsPeer && !deserted:
 		return connected
 	case i.networkWorks(s) && !deserted:
 		return trying
-	case age >= listenTime:
+	}
+	if age >= listenTime {
 		return isolated
 	}
 	return listening
+}
+
+func (i *isolation) afterTrial(s signs) reach {
+	switch {
+	case s.trial == trialPassed, s.trial == trialUnanswered && (s.hearsPeer || !i.heard.Before(i.since)):
+		return connected
+	case s.trial == trialRecalled && i.witnessed:
+		return deferring
+	case s.trial != trialOpen:
+		return isolated
+	}
+	return onTrial
+}
+
+// backsOff reports whether it is too early for another trial.
+func (i *isolation) backsOff(s signs, now time.Time) bool {
+	return s.outnumbered && i.recalled && !i.mayRetry(now)
 }
 
 func (i *isolation) networkWorks(s signs) bool { return s.hearsPeer || !s.network.Before(i.since) }
@@ -140,5 +193,5 @@ func (i *isolation) mayClaim() bool { return i.reach == connected || i.reach == 
 
 // wantsProbe reports whether an answer of the network could change the reach.
 func (i *isolation) wantsProbe(now time.Time) bool {
-	return i.reach == listening || i.reach == isolated && i.mayRetry(now)
+	return i.reach == listening || !i.deferred && i.reach == isolated && i.mayRetry(now)
 }

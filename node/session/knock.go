@@ -149,6 +149,9 @@ func (m *Manager) factsOf(n knock, row placement.Session, p partition) knockFact
 		fixed: row.Roaming == placement.Fixed && m.lives(row.Owner) && m.lives(m.frontOf(row)),
 		held:  p.holdsBack(row.Owner) || m.Has(Starting) || m.cfg.Silenced(),
 	}
+	if f.booted {
+		f.held = p.holdsBackCaller(row.Owner) || m.Has(Starting) || m.cfg.Silenced()
+	}
 	if p.reach == rejoining && row.Owner == m.self { // it may be about to learn that others have taken over
 		f.held = true
 	}

@@ -122,7 +122,7 @@ func New(cfg Config) *Manager {
 		rowWritten:   make(chan struct{}, 1),
 		ownership:    map[cluster.Key]ownership{},
 		endpoints:    newEndpointIndex(),
-		partition:    partitionWatch{probe: make(chan struct{}, 1)},
+		partition:    partitionWatch{probe: make(chan struct{}, 1), ask: make(chan []mesh.ID, 1)},
 		invited:      map[cluster.Key]rowRoute{},
 		lingering:    map[cluster.Key]bool{},
 		claims:       map[cluster.Key]time.Time{},
@@ -182,6 +182,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	select {
 	case <-ctx.Done():
 	case <-m.mesh.Awake(): // a single gateway has no use for these
+		g.Go(func() error { return m.askLoop(ctx) })
 		g.Go(func() error { return m.reportLoop(ctx) })
 		g.Go(func() error { return m.copyLoop(ctx) })
 		g.Go(func() error { return m.channelLoop(ctx) })

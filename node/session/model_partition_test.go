@@ -14,6 +14,7 @@ type modelWatch struct {
 	partition
 	recalls
 	device, called bool                  // since the last observation
+	tried          bool                  // the device was called in this trial
 	fell           map[int]time.Duration // when other gateways were marked as down
 	exited         map[int]bool
 	claim          int // counts takeovers and confirmations
@@ -85,9 +86,13 @@ func (g *modelGateway) assess() {
 		w.network = now
 	}
 	was := w.reach
-	w.observe(mesh.ID(g.node), g.members(), w.device, w.called, now)
+	if was == onTrial {
+		g.advanceTrial(now.Sub(w.since))
+	}
+	w.observe(mesh.ID(g.node), g.members(), nil, w.device, w.called, now)
 	w.device, w.called = false, false
 	if w.reach != was {
+		w.tried = false
 		g.m.logf("%d has reach %d", g.i, w.reach)
 		if w.reach == trying {
 			g.m.after(failoverInterval, g.recall)
@@ -99,6 +104,30 @@ func (g *modelGateway) assess() {
 		for range w.due(w.partition, maps.All(map[cluster.Key]time.Duration{modelDevice: g.m.now - g.heard}), now) {
 			g.recall()
 		}
+	}
+}
+
+// advanceTrial is Manager.runTrial for the one device. The client's endpoint stands for the answer to the second initiation.
+func (g *modelGateway) advanceTrial(age time.Duration) {
+	w := &g.watch
+	owner, owned := g.table.Owner(modelDevice)
+	switch answered := g.ownershipNow() == active; {
+	case !w.tried && (!owned || !w.isLost(owner.Owner)):
+		w.trial = trialPassed
+	case !w.tried:
+		if w.tried = true; g.ownershipNow() == none {
+			g.ownership = initiating
+		}
+		g.initiate()
+	case !answered && age >= tryTime:
+		w.trial = trialUnanswered
+	case age >= trialStay+recheckTime && g.m.client.endpoint == g.i:
+		w.trial = trialPassed
+	case age >= trialStay+recheckTime:
+		w.trial = trialRecalled
+		g.table.Withdraw(modelDevice)
+		g.transition(none, drop)
+		g.wrote()
 	}
 }
 

@@ -18,6 +18,11 @@ const (
 	heardWithin = 350 * time.Millisecond // a peer with a younger heartbeat is on this side of a split
 	sameSplit   = 5 * time.Second        // gateways that are lost within this time count as one side
 	sampleSize  = 16                     // devices that stand for all: some may be switched off
+
+	askInterval = 150 * time.Millisecond // between two requests through a trunk while the reply decides something,
+	askRarely   = 5 * time.Second        // and while it does not
+	askTime     = 150 * time.Millisecond // for the first reply, besides three round trips
+	replyLife   = time.Second            // after its request
 )
 
 // sides compares the gateways that this one hears with those that it has lost. A gateway is lost if it fell silent and
@@ -28,13 +33,21 @@ type sides struct {
 	hearsPeer   bool
 	outnumbered bool // the other side is larger
 	yields      bool // it is larger, or as large and has the lowest ID
+	defers      bool // it yields, and a gateway of the other side replies that takes over, or has a lower ID than any here
+	overtaken   bool // a gateway of the other side replies that it takes over
 }
 
+// doubts reports whether this gateway asks the lost ones before it takes their devices. A majority does not.
+func (s sides) doubts() bool { return s.anyLost && (s.yields || !s.hearsPeer) }
+
+// replies is what other gateways have lately said through their trunks. It has no vpn.NoReply.
+type replies map[mesh.ID]vpn.Liveness
+
 // sidesOf returns the sides and the lost gateways. Those that were lost before remain so until they have synced.
-func sidesOf(self mesh.ID, members []mesh.Member, before []mesh.ID) (s sides, lost []mesh.ID) {
+func sidesOf(self mesh.ID, members []mesh.Member, before []mesh.ID, replied replies) (s sides, lost []mesh.ID) {
 	var last time.Time
 	for _, m := range members {
-		failed := m.Status == mesh.Failed && m.Key != nil && !m.Exited
+		failed := m.Status == mesh.Failed && m.Key != nil && (!m.Exited || !m.Stopped && replied[m.ID] != vpn.NoReply) // a firewall may reject
 		if failed || m.Status == mesh.Alive && !m.Synced && slices.Contains(before, m.ID) {
 			lost = append(lost, m.ID)
 		}
@@ -55,32 +68,60 @@ func sidesOf(self mesh.ID, members []mesh.Member, before []mesh.ID) (s sides, lo
 		}
 	}
 	s = sides{anyLost: true, hearsPeer: len(here) > 1, outnumbered: len(there) > len(here)}
-	s.yields = s.outnumbered ||
-		len(there) == len(here) && slices.MinFunc(there, mesh.ID.Compare).Compare(slices.MinFunc(here, mesh.ID.Compare)) < 0
+	lowest := slices.MinFunc(here, mesh.ID.Compare)
+	s.yields = s.outnumbered || len(there) == len(here) && slices.MinFunc(there, mesh.ID.Compare).Compare(lowest) < 0
+	for _, id := range there {
+		s.overtaken = s.overtaken || replied[id] == vpn.TakingOver
+		s.defers = s.defers || s.yields && (s.overtaken || replied[id] == vpn.Serving && id.Compare(lowest) < 0)
+	}
 	return s, lost
 }
 
-// partition is what this gateway knows about a possible split. Copies share lost, which is never changed in place.
+// silentPeers returns the peers that are not given up yet, if no peer at all is heard.
+func silentPeers(members []mesh.Member, now time.Time) (silent []mesh.ID) {
+	for _, m := range members {
+		if m.Linked && m.HeartbeatAge < heardWithin {
+			return nil
+		} else if m.Status == mesh.Alive && min(m.HeartbeatAge, now.Sub(m.Since)) >= heardWithin {
+			silent = append(silent, m.ID)
+		}
+	}
+	return silent
+}
+
+// partition is what this gateway knows about a possible split. Copies share the slices, which are never changed in place.
 type partition struct {
 	isolation
 	sides
-	lost    []mesh.ID
-	changed time.Time // when a gateway last entered or left lost
-	failed  time.Time // latest failure of a gateway that is still away, lost or exited; zero: none is away
-	network time.Time // see signs
+	lost     []mesh.ID
+	replying []mesh.ID   // those of lost that are alive, as far as this gateway has asked
+	toAsk    []mesh.ID   // through their trunks
+	asking   time.Time   // since when they are asked each askInterval; zero: they are not
+	trial    trialResult // for the next observation
+	changed  time.Time   // when a gateway last entered or left lost or replying
+	failed   time.Time   // latest failure of a gateway that is still away, lost or exited; zero: none is away
+	network  time.Time   // see signs
 
 	started time.Time // this process
 	peers   int       // that the store listed then
 }
 
-// observe takes the members of the mesh, whether a device was heard, and whether one was called since the last time.
-func (p *partition) observe(self mesh.ID, members []mesh.Member, device, called bool, now time.Time) {
-	before := p.lost
-	p.sides, p.lost = sidesOf(self, members, before)
-	s := signs{sides: p.sides, device: device, called: called, network: p.network}
+// observe takes the members of the mesh and their replies, and whether a device was heard or called since the last time.
+func (p *partition) observe(self mesh.ID, members []mesh.Member, replied replies, device, called bool, now time.Time) {
+	before, wasReplying := p.lost, p.replying
+	p.sides, p.lost = sidesOf(self, members, before, replied)
+	s := signs{sides: p.sides, device: device, called: called, network: p.network, trial: p.trial}
+	p.trial, p.replying = trialOpen, nil
+	var rtt time.Duration
+	for _, m := range members {
+		if rtt = max(rtt, m.RTT); p.doubts() && replied[m.ID] != vpn.NoReply && slices.Contains(p.lost, m.ID) {
+			p.replying = append(p.replying, m.ID)
+		}
+	}
+	s.asked = !p.asking.IsZero() && now.Sub(p.asking) >= askTime+3*rtt
 	s.lostMore = slices.ContainsFunc(p.lost, func(id mesh.ID) bool { return !slices.Contains(before, id) })
 	s.lostFewer = slices.ContainsFunc(before, func(id mesh.ID) bool { return !slices.Contains(p.lost, id) })
-	if s.lostMore || s.lostFewer {
+	if s.lostMore || s.lostFewer || len(p.replying) != len(wasReplying) {
 		p.changed = now
 	}
 	p.failed = time.Time{}
@@ -93,21 +134,49 @@ func (p *partition) observe(self mesh.ID, members []mesh.Member, device, called 
 		}
 	}
 	p.isolation.observe(s, now)
+	p.planAsking(silentPeers(members, now), now)
 }
+
+// planAsking decides whom to ask. A gateway that hears nobody begins before it has lost anybody, so that it loses no time.
+func (p *partition) planAsking(silent []mesh.ID, now time.Time) {
+	p.toAsk = silent
+	if p.doubts() {
+		p.toAsk = slices.Concat(silent, p.lost)
+	}
+	undecided := p.doubts() && (p.reach == listening || p.reach == onTrial || p.reach == rejoining)
+	if !undecided && len(silent)+len(p.replying) == 0 {
+		p.asking = time.Time{}
+	} else if p.asking.IsZero() {
+		p.asking = now
+	}
+}
+
+func (p *partition) isLost(id cluster.Node) bool  { return slices.Contains(p.lost, mesh.ID(id)) }
+func (p *partition) replies(id cluster.Node) bool { return slices.Contains(p.replying, mesh.ID(id)) }
+
+// othersLive reports whether lost gateways are known to serve their devices.
+func (p *partition) othersLive() bool { return len(p.replying) > 0 || p.reach == deferring }
 
 // holdsBack reports whether the takeover of a gateway's devices has to wait.
 func (p *partition) holdsBack(owner cluster.Node) bool {
-	return p.muted || !p.mayClaim() && slices.Contains(p.lost, mesh.ID(owner))
+	return p.muted || p.replies(owner) || !p.mayClaim() && p.isLost(owner)
+}
+
+// holdsBackCaller is holdsBack for a device that asks for this gateway. That the others live does not help such a device.
+func (p *partition) holdsBackCaller(owner cluster.Node) bool {
+	return p.muted || p.holdsBack(owner) && !p.othersLive()
 }
 
 // partitionWatch keeps the partition up to date.
 type partitionWatch struct {
-	probe chan struct{} // capacity 1
+	probe chan struct{}  // capacity 1
+	ask   chan []mesh.ID // capacity 1
 
 	mu                      sync.Mutex // guards the fields below, and orders the engine's send deadlines
 	now                     partition
 	received, unknown, sent uint64    // the engine's counters at the last observation
 	lease                   time.Time // of the fence
+	asked                   time.Time // last
 	knocked                 bool      // since the last observation, see heardPinhole
 }
 
@@ -121,7 +190,8 @@ func (m *Manager) assess() partition {
 	// A message under unknown keys shows that this gateway is not deaf, but not that the others are dead.
 	unknown := c.UnknownIndex + c.PassedToOwners
 	heard := w.knocked || received != w.received || unknown != w.unknown && before.reach != listening
-	w.now.observe(mesh.ID(m.self), m.mesh.Members(), heard, c.InitiationsSent != w.sent, now)
+	members := m.mesh.Members()
+	w.now.observe(mesh.ID(m.self), members, m.repliesOf(members), heard, c.InitiationsSent != w.sent, now)
 	w.received, w.unknown, w.sent, w.knocked = received, unknown, c.InitiationsSent, false
 
 	m.engine.DeferRenewals(w.now.yields)
@@ -130,6 +200,8 @@ func (m *Manager) assess() partition {
 	} else {
 		m.engine.SetSendDeadline(w.lease)
 	}
+	m.engine.SetLiveness(m.liveness(w.now))
+	w.askIfDue(now)
 	if w.now.wantsProbe(now) && w.now.network.Before(w.now.since) {
 		wake(w.probe)
 	}
@@ -137,6 +209,58 @@ func (m *Manager) assess() partition {
 		wake(m.failover.wakeup)
 	}
 	return w.now
+}
+
+func (m *Manager) repliesOf(members []mesh.Member) (r replies) {
+	for _, member := range members {
+		if l := m.engine.LivenessOf(member.ID, replyLife); l != vpn.NoReply {
+			if r == nil {
+				r = replies{}
+			}
+			r[member.ID] = l
+		}
+	}
+	return r
+}
+
+// liveness is this gateway's reply to those that have lost it.
+func (m *Manager) liveness(p partition) vpn.Liveness {
+	switch {
+	case !m.Ready():
+		return vpn.NoReply
+	case p.reach == connected:
+		return vpn.TakingOver
+	}
+	return vpn.Serving
+}
+
+// askIfDue has askLoop send the next requests. w.mu is held.
+func (w *partitionWatch) askIfDue(now time.Time) {
+	pause := askInterval
+	if w.now.asking.IsZero() {
+		pause = askRarely
+	}
+	if len(w.now.toAsk) > 0 && (now.Sub(w.asked) >= pause || w.asked.Before(w.now.asking)) {
+		select {
+		case w.ask <- w.now.toAsk:
+			w.asked = now
+		default:
+		}
+	}
+}
+
+// askLoop asks gateways through their trunks whenever assess wants that. Heartbeats must not wait for a socket.
+func (m *Manager) askLoop(ctx context.Context) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case gateways := <-m.partition.ask:
+			for _, id := range gateways {
+				m.engine.AskLiveness(id)
+			}
+		}
+	}
 }
 
 // heardPinhole notes a message of a spare peer. That of a device that has booted counts like its initiation. Keepalives
@@ -206,14 +330,26 @@ func (m *Manager) onReach(was reach, p partition) {
 		for _, s := range sample(m.table.OwnedBy(m.self)) {
 			m.engine.Recall(s.Device, m.peers.lead())
 		}
+	case p.reach == deferring:
+		m.log.Warn("other gateways run, but the mesh does not reach them; leaving their devices to them",
+			"hint", "check the firewalls for the mesh port")
+		m.abandonTakeovers()
+		m.planAgain(p)
+	case p.reach == connected && was == onTrial: // the plans may still count on successors that were lost a moment later
+		m.planAgain(p)
 	case p.reach == isolated:
 		m.log.Warn("no device and few or no gateways are heard; leaving the devices to the other gateways",
 			"hint", "check this host's network and firewall")
 		m.abandonTakeovers()
-		for _, id := range p.lost {
-			m.failover.ownerDown(cluster.Node(id))
-		}
+		m.planAgain(p)
 	case was == isolated:
 		m.log.Info("the network is heard again")
+	}
+}
+
+// planAgain has the takeovers of the devices of all lost gateways planned anew.
+func (m *Manager) planAgain(p partition) {
+	for _, id := range p.lost {
+		m.failover.ownerDown(cluster.Node(id))
 	}
 }

@@ -85,7 +85,7 @@ func (r *recalls) due(p partition, silences iter.Seq2[cluster.Key, time.Duration
 		}
 		d := r.devices[k]
 		d.stayed = d.stayed || d.at.IsZero() && now.Add(-silence).Sub(p.changed) > stayTime
-		yields := p.yields && !d.stayed
+		yields := p.yields && !d.stayed && !(p.passed && d.at.IsZero())
 		if now.Sub(d.silent) > recallReset && !yields {
 			d.calls = 0
 		}

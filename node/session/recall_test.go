@@ -14,7 +14,7 @@ func TestTriesEndBeforeRecalls(t *testing.T) {
 	begin := time.Now()
 	for age := time.Duration(0); age < 3*recallEnd; age += time.Second {
 		now := begin.Add(age)
-		if i.observe(signs{sides: sides{anyLost: true}, lostMore: age == 0, called: true, network: now}, now); i.mayClaim() {
+		if i.observe(signs{sides: sides{anyLost: true}, lostMore: age == 0, called: true, asked: true, network: now}, now); i.mayClaim() {
 			last = age
 		}
 	}
