@@ -21,7 +21,7 @@ func (n *Node) newAlerts(joined membership.Cluster, peers *mesh.Mesh) *alert.Man
 		Self: n.self, Cluster: membership.ClusterName(joined.ID), Store: n.store, Now: n.cfg.Now, Log: n.log,
 		File: filepath.Join(n.cfg.Data, datadir.StoreDir, alertsFile),
 		Call: peers.Call, Send: notify.Sender{Dial: n.cfg.DialAlerts, Outbound: n.cfg.outbound()}.Send, Publish: n.events.Publish,
-		Look: n.service.AlertChecks,
+		Look: n.service.AlertChecks, Silenced: n.membership.Silenced,
 		Moves: func(names map[cluster.Node]string) []api.Move {
 			return n.sessions.Moves(func(id cluster.Node) string { return names[id] })
 		},

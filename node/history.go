@@ -127,7 +127,7 @@ func (c *chronicle) onEvent(e api.Event) {
 	c.Record(history.Event{Kind: e.Kind, Gateway: about, Text: e.Text, Devices: e.Count})
 }
 
-func (c *chronicle) onMeshEvent(e mesh.Event) {
+func (c *chronicle) onMeshEvent(e mesh.Event, doubtful bool) {
 	c.OnMeshEvent(e)
 	about := cluster.Node(e.Member.ID)
 	switch e.Kind {
@@ -137,6 +137,8 @@ func (c *chronicle) onMeshEvent(e mesh.Event) {
 			down.Kind, down.Text = api.EventStopped, ""
 		} else if e.Member.Exited {
 			down.Text = "its process has ended"
+		} else if doubtful {
+			down.Kind, down.Text = api.EventUnreachable, ""
 		}
 		c.lost.Store(e.Member.ID, true)
 		c.Record(down)

@@ -440,15 +440,16 @@ func (n *Node) onMeshEvent(e mesh.Event) {
 	if e.Kind == mesh.Synced || e.Kind == mesh.Down || e.Kind == mesh.Left {
 		n.access.OnContact(id, e.Kind == mesh.Synced)
 	}
-	n.events.PublishMember(e)
-	n.history.onMeshEvent(e)
+	doubtful := e.Kind == mesh.Down && !e.Member.Exited && n.sessions.Outnumbered() // the fault may be here
+	n.events.PublishMember(e, doubtful)
+	n.history.onMeshEvent(e, doubtful)
 	draining := n.sessions.Peer(id).Draining // the sessions forget the report of one that is down
 	n.sessions.OnPeer(e)
 	n.onPeerReport(e)
 	n.trunks.OnMeshEvent(e)
-	n.alerts.OnPeer(e, draining)
 	if e.Kind != mesh.Heartbeat {
 		n.membership.OnMeshEvent(e)
 		n.clients.GatewaysChanged()
 	}
+	n.alerts.OnPeer(e, draining, doubtful) // after the membership, which may have silenced this gateway
 }

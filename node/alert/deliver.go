@@ -58,6 +58,8 @@ func (m *Manager) newsFor(r receiver, e *entry, now time.Time) (n news, ok bool)
 		return n, false
 	case known:
 		return news{e.id, true}, !e.fires()
+	case m.cfg.Silenced():
+		return n, false
 	case !r.takes(e) || len(e.Told) >= maxTold || !e.fires() && (e.Moot || e.Solved < r.Added.UnixMilli()):
 		return n, false
 	case r.Name == history:

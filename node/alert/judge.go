@@ -31,13 +31,15 @@ type problem struct {
 
 // death is a gateway's going without a word.
 type death struct {
-	run uint64
-	at  time.Time
+	run      uint64
+	at       time.Time
+	doubtful bool // this gateway was outnumbered then
 }
 
 // lookIfDue reads the checks.
 func (m *Manager) lookIfDue() {
 	m.mu.Lock()
+	doubt := m.cutOff || time.Now().Before(m.doubtEnds)
 	due, all, shared := !time.Now().Before(m.nextLook), m.settings.rules, m.rank(cluster.Node{}) == 0
 	if due {
 		m.nextLook = time.Now().Add(lookPeriod)
@@ -47,6 +49,7 @@ func (m *Manager) lookIfDue() {
 		return
 	}
 	own, others := m.cfg.Look(Query{Shared: shared, Threshold: all.threshold})
+	own = slices.DeleteFunc(own, func(c api.Check) bool { return doubt && c.Name == checkIsolated }) // ruleCutOff says it
 	found := problemsOf(all, m.cfg.Self, own)
 	maps.Copy(found, problemsOf(all, cluster.Node{}, others))
 	m.mu.Lock()
@@ -122,13 +125,15 @@ func (m *Manager) problems() map[key]problem {
 // judge raises alerts for problems that have lasted, and solves those whose problem is gone.
 func (m *Manager) judge(next *alarmClock) {
 	found, waiting := m.problems(), map[key]problem{}
+	doubt := m.judgeReach(found, next)
 	for k, p := range found {
 		r := m.settings.rules.named(k.Rule)
 		if m.ledger.firing(k) != nil || !r.Enabled {
 			continue
 		}
 		p.first = cmp.Or(m.waiting[k].first, p.first, next.now)
-		if next.reached(p.first.Add(seconds(r.Wait))) || m.othersHave(k) {
+		held := doubt && (r.follows || m.deaths[k.Gateway].doubtful)
+		if !held && (next.reached(p.first.Add(seconds(r.Wait))) || m.othersHave(k)) {
 			m.raise(k, r, p)
 		} else {
 			waiting[k] = p
@@ -228,7 +233,7 @@ func (m *Manager) neverDied(e *entry) bool {
 }
 
 func (m *Manager) solve(e *entry) {
-	e.Moot = m.neverDied(e) || m.settings.silencing(e, m.cfg.Now()) != "" || m.causeOf(e) != nil
+	e.Moot = m.neverDied(e) || e.Key.Rule == ruleCutOff || m.settings.silencing(e, m.cfg.Now()) != "" || m.causeOf(e) != nil
 	e.solve(m.cfg.Now())
 	m.cfg.Log.Info("alert solved", "alert", e.id, "rule", e.Key.Rule)
 	m.changed(e)
@@ -264,12 +269,13 @@ const maxDetails = 10
 // describe returns an alert with what is known of its consequences.
 func (m *Manager) describe(e *entry) api.ClusterAlert {
 	a := e.public()
-	if e.Key.Rule != ruleDown || !e.fires() {
+	if e.Key.Rule != ruleDown && e.Key.Rule != ruleCutOff || !e.fires() {
 		return a
 	}
 	var texts []string
 	for k, p := range m.waiting {
-		if m.follows(k, m.cfg.Now().Add(-time.Since(p.first)), e) {
+		held := e.Key == key{Rule: ruleCutOff, Gateway: m.cfg.Self} && m.settings.rules.named(k.Rule).follows
+		if held || m.follows(k, m.cfg.Now().Add(-time.Since(p.first)), e) {
 			texts = append(texts, p.text)
 		}
 	}
@@ -279,7 +285,7 @@ func (m *Manager) describe(e *entry) api.ClusterAlert {
 		}
 	}
 	for _, move := range m.cfg.Moves(m.settings.members) {
-		if move.Cause == api.MoveFailover && move.From == a.Gateway && move.Time.After(a.Since.Add(-time.Second)) {
+		if e.Key.Rule == ruleDown && move.Cause == api.MoveFailover && move.From == a.Gateway && move.Time.After(a.Since.Add(-time.Second)) {
 			a.Details = []string{fmt.Sprintf("devices that other gateways have taken over from %s: %d", a.Gateway, move.Devices)}
 			break
 		}

@@ -35,7 +35,7 @@ type key struct {
 	Thing   string       `cbor:"3,keyasint,omitempty"` // a network, a receiver, an unknown check
 }
 
-func (k key) isGone() bool { return k.Rule == ruleDown || k.Rule == ruleAbsent }
+func (k key) isGone() bool { return k.Rule == ruleDown || k.Rule == ruleCutOff || k.Rule == ruleAbsent }
 
 // entry is one episode of a problem. Copies merge to the same in any order.
 type entry struct {

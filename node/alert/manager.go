@@ -35,6 +35,8 @@ type Config struct {
 	Send    func(context.Context, api.NewReceiver, notify.Message) error
 	Publish func(api.Event)
 
+	// Silenced reports whether the cluster refuses this gateway. Then it raises no alert, and sends only the ends of alerts.
+	Silenced func() bool
 	// Look returns the checks of this gateway, and those of the cluster. It may call the Manager.
 	Look func(Query) (own, shared []api.Check)
 	// Moves returns the last moves of devices.
@@ -58,19 +60,21 @@ type Manager struct {
 	reading  sync.Mutex    // held while they are read
 	changing sync.Mutex    // held from reading the settings until a change of them is written
 
-	mu       sync.Mutex // guards the fields below
-	settings *settings  // replaced, never changed; under reading, too
-	ledger   *ledger
-	peers    map[cluster.Node]*peer // that are linked
-	deaths   map[cluster.Node]death // that this gateway has seen, and that have no alert yet
-	started  time.Time              // when Run began, or the process last woke from a stall
-	nextLook time.Time
-	looked   map[key]problem      // as of the last look
-	shared   bool                 // the last look included the cluster's checks
-	waiting  map[key]problem      // problems without an alert
-	gone     map[string]time.Time // since when the problem of a firing alert is gone
-	outboxes map[string]*outbox   // by receiver
-	counts   Stats
+	mu        sync.Mutex // guards the fields below
+	settings  *settings  // replaced, never changed; under reading, too
+	ledger    *ledger
+	peers     map[cluster.Node]*peer // that are linked
+	deaths    map[cluster.Node]death // that this gateway has seen, and that have no alert yet
+	started   time.Time              // when Run began, or the process last woke from a stall
+	cutOff    bool                   // as of the last pass, see judgeReach
+	doubtEnds time.Time              // of what it sees of the cluster, after it was outnumbered
+	nextLook  time.Time
+	looked    map[key]problem      // as of the last look
+	shared    bool                 // the last look included the cluster's checks
+	waiting   map[key]problem      // problems without an alert
+	gone      map[string]time.Time // since when the problem of a firing alert is gone
+	outboxes  map[string]*outbox   // by receiver
+	counts    Stats
 }
 
 // New reads the ledger. One that cannot be read counts as empty: the other gateways have it, too.
@@ -124,7 +128,11 @@ func (m *Manager) Run(ctx context.Context) error {
 		m.mu.Lock()
 		next := alarmClock{now: time.Now(), at: m.nextLook}
 		if m.informed(&next) {
-			m.judge(&next)
+			if m.cfg.Silenced() {
+				m.withdraw()
+			} else {
+				m.judge(&next)
+			}
 			m.dispatch(ctx, &tasks, &next)
 		}
 		m.share(ctx, &tasks, &next)

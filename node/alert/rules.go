@@ -10,6 +10,7 @@ import (
 // Rules that this package feeds itself.
 const (
 	ruleDown     = "gateway-down"
+	ruleCutOff   = "gateway-cut-off"
 	ruleAbsent   = "gateway-absent"
 	ruleReceiver = "receiver-failing"
 )
@@ -65,6 +66,7 @@ const warning, critical = api.SeverityWarning, api.SeverityCritical
 // catalogue has the defaults. The first rule that fits a check takes it.
 var catalogue = []rule{
 	newRule(ruleDown, "cluster", critical, 0, "a gateway has died, or is cut off"),
+	newRule(ruleCutOff, "cluster", critical, 5, "a gateway cannot reach most others: it is cut off, or they have all failed"),
 	newRule(ruleAbsent, "cluster", warning, 10*minute, "a gateway that was stopped or drained has not come back"),
 	newRule("gateway-relayed", "cluster", warning, 15*minute, "two gateways reach each other only through a third", "relay").consequence(),
 	newRule("gateway-setup", "cluster", warning, 15*minute, "a gateway's address, admin port or settings need attention",
@@ -73,7 +75,7 @@ var catalogue = []rule{
 	newRule(ruleReceiver, "cluster", warning, minute, "alerts do not reach a receiver", checkReceivers).each(),
 	newRule("old-keys", "cluster", warning, 24*60*minute, "an old WireGuard key is in use; reads every device", CheckKeys).off(),
 
-	newRule("not-serving", "tunnels", critical, 0, "a gateway runs, but carries no packets", "ports", "network", "forwarding").only(api.Fail),
+	newRule("not-serving", "tunnels", critical, 0, "a gateway runs, but carries no packets", "ports", checkIsolated, "forwarding").only(api.Fail),
 	newRule("probe-fails", "tunnels", critical, 0, "a gateway does not reach the network behind it", "probe").only(api.Fail),
 	newRule("host-setup", "tunnels", warning, 5*minute, "a host's firewall or routes keep packets from passing",
 		"forwarding", "firewall", "routes", "pool"),

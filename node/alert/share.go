@@ -66,8 +66,9 @@ type peer struct {
 	retry   time.Time
 }
 
-// OnPeer takes an event of the mesh; draining says whether that gateway was. It may wait for a pass of Run.
-func (m *Manager) OnPeer(e mesh.Event, draining bool) {
+// OnPeer takes an event of the mesh; draining says whether that gateway was, and doubtful that this one may be cut off
+// instead. It may wait for a pass of Run.
+func (m *Manager) OnPeer(e mesh.Event, draining, doubtful bool) {
 	if e.Kind == mesh.Heartbeat {
 		return
 	}
@@ -88,7 +89,10 @@ func (m *Manager) OnPeer(e mesh.Event, draining bool) {
 	case mesh.Down, mesh.Left:
 		delete(m.peers, id)
 		if p != nil && e.Kind == mesh.Down && !e.Member.Stopped && !draining {
-			m.deaths[id] = death{p.run, time.Now()}
+			m.deaths[id] = death{p.run, time.Now(), doubtful}
+			if doubtful {
+				m.doubtEnds = time.Now().Add(rejoinTime)
+			}
 			m.lookWithin(gatherTime / 2) // for the consequences
 		}
 		for _, e := range m.ledger.entries { // it may have told only some
@@ -96,6 +100,8 @@ func (m *Manager) OnPeer(e mesh.Event, draining bool) {
 				m.changed(e)
 			}
 		}
+	case mesh.RefusedByPeer:
+		m.onRefused(id)
 	case mesh.Stalled:
 		m.started = time.Now()
 		for _, p := range m.peers {

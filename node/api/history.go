@@ -18,6 +18,7 @@ const (
 	EventRecovered = "recovered" // likewise, after a run that did not end as it should
 	EventStopped   = "stopped"   // it has ended as it should
 	EventStalled   = "suspended" // it did not run for a while
+	EventCutOff    = "cut off"   // it ran, but did not reach the larger part of the cluster for a while
 	EventRekeyed   = "rekeyed"   // a device got another key
 )
 

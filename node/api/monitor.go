@@ -28,6 +28,7 @@ const (
 	EventRotated       = "rotated"     // this gateway uses a new key, or removed an old one
 	EventUp            = "up"          // a gateway is connected
 	EventFailed        = "failed"      // a gateway failed
+	EventUnreachable   = "unreachable" // a gateway fell silent with most others, so this one may be cut off
 	EventLeft          = "left"        // a gateway stopped
 	EventChanged       = "changed"     // name, public address, capacity, role or version of a gateway changed
 	EventReady         = "ready"       // this gateway serves devices

@@ -24,8 +24,11 @@ const staleStay = FineStep + time.Minute
 // Incident is an event as all gateways together recorded it. Devices is their sum, Gap the longest.
 type Incident struct {
 	Event
-	By []cluster.Node // that recorded it; of a move: that took the devices
+	By    []cluster.Node // that recorded it; of a move: that took the devices
+	Until int64          // the end of an api.EventCutOff, like Time
 }
+
+func byTime(a, b Incident) int { return cmp.Compare(a.Time, b.Time) }
 
 // joinEvents makes one incident of what several gateways recorded of one thing.
 func joinEvents(rows []dayRow) []Incident {
@@ -33,24 +36,24 @@ func joinEvents(rows []dayRow) []Incident {
 	for _, r := range rows {
 		for _, e := range r.Events {
 			if e.Devices > 0 || moveWindow[e.Kind] == 0 {
-				all = append(all, Incident{e, []cluster.Node{r.Gateway}})
+				all = append(all, Incident{Event: e, By: []cluster.Node{r.Gateway}})
 			}
 		}
 	}
-	slices.SortStableFunc(all, func(a, b Incident) int { return cmp.Compare(a.Time, b.Time) })
+	slices.SortStableFunc(all, byTime)
 	type subject struct {
 		kind, text string
 		gateway    cluster.Node
 	}
 	var joined []Incident
 	last := map[subject]int{}
-	for _, e := range all {
+	for _, e := range joinCutOffs(all) {
 		s := subject{e.Kind, e.Text, e.Gateway}
 		if e.Kind == api.EventFailed {
 			s.text = "" // they may see it in different ways
 		}
 		i, ok := last[s]
-		if !ok || e.Time-joined[i].Time > max(sameEvent, moveWindow[e.Kind]).Milliseconds() || slices.Contains(joined[i].By, e.By[0]) {
+		if !ok || e.Kind == api.EventCutOff || e.Time-joined[i].Time > max(sameEvent, moveWindow[e.Kind]).Milliseconds() || slices.Contains(joined[i].By, e.By[0]) {
 			last[s], joined = len(joined), append(joined, e)
 			continue
 		}

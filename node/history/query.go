@@ -56,7 +56,9 @@ func (h *History) Read(q Query) (Answer, error) {
 			return e.Gateway != q.Gateway && (moveWindow[e.Kind] == 0 || !slices.Contains(e.By, q.Gateway))
 		})
 	}
-	a.Events = slices.DeleteFunc(a.Events, func(e Incident) bool { return e.Time < q.Since.UnixMilli() || e.Time > q.Until.UnixMilli() })
+	a.Events = slices.DeleteFunc(a.Events, func(e Incident) bool {
+		return max(e.Time, e.Until) < q.Since.UnixMilli() || e.Time > q.Until.UnixMilli()
+	})
 	a.Traffic = sumSteps(q, traffic, connected)
 	if err = cmp.Or(err, err2); err != nil {
 		h.copies.damaged.Store(true)

@@ -66,14 +66,16 @@ func (e *Events) Publish(event api.Event) {
 	}
 }
 
-// PublishMember publishes that another gateway came, failed or left.
-func (e *Events) PublishMember(event mesh.Event) {
+// PublishMember publishes that another gateway came, failed or left. doubtful says that this gateway may be the one that is cut off.
+func (e *Events) PublishMember(event mesh.Event, doubtful bool) {
 	kind := ""
 	switch event.Kind {
 	case mesh.Up:
 		kind = api.EventUp
 	case mesh.Down:
-		kind = api.EventFailed
+		if kind = api.EventFailed; doubtful {
+			kind = api.EventUnreachable
+		}
 	case mesh.Left:
 		kind = api.EventLeft
 	default:

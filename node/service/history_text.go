@@ -17,28 +17,30 @@ var sentences = map[string]struct {
 	text    string
 	trouble bool
 }{
-	api.EventStarted:   {"GATEWAY started", false},
-	api.EventRecovered: {"GATEWAY started again", true},
-	api.EventStopped:   {"GATEWAY was stopped", false},
-	api.EventStalled:   {"GATEWAY was suspended", true},
-	api.EventFailed:    {"BY lost GATEWAY", true},
-	api.EventUp:        {"BY reached GATEWAY again", false},
-	api.EventLeft:      {"GATEWAY left the cluster", false},
-	api.EventReady:     {"GATEWAY is ready", false},
-	api.EventUnready:   {"GATEWAY takes no devices", true},
-	api.EventProbe:     {"GATEWAY", true},
-	api.EventDraining:  {"GATEWAY began to drain", false},
-	api.EventDrained:   {"GATEWAY could not give DEVICES away", true},
-	api.EventJoined:    {"GATEWAY joined the cluster", false},
-	api.EventEvicted:   {"GATEWAY was evicted at BY", true},
-	api.EventRemoved:   {"GATEWAY was removed", false},
-	api.EventRotated:   {"keys at BY", false},
-	api.EventRekeyed:   {"the device got another key", false},
-	api.EventExpired:   {"", true},
-	api.EventFiring:    {"", true},
-	api.MoveFailover:   {"BY took over DEVICES of GATEWAY", true},
-	api.MoveDrain:      {"GATEWAY handed DEVICES over to BY", false},
-	api.MoveSpread:     {"GATEWAY gave DEVICES to BY, to share the load", false},
+	api.EventStarted:     {"GATEWAY started", false},
+	api.EventRecovered:   {"GATEWAY started again", true},
+	api.EventStopped:     {"GATEWAY was stopped", false},
+	api.EventStalled:     {"GATEWAY was suspended", true},
+	api.EventFailed:      {"BY lost GATEWAY", true},
+	api.EventUnreachable: {"BY could not reach GATEWAY, nor most other gateways", true},
+	api.EventCutOff:      {"GATEWAY was cut off", true},
+	api.EventUp:          {"BY reached GATEWAY again", false},
+	api.EventLeft:        {"GATEWAY left the cluster", false},
+	api.EventReady:       {"GATEWAY is ready", false},
+	api.EventUnready:     {"GATEWAY takes no devices", true},
+	api.EventProbe:       {"GATEWAY", true},
+	api.EventDraining:    {"GATEWAY began to drain", false},
+	api.EventDrained:     {"GATEWAY could not give DEVICES away", true},
+	api.EventJoined:      {"GATEWAY joined the cluster", false},
+	api.EventEvicted:     {"GATEWAY was evicted at BY", true},
+	api.EventRemoved:     {"GATEWAY was removed", false},
+	api.EventRotated:     {"keys at BY", false},
+	api.EventRekeyed:     {"the device got another key", false},
+	api.EventExpired:     {"", true},
+	api.EventFiring:      {"", true},
+	api.MoveFailover:     {"BY took over DEVICES of GATEWAY", true},
+	api.MoveDrain:        {"GATEWAY handed DEVICES over to BY", false},
+	api.MoveSpread:       {"GATEWAY gave DEVICES to BY, to share the load", false},
 }
 
 // tell puts an incident into words. Its text may come from any gateway.
@@ -56,6 +58,9 @@ func tell(e history.Incident, name func(cluster.Node) string) api.HistoryEvent {
 	if s.text == "" && !slices.Contains(strings.Fields(e.Text), out.Gateway) { // an alert says "this gateway"
 		text = out.Gateway
 	}
+	if e.Kind == api.EventCutOff {
+		text += " " + period(out.Time, time.UnixMilli(e.Until).UTC())
+	}
 	if e.Gap > 0 {
 		out.Gap = milliseconds(e.Gap)
 		text += fmt.Sprintf(", at most %v after its last heartbeat", max(e.Gap.Round(time.Millisecond), time.Millisecond))
@@ -65,6 +70,15 @@ func tell(e history.Incident, name func(cluster.Node) string) api.HistoryEvent {
 	}
 	out.Text, out.Trouble = text+printable(e.Text), s.trouble
 	return out
+}
+
+// period says from when to when something lasted. The times are in UTC.
+func period(from, to time.Time) string {
+	layout := time.TimeOnly
+	if from.YearDay() != to.YearDay() {
+		layout = time.DateTime
+	}
+	return fmt.Sprintf("from %s to %s UTC (%v)", from.Format(layout), to.Format(layout), to.Sub(from).Round(100*time.Millisecond))
 }
 
 // markEmergencies tells the drains that a fault has forced from those of maintenance.

@@ -283,6 +283,12 @@ func (m *Manager) renewLease(until time.Time) {
 	m.assess()
 }
 
+// Outnumbered reports whether this gateway has just lost more gateways than it hears, itself included. It does not block.
+func (m *Manager) Outnumbered() bool {
+	s, _ := sidesOf(mesh.ID(m.self), m.mesh.Members(), nil, nil)
+	return s.outnumbered
+}
+
 func (m *Manager) yields() bool {
 	m.partition.mu.Lock()
 	defer m.partition.mu.Unlock()

@@ -1,0 +1,119 @@
+package node_test
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/node/alert/notify"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
+)
+
+func cutOff(names ...string) string   { return about(notify.Firing, "gateway-cut-off", names...) }
+func rejoined(names ...string) string { return about(notify.Solved, "gateway-cut-off", names...) }
+
+// wantStory fails the test unless no alert fires, and all that the history has since a time, besides moves, is that g was cut off.
+func (a *alerted) wantStory(since time.Time, g *nodetest.Gateway) {
+	a.t.Helper()
+	for _, at := range a.gateways {
+		var story []string
+		for _, e := range a.history(at, "").Events {
+			if e.Time.After(since) && (e.Kind != api.MoveFailover || e.Gateway != g.Name) {
+				story = append(story, e.Text)
+			}
+		}
+		if len(story) != 1 || !strings.HasPrefix(story[0], g.Name+" was cut off from ") {
+			a.t.Errorf("history at %s:\n%s", at.Name, strings.Join(story, "\n"))
+		}
+		if all := a.firing(at); len(all) > 0 {
+			a.t.Errorf("%s: %+v", at.Name, all)
+		}
+	}
+}
+
+func withLongAlerts(t *testing.T, name string, gateways int, test func(*alerted)) {
+	if testenv.Long() {
+		withAlerts(t, name, gateways, test)
+	}
+}
+
+// Each side of a split sends one alert at most, both about the gateway that is cut off, and the history has one event.
+func TestAlertsOfAMinority(t *testing.T) {
+	t.Parallel()
+	for way, block := range meshBlocks {
+		run := withLongAlerts
+		if way == "both ways" {
+			run = withAlerts
+		}
+		run(t, "blocked "+way, testenv.Size(3, 4), func(a *alerted) {
+			g, began := a.last(), time.Now()
+			a.devices = connected(a.t, a.World, testenv.Size(0, 4), g)
+			lan := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
+			a.must(g.AddNetwork(a.t.Context(), api.NewNetwork{Name: "lan", Prefixes: lan, Via: []string{a.gateways[0].Name}}))
+			time.Sleep(time.Second)
+			it, others := a.sides(g)
+			block(a.fleet, it, others)
+			sent := a.want(testenv.Size(10*time.Second, 5*time.Minute), down(g.Name), cutOff(g.Name))
+			if own := sent[1].Alerts[0]; !strings.Contains(own.Text, "cannot reach") || !strings.Contains(fmt.Sprint(own.Details), `"lan"`) {
+				a.t.Errorf("%+v", own)
+			}
+			a.heal()
+			a.want(testenv.Size(15*time.Second, 3*time.Minute), back(g.Name), rejoined(g.Name))
+			a.wantStory(began, g)
+		})
+	}
+	withLongAlerts(t, "for 2.5 s", 4, func(a *alerted) {
+		g, began := a.last(), time.Now()
+		a.Net.Cut(a.sides(g))
+		time.Sleep(2500 * time.Millisecond)
+		a.heal()
+		a.want(time.Minute, down(g.Name), back(g.Name))
+		a.wantStory(began, g)
+	})
+	withLongAlerts(t, "the others have lost power, and one comes back", 3, func(a *alerted) {
+		g, gone := a.last(), a.gateways[:2]
+		for _, o := range gone {
+			o.Disconnect()
+			a.kill(o)
+		}
+		a.want(time.Minute, cutOff(g.Name))
+		a.gateways = a.gateways[1:]
+		gone[1].Reconnect()
+		a.start(gone[1])
+		a.want(30*time.Second, rejoined(g.Name), down(gone[0].Name))
+		if slices.ContainsFunc(a.history(g, "").Events, func(e api.HistoryEvent) bool { return strings.Contains(e.Text, "was cut off") }) {
+			a.t.Errorf("%+v", a.history(g, "").Events)
+		}
+	})
+}
+
+func TestEvictedGatewayAlertsNobody(t *testing.T) {
+	t.Parallel()
+	evict := func(a *alerted) { a.must(a.gateways[0].EvictGateway(a.t.Context(), a.last().Name, api.EvictOptions{})) }
+	ends := func(a *alerted) {
+		if a.last().Ended(time.Minute) == nil {
+			a.t.Error("it has ended without an error")
+		}
+	}
+	for _, n := range []int{3, 2}[:testenv.Size(1, 2)] {
+		withAlerts(t, fmt.Sprint("of ", n), n, func(a *alerted) {
+			evict(a)
+			ends(a)
+			a.want(5 * time.Second)
+		})
+	}
+	withLongAlerts(t, "while it is cut off", 3, func(a *alerted) {
+		g := a.last()
+		a.Net.Cut(a.sides(g))
+		a.want(10*time.Second, down(g.Name), cutOff(g.Name))
+		evict(a)
+		a.heal()
+		ends(a)
+		a.want(5*time.Second, back(g.Name), rejoined(g.Name))
+	})
+}
