@@ -7,9 +7,11 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/cluster/placement"
 	"gatemesh/node"
 	"gatemesh/node/nodetest"
 	"gatemesh/node/testenv"
+	"gatemesh/vpn/vpntest"
 )
 
 // devicesOf returns the devices that send to one of the gateways.
@@ -134,14 +136,15 @@ func TestMinorityLeavesDevicesAlone(t *testing.T) {
 	})
 }
 
-// A gateway that reaches the devices, but no other gateway by any way, tries one device, and again only after a minute.
+// A gateway that reaches the devices, but no other gateway by any way, tries one device and confirms the result
+// with a second. It tries again only after a minute.
 func TestMinorityTriesOneDevice(t *testing.T) {
 	t.Parallel()
 	for _, skew := range []time.Duration{0, 10 * time.Second}[:testenv.Size(1, 2)] {
 		withFleet(t, fmt.Sprint("clock ahead by ", skew), 3, 4, func(f *fleet) {
 			g := f.last()
 			try := func(length time.Duration) {
-				if n := f.calledBy(g, f.devices, func() { f.suffer(g, 0, time.Second, func() { time.Sleep(length) }) }); n != 1 {
+				if n := f.calledBy(g, f.devices, func() { f.suffer(g, 0, time.Second, func() { time.Sleep(length) }) }); n != 2 {
 					f.t.Errorf("it has called %d devices", n)
 				}
 				atRest(f.t, f.devices, f.gateways[:2]...)
@@ -158,4 +161,105 @@ func TestMinorityTriesOneDevice(t *testing.T) {
 			}
 		}, asStandby, func(c *node.Config) { c.Now = func() time.Time { return time.Now().Add(skew) } })
 	}
+}
+
+// The last survivor does not mistake a distant or sleeping device for one that its owner has called back.
+func TestTrialOfLoneSurvivor(t *testing.T) {
+	t.Parallel()
+	othersFail := func(f *fleet) {
+		for _, g := range f.gateways[:2] {
+			g.Disconnect()
+		}
+	}
+	withFleet(t, "300 ms of latency", 3, 3, func(f *fleet) {
+		f.Internet.SetFaults(vpntest.Faults{Latency: 300 * time.Millisecond, Site: netip.PrefixFrom(f.last().Addr, 24)})
+		othersFail(f)
+		time.Sleep(8 * time.Second)
+		f.Internet.SetFaults(vpntest.Faults{})
+		atRest(f.t, f.devices, f.last())
+	}, asStandby, answersARP)
+	withFleet(t, "the first device falls asleep", 3, 3, func(f *fleet) {
+		othersFail(f)
+		f.Wait("the trial", 5*time.Second, func() bool { return len(f.devicesOf(f.last())) > 0 })
+		asleep := f.devicesOf(f.last())[0]
+		f.Internet.Cut(asleep.Addr, f.last().Addr, true)
+		time.Sleep(2 * time.Second)
+		f.Internet.Cut(asleep.Addr, f.last().Addr, false)
+		time.Sleep(7 * time.Second)
+		atRest(f.t, f.devices, f.last())
+	}, asStandby, answersARP)
+}
+
+// Two of five gateways try the same device. Both pass if the other three are dead, and neither does if those live.
+func TestTrialsOfTwoGateways(t *testing.T) {
+	t.Parallel()
+	const recalled = "a device was called back"
+	split := func(f *fleet) (two, three []*nodetest.Gateway) {
+		owner := f.devices[0].At(f.t, f.gateways...)
+		for _, g := range f.gateways {
+			if g != owner && len(two) < 2 {
+				two = append(two, g)
+			} else {
+				three = append(three, g)
+			}
+		}
+		return two, three
+	}
+	withFleet(t, "the others are dead", 5, 1, func(f *fleet) {
+		two, three := split(f)
+		_, lost := f.sides(two...)
+		f.Net.Cut([]netip.Addr{two[0].Addr}, lost) // the trials begin at different times, so that the device answers both
+		time.Sleep(200 * time.Millisecond)
+		for _, g := range three {
+			g.Disconnect()
+		}
+		time.Sleep(7 * time.Second)
+		if n := f.Logged(recalled); n > 0 {
+			f.t.Errorf("%d trials have failed", n)
+		}
+		atRest(f.t, f.devices, two...)
+	})
+	withFleet(t, "the others live", 5, 1, func(f *fleet) {
+		two, three := split(f)
+		f.suffer(two[0], 0, 2*time.Second, func() {
+			f.Net.Cut(f.sides(two...))
+			for _, g := range two {
+				for _, o := range three {
+					f.Internet.Cut(g.Addr, o.Addr, true)
+				}
+			}
+			time.Sleep(7 * time.Second)
+		})
+		if n := f.Logged(recalled); n != 2 {
+			f.t.Errorf("%d trials have failed, want 2", n)
+		}
+		atRest(f.t, f.devices, three...)
+	})
+}
+
+// A gateway that has lost its mesh port does not mute itself while it owns a quiet device that cannot move.
+func TestMinorityKeepsPinnedDevice(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "behind a symmetric NAT", 3, 0, func(f *fleet) {
+		f.oldFiles(nodetest.Behind(vpntest.Symmetric))
+		pinned := f.wantProxied(2)[0]
+		g := f.gateways[0]
+		for _, o := range f.gateways[1:] { // their devices return to the proxy
+			o.Stop()
+			time.Sleep(time.Second)
+			o.Start(withoutKey, asStandby)
+			f.WaitReady(15*time.Second, f.gateways...)
+		}
+		atRest(f.t, f.devices, g)
+		if row := f.row(pinned); row.Roaming != placement.Filtered || !row.Proxy.IsZero() {
+			f.t.Fatalf("the device is not pinned to its owner: %+v", row)
+		}
+		time.Sleep(2 * time.Second)
+		f.Net.Cut(f.sides(g))
+		time.Sleep(8 * time.Second)
+		if f.Logged("no device and few or no gateways are heard") > 0 {
+			f.t.Error("the gateway has isolated itself")
+		}
+		f.repliesWithin(110*time.Millisecond, pinned)
+	})
 }

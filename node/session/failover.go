@@ -197,6 +197,7 @@ func (m *Manager) failoverLoop(ctx context.Context) error {
 			m.onProxyDown(dead)
 		}
 		p := m.assess() // after dueOwners, so that it knows of those
+		m.notePinned(p)
 		test = m.runTrial(test, planned, p, now)
 		planned = m.takeOverDue(planned, p, now)
 		if p.reach != was {

@@ -32,7 +32,7 @@ const (
 	tryTime     = 800 * time.Millisecond  // ends before the engine renews keys that were taken over
 	rejoinTime  = 3 * time.Second         // the mesh redials within that
 	firstRetry  = time.Minute             // of an isolated gateway whose network works; each next takes four times as long
-	maxRetries  = 3                       // the last is well before recallEnd
+	maxRetries  = 3                       // of a gateway that may be deaf; the last is well before recallEnd
 	steadyGap   = 1200 * time.Millisecond // traffic is steady without a longer pause,
 	steadyCount = 5                       // once it was seen so many times
 )
@@ -46,6 +46,7 @@ type signs struct {
 	called    bool      // an initiation was sent since then
 	network   time.Time // when the last probe began that the network answered
 	asked     bool      // the lost gateways have had the time to reply through their trunks
+	pinned    bool      // this gateway owns a device that cannot move to the other side
 	trial     trialResult
 }
 
@@ -89,10 +90,11 @@ func (i *isolation) observe(s signs, now time.Time) {
 	switch {
 	case next == connected:
 		i.retry, i.retries, i.recalled = time.Time{}, 0, false
+	case i.backsOff(s, now): // the next trial keeps its time
 	case s.trial == trialRecalled, next == isolated && (i.reach == trying || i.reach == onTrial || i.networkWorks(s)):
-		i.retry, i.retries = now.Add(firstRetry<<(2*min(i.retries, maxRetries))), i.retries+1
+		i.retry, i.retries = now.Add(firstRetry<<(2*min(i.retries, maxRetries-1))), i.retries+1
 	}
-	i.recalled, i.passed = i.recalled || s.trial == trialRecalled, s.trial == trialPassed
+	i.recalled, i.passed = i.recalled && s.trial == trialOpen || s.trial == trialRecalled, s.trial == trialPassed
 	i.reach, i.since, i.called, i.witnessed = next, now, false, s.device
 }
 
@@ -126,17 +128,27 @@ func (i *isolation) next(s signs, now time.Time) reach {
 			return listening
 		}
 	case isolated:
-		if s.device || !s.defers && (s.hearsPeer && !s.outnumbered || i.networkWorks(s) && i.mayRetry(now)) {
+		if s.device || s.defers && s.pinned || !s.defers && (s.hearsPeer && !s.outnumbered || i.networkWorks(s) && i.mayRetry(now)) {
 			return rejoining
 		}
 	case rejoining:
-		if age >= rejoinTime && i.muted && s.defers {
-			return isolated
-		} else if age >= rejoinTime {
-			return listening
+		if age >= rejoinTime {
+			return i.afterRejoining(s)
 		}
 	}
 	return i.reach
+}
+
+// afterRejoining keeps serving a device that has come although the other side lives: a quiet device would not be heard
+// again while this gateway listens.
+func (i *isolation) afterRejoining(s signs) reach {
+	switch {
+	case s.defers && (s.pinned || !i.muted && i.witnessed):
+		return deferring
+	case s.defers && i.muted:
+		return isolated
+	}
+	return listening
 }
 
 // afterListening uses the devices as witnesses. If the larger side lives, it takes those of this gateway at once. So
@@ -149,7 +161,7 @@ func (i *isolation) afterListening(s signs, now time.Time) reach {
 		return listening
 	case s.defers || i.backsOff(s, now):
 		// Where the other side takes over, packets for the devices that it has taken must not draw them back.
-		if s.device || !s.outnumbered || s.defers && !s.overtaken {
+		if s.device || s.pinned || !s.outnumbered || s.defers && !s.overtaken {
 			return deferring
 		}
 	case s.outnumbered && (s.device || i.networkWorks(s) && !deserted):
@@ -169,7 +181,7 @@ func (i *isolation) afterTrial(s signs) reach {
 	switch {
 	case s.trial == trialPassed, s.trial == trialUnanswered && (s.hearsPeer || !i.heard.Before(i.since)):
 		return connected
-	case s.trial == trialRecalled && i.witnessed:
+	case s.trial == trialRecalled && (i.witnessed || s.pinned):
 		return deferring
 	case s.trial != trialOpen:
 		return isolated
@@ -184,8 +196,9 @@ func (i *isolation) backsOff(s signs, now time.Time) bool {
 
 func (i *isolation) networkWorks(s signs) bool { return s.hearsPeer || !s.network.Before(i.since) }
 
+// mayRetry reports whether the next attempt is due. A gateway whose last trial was answered is not deaf, and never gives up.
 func (i *isolation) mayRetry(now time.Time) bool {
-	return i.retries <= maxRetries && now.After(i.retry)
+	return (i.recalled || i.retries <= maxRetries) && now.After(i.retry)
 }
 
 // mayClaim reports whether the devices of lost gateways may be taken over.

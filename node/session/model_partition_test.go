@@ -121,9 +121,9 @@ func (g *modelGateway) advanceTrial(age time.Duration) {
 		g.initiate()
 	case !answered && age >= tryTime:
 		w.trial = trialUnanswered
-	case age >= trialStay+recheckTime && g.m.client.endpoint == g.i:
+	case age >= trialStay+recheckCount*trialStep && g.m.client.endpoint == g.i:
 		w.trial = trialPassed
-	case age >= trialStay+recheckTime:
+	case age >= trialStay+recheckCount*trialStep:
 		w.trial = trialRecalled
 		g.table.Withdraw(modelDevice)
 		g.transition(none, drop)

@@ -101,6 +101,7 @@ type partition struct {
 	changed  time.Time   // when a gateway last entered or left lost or replying
 	failed   time.Time   // latest failure of a gateway that is still away, lost or exited; zero: none is away
 	network  time.Time   // see signs
+	pinned   bool        // see signs
 
 	started time.Time // this process
 	peers   int       // that the store listed then
@@ -110,7 +111,7 @@ type partition struct {
 func (p *partition) observe(self mesh.ID, members []mesh.Member, replied replies, device, called bool, now time.Time) {
 	before, wasReplying := p.lost, p.replying
 	p.sides, p.lost = sidesOf(self, members, before, replied)
-	s := signs{sides: p.sides, device: device, called: called, network: p.network, trial: p.trial}
+	s := signs{sides: p.sides, device: device, called: called, network: p.network, pinned: p.pinned, trial: p.trial}
 	p.trial, p.replying = trialOpen, nil
 	var rtt time.Duration
 	for _, m := range members {
@@ -261,6 +262,17 @@ func (m *Manager) askLoop(ctx context.Context) error {
 			}
 		}
 	}
+}
+
+// notePinned tells the next observations whether this gateway owns a pinned device. A device whose proxy is lost does not
+// count, because the proxy takes it over. It reads all own rows, which is too slow for assess.
+func (m *Manager) notePinned(p partition) {
+	pinned := p.doubts() && slices.ContainsFunc(m.table.OwnedBy(m.self), func(s placement.Session) bool {
+		return m.Pinned(s) && !p.isLost(m.frontOf(s))
+	})
+	m.partition.mu.Lock()
+	defer m.partition.mu.Unlock()
+	m.partition.now.pinned = pinned
 }
 
 // heardPinhole notes a message of a spare peer. That of a device that has booted counts like its initiation. Keepalives

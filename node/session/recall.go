@@ -57,6 +57,12 @@ type recalled struct {
 
 // wanted reports whether devices may be with a gateway that the session table does not show.
 func (r *recalls) wanted(p partition, now time.Time) bool {
+	return p.anyLost || r.recent(p, now)
+}
+
+// recent reports whether idle devices are recalled too. Later only a busy device that falls silent is: a lost gateway
+// that hears devices repeats its trial without end, and takes all devices if that device stays.
+func (r *recalls) recent(p partition, now time.Time) bool {
 	return r.urgent(p, now) || now.Sub(p.failed) < recallEnd
 }
 
@@ -78,7 +84,7 @@ func (r *recalls) due(p partition, silences iter.Seq2[cluster.Key, time.Duration
 	if r.last = now; r.devices == nil || !r.changed.Equal(p.changed) {
 		r.devices, r.changed = map[cluster.Key]recalled{}, p.changed
 	}
-	overdue, urgent := map[cluster.Key]time.Duration{}, r.urgent(p, now)
+	overdue, urgent, recent := map[cluster.Key]time.Duration{}, r.urgent(p, now), r.recent(p, now)
 	for k, silence := range silences {
 		if silence < recallAfter {
 			continue
@@ -94,7 +100,10 @@ func (r *recalls) due(p partition, silences iter.Seq2[cluster.Key, time.Duration
 		}
 		d.silent = now
 		r.devices[k] = d
-		if min(silence, now.Sub(d.at)) >= patience(d.calls, yields, urgent) {
+		if !recent && (yields || silence > idleAfter || d.calls >= quickRecalls) {
+			continue
+		}
+		if min(silence, now.Sub(d.at)) >= patience(d.calls, yields, urgent || !recent) {
 			overdue[k], due = silence+time.Duration(d.calls)*time.Hour, append(due, k)
 		}
 	}

@@ -15,10 +15,10 @@ import (
 // handshake, which moves the device here. A living owner misses the device and recalls it. A second initiation, dated just
 // after the first, shows whether that has happened: a client ignores an initiation that is older than the last one.
 const (
-	trialStep   = 200 * time.Millisecond // between two attempts, of either initiation
-	trialGrowth = 3                      // each further attempt calls so many times more devices: some are switched off
-	trialStay   = strayPause             // by then a living owner has recalled the device
-	recheckTime = 3 * trialStep
+	trialStep    = 200 * time.Millisecond // between two attempts, of either initiation; longer between the rechecks of a distant device
+	trialGrowth  = 3                      // each further attempt calls so many times more devices: some are switched off
+	trialStay    = strayPause             // by then a living owner has recalled the device
+	recheckCount = 3                      // attempts of the second initiation
 )
 
 // trialResult is the outcome of a trial.
@@ -33,19 +33,27 @@ const (
 
 // trial is the state of one test. Only the failover loop uses it.
 type trial struct {
-	began    time.Time
-	next     time.Time // attempt
-	waiting  []placement.Session
-	called   []placement.Session
-	device   cluster.Key // the first that has answered
-	answered time.Time   // zero: none has
+	began      time.Time // the search for a device; once tested is set, its rechecks, which may lie ahead
+	next       time.Time // attempt
+	waiting    []placement.Session
+	called     []*trialCall
+	tested     *trialCall // nil: no device has answered yet
+	confirming bool       // one device seems to have been recalled already
+}
+
+// trialCall is a device that a trial has called.
+type trialCall struct {
+	session  placement.Session
+	sent     time.Time
+	answered time.Time // zero: it has not
+	atPeer   time.Time // since when a living, linked peer owns the device; zero: none does
 }
 
 // runTrial begins, advances or ends the trial, as the reach demands. It returns the trial that goes on; nil: none does.
 func (m *Manager) runTrial(t *trial, planned []plannedTakeover, p partition, now time.Time) *trial {
 	if p.reach != onTrial {
 		if t != nil {
-			m.endTrial(t, p.mayClaim() && p.anyLost)
+			m.endTrialCalls(t.called, p.mayClaim() && p.anyLost)
 		}
 		return nil
 	}
@@ -59,7 +67,7 @@ func (m *Manager) runTrial(t *trial, planned []plannedTakeover, p partition, now
 	if result == trialRecalled {
 		m.log.Warn("a device was called back by a gateway that this one cannot reach; leaving the devices to the other gateways")
 	}
-	m.endTrial(t, result == trialPassed)
+	m.endTrialCalls(t.called, result == trialPassed)
 	m.partition.mu.Lock()
 	m.partition.now.trial = result
 	m.partition.mu.Unlock()
@@ -93,51 +101,94 @@ func (m *Manager) newTrial(planned []plannedTakeover, p partition, now time.Time
 
 // advanceTrial sends the initiations that are due.
 func (m *Manager) advanceTrial(t *trial, now time.Time) trialResult {
-	if t.answered.IsZero() {
-		i := slices.IndexFunc(t.called, func(s placement.Session) bool { return m.engine.KeyedWithin(s.Device, now.Sub(t.began)) })
-		switch {
-		case i >= 0:
-			t.device, t.answered, t.next = t.called[i].Device, now, now.Add(trialStay)
-		case len(t.waiting)+len(t.called) == 0:
-			return trialPassed
-		case now.Sub(t.began) >= tryTime:
-			return trialUnanswered
-		case !now.Before(t.next):
-			n := min(len(t.waiting), (trialGrowth-1)*len(t.called)+1)
-			m.callForTrial(t.waiting[:n])
-			t.called, t.waiting, t.next = append(t.called, t.waiting[:n]...), t.waiting[n:], now.Add(trialStep)
+	for _, c := range t.called {
+		row, owned := m.table.Owner(c.session.Device)
+		if !owned || row.Owner == m.self || !m.peers.isAlive(row.Owner) || !m.isLinked(row.Owner) {
+			c.atPeer = time.Time{}
+		} else if c.atPeer.IsZero() {
+			c.atPeer = now
 		}
-		return trialOpen
+		if c.answered.IsZero() && (!c.atPeer.IsZero() || m.engine.KeyedWithin(c.session.Device, now.Sub(c.sent))) {
+			c.answered = now
+		}
 	}
-	switch rechecking := now.Sub(t.answered) - trialStay; {
-	case rechecking > 0 && m.engine.KeyedWithin(t.device, rechecking):
-		return trialPassed
-	case rechecking >= recheckTime:
+	if t.tested == nil {
+		return m.findTrialDevice(t, now)
+	}
+	result := m.recheckTrialDevice(t, now)
+	if result != trialRecalled || t.confirming {
+		return result
+	}
+	// The device may only be asleep, or have lost the initiations. A second device decides.
+	m.endTrialCalls([]*trialCall{t.tested}, false)
+	t.called = slices.DeleteFunc(t.called, func(c *trialCall) bool { return c == t.tested })
+	t.tested, t.confirming, t.began, t.next = nil, true, now, now
+	return m.findTrialDevice(t, now)
+}
+
+// findTrialDevice calls more and more devices until one has answered.
+func (m *Manager) findTrialDevice(t *trial, now time.Time) trialResult {
+	i := slices.IndexFunc(t.called, func(c *trialCall) bool { return !c.answered.IsZero() })
+	noDevice, timedOut := len(t.waiting)+len(t.called) == 0, now.Sub(t.began) >= tryTime
+	switch {
+	case i >= 0:
+		t.tested = t.called[i]
+		t.began = now.Add(max(0, trialStay-now.Sub(t.tested.answered)))
+		t.next = t.began
+	case t.confirming && (noDevice || timedOut):
 		return trialRecalled
+	case noDevice:
+		return trialPassed
+	case timedOut:
+		return trialUnanswered
 	case !now.Before(t.next):
-		m.engine.Recheck(t.device)
-		t.next = now.Add(trialStep)
+		n := min(len(t.waiting), (trialGrowth-1)*len(t.called)+1)
+		for _, s := range t.waiting[:n] {
+			m.callForTrial(s)
+			t.called = append(t.called, &trialCall{session: s, sent: now})
+		}
+		t.waiting, t.next = t.waiting[n:], now.Add(trialStep)
 	}
 	return trialOpen
 }
 
-// callForTrial starts handshakes. It leaves the copied keys alone, whose counters would lock a living owner out.
-func (m *Manager) callForTrial(sessions []placement.Session) {
-	for _, s := range sessions {
-		m.mu.Lock()
-		if m.ownershipOf(s.Device) == none {
-			m.ownership[s.Device] = initiating
+// recheckTrialDevice finds out whether the tested device has stayed on this side of the split.
+func (m *Manager) recheckTrialDevice(t *trial, now time.Time) trialResult {
+	c := t.tested
+	step := max(trialStep, 2*c.answered.Sub(c.sent)) // each initiation cancels the handshake of the previous one
+	switch rechecking := now.Sub(t.began); {
+	case !c.atPeer.IsZero():
+		// The peer may have taken the device for its own trial, and withdraws its row if that trial fails.
+		if now.Sub(c.atPeer) > trialStay+(2*recheckCount+1)*step {
+			return trialPassed
 		}
-		m.mu.Unlock()
-		m.initiate(s)
+	case rechecking > 0 && m.engine.KeyedWithin(c.session.Device, rechecking):
+		return trialPassed
+	case rechecking >= recheckCount*step:
+		return trialRecalled
+	case !now.Before(t.next):
+		m.engine.Recheck(c.session.Device)
+		t.next = now.Add(step)
 	}
+	return trialOpen
 }
 
-// endTrial keeps the devices that have answered, as part of the failover, or leaves all to their owners.
-func (m *Manager) endTrial(t *trial, keep bool) {
+// callForTrial starts a handshake. It leaves the copied keys alone, whose counters would lock a living owner out.
+func (m *Manager) callForTrial(s placement.Session) {
+	m.mu.Lock()
+	if m.ownershipOf(s.Device) == none {
+		m.ownership[s.Device] = initiating
+	}
+	m.mu.Unlock()
+	m.initiate(s)
+}
+
+// endTrialCalls keeps the devices that have answered, as part of the failover, or leaves all to their owners.
+func (m *Manager) endTrialCalls(calls []*trialCall, keep bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for _, s := range t.called {
+	for _, c := range calls {
+		s := c.session
 		switch o := m.ownershipOf(s.Device); {
 		case keep && o == active:
 			m.moves.begin(api.MoveFailover, []placement.Session{s}, nil)

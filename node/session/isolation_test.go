@@ -1,0 +1,62 @@
+package session
+
+import (
+	"testing"
+	"time"
+
+	"gatemesh/cluster"
+)
+
+// A gateway whose trials are all recalled tries again at least every 16 minutes, also if devices wake it in between.
+func TestBackOffEnds(t *testing.T) {
+	for _, knock := range []time.Duration{0, 5 * time.Minute} {
+		var i isolation
+		var last time.Duration
+		for age := time.Duration(0); age < 3*time.Hour; age += time.Second {
+			now := modelTime(age)
+			s := signs{sides: sides{anyLost: true, outnumbered: true, yields: true}, lostMore: age == 0, asked: true, network: now}
+			s.device = knock > 0 && age%knock == 0
+			if i.reach == onTrial {
+				s.trial, last = trialRecalled, age
+			}
+			if i.observe(s, now); age-last > 17*time.Minute {
+				t.Fatalf("a device every %v: no trial from %v to %v", knock, last, age)
+			}
+		}
+	}
+}
+
+// Hours after the failure an owner still answers a trial with a busy device, and leaves an idle device alone.
+func TestLateTrialIsRecalled(t *testing.T) {
+	p := partition{sides: sides{anyLost: true}, changed: modelTime(0), failed: modelTime(0)}
+	busy, idle := cluster.Key{1}, cluster.Key{2}
+	var r recalls
+	calls := map[cluster.Key]int{}
+	for age := time.Duration(0); age < 5*time.Minute; age += recallInterval {
+		silences := func(yield func(cluster.Key, time.Duration) bool) {
+			_ = yield(busy, age) && yield(idle, time.Minute+age)
+		}
+		for _, k := range r.due(p, silences, modelTime(2*recallEnd+age)) {
+			calls[k]++
+		}
+		if age == trialStay && calls[busy] == 0 {
+			t.Error("the busy device was not recalled in time")
+		}
+	}
+	if calls[busy] > quickRecalls || calls[idle] > 0 {
+		t.Errorf("%d recalls of the busy device, %d of the idle device", calls[busy], calls[idle])
+	}
+}
+
+// A deferring gateway that a quiet device has woken once does not mute itself again.
+func TestQuietDeviceEndsIsolation(t *testing.T) {
+	const woken = 10 * time.Second
+	var i isolation
+	for age := time.Duration(0); age < time.Minute; age += 100 * time.Millisecond {
+		minority := sides{anyLost: true, outnumbered: true, yields: true, defers: true, overtaken: true}
+		i.observe(signs{sides: minority, lostMore: age == 0, asked: true, device: age == woken}, modelTime(age))
+		if want := age >= listenTime && age < woken; i.muted != want || i.mayClaim() {
+			t.Fatalf("after %v: muted is %v, reach is %d", age, i.muted, i.reach)
+		}
+	}
+}
