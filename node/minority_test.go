@@ -188,6 +188,19 @@ func TestTrialOfLoneSurvivor(t *testing.T) {
 		time.Sleep(7 * time.Second)
 		atRest(f.t, f.devices, f.last())
 	}, asStandby, answersARP)
+	withFleet(t, "only its own quiet device is switched on", 3, 3, func(f *fleet) {
+		own := f.devicesOf(f.last())[0]
+		for _, d := range f.devicesOf(f.gateways[:2]...) {
+			f.Internet.Cut(d.Addr, f.last().Addr, true)
+		}
+		time.Sleep(2 * time.Second)
+		othersFail(f)
+		time.Sleep(4 * time.Second)
+		if f.Logged("no device and few or no gateways are heard") > 2 { // the other two hear nothing
+			f.t.Error("the survivor has isolated itself")
+		}
+		f.repliesWithin(110*time.Millisecond, own)
+	}, answersARP)
 }
 
 // Two of five gateways try the same device. Both pass if the other three are dead, and neither does if those live.

@@ -60,6 +60,7 @@ type isolation struct {
 	retries int
 
 	witnessed bool // that reach began with a sign of a device
+	woken     bool // a device has ended the isolation; a quiet device is not heard again before the next decision
 	recalled  bool // the device of the last trial was called back
 	passed    bool // the last trial has found the others dead
 	deferred  bool // sides.defers at the last observation
@@ -77,6 +78,7 @@ func (i *isolation) observe(s signs, now time.Time) {
 		i.heard, i.streak = now, i.streak+1
 	}
 	i.called = i.called || s.called
+	i.woken = i.woken && !s.lostMore || i.muted && s.device
 	next := i.next(s, now)
 	if i.deferred && !s.defers && next != connected && next != rejoining { // the other side has ceased to reply: start over
 		*i = isolation{reach: listening, since: now}
@@ -95,6 +97,7 @@ func (i *isolation) observe(s signs, now time.Time) {
 		i.retry, i.retries = now.Add(firstRetry<<(2*min(i.retries, maxRetries-1))), i.retries+1
 	}
 	i.recalled, i.passed = i.recalled && s.trial == trialOpen || s.trial == trialRecalled, s.trial == trialPassed
+	i.woken = i.woken && (next == rejoining || next == listening || next == onTrial)
 	i.reach, i.since, i.called, i.witnessed = next, now, false, s.device
 }
 
@@ -132,23 +135,13 @@ func (i *isolation) next(s signs, now time.Time) reach {
 			return rejoining
 		}
 	case rejoining:
-		if age >= rejoinTime {
-			return i.afterRejoining(s)
+		if age >= rejoinTime && i.muted && s.defers && !s.pinned && !i.woken {
+			return isolated
+		} else if age >= rejoinTime {
+			return listening
 		}
 	}
 	return i.reach
-}
-
-// afterRejoining keeps serving a device that has come although the other side lives: a quiet device would not be heard
-// again while this gateway listens.
-func (i *isolation) afterRejoining(s signs) reach {
-	switch {
-	case s.defers && (s.pinned || !i.muted && i.witnessed):
-		return deferring
-	case s.defers && i.muted:
-		return isolated
-	}
-	return listening
 }
 
 // afterListening uses the devices as witnesses. If the larger side lives, it takes those of this gateway at once. So
@@ -161,10 +154,10 @@ func (i *isolation) afterListening(s signs, now time.Time) reach {
 		return listening
 	case s.defers || i.backsOff(s, now):
 		// Where the other side takes over, packets for the devices that it has taken must not draw them back.
-		if s.device || s.pinned || !s.outnumbered || s.defers && !s.overtaken {
+		if s.device || i.woken || s.pinned || !s.outnumbered || s.defers && !s.overtaken {
 			return deferring
 		}
-	case s.outnumbered && (s.device || i.networkWorks(s) && !deserted):
+	case s.outnumbered && (s.device || i.woken || i.networkWorks(s) && !deserted):
 		return onTrial
 	case s.device, s.hearsPeer && !deserted:
 		return connected
@@ -179,9 +172,9 @@ func (i *isolation) afterListening(s signs, now time.Time) reach {
 
 func (i *isolation) afterTrial(s signs) reach {
 	switch {
-	case s.trial == trialPassed, s.trial == trialUnanswered && (s.hearsPeer || !i.heard.Before(i.since)):
+	case s.trial == trialPassed, s.trial == trialUnanswered && (s.hearsPeer || i.woken || !i.heard.Before(i.since)):
 		return connected
-	case s.trial == trialRecalled && (i.witnessed || s.pinned):
+	case s.trial == trialRecalled && (i.witnessed || i.woken || s.pinned):
 		return deferring
 	case s.trial != trialOpen:
 		return isolated

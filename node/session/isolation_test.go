@@ -60,3 +60,22 @@ func TestQuietDeviceEndsIsolation(t *testing.T) {
 		}
 	}
 }
+
+// The same holds without replies from the other side, however the trials end.
+func TestQuietDeviceEndsIsolationAfterTrial(t *testing.T) {
+	const woken = 10 * time.Second
+	for _, result := range []trialResult{trialUnanswered, trialRecalled} {
+		var i isolation
+		for age := time.Duration(0); age < 50*time.Second; age += 100 * time.Millisecond {
+			now, alone := modelTime(age), sides{anyLost: true, outnumbered: true, yields: true}
+			s := signs{sides: alone, lostMore: age == 0, asked: true, device: age == woken, network: now}
+			if i.reach == onTrial {
+				s.trial = result
+			}
+			if i.observe(s, now); age >= time.Second && i.muted != (age < woken) {
+				t.Errorf("result %d, after %v: muted is %v", result, age, i.muted)
+				break
+			}
+		}
+	}
+}

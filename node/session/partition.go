@@ -265,9 +265,9 @@ func (m *Manager) askLoop(ctx context.Context) error {
 }
 
 // notePinned tells the next observations whether this gateway owns a pinned device. A device whose proxy is lost does not
-// count, because the proxy takes it over. It reads all own rows, which is too slow for assess.
+// count, because the proxy takes it over. It reads all own rows, which is too slow for assess, and for a failover.
 func (m *Manager) notePinned(p partition) {
-	pinned := p.doubts() && slices.ContainsFunc(m.table.OwnedBy(m.self), func(s placement.Session) bool {
+	pinned := p.reach != connected && slices.ContainsFunc(m.table.OwnedBy(m.self), func(s placement.Session) bool {
 		return m.Pinned(s) && !p.isLost(m.frontOf(s))
 	})
 	m.partition.mu.Lock()
@@ -344,10 +344,8 @@ func sample(all []placement.Session) []placement.Session {
 // onReach does what a gateway does once when its reach has changed.
 func (m *Manager) onReach(was reach, p partition) {
 	switch {
-	case p.reach == trying: // stock clients answer handshakes only
-		for _, s := range sample(m.table.OwnedBy(m.self)) {
-			m.engine.Recall(s.Device, m.peers.lead())
-		}
+	case p.reach == trying:
+		m.callOwnDevices()
 	case p.reach == deferring:
 		m.log.Warn("other gateways run, but the mesh does not reach them; leaving their devices to them",
 			"hint", "check the firewalls for the mesh port")
@@ -362,6 +360,13 @@ func (m *Manager) onReach(was reach, p partition) {
 		m.planAgain(p)
 	case was == isolated:
 		m.log.Info("the network is heard again")
+	}
+}
+
+// callOwnDevices tests whether this gateway hears devices. Stock clients answer handshakes only.
+func (m *Manager) callOwnDevices() {
+	for _, s := range sample(m.table.OwnedBy(m.self)) {
+		m.engine.Recall(s.Device, m.peers.lead())
 	}
 }
 

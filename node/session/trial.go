@@ -39,6 +39,7 @@ type trial struct {
 	called     []*trialCall
 	tested     *trialCall // nil: no device has answered yet
 	confirming bool       // one device seems to have been recalled already
+	callsOwn   bool       // this gateway's own devices are still to be called if no other device answers
 }
 
 // trialCall is a device that a trial has called.
@@ -92,7 +93,7 @@ func (m *Manager) newTrial(planned []plannedTakeover, p partition, now time.Time
 	slices.SortStableFunc(planned, func(a, b plannedTakeover) int {
 		return cmp.Or(cmp.Compare(doubt[a.session.Device], doubt[b.session.Device]), cmp.Compare(a.delay, b.delay))
 	})
-	t := &trial{began: now}
+	t := &trial{began: now, callsOwn: p.retries == 0}
 	for _, plan := range planned {
 		t.waiting = append(t.waiting, plan.session)
 	}
@@ -142,6 +143,10 @@ func (m *Manager) findTrialDevice(t *trial, now time.Time) trialResult {
 	case timedOut:
 		return trialUnanswered
 	case !now.Before(t.next):
+		if t.callsOwn && !t.confirming && now.Sub(t.began) >= tryTime/2 { // the devices of the others may all be switched off
+			m.callOwnDevices()
+			t.callsOwn = false
+		}
 		n := min(len(t.waiting), (trialGrowth-1)*len(t.called)+1)
 		for _, s := range t.waiting[:n] {
 			m.callForTrial(s)
