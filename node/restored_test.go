@@ -141,7 +141,7 @@ func TestRestoreAfterTotalLoss(t *testing.T) {
 		for i := range testenv.Size(6, 40) {
 			options := []nodetest.Option{nodetest.NewFile}
 			if i%2 == 0 {
-				options = append(options, nodetest.Behind(vpntest.PortKept))
+				options = append(options, nodetest.Behind([]vpntest.NAT{vpntest.PortKept, vpntest.Symmetric}[i/2%2]))
 			}
 			devices = append(devices, w.Device(i+1, fmt.Sprint("d", i), a, []*nodetest.Gateway{a, b, c}[i%3], options...))
 		}

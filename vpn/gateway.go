@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net/netip"
 	"runtime"
 	"sync"
 	"sync/atomic"
@@ -61,8 +62,9 @@ type Gateway struct {
 	streams            streamTable
 	knownSources       *knownSources
 	staticSecrets      staticSecretCache
-	sendDeadline       atomic.Int64 // on the engine's clock; see SetSendDeadline
-	partitionSuspected atomic.Bool  // see SetPartitionSuspected
+	sendDeadline       atomic.Int64                         // on the engine's clock; see SetSendDeadline
+	partitionSuspected atomic.Bool                          // see SetPartitionSuspected
+	strayWatch         atomic.Pointer[func(netip.AddrPort)] // see WatchStrays
 	deferRenewals      atomic.Bool
 	clockAdvance       atomic.Int64  // sum of AdvanceClock
 	staged             atomic.Int64  // packets of all devices that wait for keys

@@ -94,6 +94,7 @@ func (g *Gateway) enqueue(m []byte, from conn.Endpoint, injected bool) {
 	}
 	if kind != typeCookie && !pinhole && !g.identities.addressed(m) {
 		g.count.badMAC.Add(1)
+		g.reportStray(from)
 		return
 	}
 	if kind == typeInitiation && !pinhole {

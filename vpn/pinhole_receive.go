@@ -154,6 +154,7 @@ func (g *Gateway) pinholeMessage(m []byte, from conn.Endpoint, now time.Duration
 	h := t.byIndex[index]
 	if h == nil {
 		t.noteStray(addrPort(from))
+		g.reportStray(from)
 		return false
 	}
 	k := &h.current

@@ -77,6 +77,17 @@ func (g *Gateway) reportStrayResponse(m []byte, from conn.Endpoint) {
 	}
 }
 
+// WatchStrays has f receive the sources of messages that spare peers may have sent to a former gateway at this address:
+// handshakes for an unknown key, and keepalives under an unknown index. The sources may be forged, and their rate is not limited.
+// f must not block or call the Gateway. A nil function ends the watch.
+func (g *Gateway) WatchStrays(f func(from netip.AddrPort)) { g.strayWatch.Store(&f) }
+
+func (g *Gateway) reportStray(from conn.Endpoint) {
+	if f := g.strayWatch.Load(); f != nil && *f != nil {
+		(*f)(addrPort(from))
+	}
+}
+
 // InjectTransport opens a transport message that another gateway has received from addr but does not know. It copies
 // the message. If its receiver index is unknown here, too, the message is dropped.
 //
