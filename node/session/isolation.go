@@ -60,8 +60,8 @@ type isolation struct {
 	retries int
 
 	witnessed bool // that reach began with a sign of a device
-	woken     bool // a device has ended the isolation; a quiet device is not heard again before the next decision
-	recalled  bool // the device of the last trial was called back
+	woken     bool // a device has ended the isolation; it may be quiet, so the gateway does not mute itself again
+	recalled  bool // the device of the last trial was called back, or a woken gateway got no answer
 	passed    bool // the last trial has found the others dead
 	deferred  bool // sides.defers at the last observation
 
@@ -89,15 +89,16 @@ func (i *isolation) observe(s signs, now time.Time) {
 	if next == i.reach {
 		return
 	}
+	failed := s.trial == trialRecalled || s.trial == trialUnanswered && next == deferring
 	switch {
 	case next == connected:
 		i.retry, i.retries, i.recalled = time.Time{}, 0, false
 	case i.backsOff(s, now): // the next trial keeps its time
-	case s.trial == trialRecalled, next == isolated && (i.reach == trying || i.reach == onTrial || i.networkWorks(s)):
+	case failed, next == isolated && (i.reach == trying || i.reach == onTrial || i.networkWorks(s)):
 		i.retry, i.retries = now.Add(firstRetry<<(2*min(i.retries, maxRetries-1))), i.retries+1
 	}
-	i.recalled, i.passed = i.recalled && s.trial == trialOpen || s.trial == trialRecalled, s.trial == trialPassed
-	i.woken = i.woken && (next == rejoining || next == listening || next == onTrial)
+	i.recalled, i.passed = i.recalled && s.trial == trialOpen || failed, s.trial == trialPassed
+	i.woken = i.woken && next != connected && next != isolated
 	i.reach, i.since, i.called, i.witnessed = next, now, false, s.device
 }
 
@@ -172,9 +173,9 @@ func (i *isolation) afterListening(s signs, now time.Time) reach {
 
 func (i *isolation) afterTrial(s signs) reach {
 	switch {
-	case s.trial == trialPassed, s.trial == trialUnanswered && (s.hearsPeer || i.woken || !i.heard.Before(i.since)):
+	case s.trial == trialPassed, s.trial == trialUnanswered && (s.hearsPeer || !i.heard.Before(i.since)):
 		return connected
-	case s.trial == trialRecalled && (i.witnessed || i.woken || s.pinned):
+	case s.trial == trialRecalled && (i.witnessed || s.pinned), s.trial != trialOpen && i.woken:
 		return deferring
 	case s.trial != trialOpen:
 		return isolated
@@ -189,7 +190,7 @@ func (i *isolation) backsOff(s signs, now time.Time) bool {
 
 func (i *isolation) networkWorks(s signs) bool { return s.hearsPeer || !s.network.Before(i.since) }
 
-// mayRetry reports whether the next attempt is due. A gateway whose last trial was answered is not deaf, and never gives up.
+// mayRetry reports whether the next attempt is due. A gateway that has heard a device is not deaf, and never gives up.
 func (i *isolation) mayRetry(now time.Time) bool {
 	return (i.recalled || i.retries <= maxRetries) && now.After(i.retry)
 }

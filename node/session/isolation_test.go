@@ -61,19 +61,21 @@ func TestQuietDeviceEndsIsolation(t *testing.T) {
 	}
 }
 
-// The same holds without replies from the other side, however the trials end.
+// The same holds without replies from the other side, however the trials fail. One datagram, which anybody can send, is no
+// reason to claim devices, or to repeat the trial sooner.
 func TestQuietDeviceEndsIsolationAfterTrial(t *testing.T) {
 	const woken = 10 * time.Second
 	for _, result := range []trialResult{trialUnanswered, trialRecalled} {
 		var i isolation
-		for age := time.Duration(0); age < 50*time.Second; age += 100 * time.Millisecond {
+		trials := 0
+		for age := time.Duration(0); age < 30*time.Minute; age += 100 * time.Millisecond {
 			now, alone := modelTime(age), sides{anyLost: true, outnumbered: true, yields: true}
 			s := signs{sides: alone, lostMore: age == 0, asked: true, device: age == woken, network: now}
 			if i.reach == onTrial {
-				s.trial = result
+				s.trial, trials = result, trials+1
 			}
-			if i.observe(s, now); age >= time.Second && i.muted != (age < woken) {
-				t.Errorf("result %d, after %v: muted is %v", result, age, i.muted)
+			if i.observe(s, now); age >= time.Second && (i.muted != (age < woken) || i.mayClaim() || trials > 5) {
+				t.Errorf("result %d, after %v and %d trials: muted is %v, reach is %d", result, age, trials, i.muted, i.reach)
 				break
 			}
 		}

@@ -267,7 +267,7 @@ func (m *Manager) askLoop(ctx context.Context) error {
 // notePinned tells the next observations whether this gateway owns a pinned device. A device whose proxy is lost does not
 // count, because the proxy takes it over. It reads all own rows, which is too slow for assess, and for a failover.
 func (m *Manager) notePinned(p partition) {
-	pinned := p.reach != connected && slices.ContainsFunc(m.table.OwnedBy(m.self), func(s placement.Session) bool {
+	pinned := !p.mayClaim() && slices.ContainsFunc(m.table.OwnedBy(m.self), func(s placement.Session) bool {
 		return m.Pinned(s) && !p.isLost(m.frontOf(s))
 	})
 	m.partition.mu.Lock()

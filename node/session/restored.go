@@ -57,11 +57,12 @@ func (s *strayPorts) exclude(at netip.AddrPort) {
 	}
 }
 
-// target returns where to call a device. Every third attempt uses the port in the backup, so forged messages cannot prevent that.
+// target returns where to call a device. Every fourth attempt uses the port in the backup, so forged messages cannot prevent
+// that. callEndpoint changes its source address at every third attempt, so each port is called from each address.
 func (s *strayPorts) target(last netip.AddrPort, attempt int) netip.AddrPort {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if ports := s.byIP[last.Addr()]; len(ports) > 0 && attempt%3 != 0 {
+	if ports := s.byIP[last.Addr()]; len(ports) > 0 && attempt%4 != 0 {
 		return netip.AddrPortFrom(last.Addr(), ports[rand.N(len(ports))])
 	}
 	return last
