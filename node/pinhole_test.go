@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/cluster/placement"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/vpntest"
@@ -222,4 +223,24 @@ func TestPinholeKnock(t *testing.T) {
 			f.t.Errorf("%d initiations in a minute", n)
 		}
 	})
+}
+
+// A device restarts with a renewed file, while the paths of its old file still seem open. That it does not follow through such
+// a path does not show that its client follows nobody.
+func TestStalePathDoesNotPin(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "behind a symmetric NAT", 2, 0, func(f *fleet) {
+		a := f.last() // a standby, which steers the device to the other gateway
+		private, file := f.Enrol(a, "anna")
+		time.Sleep(time.Second)
+		d := f.repliesWithin(6*time.Second, f.Connect(1, private, file, a, nodetest.NewFile, nodetest.Behind(vpntest.Symmetric)))
+		time.Sleep(2 * time.Second)
+		d.Close()
+		succeeds(a.RenewDeviceFile(f.t.Context(), "anna", api.FileOptions{NoBackups: new(true)}))
+		d = f.repliesWithin(20*time.Second, f.Connect(2, private, file, a, nodetest.Behind(vpntest.Symmetric)))
+		time.Sleep(3 * time.Second)
+		if row := f.row(d); row.Proxy.IsZero() || row.Roaming != placement.Filtered {
+			f.t.Errorf("want a proxied device behind a router: %+v", row)
+		}
+	}, asStandby)
 }

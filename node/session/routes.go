@@ -95,9 +95,12 @@ func (m *Manager) routeThrough(front cluster.Node, k cluster.Key, d datagram) vp
 
 // hasPinhole reports whether a device holds a path open to a gateway, or is about to by its file.
 func (m *Manager) hasPinhole(k cluster.Key, gateway cluster.Node) bool {
-	if _, open := m.paths.address(k, gateway); open {
-		return true
-	}
+	_, open := m.paths.address(k, gateway)
+	return open || m.fileNames(k, gateway)
+}
+
+// fileNames reports whether the last file of a device has a gateway as a backup gateway.
+func (m *Manager) fileNames(k cluster.Key, gateway cluster.Node) bool {
 	a, err := m.store.Access(k)
 	return err == nil && slices.Contains(a.Backups, gateway)
 }
@@ -159,7 +162,8 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 	if trial > 0 { // an answer that is on its way through the proxy leads the device back there
 		m.failover.retryKeepalives(time.Now(), e.Device)
 	}
-	return known.After(false, open)
+	// A path outlives the file that opened it by minutes. That a device with a renewed file ignores it says nothing about its client.
+	return known.After(false, open && m.fileNames(e.Device, m.self))
 }
 
 // hasOtherPath reports whether a proxied device can do without its proxy, at another owner that takes devices.
