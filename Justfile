@@ -32,6 +32,10 @@ full *parts:
 lab pattern="." *flags:
     GATEMESH_TEST=long go test -count=1 -timeout 0 -tags lab -v -run '{{pattern}}' ./node/lab {{flags}}
 
+# Inject random faults, and check clients, rules and alerts (root)
+chaos duration="30m" seed="1":
+    go test -count=1 -timeout 0 -tags lab -v -run 'TestLabChaos$' ./node/lab -lab.chaos {{duration}} -lab.seed {{seed}}
+
 # Run the tests of the web page in Chromium (root)
 browser pattern="." *flags:
     GATEMESH_TEST=long go test -count=1 -timeout 0 -tags lab -v -run '{{pattern}}' ./node/admin {{flags}}

@@ -22,7 +22,7 @@ import (
 
 var (
 	chaosFor  = flag.Duration("lab.chaos", 0, "let TestLabChaos draw faults for so long; 0: each kind once")
-	chaosSeed = flag.Uint64("lab.seed", 1, "seed of TestLabChaos")
+	chaosSeed = flag.Uint64("lab.seed", 1, "seed of TestLabChaos and TestLabVerdict")
 	chaosOnly = flag.String("lab.fault", "", "the only kind of fault in TestLabChaos")
 )
 
@@ -36,25 +36,41 @@ type chaos struct {
 	pingers []*labtest.Pinger
 	writes  *ledger
 	made    int // gateways so far
+
+	effects []effect // of all faults so far
+	midway  func()   // is called while a fault lasts
 }
 
 func newChaos(t *testing.T, gateways, devices int) *chaos {
-	c := &chaos{t: t, lab: newLab(t), rnd: rand.New(rand.NewPCG(*chaosSeed, 0))}
+	c := startChaos(t, gateways, 0)
+	c.addDevices(devices, inner)
+	return c
+}
+
+// startChaos starts a cluster without devices. The first onLAN gateways are on the LAN too.
+func startChaos(t *testing.T, gateways, onLAN int) *chaos {
+	c := &chaos{t: t, lab: newLab(t), rnd: rand.New(rand.NewPCG(*chaosSeed, 0)), midway: func() {}}
 	for i := range gateways {
-		c.addGateway(c.lab.Node(fmt.Sprint("host", i+1), labtest.Internet, i+1))
+		networks := labtest.Internet
+		if i < onLAN {
+			networks |= labtest.LAN
+		}
+		c.addGateway(c.lab.Node(fmt.Sprint("host", i+1), networks, i+1))
 	}
 	waitOneCluster(c.lab, c.gws)
+	return c
+}
+
+// addDevices connects stock clients that ping a target.
+func (c *chaos) addDevices(devices int, target netip.Addr) {
 	for i := range devices {
 		name := fmt.Sprint("device", i+1)
 		d := c.lab.Device(name, c.gws[0].AddDevice(name))
-		if err := d.Up(); err != nil {
-			t.Fatal(err)
-		}
-		c.devices, c.pingers = append(c.devices, d), append(c.pingers, d.Ping(inner, 2*pingEvery))
+		c.must(d.Up())
+		c.devices, c.pingers = append(c.devices, d), append(c.pingers, d.Ping(target, 2*pingEvery))
 	}
 	c.waitServed()
 	c.lab.Observe(2 * time.Second) // successors get their copies
-	return c
 }
 
 // addGateway starts a gateway with a small volume of its own.
@@ -93,6 +109,7 @@ func (c *chaos) suffer(g *labtest.Gateway, fault func()) (its, others time.Durat
 	waitOneCluster(c.lab, c.gws)
 	c.lab.Observe(2 * time.Second)
 	until := time.Now()
+	c.endEffects(until)
 	c.waitServed()
 	for i, p := range c.pingers {
 		if gap, _ := p.Log().Gap(from, until); at[i] {
@@ -129,10 +146,19 @@ func (c *chaos) another(g *labtest.Gateway) *labtest.Gateway {
 	return c.gws[(slices.Index(c.gws, g)+1+c.rnd.IntN(len(c.gws)-1))%len(c.gws)]
 }
 
-// pause lets a fault last: mostly about as long as gateways need to notice it.
+// pause lets a fault last: mostly about as long as gateways need to notice it. With -lab.chaos some faults last until the
+// checks behind alerts have been read.
 func (c *chaos) pause() {
-	c.lab.Observe(time.Duration(c.rnd.IntN([]int{1500, 3000, 8000}[c.rnd.IntN(3)])) * time.Millisecond)
+	limits := []int{1500, 3000, 8000}
+	if *chaosFor > 0 {
+		limits = append(limits, 40000)
+	}
+	c.lab.Observe(time.Duration(c.rnd.IntN(limits[c.rnd.IntN(len(limits))])) * time.Millisecond)
+	c.midway()
 }
+
+func (c *chaos) kill(g *labtest.Gateway) { c.note(killed, g); g.Kill() }
+func (c *chaos) stop(g *labtest.Gateway) { c.note(stopped, g); g.Stop() }
 
 // lasting is a fault that begins, lasts and ends. One time in three the gateway is killed or stopped meanwhile.
 func (c *chaos) lasting(begin, end func(*labtest.Gateway)) func(*labtest.Gateway) {
@@ -141,7 +167,7 @@ func (c *chaos) lasting(begin, end func(*labtest.Gateway)) func(*labtest.Gateway
 		c.pause()
 		if how := c.rnd.IntN(6); how < 2 {
 			c.t.Logf("%s   and it ends, killed: %v", clock(), how == 0)
-			[]func(){func() { g.Kill() }, g.Stop}[how]()
+			[]func(*labtest.Gateway){c.kill, c.stop}[how](g)
 			c.pause()
 			defer g.Start()
 		}
@@ -161,35 +187,40 @@ func (c *chaos) faults() []faultKind {
 	type gw = *labtest.Gateway
 	cut := func(begin func(gw)) func(gw) { return c.lasting(begin, func(gw) { c.lab.Heal() }) }
 	loss := func(to, from int) func(gw) {
-		return c.lasting(func(g gw) { g.Loss(to, from) }, func(g gw) { g.Loss(0, 0) })
+		return c.lasting(func(g gw) { c.note(disconnected, g); g.Loss(to, from) }, func(g gw) { g.Loss(0, 0) })
+	}
+	sides := func(minority ...gw) (these, others []*labtest.Node) {
+		c.note(disconnected, minority...)
+		return c.sides(minority...)
 	}
 	var filler *filling
 	return []faultKind{
-		{"kill", func(g gw) { g.Kill(); c.pause(); g.Start() }},
+		{"kill", func(g gw) { c.kill(g); c.pause(); g.Start() }},
 		{"kill two", func(g gw) {
 			o := c.another(g)
-			g.Kill()
-			o.Kill()
+			c.kill(g)
+			c.kill(o)
 			c.pause()
 			g.Start()
 			o.Start()
 		}},
-		{"stop", func(g gw) { g.Stop(); c.pause(); g.Start() }},
-		{"freeze", func(g gw) { g.Freeze(); c.pause(); g.Resume() }},
-		{"cut", cut(func(g gw) { c.lab.Cut(c.sides(g)) })},
-		{"split", cut(func(g gw) { c.lab.Cut(c.sides(g, c.another(g))) })},
+		{"stop", func(g gw) { c.stop(g); c.pause(); g.Start() }},
+		{"freeze", func(g gw) { c.note(frozen, g); g.Freeze(); c.pause(); g.Resume() }},
+		{"cut", cut(func(g gw) { c.lab.Cut(sides(g)) })},
+		{"split", cut(func(g gw) { c.lab.Cut(sides(g, c.another(g))) })},
 		{"one link", cut(func(g gw) { c.lab.Cut([]*labtest.Node{g.Node}, []*labtest.Node{c.another(g).Node}) })},
-		{"one-way out", cut(func(g gw) { c.lab.CutOneWay(c.sides(g)) })},
-		{"one-way in", cut(func(g gw) { it, others := c.sides(g); c.lab.CutOneWay(others, it) })},
+		{"one-way out", cut(func(g gw) { c.lab.CutOneWay(sides(g)) })},
+		{"one-way in", cut(func(g gw) { it, others := sides(g); c.lab.CutOneWay(others, it) })},
 		{"deaf", loss(100, 0)},
-		{"firewall", c.lasting(closeInput, openInput)},
+		{"firewall", c.lasting(func(g gw) { c.note(disconnected, g); closeInput(g) }, openInput)},
+		{"mesh port", c.lasting(func(g gw) { c.note(disconnected, g); g.BlockPorts(meshPort) }, func(g gw) { g.BlockPorts() })},
 		{"mute", loss(0, 100)},
 		{"unplugged", loss(100, 100)},
 		{"loss", loss(20, 20)},
 		{"address", c.readdress},
 		{"older data", c.rollBack},
 		{"full disk", c.lasting(
-			func(g gw) { filler = fillVolume(c.t, g.Data, false); filler.wait(c.t) },
+			func(g gw) { c.note(diskFull, g); filler = fillVolume(c.t, g.Data, false); filler.wait(c.t) },
 			func(gw) { c.must(os.Remove(filler.path)) })},
 		{"rotation", c.rotate},
 		{"eviction", c.evict},
@@ -198,7 +229,7 @@ func (c *chaos) faults() []faultKind {
 
 // closeInput has a gateway's own firewall drop all that comes in. ARP still works.
 func closeInput(g *labtest.Gateway) {
-	g.Run("nft", "table inet closed { chain in { type filter hook input priority 0; iifname eth0 drop; }; }")
+	g.Run("nft", "table inet closed { chain in { type filter hook input priority 0; iifname { eth0, eth1 } drop; }; }")
 }
 
 func openInput(g *labtest.Gateway) { g.Run("nft", "delete table inet closed") }
@@ -211,6 +242,7 @@ func (c *chaos) must(err error) {
 }
 
 func (c *chaos) readdress(g *labtest.Gateway) {
+	c.note(disconnected, g)
 	a := g.Addr.As4()
 	a[3] = (a[3] + 10) % 40 // the last digit stays, so no two hosts meet
 	g.Readdress(netip.PrefixFrom(netip.AddrFrom4(a), 24))
@@ -221,19 +253,19 @@ func (c *chaos) readdress(g *labtest.Gateway) {
 // rollBack starts a gateway from a copy of its data directory that lacks its latest writes.
 func (c *chaos) rollBack(g *labtest.Gateway) {
 	saved := c.t.TempDir()
-	g.Stop()
+	c.stop(g)
 	c.must(exec.Command("cp", "-a", g.Data+"/.", saved).Run())
 	g.Start()
 	waitOneCluster(c.lab, c.gws)
 	c.pause()
-	c.writes.replicated(c, func() { g.Kill() }) // a write that only the lost disk had is lost with it
+	c.writes.replicated(c, func() { c.kill(g) }) // a write that only the lost disk had is lost with it
 	c.must(exec.Command("sh", "-c", `rm -r "$1"/* && cp -a "$0"/. "$1" && rm -r "$0"/*`, saved, g.Data).Run())
 	g.Start()
 }
 
 func (c *chaos) rotate(g *labtest.Gateway) {
 	away := c.another(g)
-	away.Kill()
+	c.kill(away)
 	g.CLI("key", "rotate", []string{"gossip", "cluster"}[c.rnd.IntN(2)])
 	c.pause()
 	away.Start()
@@ -245,9 +277,10 @@ func (c *chaos) rotate(g *labtest.Gateway) {
 func (c *chaos) evict(g *labtest.Gateway) {
 	c.writes.replicated(c, func() {
 		if g.Process.MayEnd(); c.rnd.IntN(2) == 0 {
-			g.Kill()
+			c.kill(g)
 			c.pause()
 		}
+		c.note(evicted, g)
 		c.another(g).CLI("gateway", "evict", g.Name, "--yes")
 		c.lab.Eventually(recoverLimit, "the evicted gateway has ended", g.Process.Ended)
 		c.gws = slices.DeleteFunc(c.gws, func(o *labtest.Gateway) bool { return o == g })
@@ -273,12 +306,13 @@ func (c *chaos) complaints() (all []string) {
 	return all
 }
 
-// TestLabChaos injects random faults into five gateways, while 15 stock clients ping and an administrator writes. No
-// acknowledged write is lost, every client comes back, and doctor finds nothing in the end.
+// TestLabChaos injects random faults into five gateways, while stock clients ping a server behind two of them, an administrator
+// writes, and a rule flips. No acknowledged write is lost, every client comes back, and the rule holds. A fault explains each
+// alert, every alert is solved, and doctor finds nothing in the end.
 func TestLabChaos(t *testing.T) {
 	patient(t)
-	c := newChaos(t, 5, 15)
-	c.writes = startLedger(c)
+	c := newOffice(t)
+	c.writes = startLedger(c.chaos)
 	faults := slices.DeleteFunc(c.faults(), func(f faultKind) bool { return *chaosOnly != "" && f.name != *chaosOnly })
 	silences, all := map[string]labtest.Durations{}, labtest.Durations{}
 	for begin := time.Now(); len(all) < len(faults) || time.Since(begin) < *chaosFor; {
@@ -287,17 +321,20 @@ func TestLabChaos(t *testing.T) {
 		}
 		f, g := faults[len(all)%len(faults)], c.victim()
 		t.Logf("%s %s: %s", clock(), f.name, g.Name)
-		its, others := c.suffer(g, func() { f.run(g) })
-		t.Logf("%s   silence of its clients %v, of others %v", clock(), labtest.Round(its), labtest.Round(others))
-		silences[f.name], all = append(silences[f.name], max(its, others)), append(all, max(its, others))
+		its, others, behindRouters := c.undergo(f, g)
+		t.Logf("%s   silence of its clients %v, of others %v, behind routers %v",
+			clock(), labtest.Round(its), labtest.Round(others), labtest.Round(behindRouters))
+		longest := max(its, others, behindRouters)
+		silences[f.name], all = append(silences[f.name], longest), append(all, longest)
 	}
-	c.writes.verify(c)
+	c.writes.verify(c.chaos)
+	c.checkAlerts()
 	found := c.complaints()
 	for end := time.Now().Add(recoverLimit); len(found) > 0 && time.Now().Before(end); {
 		found = c.complaints()
 	}
 	if len(found) > 0 {
-		t.Errorf("doctor in the end:\n%s", strings.Join(found, "\n"))
+		t.Errorf("doctor in the end:\n%s\n%s", strings.Join(found, "\n"), c.gws[0].CLI("status"))
 	}
 	var table labtest.Table
 	table.Row("fault", "times", "longest silence p50", "max")

@@ -3,6 +3,9 @@
 package lab_test
 
 import (
+	"flag"
+	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -131,46 +134,75 @@ func TestLabOneWay(t *testing.T) {
 	lab.Measure(lost == 0, "0 pings lost: %d", lost)
 }
 
-// TestLabBlockedMeshPort blocks the mesh port of one of four gateways. No device of the others moves. Then the others are
-// killed, and the last gateway serves all devices.
+var blockedFor = flag.Duration("lab.blocked", 30*time.Second, "how long TestLabBlockedMeshPort blocks the port")
+
+// blockMesh drops the packets of the mesh at some hooks of a gateway's firewall, until the result is called.
+func blockMesh(g *labtest.Gateway, hooks []string) (heal func()) {
+	for _, hook := range hooks {
+		g.Run("nft", fmt.Sprintf("table inet mesh { chain %[1]s { type filter hook %[1]s priority 0; "+
+			"meta l4proto { tcp, udp } th dport %[2]d drop; meta l4proto { tcp, udp } th sport %[2]d drop; }; }", hook, meshPort))
+	}
+	return func() { g.Run("nft", "delete table inet mesh") }
+}
+
+// TestLabBlockedMeshPort blocks the mesh port of one of four gateways. No device of the others moves, and each side sends one
+// alert at most. During a second block the others are killed, and the last gateway serves all devices.
 func TestLabBlockedMeshPort(t *testing.T) {
 	testenv.SkipUnlessLong(t, "TestBlockedMeshPort has it on the fake clock")
 	for _, role := range []string{"active", "standby"} {
-		t.Run(role, func(t *testing.T) {
-			patient(t)
-			lab := newLab(t)
-			gws := gatewaysOf(t, lab, 4)
-			blocked := gws[3]
-			if role == "standby" {
-				gws[0].CLI("gateway", "demote", blocked.Name)
-			}
-			lab.Observe(time.Second)
-			c := newCrowd(lab, gws[0], 8)
-			c.up(t, time.Second, pingEvery)
-			lab.Observe(6 * time.Second) // the second handshake of some stock clients
-			owner, _ := c.owners(t, gws)
-			ofOthers, began, moved := func(i int) bool { return owner[i] != 3 }, time.Now(), map[int]bool{}
-			blocked.BlockPorts(meshPort)
-			for time.Since(began) < 40*time.Second {
-				lab.Observe(200 * time.Millisecond)
-				now, _ := c.owners(t, gws)
-				for i := range now {
-					if ofOthers(i) && now[i] != owner[i] {
-						moved[i] = true
-					}
-				}
-			}
-			_, _, lost := c.gaps(began, time.Now(), ofOthers)
-			killed := time.Now()
-			for _, g := range gws[:3] {
-				g.Kill()
-			}
-			c.waitAnswers(time.Now())
-			gaps, _, _ := c.gaps(killed, time.Now(), func(int) bool { return true })
-			c.stop()
-			lab.Must(len(moved) == 0, "no device of the others moves: %d", len(moved))
-			lab.Measure(lost == 0, "they lose no ping: %d", lost)
-			lab.Measure(gaps.P(1) <= 4*time.Second, "answers within 4 s of the death of the others: %v", gaps)
-		})
+		for way, hooks := range map[string][]string{"both ways": {"input", "output"}, "inbound": {"input"}} {
+			t.Run(role+", "+way, func(t *testing.T) {
+				patient(t)
+				testBlockedMeshPort(t, role, hooks)
+			})
+		}
 	}
+}
+
+func testBlockedMeshPort(t *testing.T, role string, hooks []string) {
+	lab := newLab(t)
+	gws := gatewaysOf(t, lab, 4)
+	blocked, hook := gws[3], newWebhook(t, lab, gws[0])
+	if role == "standby" {
+		gws[0].CLI("gateway", "demote", blocked.Name)
+	}
+	lab.Observe(time.Second)
+	c := newCrowd(lab, gws[0], 8)
+	c.up(t, time.Second, 2*pingEvery)
+	lab.Observe(6 * time.Second) // the second handshake of some stock clients
+	owner, _ := c.owners(t, gws)
+	ofOthers, began, moved := func(i int) bool { return owner[i] != 3 }, time.Now(), map[int]bool{}
+	heal := blockMesh(blocked, hooks)
+	for time.Since(began) < *blockedFor {
+		lab.Observe(200 * time.Millisecond)
+		now, _ := c.owners(t, gws)
+		for i := range now {
+			if ofOthers(i) && now[i] != owner[i] {
+				moved[i] = true
+			}
+		}
+	}
+	_, _, lost := c.gaps(began, time.Now(), ofOthers)
+	heal()
+	waitOneCluster(lab, gws)
+	hook.waitSolved(gws)
+	var alerts []string
+	for _, a := range hook.alerts() {
+		alerts = append(alerts, a.Rule+" "+a.Gateway)
+	}
+	slices.Sort(alerts)
+	lab.Must(len(moved) == 0, "no device of the others moves: %d", len(moved))
+	lab.Must(slices.Equal(alerts, []string{"gateway-cut-off gw4", "gateway-down gw4"}), "one alert from each side: %q", alerts)
+	lab.Measure(lost == 0, "they lose no ping: %d", lost)
+
+	blockMesh(blocked, hooks)
+	lab.Observe(10 * time.Second)
+	died := time.Now()
+	for _, g := range gws[:3] {
+		g.Kill()
+	}
+	c.waitAnswers(time.Now())
+	gaps, _, _ := c.gaps(died, time.Now(), func(int) bool { return true })
+	c.stop()
+	lab.Measure(gaps.P(1) <= 4*time.Second, "answers within 4 s of the death of the others: %v", gaps)
 }

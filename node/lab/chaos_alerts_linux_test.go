@@ -1,0 +1,95 @@
+//go:build lab
+
+package lab_test
+
+import (
+	"slices"
+	"time"
+
+	"gatemesh/node/api"
+	"gatemesh/node/labtest"
+)
+
+// effectKind is what a fault does to one gateway.
+type effectKind int
+
+const (
+	killed       effectKind = iota
+	stopped                 // in an orderly way
+	frozen                  // by SIGSTOP
+	disconnected            // from most other gateways: wholly, in one direction, or by heavy loss
+	diskFull
+	evicted
+)
+
+// effect lasts from the injection of its fault until the cluster is whole again.
+type effect struct {
+	kind        effectKind
+	gateway     string
+	exit        bool      // the gateway is an exit of the network
+	from, until time.Time // until is zero while the effect lasts
+}
+
+// explanations has, for each alert rule that may fire, the effects that justify an alert. An alert about a gateway needs an
+// effect on that gateway. A broken link between two gateways justifies nothing, and an orderly stop is no death.
+var explanations = map[string][]effectKind{
+	"gateway-down":        {killed, frozen, disconnected},
+	"gateway-cut-off":     {disconnected},
+	"not-serving":         {disconnected},
+	"probe-fails":         {disconnected},
+	"disk-full":           {diskFull},
+	"devices-stranded":    {evicted},
+	"network-degraded":    {killed, stopped, frozen, disconnected, evicted}, // of one exit
+	"network-unreachable": {killed, stopped, frozen, disconnected, evicted}, // of all exits
+}
+
+// note records an effect that is about to begin.
+func (c *chaos) note(kind effectKind, gws ...*labtest.Gateway) {
+	for _, g := range gws {
+		c.effects = append(c.effects, effect{kind: kind, gateway: g.Name, exit: g.LAN.IsValid(), from: time.Now()})
+	}
+}
+
+func (c *chaos) endEffects(at time.Time) {
+	for i, e := range c.effects {
+		if e.until.IsZero() {
+			c.effects[i].until = at
+		}
+	}
+}
+
+// explained reports whether an injected fault justifies an alert, at the time at which the alert says that its problem began.
+func explained(a api.ClusterAlert, effects []effect) bool {
+	gateways, exits := map[string]bool{}, map[string]bool{}
+	for _, e := range effects {
+		during := !a.Since.Before(e.from.Truncate(time.Second)) && !a.Since.After(e.until)
+		if during && slices.Contains(explanations[a.Rule], e.kind) {
+			if gateways[e.gateway] = true; e.exit {
+				exits[e.gateway] = true
+			}
+		}
+	}
+	switch {
+	case a.Rule == "network-degraded":
+		return len(exits) > 0
+	case a.Rule == "network-unreachable":
+		return len(exits) == officeExits
+	case a.Gateway == "":
+		return len(gateways) > 0
+	}
+	return gateways[a.Gateway]
+}
+
+// checkAlerts fails the test for each alert that stays open, or that no fault explains.
+func (o *office) checkAlerts() {
+	o.hook.waitSolved(o.gws)
+	all, wrong := o.hook.alerts(), 0
+	for _, a := range all {
+		if !explained(a, o.effects) {
+			wrong++
+			o.t.Logf("no fault explains %s %s since %s: %s", a.ID, a.Rule, a.Since.Local().Format("15:04:05.000"), a.Text)
+		}
+	}
+	o.lab.Must(wrong == 0, "none of %d alerts is false: %d", len(all), wrong)
+	o.lab.Must(len(all) > 0 || *chaosOnly != "", "the webhook has received alerts")
+}

@@ -1,0 +1,185 @@
+//go:build lab
+
+package lab_test
+
+import (
+	"net/netip"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/node/labtest"
+)
+
+const officeExits = 2
+
+// office adds to chaos a server behind two exits, clients behind routers, a rule that flips, and a webhook.
+type office struct {
+	*chaos
+	server netip.Addr
+	hook   *webhook
+	remote []*officeClient // behind routers
+	guests []*officeClient // may reach the server only while guestRule exists
+
+	guestRule string    // its ID; "": there is none
+	denied    time.Time // since when the guests have been seen to get no answers; zero: they are allowed
+}
+
+// officeClient is a stock client that pings the server.
+type officeClient struct {
+	*labtest.Device
+	name, file string // file is a path
+	ping       *labtest.Pinger
+}
+
+func newOffice(t *testing.T) *office {
+	o := &office{chaos: startChaos(t, 5, officeExits)}
+	g := o.gws[0]
+	o.server, o.hook = o.lab.Host("server").LAN, newWebhook(t, o.lab, g)
+	g.CLI("alert", "rule", "set", "disk-low", "--threshold", "20") // the volumes are small
+	for rule := range explanations {
+		g.CLI("alert", "rule", "set", rule, "--settle", "0s") // or an alert that has come three times would hide the next ones
+	}
+	g.CLI("network", "add", "servers", o.server.String()+"/32", "--via", o.exits(), "--probe", o.server.String())
+	o.addDevices(7, o.server)
+	for _, kind := range labtest.Routers[1:] {
+		name := strings.ReplaceAll(string(kind), " ", "-")
+		o.remote = append(o.remote, o.addClient(name, o.lab.Home(name, kind), "staff"))
+	}
+	for _, name := range []string{"guest1", "guest2"} {
+		o.guests = append(o.guests, o.addClient(name, o.lab.Home(name, labtest.NoRouter), "guest"))
+	}
+	for _, d := range o.devices {
+		g.CLI("device", "set", d.Name, "--tag", "staff")
+	}
+	g.CLI("rule", "allow", "--from", "tag:staff", "--to", "network:servers")
+	g.CLI("rule", "default", "--networks", "deny")
+	o.waitRemote()
+	o.checkGuests()
+	return o
+}
+
+// exits returns the names of the gateways on the LAN, with commas.
+func (o *office) exits() string {
+	var names []string
+	for _, g := range o.gws {
+		if g.LAN.IsValid() {
+			names = append(names, g.Name)
+		}
+	}
+	return strings.Join(names, ",")
+}
+
+func (o *office) addClient(name string, home *labtest.Home, tag string) *officeClient {
+	c := &officeClient{name: name, file: filepath.Join(o.t.TempDir(), name+".conf")}
+	o.load(c, home.Node, o.gws[0].CLI("device", "add", name, "--tag", tag))
+	return c
+}
+
+// load starts a client with a file.
+func (o *office) load(c *officeClient, host *labtest.Node, file string) {
+	conf, err := labtest.ParseConfig(file)
+	o.must(err)
+	o.must(os.WriteFile(c.file, []byte(file), 0o600))
+	c.Device = host.Device(conf)
+	o.must(c.Up())
+	c.ping = c.Ping(o.server, 2*pingEvery)
+}
+
+// renewFiles does what an administrator must do when a gateway has another address or key: routers let in only the gateways
+// that a file names.
+func (o *office) renewFiles() {
+	for _, c := range o.remote {
+		c.ping.Stop()
+		c.Down()
+		o.load(c, c.Node, o.gws[0].CLI("device", "file", c.name, "--from", c.file))
+	}
+	o.waitRemote()
+	o.lab.Observe(6 * time.Second) // the paths to the backup gateways open
+	for _, c := range o.remote {
+		if shown := o.gws[0].CLI("device", "show", c.name); strings.Contains(shown, "sends only to the endpoint in its file") {
+			o.lab.Must(false, "a stock client counts as one that follows:\n%s", shown)
+		}
+	}
+}
+
+func (o *office) waitRemote() {
+	now := time.Now()
+	for _, c := range o.remote {
+		o.lab.Eventually(recoverLimit, c.name+" is served", func() bool { return c.ping.Answered(now) > 1 })
+	}
+}
+
+// undergo is [chaos.suffer] for one kind of fault, during which the rule flips. It also returns the longest silence of a client
+// behind a router; zero if these clients need new files.
+func (o *office) undergo(f faultKind, g *labtest.Gateway) (its, others, behindRouters time.Duration) {
+	from, witness, flipped := time.Now(), o.another(g), false
+	o.midway = func() { flipped = flipped || !witness.Process.Ended() && o.flipRule(witness) }
+	its, others = o.suffer(g, func() {
+		if f.run(g); f.name == "eviction" {
+			o.gws[0].CLI("network", "set", "servers", "--via", o.exits())
+		}
+	})
+	if f.name == "address" || f.name == "eviction" {
+		o.renewFiles()
+	} else {
+		o.waitRemote()
+		for _, c := range o.remote {
+			gap, _ := c.ping.Log().Gap(from, time.Now())
+			if behindRouters = max(behindRouters, gap); gap > 3*time.Second {
+				o.t.Logf("%s was silent for %v:\n%s", c.name, labtest.Round(gap), o.gws[0].CLI("device", "show", c.name))
+			}
+		}
+	}
+	o.checkGuests()
+	return its, others, behindRouters
+}
+
+// flipRule adds or removes the guests' rule at a gateway, and reports whether it has. The rule stays for one fault in three, so
+// that failovers happen while the guests are denied.
+func (o *office) flipRule(g *labtest.Gateway) bool {
+	switch {
+	case o.rnd.IntN(3) == 0:
+	case o.guestRule == "":
+		o.checkDenied()
+		o.guestRule, o.denied = strings.TrimSpace(g.CLI("rule", "allow", "--from", "tag:guest", "--to", "network:servers")), time.Time{}
+	default:
+		g.CLI("rule", "remove", o.guestRule)
+		o.guestRule = ""
+	}
+	return true
+}
+
+// checkGuests waits until the guests get answers, or get none, as the rule says.
+func (o *office) checkGuests() {
+	o.checkDenied()
+	if o.guestRule != "" {
+		now := time.Now()
+		for _, c := range o.guests {
+			o.lab.Eventually(recoverLimit, c.name+" is allowed", func() bool { return c.ping.Answered(now) > 0 })
+		}
+	} else if o.denied.IsZero() {
+		o.lab.Eventually(recoverLimit, "the guests are denied", func() bool {
+			o.denied = time.Now()
+			o.lab.Observe(time.Second)
+			return o.guestAnswers() == 0
+		})
+	}
+}
+
+func (o *office) checkDenied() {
+	if !o.denied.IsZero() && o.guestAnswers() > 0 {
+		o.lab.Must(false, "guests get no answer without a rule: %d", o.guestAnswers())
+		o.denied = time.Time{}
+	}
+}
+
+// guestAnswers counts the answers since the guests were denied.
+func (o *office) guestAnswers() (n int) {
+	for _, c := range o.guests {
+		n += c.ping.Answered(o.denied)
+	}
+	return n
+}

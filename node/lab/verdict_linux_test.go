@@ -1,0 +1,219 @@
+//go:build lab
+
+package lab_test
+
+import (
+	"flag"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"gatemesh/node/api"
+	"gatemesh/node/labtest"
+)
+
+var verdictClusters = flag.Int("lab.verdicts", 2, "random clusters in TestLabVerdict, from -lab.seed on")
+
+// verdictRecovery is how long devices get to recover from a kill. It covers a client's new handshake after 15 s.
+const verdictRecovery = 22 * time.Second
+
+// TestLabVerdict builds random clusters, kills each gateway in turn, and compares what stock clients reach before and after
+// with what the gateways had predicted. A "yes" is never wrong.
+func TestLabVerdict(t *testing.T) {
+	for i := range uint64(*verdictClusters) {
+		t.Run(fmt.Sprint("seed ", *chaosSeed+i), func(t *testing.T) {
+			patient(t)
+			newRandomCluster(t, *chaosSeed+i).killEach()
+		})
+	}
+}
+
+// randomCluster has standbys, capacities, exits, routers, files with and without backup gateways, and perhaps a dead gateway.
+type randomCluster struct {
+	t        *testing.T
+	lab      *labtest.Lab
+	rnd      *rand.Rand
+	gws      []*labtest.Gateway
+	capacity map[string]int // by gateway
+	devices  []*labtest.Device
+	targets  []netip.Addr
+}
+
+func newRandomCluster(t *testing.T, seed uint64) *randomCluster {
+	c := &randomCluster{t: t, lab: newLab(t), rnd: rand.New(rand.NewPCG(seed, 31)), capacity: map[string]int{}, targets: []netip.Addr{inner}}
+	c.startGateways()
+	for i := range c.rnd.IntN(3) {
+		c.addNetwork(fmt.Sprint("lan", i))
+	}
+	for i := range 2 + c.rnd.IntN(4) {
+		c.addDevice(fmt.Sprint("d", i+1))
+	}
+	c.lab.Eventually(recoverLimit, "all devices reach everything", func() bool { return len(c.probe()) == len(c.devices)*len(c.targets) })
+	if len(c.gws) > 2 && c.chance(35) {
+		before := c.probe()
+		c.kill(c.gws[c.rnd.IntN(len(c.gws))])
+		c.missing(before)
+	}
+	return c
+}
+
+func (c *randomCluster) chance(percent int) bool { return c.rnd.IntN(100) < percent }
+
+// startGateways starts two to five gateways. Most are on the LAN, and the first always is.
+func (c *randomCluster) startGateways() {
+	small := c.chance(25)
+	for i := range 2 + c.rnd.IntN(4) {
+		name, networks := fmt.Sprint("g", i+1), labtest.Internet
+		if i == 0 || c.chance(75) {
+			networks |= labtest.LAN
+		}
+		g := c.lab.Node(name, networks, i+1).Gateway(name, 0)
+		g.OwnBootID()
+		if c.gws, c.capacity[name] = append(c.gws, g), 100; small {
+			c.capacity[name] = 3
+		}
+	}
+	startCluster(c.lab, c.gws, func(g *labtest.Gateway) []string {
+		flags := []string{"--name", g.Name, "--capacity", fmt.Sprint(c.capacity[g.Name])}
+		if g != c.gws[0] && c.chance(20) {
+			flags = append(flags, "--standby")
+		}
+		c.t.Log(flags, "on the LAN:", g.LAN.IsValid())
+		return flags
+	})
+}
+
+// addNetwork adds a server behind some gateways, of which at least one is on the LAN.
+func (c *randomCluster) addNetwork(name string) {
+	server, want, attached := c.lab.Host(name).LAN, []int{1, 2, 2, 3}[c.rnd.IntN(4)], false
+	var via []string
+	for _, i := range c.rnd.Perm(len(c.gws)) {
+		if len(via) < want || !attached {
+			via, attached = append(via, c.gws[i].Name), attached || c.gws[i].LAN.IsValid()
+		}
+	}
+	c.gws[0].CLI("network", "add", name, server.String()+"/32", "--via", strings.Join(via, ","), "--probe", server.String())
+	c.t.Log(name, server, "via", via)
+	c.targets = append(c.targets, server)
+}
+
+func (c *randomCluster) addDevice(name string) {
+	g, router := c.gws[c.rnd.IntN(len(c.gws))], labtest.Routers[c.rnd.IntN(len(labtest.Routers))]
+	var flags []string
+	if c.chance(25) {
+		flags = []string{"--no-backup-gateways"}
+	}
+	d := c.lab.Home(name, router).Device(g.AddDevice(name, flags...))
+	waitEnrolled(c.lab, c.gws)
+	if err := d.Up(); err != nil {
+		c.t.Fatal(err)
+	}
+	c.t.Logf("%s: %s, file of %s %v", name, router, g.Name, flags)
+	c.devices = append(c.devices, d)
+}
+
+func (c *randomCluster) living() []*labtest.Gateway {
+	return slices.DeleteFunc(slices.Clone(c.gws), func(g *labtest.Gateway) bool { return g.Process.Ended() })
+}
+
+// kill ends a gateway's process, or its whole host without a word.
+func (c *randomCluster) kill(g *labtest.Gateway) {
+	silently := c.chance(30)
+	if c.t.Logf("%s killing %s; silently: %v", clock(), g.Name, silently); silently {
+		g.Loss(100, 100)
+	}
+	g.Kill()
+	c.lab.Eventually(recoverLimit, g.Name+" has ended", g.Process.Ended)
+}
+
+// probe returns the set of things that work, such as "d1 reaches 198.51.100.200".
+func (c *randomCluster) probe() map[string]bool {
+	var all sync.WaitGroup
+	var mu sync.Mutex // guards works
+	works := map[string]bool{}
+	for i, d := range c.devices {
+		all.Go(func() {
+			for _, target := range c.targets {
+				p := d.Ping(target, 2*pingEvery)
+				c.lab.Observe(300 * time.Millisecond)
+				if len(p.Stop().Replies) > 0 {
+					mu.Lock()
+					works[fmt.Sprintf("d%d reaches %s", i+1, target)] = true
+					mu.Unlock()
+				}
+			}
+		})
+	}
+	all.Wait()
+	return works
+}
+
+// missing probes until all of want works, at most for verdictRecovery. It returns what does not work then.
+func (c *randomCluster) missing(want map[string]bool) (lost []string) {
+	c.lab.Within(verdictRecovery, func() bool {
+		works := c.probe()
+		lost = slices.DeleteFunc(slices.Sorted(maps.Keys(want)), func(what string) bool { return works[what] })
+		return len(lost) == 0
+	})
+	return lost
+}
+
+// overloaded reports whether the gateways serve more devices than their capacities add up to.
+func (c *randomCluster) overloaded() bool {
+	room := 0
+	for _, g := range c.living() {
+		all := g.Gateways()
+		room += c.capacity[g.Name] - all[slices.IndexFunc(all, func(i labtest.GatewayInfo) bool { return i.Name == g.Name })].Sessions
+	}
+	return room < 0
+}
+
+// predict returns the most hopeful answer of all living gateways.
+func (c *randomCluster) predict(victim string) (loss api.Loss) {
+	for _, g := range c.living() {
+		client := api.NewClient(g.Socket())
+		o, err := client.Overview(c.t.Context())
+		client.Close()
+		i := slices.IndexFunc(o.Losses, func(l api.Loss) bool { return l.Gateway == victim })
+		if err != nil || i < 0 {
+			c.t.Fatalf("%s says nothing of %s: %v", g.Name, victim, err)
+		}
+		if o.CanLoseOne && !o.Losses[i].Safe {
+			c.t.Errorf("%s says yes despite %+v", g.Name, o.Losses[i])
+		}
+		if !loss.Safe {
+			loss = o.Losses[i]
+		}
+	}
+	return loss
+}
+
+// killEach kills each living gateway, compares the outcome with the prediction, and starts the gateway again.
+func (c *randomCluster) killEach() {
+	living := c.living()
+	for i, g := range living {
+		c.lab.Observe(5 * time.Second) // probes of exits take 4 s to fail
+		before, said := c.probe(), c.predict(g.Name)
+		c.kill(g)
+		lost := c.missing(before)
+		if c.overloaded() {
+			lost = append(lost, "capacity")
+		}
+		if said.Safe {
+			c.lab.Must(len(lost) == 0, "yes: without %s none of %d things fails: %q", g.Name, len(before), lost)
+		} else {
+			c.lab.Measure(len(lost) > 0, "no: %s: %q", said.Reason, lost)
+		}
+		if i < len(living)-1 {
+			g.Loss(0, 0)
+			g.Start()
+			waitOneCluster(c.lab, living)
+		}
+	}
+}
