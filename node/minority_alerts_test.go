@@ -117,3 +117,17 @@ func TestEvictedGatewayAlertsNobody(t *testing.T) {
 		a.want(5*time.Second, back(g.Name), rejoined(g.Name))
 	})
 }
+
+// A gateway whose link has just broken misses the goodbye of a gateway that is stopped. That is no death.
+func TestMissedGoodbyeIsNoAlert(t *testing.T) {
+	t.Parallel()
+	withAlerts(t, "of three", 3, func(a *alerted) {
+		g := a.last()
+		a.Net.Cut([]netip.Addr{g.Addr}, []netip.Addr{a.gateways[0].Addr})
+		g.Stop()
+		a.want(10 * time.Second)
+		if all := a.firing(a.gateways[0]); len(all) > 0 {
+			a.t.Errorf("%+v", all)
+		}
+	})
+}

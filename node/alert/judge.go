@@ -20,6 +20,8 @@ const (
 	// causeWindow is how soon after a gateway's death a problem must begin to count as its consequence, and how long after
 	// the gateway's return it may last.
 	causeWindow = 3 * time.Minute
+	// goodbyeWindow is how far apart two gateways may notice the same stop: one by the goodbye, the other by the silence.
+	goodbyeWindow = 3 * time.Second
 )
 
 // problem is something that is wrong now.
@@ -34,6 +36,12 @@ type death struct {
 	run      uint64
 	at       time.Time
 	doubtful bool // this gateway was outnumbered then
+}
+
+// goodbye is the orderly stop of a gateway.
+type goodbye struct {
+	run uint64
+	at  time.Time // by the wall clock
 }
 
 // lookIfDue reads the checks.
@@ -145,7 +153,7 @@ func (m *Manager) judge(next *alarmClock) {
 		r := m.settings.rules.named(e.Key.Rule)
 		_, lasts := found[e.Key]
 		switch {
-		case m.ledger.latest[e.Key] != e, r.Name != "" && !r.Enabled, m.departed(e.Key.Gateway):
+		case m.ledger.latest[e.Key] != e, r.Name != "" && !r.Enabled, m.departed(e.Key.Gateway), m.wasStopped(e):
 			m.solve(e)
 		case !lasts && m.decides(e, r):
 			gone[e.id] = cmp.Or(m.gone[e.id], next.now)
@@ -232,8 +240,16 @@ func (m *Manager) neverDied(e *entry) bool {
 	return e.Raised.Run != 0 && e.Raised.Run == run
 }
 
+// wasStopped reports whether a gateway that is said to be down has told this one, at about that time, that it stops. The
+// gateway that raised the alert has missed that, because its link had just broken.
+func (m *Manager) wasStopped(e *entry) bool {
+	g, heard := m.goodbyes[e.Key.Gateway]
+	return heard && e.Key.Rule == ruleDown && e.Raised.Run == g.run && e.since().Sub(g.at).Abs() < goodbyeWindow
+}
+
 func (m *Manager) solve(e *entry) {
-	e.Moot = m.neverDied(e) || e.Key.Rule == ruleCutOff || m.settings.silencing(e, m.cfg.Now()) != "" || m.causeOf(e) != nil
+	e.Moot = m.neverDied(e) || m.wasStopped(e) || e.Key.Rule == ruleCutOff ||
+		m.settings.silencing(e, m.cfg.Now()) != "" || m.causeOf(e) != nil
 	e.solve(m.cfg.Now())
 	m.cfg.Log.Info("alert solved", "alert", e.id, "rule", e.Key.Rule)
 	m.changed(e)

@@ -63,11 +63,12 @@ type Manager struct {
 	mu        sync.Mutex // guards the fields below
 	settings  *settings  // replaced, never changed; under reading, too
 	ledger    *ledger
-	peers     map[cluster.Node]*peer // that are linked
-	deaths    map[cluster.Node]death // that this gateway has seen, and that have no alert yet
-	started   time.Time              // when Run began, or the process last woke from a stall
-	cutOff    bool                   // as of the last pass, see judgeReach
-	doubtEnds time.Time              // of what it sees of the cluster, after it was outnumbered
+	peers     map[cluster.Node]*peer   // that are linked
+	deaths    map[cluster.Node]death   // that this gateway has seen, and that have no alert yet
+	goodbyes  map[cluster.Node]goodbye // the last that this gateway has heard from each
+	started   time.Time                // when Run began, or the process last woke from a stall
+	cutOff    bool                     // as of the last pass, see judgeReach
+	doubtEnds time.Time                // of what it sees of the cluster, after it was outnumbered
 	nextLook  time.Time
 	looked    map[key]problem      // as of the last look
 	shared    bool                 // the last look included the cluster's checks
@@ -84,6 +85,7 @@ func New(cfg Config) *Manager {
 		wakeup: make(chan struct{}, 1), unsaved: make(chan struct{}, 1),
 		settings: &settings{rules: catalogue}, ledger: newLedger(cfg.Cluster),
 		peers: map[cluster.Node]*peer{}, deaths: map[cluster.Node]death{}, gone: map[string]time.Time{}, outboxes: map[string]*outbox{},
+		goodbyes: map[cluster.Node]goodbye{},
 	}
 	m.stale.Store(true)
 	m.load()

@@ -88,6 +88,9 @@ func (m *Manager) OnPeer(e mesh.Event, draining, doubtful bool) {
 		}
 	case mesh.Down, mesh.Left:
 		delete(m.peers, id)
+		if p != nil && e.Member.Stopped {
+			m.goodbyes[id] = goodbye{p.run, m.cfg.Now()}
+		}
 		if p != nil && e.Kind == mesh.Down && !e.Member.Stopped && !draining {
 			m.deaths[id] = death{p.run, time.Now(), doubtful}
 			if doubtful {
