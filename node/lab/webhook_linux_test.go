@@ -14,7 +14,6 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/alert/notify"
 	"gatemesh/node/api"
 	"gatemesh/node/labtest"
 )
@@ -22,13 +21,19 @@ import (
 // solveLimit ends the wait for the end of alerts. A check must be in order for a minute, and is read every 30 s.
 const solveLimit = 150 * time.Second
 
+// webhookMessage is the body of a request.
+type webhookMessage struct {
+	Sender, Status string
+	Alerts         []api.ClusterAlert
+}
+
 // webhook records the alerts of a cluster.
 type webhook struct {
 	t   *testing.T
 	lab *labtest.Lab
 
 	mu       sync.Mutex // guards messages
-	messages []notify.Message
+	messages []webhookMessage
 }
 
 // newWebhook starts a server on the internet, and makes it a receiver of a gateway's cluster. It turns off the rule for busy
@@ -53,7 +58,7 @@ func newWebhook(t *testing.T, lab *labtest.Lab, g *labtest.Gateway) *webhook {
 }
 
 func (w *webhook) ServeHTTP(_ http.ResponseWriter, r *http.Request) {
-	var m notify.Message
+	var m webhookMessage
 	if json.NewDecoder(r.Body).Decode(&m) != nil {
 		return // the connection was cut, and the sender tries again
 	}
