@@ -187,6 +187,13 @@ func (a *Agent) connection() connection {
 
 func (a *Agent) roundTrip() time.Duration { return a.connection().pong.RTT }
 
+// raiseRoundTrip has the round trip count as at least d, until the next ping is answered.
+func (a *Agent) raiseRoundTrip(d time.Duration) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.current.pong.RTT = max(a.current.pong.RTT, d)
+}
+
 // setConnected records an answered ping. clusterKey is the key that was in use when the ping was sent.
 func (a *Agent) setConnected(pong control.Pong, clusterKey key) {
 	endpoint := a.tunnel.clusterPeer().endpoint

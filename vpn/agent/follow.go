@@ -149,6 +149,7 @@ func (a *Agent) adoptKey(ctx context.Context) error {
 		return nil
 	}
 	defer a.tunnel.abandon(next)
+	began := time.Now()
 	if err := a.tunnel.initiate(next, a.tunnel.clusterPeer().endpoint); err != nil {
 		return err
 	}
@@ -161,6 +162,8 @@ func (a *Agent) adoptKey(ctx context.Context) error {
 		return err
 	}
 	a.log.Info("changed to the cluster's new key")
+	// All clients change at once. If that has slowed the gateway, a check with short timeouts would only add repairs to its load.
+	a.raiseRoundTrip(time.Since(began))
 	a.doubt.raise()
 	return nil
 }
