@@ -123,7 +123,7 @@ func (h gatewayHealth) Components() []health.Component {
 		health.Check("membership", h.n.membership.Silenced() || has(session.Surplus), "the cluster does not let it serve devices"),
 		health.Check("mesh", has(session.Isolated), "it has lost other gateways and hears no device"),
 		health.Check("dataplane", has(session.DataplaneDown), "its TUN device or its socket has failed"),
-		health.Check("host", has(session.HostBroken), "it does not forward the packets of devices"),
+		health.Check("host", has(session.HostBroken) || h.n.connected.Load() && h.n.paths.Fails(), "it does not forward the packets of devices"),
 		health.Check("probe", h.n.uplink.Fails(), "the network behind it does not answer"),
 		health.Check("disk", h.n.store.Room().ReadOnly, "it is nearly full; changes are refused"),
 	}

@@ -37,7 +37,7 @@ func (n *Node) followNetworks(engine *vpn.Gateway, peers *mesh.Mesh) []func(cont
 			return p.Port, p.Incarnation
 		},
 	})
-	return []func(context.Context) error{runOwners, n.trunks.Run, n.exits.Run, n.uplink.Run, n.host.Run}
+	return []func(context.Context) error{runOwners, n.trunks.Run, n.exits.Run, n.uplink.Run, n.paths.Run, n.host.Run}
 }
 
 // reportExit is [session.Config.Exit]. A fence lasts seconds at most, which flows survive better than another exit.

@@ -55,9 +55,12 @@ type Node struct {
 	trunks     *network.Trunks
 	rules      *network.Rules
 	uplink     *network.Uplink
+	paths      *network.Paths
 	alerts     *alert.Manager
 	clients    *follow.Server
 	liveness   *health.Liveness
+
+	probeFaults probeFaults
 
 	runCtx    context.Context    // ends when Run is to end
 	endRun    context.CancelFunc // ends runCtx
@@ -297,6 +300,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	for kind, h := range replicas.Handlers() {
 		peers.Handle(kind, h)
 	}
+	n.paths = n.newPaths(engine, plane)
 	n.sessions.Attach(engine, peers)
 	if err := n.exits.Attach(engine.SetNetworks); err != nil {
 		return err
@@ -333,7 +337,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		CheckPool: n.checkPool, PoolState: n.pool.standing, Exits: n.exits.Describe, CheckRoutes: n.host.Check, MTU: setup.mtu,
 		CheckImport:  func(port uint16, pool cluster.Pool) error { return n.checkImport(port, pool, engine.Port()) },
 		CheckRestart: func() []api.Check { return n.checkRestart(setup) },
-		Admin:        web.describe, CheckAdmin: web.check, Authority: web.authority, CheckDevicePort: tcp.check,
+		Admin:        web.describe, CheckAdmin: web.check, Authority: web.authority, CheckDevicePort: tcp.check, Paths: n.paths,
 	})
 	imports := n.watchImports()
 	n.startHistory(engine, peers)

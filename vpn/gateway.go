@@ -59,6 +59,7 @@ type Gateway struct {
 	identities         clusterIdentities
 	pinholes           *pinholeTable
 	channels           *channelTable
+	echoes             echoTable
 	streams            streamTable
 	knownSources       *knownSources
 	staticSecrets      staticSecretCache

@@ -15,7 +15,8 @@ const (
 	flushTimeout  = 100 * time.Millisecond
 )
 
-// A probe has the size of a keepalive: typeProbe or typeProbeAnswer, then a random token that the answer repeats.
+// A probe has the size of a keepalive: typeProbe or typeProbeAnswer, then a random token that the answer repeats. That of
+// EchoPartner goes on with the ID of the echo and padding, which the answer repeats too.
 const (
 	typeProbe       = toOwner
 	typeProbeAnswer = toProxy
@@ -67,8 +68,8 @@ func (g *Gateway) Flush(proxy PartnerID) {
 }
 
 // sendProbe ignores the fence, which protects devices.
-func (g *Gateway) sendProbe(p *partner, kind uint32, token []byte) {
-	m, to := [][]byte{append(le.AppendUint32(nil, kind), token...)}, p.endpoint.Load()
+func (g *Gateway) sendProbe(p *partner, kind uint32, body []byte) {
+	m, to := [][]byte{append(le.AppendUint32(nil, kind), body...)}, p.endpoint.Load()
 	if err := g.cfg.Bind.Send(m, to.form()); sourceRefused(err) && g.unbindSource(to) {
 		_ = g.cfg.Bind.Send(m, to.form()) // Reaches tells
 	}
@@ -82,13 +83,15 @@ func (g *Gateway) handleProbe(m []byte, from netip.AddrPort, now time.Duration) 
 		return false
 	case le.Uint32(m) == typeProbe:
 		g.sendProbe(p, typeProbeAnswer, m[4:])
-		if now-time.Duration(p.answered.Load()) >= probeTimeout && p.probed.Swap(0) != 0 {
+		if len(m) == keepaliveSize && now-time.Duration(p.answered.Load()) >= probeTimeout && p.probed.Swap(0) != 0 {
 			g.sendProbe(p, typeProbe, p.token[:]) // our last one may have come before it knew us
 		}
-	case subtle.ConstantTimeCompare(m[4:], p.token[:]) == 1:
+	case subtle.ConstantTimeCompare(m[4:keepaliveSize], p.token[:]) != 1:
+		return false
+	case len(m) == keepaliveSize:
 		p.answered.Store(int64(now))
 	default:
-		return false
+		g.echoes.respond(le.Uint32(m[keepaliveSize:]), 0)
 	}
 	return true
 }

@@ -55,7 +55,7 @@ func (r *receiver) fromPartner(m []byte, from conn.Endpoint, now time.Duration) 
 	header, x := le.Uint32(m), &r.proxy
 	if header == typeProbe || header == typeProbeAnswer {
 		r.sendPassed() // see Flush
-		return len(m) == keepaliveSize && r.g.handleProbe(m, addrPort(from), now)
+		return (len(m) == keepaliveSize || len(m) >= keepaliveSize+MinEchoSize) && r.g.handleProbe(m, addrPort(from), now)
 	}
 	if from != x.sender || header != x.header {
 		x.sender, x.header = from, header

@@ -31,6 +31,7 @@ type trunk struct {
 
 	awaited     atomic.Int64 // when the first packet was sent since the gateway was last heard; 0: none
 	nextAttempt atomic.Int64 // before which no handshake is started
+	mtu         atomic.Int32 // see SetLinkMTU
 
 	lastAttempt  time.Duration // of a handshake; guarded by the peer's lock
 	requestWaits atomic.Bool   // AskLiveness has asked for the handshake

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"gatemesh/vpn/filter"
+	"gatemesh/vpn/tun"
 )
 
 // A trunk sends WireGuard's datagrams only while the other end is known to get them. Otherwise packets take the detour, and
@@ -35,6 +36,7 @@ func (t *transmitter) sendTrunk(to *trunk, buffers [][]byte, sizes []int, now ti
 		kp = m.peer.current.Load()
 	}
 	var sent, detoured, dropped uint64
+	mtu := int(to.mtu.Load())
 	t.out = t.out[:0]
 	for i, b := range buffers {
 		n := sizes[i]
@@ -46,7 +48,10 @@ func (t *transmitter) sendTrunk(to *trunk, buffers [][]byte, sizes []int, now ti
 			dropped++
 			continue
 		}
-		if kp != nil {
+		if mtu != 0 {
+			tun.ClampMSS(packet, mtu)
+		}
+		if kp != nil && (mtu == 0 || n <= mtu) {
 			if message, ok := sealPacket(kp, b, n, g.cfg.MTU); ok {
 				t.out, sent = append(t.out, message), sent+uint64(n)
 				continue
@@ -70,7 +75,7 @@ func (t *transmitter) sendTrunk(to *trunk, buffers [][]byte, sizes []int, now ti
 		to.detoured.Add(detoured)
 		to.dropped.Add(dropped)
 	}
-	if detoured > 0 || kp != nil && kp.dueAtTrunk(now) {
+	if detoured > 0 && (kp == nil || mtu == 0) || kp != nil && kp.dueAtTrunk(now) {
 		g.requestTrunk(m.peer, now)
 	}
 }

@@ -76,9 +76,9 @@ var catalogue = []rule{
 	newRule("old-keys", "cluster", warning, 24*60*minute, "an old WireGuard key is in use; reads every device", CheckKeys).off(),
 
 	newRule("not-serving", "tunnels", critical, 0, "a gateway runs, but carries no packets", "ports", checkIsolated, "forwarding").only(api.Fail),
-	newRule("probe-fails", "tunnels", critical, 0, "a gateway does not reach the network behind it", "probe").only(api.Fail),
+	newRule("probe-fails", "tunnels", critical, 0, "a gateway does not reach the network behind it", "probe", "path").only(api.Fail),
 	newRule("host-setup", "tunnels", warning, 5*minute, "a host's firewall or routes keep packets from passing",
-		"forwarding", "firewall", "routes", "pool"),
+		"forwarding", "firewall", "routes", "pool", "path", "MTU"),
 	newRule("network-unreachable", "tunnels", critical, 0, "no gateway carries a network", "networks").only(api.Fail).consequence().each(),
 	newRule("network-degraded", "tunnels", warning, minute, "a network has lost a gateway, or its probe", "networks").consequence().each(),
 	newRule("virtual-address", "tunnels", warning, minute, "a virtual address has no holder, or no second one", "virtual").consequence(),

@@ -26,7 +26,7 @@ import (
 
 var (
 	full   = flag.Bool("lab.full", false, "run the long forms of the lab tests")
-	steady = flag.Duration("lab.steady", 0, "let the test of false deaths run so long, under full load")
+	steady = flag.Duration("lab.steady", 0, "let the tests of false deaths and false warnings run so long, under load")
 	soak   = flag.Duration("lab.soak", 0, "let the soak test run so long, with two hundred devices")
 )
 

@@ -9,6 +9,8 @@ import (
 	"runtime"
 	"slices"
 
+	"golang.org/x/sync/errgroup"
+
 	"gatemesh/node/api"
 	"gatemesh/node/datadir"
 	"gatemesh/node/session"
@@ -22,12 +24,15 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 	}
 	all := []api.Check{CheckDirectory(s.cfg.Data), s.checkDisk(), s.checkDataplane(r)}
 	all = append(all, r.DNS.Probe(ctx)...) // first: it finds loops
-	all = append(all, s.standingChecks(r)...)
-	all = append(all, s.checkNetworkConflicts()...)
+	var paths []api.Check
+	var probes errgroup.Group
+	probes.Go(func() error { paths = r.Paths.Probe(ctx); return nil })
 	seen, lan := s.checkLAN(ctx)
+	_ = probes.Wait() // no error is returned
+	all = slices.Concat(all, s.standingChecks(r), paths, s.checkNetworkConflicts())
 	all = append(all, s.checkGateways(r, seen)...)
 	all = append(all, s.checkReach(ctx, r)...)
-	all = append(all, s.checkProxies()...)
+	all = append(all, s.checkProxies(r)...)
 	all = append(all, s.checkTrunks(r)...)
 	all = append(all, s.checkPolicy(ctx)...)
 	all = append(all, s.checkVersions(), s.checkReplicas(r))
@@ -35,7 +40,7 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 		all = append(all, api.Check{Name: "alerts", Result: api.OK, Text: "nobody is told of problems; `gatemesh alert receiver add` changes that"})
 	}
 	all = append(all, lan...)
-	return append(all, checkMTU(r.Mesh.Addrs().Local.Addr(), r.MTU)), nil
+	return append(all, checkMTU(r.Mesh.Addrs().Local.Addr(), r.MTU)...), nil
 }
 
 // standingChecks returns the checks that only read what the gateway knows already, so that Status can afford them.
@@ -57,7 +62,7 @@ func (s *Service) lightClusterChecks() []api.Check {
 // gatewayChecks returns the other standing checks.
 func (s *Service) gatewayChecks(r *Running) []api.Check {
 	all := []api.Check{s.membership.CheckAddress(), r.PoolState(), s.checkClocks(r)}
-	all = append(all, r.Uplink.Check()...)
+	all = slices.Concat(all, r.Uplink.Check(), r.Paths.Check())
 	all = append(all, s.checkNetworks(r)...)
 	all = append(all, s.cfg.Access.CheckDirectories()...)
 	all = append(all, r.Alerts.Checks()...)

@@ -52,7 +52,7 @@ func (d dependents) String() string {
 }
 
 // checkProxies warns of gateways for which this one cannot pass packets on.
-func (s *Service) checkProxies() []api.Check {
+func (s *Service) checkProxies(r *Running) []api.Check {
 	gateways, err := s.store.Gateways()
 	if err != nil {
 		return []api.Check{{Name: "proxies", Result: api.Fail, Text: err.Error()}}
@@ -60,7 +60,7 @@ func (s *Service) checkProxies() []api.Check {
 	var names []string
 	for _, g := range gateways {
 		p := s.sessions.Peer(g.Node)
-		if g.Node != s.self && p.Alive && p.Serving && g.HasGatewayKey() && !s.sessions.CanProxy(g.Node) {
+		if g.Node != s.self && p.Alive && p.Serving && g.HasGatewayKey() && (!s.sessions.CanProxy(g.Node) || r.Paths.IsSilent(g.Node)) {
 			names = append(names, g.Name)
 		}
 	}

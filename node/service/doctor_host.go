@@ -32,7 +32,7 @@ func multicastInterfaces() (up []net.Interface) {
 // CheckHost checks whether the host of a gateway that does not run would carry the packets of devices. kernel says that
 // they would go through a TUN device, openFirewall that the gateway may add rules to the firewall.
 func CheckHost(kernel, openFirewall bool) []api.Check {
-	all := []api.Check{checkMTU(netip.Addr{}, tun.DefaultMTU)}
+	all := checkMTU(netip.Addr{}, tun.DefaultMTU)
 	if !kernel {
 		return append(all, checkUserspace(tun.CheckEcho()))
 	}
@@ -51,7 +51,11 @@ func hostChecks(r *Running) []api.Check {
 	if !kernel {
 		return []api.Check{checkUserspace(r.CheckEcho())}
 	}
-	return append([]api.Check{CheckForwarding(h), CheckFirewall(h)}, checkFlows(h.Interface, tun.DroppedFlows(h.Interface))...)
+	all := []api.Check{CheckForwarding(h)}
+	if c := CheckFirewall(h); c.Result != api.OK { // whether packets pass is for the probes to say
+		all = append(all, c)
+	}
+	return append(all, checkFlows(h.Interface, tun.DroppedFlows(h.Interface))...)
 }
 
 // checkFlows warns if devices have reached their limit of tracked flows.
@@ -78,16 +82,16 @@ func checkUserspace(echo error) api.Check {
 
 // CheckForwarding tells whether the host is set up for devices. A host without IPv6 is in order.
 func CheckForwarding(h tun.Host) api.Check {
-	c := api.Check{Name: "forwarding", Result: api.OK, Text: "IPv4 and IPv6 are forwarded"}
+	c := api.Check{Name: "forwarding", Result: api.OK, Text: "switched on for IPv4 and IPv6"}
 	switch {
 	case h.Fault != nil:
 		c.Result, c.Text = api.Fail, fmt.Sprintf("the set-up of %s cannot be kept: %v", h.Interface, h.Fault)
 		c.Hint = "have the firewall or network manager leave it alone (`nft monitor` and `ip monitor` show changes); " +
 			"the gateway then serves again by itself"
 	case h.IPv6Disabled:
-		c.Text = "IPv4 is forwarded; IPv6 is disabled on this host, so devices get \"unreachable\" for it"
+		c.Text = "switched on for IPv4; IPv6 is disabled on this host, so devices get \"unreachable\" for it"
 	case h.NoIPv6Route:
-		c.Text = "IPv4 and IPv6 are forwarded; this host has no IPv6 route to the internet, so devices get \"unreachable\" there"
+		c.Text = "switched on for IPv4 and IPv6; this host has no IPv6 route to the internet, so devices get \"unreachable\" there"
 	}
 	if h.Fault == nil && len(h.TunnelOnly) > 0 {
 		c.Text += "; the host is no router for other " + strings.Join(h.TunnelOnly, " and ") + " traffic (see --forwarding)"
@@ -123,9 +127,9 @@ func CheckFirewall(h tun.Host) api.Check {
 	return c
 }
 
-// checkMTU checks the interface with an address, or all if it is zero. mtu is the tunnel's.
-func checkMTU(at netip.Addr, mtu int) api.Check {
-	c := api.Check{Name: "MTU", Result: api.OK, Text: fmt.Sprintf("the tunnel's packets of %d bytes fit", mtu)}
+// checkMTU warns if the interface with an address, or any if it is zero, is too small for the tunnel's MTU. No probe shows that,
+// because the host fragments its own datagrams.
+func checkMTU(at netip.Addr, mtu int) []api.Check {
 	for _, i := range multicastInterfaces() {
 		addrs, _ := i.Addrs() // none: not this one
 		mine := !at.IsValid()
@@ -134,11 +138,12 @@ func checkMTU(at netip.Addr, mtu int) api.Check {
 			mine = mine || err == nil && p.Addr() == at
 		}
 		if mine && i.MTU < mtu+tunnelOverhead {
-			c.Result, c.Text = api.Warn, fmt.Sprintf("%s carries %d bytes; the tunnel's packets of %d need %d", i.Name, i.MTU,
-				mtu, mtu+tunnelOverhead)
-			c.Hint = fmt.Sprintf("give devices `MTU = %d` in their configuration, or raise that of %s",
-				i.MTU-tunnelOverhead, i.Name)
+			return []api.Check{{
+				Name: "MTU", Result: api.Warn,
+				Text: fmt.Sprintf("%s carries %d bytes; the tunnel's packets of %d need %d", i.Name, i.MTU, mtu, mtu+tunnelOverhead),
+				Hint: fmt.Sprintf("give devices `MTU = %d` in their configuration, or raise that of %s", i.MTU-tunnelOverhead, i.Name),
+			}}
 		}
 	}
-	return c
+	return nil
 }

@@ -77,6 +77,7 @@ type Running struct {
 	Replication *replication.Monitor
 	Rules       *network.Rules
 	Uplink      *network.Uplink
+	Paths       *network.Paths
 	DNS         *dns.Server
 	Alerts      *alert.Manager
 

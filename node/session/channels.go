@@ -64,6 +64,11 @@ func (m *Manager) CanProxy(id cluster.Node) bool {
 	return r.Port != 0 && m.engine.Reaches(id)
 }
 
+// proxiesWell is CanProxy for a link that also carries full-size packets. A smaller link is used only where there is no choice.
+func (m *Manager) proxiesWell(id cluster.Node) bool {
+	return m.CanProxy(id) && m.engine.LinkMTU(id) == 0
+}
+
 // probePartner is called with each heartbeat of another gateway.
 func (m *Manager) probePartner(member mesh.Member) {
 	if r, _ := m.peers.report(cluster.Node(member.ID)); r.Port != 0 {

@@ -36,6 +36,7 @@ type loadReport struct {
 	Exit     []byte             `cbor:"27,keyasint,omitempty"` // see Config.Exit
 	Uplink   []byte             `cbor:"31,keyasint,omitempty"` // see Config.Uplink
 	Arriving int                `cbor:"40,keyasint,omitempty"` // see Manager.arriving
+	Paths    []byte             `cbor:"53,keyasint,omitempty"` // see Config.Uplink
 }
 
 // steeredCount is how many devices that From passed on were confirmed by the reporting gateway since its process began.
@@ -102,14 +103,15 @@ func (m *Manager) Heartbeat() []byte {
 	sessions := m.engine.Count()
 	m.conditions.set(full, isFull(m.Has(full), sessions, capacity))
 	traffic := m.engine.Stats()
-	exit, uplink, steered := m.cfg.Exit(until.IsZero()), m.cfg.Uplink(), m.steering.steeredCounts()
-	steered = steered[:min(len(steered), maxSteeredCounts-(len(exit)+len(uplink))/minSteeredCount)]
+	exit, steered := m.cfg.Exit(until.IsZero()), m.steering.steeredCounts()
+	uplink, paths := m.cfg.Uplink()
+	steered = steered[:min(len(steered), maxSteeredCounts-(len(exit)+len(uplink)+len(paths))/minSteeredCount)]
 	return loadReport{
 		Sessions: sessions, Capacity: capacity, Serving: m.Ready(), Draining: m.Has(Draining),
 		Steered: steered, Exit: exit, Incarnation: m.engine.Incarnation(), ReadOnly: m.store.Room().ReadOnly,
 		Standby: standby, Full: m.Has(full), Clock: m.now().UnixMicro(), Port: m.engine.Port(),
 		Virtual: m.cfg.Virtual.Heartbeat(), Host: m.cfg.Host, Rx: traffic.RxBytes, Tx: traffic.TxBytes,
-		Overflow: m.nextOverflow(sessions), Uplink: uplink, Arriving: m.arriving(),
+		Overflow: m.nextOverflow(sessions), Uplink: uplink, Paths: paths, Arriving: m.arriving(),
 	}.encode()
 }
 

@@ -39,8 +39,8 @@ type Config struct {
 
 	// Exit returns at most 2 KiB for a heartbeat, which arrive as Peer.Exit. fenced says that no datagram may leave now.
 	Exit func(fenced bool) []byte
-	// Uplink returns at most 128 bytes for a heartbeat, which arrive as Peer.Uplink.
-	Uplink func() []byte
+	// Uplink returns twice at most 128 bytes for a heartbeat, which arrive as Peer.Uplink and Peer.Paths.
+	Uplink func() (uplink, paths []byte)
 
 	// Probe reports whether this host receives from the network towards some devices; true if it cannot tell.
 	Probe func(ctx context.Context, toward []netip.Addr) bool

@@ -338,6 +338,7 @@ type Peer struct {
 
 	Exit   []byte // see Config.Exit; read only
 	Uplink []byte // see Config.Uplink; read only
+	Paths  []byte // likewise
 
 	ClockKnown  bool
 	ClockOffset time.Duration // by which its wall clock is ahead of ours
@@ -350,7 +351,7 @@ func (m *Manager) Peer(id cluster.Node) Peer {
 	return Peer{
 		Alive: m.peers.isAlive(id), Reported: reported,
 		Sessions: r.Sessions, Serving: r.Serving, Draining: r.Draining, Full: r.Full, ReadOnly: r.ReadOnly,
-		Port: r.Port, Incarnation: r.Incarnation, Exit: r.Exit, Uplink: r.Uplink, ClockKnown: known, ClockOffset: offset,
+		Port: r.Port, Incarnation: r.Incarnation, Exit: r.Exit, Uplink: r.Uplink, Paths: r.Paths, ClockKnown: known, ClockOffset: offset,
 	}
 }
 

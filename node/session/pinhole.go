@@ -114,7 +114,7 @@ func (m *Manager) place(k cluster.Key, own placement.Load, now time.Time, r *ran
 		open = append(open, a.Backups...)
 	}
 	reaches := func(n cluster.Node) bool { return len(open) == 0 || slices.Contains(open, n) }
-	wish := m.policies.wish(k, m.self, func(n cluster.Node) bool { return n == m.self || reaches(n) || m.CanProxy(n) })
+	wish := m.policies.wish(k, m.self, func(n cluster.Node) bool { return n == m.self || reaches(n) || m.proxiesWell(n) })
 	if len(open) > 0 {
 		wish.Reaches = reaches
 	}

@@ -103,7 +103,7 @@ func (m *Manager) havenFor(k cluster.Key, preferred placement.Group, havens []*h
 	var candidates []successor
 	for _, h := range havens {
 		_, given := m.guests.given[gift{k, h.Node, h.since}]
-		if preferred(h.Node) && h.room > 0 && !given && (m.CanProxy(h.Node) || m.reaches(row)(h.Node)) {
+		if preferred(h.Node) && h.room > 0 && !given && (m.proxiesWell(h.Node) || m.reaches(row)(h.Node)) {
 			candidates = append(candidates, h.successor)
 		}
 	}

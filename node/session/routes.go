@@ -117,8 +117,8 @@ func (m *Manager) placeReachably(
 		preferred := m.policies.preferred(last.Device)
 		wanted := preferred != nil && preferred(target) && !preferred(m.self)
 		worth := func(l placement.Load) bool { return l.Node == target && (wanted || placement.WorthProxying(own, l)) }
-		here = !m.CanProxy(target) || !slices.ContainsFunc(m.peers.peerLoads(now), worth)
-	case !m.CanProxy(target) && placement.ActiveHasRoom(own, nil):
+		here = !m.proxiesWell(target) || !slices.ContainsFunc(m.peers.peerLoads(now), worth)
+	case !m.proxiesWell(target) && placement.ActiveHasRoom(own, nil):
 		here = last.RoamingAt(from) != placement.Follows && !m.hasPinhole(last.Device, target)
 	}
 	return target, here
@@ -179,10 +179,10 @@ func (m *Manager) mustLeaveProxy(row placement.Session) bool {
 }
 
 // mustJoinFront reports whether a device should be transferred to the gateway that it sends to, because that one cannot
-// be its proxy.
+// be its proxy, or not for full-size packets.
 func (m *Manager) mustJoinFront(row placement.Session) bool {
 	front := m.frontOf(row)
-	return front != m.self && m.peers.accepts(front) && !m.CanProxy(front)
+	return front != m.self && m.peers.accepts(front) && !m.proxiesWell(front)
 }
 
 // leaveProxies transfers the devices that must leave their proxy.

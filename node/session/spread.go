@@ -36,7 +36,7 @@ func (m *Manager) spread(ctx context.Context) {
 	}
 	for _, to := range m.linkedSuccessors() {
 		at, isNew := admitted[to.Node]
-		if !isNew || m.store.Now().Sub(at) < spreadAfter || !m.CanProxy(to.Node) {
+		if !isNew || m.store.Now().Sub(at) < spreadAfter || !m.proxiesWell(to.Node) {
 			continue
 		}
 		if n := min(placement.Owed(own, peers, to.Node), spreadBatch); n > 0 {

@@ -11,7 +11,7 @@ const (
 	DataplaneDown                       // its TUN device or socket has failed: it takes no devices and keeps those it has
 	DataplaneLost                       // the same for so long that its devices move to other gateways
 	HostBroken                          // the host cannot be kept set up to forward: its devices move to other gateways
-	UplinkDown                          // its probe fails and that of another gateway does not: its devices move to other gateways
+	UplinkDown                          // its probes fail and those of another gateway do not: its devices move to other gateways
 	Surplus                             // there are more gateways than max-instances allows: its devices move to others
 	Outdated                            // it lacks changes that may be revocations: its devices move to other gateways
 	Draining                            // it takes no new devices and moves those it has to other gateways

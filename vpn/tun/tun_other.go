@@ -36,3 +36,12 @@ func (*Kernel) Watch(context.Context, func(Host)) {}
 
 // Host returns the zero Host.
 func (*Kernel) Host() Host { return Host{} }
+
+// Paths returns ErrUnsupported.
+func (*Kernel) Paths(PathQuery) ([]Path, error) { return nil, ErrUnsupported }
+
+// Explain returns "".
+func (*Kernel) Explain(Path) string { return "" }
+
+// Overruns returns 0.
+func (*Kernel) Overruns() uint64 { return 0 }

@@ -20,6 +20,7 @@ type Internet struct {
 	routers   map[netip.Addr]*Router
 	faults    Faults
 	cut       map[[2]netip.Addr]bool
+	mtu       map[[2]netip.Addr]int // see LimitSize
 	down      map[netip.Addr]bool
 	deaf      map[netip.Addr]bool
 	lent      map[[2]netip.Addr]time.Time // until when, by address and host
@@ -61,12 +62,20 @@ func NewInternet(seed uint64) *Internet {
 		sockets:   make(map[netip.AddrPort]*Bind),
 		routers:   make(map[netip.Addr]*Router),
 		cut:       make(map[[2]netip.Addr]bool),
+		mtu:       make(map[[2]netip.Addr]int),
 		down:      make(map[netip.Addr]bool),
 		deaf:      make(map[netip.Addr]bool),
 		lent:      make(map[[2]netip.Addr]time.Time),
 		announced: make(map[netip.Addr]netip.Addr),
 		nextPort:  firstPort,
 	}
+}
+
+// LimitSize loses the datagrams between two hosts whose payload exceeds size bytes, in both directions; 0 ends that.
+func (n *Internet) LimitSize(a, b netip.Addr, size int) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.mtu[[2]netip.Addr{a, b}], n.mtu[[2]netip.Addr{b, a}] = size, size
 }
 
 // SetFaults changes what happens to datagrams from now on.
@@ -125,6 +134,9 @@ func (n *Internet) send(host netip.Addr, from, to netip.AddrPort, payload []byte
 		tap(Datagram{From: from, To: to, Payload: slices.Clone(payload)})
 	}
 	if at := n.hostOf(to.Addr()); n.cut[[2]netip.Addr{host, at}] || n.down[host] || n.down[at] || n.deaf[at] || n.chance(n.faults.Loss) {
+		return
+	}
+	if mtu := n.mtu[[2]netip.Addr{host, n.hostOf(to.Addr())}]; mtu != 0 && len(payload) > mtu {
 		return
 	}
 	copies := 1

@@ -1,0 +1,427 @@
+package network
+
+import (
+	"bytes"
+	"context"
+	"log/slog"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/idle"
+	"gatemesh/vpn"
+	"gatemesh/vpn/tun"
+)
+
+const (
+	silentInterval = 10 * idle.Period // between the rounds of a path that has never answered
+	routerMemory   = 10 * time.Minute // for which a router that has answered is probed after its routes have gone
+	maxFreshRounds = 4                // of one call of Paths.Probe
+)
+
+// PathEngine sends probes, and acts on their size. It is a [vpn.Gateway].
+type PathEngine interface {
+	EchoHost(ctx context.Context, from, to netip.Addr, size int) bool
+	EchoPartner(ctx context.Context, id vpn.PartnerID, size int) bool
+	SetLinkMTU(id vpn.PartnerID, size int)
+}
+
+// PathKernel knows the paths through the host. It is a [tun.Kernel].
+type PathKernel interface {
+	Paths(tun.PathQuery) ([]tun.Path, error)
+	Explain(tun.Path) string
+	Overruns() uint64
+}
+
+// PathsConfig is what Paths needs. All fields are required, and the functions but Ping must not block.
+type PathsConfig struct {
+	Self   cluster.Node
+	Store  *cluster.Store
+	Engine PathEngine
+	MTU    int // of the tunnel, in bytes
+	Log    *slog.Logger
+
+	// Kernel returns nil while the data plane is not the kernel's, or is known to be out of order. blocking names the chains of
+	// the firewall that drop all connections of devices.
+	Kernel      func() (k PathKernel, blocking []string)
+	HostChanged func() bool                                 // see [idle.Host.Changed]
+	Ping        func(context.Context, netip.AddrPort) error // from the host itself; see [Probe]
+	Away        func(why string)                            // has the devices handed over; "" ends that
+}
+
+// Paths sends full-size packets on the ways that the packets of devices take: into the host and back, through the host to its
+// routers and neighbours, and to the WireGuard ports of other gateways. It lowers the MTU of trunks, and has the devices handed
+// over while this host drops their packets and another does not.
+type Paths struct {
+	cfg   PathsConfig
+	stale atomic.Bool                // the store has changed, or the addresses of a peer
+	shown atomic.Pointer[shownPaths] // for heartbeats; nil: there is nothing to tell
+
+	turn    chan struct{} // capacity 1: held during a round; guards the field below
+	planned planInputs
+
+	mu        sync.Mutex // guards the fields below, and orders the calls of cfg.Away
+	paths     []path     // replaced by the holder of turn, never changed
+	subnets   []tun.Path
+	peers     map[cluster.Node]witness // those that are alive
+	addresses map[cluster.Node][]byte  // of the same; see decodeAddresses
+	fault     string                   // of the host in the last round; "": none
+	history   uplinkHistory
+	standing  uplinkStanding
+}
+
+// shownPaths is what Heartbeat tells.
+type shownPaths struct {
+	addresses pathReport
+	history   uplinkHistory
+	vouches   bool // see pathVerdict
+}
+
+// planInputs is what the paths were derived from, besides the store and the host.
+type planInputs struct {
+	kernel PathKernel
+	peers  []cluster.Node
+}
+
+// NewPaths returns Paths that probe nothing before Run or Probe.
+func NewPaths(cfg PathsConfig) *Paths {
+	p := &Paths{cfg: cfg, turn: make(chan struct{}, 1), peers: map[cluster.Node]witness{}, addresses: map[cluster.Node][]byte{}}
+	cfg.Store.Subscribe(func(refs []cluster.Ref) {
+		if slices.ContainsFunc(refs, changesNetworks) {
+			p.stale.Store(true)
+		}
+	})
+	return p
+}
+
+// Run probes every [idle.Period] until ctx ends, and without a pause while a failure is to be confirmed.
+func (p *Paths) Run(ctx context.Context) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-idle.After(idle.Period):
+		}
+		for range uplinkMisses {
+			if p.round(ctx, false) && !p.isAboutToFail() {
+				break
+			}
+		}
+	}
+}
+
+func (p *Paths) isAboutToFail() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.history.misses > 0 && p.history.misses < uplinkMisses
+}
+
+// Probe probes all paths now, so that Check tells the present. It takes some seconds if a path fails. It returns checks that
+// only the caller gets.
+func (p *Paths) Probe(ctx context.Context) []api.Check {
+	settled := false
+	for i := 0; i < maxFreshRounds && !settled; i++ {
+		settled = p.round(ctx, true)
+	}
+	p.mu.Lock()
+	paths, subnets := p.paths, p.subnets
+	p.mu.Unlock()
+	var all []api.Check
+	if !settled {
+		all = append(all, api.Check{
+			Name: pathCheck, Result: api.Warn, Text: "probes are lost, but not steadily, or while this gateway is overloaded",
+			Hint: "run this again; check the host's load, and `ip -s link` for drops",
+		})
+	}
+	if kernel, _ := p.cfg.Kernel(); kernel != nil {
+		all = append(all, checkUnprobed(paths, subnets, kernel.Explain)...)
+	}
+	return all
+}
+
+// round probes the paths that are due, or all, and acts on the results. It reports whether no result awaits confirmation.
+func (p *Paths) round(ctx context.Context, all bool) (settled bool) {
+	select {
+	case p.turn <- struct{}{}:
+		defer func() { <-p.turn }()
+	case <-ctx.Done():
+		return true
+	}
+	began := time.Now()
+	kernel, blocking := p.cfg.Kernel()
+	paths := p.plan(kernel)
+	samples := p.sample(ctx, kernel, paths, all)
+	if ctx.Err() != nil {
+		return true
+	}
+	conclusive := true
+	for i, s := range samples {
+		if s == nil {
+			continue
+		}
+		if s.late && s.size < p.cfg.MTU {
+			conclusive = conclusive && !paths[i].proven
+			continue
+		}
+		paths[i] = paths[i].after(*s, p.cfg.MTU, began)
+		if paths[i].size == 0 && !paths[i].isLink() {
+			paths[i] = paths[i].explained(kernel.Explain, blocking)
+		}
+	}
+	p.apply(paths, began, conclusive)
+	return conclusive && !slices.ContainsFunc(paths, path.isDoubted)
+}
+
+// sample probes paths side by side. The result is nil for a path that is not due.
+func (p *Paths) sample(ctx context.Context, kernel PathKernel, paths []path, all bool) []*sample {
+	var overruns uint64
+	if kernel != nil {
+		overruns = kernel.Overruns()
+	}
+	samples := make([]*sample, len(paths))
+	var probes sync.WaitGroup
+	for i, to := range paths {
+		if all || to.isDue(time.Now()) {
+			probes.Go(func() { samples[i] = new(p.proberOf(to).run(ctx)) })
+		}
+	}
+	probes.Wait()
+	missed := func(s *sample) bool { return s != nil && s.size < p.cfg.MTU }
+	if kernel != nil && slices.ContainsFunc(samples, missed) && kernel.Overruns() != overruns {
+		for i, s := range samples {
+			if s != nil && !paths[i].isLink() {
+				s.late = true
+			}
+		}
+	}
+	return samples
+}
+
+func (p *Paths) proberOf(to path) prober {
+	engine, mtu := p.cfg.Engine, p.cfg.MTU
+	if to.isLink() {
+		echo := func(ctx context.Context, size int) bool { return engine.EchoPartner(ctx, to.gateway, size) }
+		return prober{echo: echo, full: mtu, smaller: linkSizes}
+	}
+	echo := func(ctx context.Context, size int) bool { return engine.EchoHost(ctx, to.From, to.To, size) }
+	pr := prober{echo: echo, full: mtu, smaller: []int{vpn.MinEchoSize}}
+	if to.Kind != tun.ToInner {
+		pr.control = func(ctx context.Context) bool { return p.cfg.Ping(ctx, netip.AddrPortFrom(to.To, 0)) == nil }
+	}
+	return pr
+}
+
+// plan returns a copy of the paths, brought up to date. The caller holds p.turn.
+func (p *Paths) plan(kernel PathKernel) []path {
+	p.mu.Lock()
+	was := slices.Clone(p.paths)
+	alive := slices.SortedFunc(maps.Keys(p.peers), func(a, b cluster.Node) int { return bytes.Compare(a[:], b[:]) })
+	p.mu.Unlock()
+	stale := p.stale.Swap(false) || kernel != p.planned.kernel || !slices.Equal(alive, p.planned.peers)
+	if kernel != nil { // after a miss, a device may have got the source address
+		stale = p.cfg.HostChanged() || stale || slices.ContainsFunc(was, func(q path) bool { return q.proven && q.misses > 0 })
+	}
+	if !stale {
+		return was
+	}
+	paths, subnets, err := p.findPaths(kernel, alive, was)
+	if err != nil {
+		p.cfg.Log.Debug("paths not found", "err", err)
+		p.stale.Store(true)
+		return slices.DeleteFunc(was, func(q path) bool { return kernel == nil && !q.isLink() })
+	}
+	p.planned = planInputs{kernel, alive}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.subnets = subnets
+	return paths
+}
+
+// findPaths returns the paths to probe, with what was knows of them, and the subnets of the host.
+func (p *Paths) findPaths(kernel PathKernel, alive []cluster.Node, was []path) (paths []path, subnets []tun.Path, err error) {
+	gateways, err := p.cfg.Store.Gateways()
+	if err != nil {
+		return nil, nil, err
+	}
+	query, names := tun.PathQuery{Taken: p.isTaken}, map[netip.Addr]string{}
+	for _, g := range gateways {
+		if g.Node == p.cfg.Self && g.Probe.IsValid() {
+			query.Hosts = append(query.Hosts, g.Probe.Addr())
+		}
+		if slices.Contains(alive, g.Node) {
+			paths = append(paths, path{gateway: g.Node, name: g.Name})
+			for _, a := range p.addressesOf(g.Node) {
+				query.Neighbours, names[a] = append(query.Neighbours, a), g.Name
+			}
+		}
+	}
+	if kernel == nil {
+		return inherit(paths, was), nil, nil
+	}
+	networks, err := p.cfg.Store.Networks()
+	if err != nil {
+		return nil, nil, err
+	}
+	for _, n := range networks {
+		if n.Probe.IsValid() && slices.Contains(n.Via, p.cfg.Self) {
+			query.Hosts = append(query.Hosts, n.Probe.Addr())
+		}
+	}
+	configured := slices.Clone(query.Hosts)
+	query.Hosts = append(query.Hosts, remembered(was, query.Neighbours, time.Now())...)
+	found, err := kernel.Paths(query)
+	for _, f := range found {
+		if f.Kind == tun.ToSubnet {
+			subnets = append(subnets, f)
+		} else {
+			recalled := f.Kind == tun.ToHost && !slices.Contains(configured, f.To)
+			paths = append(paths, path{Path: f, name: names[f.To], recalled: recalled, listed: time.Now()})
+		}
+	}
+	return inherit(paths, was), subnets, err
+}
+
+func (p *Paths) addressesOf(id cluster.Node) []netip.Addr {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return decodeAddresses(p.addresses[id])
+}
+
+func (p *Paths) isTaken(a netip.Addr) bool {
+	_, err := p.cfg.Store.DeviceIn(netip.PrefixFrom(a, a.BitLen()))
+	return err == nil
+}
+
+// apply takes the paths after a round, and acts on them. The caller holds p.turn.
+func (p *Paths) apply(paths []path, began time.Time, conclusive bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	was := p.paths
+	p.paths = paths
+	p.applyLinkMTUs(was)
+	v := judgePaths(paths)
+	if conclusive {
+		p.history, p.fault = p.history.after(v.fault == "", began), v.fault
+	}
+	if v.vouches || len(p.subnets) > 0 {
+		p.shown.Store(&shownPaths{encodeAddresses(p.subnets), p.history, v.vouches})
+	} else {
+		p.shown.Store(nil)
+	}
+	if p.history.misses == uplinkMisses && conclusive {
+		p.cfg.Log.Error("this host does not carry the packets of devices", "problem", v.fault)
+	}
+	// Only a gateway that was alive all through the round shows that the fault has not ended meanwhile.
+	var others []witness
+	for id, w := range p.peers {
+		if p.standing.away || conclusive && slices.Contains(p.planned.peers, id) {
+			others = append(others, w)
+		}
+	}
+	p.decide(others)
+}
+
+// applyLinkMTUs tells the engine of the links whose MTU has changed. The caller holds p.mu.
+func (p *Paths) applyLinkMTUs(was []path) {
+	before := map[cluster.Node]int{}
+	for _, q := range was {
+		if q.isLink() && q.mtu != 0 {
+			before[q.gateway] = q.mtu
+		}
+	}
+	for _, q := range p.paths {
+		if q.isLink() && q.mtu != 0 {
+			if q.mtu != before[q.gateway] {
+				p.cfg.Log.Warn("link to a gateway loses large packets; MTU of the trunk lowered", "gateway", q.name, "mtu", q.mtu)
+				p.cfg.Engine.SetLinkMTU(q.gateway, q.mtu)
+			}
+			delete(before, q.gateway)
+		}
+	}
+	for id := range before {
+		p.cfg.Engine.SetLinkMTU(id, 0)
+	}
+}
+
+// OnPeer takes an event of the mesh, and with a heartbeat what the peer's Heartbeat has returned, whether it takes devices, and
+// whether it is full.
+func (p *Paths) OnPeer(e mesh.Event, report []byte, takes, full bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	switch id := cluster.Node(e.Member.ID); e.Kind {
+	case mesh.Heartbeat:
+		addresses, history := pathReport(report).split()
+		if !bytes.Equal(addresses, p.addresses[id]) {
+			p.addresses[id] = bytes.Clone(addresses)
+			p.stale.Store(true)
+		}
+		var w witness
+		if p.standing.away || p.history.misses > 0 { // else nobody asks
+			_, w = decodeUplink(history, time.Now().Add(-e.Member.RTT/2))
+		}
+		w.takes, w.full = takes, full
+		p.peers[id] = w
+	case mesh.Down, mesh.Left:
+		delete(p.peers, id)
+		delete(p.addresses, id)
+	default:
+		return
+	}
+	if p.standing.away {
+		p.decide(slices.Collect(maps.Values(p.peers)))
+	}
+}
+
+// decide has the gateway leave or return by the same rules as [Uplink]. The caller holds p.mu.
+func (p *Paths) decide(others []witness) {
+	was := p.standing
+	p.standing = was.next(p.history, others, time.Now())
+	switch away := p.standing.away; {
+	case away && !was.away:
+		p.cfg.Away(p.fault + ", while another gateway is in order")
+		p.cfg.Log.Error("probes through the host fail; devices move to other gateways", "problem", p.fault, "hold", p.standing.hold)
+	case !away && was.away:
+		p.cfg.Away("")
+		p.cfg.Log.Info("serving devices again", "probes", p.history.state)
+	}
+}
+
+// Heartbeat returns what the others are to know: at most 128 bytes, read only.
+func (p *Paths) Heartbeat() []byte {
+	switch s := p.shown.Load(); {
+	case s == nil:
+		return nil
+	case s.vouches:
+		return s.addresses.with(s.history, time.Now())
+	default:
+		return s.addresses
+	}
+}
+
+// Fails reports whether the host is known to drop the packets of devices.
+func (p *Paths) Fails() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.history.state == api.ProbeFailing
+}
+
+// IsSilent reports whether the WireGuard port of another gateway answers no probe of any size.
+func (p *Paths) IsSilent(id cluster.Node) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return slices.ContainsFunc(p.paths, func(q path) bool { return q.gateway == id && q.isLost() })
+}
+
+// Check returns what the probes have shown so far. It does not block.
+func (p *Paths) Check() []api.Check {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	dead := func(q path) bool { _, alive := p.peers[q.gateway]; return q.isLink() && !alive }
+	return checkPaths(slices.DeleteFunc(slices.Clone(p.paths), dead), p.cfg.MTU, p.standing)
+}

@@ -1,0 +1,227 @@
+package tun
+
+import (
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+)
+
+const (
+	maxRouters    = 8  // in the result of Paths
+	maxNeighbours = 3  // for each subnet
+	maxSourceTry  = 16 // addresses at the start of a pool, of which the first free one is the source
+)
+
+// Paths returns the ways on which echo requests can show that the host carries the packets of devices. It leaves out routed
+// networks, whose replies may return to another gateway. It must be called in the network namespace of Open.
+func (t *Kernel) Paths(q PathQuery) ([]Path, error) {
+	t.mu.Lock()
+	c := t.possible()
+	t.mu.Unlock()
+	routes, names, err := otherRoutes(netlink.FAMILY_ALL, c.Name)
+	if err != nil {
+		return nil, err
+	}
+	subnets, err := hostSubnets(c.Name)
+	if err != nil {
+		return nil, err
+	}
+	l := pathList{config: c, sources: map[bool]netip.Addr{}}
+	for _, own := range c.Addresses {
+		if is4 := own.Addr().Is4(); !l.sources[is4].IsValid() {
+			if l.sources[is4] = freeSource(own, c.Outside, q.Taken); l.sources[is4].IsValid() {
+				l.all = append(l.all, Path{Kind: ToInner, From: l.sources[is4], To: own.Addr(), Interface: c.Name})
+			}
+		}
+	}
+	routers := 0
+	for _, r := range routes {
+		for _, hop := range append(r.MultiPath, &netlink.NexthopInfo{Gw: r.Gw, LinkIndex: r.LinkIndex}) {
+			if a, _ := netip.AddrFromSlice(hop.Gw); routers < maxRouters && l.add(ToRouter, a.Unmap(), names[hop.LinkIndex]) {
+				routers++
+			}
+		}
+	}
+	for _, a := range q.Hosts {
+		l.add(ToHost, a, routeOf(a).name)
+	}
+	for _, s := range subnets {
+		l.addSubnet(s, q.Neighbours)
+	}
+	return l.all, nil
+}
+
+// pathList collects the result of Paths.
+type pathList struct {
+	config  Config
+	sources map[bool]netip.Addr // by Is4
+	all     []Path
+}
+
+// add appends a path unless the list has its address, or a device's packet for it would not leave the host under NAT.
+func (l *pathList) add(kind PathKind, to netip.Addr, name string) bool {
+	c, from := l.config, l.sources[to.Is4()]
+	inTunnel := withinAny(to, slices.Concat(c.Addresses, c.Masquerade, c.Networks.tunnelled())) && !withinAny(to, c.Outside)
+	if !from.IsValid() || !to.IsGlobalUnicast() || inTunnel || withinAny(to, c.Networks.Routed) ||
+		slices.ContainsFunc(l.all, func(p Path) bool { return p.To == to && p.Kind != ToSubnet }) || routeOf(to).own {
+		return false
+	}
+	l.all = append(l.all, Path{Kind: kind, From: from, To: to, Interface: name})
+	return true
+}
+
+func (l *pathList) addSubnet(s subnet, neighbours []netip.Addr) {
+	n := 0
+	for _, a := range neighbours {
+		if n < maxNeighbours && s.address.Contains(a) && l.add(ToNeighbour, a, s.name) {
+			n++
+		}
+	}
+	other := s.address.Masked().Addr().Next()
+	if other == s.address.Addr() {
+		other = other.Next()
+	}
+	if from := l.sources[other.Is4()]; from.IsValid() && s.address.Contains(other) && !routeOf(other).own {
+		l.all = append(l.all, Path{Kind: ToSubnet, From: from, To: other, Interface: s.name, Own: s.address.Addr()})
+	}
+}
+
+// subnet is an address of the host, with the length of its network.
+type subnet struct {
+	name    string // of the interface
+	address netip.Prefix
+}
+
+// hostSubnets returns those of the interfaces that are up, without tunnels of gateways and bridges to guests.
+func hostSubnets(tunnel string) (all []subnet, err error) {
+	links, err := dumpAll(netlink.LinkList)
+	if err != nil {
+		return nil, fmt.Errorf("list interfaces: %w", err)
+	}
+	addresses, err := dumpAll(func() ([]netlink.Addr, error) { return netlink.AddrList(nil, netlink.FAMILY_ALL) })
+	if err != nil {
+		return nil, fmt.Errorf("list addresses: %w", err)
+	}
+	names := map[int]string{}
+	for _, l := range links {
+		if a := l.Attrs(); a.Flags&(net.FlagUp|net.FlagLoopback) == net.FlagUp && a.Name != tunnel && a.Group != interfaceGroup &&
+			!guestBridge.MatchString(a.Name) {
+			names[a.Index] = a.Name
+		}
+	}
+	for _, a := range addresses {
+		if p, ok := prefixOf(a.IPNet); ok && names[a.LinkIndex] != "" && p.Addr().IsGlobalUnicast() {
+			all = append(all, subnet{names[a.LinkIndex], p})
+		}
+	}
+	return all, nil
+}
+
+// freeSource returns an address in the network of own that is not in use; zero if there is none at its start. That is usually
+// the network address, which no device gets. IPv6, and IPv4 before Linux 5.14, keep that address for the host.
+func freeSource(own netip.Prefix, outside []netip.Prefix, taken func(netip.Addr) bool) netip.Addr {
+	a := own.Masked().Addr()
+	if a.Is6() {
+		a = a.Next()
+	}
+	for range maxSourceTry {
+		if own.Contains(a) && a != own.Addr() && !withinAny(a, outside) && !routeOf(a).own && !taken(a) {
+			return a
+		}
+		a = a.Next()
+	}
+	return netip.Addr{}
+}
+
+// route is what the kernel would do with a packet.
+type route struct {
+	name  string // of the outgoing interface; "": the packet is dropped
+	own   bool   // the host takes it for itself
+	table int
+}
+
+// routeOf returns the route of a packet that the host sends.
+func routeOf(to netip.Addr) route { return lookUpRoute(to, netip.Addr{}, "") }
+
+// lookUpRoute is `ip route get TO from FROM iif IN`. from may be zero, and in "" for a packet of the host.
+func lookUpRoute(to, from netip.Addr, in string) route {
+	found, err := netlink.RouteGetWithOptions(to.AsSlice(), &netlink.RouteGetOptions{SrcAddr: from.AsSlice(), Iif: in})
+	if err != nil || len(found) == 0 {
+		return route{}
+	}
+	r := route{table: found[0].Table}
+	r.own = slices.Contains([]int{unix.RTN_LOCAL, unix.RTN_BROADCAST, unix.RTN_ANYCAST}, found[0].Type)
+	if link, err := netlink.LinkByIndex(found[0].LinkIndex); err == nil && (r.own || found[0].Type == unix.RTN_UNICAST) {
+		r.name = link.Attrs().Name
+	}
+	return r
+}
+
+// String completes "packets ...".
+func (r route) String() string {
+	switch {
+	case r.name == "":
+		return "have no route (`ip rule`, `ip route show table all`, rp_filter)"
+	case r.table != unix.RT_TABLE_MAIN && r.table != 0:
+		return fmt.Sprintf("are routed to %s by table %d (`ip rule`)", r.name, r.table)
+	}
+	return "are routed to " + r.name
+}
+
+// Explain returns what in the host's interfaces, routes or connection tracking keeps the packets of a path, or their replies,
+// from passing; "" if it finds nothing. It sends nothing, and does not read the firewall.
+func (t *Kernel) Explain(p Path) string {
+	tunnel := t.Host().Interface
+	in := p.Interface
+	if p.Kind == ToInner {
+		in = ""
+	} else if why := explainLink(p); why != "" {
+		return why
+	} else if there := lookUpRoute(p.To, p.From, tunnel); there.name != p.Interface {
+		return fmt.Sprintf("packets of devices for %s %v", p.To, there)
+	}
+	if back := lookUpRoute(p.From, p.To, in); back.name != tunnel {
+		return fmt.Sprintf("replies to devices %v", back)
+	}
+	count, _ := readSysctl("net/netfilter/nf_conntrack_count")
+	if limit, err := readSysctl("net/netfilter/nf_conntrack_max"); err == nil && count == limit {
+		return "the connection tracking table is full (net.netfilter.nf_conntrack_max)"
+	}
+	return ""
+}
+
+// explainLink is Explain for the outgoing interface.
+func explainLink(p Path) string {
+	if p.Interface == "" {
+		return fmt.Sprintf("the host has no route to %s", p.To)
+	}
+	link, err := netlink.LinkByName(p.Interface)
+	switch {
+	case err != nil:
+		return p.Interface + " is gone"
+	case link.Attrs().Flags&net.FlagUp == 0:
+		return p.Interface + " is down"
+	case link.Attrs().RawFlags&unix.IFF_LOWER_UP == 0:
+		return p.Interface + " has no carrier"
+	}
+	key := "net/ipv4/conf/" + p.Interface + "/forwarding"
+	if value, _ := readSysctl(key); value == "0" && p.To.Is4() {
+		return fmt.Sprintf("forwarding is off on %s (%s)", p.Interface, strings.ReplaceAll(key, "/", "."))
+	}
+	return ""
+}
+
+// Overruns returns how many packets the kernel has dropped because the gateway did not read the interface fast enough; 0 if
+// that cannot be read.
+func (t *Kernel) Overruns() uint64 {
+	link, err := netlink.LinkByIndex(t.link.Attrs().Index)
+	if err != nil || link.Attrs().Statistics == nil {
+		return 0
+	}
+	return link.Attrs().Statistics.TxDropped
+}
