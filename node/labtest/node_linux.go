@@ -109,6 +109,8 @@ func (l *Lab) addSwitch() {
 	for network, name := range map[int]string{Internet: "internet", LAN: "lan"} {
 		bridge := &netlink.Bridge{LinkAttrs: netlink.NewLinkAttrs(), MulticastSnooping: &snooping}
 		bridge.Name = name
+		// Without an address of its own a bridge takes the lowest of its ports, and the router falls silent when a node is added.
+		bridge.HardwareAddr = net.HardwareAddr{0x02, 0, 0, 0, 0, byte(network)}
 		err := l.sw.nl.LinkAdd(bridge)
 		if err == nil {
 			err = l.sw.nl.LinkSetUp(bridge)
