@@ -10,6 +10,7 @@ import (
 	"gatemesh/node/network"
 	"gatemesh/node/session"
 	"gatemesh/vpn"
+	"gatemesh/vpn/tun"
 )
 
 // probeFaults has the reasons for [session.UplinkDown], which holds while there is any.
@@ -46,11 +47,11 @@ func (n *Node) newPaths(engine *vpn.Gateway, plane *dataplane) *network.Paths {
 		Self: n.self, Store: n.store, Engine: engine, MTU: plane.mtu, Log: n.log,
 		HostChanged: host.Changed, Ping: n.cfg.probeExit,
 		Away: func(why string) { n.setProbeFault(&n.probeFaults.path, why) },
-		Kernel: func() (network.PathKernel, []string) {
+		Kernel: func() (network.PathKernel, tun.Host) {
 			if k := plane.kernel.Load(); k != nil && !n.sessions.Has(session.DataplaneDown|session.HostBroken) {
-				return k, k.Host().Blocking
+				return k, k.Host()
 			}
-			return nil, nil
+			return nil, tun.Host{}
 		},
 	})
 }

@@ -34,7 +34,7 @@ func nftRule(hook, text string) string {
 var hostFaults = []hostFault{
 	{
 		name: "another overlay drops the pool on input", begin: nftRule("input", `iifname != "other0" ip saddr 100.64.0.0/10 drop`),
-		sees: (*doctorLab).reachesGateway, says: "drops it on input or output", servesAgain: true,
+		sees: (*doctorLab).reachesGateway, says: "drops it on input or output",
 	},
 	{
 		name:  "a policy routing table ahead of main",
@@ -54,20 +54,20 @@ var hostFaults = []hostFault{
 	{name: "a forward chain drops all", begin: nftRule("forward", "policy drop"), says: "chain inet other forward", servesAgain: true},
 	{
 		name: "a forward chain drops the LAN's replies", begin: nftRule("forward", `iifname "eth1" drop`),
-		says: "drops forwarded packets", servesAgain: true,
+		says: "drops forwarded packets",
 	},
 	{
 		name: "an output chain drops the pool", begin: nftRule("output", "ip daddr 100.64.0.0/10 drop"),
-		sees: (*doctorLab).reachesGateway, says: "drops it on input or output", servesAgain: true,
+		sees: (*doctorLab).reachesGateway, says: "drops it on input or output",
 	},
 	{
 		name: "no new flow is admitted, as by a full conntrack table", begin: nftRule("prerouting", `iifname "gatemesh0" ct state new drop`),
-		says: "drops forwarded packets", servesAgain: true,
+		says: "drops forwarded packets",
 	},
 	{
 		name:  "another NAT rule takes a wrong address",
 		begin: `nft 'table inet other { chain nat { type nat hook postrouting priority 50; iifname "gatemesh0" snat ip to 203.0.113.9; }; }'`,
-		says:  "drops forwarded packets", servesAgain: true,
+		says:  "drops forwarded packets",
 	},
 	{
 		name: "a routing rule prohibits the tunnel", begin: "ip rule add pref 100 iif gatemesh0 prohibit", end: "ip rule del pref 100",

@@ -18,10 +18,12 @@ const (
 	attemptInterval  = 500 * time.Millisecond
 	maxTimerDelay    = 250 * time.Millisecond // a timer that is later shows that the process did not run
 	roundsToConfirm  = 2                      // in a row without a full-size reply, before anything is said or done
+	maxSkipped       = 3                      // inconclusive rounds in a row, after which an earlier reply is no longer reported
+	minLinkMTU       = 1024                   // bytes; if only smaller packets pass, the link is taken to be congested
 )
 
 // linkSizes are tried on a link that loses full-size packets. They are multiples of 16, to which WireGuard pads.
-var linkSizes = []int{1408, 1376, 1344, 1312, 1280, 1248, 1216, 1152, 1024, 512, vpn.MinEchoSize}
+var linkSizes = []int{1408, 1376, 1344, 1312, 1280, 1248, 1216, 1152, minLinkMTU, vpn.MinEchoSize}
 
 // prober probes one path once.
 type prober struct {
@@ -55,11 +57,7 @@ func (p prober) run(ctx context.Context) (s sample) {
 		})
 	}
 	for attempt := range attemptsPerRound {
-		sizes := []int{p.full}
-		if attempt > 0 {
-			sizes = append(slices.DeleteFunc(slices.Clone(p.smaller), func(n int) bool { return n >= p.full }), p.full, p.full)
-		}
-		for _, size := range sizes {
+		for _, size := range p.sizes(attempt) {
 			start(size, func() bool { return p.echo(ctx, size) })
 		}
 		if attempt > 0 && p.control != nil {
@@ -82,6 +80,14 @@ func (p prober) run(ctx context.Context) (s sample) {
 	return s
 }
 
+// sizes returns the echoes of an attempt, the largest first, because a full queue drops the end of a burst.
+func (p prober) sizes(attempt int) []int {
+	if attempt == 0 {
+		return []int{p.full}
+	}
+	return append([]int{p.full, p.full}, slices.DeleteFunc(slices.Clone(p.smaller), func(n int) bool { return n >= p.full })...)
+}
+
 // path is a way through the host, or a link to another gateway, and what its probes have shown.
 type path struct {
 	tun.Path              // zero for a link
@@ -97,14 +103,16 @@ type pathState struct {
 	probed  time.Time // zero: never
 	size    int       // see sample
 	control bool
-	misses  int    // rounds in a row without a full-size reply
-	empty   int    // rounds in a row without any reply
-	mtu     int    // confirmed size of the largest packet that passes; 0: full size, or nothing passes
-	proven  bool   // an echo has ever been answered
-	fitted  bool   // a full-size one has
-	via     string // the interface by which it last answered, or else by which it was last probed
-	cause   string // what in the host keeps all echoes from passing; "": not known
-	certain bool   // the cause is no choice of the administrator
+	misses  int       // rounds in a row without a full-size reply
+	empty   int       // rounds in a row without any reply
+	skipped int       // inconclusive rounds since the last result
+	mtu     int       // confirmed size of the largest packet that passes; 0: full size, or nothing passes
+	proven  bool      // an echo has ever been answered
+	fitted  bool      // a full-size one has
+	via     string    // the interface by which it last answered, or else by which it was last probed
+	network networkID // at the same time
+	cause   string    // what in the host keeps all echoes from passing; "": not known
+	certain bool      // the cause is no choice of the administrator
 }
 
 func (p path) isLink() bool { return !p.gateway.IsZero() }
@@ -115,8 +123,8 @@ func (p path) after(s sample, full int, began time.Time) path {
 	p.pathState = pathState{
 		probed: began, size: s.size, control: s.control, proven: was.proven || s.size > 0, fitted: was.fitted || s.size == full,
 	}
-	if p.via = was.via; s.size > 0 || !was.proven {
-		p.via = p.Interface
+	if p.via, p.network = was.via, was.network; s.size > 0 || !was.proven {
+		p.via, p.network = p.Interface, networkOf(p.Path)
 	}
 	if s.size == full {
 		return p
@@ -124,8 +132,8 @@ func (p path) after(s sample, full int, began time.Time) path {
 	p.misses, p.mtu = was.misses+1, was.mtu
 	if s.size == 0 {
 		p.empty = was.empty + 1
-	} else if was.misses > 0 && was.size > 0 {
-		p.mtu = max(s.size, was.size)
+	} else if s.size == was.size && (s.size >= minLinkMTU || !p.isLink()) {
+		p.mtu = s.size
 	}
 	return p
 }
@@ -140,6 +148,19 @@ func (p path) isLost() bool { return p.empty >= roundsToConfirm }
 
 // isBlocked reports whether the last round has shown that this host drops the packets of devices, but not its own.
 func (p path) isBlocked() bool { return p.empty > 0 && (p.control || p.Kind == tun.ToInner) }
+
+// isDiverted reports whether the host has lost the link on which a remembered address has answered. A probe would take another
+// route, usually the default route, and might be answered by a stranger.
+func (p path) isDiverted() bool { return p.recalled && p.Interface != p.via && !p.Subnet.IsValid() }
+
+// passes reports whether the last round through the host was answered.
+func (p path) passes() bool { return !p.isLink() && p.size > 0 }
+
+// isForwarded reports whether the last round was answered from beyond the host.
+func (p path) isForwarded() bool { return p.passes() && p.Kind != tun.ToInner }
+
+// isFull reports whether a full-size echo was answered lately.
+func (p path) isFull(mtu int) bool { return p.size == mtu && p.skipped < maxSkipped }
 
 // isDue spares addresses that answer nobody.
 func (p path) isDue(now time.Time) bool {

@@ -1,6 +1,9 @@
 package network
 
 import (
+	"cmp"
+	"encoding/binary"
+	"hash/crc32"
 	"net/netip"
 	"slices"
 	"time"
@@ -12,10 +15,23 @@ import (
 //
 //	size       1 byte, of the addresses
 //	addresses  each 1 byte for its size and 4 or 16 bytes: those of the host, which its neighbours may probe
-//	history    see encodeUplink; empty unless the gateway has seen that its host carries packets
+//	count      1 byte, of the networks; the report ends before it unless the gateway has seen that its host carries packets
+//	networks   each 4 bytes, a networkID: those in which a device's ping is answered
+//	history    see encodeUplink
 type pathReport []byte
 
-const maxReportedAddresses = 6
+const (
+	maxReportedAddresses = 6
+	maxReportedNetworks  = 8
+)
+
+// networkID is a checksum of the subnet at the end of a path, or of the address if that is not on a link of the host.
+type networkID uint32
+
+func networkOf(p tun.Path) networkID {
+	b, _ := cmp.Or(p.Subnet, netip.PrefixFrom(p.To, p.To.BitLen())).MarshalBinary() // never fails
+	return networkID(crc32.ChecksumIEEE(b))
+}
 
 // encodeAddresses returns a report without a history. subnets are paths of the kind [tun.ToSubnet].
 func encodeAddresses(subnets []tun.Path) pathReport {
@@ -28,16 +44,29 @@ func encodeAddresses(subnets []tun.Path) pathReport {
 }
 
 // with returns a copy of a report that has no history, with one.
-func (r pathReport) with(h uplinkHistory, now time.Time) pathReport {
-	return slices.Concat(r, encodeUplink(netip.AddrPort{}, h, now))
+func (r pathReport) with(passing []networkID, h uplinkHistory, now time.Time) pathReport {
+	passing = passing[:min(len(passing), maxReportedNetworks)]
+	r = append(slices.Clone(r), byte(len(passing)))
+	for _, id := range passing {
+		r = binary.BigEndian.AppendUint32(r, uint32(id))
+	}
+	return append(r, encodeUplink(netip.AddrPort{}, h, now)...)
 }
 
-// split returns the parts of a report; both are empty if it is malformed.
-func (r pathReport) split() (addresses, history []byte) {
+// split returns the parts of a report; those that are missing or malformed are empty.
+func (r pathReport) split() (addresses []byte, passing []networkID, history []byte) {
 	if len(r) == 0 || len(r) <= int(r[0]) {
-		return nil, nil
+		return nil, nil, nil
 	}
-	return r[1 : 1+int(r[0])], r[1+int(r[0]):]
+	addresses, rest := r[1:1+int(r[0])], r[1+int(r[0]):]
+	if len(rest) == 0 || rest[0] > maxReportedNetworks || len(rest) <= 4*int(rest[0]) {
+		return addresses, nil, nil
+	}
+	end := 1 + 4*int(rest[0])
+	for id := range slices.Chunk(rest[1:end], 4) {
+		passing = append(passing, networkID(binary.BigEndian.Uint32(id)))
+	}
+	return addresses, passing, rest[end:]
 }
 
 // decodeAddresses reads the first part of a report, as far as it is well formed.

@@ -18,7 +18,7 @@ const (
 
 // explained returns a path on which nothing passes with its cause, if the host's configuration shows one. An address that has
 // never answered anybody needs no explanation.
-func (p path) explained(explain func(tun.Path) string, blocking []string) path {
+func (p path) explained(explain func(tun.Path) string, host tun.Host) path {
 	if !p.proven && !p.isBlocked() {
 		return p
 	}
@@ -26,6 +26,10 @@ func (p path) explained(explain func(tun.Path) string, blocking []string) path {
 	asBefore.Interface = p.via
 	p.cause = explain(asBefore)
 	p.certain = p.cause != "" && (p.proven || p.Kind == tun.ToInner)
+	blocking := host.Blocking6
+	if p.To.Is4() {
+		blocking = host.Blocking4
+	}
 	if p.cause == "" && p.control && len(blocking) > 0 {
 		p.cause, p.certain = "the host's own ping is answered, and chain "+blocking[0]+" drops those of devices", true
 	}
@@ -38,8 +42,8 @@ type finding uint8
 const (
 	harmless   finding = iota
 	unanswered         // it has answered, and now answers nobody: the fault may lie anywhere
-	filtered           // this host drops it, perhaps by intent: it always has, or others pass on the same interface
-	broken             // this host has ceased to carry the packets of devices, or cannot
+	filtered           // this host drops it, perhaps by intent: it always has, others pass, or the rule may concern only ICMP
+	broken             // this host has ceased to carry the packets of devices, or cannot, and its configuration shows why
 )
 
 // findingOf judges one of the paths.
@@ -48,10 +52,10 @@ func findingOf(p path, all []path) finding {
 		return harmless
 	}
 	sibling := slices.ContainsFunc(all, func(q path) bool {
-		return !q.isLink() && q.size > 0 && q.via == p.via && q.To.Is4() == p.To.Is4()
+		return q.passes() && q.via == p.via && q.To.Is4() == p.To.Is4()
 	})
 	switch {
-	case !sibling && (p.certain || p.isBlocked() && p.proven):
+	case !sibling && p.certain && (p.proven || !slices.ContainsFunc(all, path.isForwarded)):
 		return broken
 	case p.isBlocked() && (p.proven || !sibling && !isVouchedFor(p, all)):
 		return filtered
@@ -69,25 +73,34 @@ func isVouchedFor(p path, all []path) bool {
 
 // pathVerdict is what one round says of the host.
 type pathVerdict struct {
-	fault   string // why devices are better served elsewhere; "": they are not
-	vouches bool   // packets have passed, and none is known to be dropped: other gateways may hand their devices over
+	fault   string      // why devices may be better served elsewhere; "": they are not
+	lost    []networkID // of the broken paths
+	passing []networkID // for which other gateways may hand their devices over; none while a path is filtered or unanswered
 }
 
 func judgePaths(all []path) (v pathVerdict) {
-	dropped := false
+	doubted := false
 	for _, p := range all {
 		switch findingOf(p, all) {
 		case broken:
-			v.fault = cmp.Or(v.fault, p.problem())
-		case filtered:
-			dropped = true
-		default:
-			v.vouches = v.vouches || !p.isLink() && p.size > 0
+			v.fault, v.lost = cmp.Or(v.fault, p.problem()), append(v.lost, p.network)
+		case filtered, unanswered:
+			doubted = true
+		case harmless:
+			if p.passes() && !slices.Contains(v.passing, p.network) {
+				v.passing = append(v.passing, p.network)
+			}
 		}
 	}
-	v.vouches = v.vouches && !dropped
+	if doubted {
+		v.passing = nil
+	}
 	return v
 }
+
+// isOutage reports whether a broken path is a failure of the gateway. While the host forwards elsewhere and no other gateway has
+// shown that it does better, the path may be one that devices do not need.
+func isOutage(all []path, away bool) bool { return away || !slices.ContainsFunc(all, path.isForwarded) }
 
 // String names the end of a path.
 func (p path) String() string {
@@ -125,10 +138,10 @@ func checkPaths(all []path, mtu int, standing uplinkStanding) (checks []api.Chec
 	var passed []string
 	told := map[string]bool{}
 	for _, p := range all {
-		if p.size == mtu && !p.isLink() {
+		if p.isFull(mtu) && !p.isLink() {
 			passed = append(passed, p.String())
 		}
-		c, ok := checkPath(p, findingOf(p, all), mtu, standing.away)
+		c, ok := checkPath(p, findingOf(p, all), mtu, isOutage(all, standing.away), standing.away)
 		if key := p.via + " " + c.Result + c.Hint; ok && !told[key] {
 			checks, told[key] = append(checks, c), true
 		}
@@ -149,7 +162,7 @@ func checkPaths(all []path, mtu int, standing uplinkStanding) (checks []api.Chec
 }
 
 // checkPath returns the problem of a path through the host, if it has one.
-func checkPath(p path, f finding, mtu int, away bool) (c api.Check, ok bool) {
+func checkPath(p path, f finding, mtu int, outage, away bool) (c api.Check, ok bool) {
 	c = api.Check{Name: pathCheck, Result: api.Warn}
 	switch {
 	case p.isLink():
@@ -164,7 +177,10 @@ func checkPath(p path, f finding, mtu int, away bool) (c api.Check, ok bool) {
 	c.Text = p.problem()
 	switch f {
 	case broken:
-		c.Result, c.Hint = api.Fail, "undo the host's last change (`nft list ruleset`, `ip rule`, `ip route`); if it is intended, restart the gateway"
+		c.Hint = "undo the host's last change (`nft list ruleset`, `ip rule`, `ip route`); if it is intended, restart the gateway"
+		if outage {
+			c.Result = api.Fail
+		}
 		if away {
 			c.Text += "; this gateway leaves its devices to others"
 		}
@@ -185,7 +201,7 @@ func checkLinks(all []path, mtu int) []api.Check {
 		case !p.isLink() || p.isLost():
 		case p.mtu != 0:
 			narrow, least = append(narrow, p.name), min(least, p.mtu)
-		case p.size == mtu:
+		case p.isFull(mtu):
 			fit = append(fit, p.name)
 		}
 	}

@@ -47,9 +47,8 @@ type PathsConfig struct {
 	MTU    int // of the tunnel, in bytes
 	Log    *slog.Logger
 
-	// Kernel returns nil while the data plane is not the kernel's, or is known to be out of order. blocking names the chains of
-	// the firewall that drop all connections of devices.
-	Kernel      func() (k PathKernel, blocking []string)
+	// Kernel returns nil while the data plane is not the kernel's, or is known to be out of order.
+	Kernel      func() (PathKernel, tun.Host)
 	HostChanged func() bool                                 // see [idle.Host.Changed]
 	Ping        func(context.Context, netip.AddrPort) error // from the host itself; see [Probe]
 	Away        func(why string)                            // has the devices handed over; "" ends that
@@ -71,7 +70,7 @@ type Paths struct {
 	subnets   []tun.Path
 	peers     map[cluster.Node]witness // those that are alive
 	addresses map[cluster.Node][]byte  // of the same; see decodeAddresses
-	fault     string                   // of the host in the last round; "": none
+	verdict   pathVerdict              // of the last conclusive round
 	history   uplinkHistory
 	standing  uplinkStanding
 }
@@ -80,7 +79,7 @@ type Paths struct {
 type shownPaths struct {
 	addresses pathReport
 	history   uplinkHistory
-	vouches   bool // see pathVerdict
+	passing   []networkID // see pathVerdict
 }
 
 // planInputs is what the paths were derived from, besides the store and the host.
@@ -154,10 +153,11 @@ func (p *Paths) round(ctx context.Context, all bool) (settled bool) {
 		return true
 	}
 	began := time.Now()
-	kernel, blocking := p.cfg.Kernel()
+	kernel, host := p.cfg.Kernel()
 	paths := p.plan(kernel)
 	samples := p.sample(ctx, kernel, paths, all)
 	if ctx.Err() != nil {
+		p.stale.Store(true) // the plan is not stored
 		return true
 	}
 	conclusive := true
@@ -167,11 +167,12 @@ func (p *Paths) round(ctx context.Context, all bool) (settled bool) {
 		}
 		if s.late && s.size < p.cfg.MTU {
 			conclusive = conclusive && !paths[i].proven
+			paths[i].skipped++
 			continue
 		}
 		paths[i] = paths[i].after(*s, p.cfg.MTU, began)
 		if paths[i].size == 0 && !paths[i].isLink() {
-			paths[i] = paths[i].explained(kernel.Explain, blocking)
+			paths[i] = paths[i].explained(kernel.Explain, host)
 		}
 	}
 	p.apply(paths, began, conclusive)
@@ -192,8 +193,13 @@ func (p *Paths) sample(ctx context.Context, kernel PathKernel, paths []path, all
 		}
 	}
 	probes.Wait()
-	missed := func(s *sample) bool { return s != nil && s.size < p.cfg.MTU }
-	if kernel != nil && slices.ContainsFunc(samples, missed) && kernel.Overruns() != overruns {
+	missed, answered := false, false
+	for i, s := range samples {
+		if s != nil && !paths[i].isLink() {
+			missed, answered = missed || s.size < p.cfg.MTU, answered || s.size == p.cfg.MTU
+		}
+	}
+	if kernel != nil && missed && !answered && kernel.Overruns() != overruns {
 		for i, s := range samples {
 			if s != nil && !paths[i].isLink() {
 				s.late = true
@@ -208,6 +214,9 @@ func (p *Paths) proberOf(to path) prober {
 	if to.isLink() {
 		echo := func(ctx context.Context, size int) bool { return engine.EchoPartner(ctx, to.gateway, size) }
 		return prober{echo: echo, full: mtu, smaller: linkSizes}
+	}
+	if to.isDiverted() {
+		return prober{echo: func(context.Context, int) bool { return false }, full: mtu}
 	}
 	echo := func(ctx context.Context, size int) bool { return engine.EchoHost(ctx, to.From, to.To, size) }
 	pr := prober{echo: echo, full: mtu, smaller: []int{vpn.MinEchoSize}}
@@ -243,7 +252,7 @@ func (p *Paths) plan(kernel PathKernel) []path {
 	return paths
 }
 
-// findPaths returns the paths to probe, with what was knows of them, and the subnets of the host.
+// findPaths returns the paths to probe, with what was known of them, and the subnets of the host.
 func (p *Paths) findPaths(kernel PathKernel, alive []cluster.Node, was []path) (paths []path, subnets []tun.Path, err error) {
 	gateways, err := p.cfg.Store.Gateways()
 	if err != nil {
@@ -307,10 +316,10 @@ func (p *Paths) apply(paths []path, began time.Time, conclusive bool) {
 	p.applyLinkMTUs(was)
 	v := judgePaths(paths)
 	if conclusive {
-		p.history, p.fault = p.history.after(v.fault == "", began), v.fault
+		p.history, p.verdict = p.history.after(v.fault == "", began), v
 	}
-	if v.vouches || len(p.subnets) > 0 {
-		p.shown.Store(&shownPaths{encodeAddresses(p.subnets), p.history, v.vouches})
+	if len(v.passing) > 0 || len(p.subnets) > 0 {
+		p.shown.Store(&shownPaths{encodeAddresses(p.subnets), p.history, v.passing})
 	} else {
 		p.shown.Store(nil)
 	}
@@ -356,13 +365,14 @@ func (p *Paths) OnPeer(e mesh.Event, report []byte, takes, full bool) {
 	defer p.mu.Unlock()
 	switch id := cluster.Node(e.Member.ID); e.Kind {
 	case mesh.Heartbeat:
-		addresses, history := pathReport(report).split()
+		addresses, passing, history := pathReport(report).split()
 		if !bytes.Equal(addresses, p.addresses[id]) {
 			p.addresses[id] = bytes.Clone(addresses)
 			p.stale.Store(true)
 		}
 		var w witness
-		if p.standing.away || p.history.misses > 0 { // else nobody asks
+		lost := func(id networkID) bool { return slices.Contains(p.verdict.lost, id) }
+		if p.standing.away || slices.ContainsFunc(passing, lost) { // else the peer shows nothing about a fault of this host
 			_, w = decodeUplink(history, time.Now().Add(-e.Member.RTT/2))
 		}
 		w.takes, w.full = takes, full
@@ -384,21 +394,21 @@ func (p *Paths) decide(others []witness) {
 	p.standing = was.next(p.history, others, time.Now())
 	switch away := p.standing.away; {
 	case away && !was.away:
-		p.cfg.Away(p.fault + ", while another gateway is in order")
-		p.cfg.Log.Error("probes through the host fail; devices move to other gateways", "problem", p.fault, "hold", p.standing.hold)
+		p.cfg.Away(p.verdict.fault + ", while another gateway is in order")
+		p.cfg.Log.Error("probes through the host fail; devices move to other gateways", "problem", p.verdict.fault, "hold", p.standing.hold)
 	case !away && was.away:
 		p.cfg.Away("")
 		p.cfg.Log.Info("serving devices again", "probes", p.history.state)
 	}
 }
 
-// Heartbeat returns what the others are to know: at most 128 bytes, read only.
+// Heartbeat returns what the others are to know: at most 160 bytes, read only.
 func (p *Paths) Heartbeat() []byte {
 	switch s := p.shown.Load(); {
 	case s == nil:
 		return nil
-	case s.vouches:
-		return s.addresses.with(s.history, time.Now())
+	case len(s.passing) > 0:
+		return s.addresses.with(s.passing, s.history, time.Now())
 	default:
 		return s.addresses
 	}
@@ -408,7 +418,7 @@ func (p *Paths) Heartbeat() []byte {
 func (p *Paths) Fails() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.history.state == api.ProbeFailing
+	return p.history.state == api.ProbeFailing && isOutage(p.paths, p.standing.away)
 }
 
 // IsSilent reports whether the WireGuard port of another gateway answers no probe of any size.

@@ -23,34 +23,62 @@ import (
 // fakeHost is a gateway whose host has the tunnel and a router.
 type fakeHost struct {
 	*Paths
-	drops, routerSilent, overloaded, away, hasLeft atomic.Bool
+	drops, routerSilent, overloaded, away, hasLeft atomic.Bool // drops: forwarding is off on eth0
 	overruns, echoes                               atomic.Uint64
+
+	extra    atomic.Pointer[tun.Path]   // a third path
+	filtered atomic.Pointer[netip.Addr] // the firewall drops the pings of devices for this address
+	down     atomic.Pointer[string]     // an interface
+	host     atomic.Pointer[tun.Host]
+	busy     atomic.Bool // the TUN drops other packets
 }
 
 func (h *fakeHost) EchoHost(_ context.Context, _, to netip.Addr, _ int) bool {
-	if h.echoes.Add(1); h.overloaded.Load() {
+	if h.echoes.Add(1); h.overloaded.Load() || h.busy.Load() {
 		h.overruns.Add(1)
-		return false
 	}
-	return to == fakeInner || !h.drops.Load() && !h.routerSilent.Load()
+	switch filtered := h.filtered.Load(); {
+	case h.overloaded.Load() || filtered != nil && *filtered == to:
+		return false
+	case to == fakeRouter:
+		return !h.drops.Load() && !h.routerSilent.Load()
+	}
+	return to == fakeInner || fakeKernel{h}.Explain(*h.extra.Load()) == ""
 }
 
 func (*fakeHost) EchoPartner(context.Context, vpn.PartnerID, int) bool { return true }
 func (*fakeHost) SetLinkMTU(vpn.PartnerID, int)                        {}
 
+// addRouter gives the host a second router, in a /24 or /120.
+func (h *fakeHost) addRouter(address, name string) {
+	to := netip.MustParseAddr(address)
+	h.extra.Store(&tun.Path{Kind: tun.ToRouter, To: to, Interface: name, Subnet: netip.PrefixFrom(to, to.BitLen()-8).Masked()})
+}
+
 // fakeKernel is the PathKernel of a fakeHost.
 type fakeKernel struct{ *fakeHost }
 
-var fakeInner = netip.MustParseAddr("100.64.0.1")
+var fakeInner, fakeRouter = netip.MustParseAddr("100.64.0.1"), netip.MustParseAddr("192.0.2.254")
 
-func (fakeKernel) Paths(tun.PathQuery) ([]tun.Path, error) {
-	return []tun.Path{
-		{Kind: tun.ToInner, To: fakeInner, Interface: "gatemesh0"},
-		{Kind: tun.ToRouter, To: netip.MustParseAddr("192.0.2.254"), Interface: "eth0"},
-	}, nil
+func (k fakeKernel) Paths(tun.PathQuery) ([]tun.Path, error) {
+	all := []tun.Path{{Kind: tun.ToInner, To: fakeInner, Interface: "gatemesh0"}, {Kind: tun.ToRouter, To: fakeRouter, Interface: "eth0"}}
+	if extra := k.extra.Load(); extra != nil {
+		all = append(all, *extra)
+	}
+	return all, nil
 }
-func (fakeKernel) Explain(tun.Path) string { return "" }
-func (k fakeKernel) Overruns() uint64      { return k.overruns.Load() }
+
+func (k fakeKernel) Explain(p tun.Path) string {
+	switch down := k.down.Load(); {
+	case down != nil && *down == p.Interface:
+		return p.Interface + " is down"
+	case k.drops.Load() && p.Interface == "eth0":
+		return "forwarding is off"
+	}
+	return ""
+}
+
+func (k fakeKernel) Overruns() uint64 { return k.overruns.Load() }
 
 // want checks the result of the first check, and whether the gateway has left.
 func (h *fakeHost) want(t *testing.T, result, text string, away bool) {
@@ -62,9 +90,10 @@ func (h *fakeHost) want(t *testing.T, result, text string, away bool) {
 
 func newFakeHost(store *cluster.Store, self cluster.Node) *fakeHost {
 	h := new(fakeHost)
+	h.host.Store(new(tun.Host))
 	h.Paths = NewPaths(PathsConfig{
 		Self: self, Store: store, Engine: h, MTU: 1420, Log: slog.New(slog.DiscardHandler),
-		Kernel: func() (PathKernel, []string) { return fakeKernel{h}, nil }, HostChanged: func() bool { return false },
+		Kernel: func() (PathKernel, tun.Host) { return fakeKernel{h}, *h.host.Load() }, HostChanged: func() bool { return true },
 		Away: func(why string) { h.away.Store(why != ""); h.hasLeft.Store(true) },
 		Ping: func(context.Context, netip.AddrPort) error {
 			if h.routerSilent.Load() {
@@ -112,11 +141,11 @@ func TestPaths(t *testing.T) {
 		a.want(t, api.OK, "router 192.0.2.254 on eth0", false)
 		a.drops.Store(true)
 		time.Sleep(settled)
-		a.want(t, api.Fail, "drops forwarded packets", true)
+		a.want(t, api.Fail, "forwarding is off", true)
 		b.drops.Store(true)
 		time.Sleep(settled)
-		a.want(t, api.Fail, "drops forwarded packets", false)
-		b.want(t, api.Fail, "drops forwarded packets", false)
+		a.want(t, api.Fail, "forwarding is off", false)
+		b.want(t, api.Fail, "forwarding is off", false)
 	})
 	withTwoHosts(t, "it returns after the repair", func(t *testing.T, a, _ *fakeHost) {
 		time.Sleep(settled)
@@ -133,18 +162,18 @@ func TestPaths(t *testing.T) {
 		a.drops.Store(true)
 		b.drops.Store(true)
 		a.Probe(t.Context())
-		a.want(t, api.Fail, "drops forwarded packets", false)
+		a.want(t, api.Fail, "forwarding is off", false)
 		if time.Sleep(time.Minute); a.hasLeft.Load() || b.hasLeft.Load() {
 			t.Error("a gateway has left")
 		}
 	})
-	withTwoHosts(t, "a firewall that never passed pings", func(t *testing.T, a, b *fakeHost) {
+	withTwoHosts(t, "a host that never passed pings", func(t *testing.T, a, b *fakeHost) {
 		a.drops.Store(true)
 		time.Sleep(settled)
 		b.drops.Store(true)
 		time.Sleep(time.Minute)
-		a.want(t, api.Warn, "drops forwarded packets", false)
-		b.want(t, api.Fail, "drops forwarded packets", false)
+		a.want(t, api.Warn, "forwarding is off", false)
+		b.want(t, api.Fail, "forwarding is off", false)
 	})
 	withTwoHosts(t, "silent routers", func(t *testing.T, a, b *fakeHost) {
 		a.routerSilent.Store(true)
@@ -162,11 +191,101 @@ func TestPaths(t *testing.T) {
 		time.Sleep(settled)
 		a.overloaded.Store(true)
 		time.Sleep(time.Minute)
-		a.want(t, api.OK, "", false)
+		if c := a.Check(); len(c) > 0 || a.hasLeft.Load() {
+			t.Errorf("%v, has left %v; want neither ok nor a problem", c, a.hasLeft.Load())
+		}
 		if c := a.Probe(t.Context()); len(c) != 1 || c[0].Result != api.Warn {
 			t.Errorf("doctor says %v", c)
 		}
 	})
+	withTwoHosts(t, "an outage under load", func(t *testing.T, a, _ *fakeHost) {
+		time.Sleep(settled)
+		a.busy.Store(true)
+		a.drops.Store(true)
+		time.Sleep(settled)
+		a.want(t, api.Fail, "forwarding is off", true)
+	})
+	withTwoHosts(t, "IPv6 is prohibited", func(t *testing.T, a, b *fakeHost) {
+		a.addRouter("2001:db8::1", "eth0")
+		b.addRouter("2001:db8::1", "eth0")
+		a.filtered.Store(&a.extra.Load().To)
+		a.host.Store(&tun.Host{Blocking: []string{"six"}, Blocking6: []string{"six"}})
+		time.Sleep(time.Minute)
+		a.want(t, api.Warn, "chain six", false)
+		a.filtered.Store(&fakeRouter)
+		time.Sleep(time.Minute)
+		a.want(t, api.Warn, "drops forwarded packets", false) // the chain is not the cause
+	})
+	withTwoHosts(t, "a chain drops all", func(t *testing.T, a, _ *fakeHost) {
+		a.filtered.Store(&fakeRouter)
+		a.host.Store(&tun.Host{Blocking: []string{"four"}, Blocking4: []string{"four"}})
+		time.Sleep(2 * settled)
+		a.want(t, api.Fail, "chain four", true)
+	})
+	for router, result := range map[string]string{"10.0.1.2": api.Fail, "10.0.2.1": api.Warn} {
+		withTwoHosts(t, "a second interface is lost, and the witness reaches "+router, func(t *testing.T, a, b *fakeHost) {
+			a.addRouter("10.0.1.1", "eth1")
+			b.addRouter(router, "eth1")
+			time.Sleep(settled)
+			a.down.Store(new("eth1"))
+			time.Sleep(settled)
+			if a.want(t, result, "eth1 is down", result == api.Fail); a.Fails() != (result == api.Fail) {
+				t.Errorf("fails: %v", a.Fails())
+			}
+		})
+	}
+	withTwoHosts(t, "the witness has lost its router", func(t *testing.T, a, b *fakeHost) {
+		time.Sleep(settled)
+		b.routerSilent.Store(true)
+		a.filtered.Store(&fakeInner)
+		a.down.Store(new("gatemesh0"))
+		time.Sleep(time.Minute)
+		a.want(t, api.Warn, "gatemesh0 is down", false)
+	})
+	for _, to := range []netip.Addr{fakeInner, fakeRouter} {
+		withTwoHosts(t, "ICMP is filtered for "+to.String(), func(t *testing.T, a, _ *fakeHost) {
+			time.Sleep(settled)
+			a.filtered.Store(&to)
+			time.Sleep(time.Minute)
+			if a.want(t, api.Warn, "firewall", false); a.Fails() {
+				t.Error("the health check fails")
+			}
+		})
+	}
+	withTwoHosts(t, "a remembered address is routed elsewhere", func(t *testing.T, a, _ *fakeHost) {
+		a.addRouter("10.0.1.1", "eth1")
+		time.Sleep(settled)
+		lan := *a.extra.Load()
+		a.extra.Store(&tun.Path{Kind: tun.ToHost, To: lan.To, Interface: "eth0"}) // where a stranger would answer
+		a.down.Store(new("eth1"))
+		time.Sleep(settled)
+		a.want(t, api.Warn, "eth1 is down", false)
+		a.extra.Store(&tun.Path{Kind: tun.ToHost, To: lan.To, Interface: "bond0", Subnet: lan.Subnet})
+		time.Sleep(settled)
+		a.want(t, api.OK, "10.0.1.1 on bond0", false)
+	})
+	withTwoHosts(t, "a cancelled round", func(t *testing.T, a, _ *fakeHost) {
+		h := newFakeHost(a.cfg.Store, cluster.Node{3})
+		h.Probe(t.Context())
+		h.drops.Store(true)
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		h.cfg.Kernel = func() (PathKernel, tun.Host) { cancel(); return nil, tun.Host{} }
+		h.Probe(ctx)
+		if h.Probe(t.Context()); len(h.Check()) > 0 {
+			t.Errorf("without a kernel: %v", h.Check())
+		}
+	})
+}
+
+func TestLinkMTUNeedsAgreement(t *testing.T) {
+	for _, c := range []struct{ first, second, want int }{{1312, 1312, 1312}, {1312, 1216, 0}, {64, 64, 0}} {
+		link := path{gateway: cluster.Node{1}}
+		link = link.after(sample{size: c.first}, 1420, time.Time{}).after(sample{size: c.second}, 1420, time.Time{})
+		if link.mtu != c.want {
+			t.Errorf("%+v: MTU %d", c, link.mtu)
+		}
+	}
 }
 
 func TestLateReplyCounts(t *testing.T) {
@@ -187,15 +306,16 @@ func TestLateReplyCounts(t *testing.T) {
 
 func FuzzPathReport(f *testing.F) {
 	own := []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8::1")}
-	r := encodeAddresses([]tun.Path{{Own: own[0]}, {Own: own[1]}}).with(uplinkHistory{state: api.ProbeAnswered}, time.Now())
-	addresses, history := r.split()
-	if _, w := decodeUplink(history, time.Now()); !slices.Equal(decodeAddresses(addresses), own) || w.state != api.ProbeAnswered {
+	r := encodeAddresses([]tun.Path{{Own: own[0]}, {Own: own[1]}}).with([]networkID{7}, uplinkHistory{state: api.ProbeAnswered}, time.Now())
+	addresses, passing, history := r.split()
+	if _, w := decodeUplink(history, time.Now()); !slices.Equal(decodeAddresses(addresses), own) ||
+		!slices.Equal(passing, []networkID{7}) || w.state != api.ProbeAnswered {
 		f.Errorf("%x: %v, %+v", r, decodeAddresses(addresses), w)
 	}
 	f.Add([]byte(r))
 	f.Add([]byte{2, 255, 0})
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if addresses, _ := pathReport(b).split(); len(decodeAddresses(addresses)) > maxReportedAddresses {
+		if addresses, _, _ := pathReport(b).split(); len(decodeAddresses(addresses)) > maxReportedAddresses {
 			t.Error("too many addresses")
 		}
 	})

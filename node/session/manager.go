@@ -39,7 +39,7 @@ type Config struct {
 
 	// Exit returns at most 2 KiB for a heartbeat, which arrive as Peer.Exit. fenced says that no datagram may leave now.
 	Exit func(fenced bool) []byte
-	// Uplink returns twice at most 128 bytes for a heartbeat, which arrive as Peer.Uplink and Peer.Paths.
+	// Uplink returns at most 128 and 160 bytes for a heartbeat, which arrive as Peer.Uplink and Peer.Paths.
 	Uplink func() (uplink, paths []byte)
 
 	// Probe reports whether this host receives from the network towards some devices; true if it cannot tell.

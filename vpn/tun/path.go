@@ -7,8 +7,9 @@ type Path struct {
 	Kind      PathKind
 	From      netip.Addr // an address of the pool that no device has
 	To        netip.Addr
-	Interface string     // by which the host reaches To; "": it has no route there
-	Own       netip.Addr // of ToSubnet: the host's address there
+	Interface string       // by which the host reaches To; "": it has no route there
+	Subnet    netip.Prefix // of Interface, in which To lies; zero: To is not on a link of the host
+	Own       netip.Addr   // of ToSubnet: the host's address there
 }
 
 // PathKind says what lies at the end of a Path.

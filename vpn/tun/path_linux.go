@@ -31,7 +31,7 @@ func (t *Kernel) Paths(q PathQuery) ([]Path, error) {
 	if err != nil {
 		return nil, err
 	}
-	l := pathList{config: c, sources: map[bool]netip.Addr{}}
+	l := pathList{config: c, subnets: subnets, sources: map[bool]netip.Addr{}}
 	for _, own := range c.Addresses {
 		if is4 := own.Addr().Is4(); !l.sources[is4].IsValid() {
 			if l.sources[is4] = freeSource(own, c.Outside, q.Taken); l.sources[is4].IsValid() {
@@ -59,6 +59,7 @@ func (t *Kernel) Paths(q PathQuery) ([]Path, error) {
 // pathList collects the result of Paths.
 type pathList struct {
 	config  Config
+	subnets []subnet
 	sources map[bool]netip.Addr // by Is4
 	all     []Path
 }
@@ -71,7 +72,11 @@ func (l *pathList) add(kind PathKind, to netip.Addr, name string) bool {
 		slices.ContainsFunc(l.all, func(p Path) bool { return p.To == to && p.Kind != ToSubnet }) || routeOf(to).own {
 		return false
 	}
-	l.all = append(l.all, Path{Kind: kind, From: from, To: to, Interface: name})
+	p := Path{Kind: kind, From: from, To: to, Interface: name}
+	if i := slices.IndexFunc(l.subnets, func(s subnet) bool { return s.name == name && s.address.Contains(to) }); i >= 0 {
+		p.Subnet = l.subnets[i].address.Masked()
+	}
+	l.all = append(l.all, p)
 	return true
 }
 

@@ -101,6 +101,8 @@ type Host struct {
 
 	OpenFirewall bool     // as configured
 	Blocking     []string // see [BlockingChains]; read only
+	Blocking4    []string // those of Blocking that block IPv4; read only
+	Blocking6    []string // those that block IPv6; read only
 	Stateful     []string // chains that would block routed networks, whose flows are not tracked; read only
 	FirewallErr  error    // why the firewall could not be read or opened
 }

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"net/netip"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -190,6 +191,12 @@ func (t *Kernel) survey(fault error) {
 	tracked, untracked := c.sources()
 	if h.Blocking, h.FirewallErr = BlockingChains(c.Name, tracked); h.FirewallErr == nil && len(untracked) > 0 {
 		h.Stateful, h.FirewallErr = blockingChains(c.Name, untracked, true)
+	}
+	if len(h.Blocking) > 0 { // after an error, no chain is blamed for a lost probe
+		is4 := func(p netip.Prefix) bool { return p.Addr().Is4() }
+		is6 := func(p netip.Prefix) bool { return p.Addr().Is6() }
+		h.Blocking4, _ = BlockingChains(c.Name, slices.DeleteFunc(slices.Clone(tracked), is6))
+		h.Blocking6, _ = BlockingChains(c.Name, slices.DeleteFunc(slices.Clone(tracked), is4))
 	}
 	h.FirewallErr = cmp.Or(h.FirewallErr, t.notOpened)
 	routes := routes6()
