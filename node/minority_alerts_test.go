@@ -118,15 +118,19 @@ func TestEvictedGatewayAlertsNobody(t *testing.T) {
 	})
 }
 
-// A gateway whose link has just broken misses the goodbye of a gateway that is stopped. That is no death.
+// A gateway whose link has just broken misses the goodbye of a gateway that is stopped. That is no death, so the
+// outage of a network behind the stopped gateway needs its own alert.
 func TestMissedGoodbyeIsNoAlert(t *testing.T) {
 	t.Parallel()
 	withAlerts(t, "of three", 3, func(a *alerted) {
 		g := a.last()
+		lan := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
+		a.must(g.AddNetwork(a.t.Context(), api.NewNetwork{Name: "lan", Prefixes: lan, Via: []string{g.Name}}))
+		time.Sleep(time.Second)
 		a.Net.Cut([]netip.Addr{g.Addr}, []netip.Addr{a.gateways[0].Addr})
 		g.Stop()
-		a.want(10 * time.Second)
-		if all := a.firing(a.gateways[0]); len(all) > 0 {
+		a.want(25*time.Second, about(notify.Firing, "network-unreachable", a.gateways[0].Name, a.gateways[1].Name))
+		if all := a.firing(a.gateways[0]); len(all) != 2 {
 			a.t.Errorf("%+v", all)
 		}
 	})

@@ -265,14 +265,15 @@ func (m *Manager) follows(k key, since time.Time, cause *entry) bool {
 	return cause.Key.Rule == ruleDown && r.follows && after > -time.Second && after < causeWindow
 }
 
-// causeOf returns the first alert from which another one follows; nil if there is none.
+// causeOf returns the first alert from which another one follows; nil if there is none. A withdrawn death is no cause,
+// because no message may have named its consequences. The gateways that heard the goodbye send those in their turn.
 func (m *Manager) causeOf(e *entry) (cause *entry) {
 	for id := range m.settings.members {
 		c := m.ledger.latest[key{Rule: ruleDown, Gateway: id}]
-		if c == nil || !c.fires() && m.cfg.Now().Sub(time.UnixMilli(c.Solved)) >= causeWindow || !m.follows(e.Key, e.since(), c) {
+		if c == nil || m.wasStopped(c) || !c.fires() && m.cfg.Now().Sub(time.UnixMilli(c.Solved)) >= causeWindow {
 			continue
 		}
-		if cause == nil || compareEntries(c, cause) < 0 {
+		if m.follows(e.Key, e.since(), c) && (cause == nil || compareEntries(c, cause) < 0) {
 			cause = c
 		}
 	}
