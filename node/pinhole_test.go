@@ -244,3 +244,25 @@ func TestStalePathDoesNotPin(t *testing.T) {
 		}
 	}, asStandby)
 }
+
+// A client that follows nobody still runs its old file, and ignores a path that its renewed file lacks. That path is no reason
+// to promise that the device survives its proxy.
+func TestIgnoredPathIsNoFailover(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "behind a symmetric NAT", 2, 0, func(f *fleet) {
+		a := f.last() // a standby, which steers the device to the other gateway
+		private, file := f.Enrol(a, "anna")
+		succeeds(a.RenewDeviceFile(f.t.Context(), "anna", api.FileOptions{NoBackups: new(true)}))
+		time.Sleep(time.Second)
+		d := f.Connect(1, private, file, a, nodetest.NewFile, nodetest.Behind(vpntest.Symmetric), nodetest.Roaming(vpntest.FixedEndpoint))
+		f.repliesWithin(20*time.Second, d)
+		time.Sleep(5 * time.Second)
+		if row := f.row(d); row.Proxy.IsZero() || row.Roaming != placement.Filtered {
+			f.t.Fatalf("want a proxied device behind a router: %+v", row)
+		}
+		f.wantVerdict(false, "would be cut off (anna)")
+		if got, err := a.ShowDevice(f.t.Context(), "anna"); err != nil || len(got.Reach.OpenPaths) == 0 || !got.Reach.Dependent {
+			f.t.Errorf("want a dependent device with an open path: %+v, %v", got.Reach, err)
+		}
+	}, asStandby)
+}

@@ -118,9 +118,9 @@ func (m *Manager) Exposures(ctx context.Context, living []Gateway) (all []Exposu
 // reachedBy returns the gateways that are known to reach the device of a row. takers are the gateways that take devices.
 func (m *Manager) reachedBy(row placement.Session, takers []cluster.Node) []cluster.Node {
 	virtual, _ := m.cfg.Virtual.Lookup(row.Local)
-	gateways, open := append([]cluster.Node{m.frontOf(row)}, virtual.Next...), m.paths.gateways(row.Device)
+	gateways, open := append([]cluster.Node{m.frontOf(row)}, virtual.Next...), m.trustedPaths(row)
 	for _, n := range takers {
-		if vpn.IsStream(row.Endpoint) || row.Roaming == placement.Follows || row.Roaming != placement.Fixed && slices.Contains(open, n) {
+		if vpn.IsStream(row.Endpoint) || row.Roaming == placement.Follows || slices.Contains(open, n) {
 			gateways = append(gateways, n)
 		}
 	}

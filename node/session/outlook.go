@@ -71,7 +71,7 @@ func (f footing) prospect() prospect {
 func (m *Manager) footingOf(row placement.Session, candidates []placement.Candidate) footing {
 	virtual, _ := m.cfg.Virtual.Lookup(row.Local)
 	f := footing{gateway: !row.Proxy.IsZero(), virtual: len(virtual.Next) > 0, tcp: vpn.IsStream(row.Endpoint), roaming: row.Roaming}
-	open := m.paths.gateways(row.Device)
+	open := m.trustedPaths(row)
 	for _, c := range candidates {
 		if c.Node != row.Front() {
 			f.gateway, f.path = true, f.path || slices.Contains(open, c.Node)
@@ -192,7 +192,7 @@ func (m *Manager) isRenewed(k cluster.Key) bool {
 	return err == nil && f.Renewed
 }
 
-// CertainDependents is the first count of Dependents. Unlike the second it needs nothing from the store.
+// CertainDependents is the first count of Dependents. Unlike the second it reads only the store's cached Access, of few devices.
 func (m *Manager) CertainDependents() (n int) {
 	candidates, now := m.servingCandidates(), m.store.Now()
 	for row := range m.table.Owned() {

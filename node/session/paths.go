@@ -45,6 +45,17 @@ func (m *Manager) OpenPaths(device cluster.Key) []cluster.Node {
 	return slices.DeleteFunc(m.paths.gateways(device), func(n cluster.Node) bool { return !m.lives(n) })
 }
 
+// trustedPaths returns the gateways with an open path that the device of a row is expected to follow. A Filtered device with
+// a path that its last file lacks has none: it may have ignored that path because its client follows nobody (see learnRoute).
+func (m *Manager) trustedPaths(row placement.Session) []cluster.Node {
+	open := m.paths.gateways(row.Device)
+	unnamed := func(n cluster.Node) bool { return n != row.Front() && m.lives(n) && !m.fileNames(row.Device, n) }
+	if row.Roaming == placement.Fixed || row.Roaming == placement.Filtered && slices.ContainsFunc(open, unnamed) {
+		return nil
+	}
+	return open
+}
+
 // addressOf returns where this gateway reaches a device that another one saw at an address: a symmetric NAT shows each
 // gateway another port.
 func (m *Manager) addressOf(device cluster.Key, seen netip.AddrPort) netip.AddrPort {
