@@ -48,6 +48,8 @@ type Gateway struct {
 
 	// TCP is where devices reach its device port: HOST:PORT, :PORT at the host of Public, or TCPOff; "": at Public.
 	TCP string
+
+	Ephemeral bool // its data directory does not last
 }
 
 // TCPOff is the value of Gateway.TCP for a gateway without a device port.
@@ -121,6 +123,7 @@ var gatewayFields = []struct {
 	{fieldHealth, func(g *Gateway) string { return portText(g.HealthPort) }, func(g *Gateway, v string) { g.HealthPort = portOfText(v) }},
 	{fieldProbe, func(g *Gateway) string { return ProbeText(g.Probe) }, func(g *Gateway, v string) { g.Probe = ParseProbe(v) }},
 	{fieldTCP, func(g *Gateway) string { return g.TCP }, func(g *Gateway, v string) { g.TCP = v }},
+	{fieldEphemeral, func(g *Gateway) string { return flagText(g.Ephemeral) }, func(g *Gateway, v string) { g.Ephemeral = v != "" }},
 }
 
 const (
@@ -135,6 +138,7 @@ const (
 	fieldHealth    = "health"
 	fieldProbe     = "probe"
 	fieldTCP       = "tcp"
+	fieldEphemeral = "ephemeral"
 
 	roleActive  = "active"
 	roleStandby = "standby"
@@ -143,6 +147,7 @@ const (
 // optionalGatewayFields are not written while they are empty.
 var optionalGatewayFields = []string{
 	fieldAdmin, fieldDataplane, fieldVirtual, fieldSite, fieldFurther, fieldLinks, fieldDNS, fieldHealth, fieldProbe, fieldTCP,
+	fieldEphemeral,
 }
 
 // ProbeText returns ADDRESS, or ADDRESS:PORT for TCP, as people write what is probed; "" for zero.
@@ -181,6 +186,13 @@ func portOfText(s string) uint16 {
 		return 0
 	}
 	return uint16(port)
+}
+
+func flagText(set bool) string {
+	if set {
+		return "yes"
+	}
+	return ""
 }
 
 func roleText(standby bool) string {

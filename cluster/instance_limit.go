@@ -28,7 +28,7 @@ func ParseMaxInstances(value []byte) (int, error) {
 	return n, nil
 }
 
-// Instance is a member that was not evicted, as Serving needs it.
+// Instance is a running member, as Serving needs it.
 type Instance struct {
 	Node  Node
 	At    time.Time // of its admission, to the millisecond

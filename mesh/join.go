@@ -31,6 +31,15 @@ var (
 	ErrNotMember = errors.New("that gateway cannot admit others")
 )
 
+// NotMemberError is ErrNotMember from a gateway that has proven the credential.
+type NotMemberError struct{ ID ID }
+
+// Error implements error.
+func (e *NotMemberError) Error() string { return ErrNotMember.Error() }
+
+// Unwrap returns ErrNotMember.
+func (e *NotMemberError) Unwrap() error { return ErrNotMember }
+
 // JoinConfig configures Join.
 type JoinConfig struct {
 	Key        ed25519.PrivateKey // this gateway's private key, which the member admits
@@ -144,6 +153,9 @@ func (cfg JoinConfig) join(w *wire, self identity) (_ []byte, err error) {
 	}
 	authenticated = true
 	body, err := w.expect(kindAccept, joinLimit)
+	if errors.Is(err, ErrNotMember) {
+		return nil, &NotMemberError{IDOf(w.key)}
+	}
 	if err != nil {
 		return nil, err
 	}

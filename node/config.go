@@ -57,7 +57,7 @@ type Config struct {
 	Public    string                 // host:port at which devices reach it; "": the host of MeshPublic or Mesh, or this one
 	Mesh      string                 // [host]:port for other gateways, TCP and UDP; "": DefaultMesh
 	Key       *membership.ClusterKey // joins a cluster on the LAN that has this key, or creates one; nil: creates one
-	Join      string                 // host[:port] of a member to join; "": looks on the LAN
+	Join      string                 // host[:port] of members to join, separated by commas; "": looks on the LAN
 	Token     *membership.JoinToken  // joins with it instead of Key and Join; nil: none
 	Login     *membership.Login      // gets a token from the member at Join; nil: no login
 	Capacity  int                    // devices that it serves at most; 0: DefaultCapacity
@@ -73,6 +73,10 @@ type Config struct {
 	Started   func(Started)          // is called once, when the cluster is known; nil: nothing
 	Ready     func()                 // is called once, when the gateway serves devices; nil: nothing
 
+	// BootstrapExpect lets the gateways at Join create the cluster, once so many of them answer and all are new; 0: never.
+	BootstrapExpect int
+	// Ephemeral says that Data does not last. The gateway leaves its cluster when it stops, and is no backup gateway.
+	Ephemeral bool
 	// Import is a server that the cluster becomes before any device is answered, unless it has before; nil: none.
 	Import *api.WireGuardServer
 	// ForgetEviction starts a gateway that stopped because members said that it was evicted. If they are right, it stops again.
@@ -188,6 +192,11 @@ func (c *Config) Validate() error {
 		return errors.New("no data directory given")
 	case c.Key != nil && *c.Key == (membership.ClusterKey{}):
 		return membership.ErrKey
+	case c.BootstrapExpect < 0 || c.BootstrapExpect > membership.MaxJoinAddresses:
+		return api.Hintf("give the number of gateways that start together",
+			"--bootstrap-expect is at most %d and not negative", membership.MaxJoinAddresses)
+	case c.BootstrapExpect > 0 && (c.Key == nil || c.Join == "" || c.Login != nil):
+		return api.Hintf("give all gateways the same --key, and a --join that names them all", "--bootstrap-expect needs --key and --join HOST")
 	}
 	if err := membership.CheckCapacity(c.Capacity); err != nil {
 		return err
@@ -264,7 +273,7 @@ func (c *Config) listenPort(fallback uint16) (uint16, error) {
 // the cluster that it has left is removed.
 func (c Config) Reset() Config {
 	c.Key, c.Join, c.Token, c.Login, c.Pool, c.Import = nil, "", nil, nil, netip.Prefix{}, nil
-	c.Replace = ""
+	c.Replace, c.BootstrapExpect = "", 0
 	return c
 }
 

@@ -59,6 +59,7 @@ type Node struct {
 	alerts     *alert.Manager
 	clients    *follow.Server
 	liveness   *health.Liveness
+	changes    *reconciler
 
 	probeFaults probeFaults
 
@@ -97,6 +98,7 @@ func New(cfg Config) (*Node, error) {
 		Data: cfg.Data, Dir: n.dir, Identity: n.key, Store: n.store, Listen: cfg.Mesh, Version: cfg.Version,
 		Network: cfg.Network, LAN: cfg.LAN, MeshPublic: cfg.MeshPublic, Now: cfg.Now, Log: n.log,
 		Key: cfg.Key, Join: cfg.Join, Token: cfg.Token, Login: cfg.Login, Pool: cfg.Pool,
+		BootstrapExpect: cfg.BootstrapExpect, Ephemeral: cfg.Ephemeral, Resolve: cfg.Resolve,
 		Flags:     membership.Advertised{Name: cfg.Name, Public: cfg.Public, Capacity: cfg.Capacity, Standby: cfg.Standby, Site: cfg.Site},
 		CheckPool: n.checkFirstPool,
 		// Not called before Run.
@@ -181,6 +183,9 @@ func (n *Node) Run(ctx context.Context) error {
 		}
 		if n.connected.Load() {
 			n.history.stop(gctx)
+			if n.cfg.Ephemeral && ctx.Err() != nil { // not at a restart within the process
+				n.service.LeaveAtStop(gctx)
+			}
 		}
 		return nil
 	})
@@ -316,8 +321,8 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	if n.rules, err = n.newRules(engine, peers); err != nil {
 		return err
 	}
-	changes := newReconciler(n, engine, peers)
-	n.store.Subscribe(changes.onChange)
+	n.changes = newReconciler(n, engine, peers)
+	n.store.Subscribe(n.changes.onChange)
 	web, err := n.openAdmin(ctx, peers, plane.kind)
 	if err != nil {
 		return err
@@ -349,7 +354,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	g.Go(func() error { return n.pool.run(ctx) })
 	g.Go(func() error { return n.rules.Run(ctx) })
 	g.Go(func() error { return tracker.run(ctx, engine) })
-	g.Go(func() error { return changes.run(ctx) })
+	g.Go(func() error { return n.changes.run(ctx) })
 	g.Go(func() error { return n.sessions.Run(ctx) })
 	g.Go(func() error { return n.virtual.Run(ctx) })
 	g.Go(func() error { return n.membership.Run(ctx) })
@@ -371,7 +376,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	g.Go(func() error { return n.alerts.Run(ctx) })
 	g.Go(func() error { return n.runNext(ctx) })
 	n.liveness.Watch(func() { n.sessions.Ping(ctx) })
-	g.Go(func() error { return n.becomeReady(ctx, joined, changes) })
+	g.Go(func() error { return n.becomeReady(ctx, joined) })
 	return nil
 }
 
@@ -405,7 +410,7 @@ func (n *Node) isAlone() bool {
 const readyWait = 2 * time.Second
 
 // becomeReady begins to serve devices once this gateway knows what the others know, and then finishes a restore or replacement.
-func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster, changes *reconciler) error {
+func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster) error {
 	wait := readyWait
 	if n.isAlone() {
 		wait = 0
@@ -415,7 +420,7 @@ func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster, chang
 		return nil // the gateway is being stopped
 	}
 	n.membership.WarnUnconfirmedTokens()
-	changes.countInstances()
+	n.changes.countInstances()
 	n.sessions.Set(session.Starting, false)
 	n.log.Info("gateway ready", "name", n.membership.Self().Name, "cluster", membership.ClusterName(joined.ID))
 	if n.cfg.Ready != nil {
@@ -454,6 +459,7 @@ func (n *Node) onMeshEvent(e mesh.Event) {
 	if e.Kind != mesh.Heartbeat {
 		n.membership.OnMeshEvent(e)
 		n.clients.GatewaysChanged()
+		n.changes.onMembers()
 	}
 	n.alerts.OnPeer(e, draining, doubtful) // after the membership, which may have silenced this gateway
 }

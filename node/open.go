@@ -37,6 +37,9 @@ func (n *Node) open() (err error) {
 			return unwritable(err)
 		}
 	}
+	if err := n.resetRemovedEphemeral(); err != nil {
+		return err
+	}
 	if n.dir.State().Reset == nil {
 		return nil
 	}
@@ -47,6 +50,28 @@ func (n *Node) open() (err error) {
 		return unwritable(err)
 	}
 	return n.openStore()
+}
+
+// resetRemovedEphemeral has an ephemeral gateway that was removed in its absence start as a new gateway.
+func (n *Node) resetRemovedEphemeral() error {
+	state := n.dir.State()
+	if !n.cfg.Ephemeral || state.Reset != nil {
+		return nil
+	}
+	removals, err := n.store.Removals()
+	if err != nil {
+		return fmt.Errorf("read removals: %w", err)
+	}
+	if _, stored := removals[n.self]; !stored && (state.Eviction == nil || !state.Eviction.Removed) {
+		return nil
+	}
+	seed, _ := datadir.NewSeed()
+	saved := n.dir.SavedName(n.cfg.Now())
+	if err := n.dir.Apply(datadir.BeginReset(datadir.Reset{Saved: saved, Seed: seed})); err != nil {
+		return unwritable(err)
+	}
+	n.log.Warn("this ephemeral gateway was removed from its cluster; it joins as a new gateway", "saved", saved)
+	return nil
 }
 
 // checkData returns why this version cannot use a data directory, with a hint. It changes nothing.

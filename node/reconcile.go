@@ -34,7 +34,7 @@ type reconciler struct {
 
 	mu        sync.Mutex // guards the fields below
 	devices   map[cluster.Key]struct{}
-	instances bool // members or settings have changed
+	instances bool // members, their states or settings have changed
 }
 
 func newReconciler(n *Node, engine *vpn.Gateway, peers *mesh.Mesh) *reconciler {
@@ -60,6 +60,14 @@ func (r *reconciler) onChange(refs []cluster.Ref) {
 			r.instances = true
 		}
 	}
+	wake(r.wakeup)
+}
+
+// onMembers is called when a gateway has come up or gone down. It does not block.
+func (r *reconciler) onMembers() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.instances = true
 	wake(r.wakeup)
 }
 
@@ -113,7 +121,7 @@ func (n *Node) setOutdated(is bool) {
 	}
 }
 
-// countInstances stops this gateway from serving devices if there are more gateways than max-instances allows and it is
+// countInstances stops this gateway from serving devices if more gateways run than max-instances allows and it is
 // one of those that were admitted last, and lets it serve again otherwise.
 func (r *reconciler) countInstances() {
 	limit, err := r.store.MaxInstances()
@@ -125,16 +133,19 @@ func (r *reconciler) countInstances() {
 	if len(admissions) > 1 {
 		r.mesh.Wake()
 	}
-	members := make([]cluster.Instance, len(admissions))
-	for i, a := range admissions {
-		members[i] = cluster.Instance{Node: cluster.NodeOf(a.Key), At: a.At, Limit: a.Limit}
+	var members []cluster.Instance
+	running := r.membership.Running()
+	for _, a := range admissions {
+		if id := cluster.NodeOf(a.Key); running[id] {
+			members = append(members, cluster.Instance{Node: id, At: a.At, Limit: a.Limit})
+		}
 	}
 	surplus := !slices.Contains(cluster.Serving(members, limit), r.self)
 	var why string
 	if !slices.ContainsFunc(members, func(i cluster.Instance) bool { return i.Node == r.self }) {
 		why = "it is no longer a member of its cluster"
 	} else if surplus {
-		why = fmt.Sprintf("max-instances allows %d of the %d gateways, and this one was admitted last", limit, len(members))
+		why = fmt.Sprintf("max-instances allows %d of the %d running gateways, and this one was admitted last", limit, len(members))
 	}
 	switch changed := r.sessions.SetFault(session.Surplus, why); {
 	case changed && !surplus:

@@ -78,7 +78,7 @@ type ConfigChange struct {
 // PoolConfig is the settings for further gateways.
 type PoolConfig struct {
 	Key       string `json:"key"`  // cluster key; "" unless secrets were asked for
-	Join      string `json:"join"` // host:port of this gateway
+	Join      string `json:"join"` // host:port of the gateways, this one first, separated by commas
 	Listen    string `json:"listen"`
 	Mesh      string `json:"mesh"`
 	Capacity  int    `json:"capacity"`

@@ -15,7 +15,7 @@ import (
 func gatewayRemoveCommand() *cli.Command {
 	return &cli.Command{
 		Name: "remove", Aliases: []string{"rm", "delete"}, Usage: "remove a gateway that is dead for good", ArgsUsage: "NAME",
-		Description: "Nothing waits for it any more, and its name, its address and its place under max-instances are free. Its changes\n" +
+		Description: "Nothing waits for it any more, and its name and its address are free. Its changes\n" +
 			"and the gateways that it admitted stay; its join tokens are revoked. No key is replaced: if somebody else may\n" +
 			"have its disk, use `gatemesh gateway evict`, now or later. If it starts again, it is refused and ends.",
 		Flags: []cli.Flag{yesFlag, jsonFlag},

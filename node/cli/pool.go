@@ -1,12 +1,15 @@
 package cli
 
 import (
+	"cmp"
 	"encoding/base64"
 	"fmt"
+	"strconv"
 
 	"github.com/pelletier/go-toml/v2"
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/node"
 	"gatemesh/node/api"
 )
 
@@ -19,10 +22,11 @@ func poolCommand() *cli.Command {
 		Subcommands: []*cli.Command{{
 			Name: "config", Usage: "print the settings for further gateways",
 			Description: "TOML for `gatemesh up --config FILE`: the settings of this gateway without its name, data directory and public\n" +
-				"address, and where to join. With --base64 it is for the environment variable GATEMESH_CONFIG. The cluster key is\n" +
+				"address, and all gateways to join. With --base64 it is for the environment variable GATEMESH_CONFIG. The cluster key is\n" +
 				"read from --key-file there, unless --secrets includes it.",
 			Flags: []cli.Flag{
 				&cli.BoolFlag{Name: "base64", Usage: "print base64 for " + configEnv},
+				&cli.StringFlag{Name: "join", Usage: "`HOST[:PORT]` DNS name of all gateways, in place of their addresses"},
 				&cli.BoolFlag{Name: "secrets", Usage: "include the cluster key"},
 				&cli.StringFlag{Name: "key-file", Usage: "`PATH` file with the cluster key on those machines", Value: poolKeyFile},
 			},
@@ -51,7 +55,7 @@ func poolConfig(c *cli.Context) error {
 			return err
 		}
 		warnOfAddress(c, s)
-		f := poolFile{"file:" + c.String("key-file"), p.Join, p.Listen, p.Mesh, p.Capacity, p.Dataplane}
+		f := poolFile{"file:" + c.String("key-file"), cmp.Or(c.String("join"), p.Join), p.Listen, p.Mesh, p.Capacity, p.Dataplane}
 		if c.Bool("secrets") {
 			f.Key = p.Key
 		}
@@ -66,4 +70,19 @@ func poolConfig(c *cli.Context) error {
 		_, err = fmt.Fprintf(c.App.Writer, "# further gateways of cluster %s\n%s", p.Cluster, b)
 		return err
 	})
+}
+
+// readPoolFlags reads --bootstrap-expect and --ephemeral. Like --key and --join, which they need, they are not saved.
+func readPoolFlags(given upSettings, cfg *node.Config) (err error) {
+	expect, ephemeral := cmp.Or(given.forThisStart("bootstrap-expect"), "0"), cmp.Or(given.forThisStart("ephemeral"), "false")
+	if cfg.BootstrapExpect, err = strconv.Atoi(expect); err != nil {
+		return usagef("bootstrap-expect %q is not a number", expect)
+	}
+	if cfg.Ephemeral, err = strconv.ParseBool(ephemeral); err != nil {
+		return usagef("ephemeral is true or false, not %q", ephemeral)
+	}
+	if cfg.Ephemeral && cfg.Key == nil && cfg.Token == nil {
+		return usagef("--ephemeral needs --key or a join token: every start is a join")
+	}
+	return nil
 }

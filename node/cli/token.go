@@ -168,6 +168,9 @@ func readJoin(s string, cfg *node.Config) error {
 	} else if strings.HasPrefix(s, "gmk1-") { // as a host's name it would be logged and sent to DNS
 		return api.Hintf("give it with --key", "--join is a cluster key, not an address or a join token")
 	} else if !membership.IsJoinToken(s) {
+		if api.HideSecrets(s) != s {
+			return api.Hintf("give a join token alone, and a cluster key with --key", "the list of --join has a secret")
+		}
 		cfg.Join = s
 		return nil
 	}

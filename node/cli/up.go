@@ -35,8 +35,16 @@ func upCommand() *cli.Command {
 			configFlag,
 			&cli.StringFlag{Name: "key", Usage: "`KEY` cluster key, gmk1-… or file:PATH", EnvVars: env("KEY")},
 			&cli.StringFlag{
-				Name: "join", Usage: "`TOKEN|HOST[:PORT]` join token, gmt1-… or file:PATH; or the address of a member, with --key or --user",
+				Name: "join", Usage: "`TOKEN|HOST[:PORT]` join token, gmt1-… or file:PATH; or members, comma-separated, with --key or --user",
 				EnvVars: env("JOIN"),
+			},
+			&cli.StringFlag{
+				Name: "bootstrap-expect", Usage: "`N` create the cluster once --join leads to N gateways, this one included, and all are new",
+				DefaultText: "never", EnvVars: env("BOOTSTRAP_EXPECT"),
+			},
+			&cli.BoolFlag{
+				Name: "ephemeral", Usage: "the data directory does not last: leave the cluster at a stop, and be no backup gateway",
+				EnvVars: env("EPHEMERAL"),
 			},
 			&cli.StringFlag{Name: "name", Usage: "`NAME` name of this gateway", DefaultText: "the host's", EnvVars: env("NAME")},
 			&cli.StringFlag{Name: "data", Usage: "`DIR` data directory", DefaultText: "/var/lib/gatemesh for root, else in the user's home", EnvVars: env("DATA")},
@@ -249,9 +257,11 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 		cfg.Key = &key
 	}
 	if s := given.forThisStart("join"); s != "" {
-		return cfg, readJoin(s, &cfg)
+		if err := readJoin(s, &cfg); err != nil {
+			return cfg, err
+		}
 	}
-	return cfg, nil
+	return cfg, readPoolFlags(given, &cfg)
 }
 
 // maxKeyFile bounds what is read of a key file, in bytes.

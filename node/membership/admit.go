@@ -146,15 +146,28 @@ func (m *Manager) checkJoinRules(c mesh.Newcomer) (limit int, err error) {
 	return rules.limit, m.checkInstanceLimit(rules.limit)
 }
 
-// checkInstanceLimit refuses a newcomer if there are as many members as max-instances permits.
+// startGrace is how long an admitted gateway counts as running before it has connected.
+const startGrace = 30 * time.Second
+
+// checkInstanceLimit refuses a newcomer if as many members run as max-instances permits.
 func (m *Manager) checkInstanceLimit(limit int) error {
 	all, err := m.store.Admissions()
-	if err != nil || limit == 0 || len(all) < limit {
+	if err != nil || limit == 0 {
 		return err
 	}
+	linked, peers, running := m.Running(), m.mesh.Members(), 0
+	for _, a := range all {
+		wasLinked := slices.ContainsFunc(peers, func(p mesh.Member) bool { return a.Key.Equal(p.Key) })
+		if linked[cluster.NodeOf(a.Key)] || !wasLinked && m.cfg.Now().Sub(a.At) < startGrace {
+			running++
+		}
+	}
+	if running < limit {
+		return nil
+	}
 	return &mesh.RefusedError{
-		Reason: fmt.Sprintf("max-instances is reached: %d of %d", len(all), limit),
-		Hint:   "raise it with `gatemesh cluster set max-instances`, or remove a gateway that is gone: `gatemesh gateway remove NAME`",
+		Reason: fmt.Sprintf("max-instances is reached: %d of %d", running, limit),
+		Hint:   "raise it with `gatemesh cluster set max-instances`, or stop a gateway first",
 	}
 }
 

@@ -130,6 +130,7 @@ func (m *Manager) OnMeshEvent(e mesh.Event) {
 	m.evaluateEviction()
 	wake(m.eviction.changed)
 	wake(m.keysChanged)
+	wake(m.linksChanged)
 }
 
 // evaluateEviction updates Silenced and returns whether this gateway was evicted, as far as it knows now.

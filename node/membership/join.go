@@ -21,6 +21,7 @@ const (
 	joinTimeout    = 10 * time.Second // until a member begins to send the configuration
 	joinRetryPause = time.Second
 	joinStagger    = 500 * time.Millisecond // before the next member is asked, too
+	maxStagger     = 4 * time.Second        // before the last member is asked
 )
 
 // joinOrCreate returns the cluster that this gateway is in, and members that it has reached. If it is in none, it joins
@@ -30,6 +31,7 @@ const (
 //	--join gmt1-… ──► its members ─────────────────────► joined
 //	 --user NAME ──► password at HOST ──► a token, as above
 //	--join HOST ──► that member, until it answers ─────► joined
+//	 --bootstrap-expect ──► all new, and this is first ─► created
 //	--key ──► LAN ──► members? ──► these ──────────────► joined
 //	            └───► none, and this gateway is first ─► created
 //	nothing ───────────────────────────────────────────► created
@@ -51,6 +53,8 @@ func (m *Manager) joinOrCreate(ctx context.Context) (c Cluster, seeds []netip.Ad
 		return c, nil, err
 	}
 	switch {
+	case m.cfg.BootstrapExpect > 0 && m.cfg.Token == nil && m.cfg.Key != nil:
+		seeds, err = m.bootstrap(ctx)
 	case m.cfg.Join != "" || m.cfg.Token != nil:
 		limited, stop := m.limitRevertibleJoin(ctx)
 		seeds, err = m.joinByAddress(limited)
@@ -65,8 +69,10 @@ func (m *Manager) joinOrCreate(ctx context.Context) (c Cluster, seeds []netip.Ad
 		return c, nil, err
 	}
 	if len(seeds) == 0 {
-		c, err = m.createCluster(ctx)
-		return c, nil, err
+		if c, err = m.createCluster(ctx); err != nil {
+			return c, nil, err
+		}
+		return c, nil, m.finishJoin()
 	}
 	if c, ok, err = LoadCluster(m.store, m.self); err == nil && !ok {
 		err = errors.New("the cluster admitted this gateway without its settings")
@@ -143,7 +149,7 @@ func (m *Manager) createCluster(ctx context.Context) (Cluster, error) {
 func (m *Manager) joinByAddress(ctx context.Context) ([]netip.AddrPort, error) {
 	for logged := ""; ; {
 		targets, err := m.joinTargets(ctx)
-		if err == nil {
+		if len(targets) > 0 {
 			var reached []netip.AddrPort
 			if reached, err = m.joinAny(ctx, targets); err == nil {
 				return reached, nil
@@ -203,9 +209,21 @@ func (m *Manager) joinOnLAN(ctx context.Context) ([]netip.AddrPort, error) {
 	}
 }
 
-// joinAny asks several members, one after the other at short intervals, and returns the address of the one that admitted
-// this gateway. Only one of them gets as far as sending its configuration: a store never mixes two clusters.
+// joinAny is askMembers with one error for all members.
 func (m *Manager) joinAny(ctx context.Context, targets []joinTarget) ([]netip.AddrPort, error) {
+	results, err := m.askMembers(ctx, targets)
+	if err != nil {
+		return nil, err
+	}
+	if i := slices.Index(results, nil); i >= 0 {
+		return []netip.AddrPort{targets[i].addr}, nil
+	}
+	return nil, m.joinError(targets, results)
+}
+
+// askMembers asks several members, one after the other at short intervals, and returns the result of each; nil for the one
+// that admitted this gateway. Only one of them gets as far as sending its configuration: a store never mixes two clusters.
+func (m *Manager) askMembers(ctx context.Context, targets []joinTarget) ([]error, error) {
 	empty, err := m.store.IsEmpty()
 	if err != nil {
 		return nil, err
@@ -224,7 +242,7 @@ func (m *Manager) joinAny(ctx context.Context, targets []joinTarget) ([]netip.Ad
 	var g errgroup.Group
 	for i, target := range targets {
 		g.Go(func() error {
-			if results[i] = sleep(ctx, time.Duration(i)*joinStagger); results[i] != nil {
+			if results[i] = sleep(ctx, time.Duration(i)*min(joinStagger, maxStagger/time.Duration(len(targets)))); results[i] != nil {
 				return nil
 			}
 			state := &exclusiveStore{m.store, &chosen, int64(i + 1)}
@@ -256,10 +274,7 @@ func (m *Manager) joinAny(ctx context.Context, targets []joinTarget) ([]netip.Ad
 		})
 	}
 	_ = g.Wait()
-	if i := slices.Index(results, nil); i >= 0 {
-		return []netip.AddrPort{targets[i].addr}, nil
-	}
-	return nil, m.joinError(targets, results)
+	return results, nil
 }
 
 // exclusiveStore is the store as one of several members sees it that are asked at once: the first that sends its

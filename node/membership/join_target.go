@@ -1,6 +1,7 @@
 package membership
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -35,10 +36,11 @@ func targetAddrs(targets []joinTarget) (addrs []netip.AddrPort) {
 	return addrs
 }
 
-// joinTargets resolves what --join names. Addresses of a token that cannot be resolved are ignored unless all are.
+// joinTargets resolves what --join names. With an error it may return the targets that could be resolved. Addresses of a
+// token that cannot be resolved are no error unless all are.
 func (m *Manager) joinTargets(ctx context.Context) (targets []joinTarget, err error) {
 	if m.cfg.Token == nil {
-		addrs, err := resolve(ctx, m.cfg.Join)
+		addrs, err := m.resolveList(ctx, m.cfg.Join)
 		return targetsAt(addrs), err
 	}
 	for _, member := range m.cfg.Token.Members {
@@ -121,9 +123,37 @@ const (
 	maxResolved    = 8               // addresses that are taken from one answer
 )
 
+// MaxJoinAddresses is how many addresses are taken from --join.
+const MaxJoinAddresses = 32
+
+type lookupFunc = func(ctx context.Context, network, host string) ([]netip.Addr, error)
+
+// resolveList returns the distinct addresses of a list of host[:port], separated by commas, and the first error. A
+// malformed entry is an *api.Error, and there are no addresses then.
+func (m *Manager) resolveList(ctx context.Context, list string) (all []netip.AddrPort, first error) {
+	for target := range strings.SplitSeq(list, ",") {
+		addrs, err := resolveWith(ctx, m.cfg.Resolve, strings.TrimSpace(target), MaxJoinAddresses)
+		if _, malformed := errors.AsType[*api.Error](err); malformed {
+			return nil, err
+		}
+		first = cmp.Or(first, err)
+		for _, a := range addrs {
+			if len(all) < MaxJoinAddresses && !slices.Contains(all, a) {
+				all = append(all, a)
+			}
+		}
+	}
+	return all, first
+}
+
 // resolve returns the addresses of host[:port]. The default port is that of the mesh. An *api.Error means that the text
 // is malformed.
 func resolve(ctx context.Context, target string) ([]netip.AddrPort, error) {
+	return resolveWith(ctx, net.DefaultResolver.LookupNetIP, target, maxResolved)
+}
+
+// resolveWith is resolve with a resolver and a limit for the number of addresses.
+func resolveWith(ctx context.Context, lookup lookupFunc, target string, limit int) ([]netip.AddrPort, error) {
 	host, text, err := net.SplitHostPort(target)
 	if err != nil {
 		host, text = strings.Trim(target, "[]"), mesh.DefaultListen[1:]
@@ -137,14 +167,14 @@ func resolve(ctx context.Context, target string) ([]netip.AddrPort, error) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
-	ips, err := net.DefaultResolver.LookupNetIP(ctx, "ip", host)
+	ips, err := lookup(ctx, "ip", host)
 	if err != nil {
 		return nil, fmt.Errorf("resolve %s: %w", host, err)
 	}
 	var out []netip.AddrPort
 	for _, ip := range ips {
 		// Resolvers that block a name answer 0.0.0.0, and a dial to that reaches this host.
-		if ip = ip.Unmap(); len(out) < maxResolved && (ip.IsGlobalUnicast() || ip.IsLinkLocalUnicast() || ip.IsLoopback()) {
+		if ip = ip.Unmap(); len(out) < limit && (ip.IsGlobalUnicast() || ip.IsLinkLocalUnicast() || ip.IsLoopback()) {
 			out = append(out, netip.AddrPortFrom(ip, uint16(port)))
 		}
 	}

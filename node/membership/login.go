@@ -199,8 +199,8 @@ func (m *Manager) login(ctx context.Context, target string) (string, error) {
 
 // firstToAnswer returns the first address of host[:port] at which a gateway answers, and its ID.
 func (m *Manager) firstToAnswer(ctx context.Context, target string) (at netip.AddrPort, id mesh.ID, err error) {
-	addrs, err := resolve(ctx, target)
-	if err != nil {
+	addrs, err := m.resolveList(ctx, target)
+	if len(addrs) == 0 {
 		return at, id, err
 	}
 	for _, at = range addrs {

@@ -39,10 +39,17 @@ type Config struct {
 
 	// How to join, if the gateway is in no cluster yet. Without any of them it creates one.
 	Key   *ClusterKey  // looks for members on the LAN unless Join is given
-	Join  string       // host[:port] of a member; needs Key or Login
+	Join  string       // host[:port] of members, separated by commas; needs Key or Login
 	Token *JoinToken   // in place of Key and Join
 	Login *Login       // gets a token at Join
 	Pool  netip.Prefix // of a new cluster; zero: DefaultPool
+
+	// BootstrapExpect lets the gateways at Join create the cluster, once so many of them answer and all are new; 0: never.
+	BootstrapExpect int
+	// Ephemeral says that the data directory does not last.
+	Ephemeral bool
+	// Resolve looks up the host names in Join, as [net.Resolver.LookupNetIP] does. It may block.
+	Resolve lookupFunc
 
 	// Flags is what the gateway was started with. Zero fields were not given, except Capacity, which is required.
 	Flags Advertised
@@ -108,6 +115,7 @@ type Manager struct {
 	entryChanged    chan struct{} // for watchOwnEntry
 	addressChanged  chan struct{} // for watchOwnAddress
 	scanDue         chan struct{} // for watchLAN
+	linksChanged    chan struct{} // for redialMembers
 }
 
 // New returns the membership of the gateway that the store belongs to. It does no I/O.
@@ -120,7 +128,7 @@ func New(cfg Config) *Manager {
 		started: cfg.Now(),
 		logins:  newLoginLimiter(), unauthenticated: mesh.NewLimitedLog(cfg.Log), eviction: newEvictionWatch(),
 		keysChanged: make(chan struct{}, 1), announceChanged: make(chan struct{}, 1), entryChanged: make(chan struct{}, 1),
-		addressChanged: make(chan struct{}, 1), scanDue: make(chan struct{}, 1),
+		addressChanged: make(chan struct{}, 1), scanDue: make(chan struct{}, 1), linksChanged: make(chan struct{}, 1),
 	}
 	m.meshPublic.Store(&lookup{})
 	return m
@@ -169,7 +177,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	for _, work := range []func(context.Context) error{
 		m.rejoinAfterRestore, m.deleteOldTokens, m.announce, m.watchOwnAddress, m.watchOwnEntry, m.watchLAN,
-		m.watchMeshPublic, m.rotateKeys, m.watchEviction, m.publishWhenWritable,
+		m.watchMeshPublic, m.rotateKeys, m.watchEviction, m.publishWhenWritable, m.removeEphemeral, m.redialMembers,
 	} {
 		g.Go(func() error { return work(ctx) })
 	}
@@ -193,6 +201,7 @@ func (m *Manager) OnChange(refs []cluster.Ref) {
 	}
 	m.mesh.Recheck()
 	wake(m.keysChanged)
+	wake(m.linksChanged)
 	wake(m.eviction.changed)
 }
 
@@ -211,6 +220,18 @@ func (m *Manager) Alive() map[cluster.Node]bool {
 	out := map[cluster.Node]bool{m.self: true}
 	for _, peer := range m.mesh.Members() {
 		if peer.Status == mesh.Alive {
+			out[cluster.Node(peer.ID)] = true
+		}
+	}
+	return out
+}
+
+// Running returns this gateway and those to which it has a link. Unlike Alive it does not believe gossip, which may tell a
+// newcomer for some seconds that a stopped gateway is alive.
+func (m *Manager) Running() map[cluster.Node]bool {
+	out := map[cluster.Node]bool{m.self: true}
+	for _, peer := range m.mesh.Members() {
+		if peer.Linked {
 			out[cluster.Node(peer.ID)] = true
 		}
 	}

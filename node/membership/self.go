@@ -97,7 +97,7 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 			Node: m.self, Name: merged.Name, Public: merged.Public, Capacity: merged.Capacity, Standby: merged.Standby,
 			Site: merged.Site, Told: string(text), Mesh: addrs, OS: runtime.GOOS, Arch: runtime.GOARCH,
 			Hostname: host, Version: m.cfg.Version, Format: cluster.Format,
-			Started: m.started.UTC().Truncate(time.Second), WireGuard: gatewayKey,
+			Started: m.started.UTC().Truncate(time.Second), WireGuard: gatewayKey, Ephemeral: m.cfg.Ephemeral,
 			Admin: g.Admin, Dataplane: g.Dataplane, Virtual: g.Virtual, DNS: g.DNS, Further: g.Further, // package node writes these
 			Links: g.Links, HealthPort: g.HealthPort, Probe: g.Probe, TCP: g.TCP,
 		}

@@ -335,8 +335,18 @@ func (s *Service) PoolConfig(ctx context.Context, secrets bool) (api.PoolConfig,
 	if err != nil {
 		return api.PoolConfig{}, err
 	}
+	members, err := s.store.Members()
+	if err != nil {
+		return api.PoolConfig{}, err
+	}
+	join := r.Mesh.Addr().String()
+	for _, g := range members {
+		if g.Node != s.self && len(g.Mesh) > 0 {
+			join += "," + g.Mesh[0].String()
+		}
+	}
 	return api.PoolConfig{
-		Key: key, Join: r.Mesh.Addr().String(), Mesh: ":" + strconv.Itoa(int(port)),
+		Key: key, Join: join, Mesh: ":" + strconv.Itoa(int(port)),
 		Listen:   cmp.Or(s.cfg.Listen, ":"+strconv.Itoa(int(r.Engine.Port()))),
 		Capacity: s.cfg.Capacity, Dataplane: s.cfg.Dataplane, Cluster: membership.ClusterName(r.Cluster.ID),
 	}, nil

@@ -109,7 +109,7 @@ func (all fileGateways) candidates(f cluster.DeviceFile) (some []placement.Candi
 	})
 	for _, g := range all {
 		mixed := g.ip.Is6() && ipv4 || g.ip.Is4() && first.Is6()
-		if g.distinct && reachable(g.ip, f) && !mixed && !f.NoBackups {
+		if g.distinct && reachable(g.ip, f) && !mixed && !f.NoBackups && !g.Ephemeral {
 			some = append(some, placement.Candidate{Node: g.Node, Capacity: g.Capacity, Standby: g.Standby})
 		}
 	}

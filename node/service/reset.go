@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
@@ -12,6 +13,7 @@ import (
 const (
 	leaveWait   = 5 * time.Second        // for other gateways to receive what was written here last
 	answerGrace = 500 * time.Millisecond // for the answer to be sent before the gateway stops
+	stopNotice  = 500 * time.Millisecond // for the heartbeats of gateways that are stopped at the same time
 )
 
 // ResetGateway implements [api.Resets]. The reset is on disk before the others are told: if the process ends in between,
@@ -50,6 +52,33 @@ func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetD
 	return out, nil
 }
 
+// LeaveAtStop ends the membership of an ephemeral gateway that stops. The gateway stays a member unless another gateway
+// has all its changes and goes on running: its data directory may hold the last copy.
+func (s *Service) LeaveAtStop(ctx context.Context) {
+	r, err := s.started()
+	if err != nil || s.store.Refusal() != nil || sleep(ctx, stopNotice) != nil {
+		return
+	}
+	others, staying := 0, 0
+	for _, m := range r.Mesh.Members() {
+		if m.Linked {
+			others++
+			if !s.sessions.Peer(cluster.Node(m.ID)).Draining {
+				staying++
+			}
+		}
+	}
+	if staying == 0 || s.awaitCopies(ctx, r, others) <= others-staying {
+		s.log.Warn("this ephemeral gateway stays a member: no gateway that goes on running is known to have its changes")
+		return
+	}
+	if _, err := s.membership.Reset(ctx); err != nil {
+		s.log.Warn("this ephemeral gateway could not leave its cluster; the others remove it later", "err", err)
+		return
+	}
+	s.log.Info("this ephemeral gateway left its cluster", "told", s.leaveMesh(ctx, r, others))
+}
+
 // JoinCluster implements [api.Setups].
 func (s *Service) JoinCluster(ctx context.Context, j api.Join) (api.Joining, error) {
 	if _, err := s.started(); err != nil {
@@ -65,15 +94,21 @@ func (s *Service) JoinCluster(ctx context.Context, j api.Join) (api.Joining, err
 // leaveMesh disconnects from the mesh once all others have what was written here last, or leaveWait is over. It returns
 // how many have it.
 func (s *Service) leaveMesh(ctx context.Context, r *Running, others int) (told int) {
-	mark := s.store.Mark()
-	for end := time.Now().Add(leaveWait); ; {
-		told = r.Replication.Copies(mark)
-		if told >= others || !time.Now().Before(end) || sleep(ctx, storedPoll) != nil {
-			break
-		}
-	}
+	told = s.awaitCopies(ctx, r, others)
 	if err := r.Mesh.Leave(ctx); err != nil {
 		s.log.Warn("mesh leave failed", "err", err)
 	}
 	return told
+}
+
+// awaitCopies waits until want other gateways have what was written here last, or leaveWait is over. It returns how many
+// have it.
+func (s *Service) awaitCopies(ctx context.Context, r *Running, want int) int {
+	mark := s.store.Mark()
+	for end := time.Now().Add(leaveWait); ; {
+		copies := r.Replication.Copies(mark)
+		if copies >= want || !time.Now().Before(end) || sleep(ctx, storedPoll) != nil {
+			return copies
+		}
+	}
 }

@@ -1,0 +1,233 @@
+package node_test
+
+import (
+	"context"
+	"errors"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/membership"
+	"gatemesh/node/nodetest"
+)
+
+// poolName is a DNS name with the addresses of several gateways.
+type poolName struct {
+	mu    sync.Mutex
+	addrs []netip.Addr
+}
+
+func (p *poolName) set(gateways ...*nodetest.Gateway) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.addrs = nil
+	for _, g := range gateways {
+		p.addrs = append(p.addrs, g.Addr)
+	}
+}
+
+// expect configures a gateway that has only the name and the key.
+func (p *poolName) expect(n int) func(*node.Config) {
+	return func(c *node.Config) {
+		c.MDNS, c.Join, c.BootstrapExpect = node.MDNSOff, "pool.example", n
+		c.Resolve = func(context.Context, string, string) ([]netip.Addr, error) {
+			p.mu.Lock()
+			defer p.mu.Unlock()
+			if len(p.addrs) == 0 {
+				return nil, errors.New("no such host")
+			}
+			return slices.Clone(p.addrs), nil
+		}
+	}
+}
+
+func failsWith(err error, part string) bool { return err != nil && strings.Contains(err.Error(), part) }
+
+func wantNoCluster(t *testing.T, when string, gateways ...*nodetest.Gateway) {
+	t.Helper()
+	time.Sleep(4 * time.Second)
+	for _, g := range gateways {
+		if _, err := g.Status(t.Context()); err == nil {
+			t.Fatalf("%s: %s is in a cluster", when, g.Name)
+		}
+	}
+}
+
+func TestBootstrapByDNS(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w, name := nodetest.New(t, 1), &poolName{}
+		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
+		all := []*nodetest.Gateway{a, b, c}
+		for _, g := range all {
+			g.Start(name.expect(3))
+		}
+		wantNoCluster(t, "without an answer", all...)
+		if n := w.Logged("no such host"); n != 3 {
+			t.Errorf("%d lines about the name, want one for each gateway", n)
+		}
+		name.set(b, c)
+		wantNoCluster(t, "with two of three", all...)
+		name.set(all...)
+		w.WaitReady(15*time.Second, all...)
+		if n := w.Logged("created=true"); n != 1 {
+			t.Fatalf("%d clusters", n)
+		}
+
+		// All return at new addresses, which DNS has only later.
+		name.set()
+		for i, g := range all {
+			g.Stop()
+			g.Addr = w.Gateway(11+i, "").Addr
+		}
+		for _, g := range all {
+			g.Start(name.expect(3))
+		}
+		time.Sleep(time.Second)
+		name.set(all...)
+		w.WaitReady(20*time.Second, all...)
+	})
+}
+
+// An address that does not answer may be that of a member.
+func TestBootstrapWaitsForSilentAddress(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w, name := nodetest.New(t, 1), &poolName{}
+		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
+		name.set(a)
+		a.Start(name.expect(1))
+		w.WaitReady(5*time.Second, a)
+		a.Stop()
+		name.set(a, b)
+		b.Start(name.expect(1))
+		wantNoCluster(t, "while the member is stopped", b)
+		a.Start(name.expect(1))
+		w.WaitReady(10*time.Second, a, b)
+	})
+}
+
+func TestBootstrapWithAnotherKey(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w, name := nodetest.New(t, 1), &poolName{}
+		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
+		name.set(a, b, c)
+		a.Start(name.expect(3))
+		b.Start(name.expect(3))
+		time.Sleep(time.Second)
+		other := membership.NewClusterKey()
+		if err := failure(w, c, name.expect(3), func(c *node.Config) { c.Key = &other }); !failsWith(err, "has another cluster key") {
+			t.Errorf("with another key: %v", err)
+		}
+		wantNoCluster(t, "with two of three", a, b)
+		c.Start(name.expect(3))
+		w.WaitReady(15*time.Second, a, b, c)
+	})
+}
+
+func TestMaxInstancesCountsRunningGateways(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 1)
+		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
+		a.Start()
+		w.WaitReady(6*time.Second, a)
+		set(t, a, cluster.SettingMaxInstances, "2")
+		list := func(cfg *node.Config) { cfg.Join = "192.0.2.99:1," + a.Addr.String() }
+		b.Start(list)
+		w.WaitReady(6*time.Second, a, b)
+		if err := failure(w, c, list); !failsWith(err, "max-instances is reached: 2 of 2") {
+			t.Fatalf("a third: %v", err)
+		}
+		b.Stop()
+		c.Start(list)
+		w.Wait("the replacement serves", 3*time.Second, func() bool { s, err := c.Status(t.Context()); return err == nil && s.Ready })
+		b.Start()
+		w.Wait("the replacement gives way", 10*time.Second, func() bool { return b.Ready(3) && !status(t, c).Ready })
+		b.Kill()
+		w.Wait("the replacement serves again", 5*time.Second, func() bool { return status(t, c).Ready })
+	})
+}
+
+func ephemeral(c *node.Config) { c.Ephemeral = true }
+
+func TestEphemeralGatewayLeaves(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 1)
+		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
+		a.Start()
+		w.WaitReady(6*time.Second, a)
+		b.Start()
+		c.Start(ephemeral)
+		w.WaitReady(6*time.Second, a, b, c)
+		_, file := w.Enrol(c, "laptop")
+		if len(file.Backups) != 2 || slices.ContainsFunc(file.Backups, func(g api.BackupGateway) bool { return g.Name == "c" }) {
+			t.Errorf("backup gateways: %+v", file.Backups)
+		}
+		first := status(t, c).ID
+		c.Stop()
+		if s := status(t, a); len(s.Failed)+len(s.Stopped) > 0 || s.Devices != 1 {
+			t.Errorf("after the stop: failed %v, stopped %v, %d devices", s.Failed, s.Stopped, s.Devices)
+		}
+		c.Start(ephemeral)
+		w.WaitReady(10*time.Second, a, b, c)
+		if status(t, c).ID == first {
+			t.Error("it is back under its old ID")
+		}
+	})
+}
+
+// Ephemeral gateways that stop together keep their data, which is the only copy.
+func TestEphemeralGatewaysStopTogether(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 1)
+		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
+		a.Start(ephemeral)
+		b.Start(ephemeral)
+		w.WaitReady(10*time.Second, a, b)
+		w.Enrol(a, "laptop")
+		var both sync.WaitGroup
+		both.Go(a.Stop)
+		both.Go(b.Stop)
+		both.Wait()
+		a.Start(ephemeral)
+		b.Start(ephemeral)
+		w.WaitReady(10*time.Second, a, b)
+		if n := status(t, b).Devices; n != 1 {
+			t.Errorf("%d devices", n)
+		}
+	})
+}
+
+func TestEphemeralGatewayIsRemoved(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 1)
+		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
+		a.Start()
+		w.WaitReady(6*time.Second, a)
+		b.Start(ephemeral)
+		w.WaitReady(6*time.Second, a, b)
+		b.Kill()
+		time.Sleep(9 * time.Minute)
+		if s := status(t, a); len(s.Failed) != 1 {
+			t.Fatalf("after 9 minutes: failed %v", s.Failed)
+		}
+		w.Wait("it is removed", 4*time.Minute, func() bool { return len(status(t, a).Failed) == 0 })
+		if err := failure(w, b, ephemeral); !failsWith(err, "was removed") {
+			t.Fatalf("with its old data: %v", err)
+		}
+		b.Start(ephemeral)
+		w.WaitReady(10*time.Second, a, b)
+	})
+}

@@ -1,0 +1,172 @@
+package membership
+
+import (
+	"cmp"
+	"context"
+	"crypto/ed25519"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+)
+
+// Gateways that start together with the same key, --join and --bootstrap-expect elect the one that creates the cluster.
+// Each is a candidate: it answers a join with its ID and "not a member". The candidate with the lowest ID creates the
+// cluster, but only if every address answers as a candidate. An address that is silent may be that of a member.
+//
+// DNS may show a candidate only some of the others. So a candidate that has answered one with a lower ID leaves the
+// creation to that one for a while, whether or not it sees that one itself.
+const (
+	maxRound  = 2 * joinTimeout // older answers do not count
+	yieldTime = 3 * maxRound
+)
+
+// candidacy is this gateway's part in the election.
+type candidacy struct {
+	self mesh.ID
+
+	mu         sync.Mutex // guards the fields below
+	yieldUntil time.Time
+	won        bool
+}
+
+// answer is [mesh.Config.Accept] for a candidate.
+func (c *candidacy) answer(_ context.Context, n mesh.Newcomer) ([]byte, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.won {
+		return nil, errors.New("it is creating the cluster")
+	}
+	if mesh.IDOf(n.Key).Compare(c.self) < 0 {
+		c.yieldUntil = time.Now().Add(yieldTime)
+	}
+	return nil, mesh.ErrNotMember
+}
+
+// win reports whether this gateway creates the cluster, given the IDs of all candidates in ascending order.
+func (c *candidacy) win(candidates []mesh.ID) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.won = candidates[0] == c.self && !time.Now().Before(c.yieldUntil)
+	return c.won
+}
+
+// round is what the addresses of --join have answered, none of which has admitted this gateway.
+type round struct {
+	candidates []mesh.ID        // distinct and ascending; this gateway is one if an address leads to it
+	otherKey   []netip.AddrPort // of gateways with another cluster key
+	failure    error            // of another address that is no candidate's; nil: none
+}
+
+func newRound(targets []joinTarget, results []error) (r round) {
+	for i, err := range results {
+		if candidate, ok := errors.AsType[*mesh.NotMemberError](err); ok {
+			r.candidates = append(r.candidates, candidate.ID)
+		} else if errors.Is(err, mesh.ErrWrongKey) {
+			r.otherKey = append(r.otherKey, targets[i].addr)
+		} else {
+			r.failure = err
+		}
+	}
+	slices.SortFunc(r.candidates, mesh.ID.Compare)
+	r.candidates = slices.Compact(r.candidates)
+	return r
+}
+
+// obstacle returns why no cluster can be created after this round, or nil. It is an *api.Error if waiting does not help.
+func (r round) obstacle(self mesh.ID, expect int) error {
+	switch {
+	case len(r.otherKey) > max(1, len(r.candidates)): // the others may be right, and should go on waiting
+		return api.Hintf("give all gateways the same --key", "the gateway at %s has another cluster key", r.otherKey[0])
+	case len(r.otherKey) > 0:
+		return fmt.Errorf("the gateway at %s has another cluster key", slices.MinFunc(r.otherKey, netip.AddrPort.Compare))
+	case r.failure != nil:
+		return r.failure
+	case !slices.Contains(r.candidates, self):
+		return errors.New("--join does not lead to this gateway yet")
+	case len(r.candidates) < expect:
+		return fmt.Errorf("--join leads to %d of the %d gateways of --bootstrap-expect", len(r.candidates), expect)
+	}
+	return nil
+}
+
+// bootstrap joins a member that --join names and returns its address. It returns nil if this gateway is elected to create
+// the cluster. The mesh's port is free again when it returns.
+func (m *Manager) bootstrap(ctx context.Context) ([]netip.AddrPort, error) {
+	c, key := &candidacy{self: mesh.ID(m.self)}, *m.cfg.Key
+	cfg := mesh.Config{
+		Key: m.cfg.Identity, Name: m.name, Version: m.cfg.Version, Listen: m.cfg.Listen, Network: m.cfg.Network, Rest: true,
+		Accept: c.answer, Log: m.log.With("component", "mesh"),
+		Admit: func(ed25519.PublicKey, []byte) error { return errors.New("this gateway is in no cluster yet") },
+		Secrets: func(kind string, _ []byte) ([][32]byte, error) {
+			if kind != mesh.CredentialKey {
+				return nil, errors.New("it is in no cluster yet")
+			}
+			return [][32]byte{key}, nil
+		},
+	}
+	rand.Read(cfg.Cluster[:])
+	rand.Read(cfg.GossipKey[:])
+	port, err := mesh.New(cfg)
+	if err != nil {
+		return nil, err
+	}
+	ctx, stop := context.WithCancel(ctx)
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error { return port.Run(ctx) })
+	reached, err := m.joinOrWin(ctx, c)
+	stop()
+	return reached, errors.Join(g.Wait(), port.Close(), err)
+}
+
+func (m *Manager) joinOrWin(ctx context.Context, c *candidacy) ([]netip.AddrPort, error) {
+	for logged := map[string]bool{}; ; {
+		began := time.Now()
+		targets, unresolved := m.joinTargets(ctx)
+		results, err := m.askMembers(ctx, targets)
+		if err != nil {
+			return nil, err
+		}
+		if i := slices.Index(results, nil); i >= 0 {
+			return []netip.AddrPort{targets[i].addr}, nil
+		}
+		r := newRound(targets, results)
+		r.failure = cmp.Or(m.finalRefusal(targets, results), unresolved, r.failure)
+		err = r.obstacle(c.self, m.cfg.BootstrapExpect)
+		switch _, final := errors.AsType[*api.Error](err); {
+		case ctx.Err() != nil:
+			return nil, ctx.Err()
+		case final:
+			return nil, err
+		case err == nil && time.Since(began) < maxRound && c.win(r.candidates):
+			return nil, nil
+		case err != nil && !logged[err.Error()] && len(logged) < maxLoggedObstacles:
+			logged[err.Error()] = true
+			m.log.Warn("waiting for the other gateways", "reason", err)
+		}
+		if err := sleep(ctx, joinRetryPause); err != nil {
+			return nil, err
+		}
+	}
+}
+
+// maxLoggedObstacles bounds the lines about one election. Errors of the network differ in their ports.
+const maxLoggedObstacles = 64
+
+// finalRefusal returns a member's refusal that ends the join, such as that of max-instances; else nil.
+func (m *Manager) finalRefusal(targets []joinTarget, results []error) error {
+	for i, err := range results {
+		if refused, ok := errors.AsType[*mesh.RefusedError](err); ok && (refused.Final || refused.VersionMismatch()) {
+			return m.joinError(targets[i:i+1], results[i:i+1])
+		}
+	}
+	return nil
+}
