@@ -164,7 +164,7 @@ func (n *Node) Service() *service.Service { return n.service }
 
 // Run joins or creates a cluster and serves devices. When ctx ends it moves them to other gateways and returns nil. It
 // returns an error if a part fails, [ErrRestart] if the gateway is to start again, [membership.ErrReset] if it is to do so
-// in another cluster, and [membership.ErrLeft] if it has left its cluster for good.
+// in another cluster, [membership.ErrStartAnew] if as a new gateway, and [membership.ErrLeft] if it has left its cluster for good.
 func (n *Node) Run(ctx context.Context) error {
 	// The parts outlive ctx: moving the devices needs them.
 	inner, stop := context.WithCancel(cluster.WithActor(context.WithoutCancel(ctx), service.Actor))

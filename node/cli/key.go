@@ -9,12 +9,18 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
+	"gatemesh/node/membership"
 )
 
 func keyCommand() *cli.Command {
 	return &cli.Command{
 		Name: "key", Usage: "show and replace the secrets that gateways share",
 		Subcommands: []*cli.Command{
+			{
+				Name: "generate", Usage: "print a new cluster key, for gateways that do not run yet", Action: keyGenerate,
+				Description: "It asks no gateway. Start all gateways with this key as --key. `gatemesh key rotate cluster` replaces the key of a\n" +
+					"running cluster.",
+			},
 			{Name: "show", Usage: "print the cluster key, with which gateways join", Action: keyShow},
 			{
 				Name: "list", Aliases: []string{"ls"}, Usage: "list the valid keys, without their secrets",
@@ -37,6 +43,14 @@ func keyCommand() *cli.Command {
 			keyRetireCommand(),
 		},
 	}
+}
+
+func keyGenerate(c *cli.Context) error {
+	if err := noArgs(c); err != nil {
+		return err
+	}
+	_, err := fmt.Fprintln(c.App.Writer, membership.NewClusterKey())
+	return err
 }
 
 func keyShow(c *cli.Context) error {

@@ -176,6 +176,8 @@ func run(ctx context.Context, cfg *node.Config, systemd *health.Systemd) error {
 			cfg.Log.Info("gateway restarts", "reason", err)
 			cfg.Import = nil
 			continue
+		case closed == nil && errors.Is(err, membership.ErrStartAnew):
+			continue
 		case closed != nil || !errors.Is(err, membership.ErrReset):
 			return errors.Join(err, closed)
 		}

@@ -27,7 +27,7 @@ const (
 // joinOrCreate returns the cluster that this gateway is in, and members that it has reached. If it is in none, it joins
 // or creates one.
 //
-//	is a member already ───────────────────────────────► that cluster
+//	is a member already ───────────────────────────────► that cluster, unless it is alone: see switchAtStart
 //	--join gmt1-… ──► its members ─────────────────────► joined
 //	 --user NAME ──► password at HOST ──► a token, as above
 //	--join HOST ──► that member, until it answers ─────► joined
@@ -44,6 +44,9 @@ func (m *Manager) joinOrCreate(ctx context.Context) (c Cluster, seeds []netip.Ad
 		return c, nil, fmt.Errorf("read the cluster's settings: %w", err)
 	}
 	if ok {
+		if err := m.switchAtStart(ctx, c); err != nil {
+			return c, nil, err
+		}
 		return c, m.optionalSeeds(ctx), errors.Join(m.checkFlagsOrWarn(c), m.finishJoin())
 	}
 	if err := errors.Join(m.checkRestoreComplete(), m.resumeJoin()); err != nil {
