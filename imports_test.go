@@ -20,7 +20,7 @@ import (
 // our packages may know. "+" before a name: in its tests only.
 var mayImport = map[string][]string{
 	".":        {"node/cli", "+node/api", "+node/agefile", "+node/membership"},
-	"node/cli": {"bench", "node", "node/wgquick", "node/agefile", "node/api", "node/importer", "node/membership", "node/datadir", "node/health", "vpn/agent", "vpn/agent/command"},
+	"node/cli": {"bench", "node", "node/wgquick", "node/agefile", "node/api", "node/importer", "node/membership", "node/datadir", "node/health", "node/installer", "vpn/agent", "vpn/agent/command"},
 	"node": {
 		"node/service", "node/session", "node/vip", "node/membership", "node/replication", "node/datadir", "node/api",
 		"node/admin", "node/access", "node/certificate", "node/network", "node/dns", "+node/directory/directorytest",
@@ -58,6 +58,10 @@ var mayImport = map[string][]string{
 	"node/alert/notify": {"node/api", "node/outbound"},
 	"node/outbound":     {"node/api", "vpn/filter"},
 
+	"node/installer":  {"node/api", "node/winservice", "packaging"},
+	"node/winservice": {},
+	"packaging":       {},
+
 	"vpn/agent/host":  {},
 	"vpn/agent/proxy": {"vpn/agent/host"},
 
@@ -90,10 +94,10 @@ var mayImport = map[string][]string{
 
 	"vpn/agent/control": {},
 	"vpn/agent": {
-		"vpn/agent/control", "vpn/agent/host", "vpn/udp", "vpn/wsconn", "node/datadir",
+		"vpn/agent/control", "vpn/agent/host", "vpn/udp", "vpn/wsconn", "node/datadir", "node/winservice",
 		"+node", "+node/nodetest", "+node/api", "+node/wgquick", "+vpn/vpntest",
 	},
-	"vpn/agent/command":          {"vpn/agent", "vpn/agent/control", "vpn/agent/host", "vpn/agent/proxy"},
+	"vpn/agent/command":          {"vpn/agent", "vpn/agent/control", "vpn/agent/host", "vpn/agent/proxy", "node/winservice"},
 	"vpn/agent/gatemesh-connect": {"vpn/agent", "vpn/agent/command", "+vpn/agent/control"},
 }
 

@@ -141,7 +141,8 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 		commands []*cli.Command
 	}{
 		{"This gateway", []*cli.Command{
-			upCommand(), setupLinkCommand(), statusCommand(), doctorCommand(), monitorCommand(), drainCommand(), adoptionCodeCommand(),
+			upCommand(), serviceCommand(), setupLinkCommand(), statusCommand(), doctorCommand(), monitorCommand(), drainCommand(),
+			adoptionCodeCommand(),
 		}},
 		{"Devices", []*cli.Command{deviceCommand(), enrolKeyCommand(), addressCommand(), importCommand(), command.New(Version())}},
 		{"Gateways", []*cli.Command{gatewayCommand(), policyCommand(), tokenCommand(), keyCommand(), certificateCommand(), poolCommand()}},

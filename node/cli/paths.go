@@ -31,8 +31,8 @@ func hasRootGateway() bool {
 // defaultData is the system's directory for root and the user's own otherwise
 // (XDG base directory specification).
 func defaultData() (string, error) {
-	if runtime.GOOS != "windows" && os.Geteuid() == 0 {
-		return rootData, nil
+	if d := systemData(); d != "" {
+		return d, nil
 	}
 	if d := os.Getenv("XDG_DATA_HOME"); filepath.IsAbs(d) {
 		return filepath.Join(d, "gatemesh"), nil

@@ -1,41 +1,26 @@
 package command
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
-	"os"
+	"io"
 	"path/filepath"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/urfave/cli/v2"
-	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/windows"
-	"golang.org/x/sys/windows/svc"
-	"golang.org/x/sys/windows/svc/eventlog"
-	"golang.org/x/sys/windows/svc/mgr"
 
+	"gatemesh/node/winservice"
 	"gatemesh/vpn/agent"
 	"gatemesh/vpn/agent/host"
 )
 
-const (
-	serviceName     = "gatemesh-connect" // also the source in the event log
-	systemStateText = `%ProgramFiles%\` + stateName + `\state for administrators`
+const systemStateText = `%ProgramFiles%\` + stateName + `\state for administrators`
 
-	serviceTimeout = 30 * time.Second // for starting or stopping
-	restartDelay   = 5 * time.Second  // after a failure
-	eventLogHint   = "the Application event log has its messages, under the source " + serviceName
-)
-
-// installDir holds the service's program and state. Only administrators can create it, unlike a directory in %ProgramData%.
-func installDir() (string, error) {
-	dir, err := windows.KnownFolderPath(windows.FOLDERID_ProgramFiles, 0)
-	return filepath.Join(dir, stateName), err
+var service = winservice.Service{
+	Name: stateName, DisplayName: "gatemesh client", Description: "Keeps this device connected to its gatemesh cluster.",
 }
 
 // systemState returns the default state directory of the service and of administrators, and "" for other users.
@@ -43,7 +28,7 @@ func systemState() (string, error) {
 	if !windows.GetCurrentProcessToken().IsElevated() {
 		return "", nil
 	}
-	dir, err := installDir()
+	dir, err := service.Dir()
 	return filepath.Join(dir, "state"), err
 }
 
@@ -66,7 +51,7 @@ func withService(connect *cli.Command) *cli.Command {
 		if !c.Bool("service") {
 			return run(c)
 		}
-		if err := svc.Run(serviceName, service{c, run}); err != nil {
+		if err := service.Run(asService(c, run)); err != nil {
 			return &agent.Error{Err: fmt.Errorf("run as a service: %w", err), Hint: "use install-service in place of --service"}
 		}
 		return nil
@@ -74,68 +59,20 @@ func withService(connect *cli.Command) *cli.Command {
 	return connect
 }
 
-// service runs the client for the service manager.
-type service struct {
-	c   *cli.Context
-	run cli.ActionFunc
-}
-
-// Execute implements svc.Handler.
-func (s service) Execute(_ []string, requests <-chan svc.ChangeRequest, status chan<- svc.Status) (ownCode bool, exitCode uint32) {
-	if log, err := eventlog.Open(serviceName); err == nil { // the tunnel matters more than its log
-		defer log.Close()
-		s.c.App.ErrWriter = eventWriter{log}
-	}
-	ctx, stop := context.WithCancel(context.Background())
-	defer stop()
-	s.c.Context = ctx
-	var client errgroup.Group
-	client.Go(func() error { defer stop(); return s.run(s.c) })
-	status <- svc.Status{State: svc.Running, Accepts: svc.AcceptStop | svc.AcceptShutdown}
-	for ctx.Err() == nil {
-		select {
-		case <-ctx.Done():
-		case r := <-requests:
-			if r.Cmd == svc.Stop || r.Cmd == svc.Shutdown {
-				stop()
-			} else {
-				status <- r.CurrentStatus
+// asService runs the client with the service's context and log.
+func asService(c *cli.Context, run cli.ActionFunc) func(context.Context, io.Writer) error {
+	return func(ctx context.Context, log io.Writer) error {
+		c.Context, c.App.ErrWriter = ctx, log
+		err := run(c)
+		if err != nil {
+			details := []any{"error", err}
+			if advice, ok := errors.AsType[*agent.Error](err); ok {
+				details = append(details, "hint", advice.Hint)
 			}
+			newLog(c).Error("the client has ended", details...)
 		}
+		return err
 	}
-	status <- svc.Status{State: svc.StopPending, WaitHint: uint32(serviceTimeout.Milliseconds())}
-	err := client.Wait()
-	if err == nil {
-		return false, 0
-	}
-	details := []any{"error", err}
-	if advice, ok := errors.AsType[*agent.Error](err); ok {
-		details = append(details, "hint", advice.Hint)
-	}
-	newLog(s.c).Error("the client has ended", details...)
-	return true, 1
-}
-
-// eventWriter makes an event of each record of a slog.TextHandler.
-type eventWriter struct{ log *eventlog.Log }
-
-func (w eventWriter) Write(record []byte) (int, error) {
-	report := w.log.Info
-	switch attributes, _, _ := bytes.Cut(record, []byte(" msg=")); {
-	case bytes.HasSuffix(attributes, []byte("=WARN")):
-		report = w.log.Warning
-	case bytes.HasSuffix(attributes, []byte("=ERROR")):
-		report = w.log.Error
-	}
-	return len(record), report(1, string(bytes.TrimSpace(record)))
-}
-
-func connectToManager() (*mgr.Mgr, error) {
-	manager, err := mgr.Connect()
-	if err != nil {
-		return nil, &agent.Error{Err: fmt.Errorf("cannot manage services: %w", err), Hint: "run this as administrator"}
-	}
-	return manager, nil
 }
 
 // installService saves the key or the file in the state directory, since every user can read a service's command line.
@@ -157,14 +94,10 @@ func installService(c *cli.Context) error {
 	} else if dir == "" {
 		return &agent.Error{Err: errors.New("this user cannot install a service"), Hint: "run this as administrator"}
 	}
-	manager, err := connectToManager()
-	if err != nil {
-		return err
-	}
-	defer manager.Disconnect()
-	if existing, err := manager.OpenService(serviceName); err == nil {
-		_ = existing.Close() // only a handle
+	if _, err := service.Running(); err == nil {
 		return &agent.Error{Err: errors.New("the service is installed already"), Hint: "run remove-service first; the device's state stays"}
+	} else if !errors.Is(err, winservice.ErrNotInstalled) {
+		return &agent.Error{Err: err, Hint: "run this as administrator"}
 	}
 	if err := host.CheckDriver(); err != nil && !wantsProxy(c) {
 		return &agent.Error{Err: err, Hint: "with --proxy " + defaultProxy + " the client needs no interface"}
@@ -178,14 +111,14 @@ func installService(c *cli.Context) error {
 		return err
 	}
 	_ = store.Close() // only the lock
-	program, err := installProgram()
+	program, err := service.CopyProgram(host.DriverFile)
 	if err != nil {
 		return fmt.Errorf("copy the program: %w", err)
 	}
-	if err := createService(c, manager, program, serviceArguments(c, dir)); err != nil {
-		return err
+	if err := service.Create(c.Context, program, serviceArguments(c, dir)...); err != nil {
+		return &agent.Error{Err: err, Hint: service.LogHint()}
 	}
-	_, err = fmt.Fprintf(c.App.Writer, "The service %s has started. `status` tells whether it is connected.\n", serviceName)
+	_, err = fmt.Fprintf(c.App.Writer, "The service %s has started. `status` tells whether it is connected.\n", service.Name)
 	return err
 }
 
@@ -210,104 +143,18 @@ func serviceArguments(c *cli.Context, dir string) (args []string) {
 	return args
 }
 
-// installProgram copies this program and the driver beside it to installDir, and returns the program's new path. The
-// service runs as the system, so other users must not be able to replace these files.
-func installProgram() (string, error) {
-	program, err := os.Executable()
-	if err != nil {
-		return "", err
-	}
-	dir, err := installDir()
-	if err == nil {
-		err = os.MkdirAll(dir, 0o755)
-	}
-	if err != nil {
-		return "", err
-	}
-	for _, name := range []string{filepath.Base(program), host.DriverFile} {
-		content, err := os.ReadFile(filepath.Join(filepath.Dir(program), name))
-		if installed, _ := os.ReadFile(filepath.Join(dir, name)); err == nil && !bytes.Equal(content, installed) {
-			err = os.WriteFile(filepath.Join(dir, name), content, 0o755)
-		}
-		if err != nil && (name != host.DriverFile || !errors.Is(err, fs.ErrNotExist)) {
-			return "", err
-		}
-	}
-	return filepath.Join(dir, filepath.Base(program)), nil
-}
-
-// createService creates and starts the service. After an error there is no service.
-func createService(c *cli.Context, manager *mgr.Mgr, program string, args []string) error {
-	s, err := manager.CreateService(serviceName, program, mgr.Config{
-		DisplayName: "gatemesh client", Description: "Keeps this device connected to its gatemesh cluster.",
-		StartType: mgr.StartAutomatic, ErrorControl: mgr.ErrorNormal,
-	}, args...)
-	if err != nil {
-		return fmt.Errorf("create the service: %w", err)
-	}
-	defer s.Close()
-	_ = eventlog.InstallAsEventCreate(serviceName, eventlog.Info|eventlog.Warning|eventlog.Error) // it may exist already
-	const neverReset = windows.INFINITE
-	err = s.SetRecoveryActions([]mgr.RecoveryAction{{Type: mgr.ServiceRestart, Delay: restartDelay}}, neverReset)
-	if err == nil {
-		err = s.SetRecoveryActionsOnNonCrashFailures(true)
-	}
-	if err != nil {
-		newLog(c).Warn("the service may not be restarted after a failure", "error", err)
-	}
-	if err = s.Start(); err == nil {
-		err = awaitState(c.Context, s, svc.Running)
-	}
-	if err != nil {
-		return &agent.Error{Err: errors.Join(fmt.Errorf("start the service: %w", err), s.Delete()), Hint: eventLogHint}
-	}
-	return nil
-}
-
-// awaitState waits for a state of the service. svc.Running must last for 2 s, since a client that cannot open its
-// interface or its port usually ends within that time.
-func awaitState(ctx context.Context, s *mgr.Service, want svc.State) error {
-	ctx, cancel := context.WithTimeout(ctx, serviceTimeout)
-	defer cancel()
-	for running := time.Now(); ctx.Err() == nil; time.Sleep(100 * time.Millisecond) {
-		switch status, err := s.Query(); {
-		case err != nil:
-			return err
-		case status.State == want && (want != svc.Running || time.Since(running) > 2*time.Second):
-			return nil
-		case status.State == svc.Stopped:
-			return errors.New("the client has ended")
-		case status.State != svc.Running:
-			running = time.Now()
-		}
-	}
-	return ctx.Err()
-}
-
 func removeService(c *cli.Context) error {
 	if c.NArg() > 0 {
 		return usagef("unexpected argument %q", c.Args().First())
 	}
-	manager, err := connectToManager()
-	if err != nil {
-		return err
+	switch err := service.Remove(c.Context); {
+	case errors.Is(err, winservice.ErrNotInstalled):
+		return &agent.Error{Err: err, Hint: "install-service installs it"}
+	case errors.Is(err, windows.ERROR_ACCESS_DENIED):
+		return &agent.Error{Err: err, Hint: "run this as administrator"}
+	case err != nil:
+		return &agent.Error{Err: err, Hint: service.LogHint()}
 	}
-	defer manager.Disconnect()
-	s, err := manager.OpenService(serviceName)
-	if errors.Is(err, windows.ERROR_SERVICE_DOES_NOT_EXIST) {
-		return &agent.Error{Err: errors.New("the service is not installed"), Hint: "install-service installs it"}
-	} else if err != nil {
-		return fmt.Errorf("open the service: %w", err)
-	}
-	defer s.Close()
-	_, _ = s.Control(svc.Stop) // it may have stopped, or be stopping
-	if err := awaitState(c.Context, s, svc.Stopped); err != nil {
-		return &agent.Error{Err: fmt.Errorf("stop the service: %w", err), Hint: eventLogHint}
-	}
-	if err := s.Delete(); err != nil {
-		return fmt.Errorf("remove the service: %w", err)
-	}
-	_ = eventlog.Remove(serviceName) // a source that remains does no harm
-	_, err = fmt.Fprintf(c.App.Writer, "The service %s is removed. The copy of the program and the device's state stay.\n", serviceName)
+	_, err := fmt.Fprintf(c.App.Writer, "The service %s is removed. The copy of the program and the device's state stay.\n", service.Name)
 	return err
 }

@@ -1,0 +1,196 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/urfave/cli/v2"
+
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/installer"
+)
+
+const (
+	// serviceWait is how long `service install` waits for the gateway, which may be waiting for its cluster.
+	serviceWait = 30 * time.Second
+	servicePoll = 200 * time.Millisecond
+)
+
+func serviceCommand() *cli.Command {
+	return &cli.Command{
+		Name: "service", Usage: "run the gateway as a service of systemd, launchd or Windows",
+		Subcommands: []*cli.Command{
+			{
+				Name: "install", Usage: "copy this program, and start the gateway now and at every boot",
+				Description: "The flags are those of `gatemesh up`. They go into a file that only the administrator can read, with the contents\n" +
+					"of a file:PATH. If the gateway does not start, the installation is undone.",
+				Flags: serviceFlags(), Action: serviceInstall,
+			},
+			{Name: "uninstall", Usage: "stop the gateway and remove the service; its data and the program stay", Action: serviceUninstall},
+			{
+				Name: "status", Usage: "show the state of the service and of its gateway", Flags: []cli.Flag{jsonFlag},
+				Description: "The exit status is 1 unless the service runs and its gateway answers.", Action: serviceStatus,
+			},
+		},
+	}
+}
+
+// serviceFlags returns the flags of `gatemesh up` without the data directory, which is fixed, and those that are for one start
+// at a terminal.
+func serviceFlags() []cli.Flag {
+	oneStart := slices.Concat(loginFlags(), importFlags(""))
+	return slices.DeleteFunc(upCommand().Flags, func(f cli.Flag) bool {
+		name := f.Names()[0]
+		return name == "data" || name == "forget-eviction" || name == importName || findFlag(oneStart, name) != nil
+	})
+}
+
+// serviceSettings checks the flags, the environment and --config as `gatemesh up` does. It returns them without references to
+// files of secrets or to the working directory: the service has another user and another directory.
+func serviceSettings(c *cli.Context, data string) (installer.Settings, error) {
+	given, err := readUpSettings(c)
+	if err != nil {
+		return nil, err
+	}
+	given.saved = savedFlags{}
+	cfg, err := upConfig(given, data)
+	if err != nil {
+		return nil, err
+	}
+	if err := cfg.Validate(); err != nil {
+		return nil, err
+	}
+	all := installer.Settings{}
+	for _, name := range settingKeys(c.Command) {
+		all[name] = given.value(name, "")
+	}
+	if cfg.Key != nil {
+		all["key"] = cfg.Key.String()
+	}
+	if cfg.Token != nil {
+		all["join"] = cfg.Token.String()
+	}
+	if cfg.AdminCert != "" {
+		all["admin-cert"], all["admin-key"] = cfg.AdminCert, cfg.AdminKey
+	}
+	maps.DeleteFunc(all, func(_, value string) bool { return value == "" })
+	return all, nil
+}
+
+func serviceInstall(c *cli.Context) error {
+	in, err := newInstaller(c)
+	if err != nil {
+		return err
+	}
+	settings, err := serviceSettings(c, in.Data)
+	if err != nil {
+		return err
+	}
+	if state, _ := in.State(c.Context); state == installer.NotInstalled { // Install reports the rest
+		if _, err := serviceGateway(c.Context, in); !errors.Is(err, api.ErrNotRunning) {
+			return api.Hintf("stop it first; the service goes on with its data", "a gateway runs in %s already", in.Data)
+		}
+	}
+	var gateway string
+	end := time.Now().Add(serviceWait)
+	err = in.Install(c.Context, settings, func(ctx context.Context) (err error) {
+		gateway, err = awaitGateway(ctx, in, end)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	_, err = fmt.Fprintf(c.App.Writer, "The service is installed, and starts at every boot.\n\n  gateway   %s\n  settings  %s\n  data      %s\n\n"+
+		"`gatemesh status` shows the cluster, `gatemesh setup-link` opens the web page, and %s.\n", gateway, in.Settings, in.Data, in.LogHint)
+	return err
+}
+
+// awaitGateway returns the state of the service's gateway as soon as that has started, or at the time end. It returns an error
+// if the gateway has ended or has never answered.
+func awaitGateway(ctx context.Context, in *installer.Installer, end time.Time) (string, error) {
+	for {
+		text, err := serviceGateway(ctx, in)
+		late := !time.Now().Before(end)
+		if err == nil && (late || !strings.HasPrefix(text, gatewayStarting)) {
+			return text, nil
+		}
+		if state, _ := in.State(ctx); ctx.Err() == nil && (late || state == installer.Failed) {
+			return "", api.Hintf(in.LogHint, "the service did not start")
+		}
+		select {
+		case <-ctx.Done():
+			return "", context.Cause(ctx)
+		case <-time.After(servicePoll):
+		}
+	}
+}
+
+const gatewayStarting = "starting"
+
+// serviceGateway asks the gateway in the service's data directory for its state.
+func serviceGateway(ctx context.Context, in *installer.Installer) (string, error) {
+	client := api.NewClient(filepath.Join(in.Data, node.SocketName))
+	defer client.Close()
+	st, err := client.Status(ctx)
+	if refused, ok := errors.AsType[*api.Error](err); ok && refused.Code == api.Unavailable {
+		return gatewayStarting + ": it waits for its network or its cluster", nil
+	} else if err != nil {
+		return "", err
+	}
+	return fmt.Sprintf("%s; gateways: %s", stateText(st), gatewaysText(st)), nil
+}
+
+func newInstaller(c *cli.Context) (*installer.Installer, error) {
+	if err := noArgs(c); err != nil {
+		return nil, err
+	}
+	return installer.New()
+}
+
+func serviceUninstall(c *cli.Context) error {
+	in, err := newInstaller(c)
+	if err == nil {
+		err = in.Uninstall(c.Context)
+	}
+	if err != nil {
+		return err
+	}
+	_, err = fmt.Fprintf(c.App.Writer, "The service and its settings are removed. The program and the data in %s stay.\n", in.Data)
+	return err
+}
+
+func serviceStatus(c *cli.Context) error {
+	in, err := newInstaller(c)
+	if err != nil {
+		return err
+	}
+	state, err := in.State(c.Context)
+	if err != nil {
+		return err
+	}
+	gateway, silent := serviceGateway(c.Context, in)
+	if silent != nil {
+		gateway = "does not answer"
+	}
+	if c.Bool("json") {
+		err = printJSON(c.App.Writer, map[string]any{"service": state, "gateway": gateway, "settings": in.Settings, "data": in.Data})
+	} else {
+		_, err = fmt.Fprintf(c.App.Writer, "service   %s\ngateway   %s\nsettings  %s\ndata      %s\n", state, gateway, in.Settings, in.Data)
+	}
+	switch {
+	case err != nil:
+		return err
+	case state == installer.NotInstalled:
+		return api.Hintf("`gatemesh service install` installs it", "the service is not installed")
+	case state != installer.Running || silent != nil:
+		return api.Hintf(in.LogHint, "the service's gateway does not run")
+	}
+	return nil
+}

@@ -1,0 +1,51 @@
+package cli
+
+import (
+	"io"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/urfave/cli/v2"
+
+	"gatemesh/node/installer"
+	"gatemesh/node/membership"
+)
+
+// The unit of systemd gets its settings as variables whose names follow from those of the flags.
+func TestServiceFlagsHaveVariables(t *testing.T) {
+	for _, f := range serviceFlags() {
+		name := f.Names()[0]
+		want := env(strings.ToUpper(strings.ReplaceAll(name, "-", "_")))
+		if got := f.(cli.DocGenerationFlag).GetEnvVars(); name != configFlag.Name && !slices.Equal(got, want) {
+			t.Errorf("--%s has the variables %v", name, got)
+		}
+	}
+}
+
+func TestServiceSettings(t *testing.T) {
+	key, file := membership.NewClusterKey().String(), filepath.Join(t.TempDir(), "key")
+	if err := os.WriteFile(file, []byte(key+"\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	t.Setenv("GATEMESH_SITE", "berlin")
+	read := func(args ...string) (got installer.Settings, err error) {
+		install := &cli.Command{Name: "install", Flags: serviceFlags(), Action: func(c *cli.Context) (err error) {
+			got, err = serviceSettings(c, "data")
+			return err
+		}}
+		app := &cli.App{Commands: []*cli.Command{install}, Writer: io.Discard, ErrWriter: io.Discard}
+		err = app.Run(append([]string{"gatemesh", "install"}, args...))
+		return got, err
+	}
+	got, err := read("--key", "file:"+file, "--join", "gw1,gw2", "--standby")
+	if want := (installer.Settings{"key": key, "join": "gw1,gw2", "standby": "true", "site": "berlin"}); err != nil || !maps.Equal(got, want) {
+		t.Errorf("got %v, %v", got, err)
+	}
+	if _, err := read("--dataplane", "paper"); err == nil {
+		t.Error("a bad flag is accepted")
+	}
+}

@@ -1,0 +1,20 @@
+//go:build !windows
+
+package cli
+
+import (
+	"os"
+
+	"github.com/urfave/cli/v2"
+)
+
+// systemData returns the data directory of the service if this user is root, and "" otherwise.
+func systemData() string {
+	if os.Geteuid() == 0 {
+		return rootData
+	}
+	return ""
+}
+
+// underServiceManager returns run: systemd and launchd run the command as it is.
+func underServiceManager(run cli.ActionFunc) cli.ActionFunc { return run }

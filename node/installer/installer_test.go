@@ -1,0 +1,138 @@
+//go:build !windows
+
+package installer
+
+import (
+	"context"
+	"errors"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"gatemesh/packaging"
+)
+
+const secret = "gmt1-secret"
+
+// fakeHost has files in a temporary directory, and a service manager whose command number failAt fails.
+type fakeHost struct {
+	host
+	commands []string
+	failAt   int
+	loaded   bool
+}
+
+func newFakeHost(t *testing.T) *fakeHost {
+	h := &fakeHost{}
+	h.root, h.program = t.TempDir(), filepath.Join(t.TempDir(), "gatemesh")
+	if err := errors.Join(os.WriteFile(h.program, []byte("new"), 0o700), writeFile(h.root+unitProgram, []byte("old"), 0o755)); err != nil {
+		t.Fatal(err)
+	}
+	h.run = func(_ context.Context, command ...string) (string, error) {
+		line := strings.Join(command, " ")
+		h.commands = append(h.commands, line)
+		switch verb := command[1]; {
+		case len(h.commands) == h.failAt, command[0] == "id", command[0] == "stat", verb == "print" && !h.loaded:
+			return "", errors.New(line + " failed")
+		case verb == "enable", verb == "bootstrap":
+			h.loaded = true
+			return "", writeFile(h.root+unixData+"/identity", nil, 0o600)
+		case verb == "disable", verb == "bootout":
+			h.loaded = false
+		case verb == "show" && !h.exists(unitFile):
+			return "LoadState=not-found\n", nil
+		}
+		return "\tpid = 7\n", nil
+	}
+	return h
+}
+
+// files returns the contents of the files, by path, that have at least the permissions of mode.
+func (h *fakeHost) files(t *testing.T, mode fs.FileMode) map[string]string {
+	all := map[string]string{}
+	err := filepath.Walk(h.root, func(path string, info fs.FileInfo, err error) error {
+		if err != nil || info.IsDir() || info.Mode()&mode != mode {
+			return err
+		}
+		b, err := os.ReadFile(path)
+		all[strings.TrimPrefix(path, h.root)] = string(b)
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return all
+}
+
+func started(context.Context) error { return nil }
+
+var managers = map[string]struct {
+	new                  func(host) *Installer
+	description, program string
+}{
+	"systemd": {newSystemd, packaging.SystemdUnit, unitProgram},
+	"launchd": {newLaunchd, packaging.LaunchDaemon, daemonProgram},
+}
+
+func TestInstall(t *testing.T) {
+	for name, m := range managers {
+		t.Run(name, func(t *testing.T) {
+			h := newFakeHost(t)
+			in := m.new(h.host)
+			if err := in.Install(t.Context(), Settings{"join": secret}, started); err != nil {
+				t.Fatal(err)
+			}
+			for _, path := range []string{m.program, in.Settings, unixData} {
+				if !strings.Contains(m.description, path) {
+					t.Errorf("the service does not use %s", path)
+				}
+			}
+			installed, public := h.files(t, 0), h.files(t, 0o004)
+			if h.files(t, 0o001)[m.program] != "new" || !strings.Contains(installed[in.Settings], secret) {
+				t.Errorf("program or settings are missing: %v", installed)
+			}
+			if strings.Contains(strings.Join(slices.AppendSeq(h.commands, maps.Values(public)), ""), secret) {
+				t.Error("every user can read the secret")
+			}
+			if err := in.Install(t.Context(), nil, started); err == nil || !maps.Equal(installed, h.files(t, 0)) || !h.loaded {
+				t.Errorf("over a running service: %v", err)
+			}
+			err := in.Uninstall(t.Context())
+			if state, _ := in.State(t.Context()); err != nil || state != NotInstalled || h.loaded || h.exists(in.Settings) {
+				t.Errorf("uninstalled: %s, %v", state, err)
+			}
+			if !h.exists(unixData + "/identity") {
+				t.Error("the data is gone")
+			}
+		})
+	}
+}
+
+// Whichever command fails, and if the gateway does not start, the host is as before.
+func TestFailedInstallIsUndone(t *testing.T) {
+	for name, m := range managers {
+		for failAt := range 7 {
+			h := newFakeHost(t)
+			h.failAt = failAt
+			before := h.files(t, 0)
+			err := m.new(h.host).Install(t.Context(), Settings{"join": secret}, func(context.Context) error {
+				h.failAt = 0
+				return errors.New("the gateway has ended")
+			})
+			if after := h.files(t, 0); err == nil || h.loaded || !maps.Equal(before, after) {
+				t.Errorf("%s, command %d: %v; loaded: %v; files: %v", name, failAt, err, h.loaded, slices.Collect(maps.Keys(after)))
+			}
+		}
+	}
+}
+
+func TestEnvironmentFile(t *testing.T) {
+	_, got, _ := strings.Cut(environmentFile(Settings{"virtual-address-hook": `a "b" $c \d`}), "\n")
+	if want := `GATEMESH_VIRTUAL_ADDRESS_HOOK="a \"b\" \$c \\d"` + "\n"; got != want {
+		t.Errorf("got %s", got)
+	}
+}

@@ -1,0 +1,186 @@
+package winservice
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sys/windows"
+	"golang.org/x/sys/windows/svc"
+	"golang.org/x/sys/windows/svc/eventlog"
+	"golang.org/x/sys/windows/svc/mgr"
+)
+
+const (
+	serviceTimeout = 30 * time.Second // for starting or stopping
+	restartDelay   = 5 * time.Second  // after a failure
+)
+
+// ErrNotInstalled is returned for a service that does not exist.
+var ErrNotInstalled = errors.New("the service is not installed")
+
+// Service describes a Windows service that runs as the system and starts at every boot.
+type Service struct {
+	Name                     string // also of its directory, and its source in the event log
+	DisplayName, Description string
+}
+
+// LogHint says where the service's messages are.
+func (s Service) LogHint() string {
+	return "the Application event log has its messages, under the source " + s.Name
+}
+
+// Run calls run for the service manager, with a context that ends when the service is to stop. Each write to log, one record
+// of a slog.TextHandler, becomes an event. If run fails, the service counts as failed and is restarted. Run returns an error
+// only if the service manager has not started this process.
+func (s Service) Run(run func(ctx context.Context, log io.Writer) error) error {
+	return svc.Run(s.Name, handler{s.Name, run})
+}
+
+type handler struct {
+	name string
+	run  func(context.Context, io.Writer) error
+}
+
+// Execute implements svc.Handler.
+func (h handler) Execute(_ []string, requests <-chan svc.ChangeRequest, status chan<- svc.Status) (ownCode bool, exitCode uint32) {
+	out := io.Discard
+	if log, err := eventlog.Open(h.name); err == nil { // the service matters more than its log
+		defer log.Close()
+		out = eventWriter{log}
+	}
+	ctx, stop := context.WithCancel(context.Background())
+	defer stop()
+	var g errgroup.Group
+	g.Go(func() error { defer stop(); return h.run(ctx, out) })
+	status <- svc.Status{State: svc.Running, Accepts: svc.AcceptStop | svc.AcceptShutdown}
+	for ctx.Err() == nil {
+		select {
+		case <-ctx.Done():
+		case r := <-requests:
+			if r.Cmd == svc.Stop || r.Cmd == svc.Shutdown {
+				stop()
+			} else {
+				status <- r.CurrentStatus
+			}
+		}
+	}
+	status <- svc.Status{State: svc.StopPending, WaitHint: uint32(serviceTimeout.Milliseconds())}
+	if g.Wait() != nil {
+		return true, 1
+	}
+	return false, 0
+}
+
+// eventWriter makes an event of each record of a slog.TextHandler.
+type eventWriter struct{ log *eventlog.Log }
+
+func (w eventWriter) Write(record []byte) (int, error) {
+	report := w.log.Info
+	switch attributes, _, _ := bytes.Cut(record, []byte(" msg=")); {
+	case bytes.HasSuffix(attributes, []byte("=WARN")):
+		report = w.log.Warning
+	case bytes.HasSuffix(attributes, []byte("=ERROR")):
+		report = w.log.Error
+	}
+	return len(record), report(1, string(bytes.TrimSpace(record)))
+}
+
+// open calls f with the installed service, or returns ErrNotInstalled.
+func (s Service) open(f func(*mgr.Service) error) error {
+	manager, err := mgr.Connect()
+	if err != nil {
+		return fmt.Errorf("cannot manage services: %w", err)
+	}
+	defer manager.Disconnect()
+	handle, err := manager.OpenService(s.Name)
+	if errors.Is(err, windows.ERROR_SERVICE_DOES_NOT_EXIST) {
+		return ErrNotInstalled
+	} else if err != nil {
+		return fmt.Errorf("open the service: %w", err)
+	}
+	defer handle.Close()
+	return f(handle)
+}
+
+// Running reports whether the service runs. The error is ErrNotInstalled, or that of a user who cannot manage services.
+func (s Service) Running() (running bool, err error) {
+	err = s.open(func(handle *mgr.Service) error {
+		status, err := handle.Query()
+		running = status.State == svc.Running
+		return err
+	})
+	return running, err
+}
+
+// Create creates and starts the service. Every user can read args. After an error there is no service.
+func (s Service) Create(ctx context.Context, program string, args ...string) error {
+	manager, err := mgr.Connect()
+	if err != nil {
+		return fmt.Errorf("cannot manage services: %w", err)
+	}
+	defer manager.Disconnect()
+	handle, err := manager.CreateService(s.Name, program, mgr.Config{
+		DisplayName: s.DisplayName, Description: s.Description, StartType: mgr.StartAutomatic, ErrorControl: mgr.ErrorNormal,
+	}, args...)
+	if err != nil {
+		return fmt.Errorf("create the service: %w", err)
+	}
+	defer handle.Close()
+	_ = eventlog.InstallAsEventCreate(s.Name, eventlog.Info|eventlog.Warning|eventlog.Error) // it may exist already
+	const neverReset = windows.INFINITE
+	err = handle.SetRecoveryActions([]mgr.RecoveryAction{{Type: mgr.ServiceRestart, Delay: restartDelay}}, neverReset)
+	if err == nil {
+		err = handle.SetRecoveryActionsOnNonCrashFailures(true)
+	}
+	if err == nil {
+		err = handle.Start()
+	}
+	if err == nil {
+		err = awaitState(ctx, handle, svc.Running)
+	}
+	if err != nil {
+		_, _ = handle.Control(svc.Stop) // it may not run
+		return errors.Join(fmt.Errorf("start the service: %w", err), handle.Delete())
+	}
+	return nil
+}
+
+// Remove stops and removes the service, or returns ErrNotInstalled. The files in Dir stay.
+func (s Service) Remove(ctx context.Context) error {
+	return s.open(func(handle *mgr.Service) error {
+		_, _ = handle.Control(svc.Stop) // it may have stopped, or be stopping
+		if err := awaitState(ctx, handle, svc.Stopped); err != nil {
+			return fmt.Errorf("stop the service: %w", err)
+		}
+		if err := handle.Delete(); err != nil {
+			return fmt.Errorf("remove the service: %w", err)
+		}
+		_ = eventlog.Remove(s.Name) // a source that remains does no harm
+		return nil
+	})
+}
+
+// awaitState waits for a state of the service. svc.Running must last for 2 s, since a program that cannot open its
+// interface or its port usually ends within that time.
+func awaitState(ctx context.Context, s *mgr.Service, want svc.State) error {
+	ctx, cancel := context.WithTimeout(ctx, serviceTimeout)
+	defer cancel()
+	for running := time.Now(); ctx.Err() == nil; time.Sleep(100 * time.Millisecond) {
+		switch status, err := s.Query(); {
+		case err != nil:
+			return err
+		case status.State == want && (want != svc.Running || time.Since(running) > 2*time.Second):
+			return nil
+		case status.State == svc.Stopped:
+			return errors.New("the program has ended")
+		case status.State != svc.Running:
+			running = time.Now()
+		}
+	}
+	return ctx.Err()
+}

@@ -1,0 +1,19 @@
+// Package packaging has the files that `gatemesh service install` installs.
+package packaging
+
+import _ "embed" // for the variables below
+
+// SystemdUnit is gatemesh.service.
+//
+//go:embed systemd/gatemesh.service
+var SystemdUnit string
+
+// SystemdUser is the unit's user, in the form of sysusers.d(5).
+//
+//go:embed systemd/gatemesh.conf
+var SystemdUser string
+
+// LaunchDaemon is the job's description, in the form of launchd.plist(5).
+//
+//go:embed launchd/gatemesh.plist
+var LaunchDaemon string
