@@ -35,6 +35,7 @@ type Gateway struct {
 	WireGuard Key // public half of its gateway key, by which device files name it as a backup; zero: it has none
 
 	Admin     string         // URL of its web page; "": it has none
+	AdminURL  string         // URL of that page at a reverse proxy; "": there is none
 	Dataplane string         // the one that it uses; "": not reported
 	Virtual   []netip.Addr   // addresses that it holds in turn with others
 	Further   []netip.Addr   // its host's addresses beside those of Mesh; the rules guard its ports there, too
@@ -105,6 +106,7 @@ var gatewayFields = []struct {
 		func(g *Gateway, v string) { g.WireGuard = keyOfText(v) },
 	},
 	{fieldAdmin, func(g *Gateway) string { return g.Admin }, func(g *Gateway, v string) { g.Admin = v }},
+	{fieldAdminURL, func(g *Gateway) string { return g.AdminURL }, func(g *Gateway, v string) { g.AdminURL = v }},
 	{fieldDataplane, func(g *Gateway) string { return g.Dataplane }, func(g *Gateway, v string) { g.Dataplane = v }},
 	{
 		fieldVirtual, func(g *Gateway) string { return joinAddrs(g.Virtual) },
@@ -129,6 +131,7 @@ var gatewayFields = []struct {
 const (
 	fieldTold      = "told"
 	fieldAdmin     = "admin"
+	fieldAdminURL  = "admin-url"
 	fieldDataplane = "dataplane"
 	fieldVirtual   = "virtual"
 	fieldDNS       = "dns"
@@ -147,7 +150,7 @@ const (
 // optionalGatewayFields are not written while they are empty.
 var optionalGatewayFields = []string{
 	fieldAdmin, fieldDataplane, fieldVirtual, fieldSite, fieldFurther, fieldLinks, fieldDNS, fieldHealth, fieldProbe, fieldTCP,
-	fieldEphemeral,
+	fieldEphemeral, fieldAdminURL,
 }
 
 // ProbeText returns ADDRESS, or ADDRESS:PORT for TCP, as people write what is probed; "" for zero.

@@ -5,6 +5,8 @@ import (
 	"net"
 	"net/netip"
 	"net/url"
+	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -18,7 +20,7 @@ import (
 // validateAdmin returns an error for an admin port that no host could serve.
 func (c *Config) validateAdmin() error {
 	if c.Admin == "" {
-		c.AdminCert, c.AdminKey, c.AdminDomain = "", "", ""
+		c.AdminCert, c.AdminKey, c.AdminDomain, c.AdminURL = "", "", "", ""
 		return nil
 	}
 	host, port, err := membership.SplitPort(c.Admin)
@@ -39,7 +41,37 @@ func (c *Config) validateAdmin() error {
 		return api.Hintf("use one such as https://ca.example.com/acme/directory, or letsencrypt", "--admin-acme is not an https URL")
 	}
 	c.Admin, c.AdminDomain = net.JoinHostPort(host, strconv.Itoa(int(port))), domain
+	return c.validateProxy()
+}
+
+// adminURLForm is what AdminURL can be. Its path needs no escaping.
+var adminURLForm = regexp.MustCompile(`^https://[\w.:\[\]-]+(/[\w-][\w.-]*)*$`)
+
+// validateProxy checks AdminURL and TrustedProxies, and removes a final slash from the URL.
+func (c *Config) validateProxy() error {
+	if slices.ContainsFunc(c.TrustedProxies, func(p netip.Prefix) bool { return p.Bits() <= 0 }) {
+		return api.Hintf("name the addresses of the proxies", "--trusted-proxy would let every client choose its address")
+	}
+	if c.AdminURL == "" {
+		return nil
+	}
+	c.AdminURL = strings.TrimSuffix(c.AdminURL, "/")
+	switch u := c.adminURL(); {
+	case u == nil || len(c.AdminURL) > 512 || !adminURLForm.MatchString(c.AdminURL):
+		return api.Hintf("use one such as https://vpn.example.com or https://example.com/vpn", "--admin-url is not https://HOST[:PORT][/PATH]")
+	case strings.HasPrefix(u.Path+"/", "/api/"):
+		return api.Hintf("choose another path", "the path of --admin-url cannot begin with /api, which is that of the API")
+	}
 	return nil
+}
+
+// adminURL returns AdminURL; nil: there is none, or it is malformed.
+func (c *Config) adminURL() *url.URL {
+	u, err := url.Parse(c.AdminURL)
+	if err != nil || u.Hostname() == "" {
+		return nil
+	}
+	return u
 }
 
 // probeAdminPort fails for bad files, or if a port that was asked for is taken, before the gateway joins a cluster. An

@@ -183,10 +183,10 @@ func (p *adminPort) publish(ctx context.Context) (cluster.Gateway, error) {
 	if err != nil && !errors.Is(err, cluster.ErrNotFound) { // not found: the disk has been full since the gateway joined
 		return own, fmt.Errorf("read own entry: %w", err)
 	}
-	own.Admin, own.Dataplane, own.Virtual = "", p.dataplane, nil
+	own.Admin, own.AdminURL, own.Dataplane, own.Virtual = "", "", p.dataplane, nil
 	if p.cfg.Admin != "" && p.closed.Load() == nil {
 		host, port := adminAddress(p.cfg.Admin, p.mesh.Addrs().Default)
-		own.Admin = p.certificates.URL(host, port, own)
+		own.Admin, own.AdminURL = p.certificates.URL(host, port, own), p.cfg.AdminURL
 	}
 	for _, v := range p.cfg.Virtual {
 		own.Virtual = append(own.Virtual, v.Addr())
@@ -195,7 +195,7 @@ func (p *adminPort) publish(ctx context.Context) (cluster.Gateway, error) {
 		return own, nil
 	}
 	err = p.store.EditGateway(ctx, p.self, func(g *cluster.Gateway) {
-		g.Admin, g.Dataplane, g.Virtual = own.Admin, own.Dataplane, own.Virtual
+		g.Admin, g.AdminURL, g.Dataplane, g.Virtual = own.Admin, own.AdminURL, own.Dataplane, own.Virtual
 	})
 	if err == nil {
 		p.published = &own.Admin
@@ -208,7 +208,9 @@ func (p *adminPort) publish(ctx context.Context) (cluster.Gateway, error) {
 // describe is service.Running.Admin.
 func (p *adminPort) describe() *api.AdminPort {
 	if address := *p.url.Load(); address != "" {
-		return p.certificates.Describe(address)
+		is := p.certificates.Describe(address)
+		is.URL = cmp.Or(p.cfg.AdminURL, is.URL)
+		return is
 	}
 	return nil
 }

@@ -113,6 +113,10 @@ type Config struct {
 	AdminCert, AdminKey string
 	// AdminDomain is a name for which the directory at AdminACME issues one; "": none, and Let's Encrypt.
 	AdminDomain, AdminACME string
+	// AdminURL is where browsers find the page behind a reverse proxy, https://HOST[:PORT][/PATH]; "": there is no proxy.
+	AdminURL string
+	// TrustedProxies are the addresses whose X-Forwarded-For names the client at the admin port; nil: none.
+	TrustedProxies []netip.Prefix
 	// MDNS says where the gateway announces itself and looks for others, one of the constants above; "": MDNSAuto.
 	MDNS string
 

@@ -25,7 +25,11 @@ func (n *Node) ownDiagnostics(log *diagnostics.Log) service.OwnDiagnostics {
 			// Of these it only tells whether they were given.
 			"key": c.Key != nil, "token": c.Token != nil, "login": c.Login != nil, "import": c.Import != nil,
 			"virtual-address-hook": len(c.VirtualHook) > 0, "admin-cert": c.AdminCert != "",
+			"admin-url": c.AdminURL != "", "trusted-proxy": len(c.TrustedProxies) > 0,
 		},
+	}
+	if u := c.adminURL(); u != nil {
+		own.Hosts = append(own.Hosts, u.Host)
 	}
 	if c.Key != nil {
 		own.Secrets = append(own.Secrets, string(c.Key[:]))

@@ -23,7 +23,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// Config is what a Server needs. All fields are required.
+// Config is what a Server needs. All fields but Proxy are required.
 type Config struct {
 	Service  api.WebService
 	TLS      *tls.Config
@@ -31,6 +31,7 @@ type Config struct {
 	Version  string                                            // of this program
 	Log      *slog.Logger
 	Open     map[string]http.Handler // what needs no login, by pattern
+	Proxy    Proxy
 }
 
 // Limits for callers, who may be anybody.
@@ -120,7 +121,10 @@ func Handler(cfg Config) http.Handler {
 	sameOrigin.SetDenyHandler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		api.Refuse(w, api.Errorf(api.Forbidden, "use the gateway's own page", "the request comes from another site"))
 	}))
-	next := sameOrigin.Handler(mux)
+	if u := cfg.Proxy.URL; u != nil { // the proxy may send another Host
+		_ = sameOrigin.AddTrustedOrigin("https://" + u.Host) // fails only without a host
+	}
+	next := cfg.Proxy.unwrap(sameOrigin.Handler(mux))
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		h := w.Header()
 		h.Set("Content-Security-Policy", contentSecurityPolicy)

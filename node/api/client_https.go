@@ -27,13 +27,13 @@ func ParseFingerprint(s string) ([]byte, bool) {
 	return b, err == nil && len(b) == sha256.Size
 }
 
-// NewRemoteClient returns a client of the gateway at https://HOST[:PORT], which sends an API token.
+// NewRemoteClient returns a client of the gateway at https://HOST[:PORT][/PATH], which sends an API token.
 func NewRemoteClient(server, token string, trust Trust) (*Client, error) {
 	if !strings.Contains(server, "://") {
 		server = "https://" + server
 	}
 	u, err := url.Parse(server)
-	if err != nil || u.Scheme != "https" || u.Host == "" || u.User != nil || strings.Trim(u.Path, "/") != "" || u.RawQuery != "" {
+	if err != nil || u.Scheme != "https" || u.Host == "" || u.User != nil || u.Fragment != "" || u.RawQuery != "" {
 		return nil, Hintf("give the address of its web page, such as https://gateway.example.org:7443", "the server's address is malformed")
 	}
 	config := &tls.Config{RootCAs: trust.Authorities}
@@ -41,7 +41,7 @@ func NewRemoteClient(server, token string, trust Trust) (*Client, error) {
 		config.InsecureSkipVerify = true // VerifyConnection does it
 		config.VerifyConnection = func(s tls.ConnectionState) error { return verifyPinned(s.PeerCertificates, trust.Fingerprint) }
 	}
-	where := "https://" + u.Host
+	where := "https://" + u.Host + strings.TrimRight(u.EscapedPath(), "/")
 	return &Client{where: where, base: where + "/api", token: token, http: http.Client{
 		Transport:     &http.Transport{Proxy: http.ProxyFromEnvironment, TLSClientConfig: config, TLSHandshakeTimeout: 10 * time.Second},
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },

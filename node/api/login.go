@@ -131,7 +131,7 @@ func openIDRoutes(mux *router, s OpenIDLogins) {
 			why := url.Values{"detail": {e.Message}, "hint": {e.Hint}}.Encode()
 			http.SetCookie(w, &http.Cookie{Name: RefusalCookie, Value: why, Path: "/", MaxAge: 60, Secure: true, SameSite: http.SameSiteLaxMode})
 		}
-		http.Redirect(w, r, "/", http.StatusSeeOther)
+		http.Redirect(w, r, pageURL(r.Context())+"/", http.StatusSeeOther)
 		return nil
 	}
 	mux.add("GET /v1/login/oidc", Operation{}, func(w http.ResponseWriter, r *http.Request) error {

@@ -117,6 +117,7 @@ func routeStream[T any](mux *router, pattern string, stream func(context.Context
 			contentType, format = "text/event-stream", "data: %s\n\n"
 		}
 		w.Header().Set("Content-Type", contentType)
+		w.Header().Set("X-Accel-Buffering", "no") // or nginx holds the values back until its buffer is full
 		rc := http.NewResponseController(w)
 		if err := rc.Flush(); err != nil { // the client waits for the header
 			return err

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -45,7 +46,7 @@ type Caller struct {
 
 	Address netip.Addr     `json:"-"` // that the request came from
 	Local   netip.AddrPort `json:"-"` // at which it arrived
-	Origin  string         `json:"-"` // that it was sent to: https://HOST[:PORT]
+	Origin  string         `json:"-"` // of the page: that of WithPageURL, or else https://HOST[:PORT] that the request was sent to
 }
 
 type callerKey struct{}
@@ -59,6 +60,19 @@ func WithCaller(ctx context.Context, c Caller) context.Context {
 func CallerOf(ctx context.Context) Caller {
 	c, _ := ctx.Value(callerKey{}).(Caller)
 	return c
+}
+
+type pageURLKey struct{}
+
+// WithPageURL returns the context of a request whose links and redirects lead to url, which has no final slash.
+func WithPageURL(ctx context.Context, url string) context.Context {
+	return context.WithValue(ctx, pageURLKey{}, url)
+}
+
+// pageURL returns the URL of WithPageURL; "": none.
+func pageURL(ctx context.Context) string {
+	url, _ := ctx.Value(pageURLKey{}).(string)
+	return url
 }
 
 // Cookies. Their prefix makes browsers keep them for one host and for HTTPS only.
@@ -124,7 +138,7 @@ func authorize(op Operation, next http.Handler, a Authenticator, identify func(c
 			return
 		}
 		from, _ := netip.ParseAddrPort(r.RemoteAddr) // always an address, over TCP
-		c.Address, c.Origin = from.Addr().Unmap(), "https://"+r.Host
+		c.Address, c.Origin = from.Addr().Unmap(), cmp.Or(pageURL(r.Context()), "https://"+r.Host)
 		if at, ok := r.Context().Value(http.LocalAddrContextKey).(net.Addr); ok {
 			c.Local, _ = netip.ParseAddrPort(at.String())
 		}

@@ -3,6 +3,7 @@ package cli
 import (
 	"fmt"
 	"io"
+	"net/netip"
 	"path/filepath"
 	"strings"
 
@@ -54,6 +55,14 @@ func adminFlags() []cli.Flag {
 			Value: "none", EnvVars: env("ADMIN_DOMAIN"),
 		},
 		&cli.StringFlag{Name: "admin-acme", Usage: "`URL` ACME directory", Value: letsEncrypt, EnvVars: env("ADMIN_ACME")},
+		&cli.StringFlag{
+			Name: "admin-url", Usage: "`URL` of the web page at a reverse proxy, for links and redirects; it may have a path",
+			Value: "none", EnvVars: env("ADMIN_URL"),
+		},
+		&cli.StringFlag{
+			Name: "trusted-proxy", Usage: "`ADDR[/BITS],…` reverse proxies whose X-Forwarded-For names the client of the web page",
+			Value: "none", EnvVars: env("TRUSTED_PROXY"),
+		},
 	}
 }
 
@@ -74,6 +83,12 @@ func readAdmin(given upSettings, cfg *node.Config) (err error) {
 	if s := given.value("admin-acme", letsEncrypt); s != letsEncrypt {
 		cfg.AdminACME = s
 	}
+	if s := given.value("admin-url", "none"); s != "none" {
+		cfg.AdminURL = s
+	}
+	if cfg.TrustedProxies, err = parseProxies(given.value("trusted-proxy", "none")); err != nil {
+		return err
+	}
 	if cfg.AdminCert, err = given.path("admin-cert"); err != nil {
 		return err
 	}
@@ -81,6 +96,23 @@ func readAdmin(given upSettings, cfg *node.Config) (err error) {
 		cfg.AdminKey, err = given.path("admin-key")
 	}
 	return err
+}
+
+// parseProxies reads the value of --trusted-proxy.
+func parseProxies(list string) (all []netip.Prefix, err error) {
+	if list == "none" {
+		return nil, nil
+	}
+	for text := range strings.SplitSeq(list, ",") {
+		p, err := netip.ParsePrefix(strings.TrimSpace(text))
+		if a, notAddr := netip.ParseAddr(strings.TrimSpace(text)); notAddr == nil {
+			p = netip.PrefixFrom(a.Unmap(), a.Unmap().BitLen())
+		} else if err != nil {
+			return nil, usagef("trusted-proxy %.80q is neither an address nor a prefix", text)
+		}
+		all = append(all, p)
+	}
+	return all, nil
 }
 
 // path is value for a file; "" for none. What is saved holds in any working directory.

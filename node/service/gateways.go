@@ -1,6 +1,7 @@
 package service
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -78,7 +79,7 @@ func (s *Service) gateway(r *Running, g cluster.Gateway, members map[cluster.Nod
 	}
 	out.Probe, out.ProbeState = cluster.ProbeText(g.Probe), r.Uplink.State(g)
 	out.Trunk = trunkOf(r.Engine.TrunkStats(g.Node))
-	out.Admin, out.Dataplane = g.Admin, g.Dataplane
+	out.Admin, out.Dataplane = cmp.Or(g.AdminURL, g.Admin), g.Dataplane
 	for _, a := range g.Mesh {
 		out.Addresses = append(out.Addresses, a.String())
 	}

@@ -44,7 +44,7 @@ export const query = (values: Record<string, string | number | undefined>) =>
 /** Sends a request and throws a Refusal unless it succeeds. One that is refused for want of a login leads to the login page. */
 export async function request(url: string, init: RequestInit = {}): Promise<Response> {
   const asker = me.peek()
-  const answer = await fetch("/api/v1" + url, init).catch(() => {
+  const answer = await fetch("api/v1" + url, init).catch(() => {
     const hint = init.method ? "it may or may not have made the change; repeat it when the gateway is back" : ""
     throw new Refusal("the gateway does not answer", hint, "unreachable")
   })

@@ -3,7 +3,7 @@ import { useState } from "preact/hooks"
 import { asRefusal, post, roles, send } from "./api"
 import { show } from "./dialog"
 import { confirm, expecting, Field, FormDialog, Lines, listOf, More, type Submission, type Values, valuesOf } from "./form"
-import { useRead } from "./live"
+import { ownPage, useRead } from "./live"
 import type { Check, Directory, LDAP, OIDC } from "./types"
 import { Card, Checks, Copyable, Facts, Icon, Loaded } from "./ui"
 
@@ -113,7 +113,7 @@ const LDAPFields = ({ ldap }: { ldap: LDAP | null }) => (
 const OIDCFields = ({ oidc }: { oidc: OIDC | null }) => (
   <>
     <p>Register this redirect URI at the provider, and the same for every other name under which people open this page.</p>
-    <Copyable text={location.origin + "/api/v1/login/oidc/callback"} what="redirect URI" />
+    <Copyable text={ownPage + "/api/v1/login/oidc/callback"} what="redirect URI" />
     <div class="pair">
       <Field label="Name on the login page" name="name" required defaultValue={oidc?.name} placeholder="Example SSO" />
       <Field label="Issuer" name="issuer" required defaultValue={oidc?.issuer} placeholder="https://login.example.com" />

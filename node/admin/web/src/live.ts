@@ -101,7 +101,11 @@ effect(() => {
 })
 
 /** Returns a gateway's page if it is safe as a link. Any gateway may have written it. */
-export const pageOf = (g: { admin: string }) => (/^https:\/\/[^\s/@\\]+\/?$/.test(g.admin) ? g.admin.replace(/\/$/, "") : "")
+export const pageOf = (g: { admin: string }) =>
+  /^https:\/\/[^\s/@\\]+(\/[\w.-]+)*\/?$/.test(g.admin) ? g.admin.replace(/\/$/, "") : ""
+
+/** The URL of this page without a final slash. Behind a reverse proxy it may have a path. */
+export const ownPage = location.origin + location.pathname.replace(/\/$/, "")
 
 /** The gateway that serves this page, and the pages of the others, as last known in this browser. */
 export function knownGateways(): { own: string; others: { name: string; admin: string }[] } {
@@ -141,7 +145,7 @@ function listen(withStream: boolean) {
   }
   function open() {
     if (!withStream || stream || stopped || document.hidden) return
-    stream = new EventSource("/api/v1/changes")
+    stream = new EventSource("api/v1/changes")
     stream.onmessage = e => {
       const topics = (JSON.parse(e.data) as Change).topics ?? []
       if (topics.includes("other")) identify().catch(() => {}) // the role may have changed

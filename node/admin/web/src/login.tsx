@@ -54,7 +54,7 @@ export function Login() {
       )}
       {methods?.oidc && (
         <>
-          <a class="button" href="/api/v1/login/oidc" onClick={() => (sessionStorage.returnTo = location.hash)}>
+          <a class="button" href="api/v1/login/oidc" onClick={() => (sessionStorage.returnTo = location.hash)}>
             Log in with {methods.oidc}
           </a>
           <p class="or">or</p>

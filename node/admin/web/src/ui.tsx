@@ -41,7 +41,7 @@ export const Icon = ({ name }: { name: IconName }) => (
 
 export const Brand = () => (
   <span class="brand">
-    <img src="/icon.svg" alt="" width="26" height="26" />
+    <img src="icon.svg" alt="" width="26" height="26" />
     gatemesh
   </span>
 )

@@ -4,7 +4,7 @@ import { me, path, post, remove, roles, send } from "./api"
 import { Dialog, Done, Menu, show } from "./dialog"
 import { Choice, confirm, expecting, Field, NewPassword, newPassword, Select } from "./form"
 import { count, date, names } from "./format"
-import { useRead } from "./live"
+import { ownPage, useRead } from "./live"
 import type { APIToken, Login, MintedAPIToken, RecoveryCodes, User } from "./types"
 import { Badge, Card, Copyable, Empty, Icon, Loaded, Note, Table, When } from "./ui"
 
@@ -255,7 +255,7 @@ const createToken = () =>
             <p>It is shown only now. Put it into a file that only you can read.</p>
             <Copyable text={t.token} what="token" />
             <p>
-              Then, from any machine: <code>gatemesh --server {location.origin} --token file:PATH status</code>
+              Then, from any machine: <code>gatemesh --server {ownPage} --token file:PATH status</code>
             </p>
             <Done />
           </Dialog>,
@@ -276,7 +276,7 @@ export const APITokens = () => (
     title="API tokens"
     lead={
       <>
-        For scripts, and for the command on other machines. The API is described in <a href="/api/v1/openapi.json">OpenAPI</a>.
+        For scripts, and for the command on other machines. The API is described in <a href="api/v1/openapi.json">OpenAPI</a>.
       </>
     }
     actions={
