@@ -77,6 +77,8 @@ type Config struct {
 	BootstrapExpect int
 	// Ephemeral says that Data does not last. The gateway leaves its cluster when it stops, and is no backup gateway.
 	Ephemeral bool
+	// Container says that the gateway runs in a container, whose own address is rarely the one for devices.
+	Container bool
 	// Import is a server that the cluster becomes before any device is answered, unless it has before; nil: none.
 	Import *api.WireGuardServer
 	// ForgetEviction starts a gateway that stopped because members said that it was evicted. If they are right, it stops again.
@@ -149,6 +151,8 @@ type Started struct {
 	Mesh     netip.AddrPort        // address for other gateways
 	Public   string                // host:port for devices
 	Admin    *api.AdminPort        // nil: it is off, or its port is taken
+	// PrivateEndpoint says that Public is a private address that nobody has chosen.
+	PrivateEndpoint bool
 	// NeedsJoin says that gateways on other hosts cannot find this one by multicast DNS.
 	NeedsJoin bool
 	// SetupLink makes the link for the first administrator; nil: the cluster has one, or there is no Admin.

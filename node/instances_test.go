@@ -231,3 +231,28 @@ func TestEphemeralGatewayIsRemoved(t *testing.T) {
 		w.WaitReady(10*time.Second, a, b)
 	})
 }
+
+// Behind 1:1 NAT the gateways tell each other addresses that lead nowhere. They stay together without the one that all joined.
+func TestMeshTriesPublicHost(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 1)
+		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
+		for i, g := range []*nodetest.Gateway{a, b, c} {
+			g.Start(func(cfg *node.Config) {
+				cfg.MDNS, cfg.Public = node.MDNSOff, g.Addr.String()+":51820"
+				cfg.MeshPublic = netip.AddrPortFrom(w.Gateway(21+i, "").Addr, 7946).String()
+				if g != a {
+					cfg.Join = a.Addr.String()
+				}
+			})
+		}
+		w.WaitReady(20*time.Second, a, b, c)
+		time.Sleep(5 * time.Second)
+		a.Kill()
+		time.Sleep(2 * time.Second)
+		if failed := status(t, b).Failed; !slices.Equal(failed, []string{"a"}) {
+			t.Errorf("failed: %v", failed)
+		}
+	})
+}

@@ -132,7 +132,7 @@ func New(cfg Config) (*Node, error) {
 		Access: n.access, Data: cfg.Data, Listen: cfg.Listen, Mesh: cfg.Mesh, Capacity: cfg.Capacity, Dataplane: cfg.Dataplane,
 		Version: cfg.Version, Started: cfg.Now(), Now: cfg.Now, Log: n.log, Stop: n.endRun,
 		Diagnostics: n.ownDiagnostics(recent), History: n.history.History, Outbound: cfg.outbound(), Resolve: cfg.Resolve,
-		Network: cfg.Network, NoUDP: cfg.Bind != nil, KnowsPublic: cfg.Public != "" || len(cfg.Virtual) > 0,
+		Network: cfg.Network, NoUDP: cfg.Bind != nil, KnowsPublic: cfg.Public != "" || len(cfg.Virtual) > 0, Container: cfg.Container,
 	})
 	n.clients = follow.New(follow.Config{
 		Store: n.store, Configs: n.service.ClientConfigs(), Name: func() string { return n.membership.Self().Name },
@@ -387,6 +387,7 @@ func (n *Node) reportStart(
 	own := n.membership.Self()
 	if n.cfg.Started != nil {
 		s := Started{Created: joined.Created, Joined: joined.Joined, Imported: imported, Mesh: peers.Addr(), Public: own.Public, Admin: web}
+		s.PrivateEndpoint = len(n.cfg.Virtual) == 0 && n.membership.PrivateEndpoint() != ""
 		s.NeedsJoin = discovery.NeedsJoin(n.cfg.LAN)
 		if key, err := n.membership.ClusterKey(); err == nil {
 			s.Key = key

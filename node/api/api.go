@@ -154,6 +154,10 @@ type Status struct {
 	Admin *AdminPort `json:"admin"` // nil: it is off
 	// EarlierPools are the prefixes besides Pool in which devices still have addresses.
 	EarlierPools []string `json:"earlier_pools"`
+
+	// PrivateEndpoint is the address that device files get, if it is a private one that nobody has chosen; else "".
+	PrivateEndpoint string `json:"private_endpoint"`
+	Container       bool   `json:"container"` // the gateway runs in a container
 }
 
 // Disk is the volume of a gateway's data.

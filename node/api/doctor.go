@@ -37,6 +37,19 @@ func doctorRoutes(mux *router, s Doctors) {
 	})
 }
 
+// PrivateEndpointCheck describes Status.PrivateEndpoint. Only in a container is that likely to be wrong, and a warning.
+func PrivateEndpointCheck(endpoint string, container bool) Check {
+	c := Check{
+		Name: "endpoint", Result: OK,
+		Text: "the endpoint " + endpoint + " is a private address; devices outside that network need `gatemesh up --public HOST:PORT`",
+	}
+	if container {
+		c.Result, c.Text = Warn, "the endpoint "+endpoint+" is a private address, and the gateway runs in a container"
+		c.Hint = "set GATEMESH_PUBLIC to the HOST:PORT at which devices reach the published UDP port"
+	}
+	return c
+}
+
 // AddressCheck is the name of the Check that warns while a gateway has no good address to tell others.
 const AddressCheck = "address"
 

@@ -142,7 +142,7 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 	}{
 		{"This gateway", []*cli.Command{
 			upCommand(), serviceCommand(), setupLinkCommand(), statusCommand(), doctorCommand(), monitorCommand(), drainCommand(),
-			adoptionCodeCommand(),
+			adoptionCodeCommand(), healthcheckCommand(),
 		}},
 		{"Devices", []*cli.Command{deviceCommand(), enrolKeyCommand(), addressCommand(), importCommand(), command.New(Version())}},
 		{"Gateways", []*cli.Command{gatewayCommand(), policyCommand(), tokenCommand(), keyCommand(), certificateCommand(), poolCommand()}},

@@ -84,7 +84,7 @@ func deviceRekey(c *cli.Context) error {
 		if err != nil {
 			return err
 		}
-		warnOfAddress(c, s)
+		warnOfAddress(c, s, e.Endpoint)
 		if err := printFile(c, e.Device.Name, wgquick.Text(e, file)); err != nil {
 			return api.Hintf("the old key is replaced and the new file is lost: repeat the command", "%w", err)
 		}

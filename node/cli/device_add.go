@@ -103,7 +103,7 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 		if added && c.Bool("json") {
 			err = printJSON(c.App.Writer, []addedDevice{{Name: d.Name, ID: public, Addresses: e.Device.Addresses, Config: wgquick.Text(e, file)}})
 		} else if added {
-			warnOfAddress(c, s)
+			warnOfAddress(c, s, e.Endpoint)
 			err = printFile(c, d.Name, wgquick.Text(e, file))
 		}
 		if err == nil && len(d.Networks) > 0 {

@@ -92,7 +92,7 @@ func addBatch(c *cli.Context, s api.Service, b api.DeviceBatch, dir batchDir) er
 	if err := dir.write(c.Context, plan, keys); err != nil {
 		return api.Hintf("no device was added, and no file changed; --out names another directory", "%w", err)
 	}
-	return finishBatch(c, s, plan.Batch, dir)
+	return finishBatch(c, s, plan.Batch, dir, plan.Common.Endpoint)
 }
 
 func resumeBatch(c *cli.Context, dir batchDir) error {
@@ -114,11 +114,11 @@ func resumeBatch(c *cli.Context, dir batchDir) error {
 			return api.Hintf("put it back, or delete "+dir.journal()+" to give up", "%q is missing or has another key", dir.file(d))
 		}
 	}
-	return ask(c, func(s api.Service) error { return finishBatch(c, s, b, dir) })
+	return ask(c, func(s api.Service) error { return finishBatch(c, s, b, dir, "") })
 }
 
-// finishBatch adds devices whose files are written.
-func finishBatch(c *cli.Context, s api.Service, b api.DeviceBatch, dir batchDir) error {
+// finishBatch adds devices whose files are written. endpoint is that of the files; "": not known.
+func finishBatch(c *cli.Context, s api.Service, b api.DeviceBatch, dir batchDir, endpoint string) error {
 	if err := s.AddDevices(c.Context, b); isFinal(err) {
 		return abandonBatch(c, s, b, dir, err)
 	} else if err != nil {
@@ -127,7 +127,7 @@ func finishBatch(c *cli.Context, s api.Service, b api.DeviceBatch, dir batchDir)
 	if err := os.Remove(dir.journal()); err != nil && !errors.Is(err, fs.ErrNotExist) { // --resume may run beside it
 		return err
 	}
-	warnOfAddress(c, s)
+	warnOfAddress(c, s, endpoint)
 	if i := slices.IndexFunc(b.Devices, func(d api.BatchDevice) bool { return len(d.Name) > maxInterfaceName }); i >= 0 {
 		warnOfFileName(c, b.Devices[i].Name)
 	}

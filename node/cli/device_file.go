@@ -171,7 +171,7 @@ func deviceFile(c *cli.Context) error {
 		if err != nil {
 			return err
 		}
-		warnOfAddress(c, s)
+		warnOfAddress(c, s, e.Endpoint)
 		switch was := old.Peer.Get("Endpoint"); {
 		case old.Peer == nil:
 			fmt.Fprint(c.App.ErrWriter, "This file lacks the private key, which no gateway has.\n"+

@@ -1,8 +1,10 @@
 package cli
 
 import (
+	"context"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"time"
 
@@ -28,6 +30,33 @@ func statusCommand() *cli.Command {
 				}
 				o, _ := s.Overview(c.Context) // without it the row "failover" is left out
 				_, err = io.WriteString(c.App.Writer, statusText(st, o))
+				return err
+			})
+		},
+	}
+}
+
+// healthcheckTimeout ends a health check of a gateway that is stuck.
+const healthcheckTimeout = 5 * time.Second
+
+func healthcheckCommand() *cli.Command {
+	return &cli.Command{
+		Name: "healthcheck", Usage: "exit with 0 if the gateway takes devices, and with 1 if not; for containers",
+		Action: func(c *cli.Context) error {
+			if err := noArgs(c); err != nil {
+				return err
+			}
+			ctx, cancel := context.WithTimeout(c.Context, healthcheckTimeout)
+			defer cancel()
+			return ask(c, func(s api.Service) error {
+				st, err := s.Status(ctx)
+				if err != nil {
+					return err
+				}
+				if !st.Ready {
+					return fmt.Errorf("the gateway takes no devices: %s", stateText(st))
+				}
+				_, err = fmt.Fprintln(c.App.Writer, st.State)
 				return err
 			})
 		},
@@ -111,11 +140,23 @@ func stateText(st api.Status) string {
 }
 
 // warnOfAddress is for commands that print the gateway's address for use elsewhere. It warns if that is a stopgap.
-func warnOfAddress(c *cli.Context, s api.Service) {
+// It also says if one of the endpoints in the output is a private address that nobody has chosen.
+func warnOfAddress(c *cli.Context, s api.Service, endpoints ...string) {
 	st, _ := s.Status(c.Context) // the command has succeeded, whatever this does
+	if st.PrivateEndpoint != "" && slices.Contains(endpoints, st.PrivateEndpoint) {
+		fmt.Fprint(c.App.ErrWriter, privateEndpointText(st.PrivateEndpoint, st.Container))
+	}
 	for _, p := range st.Problems {
 		if p.Name == api.AddressCheck {
 			fmt.Fprintf(c.App.ErrWriter, "warning: the address in this output may be useless elsewhere: %s\nhint: %s\n", p.Text, p.Hint)
 		}
 	}
+}
+
+func privateEndpointText(endpoint string, container bool) string {
+	c := api.PrivateEndpointCheck(endpoint, container)
+	if c.Result == api.OK {
+		return "note: " + c.Text + "\n"
+	}
+	return "warning: " + c.Text + "\nhint: " + c.Hint + "\n"
 }

@@ -198,6 +198,7 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 		Socket:    given.c.String(socketFlag.Name),
 		Version:   Version(),
 		MDNS:      given.value("mdns", node.MDNSAuto),
+		Container: os.Getenv("container") != "" || os.Getenv("KUBERNETES_SERVICE_HOST") != "", // podman and our image set the first
 	}
 	if given.c.Command.Name == benchGateway {
 		cfg.MDNS = node.MDNSOff
@@ -330,6 +331,9 @@ func (g greeting) print(s node.Started) {
 			count(len(g.cfg.Import.Peers), "device"), ask)
 	}
 	fmt.Fprintf(&b, "  data          %s\n  for devices   %s (UDP)\n  for gateways  %s (TCP and UDP)\n\n", g.cfg.Data, s.Public, s.Mesh)
+	if s.PrivateEndpoint {
+		b.WriteString(privateEndpointText(s.Public, g.cfg.Container) + "\n")
+	}
 	if s.Created {
 		printJoin(&b, s, me+" up --key "+key)
 	}

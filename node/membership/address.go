@@ -85,6 +85,20 @@ func (m *Manager) publicAddress() string {
 	return netip.AddrPortFrom(m.mesh.Addrs().Default, m.devicePort).String()
 }
 
+// sharedAddresses are those of carrier-grade NAT (RFC 6598), which clouds and container networks use, too.
+var sharedAddresses = netip.MustParsePrefix("100.64.0.0/10")
+
+// PrivateEndpoint returns the address that devices are told if nobody has chosen it and it is a private one; else "".
+func (m *Manager) PrivateEndpoint() string {
+	public := m.Self().Public
+	at, err := netip.ParseAddrPort(public)
+	if err != nil || m.cfg.Flags.Public != "" || m.cfg.MeshPublic != "" || public != m.publicAddress() ||
+		!at.Addr().IsPrivate() && !sharedAddresses.Contains(at.Addr()) {
+		return ""
+	}
+	return public
+}
+
 // CheckAddress reports whether the gateway has an address to tell others. It does no I/O.
 func (m *Manager) CheckAddress() api.Check {
 	own := m.mesh.Addrs()

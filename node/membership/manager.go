@@ -48,7 +48,7 @@ type Config struct {
 	BootstrapExpect int
 	// Ephemeral says that the data directory does not last.
 	Ephemeral bool
-	// Resolve looks up the host names in Join, as [net.Resolver.LookupNetIP] does. It may block.
+	// Resolve looks up the host names in Join and in the public addresses of members, as [net.Resolver.LookupNetIP] does. It may block.
 	Resolve lookupFunc
 
 	// Flags is what the gateway was started with. Zero fields were not given, except Capacity, which is required.

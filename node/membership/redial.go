@@ -2,8 +2,12 @@ package membership
 
 import (
 	"context"
+	"net"
 	"slices"
+	"strconv"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
@@ -20,6 +24,7 @@ func (m *Manager) redialMembers(ctx context.Context) error {
 	for pause := redialMin; sleep(ctx, pause) == nil; {
 		if missing := m.withoutDirectLink(); len(missing) > 0 {
 			m.dialJoinAddresses(ctx)
+			m.dialPublicAddresses(ctx, missing)
 			pause = min(2*pause, redialMax)
 			continue
 		}
@@ -52,4 +57,29 @@ func (m *Manager) dialJoinAddresses(ctx context.Context) {
 		addrs, _ := m.resolveList(ctx, m.cfg.Join) // a name may be gone with its gateway
 		m.mesh.Connect(addrs)
 	}
+}
+
+// dialPublicAddresses tries the mesh port of members at the host of their --public. Behind 1:1 NAT, as in clouds, a gateway
+// knows only its private address, and that host is the way to it.
+func (m *Manager) dialPublicAddresses(ctx context.Context, members []cluster.Node) {
+	var lookups errgroup.Group
+	lookups.SetLimit(maxResolved)
+	for _, n := range members {
+		g, err := m.store.Gateway(n)
+		host, _, malformed := net.SplitHostPort(g.Public)
+		if err != nil || malformed != nil || len(g.Mesh) == 0 {
+			continue // its entry has not arrived yet
+		}
+		lookups.Go(func() error {
+			target := net.JoinHostPort(host, strconv.Itoa(int(g.Mesh[0].Port())))
+			addrs, _ := resolveWith(ctx, m.cfg.Resolve, target, maxResolved) // doctor reports names that do not resolve
+			for _, a := range addrs {
+				if a.Addr().IsGlobalUnicast() && !slices.Contains(g.Mesh, a) {
+					m.mesh.SeenAt(mesh.ID(n), a)
+				}
+			}
+			return nil
+		})
+	}
+	_ = lookups.Wait()
 }

@@ -39,6 +39,9 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 	if receivers, err := r.Alerts.Receivers(); err == nil && len(receivers) == 0 {
 		all = append(all, api.Check{Name: "alerts", Result: api.OK, Text: "nobody is told of problems; `gatemesh alert receiver add` changes that"})
 	}
+	if endpoint := s.privateEndpoint(); endpoint != "" {
+		all = append(all, api.PrivateEndpointCheck(endpoint, s.cfg.Container))
+	}
 	all = append(all, lan...)
 	return append(all, checkMTU(r.Mesh.Addrs().Local.Addr(), r.MTU)...), nil
 }

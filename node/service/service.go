@@ -61,6 +61,8 @@ type Config struct {
 
 	// KnowsPublic says that the gateway was told where devices reach it, by a public or a virtual address.
 	KnowsPublic bool
+	// Container says that the gateway runs in a container.
+	Container bool
 
 	// NoUDP says that devices do not reach this gateway over the machine's network, as in tests.
 	NoUDP bool

@@ -28,6 +28,7 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 		Site: own.Site, Role: roleOf(own.Standby), Protocol: protocolText(), Format: cluster.Format, Older: []string{}, Admin: r.Admin(),
 		Problems: slices.DeleteFunc(append(s.standingChecks(r), s.checkRevocations(r)), func(c api.Check) bool { return c.Result == api.OK }),
 	}
+	out.PrivateEndpoint, out.Container = s.privateEndpoint(), s.cfg.Container
 	state, reason := s.sessions.State()
 	out.Ready, out.NotReady = state == session.StateActive || state == session.StateStandby, reason
 	if reason == "" && s.membership.Phase() == datadir.Restored {
@@ -61,6 +62,14 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 	}
 	out.Failed, out.Stopped, err = s.missingMembers(peers)
 	return out, err
+}
+
+// privateEndpoint is api.Status.PrivateEndpoint.
+func (s *Service) privateEndpoint() string {
+	if s.cfg.KnowsPublic {
+		return ""
+	}
+	return s.membership.PrivateEndpoint()
 }
 
 // offlineMembers returns the names of the other members that are not alive among peers.

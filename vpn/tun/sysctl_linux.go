@@ -137,7 +137,8 @@ func applyChanges(changes []sysctlChange) error {
 	for _, c := range changes {
 		err := writeSysctl(c.Key, c.New)
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return fmt.Errorf("switch forwarding on: %w (or set net.ipv4.ip_forward and net.ipv6.conf.all.forwarding to 1 on the host)", err)
+			return fmt.Errorf("switch forwarding on: %w (or set net.ipv4.ip_forward and net.ipv6.conf.all.forwarding to 1 on the host; "+
+				"for a container use --sysctl net.ipv4.ip_forward=1 --sysctl net.ipv6.conf.all.forwarding=1)", err)
 		}
 	}
 	return nil

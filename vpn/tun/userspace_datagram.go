@@ -14,7 +14,8 @@ import (
 )
 
 // EchoHint says what to do about an error of [CheckEcho].
-const EchoHint = "on Linux run `sysctl -w net.ipv4.ping_group_range='0 2147483647'`; elsewhere run the gateway as root"
+const EchoHint = "on Linux run `sysctl -w net.ipv4.ping_group_range='0 2147483647'`; for a container use " +
+	"`--sysctl net.ipv4.ping_group_range='0 65535'`; elsewhere run the gateway as root"
 
 var errNoEcho = errors.New("this user may not send echo requests")
 

@@ -793,6 +793,8 @@ export interface Status {
   problems: Array<Check> | null
   admin: AdminPort | null
   earlier_pools: Array<string> | null
+  private_endpoint: string
+  container: boolean
 }
 
 export interface Stay {

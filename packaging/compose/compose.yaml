@@ -1,0 +1,33 @@
+# Three gateways on one host. See "In a container" in docs/install.md.
+x-gateway: &gateway
+  image: localhost/gatemesh
+  # With published ports, the host's NAT may keep sending a device to the old address of a container that has restarted.
+  network_mode: host
+  restart: unless-stopped
+  stop_grace_period: 30s # for handing the devices over
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: [no-new-privileges]
+  environment:
+    GATEMESH_KEY: ${GATEMESH_KEY:?make one with gatemesh key generate}
+    GATEMESH_JOIN: 127.0.0.1:7941,127.0.0.1:7942,127.0.0.1:7943
+    GATEMESH_BOOTSTRAP_EXPECT: "3"
+
+services:
+  gw1:
+    <<: *gateway
+    command: [up, --name, gw1, --listen, ":51821", --mesh, "127.0.0.1:7941", --admin, "127.0.0.1:7441",
+      --public, "${PUBLIC_HOST:?set it to the address or name of this host}:51821"]
+    volumes: ["gw1:/data"]
+  gw2:
+    <<: *gateway
+    command: [up, --name, gw2, --listen, ":51822", --mesh, "127.0.0.1:7942", --admin, "127.0.0.1:7442",
+      --public, "${PUBLIC_HOST:?set it to the address or name of this host}:51822"]
+    volumes: ["gw2:/data"]
+  gw3:
+    <<: *gateway
+    command: [up, --name, gw3, --listen, ":51823", --mesh, "127.0.0.1:7943", --admin, "127.0.0.1:7443",
+      --public, "${PUBLIC_HOST:?set it to the address or name of this host}:51823"]
+    volumes: ["gw3:/data"]
+
+volumes: {gw1: {}, gw2: {}, gw3: {}}
