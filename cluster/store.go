@@ -9,6 +9,7 @@ import (
 	"io"
 	"log/slog"
 	"math/bits"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -312,6 +313,24 @@ func (s *Store) IsEmpty() (blank bool, err error) {
 		return nil
 	})
 	return blank, err
+}
+
+// IsConfigured reports whether the store holds more than gateways write by themselves: members, keys, the audit log and the
+// settings in initial. Logins do not count; deleted entities count until their tombstones are collected.
+func (s *Store) IsConfigured(initial ...string) (configured bool, err error) {
+	err = s.view(func(txn *badger.Txn) error {
+		return eachEntity(txn, nil, func(r ref, _ *entity) error {
+			switch r.kind() {
+			case kindAdmission, kindGateway, kindKey, kindKeyStatus, kindAck, kindAudit, kindAuditCut, string(GrantLogin):
+			case kindSetting:
+				configured = configured || !slices.Contains(initial, string(r.id()))
+			default:
+				configured = true
+			}
+			return nil
+		})
+	})
+	return configured, err
 }
 
 // CountDevices returns the number of devices, without reading.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net/netip"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -157,6 +158,31 @@ func TestMaxInstancesCountsRunningGateways(t *testing.T) {
 	})
 }
 
+// A member that has just restarted does not know yet how many others run.
+func TestMaxInstancesAtStartingMember(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 1)
+		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
+		a.Start()
+		w.WaitReady(6*time.Second, a)
+		set(t, a, cluster.SettingMaxInstances, "2")
+		b.Start()
+		w.WaitReady(6*time.Second, a, b)
+		time.Sleep(31 * time.Second) // until b no longer counts as newly admitted
+		a.Stop()
+		w.Net.Cut([]netip.Addr{a.Addr}, []netip.Addr{b.Addr})
+		a.Start()
+		time.Sleep(100 * time.Millisecond)
+		c.Start(func(cfg *node.Config) { cfg.Join = a.Addr.String() })
+		time.Sleep(300 * time.Millisecond)
+		w.Net.Heal([]netip.Addr{a.Addr}, []netip.Addr{b.Addr})
+		if err := c.Failure(time.Minute); !failsWith(err, "max-instances is reached: 2 of 2") {
+			t.Errorf("a third: %v", err)
+		}
+	})
+}
+
 func ephemeral(c *node.Config) { c.Ephemeral = true }
 
 func TestEphemeralGatewayLeaves(t *testing.T) {
@@ -182,6 +208,12 @@ func TestEphemeralGatewayLeaves(t *testing.T) {
 		w.WaitReady(10*time.Second, a, b, c)
 		if status(t, c).ID == first {
 			t.Error("it is back under its old ID")
+		}
+		c.Stop()
+		c.Start(ephemeral)
+		w.WaitReady(10*time.Second, a, b, c)
+		if saved, _ := filepath.Glob(filepath.Join(c.Dir(), "before-*")); len(saved) != 1 {
+			t.Errorf("after two stops: %v", saved)
 		}
 	})
 }
@@ -229,6 +261,29 @@ func TestEphemeralGatewayIsRemoved(t *testing.T) {
 		}
 		b.Start(ephemeral)
 		w.WaitReady(10*time.Second, a, b)
+	})
+}
+
+// A split removes an ephemeral gateway only if the other side has a strict majority of the members from before the split.
+func TestSplitKeepsEphemeralGateway(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 1)
+		a, b, late := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "late")
+		noLAN := func(c *node.Config) { c.MDNS = node.MDNSOff }
+		join := func(c *node.Config) { c.Join = a.Addr.String() }
+		a.Start(noLAN)
+		b.Start(noLAN, join, ephemeral)
+		w.WaitReady(10*time.Second, a, b)
+		time.Sleep(70 * time.Second)
+		w.Net.Cut([]netip.Addr{a.Addr, late.Addr}, []netip.Addr{b.Addr})
+		late.Start(noLAN, join)
+		time.Sleep(12 * time.Minute)
+		if w.Logged("ephemeral gateway removed") > 0 {
+			t.Fatal("b was removed while it was running")
+		}
+		w.Net.Heal([]netip.Addr{a.Addr, late.Addr}, []netip.Addr{b.Addr})
+		w.WaitReady(2*time.Minute, a, b, late)
 	})
 }
 

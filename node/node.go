@@ -103,6 +103,7 @@ func New(cfg Config) (*Node, error) {
 		CheckPool: n.checkFirstPool,
 		// Not called before Run.
 		CheckCode:       func(ctx context.Context, u cluster.User, code string) error { return n.access.CheckCode(ctx, u, code) },
+		Starting:        func() bool { return n.sessions.Has(session.Starting) },
 		RoleChanged:     func(standby bool) { n.sessions.RoleChanged(standby) },
 		SilencedChanged: func() { n.sessions.SilencedChanged() },
 		Publish:         n.events.Publish, Stop: n.endRun,

@@ -1,12 +1,15 @@
 package node_test
 
 import (
+	"cmp"
 	"errors"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"gatemesh/node"
+	"gatemesh/node/api"
 	"gatemesh/node/membership"
 	"gatemesh/node/nodetest"
 )
@@ -46,11 +49,88 @@ func TestLoneGatewayFollowsJoinFlags(t *testing.T) {
 
 		set(t, a, "joins", "on")
 		for _, g := range []*nodetest.Gateway{same, other} {
-			if err := failure(w, g, noLAN, join); !errors.Is(err, membership.ErrReset) {
+			if err := failure(w, g, noLAN, join); !errors.Is(err, membership.ErrSwitched) {
 				t.Fatalf("%s: %v", g.Name, err)
 			}
 			g.Start(noLAN, noKey)
 		}
 		w.WaitReady(10*time.Second, a, same, other)
+	})
+}
+
+// A lone gateway keeps what an administrator has configured, unless it is given another cluster's credential and is admitted there.
+func TestConfiguredLoneGatewayStays(t *testing.T) {
+	t.Parallel()
+	foreign := membership.NewClusterKey()
+	for name, c := range map[string]struct {
+		key     *membership.ClusterKey // nil: that of its own cluster
+		join    string
+		expect  int
+		refused bool
+	}{
+		"another key":                   {key: &foreign, refused: true},
+		"another key, nobody answers":   {key: &foreign, join: "192.0.2.99", expect: 2, refused: true},
+		"its own key, a second cluster": {join: "new.example"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				w := nodetest.New(t, 1)
+				old, empty := w.Gateway(1, "old"), w.Gateway(2, "empty")
+				noLAN := func(c *node.Config) { c.MDNS = node.MDNSOff }
+				old.Start(noLAN)
+				w.WaitReady(5*time.Second, old)
+				set(t, old, "login-hours", "3")
+				own := status(t, old).Cluster
+				old.Stop()
+				empty.Start(noLAN)
+				w.WaitReady(5*time.Second, empty)
+
+				old.Start(noLAN, func(cfg *node.Config) {
+					cfg.Key, cfg.BootstrapExpect = cmp.Or(c.key, cfg.Key), c.expect
+					cfg.Join = strings.Replace(c.join, "new.example", empty.Addr.String(), 1)
+				})
+				if c.refused {
+					if err := old.Failure(time.Minute); !failsWith(err, "in a cluster with another key") {
+						t.Fatalf("the start: %v", err)
+					}
+					old.Start(noLAN)
+				}
+				w.WaitReady(10*time.Second, old)
+				if status(t, old).Cluster != own {
+					t.Error("it has left its cluster")
+				}
+			})
+		})
+	}
+}
+
+// The flags of a gateway that has changed its cluster may be those of the old cluster.
+func TestAdoptedLoneGatewayIgnoresOldKey(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 1)
+		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
+		first := membership.NewClusterKey()
+		noLAN := func(c *node.Config) { c.MDNS = node.MDNSOff }
+		oldKey := func(c *node.Config) { c.Key = &first }
+		a.Start(noLAN)
+		b.Start(noLAN, oldKey)
+		w.Wait("two clusters", 5*time.Second, func() bool { return a.Ready(1) && b.Ready(1) })
+		if _, err := b.JoinCluster(t.Context(), api.Join{Key: w.Key.String(), Address: a.Addr.String()}); err != nil {
+			t.Fatal(err)
+		}
+		b.RestartAfterReset()
+		w.WaitReady(10*time.Second, a, b)
+		joined := status(t, b).Cluster
+		if _, err := a.ResetGateway(t.Context(), api.Reset{Force: true}); err != nil {
+			t.Fatal(err)
+		}
+		_ = a.Ended(time.Minute) // it has left
+		b.Stop()
+		b.Start(noLAN, oldKey)
+		w.WaitReady(10*time.Second, b)
+		if status(t, b).Cluster != joined {
+			t.Error("it has left its cluster")
+		}
 	})
 }

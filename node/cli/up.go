@@ -182,7 +182,11 @@ func run(ctx context.Context, cfg *node.Config, systemd *health.Systemd) error {
 			return errors.Join(err, closed)
 		}
 		cfg.Log.Info("gateway restarts after its reset")
-		*cfg = cfg.Reset()
+		next := cfg.Reset()
+		if errors.Is(err, membership.ErrSwitched) { // --replace is about the cluster of --join
+			next.Replace = cfg.Replace
+		}
+		*cfg = next
 	}
 }
 

@@ -152,8 +152,11 @@ const startGrace = 30 * time.Second
 // checkInstanceLimit refuses a newcomer if as many members run as max-instances permits.
 func (m *Manager) checkInstanceLimit(limit int) error {
 	all, err := m.store.Admissions()
-	if err != nil || limit == 0 {
+	if err != nil || limit == 0 || len(all) < limit {
 		return err
+	}
+	if m.cfg.Starting != nil && m.cfg.Starting() {
+		return errors.New("it has just started, and does not know yet how many gateways run") // no RefusedError: the newcomer retries
 	}
 	linked, peers, running := m.Running(), m.mesh.Members(), 0
 	for _, a := range all {

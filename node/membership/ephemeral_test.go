@@ -1,34 +1,56 @@
 package membership
 
 import (
+	"crypto/ed25519"
 	"testing"
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/mesh"
 )
 
 func TestEphemeralOverdue(t *testing.T) {
-	now := time.Now()
+	type other struct {
+		absent                time.Duration // 0: alive
+		exited, late, unknown bool          // late: admitted a minute ago; unknown: never linked
+	}
+	now, alive, late, silent := time.Now(), other{}, other{late: true}, other{absent: time.Hour}
+	exited := other{absent: time.Hour, exited: true}
 	for name, c := range map[string]struct {
-		absent          []time.Duration // the first is the ephemeral gateway's
-		alive           int
-		permanent, want bool
+		others []other // the first is the ephemeral gateway
+		want   bool
 	}{
-		"alive":                         {nil, 3, true, false},
-		"too early":                     {[]time.Duration{9 * time.Minute}, 2, true, false},
-		"larger side":                   {[]time.Duration{time.Hour}, 2, false, true},
-		"smaller side":                  {[]time.Duration{time.Hour, time.Hour}, 1, true, false},
-		"smaller side, a day later":     {[]time.Duration{day, day}, 1, true, true},
-		"smaller side, ephemeral":       {[]time.Duration{day, day}, 1, false, false},
-		"tie, permanent":                {[]time.Duration{time.Hour}, 1, true, true},
-		"tie, ephemeral":                {[]time.Duration{time.Hour}, 1, false, false},
-		"many, lost at different times": {[]time.Duration{time.Hour, 2 * time.Hour, 3 * time.Hour}, 2, false, true},
+		"alive":                          {[]other{alive, alive}, false},
+		"too early":                      {[]other{{absent: 9 * time.Minute, exited: true}, alive}, false},
+		"larger side":                    {[]other{silent, alive}, true},
+		"tie":                            {[]other{silent}, false},
+		"tie of four":                    {[]other{silent, silent, alive}, false},
+		"smaller side, days later":       {[]other{{absent: 3 * day}, {absent: 3 * day}}, false},
+		"smaller side, exited":           {[]other{exited, silent, silent}, true},
+		"others have exited":             {[]other{silent, exited, exited, alive}, true},
+		"lost at different times":        {[]other{silent, {absent: 2 * time.Hour}, {absent: 3 * time.Hour}, alive}, false},
+		"admitted during the split":      {[]other{silent, late, late}, false},
+		"absent since before this start": {[]other{{absent: time.Hour, unknown: true}, alive, alive}, false},
 	} {
-		all := absences{}
-		for i, d := range c.absent {
-			all[cluster.Node{byte(i + 1)}] = now.Add(-d)
+		var members []cluster.Admission
+		var peers []mesh.Member
+		for i, o := range append(c.others, alive) { // the last is this gateway
+			key := ed25519.PublicKey(append(make([]byte, 31), byte(i)))
+			a := cluster.Admission{Key: key, At: now.Add(-30 * day)}
+			p := mesh.Member{ID: mesh.ID(cluster.NodeOf(key)), Key: key, Status: mesh.Alive, Exited: o.exited, Since: now.Add(-o.absent)}
+			if o.absent > 0 {
+				p.Status = mesh.Failed
+			}
+			if o.late {
+				a.At = now.Add(-time.Minute)
+			}
+			if o.unknown {
+				p.Key = nil
+			}
+			members, peers = append(members, a), append(peers, p)
 		}
-		if got := all.overdue(cluster.Node{1}, c.alive, c.permanent, now); got != c.want {
+		self := len(c.others)
+		if got := overdue(cluster.Node(peers[0].ID), cluster.Node(peers[self].ID), members, peers[:self], now); got != c.want {
 			t.Errorf("%s: got %v", name, got)
 		}
 	}

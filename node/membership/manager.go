@@ -58,6 +58,8 @@ type Config struct {
 	CheckCode func(ctx context.Context, u cluster.User, code string) error
 	// CheckPool says why this host cannot use the pool of a new cluster.
 	CheckPool func(netip.Prefix) error
+	// Starting reports whether the gateway is still looking for the other members after its start; nil: never.
+	Starting func() bool
 	// RoleChanged is called when the gateway became a standby or an active gateway.
 	RoleChanged func(standby bool)
 	// SilencedChanged is called when [Manager.Silenced] has changed.

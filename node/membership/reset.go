@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"path/filepath"
 
 	"gatemesh/cluster"
@@ -34,9 +35,25 @@ func (m *Manager) Outcome() error {
 
 // Reset takes this gateway out of its cluster for good, and returns the directory where its old data will be. The caller
 // stops the gateway then. If the process ends before that, the next start continues all the same.
-func (m *Manager) Reset(ctx context.Context) (saved string, err error) {
+func (m *Manager) Reset(ctx context.Context) (saved string, err error) { return m.leave(ctx, "") }
+
+// savedAtStop is the directory with what an ephemeral gateway was before its last stop.
+const savedAtStop = "before-last-stop"
+
+// ResetAtStop is Reset for an ephemeral gateway whose changes another gateway has. Its old data replaces that of the
+// previous stop.
+func (m *Manager) ResetAtStop(ctx context.Context) error {
+	if err := os.RemoveAll(filepath.Join(m.cfg.Data, savedAtStop)); err != nil {
+		return fmt.Errorf("remove the data of the previous stop: %w", err)
+	}
+	_, err := m.leave(ctx, savedAtStop)
+	return err
+}
+
+// leave is Reset with the name of the directory for the old data; "": a new name.
+func (m *Manager) leave(ctx context.Context, name string) (saved string, err error) {
 	seed, _ := datadir.NewSeed()
-	if saved, err = m.scheduleReset(datadir.Reset{Seed: seed}, nil); err != nil {
+	if saved, err = m.scheduleReset(datadir.Reset{Saved: name, Seed: seed}, nil); err != nil {
 		return "", err
 	}
 	if err := m.store.Leave(context.WithoutCancel(ctx)); err != nil && !errors.Is(err, cluster.ErrNotFound) {
@@ -52,7 +69,7 @@ var errLeaving = &cluster.ReadOnlyReason{
 }
 
 // scheduleReset writes down what the next start does with the data directory, because a reset needs the store closed. It
-// returns the directory where the old data will be, which it chooses unless r reverts a join. The caller stops the
+// returns the directory where the old data will be, which it chooses unless r names one. The caller stops the
 // gateway. Only one reset can be scheduled.
 //
 // check, unless nil, is called when the store refuses changes already. If it returns an error, nothing is scheduled.
@@ -65,7 +82,7 @@ func (m *Manager) scheduleReset(r datadir.Reset, check func() error) (saved stri
 	if m.cfg.Dir.State().Reset != nil {
 		return "", busy
 	}
-	if !r.Revert {
+	if r.Saved == "" {
 		r.Saved = m.cfg.Dir.SavedName(m.cfg.Now())
 	}
 	m.store.ReplaceReadOnlyReason(errLeaving) // errEvicted may be set and cleared meanwhile

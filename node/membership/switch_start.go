@@ -7,37 +7,50 @@ import (
 	"fmt"
 	"time"
 
+	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/datadir"
 )
 
 // switchAtStart has a gateway that is alone in its cluster c, and has no devices, follow a --join or --key that leads to
-// another cluster. A service that was started before it got its settings is in that state. It returns ErrReset if the gateway
-// is to restart for the join, and nil if it stays. The old data is kept, as by SwitchCluster.
+// another cluster. A service that was started before it got its settings is in that state. It returns ErrSwitched or
+// ErrStartAnew if the gateway is to restart, and nil if it stays. The old data is kept, as by SwitchCluster.
+//
+// A cluster that an administrator has configured is given up only for a foreign credential, and only after an admission. An
+// adopted gateway stays: its flags may be about its former cluster.
 func (m *Manager) switchAtStart(ctx context.Context, c Cluster) error {
 	token, key := m.cfg.Token, m.cfg.Key
 	if token == nil && key == nil || token != nil && string(token.Cluster) == string(c.ID[:]) ||
-		m.Phase() != datadir.Stable || m.checkNothingToLose(ctx) != nil {
+		m.Phase() != datadir.Stable || m.cfg.Dir.State().Adopted != "" || m.checkNothingToLose(ctx) != nil {
 		return nil
 	}
-	foreign := token != nil || m.checkKeyFlag() != nil
-	switch names, err := m.store.GatewayNames(); {
+	keyErr := m.checkKeyFlag()
+	if _, mismatch := errors.AsType[*api.Error](keyErr); keyErr != nil && !mismatch {
+		return keyErr
+	}
+	foreign := token != nil || keyErr != nil
+	names, err1 := m.store.GatewayNames()
+	configured, err2 := m.store.IsConfigured(settingCluster, settingKey, settingGossip, settingWireGuard, cluster.SettingPool, settingULA)
+	switch err := cmp.Or(err1, err2); {
 	case err != nil:
-		return fmt.Errorf("read gateways: %w", err)
-	case !foreign && len(names) > 1: // --join may still name a gateway that was evicted or removed
+		return fmt.Errorf("read the configuration: %w", err)
+	case !foreign && (configured || len(names) > 1): // --join may still name a gateway that was evicted or removed
 		return nil
 	case token != nil || m.cfg.Join != "":
-		return m.switchToMember(ctx, foreign)
-	case foreign:
+		return m.switchToMember(ctx, foreign, configured)
+	case foreign && !configured:
 		return m.restartWithKey()
 	}
 	return nil
 }
 
+// ErrSwitched is the [ErrReset] of a gateway that the cluster of its --join has admitted.
+var ErrSwitched = fmt.Errorf("%w to follow --join", ErrReset)
+
 // switchToMember has a member that --join names admit this gateway's next key. Unless the credential is foreign, --join may
 // well name this gateway's own cluster, so it tries once and ignores a failure.
-func (m *Manager) switchToMember(ctx context.Context, foreign bool) error {
+func (m *Manager) switchToMember(ctx context.Context, foreign, configured bool) error {
 	if !foreign {
 		limited, stop := context.WithTimeout(ctx, ownKeyTimeout)
 		defer stop()
@@ -53,6 +66,8 @@ func (m *Manager) switchToMember(ctx context.Context, foreign bool) error {
 			return err
 		case ctx.Err() != nil:
 			return ctx.Err()
+		case m.cfg.BootstrapExpect > 0 && configured:
+			return nil // checkFlags refuses the credential
 		case m.cfg.BootstrapExpect > 0: // the other gateways may be waiting for this one
 			return m.restartWithKey()
 		case m.cfg.Token != nil && m.cfg.Now().After(m.cfg.Token.expires().Add(maxClockSkew)):
@@ -70,7 +85,7 @@ func (m *Manager) switchToMember(ctx context.Context, foreign bool) error {
 // ownKeyTimeout bounds by how much --join delays the start of a gateway that has the key of its own cluster.
 const ownKeyTimeout = 5 * time.Second
 
-// trySwitch asks each member once. It returns ErrReset after an admission, and otherwise as joinError does.
+// trySwitch asks each member once. It returns ErrSwitched after an admission, and otherwise as joinError does.
 func (m *Manager) trySwitch(ctx context.Context) error {
 	targets, err := m.joinTargets(ctx)
 	if len(targets) == 0 {
@@ -79,7 +94,7 @@ func (m *Manager) trySwitch(ctx context.Context) error {
 	results := make([]error, len(targets))
 	for i, target := range targets {
 		if results[i] = m.switchTo(ctx, target); errors.Is(results[i], ErrReset) {
-			return ErrReset
+			return ErrSwitched
 		}
 	}
 	return m.joinError(targets, results)
@@ -123,6 +138,6 @@ func (m *Manager) restartWithKey() error {
 	if err != nil {
 		return err
 	}
-	m.log.Warn("this gateway is alone and has no devices: it gives up its cluster for that of --key", "saved", saved)
+	m.log.Warn("this gateway is alone and not configured: it gives up its cluster for that of --key", "saved", saved)
 	return ErrStartAnew
 }

@@ -72,7 +72,7 @@ func (s *Service) LeaveAtStop(ctx context.Context) {
 		s.log.Warn("this ephemeral gateway stays a member: no gateway that goes on running is known to have its changes")
 		return
 	}
-	if _, err := s.membership.Reset(ctx); err != nil {
+	if err := s.membership.ResetAtStop(ctx); err != nil {
 		s.log.Warn("this ephemeral gateway could not leave its cluster; the others remove it later", "err", err)
 		return
 	}
