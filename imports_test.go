@@ -58,7 +58,7 @@ var mayImport = map[string][]string{
 	"node/alert/notify": {"node/api", "node/outbound"},
 	"node/outbound":     {"node/api", "vpn/filter"},
 
-	"node/installer":  {"node/api", "node/winservice", "packaging"},
+	"node/installer":  {"node/api", "node/datadir", "node/winservice", "packaging"},
 	"node/winservice": {},
 	"packaging":       {},
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -80,8 +81,28 @@ func serviceSettings(c *cli.Context, data string) (installer.Settings, error) {
 	if cfg.AdminCert != "" {
 		all["admin-cert"], all["admin-key"] = cfg.AdminCert, cfg.AdminKey
 	}
+	if len(cfg.VirtualHook) > 0 {
+		if all["virtual-address-hook"], err = absoluteHook(cfg.VirtualHook); err != nil {
+			return nil, err
+		}
+	}
 	maps.DeleteFunc(all, func(_, value string) bool { return value == "" })
 	return all, nil
+}
+
+// absoluteHook returns the value of --virtual-address-hook with the absolute path of its program.
+func absoluteHook(command []string) (string, error) {
+	program, err := exec.LookPath(command[0])
+	if err == nil {
+		program, err = filepath.Abs(program)
+	}
+	switch {
+	case err != nil:
+		return "", api.Hintf("give the path of an executable file", "--virtual-address-hook: %w", err)
+	case len(strings.Fields(program)) > 1:
+		return "", api.Hintf("move the program", "the path of --virtual-address-hook has a space: %s", program)
+	}
+	return strings.Join(append([]string{program}, command[1:]...), " "), nil
 }
 
 func serviceInstall(c *cli.Context) error {

@@ -45,6 +45,15 @@ func TestServiceSettings(t *testing.T) {
 	if want := (installer.Settings{"key": key, "join": "gw1,gw2", "standby": "true", "site": "berlin"}); err != nil || !maps.Equal(got, want) {
 		t.Errorf("got %v, %v", got, err)
 	}
+	program, err := os.Executable()
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Chdir(filepath.Dir(program))
+	got, err = read("--virtual-address", "192.0.2.100/24", "--virtual-address-hook", "./"+filepath.Base(program)+" eu")
+	if hook := got["virtual-address-hook"]; err != nil || hook != program+" eu" {
+		t.Errorf("hook %q, %v", hook, err)
+	}
 	if _, err := read("--dataplane", "paper"); err == nil {
 		t.Error("a bad flag is accepted")
 	}

@@ -10,9 +10,11 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"path/filepath"
 	"slices"
 
 	"gatemesh/node/api"
+	"gatemesh/node/datadir"
 )
 
 // State is that of the service.
@@ -51,19 +53,40 @@ type undoList []func(context.Context) error
 
 func (u *undoList) add(f func(context.Context) error) { *u = append(*u, f) }
 
-// run calls all functions, the last first.
-func (u undoList) run(ctx context.Context) (err error) {
+// run calls the functions, the last first, until one fails: files must not be taken from a gateway that could not be stopped.
+func (u undoList) run(ctx context.Context) error {
 	for _, f := range slices.Backward(u) {
-		err = errors.Join(err, f(ctx))
+		if err := f(ctx); err != nil {
+			return err
+		}
 	}
-	return err
+	return nil
+}
+
+// removeIfNew has the undo remove dir if it does not exist yet, unless the data directory has an identity by then.
+func (u *undoList) removeIfNew(dir, data string) {
+	if _, err := os.Lstat(dir); !errors.Is(err, fs.ErrNotExist) {
+		return
+	}
+	u.add(func(context.Context) error {
+		if hasIdentity(data) {
+			return nil
+		}
+		return os.RemoveAll(dir)
+	})
+}
+
+// hasIdentity reports whether a data directory may hold a gateway's key, which a cluster may have admitted.
+func hasIdentity(data string) bool {
+	_, err := os.Lstat(filepath.Join(data, datadir.IdentityFile))
+	return !errors.Is(err, fs.ErrNotExist)
 }
 
 // State returns the state of the service.
 func (in *Installer) State(ctx context.Context) (State, error) { return in.manager.state(ctx) }
 
 // Install copies this program, creates the service and starts it. await returns nil when the gateway has started. After an
-// error the service and its files are gone, and so is the data directory unless it existed before.
+// error the service and its files are gone, and so is the data directory unless it existed before or holds an identity.
 func (in *Installer) Install(ctx context.Context, s Settings, await func(context.Context) error) error {
 	switch state, err := in.State(ctx); {
 	case err != nil:
@@ -72,9 +95,7 @@ func (in *Installer) Install(ctx context.Context, s Settings, await func(context
 		return api.Hintf("run `gatemesh service uninstall` first; the gateway's data stays", "the service is installed already, and %s", state)
 	}
 	var undo undoList
-	if _, err := os.Lstat(in.Data); errors.Is(err, fs.ErrNotExist) {
-		undo.add(func(context.Context) error { return os.RemoveAll(in.Data) })
-	}
+	undo.removeIfNew(in.Data, in.Data)
 	err := in.manager.install(ctx, s, &undo)
 	if err == nil {
 		err = await(ctx)
@@ -84,6 +105,9 @@ func (in *Installer) Install(ctx context.Context, s Settings, await func(context
 	}
 	if failed := undo.run(context.WithoutCancel(ctx)); failed != nil {
 		return fmt.Errorf("%w; the installation could not be undone: %w", err, failed)
+	}
+	if hasIdentity(in.Data) {
+		return fmt.Errorf("%w; the data in %s stays, since a cluster may have admitted this gateway", err, in.Data)
 	}
 	return err
 }

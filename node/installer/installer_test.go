@@ -13,10 +13,14 @@ import (
 	"strings"
 	"testing"
 
+	"gatemesh/node/datadir"
 	"gatemesh/packaging"
 )
 
-const secret = "gmt1-secret"
+const (
+	secret       = "gmt1-secret"
+	identityPath = unixData + "/" + datadir.IdentityFile
+)
 
 // fakeHost has files in a temporary directory, and a service manager whose command number failAt fails.
 type fakeHost struct {
@@ -24,10 +28,11 @@ type fakeHost struct {
 	commands []string
 	failAt   int
 	loaded   bool
+	writes   string // the file that the service writes into its data directory
 }
 
 func newFakeHost(t *testing.T) *fakeHost {
-	h := &fakeHost{}
+	h := &fakeHost{writes: datadir.IdentityFile}
 	h.root, h.program = t.TempDir(), filepath.Join(t.TempDir(), "gatemesh")
 	if err := errors.Join(os.WriteFile(h.program, []byte("new"), 0o700), writeFile(h.root+unitProgram, []byte("old"), 0o755)); err != nil {
 		t.Fatal(err)
@@ -36,11 +41,11 @@ func newFakeHost(t *testing.T) *fakeHost {
 		line := strings.Join(command, " ")
 		h.commands = append(h.commands, line)
 		switch verb := command[1]; {
-		case len(h.commands) == h.failAt, command[0] == "id", command[0] == "stat", verb == "print" && !h.loaded:
+		case len(h.commands) == h.failAt, command[0] == "id", command[0] == "stat" && !h.exists(unixData), verb == "print" && !h.loaded:
 			return "", errors.New(line + " failed")
 		case verb == "enable", verb == "bootstrap":
 			h.loaded = true
-			return "", writeFile(h.root+unixData+"/identity", nil, 0o600)
+			return "", writeFile(h.root+unixData+"/"+h.writes, []byte("by the service"), 0o600)
 		case verb == "disable", verb == "bootout":
 			h.loaded = false
 		case verb == "show" && !h.exists(unitFile):
@@ -105,19 +110,19 @@ func TestInstall(t *testing.T) {
 			if state, _ := in.State(t.Context()); err != nil || state != NotInstalled || h.loaded || h.exists(in.Settings) {
 				t.Errorf("uninstalled: %s, %v", state, err)
 			}
-			if !h.exists(unixData + "/identity") {
+			if !h.exists(identityPath) {
 				t.Error("the data is gone")
 			}
 		})
 	}
 }
 
-// Whichever command fails, and if the gateway does not start, the host is as before.
+// Whichever command fails, and if the gateway ends before it has an identity, the host is as before.
 func TestFailedInstallIsUndone(t *testing.T) {
 	for name, m := range managers {
 		for failAt := range 7 {
 			h := newFakeHost(t)
-			h.failAt = failAt
+			h.failAt, h.writes = failAt, "lock"
 			before := h.files(t, 0)
 			err := m.new(h.host).Install(t.Context(), Settings{"join": secret}, func(context.Context) error {
 				h.failAt = 0
@@ -126,6 +131,59 @@ func TestFailedInstallIsUndone(t *testing.T) {
 			if after := h.files(t, 0); err == nil || h.loaded || !maps.Equal(before, after) {
 				t.Errorf("%s, command %d: %v; loaded: %v; files: %v", name, failAt, err, h.loaded, slices.Collect(maps.Keys(after)))
 			}
+		}
+	}
+}
+
+func ended(context.Context) error { return errors.New("the gateway has ended") }
+
+// A gateway that fails may have been admitted already.
+func TestFailedInstallKeepsIdentity(t *testing.T) {
+	for name, m := range managers {
+		h := newFakeHost(t)
+		in := m.new(h.host)
+		err := in.Install(t.Context(), nil, ended)
+		if !h.exists(identityPath) || err == nil || !strings.Contains(err.Error(), in.Data) || h.loaded || h.exists(in.Settings) {
+			t.Errorf("%s: %v; files: %v", name, err, slices.Collect(maps.Keys(h.files(t, 0))))
+		}
+		if slices.Contains(h.commands, "userdel "+unitUser) {
+			t.Errorf("%s: the owner of the data is deleted", name)
+		}
+	}
+}
+
+func TestUndoEndsIfStopFails(t *testing.T) {
+	for name, m := range managers {
+		h := newFakeHost(t)
+		run := h.run
+		h.run = func(ctx context.Context, command ...string) (string, error) {
+			if command[1] == "disable" || command[1] == "bootout" {
+				return "", errors.New("it does not stop")
+			}
+			return run(ctx, command...)
+		}
+		var running map[string]string
+		err := m.new(h.host).Install(t.Context(), nil, func(ctx context.Context) error {
+			running = h.files(t, 0)
+			return ended(ctx)
+		})
+		if err == nil || !strings.Contains(err.Error(), "it does not stop") || !maps.Equal(running, h.files(t, 0)) {
+			t.Errorf("%s: %v; files: %v", name, err, slices.Collect(maps.Keys(h.files(t, 0))))
+		}
+	}
+}
+
+// The saved flags can name a command, which root would run after it has got the directory back.
+func TestUndoRestoresSavedFlags(t *testing.T) {
+	for _, file := range []string{datadir.FlagsFile, datadir.IdentityFile} {
+		h := newFakeHost(t)
+		h.writes = datadir.FlagsFile
+		if err := writeFile(h.root+unixData+"/"+file, []byte("by root"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		before := h.files(t, 0)
+		if err := newSystemd(h.host).Install(t.Context(), nil, ended); err == nil || !maps.Equal(before, h.files(t, 0)) {
+			t.Errorf("with %s: %v; files: %v", file, err, h.files(t, 0))
 		}
 	}
 }

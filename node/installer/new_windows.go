@@ -48,10 +48,7 @@ func (m windowsManager) install(ctx context.Context, s Settings, undo *undoList)
 	if err != nil {
 		return fmt.Errorf("encode settings: %w", err)
 	}
-	dir := filepath.Dir(m.data)
-	if _, err := os.Lstat(dir); err != nil {
-		undo.add(func(context.Context) error { return os.RemoveAll(dir) })
-	}
+	undo.removeIfNew(filepath.Dir(m.data), m.data)
 	program, err := WindowsService.CopyProgram()
 	if err != nil {
 		return fmt.Errorf("copy the program: %w", err)

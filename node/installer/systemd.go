@@ -7,12 +7,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"maps"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"time"
 
 	"gatemesh/node/api"
+	"gatemesh/node/datadir"
 	"gatemesh/packaging"
 )
 
@@ -84,15 +88,49 @@ func (d systemd) writeFiles(s Settings, undo *undoList) error {
 
 // addUser adds the unit's user unless it exists. At the start systemd hands the data directory to that user.
 func (d systemd) addUser(ctx context.Context, undo *undoList) error {
+	existed := d.exists(unixData)
 	if _, err := d.run(ctx, "id", unitUser); err != nil {
 		if _, err := d.run(ctx, "systemd-sysusers", unitUserFile); err != nil {
 			return err
 		}
-		undo.add(d.step("userdel", unitUser))
+		undo.add(func(ctx context.Context) error {
+			if !existed && hasIdentity(d.root+unixData) { // the data stays, and the next new user must not inherit it
+				return nil
+			}
+			return d.step("userdel", unitUser)(ctx)
+		})
 	}
-	if owner, err := d.run(ctx, "stat", "--format=%u:%g", unixData); err == nil {
-		undo.add(d.step("chown", "--recursive", "--no-dereference", strings.TrimSpace(owner), unixData))
+	if !existed {
+		return nil
 	}
+	owner, err := d.run(ctx, "stat", "--format=%u:%g", unixData)
+	if err != nil {
+		return err
+	}
+	undo.add(d.step("chown", "--recursive", "--no-dereference", strings.TrimSpace(owner), unixData))
+	return d.restoreFlagsAtUndo(undo)
+}
+
+// restoreFlagsAtUndo has the undo put the saved flags back as they are now. The unit's user can write them, and they can name
+// a command that the directory's former owner, such as root, would run.
+func (d systemd) restoreFlagsAtUndo(undo *undoList) error {
+	dir, err := os.OpenRoot(d.root + unixData) // follows no link out of the directory
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	flags, err := dir.ReadFile(datadir.FlagsFile)
+	missing := errors.Is(err, fs.ErrNotExist)
+	if err != nil && !missing {
+		return fmt.Errorf("read the saved flags: %w", err)
+	}
+	undo.add(func(context.Context) error {
+		path := filepath.Join(dir.Name(), datadir.FlagsFile)
+		if err := os.RemoveAll(path); err != nil || missing {
+			return err
+		}
+		return writeFile(path, flags, 0o600)
+	})
 	return nil
 }
 
