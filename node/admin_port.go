@@ -209,7 +209,7 @@ func (p *adminPort) publish(ctx context.Context) (cluster.Gateway, error) {
 func (p *adminPort) describe() *api.AdminPort {
 	if address := *p.url.Load(); address != "" {
 		is := p.certificates.Describe(address)
-		is.URL = cmp.Or(p.cfg.AdminURL, is.URL)
+		is.URL, is.Proxied = cmp.Or(p.cfg.AdminURL, is.URL), p.cfg.AdminURL != ""
 		return is
 	}
 	return nil

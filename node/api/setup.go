@@ -61,7 +61,8 @@ const (
 
 // AdminPort is where a gateway serves the API and the web page.
 type AdminPort struct {
-	URL         string    `json:"url"`         // https://HOST:PORT
+	URL         string    `json:"url"`         // https://HOST:PORT, or that of --admin-url
+	Proxied     bool      `json:"proxied"`     // URL is that of --admin-url, where browsers see the proxy's certificate
 	Issuer      string    `json:"issuer"`      // IssuerCluster, IssuerFile or IssuerACME
 	Fingerprint string    `json:"fingerprint"` // SHA-256 of the gateway's certificate, hex, as browsers show it
 	Authority   string    `json:"authority"`   // Authority.Fingerprint; "": another authority has signed it

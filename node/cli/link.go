@@ -45,6 +45,9 @@ func printLink(c *cli.Context, s api.Service, link api.Link, what string) error 
 }
 
 func certificateText(p *api.AdminPort) string {
+	if p.Proxied {
+		return "The browser sees the certificate of the reverse proxy, and should not warn of it."
+	}
 	return "If the browser warns of the certificate, go on only if its SHA-256 fingerprint is\n" + p.Fingerprint
 }
 

@@ -94,6 +94,9 @@ func statusText(st api.Status, o api.Overview) string {
 	row("data plane", "%s", st.Dataplane)
 	if a := st.Admin; a != nil {
 		row("web page", "%s", a.URL)
+		if a.Proxied {
+			row("", "behind that reverse proxy, this gateway has:")
+		}
 		row("", "certificate SHA-256 %s, until %s", a.Fingerprint, a.Expires.Format(time.DateOnly))
 		if a.Authority != "" {
 			row("", "authority   SHA-256 %s", a.Authority)

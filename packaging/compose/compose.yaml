@@ -8,8 +8,9 @@ x-gateway: &gateway
   read_only: true
   cap_drop: [ALL]
   security_opt: [no-new-privileges]
+  secrets: [key] # not a variable: podman-compose puts the values of variables on command lines, and prints those
   environment:
-    GATEMESH_KEY: ${GATEMESH_KEY:?make one with gatemesh key generate}
+    GATEMESH_KEY: file:/run/secrets/key
     GATEMESH_JOIN: 127.0.0.1:7941,127.0.0.1:7942,127.0.0.1:7943
     GATEMESH_BOOTSTRAP_EXPECT: "3"
 
@@ -29,5 +30,9 @@ services:
     command: [up, --name, gw3, --listen, ":51823", --mesh, "127.0.0.1:7943", --admin, "127.0.0.1:7443",
       --public, "${PUBLIC_HOST:?set it to the address or name of this host}:51823"]
     volumes: ["gw3:/data"]
+
+secrets:
+  key:
+    file: ${KEY_FILE:?set it to a file with the output of gatemesh key generate}
 
 volumes: {gw1: {}, gw2: {}, gw3: {}}

@@ -4,7 +4,7 @@ import { asRefusal, post, roles, send } from "./api"
 import { show } from "./dialog"
 import { confirm, expecting, Field, FormDialog, Lines, listOf, More, type Submission, type Values, valuesOf } from "./form"
 import { ownPage, useRead } from "./live"
-import type { Check, Directory, LDAP, OIDC } from "./types"
+import type { Check, Directory, LDAP, OIDC, Status } from "./types"
 import { Card, Checks, Copyable, Facts, Icon, Loaded } from "./ui"
 
 type Kind = keyof Directory
@@ -110,10 +110,19 @@ const LDAPFields = ({ ldap }: { ldap: LDAP | null }) => (
   </>
 )
 
+function RedirectURI() {
+  const port = useRead<Status>("/status").data?.admin
+  return (
+    <>
+      <p>Register this redirect URI at the provider, and the same for every other name under which people open this page.</p>
+      <Copyable text={(port?.proxied ? port.url : ownPage) + "/api/v1/login/oidc/callback"} what="redirect URI" />
+    </>
+  )
+}
+
 const OIDCFields = ({ oidc }: { oidc: OIDC | null }) => (
   <>
-    <p>Register this redirect URI at the provider, and the same for every other name under which people open this page.</p>
-    <Copyable text={ownPage + "/api/v1/login/oidc/callback"} what="redirect URI" />
+    <RedirectURI />
     <div class="pair">
       <Field label="Name on the login page" name="name" required defaultValue={oidc?.name} placeholder="Example SSO" />
       <Field label="Issuer" name="issuer" required defaultValue={oidc?.issuer} placeholder="https://login.example.com" />

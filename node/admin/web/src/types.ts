@@ -19,6 +19,7 @@ export interface AddedGateway {
 
 export interface AdminPort {
   url: string
+  proxied: boolean
   issuer: string
   fingerprint: string
   authority: string
