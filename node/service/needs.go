@@ -186,7 +186,7 @@ func (in infrastructure) relayNeeds() (all []need) {
 // defectOf returns the first problem of a gateway that harms the devices that it serves, although it takes devices.
 func defectOf(problems []api.Check) api.Check {
 	for _, c := range problems {
-		if c.Name == "firewall" || c.Name == "routes" || (c.Name == "dns" || c.Name == "path") && c.Result == api.Fail {
+		if c.Name == "firewall" || c.Name == "routes" || c.Name == "path" || c.Name == "dns" && c.Result == api.Fail {
 			return c
 		}
 	}

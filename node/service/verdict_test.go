@@ -95,3 +95,11 @@ func TestJudgeNeeds(t *testing.T) {
 		}
 	}
 }
+
+// A probe that the host drops is only a warning, because that may be intended. The verdict must not rely on such a gateway.
+func TestDroppedProbeIsADefect(t *testing.T) {
+	dropped := api.Check{Name: "path", Result: api.Warn, Text: "a device's ping gets no reply"}
+	if got := defectOf([]api.Check{{Name: "MTU", Result: api.Warn}, dropped}); got.Text != dropped.Text {
+		t.Errorf("defectOf() = %+v, want %+v", got, dropped)
+	}
+}
