@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"time"
 
 	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/device"
@@ -18,6 +19,9 @@ import (
 
 // defaultKeepalive holds a router's mapping open, in seconds. Some forget a flow after 30 s.
 const defaultKeepalive = 25
+
+// handshakePoll is how often awaitHandshake looks without an event. Much shorter periods overload a host with 1,000 clients.
+const handshakePoll = 250 * time.Millisecond
 
 // peerAdded is called with every peer that may be new. Tests on a fake clock need it.
 var peerAdded = func(*device.Peer) {}
@@ -191,8 +195,11 @@ func (t *tunnel) abandon(k key) {
 }
 
 // awaitHandshake reports whether a new peer completes a handshake before ctx ends. WireGuard has no event for this, but
-// an initiator without packets to send confirms the session with a keepalive (WireGuard paper, section 6.3).
+// an initiator without packets to send confirms the session with a keepalive (WireGuard paper, section 6.3). A responder sends
+// no keepalive, so only polling finds its handshake.
 func (t *tunnel) awaitHandshake(ctx context.Context, k key) bool {
+	poll := time.NewTicker(handshakePoll)
+	defer poll.Stop()
 	for {
 		keepalive := t.bind.nextKeepalive()
 		if t.peers()[k].handshake != "" {
@@ -200,8 +207,9 @@ func (t *tunnel) awaitHandshake(ctx context.Context, k key) bool {
 		}
 		select {
 		case <-ctx.Done():
-			return t.peers()[k].handshake != "" // as the responder it has sent no keepalive
+			return false
 		case <-keepalive:
+		case <-poll.C:
 		}
 	}
 }
