@@ -43,6 +43,36 @@ var explanations = map[string][]effectKind{
 	"network-unreachable": {killed, stopped, frozen, disconnected, evicted}, // of all exits
 }
 
+const (
+	// checkSlack is how long a check may still fail after the cluster is whole: probes of exits need seconds to recover.
+	checkSlack = 10 * time.Second
+	// certainDeath is how long a killed gateway must stay away so that the others surely notice. They need less than a second.
+	certainDeath = 4 * time.Second
+)
+
+// killAlone kills one gateway of a whole cluster, and starts it again.
+func (c *chaos) killAlone(g *labtest.Gateway) {
+	c.kill(g)
+	from := time.Now()
+	c.pause()
+	if time.Since(from) >= certainDeath {
+		c.deaths = append(c.deaths, effect{kind: killed, gateway: g.Name, from: from, until: time.Now()})
+	}
+	g.Start()
+}
+
+// unreported returns the deaths during which no gateway-down alert for that gateway has fired.
+func unreported(deaths []effect, alerts []api.ClusterAlert) (texts []string) {
+	for _, e := range deaths {
+		if !slices.ContainsFunc(alerts, func(a api.ClusterAlert) bool {
+			return a.Rule == "gateway-down" && a.Gateway == e.gateway && a.Since.Before(e.until) && a.Solved != nil && a.Solved.After(e.from)
+		}) {
+			texts = append(texts, e.gateway+" at "+e.from.Format(time.TimeOnly))
+		}
+	}
+	return texts
+}
+
 // note records an effect that is about to begin.
 func (c *chaos) note(kind effectKind, gws ...*labtest.Gateway) {
 	for _, g := range gws {
@@ -62,6 +92,9 @@ func (c *chaos) endEffects(at time.Time) {
 func explained(a api.ClusterAlert, effects []effect) bool {
 	gateways, exits := map[string]bool{}, map[string]bool{}
 	for _, e := range effects {
+		if fromCheck(a) {
+			e.until = e.until.Add(checkSlack)
+		}
 		during := !a.Since.Before(e.from.Truncate(time.Second)) && !a.Since.After(e.until)
 		if during && slices.Contains(explanations[a.Rule], e.kind) {
 			if gateways[e.gateway] = true; e.exit {
@@ -80,16 +113,22 @@ func explained(a api.ClusterAlert, effects []effect) bool {
 	return gateways[a.Gateway]
 }
 
-// checkAlerts fails the test for each alert that stays open, or that no fault explains.
+// checkAlerts fails the test for each alert that is missing, that stays open, or that no fault explains.
 func (o *office) checkAlerts() {
+	var missing []string
+	o.lab.Within(solveLimit, func() bool {
+		missing = unreported(o.deaths, o.hook.alerts())
+		return len(missing) == 0
+	})
+	o.lab.Must(len(missing) == 0, "each of %d long deaths has an alert: %q", len(o.deaths), missing)
 	o.hook.waitSolved(o.gws)
-	all, wrong := o.hook.alerts(), 0
+	all, wrong := o.hook.received(), 0
 	for _, a := range all {
 		if !explained(a, o.effects) {
 			wrong++
 			o.t.Logf("no fault explains %s %s since %s: %s", a.ID, a.Rule, a.Since.Local().Format("15:04:05.000"), a.Text)
 		}
 	}
-	o.lab.Must(wrong == 0, "none of %d alerts is false: %d", len(all), wrong)
+	o.lab.Must(wrong == 0, "none of %d reports of alerts is false: %d", len(all), wrong)
 	o.lab.Must(len(all) > 0 || *chaosOnly != "", "the webhook has received alerts")
 }

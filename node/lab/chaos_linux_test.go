@@ -38,12 +38,13 @@ type chaos struct {
 	made    int // gateways so far
 
 	effects []effect // of all faults so far
+	deaths  []effect // that must cause an alert; until is when the gateway was started again
 	midway  func()   // is called while a fault lasts
 }
 
 func newChaos(t *testing.T, gateways, devices int) *chaos {
 	c := startChaos(t, gateways, 0)
-	c.addDevices(devices, inner)
+	c.addDevices(devices)
 	return c
 }
 
@@ -61,13 +62,13 @@ func startChaos(t *testing.T, gateways, onLAN int) *chaos {
 	return c
 }
 
-// addDevices connects stock clients that ping a target.
-func (c *chaos) addDevices(devices int, target netip.Addr) {
+// addDevices connects stock clients that ping the gateways' address in the tunnel.
+func (c *chaos) addDevices(devices int) {
 	for i := range devices {
 		name := fmt.Sprint("device", i+1)
 		d := c.lab.Device(name, c.gws[0].AddDevice(name))
 		c.must(d.Up())
-		c.devices, c.pingers = append(c.devices, d), append(c.pingers, d.Ping(target, 2*pingEvery))
+		c.devices, c.pingers = append(c.devices, d), append(c.pingers, d.Ping(inner, 2*pingEvery))
 	}
 	c.waitServed()
 	c.lab.Observe(2 * time.Second) // successors get their copies
@@ -195,7 +196,7 @@ func (c *chaos) faults() []faultKind {
 	}
 	var filler *filling
 	return []faultKind{
-		{"kill", func(g gw) { c.kill(g); c.pause(); g.Start() }},
+		{"kill", c.killAlone},
 		{"kill two", func(g gw) {
 			o := c.another(g)
 			c.kill(g)
@@ -289,7 +290,7 @@ func (c *chaos) evict(g *labtest.Gateway) {
 	})
 }
 
-// complaints returns what doctor finds at any gateway, except that the clients keep their files after an eviction.
+// complaints returns what doctor finds at any gateway, except that an eviction leaves the old WireGuard key valid.
 func (c *chaos) complaints() (all []string) {
 	for _, g := range c.gws {
 		var checks []api.Check
@@ -307,8 +308,9 @@ func (c *chaos) complaints() (all []string) {
 }
 
 // TestLabChaos injects random faults into five gateways, while stock clients ping a server behind two of them, an administrator
-// writes, and a rule flips. No acknowledged write is lost, every client comes back, and the rule holds. A fault explains each
-// alert, every alert is solved, and doctor finds nothing in the end.
+// writes, and a rule flips. No acknowledged write is lost, and every client comes back. A removed rule lets nothing pass from
+// when the cluster is whole again, also during later faults; the rest of the fault in which it was removed is not checked. A fault
+// explains each alert, a long death has an alert, every alert is solved, and doctor finds nothing in the end.
 func TestLabChaos(t *testing.T) {
 	patient(t)
 	c := newOffice(t)

@@ -3,9 +3,11 @@
 package lab_test
 
 import (
+	"fmt"
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -20,6 +22,7 @@ type office struct {
 	*chaos
 	server netip.Addr
 	hook   *webhook
+	direct []*officeClient // on the internet; they are the devices of chaos
 	remote []*officeClient // behind routers
 	guests []*officeClient // may reach the server only while guestRule exists
 
@@ -38,25 +41,26 @@ func newOffice(t *testing.T) *office {
 	o := &office{chaos: startChaos(t, 5, officeExits)}
 	g := o.gws[0]
 	o.server, o.hook = o.lab.Host("server").LAN, newWebhook(t, o.lab, g)
-	g.CLI("alert", "rule", "set", "disk-low", "--threshold", "20") // the volumes are small
 	for rule := range explanations {
 		g.CLI("alert", "rule", "set", rule, "--settle", "0s") // or an alert that has come three times would hide the next ones
 	}
 	g.CLI("network", "add", "servers", o.server.String()+"/32", "--via", o.exits(), "--probe", o.server.String())
-	o.addDevices(7, o.server)
+	for i := range 7 {
+		name := fmt.Sprint("device", i+1)
+		o.direct = append(o.direct, o.addClient(name, o.lab.Device(name, labtest.Config{}).Node, "staff"))
+	}
+	o.watchDirect()
 	for _, kind := range labtest.Routers[1:] {
 		name := strings.ReplaceAll(string(kind), " ", "-")
-		o.remote = append(o.remote, o.addClient(name, o.lab.Home(name, kind), "staff"))
+		o.remote = append(o.remote, o.addClient(name, o.lab.Home(name, kind).Node, "staff"))
 	}
 	for _, name := range []string{"guest1", "guest2"} {
-		o.guests = append(o.guests, o.addClient(name, o.lab.Home(name, labtest.NoRouter), "guest"))
-	}
-	for _, d := range o.devices {
-		g.CLI("device", "set", d.Name, "--tag", "staff")
+		o.guests = append(o.guests, o.addClient(name, o.lab.Home(name, labtest.NoRouter).Node, "guest"))
 	}
 	g.CLI("rule", "allow", "--from", "tag:staff", "--to", "network:servers")
 	g.CLI("rule", "default", "--networks", "deny")
 	o.waitRemote()
+	o.lab.Observe(2 * time.Second) // successors get their copies
 	o.checkGuests()
 	return o
 }
@@ -72,9 +76,9 @@ func (o *office) exits() string {
 	return strings.Join(names, ",")
 }
 
-func (o *office) addClient(name string, home *labtest.Home, tag string) *officeClient {
+func (o *office) addClient(name string, host *labtest.Node, tag string) *officeClient {
 	c := &officeClient{name: name, file: filepath.Join(o.t.TempDir(), name+".conf")}
-	o.load(c, home.Node, o.gws[0].CLI("device", "add", name, "--tag", tag))
+	o.load(c, host, o.gws[0].CLI("device", "add", name, "--tag", tag))
 	return c
 }
 
@@ -88,14 +92,29 @@ func (o *office) load(c *officeClient, host *labtest.Node, file string) {
 	c.ping = c.Ping(o.server, 2*pingEvery)
 }
 
+// watchDirect makes the running direct clients the devices of chaos, and waits until they are served.
+func (o *office) watchDirect() {
+	o.devices, o.pingers = nil, nil
+	for _, c := range o.direct {
+		o.devices, o.pingers = append(o.devices, c.Device), append(o.pingers, c.ping)
+	}
+	o.waitServed()
+}
+
 // renewFiles does what an administrator must do when a gateway has another address or key: routers let in only the gateways
-// that a file names.
-func (o *office) renewFiles() {
-	for _, c := range o.remote {
+// that a file names. After an eviction all clients get new files, or after several their files would name no member.
+func (o *office) renewFiles(all bool) {
+	clients := o.remote
+	if all {
+		o.checkDenied() // the guests' pings start anew
+		clients = slices.Concat(o.direct, o.remote, o.guests)
+	}
+	for _, c := range clients {
 		c.ping.Stop()
 		c.Down()
 		o.load(c, c.Node, o.gws[0].CLI("device", "file", c.name, "--from", c.file))
 	}
+	o.watchDirect()
 	o.waitRemote()
 	o.lab.Observe(6 * time.Second) // the paths to the backup gateways open
 	for _, c := range o.remote {
@@ -123,7 +142,7 @@ func (o *office) undergo(f faultKind, g *labtest.Gateway) (its, others, behindRo
 		}
 	})
 	if f.name == "address" || f.name == "eviction" {
-		o.renewFiles()
+		o.renewFiles(f.name == "eviction")
 	} else {
 		o.waitRemote()
 		for _, c := range o.remote {
@@ -152,7 +171,7 @@ func (o *office) flipRule(g *labtest.Gateway) bool {
 	return true
 }
 
-// checkGuests waits until the guests get answers, or get none, as the rule says.
+// checkGuests waits until the guests get answers, or get none, as the rule says. The cluster is whole.
 func (o *office) checkGuests() {
 	o.checkDenied()
 	if o.guestRule != "" {

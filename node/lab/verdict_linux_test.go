@@ -20,8 +20,12 @@ import (
 
 var verdictClusters = flag.Int("lab.verdicts", 2, "random clusters in TestLabVerdict, from -lab.seed on")
 
-// verdictRecovery is how long devices get to recover from a kill. It covers a client's new handshake after 15 s.
+// verdictRecovery is how long devices get to recover from a kill that may harm them. It covers a client's new handshake after 15 s.
 const verdictRecovery = 22 * time.Second
+
+// safeBySeed names gateways whose loss must get a "yes", so that a run cannot pass with "no" alone. With seed 2, g1 is the only
+// exit and has room for all devices, whose files name backup gateways.
+var safeBySeed = map[uint64]string{2: "g2"}
 
 // TestLabVerdict builds random clusters, kills each gateway in turn, and compares what stock clients reach before and after
 // with what the gateways had predicted. A "yes" is never wrong.
@@ -29,7 +33,7 @@ func TestLabVerdict(t *testing.T) {
 	for i := range uint64(*verdictClusters) {
 		t.Run(fmt.Sprint("seed ", *chaosSeed+i), func(t *testing.T) {
 			patient(t)
-			newRandomCluster(t, *chaosSeed+i).killEach()
+			newRandomCluster(t, *chaosSeed+i).killEach(safeBySeed[*chaosSeed+i])
 		})
 	}
 }
@@ -43,6 +47,7 @@ type randomCluster struct {
 	capacity map[string]int // by gateway
 	devices  []*labtest.Device
 	targets  []netip.Addr
+	baseline map[string]bool // what works while no gateway is killed but the one that stays dead; see probe
 }
 
 func newRandomCluster(t *testing.T, seed uint64) *randomCluster {
@@ -54,11 +59,15 @@ func newRandomCluster(t *testing.T, seed uint64) *randomCluster {
 	for i := range 2 + c.rnd.IntN(4) {
 		c.addDevice(fmt.Sprint("d", i+1))
 	}
-	c.lab.Eventually(recoverLimit, "all devices reach everything", func() bool { return len(c.probe()) == len(c.devices)*len(c.targets) })
+	c.lab.Eventually(recoverLimit, "all devices reach everything", func() bool {
+		c.baseline = c.probe()
+		return len(c.baseline) == len(c.devices)*len(c.targets)
+	})
 	if len(c.gws) > 2 && c.chance(35) {
-		before := c.probe()
 		c.kill(c.gws[c.rnd.IntN(len(c.gws))])
-		c.missing(before)
+		for _, what := range c.missing(c.baseline, verdictRecovery) {
+			delete(c.baseline, what)
+		}
 	}
 	return c
 }
@@ -154,9 +163,9 @@ func (c *randomCluster) probe() map[string]bool {
 	return works
 }
 
-// missing probes until all of want works, at most for verdictRecovery. It returns what does not work then.
-func (c *randomCluster) missing(want map[string]bool) (lost []string) {
-	c.lab.Within(verdictRecovery, func() bool {
+// missing probes until all of want works, at most for limit. It returns what does not work then.
+func (c *randomCluster) missing(want map[string]bool, limit time.Duration) (lost []string) {
+	c.lab.Within(limit, func() bool {
 		works := c.probe()
 		lost = slices.DeleteFunc(slices.Sorted(maps.Keys(want)), func(what string) bool { return works[what] })
 		return len(lost) == 0
@@ -194,15 +203,26 @@ func (c *randomCluster) predict(victim string) (loss api.Loss) {
 	return loss
 }
 
-// killEach kills each living gateway, compares the outcome with the prediction, and starts the gateway again.
-func (c *randomCluster) killEach() {
+// killEach kills each living gateway, compares the outcome with the prediction, and starts the gateway again. The answer
+// for the gateway named safe must become "yes".
+func (c *randomCluster) killEach(safe string) {
 	living := c.living()
 	for i, g := range living {
+		if lost := c.missing(c.baseline, recoverLimit); len(lost) > 0 {
+			c.t.Fatalf("before the kill of %s, these do not work: %q", g.Name, lost)
+		}
 		c.lab.Observe(5 * time.Second) // probes of exits take 4 s to fail
-		before, said := c.probe(), c.predict(g.Name)
+		if g.Name == safe {            // paths to a restarted gateway may need a keepalive to open
+			c.lab.Eventually(recoverLimit, "yes for "+safe, func() bool { return c.predict(safe).Safe })
+		}
+		before, said, limit := c.probe(), c.predict(g.Name), verdictRecovery
+		maps.Copy(before, c.baseline)
+		if said.Safe {
+			limit = recoverLimit
+		}
 		c.kill(g)
-		lost := c.missing(before)
-		if c.overloaded() {
+		lost := c.missing(before, limit)
+		if !c.lab.Within(limit, func() bool { return !c.overloaded() }) {
 			lost = append(lost, "capacity")
 		}
 		if said.Safe {
