@@ -245,11 +245,13 @@ func TestEphemeralGatewayIsRemoved(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
-		a, b := w.Gateway(1, "a"), w.Gateway(2, "b")
+		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
 		a.Start()
 		w.WaitReady(6*time.Second, a)
 		b.Start(ephemeral)
-		w.WaitReady(6*time.Second, a, b)
+		c.Start()
+		w.WaitReady(6*time.Second, a, b, c)
+		time.Sleep(70 * time.Second) // younger members do not count towards the majority
 		b.Kill()
 		time.Sleep(9 * time.Minute)
 		if s := status(t, a); len(s.Failed) != 1 {
@@ -260,7 +262,7 @@ func TestEphemeralGatewayIsRemoved(t *testing.T) {
 			t.Fatalf("with its old data: %v", err)
 		}
 		b.Start(ephemeral)
-		w.WaitReady(10*time.Second, a, b)
+		w.WaitReady(10*time.Second, a, b, c)
 	})
 }
 

@@ -12,7 +12,8 @@ import (
 
 // An ephemeral gateway that is killed cannot leave its cluster, so the other gateways remove it. A silent gateway may still be
 // running on the other side of a network split, and its removal would discard the changes that it has acknowledged. So a
-// removal needs either evidence that the process has ended, or a majority that at most one side of a split can have.
+// removal needs a majority, which at most one side of a split can have. A refused connection proves nothing: a firewall may
+// have rejected it, or the gateway may have started again since.
 const (
 	ephemeralTimeout = 10 * time.Minute
 	ephemeralCheck   = time.Minute
@@ -24,7 +25,6 @@ func overdue(n, self cluster.Node, members []cluster.Admission, peers []mesh.Mem
 	for _, p := range peers {
 		byNode[cluster.Node(p.ID)] = p
 	}
-	exited := func(p mesh.Member) bool { return p.Exited || p.Status == mesh.Left }
 	absent := byNode[n]
 	// Without a link since its own start, this gateway does not know when the absence began.
 	if absent.Key == nil || absent.Status == mesh.Alive || now.Sub(absent.Since) < ephemeralTimeout {
@@ -34,14 +34,13 @@ func overdue(n, self cluster.Node, members []cluster.Admission, peers []mesh.Mem
 	for _, a := range members {
 		p, known := byNode[cluster.NodeOf(a.Key)]
 		switch {
-		case exited(p):
 		case !known || p.Status != mesh.Alive:
 			silent++
 		case a.At.Add(maxClockSkew).Before(absent.Since): // the other side does not know of later members
 			alive++
 		}
 	}
-	return exited(absent) || alive > silent
+	return alive > silent
 }
 
 // removeEphemeral removes the ephemeral gateways that have left or are overdue, until ctx ends.
