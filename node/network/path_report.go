@@ -16,7 +16,7 @@ import (
 //	size       1 byte, of the addresses
 //	addresses  each 1 byte for its size and 4 or 16 bytes: those of the host, which its neighbours may probe
 //	count      1 byte, of the networks; the report ends before it unless the gateway has seen that its host carries packets
-//	networks   each 4 bytes, a networkID: those in which a device's ping is answered
+//	networks   each 4 bytes, a networkID: those in which a device's ping is answered; none while a router is silent
 //	history    see encodeUplink
 type pathReport []byte
 

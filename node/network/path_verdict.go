@@ -75,24 +75,31 @@ func isVouchedFor(p path, all []path) bool {
 type pathVerdict struct {
 	fault   string      // why devices may be better served elsewhere; "": they are not
 	lost    []networkID // of the broken paths
-	passing []networkID // for which other gateways may hand their devices over; none while a path is filtered or unanswered
+	passing []networkID // for which other gateways may hand their devices over
+	vouches bool        // a gateway that has handed its devices over may stay away; true if passing is not empty
 }
 
+// judgePaths sums up a round. It takes more to have another gateway leave than to keep that gateway away: an unanswered path
+// prevents only the first, unless the host is confirmed to forward nothing.
 func judgePaths(all []path) (v pathVerdict) {
-	doubted := false
+	forwards := slices.ContainsFunc(all, func(p path) bool { return !p.isLink() && p.Kind != tun.ToInner && p.proven && !p.isLost() })
+	doubted, unfit := false, false
 	for _, p := range all {
 		switch findingOf(p, all) {
 		case broken:
 			v.fault, v.lost = cmp.Or(v.fault, p.problem()), append(v.lost, p.network)
-		case filtered, unanswered:
-			doubted = true
+		case filtered:
+			unfit = true
+		case unanswered:
+			// A silent neighbour may be the very gateway that needs this one as its witness.
+			doubted, unfit = doubted || p.Kind != tun.ToNeighbour, unfit || !forwards
 		case harmless:
 			if p.passes() && !slices.Contains(v.passing, p.network) {
 				v.passing = append(v.passing, p.network)
 			}
 		}
 	}
-	if doubted {
+	if v.vouches = len(v.passing) > 0 && !unfit; doubted || unfit {
 		v.passing = nil
 	}
 	return v
@@ -227,7 +234,8 @@ func checkUnprobed(all []path, subnets []tun.Path, explain func(tun.Path) string
 	var names []string
 	for _, s := range subnets {
 		probed := func(p path) bool {
-			return (p.proven || p.isBlocked()) && p.via == s.Interface && p.To.Is4() == s.To.Is4()
+			return (p.proven || p.isBlocked()) && p.via == s.Interface && p.To.Is4() == s.To.Is4() ||
+				p.passes() && s.Subnet.Contains(p.To) // by a policy route over another interface
 		}
 		name := s.Interface + " (IPv6)"
 		if s.To.Is4() {

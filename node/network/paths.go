@@ -80,6 +80,7 @@ type shownPaths struct {
 	addresses pathReport
 	history   uplinkHistory
 	passing   []networkID // see pathVerdict
+	vouches   bool        // likewise
 }
 
 // planInputs is what the paths were derived from, besides the store and the host.
@@ -318,8 +319,8 @@ func (p *Paths) apply(paths []path, began time.Time, conclusive bool) {
 	if conclusive {
 		p.history, p.verdict = p.history.after(v.fault == "", began), v
 	}
-	if len(v.passing) > 0 || len(p.subnets) > 0 {
-		p.shown.Store(&shownPaths{encodeAddresses(p.subnets), p.history, v.passing})
+	if v.vouches || len(p.subnets) > 0 {
+		p.shown.Store(&shownPaths{encodeAddresses(p.subnets), p.history, v.passing, v.vouches})
 	} else {
 		p.shown.Store(nil)
 	}
@@ -407,7 +408,7 @@ func (p *Paths) Heartbeat() []byte {
 	switch s := p.shown.Load(); {
 	case s == nil:
 		return nil
-	case len(s.passing) > 0:
+	case s.vouches:
 		return s.addresses.with(s.passing, s.history, time.Now())
 	default:
 		return s.addresses

@@ -31,6 +31,14 @@ type fakeHost struct {
 	down     atomic.Pointer[string]     // an interface
 	host     atomic.Pointer[tun.Host]
 	busy     atomic.Bool // the TUN drops other packets
+
+	neighbour atomic.Pointer[tun.Path]   // a fourth path
+	silent    atomic.Pointer[netip.Addr] // answers nobody
+}
+
+func (h *fakeHost) isSilent(a netip.Addr) bool {
+	silent := h.silent.Load()
+	return silent != nil && *silent == a
 }
 
 func (h *fakeHost) EchoHost(_ context.Context, _, to netip.Addr, _ int) bool {
@@ -38,7 +46,7 @@ func (h *fakeHost) EchoHost(_ context.Context, _, to netip.Addr, _ int) bool {
 		h.overruns.Add(1)
 	}
 	switch filtered := h.filtered.Load(); {
-	case h.overloaded.Load() || filtered != nil && *filtered == to:
+	case h.overloaded.Load() || filtered != nil && *filtered == to || h.isSilent(to):
 		return false
 	case to == fakeRouter:
 		return !h.drops.Load() && !h.routerSilent.Load()
@@ -65,6 +73,9 @@ func (k fakeKernel) Paths(tun.PathQuery) ([]tun.Path, error) {
 	if extra := k.extra.Load(); extra != nil {
 		all = append(all, *extra)
 	}
+	if neighbour := k.neighbour.Load(); neighbour != nil {
+		all = append(all, *neighbour)
+	}
 	return all, nil
 }
 
@@ -88,6 +99,13 @@ func (h *fakeHost) want(t *testing.T, result, text string, away bool) {
 	}
 }
 
+// hasMissed reports whether a path has had no reply in the last round.
+func (h *fakeHost) hasMissed() bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return slices.ContainsFunc(h.paths, func(p path) bool { return p.empty > 0 })
+}
+
 func newFakeHost(store *cluster.Store, self cluster.Node) *fakeHost {
 	h := new(fakeHost)
 	h.host.Store(new(tun.Host))
@@ -95,8 +113,8 @@ func newFakeHost(store *cluster.Store, self cluster.Node) *fakeHost {
 		Self: self, Store: store, Engine: h, MTU: 1420, Log: slog.New(slog.DiscardHandler),
 		Kernel: func() (PathKernel, tun.Host) { return fakeKernel{h}, *h.host.Load() }, HostChanged: func() bool { return true },
 		Away: func(why string) { h.away.Store(why != ""); h.hasLeft.Store(true) },
-		Ping: func(context.Context, netip.AddrPort) error {
-			if h.routerSilent.Load() {
+		Ping: func(_ context.Context, to netip.AddrPort) error {
+			if h.routerSilent.Load() || h.isSilent(to.Addr()) {
 				return errors.New("no answer")
 			}
 			return nil
@@ -242,6 +260,58 @@ func TestPaths(t *testing.T) {
 		time.Sleep(time.Minute)
 		a.want(t, api.Warn, "gatemesh0 is down", false)
 	})
+	withTwoHosts(t, "the witness probes the interface that is lost", func(t *testing.T, a, b *fakeHost) {
+		a.addRouter("10.0.1.1", "eth1")
+		b.addRouter("10.0.1.1", "eth1")
+		addressOfA := netip.MustParseAddr("2001:db8::a")
+		b.neighbour.Store(&tun.Path{Kind: tun.ToNeighbour, To: addressOfA, Interface: "eth1"})
+		time.Sleep(settled)
+		a.down.Store(new("eth1"))
+		b.silent.Store(&addressOfA)
+		time.Sleep(2 * settled)
+		a.want(t, api.Fail, "eth1 is down", true)
+		b.want(t, api.Warn, "has ceased to answer", false)
+	})
+	withTwoHosts(t, "the witness misses one round, then forwards nothing", func(t *testing.T, a, b *fakeHost) {
+		time.Sleep(settled)
+		a.drops.Store(true)
+		time.Sleep(settled)
+		a.hasLeft.Store(false)
+		b.routerSilent.Store(true)
+		for !b.hasMissed() {
+			time.Sleep(100 * time.Millisecond)
+		}
+		b.routerSilent.Store(false)
+		if time.Sleep(settled); a.hasLeft.Load() {
+			t.Error("the broken gateway has taken devices again")
+		}
+		a.want(t, api.Fail, "forwarding is off", true)
+		b.routerSilent.Store(true)
+		time.Sleep(2 * settled)
+		a.want(t, api.Fail, "forwarding is off", false)
+	})
+	withTwoHosts(t, "the witness loses one of two routers, then breaks", func(t *testing.T, a, b *fakeHost) {
+		b.addRouter("10.0.1.1", "eth1")
+		time.Sleep(settled)
+		a.drops.Store(true)
+		time.Sleep(settled)
+		b.silent.Store(&b.extra.Load().To)
+		time.Sleep(time.Minute)
+		a.want(t, api.Fail, "forwarding is off", true)
+		b.drops.Store(true)
+		time.Sleep(2 * settled)
+		a.want(t, api.Fail, "forwarding is off", false)
+		b.want(t, api.Fail, "forwarding is off", false)
+	})
+	withTwoHosts(t, "nobody leaves for a witness with a silent router", func(t *testing.T, a, b *fakeHost) {
+		b.addRouter("10.0.1.1", "eth1")
+		time.Sleep(settled)
+		b.silent.Store(&b.extra.Load().To)
+		time.Sleep(settled)
+		a.drops.Store(true)
+		time.Sleep(time.Minute)
+		a.want(t, api.Fail, "forwarding is off", false)
+	})
 	for _, to := range []netip.Addr{fakeInner, fakeRouter} {
 		withTwoHosts(t, "ICMP is filtered for "+to.String(), func(t *testing.T, a, _ *fakeHost) {
 			time.Sleep(settled)
@@ -276,6 +346,17 @@ func TestPaths(t *testing.T) {
 			t.Errorf("without a kernel: %v", h.Check())
 		}
 	})
+}
+
+func TestSubnetBehindAPolicyRouteIsProbed(t *testing.T) {
+	subnet := tun.Path{Kind: tun.ToSubnet, To: netip.MustParseAddr("10.0.1.1"), Interface: "eth1", Subnet: netip.MustParsePrefix("10.0.1.0/24")}
+	neighbour := path{Path: tun.Path{Kind: tun.ToNeighbour, To: netip.MustParseAddr("10.0.1.7"), Interface: "eth2"}}
+	for size, want := range map[int]int{1420: 0, 0: 1} {
+		all := []path{neighbour.after(sample{size: size}, 1420, time.Time{})}
+		if c := checkUnprobed(all, []tun.Path{subnet}, func(tun.Path) string { return "routed to eth2" }); len(c) != want {
+			t.Errorf("after a reply of %d bytes: %v", size, c)
+		}
+	}
 }
 
 func TestLinkMTUNeedsAgreement(t *testing.T) {

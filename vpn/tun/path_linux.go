@@ -83,7 +83,8 @@ func (l *pathList) add(kind PathKind, to netip.Addr, name string) bool {
 func (l *pathList) addSubnet(s subnet, neighbours []netip.Addr) {
 	n := 0
 	for _, a := range neighbours {
-		if n < maxNeighbours && s.address.Contains(a) && l.add(ToNeighbour, a, s.name) {
+		// A policy route may lead over another interface than the subnet's.
+		if n < maxNeighbours && s.address.Contains(a) && l.add(ToNeighbour, a, routeOf(a).name) {
 			n++
 		}
 	}
@@ -92,7 +93,7 @@ func (l *pathList) addSubnet(s subnet, neighbours []netip.Addr) {
 		other = other.Next()
 	}
 	if from := l.sources[other.Is4()]; from.IsValid() && s.address.Contains(other) && !routeOf(other).own {
-		l.all = append(l.all, Path{Kind: ToSubnet, From: from, To: other, Interface: s.name, Own: s.address.Addr()})
+		l.all = append(l.all, Path{Kind: ToSubnet, From: from, To: other, Interface: s.name, Subnet: s.address.Masked(), Own: s.address.Addr()})
 	}
 }
 
