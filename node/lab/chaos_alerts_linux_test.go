@@ -38,7 +38,6 @@ var explanations = map[string][]effectKind{
 	"not-serving":         {disconnected},
 	"probe-fails":         {disconnected},
 	"disk-full":           {diskFull},
-	"devices-stranded":    {evicted},
 	"network-degraded":    {killed, stopped, frozen, disconnected, evicted}, // of one exit
 	"network-unreachable": {killed, stopped, frozen, disconnected, evicted}, // of all exits
 }
