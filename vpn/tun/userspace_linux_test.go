@@ -305,7 +305,7 @@ func TestUserspaceEcho(t *testing.T) {
 	}
 	var log safeBuffer
 	all("no permission", false, briefly, func(c *UserspaceConfig) { c.Log = slog.New(slog.NewTextHandler(&log, nil)) })
-	if err := CheckEcho(); !errors.Is(err, errNoEcho) || strings.Count(log.String(), "ping_group_range") != 1 {
+	if err := CheckEcho(); !errors.Is(err, errNoEcho) || strings.Count(log.String(), "sysctl -w net.ipv4.ping_group_range") != 1 {
 		t.Errorf("CheckEcho: %v; want one hint in the log:\n%s", err, log.String())
 	}
 }
