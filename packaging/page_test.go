@@ -1,0 +1,49 @@
+package packaging_test
+
+import (
+	"os"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// pageBlocks returns the code blocks under a heading of docs/install.md, up to the next heading of any level.
+// The tests run these blocks as they stand, so the page cannot differ from what was tested.
+func pageBlocks(t *testing.T, heading string) []string {
+	t.Helper()
+	page, err := os.ReadFile("../docs/install.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	blocks := codeBlocks(string(page))[heading]
+	if len(blocks) == 0 {
+		t.Fatalf("docs/install.md has no code under the heading %q", heading)
+	}
+	return blocks
+}
+
+// codeBlocks maps each heading of a Markdown page to its indented code blocks, without the indentation.
+func codeBlocks(page string) map[string][]string {
+	blocks := make(map[string][]string)
+	var heading string
+	for paragraph := range strings.SplitSeq(page, "\n\n") {
+		switch {
+		case strings.HasPrefix(paragraph, "#"):
+			heading = strings.TrimSpace(strings.TrimLeft(paragraph, "#"))
+		case strings.HasPrefix(paragraph, "    "):
+			block := strings.ReplaceAll("\n"+paragraph, "\n    ", "\n")
+			blocks[heading] = append(blocks[heading], strings.TrimSpace(block))
+		}
+	}
+	return blocks
+}
+
+func TestCodeBlocks(t *testing.T) {
+	blocks := codeBlocks("# One\n\nText.\n\n    a \\\n        b\n    c\n\n* item\n  more\n\n    d\n\n## Two\n\n    e\n")
+	if want := []string{"a \\\n    b\nc", "d"}; !slices.Equal(blocks["One"], want) {
+		t.Errorf("blocks of One = %q, want %q", blocks["One"], want)
+	}
+	if got := pageBlocks(t, "Pools"); !strings.HasPrefix(got[0], "gatemesh up ") {
+		t.Errorf("blocks of Pools = %q, want the command that starts a gateway", got)
+	}
+}
