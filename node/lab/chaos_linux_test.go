@@ -331,6 +331,7 @@ func TestLabChaos(t *testing.T) {
 	}
 	c.writes.verify(c.chaos)
 	c.checkAlerts()
+	c.writes.removeStranded(c.gws[0])
 	found := c.complaints()
 	for end := time.Now().Add(recoverLimit); len(found) > 0 && time.Now().Before(end); {
 		found = c.complaints()

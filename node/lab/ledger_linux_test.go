@@ -7,11 +7,15 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
 	"gatemesh/node/labtest"
 )
+
+// ledgerPrefix begins the names of the ledger's devices.
+const ledgerPrefix = "w-"
 
 // ledger adds, renames and removes devices at random gateways, and remembers what was acknowledged.
 type ledger struct {
@@ -33,7 +37,7 @@ func startLedger(c *chaos) *ledger {
 		rnd := rand.New(rand.NewPCG(*chaosSeed, 1))
 		for n := 0; ctx.Err() == nil; n++ {
 			l.mu.Lock()
-			l.write(c.gws[rnd.IntN(len(c.gws))], fmt.Sprint("w-", n), rnd)
+			l.write(c.gws[rnd.IntN(len(c.gws))], fmt.Sprint(ledgerPrefix, n), rnd)
 			l.mu.Unlock()
 			c.lab.Observe(300 * time.Millisecond)
 		}
@@ -104,4 +108,16 @@ func (l *ledger) lostAt(g *labtest.Gateway) (lost []string) {
 func (l *ledger) verify(c *chaos) {
 	l.stop()
 	l.replicated(c, func() { c.t.Logf("%d writes acknowledged, none missing", l.acknowledged) })
+}
+
+// removeStranded removes the ledger's devices whose files name only evicted gateways. They get no new files, so doctor
+// rightly warns of them. A stranded device of a real client stays, and doctor reports it.
+func (l *ledger) removeStranded(g *labtest.Gateway) {
+	var stranded []labtest.DeviceInfo
+	g.JSON(&stranded, "device", "list", "--state", "stranded")
+	for _, d := range stranded {
+		if strings.HasPrefix(d.Name, ledgerPrefix) {
+			g.CLI("device", "remove", d.Name)
+		}
+	}
 }
