@@ -235,6 +235,22 @@ func TestLANCannotPush(t *testing.T) {
 	}, func(c *node.Config) { h.behind(c); c.Standby = false })
 }
 
+// An idle client pings every 25 s, so a push has to outlast a short outage.
+func TestPushOutlastsAnOutage(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "of 5 s", 1, 1, func(f *fleet) {
+		g, d := f.last(), f.devices[0]
+		c := f.follower(d, d.Inner, testReport)
+		c.fetch()
+		c.after("an outage", 4*time.Second, func() {
+			d.TUN.Handle(func([]byte) {})
+			changeSettings(f.t, g, map[string]string{"device-mtu": "1300"})
+			time.Sleep(5 * time.Second)
+			d.TUN.Handle(func(p []byte) { c.Receive(p) })
+		})
+	})
+}
+
 func TestClientsAreRateLimited(t *testing.T) {
 	t.Parallel()
 	withFleet(t, "requests and writes", 1, 1, func(f *fleet) {

@@ -20,8 +20,9 @@ const (
 	saveBurst    = 8           // writes to the store, which every gateway has to copy; then
 	saveInterval = time.Minute // one in this time
 
-	maxPushes    = 5 // of one version; after them the client learns of it by its next ping
-	pushInterval = 400 * time.Millisecond
+	maxPushes       = 9 // of one version, over 16 s; after them the client learns of the version by its next ping
+	pushInterval    = 400 * time.Millisecond
+	maxPushInterval = 8 * pushInterval
 
 	// maxSilent is the number of handshakes and takeovers without a request after which a device counts as a stock
 	// client again. A client pings several times between two rekeys.
@@ -107,6 +108,13 @@ func (c *client) versionToPush() uint64 {
 func (c *client) needsPush() bool {
 	upToDate := c.has != 0 && c.has == c.versionToPush()
 	return !upToDate && c.pushesLeft > 0 && c.config.Version() != 0 && (c.heard || c.file.Client != nil)
+}
+
+// countPush counts a push, and sets the time of the next push. From the third push on the interval doubles.
+func (c *client) countPush(now time.Time) {
+	c.pushesLeft--
+	doublings := max(maxPushes-c.pushesLeft-2, 0)
+	c.nextPush = now.Add(min(pushInterval<<doublings, maxPushInterval))
 }
 
 // restartPushes has the client pushed to at once, if it needs that.

@@ -118,7 +118,7 @@ func (s *Server) answer(c *client, r control.Request, b []byte) []byte {
 
 // schedule queues a client for the pushes and the write that it needs. s.mu is held.
 func (s *Server) schedule(c *client) {
-	if c.needsPush() && s.pushing[c.key] == nil {
+	if c.needsPush() && (s.pushing[c.key] == nil || c.nextPush.IsZero()) { // new, or due at once
 		s.pushing[c.key] = c
 		wake(s.arrived)
 	}

@@ -192,7 +192,7 @@ func (s *Server) push(engine Engine) (next time.Time) {
 			continue
 		}
 		if !now.Before(c.nextPush) {
-			c.pushesLeft, c.nextPush = c.pushesLeft-1, now.Add(pushInterval)
+			c.countPush(now)
 			due = append(due, push{k, c.device.Addresses[0], c.versionToPush()}) // a valid configuration has an address
 		}
 		if next.IsZero() || c.nextPush.Before(next) {
