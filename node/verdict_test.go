@@ -276,6 +276,7 @@ func (c *randomCluster) configure() {
 			places = append(places, g.Addr)
 		}
 	}
+	nextHop := []netip.Prefix{netip.PrefixFrom(nodetest.Virtual, 32)} // only one network can contain it
 	for i, lan := range c.lans {
 		n := api.NewNetwork{
 			Name: fmt.Sprint("lan", i), Prefixes: []netip.Prefix{netip.PrefixFrom(lan.server, 24).Masked()},
@@ -283,6 +284,9 @@ func (c *randomCluster) configure() {
 		}
 		for _, g := range lan.via {
 			n.Via = append(n.Via, g.Name)
+			if lan.routed && g.virtual {
+				n.Prefixes, nextHop = append(n.Prefixes, nextHop...), nil
+			}
 		}
 		succeeds(c.last().AddNetwork(c.t.Context(), n))
 		c.t.Logf("network %+v, %d gateways attached", n, len(lan.attached))

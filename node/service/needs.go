@@ -82,17 +82,33 @@ func (in infrastructure) networkNeeds() (all []need) {
 			subject: fmt.Sprintf("network %q", n.Name), providers: providers,
 			hint: fmt.Sprintf("it needs working gateways on two hosts; see `gatemesh network show %s`", n.Name),
 		})
-		if !n.Routed || slices.ContainsFunc(n.Via, func(id cluster.Node) bool { return len(in.gateways.byNode(id).Virtual) > 0 }) {
+		if !n.Routed || slices.ContainsFunc(n.Via, func(id cluster.Node) bool { return in.hasVirtualNextHop(n, in.gateways.byNode(id)) }) {
 			continue
 		}
 		for _, exit := range providers {
 			all = append(all, need{
 				subject: fmt.Sprintf("the route back from network %q", n.Name), providers: []cluster.Node{exit}, uncertain: true,
-				hint: "start its gateways with the same --virtual-address, and make that address the LAN's next hop",
+				hint: "start its gateways with the same --virtual-address inside a named network, and make that address the LAN's next hop",
 			})
 		}
 	}
 	return all
+}
+
+// hasVirtualNextHop reports whether an exit has a virtual address that a routed network can use as its next hop. For an
+// on-link network that is an address on the same link. For a network beyond a router it is an address inside any named
+// network or on its link, which leaves out the address that devices on the internet connect to.
+func (in infrastructure) hasVirtualNextHop(n exitNetwork, exit fileGateway) bool {
+	linksOf := func(n exitNetwork) []netip.Prefix {
+		return slices.DeleteFunc(slices.Clone(exit.Links), func(link netip.Prefix) bool { return !slices.ContainsFunc(n.Prefixes, link.Overlaps) })
+	}
+	inside := linksOf(n)
+	if len(inside) == 0 {
+		for _, other := range in.networks {
+			inside = slices.Concat(inside, other.Prefixes, linksOf(other))
+		}
+	}
+	return slices.ContainsFunc(inside, func(p netip.Prefix) bool { return slices.ContainsFunc(exit.Virtual, p.Contains) })
 }
 
 // resolverNeeds returns a need for each domain whose resolvers all depend on gateways.
