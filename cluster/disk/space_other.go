@@ -1,4 +1,4 @@
-//go:build !linux
+//go:build !(linux || darwin || freebsd || windows)
 
 package disk
 
@@ -9,7 +9,5 @@ import (
 
 // Measure is not implemented here: the store writes until the disk is full.
 func Measure(string) (free, total uint64, err error) { return 0, 0, errors.ErrUnsupported }
-
-func allocate(string, int64) error { return errors.ErrUnsupported }
 
 func blocksOf(info fs.FileInfo) uint64 { return uint64(info.Size()) }
