@@ -20,12 +20,12 @@ import (
 // our packages may know. "+" before a name: in its tests only.
 var mayImport = map[string][]string{
 	".":        {"node/cli", "+node/api", "+node/agefile", "+node/membership"},
-	"node/cli": {"bench", "node", "node/wgquick", "node/agefile", "node/api", "node/importer", "node/membership", "node/datadir", "node/health", "node/installer", "vpn/agent", "vpn/agent/command"},
+	"node/cli": {"bench", "node", "node/wgquick", "node/agefile", "node/api", "node/importer", "node/membership", "node/datadir", "node/health", "node/installer", "node/private", "vpn/agent", "vpn/agent/command"},
 	"node": {
 		"node/service", "node/session", "node/vip", "node/membership", "node/replication", "node/datadir", "node/api",
 		"node/admin", "node/access", "node/certificate", "node/network", "node/dns", "+node/directory/directorytest",
 		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/filter", "vpn/tun", "node/diagnostics", "node/health", "node/history", "cluster/disk",
-		"node/follow", "node/deviceport", "vpn/agent/control",
+		"node/follow", "node/deviceport", "node/private", "vpn/agent/control",
 		"node/alert", "node/alert/notify", "node/outbound", "+cluster/placement", "+node/agefile", "+node/nodetest", "+vpn/vpntest", "+mesh/meshtest",
 	},
 	"node/service": {
@@ -44,13 +44,14 @@ var mayImport = map[string][]string{
 	"node/metrics":         {"node/api", "node/dns", "node/health", "node/session", "vpn"},
 	"node/vip":             {"node/api", "cluster"},
 	"node/access":          {"node/api", "node/directory", "node/outbound", "node/membership", "cluster"},
-	"node/api":             {},
+	"node/api":             {"node/private"},
 	"node/admin":           {"node/api", "+vpn/vpntest", "+node/labtest", "+node/directory/directorytest"},
 	"node/admin/web":       {"node/api"},
 	"node/certificate":     {"node/api", "node/datadir", "cluster"},
 	"node/importer":        {"node/api", "node/importer/sqlite"},
 	"node/importer/sqlite": {},
-	"node/datadir":         {},
+	"node/datadir":         {"node/private"},
+	"node/private":         {},
 	"node/health":          {},
 	"node/diagnostics":     {"node/api", "mesh"},
 
@@ -58,9 +59,9 @@ var mayImport = map[string][]string{
 	"node/alert/notify": {"node/api", "node/outbound"},
 	"node/outbound":     {"node/api", "vpn/filter"},
 
-	"node/installer":  {"node/api", "node/datadir", "node/winservice", "packaging"},
+	"node/installer":  {"node/api", "node/datadir", "node/private", "node/winservice", "packaging"},
 	"node/winservice": {},
-	"packaging":       {},
+	"packaging":       {"+node/labtest"},
 
 	"vpn/agent/host":  {},
 	"vpn/agent/proxy": {"vpn/agent/host"},
@@ -94,7 +95,7 @@ var mayImport = map[string][]string{
 
 	"vpn/agent/control": {},
 	"vpn/agent": {
-		"vpn/agent/control", "vpn/agent/host", "vpn/udp", "vpn/wsconn", "node/datadir", "node/winservice",
+		"vpn/agent/control", "vpn/agent/host", "vpn/udp", "vpn/wsconn", "node/datadir", "node/private",
 		"+node", "+node/nodetest", "+node/api", "+node/wgquick", "+vpn/vpntest",
 	},
 	"vpn/agent/command":          {"vpn/agent", "vpn/agent/control", "vpn/agent/host", "vpn/agent/proxy", "node/winservice"},

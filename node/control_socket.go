@@ -12,6 +12,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/private"
 )
 
 // SocketName is the control socket's name in the data directory.
@@ -36,14 +37,16 @@ func listenControl(cfg *Config) (net.Listener, error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return nil, unwritableSocket(err)
 	}
-	if c, err := net.DialTimeout("unix", path, time.Second); err == nil {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+	defer cancel()
+	if c, err := private.Dial(ctx, path); err == nil {
 		_ = c.Close()
 		return nil, api.Hintf("choose another with --socket", "another gateway listens on the control socket %s", path)
 	}
 	if err := os.Remove(path); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return nil, unwritableSocket(err)
 	}
-	l, err := listenPrivate(path)
+	l, err := private.Listen(path)
 	if err != nil {
 		return nil, unwritableSocket(err)
 	}

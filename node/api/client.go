@@ -12,6 +12,8 @@ import (
 	"net/http"
 	"net/url"
 	"strings"
+
+	"gatemesh/node/private"
 )
 
 // maxAnswer bounds what a client reads of an answer, in bytes.
@@ -36,13 +38,10 @@ type Client struct {
 
 var _ Service = (*Client)(nil)
 
-// NewClient returns a client of the gateway that listens on the unix socket at
+// NewClient returns a client of the gateway that listens on the control socket at
 // path. It connects with the first request.
 func NewClient(path string) *Client {
-	dial := func(ctx context.Context, _, _ string) (net.Conn, error) {
-		var d net.Dialer
-		return d.DialContext(ctx, "unix", path)
-	}
+	dial := func(ctx context.Context, _, _ string) (net.Conn, error) { return private.Dial(ctx, path) }
 	return &Client{where: path, base: "http://gatemesh", http: http.Client{Transport: &http.Transport{DialContext: dial}}}
 }
 

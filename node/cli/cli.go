@@ -141,7 +141,7 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 		commands []*cli.Command
 	}{
 		{"This gateway", []*cli.Command{
-			upCommand(), serviceCommand(), setupLinkCommand(), statusCommand(), doctorCommand(), monitorCommand(), drainCommand(),
+			underServiceManager(upCommand()), serviceCommand(), setupLinkCommand(), statusCommand(), doctorCommand(), monitorCommand(), drainCommand(),
 			adoptionCodeCommand(), healthcheckCommand(),
 		}},
 		{"Devices", []*cli.Command{deviceCommand(), enrolKeyCommand(), addressCommand(), importCommand(), command.New(Version())}},

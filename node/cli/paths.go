@@ -37,7 +37,11 @@ func defaultData() (string, error) {
 	if d := os.Getenv("XDG_DATA_HOME"); filepath.IsAbs(d) {
 		return filepath.Join(d, "gatemesh"), nil
 	}
-	if runtime.GOOS == "windows" || runtime.GOOS == "darwin" {
+	if runtime.GOOS == "windows" {
+		d, err := os.UserCacheDir() // %LocalAppData%: a roaming profile would copy the keys to other machines
+		return filepath.Join(d, "gatemesh"), err
+	}
+	if runtime.GOOS == "darwin" {
 		d, err := os.UserConfigDir()
 		return filepath.Join(d, "gatemesh"), err
 	}

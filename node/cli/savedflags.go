@@ -10,6 +10,7 @@ import (
 
 	"gatemesh/node/api"
 	"gatemesh/node/datadir"
+	"gatemesh/node/private"
 )
 
 // savedFlags maps names of flags to the values with which the gateway last became ready, so that a restart needs none.
@@ -17,7 +18,7 @@ type savedFlags map[string]string
 
 func loadSavedFlags(dir string) (savedFlags, error) {
 	path := filepath.Join(dir, datadir.FlagsFile)
-	b, err := os.ReadFile(path)
+	b, err := private.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) {
 		return savedFlags{}, nil // the store will say what is wrong with the directory
 	}

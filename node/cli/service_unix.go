@@ -16,5 +16,5 @@ func systemData() string {
 	return ""
 }
 
-// underServiceManager returns run: systemd and launchd run the command as it is.
-func underServiceManager(run cli.ActionFunc) cli.ActionFunc { return run }
+// underServiceManager returns up: systemd and launchd run the command as it is.
+func underServiceManager(up *cli.Command) *cli.Command { return up }

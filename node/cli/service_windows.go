@@ -4,31 +4,28 @@ import (
 	"context"
 	"io"
 	"log/slog"
-	"os"
 	"strings"
 
 	"github.com/urfave/cli/v2"
-	"golang.org/x/sys/windows/svc"
 
 	"gatemesh/node/installer"
 )
 
-// systemData returns the data directory of the service if that exists and this process is elevated, and "" otherwise.
+// systemData returns the data directory of the service if this process is elevated, and "" otherwise.
 func systemData() string {
 	in, err := installer.New()
 	if err != nil {
 		return ""
 	}
-	if _, err := os.Stat(in.Data); err != nil {
-		return ""
-	}
 	return in.Data
 }
 
-// underServiceManager runs run as the Windows service if the service manager has started this process.
-func underServiceManager(run cli.ActionFunc) cli.ActionFunc {
-	return func(c *cli.Context) error {
-		if is, _ := svc.IsWindowsService(); !is {
+// underServiceManager adds the flag --service, with which the service manager runs the command.
+func underServiceManager(up *cli.Command) *cli.Command {
+	up.Flags = append(up.Flags, &cli.BoolFlag{Name: "service", Usage: "run under the service manager; service install sets this"})
+	run := up.Action
+	up.Action = func(c *cli.Context) error {
+		if !c.Bool("service") {
 			return run(c)
 		}
 		return installer.WindowsService.Run(func(ctx context.Context, log io.Writer) error {
@@ -42,4 +39,5 @@ func underServiceManager(run cli.ActionFunc) cli.ActionFunc {
 			return err
 		})
 	}
+	return up
 }

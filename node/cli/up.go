@@ -102,7 +102,7 @@ func upCommand() *cli.Command {
 		}, adminFlags(), loginFlags(), []cli.Flag{
 			&cli.StringFlag{Name: importName, Usage: "`PATH` take the place of the WireGuard server in this file or directory", EnvVars: env("IMPORT")},
 		}, importFlags("with --import: ")),
-		Action: underServiceManager(up),
+		Action: up,
 	}
 }
 

@@ -9,6 +9,8 @@ import (
 	"os"
 	"path/filepath"
 	"sync"
+
+	"gatemesh/node/private"
 )
 
 const (
@@ -51,7 +53,7 @@ func Check(path string) error {
 // Create makes a data directory with an empty state, unless it has a state. Call it before the store is created.
 func Create(path string) error {
 	file := filepath.Join(path, stateFile)
-	if err := os.MkdirAll(path, 0o700); err != nil || exists(file) {
+	if err := private.MakeDir(path); err != nil || exists(file) {
 		return err
 	}
 	b, err := State{}.encode()

@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sys/windows"
 
 	"gatemesh/node/api"
+	"gatemesh/node/private"
 	"gatemesh/node/winservice"
 )
 
@@ -22,11 +23,12 @@ func New() (*Installer, error) {
 	if !windows.GetCurrentProcessToken().IsElevated() {
 		return nil, api.Hintf("run this as administrator", "this user cannot manage services")
 	}
-	dir, err := WindowsService.Dir()
-	if err != nil {
-		return nil, fmt.Errorf("find the service's directory: %w", err)
+	dir, err1 := WindowsService.Dir()
+	programData, err2 := windows.KnownFolderPath(windows.FOLDERID_ProgramData, 0)
+	if err := errors.Join(err1, err2); err != nil {
+		return nil, fmt.Errorf("find the service's directories: %w", err)
 	}
-	m := windowsManager{data: filepath.Join(dir, "data"), settings: filepath.Join(dir, "settings", "gatemesh.toml")}
+	m := windowsManager{data: filepath.Join(programData, WindowsService.Name), settings: filepath.Join(dir, "settings", "gatemesh.toml")}
 	return &Installer{Data: m.data, Settings: m.settings, LogHint: WindowsService.LogHint(), manager: m}, nil
 }
 
@@ -48,19 +50,22 @@ func (m windowsManager) install(ctx context.Context, s Settings, undo *undoList)
 	if err != nil {
 		return fmt.Errorf("encode settings: %w", err)
 	}
-	undo.removeIfNew(filepath.Dir(m.data), m.data)
+	if err := private.MakeDir(m.data); err != nil {
+		return api.Hintf("move that directory away if gatemesh has not made it", "%w", err)
+	}
+	undo.removeIfNew(filepath.Dir(filepath.Dir(m.settings)), m.data)
 	program, err := WindowsService.CopyProgram()
 	if err != nil {
 		return fmt.Errorf("copy the program: %w", err)
 	}
 	undo.add(func(context.Context) error { return os.RemoveAll(filepath.Dir(m.settings)) })
-	if err := errors.Join(winservice.MakePrivateDir(m.data), winservice.MakePrivateDir(filepath.Dir(m.settings))); err != nil {
+	if err := private.MakeDir(filepath.Dir(m.settings)); err != nil {
 		return err
 	}
 	if err := os.WriteFile(m.settings, settings, 0o600); err != nil {
 		return err
 	}
-	if err := WindowsService.Create(ctx, program, "up", "--data", m.data, "--config", m.settings); err != nil {
+	if err := WindowsService.Create(ctx, program, "up", "--service", "--data", m.data, "--config", m.settings); err != nil {
 		return api.Hintf(WindowsService.LogHint(), "%w", err)
 	}
 	undo.add(WindowsService.Remove)

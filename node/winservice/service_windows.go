@@ -16,7 +16,7 @@ import (
 )
 
 const (
-	serviceTimeout = 30 * time.Second // for starting or stopping
+	serviceTimeout = 60 * time.Second // for starting or stopping; a gateway may wait 30 s for its load balancer
 	restartDelay   = 5 * time.Second  // after a failure
 )
 
@@ -137,7 +137,7 @@ func (s Service) Create(ctx context.Context, program string, args ...string) err
 	if err == nil {
 		err = handle.SetRecoveryActionsOnNonCrashFailures(true)
 	}
-	if err == nil {
+	if err == nil || errors.Is(err, windows.ERROR_INVALID_LEVEL) { // Wine lacks that option
 		err = handle.Start()
 	}
 	if err == nil {

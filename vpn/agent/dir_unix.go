@@ -17,6 +17,3 @@ func tryLock(f *os.File) (bool, error) {
 	}
 	return err == nil, err
 }
-
-// makePrivateDir creates a directory that only this user can enter, unless it exists.
-func makePrivateDir(dir string) error { return os.MkdirAll(dir, 0o700) }

@@ -5,8 +5,6 @@ import (
 	"os"
 
 	"golang.org/x/sys/windows"
-
-	"gatemesh/node/winservice"
 )
 
 // tryLock takes an exclusive lock that ends when f is closed. It returns false if the file is locked already.
@@ -18,6 +16,3 @@ func tryLock(f *os.File) (bool, error) {
 	}
 	return err == nil, err
 }
-
-// makePrivateDir creates a directory that other users cannot enter, unless it exists.
-func makePrivateDir(dir string) error { return winservice.MakePrivateDir(dir) }

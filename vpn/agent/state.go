@@ -16,6 +16,7 @@ import (
 	"sync"
 
 	"gatemesh/node/datadir"
+	"gatemesh/node/private"
 	"gatemesh/vpn/agent/control"
 )
 
@@ -167,7 +168,7 @@ func OpenStore(dir string, o OpenOptions) (*Store, error) {
 		const hint = "name an enrol key or the device's file at the first start; `gatemesh enrol-key create` and `gatemesh device add` print them"
 		return nil, hintf(hint, "%s has no device yet", dir)
 	}
-	if err := makePrivateDir(dir); err != nil {
+	if err := private.MakeDir(dir); err != nil {
 		return nil, unwritable(err)
 	}
 	lock, err := os.OpenFile(filepath.Join(dir, lockFile), os.O_RDWR|os.O_CREATE, 0o600)

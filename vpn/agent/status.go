@@ -14,6 +14,8 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+
+	"gatemesh/node/private"
 )
 
 // Values of Status.State.
@@ -109,11 +111,10 @@ func (s *Store) Listen() (net.Listener, error) {
 	if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, unwritable(err)
 	}
-	l, err := net.Listen("unix", path)
+	l, err := private.Listen(path)
 	if err != nil {
 		return nil, unwritable(err)
 	}
-	_ = os.Chmod(path, 0o600) // Windows has no such modes; the status holds no secret
 	return l, nil
 }
 
@@ -140,7 +141,7 @@ func (a *Agent) ServeStatus(ctx context.Context, l net.Listener) {
 
 // ReadStatus asks the client that runs on a state directory.
 func ReadStatus(ctx context.Context, dir string) (Status, error) {
-	c, err := new(net.Dialer).DialContext(ctx, "unix", filepath.Join(dir, socketFile))
+	c, err := private.Dial(ctx, filepath.Join(dir, socketFile))
 	if errors.Is(err, fs.ErrPermission) {
 		return Status{}, hintf("run this as the client's user, with sudo for instance", "not allowed to ask the client on %s", dir)
 	}

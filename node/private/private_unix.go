@@ -1,0 +1,43 @@
+//go:build !windows
+
+package private
+
+import (
+	"context"
+	"net"
+	"os"
+)
+
+// MakeDir creates a directory that only this user can enter, and its parents, unless it exists.
+func MakeDir(dir string) error { return os.MkdirAll(dir, 0o700) }
+
+// ReadFile is [os.ReadFile]: other users cannot create files in the default directories.
+func ReadFile(path string) ([]byte, error) { return os.ReadFile(path) }
+
+// Dial connects to the socket at path. The error is a *net.OpError.
+func Dial(ctx context.Context, path string) (net.Conn, error) {
+	return new(net.Dialer).DialContext(ctx, "unix", path)
+}
+
+// Listen opens a unix socket that only its owner may connect to. It is
+// made under another name and renamed, so there is no moment at which others
+// may connect. Closing the listener removes the socket.
+func Listen(path string) (net.Listener, error) {
+	tmp := path + "~"
+	if err := os.Remove(tmp); err != nil && !os.IsNotExist(err) {
+		return nil, err
+	}
+	l, err := net.Listen("unix", tmp)
+	if err != nil {
+		return nil, err
+	}
+	l.(*net.UnixListener).SetUnlinkOnClose(false)
+	if err = os.Chmod(tmp, 0o600); err == nil {
+		err = os.Rename(tmp, path)
+	}
+	if err != nil {
+		_ = l.Close()
+		return nil, err
+	}
+	return newListener(l, path), nil
+}
