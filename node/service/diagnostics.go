@@ -142,12 +142,12 @@ func (s *Service) lastAlerts(ctx context.Context) (map[string]any, error) {
 	}, cmp.Or(err1, err2, err3, err4)
 }
 
-func (s *Service) describeHost(ctx context.Context) (diagnostics.Text, error) {
+func (s *Service) describeHost(context.Context) (diagnostics.Text, error) {
 	var h tun.Host
 	if r := s.running.Load(); r != nil {
 		h, _ = r.Host()
 	}
-	return diagnostics.Text(tun.Describe(ctx, h.Interface)), nil
+	return diagnostics.Text(tun.Describe(h)), nil
 }
 
 // knownWords returns the secrets and names that may have got into a text of this gateway.

@@ -61,7 +61,7 @@ func UserspaceReason(configured string) string {
 	if configured == "userspace" {
 		return "it has --dataplane userspace"
 	}
-	return "for more it needs Linux, root and the program nft"
+	return "for more it needs Linux and root"
 }
 
 func (s *Service) planImport(q api.Import) (cluster.Import, api.ImportPlan, error) {

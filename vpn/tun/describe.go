@@ -1,7 +1,6 @@
 package tun
 
 import (
-	"context"
 	"fmt"
 	"net"
 	"strings"
@@ -17,11 +16,11 @@ type section struct {
 }
 
 // Describe returns the host's interfaces for people to read, and on Linux its kernel, routes and settings for forwarding. With
-// the name of the gateway's interface it adds the firewall rules that the gateway has made, and no others. What cannot be read
+// the Host of a Kernel it adds the firewall rules that the gateway has made, and no others. What cannot be read
 // is said in the text.
-func Describe(ctx context.Context, name string) string {
+func Describe(h Host) string {
 	var b strings.Builder
-	for _, s := range append([]section{{"interfaces", describeInterfaces}}, hostSections(ctx, name)...) {
+	for _, s := range append([]section{{"interfaces", describeInterfaces}}, hostSections(h)...) {
 		lines, err := s.read()
 		if more := len(lines) - maxDescribed; more > 0 {
 			lines = append(lines[:maxDescribed], fmt.Sprintf("and %d more", more))

@@ -1,27 +1,28 @@
 package tun
 
 import (
-	"context"
+	"bytes"
 	"errors"
 	"fmt"
 	"maps"
 	"net/netip"
-	"os/exec"
 	"slices"
 	"strings"
 
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 )
 
-func hostSections(ctx context.Context, name string) []section {
+func hostSections(h Host) []section {
 	all := []section{{"routes", describeRoutes}, {"sysctl", describeSysctls}}
-	if name == "" {
+	if h.Interface == "" {
 		return all
 	}
 	return append(all,
-		section{"the gateway's nft table", func() ([]string, error) { return describeTable(ctx, name) }},
-		section{"forward chains, and the gateway's rules in them", func() ([]string, error) { return describeChains(name) }})
+		section{"the gateway's nft table", func() ([]string, error) { return describeTable(h) }},
+		section{"forward chains, and the gateway's rules in them", func() ([]string, error) { return describeChains(h.Interface) }})
 }
 
 func describeRoutes() (lines []string, err error) {
@@ -57,12 +58,44 @@ func describeSysctls() (lines []string, err error) {
 	return lines, err
 }
 
-// describeTable returns the table as nft lists it, but without quotes: readers of logs take quoted text for foreign input.
-func describeTable(ctx context.Context, name string) ([]string, error) {
-	ctx, cancel := context.WithTimeout(ctx, rulesetTimeout)
-	defer cancel()
-	out, err := exec.CommandContext(ctx, "nft", "--terse", "list", "table", "inet", tableOf(name)).CombinedOutput()
-	return strings.Split(strings.ReplaceAll(strings.TrimSpace(string(out)), `"`, ""), "\n"), err
+// describeTable returns the rules that the kernel has in the gateway's chains.
+func describeTable(h Host) (lines []string, err error) {
+	s, err := openRuleset()
+	if err != nil {
+		return nil, err
+	}
+	defer s.close()
+	table, err := s.conn.ListTableOfFamily(tableOf(h.Interface), nftables.TableFamilyINet)
+	if err != nil {
+		return nil, fmt.Errorf("read nft table %s: %w", tableOf(h.Interface), err)
+	}
+	if table.Flags != 0 {
+		lines = append(lines, "the table is dormant, or owned by another program")
+	}
+	for _, c := range chains {
+		lines = append(lines, "chain "+c.Name)
+		for _, r := range s.rules(table, c.Name) {
+			lines = append(lines, "\t"+describeRule(r, h.RuleTexts))
+		}
+	}
+	return lines, s.err
+}
+
+// describeRule returns a rule with its counter, but without quotes: readers of logs take quoted text for foreign input.
+func describeRule(r *nftables.Rule, texts map[string]string) string {
+	const header = 2 // type and length
+	comment := string(bytes.TrimSuffix(r.UserData[min(header, len(r.UserData)):], []byte{0}))
+	text, ok := texts[comment]
+	if !ok {
+		return "a rule that this gateway has not written"
+	}
+	line := strings.ReplaceAll(text, `"`, "") + " # " + comment
+	for _, e := range r.Exprs {
+		if c, ok := e.(*expr.Counter); ok {
+			line += fmt.Sprintf(", %d packets", c.Packets)
+		}
+	}
+	return line
 }
 
 func describeChains(name string) (lines []string, err error) {

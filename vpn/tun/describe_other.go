@@ -2,7 +2,5 @@
 
 package tun
 
-import "context"
-
 // hostSections returns nothing: only on Linux does the gateway change its host.
-func hostSections(context.Context, string) []section { return nil }
+func hostSections(Host) []section { return nil }

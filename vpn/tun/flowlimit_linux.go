@@ -1,7 +1,6 @@
 package tun
 
 import (
-	"context"
 	"fmt"
 	"slices"
 	"strconv"
@@ -9,7 +8,7 @@ import (
 
 	"github.com/google/nftables"
 	"github.com/google/nftables/expr"
-	"sigs.k8s.io/knftables"
+	"golang.org/x/sys/unix"
 )
 
 // Flows share the host's connection tracking table and, towards one server, the 64,000 ports of NAT.
@@ -56,49 +55,64 @@ func DroppedFlows(name string) (packets uint64) {
 }
 
 // flowSet returns the set in which the kernel counts the flows of each address.
-func (f ipFamily) flowSet() *knftables.Set {
-	return &knftables.Set{
-		Name: "flows_" + f.name, Type: f.name + "_addr", Flags: []knftables.SetFlag{knftables.DynamicFlag}, Size: new(uint64(mostSources)),
-	}
+func (f ipFamily) flowSet() setHead {
+	return setHead{name: "flows_" + f.name, keyType: f.addressType, flags: unix.NFT_SET_EVAL, size: mostSources}
 }
 
 // rateSet returns the set in which the kernel measures how fast each address begins flows.
-func (f ipFamily) rateSet() *knftables.Set {
+func (f ipFamily) rateSet() setHead {
 	s := f.flowSet()
-	s.Name, s.Timeout = "rate_"+f.name, new(time.Minute)
+	s.name, s.flags, s.timeout = "rate_"+f.name, s.flags|unix.NFT_SET_TIMEOUT, time.Minute
 	return s
 }
 
 // tooFast matches first packets beyond a quarter of the limit per second, after a burst of the limit. Counting walks
 // the list of a source's flows, so without this a source at its limit would delay the packets of all devices.
-func tooFast(limit int) string {
-	return fmt.Sprintf("limit rate over %d/second burst %d packets", max(min(limit, mostKernelFlows)/4, 1), limit)
+func tooFast(limit int) term {
+	rate := max(min(limit, mostKernelFlows)/4, 1)
+	return newTerm(fmt.Sprintf("limit rate over %d/second burst %d packets", rate, limit),
+		&expr.Limit{Type: expr.LimitTypePkts, Over: true, Rate: uint64(rate), Unit: expr.LimitTimeSecond, Burst: uint32(limit)})
+}
+
+func flowsUpTo(limit int) term {
+	return newTerm(fmt.Sprintf("ct count %d", limit), &expr.Connlimit{Count: uint32(limit)})
+}
+
+func flowsOver(limit int) term {
+	return newTerm(fmt.Sprintf("ct count over %d", limit), &expr.Connlimit{Count: uint32(limit), Flags: expr.NFT_CONNLIMIT_F_INV})
+}
+
+// perSource applies a limit to each source address, whose state is kept in a set. Each packet renews a timeout.
+func (f ipFamily) perSource(s setHead, limit term) term {
+	verb, operation := "add", uint32(unix.NFT_DYNSET_OP_ADD)
+	if s.timeout > 0 {
+		verb, operation = "update", unix.NFT_DYNSET_OP_UPDATE
+	}
+	return term{
+		text: fmt.Sprintf("%s @%s { %s saddr %s }", verb, s.name, f.header, limit.text), family: f.number,
+		exprs: []expr.Any{f.loadAddress(saddr), &expr.Dynset{SrcRegKey: 1, SetName: s.name, Operation: operation, Exprs: limit.exprs}},
+	}
 }
 
 // flowRules returns the rules that drop the first packet of a flow from the tunnel beyond the limits. "ct state new" would
 // also match later packets of an admitted flow that has had no answer.
 func flowRules(c Config, limits flowLimits) (l ruleList) {
-	l.add("flows", "first packets", "iifname", quoted(c.Name), "ct status & confirmed == 0 jump admit")
+	l.add("flows", "first packets", iifname.match(is, c.Name), ctUnconfirmed, jump("admit"))
 	for _, f := range ipFamilies {
 		for _, networks := range c.Networks.ByDevice {
-			l.add("admit", "rate of a branch", f.in("saddr", networks), tooFast(limits.branch), "counter drop")
-			l.add("admit", "limit of a branch", f.in("saddr", networks), fmt.Sprintf("ct count over %d counter drop", limits.branch))
+			l.add("admit", "rate of a branch", f.in(saddr, networks), tooFast(limits.branch), counter, drop)
+			l.add("admit", "limit of a branch", f.in(saddr, networks), flowsOver(limits.branch), counter, drop)
 		}
 		// A branch has enough addresses to fill the set, after which no other address would get a flow.
-		l.add("admit", "within the limit of a branch", f.in("saddr", slices.Concat(c.Networks.ByDevice...)), "accept")
-		l.add("admit", "rate of an address", fmt.Sprintf("update @%s { %s saddr %s } counter drop", f.rateSet().Name, f.header, tooFast(limits.address)))
-		l.add("admit", "within the limit", fmt.Sprintf("add @%s { %s saddr ct count %d } accept", f.flowSet().Name, f.header, limits.address))
+		l.add("admit", "within the limit of a branch", f.in(saddr, slices.Concat(c.Networks.ByDevice...)), accept)
+		l.add("admit", "rate of an address", f.perSource(f.rateSet(), tooFast(limits.address)), counter, drop)
+		l.add("admit", "within the limit", f.perSource(f.flowSet(), flowsUpTo(limits.address)), accept)
 	}
-	l.add("admit", "limit of an address", "counter drop")
+	l.add("admit", "limit of an address", counter, drop)
 	return l
 }
 
 // checkFlowRules returns an error if the kernel cannot count flows. It changes nothing.
 func (n *nat) checkFlowRules() error {
-	ctx, cancel := context.WithTimeout(context.Background(), nftTimeout)
-	defer cancel()
-	if err := n.nft.Check(ctx, n.transaction(flowRules(Config{Name: n.name}, flowLimits{1, 1}))); err != nil {
-		return nftError{err}
-	}
-	return nil
+	return n.replacement(flowRules(Config{Name: n.name}, flowLimits{1, 1})).check()
 }

@@ -1,31 +1,24 @@
 package tun
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"net/netip"
-	"os/exec"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/google/nftables"
 	"github.com/vishvananda/netlink"
-	"sigs.k8s.io/knftables"
+	"golang.org/x/sys/unix"
 )
-
-// nftTimeout bounds one call of nft, which takes milliseconds.
-const nftTimeout = 30 * time.Second
 
 // nat is the nft table of one interface. Its rules come from tunnelRules, transitRules and flowRules.
 type nat struct {
 	name  string // of the interface
 	table string
-	nft   knftables.Interface
 
-	written []*knftables.Rule // by the last ensure that succeeded
-	sources []netip.Prefix    // that those masquerade
+	written ruleList       // by the last ensure that succeeded
+	sources []netip.Prefix // that those masquerade
 }
 
 // tableOf returns the name of an interface's table.
@@ -36,18 +29,19 @@ func tableOf(name string) string {
 	return "gatemesh-" + name
 }
 
-// newNAT finds the program nft. It changes nothing.
-func newNAT(name string) (*nat, error) {
-	n := &nat{name: name, table: tableOf(name)}
-	var err error
-	n.nft, err = knftables.New(knftables.InetFamily, n.table)
-	if errors.Is(err, exec.ErrNotFound) {
-		return nil, fmt.Errorf("%w: no program nft in PATH (install nftables 1.0.1 or later)", ErrUnsupported)
+func newNAT(name string) *nat { return &nat{name: name, table: tableOf(name)} }
+
+// checkNftables returns an error if this process cannot write a table. It changes nothing.
+func checkNftables() error {
+	b := batch{table: tableOf("check")}
+	b.addTable()
+	switch err := b.check(); {
+	case errors.Is(err, unix.EPROTONOSUPPORT), errors.Is(err, unix.EOPNOTSUPP):
+		return fmt.Errorf("%w: the kernel has no nftables (module nf_tables): %w", ErrUnsupported, err)
+	case err != nil:
+		return fmt.Errorf("use nftables: %w", err)
 	}
-	if err != nil {
-		return nil, fmt.Errorf("find nft: %w", nftError{err})
-	}
-	return n, nil
+	return nil
 }
 
 // isGatewayTable reports whether a table is that of this or another gateway.
@@ -56,24 +50,24 @@ func isGatewayTable(t *nftables.Table) bool {
 }
 
 // chains are those of the table.
-var chains = []knftables.Chain{
-	baseChain("prerouting", knftables.FilterType, knftables.PreroutingHook, knftables.RawPriority),
-	baseChain("flows", knftables.FilterType, knftables.PreroutingHook, knftables.ManglePriority), // after connection tracking
-	baseChain("forward", knftables.FilterType, knftables.ForwardHook, knftables.ManglePriority),
-	baseChain("output", knftables.FilterType, knftables.OutputHook, knftables.ManglePriority),
-	baseChain("postrouting", knftables.NATType, knftables.PostroutingHook, knftables.SNATPriority),
+var chains = []nftables.Chain{
+	baseChain("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityRaw),
+	baseChain("flows", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityMangle), // after connection tracking
+	baseChain("forward", nftables.ChainTypeFilter, nftables.ChainHookForward, nftables.ChainPriorityMangle),
+	baseChain("output", nftables.ChainTypeFilter, nftables.ChainHookOutput, nftables.ChainPriorityMangle),
+	baseChain("postrouting", nftables.ChainTypeNAT, nftables.ChainHookPostrouting, nftables.ChainPriorityNATSource),
 	{Name: "admit"},   // first packets of flows from the tunnel
 	{Name: "spoofed"}, // packets from outside with the source address of a device
 	{Name: "inner"},   // packets from outside to the gateway's address in the tunnel
 	{Name: "transit"}, // forwarded packets that neither come from a tunnel nor go into one
 }
 
-func baseChain(name string, kind knftables.BaseChainType, hook knftables.BaseChainHook, priority knftables.BaseChainPriority) knftables.Chain {
-	return knftables.Chain{Name: name, Type: &kind, Hook: &hook, Priority: &priority}
+func baseChain(name string, kind nftables.ChainType, hook *nftables.ChainHook, priority *nftables.ChainPriority) nftables.Chain {
+	return nftables.Chain{Name: name, Type: kind, Hooknum: hook, Priority: priority}
 }
 
 // ensure writes the table unless it has these rules. damaged reports that it was not as the last call had left it.
-func (n *nat) ensure(c Config, rules []*knftables.Rule) (damaged bool, err error) {
+func (n *nat) ensure(c Config, rules ruleList) (damaged bool, err error) {
 	if n.holds(rules) {
 		return false, nil
 	}
@@ -117,7 +111,7 @@ func (u untranslated) MatchConntrackFlow(f *netlink.ConntrackFlow) bool {
 }
 
 // holds reports whether the table is in force, with these rules and no others.
-func (n *nat) holds(rules []*knftables.Rule) bool {
+func (n *nat) holds(rules ruleList) bool {
 	s, err := openRuleset()
 	if err != nil {
 		return false
@@ -127,13 +121,13 @@ func (n *nat) holds(rules []*knftables.Rule) bool {
 	if err != nil || table.Flags != 0 { // dormant, or owned by another program
 		return false
 	}
-	same := func(h *nftables.Rule, r *knftables.Rule) bool { return hasComment(h, *r.Comment) }
+	same := func(h *nftables.Rule, r rule) bool { return hasComment(h, r.comment) }
 	for _, c := range chains {
 		chain, err := s.conn.ListChain(table, c.Name)
-		if err != nil || c.Hook != nil && (chain.Policy == nil || *chain.Policy != nftables.ChainPolicyAccept) {
+		if err != nil || c.Hooknum != nil && (chain.Policy == nil || *chain.Policy != nftables.ChainPolicyAccept) {
 			return false
 		}
-		want := slices.DeleteFunc(slices.Clone(rules), func(r *knftables.Rule) bool { return r.Chain != c.Name })
+		want := slices.DeleteFunc(slices.Clone(rules), func(r rule) bool { return r.chain != c.Name })
 		if !slices.EqualFunc(s.rules(table, c.Name), want, same) {
 			return false
 		}
@@ -141,73 +135,45 @@ func (n *nat) holds(rules []*knftables.Rule) bool {
 	return true
 }
 
-// install writes the table in one transaction and replaces one of the same name.
-func (n *nat) install(rules []*knftables.Rule) error {
-	if err := n.run(n.transaction(rules)); err != nil {
+// install writes the table in one transaction and replaces one of the same name. If the kernel refuses, the old table stays.
+func (n *nat) install(rules ruleList) error {
+	switch err := n.replacement(rules).commit(); {
+	case errors.Is(err, unix.ENOENT):
+		return fmt.Errorf("write nft table %s: %w (the kernel may lack a module, such as nft_fib_inet or nft_masq)", n.table, err)
+	case errors.Is(err, unix.EMSGSIZE):
+		return fmt.Errorf("write nft table %s: %w (raise net.core.wmem_max on the host)", n.table, err)
+	case err != nil:
 		return fmt.Errorf("write nft table %s: %w", n.table, err)
 	}
 	return nil
 }
 
-func (n *nat) transaction(rules []*knftables.Rule) *knftables.Transaction {
-	tx := n.nft.NewTransaction()
-	n.replace(tx)
-	tx.Add(&knftables.Table{Comment: knftables.PtrTo("managed by gatemesh")})
+func (n *nat) replacement(rules ruleList) *batch {
+	b := &batch{table: n.table}
+	b.deleteTable()
+	b.addTable()
 	for _, f := range ipFamilies {
-		tx.Add(f.flowSet())
-		tx.Add(f.rateSet())
+		b.addSet(f.flowSet())
+		b.addSet(f.rateSet())
 	}
 	for _, c := range chains {
-		tx.Add(&c)
+		b.addChain(c)
 	}
 	for _, r := range rules {
-		tx.Add(r)
+		b.addRule(r)
 	}
-	return tx
+	return b
 }
 
 // remove deletes the table. It is no error if there is none.
 func (n *nat) remove() error {
-	tx := n.nft.NewTransaction()
-	n.replace(tx)
-	if err := n.run(tx); err != nil {
+	b := batch{table: n.table}
+	b.deleteTable()
+	if err := b.commit(); err != nil {
 		return fmt.Errorf("delete nft table %s: %w", n.table, err)
 	}
 	return nil
 }
 
 // removeTable deletes the table of an interface, if there is one.
-func removeTable(name string) error {
-	n, err := newNAT(name)
-	if err != nil {
-		return err
-	}
-	return n.remove()
-}
-
-// replace deletes the table if it exists. (nft destroy needs 1.0.8.)
-func (n *nat) replace(tx *knftables.Transaction) {
-	tx.Add(&knftables.Table{})
-	tx.Delete(&knftables.Table{})
-}
-
-func (n *nat) run(tx *knftables.Transaction) error {
-	ctx, cancel := context.WithTimeout(context.Background(), nftTimeout)
-	defer cancel()
-	if err := n.nft.Run(ctx, tx); err != nil {
-		return nftError{err}
-	}
-	return nil
-}
-
-// nftError shows the first line of nft's message; the others repeat the input.
-type nftError struct{ err error }
-
-func (e nftError) Error() string {
-	line, _, _ := strings.Cut(e.err.Error(), "\n")
-	return line
-}
-
-func (e nftError) Unwrap() error { return e.err }
-
-func quoted(name string) string { return `"` + name + `"` }
+func removeTable(name string) error { return newNAT(name).remove() }

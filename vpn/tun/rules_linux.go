@@ -7,76 +7,83 @@ import (
 	"slices"
 	"strings"
 
-	"sigs.k8s.io/knftables"
+	"github.com/google/nftables"
+	"golang.org/x/sys/unix"
 )
 
 // ipFamily holds what differs between IPv4 and IPv6 in rules and kernel settings.
 type ipFamily struct {
-	name       string // in "meta nfproto" and below /proc/sys/net
-	header     string // in nft rules
-	icmpErrors string // matches the ICMP errors that routers send
-	master     string // the setting that switches forwarding on
-	is         func(netip.Addr) bool
+	name   string // in "meta nfproto" and below /proc/sys/net
+	master string // the setting that switches forwarding on
+	is     func(netip.Addr) bool
+
+	number       byte   // in "meta nfproto"
+	header       string // in the text of rules
+	sourceOffset uint32 // in the header; the destination follows
+	addressType  nftables.SetDatatype
+	icmpErrors   term // matches the ICMP errors that routers send
 }
 
 var ipFamilies = []ipFamily{
-	{"ipv4", "ip", "icmp type { destination-unreachable, time-exceeded }", "net/ipv4/ip_forward", netip.Addr.Is4},
-	{"ipv6", "ip6", "icmpv6 type { destination-unreachable, packet-too-big, time-exceeded }", "net/ipv6/conf/all/forwarding", netip.Addr.Is6},
+	{
+		name: "ipv4", master: "net/ipv4/ip_forward", is: netip.Addr.Is4,
+		number: unix.NFPROTO_IPV4, header: "ip", sourceOffset: 12, addressType: nftables.TypeIPAddr,
+		icmpErrors: icmpTypes("icmp type { destination-unreachable, time-exceeded }",
+			unix.NFPROTO_IPV4, unix.IPPROTO_ICMP, nftables.TypeICMPType, 3, 11),
+	},
+	{
+		name: "ipv6", master: "net/ipv6/conf/all/forwarding", is: netip.Addr.Is6,
+		number: unix.NFPROTO_IPV6, header: "ip6", sourceOffset: 8, addressType: nftables.TypeIP6Addr,
+		icmpErrors: icmpTypes("icmpv6 type { destination-unreachable, packet-too-big, time-exceeded }",
+			unix.NFPROTO_IPV6, unix.IPPROTO_ICMPV6, nftables.TypeICMP6Type, 1, 2, 3),
+	},
 }
 
 // conf returns the directory with the family's settings of each interface.
 func (f ipFamily) conf() string { return "net/" + f.name + "/conf/" }
 
-// in matches packets whose address field is in one of the prefixes. It returns "" if none is of the family.
-func (f ipFamily) in(field string, prefixes []netip.Prefix) string {
-	var set []string // nft merges overlaps in an anonymous set
-	for _, p := range ofFamily(prefixes, f.is) {
-		set = append(set, p.Masked().String())
-	}
-	return matchSet(f.header+" "+field, set)
-}
-
-// notIn matches the family's packets whose address field is in none of the prefixes.
-func (f ipFamily) notIn(field string, prefixes []netip.Prefix) string {
-	if match := f.in(field+" !=", prefixes); match != "" {
-		return match
-	}
-	return f.any()
-}
-
-// any matches all packets of the family.
-func (f ipFamily) any() string { return "meta nfproto " + f.name }
-
-// matchSet matches packets whose key is one of the elements. It returns "" if there are none.
-func matchSet(key string, elements []string) string {
-	if len(elements) == 0 {
-		return ""
-	}
-	return key + " { " + strings.Join(elements, ", ") + " }"
+// rule is a rule of the table.
+type rule struct {
+	chain   string
+	comment string // by which the rule is recognized when it is read back
+	text    string // of all terms
+	terms   []term
 }
 
 // ruleList collects the rules of the table.
-type ruleList []*knftables.Rule
+type ruleList []rule
 
-// add appends a rule, unless one of its parts is "": a match against an empty set. The comment has a hash of the rule,
-// by which it is recognized when it is read back.
-func (l *ruleList) add(chain, purpose string, parts ...string) {
-	if slices.Contains(parts, "") {
-		return
+// add appends a rule, unless one of its terms is a match against an empty set. The comment has a hash of the rule.
+func (l *ruleList) add(chain, purpose string, terms ...term) {
+	var texts []string
+	for _, t := range terms {
+		if t.text == "" {
+			return
+		}
+		texts = append(texts, t.text)
 	}
-	rule := strings.Join(parts, " ")
-	comment := fmt.Sprintf("%s %.4x", purpose, sha256.Sum256([]byte(rule)))
-	*l = append(*l, &knftables.Rule{Chain: chain, Comment: &comment, Rule: rule})
+	text := strings.Join(texts, " ")
+	*l = append(*l, rule{chain, fmt.Sprintf("%s %.4x", purpose, sha256.Sum256([]byte(text))), text, terms})
+}
+
+// texts maps the comment of each rule to its text.
+func (l ruleList) texts() map[string]string {
+	texts := make(map[string]string, len(l))
+	for _, r := range l {
+		texts[r.comment] = r.text
+	}
+	return texts
 }
 
 // tunnelRules returns the rules for the packets and addresses of devices.
 func tunnelRules(c Config) (l ruleList) {
-	for _, direction := range []string{"oifname", "iifname"} {
-		// "rt mtu" is the smaller route MTU of the two directions, less the headers. nft never raises a segment size.
-		l.add("forward", "clamp MSS", direction, quoted(c.Name), "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu")
+	for _, direction := range []linkField{oifname, iifname} {
+		// "rt mtu" is the smaller route MTU of the two directions, less the headers. The kernel never raises a segment size.
+		l.add("forward", "clamp MSS", direction.match(is, c.Name), tcpSyn, clampToRoute)
 	}
 	// In IPv6 a program needs no privilege to send from any address (IP_FREEBIND), such as one of a routed network.
-	l.add("output", "forged by a local user", "meta nfproto ipv6 oifname", quoted(c.Name), "meta skuid != 0 fib saddr type != local counter drop")
+	ipv6 := ipFamilies[1]
+	l.add("output", "forged by a local user", ipv6.any(), oifname.match(is, c.Name), notOfRoot, saddr.local(isNot), counter, drop)
 	for _, f := range ipFamilies {
 		l.checkAddresses(c, f)
 		l.masquerade(c, f)
@@ -87,25 +94,25 @@ func tunnelRules(c Config) (l ruleList) {
 // checkAddresses keeps each side of the interface from using the addresses of the other side, and exempts routed networks
 // from connection tracking.
 func (l *ruleList) checkAddresses(c Config, f ipFamily) {
-	tunnel, routed := quoted(c.Name), c.Networks.Routed
-	fromTunnel, fromOutside := "iifname "+tunnel, "iifname != "+tunnel+` iifname != "lo"`
-	inner := f.in("saddr", slices.Concat(c.Addresses, c.Masquerade, c.Networks.tunnelled()))
+	routed := c.Networks.Routed
+	fromTunnel, notFromTunnel, notFromHost := iifname.match(is, c.Name), iifname.match(isNot, c.Name), iifname.match(isNot, "lo")
+	inner := f.in(saddr, slices.Concat(c.Addresses, c.Masquerade, c.Networks.tunnelled()))
 	var own []netip.Prefix
 	for _, p := range c.Addresses {
 		own = append(own, netip.PrefixFrom(p.Addr(), p.Addr().BitLen()))
 	}
-	l.add("prerouting", "sources of the host", fromTunnel, f.in("saddr", slices.Concat(c.Networks.Kept, c.Outside)), "drop")
-	l.add("prerouting", "to routed networks", fromTunnel, f.in("daddr", routed), "fib daddr type != local notrack")
-	l.add("prerouting", "from routed networks", f.in("saddr", routed), "fib daddr oifname", tunnel, "notrack")
-	l.add("prerouting", "own address as source", f.in("saddr", own), fromOutside, "drop")
-	l.add("prerouting", "own address from outside", f.in("daddr", own), fromOutside, f.notIn("saddr", routed), "jump inner")
+	l.add("prerouting", "sources of the host", fromTunnel, f.in(saddr, slices.Concat(c.Networks.Kept, c.Outside)), drop)
+	l.add("prerouting", "to routed networks", fromTunnel, f.in(daddr, routed), daddr.local(isNot), notrack)
+	l.add("prerouting", "from routed networks", f.in(saddr, routed), daddr.routedTo(c.Name), notrack)
+	l.add("prerouting", "own address as source", f.in(saddr, own), notFromTunnel, notFromHost, drop)
+	l.add("prerouting", "own address from outside", f.in(daddr, own), notFromTunnel, notFromHost, f.notIn(saddr, routed), jump("inner"))
 	// The routing table decides, so what the host keeps outside the tunnel passes, and so does all once the interface is gone.
-	l.add("prerouting", "device as source", inner, fromOutside, "fib saddr oifname", tunnel, "jump spoofed")
+	l.add("prerouting", "device as source", inner, notFromTunnel, notFromHost, saddr.routedTo(c.Name), jump("spoofed"))
 
 	// A provider's routers may have addresses in 100.64.0.0/10, and path MTU discovery needs their errors.
-	l.add("spoofed", "errors of routers", f.icmpErrors, "fib daddr type local return")
-	l.add("spoofed", "forged", f.any(), "counter drop")
-	l.add("inner", "not for neighbours", f.any(), "counter drop")
+	l.add("spoofed", "errors of routers", f.icmpErrors, daddr.local(is), goBack)
+	l.add("spoofed", "forged", f.any(), counter, drop)
+	l.add("inner", "not for neighbours", f.any(), counter, drop)
 }
 
 // otherExitRules returns the rules that accept the addresses of devices from other exits of routed networks: on the
@@ -120,18 +127,17 @@ func otherExitRules(n Networks, h hostLinks) (l ruleList) {
 	}
 	slices.Sort(names)
 	for _, f := range ipFamilies {
-		l.add("spoofed", "from another exit", matchSet("iifname", quotedAll(names)), f.in("daddr", routed), "return")
+		l.add("spoofed", "from another exit", iifname.in(names), f.in(daddr, routed), goBack)
 	}
 	return l
 }
 
 // masquerade translates the sources of devices. NAT skips packets that belong to no tracked flow, so those are dropped.
 func (l *ruleList) masquerade(c Config, f ipFamily) {
-	tunnel := quoted(c.Name)
-	sources := f.in("saddr", slices.Concat(c.Masquerade, c.Networks.tunnelled()))
-	leaving := "iifname " + tunnel + " oifname != " + tunnel
+	sources := f.in(saddr, slices.Concat(c.Masquerade, c.Networks.tunnelled()))
+	fromTunnel, leaving := iifname.match(is, c.Name), oifname.match(isNot, c.Name)
 	// Such a FIN comes from a device that has moved here. Without the reset it would retransmit for minutes.
-	l.add("forward", "FIN of an unknown flow", leaving, "ct state invalid", sources, "tcp flags & (fin | rst) == fin reject with tcp reset")
-	l.add("forward", "no NAT possible", leaving, "ct state invalid,untracked", sources, f.notIn("daddr", c.Networks.Routed), "drop")
-	l.add("postrouting", "NAT", sources, f.notIn("saddr", c.Outside), "oifname !=", tunnel, "masquerade")
+	l.add("forward", "FIN of an unknown flow", fromTunnel, leaving, ctInvalid, sources, tcpFin, rejectAsTCP)
+	l.add("forward", "no NAT possible", fromTunnel, leaving, ctNoFlow, sources, f.notIn(daddr, c.Networks.Routed), drop)
+	l.add("postrouting", "NAT", sources, f.notIn(saddr, c.Outside), leaving, masquerade)
 }

@@ -131,23 +131,20 @@ func transitRules(mode Forwarding, changes []sysctlChange, h hostLinks, boot str
 		}
 		guests := h.guestsOf(f)
 		libvirt := slices.DeleteFunc(slices.Clone(guests), func(name string) bool { return !strings.HasPrefix(name, "virbr") })
-		l.add("forward", "transit", f.any(), fmt.Sprintf("iifgroup != %d oifgroup != %[1]d jump transit", interfaceGroup))
+		l.add("forward", "transit", f.any(), betweenOtherLinks, jump("transit"))
 		if mode == ForwardAuto {
-			l.add("transit", "routed before", f.any(), matchSet("iifname", quotedAll(f.routers(changes))), "accept")
+			l.add("transit", "routed before", f.any(), iifname.in(f.routers(changes)), accept)
 		}
-		l.add("transit", "from guests", f.any(), matchSet("iifname", quotedAll(guests)), "accept")
-		l.add("transit", "replies to guests", f.any(), matchSet("oifname", quotedAll(guests)), "ct state established,related accept")
+		l.add("transit", "from guests", f.any(), iifname.in(guests), accept)
+		l.add("transit", "replies to guests", f.any(), oifname.in(guests), ctEstablished, accept)
 		// libvirt has routed networks, and closes the others itself. Docker does not if forwarding was on at its start.
-		l.add("transit", "to virtual machines", f.any(), matchSet("oifname", quotedAll(libvirt)), "accept")
-		l.add("transit", "forwarded ports", f.any(), "ct status dnat accept")
-		var pairs []string // with br_netfilter, frames that a bridge switches pass the forward hook too
-		for _, name := range quotedAll(h.bridges) {
-			pairs = append(pairs, name+" . "+name)
-		}
-		l.add("transit", "bridged", f.any(), matchSet("iifname . oifname", pairs), "accept")
-		l.add("transit", "not a router", f.any(), "counter drop")
+		l.add("transit", "to virtual machines", f.any(), oifname.in(libvirt), accept)
+		l.add("transit", "forwarded ports", f.any(), ctDNAT, accept)
+		// With br_netfilter, frames that a bridge switches pass the forward hook too.
+		l.add("transit", "bridged", f.any(), withinOneOf(h.bridges), accept)
+		l.add("transit", "not a router", f.any(), counter, drop)
 		if f.switchedOn(changes) {
-			l[len(l)-1].Comment = new(f.switchedOnComment(boot))
+			l[len(l)-1].comment = f.switchedOnComment(boot)
 		}
 	}
 	return l
@@ -156,19 +153,9 @@ func transitRules(mode Forwarding, changes []sysctlChange, h hostLinks, boot str
 // guestRules returns the rules that let guests reach the gateway's inner addresses, as programs of the host do.
 func guestRules(h hostLinks) (l ruleList) {
 	for _, f := range ipFamilies {
-		l.add("inner", "from guests", f.any(), matchSet("iifname", quotedAll(h.guestsOf(f))), "return")
+		l.add("inner", "from guests", f.any(), iifname.in(h.guestsOf(f)), goBack)
 	}
 	return l
-}
-
-// quotedAll quotes the names of interfaces, and leaves out those that are not safe in a rule.
-func quotedAll(names []string) (all []string) {
-	for _, name := range names {
-		if validName.MatchString(name) {
-			all = append(all, quoted(name))
-		}
-	}
-	return all
 }
 
 // switchedOnComment marks the rule of a gateway that has switched forwarding on. It names the boot, because a saved

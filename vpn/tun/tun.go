@@ -28,7 +28,7 @@ var (
 	// lacks CAP_NET_ADMIN, has no access to /dev/net/tun, or /proc/sys is read-only.
 	ErrNoPermission = errors.New("no permission to create a network interface")
 
-	// ErrUnsupported is wrapped by Open's errors if this system is not Linux or has no program nft.
+	// ErrUnsupported is wrapped by Open's errors if this system is not Linux or its kernel has no nftables.
 	ErrUnsupported = errors.New("no kernel data plane on this system")
 )
 
@@ -95,6 +95,8 @@ type Host struct {
 	Fault     error // why the set-up cannot be kept; nil: it is in place
 
 	TunnelOnly []string // "IPv4", "IPv6": the families that are forwarded for the tunnel only; read only
+
+	RuleTexts map[string]string // of the gateway's nft table, by the comment of each rule; read only
 
 	IPv6Disabled bool
 	NoIPv6Route  bool // to the internet

@@ -69,8 +69,8 @@ type Kernel struct {
 var _ tun.Device = (*Kernel)(nil)
 
 // Open creates the interface and all that devices need to reach what the host reaches: addresses, forwarding and NAT.
-// First it undoes what a killed gateway with the same StateDir has left. It needs CAP_NET_ADMIN and the program nft,
-// version 1.0.1 or later, and works in the network namespace of the calling thread. It takes some tens of milliseconds,
+// First it undoes what a killed gateway with the same StateDir has left. It needs CAP_NET_ADMIN and a kernel with
+// nftables, and works in the network namespace of the calling thread. It takes some tens of milliseconds,
 // or up to 30 s while another gateway of the namespace opens or closes.
 //
 // After an error the host is unchanged. The error wraps ErrNoPermission or ErrUnsupported if that is the reason.
@@ -87,7 +87,7 @@ func Open(c Config) (*Kernel, error) {
 }
 
 func open(c Config) (_ *Kernel, err error) {
-	if err := checkPermission(); err != nil {
+	if err := Available(); err != nil {
 		return nil, err
 	}
 	ns, err := lockNamespace(lockTimeout)
@@ -148,16 +148,12 @@ func (t *Kernel) open(c Config, ns *namespace, others []neighbour, inherited []s
 	if err := t.watchLink(); err != nil {
 		return err
 	}
-	nat, err := newNAT(name)
-	if err != nil {
-		return err
-	}
 	plan, err := t.plan(c)
 	if err != nil {
 		return err
 	}
-	t.nat = nat
-	if err := nat.checkFlowRules(); err != nil {
+	t.nat = newNAT(name)
+	if err := t.nat.checkFlowRules(); err != nil {
 		c.Log.Warn("the flows of a device cannot be limited; the kernel may lack nft_connlimit or nft_limit", "error", err)
 	} else {
 		t.limited = true
@@ -318,8 +314,7 @@ func Available() error {
 	if err := checkPermission(); err != nil {
 		return err
 	}
-	_, err := newNAT(fmt.Sprintf(DefaultName, 0))
-	return err
+	return checkNftables()
 }
 
 // Privileged reports whether this process is meant to use the kernel's data plane: it is root, or has CAP_NET_ADMIN.
@@ -354,8 +349,7 @@ func explainPermission(err error) error {
 	if errors.As(err, &file) && !strings.HasPrefix(file.Path, "/dev/") && !strings.HasPrefix(file.Path, "/proc/") {
 		return err
 	}
-	refused := errors.Is(err, unix.EPERM) || errors.Is(err, unix.EACCES) || errors.Is(err, unix.EROFS) ||
-		strings.Contains(err.Error(), "Operation not permitted") // nft's own words
+	refused := errors.Is(err, unix.EPERM) || errors.Is(err, unix.EACCES) || errors.Is(err, unix.EROFS)
 	if refused && !errors.Is(err, ErrNoPermission) {
 		return fmt.Errorf("%w: %w", ErrNoPermission, err)
 	}

@@ -436,7 +436,6 @@ func TestTUNErrors(t *testing.T) {
 		change       func(*Config)
 		want         string
 		noPermission bool
-		unsupported  bool
 	}{
 		{
 			name:         "no capability",
@@ -463,22 +462,10 @@ func TestTUNErrors(t *testing.T) {
 			noPermission: true,
 		},
 		{
-			name:         "nft may not",
-			prefix:       inShell(`mount -t tmpfs none /mnt && printf '#!/bin/sh\necho "Operation not permitted (you must be root)" >&2; exit 1' >/mnt/nft && chmod 755 /mnt/nft && export PATH=/mnt`),
-			want:         "you must be root",
-			noPermission: true,
-		},
-		{
 			name:   "state directory closed to us",
 			prefix: slices.Concat(openToAll, nobody),
 			change: func(c *Config) { c.StateDir = "/root" },
 			want:   "record changes to the host",
-		},
-		{
-			name:        "no nft",
-			prefix:      inShell("export PATH=/nowhere"),
-			want:        "no program nft in PATH (install nftables",
-			unsupported: true,
 		},
 		{
 			name:   "name taken",
@@ -512,8 +499,8 @@ func TestTUNErrors(t *testing.T) {
 				test.change(&o.Config)
 			}
 			a := h.do(o)
-			if !strings.Contains(a.Error, test.want) || a.NoPermission != test.noPermission || a.Unsupported != test.unsupported {
-				t.Errorf("got %+v, want an error that contains %q, no permission %v, unsupported %v", a, test.want, test.noPermission, test.unsupported)
+			if !strings.Contains(a.Error, test.want) || a.NoPermission != test.noPermission || a.Unsupported {
+				t.Errorf("got %+v, want an error that contains %q, no permission %v", a, test.want, test.noPermission)
 			}
 			if strings.Contains(a.Error, "\n") {
 				t.Errorf("error of several lines: %q", a.Error)
@@ -524,6 +511,17 @@ func TestTUNErrors(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestTUNNeedsNoPrograms(t *testing.T) {
+	n := newTestNet(t)
+	before := n.state()
+	startHelper(t, n.lan).must(tunOrder{Do: "serve"})
+	gw := startHelper(t, n.gw, "env", "PATH=/nowhere")
+	gw.must(gatewayOrder(t, 1))
+	gw.reaches("1")
+	gw.must(tunOrder{Do: "close", ID: "1"})
+	n.expectState("after Close", before)
 }
 
 // No root but CAP_NET_ADMIN, as a service manager gives it, is enough.
@@ -555,7 +553,6 @@ func TestTUNWithoutRoot(t *testing.T) {
 // nobody takes events.
 func TestTUNLeavesNothing(t *testing.T) {
 	needKernel(t)
-	testenv.NeedPrograms(t, "nft")
 	ignore := goleak.IgnoreCurrent()
 	runtime.LockOSThread() // for ever: the thread ends with the test
 	ns, err := netns.New()

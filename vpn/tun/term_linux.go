@@ -1,0 +1,274 @@
+package tun
+
+import (
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
+	"go4.org/netipx"
+	"golang.org/x/sys/unix"
+)
+
+// term is a match or a statement of a rule. The kernel gets the expressions. The text says the same in the syntax of the
+// program nft, for hashes and diagnostics; TestTableEqualsItsText checks that both agree.
+// The zero term is a match against an empty set.
+type term struct {
+	text   string
+	family byte // NFPROTO_IPV4 or NFPROTO_IPV6 if the term matches only that family
+	exprs  []expr.Any
+	lookup *lookup // follows the expressions
+	err    error   // why the term cannot be written
+}
+
+// lookup searches an anonymous set for the value that the expressions have loaded.
+type lookup struct {
+	keyType   nftables.SetDatatype
+	intervals bool
+	elements  []nftables.SetElement
+	invert    bool
+}
+
+func newTerm(text string, exprs ...expr.Any) term { return term{text: text, exprs: exprs} }
+
+// Statements.
+var (
+	accept       = newTerm("accept", &expr.Verdict{Kind: expr.VerdictAccept})
+	drop         = newTerm("drop", &expr.Verdict{Kind: expr.VerdictDrop})
+	goBack       = newTerm("return", &expr.Verdict{Kind: expr.VerdictReturn})
+	counter      = newTerm("counter", &expr.Counter{})
+	notrack      = newTerm("notrack", &expr.Notrack{})
+	masquerade   = newTerm("masquerade", &expr.Masq{})
+	rejectAsTCP  = newTerm("reject with tcp reset", &expr.Reject{Type: unix.NFT_REJECT_TCP_RST})
+	clampToRoute = newTerm("tcp option maxseg size set rt mtu",
+		&expr.Rt{Register: 1, Key: expr.RtTCPMSS},
+		&expr.Byteorder{SourceRegister: 1, DestRegister: 1, Op: expr.ByteorderHton, Len: 2, Size: 2},
+		&expr.Exthdr{SourceRegister: 1, Op: expr.ExthdrOpTcpopt, Type: 2, Offset: 2, Len: 2})
+)
+
+func jump(chain string) term {
+	return newTerm("jump "+chain, &expr.Verdict{Kind: expr.VerdictJump, Chain: chain})
+}
+
+// Bits of "ct status", from linux/netfilter/nf_conntrack_common.h.
+const (
+	statusConfirmed = 1 << 3
+	statusDNAT      = 1 << 5
+)
+
+// Matches without parameters.
+var (
+	tcpSyn = tcpFlagWithoutReset("syn", 0x02)
+	tcpFin = tcpFlagWithoutReset("fin", 0x01)
+
+	ctInvalid     = ctBits("ct state invalid", expr.CtKeySTATE, expr.CtStateBitINVALID, isNot)
+	ctNoFlow      = ctBits("ct state invalid,untracked", expr.CtKeySTATE, expr.CtStateBitINVALID|expr.CtStateBitUNTRACKED, isNot)
+	ctEstablished = ctBits("ct state established,related", expr.CtKeySTATE, expr.CtStateBitESTABLISHED|expr.CtStateBitRELATED, isNot)
+	ctDNAT        = ctBits("ct status dnat", expr.CtKeySTATUS, statusDNAT, isNot)
+	ctUnconfirmed = ctBits("ct status & confirmed == 0", expr.CtKeySTATUS, statusConfirmed, is)
+
+	notOfRoot = newTerm("meta skuid != 0", loadMeta(expr.MetaKeySKUID), isNot.compare(native32(0)))
+
+	betweenOtherLinks = newTerm(fmt.Sprintf("iifgroup != %d oifgroup != %[1]d", interfaceGroup),
+		loadMeta(expr.MetaKeyIIFGROUP), isNot.compare(native32(interfaceGroup)),
+		loadMeta(expr.MetaKeyOIFGROUP), isNot.compare(native32(interfaceGroup)))
+)
+
+// relation is how a match compares. Its value is the text between key and operand.
+type relation string
+
+const (
+	is    relation = " "
+	isNot relation = " != "
+)
+
+func (r relation) compare(value []byte) expr.Any {
+	if r == isNot {
+		return &expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: value}
+	}
+	return &expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: value}
+}
+
+func loadMeta(key expr.MetaKey) expr.Any { return &expr.Meta{Key: key, Register: 1} }
+
+func keepBits(mask []byte) expr.Any {
+	return &expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: uint32(len(mask)), Mask: mask, Xor: make([]byte, len(mask))}
+}
+
+// loadTransportByte loads a byte of a protocol's header. Packets of other protocols do not match.
+func loadTransportByte(protocol byte, offset uint32) []expr.Any {
+	return []expr.Any{
+		loadMeta(expr.MetaKeyL4PROTO), is.compare([]byte{protocol}),
+		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: offset, Len: 1},
+	}
+}
+
+func tcpFlagWithoutReset(name string, flag byte) term {
+	const flagsOffset, rst = 13, 0x04
+	return newTerm(fmt.Sprintf("tcp flags & (%s | rst) == %[1]s", name),
+		append(loadTransportByte(unix.IPPROTO_TCP, flagsOffset), keepBits([]byte{flag | rst}), is.compare([]byte{flag}))...)
+}
+
+// ctBits compares some bits of a flow's state or status with zero.
+func ctBits(text string, key expr.CtKey, bits uint32, toZero relation) term {
+	return newTerm(text, &expr.Ct{Key: key, Register: 1}, keepBits(native32(bits)), toZero.compare(native32(0)))
+}
+
+// icmpTypes matches ICMP messages of a family by their type.
+func icmpTypes(text string, family, protocol byte, keyType nftables.SetDatatype, types ...byte) term {
+	t := term{text: text, family: family, exprs: loadTransportByte(protocol, 0), lookup: &lookup{keyType: keyType}}
+	for _, kind := range types {
+		t.lookup.elements = append(t.lookup.elements, nftables.SetElement{Key: []byte{kind}})
+	}
+	return t
+}
+
+// linkField is the name of the interface by which a packet comes or leaves.
+type linkField struct {
+	name string
+	key  expr.MetaKey
+}
+
+var (
+	iifname = linkField{"iifname", expr.MetaKeyIIFNAME}
+	oifname = linkField{"oifname", expr.MetaKeyOIFNAME}
+)
+
+func (f linkField) match(r relation, name string) term {
+	return newTerm(f.name+string(r)+quoted(name), loadMeta(f.key), r.compare(paddedName(name)))
+}
+
+// in matches any of the names. It leaves out unusual names: the program nft could not load a saved ruleset with them.
+func (f linkField) in(names []string) term {
+	var texts []string
+	set := &lookup{keyType: nftables.TypeIFName}
+	for _, name := range names {
+		if validName.MatchString(name) {
+			texts, set.elements = append(texts, quoted(name)), append(set.elements, nftables.SetElement{Key: paddedName(name)})
+		}
+	}
+	switch len(texts) {
+	case 0:
+		return term{}
+	case 1:
+		return newTerm(f.name+" "+braced(texts), loadMeta(f.key), is.compare(set.elements[0].Key))
+	}
+	return term{text: f.name + " " + braced(texts), exprs: []expr.Any{loadMeta(f.key)}, lookup: set}
+}
+
+// withinOneOf matches packets that leave by the interface by which they came, if that has one of the names.
+func withinOneOf(names []string) term {
+	var texts []string
+	set := &lookup{keyType: nftables.MustConcatSetType(nftables.TypeIFName, nftables.TypeIFName)}
+	for _, name := range names {
+		if validName.MatchString(name) {
+			texts = append(texts, quoted(name)+" . "+quoted(name))
+			set.elements = append(set.elements, nftables.SetElement{Key: slices.Repeat(paddedName(name), 2)})
+		}
+	}
+	if len(texts) == 0 {
+		return term{}
+	}
+	return term{
+		text: "iifname . oifname " + braced(texts), lookup: set,
+		exprs: []expr.Any{loadMeta(iifname.key), &expr.Meta{Key: oifname.key, Register: 2}},
+	}
+}
+
+func paddedName(name string) []byte {
+	padded := make([]byte, unix.IFNAMSIZ)
+	copy(padded, name)
+	return padded
+}
+
+func quoted(name string) string { return `"` + name + `"` }
+
+func braced(elements []string) string { return "{ " + strings.Join(elements, ", ") + " }" }
+
+// addressField is the source or destination address of a packet.
+type addressField string
+
+const (
+	saddr addressField = "saddr"
+	daddr addressField = "daddr"
+)
+
+// local matches by whether the address is one of the host's own.
+func (a addressField) local(r relation) term {
+	return newTerm(fmt.Sprintf("fib %s type%slocal", a, r),
+		&expr.Fib{Register: 1, FlagSADDR: a == saddr, FlagDADDR: a == daddr, ResultADDRTYPE: true}, r.compare(native32(unix.RTN_LOCAL)))
+}
+
+// routedTo matches if the host's route to the address leads to an interface.
+func (a addressField) routedTo(name string) term {
+	return newTerm(fmt.Sprintf("fib %s oifname %s", a, quoted(name)),
+		&expr.Fib{Register: 1, FlagSADDR: a == saddr, FlagDADDR: a == daddr, ResultOIFNAME: true}, is.compare(paddedName(name)))
+}
+
+// any matches all packets of the family.
+func (f ipFamily) any() term { return term{text: "meta nfproto " + f.name, family: f.number} }
+
+// in matches packets whose address is in one of the prefixes. It returns the zero term if none is of the family.
+func (f ipFamily) in(a addressField, prefixes []netip.Prefix) term {
+	return f.matchAddress(a, is, prefixes)
+}
+
+// notIn matches the family's packets whose address is in none of the prefixes.
+func (f ipFamily) notIn(a addressField, prefixes []netip.Prefix) term {
+	if t := f.matchAddress(a, isNot, prefixes); t.text != "" {
+		return t
+	}
+	return f.any()
+}
+
+func (f ipFamily) matchAddress(a addressField, r relation, prefixes []netip.Prefix) term {
+	if prefixes = ofFamily(prefixes, f.is); len(prefixes) == 0 {
+		return term{}
+	}
+	var texts []string
+	var builder netipx.IPSetBuilder // the kernel refuses intervals that overlap
+	for _, p := range prefixes {
+		texts = append(texts, p.Masked().String())
+		builder.AddPrefix(p)
+	}
+	merged, err := builder.IPSet()
+	load := f.loadAddress(a)
+	t := term{text: fmt.Sprintf("%s %s%s%s", f.header, a, r, braced(texts)), family: f.number, exprs: []expr.Any{load}, err: err}
+	switch p := prefixes[0].Masked(); {
+	case err != nil:
+	case len(prefixes) > 1:
+		t.lookup = &lookup{keyType: f.addressType, intervals: true, elements: intervalElements(merged.Ranges()), invert: r == isNot}
+	case p.Bits() > 0 && p.Bits()%8 == 0:
+		load.Len = uint32(p.Bits() / 8)
+		t.exprs = append(t.exprs, r.compare(p.Addr().AsSlice()[:load.Len]))
+	default:
+		t.exprs = append(t.exprs, keepBits(net.CIDRMask(p.Bits(), p.Addr().BitLen())), r.compare(p.Addr().AsSlice()))
+	}
+	return t
+}
+
+func (f ipFamily) loadAddress(a addressField) *expr.Payload {
+	load := &expr.Payload{DestRegister: 1, Base: expr.PayloadBaseNetworkHeader, Offset: f.sourceOffset, Len: f.addressType.Bytes}
+	if a == daddr {
+		load.Offset += load.Len
+	}
+	return load
+}
+
+// intervalElements returns the first address of each range, and the address after its last. The ranges are ascending
+// and do not touch.
+func intervalElements(ranges []netipx.IPRange) (elements []nftables.SetElement) {
+	if first := ranges[0].From(); !first.IsUnspecified() { // the gap before the first range
+		elements = append(elements, nftables.SetElement{Key: make([]byte, first.BitLen()/8), IntervalEnd: true})
+	}
+	for _, r := range ranges {
+		elements = append(elements, nftables.SetElement{Key: r.From().AsSlice()})
+		if end := r.To().Next(); end.IsValid() {
+			elements = append(elements, nftables.SetElement{Key: end.AsSlice(), IntervalEnd: true})
+		}
+	}
+	return elements
+}
