@@ -165,7 +165,7 @@ func (m *Mesh) checkPeers(now time.Time) time.Duration {
 	var dead []*link
 	m.mu.Lock()
 	for _, p := range m.peers {
-		if !p.up {
+		if !p.up || m.leaving { // after this gateway's goodbye, live peers are silent too
 			continue
 		}
 		e := m.gatherEvidence(p, now)
