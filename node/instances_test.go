@@ -183,6 +183,27 @@ func TestMaxInstancesAtStartingMember(t *testing.T) {
 	})
 }
 
+// The member that is asked has never seen the gateway that stopped first.
+func TestMaxInstancesInQuickReplacements(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 1)
+		a, b, c, d := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c"), w.Gateway(4, "d")
+		a.Start()
+		w.WaitReady(6*time.Second, a)
+		set(t, a, cluster.SettingMaxInstances, "2")
+		join := func(g, at *nodetest.Gateway) {
+			g.Start(func(cfg *node.Config) { cfg.Join = at.Addr.String() })
+			w.Wait(g.Name+" serves", 8*time.Second, func() bool { s, err := g.Status(t.Context()); return err == nil && s.Ready })
+		}
+		join(b, a)
+		a.Stop()
+		join(c, b)
+		b.Stop()
+		join(d, c)
+	})
+}
+
 func ephemeral(c *node.Config) { c.Ephemeral = true }
 
 func TestEphemeralGatewayLeaves(t *testing.T) {
@@ -203,6 +224,9 @@ func TestEphemeralGatewayLeaves(t *testing.T) {
 		c.Stop()
 		if s := status(t, a); len(s.Failed)+len(s.Stopped) > 0 || s.Devices != 1 {
 			t.Errorf("after the stop: failed %v, stopped %v, %d devices", s.Failed, s.Stopped, s.Devices)
+		}
+		if n := w.Logged("gateway down"); n > 0 {
+			t.Errorf("the gateway that leaves takes the others for dead, and would take over their devices: %d lines", n)
 		}
 		c.Start(ephemeral)
 		w.WaitReady(10*time.Second, a, b, c)

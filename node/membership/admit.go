@@ -159,9 +159,15 @@ func (m *Manager) checkInstanceLimit(limit int) error {
 		return errors.New("it has just started, and does not know yet how many gateways run") // no RefusedError: the newcomer retries
 	}
 	linked, peers, running := m.Running(), m.mesh.Members(), 0
+	var joined time.Time
+	if i := slices.IndexFunc(all, func(a cluster.Admission) bool { return cluster.NodeOf(a.Key) == m.self }); i >= 0 {
+		joined = all[i].At
+	}
 	for _, a := range all {
 		wasLinked := slices.ContainsFunc(peers, func(p mesh.Member) bool { return a.Key.Equal(p.Key) })
-		if linked[cluster.NodeOf(a.Key)] || !wasLinked && m.cfg.Now().Sub(a.At) < startGrace {
+		// A member that was admitted before this gateway may have run and stopped unseen.
+		starting := !wasLinked && !a.At.Before(joined) && m.cfg.Now().Sub(a.At) < startGrace
+		if linked[cluster.NodeOf(a.Key)] || starting {
 			running++
 		}
 	}
