@@ -48,7 +48,7 @@ func openDataplane(cfg *Config, pool *poolRouter, routes *network.Host, mtu int)
 		case err == nil:
 			return d, nil
 		case cfg.Dataplane == DataplaneTUN || !errors.Is(err, tun.ErrNoPermission) && !errors.Is(err, tun.ErrUnsupported):
-			return nil, explainTUN(err)
+			return nil, explainTUN(err, cfg.Container)
 		case tun.Privileged():
 			cfg.Log.Warn("no TUN device; devices' connections are made in userspace", "err", err)
 		}
@@ -103,7 +103,7 @@ func (d *dataplane) reopen() (wgtun.Device, error) {
 		return d.openUserspace()
 	}
 	dev, err := d.openTUN()
-	return dev, explainTUN(err)
+	return dev, explainTUN(err, d.cfg.Container)
 }
 
 const (
@@ -199,11 +199,14 @@ func (n *Node) checkPool(prefix netip.Prefix) error {
 	return n.pool.check(prefix)
 }
 
-func explainTUN(err error) error {
+func explainTUN(err error, container bool) error {
 	var known *api.Error
 	switch {
 	case err == nil || errors.As(err, &known):
 		return err
+	case errors.Is(err, tun.ErrNoPermission) && container:
+		return api.Hintf("run the container with --user 0 --cap-add NET_ADMIN --device /dev/net/tun and a --sysctl for forwarding, "+
+			"or leave --dataplane out", "open TUN device: %w", err)
 	case errors.Is(err, tun.ErrNoPermission):
 		return api.Hintf("run as root, or leave --dataplane out", "open TUN device: %w", err)
 	case errors.Is(err, tun.ErrUnsupported):
