@@ -175,12 +175,12 @@ func TestDNSOutside(t *testing.T) {
 			t.Errorf("file: %s, %v", e.Endpoint, e.Backups)
 		}
 		must(a.SetRole(t.Context(), "c", api.RoleChange{Role: api.Standby}))
-		want("one standby", b.Addr, a.Addr)
+		want("one standby", b.Addr)
 
 		elsewhere := netip.MustParseAddr("203.0.113.2")
 		f.Names.Store("b.example.net", elsewhere)
 		must(a.ChangeGateway(t.Context(), "b", api.GatewayChange{Public: new("b.example.net:51820")}))
-		want("a host name", elsewhere, a.Addr)
+		want("a host name", elsewhere)
 		b.Kill()
 		want("one is dead", a.Addr)
 		must(a.Drain(t.Context(), api.Drain{}))

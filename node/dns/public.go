@@ -15,10 +15,7 @@ import (
 	"gatemesh/cluster/placement"
 )
 
-const (
-	maxAddresses = 8    // in an answer
-	serverTTL    = 3600 // seconds, of the records about name servers
-)
+const serverTTL = 3600 // seconds, of the records about name servers
 
 // publicZone is the cluster's public name at one moment.
 type publicZone struct {
@@ -123,7 +120,7 @@ func (z *publicZone) answer(r *request) *dns.Msg {
 	}
 	m := r.authoritative(z.name, records)
 	if r.kind == dns.TypeA || r.kind == dns.TypeAAAA {
-		m.Answer = m.Answer[:min(len(m.Answer), maxAddresses)]
+		m.Answer = m.Answer[:min(len(m.Answer), 1)] // resolvers shuffle records, so only a single address is sure to come first
 	}
 	m.Extra = append(glue, m.Extra...)
 	return m
@@ -140,22 +137,13 @@ func (s nameServer) address(name string) dns.RR {
 }
 
 // answerDatagram returns the answer to a query over UDP, or nil. Its source may be forged, so the answer is at most half as
-// long again. What a resolver can do without goes first: further addresses, and the SOA record of a negative answer.
+// long again. What a resolver can do without goes first: the SOA record of a negative answer.
 func (z *publicZone) answerDatagram(query []byte) []byte {
 	r := parse(query)
 	if r == nil {
 		return nil
 	}
 	m, limit := z.answer(r), min(len(query)*3/2, r.datagramSize())
-	if len(m.Answer) > 1 && (r.kind == dns.TypeA || r.kind == dns.TypeAAAA) {
-		const overhead = 12 // bytes of a record beside its data, if its name is the question's
-		size := overhead + net.IPv4len
-		if r.kind == dns.TypeAAAA {
-			size = overhead + net.IPv6len
-		}
-		room := limit - r.reply(dns.RcodeSuccess).Len()
-		m.Answer = m.Answer[:min(len(m.Answer), max(1, room/size))]
-	}
 	if len(m.Ns) > 0 && m.Len() > limit {
 		m.Ns = nil
 	}

@@ -44,8 +44,8 @@ func TestPublicZone(t *testing.T) {
 		query    []byte
 		udp, tcp string
 	}{
-		{query(name, dns.TypeA), "NOERROR 192.0.2.1", "NOERROR 192.0.2.1 192.0.2.2 192.0.2.3"},
-		{query("VPN.exAmple.org.", dns.TypeA, padded(8)), "NOERROR 192.0.2.1 192.0.2.2", "NOERROR 192.0.2.1 192.0.2.2 192.0.2.3"},
+		{query(name, dns.TypeA), "NOERROR 192.0.2.1", "NOERROR 192.0.2.1"},
+		{query("VPN.exAmple.org.", dns.TypeA, padded(8)), "NOERROR 192.0.2.1", "NOERROR 192.0.2.1"},
 		{query(name, dns.TypeAAAA, withEDNS), "NOERROR truncated", "NOERROR 2001:db8::1"},
 		{query(name, dns.TypeMX, withEDNS), "NOERROR", "NOERROR in " + name},
 		{query(name, dns.TypeNS), "NOERROR truncated", "NOERROR ns-192-0-2-1." + name + " ns-2001-db8--2." + name + " gw3.example.net."},
