@@ -26,6 +26,16 @@ const (
 	SettingDeviceMTU        = "device-mtu"         // in bytes; empty: the device chooses
 )
 
+// SettingLoadBalancer describes what stands in front of gateways that share a public address.
+const SettingLoadBalancer = "load-balancer"
+
+// Values of SettingLoadBalancer.
+const (
+	BalancerHealthChecked = "health-checked" // a balancer that asks /readyz
+	BalancerUnchecked     = "none"           // a balancer without a health check
+	BalancerAbsent        = "absent"         // no balancer: the address is a name with a record for each gateway
+)
+
 // Settings for people.
 const (
 	SettingLoginHours = "login-hours" // for which a new login is good, decimal
@@ -90,6 +100,10 @@ var AdminSettings = []AdminSetting{
 	{SettingHistoryMB, "1000", "", "megabytes that the history may take at each gateway; the oldest days go first", between(10, 1_000_000)},
 	{SettingJoinHosts, "", "any", "prefixes from which gateways may join", parses(ParseHosts)},
 	{SettingJoins, "on", "", "whether new gateways may join: on or off", oneOf("on", "off")},
+	{
+		SettingLoadBalancer, BalancerUnchecked, "", "health check of the balancer at a shared --public: health-checked or none; absent: no balancer",
+		oneOf(BalancerHealthChecked, BalancerUnchecked, BalancerAbsent),
+	},
 	{SettingLoginHours, "12", "", "hours after which a person has to log in again", between(1, 720)},
 	{SettingMaxInstances, "", "none", "maximum number of gateways that serve devices", orNone(between(1, MaxInstances))},
 	{SettingOwnDevices, "5", "", "devices that each person may add for themselves", between(0, 100)},

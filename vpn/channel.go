@@ -100,7 +100,10 @@ func (g *Gateway) OpenChannel(c Channel, number uint32) (uint32, error) {
 	if !c.AtProxy {
 		device.src, device.via = c.Local, opened
 	}
-	return g.channels.open(opened)
+	if number, err = g.channels.open(opened); err == nil && c.AtProxy {
+		g.passEarly(channelID{opened.partner, number, true})
+	}
+	return number, err
 }
 
 func (t *channelTable) open(c *channel) (uint32, error) {

@@ -67,6 +67,8 @@ type Gateway struct {
 	partitionSuspected atomic.Bool                          // see SetPartitionSuspected
 	strayWatch         atomic.Pointer[func(netip.AddrPort)] // see WatchStrays
 	deferRenewals      atomic.Bool
+	behindBalancer     atomic.Bool
+	early              earlyMessages
 	clockAdvance       atomic.Int64  // sum of AdvanceClock
 	staged             atomic.Int64  // packets of all devices that wait for keys
 	confirmed          atomic.Int64  // devices with a current keypair

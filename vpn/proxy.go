@@ -63,8 +63,10 @@ func (r *receiver) fromPartner(m []byte, from conn.Endpoint, now time.Duration) 
 	}
 	le.PutUint32(m, uint32(m[0]&^directionMask))
 	switch c, kind := x.channel, messageType(m); {
-	case c == nil || kind == 0:
+	case kind == 0:
 		return false
+	case c == nil:
+		return r.g.holdEarly(m, header, r.g.channels.partnerAt(addrPort(from)), now)
 	case c.AtProxy:
 		r.pass(m, way{device: c.device})
 	case kind == typeInitiation:

@@ -284,6 +284,8 @@ func (g *Gateway) noteCandidate(p *peer, from *endpoint) {
 	case old == nil || old.leadsTo(from.addr):
 		g.moveEndpoint(p, from)
 	case current == nil || !current.imported.Load(): // a message under older keys is late, or a replay
+	case g.behindBalancer.Load():
+		g.callCandidate(p, from)
 	case p.candidate == nil || p.candidate.addr != from.addr:
 		p.candidate = from
 		g.requestHandshake(p, g.now())

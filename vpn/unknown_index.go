@@ -34,14 +34,20 @@ func newUnknownIndexLimiter() *unknownIndexLimiter {
 
 // allow reports whether one more message of that source may be reported. The hash is keyed, so an attacker cannot
 // choose whose limit it shares.
-func (s *unknownIndexLimiter) allow(source netip.Addr, now time.Duration) bool {
-	if source.Is6() {
-		source = netip.PrefixFrom(source, 64).Masked().Addr()
-	}
+func (s *unknownIndexLimiter) allow(source netip.AddrPort, now time.Duration) bool {
 	slot := maphash.Comparable(s.seed, source) % unknownSlots
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return now < s.lifted || s.sources[slot].take(sourceRate, sourceBurst, now) && s.total.take(unknownRate, unknownRate/10, now)
+}
+
+// limitedSource returns the source whose limit a message from addr counts against. A load balancer may give all devices
+// one address, so behind a balancer each port is a source.
+func (g *Gateway) limitedSource(addr netip.AddrPort) netip.AddrPort {
+	if g.behindBalancer.Load() {
+		return addr
+	}
+	return netip.AddrPortFrom(sourceOf(addr.Addr()), 0)
 }
 
 // ExpectUnknown lifts the limits on messages for Config.Unknown for a time, in which that has to bound its own work.
@@ -58,7 +64,7 @@ func (g *Gateway) reportUnknownIndex(m []byte, from conn.Endpoint, now time.Dura
 		return
 	}
 	addr := addrPort(from)
-	if !g.unknownIndices.allow(addr.Addr(), now) {
+	if !g.unknownIndices.allow(g.limitedSource(addr), now) {
 		g.count.unknownIndexDropped.Add(1)
 		return
 	}
@@ -72,7 +78,7 @@ func (g *Gateway) reportStrayResponse(m []byte, from conn.Endpoint) {
 	if g.cfg.StrayResponse == nil || messageType(m) != typeResponse {
 		return
 	}
-	if addr := addrPort(from); g.identities.addressed(m) && g.unknownIndices.allow(addr.Addr(), g.now()) {
+	if addr := addrPort(from); g.identities.addressed(m) && g.unknownIndices.allow(g.limitedSource(addr), g.now()) {
 		g.cfg.StrayResponse(addr)
 	}
 }

@@ -4,6 +4,7 @@ package api
 type Reach struct {
 	Proxy     string    `json:"proxy"`           // passes its packets on; "": it talks to its gateway directly
 	Virtual   string    `json:"virtual_address"` // that it sends to; "": none
+	Balancer  string    `json:"balancer"`        // address of the load balancer that it sends to; "": none
 	OpenPaths []string  `json:"open_paths"`      // living gateways for which it holds its router open
 	Failures  []Failure `json:"failures"`        // of its gateway, then of its proxy; only the latter if that is down
 	// Dependent means that Status counts it among the devices that depend, or may depend, on one gateway: that of the

@@ -121,6 +121,9 @@ func reachText(r *api.Reach) string {
 	if r.Proxy != "" {
 		text = fmt.Sprintf("through %s, which passes its packets on", r.Proxy)
 	}
+	if r.Balancer != "" {
+		text += "; it sends to the load balancer at " + r.Balancer
+	}
 	if r.Virtual != "" {
 		text += "; it sends to the virtual address " + r.Virtual
 	}

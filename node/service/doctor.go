@@ -32,6 +32,7 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 	all = slices.Concat(all, s.standingChecks(r), paths, s.checkNetworkConflicts())
 	all = append(all, s.checkGateways(r, seen)...)
 	all = append(all, s.checkReach(ctx, r)...)
+	all = append(all, s.checkBalancer()...)
 	all = append(all, s.checkProxies(r)...)
 	all = append(all, s.checkTrunks(r)...)
 	all = append(all, s.checkPolicy(ctx)...)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
+	"gatemesh/node/session"
 )
 
 // dependents is a count of the devices that depend on one gateway.
@@ -29,10 +30,11 @@ func (s *Service) checkDependents() []api.Check {
 	if d.certain+d.uncertain == 0 {
 		return nil
 	}
-	return []api.Check{{
-		Name: "failover", Result: api.Warn, Text: d.String(),
-		Hint: "`gatemesh device list` marks them; most need a new file, and `gatemesh device show NAME` says which kind",
-	}}
+	hint := "`gatemesh device list` marks them; most need a new file, and `gatemesh device show NAME` says which kind"
+	if b := s.sessions.BalancerOf(s.self); b.Address != "" && !b.Checked {
+		hint = session.HealthCheckHint
+	}
+	return []api.Check{{Name: "failover", Result: api.Warn, Text: d.String(), Hint: hint}}
 }
 
 func (d dependents) String() string {

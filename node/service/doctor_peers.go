@@ -122,7 +122,7 @@ func (s *Service) departed(id mesh.ID) bool {
 
 // checkReach asks the peers whether they can connect to this gateway.
 func (s *Service) checkReach(ctx context.Context, r *Running) []api.Check {
-	had := r.Engine.Stats().Malformed
+	arrived := s.countProbes(ctx, r)
 	c := api.Check{Name: "reachable", Result: api.OK}
 	ctx, cancel := context.WithTimeout(ctx, reachWait)
 	defer cancel()
@@ -158,12 +158,12 @@ func (s *Service) checkReach(ctx context.Context, r *Running) []api.Check {
 			c.Result = api.Fail
 		}
 	}
-	return []api.Check{c, s.checkPublic(ctx, r, asked, had)}
+	return []api.Check{c, s.checkPublic(ctx, asked, arrived)}
 }
 
-// checkPublic reports whether the probes that asked peers sent have arrived at the port for devices. had is how many
-// malformed datagrams the engine had counted before.
-func (s *Service) checkPublic(ctx context.Context, r *Running, asked int, had uint64) api.Check {
+// checkPublic reports whether the probes that asked peers sent have arrived at the port for devices. arrived is the
+// result of countProbes.
+func (s *Service) checkPublic(ctx context.Context, asked int, arrived func() uint64) api.Check {
 	public := s.membership.Self().Public
 	c := api.Check{Name: "public", Result: api.OK, Text: "there is no other gateway to probe " + public}
 	if at, err := netip.ParseAddrPort(public); err == nil && at.Addr().IsLoopback() {
@@ -175,12 +175,13 @@ func (s *Service) checkPublic(ctx context.Context, r *Running, asked int, had ui
 		return c
 	}
 	came := func() int {
-		return int(min(r.Engine.Stats().Malformed-had, uint64(asked*probes))) / probes
+		return int(min(arrived(), uint64(asked*probes))) / probes
 	}
 	for end := time.Now().Add(probeWait); came() < asked && time.Now().Before(end) && sleep(ctx, probePoll) == nil; {
 	}
-	c.Text = fmt.Sprintf("%s (UDP, devices) is reached by %d of %d gateways asked", public, came(), asked)
-	if came() == 0 {
+	reached := came()
+	c.Text = fmt.Sprintf("%s (UDP, devices) is reached by %d of %d gateways asked", public, reached, asked)
+	if reached == 0 {
 		c.Result = api.Warn
 		c.Hint = "open that UDP port, or say with `gatemesh gateway set` how devices reach it; a NAT before it may let only those outside in"
 	}

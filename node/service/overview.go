@@ -52,6 +52,9 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 		return c
 	}
 	v := judge(model{o.Status.Gateway, hostsOf(living, name, defect), absent, slices.Concat(devices.needs, in.needs())})
+	if v.yes && slices.ContainsFunc(living, func(g session.Gateway) bool { return s.sessions.BalancerOf(g.Node).Checked }) {
+		v.because += "; devices return when the load balancer's health check has failed"
+	}
 	o.CanLoseOne, o.Because, o.Hint, o.Losses = v.yes, v.because, v.hint, v.losses
 	o.Moves, o.Conflicts = s.sessions.Moves(name), conflicts.count
 	o.Alarms = s.alarms(o.Status, o.Gateways, absent, problems)

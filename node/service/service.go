@@ -162,6 +162,7 @@ func New(cfg Config) *Service {
 func (s *Service) Start(r Running) {
 	s.running.Store(&r)
 	r.Mesh.Handle(kindReach, s.onReach)
+	r.Mesh.Handle(kindMalformed, s.onMalformed)
 	r.Mesh.Handle(diagnostics.Kind, s.collector.Handle)
 	r.Mesh.Handle(kindPool, s.onPool)
 	r.Mesh.Handle(kindDrain, s.onDrain)

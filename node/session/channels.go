@@ -105,7 +105,7 @@ func (m *Manager) answerRoute(i steeredInitiation, from cluster.Node) vpn.Route 
 		return vpn.Route{Addr: i.From}
 	}
 	r := vpn.Route{Addr: i.From, Local: i.Local, Proxy: from}
-	if !m.Pinned(m.latestAt(i.Device, i.From)) {
+	if !m.Pinned(m.latestAt(i.Device, i.From, from, i.Local)) {
 		r.Direct = i.From
 	}
 	return r
@@ -249,7 +249,7 @@ func (m *Manager) callThrough(front cluster.Node) {
 // onProxyDown tries to reach the devices of a dead proxy directly. The trials last until the devices are heard.
 func (m *Manager) onProxyDown(id cluster.Node) {
 	for _, c := range m.engine.Channels() {
-		if own, _ := m.table.Own(c.Device); own.Proxy == id && !own.Released && c == m.channelOf(own) {
+		if own, _ := m.table.Own(c.Device); own.Proxy == id && !own.Released && c == m.channelOf(own) && !m.isBalanced(own) {
 			m.engine.TryDirect(c.Device, m.addressOf(c.Device, c.Addr), vpn.DirectTrial)
 			m.reviewProxied(c.Device, false)
 		}

@@ -43,8 +43,7 @@ func (m *Manager) CheckDrain() error {
 // no more do. The gateway stays drained until Undrain.
 func (m *Manager) Drain(ctx context.Context) api.Drained {
 	had, _ := m.remainingDevices()
-	m.drain(ctx, drainStall)
-	left, _ := m.remainingDevices()
+	left := m.drain(ctx, drainStall)
 	moved := 0
 	for _, k := range had {
 		if s, owned := m.table.Owner(k); owned && s.Owner != m.self && s.Proxy != m.self && !m.isTransferred(k) {
@@ -57,7 +56,7 @@ func (m *Manager) Drain(ctx context.Context) api.Drained {
 // Evacuate is Drain for a gateway that leaves. It returns how many devices have gone, and how many are left.
 func (m *Manager) Evacuate(ctx context.Context) (moved, left int) {
 	had, _ := m.remainingDevices()
-	left = m.drain(ctx, drainStall)
+	left = len(m.drain(ctx, drainStall))
 	return len(had) - left, left
 }
 
@@ -70,10 +69,11 @@ func (m *Manager) Undrain() (devices int) {
 }
 
 // Shutdown moves all devices to other gateways before the process ends, and writes their timestamps to disk. It takes at
-// most about 10 s. Run must still run.
+// most about 10 s, or 35 s behind a load balancer. Run must still run.
 func (m *Manager) Shutdown(ctx context.Context) {
 	m.conditions.set(Stopping, true)
-	if had, _ := m.remainingDevices(); m.drain(ctx, stopTimeout) < len(had) {
+	had, _ := m.remainingDevices()
+	if len(m.drain(ctx, stopTimeout)) < len(had) {
 		select {
 		case <-ctx.Done():
 		case <-time.After(stopLinger):
@@ -85,34 +85,49 @@ func (m *Manager) Shutdown(ctx context.Context) {
 	}
 }
 
-// drain has the drain loop move all devices, and waits until their new gateways have heard them. It gives up if their
-// number has not fallen for the time of stall, no other gateway reaches the rest, or there is no successor. It returns
-// how many devices are left.
-func (m *Manager) drain(ctx context.Context, stall time.Duration) (left int) {
-	m.Set(Draining, true)
+// drain has the drain loop move all devices, and a load balancer their flows. It returns the devices that are left.
+func (m *Manager) drain(ctx context.Context, stall time.Duration) (left []cluster.Key) {
+	deadline := time.Now().Add(balancerTimeout)
+	m.Set(Draining, true) // /readyz fails from now on
 	m.cfg.Publish(api.Event{Kind: api.EventDraining, GatewayID: m.self.String()})
 	wake(m.drainWakeup)
 	m.waitRelieved(ctx)
+	m.waitForTransfers(ctx, stall)
+	ceased := m.BalancerOf(m.self).Address != "" && m.waitForBalancer(ctx, deadline)
+	left, _ = m.remainingDevices()
+	if ceased { // devices whose rows still name this proxy are quiet, and will send to another gateway
+		left = slices.DeleteFunc(left, func(k cluster.Key) bool {
+			row, _ := m.table.Owner(k)
+			return row.Proxy == m.self && !row.Claimed && m.balancerOfRow(row).Checked
+		})
+	}
+	if ctx.Err() == nil {
+		m.log.Info("drained", "left", len(left))
+		m.cfg.Publish(api.Event{Kind: api.EventDrained, GatewayID: m.self.String(), Count: len(left), Text: "devices left"})
+	}
+	return left
+}
+
+// waitForTransfers waits until their new gateways have heard all devices. It gives up if their number has not fallen for
+// the time of stall, no other gateway reaches the rest, or there is no successor.
+func (m *Manager) waitForTransfers(ctx context.Context, stall time.Duration) {
 	tick := time.NewTicker(drainPoll)
 	defer tick.Stop()
 	for fewest, since := -1, time.Now(); ; {
 		devices, kept := m.remainingDevices()
-		left = len(devices)
+		left := len(devices)
 		if fewest < 0 || left < fewest {
 			fewest, since = left, time.Now()
 		}
 		if left == kept || !m.Has(Draining) || time.Since(since) >= stall || len(m.linkedSuccessors()) == 0 {
-			break
+			return
 		}
 		select {
 		case <-ctx.Done():
-			return left
+			return
 		case <-tick.C:
 		}
 	}
-	m.log.Info("drained", "left", left)
-	m.cfg.Publish(api.Event{Kind: api.EventDrained, GatewayID: m.self.String(), Count: left, Text: "devices left"})
-	return left
 }
 
 // remainingDevices returns the devices to which this gateway sends, those whose proxy it is, and those that it transferred

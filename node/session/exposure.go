@@ -92,7 +92,9 @@ func (m *Manager) Exposures(ctx context.Context, living []Gateway) (all []Exposu
 		if !known || !m.isConnected(row, now) || !slices.ContainsFunc(takers, elsewhere) {
 			continue
 		}
-		switch gateways, p := m.reachedBy(row, takers), (footing{gateway: true, roaming: row.Roaming}).prospect(); {
+		f := footing{gateway: true, roaming: row.Roaming, balancer: m.balancerOfRow(row)}
+		f.backend = !f.balancer.Checked // else the device is exposed only if other hosts have no gateway behind the balancer
+		switch gateways, p := m.reachedBy(row, takers), f.prospect(); {
 		case slices.ContainsFunc(gateways, elsewhere):
 		case p != untried || m.isDependent(row.Device, p):
 			add(row.Device, gateways, p)
@@ -119,8 +121,10 @@ func (m *Manager) Exposures(ctx context.Context, living []Gateway) (all []Exposu
 func (m *Manager) reachedBy(row placement.Session, takers []cluster.Node) []cluster.Node {
 	virtual, _ := m.cfg.Virtual.Lookup(row.Local)
 	gateways, open := append([]cluster.Node{m.frontOf(row)}, virtual.Next...), m.trustedPaths(row)
+	balancer := m.balancerOfRow(row)
+	follows := row.Roaming == placement.Follows && balancer.Address == ""
 	for _, n := range takers {
-		if vpn.IsStream(row.Endpoint) || row.Roaming == placement.Follows || slices.Contains(open, n) {
+		if vpn.IsStream(row.Endpoint) || follows || slices.Contains(open, n) || balancer.Checked && m.BalancerOf(n) == balancer {
 			gateways = append(gateways, n)
 		}
 	}

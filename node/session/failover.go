@@ -338,6 +338,9 @@ func (m *Manager) takeOverBatch(sessions []placement.Session, cause string) {
 			m.engine.Initiate(s.Device, routes[s.Device])
 			continue
 		}
+		if transferred && m.isBalanced(s) { // the flow is about to move, and imported keys follow only after a handshake
+			m.engine.Renew(s.Device)
+		}
 		taken = append(taken, s.Device)
 		delete(m.ownership, s.Device) // active, by the claim
 		m.endpoints.put(s.Device, s.Endpoint, true)
@@ -377,6 +380,8 @@ func (m *Manager) OnPeer(e mesh.Event) {
 			m.restartRecalls()
 		}
 		m.onGatewayDown(id)
+	case mesh.Up:
+		m.policies.reread() // see findBalancers
 	case mesh.Heartbeat:
 		m.probePartner(e.Member)
 	case mesh.Synced:

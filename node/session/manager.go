@@ -76,6 +76,8 @@ type Manager struct {
 	alarms       alarms
 	expiries     *expiries
 	policies     *policies
+	balancers    balancers
+	portChanges  portChanges
 	guests       guests
 	forwarder    *forwarder
 	moves        *moveLog

@@ -124,6 +124,7 @@ func (m *Manager) misroutedLoop(ctx context.Context) error {
 //
 //	owner is another gateway, alive ──────────► pass the message on
 //	owner is another gateway, dead, keys held ► take the device over, open the message
+//	the same without keys, behind a balancer ─► take the device over by a handshake, if it sends from its known endpoint
 //	owner is this gateway ────────────────────► the device made keys with a gateway that died with them: new handshake
 //	                                            at its known endpoint
 //	unknown, from the endpoint of a device ───► see rehandshakeAt
@@ -148,6 +149,9 @@ func (m *Manager) routeMisrouted(p misroutedPacket, now time.Time) {
 	case m.engine.HasImport(owner.Device) && m.misrouted.mayInitiate(owner.Device, 0, now):
 		m.takeOver([]placement.Session{owner}, api.MoveFailover)
 		m.engine.InjectTransport(p.message, p.from, func(vpn.Key) vpn.Route { return vpn.Route{Addr: p.from, Local: p.local} })
+	case m.isBalanced(owner) && p.from == owner.Endpoint && m.misrouted.mayInitiate(owner.Device, 0, now):
+		owner.Proxy, owner.Local = m.self, p.local // the successor's handshake does not reach the device
+		m.takeOver([]placement.Session{owner}, api.MoveFailover)
 	}
 }
 

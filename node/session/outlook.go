@@ -19,6 +19,9 @@ type prospect struct{ outcome, reason, hint string }
 const newFileHint = "load a file with backup gateways on the device (`gatemesh device file NAME`), and let it reach their UDP ports;" +
 	" with one peer it needs a --virtual-address"
 
+// HealthCheckHint is the advice for a load balancer without a health check.
+const HealthCheckHint = "use a load balancer that checks /readyz, and say so with `gatemesh cluster set load-balancer health-checked`"
+
 var (
 	byProxy   = prospect{api.Survives, "the device goes on sending to the same gateway", ""}
 	byVirtual = prospect{api.Survives, "another gateway takes the virtual address", ""}
@@ -33,7 +36,15 @@ var (
 		"give two gateways a --virtual-address, and name it in the file (`gatemesh device file NAME --endpoint HOST:PORT`)",
 	}
 
-	// Only a drain finds this out.
+	byBalancer    = prospect{api.Survives, "the load balancer moves the device when its health check has failed", ""}
+	noHealthCheck = prospect{api.CutOff, "a load balancer without a health check keeps sending to a gateway whose host is silent", HealthCheckHint}
+	noBackend     = prospect{api.CutOff, "no other gateway behind the load balancer takes devices", "start one, or see `gatemesh gateway list`"}
+
+	// Only a drain finds these out.
+	notMoved = prospect{
+		api.CutOff, "the load balancer has not moved the device to another gateway",
+		"take this gateway out of the load balancer, or have the balancer check /readyz and move existing flows",
+	}
 	noAnswer = prospect{api.Uncertain, "the device has not answered another gateway", "it may be offline; it is retried until its keys expire"}
 )
 
@@ -44,6 +55,9 @@ type footing struct {
 	virtual bool // it sends to a virtual address that another gateway can hold
 	tcp     bool // it is connected by TCP, which only our own client does
 	roaming placement.Roaming
+
+	balancer Balancer // that it sends to
+	backend  bool     // another gateway behind that balancer takes devices
 }
 
 // prospect returns what becomes of the device if the gateway that it sends to dies.
@@ -55,6 +69,12 @@ func (f footing) prospect() prospect {
 		return byClient
 	case f.virtual:
 		return byVirtual
+	case f.balancer.Address != "" && !f.backend:
+		return noBackend
+	case f.balancer.Checked:
+		return byBalancer
+	case f.balancer.Address != "":
+		return noHealthCheck
 	case f.roaming == placement.Fixed:
 		return noRoaming
 	case f.roaming == placement.Follows:
@@ -71,10 +91,12 @@ func (f footing) prospect() prospect {
 func (m *Manager) footingOf(row placement.Session, candidates []placement.Candidate) footing {
 	virtual, _ := m.cfg.Virtual.Lookup(row.Local)
 	f := footing{gateway: !row.Proxy.IsZero(), virtual: len(virtual.Next) > 0, tcp: vpn.IsStream(row.Endpoint), roaming: row.Roaming}
+	f.balancer = m.balancerOfRow(row)
 	open := m.trustedPaths(row)
 	for _, c := range candidates {
 		if c.Node != row.Front() {
 			f.gateway, f.path = true, f.path || slices.Contains(open, c.Node)
+			f.backend = f.backend || m.BalancerOf(c.Node) == f.balancer
 		}
 	}
 	return f
@@ -89,7 +111,11 @@ func (m *Manager) isDependent(k cluster.Key, p prospect) bool {
 			return b.Node != f.Gateway && m.lives(b.Node)
 		})
 	}
-	return p == noPath || p == noRoaming
+	return p.isCertainDependence()
+}
+
+func (p prospect) isCertainDependence() bool {
+	return p == noPath || p == noRoaming || p == noHealthCheck || p == noBackend
 }
 
 // UsesOlderFile reports whether a device is heard, but holds no path open to a living backup gateway of its renewed file f.
@@ -124,7 +150,7 @@ func (m *Manager) Reach(k cluster.Key, stats Stats, name func(cluster.Node) stri
 	}
 	candidates := m.servingCandidates()
 	p := m.footingOf(row, candidates).prospect()
-	r := &api.Reach{OpenPaths: []string{}, Dependent: m.isDependent(k, p) || m.renewedInVain(k, p, stats)}
+	r := &api.Reach{Balancer: m.balancerOfRow(row).Address, OpenPaths: []string{}, Dependent: m.isDependent(k, p) || m.renewedInVain(k, p, stats)}
 	open := m.OpenPaths(k)
 	for _, n := range open {
 		r.OpenPaths = append(r.OpenPaths, name(n))
@@ -196,10 +222,10 @@ func (m *Manager) isRenewed(k cluster.Key) bool {
 func (m *Manager) CertainDependents() (n int) {
 	candidates, now := m.servingCandidates(), m.store.Now()
 	for row := range m.table.Owned() {
-		if row.Roaming != placement.Fixed && row.Roaming != placement.Filtered || !hasKeys(row, now) {
+		if row.Roaming != placement.Fixed && row.Roaming != placement.Filtered && !m.isBalanced(row) || !hasKeys(row, now) {
 			continue
 		}
-		if p := m.footingOf(row, candidates).prospect(); p == noPath || p == noRoaming {
+		if m.footingOf(row, candidates).prospect().isCertainDependence() {
 			n++
 		}
 	}
@@ -217,7 +243,9 @@ func (m *Manager) leftBehind(devices []cluster.Key) (all []api.LeftBehind) {
 	for _, k := range devices {
 		row, _ := m.table.Latest(k)
 		p := m.footingOf(row, candidates).prospect()
-		if p.outcome != api.CutOff || p == noGateway && len(candidates) > 0 { // the latter: its only successor is trying
+		if row.Proxy == m.self && m.isBalanced(row) {
+			p = notMoved
+		} else if p.outcome != api.CutOff || p == noGateway && len(candidates) > 0 { // the latter: its only successor is trying
 			p = noAnswer
 		}
 		d, _ := m.store.Device(k) // it may just have been removed

@@ -153,6 +153,7 @@ func (m *Manager) onSessionEnded(e vpn.Event, owned bool) {
 	delete(m.claims, e.Device)
 	m.forwarder.stop(e.Device)
 	m.copies.forget(e.Device)
+	m.portChanges.forget(e.Device)
 	m.moves.failed(e.Device)
 	if !owned || !e.Dropped || !e.Endpoint.IsValid() {
 		return

@@ -63,6 +63,14 @@ func (p *policies) onChange(refs []cluster.Ref) {
 	}
 }
 
+// reread has the settings and the gateways read again. It does not block.
+func (p *policies) reread() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.stale = true
+	wake(p.wakeup)
+}
+
 // take returns what has changed since the last call.
 func (p *policies) take() (stale bool, devices []cluster.Key) {
 	p.mu.Lock()
@@ -169,9 +177,11 @@ func (m *Manager) readPolicy() ([]cluster.Key, error) {
 	name, err1 := m.store.AdminSetting(cluster.SettingPolicy)
 	preferences, err2 := m.store.Preferences()
 	members, err3 := m.store.Members()
-	if err := cmp.Or(err1, err2, err3); err != nil {
+	balancer, err4 := m.store.AdminSetting(cluster.SettingLoadBalancer)
+	if err := cmp.Or(err1, err2, err3, err4); err != nil {
 		return nil, err
 	}
+	m.updateBalancers(members, balancer)
 	next := &policy{name, preferences, map[cluster.Node]cluster.Gateway{}}
 	for _, g := range members {
 		next.gateways[g.Node] = cluster.Gateway{Name: g.Name, Site: g.Site}

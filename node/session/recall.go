@@ -132,9 +132,13 @@ func (m *Manager) expireClaims(now time.Time) (more bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for k, deadline := range m.claims {
-		if now.Before(deadline) {
+		switch {
+		case now.Before(deadline):
 			more = true
-		} else if !deadline.IsZero() {
+		case deadline.IsZero():
+		case m.awaitsBalancer(k):
+			m.claims[k] = time.Time{} // the next handshake starts the timer again
+		default:
 			m.giveBack(k)
 		}
 	}

@@ -22,16 +22,19 @@ func (m *Manager) frontOf(row placement.Session) cluster.Node {
 }
 
 // Pinned reports whether the device of a row is known to answer only to the address that it knocked at. One behind a NAT
-// ceases to be as soon as a new file opens a pinhole. A device on TCP hears only the gateway that has its connection.
+// ceases to be as soon as a new file opens a pinhole. A device on TCP hears only the gateway that has its connection,
+// and a device behind a load balancer only the gateway that has its flow.
 func (m *Manager) Pinned(row placement.Session) bool {
-	return vpn.IsStream(row.Endpoint) || row.Roaming == placement.Fixed ||
+	return vpn.IsStream(row.Endpoint) || m.isBalanced(row) || row.Roaming == placement.Fixed ||
 		row.Roaming == placement.Filtered && len(m.paths.gateways(row.Device)) == 0
 }
 
-// latestAt returns the latest row of a device whose initiation comes from an address. The row's endpoint is that address
-// if TCP is involved, because the transport of the initiation decides whether the device is pinned.
-func (m *Manager) latestAt(k cluster.Key, from netip.AddrPort) placement.Session {
+// latestAt returns the latest row of a device whose initiation comes from an address to the gateway front, at its
+// address local. The way of the initiation decides whether the device is pinned. So the row names that gateway and
+// local, and its endpoint is the source if TCP is involved.
+func (m *Manager) latestAt(k cluster.Key, from netip.AddrPort, front cluster.Node, local netip.Addr) placement.Session {
 	last, _ := m.table.Latest(k)
+	last.Proxy, last.Local = front, local
 	if last.Device = k; vpn.IsStream(from) || vpn.IsStream(last.Endpoint) {
 		last.Roaming, last.Endpoint = last.RoamingAt(from), from
 	}
@@ -55,6 +58,9 @@ func (m *Manager) routeTo(row placement.Session, transferred bool) vpn.Route {
 	front := m.frontOf(row)
 	if front == m.self {
 		return vpn.Route{Addr: row.Endpoint, Local: row.Local}
+	}
+	if r := (vpn.Route{Addr: row.Endpoint, Local: row.Local, Proxy: front}); m.isBalanced(row) && m.openRoute(row.Device, r) {
+		return r
 	}
 	direct := m.addressOf(row.Device, row.Endpoint)
 	_, virtual := m.cfg.Virtual.Lookup(row.Local)
@@ -83,10 +89,12 @@ func (m *Manager) routeThrough(front cluster.Node, k cluster.Key, d datagram) vp
 	own, _ := m.table.Own(k)
 	stray := m.frontOf(own) == m.self && !own.Claimed && !own.Released && m.store.Now().Sub(own.Handshake) < strayTime
 	r := vpn.Route{Addr: d.From, Local: d.Local, Proxy: front}
-	if own.Proxy.IsZero() {
+	balanced := m.isBalanced(placement.Session{Device: k, Endpoint: d.From, Local: d.Local, Proxy: front})
+	if own.Proxy.IsZero() && !balanced {
 		r.Direct = own.Endpoint
 	}
-	if is != active && is != initiating || stray || m.awaitsHolderLoop(own, front, d) || !m.CanProxy(front) || !m.openRoute(k, r) {
+	usable := balanced || !stray && !m.awaitsHolderLoop(own, front, d) && m.CanProxy(front) // a balancer has closed the old route
+	if is != active && is != initiating || !usable || !m.openRoute(k, r) {
 		return vpn.Route{}
 	}
 	m.announceChannels()
@@ -140,6 +148,12 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 	delete(m.invited, e.Device)
 	if vpn.IsStream(e.Endpoint) { // that says nothing about the device's UDP
 		return known
+	}
+	if m.isBalanced(placement.Session{Device: e.Device, Owner: m.self, Endpoint: e.Endpoint, Local: e.Local, Proxy: proxy}) {
+		if served && e.Endpoint != last.Endpoint && e.Endpoint.Addr() == last.Endpoint.Addr() {
+			m.portChanges.note(e.Device, m.engine.Session(e.Device).RxBytes, time.Now())
+		}
+		return placement.RoamingUnknown // the balancer has chosen the way, not the device
 	}
 	if proxy.IsZero() {
 		if invited && !(e.Local.IsValid() && e.Local == last.Local) { // else the address came here, not the device

@@ -313,7 +313,7 @@ func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool
 	now, from := m.now(), route.Addr
 	owner, owned := m.table.Owner(device)
 	to, _ := m.forwarder.successor(device)
-	last := m.latestAt(device, from)
+	last := m.latestAt(device, from, m.self, route.Local)
 	accepts := func(n cluster.Node) bool { return m.peers.accepts(n) && (m.CanProxy(n) || !m.Pinned(last)) }
 	request := handshakeRequest{
 		device: device, from: from, now: now, owner: owner, owned: owned, successor: to, accepts: accepts,

@@ -4,7 +4,7 @@ x-gateway: &gateway
   # With published ports, the host's NAT may keep sending a device to the old address of a container that has restarted.
   network_mode: host
   restart: unless-stopped
-  stop_grace_period: 30s # for handing the devices over
+  stop_grace_period: 60s # for handing the devices over, and for a load balancer to notice
   read_only: true
   cap_drop: [ALL]
   security_opt: [no-new-privileges]

@@ -226,6 +226,7 @@ function Details({ device: d }: { device: Device }) {
                 "Comes from": d.endpoint,
                 Path: d.reach && (d.reach.proxy ? "relayed by " + d.reach.proxy : "direct"),
                 "Virtual address": d.reach?.virtual_address,
+                "Load balancer": d.reach?.balancer,
                 "Open paths to": names(d.reach?.open_paths),
                 "Last handshake": <When time={d.last_handshake} none="none known" />,
                 Traffic: `${bytes(d.rx_bytes)} from it, ${bytes(d.tx_bytes)} to it`,

@@ -62,6 +62,7 @@ const known: Record<string, { label: string; choices?: string[]; warning?: strin
   "device-dns": { label: "DNS" },
   "device-mtu": { label: "MTU of devices" },
   "client-balancers": { label: "Balancers of clients" },
+  "load-balancer": { label: "Health check of the load balancer", choices: ["health-checked", "none", "absent"] },
   "gateway-mtu": { label: "MTU of gateways" },
   "gateway-port": {
     label: "UDP port",

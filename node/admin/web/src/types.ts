@@ -667,6 +667,7 @@ export interface Problem {
 export interface Reach {
   proxy: string
   virtual_address: string
+  balancer: string
   open_paths: Array<string> | null
   failures: Array<Failure> | null
   dependent: boolean

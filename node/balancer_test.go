@@ -1,0 +1,250 @@
+package node_test
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"golang.zx2c4.com/wireguard/conn"
+
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+	"gatemesh/vpn/vpntest"
+)
+
+var balancerAddr = netip.MustParseAddrPort("203.0.113.100:51820")
+
+func behindBalancer(c *node.Config) { c.Public = balancerAddr.String() }
+
+// balancer is a UDP proxy. It gives new flows to its backends in turn, and takes answers only from a flow's backend.
+type balancer struct {
+	f     *fleet
+	front *vpntest.Bind
+
+	mu       sync.Mutex // guards the fields below
+	backends []*nodetest.Gateway
+	turn     int
+	flows    map[netip.AddrPort]*balancerFlow // by device
+	keepPort bool                             // a flow that moves keeps its source, as if the device's address were kept
+	timeout  time.Duration                    // after which a silent flow is forgotten; 0: never
+	refused  int                              // datagrams from another gateway than the flow's
+}
+
+type balancerFlow struct {
+	socket  *vpntest.Bind
+	backend *nodetest.Gateway
+	used    time.Time
+}
+
+// withBalancer runs a subtest with gateways behind a balancer, and devices whose flows the balancer has shared out.
+func withBalancer(t *testing.T, name, setting string, gateways, devices int, test func(*fleet, *balancer)) {
+	withFleet(t, name, 0, 0, func(f *fleet) {
+		for i := range gateways {
+			f.gateways = append(f.gateways, f.Gateway(i+1, string(rune('a'+i))))
+			f.last().Start(behindBalancer)
+		}
+		f.WaitReady(15*time.Second, f.gateways...)
+		changeSettings(f.t, f.last(), map[string]string{"load-balancer": setting})
+		time.Sleep(8 * time.Second) // new gateways are given devices for a while
+		b := &balancer{f: f, backends: f.gateways, flows: map[netip.AddrPort]*balancerFlow{}}
+		b.front = b.listen(balancerAddr.Port(), b.fromDevice)
+		for i := range devices {
+			d := f.Device(i+1, fmt.Sprint("d", i+1), f.last(), f.last(), nodetest.Toward(balancerAddr.Addr()))
+			f.devices = append(f.devices, f.repliesWithin(time.Second, d))
+		}
+		time.Sleep(2 * time.Second)
+		test(f, b)
+	})
+}
+
+// listen opens a socket, and calls handle with b.mu held for each datagram until the test ends.
+func (b *balancer) listen(port uint16, handle func(from netip.AddrPort, datagram []byte)) *vpntest.Bind {
+	socket := b.f.Internet.Bind(balancerAddr.Addr())
+	receivers, _, err := socket.Open(port)
+	if err != nil {
+		panic(err)
+	}
+	b.f.t.Cleanup(func() { socket.Close() })
+	go func() {
+		buffers, sizes, sources := [][]byte{make([]byte, 2048)}, []int{0}, []conn.Endpoint{nil}
+		for {
+			if _, err := receivers[0](buffers, sizes, sources); err != nil {
+				return
+			}
+			b.mu.Lock()
+			handle(sources[0].(*vpntest.Endpoint).AddrPort, buffers[0][:sizes[0]])
+			b.mu.Unlock()
+		}
+	}()
+	return socket
+}
+
+func (b *balancer) fromDevice(device netip.AddrPort, datagram []byte) {
+	flow := b.flows[device]
+	if flow == nil || b.timeout > 0 && time.Since(flow.used) > b.timeout || flow.backend == nil && !b.keepPort {
+		flow = &balancerFlow{}
+		flow.socket = b.listen(0, func(from netip.AddrPort, answer []byte) {
+			switch {
+			case flow.backend == nil:
+			case from.Addr() != flow.backend.Addr:
+				b.refused++
+			default:
+				b.f.Internet.Send(balancerAddr, device, answer)
+			}
+		})
+		b.flows[device] = flow
+	}
+	if flow.used = time.Now(); flow.backend == nil {
+		flow.backend, b.turn = b.backends[b.turn%len(b.backends)], b.turn+1
+	}
+	b.f.Internet.Send(flow.socket.Local(), netip.AddrPortFrom(flow.backend.Addr, nodetest.DevicePort), datagram)
+}
+
+func (b *balancer) change(f func()) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	f()
+}
+
+// leaveOut ends the flows of a gateway, as after a failed health check. All other gateways get new flows.
+func (b *balancer) leaveOut(g *nodetest.Gateway) {
+	b.change(func() {
+		b.backends = slices.DeleteFunc(slices.Clone(b.f.gateways), func(o *nodetest.Gateway) bool { return o == g })
+		for _, flow := range b.flows {
+			if flow.backend == g {
+				flow.backend = nil
+			}
+		}
+	})
+}
+
+func (b *balancer) wantNoDirectAnswers() {
+	b.f.t.Helper()
+	b.change(func() {
+		if b.refused > 0 {
+			b.f.t.Errorf("%d datagrams came from another gateway than that of their flow", b.refused)
+		}
+	})
+}
+
+func TestBalancerStop(t *testing.T) {
+	t.Parallel()
+	withBalancer(t, "rolling update", "health-checked", 3, 6, func(f *fleet, b *balancer) {
+		stop := steadily(f.devices)
+		for i, delay := range []time.Duration{8 * time.Second, 505 * time.Millisecond, 1505 * time.Millisecond} {
+			g, begin := f.gateways[i], time.Now()
+			time.AfterFunc(delay, func() { b.leaveOut(g) })
+			g.Stop()
+			if took := time.Since(begin); took < delay || took > delay+4*time.Second {
+				f.t.Errorf("%s stopped after %v, and the balancer took %v", g.Name, took, delay)
+			}
+			g.Start(behindBalancer)
+			f.WaitReady(15*time.Second, f.gateways...)
+			b.leaveOut(nil)
+		}
+		if lost, _ := stop(); lost > 0 {
+			f.t.Errorf("%d pings lost", lost)
+		}
+		b.wantNoDirectAnswers()
+	})
+}
+
+func TestBalancerDrain(t *testing.T) {
+	t.Parallel()
+	withBalancer(t, "waits for the balancer", "health-checked", 2, 2, func(f *fleet, b *balancer) {
+		f.devices[1].Close()
+		stop := steadily(f.devices[:1])
+		defer stop()
+		a, begin := f.gateways[0], time.Now()
+		d := succeeds(a.Drain(f.t.Context(), api.Drain{}))
+		if took := time.Since(begin); d.Left != 1 || !strings.Contains(d.LeftBehind[0].Reason, "load balancer") || took > 31*time.Second {
+			f.t.Errorf("while the balancer moves nothing: %+v after %v", d, took)
+		}
+		time.AfterFunc(6*time.Second, func() { b.leaveOut(a) })
+		if d := succeeds(a.Drain(f.t.Context(), api.Drain{})); d.Left != 0 || d.Moved != 1 {
+			f.t.Errorf("when the balancer moves the flow: %+v", d)
+		}
+	})
+	withBalancer(t, "a device that is switched off is not left behind", "health-checked", 2, 1, func(f *fleet, _ *balancer) {
+		time.AfterFunc(time.Second, f.devices[0].Close)
+		if d := succeeds(f.gateways[0].Drain(f.t.Context(), api.Drain{})); d.Left != 0 {
+			f.t.Errorf("%+v", d)
+		}
+	})
+}
+
+func TestBalancerFailover(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		name     string
+		delay    time.Duration // of the health check
+		keepPort bool
+	}{
+		{"new port", 3500 * time.Millisecond, false},
+		{"slow health check", 12 * time.Second, false},
+		{"address is kept", 3500 * time.Millisecond, true},
+	} {
+		withBalancer(t, c.name, "health-checked", 3, 9, func(f *fleet, b *balancer) {
+			b.change(func() { b.keepPort = c.keepPort })
+			f.wantVerdict(true, "health check")
+			a, limit := f.gateways[0], c.delay+400*time.Millisecond
+			f.suffer(a, limit, limit, func() {
+				a.Disconnect()
+				time.Sleep(c.delay)
+				b.leaveOut(a)
+				time.Sleep(2 * time.Second)
+			})
+			b.wantNoDirectAnswers()
+			a.Kill()
+		})
+	}
+	withBalancer(t, "the successor has no keys", "health-checked", 3, 1, func(f *fleet, b *balancer) {
+		b.change(func() { b.keepPort = true })
+		a, next := f.gateways[0], f.gateways[f.shown(f.last(), f.devices[0]).Reach.Failures[0].Successor[0]-'a']
+		f.suffer(a, 3*time.Second, 3*time.Second, func() {
+			a.Kill()
+			next.Kill()
+			time.Sleep(2500 * time.Millisecond)
+			b.leaveOut(a)
+			b.change(func() {
+				b.backends = slices.DeleteFunc(b.backends, func(g *nodetest.Gateway) bool { return g == next })
+			})
+			time.Sleep(2 * time.Second)
+		})
+	})
+}
+
+func TestBalancerWithoutHealthCheck(t *testing.T) {
+	t.Parallel()
+	withBalancer(t, "verdict", "none", 3, 1, func(f *fleet, b *balancer) {
+		d := f.devices[0]
+		b.change(func() { b.keepPort = true })
+		f.gateways[0].Kill()
+		time.Sleep(time.Second)
+		b.leaveOut(f.gateways[0]) // that shows nothing about the device
+		f.Wait("the device is served again", time.Second, func() bool { return d.Ping(nodetest.Inner, 100*time.Millisecond) })
+		time.Sleep(4 * time.Second)
+		f.wantVerdict(false, "would be cut off (d1)", f.gateways[1:]...)
+		r := f.shown(f.last(), d).Reach
+		if last := r.Failures[len(r.Failures)-1]; r.Balancer != balancerAddr.String() || !r.Dependent || !strings.Contains(last.Hint, "/readyz") {
+			f.t.Errorf("%+v", r)
+		}
+	})
+	withBalancer(t, "forgotten flows", "none", 2, 1, func(f *fleet, b *balancer) {
+		warned := func() bool {
+			return slices.ContainsFunc(succeeds(f.gateways[0].Doctor(f.t.Context())), func(c api.Check) bool { return c.Name == "balancer flows" })
+		}
+		if warned() {
+			f.t.Error("doctor warns while the balancer keeps its flows")
+		}
+		b.change(func() { b.timeout = 3 * time.Second })
+		if time.Sleep(80 * time.Second); !warned() {
+			f.t.Error("doctor does not warn")
+		}
+	})
+}

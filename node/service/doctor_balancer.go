@@ -1,0 +1,79 @@
+package service
+
+import (
+	"context"
+	"encoding/binary"
+	"fmt"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/session"
+)
+
+// kindMalformed asks a peer how many malformed datagrams its engine has counted. The answer has 8 bytes, big-endian.
+const kindMalformed = "malformed"
+
+// checkBalancer describes the load balancer in front of this gateway, if there is one.
+func (s *Service) checkBalancer() []api.Check {
+	b := s.sessions.BalancerOf(s.self)
+	if b.Address == "" {
+		return nil
+	}
+	c := api.Check{
+		Name: "balancer", Result: api.OK,
+		Text: fmt.Sprintf("gateways share %s; the setting %s says that a load balancer there checks /readyz", b.Address, cluster.SettingLoadBalancer),
+	}
+	if !b.Checked {
+		c.Result, c.Hint = api.Warn, session.HealthCheckHint
+		c.Text = fmt.Sprintf("gateways share %s, so a load balancer is assumed; without a health check it keeps sending to a silent gateway", b.Address)
+	}
+	all := []api.Check{c}
+	if n := s.sessions.ForgottenFlows(); n > 0 {
+		all = append(all, api.Check{
+			Name: "balancer flows", Result: api.Warn,
+			Text: fmt.Sprintf("each keepalive of %s comes from a new source port: nothing reaches a quiet device in between", countDevices(n)),
+			Hint: "have the load balancer keep UDP flows for longer than the keepalive of 25 s (Traefik: udp.timeout)",
+		})
+	}
+	return all
+}
+
+// countProbes returns a function that tells how many malformed datagrams have arrived at this gateway's public address
+// since this call. A balancer may lead them to any gateway behind it.
+func (s *Service) countProbes(ctx context.Context, r *Running) func() uint64 {
+	before := s.malformedCounts(ctx, r)
+	return func() (arrived uint64) {
+		for id, count := range s.malformedCounts(ctx, r) {
+			if had, ok := before[id]; ok && count > had {
+				arrived += count - had
+			}
+		}
+		return arrived
+	}
+}
+
+// malformedCounts returns the counts of this gateway, and of the gateways behind the same balancer that answer in time.
+func (s *Service) malformedCounts(ctx context.Context, r *Running) map[cluster.Node]uint64 {
+	counts := map[cluster.Node]uint64{s.self: r.Engine.Stats().Malformed}
+	own := s.sessions.BalancerOf(s.self)
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	for _, m := range r.Mesh.Members() {
+		if id := cluster.Node(m.ID); own.Address != "" && m.Linked && s.sessions.BalancerOf(id) == own {
+			if answer, err := r.Mesh.Call(ctx, m.ID, kindMalformed, nil); err == nil && len(answer) == 8 {
+				counts[id] = binary.BigEndian.Uint64(answer)
+			}
+		}
+	}
+	return counts
+}
+
+func (s *Service) onMalformed(context.Context, mesh.ID, []byte) ([]byte, error) {
+	r, err := s.started()
+	if err != nil {
+		return nil, err
+	}
+	return binary.BigEndian.AppendUint64(nil, r.Engine.Stats().Malformed), nil
+}

@@ -1,0 +1,197 @@
+package session
+
+import (
+	"context"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/vpn"
+)
+
+// Gateways that share a public address are behind a load balancer. The balancer alone decides at which gateway the
+// datagrams of a device arrive, so the device is answered only through that gateway. A direct answer is lost, or leads the
+// device away from the balancer for good.
+
+const (
+	// balancerTimeout bounds how long a drain waits for the balancer. It covers the health checks of most balancers.
+	balancerTimeout = 30 * time.Second
+	// balancerQuiet is the time without a datagram from which on the balancer is taken to have left this gateway out.
+	balancerQuiet = 2 * time.Second
+)
+
+// Balancer is the load balancer in front of a gateway. The zero value means that there is none.
+type Balancer struct {
+	Address string // the public address that the gateways share
+	Checked bool   // it asks /readyz, by the cluster's setting
+}
+
+// findBalancers returns the balancer of each member that has one. setting is the value of [cluster.SettingLoadBalancer],
+// and before is the last result.
+//
+// A gateway may have inherited the address of a dead one. So, unless the setting says that there is a balancer, two
+// gateways must have lived at the address at the same time. Gateways with virtual addresses are taken to share one of
+// those, perhaps through a name or a port forward.
+func findBalancers(
+	members []cluster.Gateway, setting string, lives func(cluster.Node) bool, before map[cluster.Node]Balancer,
+) map[cluster.Node]Balancer {
+	sharing := map[string][]cluster.Gateway{}
+	for _, g := range members {
+		public, _ := netip.ParseAddrPort(g.Public)
+		if g.Public != "" && setting != cluster.BalancerAbsent && !slices.Contains(g.Virtual, public.Addr()) {
+			sharing[g.Public] = append(sharing[g.Public], g)
+		}
+	}
+	found, checked := map[cluster.Node]Balancer{}, setting == cluster.BalancerHealthChecked
+	for address, gateways := range sharing {
+		living, known, virtual := 0, false, false
+		for _, g := range gateways {
+			if lives(g.Node) {
+				living++
+			}
+			known, virtual = known || before[g.Node].Address == address, virtual || len(g.Virtual) > 0
+		}
+		if len(gateways) > 1 && (checked || !virtual && (known || living > 1)) {
+			for _, g := range gateways {
+				found[g.Node] = Balancer{address, checked}
+			}
+		}
+	}
+	return found
+}
+
+// balancers is the last result of findBalancers. Only policyLoop writes it.
+type balancers struct {
+	current atomic.Pointer[map[cluster.Node]Balancer]
+}
+
+func (b *balancers) all() map[cluster.Node]Balancer {
+	if all := b.current.Load(); all != nil {
+		return *all
+	}
+	return nil
+}
+
+// updateBalancers follows a change of the members, of the setting, or of the gateways that live.
+func (m *Manager) updateBalancers(members []cluster.Gateway, setting string) {
+	before := m.balancers.all()
+	found := findBalancers(members, setting, m.lives, before)
+	m.balancers.current.Store(&found)
+	if own := found[m.self]; own != before[m.self] {
+		m.engine.SetBehindBalancer(own.Address != "")
+		m.log.Info("load balancer changed", "address", own.Address, "health-checked", own.Checked)
+	}
+}
+
+// BalancerOf returns the load balancer in front of a gateway.
+func (m *Manager) BalancerOf(gateway cluster.Node) Balancer { return m.balancers.all()[gateway] }
+
+// balancerOfRow returns the balancer on which the device of a row depends. A device with an open path reaches a gateway
+// without the balancer. It does not take m.mu.
+func (m *Manager) balancerOfRow(row placement.Session) Balancer {
+	all := m.balancers.all()
+	if len(all) == 0 || vpn.IsStream(row.Endpoint) || m.IsVirtual(row.Local) || len(m.paths.gateways(row.Device)) > 0 {
+		return Balancer{}
+	}
+	if _, member := m.policies.current.Load().gateways[row.Front()]; !member { // an ephemeral gateway has left
+		return all[m.self]
+	}
+	return all[row.Front()]
+}
+
+// isBalanced reports whether the device of a row depends on a load balancer.
+func (m *Manager) isBalanced(row placement.Session) bool { return m.balancerOfRow(row).Address != "" }
+
+// awaitsBalancer reports whether a device that was taken over cannot answer before the balancer has moved its flow. No
+// other gateway could do better, and only the claim tells the flow's next gateway who has the keys.
+func (m *Manager) awaitsBalancer(k cluster.Key) bool {
+	own, _ := m.table.Own(k)
+	return m.isBalanced(own) && !m.lives(own.Front())
+}
+
+// waitForBalancer passes datagrams on until the balancer has moved all flows to other gateways, at most until the
+// deadline. It reports whether datagrams have ceased to come. The flow of a quiet device shows where it leads only with
+// the next keepalive, and that of a device that was switched off never does.
+func (m *Manager) waitForBalancer(ctx context.Context, deadline time.Time) (ceased bool) {
+	m.log.Info("waiting for the load balancer to leave this gateway out", "limit", time.Until(deadline).Round(time.Second))
+	tick := time.NewTicker(drainPause)
+	defer tick.Stop()
+	for count, last := m.datagramsFromDevices(), time.Now(); m.Has(Draining) && len(m.linkedSuccessors()) > 0; {
+		if now := m.datagramsFromDevices(); now != count {
+			count, last = now, time.Now()
+		}
+		ceased = time.Since(last) >= balancerQuiet
+		if ceased && !slices.ContainsFunc(m.Proxied(), m.isBalanced) || !time.Now().Before(deadline) {
+			return ceased
+		}
+		select {
+		case <-ctx.Done():
+			return false
+		case <-tick.C:
+		}
+	}
+	return false
+}
+
+// datagramsFromDevices returns a count that grows with each datagram that a device sends to this gateway.
+func (m *Manager) datagramsFromDevices() uint64 {
+	s := m.engine.Stats()
+	return s.RxPackets + s.PassedToOwners + s.InitiationsReceived + s.UnknownIndex
+}
+
+// A balancer that forgets a flow between two keepalives gives each keepalive a new source port. In between, nothing
+// reaches the device.
+const (
+	forgottenAfter = 2               // new ports in a row
+	forgottenFor   = 2 * time.Minute // after the last new port
+	keepaliveBytes = 256             // that a quiet device sends from one port, with a handshake
+)
+
+// portChanges finds the devices whose flows the balancer forgets.
+type portChanges struct {
+	mu      sync.Mutex // guards the field below
+	devices map[cluster.Key]portChange
+}
+
+type portChange struct {
+	at      time.Time
+	rxBytes uint64 // of the session, then
+	inARow  int    // new ports before each of which the device had sent only a keepalive
+}
+
+// note records that a device has a new source port.
+func (p *portChanges) note(k cluster.Key, rxBytes uint64, now time.Time) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	next := portChange{at: now, rxBytes: rxBytes}
+	if last, ok := p.devices[k]; ok && now.Sub(last.at) < forgottenFor && rxBytes-last.rxBytes <= keepaliveBytes {
+		next.inARow = last.inARow + 1
+	}
+	if p.devices == nil {
+		p.devices = map[cluster.Key]portChange{}
+	}
+	p.devices[k] = next
+}
+
+func (p *portChanges) forget(k cluster.Key) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	delete(p.devices, k)
+}
+
+// ForgottenFlows counts this gateway's devices whose keepalives each come from a new source port of the balancer.
+func (m *Manager) ForgottenFlows() (n int) {
+	p := &m.portChanges
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, c := range p.devices {
+		if c.inARow >= forgottenAfter && time.Since(c.at) < forgottenFor {
+			n++
+		}
+	}
+	return n
+}

@@ -1,0 +1,104 @@
+package vpn
+
+import (
+	"bytes"
+	"slices"
+	"sync"
+	"time"
+)
+
+// A load balancer moves the flow of a device to another gateway without notice, and often to another source port. From
+// that moment the old route is closed, so the new route must work at once.
+
+const (
+	// candidateRetry is how long an initiation to a candidate address may go unanswered while the device sends from there.
+	candidateRetry = time.Second
+
+	maxEarlyMessages = 1024        // that wait for their channels
+	maxEarlySize     = 2048        // bytes; more than any tunnel MTU needs
+	earlyLifetime    = time.Second // after which a message is no longer passed on
+)
+
+// SetBehindBalancer tells the engine whether devices reach it through a load balancer.
+func (g *Gateway) SetBehindBalancer(is bool) { g.behindBalancer.Store(is) }
+
+// Renew starts a handshake with a device that has a session, unless one was started within RekeyTimeout. It does not block.
+func (g *Gateway) Renew(k Key) {
+	if p := g.peer(k); p != nil {
+		g.requestHandshake(p, g.now())
+	}
+}
+
+// callCandidate is noteCandidate behind a balancer. It does not wait for RekeyTimeout, because the last initiation has
+// most likely gone to a flow that no longer exists. Called with p.mu held.
+func (g *Gateway) callCandidate(p *peer, from *endpoint) {
+	now := g.now()
+	if p.candidate != nil && p.candidate.route() == from.route() && now-time.Duration(p.sentHandshake.Load()) < candidateRetry {
+		return
+	}
+	p.candidate, p.target, p.attempts = from, nil, 0
+	p.sentHandshake.Store(0)
+	g.requestHandshake(p, now)
+}
+
+// earlyMessages holds what owners have sent into channels that this proxy has not opened yet. The request to open a
+// channel takes the mesh, and the owner's first answer overtakes it.
+type earlyMessages struct {
+	mu      sync.Mutex     // guards the field below
+	waiting []earlyMessage // oldest first
+}
+
+type earlyMessage struct {
+	channel channelID
+	message []byte
+	arrived time.Duration // on the engine's clock
+}
+
+// put copies a message. It drops the oldest message if there is no room.
+func (e *earlyMessages) put(channel channelID, m []byte, now time.Duration) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if len(e.waiting) == maxEarlyMessages {
+		e.waiting = e.waiting[1:]
+	}
+	e.waiting = append(e.waiting, earlyMessage{channel, bytes.Clone(m), now})
+}
+
+// take removes and returns the messages of a channel, and drops all that have waited for too long.
+func (e *earlyMessages) take(channel channelID, now time.Duration) (messages [][]byte) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.waiting = slices.DeleteFunc(e.waiting, func(w earlyMessage) bool {
+		expired := now-w.arrived >= earlyLifetime
+		if !expired && w.channel == channel {
+			messages = append(messages, w.message)
+		}
+		return expired || w.channel == channel
+	})
+	return messages
+}
+
+// holdEarly keeps a message for a channel that is not open, and reports whether it has. header is that of its datagram.
+func (g *Gateway) holdEarly(m []byte, header uint32, from *partner, now time.Duration) bool {
+	if from == nil || header&directionMask != toProxy || len(m) > maxEarlySize || !g.behindBalancer.Load() {
+		return false
+	}
+	id := channelID{from, header >> 8, true}
+	g.early.put(id, m, now)
+	g.passEarly(id) // the channel may have been opened meanwhile
+	return true
+}
+
+// passEarly passes on the messages that wait for a channel, if the channel is open.
+func (g *Gateway) passEarly(id channelID) {
+	g.channels.mu.RLock()
+	c := g.channels.byID[id]
+	g.channels.mu.RUnlock()
+	if c == nil {
+		return
+	}
+	if messages := g.early.take(id, g.now()); len(messages) > 0 {
+		g.count.passedToDevices.Add(uint64(len(messages)))
+		g.send(messages, c.device)
+	}
+}
