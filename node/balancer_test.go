@@ -111,10 +111,12 @@ func (b *balancer) change(f func()) {
 	f()
 }
 
-// leaveOut ends the flows of a gateway, as after a failed health check. All other gateways get new flows.
-func (b *balancer) leaveOut(g *nodetest.Gateway) {
+// leaveOut ends the flows of a gateway, as after a failed health check. New flows go to backends; none: to all others.
+func (b *balancer) leaveOut(g *nodetest.Gateway, backends ...*nodetest.Gateway) {
 	b.change(func() {
-		b.backends = slices.DeleteFunc(slices.Clone(b.f.gateways), func(o *nodetest.Gateway) bool { return o == g })
+		if b.backends = backends; len(backends) == 0 {
+			b.backends = slices.DeleteFunc(slices.Clone(b.f.gateways), func(o *nodetest.Gateway) bool { return o == g })
+		}
 		for _, flow := range b.flows {
 			if flow.backend == g {
 				flow.backend = nil
@@ -134,7 +136,8 @@ func (b *balancer) wantNoDirectAnswers() {
 
 func TestBalancerStop(t *testing.T) {
 	t.Parallel()
-	withBalancer(t, "rolling update", "health-checked", 3, 6, func(f *fleet, b *balancer) {
+	withBalancer(t, "rolling update", "health-checked", 3, 3, func(f *fleet, b *balancer) {
+		f.Net.Latency(3*time.Millisecond, 0) // answers overtake the requests for their channels
 		stop := steadily(f.devices)
 		for i, delay := range []time.Duration{8 * time.Second, 505 * time.Millisecond, 1505 * time.Millisecond} {
 			g, begin := f.gateways[i], time.Now()
@@ -182,27 +185,57 @@ func TestBalancerFailover(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {
 		name     string
+		gateways int
 		delay    time.Duration // of the health check
 		keepPort bool
 	}{
-		{"new port", 3500 * time.Millisecond, false},
-		{"slow health check", 12 * time.Second, false},
-		{"address is kept", 3500 * time.Millisecond, true},
+		{"new port after the renewal has left", 2, 3500 * time.Millisecond, false},
+		{"claim outlasts a slow health check", 3, 8 * time.Second, false},
+		{"address is kept", 3, 3500 * time.Millisecond, true},
 	} {
-		withBalancer(t, c.name, "health-checked", 3, 9, func(f *fleet, b *balancer) {
-			b.change(func() { b.keepPort = c.keepPort })
+		withBalancer(t, c.name, "health-checked", c.gateways, 1, func(f *fleet, b *balancer) {
 			f.wantVerdict(true, "health check")
-			a, limit := f.gateways[0], c.delay+400*time.Millisecond
+			a, next := f.gateways[0], f.shown(f.last(), f.devices[0]).Reach.Failures[0].Successor
+			to := f.gateways[1] // not the successor, if there is a choice
+			if to.Name == next {
+				to = f.last()
+			}
+			limit := c.delay + 400*time.Millisecond
 			f.suffer(a, limit, limit, func() {
 				a.Disconnect()
 				time.Sleep(c.delay)
-				b.leaveOut(a)
+				if !to.Ready(c.gateways - 1) {
+					f.t.Errorf("%s would fail the health check", to.Name)
+				}
+				b.change(func() { b.keepPort = c.keepPort })
+				b.leaveOut(a, to)
 				time.Sleep(2 * time.Second)
 			})
+			if n := f.Logged(`msg="took over"`); n != 1 {
+				f.t.Errorf("the device was taken over %d times", n)
+			}
 			b.wantNoDirectAnswers()
 			a.Kill()
 		})
 	}
+	withBalancer(t, "the last survivor passes the health check", "health-checked", 3, 1, func(f *fleet, b *balancer) {
+		a, other, survivor := f.gateways[0], f.gateways[1], f.gateways[2]
+		if f.shown(a, f.devices[0]).Reach.Failures[0].Successor == other.Name {
+			other, survivor = survivor, other
+		}
+		f.suffer(a, 7*time.Second, 7*time.Second, func() {
+			a.Disconnect()
+			other.Disconnect()
+			time.Sleep(6 * time.Second)
+			if role, why := survivor.Node.Health().State(); role != "active" {
+				f.t.Errorf("the survivor is %s: %s", role, why)
+			}
+			b.leaveOut(a, survivor)
+			time.Sleep(5 * time.Second)
+		})
+		a.Kill()
+		other.Kill()
+	})
 	withBalancer(t, "the successor has no keys", "health-checked", 3, 1, func(f *fleet, b *balancer) {
 		b.change(func() { b.keepPort = true })
 		a, next := f.gateways[0], f.gateways[f.shown(f.last(), f.devices[0]).Reach.Failures[0].Successor[0]-'a']
@@ -210,7 +243,7 @@ func TestBalancerFailover(t *testing.T) {
 			a.Kill()
 			next.Kill()
 			time.Sleep(2500 * time.Millisecond)
-			b.leaveOut(a)
+			b.leaveOut(a, slices.DeleteFunc(slices.Clone(f.gateways[1:]), func(g *nodetest.Gateway) bool { return g == next })...)
 			b.change(func() {
 				b.backends = slices.DeleteFunc(b.backends, func(g *nodetest.Gateway) bool { return g == next })
 			})

@@ -106,7 +106,7 @@ type gatewayHealth struct {
 }
 
 func (h gatewayHealth) State() (role, reason string) {
-	state, reason := h.n.sessions.State()
+	state, reason := h.n.sessions.HealthState()
 	switch {
 	case state != session.StateStopping && h.n.runCtx.Err() != nil:
 		state, reason = session.StateStopping, "the gateway ends"

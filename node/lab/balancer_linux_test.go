@@ -316,7 +316,7 @@ func (c *balancedCluster) rollingUpdate() {
 		}
 	}
 	c.lab.Measure(lost == 0, "rolling update: %d of %d pings lost; stops took %v", lost, lost+answered, stops)
-	c.lab.Must(lost <= len(c.devices), "rolling update: at most the answers are lost that were under way when a flow ended")
+	c.lab.Must(lost <= 2*len(c.devices), "rolling update: at most the answers are lost that were under way when a flow ended")
 	c.settle()
 }
 

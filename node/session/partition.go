@@ -192,7 +192,9 @@ func (m *Manager) assess() partition {
 	unknown := c.UnknownIndex + c.PassedToOwners
 	heard := w.knocked || received != w.received || unknown != w.unknown && before.reach != listening
 	members := m.mesh.Members()
-	w.now.observe(mesh.ID(m.self), members, m.repliesOf(members), heard, c.InitiationsSent != w.sent, now)
+	// Behind a balancer a call reaches no device of a lost gateway, so the lack of an answer shows nothing.
+	called := c.InitiationsSent != w.sent && m.BalancerOf(m.self).Address == ""
+	w.now.observe(mesh.ID(m.self), members, m.repliesOf(members), heard, called, now)
 	w.received, w.unknown, w.sent, w.knocked = received, unknown, c.InitiationsSent, false
 
 	m.engine.DeferRenewals(w.now.yields)

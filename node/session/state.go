@@ -24,7 +24,8 @@ const (
 	spreading      // a gateway may have joined that is to get some of its devices
 	returning      // it is giving devices to gateways that they prefer
 
-	evacuating = DataplaneLost | HostBroken | UplinkDown | Surplus | Outdated | Draining // all devices move to other gateways
+	evacuating = DataplaneLost | HostBroken | UplinkDown | Surplus | Outdated | Draining            // all devices move to other gateways
+	unready    = Starting | DataplaneDown | HostBroken | UplinkDown | Surplus | Outdated | Isolated // it takes no devices
 )
 
 // State is what a gateway does for devices. It is not stored: it follows from the conditions, the role, and what other
@@ -51,7 +52,15 @@ const (
 )
 
 // State returns the state of this gateway, and why it is not active or standby; "" if it is.
-func (m *Manager) State() (s State, reason string) {
+func (m *Manager) State() (s State, reason string) { return m.state(m.Ready()) }
+
+// HealthState is State for health checks. Behind a balancer that makes them, an isolated gateway counts as ready: only a
+// device ends the isolation, and the balancer would send none.
+func (m *Manager) HealthState() (s State, reason string) {
+	return m.state(m.Ready() || m.BalancerOf(m.self).Checked && !m.Has(unready&^Isolated))
+}
+
+func (m *Manager) state(ready bool) (s State, reason string) {
 	switch {
 	case m.Has(Stopping):
 		return StateStopping, "the process ends"
@@ -59,7 +68,7 @@ func (m *Manager) State() (s State, reason string) {
 		return StateSilenced, silencedReason
 	case m.Has(Starting):
 		return StateStarting, "waiting to sync with another gateway"
-	case !m.Ready():
+	case !ready:
 		return StateUnavailable, m.NotReady()
 	case m.Has(Draining):
 		return StateDraining, "an administrator drains it"
@@ -98,9 +107,7 @@ func (m *Manager) fault() (reason string, cause Condition) {
 }
 
 // Ready reports whether this gateway takes devices, as long as it has room and does not drain.
-func (m *Manager) Ready() bool {
-	return !m.Has(Starting | DataplaneDown | HostBroken | UplinkDown | Surplus | Outdated | Isolated)
-}
+func (m *Manager) Ready() bool { return !m.Has(unready) }
 
 // Has reports whether any of the conditions holds.
 func (m *Manager) Has(c Condition) bool { return m.conditions.has(c) }
