@@ -30,9 +30,10 @@ func Main(args []string, stdout, stderr io.Writer) int {
 	stdout, stderr = &escapingWriter{w: stdout}, &escapingWriter{w: stderr}
 	app := newApp(stdout, stderr)
 	l := parse(app, args)
-	switch completes := len(args) > 0 && args[len(args)-1] == "--generate-bash-completion"; {
-	case completes:
-		l.args = args
+	switch {
+	case len(args) > 0 && args[len(args)-1] == completionFlag:
+		fmt.Fprint(stdout, completions(app, l.path))
+		return exitOK
 	case l.unknown != "":
 		return unknownCommand(app, l)
 	case l.err != nil:
@@ -133,8 +134,6 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 		Flags:          []cli.Flag{socketFlag, serverFlag, tokenFlag, trustFlag},
 		OnUsageError:   flagError,
 		ExitErrHandler: func(*cli.Context, error) {}, // Main reports
-
-		EnableBashCompletion: true,
 	}
 	for _, group := range []struct {
 		category string

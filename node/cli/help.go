@@ -126,6 +126,26 @@ func writeColumns(b *strings.Builder, rows [][2]string) {
 	}
 }
 
+// completionFlag, as the last argument, makes the program print [completions] and run no command. The scripts in
+// packaging/completions append it to what has been typed so far.
+const completionFlag = "--generate-bash-completion"
+
+// completions lists the subcommands and flags of the command at path, one on each line.
+func completions(app *cli.App, path []*cli.Command) string {
+	commands, flags := app.Commands, app.Flags
+	if len(path) > 0 {
+		commands, flags = path[len(path)-1].Subcommands, path[len(path)-1].Flags
+	}
+	var b strings.Builder
+	for _, c := range shown(commands) {
+		fmt.Fprintln(&b, c.Name)
+	}
+	for _, f := range flags {
+		fmt.Fprintln(&b, "--"+f.Names()[0])
+	}
+	return b.String()
+}
+
 // meant maps commands that people try to the ones that do it here.
 var meant = map[string]string{
 	"start": "up", "run": "up", "join": "up", "init": "up", "login": "up", "stop": "drain", "leave": "reset",

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 
@@ -31,6 +32,22 @@ func TestCommandsPage(t *testing.T) {
 	}
 	if strings.ReplaceAll(string(is), "\r\n", "\n") != want {
 		t.Error("docs/commands.md is not what the program prints; run: go test ./node/cli -run TestCommandsPage -update")
+	}
+}
+
+func TestCompletions(t *testing.T) {
+	for typed, want := range map[string]string{
+		"":                     "device",
+		"--socket x device":    "add",
+		"device add phone":     "--qr",
+		"service install --nx": "--join",
+		"version --":           "--json", // package cli would run the command after "--"
+	} {
+		var out strings.Builder
+		status := Main(strings.Fields("gatemesh "+typed+" "+completionFlag), &out, &out)
+		if status != exitOK || !slices.Contains(strings.Split(out.String(), "\n"), want) {
+			t.Errorf("after %q: status %d, want %q in:\n%s", typed, status, want, &out)
+		}
 	}
 }
 
