@@ -31,7 +31,8 @@ func serviceCommand() *cli.Command {
 			{
 				Name: "install", Usage: "copy this program, and start the gateway now and at every boot",
 				Description: "The flags are those of `gatemesh up`. They go into a file that only the administrator can read, with the contents\n" +
-					"of a file:PATH. If the gateway does not start, the installation is undone.",
+					"of a file:PATH. If the gateway does not start, the installation is undone. If gatemesh is installed as a package, the\n" +
+					"service runs the package's program.",
 				Flags: serviceFlags(), Action: serviceInstall,
 			},
 			{Name: "uninstall", Usage: "stop the gateway and remove the service; its data and the program stay", Action: serviceUninstall},

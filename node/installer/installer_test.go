@@ -48,7 +48,9 @@ func newFakeHost(t *testing.T) *fakeHost {
 			return "", writeFile(h.root+unixData+"/"+h.writes, []byte("by the service"), 0o600)
 		case verb == "disable", verb == "bootout":
 			h.loaded = false
-		case verb == "show" && !h.exists(unitFile):
+		case verb == "show" && h.exists(packageUnit) && !h.loaded:
+			return "LoadState=loaded\nActiveState=inactive\nUnitFileState=disabled\n", nil
+		case verb == "show" && !h.exists(unitFile) && !h.exists(packageUnit):
 			return "LoadState=not-found\n", nil
 		}
 		return "\tpid = 7\n", nil
@@ -79,7 +81,7 @@ var managers = map[string]struct {
 	new                  func(host) *Installer
 	description, program string
 }{
-	"systemd": {newSystemd, packaging.SystemdUnit, unitProgram},
+	"systemd": {newSystemd, localUnit(), unitProgram},
 	"launchd": {newLaunchd, packaging.LaunchDaemon, daemonProgram},
 }
 
@@ -114,6 +116,29 @@ func TestInstall(t *testing.T) {
 				t.Error("the data is gone")
 			}
 		})
+	}
+}
+
+// A copy of the unit or of the program would hide those of the package, and the package's upgrades.
+func TestInstallUsesPackage(t *testing.T) {
+	h := newFakeHost(t)
+	if err := writeFile(h.root+packageUnit, []byte(packaging.SystemdUnit), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	in, want := newSystemd(h.host), h.files(t, 0)
+	settings := Settings{"join": secret}
+	err := in.Install(t.Context(), settings, started)
+	want[identityPath], want[unitSettings] = "by the service", environmentFile(settings)
+	if got := h.files(t, 0); err != nil || !h.loaded || !maps.Equal(got, want) {
+		t.Fatalf("installed: %v; files: %v", err, slices.Collect(maps.Keys(got)))
+	}
+	if err := in.Install(t.Context(), nil, started); err == nil {
+		t.Error("installed over a running service")
+	}
+	err = in.Uninstall(t.Context())
+	delete(want, unitSettings)
+	if state, _ := in.State(t.Context()); err != nil || state != NotInstalled || !maps.Equal(h.files(t, 0), want) {
+		t.Errorf("uninstalled: %s, %v; files: %v", state, err, slices.Collect(maps.Keys(h.files(t, 0))))
 	}
 }
 

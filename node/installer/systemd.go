@@ -20,6 +20,12 @@ import (
 	"gatemesh/packaging"
 )
 
+// The unit of a package, and the program that it runs.
+const (
+	packageUnit    = "/usr/lib/systemd/system/" + unitName
+	packageProgram = "/usr/bin/gatemesh"
+)
+
 // The unit names the program, the settings and the user.
 const (
 	unitName       = "gatemesh.service"
@@ -37,13 +43,24 @@ func newSystemd(h host) *Installer {
 	return &Installer{Data: h.root + unixData, Settings: unitSettings, LogHint: systemdLogHint, manager: systemd{h}}
 }
 
+// packaged reports whether the unit, the program and the user come from a package. The installer then only writes the
+// settings and enables the unit.
+func (d systemd) packaged() bool { return d.exists(packageUnit) }
+
+// localUnit returns the unit for a host without a package.
+func localUnit() string {
+	return strings.Replace(packaging.SystemdUnit, "ExecStart="+packageProgram, "ExecStart="+unitProgram, 1)
+}
+
 func (d systemd) state(ctx context.Context) (State, error) {
-	out, err := d.run(ctx, "systemctl", "show", "--property=LoadState,ActiveState,SubState", unitName)
+	out, err := d.run(ctx, "systemctl", "show", "--property=LoadState,ActiveState,SubState,UnitFileState", unitName)
 	has := func(line string) bool { return slices.Contains(strings.Fields(out), line) }
 	switch {
 	case err != nil:
 		return "", err
 	case has("LoadState=not-found"):
+		return NotInstalled, nil
+	case d.packaged() && has("UnitFileState=disabled") && has("ActiveState=inactive") && !d.exists(unitSettings):
 		return NotInstalled, nil
 	case has("ActiveState=failed"), has("SubState=auto-restart"):
 		return Failed, nil
@@ -77,20 +94,23 @@ func (d systemd) writeFiles(s Settings, undo *undoList) error {
 	if err := d.create(unitSettings, environmentFile(s), 0o600, undo); err != nil {
 		return err
 	}
+	if d.packaged() {
+		return nil
+	}
 	if err := d.copyProgram(unitProgram, undo); err != nil {
 		return err
 	}
 	if err := d.replace(unitUserFile, []byte(packaging.SystemdUser), 0o644, undo); err != nil {
 		return err
 	}
-	return d.create(unitFile, packaging.SystemdUnit, 0o644, undo)
+	return d.create(unitFile, localUnit(), 0o644, undo)
 }
 
 // addUser adds the unit's user unless it exists. At the start systemd hands the data directory to that user.
 func (d systemd) addUser(ctx context.Context, undo *undoList) error {
 	existed := d.exists(unixData)
 	if _, err := d.run(ctx, "id", unitUser); err != nil {
-		if _, err := d.run(ctx, "systemd-sysusers", unitUserFile); err != nil {
+		if _, err := d.run(ctx, "systemd-sysusers", filepath.Base(unitUserFile)); err != nil {
 			return err
 		}
 		undo.add(func(ctx context.Context) error {
@@ -156,11 +176,14 @@ func (d systemd) stop(ctx context.Context) error {
 }
 
 func (d systemd) uninstall(ctx context.Context) error {
-	if !d.exists(unitFile) {
-		return api.Hintf("remove the package that has brought it", "%s was not installed by `gatemesh service install`", unitName)
+	if !d.exists(unitFile) && !d.packaged() {
+		return api.Hintf("`systemctl cat gatemesh` names its file", "%s was not installed by `gatemesh service install`", unitName)
 	}
 	if err := d.stop(ctx); err != nil {
 		return err
+	}
+	if d.packaged() { // a file in /etc/systemd/system is the administrator's
+		return d.remove(unitSettings)
 	}
 	return errors.Join(d.remove(unitFile, unitUserFile, unitSettings), d.step("systemctl", "daemon-reload")(ctx))
 }
