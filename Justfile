@@ -8,6 +8,11 @@ default:
 build:
     go build -trimpath -o bin/gatemesh .
 
+# The setting names a remote: in a repository without any, goreleaser ignores tag and commit.
+# Build the archives and packages of all systems into dist/, unsigned (goreleaser, syft)
+release:
+    GIT_CONFIG_COUNT=1 GIT_CONFIG_KEY_0=remote.origin.url GIT_CONFIG_VALUE_0=. goreleaser release --clean --snapshot --skip=sign
+
 # Run the tests in their small form: 3 to 4 minutes
 test *flags:
     go test ./... {{flags}}

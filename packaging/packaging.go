@@ -1,4 +1,4 @@
-// Package packaging has the files that `gatemesh service install` installs.
+// Package packaging has the files that `gatemesh service install` installs, and those of the packages; see .goreleaser.yaml.
 package packaging
 
 import _ "embed" // for the variables below

@@ -1,0 +1,221 @@
+//go:build lab
+
+package packaging_test
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/node/labtest"
+	"gatemesh/node/testenv"
+)
+
+// sectionBlocks is pageBlocks for a test that runs all n blocks of a section.
+func sectionBlocks(t *testing.T, heading string, n int) []string {
+	t.Helper()
+	blocks := pageBlocks(t, heading)
+	if len(blocks) != n {
+		t.Fatalf("docs/install.md has %d code blocks under %q, and the test runs %d", len(blocks), heading, n)
+	}
+	return blocks
+}
+
+// programOf is the pattern of the program in the directory of a release.
+const programOf = "gatemesh_linux_amd64*/gatemesh"
+
+// shareKey runs the script that writes cluster.key on the first host, and copies the file to the others.
+func shareKey(hosts []*debianHost, script string) {
+	hosts[0].admin(script)
+	for _, h := range hosts[1:] {
+		h.receive(hosts[0].home(), "cluster.key")
+	}
+}
+
+// updateInTurn updates one host after the other while a client pings through them. Each gateway must then run the new version.
+func updateInTurn(t *testing.T, lab *labtest.Lab, hosts []*debianHost, update func(*debianHost)) {
+	t.Helper()
+	server := lab.Host("server")
+	ping := stockClientAt(t, lab, hosts[0], server).Ping(server.LAN, 20*time.Millisecond)
+	for _, h := range hosts {
+		update(h)
+		awaitServing(lab, hosts)
+		lab.Must(strings.Contains(h.root("gatemesh status --json"), `"version": "v`+newVersion+`"`), "%s runs the new version", h.Name)
+	}
+	updated := time.Now()
+	lab.Eventually(debianLimit, "a ping is answered after the updates", func() bool {
+		_, answered := ping.Log().FirstAfter(updated)
+		return answered
+	})
+	lab.Observe(time.Second)
+	log := ping.Stop()
+	lab.Must(len(log.Lost) == 0, "the updates lose no ping: %d lost, %d answered", len(log.Lost), len(log.Replies))
+}
+
+func mustBeAsBefore(lab *labtest.Lab, h *debianHost, before string) {
+	h.t.Helper()
+	changed := differences(before, h.state())
+	lab.Must(len(changed) == 0, "%s is as before, in %d lines of files, units and network: %s", h.Name, strings.Count(before, "\n"), changed)
+}
+
+func TestDebianPackage(t *testing.T) {
+	lab := debianLab(t)
+	blocks := sectionBlocks(t, "From a package", 4)
+	install, makeKey, start, remove := blocks[0], blocks[1], blocks[2], blocks[3]
+	old, next := releaseOf(t, oldVersion), releaseOf(t, newVersion)
+	hosts := threeDebians(t, lab)
+	var before []string
+	for _, h := range hosts {
+		before = append(before, h.state())
+		h.receive(old, "gatemesh_*.deb", "checksums.txt")
+		h.admin(install)
+		state := h.root("systemctl show --value --property=ActiveState,UnitFileState gatemesh; test ! -e /var/lib/gatemesh")
+		lab.Must(state == "inactive\ndisabled\n", "the package starts nothing: %q", state)
+	}
+	completed := hosts[0].admin(`. /usr/share/bash-completion/completions/gatemesh
+		COMP_WORDS=(gatemesh service ins) COMP_CWORD=2; _gatemesh; echo "${COMPREPLY[@]}"`)
+	lab.Must(completed == "install\n", "bash completes `gatemesh service ins`: %q", completed)
+	hosts[0].admin("zgrep --count 'gatemesh device add' /usr/share/man/man1/gatemesh.1.gz")
+
+	shareKey(hosts, makeKey)
+	onAllDebians(t, hosts, start)
+	awaitServing(lab, hosts)
+	lab.Must(strings.Contains(hosts[0].root("ls /sys/class/net"), "gatemesh0"), "the gateway has its TUN interface")
+	updateInTurn(t, lab, hosts, func(h *debianHost) {
+		h.receive(next, "gatemesh_*.deb", "checksums.txt")
+		h.admin(install)
+	})
+
+	t.Log(hosts[0].root(`grep VmHWM /proc/$(systemctl show --value --property=MainPID gatemesh)/status; du -sh /usr/bin/gatemesh /var/lib/gatemesh`))
+
+	hosts[2].admin(remove)
+	awaitServing(lab, hosts[:2])
+	hosts[1].admin("sudo apt-get remove gatemesh; sudo test -s /etc/default/gatemesh -a -d /var/lib/gatemesh/store; sudo apt-get purge gatemesh")
+	hosts[0].admin("sudo apt-get purge gatemesh") // while the gateway runs
+	for i, h := range hosts {
+		mustBeAsBefore(lab, h, before[i])
+	}
+}
+
+// rpm passes other arguments to the package's scripts than dpkg, and runs the scripts in another order.
+func TestDebianRPM(t *testing.T) {
+	lab := debianLab(t)
+	old, next := releaseOf(t, oldVersion), releaseOf(t, newVersion)
+	h := bootDebian(t, lab, "gw1", labtest.Internet|labtest.LAN, 1)
+	const install = "rpm --upgrade --nodeps gatemesh_*.rpm" // rpm does not know that Debian has /bin/sh
+	h.receive(old, "gatemesh_*.rpm")
+	h.root(install + "; test ! -e /var/lib/gatemesh; gatemesh service install")
+	h.receive(next, "gatemesh_*.rpm")
+	h.root(install + "; systemctl is-enabled gatemesh")
+	lab.Must(strings.Contains(h.root("gatemesh status --json"), `"version": "v`+newVersion+`"`), "the gateway runs the new version")
+	h.root("rpm --erase gatemesh; test -d /var/lib/gatemesh/store")
+	left := h.root("systemctl list-units --all --no-legend 'gatemesh*'; find /etc/systemd /usr -name 'gatemesh*' ! -type d")
+	lab.Must(left == "", "no unit and no file is left: %q", left)
+}
+
+func TestDebianClientPackage(t *testing.T) {
+	lab := debianLab(t)
+	blocks := sectionBlocks(t, "The client as a package", 2)
+	old, next := releaseOf(t, oldVersion), releaseOf(t, newVersion)
+	gateway, server := bootDebian(t, lab, "gw1", labtest.Internet|labtest.LAN, 1), lab.Host("server")
+	gateway.receive(old, programOf)
+	gateway.admin("sudo ./gatemesh service install; sudo gatemesh enrol-key create >enrol.key")
+
+	device := bootDebian(t, lab, "device", labtest.Internet, 50)
+	before := device.state()
+	device.receive(gateway.home(), "enrol.key")
+	device.receive(old, "gatemesh-connect_*.deb")
+	device.admin(blocks[0])
+	awaitTCP(lab, device.Node, server)
+
+	device.receive(next, "gatemesh-connect_*.deb")
+	device.admin("sudo apt-get install ./gatemesh-connect_*.deb")
+	awaitTCP(lab, device.Node, server)
+	device.root(`cmp /usr/bin/gatemesh-connect /proc/$(systemctl show --value --property=MainPID gatemesh-connect)/exe`)
+
+	device.admin(blocks[1])
+	mustBeAsBefore(lab, device, before)
+}
+
+func TestDebianService(t *testing.T) {
+	lab := debianLab(t)
+	blocks := sectionBlocks(t, "As a service", 3)
+	makeKey, start, update := blocks[0], blocks[1], blocks[2]
+	old, next := releaseOf(t, oldVersion), releaseOf(t, newVersion)
+	hosts := threeDebians(t, lab)
+	for _, h := range hosts {
+		h.receive(old, programOf)
+	}
+	shareKey(hosts, makeKey)
+	onAllDebians(t, hosts, start)
+	awaitServing(lab, hosts)
+	updateInTurn(t, lab, hosts, func(h *debianHost) {
+		h.receive(next, programOf)
+		h.admin(update)
+	})
+
+	// The way from here to the package.
+	h := hosts[0]
+	h.receive(next, "gatemesh_*.deb")
+	before := h.root("ls /usr/bin /usr/lib/systemd/system; systemctl show --property=MainPID gatemesh")
+	_, err := h.try("admin", "sudo apt-get install ./gatemesh_*.deb")
+	lab.Must(err != nil && strings.Contains(err.Error(), "hint: run `gatemesh service uninstall`"), "the package is refused: %v", err)
+	lab.Must(h.root("ls /usr/bin /usr/lib/systemd/system; systemctl show --property=MainPID gatemesh") == before, "the refusal changes nothing")
+	h.root("gatemesh service uninstall; rm /usr/local/bin/gatemesh; hash -r; apt-get install ./gatemesh_*.deb; gatemesh service install")
+	awaitServing(lab, hosts)
+}
+
+func TestDebianPool(t *testing.T) {
+	lab := debianLab(t)
+	up := sectionBlocks(t, "Pools", 1)[0]
+	dist := releaseOf(t, oldVersion)
+	hosts := threeDebians(t, lab)
+	for _, h := range hosts {
+		h.receive(dist, programOf)
+	}
+	shareKey(hosts, "./gatemesh key generate >cluster.key")
+	for _, h := range hosts {
+		h.root(`install gatemesh /usr/local/bin; install -D -m 600 cluster.key /etc/gatemesh/cluster.key
+			printf '192.0.2.%d gateways.example.org\n' 1 2 3 >>/etc/hosts`)
+		h.Start("gatemesh", nil, h.command("root", up)...)
+	}
+	awaitServing(lab, hosts)
+	stockClientAt(t, lab, hosts[2], lab.Host("server"))
+}
+
+// nginxServer is the configuration around the page's location. Any certificate will do for example.com.
+const nginxServer = `server {
+	listen 443 ssl;
+	ssl_certificate /etc/nginx/example.pem;
+	ssl_certificate_key /etc/nginx/example.key;
+	%s
+}`
+
+func TestDebianReverseProxy(t *testing.T) {
+	lab := debianLab(t)
+	blocks := sectionBlocks(t, "The web page behind a reverse proxy", 2)
+	up, export, _ := strings.Cut(blocks[0], "\n")
+	dist := releaseOf(t, oldVersion)
+	testenv.NeedPrograms(t, "openssl")
+	h := bootDebian(t, lab, "gw1", labtest.Internet|labtest.LAN, 1)
+	h.receive(dist, programOf)
+	h.root("install gatemesh /usr/local/bin")
+	h.Start("gatemesh", nil, h.command("root", up)...)
+	awaitServing(lab, []*debianHost{h})
+	h.root(export)
+	bashIn(t, h.home(), `openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -subj /CN=example.com \
+		-addext subjectAltName=DNS:example.com -keyout example.key -out example.pem`)
+	h.root(`cp example.* /etc/nginx; echo "$1" >/etc/nginx/sites-enabled/default; echo "$2 example.com" >>/etc/hosts; nginx`,
+		fmt.Sprintf(nginxServer, blocks[1]), h.Addr.String())
+
+	const curl = "curl --silent --show-error --fail --cacert example.pem "
+	link := strings.Fields(h.root("gatemesh setup-link"))[0]
+	lab.Must(strings.HasPrefix(link, "https://example.com/vpn/"), "the setup link leads to the proxy")
+	lab.Must(strings.Contains(h.admin(curl+`"$1"`, link), "<script"), "the page arrives through nginx")
+	h.root(`GATEMESH_TOKEN=$(gatemesh api-token create test --role admin)
+		export GATEMESH_TOKEN SSL_CERT_FILE=example.pem
+		gatemesh --server https://example.com/vpn device add phone`)
+	source := h.root(`gatemesh audit export | grep --only-matching 'api token from [^"]*'`)
+	lab.Must(source == "api token from "+h.Addr.String()+"\n", "the audit log has the client's address, not that of the proxy: %s", source)
+}
