@@ -2,7 +2,9 @@ package packaging_test
 
 import (
 	"os"
+	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 )
@@ -45,5 +47,34 @@ func TestCodeBlocks(t *testing.T) {
 	}
 	if got := pageBlocks(t, "Pools"); !strings.HasPrefix(got[0], "gatemesh up ") {
 		t.Errorf("blocks of Pools = %q, want the command that starts a gateway", got)
+	}
+}
+
+// TestPageIsTested fails if a section of docs/install.md has code, and no test names the section's heading.
+func TestPageIsTested(t *testing.T) {
+	page, err := os.ReadFile("../docs/install.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if strings.Contains(string(page), "```") {
+		t.Error("docs/install.md has fenced code, which the tests do not read: indent it")
+	}
+	var tests strings.Builder
+	for _, pattern := range []string{"*_test.go", "*/*_test.go", "../node/lab/*_test.go"} {
+		files, _ := filepath.Glob(pattern) // fails only for a bad pattern
+		for _, file := range files {
+			code, err := os.ReadFile(file)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if file != "page_test.go" {
+				tests.Write(code)
+			}
+		}
+	}
+	for heading := range codeBlocks(string(page)) {
+		if !strings.Contains(tests.String(), strconv.Quote(heading)) {
+			t.Errorf("no test reads the code under the heading %q of docs/install.md; see pageBlocks", heading)
+		}
 	}
 }
