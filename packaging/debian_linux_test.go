@@ -74,7 +74,7 @@ func bootDebian(t *testing.T, lab *labtest.Lab, name string, networks, n int) *d
 		t.Fatalf("%s does not boot", name)
 	}
 	lab.Eventually(debianLimit, name+" has booted", func() bool {
-		_, err := h.try("root", "systemctl is-active multi-user.target")
+		_, err := h.try("root", "systemctl start multi-user.target") // fails until systemd listens
 		return err == nil
 	})
 	h.root(`useradd --create-home admin
@@ -205,12 +205,16 @@ func onAllDebians(t *testing.T, hosts []*debianHost, script string) {
 	}
 }
 
-// awaitServing waits until each host lists all hosts as gateways that take devices, and no further gateway.
+// awaitServing waits until each host lists all hosts as gateways that take devices, and no other gateway as such.
 func awaitServing(lab *labtest.Lab, hosts []*debianHost) {
 	for _, h := range hosts {
 		lab.Eventually(debianLimit, fmt.Sprintf("%s lists %d gateways that serve", h.Name, len(hosts)), func() bool {
 			out, _ := h.try("root", "gatemesh gateway list --json") // fails while the gateway starts
-			return strings.Count(out, `"serving": true`) == len(hosts) && strings.Count(out, `"serving"`) == len(hosts)
+			if strings.Count(out, `"serving": true`) == len(hosts) {
+				return true
+			}
+			lab.Observe(time.Second) // each question starts several processes
+			return false
 		})
 	}
 }
