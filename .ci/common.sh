@@ -9,18 +9,32 @@ install_packages() {
 		echo 'the labs need root; `go test ./...` does not' >&2
 		exit 2
 	fi
+	install_debian wireguard-tools wireguard-go iperf3 nftables iptables iproute2 iputils-ping procps util-linux sqlite3 ethtool \
+		bind9-dnsutils chromium zbar-tools slapd samba samba-ad-provision samba-dsdb-modules samba-vfs-modules \
+		prometheus prometheus-alertmanager socat tinyproxy-bin systemd dbus-daemon
+	command -v npm >/dev/null || install_debian npm
+}
+
+# install_debian installs those of the named Debian packages that are missing.
+install_debian() {
 	command -v apt-get >/dev/null || return 0
 	local p missing=()
-	for p in wireguard-tools wireguard-go iperf3 nftables iptables iproute2 iputils-ping procps util-linux sqlite3 ethtool \
-		bind9-dnsutils chromium zbar-tools slapd samba samba-ad-provision samba-dsdb-modules samba-vfs-modules \
-		prometheus prometheus-alertmanager socat tinyproxy-bin systemd dbus-daemon; do
+	for p in "$@"; do
 		[ "$(dpkg-query -Wf '${db:Status-Status}' "$p" 2>/dev/null)" = installed ] || missing+=("$p")
 	done
-	command -v npm >/dev/null || missing+=(npm)
 	if [ ${#missing[@]} -gt 0 ]; then
 		apt-get update -qq
 		DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 	fi
+}
+
+# install_conda puts programs that Debian lacks into PATH, from conda-forge. Without micromamba, install them by hand.
+install_conda() {
+	command -v micromamba >/dev/null || return 0
+	local dir
+	dir=${XDG_CACHE_HOME:-$HOME/.cache}/gatemesh-tools/$(cksum <<<"$*" | cut -d' ' -f1)
+	[ -d "$dir/bin" ] || micromamba create -y -q -p "$dir" -c conda-forge "$@"
+	PATH=$PATH:$dir/bin
 }
 
 # race tests packages with the race detector. With several threads, the race detector of Go 1.26 can crash in the large
