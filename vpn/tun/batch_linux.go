@@ -194,6 +194,10 @@ func (b *batch) send(end ...netlink.Message) error {
 	if err := errors.Join(conn.SetWriteBuffer(size), conn.SetDeadline(time.Now().Add(batchTimeout))); err != nil {
 		return err
 	}
+	// Many errors overflow the receive buffer, and ENOBUFS would hide the first error.
+	if err := conn.SetOption(netlink.NoENOBUFS, true); err != nil {
+		return err
+	}
 	if _, err := conn.SendMessages(messages); err != nil {
 		return err
 	}

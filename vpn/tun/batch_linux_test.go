@@ -161,8 +161,12 @@ func TestRefusedTableChangesNothing(t *testing.T) {
 		"only the whole is bad": slices.Concat(everyRule(), one("inner", masquerade)), // NAT in a chain that a filter jumps to
 		"invalid prefix":        one("inner", ipFamilies[0].in(saddr, invalid), accept),
 	} {
-		if err := n.install(rules); err == nil || strings.Contains(err.Error(), "\n") {
-			t.Errorf("%s: error %q, want one line", name, err)
+		err := n.install(rules)
+		if err == nil || strings.Contains(err.Error(), "\n") || errors.Is(err, ErrUnsupported) {
+			t.Errorf("%s: error %q, want one line that is not ErrUnsupported", name, err)
+		}
+		if name == "more errors than fit" && !errors.Is(err, unix.ENOENT) {
+			t.Errorf("%s: error %q, want the first error, ENOENT", name, err)
 		}
 		if runNft(t, "list ruleset") != before {
 			t.Fatalf("%s: the table has changed", name)
@@ -176,17 +180,50 @@ func TestRefusedTableChangesNothing(t *testing.T) {
 	}
 }
 
+// The kernel answers a missing chain as it answers a missing module, with ENOENT.
+func TestCheckReportsUnsupported(t *testing.T) {
+	enterNamespace(t)
+	for want, r := range map[unix.Errno]term{unix.ENOENT: jump("missing"), unix.EOPNOTSUPP: jump("output")} {
+		var rules ruleList
+		rules.add("inner", "bad", r)
+		if err := checkRules(rules); !errors.Is(err, ErrUnsupported) || !errors.Is(err, want) {
+			t.Errorf("%s: error %v, want ErrUnsupported and %v", r.text, err, want)
+		}
+	}
+}
+
+func TestEnsureAdoptsTable(t *testing.T) {
+	enterNamespace(t)
+	rules, n := everyRule(), newNAT("gatemesh0")
+	if err := newNAT("gatemesh0").install(rules); err != nil {
+		t.Fatal(err)
+	}
+	for _, rules := range []ruleList{rules, rules[1:]} {
+		if damaged, err := n.ensure(Config{}, rules); damaged || err != nil || len(n.written) != len(rules) {
+			t.Errorf("damaged %v, error %v, %d of %d rules are known", damaged, err, len(n.written), len(rules))
+		}
+	}
+}
+
 func TestDescribeTable(t *testing.T) {
 	enterNamespace(t)
 	if err := newNAT("gatemesh0").install(everyRule()); err != nil {
 		t.Fatal(err)
 	}
 	runNft(t, `flush chain inet gatemesh0 output; add rule inet gatemesh0 output ip saddr 10.77.7.7 drop comment "theirs"`)
+	runNft(t, `add chain inet gatemesh0 added { type filter hook forward priority 0; policy drop; }
+		add table inet other; add chain inet other elsewhere`)
 	lines, err := describeTable(Host{Interface: "gatemesh0", RuleTexts: everyRule().texts()})
 	got := strings.Join(lines, "\n")
-	for _, want := range []string{"oifname != gatemesh0 masquerade # NAT", ", 0 packets", "output\n\ta rule that this gateway has not written\nchain"} {
+	for _, want := range []string{
+		"oifname != gatemesh0 masquerade # NAT", ", 0 packets", "chain inner\n", "chain added, policy drop",
+		"output, policy accept\n\ta rule that this gateway has not written\nchain",
+	} {
 		if err != nil || !strings.Contains(got, want) {
 			t.Errorf("no %q: %v\n%s", want, err, got)
 		}
+	}
+	if strings.Contains(got, "elsewhere") {
+		t.Errorf("a chain of another table is listed:\n%s", got)
 	}
 }

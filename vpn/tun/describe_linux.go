@@ -58,7 +58,7 @@ func describeSysctls() (lines []string, err error) {
 	return lines, err
 }
 
-// describeTable returns the rules that the kernel has in the gateway's chains.
+// describeTable returns the chains and rules that the kernel has in the gateway's table.
 func describeTable(h Host) (lines []string, err error) {
 	s, err := openRuleset()
 	if err != nil {
@@ -72,13 +72,28 @@ func describeTable(h Host) (lines []string, err error) {
 	if table.Flags != 0 {
 		lines = append(lines, "the table is dormant, or owned by another program")
 	}
-	for _, c := range chains {
-		lines = append(lines, "chain "+c.Name)
+	found, err := s.conn.ListChainsOfTableFamily(table.Family)
+	s.fail("chains", err)
+	for _, c := range found {
+		if c.Table.Name != table.Name {
+			continue
+		}
+		lines = append(lines, "chain "+c.Name+describePolicy(c.Policy))
 		for _, r := range s.rules(table, c.Name) {
 			lines = append(lines, "\t"+describeRule(r, h.RuleTexts))
 		}
 	}
 	return lines, s.err
+}
+
+func describePolicy(p *nftables.ChainPolicy) string {
+	switch {
+	case p == nil: // no base chain
+		return ""
+	case *p == nftables.ChainPolicyAccept:
+		return ", policy accept"
+	}
+	return ", policy drop"
 }
 
 // describeRule returns a rule with its counter, but without quotes: readers of logs take quoted text for foreign input.

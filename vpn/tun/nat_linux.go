@@ -17,7 +17,7 @@ type nat struct {
 	name  string // of the interface
 	table string
 
-	written ruleList       // by the last ensure that succeeded
+	written ruleList       // written or found by the last ensure that succeeded
 	sources []netip.Prefix // that those masquerade
 }
 
@@ -31,13 +31,18 @@ func tableOf(name string) string {
 
 func newNAT(name string) *nat { return &nat{name: name, table: tableOf(name)} }
 
-// checkNftables returns an error if this process cannot write a table. It changes nothing.
+// checkNftables returns an error if this process cannot write the rules that every gateway needs. It changes nothing.
 func checkNftables() error {
-	b := batch{table: tableOf("check")}
-	b.addTable()
-	switch err := b.check(); {
-	case errors.Is(err, unix.EPROTONOSUPPORT), errors.Is(err, unix.EOPNOTSUPP):
-		return fmt.Errorf("%w: the kernel has no nftables (module nf_tables): %w", ErrUnsupported, err)
+	pool := []netip.Prefix{netip.MustParsePrefix("100.64.0.1/10")}
+	return checkRules(tunnelRules(Config{Name: "check", Addresses: pool, Masquerade: pool}))
+}
+
+// checkRules tries a table with these rules in a dry run. The error wraps ErrUnsupported if the kernel lacks a part.
+func checkRules(rules ruleList) error {
+	switch err := newNAT("check").replacement(rules).check(); {
+	case errors.Is(err, unix.EPROTONOSUPPORT), errors.Is(err, unix.EOPNOTSUPP), errors.Is(err, unix.EAFNOSUPPORT), errors.Is(err, unix.ENOENT):
+		return fmt.Errorf("%w: the kernel is older than 5.2 or lacks a module of nftables, such as nf_tables, nft_chain_nat, "+
+			"nft_masq, nft_fib_inet or nft_reject_inet: %w", ErrUnsupported, err)
 	case err != nil:
 		return fmt.Errorf("use nftables: %w", err)
 	}
@@ -69,6 +74,7 @@ func baseChain(name string, kind nftables.ChainType, hook *nftables.ChainHook, p
 // ensure writes the table unless it has these rules. damaged reports that it was not as the last call had left it.
 func (n *nat) ensure(c Config, rules ruleList) (damaged bool, err error) {
 	if n.holds(rules) {
+		n.written = rules // the table may be that of a process that was killed
 		return false, nil
 	}
 	if damaged = !n.holds(n.written); damaged {

@@ -28,7 +28,7 @@ var (
 	// lacks CAP_NET_ADMIN, has no access to /dev/net/tun, or /proc/sys is read-only.
 	ErrNoPermission = errors.New("no permission to create a network interface")
 
-	// ErrUnsupported is wrapped by Open's errors if this system is not Linux or its kernel has no nftables.
+	// ErrUnsupported is wrapped by Open's errors if this system is not Linux or its kernel lacks a part of nftables.
 	ErrUnsupported = errors.New("no kernel data plane on this system")
 )
 
