@@ -204,6 +204,35 @@ func TestMaxInstancesInQuickReplacements(t *testing.T) {
 	})
 }
 
+// By the clock of the member that is asked, its newcomers are admitted before the member itself.
+func TestMaxInstancesAtMemberWithSlowClock(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 1)
+		a, b, c, d := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c"), w.Gateway(4, "d")
+		a.Start()
+		w.WaitReady(6*time.Second, a)
+		set(t, a, cluster.SettingMaxInstances, "3")
+		b.Skew(-50 * time.Second)
+		b.Start()
+		w.WaitReady(6*time.Second, a, b)
+		for _, g := range []*nodetest.Gateway{c, d} {
+			g.Start(func(cfg *node.Config) { cfg.Join = b.Addr.String() })
+		}
+		time.Sleep(5 * time.Second)
+		if n := w.Logged("gateway admitted"); n != 2 {
+			t.Fatalf("%d admissions, want that of b and one more", n)
+		}
+		refused := c
+		if c.Ready(3) {
+			refused = d
+		}
+		if err := refused.Failure(time.Second); !failsWith(err, "max-instances is reached: 3 of 3") {
+			t.Errorf("a fourth: %v", err)
+		}
+	})
+}
+
 func ephemeral(c *node.Config) { c.Ephemeral = true }
 
 func TestEphemeralGatewayLeaves(t *testing.T) {

@@ -165,8 +165,10 @@ func (m *Manager) checkInstanceLimit(limit int) error {
 	}
 	for _, a := range all {
 		wasLinked := slices.ContainsFunc(peers, func(p mesh.Member) bool { return a.Key.Equal(p.Key) })
-		// A member that was admitted before this gateway may have run and stopped unseen.
-		starting := !wasLinked && !a.At.Before(joined) && m.cfg.Now().Sub(a.At) < startGrace
+		// A member that was admitted before this gateway may have run and stopped unseen. The time of an admission is that
+		// of its sponsor's clock, so the times do not show that this gateway's own newcomers came later.
+		later := a.Sponsor == m.self || !a.At.Before(joined)
+		starting := !wasLinked && later && m.cfg.Now().Sub(a.At) < startGrace
 		if linked[cluster.NodeOf(a.Key)] || starting {
 			running++
 		}
