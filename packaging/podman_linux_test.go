@@ -47,7 +47,7 @@ driver = "overlay"
 runroot = "/run/containers"
 graphroot = "/run/storage"
 `,
-	"init.sh": `for dir in /run /dev/shm /var/lib/containers; do [ ! -d $dir ] || mount -t tmpfs none $dir; done
+	"init.sh": `for dir in /run /dev/shm /var/lib; do mount -t tmpfs none $dir; done # podman makes /var/lib/containers/cache
 ! mountpoint -q /sys/fs/cgroup/unified || umount /sys/fs/cgroup/unified # crun refuses hybrid cgroups
 touch ready
 exec catatonit -P
@@ -130,7 +130,8 @@ func (h *podmanHost) try(script string) (string, error) {
 	defer cancel()
 	cmd := h.Command(ctx, "nsenter", "--mount=/proc/"+h.pid+"/ns/mnt", "--pid=/proc/"+h.pid+"/ns/pid_for_children",
 		"bash", "-ec", "cd ~; [ ! -f shell ] || . ./shell\n"+script+"\n{ export -p; declare -f; } >shell")
-	cmd.Env = append(cmd.Env, "HOME="+h.dir, "CONTAINERS_CONF="+h.dir+"/containers.conf", "CONTAINERS_STORAGE_CONF="+h.dir+"/storage.conf")
+	cmd.Env = append(cmd.Env, "HOME="+h.dir, "TMPDIR=/run", // for builds, instead of /var/tmp
+		"CONTAINERS_CONF="+h.dir+"/containers.conf", "CONTAINERS_STORAGE_CONF="+h.dir+"/storage.conf")
 	var stderr strings.Builder
 	cmd.Stderr = &stderr
 	out, err := cmd.Output()
