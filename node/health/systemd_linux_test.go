@@ -85,7 +85,7 @@ func TestUnit(t *testing.T) {
 	testenv.NeedPrograms(t, "systemd-analyze")
 	unit, err := os.ReadFile("../../packaging/systemd/gatemesh.service")
 	path := filepath.Join(t.TempDir(), "gatemesh.service")
-	unit = []byte(strings.ReplaceAll(string(unit), "/usr/local/bin/gatemesh", "/bin/true")) // it must exist
+	unit = []byte(strings.ReplaceAll(string(unit), "/usr/bin/gatemesh", "/bin/true")) // it must exist
 	if err := errors.Join(err, os.WriteFile(path, unit, 0o644)); err != nil {
 		t.Fatal(err)
 	}
