@@ -18,6 +18,7 @@ jobs:
     needs: test
     runs-on: ubuntu-latest
     timeout-minutes: 60
+    environment: release # protected in the repository's settings
     permissions:
       contents: write # the release
       id-token: write # cosign's certificate
@@ -32,6 +33,8 @@ jobs:
           check-latest: true
           cache: false
       - uses: sigstore/cosign-installer@v3
+        with:
+          cosign-release: v2.6.1
       - uses: anchore/sbom-action/download-syft@v0
       - uses: goreleaser/goreleaser-action@v6
         with:

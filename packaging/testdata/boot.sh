@@ -14,7 +14,8 @@ mkdir upper work root
 mount -t overlay -o "lowerdir=$image,upperdir=upper,workdir=work" none root
 cd root
 
-# Of the kernel's settings the machine can change only those of its network namespace.
+# Read-only mounts keep the machine's programs from changing the host's kernel settings by accident. This is no sandbox: the
+# machine's root is the host's root, and can mount them again and make device nodes.
 mount -t proc none proc
 mount --bind proc/sys proc/sys
 mount --bind proc/sys/net proc/sys/net
