@@ -37,7 +37,8 @@ type Installer struct {
 	Settings string // the file with its settings
 	LogHint  string // where its messages are
 
-	manager manager
+	manager      manager
+	startCommand string // starts a stopped service, now and at every boot; may be empty
 }
 
 // manager is a service manager.
@@ -92,7 +93,11 @@ func (in *Installer) Install(ctx context.Context, s Settings, await func(context
 	case err != nil:
 		return err
 	case state != NotInstalled:
-		return api.Hintf("run `gatemesh service uninstall` first; the gateway's data stays", "the service is installed already, and %s", state)
+		hint := "run `gatemesh service uninstall` first, which deletes the settings; the gateway's data stays"
+		if state == Stopped && in.startCommand != "" {
+			hint = "`" + in.startCommand + "` starts it; for other settings " + hint
+		}
+		return api.Hintf(hint, "the service is installed already, and %s", state)
 	}
 	var undo undoList
 	undo.removeIfNew(in.Data, in.Data)

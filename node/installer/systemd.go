@@ -40,7 +40,10 @@ const (
 type systemd struct{ host }
 
 func newSystemd(h host) *Installer {
-	return &Installer{Data: h.root + unixData, Settings: unitSettings, LogHint: systemdLogHint, manager: systemd{h}}
+	return &Installer{
+		Data: h.root + unixData, Settings: unitSettings, LogHint: systemdLogHint,
+		manager: systemd{h}, startCommand: "systemctl enable --now gatemesh",
+	}
 }
 
 // packaged reports whether the unit, the program and the user come from a package. The installer then only writes the
