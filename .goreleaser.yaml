@@ -97,6 +97,7 @@ nfpms:
       - {src: LICENSE, dst: /usr/share/licenses/gatemesh-connect/LICENSE, file_info: *file, packager: rpm}
       - {src: LICENSE, dst: /usr/share/licenses/gatemesh-connect/LICENSE, file_info: *file, packager: apk}
     scripts:
+      preinstall: packaging/scripts/gatemesh-connect.preinstall
       postinstall: packaging/scripts/gatemesh-connect.postinstall
       preremove: packaging/scripts/gatemesh-connect.preremove
       postremove: packaging/scripts/gatemesh-connect.postremove

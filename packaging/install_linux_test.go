@@ -85,6 +85,10 @@ func TestDebianPackage(t *testing.T) {
 	updateInTurn(t, lab, hosts, func(h *debianHost) {
 		h.receive(next, "gatemesh_*.deb", "checksums.txt")
 		h.admin(install)
+		lab.Eventually(debianLimit, h.Name+" passes the health check", func() bool {
+			_, err := h.try("admin", "sudo gatemesh healthcheck")
+			return err == nil
+		})
 	})
 
 	t.Log(hosts[0].root(`grep VmHWM /proc/$(systemctl show --value --property=MainPID gatemesh)/status; du -sh /usr/bin/gatemesh /var/lib/gatemesh`))
@@ -96,6 +100,62 @@ func TestDebianPackage(t *testing.T) {
 	for i, h := range hosts {
 		mustBeAsBefore(lab, h, before[i])
 	}
+}
+
+// Programs that run without a package use the same directories as the packages.
+func TestDebianPurge(t *testing.T) {
+	lab := debianLab(t)
+	dist := releaseOf(t, oldVersion)
+	h := bootDebian(t, lab, "gw1", labtest.Internet|labtest.LAN, 1)
+	h.receive(dist, "*.deb", programOf)
+	await := func(script string) {
+		lab.Eventually(debianLimit, script, func() bool { _, err := h.try("root", script); return err == nil })
+	}
+	purge := func(name, when string, wantKept bool) {
+		data := "/var/lib/" + name
+		said := strings.Contains(h.root(`dpkg --purge "$1" 2>&1`, name), "keeping "+data+",")
+		kept := h.root(`ls "$1" || true`, data) != ""
+		lab.Must(kept == wantKept && said == wantKept, "a purge of %s %s: keeps the data: %v; says so: %v", name, when, kept, said)
+	}
+
+	h.root("dpkg --install *.deb; gatemesh service install; dpkg --remove gatemesh gatemesh-connect; chown -R root: /var/lib/gatemesh")
+	h.root("systemd-run --unit=own-gateway ./gatemesh up")
+	await("./gatemesh enrol-key create >enrol.key")
+	h.root("systemd-run --unit=own-client ./gatemesh connect --proxy 1080 file:/home/admin/enrol.key")
+	await("ls /var/lib/gatemesh-connect | grep -v client.lock") // written under the lock
+	purge("gatemesh", "while a gateway runs", true)
+	purge("gatemesh-connect", "while a client runs", true)
+
+	h.root("systemctl stop own-client own-gateway; dpkg --install *.deb")
+	purge("gatemesh-connect", "beside the package gatemesh", true)
+	h.root("dpkg --install gatemesh-connect_*.deb; install gatemesh /usr/local/bin")
+	purge("gatemesh", "beside /usr/local/bin/gatemesh", true)
+	purge("gatemesh-connect", "beside /usr/local/bin/gatemesh", true)
+
+	h.root("rm /usr/local/bin/gatemesh; dpkg --install *.deb")
+	_, err := h.try("root", "gatemesh service install")
+	const start = "systemctl enable --now gatemesh"
+	lab.Must(err != nil && strings.Contains(err.Error(), start), "with the old settings the hint is to start the service: %v", err)
+	h.root(start + "; cp /usr/lib/systemd/system/gatemesh*.service /etc/systemd/system") // as `systemctl edit --full` does
+	purge("gatemesh", "with an edited unit", false)
+	purge("gatemesh-connect", "with an edited unit", false)
+
+	_, err = h.try("root", "dpkg --install gatemesh-connect_*.deb")
+	lab.Must(err != nil && strings.Contains(err.Error(), "would hide"), "the client's package is refused over a unit in /etc: %v", err)
+}
+
+func TestDebianRestartPolicy(t *testing.T) {
+	lab := debianLab(t)
+	dist := releaseOf(t, oldVersion)
+	h := bootDebian(t, lab, "gw1", labtest.Internet|labtest.LAN, 1)
+	h.receive(dist, "gatemesh_*.deb")
+	const pid = "systemctl show --value --property=MainPID gatemesh"
+	h.root("dpkg --install *.deb; gatemesh service install")
+	before := h.root(pid)
+	h.root("/var/lib/dpkg/info/gatemesh.postinst abort-upgrade")
+	lab.Must(h.root(pid) == before, "an aborted update restarts nothing")
+	h.root(`printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d; dpkg --install *.deb`)
+	lab.Must(h.root(pid) == before, "policy-rc.d forbids the restart")
 }
 
 // rpm passes other arguments to the package's scripts than dpkg, and runs the scripts in another order.
