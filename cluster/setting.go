@@ -29,10 +29,10 @@ const (
 // SettingLoadBalancer describes what stands in front of gateways that share a public address.
 const SettingLoadBalancer = "load-balancer"
 
-// Values of SettingLoadBalancer.
+// Values of SettingLoadBalancer. While it is not set, gateways act as with BalancerAbsent.
 const (
 	BalancerHealthChecked = "health-checked" // a balancer that asks /readyz
-	BalancerUnchecked     = "none"           // a balancer without a health check
+	BalancerUnchecked     = "unchecked"      // a balancer without a health check
 	BalancerAbsent        = "absent"         // no balancer: the address is a name with a record for each gateway
 )
 
@@ -101,8 +101,8 @@ var AdminSettings = []AdminSetting{
 	{SettingJoinHosts, "", "any", "prefixes from which gateways may join", parses(ParseHosts)},
 	{SettingJoins, "on", "", "whether new gateways may join: on or off", oneOf("on", "off")},
 	{
-		SettingLoadBalancer, BalancerUnchecked, "", "health check of the balancer at a shared --public: health-checked or none; absent: no balancer",
-		oneOf(BalancerHealthChecked, BalancerUnchecked, BalancerAbsent),
+		SettingLoadBalancer, "", "unset", "load balancer at a shared --public: health-checked, unchecked or absent",
+		orNone(oneOf(BalancerHealthChecked, BalancerUnchecked, BalancerAbsent)),
 	},
 	{SettingLoginHours, "12", "", "hours after which a person has to log in again", between(1, 720)},
 	{SettingMaxInstances, "", "none", "maximum number of gateways that serve devices", orNone(between(1, MaxInstances))},

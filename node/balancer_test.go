@@ -254,7 +254,7 @@ func TestBalancerFailover(t *testing.T) {
 
 func TestBalancerWithoutHealthCheck(t *testing.T) {
 	t.Parallel()
-	withBalancer(t, "verdict", "none", 3, 1, func(f *fleet, b *balancer) {
+	withBalancer(t, "verdict", "unchecked", 3, 1, func(f *fleet, b *balancer) {
 		d := f.devices[0]
 		b.change(func() { b.keepPort = true })
 		f.gateways[0].Kill()
@@ -268,7 +268,7 @@ func TestBalancerWithoutHealthCheck(t *testing.T) {
 			f.t.Errorf("%+v", r)
 		}
 	})
-	withBalancer(t, "forgotten flows", "none", 2, 1, func(f *fleet, b *balancer) {
+	withBalancer(t, "forgotten flows", "unchecked", 2, 1, func(f *fleet, b *balancer) {
 		warned := func() bool {
 			return slices.ContainsFunc(succeeds(f.gateways[0].Doctor(f.t.Context())), func(c api.Check) bool { return c.Name == "balancer flows" })
 		}
@@ -279,5 +279,25 @@ func TestBalancerWithoutHealthCheck(t *testing.T) {
 		if time.Sleep(80 * time.Second); !warned() {
 			f.t.Error("doctor does not warn")
 		}
+	})
+}
+
+func TestBalancerIsNotAssumed(t *testing.T) {
+	t.Parallel()
+	withBalancer(t, "shared address", "", 2, 1, func(f *fleet, _ *balancer) {
+		a := f.gateways[0]
+		want := func(when string, warning bool) {
+			warned := slices.ContainsFunc(succeeds(a.Doctor(f.t.Context())), func(c api.Check) bool {
+				return c.Name == "balancer" && c.Result == api.Warn && strings.Contains(c.Hint, "unchecked")
+			})
+			if at := f.shown(a, f.devices[0]).Reach.Balancer; warned != warning || at != "" {
+				f.t.Errorf("%s: doctor warns: %v; the device's balancer is %q", when, warned, at)
+			}
+		}
+		want("not told", true)
+		changeSettings(f.t, a, map[string]string{"load-balancer": "absent"})
+		want("absent", false)
+		changeSettings(f.t, a, map[string]string{"load-balancer": ""})
+		want("unset again", true)
 	})
 }

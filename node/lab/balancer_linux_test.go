@@ -38,6 +38,7 @@ func TestLabBalancer(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			c := newBalancedCluster(t)
 			start(c)
+			c.tellCluster()
 			c.connect()
 			c.checkDoctor()
 			c.rollingUpdate()
@@ -157,7 +158,6 @@ func (c *balancedCluster) startTraefik() {
 // startDNAT makes a balancer like kube-proxy. It leaves a gateway out after three failed checks, half a second apart.
 func (c *balancedCluster) startDNAT(masquerade bool) {
 	testenv.NeedPrograms(c.t, "conntrack")
-	c.gateways[0].CLI(strings.Fields(c.page("Behind a load balancer")[1])[1:]...)
 	if err := c.host.Sysctl("net/ipv4/ip_forward", "1"); err != nil {
 		c.t.Fatal(err)
 	}
@@ -222,6 +222,15 @@ func (c *balancedCluster) setBackends(used, healthy []*labtest.Gateway) {
 		}
 	}
 	c.backends.Store(int32(len(healthy)))
+}
+
+// tellCluster runs the page's command for this kind of balancer.
+func (c *balancedCluster) tellCluster() {
+	block := 2
+	if c.healthChecked() {
+		block = 1
+	}
+	c.gateways[0].CLI(strings.Fields(c.page("Behind a load balancer")[block])[1:]...)
 }
 
 func (c *balancedCluster) connect() {

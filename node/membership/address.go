@@ -85,6 +85,11 @@ func (m *Manager) publicAddress() string {
 	return netip.AddrPortFrom(m.mesh.Addrs().Default, m.devicePort).String()
 }
 
+// PublicIsGiven reports whether an administrator has chosen this gateway's public address, by the flag or in the cluster.
+func (m *Manager) PublicIsGiven() bool {
+	return m.cfg.Flags.Public != "" || m.Self().Public != m.publicAddress()
+}
+
 // sharedAddresses are those of carrier-grade NAT (RFC 6598), which clouds and container networks use, too.
 var sharedAddresses = netip.MustParsePrefix("100.64.0.0/10")
 

@@ -4,6 +4,9 @@ import (
 	"context"
 	"encoding/binary"
 	"fmt"
+	"net"
+	"slices"
+	"strings"
 	"time"
 
 	"gatemesh/cluster"
@@ -19,7 +22,7 @@ const kindMalformed = "malformed"
 func (s *Service) checkBalancer() []api.Check {
 	b := s.sessions.BalancerOf(s.self)
 	if b.Address == "" {
-		return nil
+		return s.checkSharedAddress()
 	}
 	c := api.Check{
 		Name: "balancer", Result: api.OK,
@@ -27,7 +30,7 @@ func (s *Service) checkBalancer() []api.Check {
 	}
 	if !b.Checked {
 		c.Result, c.Hint = api.Warn, session.HealthCheckHint
-		c.Text = fmt.Sprintf("gateways share %s, so a load balancer is assumed; without a health check it keeps sending to a silent gateway", b.Address)
+		c.Text = fmt.Sprintf("the load balancer at %s has no health check, so it keeps sending to a silent gateway", b.Address)
 	}
 	all := []api.Check{c}
 	if n := s.sessions.ForgottenFlows(); n > 0 {
@@ -38,6 +41,32 @@ func (s *Service) checkBalancer() []api.Check {
 		})
 	}
 	return all
+}
+
+// checkSharedAddress warns if living gateways were given the same public address, and nothing says what stands there.
+func (s *Service) checkSharedAddress() []api.Check {
+	setting, err := s.store.AdminSetting(cluster.SettingLoadBalancer)
+	if err != nil || setting != "" || !s.membership.PublicIsGiven() {
+		return nil
+	}
+	settings, err := s.fileSettings()
+	if err != nil {
+		return nil
+	}
+	own := settings.gateways.byNode(s.self)
+	host, _, _ := net.SplitHostPort(own.Public)
+	shares := func(g fileGateway) bool { return g.alive && g.Node != s.self && g.Public == own.Public }
+	holds := func(g fileGateway) bool { return slices.Contains(g.Virtual, own.ip) }
+	isPublicName := strings.EqualFold(strings.TrimSuffix(host, "."), settings.names.PublicName)
+	if isPublicName || !slices.ContainsFunc(settings.gateways, shares) || slices.ContainsFunc(settings.gateways, holds) {
+		return nil
+	}
+	return []api.Check{{
+		Name: "balancer", Result: api.Warn,
+		Text: fmt.Sprintf("gateways share %s, and the cluster has not been told whether a load balancer is there", own.Public),
+		Hint: "run `gatemesh cluster set load-balancer VALUE`: health-checked (a balancer that checks /readyz)," +
+			" unchecked (a balancer without a health check) or absent (no balancer)",
+	}}
 }
 
 // countProbes returns a function that tells how many malformed datagrams have arrived at this gateway's public address

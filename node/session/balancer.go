@@ -13,9 +13,9 @@ import (
 	"gatemesh/vpn"
 )
 
-// Gateways that share a public address are behind a load balancer. The balancer alone decides at which gateway the
-// datagrams of a device arrive, so the device is answered only through that gateway. A direct answer is lost, or leads the
-// device away from the balancer for good.
+// Gateways that share a public address are behind a load balancer if the cluster's setting says so. The balancer alone
+// decides at which gateway the datagrams of a device arrive, so the device is answered only through that gateway. A direct
+// answer is lost, or leads the device away from the balancer for good.
 
 const (
 	// balancerTimeout bounds how long a drain waits for the balancer. It covers the health checks of most balancers.
@@ -30,34 +30,22 @@ type Balancer struct {
 	Checked bool   // it asks /readyz, by the cluster's setting
 }
 
-// findBalancers returns the balancer of each member that has one. setting is the value of [cluster.SettingLoadBalancer],
-// and before is the last result.
-//
-// A gateway may have inherited the address of a dead one. So, unless the setting says that there is a balancer, two
-// gateways must have lived at the address at the same time. Gateways with virtual addresses are taken to share one of
-// those, perhaps through a name or a port forward.
-func findBalancers(
-	members []cluster.Gateway, setting string, lives func(cluster.Node) bool, before map[cluster.Node]Balancer,
-) map[cluster.Node]Balancer {
-	sharing := map[string][]cluster.Gateway{}
+// findBalancers returns the balancer of each member that has one. setting is the value of [cluster.SettingLoadBalancer].
+func findBalancers(members []cluster.Gateway, setting string) map[cluster.Node]Balancer {
+	if setting != cluster.BalancerUnchecked && setting != cluster.BalancerHealthChecked {
+		return nil
+	}
+	sharing := map[string][]cluster.Node{}
 	for _, g := range members {
-		public, _ := netip.ParseAddrPort(g.Public)
-		if g.Public != "" && setting != cluster.BalancerAbsent && !slices.Contains(g.Virtual, public.Addr()) {
-			sharing[g.Public] = append(sharing[g.Public], g)
+		if public, _ := netip.ParseAddrPort(g.Public); g.Public != "" && !slices.Contains(g.Virtual, public.Addr()) {
+			sharing[g.Public] = append(sharing[g.Public], g.Node)
 		}
 	}
-	found, checked := map[cluster.Node]Balancer{}, setting == cluster.BalancerHealthChecked
+	found := map[cluster.Node]Balancer{}
 	for address, gateways := range sharing {
-		living, known, virtual := 0, false, false
-		for _, g := range gateways {
-			if lives(g.Node) {
-				living++
-			}
-			known, virtual = known || before[g.Node].Address == address, virtual || len(g.Virtual) > 0
-		}
-		if len(gateways) > 1 && (checked || !virtual && (known || living > 1)) {
-			for _, g := range gateways {
-				found[g.Node] = Balancer{address, checked}
+		if len(gateways) > 1 {
+			for _, n := range gateways {
+				found[n] = Balancer{address, setting == cluster.BalancerHealthChecked}
 			}
 		}
 	}
@@ -76,10 +64,10 @@ func (b *balancers) all() map[cluster.Node]Balancer {
 	return nil
 }
 
-// updateBalancers follows a change of the members, of the setting, or of the gateways that live.
+// updateBalancers follows a change of the members or of the setting.
 func (m *Manager) updateBalancers(members []cluster.Gateway, setting string) {
 	before := m.balancers.all()
-	found := findBalancers(members, setting, m.lives, before)
+	found := findBalancers(members, setting)
 	m.balancers.current.Store(&found)
 	if own := found[m.self]; own != before[m.self] {
 		m.engine.SetBehindBalancer(own.Address != "")

@@ -15,23 +15,18 @@ func TestFindBalancers(t *testing.T) {
 	for _, c := range []struct {
 		name, public, setting string // public is that of b
 		virtual               []netip.Addr
-		dead                  bool // b
-		before, want          Balancer
+		want                  Balancer
 	}{
-		{name: "shared address", public: shared, want: unchecked},
+		{name: "not told", public: shared},
+		{name: "no health check", public: shared, setting: cluster.BalancerUnchecked, want: unchecked},
 		{name: "health check", public: shared, setting: cluster.BalancerHealthChecked, want: checked},
-		{name: "round-robin DNS", public: shared, setting: cluster.BalancerAbsent, before: unchecked},
-		{name: "another port", public: "192.0.2.100:51821", setting: cluster.BalancerHealthChecked, before: checked},
-		{name: "address of a dead gateway", public: shared, dead: true},
-		{name: "one has died", public: shared, dead: true, before: unchecked, want: unchecked},
-		{name: "told while one is dead", public: shared, dead: true, setting: cluster.BalancerHealthChecked, want: checked},
+		{name: "round-robin DNS", public: shared, setting: cluster.BalancerAbsent},
+		{name: "another port", public: "192.0.2.100:51821", setting: cluster.BalancerHealthChecked},
 		{name: "virtual address", public: shared, virtual: own, setting: cluster.BalancerHealthChecked},
-		{name: "port forward to a virtual address", public: shared, virtual: other},
 		{name: "virtual address on the LAN", public: shared, virtual: other, setting: cluster.BalancerHealthChecked, want: checked},
 	} {
 		members := []cluster.Gateway{{Node: a, Public: shared, Virtual: c.virtual}, {Node: b, Public: c.public, Virtual: c.virtual}}
-		lives := func(n cluster.Node) bool { return n == a || !c.dead }
-		found := findBalancers(members, c.setting, lives, map[cluster.Node]Balancer{a: c.before})
+		found := findBalancers(members, c.setting)
 		if found[a] != c.want || found[b] != c.want {
 			t.Errorf("%s: %v, want %v", c.name, found, c.want)
 		}

@@ -380,8 +380,6 @@ func (m *Manager) OnPeer(e mesh.Event) {
 			m.restartRecalls()
 		}
 		m.onGatewayDown(id)
-	case mesh.Up:
-		m.policies.reread() // see findBalancers
 	case mesh.Heartbeat:
 		m.probePartner(e.Member)
 	case mesh.Synced:

@@ -63,14 +63,6 @@ func (p *policies) onChange(refs []cluster.Ref) {
 	}
 }
 
-// reread has the settings and the gateways read again. It does not block.
-func (p *policies) reread() {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.stale = true
-	wake(p.wakeup)
-}
-
 // take returns what has changed since the last call.
 func (p *policies) take() (stale bool, devices []cluster.Key) {
 	p.mu.Lock()

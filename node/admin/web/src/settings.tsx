@@ -62,7 +62,7 @@ const known: Record<string, { label: string; choices?: string[]; warning?: strin
   "device-dns": { label: "DNS" },
   "device-mtu": { label: "MTU of devices" },
   "client-balancers": { label: "Balancers of clients" },
-  "load-balancer": { label: "Health check of the load balancer", choices: ["health-checked", "none", "absent"] },
+  "load-balancer": { label: "Load balancer", choices: ["", "health-checked", "unchecked", "absent"] },
   "gateway-mtu": { label: "MTU of gateways" },
   "gateway-port": {
     label: "UDP port",
@@ -115,7 +115,7 @@ function change(s: Setting) {
         <Said text={s.meaning} />
       </p>
       {choices ? (
-        <Select {...field} options={choices.map(c => [c, c])} initial={s.value} />
+        <Select {...field} options={choices.map(c => [c, c || s.empty])} initial={s.value} />
       ) : (
         <Field
           {...field}
