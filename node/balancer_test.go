@@ -1,6 +1,7 @@
 package node_test
 
 import (
+	"encoding/base64"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -299,5 +300,32 @@ func TestBalancerIsNotAssumed(t *testing.T) {
 		want("absent", false)
 		changeSettings(f.t, a, map[string]string{"load-balancer": ""})
 		want("unset again", true)
+	})
+}
+
+// bypassing connects a device whose file names a gateway's own address.
+func (f *fleet) bypassing(i int, g *nodetest.Gateway) *nodetest.Device {
+	private, public := vpntest.NewKey()
+	n := api.NewDevice{Name: fmt.Sprint("d", i), PublicKey: base64.StdEncoding.EncodeToString(public[:])}
+	n.File.Endpoint = new(netip.AddrPortFrom(g.Addr, nodetest.DevicePort).String())
+	e := succeeds(g.AddDevice(f.t.Context(), n))
+	time.Sleep(100 * time.Millisecond)
+	d := f.repliesWithin(time.Second, f.Connect(i, private, e, g))
+	f.devices = append(f.devices, d)
+	time.Sleep(2 * time.Second)
+	return d
+}
+
+func TestBalancerIsBypassed(t *testing.T) {
+	t.Parallel()
+	withBalancer(t, "the device is taken over directly", "health-checked", 2, 0, func(f *fleet, _ *balancer) {
+		a := f.gateways[0]
+		d := f.bypassing(1, a)
+		if at := f.shown(a, d).Reach.Balancer; at != "" {
+			f.t.Errorf("the device is said to send to %s", at)
+		}
+		a.Kill()
+		time.Sleep(2 * time.Second)
+		f.repliesWithin(time.Second, d)
 	})
 }

@@ -1,7 +1,9 @@
 package session
 
 import (
+	"cmp"
 	"context"
+	"net"
 	"net/netip"
 	"slices"
 	"sync"
@@ -52,9 +54,53 @@ func findBalancers(members []cluster.Gateway, setting string) map[cluster.Node]B
 	return found
 }
 
-// balancers is the last result of findBalancers. Only policyLoop writes it.
+// balancers keeps in memory what the store says about load balancers.
 type balancers struct {
-	current atomic.Pointer[map[cluster.Node]Balancer]
+	current atomic.Pointer[map[cluster.Node]Balancer] // the last result of findBalancers; only policyLoop writes it
+	targets atomic.Pointer[sync.Map]                  // cluster.Key to deviceTarget; nil until policyLoop runs
+}
+
+// onChange is called by the store after each commit. It replaces the map, so a read that is under way fills the old map.
+func (b *balancers) onChange(refs []cluster.Ref) {
+	if slices.ContainsFunc(refs, func(r cluster.Ref) bool { return r.Kind == "device" || r.Kind == "setting" }) {
+		b.targets.Store(new(sync.Map))
+	}
+}
+
+// deviceTarget is where a device has been told to send.
+type deviceTarget struct {
+	endpoint string // host:port; "": not known
+	public   bool   // to the public address of a gateway, whichever that is
+}
+
+// targetOf returns the target of a device with a file. preferred is its entry in [cluster.SettingClientBalancers].
+func targetOf(f cluster.DeviceFile, preferred string, names cluster.DNS) deviceTarget {
+	if f.Client != nil && preferred != "" {
+		return deviceTarget{endpoint: preferred}
+	}
+	host, _, _ := net.SplitHostPort(f.Endpoint)
+	follows := f.Client != nil && (f.Endpoint == "" || !f.Gateway.IsZero())
+	return deviceTarget{f.Endpoint, follows || host != "" && host == names.PublicName}
+}
+
+// isToldToUse reports whether the file or the client configuration of a device leads to a balancer.
+func (m *Manager) isToldToUse(k cluster.Key, b Balancer) bool {
+	cache := m.balancers.targets.Load()
+	cached, ok := cache.Load(k)
+	if !ok {
+		f, err1 := m.store.DeviceFile(k)
+		d, err2 := m.store.Device(k)
+		names, err3 := m.store.DNS(nil)
+		setting, err4 := m.store.AdminSetting(cluster.SettingClientBalancers)
+		if cmp.Or(err1, err2, err3, err4) != nil { // the device may just have been removed
+			return false
+		}
+		preferred, _ := cluster.ParseBalancers(setting) // checked when it was set
+		cached = targetOf(f, preferred.For(d.Tags), names)
+		cache.Store(k, cached)
+	}
+	target := cached.(deviceTarget)
+	return target.public || target.endpoint == b.Address
 }
 
 func (b *balancers) all() map[cluster.Node]Balancer {
@@ -79,16 +125,22 @@ func (m *Manager) updateBalancers(members []cluster.Gateway, setting string) {
 func (m *Manager) BalancerOf(gateway cluster.Node) Balancer { return m.balancers.all()[gateway] }
 
 // balancerOfRow returns the balancer on which the device of a row depends. A device with an open path reaches a gateway
-// without the balancer. It does not take m.mu.
+// without the balancer, and a loopback source is a tunnel that ends on the gateway's host.
+// It does not take m.mu.
 func (m *Manager) balancerOfRow(row placement.Session) Balancer {
 	all := m.balancers.all()
-	if len(all) == 0 || vpn.IsStream(row.Endpoint) || m.IsVirtual(row.Local) || len(m.paths.gateways(row.Device)) > 0 {
+	if len(all) == 0 || vpn.IsStream(row.Endpoint) || row.Endpoint.Addr().IsLoopback() || m.IsVirtual(row.Local) ||
+		len(m.paths.gateways(row.Device)) > 0 {
 		return Balancer{}
 	}
+	b := all[row.Front()]
 	if _, member := m.policies.current.Load().gateways[row.Front()]; !member { // an ephemeral gateway has left
-		return all[m.self]
+		b = all[m.self]
 	}
-	return all[row.Front()]
+	if b.Address == "" || !m.isToldToUse(row.Device, b) {
+		return Balancer{}
+	}
+	return b
 }
 
 // isBalanced reports whether the device of a row depends on a load balancer.

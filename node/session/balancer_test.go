@@ -32,3 +32,24 @@ func TestFindBalancers(t *testing.T) {
 		}
 	}
 }
+
+func TestTargetOf(t *testing.T) {
+	const own, name = "192.0.2.1:51820", "vpn.example.org:51820"
+	client, gateway := new(cluster.Client), cluster.Node{1}
+	for what, c := range map[string]struct {
+		file      cluster.DeviceFile
+		preferred string
+		want      deviceTarget
+	}{
+		"imported":               {},
+		"older file":             {cluster.DeviceFile{Endpoint: own, Gateway: gateway}, name, deviceTarget{own, false}},
+		"public name":            {cluster.DeviceFile{Endpoint: name}, "", deviceTarget{name, true}},
+		"client":                 {cluster.DeviceFile{Endpoint: own, Gateway: gateway, Client: client}, "", deviceTarget{own, true}},
+		"client with --endpoint": {cluster.DeviceFile{Endpoint: own, Client: client}, "", deviceTarget{own, false}},
+		"client with a balancer": {cluster.DeviceFile{Client: client}, own, deviceTarget{own, false}},
+	} {
+		if got := targetOf(c.file, c.preferred, cluster.DNS{PublicName: "vpn.example.org"}); got != c.want {
+			t.Errorf("%s: %+v, want %+v", what, got, c.want)
+		}
+	}
+}

@@ -129,6 +129,8 @@ func (p *policies) wish(k cluster.Key, entry cluster.Node, usable placement.Grou
 // policyLoop follows the store.
 func (m *Manager) policyLoop(ctx context.Context) error {
 	m.store.Subscribe(m.policies.onChange)
+	m.store.Subscribe(m.balancers.onChange)
+	m.balancers.targets.Store(new(sync.Map))
 	for {
 		if err := m.readPolicies(); err != nil {
 			m.log.Error("read policy", "err", err)

@@ -31,11 +31,13 @@ func (m *Manager) Pinned(row placement.Session) bool {
 
 // latestAt returns the latest row of a device whose initiation comes from an address to the gateway front, at its
 // address local. The way of the initiation decides whether the device is pinned. So the row names that gateway and
-// local, and its endpoint is the source if TCP is involved.
+// local, and its endpoint is the source if TCP or loopback is involved.
 func (m *Manager) latestAt(k cluster.Key, from netip.AddrPort, front cluster.Node, local netip.Addr) placement.Session {
 	last, _ := m.table.Latest(k)
 	last.Proxy, last.Local = front, local
 	if last.Device = k; vpn.IsStream(from) || vpn.IsStream(last.Endpoint) {
+		last.Roaming, last.Endpoint = last.RoamingAt(from), from
+	} else if len(m.balancers.all()) > 0 && from.Addr().IsLoopback() != last.Endpoint.Addr().IsLoopback() {
 		last.Roaming, last.Endpoint = last.RoamingAt(from), from
 	}
 	return last
