@@ -174,6 +174,16 @@ func TestBalancerDrain(t *testing.T) {
 			f.t.Errorf("when the balancer moves the flow: %+v", d)
 		}
 	})
+	withBalancer(t, "a quiet device", "health-checked", 2, 1, func(f *fleet, b *balancer) {
+		a := f.gateways[0]
+		if d := succeeds(a.Drain(f.t.Context(), api.Drain{})); d.Left != 1 {
+			f.t.Errorf("while the balancer moves nothing: %+v", d)
+		}
+		b.leaveOut(a)
+		if d := succeeds(a.Drain(f.t.Context(), api.Drain{})); d.Left != 0 {
+			f.t.Errorf("when the balancer moves the flow: %+v", d)
+		}
+	})
 	withBalancer(t, "a device that is switched off is not left behind", "health-checked", 2, 1, func(f *fleet, _ *balancer) {
 		time.AfterFunc(time.Second, f.devices[0].Close)
 		if d := succeeds(f.gateways[0].Drain(f.t.Context(), api.Drain{})); d.Left != 0 {

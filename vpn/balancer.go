@@ -29,6 +29,14 @@ func (g *Gateway) Renew(k Key) {
 	}
 }
 
+// PassedWithin reports whether this gateway, as a proxy, has passed on a datagram of a device within the last d.
+func (g *Gateway) PassedWithin(k Key, d time.Duration) bool {
+	return slices.ContainsFunc(g.channels.list([]Key{k}), func(c *channel) bool {
+		at := time.Duration(c.passed.Load())
+		return at != 0 && g.now()-at < d
+	})
+}
+
 // callCandidate is noteCandidate behind a balancer. It does not wait for RekeyTimeout, because the last initiation has
 // most likely gone to a flow that no longer exists. Called with p.mu held.
 func (g *Gateway) callCandidate(p *peer, from *endpoint) {

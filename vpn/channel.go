@@ -28,13 +28,14 @@ type Channel struct {
 	AtProxy bool           // this gateway is the proxy; false: the owner
 }
 
-// channel is an open Channel. Only needed changes.
+// channel is an open Channel. Only needed and passed change.
 type channel struct {
 	Channel
 	number  uint32
 	partner *partner
 	device  *endpoint     // at the owner it leads through this channel
 	needed  time.Duration // last, on the engine's clock; guarded by channelTable.mu
+	passed  atomic.Int64  // when the proxy last passed on a datagram of the device, on the engine's clock; 0: never
 }
 
 // channelID is what a datagram between gateways tells of its channel.

@@ -166,6 +166,7 @@ func (g *Gateway) sendThrough(c *channel, messages [][]byte) bool {
 	header := c.number<<8 | toProxy
 	if c.AtProxy {
 		header = c.number<<8 | toOwner
+		c.passed.Store(int64(g.now()))
 	}
 	for _, m := range messages {
 		le.PutUint32(m, header|uint32(m[0]))

@@ -24,6 +24,8 @@ const (
 	balancerTimeout = 30 * time.Second
 	// balancerQuiet is the time without a datagram from which on the balancer is taken to have left this gateway out.
 	balancerQuiet = 2 * time.Second
+	// flowQuiet is the same for the flow of one device. It exceeds the keepalive of 25 s, and is below balancerTimeout.
+	flowQuiet = 27 * time.Second
 )
 
 // Balancer is the load balancer in front of a gateway. The zero value means that there is none.

@@ -95,10 +95,10 @@ func (m *Manager) drain(ctx context.Context, stall time.Duration) (left []cluste
 	m.waitForTransfers(ctx, stall)
 	ceased := m.BalancerOf(m.self).Address != "" && m.waitForBalancer(ctx, deadline)
 	left, _ = m.remainingDevices()
-	if ceased { // devices whose rows still name this proxy are quiet, and will send to another gateway
+	if ceased { // devices whose rows still name this proxy and that have missed a keepalive are off, or send elsewhere
 		left = slices.DeleteFunc(left, func(k cluster.Key) bool {
 			row, _ := m.table.Owner(k)
-			return row.Proxy == m.self && !row.Claimed && m.balancerOfRow(row).Checked
+			return row.Proxy == m.self && !row.Claimed && m.balancerOfRow(row).Checked && !m.engine.PassedWithin(k, flowQuiet)
 		})
 	}
 	if ctx.Err() == nil {
