@@ -7,17 +7,20 @@ import (
 )
 
 func TestUnknownIndexLimitBehindBalancer(t *testing.T) {
-	const devices = 100
-	for behind, want := range map[bool]int{false: sourceBurst, true: devices} {
-		g, allowed := idle(t), 0
-		g.SetBehindBalancer(behind)
-		for port := range uint16(devices) {
-			if g.unknownIndices.allow(g.limitedSource(netip.AddrPortFrom(deviceAddr.Addr(), port+1)), time.Hour) {
-				allowed++
+	for behind, want := range map[bool]int{false: sourceBurst, true: addressBurst} {
+		for _, first := range []string{"192.0.2.1", "2001:db8::1"} {
+			limiter, addr, allowed := newUnknownIndexLimiter(), netip.MustParseAddr(first), 0
+			for port := range uint16(unknownRate) {
+				if limiter.allow(netip.AddrPortFrom(addr, port+1), behind, time.Hour) {
+					allowed++
+				}
+				if addr.Is6() {
+					addr = addr.Next()
+				}
 			}
-		}
-		if allowed != want {
-			t.Errorf("behind a balancer: %v; %d ports of one address were reported, want %d", behind, allowed, want)
+			if allowed != want {
+				t.Errorf("behind a balancer: %v; %d ports of %s were reported, want %d", behind, allowed, first, want)
+			}
 		}
 	}
 }

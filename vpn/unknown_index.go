@@ -16,38 +16,39 @@ const (
 	unknownSlots = 1024 // of limits, which sources share by their hash
 	sourceRate   = 50   // of one source
 	sourceBurst  = 10
+	addressRate  = 500 // of all ports of one address, behind a load balancer
+	addressBurst = 100
 )
 
 // unknownIndexLimiter limits how many messages under unknown receiver indices are reported.
 type unknownIndexLimiter struct {
 	seed maphash.Seed
 
-	mu      sync.Mutex    // guards the fields below
-	lifted  time.Duration // until when there is no limit
-	total   tokenBucket
-	sources [unknownSlots]tokenBucket
+	mu        sync.Mutex    // guards the fields below
+	lifted    time.Duration // until when there is no limit
+	total     tokenBucket
+	sources   [unknownSlots]tokenBucket
+	addresses [unknownSlots]tokenBucket // used only behind a load balancer
 }
 
 func newUnknownIndexLimiter() *unknownIndexLimiter {
 	return &unknownIndexLimiter{seed: maphash.MakeSeed()}
 }
 
-// allow reports whether one more message of that source may be reported. The hash is keyed, so an attacker cannot
-// choose whose limit it shares.
-func (s *unknownIndexLimiter) allow(source netip.AddrPort, now time.Duration) bool {
-	slot := maphash.Comparable(s.seed, source) % unknownSlots
+// allow reports whether one more message from an address may be reported. The hash is keyed, so an attacker cannot
+// choose whose limit it shares. An IPv6 /64 counts as one address. A load balancer may give all devices one address, so
+// behind a balancer each port is a source, and the address has a larger limit.
+func (s *unknownIndexLimiter) allow(from netip.AddrPort, behindBalancer bool, now time.Duration) bool {
+	address := maphash.Comparable(s.seed, sourceOf(from.Addr())) % unknownSlots
+	source := address
+	if behindBalancer {
+		source = maphash.Comparable(s.seed, from) % unknownSlots
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return now < s.lifted || s.sources[slot].take(sourceRate, sourceBurst, now) && s.total.take(unknownRate, unknownRate/10, now)
-}
-
-// limitedSource returns the source whose limit a message from addr counts against. A load balancer may give all devices
-// one address, so behind a balancer each port is a source.
-func (g *Gateway) limitedSource(addr netip.AddrPort) netip.AddrPort {
-	if g.behindBalancer.Load() {
-		return addr
-	}
-	return netip.AddrPortFrom(sourceOf(addr.Addr()), 0)
+	return now < s.lifted || s.sources[source].take(sourceRate, sourceBurst, now) &&
+		(!behindBalancer || s.addresses[address].take(addressRate, addressBurst, now)) &&
+		s.total.take(unknownRate, unknownRate/10, now)
 }
 
 // ExpectUnknown lifts the limits on messages for Config.Unknown for a time, in which that has to bound its own work.
@@ -64,7 +65,7 @@ func (g *Gateway) reportUnknownIndex(m []byte, from conn.Endpoint, now time.Dura
 		return
 	}
 	addr := addrPort(from)
-	if !g.unknownIndices.allow(g.limitedSource(addr), now) {
+	if !g.unknownIndices.allow(addr, g.behindBalancer.Load(), now) {
 		g.count.unknownIndexDropped.Add(1)
 		return
 	}
@@ -78,7 +79,7 @@ func (g *Gateway) reportStrayResponse(m []byte, from conn.Endpoint) {
 	if g.cfg.StrayResponse == nil || messageType(m) != typeResponse {
 		return
 	}
-	if addr := addrPort(from); g.identities.addressed(m) && g.unknownIndices.allow(g.limitedSource(addr), g.now()) {
+	if addr := addrPort(from); g.identities.addressed(m) && g.unknownIndices.allow(addr, g.behindBalancer.Load(), g.now()) {
 		g.cfg.StrayResponse(addr)
 	}
 }
