@@ -13,6 +13,8 @@ import (
 const (
 	// candidateRetry is how long an initiation to a candidate address may go unanswered while the device sends from there.
 	candidateRetry = time.Second
+	// candidateInterval is the least time before an initiation to another candidate. Replays may come from any address.
+	candidateInterval = 200 * time.Millisecond
 
 	maxEarlyMessages = 1024        // that wait for their channels
 	maxEarlySize     = 2048        // bytes; more than any tunnel MTU needs
@@ -41,7 +43,8 @@ func (g *Gateway) PassedWithin(k Key, d time.Duration) bool {
 // most likely gone to a flow that no longer exists. Called with p.mu held.
 func (g *Gateway) callCandidate(p *peer, from *endpoint) {
 	now := g.now()
-	if p.candidate != nil && p.candidate.route() == from.route() && now-time.Duration(p.sentHandshake.Load()) < candidateRetry {
+	age := now - time.Duration(p.sentHandshake.Load())
+	if p.candidate != nil && (age < candidateInterval || age < candidateRetry && p.candidate.route() == from.route()) {
 		return
 	}
 	p.candidate, p.target, p.attempts = from, nil, 0

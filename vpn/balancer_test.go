@@ -3,6 +3,7 @@ package vpn
 import (
 	"net/netip"
 	"testing"
+	"testing/synctest"
 	"time"
 )
 
@@ -39,4 +40,23 @@ func TestEarlyMessagesAreBounded(t *testing.T) {
 	if n := len(e.take(second, earlyLifetime)); n != 0 || len(e.waiting) != 0 {
 		t.Errorf("%d expired messages were passed on, and %d are left", n, len(e.waiting))
 	}
+}
+
+func TestCandidateCallsAreLimited(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g, p, far, _ := takenOver(t)
+		g.SetBehindBalancer(true)
+		calls := 0
+		for port := range uint16(100) {
+			g.receiveOne(sealed(t, far, ""), netip.AddrPortFrom(netip.MustParseAddr("198.51.100.66"), port+1))
+			if p.sentHandshake.Load() == 0 { // as the worker does
+				calls++
+				p.sentHandshake.Store(int64(g.now()))
+			}
+			time.Sleep(10 * time.Millisecond)
+		}
+		if want := int(time.Second / candidateInterval); calls != want {
+			t.Errorf("%d handshakes in a second, want %d", calls, want)
+		}
+	})
 }
