@@ -43,11 +43,11 @@ type balancerFlow struct {
 }
 
 // withBalancer runs a subtest with gateways behind a balancer, and devices whose flows the balancer has shared out.
-func withBalancer(t *testing.T, name, setting string, gateways, devices int, test func(*fleet, *balancer)) {
+func withBalancer(t *testing.T, name, setting string, gateways, devices int, test func(*fleet, *balancer), options ...func(*node.Config)) {
 	withFleet(t, name, 0, 0, func(f *fleet) {
 		for i := range gateways {
 			f.gateways = append(f.gateways, f.Gateway(i+1, string(rune('a'+i))))
-			f.last().Start(behindBalancer)
+			f.last().Start(append(options, behindBalancer)...)
 		}
 		f.WaitReady(15*time.Second, f.gateways...)
 		changeSettings(f.t, f.last(), map[string]string{"load-balancer": setting})
@@ -338,4 +338,18 @@ func TestBalancerIsBypassed(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		f.repliesWithin(time.Second, d)
 	})
+}
+
+func TestBalancerDeafGateway(t *testing.T) {
+	t.Parallel()
+	withBalancer(t, "calls to other devices count", "unchecked", 2, 0, func(f *fleet, _ *balancer) {
+		f.bypassing(1, f.gateways[0])
+		f.bypassing(2, f.last())
+		f.deafen(f.last())
+		time.Sleep(10 * time.Second)
+		if succeeds(f.last().Status(f.t.Context())).Ready {
+			f.t.Error("the deaf gateway has not isolated itself")
+		}
+		f.heal()
+	}, answersARP)
 }

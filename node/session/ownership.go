@@ -111,6 +111,7 @@ func (m *Manager) OnEvent(e vpn.Event) {
 	}
 	if e.Kind == vpn.Initiating {
 		m.startClaimTimer(e.Device)
+		m.noteCall(e)
 	}
 	if e.Kind == vpn.Ended {
 		m.onSessionEnded(e, owned && owner.Owner == m.self)

@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"gatemesh/cluster"
@@ -173,6 +174,8 @@ type partitionWatch struct {
 	probe chan struct{}  // capacity 1
 	ask   chan []mesh.ID // capacity 1
 
+	calledUnbalanced atomic.Bool // since the last observation, see noteCall
+
 	mu                      sync.Mutex // guards the fields below, and orders the engine's send deadlines
 	now                     partition
 	received, unknown, sent uint64    // the engine's counters at the last observation
@@ -192,8 +195,7 @@ func (m *Manager) assess() partition {
 	unknown := c.UnknownIndex + c.PassedToOwners
 	heard := w.knocked || received != w.received || unknown != w.unknown && before.reach != listening
 	members := m.mesh.Members()
-	// Behind a balancer a call reaches no device of a lost gateway, so the lack of an answer shows nothing.
-	called := c.InitiationsSent != w.sent && m.BalancerOf(m.self).Address == ""
+	called := w.calledUnbalanced.Swap(false) || c.InitiationsSent != w.sent && len(m.balancers.all()) == 0
 	w.now.observe(mesh.ID(m.self), members, m.repliesOf(members), heard, called, now)
 	w.received, w.unknown, w.sent, w.knocked = received, unknown, c.InitiationsSent, false
 
@@ -212,6 +214,15 @@ func (m *Manager) assess() partition {
 		wake(m.failover.wakeup)
 	}
 	return w.now
+}
+
+// noteCall follows an Initiating event in a cluster with a load balancer. A call does not reach a balanced device whose flow
+// leads to a lost gateway, so only the silence of other devices shows that this gateway is deaf.
+func (m *Manager) noteCall(e vpn.Event) {
+	row := placement.Session{Device: e.Device, Owner: m.self, Endpoint: e.Endpoint, Local: e.Local, Proxy: e.Proxy}
+	if len(m.balancers.all()) > 0 && !m.isBalanced(row) {
+		m.partition.calledUnbalanced.Store(true)
+	}
 }
 
 func (m *Manager) repliesOf(members []mesh.Member) (r replies) {
