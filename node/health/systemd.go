@@ -16,7 +16,7 @@ const (
 	// boot, and systemd would kill it after 90 s.
 	readyAnyway    = 30 * time.Second
 	statusInterval = 10 * time.Second // at most, between two looks at the gateway
-	stopTime       = 30 * time.Second // for the drain and for closing the store
+	stopTime       = 60 * time.Second // for the drain, which may wait 30 s for a load balancer, and for closing the store
 )
 
 // Systemd speaks sd_notify(3) for a process, in which one gateway may follow another. Create it with NewSystemd.

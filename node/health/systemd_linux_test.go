@@ -62,7 +62,7 @@ func TestSystemd(t *testing.T) {
 			after(0, "STATUS=starting: it opens its data directory", dog)
 			test(s, after)
 			stop()
-			after(0, "STOPPING=1", "STATUS=stopping: its devices move to other gateways", "EXTEND_TIMEOUT_USEC=30000000")
+			after(0, "STOPPING=1", "STATUS=stopping: its devices move to other gateways", "EXTEND_TIMEOUT_USEC=60000000")
 		})
 	}
 	run(func(s *Systemd, after func(time.Duration, ...string)) {
