@@ -137,6 +137,7 @@ type modelClient struct {
 	unheard   time.Duration
 	waiting   bool
 	handshake time.Duration // when it last sent an initiation
+	crossed   bool          // it has answered an initiation since, which replaces its own handshake
 	pings     map[uint64]time.Duration
 	answered  int
 	lost      int
@@ -863,7 +864,7 @@ func (m *model) clientAnswers(from, boot int, id uint64) {
 	if !m.letsIn(from) || id <= c.next || id <= c.current {
 		return
 	}
-	c.endpoint, c.next = from, id
+	c.endpoint, c.next, c.crossed = from, id, true
 	c.keys[id] = map[uint64]bool{}
 	m.born[id] = m.now
 	m.trim()
@@ -878,7 +879,7 @@ func (m *model) clientAnswers(from, boot int, id uint64) {
 // clientInitiated receives the response to the client's initiation.
 func (m *model) clientInitiated(from, boot int, id uint64) {
 	c := &m.client
-	if id <= c.current {
+	if id <= c.current || c.crossed {
 		return
 	}
 	c.current, c.next, c.endpoint, c.waiting = id, 0, from, false
@@ -916,7 +917,7 @@ func (m *model) clientTick() {
 	}
 	old := c.current == 0 || m.now-m.born[c.current] > 120*time.Second
 	if (old || m.now-c.unheard > 15*time.Second) && m.now-c.handshake > 5*time.Second {
-		c.handshake = m.now
+		c.handshake, c.crossed = m.now, false
 		to := c.endpoint
 		m.logf("client sends an initiation to %d", to)
 		m.net(func() {
