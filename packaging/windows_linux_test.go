@@ -115,6 +115,7 @@ func TestWindows(t *testing.T) {
 	linux.WaitReady()
 	writeFile(t, filepath.Join(w.dir, "cluster.key"), linux.Key())
 
+	checkWindowsRefusals(t, w)
 	checkWindowsService(t, lab, w, linux)
 	checkWindowsClient(t, lab, w, linux, server)
 
@@ -123,6 +124,20 @@ func TestWindows(t *testing.T) {
 		"--key", "file:"+filepath.Join(w.dir, "cluster.key"), "--join", linux.Addr.String())
 	lab.Eventually(wineLimit, "the Windows gateway has joined", func() bool { return serving(linux) == 2 })
 	checkFailover(t, lab, linux, windows, server)
+}
+
+// checkWindowsRefusals: a linked data directory is refused, and an installation whose gateway cannot start leaves nothing.
+func checkWindowsRefusals(t *testing.T, w *wine) {
+	if out := w.shell("mkdir target; ln -s target link; timeout 60 gatemesh.exe up --data link || true"); !strings.Contains(out, "is a link") {
+		t.Errorf("with a link as the data directory: %s", out)
+	}
+	taken := w.ListenUDP(netip.MustParseAddrPort("0.0.0.0:51820"))
+	defer taken.Close()
+	t.Log(w.shell("if gatemesh.exe service install; then exit 1; fi"))
+	out := w.shell("gatemesh.exe service status || true; find prefix/drive_c/Program* -name gatemesh.toml; rm -rf prefix/drive_c/ProgramData/gatemesh")
+	if !strings.Contains(out, "not installed") || strings.Contains(out, "gatemesh.toml") {
+		t.Errorf("after a failed installation: %s", out)
+	}
 }
 
 // checkWindowsService runs the commands of the page.

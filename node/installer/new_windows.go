@@ -40,6 +40,8 @@ func (windowsManager) state(context.Context) (State, error) {
 		return NotInstalled, nil
 	case running:
 		return Running, err
+	case WindowsService.Failed():
+		return Failed, err
 	default:
 		return Stopped, err
 	}

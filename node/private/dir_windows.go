@@ -1,6 +1,7 @@
 package private
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -13,8 +14,8 @@ import (
 )
 
 // MakeDir creates a directory and its parents. The directory inherits no access rights: only the system, administrators
-// and this user can enter it. A directory that exists gets these rights if it is empty. It is refused if it belongs to another
-// user or admits one, since every user may create directories and files in %ProgramData%.
+// and this user can enter it. A directory that exists gets these rights if it is empty. It is refused if it is a link, if
+// it admits another user, or if it or an entry belongs to another user: every user may create directories and files in %ProgramData%.
 func MakeDir(dir string) error {
 	if err := os.MkdirAll(filepath.Dir(filepath.Clean(dir)), 0o700); err != nil {
 		return err
@@ -38,35 +39,68 @@ func MakeDir(dir string) error {
 	return nil
 }
 
-// adoptDir checks the owner of an existing directory, and gives it the descriptor's access list if it is empty.
+// adoptDir checks an existing directory and its entries. An empty directory first gets the descriptor's access list.
 func adoptDir(dir string, descriptor *windows.SECURITY_DESCRIPTOR) error {
-	path, err := windows.UTF16PtrFromString(dir)
-	if err != nil {
-		return err
-	}
-	const share = windows.FILE_SHARE_READ | windows.FILE_SHARE_WRITE
-	const flags = windows.FILE_FLAG_BACKUP_SEMANTICS | windows.FILE_FLAG_OPEN_REPARSE_POINT // a junction itself, not its target
-	h, err := windows.CreateFile(path, windows.READ_CONTROL, share, nil, windows.OPEN_EXISTING, flags, 0)
+	h, err := openSecurity(dir)
 	if err != nil {
 		return err
 	}
 	defer windows.CloseHandle(h)
-	if err := checkOwner(h); err != nil {
+	if err := cmp.Or(checkOwner(h), checkNoLink(dir)); err != nil {
 		return err
 	}
-	if !isEmpty(dir) {
-		return checkAccessList(h)
+	if isEmpty(dir) {
+		list, _, err := descriptor.DACL()
+		if err != nil {
+			return err
+		}
+		const protectedList = windows.DACL_SECURITY_INFORMATION | windows.PROTECTED_DACL_SECURITY_INFORMATION
+		if err := windows.SetNamedSecurityInfo(dir, windows.SE_FILE_OBJECT, protectedList, nil, nil, list, nil); err != nil {
+			return err
+		}
 	}
-	list, _, err := descriptor.DACL()
+	// Until the list was set, another user could make the directory a junction, or put a file into it.
+	return cmp.Or(checkNoLink(dir), checkAccessList(h), checkEntries(dir))
+}
+
+// openSecurity opens a file or directory for reading its owner and access list. It follows no link.
+func openSecurity(name string) (windows.Handle, error) {
+	path, err := windows.UTF16PtrFromString(name)
+	if err != nil {
+		return 0, err
+	}
+	const share = windows.FILE_SHARE_READ | windows.FILE_SHARE_WRITE
+	const flags = windows.FILE_FLAG_BACKUP_SEMANTICS | windows.FILE_FLAG_OPEN_REPARSE_POINT
+	return windows.CreateFile(path, windows.READ_CONTROL, share, nil, windows.OPEN_EXISTING, flags, 0)
+}
+
+// checkNoLink fails for a junction or symbolic link, whose access list says nothing about its target.
+func checkNoLink(dir string) error {
+	path, err := windows.UTF16PtrFromString(dir)
 	if err != nil {
 		return err
 	}
-	const protectedList = windows.DACL_SECURITY_INFORMATION | windows.PROTECTED_DACL_SECURITY_INFORMATION
-	if err := windows.SetNamedSecurityInfo(dir, windows.SE_FILE_OBJECT, protectedList, nil, nil, list, nil); err != nil {
+	attributes, err := windows.GetFileAttributes(path)
+	if err == nil && attributes&windows.FILE_ATTRIBUTE_REPARSE_POINT != 0 {
+		return errors.New("it is a link to another directory")
+	}
+	return err
+}
+
+// checkEntries fails if an entry of a directory belongs to another user.
+func checkEntries(dir string) error {
+	entries, err := os.ReadDir(dir)
+	if err != nil {
 		return err
 	}
-	if !isEmpty(dir) {
-		return errors.New("another program has just written to it")
+	for _, e := range entries {
+		h, err := openSecurity(filepath.Join(dir, e.Name()))
+		if err == nil {
+			err = errors.Join(checkOwner(h), windows.CloseHandle(h))
+		}
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return fmt.Errorf("%s: %w", e.Name(), err)
+		}
 	}
 	return nil
 }
@@ -125,10 +159,9 @@ func checkAccessList(h windows.Handle) error {
 	if err != nil {
 		return fmt.Errorf("read its access list: %w", err)
 	}
-	errOpen := errors.New("other users have access to it, and it is not empty")
 	list, _, err := descriptor.DACL()
 	if err != nil || list == nil { // no list admits everybody
-		return errOpen
+		return errors.New("everybody has access to it")
 	}
 	for i := range uint32(list.AceCount) {
 		var entry *windows.ACCESS_ALLOWED_ACE
@@ -139,8 +172,11 @@ func checkAccessList(h windows.Handle) error {
 			continue
 		}
 		sid := (*windows.SID)(unsafe.Pointer(&entry.SidStart))
-		if entry.Header.AceType != windows.ACCESS_ALLOWED_ACE_TYPE || !trusted(sid) && !sid.IsWellKnown(windows.WinCreatorOwnerSid) {
-			return errOpen
+		if entry.Header.AceType != windows.ACCESS_ALLOWED_ACE_TYPE {
+			return errors.New("its access list has an entry of an unknown type")
+		}
+		if !trusted(sid) && !sid.IsWellKnown(windows.WinCreatorOwnerSid) {
+			return fmt.Errorf("account %s has access to it (`icacls DIRECTORY /remove *%[1]s` ends that)", sid)
 		}
 	}
 	return nil

@@ -17,11 +17,12 @@ func TestAccessListAdmitsNobodyElse(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	const administrators = "D:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)"
 	want := 3
 	if windows.GetCurrentProcessToken().IsElevated() {
 		want = 2
 	}
-	if text := descriptor.String(); !strings.Contains(text, "D:P(") || strings.Count(text, "(A;") != want {
+	if text := descriptor.String(); !strings.Contains(text, administrators) || strings.Count(text, "(A;") != want {
 		t.Errorf("%s, want a protected list with %d entries", text, want)
 	}
 }

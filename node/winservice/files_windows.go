@@ -33,11 +33,21 @@ func (s Service) CopyProgram(optional ...string) (string, error) {
 	for i, name := range append([]string{filepath.Base(program)}, optional...) {
 		content, err := os.ReadFile(filepath.Join(filepath.Dir(program), name))
 		if installed, _ := os.ReadFile(filepath.Join(dir, name)); err == nil && !bytes.Equal(content, installed) {
-			err = os.WriteFile(filepath.Join(dir, name), content, 0o755)
+			err = replaceFile(filepath.Join(dir, name), content)
 		}
 		if err != nil && (i == 0 || !errors.Is(err, fs.ErrNotExist)) {
 			return "", err
 		}
 	}
 	return filepath.Join(dir, filepath.Base(program)), nil
+}
+
+// replaceFile writes a program file. After an error the former file is unchanged.
+func replaceFile(path string, content []byte) error {
+	temporary := path + ".new"
+	defer os.Remove(temporary)
+	if err := os.WriteFile(temporary, content, 0o755); err != nil {
+		return err
+	}
+	return os.Rename(temporary, path)
 }

@@ -108,16 +108,28 @@ func (s Service) open(f func(*mgr.Service) error) error {
 }
 
 // Running reports whether the service runs. The error is ErrNotInstalled, or that of a user who cannot manage services.
-func (s Service) Running() (running bool, err error) {
-	err = s.open(func(handle *mgr.Service) error {
-		status, err := handle.Query()
-		running = status.State == svc.Running
-		return err
-	})
-	return running, err
+func (s Service) Running() (bool, error) {
+	status, err := s.status()
+	return status.State == svc.Running, err
 }
 
-// Create creates and starts the service. Every user can read args. After an error there is no service.
+// Failed reports whether the service is stopped, and its last run has ended with an error.
+func (s Service) Failed() bool {
+	status, err := s.status()
+	code := windows.Errno(status.Win32ExitCode)
+	return err == nil && status.State == svc.Stopped && code != 0 && code != windows.ERROR_SERVICE_NEVER_STARTED
+}
+
+func (s Service) status() (status svc.Status, err error) {
+	err = s.open(func(handle *mgr.Service) error {
+		status, err = handle.Query()
+		return err
+	})
+	return status, err
+}
+
+// Create creates and starts the service. Every user can read args. After an error there is no service,
+// unless the error says that it could not be stopped or removed.
 func (s Service) Create(ctx context.Context, program string, args ...string) error {
 	manager, err := mgr.Connect()
 	if err != nil {
@@ -144,29 +156,29 @@ func (s Service) Create(ctx context.Context, program string, args ...string) err
 		err = awaitState(ctx, handle, svc.Running)
 	}
 	if err != nil {
-		_, _ = handle.Control(svc.Stop) // it may not run
-		return errors.Join(fmt.Errorf("start the service: %w", err), handle.Delete())
+		return errors.Join(fmt.Errorf("start the service: %w", err), s.remove(context.WithoutCancel(ctx), handle))
 	}
 	return nil
 }
 
 // Remove stops and removes the service, or returns ErrNotInstalled. The files in Dir stay.
 func (s Service) Remove(ctx context.Context) error {
-	return s.open(func(handle *mgr.Service) error {
-		_, _ = handle.Control(svc.Stop) // it may have stopped, or be stopping
-		if err := awaitState(ctx, handle, svc.Stopped); err != nil {
-			return fmt.Errorf("stop the service: %w", err)
-		}
-		if err := handle.Delete(); err != nil {
-			return fmt.Errorf("remove the service: %w", err)
-		}
-		_ = eventlog.Remove(s.Name) // a source that remains does no harm
-		return nil
-	})
+	return s.open(func(handle *mgr.Service) error { return s.remove(ctx, handle) })
+}
+
+func (s Service) remove(ctx context.Context, handle *mgr.Service) error {
+	if err := awaitState(ctx, handle, svc.Stopped); err != nil {
+		return fmt.Errorf("stop the service: %w", err)
+	}
+	if err := handle.Delete(); err != nil {
+		return fmt.Errorf("remove the service: %w", err)
+	}
+	_ = eventlog.Remove(s.Name) // a source that remains does no harm
+	return nil
 }
 
 // awaitState waits for a state of the service. svc.Running must last for 2 s, since a program that cannot open its
-// interface or its port usually ends within that time.
+// interface or its port usually ends within that time. For svc.Stopped it asks the service to stop as soon as that runs.
 func awaitState(ctx context.Context, s *mgr.Service, want svc.State) error {
 	ctx, cancel := context.WithTimeout(ctx, serviceTimeout)
 	defer cancel()
@@ -180,6 +192,8 @@ func awaitState(ctx context.Context, s *mgr.Service, want svc.State) error {
 			return errors.New("the program has ended")
 		case status.State != svc.Running:
 			running = time.Now()
+		case want == svc.Stopped:
+			_, _ = s.Control(svc.Stop) // a refusal is followed by another request
 		}
 	}
 	return ctx.Err()
