@@ -126,14 +126,16 @@ func TestWindows(t *testing.T) {
 	checkFailover(t, lab, linux, windows, server)
 }
 
-// checkWindowsRefusals: a linked data directory is refused, and an installation whose gateway cannot start leaves nothing.
+// checkWindowsRefusals: a linked data directory is refused, and an installation whose gateway cannot start leaves no service and no settings.
 func checkWindowsRefusals(t *testing.T, w *wine) {
 	if out := w.shell("mkdir target; ln -s target link; timeout 60 gatemesh.exe up --data link || true"); !strings.Contains(out, "is a link") {
 		t.Errorf("with a link as the data directory: %s", out)
 	}
 	taken := w.ListenUDP(netip.MustParseAddrPort("0.0.0.0:51820"))
 	defer taken.Close()
-	t.Log(w.shell("if gatemesh.exe service install; then exit 1; fi"))
+	if out := w.shell("if gatemesh.exe service install; then exit 1; fi"); !strings.Contains(out, "start") || strings.Contains(out, "not be undone") {
+		t.Errorf("installation with a port in use: %s", out)
+	}
 	out := w.shell("gatemesh.exe service status || true; find prefix/drive_c/Program* -name gatemesh.toml; rm -rf prefix/drive_c/ProgramData/gatemesh")
 	if !strings.Contains(out, "not installed") || strings.Contains(out, "gatemesh.toml") {
 		t.Errorf("after a failed installation: %s", out)

@@ -67,10 +67,15 @@ func (m windowsManager) install(ctx context.Context, s Settings, undo *undoList)
 	if err := os.WriteFile(m.settings, settings, 0o600); err != nil {
 		return err
 	}
+	undo.add(func(ctx context.Context) error { // before Create, which may leave a service that does not stop
+		if err := WindowsService.Remove(ctx); !errors.Is(err, winservice.ErrNotInstalled) {
+			return err
+		}
+		return nil
+	})
 	if err := WindowsService.Create(ctx, program, "up", "--service", "--data", m.data, "--config", m.settings); err != nil {
 		return api.Hintf(WindowsService.LogHint(), "%w", err)
 	}
-	undo.add(WindowsService.Remove)
 	return nil
 }
 

@@ -99,7 +99,7 @@ func checkEntries(dir string) error {
 			err = errors.Join(checkOwner(h), windows.CloseHandle(h))
 		}
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return fmt.Errorf("%s: %w", e.Name(), err)
+			return fmt.Errorf("%s: %w (if you trust the file, `icacls FILE /setowner *S-1-5-32-544` gives it to the administrators)", e.Name(), err)
 		}
 	}
 	return nil
