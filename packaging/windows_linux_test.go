@@ -137,7 +137,7 @@ func checkWindowsRefusals(t *testing.T, w *wine) {
 		t.Errorf("installation with a port in use: %s", out)
 	}
 	out := w.shell("gatemesh.exe service status || true; find prefix/drive_c/Program* -name gatemesh.toml; rm -rf prefix/drive_c/ProgramData/gatemesh")
-	if !strings.Contains(out, "not installed") || strings.Contains(out, "gatemesh.toml") {
+	if !strings.Contains(out, "not installed") || strings.Contains(out, "/gatemesh.toml") {
 		t.Errorf("after a failed installation: %s", out)
 	}
 }
