@@ -2,6 +2,7 @@ package dns
 
 import (
 	"context"
+	"net/netip"
 	"sync/atomic"
 
 	"github.com/miekg/dns"
@@ -27,12 +28,15 @@ func (s *Server) Counters() Counters {
 }
 
 // forward asks the resolvers, and counts how that ended.
-func (s *Server) forward(ctx context.Context, r *request) *dns.Msg {
-	m := s.view.Load().forwarder.forward(ctx, r)
-	if m.Rcode == dns.RcodeServerFailure {
+func (s *Server) forward(ctx context.Context, from netip.Addr, r *request) *dns.Msg {
+	m, err := s.view.Load().forwarder.forward(ctx, from, r.question())
+	switch {
+	case err != nil:
+		s.count.busy.Add(1)
+	case m == nil:
 		s.count.failed.Add(1)
-	} else {
+	default:
 		s.count.forwarded.Add(1)
 	}
-	return m
+	return r.forwarded(m, 0)
 }

@@ -2,7 +2,9 @@ package dns
 
 import (
 	"context"
+	"errors"
 	"log/slog"
+	"net/netip"
 	"slices"
 	"strings"
 	"sync"
@@ -19,6 +21,11 @@ const (
 	forwardWait = 4 * time.Second  // for all; stub resolvers give up after 5 s
 	healthLife  = 30 * time.Second // for which a resolver's failure is held against it
 
+	// A resolver that has failed so often in a row is taken for dead for healthLife. It is still asked, once and briefly,
+	// since it may only have been asked about slow names. One query alone makes two attempts.
+	deadAfter = 3
+	deadWait  = 500 * time.Millisecond
+
 	maxCached     = 4096 // answers
 	maxCachedSize = 2048 // bytes of one
 	maxCachedLife = 300  // seconds
@@ -29,6 +36,7 @@ type forwarder struct {
 	chosen   []*resolver        // by the cluster
 	host     func() []*resolver // asked where none of those is
 	exchange exchangeFunc
+	limits   limits
 	log      *slog.Logger
 
 	asking singleflight.Group
@@ -38,7 +46,7 @@ type forwarder struct {
 }
 
 func (s *Server) newForwarder(chosen []cluster.Resolver) *forwarder {
-	f := &forwarder{host: s.host.get, exchange: s.exchange, log: s.cfg.Log, cache: map[question]cachedAnswer{}}
+	f := &forwarder{host: s.host.get, exchange: s.exchange, limits: s.limits, log: s.cfg.Log, cache: map[question]cachedAnswer{}}
 	for _, r := range chosen {
 		f.chosen = append(f.chosen, &resolver{domain: r.Domain + ".", addr: r.Addr})
 	}
@@ -117,12 +125,25 @@ func lifetime(m *dns.Msg) time.Duration {
 	return time.Duration(seconds) * time.Second
 }
 
-// forward returns a resolver's answer, or SERVFAIL.
-func (f *forwarder) forward(ctx context.Context, r *request) *dns.Msg {
-	q := r.question()
+var errBusy = errors.New("too many questions wait for a resolver")
+
+// forward returns a resolver's answer, which is read only, or nil if all resolvers have failed. The only error is errBusy.
+func (f *forwarder) forward(ctx context.Context, from netip.Addr, q question) (*dns.Msg, error) {
 	key := q.name + string([]byte{byte(q.kind >> 8), byte(q.kind), bit(q.dnssec), bit(q.unchecked)})
-	m, _, _ := f.asking.Do(key, func() (any, error) { return f.ask(ctx, q), nil })
-	return r.forwarded(m.(*dns.Msg), 0)
+	answer, err, _ := f.asking.Do(key, func() (any, error) {
+		resolvers, quota := byHealth(f.resolversFor(q.name), time.Now()), f.limits.retries
+		if slices.ContainsFunc(resolvers, func(r *resolver) bool { return r.health().failures == 0 }) {
+			quota = f.limits.sockets
+		}
+		release := quota.Take(from)
+		if release == nil {
+			return nil, errBusy
+		}
+		defer release()
+		return f.ask(ctx, resolvers, q), nil
+	})
+	m, _ := answer.(*dns.Msg)
+	return m, err
 }
 
 func bit(b bool) byte {
@@ -133,10 +154,11 @@ func bit(b bool) byte {
 }
 
 // ask tries one resolver after the other, and those that were silent once more if there is time. nil: all have failed.
-func (f *forwarder) ask(ctx context.Context, q question) *dns.Msg {
-	ctx, cancel := context.WithTimeout(ctx, forwardWait)
+func (f *forwarder) ask(ctx context.Context, resolvers []*resolver, q question) *dns.Msg {
+	deadline := time.Now().Add(forwardWait)
+	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
-	for next := byHealth(f.resolversFor(q.name), time.Now()); len(next) > 0 && ctx.Err() == nil; next = next[1:] {
+	for next := resolvers; len(next) > 0 && ctx.Err() == nil && time.Now().Before(deadline); next = next[1:] {
 		r, began := next[0], time.Now()
 		if r.health().loops && f.loops(ctx, r) {
 			continue
@@ -155,12 +177,18 @@ func (f *forwarder) ask(ctx context.Context, q question) *dns.Msg {
 
 // try asks one resolver, and notes whether it answers.
 func (f *forwarder) try(ctx context.Context, r *resolver, q question) (*dns.Msg, error) {
-	ctx, cancel := context.WithTimeout(ctx, attemptWait)
+	wait, dead := attemptWait, r.health().isDead(time.Now())
+	if dead {
+		wait = deadWait
+	}
+	ctx, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
 	m, err := f.exchange(ctx, r, q)
 	r.update(func(h *health) {
-		if h.failed = (time.Time{}); err != nil {
-			h.failed = time.Now()
+		if err == nil {
+			h.failed, h.failures = time.Time{}, 0
+		} else if !dead { // a slow resolver gets its full time again after healthLife
+			h.failed, h.failures = time.Now(), min(h.failures+1, deadAfter)
 		}
 	})
 	return m, err

@@ -139,6 +139,82 @@ func TestForward(t *testing.T) {
 	})
 }
 
+// An office asks from one address, and the resolver of one domain is silent.
+func TestSilentResolverSparesOtherNames(t *testing.T) {
+	for name, c := range map[string]struct{ rate, names, after int }{
+		"equal queries":   {rate: 100, names: 2},
+		"different names": {rate: 200, names: 1e6, after: 5}, // seconds, in which the resolver is found to be silent
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			s := testServer("10.0.0.2,dead.test=10.0.0.1")
+			connect(s, func(_, address string, q *dns.Msg) []*dns.Msg {
+				if address == "10.0.0.1:53" {
+					return nil
+				}
+				return []*dns.Msg{answerWith(q, "192.0.2.7")}
+			})
+			var wg sync.WaitGroup
+			defer wg.Wait()
+			for i := range 8 * c.rate {
+				r := parse(query(fmt.Sprintf("%d.dead.test.", i%c.names), dns.TypeA))
+				wg.Go(func() { s.answerInside(t.Context(), ip("100.64.0.4"), r) })
+				time.Sleep(time.Second / time.Duration(c.rate))
+				if i%(c.rate/4) == 0 && i >= c.after*c.rate {
+					wantAnswer(t, s, fmt.Sprintf("%d.%s.test.", i, name[:5]), "NOERROR 192.0.2.7", 0)
+				}
+			}
+		})
+	}
+}
+
+func TestDeadResolverFailsFast(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := testServer("10.0.0.1")
+		connect(s, func(_, _ string, q *dns.Msg) []*dns.Msg {
+			switch name := q.Question[0].Name; {
+			case strings.HasPrefix(name, "slow"):
+				time.Sleep(time.Second)
+			case !strings.HasPrefix(name, "quick"):
+				return nil
+			}
+			return []*dns.Msg{answerWith(q, "192.0.2.7")}
+		})
+		const found = "NOERROR 192.0.2.7"
+		die := func() {
+			wantAnswer(t, s, "a.test.", "SERVFAIL", forwardWait)
+			wantAnswer(t, s, "b.test.", "SERVFAIL", attemptWait+deadWait)
+			wantAnswer(t, s, "c.test.", "SERVFAIL", deadWait)
+		}
+		die()
+		wantAnswer(t, s, "quick.test.", found, 0)
+		wantAnswer(t, s, "slow1.test.", found, time.Second)
+
+		die()
+		time.Sleep(healthLife / 2)
+		wantAnswer(t, s, "slow2.test.", "SERVFAIL", deadWait)
+		time.Sleep(healthLife / 2)
+		wantAnswer(t, s, "slow2.test.", found, time.Second)
+	})
+}
+
+func TestSocketsAreBounded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := testServer("10.0.0.1")
+		connect(s, func(_, _ string, _ *dns.Msg) []*dns.Msg { return nil })
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		for i := range maxSocketsOfEach + 3 {
+			wg.Go(func() {
+				s.answerInside(t.Context(), ip("100.64.0.4"), parse(query(fmt.Sprintf("%d.test.", i), dns.TypeA)))
+			})
+		}
+		synctest.Wait()
+		if got := s.Counters(); got != (Counters{Busy: 3}) {
+			t.Errorf("counted %+v", got)
+		}
+	})
+}
+
 func TestCacheIsBounded(t *testing.T) {
 	f := testServer("").view.Load().forwarder
 	for i := range maxCached + 10 {

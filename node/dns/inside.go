@@ -8,13 +8,31 @@ import (
 
 	"github.com/miekg/dns"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
+
+	"gatemesh/vpn/tun"
 )
 
-// Limits of the queries that wait for a resolver. Each has a socket.
+// Limits of the queries that wait for a resolver, in all and of each source address. Equal queries share one socket.
 const (
-	maxWaiting       = 1024
-	maxWaitingOfEach = 64 // source address
+	maxWaiting, maxWaitingOfEach = 4096, 512
+	maxSockets, maxSocketsOfEach = 1024, 64
+	maxRetries, maxRetriesOfEach = 256, 32
 )
+
+// limits shares what forwarding costs among the sources of queries.
+type limits struct {
+	waiting *tun.Quota // queries
+	sockets *tun.Quota // different questions
+	retries *tun.Quota // in place of sockets, for questions whose resolvers have all failed
+}
+
+func newLimits(branchOf func(netip.Addr) string) limits {
+	return limits{
+		waiting: tun.NewQuota(maxWaiting, maxWaitingOfEach, branchOf),
+		sockets: tun.NewQuota(maxSockets, maxSocketsOfEach, branchOf),
+		retries: tun.NewQuota(maxRetries, maxRetriesOfEach, branchOf),
+	}
+}
 
 // waitingQuery came over UDP, and is to be forwarded.
 type waitingQuery struct {
@@ -40,7 +58,7 @@ func (s *Server) query(answer, packet []byte) []byte {
 	back := datagram{from: d.to, to: d.from}
 	m := s.answerAtOnce(r)
 	if m == nil {
-		if release := s.waiting.Take(d.from.Addr()); release != nil {
+		if release := s.limits.waiting.Take(d.from.Addr()); release != nil {
 			s.queries <- waitingQuery{r, back, release} // it has room for all that may wait
 			return nil
 		}
@@ -84,7 +102,7 @@ func (s *Server) forwardLoop(ctx context.Context) error {
 		case q := <-s.queries:
 			wg.Go(func() {
 				defer q.release()
-				q.answer.payload = pack(s.forward(ctx, q.request), q.datagramSize())
+				q.answer.payload = pack(s.forward(ctx, q.answer.to.Addr(), q.request), q.datagramSize())
 				s.cfg.Engine.Send(q.answer.appendTo(nil))
 			})
 		}
@@ -96,13 +114,13 @@ func (s *Server) answerInside(ctx context.Context, from netip.Addr, r *request) 
 	if m := s.answerAtOnce(r); m != nil {
 		return m
 	}
-	release := s.waiting.Take(from)
+	release := s.limits.waiting.Take(from)
 	if release == nil {
 		s.count.busy.Add(1)
 		return r.forwarded(nil, 0)
 	}
 	defer release()
-	return s.forward(ctx, r)
+	return s.forward(ctx, from, r)
 }
 
 func noBranch(netip.Addr) string { return "" }

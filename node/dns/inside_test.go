@@ -14,7 +14,6 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
 	"gatemesh/cluster"
-	"gatemesh/vpn/tun"
 )
 
 var (
@@ -32,7 +31,7 @@ func ips(all ...string) (out []netip.Addr) {
 // testServer returns an inside server without a store. Resolvers are given as in the setting.
 func testServer(resolvers string) *Server {
 	s := &Server{
-		cfg: Config{Log: slog.New(slog.DiscardHandler)}, waiting: tun.NewQuota(maxWaiting, maxWaitingOfEach, noBranch),
+		cfg: Config{Log: slog.New(slog.DiscardHandler)}, limits: newLimits(noBranch),
 		queries: make(chan waitingQuery, maxWaiting), segments: make(chan []byte, segmentQueue),
 	}
 	v := &view{inside: insideZone{
@@ -210,7 +209,7 @@ func FuzzPacket(f *testing.F) {
 			stack.receive(segment)
 		case q := <-s.queries:
 			q.release()
-			pack(s.view.Load().forwarder.forward(context.Background(), q.request), q.datagramSize())
+			pack(s.forward(context.Background(), q.answer.to.Addr(), q.request), q.datagramSize())
 		default:
 		}
 		if b == nil {

@@ -28,10 +28,15 @@ type resolver struct {
 
 // health is what is known of a resolver.
 type health struct {
-	failed time.Time // when it last gave no answer; zero: it has answered since
-	probed time.Time // when it was last checked for a loop
-	loops  bool      // it passes queries on to the inside server
-	exit   int       // which of the gateways of its network is asked first
+	failed   time.Time // when it last gave no answer; zero: it has answered since
+	failures int       // attempts since its last answer, at most deadAfter
+	probed   time.Time // when it was last checked for a loop
+	loops    bool      // it passes queries on to the inside server
+	exit     int       // which of the gateways of its network is asked first
+}
+
+func (h health) isDead(now time.Time) bool {
+	return h.failures >= deadAfter && now.Sub(h.failed) < healthLife
 }
 
 func (r *resolver) String() string {

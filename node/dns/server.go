@@ -20,7 +20,6 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
 	"gatemesh/vpn"
-	"gatemesh/vpn/tun"
 )
 
 // Engine carries the packets of devices, as [vpn.Gateway] does.
@@ -56,7 +55,7 @@ type Server struct {
 	outside outside
 	count   counters
 
-	waiting  *tun.Quota // queries that wait for a resolver
+	limits   limits
 	queries  chan waitingQuery
 	segments chan []byte // TCP packets of devices
 
@@ -91,7 +90,7 @@ func New(cfg Config) (*Server, error) {
 		queries:  make(chan waitingQuery, maxWaiting),
 		segments: make(chan []byte, segmentQueue), wakeup: make(chan struct{}, 1),
 	}
-	s.waiting = tun.NewQuota(maxWaiting, maxWaitingOfEach, cfg.Store.BranchID)
+	s.limits = newLimits(cfg.Store.BranchID)
 	s.view.Store(new(view))
 	cfg.Mesh.Handle(kindQuery, s.onQuery)
 	cfg.Store.Subscribe(s.onChange)
