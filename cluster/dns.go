@@ -22,9 +22,11 @@ const (
 	maxResolvers      = 64
 	maxDomain         = 253 - 1 - MaxName // bytes; there is room for one more label
 	dnsPort           = 53
-	defaultDomain     = "gatemesh.internal"
 	defaultDevicePort = 51820
 )
+
+// DefaultDNSDomain is the value of SettingDNSDomain while that is not set.
+const DefaultDNSDomain = "gatemesh.internal"
 
 // DNS is the settings of the name servers. Domains are in lower case, without the final dot.
 type DNS struct {
@@ -62,7 +64,7 @@ func (s *Store) DNS(changes map[string][]byte) (d DNS, err error) {
 		return v
 	}
 	domain, _ := parseDomain(value(SettingDNSDomain))
-	d.Inside, d.Domain = value(SettingDNS) == "on", cmp.Or(domain, defaultDomain)
+	d.Inside, d.Domain = value(SettingDNS) == "on", cmp.Or(domain, DefaultDNSDomain)
 	d.Resolvers, _ = ParseResolvers(value(SettingDNSResolvers))
 	d.PublicName, d.PublicPort, _ = parsePublicName(value(SettingDNSPublicName))
 	port, _ := parsePort(value(SettingGatewayPort))
@@ -85,7 +87,7 @@ func parseOwnDomain(s string) (string, error) {
 	domain, err := parseDomain(s)
 	switch last := domain[strings.LastIndex(domain, ".")+1:]; last {
 	case "local", "localhost", "invalid", "onion": // RFC 6761, 6762, 7686
-		return "", fmt.Errorf("many devices ask no name server about .%s; use a domain such as %s", last, defaultDomain)
+		return "", fmt.Errorf("many devices ask no name server about .%s; use a domain such as %s", last, DefaultDNSDomain)
 	}
 	return domain, err
 }

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/miekg/dns"
 
@@ -52,9 +53,6 @@ func checkResolver(r cluster.Resolver, d cluster.DNS, inner []netip.Addr, gatewa
 	const hint = "name a resolver that finds answers elsewhere; without any, each gateway asks that of its host"
 	if r.Addr.Port() == port && slices.Contains(inner, r.Addr.Addr()) {
 		return api.Errorf(api.Invalid, hint, "resolver %s is the cluster's own name server in the tunnel: that is a loop", r)
-	}
-	if within(r.Domain+".", d.Domain+".") {
-		return api.Errorf(api.Invalid, "choose another --domain", "resolver %s would never be asked: the gateways answer for %s", r, d.Domain)
 	}
 	for _, g := range gateways {
 		if listensAt(g, r.Addr) && (d.PublicName == "" || r.Domain != d.PublicName) {
@@ -155,8 +153,9 @@ func (s *Server) Probe(ctx context.Context) []api.Check {
 	ctx, cancel := context.WithTimeout(ctx, attemptWait)
 	defer cancel()
 	resolvers := v.forwarder.all()
-	all := make([]api.Check, len(resolvers))
+	all := make([]api.Check, len(resolvers)+1)
 	var wg sync.WaitGroup
+	wg.Go(func() { all[len(resolvers)] = v.checkHiddenZone(ctx) })
 	for i, r := range resolvers {
 		wg.Go(func() {
 			c := api.Check{Name: checkName, Result: api.Warn}
@@ -177,6 +176,28 @@ func (s *Server) Probe(ctx context.Context) []api.Check {
 	}
 	wg.Wait()
 	return slices.DeleteFunc(all, func(c api.Check) bool { return c.Name == "" })
+}
+
+// checkHiddenZone warns if the resolvers know a zone with the name of the cluster's domain. Otherwise it returns zero.
+func (v *view) checkHiddenZone(ctx context.Context) api.Check {
+	if v.Domain == cluster.DefaultDNSDomain || v.inside.isShared(v.inside.domain) {
+		return api.Check{}
+	}
+	isForeignZone := func(rr dns.RR) bool { // a resolver may forward the domain to the cluster
+		record, ok := rr.(*dns.SOA)
+		return ok && strings.EqualFold(record.Hdr.Name, v.inside.domain) && record.Mbox != soaMailbox
+	}
+	for _, r := range byHealth(v.forwarder.resolversFor(v.inside.domain), time.Now()) {
+		m, err := v.forwarder.exchange(ctx, r, question{name: v.inside.domain, kind: dns.TypeSOA})
+		if err == nil && slices.ContainsFunc(m.Answer, isForeignZone) {
+			return api.Check{
+				Name: checkName, Result: api.Warn,
+				Text: fmt.Sprintf("%s knows a zone %s, whose names devices cannot look up: the gateways answer for that domain", r, v.Domain),
+				Hint: fmt.Sprintf("use `gatemesh dns set --domain vpn.%s`, or add %s to --resolvers", v.Domain, cluster.Resolver{Domain: v.Domain, Addr: r.addr}),
+			}
+		}
+	}
+	return api.Check{}
 }
 
 // Status describes both servers. It takes up to 2 s.

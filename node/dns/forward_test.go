@@ -266,6 +266,31 @@ func TestLoop(t *testing.T) {
 	})
 }
 
+func TestHiddenZoneIsReported(t *testing.T) {
+	const company = "mesh.test. SOA ns.mesh.test. admin.mesh.test. 1 2 3 4 5"
+	for _, c := range []struct {
+		resolvers, record string
+		want              bool
+	}{
+		{"10.0.0.2", company, true},
+		{"10.0.0.2", "", false},
+		{"10.0.0.2", soa("mesh.test.").String(), false}, // it forwards the domain to the cluster
+		{"10.0.0.2,mesh.test=10.0.0.2", company, false},
+	} {
+		s := testServer(c.resolvers)
+		connect(s, func(_, _ string, q *dns.Msg) []*dns.Msg {
+			m := new(dns.Msg).SetReply(q)
+			if rr, _ := dns.NewRR(c.record); rr != nil && q.Question[0].Qtype == dns.TypeSOA {
+				m.Answer = []dns.RR{rr}
+			}
+			return []*dns.Msg{m}
+		})
+		if checks := s.Probe(t.Context()); strings.Contains(fmt.Sprint(checks), "add mesh.test=10.0.0.2 to") != c.want {
+			t.Errorf("%+v: %v", c, checks)
+		}
+	}
+}
+
 func TestOtherGatewaysAskChosenResolversOnly(t *testing.T) {
 	s := testServer("10.0.0.2")
 	connect(s, func(_, _ string, q *dns.Msg) []*dns.Msg { return []*dns.Msg{answerWith(q, "192.0.2.7")} })
@@ -279,7 +304,7 @@ func TestOtherGatewaysAskChosenResolversOnly(t *testing.T) {
 func TestCheckResolver(t *testing.T) {
 	gateways := []cluster.Gateway{{Public: "192.0.2.1:51820", DNS: ":53"}, {Public: "192.0.2.2:51820", DNS: "10.0.0.2:5353"}, {Public: "192.0.2.3:1"}}
 	for text, ok := range map[string]bool{
-		"100.64.0.1": false, "192.0.2.1": false, "10.0.0.2:5353": false, "x.mesh.test=10.0.0.53": false,
+		"100.64.0.1": false, "192.0.2.1": false, "10.0.0.2:5353": false, "x.mesh.test=10.0.0.53": true,
 		"192.0.2.1:153": true, "192.0.2.2:5353": true, "192.0.2.3": true, "vpn.example.org=192.0.2.1": true,
 	} {
 		r, _ := cluster.ParseResolvers(text)

@@ -40,7 +40,8 @@ func testServer(resolvers string) *Server {
 	}}
 	v.Inside = true
 	v.Resolvers, _ = cluster.ParseResolvers(resolvers)
-	v.forwarder = s.newForwarder(v.Resolvers)
+	v.Domain = "mesh.test"
+	v.forwarder, v.inside.shared = s.newForwarder(v.Resolvers), sharedDomains(v.DNS)
 	for i, d := range []cluster.Device{
 		{Name: "GWA", Addresses: ips("100.64.0.2")},
 		{Name: "printer", Addresses: ips("100.64.0.3"), Details: cluster.Details{OwnerID: "1"}},
@@ -160,6 +161,28 @@ func TestOwnNames(t *testing.T) {
 	s.view.Load().inside.hosts.set(cluster.Key{31: 98}, nil)
 	if got := summary(askAtOnce(s, "100.64.0.4", query("anna-laptop.mesh.test.", dns.TypeA))); got != "NOERROR 100.64.0.5" {
 		t.Errorf("after the older one was removed: %s", got)
+	}
+}
+
+func TestSharedDomain(t *testing.T) {
+	const forwarded = "none"
+	for _, c := range []struct{ resolvers, name, want string }{
+		{"mesh.test=10.0.0.1", "anna-laptop.mesh.test.", "NOERROR 100.64.0.4"},
+		{"mesh.test=10.0.0.1", "wiki.mesh.test.", forwarded},
+		{"mesh.test=10.0.0.1", "mesh.test.", forwarded},
+		{"mesh.test=10.0.0.1", "mail.mesh.test.", forwarded}, // a person has chosen that name
+		{"mesh.test=10.0.0.1", reverse("100.64.0.10"), "NXDOMAIN in 64.100.in-addr.arpa."},
+		{"ad.mesh.test=10.0.0.1", "dc.ad.mesh.test.", forwarded},
+		{"ad.mesh.test=10.0.0.1", "mail.mesh.test.", "NOERROR 100.64.0.10"},
+		{"ad.mesh.test=10.0.0.1", "wiki.mesh.test.", "NXDOMAIN in mesh.test."},
+		{"10.0.0.1,test=10.0.0.1", "wiki.mesh.test.", "NXDOMAIN in mesh.test."},
+	} {
+		s := testServer(c.resolvers)
+		d := cluster.Device{Key: cluster.Key{1, 2}, Name: "mail", Addresses: ips("100.64.0.10"), Details: cluster.Details{OwnerID: "1"}}
+		s.view.Load().inside.hosts.set(d.Key, deviceHost(d))
+		if got := summary(askAtOnce(s, "100.64.0.4", query(c.name, dns.TypeA))); got != c.want {
+			t.Errorf("%s with %s: %s, want %s", c.name, c.resolvers, got, c.want)
+		}
 	}
 }
 

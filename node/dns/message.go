@@ -12,6 +12,7 @@ const (
 	headerSize  = 12
 	maxDatagram = 1232 // bytes of a message that no path has to fragment
 	ttl         = 5    // seconds, of own answers: devices are renamed, and gateways fail
+	soaMailbox  = "."
 )
 
 // request is a message that deserves an answer.
@@ -100,7 +101,7 @@ func addressRecords(name string, addresses []netip.Addr) []dns.RR {
 
 // soa is as short as one can be. Its serial and intervals mean nothing: no zone is transferred.
 func soa(zone string) dns.RR {
-	return &dns.SOA{Hdr: headerOf(zone, dns.TypeSOA), Ns: zone, Mbox: ".", Serial: 1, Refresh: 3600, Retry: 600, Expire: 86400, Minttl: ttl}
+	return &dns.SOA{Hdr: headerOf(zone, dns.TypeSOA), Ns: zone, Mbox: soaMailbox, Serial: 1, Refresh: 3600, Retry: 600, Expire: 86400, Minttl: ttl}
 }
 
 // datagramSize returns how many bytes the sender takes over UDP.

@@ -148,25 +148,51 @@ func (x *hosts) at(a netip.Addr) string {
 	return ""
 }
 
-// insideZone is the names that the inside server answers by itself. The domain itself stands for that server.
+// insideZone is the names that the inside server answers by itself. The domain itself stands for that server, unless
+// the domain is shared.
 type insideZone struct {
 	domain string
 	public string // the cluster's public name is never one of them, even within the domain; "": none
 	inner  []netip.Addr
 	pool   []netip.Prefix
+	shared []string // domains within the domain, or the domain itself, for which the cluster has chosen resolvers
 	hosts  *hosts
+}
+
+// sharedDomains returns the domains of resolvers that lie within the cluster's domain.
+func sharedDomains(d cluster.DNS) (domains []string) {
+	for _, r := range d.Resolvers {
+		if within(r.Domain+".", d.Domain+".") {
+			domains = append(domains, r.Domain+".")
+		}
+	}
+	return domains
+}
+
+func (z *insideZone) isShared(name string) bool {
+	return slices.ContainsFunc(z.shared, func(domain string) bool { return within(name, domain) })
+}
+
+// hostNamed returns the host that has a name within the domain, or nil. In a shared domain a person's device has no name,
+// since it could pose as one of the company's servers.
+func (z *insideZone) hostNamed(name string) *host {
+	h := z.hosts.named(strings.TrimSuffix(name, "."+z.domain))
+	if h != nil && h.rank == ownedRank && z.isShared(name) {
+		return nil
+	}
+	return h
 }
 
 // answer returns nil for a name that is not its own.
 func (z *insideZone) answer(r *request) *dns.Msg {
 	asked := r.Question[0].Name
 	switch {
-	case r.name == z.public:
+	case r.name == z.public, z.isShared(r.name) && z.hostNamed(r.name) == nil:
 		return nil
 	case r.name == z.domain:
 		return r.authoritative(z.domain, append(addressRecords(asked, z.inner), soa(asked), &dns.NS{Hdr: r.owner(dns.TypeNS), Ns: z.domain}))
 	case within(r.name, z.domain):
-		h := z.hosts.named(strings.TrimSuffix(r.name, "."+z.domain))
+		h := z.hostNamed(r.name)
 		if h == nil {
 			return r.authoritative(z.domain, nil)
 		}
@@ -184,9 +210,9 @@ func (z *insideZone) answer(r *request) *dns.Msg {
 		zone = reverseZone(r.name, z.pool[i])
 	}
 	switch label := z.hosts.at(a); {
-	case slices.Contains(z.inner, a):
+	case slices.Contains(z.inner, a) && !z.isShared(z.domain):
 		return r.authoritative(zone, []dns.RR{&dns.PTR{Hdr: r.owner(dns.TypePTR), Ptr: z.domain}})
-	case label != "":
+	case label != "" && z.hostNamed(label+"."+z.domain) != nil:
 		return r.authoritative(zone, []dns.RR{&dns.PTR{Hdr: r.owner(dns.TypePTR), Ptr: label + "." + z.domain}})
 	case i >= 0:
 		return r.authoritative(zone, nil)

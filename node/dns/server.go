@@ -225,7 +225,7 @@ func (s *Server) readView() error {
 	if err := cmp.Or(errs[:]...); err != nil {
 		return err
 	}
-	v.inside = insideZone{domain: v.Domain + ".", inner: pool.InnerAddresses(), pool: pool.All()}
+	v.inside = insideZone{domain: v.Domain + ".", inner: pool.InnerAddresses(), pool: pool.All(), shared: sharedDomains(v.DNS)}
 	if v.PublicName != "" {
 		v.inside.public = v.PublicName + "."
 	}
