@@ -56,6 +56,15 @@ func (f *fleet) wantSent(seen *tapped, wait time.Duration, kind, n int, g *nodet
 	}
 }
 
+// calledByName connects a device that only answers, by a call at its name.
+func (f *fleet) calledByName() *nodetest.Device {
+	d := f.oldFile(1)(onlyAnswers)
+	f.Names.Store("branch.test", d.Addr)
+	f.setCalls("branch.test:7", "25")
+	time.Sleep(15 * time.Second)
+	return d
+}
+
 func TestCalls(t *testing.T) {
 	t.Parallel()
 	const initiation, transport = 1, 4
@@ -104,6 +113,46 @@ func TestCalls(t *testing.T) {
 		f.repliesWithin(20*time.Millisecond, d)
 		f.changeDevices(func(all []api.ConfigDevice) []api.ConfigDevice { all[0].Enabled = new(bool); return all })
 		f.wantSent(tap(f.World), time.Minute, 0, 0, f.last())
+	})
+	for name, c := range map[string]struct {
+		traffic  bool
+		gateways int // of two, the first is killed
+		limit    time.Duration
+	}{
+		"with traffic":     {true, 1, 18 * time.Second},
+		"quiet":            {false, 1, 210 * time.Second},
+		"after a failover": {false, 2, 15 * time.Second},
+	} {
+		var tun *vpntest.TUN
+		withFleet(t, "a name is followed to a new address, "+name, c.gateways, 0, func(f *fleet) {
+			d := f.calledByName()
+			f.Names.Store("branch.test", netip.MustParseAddr("10.1.0.99"))
+			d.Move(netip.MustParseAddr("10.1.0.99"), "")
+			seen := tap(f.World)
+			if c.gateways > 1 {
+				f.gateways[0].Kill()
+			} else if c.traffic {
+				f.allowLAN()
+				tun.Inject(vpntest.EchoRequest(lanAddr, d.Inner, 1, 1, nil))
+			}
+			f.Wait("a call at the new address", c.limit, func() bool {
+				return slices.ContainsFunc(seen.take(initiation), func(g vpntest.Datagram) bool { return g.To.Addr() == d.Addr })
+			})
+			time.Sleep(100 * time.Millisecond)
+			if row := f.row(d); row.Endpoint.Addr() != d.Addr {
+				f.t.Errorf("the session is at %v", row.Endpoint)
+			}
+		}, func(c *node.Config) { tun = vpntest.NewEchoTUN(0); c.TUN = tun })
+	}
+	withFleet(t, "a wrong name does not keep a device from its last address", 1, 0, func(f *fleet) {
+		d := f.calledByName()
+		home := d.Addr
+		f.Names.Store("branch.test", netip.MustParseAddr("10.1.0.98"))
+		d.Move(netip.MustParseAddr("10.1.0.99"), "")
+		time.Sleep(4 * time.Minute)
+		d.Move(home, "")
+		before := f.row(d).Handshake
+		f.Wait("a handshake", 35*time.Second, func() bool { return f.row(d).Handshake.After(before) })
 	})
 	withFleet(t, "a crowd is called in batches", 1, 0, func(f *fleet) {
 		const crowd = 200

@@ -269,3 +269,79 @@ func TestLabDNSLoad(t *testing.T) {
 	}
 	t.Log(&table)
 }
+
+// TestLabDNSSilentResolver has one address ask a silent resolver 30 times a second, as an office behind its router does.
+func TestLabDNSSilentResolver(t *testing.T) {
+	l := newDNSLab(t, "tun")
+	silent := l.Node("silent", labtest.LAN, 211)
+	serveDNS(t, silent, silent.LAN, func(dns.ResponseWriter, *dns.Msg) {})
+	l.gateway.CLI("dns", "set", "--resolvers", "lab.example="+silent.LAN.String())
+	socket := l.device.ListenUDP(netip.AddrPortFrom(netip.IPv4Unspecified(), 0))
+	ask := func(name string) {
+		b, _ := new(dns.Msg).SetQuestion(name, dns.TypeA).Pack()
+		_, _ = socket.WriteToUDPAddrPort(b, netip.AddrPortFrom(inner, 53)) // a lost query shows below
+	}
+	const healthy = 30
+	for i := range 6 * healthy {
+		ask(fmt.Sprintf("host%d.lab.example.", i%2))
+		time.Sleep(time.Second / 30)
+		if i%6 == 0 {
+			ask(fmt.Sprintf("www%d.example.com.", i))
+		}
+	}
+	_ = socket.SetReadDeadline(time.Now().Add(10 * time.Second))
+	resolved := 0
+	for b := make([]byte, 512); resolved < healthy; {
+		var m dns.Msg
+		n, err := socket.Read(b)
+		if err != nil {
+			break
+		}
+		if m.Unpack(b[:n]) == nil && len(m.Answer) > 0 {
+			resolved++
+		}
+	}
+	l.Must(resolved == healthy, "%d of %d names of the healthy resolver are resolved", resolved, healthy)
+}
+
+func TestLabDNSSharedDomain(t *testing.T) {
+	l := newDNSLab(t, "tun")
+	l.gateway.CLI("dns", "set", "--domain", "example.com", "--resolvers", "example.com=198.51.100.210")
+	l.want(l.device.Node, l.device.Config.DNS[:1], "dig +short anna.example.com wiki.example.com",
+		l.device.Config.Addresses[0].Addr().String()+" 203.0.113.1")
+}
+
+// TestLabCallAtName changes the address of a router that only answers, and then its name.
+func TestLabCallAtName(t *testing.T) {
+	lab := newLab(t)
+	var address atomic.Pointer[netip.Addr]
+	resolver := lab.Node("resolver", labtest.LAN, 210)
+	serveDNS(t, resolver, resolver.LAN, func(w dns.ResponseWriter, q *dns.Msg) {
+		m := new(dns.Msg).SetReply(q)
+		if asked := q.Question[0]; asked.Qtype == dns.TypeA {
+			m.Answer = []dns.RR{&dns.A{Hdr: dns.RR_Header{Name: asked.Name, Rrtype: dns.TypeA, Class: dns.ClassINET}, A: address.Load().AsSlice()}}
+		}
+		_ = w.WriteMsg(m)
+	})
+	g := lab.Gateway("gw1")
+	g.NameServers(resolver.LAN.String(), "")
+	g.Start("--name", g.Name, "--public", g.Public().String())
+	g.WaitReady()
+	conf := g.AddDevice("branch").WithoutSpares().Quiet()
+	conf.ListenPort, conf.Peers[0].Endpoint = 51000, ""
+	g.CLI("rule", "allow", "--from", "gateways", "--to", "branch")
+	for i, name := range []string{"before", "after"} {
+		c := lab.Client(name, conf)
+		c.Up()
+		address.Store(&c.Addr)
+		if i == 0 {
+			g.CLI("device", "set", "branch", "--keepalive", "25", "--call-at", "branch.example.com:51000")
+		}
+		took := lab.Eventually(recoverLimit, "the branch answers at "+c.Addr.String(), func() bool {
+			_, err := g.PingOnce(conf.Addresses[0].Addr(), time.Second)
+			return err == nil
+		})
+		lab.Measure(took < 20*time.Second, "%s the change the branch answers after %v", name, labtest.Round(took))
+		c.Loss(100, 100)
+	}
+}

@@ -15,9 +15,13 @@ const (
 	callRetry     = vpn.RekeyTimeout + time.Second // by then the engine has given the last one up
 	slowCallRetry = 30 * time.Second
 	failoverCalls = vpn.RekeyAttemptTime + 3*callRetry // for so long successors call the devices of a dead gateway
+
+	// responseWait is the time from an unanswered initiation to the call at the device's name. The call replaces that
+	// handshake, and is replaced in turn after vpn.RekeyTimeout.
+	responseWait = 2 * time.Second
 )
 
-// callee is a device that has an endpoint in the store. Only its atomic fields are used outside of callLoop.
+// callee is a device that has an endpoint in the store. Only its endpoint and its atomic fields are used outside of callLoop.
 type callee struct {
 	endpoint   string // host:port
 	persistent bool   // it has a keepalive, so it is called until it answers
@@ -25,12 +29,29 @@ type callee struct {
 	configured cluster.Node // the gateway at the address in its file; zero: unknown
 
 	calls    int       // by whichever gateway, since it was served
+	lookups  int       // by followName
 	owed     int       // calls that it gets even without a keepalive or a packet
 	checked  time.Time // when it was last due
 	orphaned time.Time // since when its owner is known to be dead
 
 	wanted atomic.Bool // a packet for it has come since it was checked
 	ours   atomic.Bool // this gateway was the one to call it then
+
+	unanswered atomic.Pointer[time.Time] // when an initiation went to the endpoint of its session; nil: none
+}
+
+// hasName reports whether the endpoint is a host name, whose address can change.
+func (c *callee) hasName() bool {
+	_, err := netip.ParseAddrPort(c.endpoint)
+	return err != nil
+}
+
+// lookupDue returns when the name of a device with a session is to be resolved again; false: not before a handshake fails.
+func (c *callee) lookupDue() (time.Time, bool) {
+	if sent := c.unanswered.Load(); sent != nil {
+		return sent.Add(responseWait), true
+	}
+	return time.Time{}, false
 }
 
 // due returns when the device is to be checked next; false: not before a packet comes for it.
@@ -64,7 +85,7 @@ type callees struct {
 	wakeup    chan struct{}           // capacity 1
 	byKey     map[cluster.Key]*callee // of callLoop
 	byAddress sync.Map                // netip.Addr inside the tunnel to *callee
-	byBranch  sync.Map                // cluster.Key to *callee, for the networks behind it
+	byDevice  sync.Map                // byKey, for other goroutines
 	changed   sync.Map                // set of cluster.Key
 }
 
@@ -73,7 +94,7 @@ func (all *callees) put(k cluster.Key, c *callee) {
 	old := all.byKey[k]
 	if old != nil {
 		delete(all.byKey, k)
-		all.byBranch.Delete(k)
+		all.byDevice.Delete(k)
 		for _, a := range old.addresses {
 			all.byAddress.CompareAndDelete(a, old)
 		}
@@ -86,9 +107,22 @@ func (all *callees) put(k cluster.Key, c *callee) {
 		c = old
 	}
 	all.byKey[k] = c
-	all.byBranch.Store(k, c)
+	all.byDevice.Store(k, c)
 	for _, a := range c.addresses {
 		all.byAddress.Store(a, c)
+	}
+}
+
+// onEvent follows the handshakes of a device. at is the endpoint of its session; invalid: it has none. It does not block.
+func (all *callees) onEvent(e vpn.Event, at netip.AddrPort) {
+	v, _ := all.byDevice.Load(cluster.Key(e.Device))
+	switch c, ok := v.(*callee); {
+	case !ok || !c.hasName():
+	case e.Kind == vpn.Initiating && e.Endpoint == at:
+		c.unanswered.Store(new(time.Now()))
+		wake(all.wakeup)
+	case e.Kind == vpn.Confirmed:
+		c.unanswered.Store(nil)
 	}
 }
 
@@ -104,7 +138,7 @@ func (m *Manager) DevicesChanged(devices []cluster.Key) {
 func (m *Manager) OnWanted(a netip.Addr) bool {
 	v, _ := m.callees.byAddress.Load(a)
 	if k, behind := m.store.BranchAt(a); behind {
-		v, _ = m.callees.byBranch.Load(k)
+		v, _ = m.callees.byDevice.Load(k)
 	}
 	c, ok := v.(*callee)
 	if ok && !c.wanted.Swap(true) {

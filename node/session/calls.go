@@ -93,8 +93,16 @@ func (m *Manager) callRound(ctx context.Context, lookups *errgroup.Group, now ti
 				lookups.Go(func() error { m.callEndpoint(ctx, k, endpoint, attempt); return nil })
 			}
 		}
-		if at, ok := c.due(); ok && (next.IsZero() || at.Before(next)) {
-			next = at
+		if at, ok := c.lookupDue(); ok && left > 0 && !now.Before(at) {
+			c.unanswered.Store(nil)
+			left, c.lookups = left-1, c.lookups+1
+			endpoint, attempt := c.endpoint, c.lookups-1
+			lookups.Go(func() error { m.followName(ctx, k, endpoint, attempt); return nil })
+		}
+		for _, due := range []func() (time.Time, bool){c.due, c.lookupDue} {
+			if at, ok := due(); ok && (next.IsZero() || at.Before(next)) {
+				next = at
+			}
 		}
 	}
 	return next
@@ -136,20 +144,14 @@ func (m *Manager) callEndpoint(ctx context.Context, k cluster.Key, endpoint stri
 	if _, ok := m.Lookup(k); !ok { // it has expired
 		return
 	}
-	at, err := m.resolve(ctx, endpoint, attempt)
+	addrs, err := m.resolve(ctx, endpoint)
 	if err != nil {
 		if attempt == 0 && ctx.Err() == nil {
 			m.log.Warn("cannot resolve the endpoint of a device", "endpoint", endpoint, "err", err)
 		}
 		return
 	}
-	route := vpn.Route{Addr: at}
-	for _, v := range m.cfg.Virtual.All() {
-		// Every third call leaves from the host's own address, for the virtual one may belong to another network.
-		if v.Holder == m.self && v.Addr.Is4() == at.Addr().Is4() && attempt%3 != 2 {
-			route.Local = cmp.Or(route.Local, v.Addr)
-		}
-	}
+	route := m.callRoute(addrs, attempt)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if row, owned := m.table.Owner(k); owned && m.lives(row.Owner) || m.steering.underWay(k, m.now()) {
@@ -159,17 +161,53 @@ func (m *Manager) callEndpoint(ctx context.Context, k cluster.Key, endpoint stri
 	m.engine.InitiateOnce(k, route)
 }
 
-// resolve returns an address of host:port. Those of a name take turns.
-func (m *Manager) resolve(ctx context.Context, endpoint string, attempt int) (netip.AddrPort, error) {
+// followName calls a device that does not answer this gateway, its owner or a successor, if its name leads to another host now.
+func (m *Manager) followName(ctx context.Context, k cluster.Key, endpoint string, attempt int) {
+	before, _ := m.table.Owner(k)
+	addrs, err := m.resolve(ctx, endpoint)
+	if err != nil || slices.ContainsFunc(addrs, func(at netip.AddrPort) bool { return at.Addr() == before.Endpoint.Addr() }) {
+		return // the engine goes on trying the last address
+	}
+	route := m.callRoute(addrs, attempt)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	row, owned := m.table.Owner(k)
+	if owned && (row.Owner == m.self || !m.lives(row.Owner)) && row.Handshake.Equal(before.Handshake) &&
+		!m.engine.HeardWithin(k, responseWait) && !m.steering.underWay(k, m.now()) && !m.Has(Stopping) {
+		m.engine.InitiateOnce(k, route)
+	}
+}
+
+// callRoute returns the route of a call. The addresses of a name take turns.
+func (m *Manager) callRoute(addrs []netip.AddrPort, attempt int) vpn.Route {
+	route := vpn.Route{Addr: addrs[attempt%len(addrs)]}
+	for _, v := range m.cfg.Virtual.All() {
+		// Every third call leaves from the host's own address, for the virtual one may belong to another network.
+		if v.Holder == m.self && v.Addr.Is4() == route.Addr.Addr().Is4() && attempt%3 != 2 {
+			route.Local = cmp.Or(route.Local, v.Addr)
+		}
+	}
+	return route
+}
+
+// resolve returns the addresses of host:port, at least one.
+func (m *Manager) resolve(ctx context.Context, endpoint string) (all []netip.AddrPort, err error) {
 	if at, err := netip.ParseAddrPort(endpoint); err == nil {
-		return at, nil
+		return []netip.AddrPort{at}, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
 	host, port, _ := net.SplitHostPort(endpoint) // the store has checked it
 	addrs, err := m.cfg.Resolve(ctx, "ip", host)
 	if len(addrs) == 0 {
-		return netip.AddrPort{}, cmp.Or(err, errors.New("no address"))
+		return nil, cmp.Or(err, errors.New("no address"))
 	}
-	return netip.ParseAddrPort(net.JoinHostPort(addrs[attempt%len(addrs)].Unmap().String(), port))
+	for _, a := range addrs {
+		at, err := netip.ParseAddrPort(net.JoinHostPort(a.Unmap().String(), port))
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, at)
+	}
+	return all, nil
 }

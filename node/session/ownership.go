@@ -92,6 +92,7 @@ func (m *Manager) OnEvent(e vpn.Event) {
 	row, write := rowAfter(m.self, own, owner, owned, e)
 	row.Owner = m.self
 	m.endpoints.onEvent(e)
+	m.callees.onEvent(e, owner.Endpoint)
 	switch {
 	case e.Kind == vpn.HeardWhilePaused:
 		m.onStillHeard(e.Device)
