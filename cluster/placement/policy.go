@@ -17,9 +17,31 @@ type Group func(cluster.Node) bool
 
 // Wish is what decides on the gateway of a device besides the loads.
 type Wish struct {
-	Policy  string  // one of cluster.Policies; any other means cluster.LeastLoaded
-	Groups  []Group // the first one that has an active gateway with room gets the device; without one, any gateway
-	Reaches Group   // see Reaching; nil: all
+	Policy  string       // one of cluster.Policies; any other means cluster.LeastLoaded
+	Groups  []Group      // the first one that has an active gateway with room gets the device; without one, any gateway
+	Reaches Group        // see Reaching; nil: all
+	Last    cluster.Node // served the device before, and may still have the state of its connections; zero: none
+}
+
+// returnsToLast reports whether Last is among the loads, and can take the device without getting ahead of the average by
+// what Owed would move away again.
+func (w Wish) returnsToLast(loads []Load) bool {
+	var last Load
+	var sessions, capacity float64
+	for _, l := range loads {
+		if l.Standby || l.Draining || l.Capacity <= 0 || l.Age >= MaxLoadAge {
+			continue
+		}
+		sessions, capacity = sessions+l.share()*float64(l.Capacity), capacity+float64(l.Capacity)
+		if l.Node == w.Last {
+			last = l
+		}
+	}
+	if w.Last.IsZero() || !last.hasRoom() {
+		return false
+	}
+	after := last.share()*float64(last.Capacity) + 1
+	return after-(sessions+1)*float64(last.Capacity)/capacity < toleratedExcess(after)
 }
 
 // narrow deletes the loads outside the group that gets the device.
@@ -47,6 +69,9 @@ func NewPlacer(self cluster.Node) *Placer {
 // Place is Choose for a wish, with the same promises about draining, full and standby gateways. It changes peers.
 func (p *Placer) Place(w Wish, own Load, peers []Load, rnd *rand.Rand) (target cluster.Node, here bool) {
 	loads := w.narrow(append(peers, own))
+	if w.returnsToLast(loads) && (w.Last == own.Node || w.Reaches == nil || w.Reaches(w.Last)) {
+		return w.Last, w.Last == own.Node
+	}
 	peers = loads
 	if last := len(loads) - 1; loads[last].Node == own.Node {
 		peers = loads[:last]
@@ -64,7 +89,9 @@ func (p *Placer) Place(w Wish, own Load, peers []Load, rnd *rand.Rand) (target c
 
 // Caller is LeastLoaded for a wish. It changes loads.
 func (p *Placer) Caller(w Wish, loads []Load) (cluster.Node, bool) {
-	loads = w.narrow(loads)
+	if loads = w.narrow(loads); w.returnsToLast(loads) {
+		return w.Last, true
+	}
 	if n, ok := p.turn(w.Policy, loads, loads); ok {
 		return n, true
 	}

@@ -16,6 +16,34 @@ func groupOf(gateways ...int) Group {
 	}
 }
 
+func TestReturnToLastGateway(t *testing.T) {
+	last := testNode(1)
+	for name, c := range map[string]struct {
+		others int // sessions of each of the two other gateways
+		load   Load
+		wish   Wish
+		want   bool
+	}{
+		"a little ahead":       {load: Load{Sessions: 1}, want: true},
+		"too far ahead":        {load: Load{Sessions: 3}},
+		"busy, a little ahead": {others: 500, load: Load{Sessions: 540}, want: true},
+		"busy, too far ahead":  {others: 500, load: Load{Sessions: 560}},
+		"round-robin":          {wish: Wish{Policy: cluster.RoundRobin}, want: true},
+		"draining":             {load: Load{Draining: true}},
+		"standby":              {load: Load{Standby: true}},
+		"silent":               {load: Load{Age: MaxLoadAge}},
+		"full":                 {others: 999, load: Load{Sessions: 1000}},
+		"at another site":      {wish: Wish{Groups: []Group{groupOf(0, 2)}}},
+		"no path":              {wish: Wish{Reaches: groupOf(0, 2)}},
+	} {
+		c.load.Node, c.load.Capacity, c.wish.Last = last, 1000, last
+		own, other := Load{Node: testNode(0), Sessions: c.others, Capacity: 1000}, Load{Node: testNode(2), Sessions: c.others, Capacity: 1000}
+		if got, _ := NewPlacer(own.Node).Place(c.wish, own, []Load{c.load, other}, rand.New(rand.NewPCG(1, 1))); (got == last) != c.want {
+			t.Errorf("%s: placed at %v", name, got)
+		}
+	}
+}
+
 // TestPolicyShares: 3,000 devices come to some entries. Each gateway gets its share of them within 3 % of all.
 func TestPolicyShares(t *testing.T) {
 	const devices = 3000

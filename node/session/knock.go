@@ -174,6 +174,7 @@ func (m *Manager) haveCalled(row placement.Session) {
 	own.Pending = m.steering.answering(now)
 	loads := slices.DeleteFunc(append(m.peers.peerLoads(now), own), func(l placement.Load) bool { return !slices.Contains(open, l.Node) })
 	wish := m.policies.wish(row.Device, m.homeOf(row), func(cluster.Node) bool { return true })
+	wish.Last = m.lastGateway(row.Device, now)
 	switch caller, ok := m.steering.caller(wish, loads); {
 	case !ok:
 	case caller == m.self:

@@ -115,10 +115,22 @@ func (m *Manager) place(k cluster.Key, own placement.Load, now time.Time, r *ran
 	}
 	reaches := func(n cluster.Node) bool { return len(open) == 0 || slices.Contains(open, n) }
 	wish := m.policies.wish(k, m.self, func(n cluster.Node) bool { return n == m.self || reaches(n) || m.proxiesWell(n) })
+	wish.Last = m.lastGateway(k, now)
 	if len(open) > 0 {
 		wish.Reaches = reaches
 	}
 	return m.steering.placer.Place(wish, own, m.peers.peerLoads(now), r)
+}
+
+// connectionLife is for how long a device without a session returns to its last gateway. It covers a night's sleep.
+const connectionLife = 24 * time.Hour
+
+// lastGateway returns the gateway at which the session of a device has ended within connectionLife; zero: none.
+func (m *Manager) lastGateway(k cluster.Key, now time.Time) cluster.Node {
+	if row, _ := m.table.Latest(k); row.Released && row.Endpoint.IsValid() && now.Sub(row.Handshake) < connectionLife {
+		return row.Owner
+	}
+	return cluster.Node{}
 }
 
 // lives reports whether a gateway is this one or is alive.

@@ -125,7 +125,7 @@ func (m *Manager) placeReachably(
 	case here:
 	case m.Pinned(last) && m.Ready():
 		preferred := m.policies.preferred(last.Device)
-		wanted := preferred != nil && preferred(target) && !preferred(m.self)
+		wanted := preferred != nil && preferred(target) && !preferred(m.self) || target == m.lastGateway(last.Device, now)
 		worth := func(l placement.Load) bool { return l.Node == target && (wanted || placement.WorthProxying(own, l)) }
 		here = !m.proxiesWell(target) || !slices.ContainsFunc(m.peers.peerLoads(now), worth)
 	case !m.proxiesWell(target) && placement.ActiveHasRoom(own, nil):

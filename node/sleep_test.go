@@ -1,0 +1,40 @@
+package node_test
+
+import (
+	"testing"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/nodetest"
+	"gatemesh/vpn/vpntest"
+)
+
+// A device that has slept until its session ended returns to the gateway that has its masqueraded connections.
+func TestWakeAtLastGateway(t *testing.T) {
+	t.Parallel()
+	for name, kind := range map[string]nodetest.Option{
+		"roaming": nodetest.Behind(vpntest.PortKept), "proxied": nodetest.Behind(vpntest.Symmetric),
+	} {
+		withLongFleet(t, name, 2, 0, func(f *fleet) {
+			var boots []func(...nodetest.Option) *nodetest.Device
+			var last []cluster.Node
+			for i := range 6 {
+				boots = append(boots, f.oldFile(i+1))
+				f.devices = append(f.devices, f.repliesWithin(time.Second, boots[i](kind)))
+				time.Sleep(time.Second)
+			}
+			for _, d := range f.devices {
+				last = append(last, f.row(d).Owner)
+				d.Close()
+			}
+			time.Sleep(10 * time.Minute)
+			for _, i := range []int{5, 0, 3, 1, 4, 2} {
+				d := f.repliesWithin(time.Second, boots[i](kind))
+				time.Sleep(time.Second)
+				if now := f.row(d).Owner; now != last[i] {
+					f.t.Errorf("device %d was at %v, and has woken at %v; all: %v", i+1, last[i], now, last)
+				}
+			}
+		})
+	}
+}
