@@ -193,7 +193,7 @@ func (v *view) checkHiddenZone(ctx context.Context) api.Check {
 			return api.Check{
 				Name: checkName, Result: api.Warn,
 				Text: fmt.Sprintf("%s knows a zone %s, whose names devices cannot look up: the gateways answer for that domain", r, v.Domain),
-				Hint: fmt.Sprintf("use `gatemesh dns set --domain vpn.%s`, or add %s to --resolvers", v.Domain, cluster.Resolver{Domain: v.Domain, Addr: r.addr}),
+				Hint: fmt.Sprintf("use `gatemesh dns set --domain vpn.%s`, or add %s to --resolvers (devices with an owner then have no names)", v.Domain, cluster.Resolver{Domain: v.Domain, Addr: r.addr}),
 			}
 		}
 	}

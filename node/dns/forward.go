@@ -132,7 +132,7 @@ func (f *forwarder) forward(ctx context.Context, from netip.Addr, q question) (*
 	key := q.name + string([]byte{byte(q.kind >> 8), byte(q.kind), bit(q.dnssec), bit(q.unchecked)})
 	answer, err, _ := f.asking.Do(key, func() (any, error) {
 		resolvers, quota := byHealth(f.resolversFor(q.name), time.Now()), f.limits.retries
-		if slices.ContainsFunc(resolvers, func(r *resolver) bool { return r.health().failures == 0 }) {
+		if slices.ContainsFunc(resolvers, func(r *resolver) bool { return r.health().failures < deadAfter }) {
 			quota = f.limits.sockets
 		}
 		release := quota.Take(from)
@@ -177,7 +177,8 @@ func (f *forwarder) ask(ctx context.Context, resolvers []*resolver, q question) 
 
 // try asks one resolver, and notes whether it answers.
 func (f *forwarder) try(ctx context.Context, r *resolver, q question) (*dns.Msg, error) {
-	wait, dead := attemptWait, r.health().isDead(time.Now())
+	began := time.Now()
+	wait, dead := attemptWait, r.health().isDead(began)
 	if dead {
 		wait = deadWait
 	}
@@ -187,7 +188,7 @@ func (f *forwarder) try(ctx context.Context, r *resolver, q question) (*dns.Msg,
 	r.update(func(h *health) {
 		if err == nil {
 			h.failed, h.failures = time.Time{}, 0
-		} else if !dead { // a slow resolver gets its full time again after healthLife
+		} else if !dead && !began.Before(h.failed) { // attempts that overlap count once; a dead resolver is pardoned after healthLife
 			h.failed, h.failures = time.Now(), min(h.failures+1, deadAfter)
 		}
 	})

@@ -143,7 +143,7 @@ func TestForward(t *testing.T) {
 func TestSilentResolverSparesOtherNames(t *testing.T) {
 	for name, c := range map[string]struct{ rate, names, after int }{
 		"equal queries":   {rate: 100, names: 2},
-		"different names": {rate: 200, names: 1e6, after: 5}, // seconds, in which the resolver is found to be silent
+		"different names": {rate: 200, names: 1e6, after: 7}, // seconds, in which the resolver is found to be silent
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			s := testServer("10.0.0.2,dead.test=10.0.0.1")
@@ -155,7 +155,7 @@ func TestSilentResolverSparesOtherNames(t *testing.T) {
 			})
 			var wg sync.WaitGroup
 			defer wg.Wait()
-			for i := range 8 * c.rate {
+			for i := range 10 * c.rate {
 				r := parse(query(fmt.Sprintf("%d.dead.test.", i%c.names), dns.TypeA))
 				wg.Go(func() { s.answerInside(t.Context(), ip("100.64.0.4"), r) })
 				time.Sleep(time.Second / time.Duration(c.rate))
@@ -194,6 +194,29 @@ func TestDeadResolverFailsFast(t *testing.T) {
 		wantAnswer(t, s, "slow2.test.", "SERVFAIL", deadWait)
 		time.Sleep(healthLife / 2)
 		wantAnswer(t, s, "slow2.test.", found, time.Second)
+	})
+}
+
+// A page asks for many names of one broken domain at once. The resolver works, and keeps its full time and all its sockets.
+func TestOverlappingFailuresCountOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := testServer("10.0.0.1")
+		connect(s, func(_, _ string, q *dns.Msg) []*dns.Msg {
+			if !strings.HasPrefix(q.Question[0].Name, "slow") {
+				return nil
+			}
+			time.Sleep(time.Second)
+			return []*dns.Msg{answerWith(q, "192.0.2.7")}
+		})
+		var wg sync.WaitGroup
+		for i := range 10 {
+			wg.Go(func() { wantAnswer(t, s, fmt.Sprintf("%d.broken.test.", i), "SERVFAIL", forwardWait) })
+		}
+		wg.Wait()
+		for i := range maxSocketsOfEach {
+			wg.Go(func() { wantAnswer(t, s, fmt.Sprintf("slow%d.test.", i), "NOERROR 192.0.2.7", time.Second) })
+		}
+		wg.Wait()
 	})
 }
 
