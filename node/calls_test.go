@@ -154,6 +154,17 @@ func TestCalls(t *testing.T) {
 		before := f.row(d).Handshake
 		f.Wait("a handshake", 35*time.Second, func() bool { return f.row(d).Handshake.After(before) })
 	})
+	withFleet(t, "a wrong name does not end a successor's handshake at the last address", 2, 0, func(f *fleet) {
+		d := f.calledByName()
+		home := d.Addr
+		f.Names.Store("branch.test", netip.MustParseAddr("10.1.0.98"))
+		d.Move(netip.MustParseAddr("10.1.0.99"), "")
+		before := f.row(d).Handshake
+		f.gateways[0].Kill()
+		time.Sleep(40 * time.Second)
+		d.Move(home, "")
+		f.Wait("a handshake", 6*time.Second, func() bool { return f.row(d).Handshake.After(before) })
+	})
 	withFleet(t, "a crowd is called in batches", 1, 0, func(f *fleet) {
 		const crowd = 200
 		seen := tap(f.World)

@@ -16,9 +16,10 @@ const (
 	slowCallRetry = 30 * time.Second
 	failoverCalls = vpn.RekeyAttemptTime + 3*callRetry // for so long successors call the devices of a dead gateway
 
-	// responseWait is the time from an unanswered initiation to the call at the device's name. The call replaces that
-	// handshake, and is replaced in turn after vpn.RekeyTimeout.
+	// responseWait is how long a handshake goes unanswered before the device's other address is tried: the last address and
+	// the address of its name take turns, for at most sessionLife after the last handshake.
 	responseWait = 2 * time.Second
+	sessionLife  = 3 * vpn.RejectAfterTime
 )
 
 // callee is a device that has an endpoint in the store. Only its endpoint and its atomic fields are used outside of callLoop.
@@ -121,7 +122,7 @@ func (all *callees) onEvent(e vpn.Event, at netip.AddrPort) {
 	case e.Kind == vpn.Initiating && e.Endpoint == at:
 		c.unanswered.Store(new(time.Now()))
 		wake(all.wakeup)
-	case e.Kind == vpn.Confirmed:
+	case e.Kind == vpn.Confirmed || e.Kind == vpn.Ended:
 		c.unanswered.Store(nil)
 	}
 }

@@ -168,14 +168,29 @@ func (m *Manager) followName(ctx context.Context, k cluster.Key, endpoint string
 	if err != nil || slices.ContainsFunc(addrs, func(at netip.AddrPort) bool { return at.Addr() == before.Endpoint.Addr() }) {
 		return // the engine goes on trying the last address
 	}
-	route := m.callRoute(addrs, attempt)
+	if !m.awaitsAnswer(before) {
+		return
+	}
+	m.engine.InitiateOnce(k, m.callRoute(addrs, attempt))
+	select {
+	case <-ctx.Done():
+	case <-time.After(responseWait):
+		if m.awaitsAnswer(before) { // the name may be wrong, and the call has ended the retransmissions to the last address
+			m.initiate(before)
+		}
+	}
+}
+
+// awaitsAnswer reports whether this gateway still tries to reach a device that has been silent since its row was read.
+func (m *Manager) awaitsAnswer(before placement.Session) bool {
+	k := before.Device
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	row, owned := m.table.Owner(k)
-	if owned && (row.Owner == m.self || !m.lives(row.Owner)) && row.Handshake.Equal(before.Handshake) &&
-		!m.engine.HeardWithin(k, responseWait) && !m.steering.underWay(k, m.now()) && !m.Has(Stopping) {
-		m.engine.InitiateOnce(k, route)
-	}
+	is := m.ownershipOf(k)
+	return owned && (is == active || is == initiating) && (row.Owner == m.self || !m.lives(row.Owner)) &&
+		row.Handshake.Equal(before.Handshake) && m.store.Now().Sub(row.Handshake) < sessionLife &&
+		!m.engine.HeardWithin(k, responseWait) && !m.steering.underWay(k, m.now()) && !m.Has(Stopping)
 }
 
 // callRoute returns the route of a call. The addresses of a name take turns.
