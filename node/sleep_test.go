@@ -15,7 +15,11 @@ func TestWakeAtLastGateway(t *testing.T) {
 	for name, kind := range map[string]nodetest.Option{
 		"roaming": nodetest.Behind(vpntest.PortKept), "proxied": nodetest.Behind(vpntest.Symmetric),
 	} {
-		withLongFleet(t, name, 2, 0, func(f *fleet) {
+		with := withLongFleet
+		if name == "roaming" {
+			with = withFleet
+		}
+		with(t, name, 2, 0, func(f *fleet) {
 			var boots []func(...nodetest.Option) *nodetest.Device
 			var last []cluster.Node
 			for i := range 6 {

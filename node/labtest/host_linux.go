@@ -65,6 +65,7 @@ func (e *echo) accept() {
 		if err != nil {
 			return
 		}
+		_ = conn.(*net.TCPConn).SetKeepAlive(false) // as most servers: Go's default would end a sleeping client's connection
 		e.mu.Lock()
 		e.conns[conn] = true
 		e.mu.Unlock()

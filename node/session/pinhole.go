@@ -122,8 +122,11 @@ func (m *Manager) place(k cluster.Key, own placement.Load, now time.Time, r *ran
 	return m.steering.placer.Place(wish, own, m.peers.peerLoads(now), r)
 }
 
-// connectionLife is for how long a device without a session returns to its last gateway. It covers a night's sleep.
-const connectionLife = 24 * time.Hour
+// For so long after its last handshake a device without a session returns to its last gateway.
+const (
+	connectionLife        = 24 * time.Hour // covers a night's sleep
+	proxiedConnectionLife = 2 * time.Hour  // if the return costs every packet a second hop; TCP's default keepalive time
+)
 
 // lastGateway returns the gateway at which the session of a device has ended within connectionLife; zero: none.
 func (m *Manager) lastGateway(k cluster.Key, now time.Time) cluster.Node {

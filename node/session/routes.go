@@ -125,7 +125,8 @@ func (m *Manager) placeReachably(
 	case here:
 	case m.Pinned(last) && m.Ready():
 		preferred := m.policies.preferred(last.Device)
-		wanted := preferred != nil && preferred(target) && !preferred(m.self) || target == m.lastGateway(last.Device, now)
+		returns := target == m.lastGateway(last.Device, now) && now.Sub(last.Handshake) < proxiedConnectionLife
+		wanted := returns || preferred != nil && preferred(target) && !preferred(m.self)
 		worth := func(l placement.Load) bool { return l.Node == target && (wanted || placement.WorthProxying(own, l)) }
 		here = !m.proxiesWell(target) || !slices.ContainsFunc(m.peers.peerLoads(now), worth)
 	case !m.proxiesWell(target) && placement.ActiveHasRoom(own, nil):
