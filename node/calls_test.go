@@ -165,6 +165,14 @@ func TestCalls(t *testing.T) {
 		d.Move(home, "")
 		f.Wait("a handshake", 6*time.Second, func() bool { return f.row(d).Handshake.After(before) })
 	})
+	withLongFleet(t, "the last address is given up while a name is wrong", 2, 0, func(f *fleet) {
+		d := f.calledByName()
+		f.Names.Store("branch.test", netip.MustParseAddr("10.1.0.98"))
+		d.Close()
+		f.gateways[0].Kill()
+		time.Sleep(12 * time.Minute)
+		f.wantSent(tap(f.World), 2*time.Minute, initiation, 0, f.last())
+	})
 	withFleet(t, "a crowd is called in batches", 1, 0, func(f *fleet) {
 		const crowd = 200
 		seen := tap(f.World)

@@ -42,3 +42,28 @@ func TestWakeAtLastGateway(t *testing.T) {
 		})
 	}
 }
+
+func TestNoProxyAfterLongSleep(t *testing.T) {
+	t.Parallel()
+	withLongFleet(t, "two hours", 2, 0, func(f *fleet) {
+		symmetric := nodetest.Behind(vpntest.Symmetric)
+		var boot func(...nodetest.Option) *nodetest.Device
+		for i := 1; i == 1 || f.row(f.devices[i-2]).Proxy.IsZero(); i++ {
+			if i > 20 {
+				f.t.Fatal("no device is proxied")
+			}
+			boot = f.oldFile(i)
+			f.devices = append(f.devices, f.repliesWithin(time.Second, boot(symmetric)))
+			time.Sleep(time.Second)
+		}
+		for _, d := range f.devices {
+			d.Close()
+		}
+		time.Sleep(2*time.Hour + time.Minute)
+		d := f.repliesWithin(time.Second, boot(symmetric))
+		time.Sleep(time.Second)
+		if row := f.row(d); !row.Proxy.IsZero() {
+			f.t.Errorf("the only device is proxied: %+v", row)
+		}
+	})
+}

@@ -41,7 +41,7 @@ func TestReturnToLastGateway(t *testing.T) {
 		if got, _ := NewPlacer(own.Node).Place(c.wish, own, []Load{c.load, other}, rand.New(rand.NewPCG(1, 1))); (got == last) != c.want {
 			t.Errorf("%s: placed at %v", name, got)
 		}
-		if got, _ := NewPlacer(own.Node).Caller(c.wish, []Load{own, c.load, other}); c.want && got != last {
+		if got, _ := NewPlacer(own.Node).Caller(c.wish, []Load{own, c.load, other}); (got == last) != c.want && c.wish.Reaches == nil {
 			t.Errorf("%s: called by %v", name, got)
 		}
 	}

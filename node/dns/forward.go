@@ -188,7 +188,7 @@ func (f *forwarder) try(ctx context.Context, r *resolver, q question) (*dns.Msg,
 	r.update(func(h *health) {
 		if err == nil {
 			h.failed, h.failures = time.Time{}, 0
-		} else if !dead && !began.Before(h.failed) { // attempts that overlap count once; a dead resolver is pardoned after healthLife
+		} else if !dead && !began.Before(h.failed) { // attempts that overlap count once; after healthLife a dead resolver gets its full time again
 			h.failed, h.failures = time.Now(), min(h.failures+1, deadAfter)
 		}
 	})

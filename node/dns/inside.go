@@ -23,7 +23,7 @@ const (
 type limits struct {
 	waiting *tun.Quota // queries
 	sockets *tun.Quota // different questions
-	retries *tun.Quota // in place of sockets, for questions whose resolvers have all failed
+	retries *tun.Quota // in place of sockets, for questions whose resolvers have all failed deadAfter times
 }
 
 func newLimits(branchOf func(netip.Addr) string) limits {

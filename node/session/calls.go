@@ -97,7 +97,9 @@ func (m *Manager) callRound(ctx context.Context, lookups *errgroup.Group, now ti
 			c.unanswered.Store(nil)
 			left, c.lookups = left-1, c.lookups+1
 			endpoint, attempt := c.endpoint, c.lookups-1
-			lookups.Go(func() error { m.followName(ctx, k, endpoint, attempt); return nil })
+			if c.orphaned.IsZero() || now.Sub(c.orphaned) < vpn.RekeyAttemptTime { // a successor gives up as the engine does
+				lookups.Go(func() error { m.followName(ctx, k, endpoint, attempt); return nil })
+			}
 		}
 		for _, due := range []func() (time.Time, bool){c.due, c.lookupDue} {
 			if at, ok := due(); ok && (next.IsZero() || at.Before(next)) {
@@ -168,29 +170,32 @@ func (m *Manager) followName(ctx context.Context, k cluster.Key, endpoint string
 	if err != nil || slices.ContainsFunc(addrs, func(at netip.AddrPort) bool { return at.Addr() == before.Endpoint.Addr() }) {
 		return // the engine goes on trying the last address
 	}
-	if !m.awaitsAnswer(before) {
+	route := m.callRoute(addrs, attempt)
+	if !m.ifStillSilent(before, func(placement.Session) { m.engine.InitiateOnce(k, route) }) {
 		return
 	}
-	m.engine.InitiateOnce(k, m.callRoute(addrs, attempt))
 	select {
 	case <-ctx.Done():
 	case <-time.After(responseWait):
-		if m.awaitsAnswer(before) { // the name may be wrong, and the call has ended the retransmissions to the last address
-			m.initiate(before)
-		}
+		m.ifStillSilent(before, m.initiate) // the name may be wrong, and the call has ended the retransmissions to the last address
 	}
 }
 
-// awaitsAnswer reports whether this gateway still tries to reach a device that has been silent since its row was read.
-func (m *Manager) awaitsAnswer(before placement.Session) bool {
+// ifStillSilent calls f with a device's row and m.mu held, if this gateway still tries to reach the device, which has been
+// silent since the earlier row was read. It reports whether it has called f.
+func (m *Manager) ifStillSilent(before placement.Session, f func(placement.Session)) bool {
 	k := before.Device
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	row, owned := m.table.Owner(k)
 	is := m.ownershipOf(k)
-	return owned && (is == active || is == initiating) && (row.Owner == m.self || !m.lives(row.Owner)) &&
+	silent := owned && (is == active || is == initiating) && (row.Owner == m.self || !m.lives(row.Owner)) &&
 		row.Handshake.Equal(before.Handshake) && m.store.Now().Sub(row.Handshake) < sessionLife &&
 		!m.engine.HeardWithin(k, responseWait) && !m.steering.underWay(k, m.now()) && !m.Has(Stopping)
+	if silent {
+		f(row)
+	}
+	return silent
 }
 
 // callRoute returns the route of a call. The addresses of a name take turns.

@@ -128,7 +128,7 @@ const (
 	proxiedConnectionLife = 2 * time.Hour  // if the return costs every packet a second hop; TCP's default keepalive time
 )
 
-// lastGateway returns the gateway at which the session of a device has ended within connectionLife; zero: none.
+// lastGateway returns the gateway at which the session of a device has ended; zero: none, or connectionLife has passed.
 func (m *Manager) lastGateway(k cluster.Key, now time.Time) cluster.Node {
 	if row, _ := m.table.Latest(k); row.Released && row.Endpoint.IsValid() && now.Sub(row.Handshake) < connectionLife {
 		return row.Owner
