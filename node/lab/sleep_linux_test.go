@@ -32,7 +32,9 @@ func TestLabSleep(t *testing.T) {
 		_ = conn.(*net.TCPConn).SetKeepAlive(false) // a laptop that sleeps sends none
 		conns[i] = conn
 	}
+	var last []netip.AddrPort
 	for _, c := range clients {
+		last = append(last, c.Endpoint())
 		c.Process.Signal(syscall.SIGSTOP)
 	}
 	lab.Observe(10 * time.Minute)
@@ -43,6 +45,6 @@ func TestLabSleep(t *testing.T) {
 		if err == nil {
 			_, err = io.ReadFull(conns[i], make([]byte, 1))
 		}
-		lab.Must(err == nil, "%s keeps its connection: %v", clients[i].Name, err)
+		lab.Must(err == nil, "%s keeps its connection (was at %v, is at %v): %v", clients[i].Name, last[i], clients[i].Endpoint(), err)
 	}
 }
