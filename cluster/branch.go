@@ -11,17 +11,18 @@ import (
 	"github.com/gaissmai/bart"
 )
 
-// A branch is a device with networks behind it. Overlaps are refused when they are written, but a healed partition or an
-// import can leave some. Every replica then decides alike: the pool, the networks behind gateways and the gateways' own
-// addresses go before any branch, and of two branches the older claim wins. The loser keeps its cell, so its network is
-// routed as soon as the obstacle is gone.
+// A branch is a device with networks behind it. Prefixes may nest, see Ranges. Equal prefixes are refused when they are
+// written, but a healed partition or an import can leave some. Every replica then decides alike: the pool, the networks behind
+// gateways and the gateways' own addresses go before any branch, and of two branches the older claim wins. The loser keeps
+// its cell, so its network is routed as soon as the obstacle is gone.
 
 // Branch is a device that claims networks.
 type Branch struct {
 	Key      Key
 	Name     string
-	Networks []netip.Prefix // those that are routed to it; none overlaps those of another branch
+	Prefixes []netip.Prefix // those of its claim that are in effect
 	Unusable []*BranchError // the others
+	Networks []netip.Prefix // what is routed to it: Prefixes without the longer prefixes of others
 }
 
 // BranchError says why a network cannot be behind a device.
@@ -62,10 +63,11 @@ func (c branchClaim) value() []byte {
 	return []byte(joinPrefixes(c.networks, " ") + sinceMark + strconv.FormatUint(c.since, 10))
 }
 
-// obstacle is a range that no branch may overlap.
+// obstacle is a range that no branch may overlap with a prefix whose length is from minBits to maxBits.
 type obstacle struct {
-	prefix netip.Prefix
-	reason string // as in BranchError
+	prefix           netip.Prefix
+	minBits, maxBits int
+	reason           string // as in BranchError
 }
 
 // obstacleTo returns why no device can have a network; "": one can.
@@ -73,8 +75,10 @@ func obstacleTo(network netip.Prefix, obstacles []obstacle) string {
 	if reason := unfitPrefix(network); reason != "" {
 		return reason
 	}
-	if i := slices.IndexFunc(obstacles, func(o obstacle) bool { return o.prefix.Overlaps(network) }); i >= 0 {
-		return obstacles[i].reason
+	for _, o := range obstacles {
+		if o.prefix.Overlaps(network) && o.minBits <= network.Bits() && network.Bits() <= o.maxBits {
+			return o.reason
+		}
 	}
 	return ""
 }
@@ -82,7 +86,7 @@ func obstacleTo(network netip.Prefix, obstacles []obstacle) string {
 func networkObstacles(networks []Network) (all []obstacle) {
 	for _, n := range networks {
 		for _, q := range n.Prefixes {
-			all = append(all, obstacle{q, fmt.Sprintf("overlaps %s of network %q", q, n.Name)})
+			all = append(all, obstacle{q, q.Bits(), q.Bits(), fmt.Sprintf("is also a prefix of network %q", n.Name)})
 		}
 	}
 	return all
@@ -90,13 +94,14 @@ func networkObstacles(networks []Network) (all []obstacle) {
 
 func poolObstacles(p Pool) (all []obstacle) {
 	for _, q := range p.All() {
-		all = append(all, obstacle{q, "overlaps the address pool " + q.String()})
+		all = append(all, obstacle{q, q.Bits(), 128, "overlaps the address pool " + q.String()})
 	}
 	return all
 }
 
-// gatewayObstacles returns the addresses that would be unreachable for gateways if they led into the tunnel.
-func gatewayObstacles(gateways []Gateway) (all []obstacle) {
+// gatewayObstacles returns the addresses that would be unreachable for gateways if they led into the tunnel. A branch may
+// surround a network that has such an address.
+func gatewayObstacles(gateways []Gateway, networks []Network) (all []obstacle) {
 	for _, g := range gateways {
 		addresses := slices.Clone(g.Virtual)
 		for _, at := range append(splitAddrs(g.Public, netip.ParseAddrPort), g.Mesh...) {
@@ -104,7 +109,15 @@ func gatewayObstacles(gateways []Gateway) (all []obstacle) {
 		}
 		for _, a := range addresses {
 			a = a.Unmap()
-			all = append(all, obstacle{prefixAt(a, a.BitLen()), fmt.Sprintf("contains %s, an address of gateway %s", a, g.Name)})
+			o := obstacle{prefixAt(a, a.BitLen()), 0, 128, fmt.Sprintf("contains %s, an address of gateway %s", a, g.Name)}
+			for _, n := range networks {
+				for _, q := range n.Prefixes {
+					if q.Contains(a) {
+						o.minBits = max(o.minBits, q.Bits())
+					}
+				}
+			}
+			all = append(all, o)
 		}
 	}
 	return all
@@ -112,47 +125,63 @@ func gatewayObstacles(gateways []Gateway) (all []obstacle) {
 
 // branchTable is the outcome of all claims. It does not change.
 type branchTable struct {
-	all     []Branch // by name, then key
-	byKey   map[Key]Branch
-	holders bart.Table[Key]
+	all      []Branch // by name, then key
+	byKey    map[Key]Branch
+	holders  bart.Table[Key] // by Networks
+	prefixes []netip.Prefix  // the Prefixes of all, the oldest claim first
 }
 
 // settleBranches decides which networks are routed. It sorts claims.
 func settleBranches(claims []branchClaim, obstacles []obstacle) *branchTable {
 	slices.SortFunc(claims, func(a, b branchClaim) int { return cmp.Or(cmp.Compare(a.since, b.since), compareKeys(a.key, b.key)) })
 	t := &branchTable{byKey: make(map[Key]Branch, len(claims))}
+	holders := map[netip.Prefix]*branchClaim{}
 	for _, c := range claims {
 		b := Branch{Key: c.key, Name: c.name}
 		for _, network := range c.networks {
 			network = network.Masked()
-			reason := obstacleTo(network, obstacles)
-			if other, theirs, ok := t.overlapping(network); ok && reason == "" {
-				reason = fmt.Sprintf("overlaps %s of device %q", theirs, other.Name)
-			}
-			if reason == "" {
-				b.Networks = appendNew(b.Networks, network)
-			} else {
+			switch reason, holder := obstacleTo(network, obstacles), holders[network]; {
+			case reason != "":
 				b.Unusable = append(b.Unusable, &BranchError{c.name, network, reason})
+			case holder == nil:
+				b.Prefixes, holders[network] = append(b.Prefixes, network), &c
+			case holder.key != c.key:
+				b.Unusable = append(b.Unusable, &BranchError{c.name, network, fmt.Sprintf("is also behind device %q", holder.name)})
 			}
 		}
-		for _, network := range b.Networks { // only now: its own may overlap each other
-			t.holders.Insert(network, b.Key)
-		}
-		t.all, t.byKey[b.Key] = append(t.all, b), b
+		t.all, t.prefixes = append(t.all, b), append(t.prefixes, b.Prefixes...)
 	}
+	t.route(obstacles)
 	slices.SortFunc(t.all, func(a, b Branch) int { return cmp.Or(strings.Compare(a.Name, b.Name), compareKeys(a.Key, b.Key)) })
 	return t
 }
 
-func (t *branchTable) overlapping(p netip.Prefix) (Branch, netip.Prefix, bool) {
+// route gives each branch its Networks.
+func (t *branchTable) route(obstacles []obstacle) {
+	var others []netip.Prefix
+	for _, o := range obstacles {
+		others = append(others, o.prefix)
+	}
+	ranges := NewRanges(t.prefixes, others)
+	for i := range t.all {
+		b := &t.all[i]
+		b.Networks = ranges.Remaining(b.Prefixes)
+		for _, network := range b.Networks {
+			t.holders.Insert(network, b.Key)
+		}
+		t.byKey[b.Key] = *b
+	}
+}
+
+// find returns the first prefix that matches, and its branch.
+func (t *branchTable) find(match func(netip.Prefix) bool) (Branch, netip.Prefix, bool) {
 	if t == nil {
 		return Branch{}, netip.Prefix{}, false
 	}
-	if network, key, ok := t.holders.LookupPrefixLPM(p); ok {
-		return t.byKey[key], network, true
-	}
-	for network, key := range t.holders.Subnets(p) {
-		return t.byKey[key], network, true
+	for _, b := range t.all {
+		if i := slices.IndexFunc(b.Prefixes, match); i >= 0 {
+			return b, b.Prefixes[i], true
+		}
 	}
 	return Branch{}, netip.Prefix{}, false
 }

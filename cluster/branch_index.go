@@ -12,7 +12,7 @@ import (
 	"github.com/dgraph-io/badger/v4"
 )
 
-// KindBranch is the Kind of a Ref that tells subscribers that a device's entry in [Store.Branches] has other Networks or
+// KindBranch is the Kind of a Ref that tells subscribers that a device's entry in [Store.Branches] has other prefixes or
 // another name. The device's own Ref comes with it, also if the cause lies elsewhere. Nothing is stored under this kind.
 const KindBranch = "branch"
 
@@ -106,7 +106,8 @@ func (s *Store) settleBranches() (changed []Key, err error) {
 	is := settleBranches(slices.Collect(maps.Values(s.branches.claims)), obstacles)
 	was := s.branches.table.Swap(is)
 	for _, b := range slices.Concat(was.all, is.all) {
-		if old, now := was.byKey[b.Key], is.byKey[b.Key]; old.Name != now.Name || !slices.Equal(old.Networks, now.Networks) {
+		old, now := was.byKey[b.Key], is.byKey[b.Key]
+		if old.Name != now.Name || !slices.Equal(old.Prefixes, now.Prefixes) || !slices.Equal(old.Networks, now.Networks) {
 			changed = append(changed, b.Key)
 		}
 	}
@@ -136,5 +137,5 @@ func (s *Store) branchObstacles() ([]obstacle, error) {
 	if errors.Is(err3, ErrNoPool) {
 		err3 = nil
 	}
-	return slices.Concat(poolObstacles(pool), networkObstacles(networks), gatewayObstacles(gateways)), cmp.Or(err1, err2, err3)
+	return slices.Concat(poolObstacles(pool), networkObstacles(networks), gatewayObstacles(gateways, networks)), cmp.Or(err1, err2, err3)
 }

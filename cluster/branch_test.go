@@ -49,10 +49,9 @@ func TestBranchRefusals(t *testing.T) {
 	servers := Network{Name: "servers", Prefixes: splitPrefixes([]byte("10.99.0.0/24")), Via: []Node{testNode(0)}}
 	check(t, s.AddNetwork(t.Context(), servers))
 	for network, reason := range map[string]string{
-		"10.20.7.0/24":   `"br2" overlaps 10.20.0.0/16 of device "br1"`,
-		"10.16.0.0/12":   `"br2" overlaps 10.20.0.0/16 of device "br1"`,
-		"fd20::/64":      `overlaps fd20::/48 of device "br1"`,
-		"10.99.0.0/16":   `of network "servers"`,
+		"10.20.0.0/16":   `"br2" is also behind device "br1"`,
+		"fd20::/48":      `is also behind device "br1"`,
+		"10.99.0.0/24":   `of network "servers"`,
 		"10.0.0.128/25":  "the address pool 10.0.0.0/24",
 		"::/0":           "default route",
 		"169.254.0.0/24": "link-local",
@@ -64,8 +63,8 @@ func TestBranchRefusals(t *testing.T) {
 			t.Errorf("%s: %v, want %q", network, err, reason)
 		}
 	}
-	servers.Name, servers.Prefixes = "late", splitPrefixes([]byte("10.20.1.0/24"))
-	for _, err := range []error{setPool(t, s, "10.20.9.0/24"), s.AddNetwork(t.Context(), servers)} {
+	servers.Name, servers.Prefixes = "late", splitPrefixes([]byte("10.20.0.0/16"))
+	for _, err := range []error{setPool(t, s, "10.20.0.0/16"), s.AddNetwork(t.Context(), servers)} {
 		if !strings.Contains(fmt.Sprint(err), `10.20.0.0/16 behind device "br1"`) {
 			t.Errorf("taking a part of a branch: %v", err)
 		}
@@ -91,9 +90,9 @@ func TestOlderBranchWins(t *testing.T) {
 	converge(t, a, b)
 	check(t, setBehind(t, a, 2, "10.20.0.0/16"))
 	b.clock.see(a.clock.nextWithin(^uint64(0)))
-	check(t, setBehind(t, b, 1, "10.20.5.0/24 10.21.0.0/24"))
+	check(t, setBehind(t, b, 1, "10.20.0.0/16 10.21.0.0/24"))
 	converge(t, a, b)
-	const settled = "br1 10.21.0.0/24 !10.20.5.0/24; br2 10.20.0.0/16"
+	const settled = "br1 10.21.0.0/24 !10.20.0.0/16; br2 10.20.0.0/16"
 	wantBranches(t, settled, a, b)
 
 	// Neither a new key, nor writing the same again, nor a backup makes the claim younger.
@@ -116,7 +115,7 @@ func TestOlderBranchWins(t *testing.T) {
 		}
 	}
 	check(t, a.RestoreDevice(t.Context(), removed))
-	wantBranches(t, "br1 10.20.5.0/24 10.21.0.0/24; br2 !10.20.0.0/16", a)
+	wantBranches(t, "br1 10.20.0.0/16 10.21.0.0/24; br2 !10.20.0.0/16", a)
 }
 
 func TestLostBranchNetworksAreListed(t *testing.T) {
@@ -135,7 +134,7 @@ func TestBranchYieldsToCluster(t *testing.T) {
 	converge(t, a, b)
 	check(t, setBehind(t, a, 1, "10.20.0.0/24 10.21.0.0/24 10.22.0.0/24 10.23.0.0/24"))
 	check(t, setPool(t, b, "10.20.0.0/24"))
-	check(t, b.AddNetwork(t.Context(), Network{Name: "n", Prefixes: splitPrefixes([]byte("10.21.0.0/25")), Via: []Node{testNode(1)}}))
+	check(t, b.AddNetwork(t.Context(), Network{Name: "n", Prefixes: splitPrefixes([]byte("10.21.0.0/24")), Via: []Node{testNode(1)}}))
 	check(t, b.PutGateway(t.Context(), Gateway{Node: testNode(1), Name: "gw", Public: "10.22.0.1:1"}))
 	converge(t, a, b)
 	wantBranches(t, "br1 10.23.0.0/24 !10.20.0.0/24 !10.21.0.0/24 !10.22.0.0/24", a, b)
@@ -161,11 +160,41 @@ func TestBranchesOfPlans(t *testing.T) {
 	}
 	check(t, apply(false, "10.1.0.0/16", "10.2.0.0/16"))
 	check(t, apply(false, "10.2.0.0/16", "10.1.0.0/16"))
-	if err := apply(false, "10.3.0.0/16", "10.3.0.0/24"); !errors.As(err, new(*BranchError)) {
+	if err := apply(false, "10.3.0.0/16", "10.3.0.0/16"); !errors.As(err, new(*BranchError)) {
 		t.Errorf("overlap within a plan: %v", err)
 	}
 	check(t, apply(true, "0.0.0.0/0 10.2.0.1/16"))
 	check(t, apply(false, "0.0.0.0/0 10.2.0.1/16", "10.4.0.0/16"))
 	stop()
 	wantBranches(t, "br1 10.2.0.0/16 !0.0.0.0/0; br2 10.4.0.0/16", open(t, cfg))
+}
+
+func TestLongestPrefixWins(t *testing.T) {
+	s := twoRouters(t, openReplica(t, 0))
+	check(t, s.AddNetwork(t.Context(), Network{Name: "all", Prefixes: splitPrefixes([]byte("0.0.0.0/0 ::/0")), Via: []Node{testNode(0)}}))
+	check(t, s.AddNetwork(t.Context(), Network{Name: "cloud", Prefixes: splitPrefixes([]byte("10.5.0.0/16")), Via: []Node{testNode(0)}}))
+	check(t, s.PutGateway(t.Context(), Gateway{Node: testNode(0), Name: "gw", Public: "10.5.0.1:51820"}))
+	check(t, setBehind(t, s, 1, "10.0.0.0/8"))
+	check(t, setBehind(t, s, 2, "10.20.0.0/16 10.5.7.0/24"))
+	networks, err := s.Networks()
+	check(t, err)
+	for text, want := range map[string]string{
+		"8.8.8.8": "all", "2001:db8::1": "all", "10.1.0.1": "br1", "10.5.0.1": "cloud", "10.5.7.1": "br2", "10.20.0.1": "br2",
+		"10.0.0.1": "", "169.254.169.254": "", "127.0.0.1": "", "ff02::1": "",
+	} {
+		a, got := netip.MustParseAddr(text), ""
+		for _, n := range networks {
+			if anyContains(n.Routes, a) {
+				got += n.Name
+			}
+		}
+		for _, b := range s.Branches() {
+			if anyContains(b.Networks, a) {
+				got += b.Name
+			}
+		}
+		if got != want {
+			t.Errorf("%s belongs to %q, want %q", a, got, want)
+		}
+	}
 }

@@ -102,7 +102,7 @@ func (x *branchIndex) claimsAfter(edits []DeviceEdit) []branchClaim {
 }
 
 // ImportedBranches returns what would become of the networks behind the devices of an import, in a cluster that has nothing
-// else. Of two that overlap, the store may choose the other one.
+// else. Of two with the same prefix, the store may choose the other one.
 func (im *Import) ImportedBranches() []Branch {
 	var claims []branchClaim
 	for _, d := range im.Devices {

@@ -17,15 +17,16 @@ const KindNetwork = "network"
 // Network is a named range of addresses behind gateways.
 type Network struct {
 	Name     string
-	Prefixes []netip.Prefix // those in effect: they overlap neither another network nor the pool
+	Prefixes []netip.Prefix // those in effect: no other network has the same, and none lies in the pool
 	Via      []Node         // the members that offer it
 	Probe    netip.AddrPort // what they try to reach in it; port 0: by ICMP echo, else by TCP; zero: nothing
 	Routed   bool           // packets keep the device's address, instead of being masqueraded
 
-	Shadowed []Overlap // prefixes without effect, after changes on both sides of a partition
+	Routes   []netip.Prefix // Prefixes without the pool and the longer prefixes of other networks and of branches
+	Shadowed []Overlap      // prefixes without effect, after changes on both sides of a partition
 }
 
-// Overlap says that a prefix shares addresses with something else.
+// Overlap says that a prefix is that of another network, or lies in the pool.
 type Overlap struct {
 	Prefix netip.Prefix
 	With   string // such as `network "servers"`
@@ -72,19 +73,25 @@ func decodeNetwork(name string, value []byte) Network {
 		case "routed":
 			n.Routed = true
 		default:
-			if p, err := netip.ParsePrefix(word); err == nil && unfitPrefix(p) == "" && len(n.Prefixes) < MaxNetworkPrefixes {
+			if p, err := netip.ParsePrefix(word); err == nil && unfitForNetwork(p) == "" && len(n.Prefixes) < MaxNetworkPrefixes {
 				n.Prefixes = append(n.Prefixes, p)
 			}
 		}
 	}
-	if !anyContains(n.Prefixes, n.Probe.Addr()) {
+	if !n.contains(n.Probe.Addr()) {
 		n.Probe = netip.AddrPort{}
 	}
+	n.Routed = n.Routed && !slices.ContainsFunc(n.Prefixes, IsDefaultRoute)
 	return n
 }
 
-// Networks returns all networks, by name. Of two that overlap, the older one has the prefix; the pool goes before both.
-// The result changes with networks, admissions and the setting "pool".
+// contains reports whether an address lies in one of the prefixes, and routers forward packets to it.
+func (n Network) contains(a netip.Addr) bool {
+	return anyContains(n.Prefixes, a) && unfitPrefix(prefixAt(a, a.BitLen())) == ""
+}
+
+// Networks returns all networks, by name. Of two with the same prefix, the older one has it; the pool goes before both.
+// The result changes with networks, branches, admissions and the setting "pool".
 func (s *Store) Networks() (all []Network, err error) {
 	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
 		all, err = v.networks(snapshot{txn})
@@ -98,6 +105,14 @@ func (s *Store) Networks() (all []Network, err error) {
 		return nil, err
 	}
 	shadow(all, pool.All())
+	lists := [][]netip.Prefix{pool.All(), s.branches.table.Load().prefixes}
+	for _, n := range all {
+		lists = append(lists, n.Prefixes)
+	}
+	ranges := NewRanges(lists...)
+	for i := range all {
+		all[i].Routes = ranges.Remaining(all[i].Prefixes)
+	}
 	slices.SortFunc(all, func(a, b Network) int { return strings.Compare(a.Name, b.Name) })
 	return all, nil
 }
@@ -131,7 +146,7 @@ func (v *evictionEffects) networks(s source) (all []Network, err error) {
 	return all, err
 }
 
-// shadow moves the prefixes that overlap the pool or an earlier network to Shadowed.
+// shadow moves the prefixes that lie in the pool, or that an earlier network has, to Shadowed.
 func shadow(all []Network, pool []netip.Prefix) {
 	for i := range all {
 		n := &all[i]
@@ -146,11 +161,11 @@ func shadow(all []Network, pool []netip.Prefix) {
 }
 
 func findOverlap(p netip.Prefix, networks []Network, pool []netip.Prefix) (Overlap, bool) {
-	if i := slices.IndexFunc(pool, p.Overlaps); i >= 0 {
+	if i := slices.IndexFunc(pool, func(q netip.Prefix) bool { return Covers(q, p) }); i >= 0 {
 		return Overlap{p, "the address pool", pool[i]}, true
 	}
 	for _, n := range networks {
-		if i := slices.IndexFunc(n.Prefixes, p.Overlaps); i >= 0 {
+		if i := slices.Index(n.Prefixes, p); i >= 0 {
 			return Overlap{p, fmt.Sprintf("network %q", n.Name), n.Prefixes[i]}, true
 		}
 	}
@@ -166,9 +181,13 @@ func (t *tx) networks() ([]Network, error) {
 	return v.networks(t)
 }
 
-// overlappingNetwork returns the first network that shares addresses with a prefix, and whether there is one.
+// overlappingNetwork returns the first network that has a prefix within p, and whether there is one.
 func (t *tx) overlappingNetwork(p netip.Prefix) (Overlap, bool, error) {
 	all, err := t.networks()
-	o, found := findOverlap(p, all, nil)
-	return o, found, err
+	for _, n := range all {
+		if i := slices.IndexFunc(n.Prefixes, func(q netip.Prefix) bool { return Covers(p, q) }); i >= 0 {
+			return Overlap{p, fmt.Sprintf("network %q", n.Name), n.Prefixes[i]}, true, err
+		}
+	}
+	return Overlap{}, false, err
 }

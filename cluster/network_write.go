@@ -41,7 +41,15 @@ var notForNetworks = []struct {
 	{netip.MustParsePrefix("ff00::/8"), "multicast"},
 }
 
-// unfitPrefix returns why no network can have a prefix, "" if one can.
+// unfitForNetwork is unfitPrefix for a network behind gateways, which may have a default route.
+func unfitForNetwork(p netip.Prefix) string {
+	if IsDefaultRoute(p) && p == p.Masked() {
+		return ""
+	}
+	return unfitPrefix(p)
+}
+
+// unfitPrefix returns why no branch can have a prefix, "" if one can.
 func unfitPrefix(p netip.Prefix) string {
 	switch {
 	case !p.IsValid():
@@ -68,19 +76,21 @@ func (n Network) check() error {
 		return &LimitError{What: "number of gateways", Got: len(n.Via), Max: MaxVia}
 	case len(n.Via) == 0:
 		return &NetworkError{n.Name, "has no gateway", "name those that reach it with --via"}
+	case n.Routed && slices.ContainsFunc(n.Prefixes, IsDefaultRoute): // the whole internet could connect to devices
+		return &NetworkError{n.Name, "has a default route, which cannot be routed", "use --masquerade"}
 	}
 	for i, p := range n.Prefixes {
-		if reason := unfitPrefix(p); reason != "" {
+		if reason := unfitForNetwork(p); reason != "" {
 			return &NetworkError{
 				n.Name, fmt.Sprintf("cannot have %s, which %s", p, reason),
-				"name a range of hosts, such as 10.99.0.0/24; what is in no network leaves at the device's own gateway",
+				"name a range of hosts, such as 10.99.0.0/24, or 0.0.0.0/0,::/0 for all that is in no other network",
 			}
 		}
 		if j := slices.IndexFunc(n.Prefixes[:i], p.Overlaps); j >= 0 {
 			return &NetworkError{n.Name, fmt.Sprintf("has %s and %s, which overlap", n.Prefixes[j], p), "leave out the smaller one"}
 		}
 	}
-	if n.Probe.IsValid() && !anyContains(n.Prefixes, n.Probe.Addr()) {
+	if n.Probe.IsValid() && !n.contains(n.Probe.Addr()) {
 		return &NetworkError{
 			n.Name, fmt.Sprintf("does not contain its probe %s", n.Probe.Addr()), "choose a host in " + joinPrefixes(n.Prefixes, " or "),
 		}
@@ -228,10 +238,10 @@ func (s *Store) checkNetwork(t *tx, was, n Network) error {
 		if o, found := findOverlap(p, others, pool.All()); found {
 			return &NetworkError{
 				n.Name, fmt.Sprintf("cannot have %s, which overlaps %s (%s)", p, o.With, o.Other),
-				"an address can be in one place only: choose another range, or change that one first",
+				"a prefix can be in one place only, and not in the pool: choose a longer or shorter prefix, or another range",
 			}
 		}
-		if b, network, found := t.branches.overlapping(p); found {
+		if b, network, found := t.branches.find(func(q netip.Prefix) bool { return q == p }); found {
 			return &NetworkError{
 				n.Name, fmt.Sprintf("cannot have %s, which overlaps %s behind device %q", p, network, b.Name),
 				fmt.Sprintf("choose another range, or change that one first with `gatemesh device set %s --networks`", b.Name),

@@ -245,7 +245,7 @@ func (t *tx) growPool(value string) error {
 	if o, found, err := t.overlappingNetwork(prefix); err != nil || found {
 		return cmp.Or[error](err, &PoolError{value, fmt.Sprintf("overlaps %s (%s)", o.With, o.Other)})
 	}
-	if b, network, found := t.branches.overlapping(prefix); found {
+	if b, network, found := t.branches.find(func(q netip.Prefix) bool { return Covers(prefix, q) }); found {
 		return &PoolError{value, fmt.Sprintf("overlaps %s behind device %q", network, b.Name)}
 	}
 	for _, a := range was.notForDevices(prefix) {

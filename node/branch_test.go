@@ -82,6 +82,17 @@ func TestBranch(t *testing.T) {
 		f.devices[0].Ping(branchHosts[0], time.Second)
 		f.wantLAN("after the call", true, router, f.devices[0])
 	})
+	withFleet(t, "it cannot send from a longer prefix of another", 1, 1, func(f *fleet) {
+		f.openBetweenDevices()
+		router := f.Device(9, "br1", f.last(), f.last(), speaksForLAN)
+		f.setBehind("br1", branchLANs...)
+		f.wantLAN("alone", true, router, f.devices[0])
+		f.Enrol(f.last(), "br2") // it never connects
+		f.setBehind("br2", netip.MustParsePrefix("10.20.3.0/24"), netip.MustParsePrefix("fd20::/64"))
+		f.wantLAN("from the inner branch's addresses", false, router, f.devices[0])
+		f.setBehind("br2", netip.MustParsePrefix("10.20.4.0/24"), netip.MustParsePrefix("fd20:0:0:1::/64"))
+		f.wantLAN("from its own addresses", true, router, f.devices[0])
+	})
 	withFleet(t, "only administrators make one", 1, 1, func(f *fleet) {
 		ctx, g := api.WithCaller(f.t.Context(), api.Caller{Role: api.RoleOperator}), f.last()
 		_, added := g.AddDevice(ctx, api.NewDevice{Name: "br1", PublicKey: newPublicKey(), Networks: branchLANs})

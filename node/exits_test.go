@@ -123,3 +123,29 @@ func TestFlowsKeepTheirExit(t *testing.T) {
 		want("its exit drains", first, second, 0)
 	})
 }
+
+// The host of each gateway answers a ping to any address, so a fallback to the device's own gateway would show.
+func TestDefaultRouteHasNoFallback(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "its only exit dies", 2, 1, func(f *fleet) {
+		d, internet := f.devices[0], netip.MustParseAddr("198.51.100.77")
+		own, exit := f.gateways[0], f.gateways[1]
+		if d.At(f.t, f.gateways...) == exit {
+			own, exit = exit, own
+		}
+		all := []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}
+		succeeds(own.AddNetwork(f.t.Context(), api.NewNetwork{Name: "egress", Prefixes: all, Via: []string{exit.Name}}))
+		time.Sleep(2 * time.Second)
+		if !d.Ping(internet, time.Second) {
+			f.t.Error("no answer through the exit")
+		}
+		exit.Kill()
+		time.Sleep(3 * time.Second)
+		if outside, inner := d.Ping(internet, time.Second), d.Ping(nodetest.Inner, time.Second); outside || !inner {
+			f.t.Errorf("without the exit the internet answers: %v, the gateway: %v", outside, inner)
+		}
+		if got := succeeds(own.ShowNetwork(f.t.Context(), "egress")).Problems; len(got) != 1 || got[0].Result != api.Fail {
+			f.t.Errorf("problems: %v", got)
+		}
+	})
+}

@@ -127,7 +127,7 @@ func TestBrowserNetworks(t *testing.T) {
 
 	p.click("Networks", "Add network")
 	p.fill("Network name", "servers")
-	p.fill("Prefixes", "10.20.1.0/24")
+	p.fill("Prefixes", "10.20.0.0/16")
 	p.click("berlin", "Add network")
 	p.inspect("overlaps")
 	p.fill("Prefixes", "10.77.0.0/24")

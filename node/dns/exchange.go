@@ -63,7 +63,7 @@ func (s *Server) exchangeAt(ctx context.Context, exit cluster.Node, payload []by
 // exitsTo returns the gateways that offer the network of an address.
 func exitsTo(a netip.Addr, networks []cluster.Network) []cluster.Node {
 	for _, n := range networks {
-		if slices.ContainsFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Contains(a) }) {
+		if slices.ContainsFunc(n.Routes, func(p netip.Prefix) bool { return p.Contains(a) }) {
 			return n.Via
 		}
 	}

@@ -125,7 +125,7 @@ func (s *Server) onChange(refs []cluster.Ref) {
 				s.changes.devices = map[string]struct{}{}
 			}
 			s.changes.devices[ref.ID] = struct{}{}
-		case "setting", "gateway", "admission", cluster.KindNetwork:
+		case "setting", "gateway", "admission", cluster.KindNetwork, cluster.KindBranch:
 			s.changes.others = true
 		default:
 			continue

@@ -76,7 +76,7 @@ func (x *Exits) Attach(set func(vpn.PartnerID, []vpn.Network)) error {
 
 // changesNetworks reports whether Store.Networks or Store.Gateways may differ after a change.
 func changesNetworks(r cluster.Ref) bool {
-	return r.Kind == cluster.KindNetwork || r.Kind == "gateway" || r.Kind == "admission" ||
+	return r.Kind == cluster.KindNetwork || r.Kind == cluster.KindBranch || r.Kind == "gateway" || r.Kind == "admission" ||
 		r == cluster.Ref{Kind: "setting", ID: cluster.SettingPool}
 }
 
@@ -217,7 +217,7 @@ func (x *Exits) publish() {
 	}
 	var routes []vpn.Network
 	for _, n := range x.networks {
-		routes = append(routes, routesOf(n.Prefixes, orderExits(x.candidates(n)))...)
+		routes = append(routes, routesOf(n.Routes, orderExits(x.candidates(n)))...)
 	}
 	x.set(vpn.PartnerID(x.cfg.Self), routes)
 }

@@ -100,7 +100,8 @@ func TestPlanBranches(t *testing.T) {
 		}
 		return all
 	}
-	branches := []cluster.Branch{{Name: "br1", Networks: []netip.Prefix{netip.MustParsePrefix("10.20.0.0/16")}}}
+	lan := []netip.Prefix{netip.MustParsePrefix("10.20.0.0/16")}
+	branches := []cluster.Branch{{Name: "br1", Prefixes: lan, Networks: lan}}
 	var plan hostPlan
 	for _, step := range []struct{ what, local, remote, peers, kept string }{
 		{"a peer from before", "", "10.0.0.0/8", "10.20.0.7/32", "[10.20.0.7/32]"},
@@ -121,7 +122,7 @@ func TestPlanBranches(t *testing.T) {
 func TestPlanHasAllRoutedNetworks(t *testing.T) {
 	self, other := cluster.Node{1}, cluster.Node{2}
 	network := func(prefix string, routed bool, via cluster.Node) cluster.Network {
-		return cluster.Network{Prefixes: []netip.Prefix{netip.MustParsePrefix(prefix)}, Routed: routed, Via: []cluster.Node{via}}
+		return cluster.Network{Routes: []netip.Prefix{netip.MustParsePrefix(prefix)}, Routed: routed, Via: []cluster.Node{via}}
 	}
 	networks := []cluster.Network{network("10.1.0.0/16", true, self), network("10.2.0.0/16", true, other), network("10.3.0.0/16", false, other)}
 	for virtual, want := range map[bool]string{false: "[10.1.0.0/16] [10.2.0.0/16]", true: "[10.1.0.0/16 10.2.0.0/16] []"} {

@@ -13,6 +13,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/gaissmai/bart"
+
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/vpn/tun"
@@ -42,7 +44,7 @@ type Host struct {
 func NewHost(self cluster.Node, store *cluster.Store, log *slog.Logger) *Host {
 	h := &Host{self: self, store: store, log: log, changed: make(chan struct{}, 1)}
 	store.Subscribe(func(refs []cluster.Ref) {
-		if slices.ContainsFunc(refs, func(r cluster.Ref) bool { return r.Kind == cluster.KindBranch || changesNetworks(r) }) {
+		if slices.ContainsFunc(refs, changesNetworks) {
 			wake(h.changed)
 		}
 	})
@@ -152,9 +154,9 @@ type clash struct {
 // a smaller branch, as the default route does. Once a branch is routed, whoever connects from it comes through the tunnel.
 // So peers count only before that, and then until they hang up.
 func planBranches(branches []cluster.Branch, use tun.HostUse, was hostPlan) (plan hostPlan) {
-	routed := make(map[netip.Prefix]bool, len(was.Branches))
+	var routed bart.Lite
 	for _, p := range was.Branches {
-		routed[p] = true
+		routed.Insert(p)
 	}
 	for _, b := range branches {
 		plan.ByDevice = append(plan.ByDevice, b.Networks)
@@ -168,11 +170,21 @@ func planBranches(branches []cluster.Branch, use tun.HostUse, was hostPlan) (pla
 				}
 			}
 			keep(use.Local, netip.Prefix.IsValid)
-			keep(use.Remote, func(q netip.Prefix) bool { return q.Bits() >= p.Bits() })
-			keep(use.Peers, func(q netip.Prefix) bool { return !routed[p] || slices.Contains(was.Kept, q) })
+			keep(use.Remote, func(q netip.Prefix) bool { return q.Bits() >= claimedBits(b, p) })
+			keep(use.Peers, func(q netip.Prefix) bool { return !routed.Contains(q.Addr()) || slices.Contains(was.Kept, q) })
 		}
 	}
 	return plan
+}
+
+// claimedBits returns the length of the branch's prefix of which one of its Networks is a part.
+func claimedBits(b cluster.Branch, part netip.Prefix) (bits int) {
+	for _, p := range b.Prefixes {
+		if cluster.Covers(p, part) {
+			bits = max(bits, p.Bits())
+		}
+	}
+	return bits
 }
 
 // addRouted adds the routed networks. A gateway serves those of which it is an exit, and all if it has a virtual address,
@@ -182,9 +194,9 @@ func (p *hostPlan) addRouted(networks []cluster.Network, self cluster.Node, virt
 		switch {
 		case !n.Routed:
 		case virtual || slices.Contains(n.Via, self):
-			p.Routed = append(p.Routed, n.Prefixes...)
+			p.Routed = append(p.Routed, n.Routes...)
 		default:
-			p.RoutedByOthers = append(p.RoutedByOthers, n.Prefixes...)
+			p.RoutedByOthers = append(p.RoutedByOthers, n.Routes...)
 		}
 	}
 }

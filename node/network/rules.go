@@ -297,7 +297,7 @@ func (s *RuleState) readRanges(store *cluster.Store) error {
 		}
 	}
 	for _, b := range store.Branches() {
-		s.Branches[b.Key] = b.Networks
+		s.Branches[b.Key] = b.Prefixes
 	}
 	return err
 }

@@ -183,7 +183,7 @@ func (c *CompiledRules) isRouted(s cluster.Selector) bool {
 	if s.Prefix.IsSingleIP() && slices.Contains(c.unrouted(), s.Prefix.Addr()) {
 		return false
 	}
-	return slices.ContainsFunc(c.inbound(), func(p netip.Prefix) bool { return p.Overlaps(s.Prefix) && p.Bits() <= s.Prefix.Bits() })
+	return slices.ContainsFunc(c.inbound(c.selected), func(p netip.Prefix) bool { return p.Overlaps(s.Prefix) && p.Bits() <= s.Prefix.Bits() })
 }
 
 // sides reports whether a selector may have devices, and other addresses.
@@ -197,7 +197,7 @@ func (c *CompiledRules) sides(s cluster.Selector) (devices, others bool) {
 		if s.Prefix.IsSingleIP() {
 			return c.IsDevice(s.Prefix.Addr()), !c.IsDevice(s.Prefix.Addr())
 		}
-		all := slices.Concat(append(slices.Collect(maps.Values(c.Branches)), c.Pool)...)
+		all := append(allPrefixes(c.selected.branches), c.Pool...)
 		covers := func(p netip.Prefix) bool { return p.Overlaps(s.Prefix) && p.Bits() <= s.Prefix.Bits() }
 		return slices.ContainsFunc(all, s.Prefix.Overlaps), !slices.ContainsFunc(all, covers)
 	default:

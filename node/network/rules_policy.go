@@ -263,11 +263,21 @@ func listensAt(g cluster.Gateway) (addresses []netip.Addr, ports []uint16) {
 	return addresses, ports
 }
 
-// selection has the keys of the devices that rules can select.
-type selection struct{ byTag, byRuleID map[string][]cluster.Key }
+// selection has the keys of the devices that rules can select, and the addresses that belong to each network and branch.
+type selection struct {
+	byTag, byRuleID map[string][]cluster.Key
+	ranges          cluster.Ranges
+	branches        map[cluster.Key][]netip.Prefix
+	routed          []netip.Prefix
+}
 
 func (s RuleState) selection() selection {
-	x := selection{map[string][]cluster.Key{}, map[string][]cluster.Key{}}
+	x := selection{byTag: map[string][]cluster.Key{}, byRuleID: map[string][]cluster.Key{}, branches: map[cluster.Key][]netip.Prefix{}}
+	x.ranges = cluster.NewRanges(s.Pool, allPrefixes(s.Networks), allPrefixes(s.Branches))
+	for key, prefixes := range s.Branches {
+		x.branches[key] = x.ranges.Remaining(prefixes)
+	}
+	x.routed = x.ranges.Remaining(allPrefixes(s.Routed))
 	for key, d := range s.Selectable {
 		for _, tag := range d.Tags.List() {
 			x.byTag[tag] = append(x.byTag[tag], key)
@@ -277,6 +287,10 @@ func (s RuleState) selection() selection {
 		}
 	}
 	return x
+}
+
+func allPrefixes[K comparable](m map[K][]netip.Prefix) []netip.Prefix {
+	return slices.Concat(slices.Collect(maps.Values(m))...)
 }
 
 func (x selection) keys(s cluster.Selector) []cluster.Key {
@@ -293,10 +307,10 @@ func (x selection) keys(s cluster.Selector) []cluster.Key {
 // policy resolves the rules. origins has, for each rule of the policy, its index in s.Rules.
 func (s RuleState) policy(x selection) (p filter.Policy, origins []int) {
 	p = filter.Policy{
-		Devices: slices.Clone(s.Pool), Outside: s.Outside, Inner: s.Inner, Routed: s.inbound(), Unrouted: s.unrouted(),
+		Devices: slices.Clone(s.Pool), Outside: s.Outside, Inner: s.Inner, Routed: s.inbound(x), Unrouted: s.unrouted(),
 		BetweenDevices: s.Devices != cluster.Deny, WithNetworks: s.Defaults.Networks != cluster.Deny, Guarded: s.guarded(),
 	}
-	for _, networks := range s.Branches {
+	for _, networks := range x.branches {
 		p.Devices = append(p.Devices, networks...)
 	}
 	sets := map[string]int{}
@@ -322,11 +336,11 @@ var everywhere = []netip.Prefix{netip.PrefixFrom(netip.IPv4Unspecified(), 0), ne
 
 // inbound returns the sources that the default for networks lets connect to devices. Without defaults these are all, as on
 // the imported server.
-func (s RuleState) inbound() []netip.Prefix {
+func (s RuleState) inbound(x selection) []netip.Prefix {
 	if s.Unset() {
 		return everywhere
 	}
-	return slices.Concat(slices.Collect(maps.Values(s.Routed))...)
+	return x.routed
 }
 
 // unrouted returns the exceptions from inbound: the addresses of gateways, which any program on their hosts can use.
@@ -348,10 +362,10 @@ func (s RuleState) set(end cluster.Selector, x selection) (set filter.Set) {
 	switch end.Kind {
 	case cluster.SelectDevice, cluster.SelectTag:
 		for _, key := range x.keys(end) {
-			set.Prefixes = append(appendSingles(set.Prefixes, s.Selectable[key].Addresses), s.Branches[key]...)
+			set.Prefixes = append(appendSingles(set.Prefixes, s.Selectable[key].Addresses), x.branches[key]...)
 		}
 	case cluster.SelectNetwork:
-		set.Prefixes = s.Networks[end.Name]
+		set.Prefixes = x.ranges.Remaining(s.Networks[end.Name])
 	case cluster.SelectPrefix:
 		set.Prefixes = []netip.Prefix{end.Prefix}
 	case cluster.SelectDevices:
@@ -360,9 +374,7 @@ func (s RuleState) set(end cluster.Selector, x selection) (set filter.Set) {
 		set.Prefixes = appendSingles(nil, s.Gateways)
 	case cluster.SelectInternet:
 		set.Internet, set.Except = true, appendSingles(slices.Clone(s.Links), slices.Concat(s.Gateways, s.Further))
-		for _, prefixes := range s.Networks {
-			set.Except = append(set.Except, prefixes...)
-		}
+		set.Except = append(set.Except, slices.DeleteFunc(allPrefixes(s.Networks), cluster.IsDefaultRoute)...)
 	case cluster.SelectAny:
 		set.Prefixes = everywhere
 	}

@@ -180,3 +180,34 @@ func BenchmarkRulesCompile(b *testing.B) {
 		changed.Compile()
 	}
 }
+
+// A rule for a network, and the default for a routed network, do not cover what lies inside that network.
+func TestRulesOfNestedRanges(t *testing.T) {
+	network := func(name, prefix string, routed bool) cluster.Network {
+		return cluster.Network{Name: name, Prefixes: []netip.Prefix{netip.MustParsePrefix(prefix)}, Routed: routed}
+	}
+	nested := func(d cluster.Defaults, rules ...string) *CompiledRules {
+		return ruleState(t, d, rules...).WithBranch(cluster.Key{2}, []netip.Prefix{netip.MustParsePrefix("10.20.7.0/24")}).
+			WithNetworks(cluster.NetworkEdits{Put: []cluster.Network{
+				network("corp", "10.0.0.0/8", true), network("cloud", "10.5.0.0/16", false),
+				network("lab", "10.20.9.0/24", false), network("egress", "0.0.0.0/0", false),
+			}}).Compile()
+	}
+	const hosts = "10.1.0.1 10.5.0.1 10.20.0.1 10.20.7.1 10.20.9.1 100.64.0.8 8.8.8.8 9.9.9.9"
+	device, inbound := netip.MustParseAddr("100.64.0.7"), nested(cluster.FirstDefaults)
+	for to, open := range map[string]string{
+		"network:corp": "10.1.0.1", "tag:branch": "10.20.0.1", "network:lab": "10.20.9.1", "network:egress": "8.8.8.8", "internet": "8.8.8.8",
+	} {
+		rules := nested(cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny}, "devices "+to)
+		for host := range strings.FieldsSeq(hosts) {
+			if got := rules.Allows(device, netip.MustParseAddrPort(host+":22")); got != (host == open) {
+				t.Errorf("a rule to %s: %s is open: %v", to, host, got)
+			}
+		}
+	}
+	for host := range strings.FieldsSeq(hosts) {
+		if got := inbound.Allows(netip.MustParseAddr(host), netip.AddrPortFrom(device, 22)); got != (host == "10.1.0.1") {
+			t.Errorf("%s connects to a device: %v", host, got)
+		}
+	}
+}

@@ -84,7 +84,8 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 	e := c.enrolment(f, d.Networks)
 	config := control.Config{
 		Name: d.Name, ClusterKey: s.key, Gateways: s.gatewaysFor(d.Key, from, backups), Preferred: s.balancers.For(d.Tags),
-		Routes: e.AllowedIPs, InsideDNS: e.InsideDNS, MTU: cmp.Or(e.MTU, s.gatewayMTU), Networks: d.Networks, Pin: s.pin,
+		Routes: e.AllowedIPs, InsideDNS: e.InsideDNS, MTU: cmp.Or(e.MTU, s.gatewayMTU), Pin: s.pin,
+		Networks: s.routes.ranges.Remaining(d.Networks),
 	}
 	if recorded.Imported || recorded.Endpoint == "" { // the cluster has not written the file
 		config.Keep = control.Keep{

@@ -77,14 +77,14 @@ func (s *Service) planNetworks(ctx context.Context, a api.ConfigApply) (plan net
 	return plan, networkError("", s.store.TryNetworks(ctx, plan.NetworkEdits))
 }
 
-// checkApart refuses networks that overlap the new pool or the new branches of the same document. The store sees that only
-// once the networks are written.
+// checkApart refuses networks that lie in the new pool, or have the prefix of a new branch, of the same document. The store
+// sees that only once the networks are written.
 func checkApart(networks []cluster.Network, edits []cluster.DeviceEdit, settings map[string][]byte) error {
-	check := func(with string, others ...netip.Prefix) error {
+	check := func(with string, clash func(other, p netip.Prefix) bool, others ...netip.Prefix) error {
 		for _, other := range others {
 			for _, n := range networks {
-				if i := slices.IndexFunc(n.Prefixes, other.Overlaps); i >= 0 {
-					return api.Errorf(api.Invalid, "an address can be in one place only: choose another range",
+				if i := slices.IndexFunc(n.Prefixes, func(p netip.Prefix) bool { return clash(other, p) }); i >= 0 {
+					return api.Errorf(api.Invalid, "a prefix can be in one place only: choose another range",
 						"network %q cannot have %s, which overlaps %s (%s)", n.Name, n.Prefixes[i], with, other)
 				}
 			}
@@ -92,10 +92,10 @@ func checkApart(networks []cluster.Network, edits []cluster.DeviceEdit, settings
 		return nil
 	}
 	pool, _ := cluster.ParsePool(string(settings[cluster.SettingPool])) // zero, which overlaps nothing, if it stays
-	err := check("the address pool", pool)
+	err := check("the address pool", cluster.Covers, pool)
 	for _, e := range edits {
 		if err == nil && e.New != nil && (e.Old == nil || e.New.ChangesNetworks(e.Old)) {
-			err = check(fmt.Sprintf("a network behind device %q", e.New.Name), e.New.Networks...)
+			err = check(fmt.Sprintf("a network behind device %q", e.New.Name), func(a, b netip.Prefix) bool { return a == b }, e.New.Networks...)
 		}
 	}
 	return err

@@ -16,7 +16,8 @@ import (
 // destinations a file sends into the tunnel.
 type clusterRoutes struct {
 	pool     []netip.Prefix
-	networks []netip.Prefix // behind gateways and devices
+	networks []netip.Prefix // behind gateways and devices, without default routes
+	ranges   cluster.Ranges // of pool and networks
 	gateways []netip.Addr   // to which devices send their datagrams
 	hash     uint64
 
@@ -34,17 +35,17 @@ func (s *Service) clusterRoutes(gateways fileGateways, coming ...netip.Prefix) (
 	for _, n := range networks {
 		r.networks = append(r.networks, n.Prefixes...)
 	}
+	r.networks = slices.DeleteFunc(r.networks, cluster.IsDefaultRoute)
 	for _, b := range s.store.Branches() {
-		r.networks = append(r.networks, b.Networks...)
+		r.networks = append(r.networks, b.Prefixes...)
 	}
+	r.ranges = cluster.NewRanges(r.pool, r.networks)
 	for _, g := range gateways {
 		r.gateways = append(append(r.gateways, g.ip), g.Virtual...)
 	}
 	r.hash = hashPrefixes(0, r.allowedIPs(cluster.DeviceFile{AllowCluster: true}, nil))
 	return r, cmp.Or(err1, err2, err3)
 }
-
-func isDefaultRoute(p netip.Prefix) bool { return p.Bits() == 0 }
 
 // chosen returns the destinations of a file by its options, else by the setting. own is the networks behind the device.
 // A branch gets the cluster unasked, and never the whole internet.
@@ -53,7 +54,7 @@ func (r clusterRoutes) chosen(f cluster.DeviceFile, own []netip.Prefix) (prefixe
 	case f.AllowCluster || len(f.AllowedIPs) > 0:
 		return f.AllowedIPs, f.AllowCluster
 	case len(own) > 0:
-		return slices.DeleteFunc(slices.Clone(r.setting), isDefaultRoute), true
+		return slices.DeleteFunc(slices.Clone(r.setting), cluster.IsDefaultRoute), true
 	}
 	return r.setting, r.settingCluster
 }
@@ -72,10 +73,11 @@ func (r clusterRoutes) allowedIPs(f cluster.DeviceFile, own []netip.Prefix) []ne
 		chosen = slices.Concat(chosen, r.networks, r.pool)
 	}
 	var outside, inside netipx.IPSetBuilder
-	for _, p := range own {
-		if !slices.ContainsFunc(r.pool, p.Overlaps) && !isDefaultRoute(p) { // an import may have left such
-			outside.AddPrefix(p)
-		}
+	unusable := func(p netip.Prefix) bool { // an import may have left such
+		return cluster.IsDefaultRoute(p) || slices.ContainsFunc(r.pool, func(q netip.Prefix) bool { return cluster.Covers(q, p) })
+	}
+	for _, p := range r.ranges.Remaining(slices.DeleteFunc(slices.Clone(own), unusable)) {
+		outside.AddPrefix(p)
 	}
 	endpoint, _ := parseEndpoint(f.Endpoint)
 	for _, a := range append([]netip.Addr{endpoint}, r.gateways...) {
@@ -88,7 +90,7 @@ func (r clusterRoutes) allowedIPs(f cluster.DeviceFile, own []netip.Prefix) []ne
 	}
 	inside.RemoveSet(setOf(&outside))
 	for _, p := range chosen {
-		if isDefaultRoute(p) {
+		if cluster.IsDefaultRoute(p) {
 			inside.AddPrefix(p)
 		}
 	}

@@ -26,6 +26,7 @@ func TestAllowedIPs(t *testing.T) {
 		{"a branch", "0.0.0.0/0,::/0", "", "10.20.0.0/16", "10.30.0.0/16 " + pool},
 		{"a branch within the setting", "10.20.0.0/14", "", "10.20.0.0/16", "10.21.0.0/16 10.22.0.0/15 10.30.0.0/16 " + pool},
 		{"a branch with a full tunnel", "", "0.0.0.0/0,fd20::/47", "10.20.0.0/16,fd20::/48", "0.0.0.0/0 fd20:0:1::/48"},
+		{"a branch around others", "", "", "10.0.0.0/8,100.0.0.0/8", "10.20.0.0/16 10.30.0.0/16 " + pool},
 		{"nothing is left", "", "10.20.1.0/24", "10.20.0.0/16", pool},
 		{"gateways stay outside", "", "192.0.2.0/30", "10.20.0.0/16", "192.0.2.0/32 192.0.2.3/32"},
 		{"an imported default route", "", "", "0.0.0.0/0,10.20.0.0/16", "10.30.0.0/16 " + pool},
@@ -34,6 +35,7 @@ func TestAllowedIPs(t *testing.T) {
 		f := cluster.DeviceFile{Endpoint: "192.0.2.2:51820"}
 		r.pool, _ = parse(pool)
 		r.networks, _ = parse("10.20.0.0/16,10.30.0.0/16")
+		r.ranges = cluster.NewRanges(r.pool, r.networks)
 		r.setting, r.settingCluster = parse(c.setting)
 		f.AllowedIPs, f.AllowCluster = parse(c.option)
 		own, _ := parse(c.own)

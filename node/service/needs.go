@@ -105,7 +105,9 @@ func (in infrastructure) hasVirtualNextHop(n exitNetwork, exit fileGateway) bool
 	inside := linksOf(n)
 	if len(inside) == 0 {
 		for _, other := range in.networks {
-			inside = slices.Concat(inside, other.Prefixes, linksOf(other))
+			if !slices.ContainsFunc(other.Prefixes, cluster.IsDefaultRoute) {
+				inside = slices.Concat(inside, other.Prefixes, linksOf(other))
+			}
 		}
 	}
 	return slices.ContainsFunc(inside, func(p netip.Prefix) bool { return slices.ContainsFunc(exit.Virtual, p.Contains) })
@@ -142,7 +144,7 @@ func (in infrastructure) providersOf(a netip.Addr) (nodes []cluster.Node, depend
 		return in.living(has), true
 	}
 	for _, n := range in.networks {
-		if slices.ContainsFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Contains(a) }) {
+		if slices.ContainsFunc(n.Routes, func(p netip.Prefix) bool { return p.Contains(a) }) {
 			return n.providers(), true
 		}
 	}

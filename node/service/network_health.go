@@ -22,15 +22,16 @@ func (s *Service) describeNetworks(r *Running) ([]api.Network, error) {
 	pool, err2 := s.store.PoolInUse()
 	devices := pool.All()
 	for _, b := range s.store.Branches() {
-		devices = append(devices, b.Networks...)
+		devices = append(devices, b.Prefixes...)
 	}
+	ipv6Default := slices.ContainsFunc(networks, func(n cluster.Network) bool { return slices.Contains(n.Prefixes, defaultRoutes[1]) })
 	all := make([]api.Network, len(networks))
 	for i, n := range networks {
 		d := api.Network{NewNetwork: definitionOf(n, gateways), Exits: r.Exits(n), Routes: lanRoutes(n, gateways, devices)}
 		for j := range d.Exits {
 			d.Exits[j].Gateway = d.Via[j]
 		}
-		d.Problems = networkProblems(n, d.Exits)
+		d.Problems = networkProblems(n, d.Exits, ipv6Default)
 		all[i] = d
 	}
 	return all, cmp.Or(err1, err2)
@@ -67,7 +68,8 @@ func lanRoutes(n cluster.Network, gateways []cluster.Gateway, devices []netip.Pr
 }
 
 // networkProblems leaves out gateways that are down while another carries the network: other checks name those.
-func networkProblems(n cluster.Network, exits []api.Exit) []api.Check {
+// ipv6Default says that some network has ::/0.
+func networkProblems(n cluster.Network, exits []api.Exit, ipv6Default bool) []api.Check {
 	all := []api.Check{}
 	add := func(result, hint, format string, args ...any) {
 		text := fmt.Sprintf("network %q ", n.Name) + fmt.Sprintf(format, args...)
@@ -77,6 +79,9 @@ func networkProblems(n cluster.Network, exits []api.Exit) []api.Check {
 	for _, o := range n.Shadowed {
 		add(api.Fail, "change it with "+set+" --prefixes`, or remove it", "has %s without effect: it overlaps %s (%s)",
 			o.Prefix, o.With, o.Other)
+	}
+	if slices.Contains(n.Prefixes, defaultRoutes[0]) && !ipv6Default {
+		add(api.Warn, "add ::/0 with "+set+" --prefixes`", "has the default route of IPv4 only: IPv6 leaves at each device's own gateway")
 	}
 	if len(exits) == 0 {
 		add(api.Fail, "name others with "+set+" --via`", "is unreachable: its gateways have left the cluster")
