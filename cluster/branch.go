@@ -185,3 +185,14 @@ func (t *branchTable) find(match func(netip.Prefix) bool) (Branch, netip.Prefix,
 	}
 	return Branch{}, netip.Prefix{}, false
 }
+
+// ParseBranchSummary reads at most 16 prefixes that a branch could have.
+func ParseBranchSummary(s string) ([]netip.Prefix, error) {
+	all, err := parsePrefixes(s, 16)
+	for _, p := range all {
+		if reason := unfitPrefix(p); reason != "" {
+			return nil, fmt.Errorf("%s %s; name a range such as 10.77.0.0/16", p, reason)
+		}
+	}
+	return all, err
+}

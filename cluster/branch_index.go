@@ -29,6 +29,9 @@ type branchIndex struct {
 // read only. See KindBranch for changes.
 func (s *Store) Branches() []Branch { return s.branches.table.Load().all }
 
+// BranchPrefixes returns the Prefixes of all branches, the oldest claim first. The slice is shared: read only.
+func (s *Store) BranchPrefixes() []netip.Prefix { return s.branches.table.Load().prefixes }
+
 // Branch returns a device's entry in Branches, or the zero value. It reads nothing.
 func (s *Store) Branch(key Key) Branch { return s.branches.table.Load().byKey[key] }
 

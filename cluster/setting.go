@@ -26,6 +26,9 @@ const (
 	SettingDeviceMTU        = "device-mtu"         // in bytes; empty: the device chooses
 )
 
+// SettingBranchSummary has prefixes that files route in place of the branches inside them, for ParseBranchSummary.
+const SettingBranchSummary = "branch-summary"
+
 // SettingLoadBalancer describes what stands in front of gateways that share a public address.
 const SettingLoadBalancer = "load-balancer"
 
@@ -85,6 +88,7 @@ var AdminSettings = []AdminSetting{
 		SettingAuditLevel, AuditAll, "", "changes that the audit log records: all, security or off",
 		oneOf(AuditAll, AuditSecurity, AuditOff),
 	},
+	{SettingBranchSummary, "", "none", "prefixes with room for all branches, so that a new branch outdates no file", parses(ParseBranchSummary)},
 	{SettingClientBalancers, "", "none", "balancers that the clients of tagged devices try first: TAG=HOST:PORT, …", parses(ParseBalancers)},
 	{SettingDeviceAllowedIPs, "", "all", "destinations that new devices route through the tunnel; cluster: the pool and all networks", checkAllowedIPs},
 	{SettingDeviceDNS, "", "none", "resolvers and search domains of new devices", parses(ParseDNS)},

@@ -133,6 +133,25 @@ func (c *CompiledRules) Allows(from netip.Addr, to netip.AddrPort) bool {
 	return c.filter.Explain(from, to.Addr(), filter.TCP, to.Port()).Allowed
 }
 
+// Peers returns a function that reports whether a device may open a flow to a branch's prefix, or the reverse. The function
+// is for one goroutine.
+func (c *CompiledRules) Peers() func(d *cluster.Device, branch netip.Prefix) bool {
+	var last *cluster.Device
+	var device filter.Party
+	branches := map[netip.Prefix]filter.Party{}
+	return func(d *cluster.Device, branch netip.Prefix) bool {
+		if d != last {
+			last, device = d, c.filter.PartyOf(appendSingles(slices.Clone(c.Branches[d.Key]), d.Addresses)...)
+		}
+		party, known := branches[branch]
+		if !known {
+			party = c.filter.PartyOf(branch)
+			branches[branch] = party
+		}
+		return c.filter.Connects(device, party)
+	}
+}
+
 // Breach is an expectation that does not hold, and a flow that shows it.
 type Breach struct {
 	Expectation cluster.Rule

@@ -95,7 +95,7 @@ func TestFileOfAClientIsNeverOutdated(t *testing.T) {
 	s := configsOf(1, "192.0.2.1:7", "192.0.2.2:7").settings
 	for _, client := range []*cluster.Client{nil, {}} {
 		f := cluster.DeviceFile{Endpoint: "192.0.2.9:7", Gateway: cluster.Node{9}, Routes: 2, Client: client}
-		if problem, outdated := s.gateways.problem(f), s.routes.outdated(f, nil); (problem != "") != (client == nil) || outdated != (client == nil) {
+		if problem, outdated := s.gateways.problem(f), s.routes.outdated(f, nil, nil); (problem != "") != (client == nil) || outdated != (client == nil) {
 			t.Errorf("client %v: problem %q, old routes: %v", client, problem, outdated)
 		}
 	}

@@ -235,7 +235,7 @@ func (s *Service) fileProblems(d *indexedDevice, problem string, v *deviceView) 
 	}
 	add(problem != "", problem)
 	add(v.gateways.strands(*d.file), api.FileStranded)
-	add(v.routes.outdated(*d.file, d.Networks), api.FileOldRoutes)
+	add(v.routes.outdated(*d.file, d.Networks, func(p netip.Prefix) bool { return v.peers(&d.Device, p) }), api.FileOldRoutes)
 	add(v.outdated(*d.file, d.Networks), api.FileOldSettings)
 	add(s.sessions.UsesOlderFile(d.Key, d.file, v.stats), api.FileNotInUse)
 	return all

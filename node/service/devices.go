@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"net/netip"
 	"strings"
 	"time"
 
@@ -66,13 +67,18 @@ type deviceView struct {
 	keys      cluster.WireGuardKeys
 	stats     session.Stats
 	conflicts map[cluster.Key][]string
+	peers     func(*cluster.Device, netip.Prefix) bool // whether rules let a device and a branch connect
 }
 
 func (s *Service) deviceView(stats session.Stats, conflicts conflictIndex) (deviceView, error) {
 	names, err1 := s.store.GatewayNames()
 	settings, err2 := s.fileSettings()
 	keys, err3 := s.store.WireGuardKeys()
-	return deviceView{settings, names, keys, stats, conflicts.byDevice}, cmp.Or(err1, err2, err3)
+	peers := func(*cluster.Device, netip.Prefix) bool { return true } // devices are listed also while the rules cannot be read
+	if rules, err := s.rules(); err == nil {
+		peers = rules.Peers()
+	}
+	return deviceView{settings, names, keys, stats, conflicts.byDevice, peers}, cmp.Or(err1, err2, err3)
 }
 
 // devices describes devices in full.

@@ -2,11 +2,12 @@ package service
 
 import (
 	"cmp"
+	"crypto/sha256"
 	"encoding/binary"
-	"hash/fnv"
 	"net/netip"
 	"slices"
 
+	"github.com/gaissmai/bart"
 	"go4.org/netipx"
 
 	"gatemesh/cluster"
@@ -19,7 +20,11 @@ type clusterRoutes struct {
 	networks []netip.Prefix // behind gateways and devices, without default routes
 	ranges   cluster.Ranges // of pool and networks
 	gateways []netip.Addr   // to which devices send their datagrams
+
+	// The hash of the routes is a sum, to which each of branches adds. So it tells which branches are younger than a file.
 	hash     uint64
+	branches []netip.Prefix // the oldest first, without those that an older route covers
+	earlier  map[uint64]int // how many of branches had been added, by the hash at that time
 
 	setting        []netip.Prefix // device-allowed-ips
 	settingCluster bool           // and whether it has the word
@@ -30,21 +35,39 @@ func (s *Service) clusterRoutes(gateways fileGateways, coming ...netip.Prefix) (
 	pool, err1 := s.store.PoolInUse()
 	networks, err2 := s.store.Networks()
 	setting, err3 := s.store.AdminSetting(cluster.SettingDeviceAllowedIPs)
-	r.pool, r.networks = pool.All(), slices.Clone(coming)
-	r.setting, r.settingCluster, _ = cluster.ParseAllowedIPs(setting) // checked when it was set
+	summaryText, err4 := s.store.AdminSetting(cluster.SettingBranchSummary)
+	summary, _ := cluster.ParseBranchSummary(summaryText) // both were checked when they were set
+	r.setting, r.settingCluster, _ = cluster.ParseAllowedIPs(setting)
 	for _, n := range networks {
 		r.networks = append(r.networks, n.Prefixes...)
 	}
-	r.networks = slices.DeleteFunc(r.networks, cluster.IsDefaultRoute)
-	for _, b := range s.store.Branches() {
-		r.networks = append(r.networks, b.Prefixes...)
-	}
-	r.ranges = cluster.NewRanges(r.pool, r.networks)
 	for _, g := range gateways {
 		r.gateways = append(append(r.gateways, g.ip), g.Virtual...)
 	}
-	r.hash = hashPrefixes(0, r.allowedIPs(cluster.DeviceFile{AllowCluster: true}, nil))
-	return r, cmp.Or(err1, err2, err3)
+	branches := slices.Concat(s.store.BranchPrefixes(), coming)
+	r.pool, r.networks = pool.All(), slices.DeleteFunc(r.networks, cluster.IsDefaultRoute)
+	r.ranges = cluster.NewRanges(r.pool, r.networks, branches)
+	r.networks = append(r.networks, summary...)
+	r.addBranches(branches)
+	return r, cmp.Or(err1, err2, err3, err4)
+}
+
+// addBranches completes networks with the prefixes of branches, the oldest first, and computes the hashes.
+func (r *clusterRoutes) addBranches(prefixes []netip.Prefix) {
+	r.hash = hashPrefixes(r.allowedIPs(cluster.DeviceFile{AllowCluster: true}, nil))
+	r.earlier = map[uint64]int{r.hash: 0}
+	var routed bart.Lite
+	for _, p := range r.networks {
+		routed.Insert(p)
+	}
+	for _, p := range prefixes {
+		if !routed.LookupPrefix(p) {
+			routed.Insert(p)
+			r.branches, r.hash = append(r.branches, p), r.hash+hashPrefixes([]netip.Prefix{p})<<1
+			r.earlier[r.hash] = len(r.branches)
+		}
+	}
+	r.networks = append(r.networks, r.branches...)
 }
 
 // chosen returns the destinations of a file by its options, else by the setting. own is the networks behind the device.
@@ -110,20 +133,34 @@ func setOf(b *netipx.IPSetBuilder) *netipx.IPSet {
 func (r clusterRoutes) mark(f cluster.DeviceFile, own []netip.Prefix) uint64 {
 	switch _, withCluster := r.chosen(f, own); {
 	case withCluster:
-		return hashPrefixes(r.hash, own)
+		return r.hash + r.ownHash(own)<<1
 	case len(own) > 0:
-		return hashPrefixes(0, own)
+		return r.ownHash(own)
 	}
 	return 0
 }
 
-// outdated reports whether networks have changed since a file was written, so that a new one would have other routes.
-func (r clusterRoutes) outdated(f cluster.DeviceFile, own []netip.Prefix) bool {
+// ownHash changes with what a file leaves out because it lies behind the device.
+func (r clusterRoutes) ownHash(own []netip.Prefix) uint64 {
+	return hashPrefixes(r.ranges.Remaining(own))
+}
+
+// outdated reports whether networks have changed since a file was written, so that a new one would have other routes. A branch
+// that was added since counts only if the device needs a route to it.
+func (r clusterRoutes) outdated(f cluster.DeviceFile, own []netip.Prefix, needs func(branch netip.Prefix) bool) bool {
 	if f.Client != nil { // it follows the cluster
 		return false
 	}
 	if f.Routes != 0 {
-		return f.Routes != hashPrefixes(r.hash, own) && f.Routes != hashPrefixes(0, own)
+		ownHash := r.ownHash(own)
+		had, known := r.earlier[f.Routes-ownHash<<1]
+		if !known {
+			return f.Routes != ownHash
+		}
+		return slices.ContainsFunc(r.branches[had:], func(p netip.Prefix) bool {
+			covers := func(q netip.Prefix) bool { return cluster.Covers(q, p) }
+			return (p.Addr().Is4() || !f.IPv4Only) && needs(p) && !slices.ContainsFunc(f.AllowedIPs, covers)
+		})
 	}
 	if len(own) == 0 || f.Endpoint == "" {
 		return false
@@ -133,13 +170,12 @@ func (r clusterRoutes) outdated(f cluster.DeviceFile, own []netip.Prefix) bool {
 	return len(f.AllowedIPs) == 0 || slices.ContainsFunc(f.AllowedIPs, overlapsOwn)
 }
 
-// hashPrefixes is never 0.
-func hashPrefixes(seed uint64, prefixes []netip.Prefix) uint64 {
-	b := binary.BigEndian.AppendUint64(nil, seed)
+// hashPrefixes is odd, so a mark is never 0.
+func hashPrefixes(prefixes []netip.Prefix) uint64 {
+	var b []byte
 	for _, p := range prefixes {
 		b = append(p.AppendTo(b), ' ')
 	}
-	h := fnv.New64a()
-	h.Write(b)
-	return h.Sum64() | 1
+	sum := sha256.Sum256(b) // sums of FNV hashes of similar prefixes collide
+	return binary.BigEndian.Uint64(sum[:]) | 1
 }
