@@ -203,7 +203,7 @@ func auditText(r ref, field string, c *cell) string {
 			return detailText(c)
 		}
 		if field == fieldNetworks {
-			return joinPrefixes(splitPrefixes(c.value), " ")
+			return joinNetworks(splitNetworks(c.value))
 		}
 		if field == fieldFile {
 			c = &cell{value: []byte(decodeDeviceFile(c.value).endpoints())}

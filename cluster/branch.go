@@ -20,9 +20,10 @@ import (
 type Branch struct {
 	Key      Key
 	Name     string
-	Prefixes []netip.Prefix // those of its claim that are in effect
-	Unusable []*BranchError // the others
-	Networks []netip.Prefix // what is routed to it: Prefixes without the longer prefixes of others
+	Prefixes []netip.Prefix  // those of its claim that are in effect
+	Unusable []*BranchError  // the others
+	Networks []netip.Prefix  // what is routed to it: Prefixes without the longer prefixes of others
+	Mapped   []BranchNetwork // those of Prefixes that have a LAN
 }
 
 // BranchError says why a network cannot be behind a device.
@@ -40,7 +41,7 @@ func (e *BranchError) Error() string {
 type branchClaim struct {
 	key      Key
 	name     string
-	networks []netip.Prefix
+	networks []BranchNetwork
 	since    uint64 // hybrid time
 }
 
@@ -54,13 +55,13 @@ func branchClaimOf(key Key, e *entity) branchClaim {
 	c := e.get(fieldNetworks)
 	_, text, _ := strings.Cut(string(c.value), sinceMark)
 	since, _ := strconv.ParseUint(text, 10, 64)
-	networks := splitPrefixes(c.value)
+	networks := splitNetworks(c.value)
 	return branchClaim{key, string(e.value(fieldName)), networks[:min(len(networks), MaxNetworks)], cmp.Or(since, c.stamp.time)}
 }
 
 // value returns fieldNetworks for a claim that keeps its age.
 func (c branchClaim) value() []byte {
-	return []byte(joinPrefixes(c.networks, " ") + sinceMark + strconv.FormatUint(c.since, 10))
+	return []byte(joinNetworks(c.networks) + sinceMark + strconv.FormatUint(c.since, 10))
 }
 
 // obstacle is a range that no branch may overlap with a prefix whose length is from minBits to maxBits.
@@ -68,6 +69,7 @@ type obstacle struct {
 	prefix           netip.Prefix
 	minBits, maxBits int
 	reason           string // as in BranchError
+	isPool           bool
 }
 
 // obstacleTo returns why no device can have a network; "": one can.
@@ -86,7 +88,7 @@ func obstacleTo(network netip.Prefix, obstacles []obstacle) string {
 func networkObstacles(networks []Network) (all []obstacle) {
 	for _, n := range networks {
 		for _, q := range n.Prefixes {
-			all = append(all, obstacle{q, q.Bits(), q.Bits(), fmt.Sprintf("is also a prefix of network %q", n.Name)})
+			all = append(all, obstacle{q, q.Bits(), q.Bits(), fmt.Sprintf("is also a prefix of network %q", n.Name), false})
 		}
 	}
 	return all
@@ -94,7 +96,7 @@ func networkObstacles(networks []Network) (all []obstacle) {
 
 func poolObstacles(p Pool) (all []obstacle) {
 	for _, q := range p.All() {
-		all = append(all, obstacle{q, q.Bits(), 128, "overlaps the address pool " + q.String()})
+		all = append(all, obstacle{q, q.Bits(), 128, "overlaps the address pool " + q.String(), true})
 	}
 	return all
 }
@@ -109,7 +111,7 @@ func gatewayObstacles(gateways []Gateway, networks []Network) (all []obstacle) {
 		}
 		for _, a := range addresses {
 			a = a.Unmap()
-			o := obstacle{prefixAt(a, a.BitLen()), 0, 128, fmt.Sprintf("contains %s, an address of gateway %s", a, g.Name)}
+			o := obstacle{prefixAt(a, a.BitLen()), 0, 128, fmt.Sprintf("contains %s, an address of gateway %s", a, g.Name), false}
 			for _, n := range networks {
 				for _, q := range n.Prefixes {
 					if q.Contains(a) {
@@ -138,13 +140,16 @@ func settleBranches(claims []branchClaim, obstacles []obstacle) *branchTable {
 	holders := map[netip.Prefix]*branchClaim{}
 	for _, c := range claims {
 		b := Branch{Key: c.key, Name: c.name}
-		for _, network := range c.networks {
-			network = network.Masked()
-			switch reason, holder := obstacleTo(network, obstacles), holders[network]; {
+		for _, n := range c.networks {
+			network := n.Prefix.Masked()
+			switch reason, holder := cmp.Or(obstacleTo(network, obstacles), n.unfitMapping(c.networks, obstacles)), holders[network]; {
 			case reason != "":
 				b.Unusable = append(b.Unusable, &BranchError{c.name, network, reason})
 			case holder == nil:
 				b.Prefixes, holders[network] = append(b.Prefixes, network), &c
+				if n.LAN.IsValid() {
+					b.Mapped = append(b.Mapped, BranchNetwork{network, n.LAN})
+				}
 			case holder.key != c.key:
 				b.Unusable = append(b.Unusable, &BranchError{c.name, network, fmt.Sprintf("is also behind device %q", holder.name)})
 			}
@@ -195,4 +200,19 @@ func ParseBranchSummary(s string) ([]netip.Prefix, error) {
 		}
 	}
 	return all, err
+}
+
+// mappedLAN returns the first mapped LAN that overlaps a prefix, and its branch.
+func (t *branchTable) mappedLAN(p netip.Prefix) (Branch, netip.Prefix, bool) {
+	if t == nil {
+		return Branch{}, netip.Prefix{}, false
+	}
+	for _, b := range t.all {
+		for _, n := range b.Mapped {
+			if n.LAN.Overlaps(p) {
+				return b, n.LAN, true
+			}
+		}
+	}
+	return Branch{}, netip.Prefix{}, false
 }

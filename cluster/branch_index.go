@@ -110,7 +110,8 @@ func (s *Store) settleBranches() (changed []Key, err error) {
 	was := s.branches.table.Swap(is)
 	for _, b := range slices.Concat(was.all, is.all) {
 		old, now := was.byKey[b.Key], is.byKey[b.Key]
-		if old.Name != now.Name || !slices.Equal(old.Prefixes, now.Prefixes) || !slices.Equal(old.Networks, now.Networks) {
+		if old.Name != now.Name || !slices.Equal(old.Prefixes, now.Prefixes) || !slices.Equal(old.Networks, now.Networks) ||
+			!slices.Equal(old.Mapped, now.Mapped) {
 			changed = append(changed, b.Key)
 		}
 	}

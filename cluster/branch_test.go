@@ -12,7 +12,7 @@ import (
 )
 
 func setBehind(t *testing.T, s *Store, device int, networks string) error {
-	return s.SetBranchNetworks(t.Context(), testKey(device), splitPrefixes([]byte(networks)))
+	return s.SetBranchNetworks(t.Context(), testKey(device), splitNetworks([]byte(networks)))
 }
 
 // wantBranches compares the routed networks of all branches, and after "!" the others.
@@ -49,15 +49,18 @@ func TestBranchRefusals(t *testing.T) {
 	servers := Network{Name: "servers", Prefixes: splitPrefixes([]byte("10.99.0.0/24")), Via: []Node{testNode(0)}}
 	check(t, s.AddNetwork(t.Context(), servers))
 	for network, reason := range map[string]string{
-		"10.20.0.0/16":   `"br2" is also behind device "br1"`,
-		"fd20::/48":      `is also behind device "br1"`,
-		"10.99.0.0/24":   `of network "servers"`,
-		"10.0.0.128/25":  "the address pool 10.0.0.0/24",
-		"::/0":           "default route",
-		"169.254.0.0/24": "link-local",
-		"10.30.0.1/24":   "host bits",
-		"192.0.2.0/24":   "192.0.2.1, an address of gateway gw",
-		"fd01::/64":      "fd01::1, an address of gateway gw",
+		"10.20.0.0/16":                `"br2" is also behind device "br1"`,
+		"fd20::/48":                   `is also behind device "br1"`,
+		"10.99.0.0/24":                `of network "servers"`,
+		"10.0.0.128/25":               "the address pool 10.0.0.0/24",
+		"10.77.5.0/24=192.168.0.0/16": "has another size",
+		"10.77.5.0/24=10.0.0.0/24":    "overlaps the address pool",
+		"10.77.5.0/24=10.31.0.0/24":   "the device also has",
+		"::/0":                        "default route",
+		"169.254.0.0/24":              "link-local",
+		"10.30.0.1/24":                "host bits",
+		"192.0.2.0/24":                "192.0.2.1, an address of gateway gw",
+		"fd01::/64":                   "fd01::1, an address of gateway gw",
 	} {
 		if err := setBehind(t, s, 2, "10.31.0.0/24 "+network); !errors.As(err, new(*BranchError)) || !strings.Contains(err.Error(), reason) {
 			t.Errorf("%s: %v, want %q", network, err, reason)
@@ -152,7 +155,7 @@ func TestBranchesOfPlans(t *testing.T) {
 		for i, text := range networks {
 			d, err := s.Device(testKey(i + 1))
 			check(t, err)
-			w := DesiredDevice{Name: d.Name, Key: d.Key, Enabled: true, Networks: splitPrefixes([]byte(text))}
+			w := DesiredDevice{Name: d.Name, Key: d.Key, Enabled: true, Networks: splitNetworks([]byte(text))}
 			edits = append(edits, DeviceEdit{&d, &w, imported})
 		}
 		_, err := s.ApplyDevices(t.Context(), edits, nil)

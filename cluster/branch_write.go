@@ -11,12 +11,12 @@ import (
 
 // SetBranchNetworks replaces the networks behind a device; none clears them. Errors: ErrNotFound (wrapped), *BranchError,
 // *LimitError.
-func (s *Store) SetBranchNetworks(ctx context.Context, key Key, networks []netip.Prefix) error {
+func (s *Store) SetBranchNetworks(ctx context.Context, key Key, networks []BranchNetwork) error {
 	d, err := s.Device(key)
 	if err != nil {
 		return err
 	}
-	w := DesiredDevice{Name: d.Name, Key: key, Networks: append([]netip.Prefix{}, networks...)}
+	w := DesiredDevice{Name: d.Name, Key: key, Networks: append([]BranchNetwork{}, networks...)}
 	return s.claiming(ctx, []DeviceEdit{{Old: &d, New: &w}}, nil, func() error {
 		return s.update(ctx, func(t *tx) error {
 			e, err := t.aliveDevice(key)
@@ -70,8 +70,8 @@ func (s *Store) CheckBranches(edits []DeviceEdit, settings map[string][]byte) er
 			return &LimitError{What: fmt.Sprintf("number of networks of device %q", e.New.Name), Got: n, Max: MaxNetworks}
 		}
 		for _, network := range e.New.Networks {
-			if reason := unfitPrefix(network); reason != "" { // settling forgives host bits
-				return &BranchError{e.New.Name, network, reason}
+			if reason := unfitPrefix(network.Prefix); reason != "" { // settling forgives host bits
+				return &BranchError{e.New.Name, network.Prefix, reason}
 			}
 		}
 		if unusable := table.byKey[e.New.Key].Unusable; len(unusable) > 0 {

@@ -148,7 +148,7 @@ func sideOf(r ref, c *cell) ConflictSide {
 	case strings.HasPrefix(c.field, fieldOff):
 		s.Text = fmt.Sprint(c.rank%2 == 0)
 	case r.kind() == kindDevice && c.field == fieldNetworks:
-		s.Text = joinPrefixes(splitPrefixes(c.value), " ")
+		s.Text = joinNetworks(splitNetworks(c.value))
 	case r.kind() == kindDevice && isDetail(c.field), c.field == DetailNote:
 		s.Text = detailText(c)
 	case r.kind() == kindDevice && c.field == fieldPSK, r.kind() == kindUser && c.field != fieldRole && c.field != fieldDisabled:

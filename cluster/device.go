@@ -37,10 +37,10 @@ const minPrefix = 6
 type Device struct {
 	Key          Key
 	Name         string
-	Addresses    []netip.Addr   // IPv4 first; without one that an older device keeps, see AddressConflicts
-	Exact        bool           // it is meant to have other than one address of each family
-	Networks     []netip.Prefix // behind it, as claimed; see Store.Branch for those that are routed
-	PresharedKey Key            // zero: none
+	Addresses    []netip.Addr    // IPv4 first; without one that an older device keeps, see AddressConflicts
+	Exact        bool            // it is meant to have other than one address of each family
+	Networks     []BranchNetwork // behind it, as claimed; see Store.Branch for those that are routed
+	PresharedKey Key             // zero: none
 	Enabled      bool
 	Created      time.Time // to the millisecond
 	RuleID       string    // by which rules name it; "": none ever has
@@ -57,7 +57,7 @@ func claimedDevice(key Key, e *entity) Device {
 	if psk := e.value(fieldPSK); len(psk) == len(Key{}) {
 		d.PresharedKey = Key(psk)
 	}
-	d.Exact, d.Networks = isExact(e), splitPrefixes(e.value(fieldNetworks))
+	d.Exact, d.Networks = isExact(e), splitNetworks(e.value(fieldNetworks))
 	d.Addresses = addressesOf(e)
 	return d
 }

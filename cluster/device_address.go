@@ -13,7 +13,7 @@ import (
 const (
 	fieldIPv4     = "ip4"      // 4 bytes
 	fieldIPv6     = "ip6"      // 16 bytes
-	fieldNetworks = "networks" // prefixes, separated by spaces; see also sinceMark
+	fieldNetworks = "networks" // BranchNetworks, separated by spaces; see also sinceMark
 )
 
 // families are the fields of a device's first addresses.
@@ -119,12 +119,12 @@ func (w *DesiredDevice) addressCells(e *entity) map[string][]byte {
 			fields[field] = []byte{} // the addresses of a family are replaced together
 		}
 	}
-	var has []netip.Prefix
+	var has []BranchNetwork
 	if e != nil {
-		has = splitPrefixes(e.value(fieldNetworks))
+		has = splitNetworks(e.value(fieldNetworks))
 	}
 	if w.Networks != nil && !slices.Equal(w.Networks, has) { // an unchanged claim keeps its age
-		fields[fieldNetworks] = []byte(joinPrefixes(w.Networks, " "))
+		fields[fieldNetworks] = []byte(joinNetworks(w.Networks))
 	}
 	return fields
 }

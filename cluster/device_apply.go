@@ -29,9 +29,9 @@ func (e *AddressError) Error() string {
 type DesiredDevice struct {
 	Name         string
 	Key          Key
-	Addresses    []netip.Addr   // at most one of each family; a missing one is kept or allocated
-	Exact        bool           // it has Addresses and no others, however many of a family they are
-	Networks     []netip.Prefix // behind it, at most MaxNetworks; nil: unchanged
+	Addresses    []netip.Addr    // at most one of each family; a missing one is kept or allocated
+	Exact        bool            // it has Addresses and no others, however many of a family they are
+	Networks     []BranchNetwork // behind it, at most MaxNetworks; nil: unchanged
 	Enabled      bool
 	PresharedKey *Key              // nil: unchanged; zero: none
 	Details      map[string]string // as of Details.Texts or NormalDetails; missing: unchanged; "": none

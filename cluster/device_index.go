@@ -225,7 +225,7 @@ func readDeviceAndEntity(r snapshot, key Key) (Device, *entity, error) {
 		return Device{}, nil, err
 	}
 	d.Enabled, d.Details, d.RuleID, d.Enrolment = enabled(e), detailsOf(e), ruleIDOf(e), enrolmentOf(e)
-	d.Exact, d.Networks = isExact(e), splitPrefixes(e.value(fieldNetworks))
+	d.Exact, d.Networks = isExact(e), splitNetworks(e.value(fieldNetworks))
 	if len(w.PSK) == len(Key{}) {
 		d.PresharedKey = Key(w.PSK)
 	}

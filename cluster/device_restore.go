@@ -34,7 +34,7 @@ func (s *Store) TakeDevice(ctx context.Context, key Key) (RemovedDevice, error) 
 			}
 		}
 		if len(r.Networks) > 0 { // without sinceMark: who has taken them meanwhile keeps them
-			r.fields[fieldNetworks] = []byte(joinPrefixes(r.Networks, " "))
+			r.fields[fieldNetworks] = []byte(joinNetworks(r.Networks))
 		}
 		return t.removeDevice(key)
 	})

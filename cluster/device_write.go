@@ -37,7 +37,7 @@ func (s *Store) AddDevice(ctx context.Context, name string, key Key) (Device, er
 func (s *Store) AddDeviceWithFile(
 	ctx context.Context, name string, key Key, f DeviceFile, details map[string]string, networks ...netip.Prefix,
 ) (Device, error) {
-	return s.AddDesiredDevice(ctx, DesiredDevice{Name: name, Key: key, File: f, Details: details, Networks: networks})
+	return s.AddDesiredDevice(ctx, DesiredDevice{Name: name, Key: key, File: f, Details: details, Networks: Unmapped(networks)})
 }
 
 // AddDesiredDevice is AddDeviceWithFile with the preshared key. It uses no other fields of want.

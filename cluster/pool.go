@@ -248,6 +248,9 @@ func (t *tx) growPool(value string) error {
 	if b, network, found := t.branches.find(func(q netip.Prefix) bool { return Covers(prefix, q) }); found {
 		return &PoolError{value, fmt.Sprintf("overlaps %s behind device %q", network, b.Name)}
 	}
+	if b, lan, found := t.branches.mappedLAN(prefix); found {
+		return &PoolError{value, fmt.Sprintf("overlaps %s behind device %q", lan, b.Name)}
+	}
 	for _, a := range was.notForDevices(prefix) {
 		if name, err := nameAt(t, a); err == nil {
 			return &PoolError{value, fmt.Sprintf("needs %s for itself, the address of device %q", a, name)}

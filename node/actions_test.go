@@ -80,7 +80,7 @@ func TestRestoreDevice(t *testing.T) {
 	withFleet(t, "it is what it was", 2, 0, func(f *fleet) {
 		a, b, off, psk, mtu := f.gateways[0], f.last(), false, newPublicKey(), 1300
 		succeeds(b.ApplyConfig(ctx, api.ConfigApply{Config: api.Config{Devices: []api.ConfigDevice{{
-			Name: "router", Key: newPublicKey(), Enabled: &off, PresharedKey: &psk, Networks: []netip.Prefix{netip.MustParsePrefix("192.168.7.0/24")},
+			Name: "router", Key: newPublicKey(), Enabled: &off, PresharedKey: &psk, Networks: branchNetworks(netip.MustParsePrefix("192.168.7.0/24")),
 			Addresses: []string{"100.64.7.7"}, Details: map[string]string{"note": "branch", "expires": "2040-01-01T00:00:00Z"},
 		}}}}))
 		file := succeeds(b.RenewDeviceFile(ctx, "router", api.FileOptions{MTU: &mtu}))

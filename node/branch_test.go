@@ -19,13 +19,21 @@ var (
 // speaksForLAN is a client that sends from branchHosts, and answers for them.
 func speaksForLAN(_ *nodetest.Device, c *vpntest.ClientConfig) { c.Addresses = branchHosts }
 
+func branchNetworks(prefixes ...netip.Prefix) []api.BranchNetwork {
+	all := make([]api.BranchNetwork, len(prefixes))
+	for i, p := range prefixes {
+		all[i].Prefix = p
+	}
+	return all
+}
+
 func (f *fleet) openBetweenDevices() {
 	succeeds(f.last().ChangeRules(f.t.Context(), api.RuleChange{Defaults: api.RuleDefaults{Devices: api.Allow}}))
 }
 
 func (f *fleet) setBehind(name string, networks ...netip.Prefix) {
 	f.t.Helper()
-	if _, err := f.last().ChangeDevice(f.t.Context(), name, api.DeviceChange{Networks: append([]netip.Prefix{}, networks...)}); err != nil {
+	if _, err := f.last().ChangeDevice(f.t.Context(), name, api.DeviceChange{Networks: branchNetworks(networks...)}); err != nil {
 		f.t.Fatal(err)
 	}
 	time.Sleep(250 * time.Millisecond)
@@ -71,7 +79,7 @@ func TestBranch(t *testing.T) {
 		f.Internet.Down(netip.MustParseAddr("10.1.0.9"), true)
 		router := f.Device(9, "br1", f.last(), f.last(), speaksForLAN, onlyAnswers)
 		succeeds(f.last().ChangeDevice(f.t.Context(), "br1", api.DeviceChange{
-			Networks: branchLANs, Details: map[string]string{"call-at": "10.1.0.9:7"},
+			Networks: branchNetworks(branchLANs...), Details: map[string]string{"call-at": "10.1.0.9:7"},
 		}))
 		time.Sleep(time.Minute) // the calls that it gets unasked are over
 		f.Internet.Down(router.Addr, false)
@@ -93,10 +101,28 @@ func TestBranch(t *testing.T) {
 		f.setBehind("br2", netip.MustParsePrefix("10.20.4.0/24"), netip.MustParsePrefix("fd20:0:0:1::/64"))
 		f.wantLAN("from its own addresses", true, router, f.devices[0])
 	})
+	withFleet(t, "two have the same LAN", 2, 1, func(f *fleet) {
+		f.openBetweenDevices()
+		var routers []*nodetest.Device
+		for i, mapped := range [][2]string{{"10.71.0.0/16", "fd71::/48"}, {"10.72.0.0/16", "fd72::/48"}} {
+			name, networks := "shop"+mapped[1][2:4], branchNetworks(netip.MustParsePrefix(mapped[0]), netip.MustParsePrefix(mapped[1]))
+			routers = append(routers, f.Device(8+i, name, f.last(), f.last(), speaksForLAN))
+			networks[0].LAN, networks[1].LAN = branchLANs[0], branchLANs[1]
+			succeeds(f.last().ChangeDevice(f.t.Context(), name, api.DeviceChange{Networks: networks}))
+		}
+		time.Sleep(3 * time.Second)
+		f.wantLAN("the first", true, routers[0], f.devices[0])
+		f.wantLAN("the second", true, routers[1], f.devices[0])
+		for _, to := range []string{"10.72.3.4", "fd72::34"} {
+			if !routers[0].Ping(netip.MustParseAddr(to), time.Second) {
+				f.t.Errorf("no answer from %s", to)
+			}
+		}
+	})
 	withFleet(t, "only administrators make one", 1, 1, func(f *fleet) {
 		ctx, g := api.WithCaller(f.t.Context(), api.Caller{Role: api.RoleOperator}), f.last()
-		_, added := g.AddDevice(ctx, api.NewDevice{Name: "br1", PublicKey: newPublicKey(), Networks: branchLANs})
-		_, changed := g.ChangeDevice(ctx, f.devices[0].Name, api.DeviceChange{Networks: branchLANs})
+		_, added := g.AddDevice(ctx, api.NewDevice{Name: "br1", PublicKey: newPublicKey(), Networks: branchNetworks(branchLANs...)})
+		_, changed := g.ChangeDevice(ctx, f.devices[0].Name, api.DeviceChange{Networks: branchNetworks(branchLANs...)})
 		for _, err := range []error{added, changed} {
 			if e := (*api.Error)(nil); !errors.As(err, &e) || e.Code != api.Forbidden {
 				f.t.Errorf("an operator gets %v", err)

@@ -109,7 +109,7 @@ func TestClientFollowsTheCluster(t *testing.T) {
 			t.Errorf("preferred %q, gateways %v", config.Preferred, config.Gateways)
 		}
 		config = c.after("a branch", time.Second, func() {
-			succeeds(g.AddDevice(ctx, api.NewDevice{Name: "br1", PublicKey: newPublicKey(), Networks: branchLANs}))
+			succeeds(g.AddDevice(ctx, api.NewDevice{Name: "br1", PublicKey: newPublicKey(), Networks: branchNetworks(branchLANs...)}))
 		})
 		if !slices.Contains(config.Routes, branchLANs[0]) {
 			t.Errorf("routes %v", config.Routes)

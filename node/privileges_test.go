@@ -27,7 +27,7 @@ func TestOperatorGainsNoRights(t *testing.T) {
 			{Name: "named"},
 			{Name: "boss", Details: tags("admins")},
 			{Name: "kiosk", Details: tags("kiosk")},
-			{Name: "office", Networks: []netip.Prefix{netip.MustParsePrefix("10.20.0.0/16")}},
+			{Name: "office", Networks: branchNetworks(netip.MustParsePrefix("10.20.0.0/16"))},
 			{Name: "printer"},
 		} {
 			var err error
@@ -149,7 +149,7 @@ func TestOperatorRevivesNoPrivilegedDevice(t *testing.T) {
 			{Name: "plain"},
 			{Name: "named"},
 			{Name: "boss", Details: details("tags", "admins")},
-			{Name: "office", Networks: []netip.Prefix{netip.MustParsePrefix("10.20.0.0/16")}},
+			{Name: "office", Networks: branchNetworks(netip.MustParsePrefix("10.20.0.0/16"))},
 			{Name: "printer"},
 		}
 		for _, d := range devices {

@@ -323,7 +323,7 @@ func (c *randomCluster) addDevice(i int) {
 	}
 	if c.chance(15) {
 		host := netip.AddrFrom4([4]byte{10, 20, byte(i), 4})
-		succeeds(first.ChangeDevice(c.t.Context(), name, api.DeviceChange{Networks: []netip.Prefix{netip.PrefixFrom(host, 24).Masked()}}))
+		succeeds(first.ChangeDevice(c.t.Context(), name, api.DeviceChange{Networks: branchNetworks(netip.PrefixFrom(host, 24).Masked())}))
 		options = append(options, func(_ *nodetest.Device, cfg *vpntest.ClientConfig) { cfg.Addresses = append(cfg.Addresses, host) })
 		c.servers = append(c.servers, host)
 	}

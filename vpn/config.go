@@ -7,6 +7,8 @@ import (
 
 	"golang.zx2c4.com/wireguard/conn"
 	wgtun "golang.zx2c4.com/wireguard/tun"
+
+	"gatemesh/vpn/tun"
 )
 
 const defaultMTU = 1420
@@ -60,11 +62,15 @@ type Device struct {
 	Key          Key
 	PresharedKey Key            // zero: none
 	Addresses    []netip.Prefix // its allowed IPs
+	Mappings     []Mapping      // of some of these to other addresses behind it; no two of their prefixes overlap
 	Received     Timestamp      // latest TAI64N received from it by any gateway
 	Sent         Timestamp      // latest TAI64N sent to it by any gateway
 	ClockReset   uint64         // grows with each reset of its clock, which voids what was received before; 0: none
 	Keepalive    time.Duration  // of silence, after which it is sent a persistent keepalive; 0: never
 }
+
+// Mapping lets the hosts behind a device have other addresses than the cluster sees.
+type Mapping = tun.Mapping
 
 // LookupFunc finds an enrolled, enabled device. Handshake workers call it concurrently, Refresh calls it in the caller's
 // goroutine. It may read a disk: no lock is held, and the packet path does not wait for it. The Device's slices must not

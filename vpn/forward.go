@@ -184,6 +184,9 @@ type onward struct {
 // fromPeer routes the packet in m, an opened message of a device.
 func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
 	g, last := r.g, &r.last
+	if mappings := from.mappings.Load(); mappings != nil {
+		mappings.FromLAN(m[headerSize : len(m)-tagSize])
+	}
 	var p filter.Packet
 	n := p.Parse(m[headerSize : len(m)-tagSize])
 	if n == 0 {

@@ -62,6 +62,9 @@ func (g *Gateway) refuses(packet []byte) bool {
 // rate is the device's own: the packet was authenticated, and nobody else gets the answer.
 func (g *Gateway) refuse(p *peer, packet []byte, now time.Duration) {
 	if b := tun.Unreachable(packet, 0); b != nil {
+		if m := p.mappings.Load(); m != nil {
+			m.ToLAN(b)
+		}
 		g.stage(p, b, now)
 	}
 }

@@ -134,7 +134,7 @@ func (g *Gateway) Deliver(k Key, packet []byte) bool {
 		return false
 	}
 	packet, _, dst, ok := tun.ParseIP(packet)
-	if !ok || g.allowed.lookup(dst) != p {
+	if !ok || g.allowed.lookup(dst) != p && !p.inLAN(dst) { // the former gateway may have translated it already
 		g.count.badPacket.Add(1)
 		return false
 	}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"gatemesh/vpn/filter"
+	"gatemesh/vpn/tun"
 )
 
 // peer is the state of one device that has a session here or is getting one.
@@ -17,9 +18,10 @@ type peer struct {
 	secretOf *clusterIdentity // our key in secret; guarded by mu
 
 	// Read by the packet path without a lock; written under mu.
-	endpoint atomic.Pointer[endpoint] // confirmed address; nil: none yet
-	current  atomic.Pointer[keypair]  // nil: none, packets are staged
-	dead     atomic.Bool              // the session has ended: nothing may be sent or accepted any more
+	endpoint atomic.Pointer[endpoint]     // confirmed address; nil: none yet
+	current  atomic.Pointer[keypair]      // nil: none, packets are staged
+	mappings atomic.Pointer[tun.Mappings] // nil: none
+	dead     atomic.Bool                  // the session has ended: nothing may be sent or accepted any more
 
 	paused          atomic.Bool  // nothing is sealed
 	transferred     atomic.Bool  // paused because a final export gave the session away
@@ -58,7 +60,7 @@ type peer struct {
 	cookie         [macSize]byte
 	cookieAt       time.Duration // 0: no cookie
 	lastMAC1       [macSize]byte
-	attempts       int32 // beside the booleans: 8 bytes more would make a peer take 64 more
+	attempts       int32 // beside the booleans, to save padding
 	hasLastMAC1    bool
 	routed         bool // addresses are in allowedIPs
 	established    bool // was confirmed, or started by Initiate: Ended will be reported

@@ -129,6 +129,7 @@ func (p *peer) setDevice(d Device) {
 	p.mergeReceived(d.ClockReset, d.Received)
 	p.sent = later(p.sent, d.Sent)
 	p.addresses = canonical(d.Addresses)
+	p.setMappings(d.Mappings)
 }
 
 // applyDevice is setDevice for a published peer: it also updates the allowed IPs. Called with p.mu held.

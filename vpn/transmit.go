@@ -115,6 +115,7 @@ func (t *transmitter) sendRun(p *peer, buffers [][]byte, sizes []int, now time.D
 		}
 		return
 	}
+	p.toLAN(buffers, sizes)
 	kp := p.current.Load()
 	if t.team.shares() && kp.usable(now) && worthSharing(sizes) {
 		n := t.sendShared(p, kp, buffers, sizes, now)

@@ -2,7 +2,6 @@ package api
 
 import (
 	"context"
-	"net/netip"
 	"time"
 )
 
@@ -254,19 +253,19 @@ type Drained struct {
 
 // Device is a device and where it is connected.
 type Device struct {
-	Name          string         `json:"name"`
-	ID            string         `json:"id"` // public key
-	Addresses     []string       `json:"addresses"`
-	Networks      []netip.Prefix `json:"networks,omitempty"` // behind it
-	Unrouted      []string       `json:"unrouted,omitempty"` // those of them that are not routed, each with the reason
-	Gateway       string         `json:"gateway"`            // name of its gateway; "" if not connected
-	Endpoint      string         `json:"endpoint"`           // HOST:PORT, with /tcp after it over WebSocket; "" if not connected
-	LastHandshake *time.Time     `json:"last_handshake"`     // nil: unknown to all running gateways
-	Since         *time.Time     `json:"since"`              // from when its gateway has served it; nil: not connected, or unknown
-	RxBytes       uint64         `json:"rx_bytes"`           // received from the device
-	TxBytes       uint64         `json:"tx_bytes"`           // sent to the device
-	Enabled       bool           `json:"enabled"`
-	Problems      []string       `json:"problems"` // ClockWentBack, UsedTwice (Status says more), ExpiresSoon, NetworkUnrouted, FileProblems
+	Name          string          `json:"name"`
+	ID            string          `json:"id"` // public key
+	Addresses     []string        `json:"addresses"`
+	Networks      []BranchNetwork `json:"networks,omitempty"` // behind it
+	Unrouted      []string        `json:"unrouted,omitempty"` // those of them that are not routed, each with the reason
+	Gateway       string          `json:"gateway"`            // name of its gateway; "" if not connected
+	Endpoint      string          `json:"endpoint"`           // HOST:PORT, with /tcp after it over WebSocket; "" if not connected
+	LastHandshake *time.Time      `json:"last_handshake"`     // nil: unknown to all running gateways
+	Since         *time.Time      `json:"since"`              // from when its gateway has served it; nil: not connected, or unknown
+	RxBytes       uint64          `json:"rx_bytes"`           // received from the device
+	TxBytes       uint64          `json:"tx_bytes"`           // sent to the device
+	Enabled       bool            `json:"enabled"`
+	Problems      []string        `json:"problems"` // ClockWentBack, UsedTwice (Status says more), ExpiresSoon, NetworkUnrouted, FileProblems
 
 	Conflicts []string `json:"conflicts,omitempty"` // IDs of those about it
 
@@ -308,7 +307,7 @@ type NewDevice struct {
 	Name      string            `json:"name"`
 	PublicKey string            `json:"public_key"`         // base64; the client makes the key pair and keeps the private key
 	Details   map[string]string `json:"details,omitempty"`  // as in a ConfigDevice
-	Networks  []netip.Prefix    `json:"networks,omitempty"` // behind it; for administrators only
+	Networks  []BranchNetwork   `json:"networks,omitempty"` // behind it; for administrators only
 	File      FileOptions       `json:"file,omitzero"`
 	// NoPresharedKey leaves out the preshared key that the gateway makes otherwise, for a client that takes none.
 	NoPresharedKey bool `json:"no_preshared_key,omitempty"`
@@ -327,7 +326,7 @@ type DeviceChange struct {
 	Enabled *bool             `json:"enabled,omitempty"`
 	Details map[string]string `json:"details,omitempty"` // as in a ConfigDevice
 	// Networks replaces those behind the device; an empty list clears them. It is for administrators only.
-	Networks []netip.Prefix `json:"networks,omitzero"`
+	Networks []BranchNetwork `json:"networks,omitzero"`
 	// ResetClock makes all gateways forget the timestamps of the device's handshakes.
 	ResetClock bool `json:"reset_clock,omitempty"`
 }

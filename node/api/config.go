@@ -3,7 +3,6 @@ package api
 import (
 	"context"
 	"net/http"
-	"net/netip"
 	"strconv"
 )
 
@@ -40,8 +39,8 @@ type ConfigDevice struct {
 	Enabled      *bool    `json:"enabled"`                 // nil: true; with ConfigApply.Merge: keep it
 	PresharedKey *string  `json:"preshared_key,omitempty"` // nil: keep it; "": none
 	// Exact says that it has Addresses and no others, however many of each IP version they are.
-	Exact    bool           `json:"exact_addresses,omitempty"`
-	Networks []netip.Prefix `json:"networks,omitzero"` // behind it; nil: keep them
+	Exact    bool            `json:"exact_addresses,omitempty"`
+	Networks []BranchNetwork `json:"networks,omitzero"` // behind it; nil: keep them
 	// Details are its further fields as text, such as "note", "tags" and "expires". One that is missing is kept; "": none.
 	Details map[string]string `json:"details,omitempty"`
 }

@@ -77,19 +77,19 @@ type networkTable struct {
 }
 
 type deviceTable struct {
-	Name         string          `toml:"name"`
-	Key          string          `toml:"key"`
-	Addresses    []string        `toml:"addresses,omitempty"`
-	Exact        bool            `toml:"exact-addresses,omitempty"`
-	Networks     *[]netip.Prefix `toml:"networks,omitempty"` // nil: unchanged
-	Enabled      *bool           `toml:"enabled"`            // nil: true, or with --merge unchanged
-	PresharedKey *string         `toml:"preshared-key,omitempty"`
-	Note         any             `toml:"note,omitempty"`
-	Expires      any             `toml:"expires,omitempty"`
-	CallAt       any             `toml:"call-at,omitempty"`
-	Keepalive    any             `toml:"keepalive,omitempty"`
-	Owner        any             `toml:"owner,omitempty"`
-	Tags         any             `toml:"tags,omitempty"`
+	Name         string               `toml:"name"`
+	Key          string               `toml:"key"`
+	Addresses    []string             `toml:"addresses,omitempty"`
+	Exact        bool                 `toml:"exact-addresses,omitempty"`
+	Networks     *[]api.BranchNetwork `toml:"networks,omitempty"` // nil: unchanged
+	Enabled      *bool                `toml:"enabled"`            // nil: true, or with --merge unchanged
+	PresharedKey *string              `toml:"preshared-key,omitempty"`
+	Note         any                  `toml:"note,omitempty"`
+	Expires      any                  `toml:"expires,omitempty"`
+	CallAt       any                  `toml:"call-at,omitempty"`
+	Keepalive    any                  `toml:"keepalive,omitempty"`
+	Owner        any                  `toml:"owner,omitempty"`
+	Tags         any                  `toml:"tags,omitempty"`
 }
 
 // details returns the fields that hold [api.ConfigDevice.Details]. They take text, and TOML's numbers and dates.
@@ -200,7 +200,7 @@ func fromFile(b []byte, where string, settings []string) (cfg api.Config, err er
 	for _, t := range f.Devices {
 		d := api.ConfigDevice{Name: t.Name, Key: t.Key, Addresses: t.Addresses, Exact: t.Exact, Enabled: t.Enabled, PresharedKey: t.PresharedKey}
 		if t.Networks != nil {
-			d.Networks = append([]netip.Prefix{}, *t.Networks...)
+			d.Networks = append([]api.BranchNetwork{}, *t.Networks...)
 		}
 		if d.Details, err = t.detailTexts(); err != nil {
 			return cfg, fmt.Errorf("%s: device %q: %w", where, t.Name, err)

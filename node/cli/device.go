@@ -148,7 +148,7 @@ func printDevices(w io.Writer, devices []api.Device, now time.Time) error {
 		}
 		cells = append(cells, d.Name, dash(firstOf(d.Addresses)), state+deviceMarks(d), dash(d.Endpoint), ago(d.LastHandshake, now),
 			bytesText(d.RxBytes), bytesText(d.TxBytes))
-		cells = endRow(cells, dash(strings.Join(d.Tags, ",")), dash(text.Snip(wgquick.Join(d.Networks, false), maxNote, "…")),
+		cells = endRow(cells, dash(strings.Join(d.Tags, ",")), dash(text.Snip(api.JoinNetworks(d.Networks), maxNote, "…")),
 			expiryText(d), dash(text.Snip(d.Note, maxNote, "…")), d.ID)
 	}
 	return printLongTable(w, header, cells)

@@ -12,23 +12,23 @@ import (
 	"gatemesh/node/wgquick"
 )
 
-var networksFlag = &cli.StringFlag{Name: "networks", Usage: "`PREFIXES` that lie behind the device, as behind a branch's router; or none"}
+var networksFlag = &cli.StringFlag{Name: "networks", Usage: "`PREFIXES` that lie behind the device, as behind a branch's router, each also as PREFIX=LAN; or none"}
 
 // parseNetworks reads networksFlag, for so many devices. It returns nil if the flag was not given.
-func parseNetworks(c *cli.Context, devices int) ([]netip.Prefix, error) {
+func parseNetworks(c *cli.Context, devices int) ([]api.BranchNetwork, error) {
 	switch {
 	case !c.IsSet("networks"):
 		return nil, nil
 	case devices > 1:
 		return nil, usagef("--networks is for one device: a network can be behind only one")
 	case c.String("networks") == "none":
-		return []netip.Prefix{}, nil
+		return []api.BranchNetwork{}, nil
 	}
-	var networks []netip.Prefix
+	var networks []api.BranchNetwork
 	for f := range strings.SplitSeq(c.String("networks"), ",") {
-		p, err := netip.ParsePrefix(strings.TrimSpace(f))
-		if err != nil {
-			return nil, usagef("--networks: %.60q is not a prefix such as 10.20.0.0/16", strings.TrimSpace(f))
+		var p api.BranchNetwork
+		if err := p.UnmarshalText([]byte(strings.TrimSpace(f))); err != nil {
+			return nil, usagef("--networks: %v", err)
 		}
 		if !slices.Contains(networks, p) {
 			networks = append(networks, p)

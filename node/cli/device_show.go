@@ -12,7 +12,6 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
-	"gatemesh/node/wgquick"
 )
 
 func deviceShow(c *cli.Context) error {
@@ -49,7 +48,7 @@ func deviceText(d api.Device, now time.Time) string {
 	row("id", d.ID)
 	row("addresses", dash(strings.Join(d.Addresses, ", ")))
 	if len(d.Networks) > 0 {
-		row("networks", wgquick.Join(d.Networks, false))
+		row("networks", api.JoinNetworks(d.Networks))
 	}
 	for _, text := range d.Unrouted {
 		row("not routed", text)

@@ -3,7 +3,6 @@ package service
 import (
 	"context"
 	"fmt"
-	"net/netip"
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
@@ -18,7 +17,7 @@ func mayRouteToDevice(ctx context.Context) error {
 }
 
 // setNetworks replaces the networks behind a device.
-func (s *Service) setNetworks(ctx context.Context, d cluster.Device, networks []netip.Prefix) error {
+func (s *Service) setNetworks(ctx context.Context, d cluster.Device, networks []cluster.BranchNetwork) error {
 	d.Networks = networks
 	write := func() error { return done(s.store.SetBranchNetworks(once(ctx, 4), d.Key, networks)) }
 	if err := s.changingDevices(ctx, true, []cluster.Device{d}, write); err != nil {
@@ -26,6 +25,18 @@ func (s *Service) setNetworks(ctx context.Context, d cluster.Device, networks []
 	}
 	s.log.Info("networks behind device set", "device", d.Name, "networks", networks)
 	return nil
+}
+
+// convertNetworks converts between the API and the store. It keeps nil and an empty list apart.
+func convertNetworks[To, From api.BranchNetwork | cluster.BranchNetwork](networks []From) []To {
+	if networks == nil {
+		return nil
+	}
+	all := make([]To, len(networks))
+	for i, n := range networks {
+		all[i] = To(n)
+	}
+	return all
 }
 
 // addBranch adds to a device which of its networks are not routed.

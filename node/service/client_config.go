@@ -85,7 +85,7 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 	config := control.Config{
 		Name: d.Name, ClusterKey: s.key, Gateways: s.gatewaysFor(d.Key, from, backups), Preferred: s.balancers.For(d.Tags),
 		Routes: e.AllowedIPs, InsideDNS: e.InsideDNS, MTU: cmp.Or(e.MTU, s.gatewayMTU), Pin: s.pin,
-		Networks: s.routes.ranges.Remaining(d.Networks),
+		Networks: s.routes.local(d.Networks),
 	}
 	if recorded.Imported || recorded.Endpoint == "" { // the cluster has not written the file
 		config.Keep = control.Keep{
@@ -138,7 +138,7 @@ func (all fileGateways) clientBackups(device cluster.Key, f cluster.DeviceFile) 
 }
 
 // enrolment is [fileSettings.enrolment] with explicit allowed IPs. Only they, DNS and MTU are valid in the result.
-func (c *ClientConfigs) enrolment(f cluster.DeviceFile, own []netip.Prefix) api.Enrolment {
+func (c *ClientConfigs) enrolment(f cluster.DeviceFile, own []cluster.BranchNetwork) api.Enrolment {
 	options := fmt.Sprintf("%q %q %v %v %v %d %v", f.Endpoint, f.DNS, f.AllowedIPs, f.AllowCluster, f.IPv4Only, f.MTU, own)
 	e, ok := c.enrolments[options]
 	if ok {

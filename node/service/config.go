@@ -45,7 +45,7 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 	out.Rules = rules
 	err = s.store.ScanDevices(func(d cluster.Device, _ *cluster.DeviceFile) {
 		c := api.ConfigDevice{Name: d.Name, Key: cluster.KeyString(d.Key), Enabled: &d.Enabled, Details: d.Texts()}
-		c.Exact, c.Networks = d.Exact, d.Networks
+		c.Exact, c.Networks = d.Exact, convertNetworks[api.BranchNetwork](d.Networks)
 		for _, a := range d.Addresses {
 			c.Addresses = append(c.Addresses, a.String())
 		}
@@ -237,8 +237,9 @@ func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte) 
 }
 
 func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
-	d = cluster.DesiredDevice{Name: w.Name, Enabled: w.Enabled == nil || *w.Enabled, Exact: w.Exact, Networks: w.Networks}
-	if len(d.Networks) > cluster.MaxNetworks || slices.Contains(d.Networks, netip.Prefix{}) {
+	d = cluster.DesiredDevice{Name: w.Name, Enabled: w.Enabled == nil || *w.Enabled, Exact: w.Exact}
+	d.Networks = convertNetworks[cluster.BranchNetwork](w.Networks)
+	if len(d.Networks) > cluster.MaxNetworks || slices.Contains(cluster.BranchPrefixesOf(d.Networks), netip.Prefix{}) {
 		return d, api.Errorf(api.Invalid, "", "device %q: want at most %d networks, such as 192.168.7.0/24", w.Name, cluster.MaxNetworks)
 	}
 	if w.Key == "" {

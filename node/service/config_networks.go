@@ -95,7 +95,7 @@ func checkApart(networks []cluster.Network, edits []cluster.DeviceEdit, settings
 	err := check("the address pool", cluster.Covers, pool)
 	for _, e := range edits {
 		if err == nil && e.New != nil && (e.Old == nil || e.New.ChangesNetworks(e.Old)) {
-			err = check(fmt.Sprintf("a network behind device %q", e.New.Name), func(a, b netip.Prefix) bool { return a == b }, e.New.Networks...)
+			err = check(fmt.Sprintf("a network behind device %q", e.New.Name), func(a, b netip.Prefix) bool { return a == b }, cluster.BranchPrefixesOf(e.New.Networks)...)
 		}
 	}
 	return err

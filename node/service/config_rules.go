@@ -110,7 +110,7 @@ func foreseeConfig(networks cluster.NetworkEdits, edits []cluster.DeviceEdit, p 
 	var devices []cluster.Device
 	for _, e := range edits {
 		if e.Old != nil && (e.New == nil || e.New.Key != e.Old.Key) {
-			devices = append(devices, cluster.Device{Key: e.Old.Key, Networks: []netip.Prefix{}})
+			devices = append(devices, cluster.Device{Key: e.Old.Key, Networks: []cluster.BranchNetwork{}})
 		}
 		if e.New != nil {
 			devices = append(devices, edited(e))

@@ -53,14 +53,14 @@ func newPresharedKey(none bool) *cluster.Key {
 }
 
 // planFile returns the next file of a device whose key was old, and will be key. own is the networks behind it.
-func (s *Service) planFile(old, key cluster.Key, o api.FileOptions, own []netip.Prefix) (cluster.DeviceFile, error) {
+func (s *Service) planFile(old, key cluster.Key, o api.FileOptions, own []cluster.BranchNetwork) (cluster.DeviceFile, error) {
 	f, gateways, err := s.planCommonFile(old, o, own)
 	f.Backups = gateways.backups(key, f)
 	return f, err
 }
 
 // planCommonFile is planFile but for the choice of backups among the gateways, which differs between devices.
-func (s *Service) planCommonFile(old cluster.Key, o api.FileOptions, own []netip.Prefix) (cluster.DeviceFile, fileGateways, error) {
+func (s *Service) planCommonFile(old cluster.Key, o api.FileOptions, own []cluster.BranchNetwork) (cluster.DeviceFile, fileGateways, error) {
 	r, err := s.started()
 	if err != nil {
 		return cluster.DeviceFile{}, nil, err
@@ -89,7 +89,7 @@ func (s *Service) planCommonFile(old cluster.Key, o api.FileOptions, own []netip
 	}
 	var coming []netip.Prefix
 	if s.store.Branch(old).Key != old { // it is being added
-		coming = own
+		coming = cluster.BranchPrefixesOf(own)
 	}
 	routes, err := s.clusterRoutes(gateways, coming...)
 	f.Routes = routes.mark(f, own)
@@ -140,7 +140,7 @@ func (s *Service) enrolment(d cluster.Device) (api.Enrolment, error) {
 }
 
 // commonEnrolment is [fileSettings.enrolment] with the current settings.
-func (s *Service) commonEnrolment(f cluster.DeviceFile, own []netip.Prefix) (api.Enrolment, error) {
+func (s *Service) commonEnrolment(f cluster.DeviceFile, own []cluster.BranchNetwork) (api.Enrolment, error) {
 	settings, err := s.fileSettings()
 	if err != nil {
 		return api.Enrolment{}, err
@@ -174,7 +174,7 @@ func (s *Service) fileSettings() (fileSettings, error) {
 
 // enrolment returns what all devices with the same options and networks have in their files. The cluster's settings
 // apply where the administrator chose nothing.
-func (s fileSettings) enrolment(f cluster.DeviceFile, own []netip.Prefix) api.Enrolment {
+func (s fileSettings) enrolment(f cluster.DeviceFile, own []cluster.BranchNetwork) api.Enrolment {
 	if len(own) > 0 {
 		f.DNS = cmp.Or(f.DNS, "none") // a router keeps its resolver, and without resolvconf wg-quick fails on this line
 	}
@@ -192,7 +192,7 @@ func (s fileSettings) enrolment(f cluster.DeviceFile, own []netip.Prefix) api.En
 }
 
 // mark returns [cluster.DeviceFile.Settings] for a file that is written now.
-func (s fileSettings) mark(f cluster.DeviceFile, own []netip.Prefix) uint64 {
+func (s fileSettings) mark(f cluster.DeviceFile, own []cluster.BranchNetwork) uint64 {
 	var used string
 	if f.DNS == "" && len(own) == 0 {
 		if used = s.dns; used == "" && s.names.Inside {
@@ -211,7 +211,7 @@ func (s fileSettings) mark(f cluster.DeviceFile, own []netip.Prefix) uint64 {
 }
 
 // outdated reports whether a new file would have another DNS or MTU line. What another program wrote is not known.
-func (s fileSettings) outdated(f cluster.DeviceFile, own []netip.Prefix) bool {
+func (s fileSettings) outdated(f cluster.DeviceFile, own []cluster.BranchNetwork) bool {
 	return f.Client == nil && !f.Imported && f.Endpoint != "" && f.Settings != s.mark(f, own)
 }
 

@@ -119,7 +119,7 @@ func (d *indexedDevice) matches(words []string) bool {
 func (d *indexedDevice) contains(word string) bool {
 	has := func(s string) bool { return strings.Contains(strings.ToLower(s), word) }
 	return has(d.Name) || has(d.Note) || has(d.Owner) || has(string(d.Tags)) || slices.ContainsFunc(d.addresses, has) ||
-		slices.ContainsFunc(d.Networks, func(p netip.Prefix) bool { return has(p.String()) })
+		slices.ContainsFunc(d.Networks, func(p cluster.BranchNetwork) bool { return has(p.String()) })
 }
 
 // stateFilter returns whether a device is in one of [api.DeviceStates].

@@ -127,12 +127,13 @@ func (s *Service) addDevice(ctx context.Context, key cluster.Key, d api.NewDevic
 	if err := mayRouteToDevice(ctx); err != nil && len(d.Networks) > 0 {
 		return cluster.Device{}, err
 	}
-	f, err := s.planFile(key, key, d.File, d.Networks)
+	networks := convertNetworks[cluster.BranchNetwork](d.Networks)
+	f, err := s.planFile(key, key, d.File, networks)
 	if err != nil {
 		return cluster.Device{}, err
 	}
 	var added cluster.Device
-	want := cluster.DesiredDevice{Name: d.Name, Key: key, Details: d.Details, Networks: d.Networks, File: f}
+	want := cluster.DesiredDevice{Name: d.Name, Key: key, Details: d.Details, Networks: networks, File: f}
 	want.PresharedKey = newPresharedKey(d.NoPresharedKey)
 	err = s.addingDevices(ctx, []cluster.DesiredDevice{want}, func() (err error) {
 		added, err = s.store.AddDesiredDevice(once(ctx, 0), want)
@@ -170,7 +171,7 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 		err = s.checkPrivileges(ctx, func(p privileges) error { return p.mayGrantAccess("enable", d) })
 	}
 	if err == nil && c.Networks != nil { // first: it is the likeliest to be refused
-		err = s.setNetworks(ctx, d, c.Networks)
+		err = s.setNetworks(ctx, d, convertNetworks[cluster.BranchNetwork](c.Networks))
 	}
 	if err == nil && c.Name != nil && *c.Name != d.Name {
 		err = done(s.store.RenameDevice(once(ctx, 0), d.Key, *c.Name))
@@ -254,7 +255,8 @@ func parseDeviceKey(s string) (cluster.Key, error) {
 
 // device returns a device of the store together with its session.
 func (s *Service) device(d *indexedDevice, names map[cluster.Node]string, stats session.Stats) api.Device {
-	out := api.Device{Name: d.Name, ID: d.id, Enabled: d.Enabled, Addresses: d.addresses, Networks: d.Networks}
+	out := api.Device{Name: d.Name, ID: d.id, Enabled: d.Enabled, Addresses: d.addresses}
+	out.Networks = convertNetworks[api.BranchNetwork](d.Networks)
 	v := s.sessions.Device(d.Key, stats)
 	if v.Connected {
 		out.Gateway, out.Endpoint = names[v.Gateway], vpn.AddrText(v.Endpoint)
@@ -312,7 +314,8 @@ func deviceError(ref string, err error) error {
 	case errors.Is(err, cluster.ErrTooLarge):
 		return api.Errorf(api.Invalid, "make it smaller", "%v", err)
 	case errors.As(err, &branch):
-		return api.Errorf(api.Invalid, "name the range of the device's own LAN; if that lies elsewhere too, renumber one of the two", "%v", err)
+		return api.Errorf(api.Invalid, "name the range of the device's own LAN; if that lies elsewhere too, "+
+			"map a free range of the same size to it, as in 10.77.5.0/24=192.168.1.0/24", "%v", err)
 	case errors.As(err, &owner):
 		return api.Errorf(api.Invalid, owner.Hint(), "%v", err)
 	case errors.As(err, &pool):

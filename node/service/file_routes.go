@@ -72,7 +72,7 @@ func (r *clusterRoutes) addBranches(prefixes []netip.Prefix) {
 
 // chosen returns the destinations of a file by its options, else by the setting. own is the networks behind the device.
 // A branch gets the cluster unasked, and never the whole internet.
-func (r clusterRoutes) chosen(f cluster.DeviceFile, own []netip.Prefix) (prefixes []netip.Prefix, withCluster bool) {
+func (r clusterRoutes) chosen(f cluster.DeviceFile, own []cluster.BranchNetwork) (prefixes []netip.Prefix, withCluster bool) {
 	switch {
 	case f.AllowCluster || len(f.AllowedIPs) > 0:
 		return f.AllowedIPs, f.AllowCluster
@@ -87,7 +87,7 @@ func (r clusterRoutes) chosen(f cluster.DeviceFile, own []netip.Prefix) (prefixe
 // A default route stays whole. wg-quick, NetworkManager and OpenWrt let the device's own routes go before it and keep the
 // tunnel's datagrams out of it. With pieces of it wg-quick does neither, and a gateway that joins later would be
 // sought inside the tunnel.
-func (r clusterRoutes) allowedIPs(f cluster.DeviceFile, own []netip.Prefix) []netip.Prefix {
+func (r clusterRoutes) allowedIPs(f cluster.DeviceFile, own []cluster.BranchNetwork) []netip.Prefix {
 	chosen, withCluster := r.chosen(f, own)
 	if !withCluster && len(own) == 0 {
 		return chosen
@@ -97,9 +97,9 @@ func (r clusterRoutes) allowedIPs(f cluster.DeviceFile, own []netip.Prefix) []ne
 	}
 	var outside, inside netipx.IPSetBuilder
 	unusable := func(p netip.Prefix) bool { // an import may have left such
-		return cluster.IsDefaultRoute(p) || slices.ContainsFunc(r.pool, func(q netip.Prefix) bool { return cluster.Covers(q, p) })
+		return slices.ContainsFunc(r.pool, func(q netip.Prefix) bool { return cluster.Covers(q, p) })
 	}
-	for _, p := range r.ranges.Remaining(slices.DeleteFunc(slices.Clone(own), unusable)) {
+	for _, p := range slices.DeleteFunc(r.behind(own), unusable) {
 		outside.AddPrefix(p)
 	}
 	endpoint, _ := parseEndpoint(f.Endpoint)
@@ -124,13 +124,32 @@ func (r clusterRoutes) allowedIPs(f cluster.DeviceFile, own []netip.Prefix) []ne
 	return left
 }
 
+// local returns the addresses that the hosts behind a device have.
+func (r clusterRoutes) local(own []cluster.BranchNetwork) (all []netip.Prefix) {
+	var unmapped []netip.Prefix
+	for _, n := range own {
+		if n.LAN.IsValid() {
+			all = append(all, n.LAN)
+		} else if !cluster.IsDefaultRoute(n.Prefix) { // an import may have left one
+			unmapped = append(unmapped, n.Prefix)
+		}
+	}
+	return append(all, r.ranges.Remaining(unmapped)...)
+}
+
+// behind returns local, and the addresses to which these are mapped.
+func (r clusterRoutes) behind(own []cluster.BranchNetwork) []netip.Prefix {
+	mapped := slices.DeleteFunc(slices.Clone(own), func(n cluster.BranchNetwork) bool { return !n.LAN.IsValid() })
+	return append(r.local(own), r.ranges.Remaining(cluster.BranchPrefixesOf(mapped))...)
+}
+
 func setOf(b *netipx.IPSetBuilder) *netipx.IPSet {
 	set, _ := b.IPSet() // the error is about invalid prefixes, which it has left out
 	return set
 }
 
 // mark returns [cluster.DeviceFile.Routes] for a file that is written now.
-func (r clusterRoutes) mark(f cluster.DeviceFile, own []netip.Prefix) uint64 {
+func (r clusterRoutes) mark(f cluster.DeviceFile, own []cluster.BranchNetwork) uint64 {
 	switch _, withCluster := r.chosen(f, own); {
 	case withCluster:
 		return r.hash + r.ownHash(own)<<1
@@ -141,13 +160,13 @@ func (r clusterRoutes) mark(f cluster.DeviceFile, own []netip.Prefix) uint64 {
 }
 
 // ownHash changes with what a file leaves out because it lies behind the device.
-func (r clusterRoutes) ownHash(own []netip.Prefix) uint64 {
-	return hashPrefixes(r.ranges.Remaining(own))
+func (r clusterRoutes) ownHash(own []cluster.BranchNetwork) uint64 {
+	return hashPrefixes(r.behind(own))
 }
 
 // outdated reports whether networks have changed since a file was written, so that a new one would have other routes. A branch
 // that was added since counts only if the device needs a route to it.
-func (r clusterRoutes) outdated(f cluster.DeviceFile, own []netip.Prefix, needs func(branch netip.Prefix) bool) bool {
+func (r clusterRoutes) outdated(f cluster.DeviceFile, own []cluster.BranchNetwork, needs func(branch netip.Prefix) bool) bool {
 	if f.Client != nil { // it follows the cluster
 		return false
 	}
@@ -166,7 +185,7 @@ func (r clusterRoutes) outdated(f cluster.DeviceFile, own []netip.Prefix, needs 
 		return false
 	}
 	// It was written before the device became a branch, or by another server.
-	overlapsOwn := func(p netip.Prefix) bool { return slices.ContainsFunc(own, p.Overlaps) }
+	overlapsOwn := func(p netip.Prefix) bool { return slices.ContainsFunc(r.behind(own), p.Overlaps) }
 	return len(f.AllowedIPs) == 0 || slices.ContainsFunc(f.AllowedIPs, overlapsOwn)
 }
 

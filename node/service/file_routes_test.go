@@ -39,7 +39,7 @@ func TestAllowedIPs(t *testing.T) {
 		r.setting, r.settingCluster = parse(c.setting)
 		f.AllowedIPs, f.AllowCluster = parse(c.option)
 		own, _ := parse(c.own)
-		if got := strings.ReplaceAll(wgquick.Join(r.allowedIPs(f, own), false), ",", ""); got != c.want {
+		if got := strings.ReplaceAll(wgquick.Join(r.allowedIPs(f, cluster.Unmapped(own)), false), ",", ""); got != c.want {
 			t.Errorf("%s: %q, want %q", c.name, got, c.want)
 		}
 	}

@@ -128,7 +128,7 @@ func (p *importPlanner) planSettings(server *api.WireGuardServer) {
 // planDevice returns the device of a peer. endpoint is where its file leads; "": unknown.
 func (p *importPlanner) planDevice(peer *api.WireGuardPeer, endpoint string) (d cluster.DesiredDevice, err error) {
 	d = cluster.DesiredDevice{
-		Name: peer.Name, Exact: true, Networks: peer.Networks, Enabled: !peer.Disabled, Created: peer.Created,
+		Name: peer.Name, Exact: true, Networks: cluster.Unmapped(peer.Networks), Enabled: !peer.Disabled, Created: peer.Created,
 		PresharedKey: new(cluster.Key), Details: p.planDetails(peer), File: p.planFile(peer, endpoint),
 	}
 	if d.Key, err = cluster.ParseKey(peer.PublicKey); err != nil {
@@ -144,7 +144,7 @@ func (p *importPlanner) planDevice(peer *api.WireGuardPeer, endpoint string) (d 
 	for _, m := range misfits {
 		p.warnf("%s loses its address %s, which %s", d.Name, m.Address, m.Reason)
 	}
-	if slices.Contains(d.Networks, netip.Prefix{}) {
+	if slices.Contains(peer.Networks, netip.Prefix{}) {
 		return d, errors.New("one of its networks is empty")
 	}
 	if len(d.Networks) > cluster.MaxNetworks {

@@ -148,7 +148,7 @@ func withDevices(state network.RuleState, devices []cluster.Device) network.Rule
 			devices[i].Addresses = []netip.Addr{a}
 		}
 		if d.Networks != nil {
-			state = state.WithBranch(d.Key, d.Networks)
+			state = state.WithBranch(d.Key, cluster.BranchPrefixesOf(d.Networks))
 		}
 	}
 	state, _ = state.WithDevices(devices...)

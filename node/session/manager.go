@@ -206,9 +206,14 @@ func (m *Manager) Lookup(k vpn.Key) (vpn.Device, bool) {
 	}
 	received, sent := m.table.Timestamps(k)
 	received = received.Max(a.Received) // of earlier runs of all gateways
+	branch := m.store.Branch(k)
+	var mappings []vpn.Mapping
+	for _, n := range branch.Mapped {
+		mappings = append(mappings, vpn.Mapping(n))
+	}
 	return vpn.Device{
 		Key: k, PresharedKey: a.PresharedKey, Keepalive: time.Duration(a.Keepalive) * time.Second,
-		Addresses:  append(slices.Clip(a.Addresses), m.store.Branch(k).Networks...),
+		Addresses: append(slices.Clip(a.Addresses), branch.Networks...), Mappings: mappings,
 		ClockReset: received.Reset, Received: received.Timestamp, Sent: sent,
 	}, true
 }

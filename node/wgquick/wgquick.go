@@ -153,11 +153,15 @@ func Text(e api.Enrolment, old File) string {
 }
 
 // branchAdvice returns comments on what a router needs besides the file. They are no PostUp lines, which only wg-quick takes.
-func branchAdvice(networks []netip.Prefix) string {
+func branchAdvice(networks []api.BranchNetwork) string {
 	if len(networks) == 0 {
 		return ""
 	}
-	return branchComment + "this device is the router for " + Join(networks, false) + ".\n" +
+	var local []netip.Prefix
+	for _, n := range networks {
+		local = append(local, n.Local())
+	}
+	return branchComment + "this device is the router for " + Join(local, false) + ".\n" +
 		branchComment + "let it forward between them and the tunnel, without NAT. On Linux:\n" +
 		branchComment + "  sysctl -w net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1\n"
 }
