@@ -87,6 +87,11 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 		Routes: e.AllowedIPs, InsideDNS: e.InsideDNS, MTU: cmp.Or(e.MTU, s.gatewayMTU), Pin: s.pin,
 		Networks: s.routes.local(d.Networks),
 	}
+	for _, n := range d.Networks {
+		if !cluster.IsDefaultRoute(n.Prefix) { // an import may have left one
+			config.Claimed = append(config.Claimed, n.Local())
+		}
+	}
 	if recorded.Imported || recorded.Endpoint == "" { // the cluster has not written the file
 		config.Keep = control.Keep{
 			Routes: len(f.AllowedIPs)+len(s.routes.setting) == 0 && !f.AllowCluster && !s.routes.settingCluster,

@@ -115,3 +115,13 @@ func BenchmarkClientConfigs(b *testing.B) {
 		}
 	}
 }
+
+func TestNetworksOfABranchAroundAnother(t *testing.T) {
+	prefix, configs := netip.MustParsePrefix, configsOf(0, "192.0.2.1:7")
+	configs.settings.routes.ranges = cluster.NewRanges([]netip.Prefix{prefix("10.128.0.0/9")})
+	own := []cluster.BranchNetwork{{Prefix: prefix("10.0.0.0/8")}, {Prefix: prefix("172.16.5.0/24"), LAN: prefix("192.168.1.0/24")}}
+	config, _ := configs.For(cluster.Device{Networks: own}, cluster.DeviceFile{})
+	if got := fmt.Sprint(config.Networks, config.Claimed); got != "[192.168.1.0/24 10.0.0.0/9] [10.0.0.0/8 192.168.1.0/24]" {
+		t.Errorf("networks and claimed prefixes: %s", got)
+	}
+}

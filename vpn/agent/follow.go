@@ -93,7 +93,8 @@ func (a *Agent) apply() error {
 	a.tap.setMTU(configuredMTU(config))
 	settings := host.Settings{Addresses: config.Addresses, MTU: a.mtu(config)}
 	if a.answered.Load() {
-		settings.Routes, settings.Networks, settings.DNS, settings.Domains = config.Routes, config.Networks, config.DNS, config.Domains
+		settings.Routes, settings.DNS, settings.Domains = config.Routes, config.DNS, config.Domains
+		settings.Networks, settings.Claimed = config.Networks, config.Claimed
 	}
 	err := errors.Join(a.tunnel.setAllowed(slices.Concat(config.Routes, control.ServerPrefixes())), a.options.Network.Apply(settings))
 	a.mu.Lock()

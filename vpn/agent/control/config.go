@@ -41,7 +41,8 @@ type Config struct {
 	MTU        int            `cbor:"10,keyasint,omitempty"` // in bytes; 0: the client chooses
 	Networks   []netip.Prefix `cbor:"11,keyasint,omitempty"` // behind this device, if it is a branch router
 	Keep       Keep           `cbor:"12,keyasint"`
-	Pin        Pin            `cbor:"13,keyasint"` // of the device port, for ClusterKey
+	Pin        Pin            `cbor:"13,keyasint"`           // of the device port, for ClusterKey
+	Claimed    []netip.Prefix `cbor:"14,keyasint,omitempty"` // Networks before the longer prefixes of others were cut out
 }
 
 // Keep names the settings that the client takes from its file, because the cluster neither wrote that file nor has a
@@ -114,7 +115,7 @@ func (c Config) Validate() error {
 		part = "search domains"
 	case c.MTU != 0 && (c.MTU < minMTU || c.MTU > MaxPacket):
 		part = "MTU"
-	case invalidList(c.Networks):
+	case invalidList(c.Networks) || invalidList(c.Claimed):
 		part = "networks"
 	default:
 		return nil

@@ -173,6 +173,7 @@ func TestValidate(t *testing.T) {
 		func(c *Config) { c.Domains[0] = "example.org\n" },
 		func(c *Config) { c.MTU = 100 },
 		func(c *Config) { c.Networks[0] = netip.Prefix{} },
+		func(c *Config) { c.Claimed = []netip.Prefix{{}} },
 	} {
 		c := exampleConfig(1)
 		if change(&c); c.Validate() == nil {

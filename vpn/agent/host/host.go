@@ -47,6 +47,7 @@ type Settings struct {
 	Addresses []netip.Prefix // of the device; the prefix lengths are ignored
 	Routes    []netip.Prefix // destinations that are reached through the tunnel, default routes included
 	Networks  []netip.Prefix // behind this device, if it is a branch router
+	Claimed   []netip.Prefix // Networks before the longer prefixes of others were cut out
 	DNS       []netip.Addr   // name servers; only those that are reached through the tunnel are used
 	MTU       int            // in bytes, 576 to 65535; 0: DefaultMTU. Below 1280 the tunnel carries no IPv6
 
@@ -66,7 +67,7 @@ func (s Settings) Normalize() (Settings, error) {
 	if s.MTU < minMTU || s.MTU > maxMTU {
 		return Settings{}, fmt.Errorf("invalid MTU %d: want %d to %d", s.MTU, minMTU, maxMTU)
 	}
-	for _, p := range slices.Concat(s.Addresses, s.Routes, s.Networks) {
+	for _, p := range slices.Concat(s.Addresses, s.Routes, s.Networks, s.Claimed) {
 		if !p.IsValid() || p.Addr().Is4In6() {
 			return Settings{}, fmt.Errorf("invalid address or route %s", p)
 		}
@@ -88,7 +89,7 @@ func (s Settings) Normalize() (Settings, error) {
 			addresses = append(addresses, p)
 		}
 	}
-	s.Addresses, s.Routes, s.Networks = addresses, masked(s.Routes), masked(s.Networks)
+	s.Addresses, s.Routes, s.Networks, s.Claimed = addresses, masked(s.Routes), masked(s.Networks), masked(s.Claimed)
 	s.DNS, s.Domains = slices.Clone(s.DNS), slices.Clone(s.Domains)
 	return s, nil
 }

@@ -209,7 +209,7 @@ func (h *Host) reconcile() error {
 	if disabled, _ := readSysctl("ipv6/conf/" + h.name + "/disable_ipv6"); disabled != "0" {
 		s.Addresses = slices.DeleteFunc(slices.Clone(s.Addresses), func(p netip.Prefix) bool { return p.Addr().Is6() })
 	}
-	branch, missing := planBranch(s.Networks, n)
+	branch, missing := planBranch(s.Networks, s.Claimed, n)
 	h.warn("no interface leads to a network of this branch router; its traffic is dropped", len(missing) > 0, "networks", missing)
 	firewallErr := h.firewall.apply(h.name, s, branch, n)
 	h.warn("cannot save the host's kernel settings in "+runDir, h.firewall.copyErr != nil, "error", h.firewall.copyErr)

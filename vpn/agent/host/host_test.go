@@ -45,13 +45,13 @@ func testNetwork() network {
 func TestNormalize(t *testing.T) {
 	both := prefixes("100.64.0.2/10 fd00::2/64 100.64.0.2/32")
 	for want, s := range map[string]Settings{
-		"[100.64.0.2/32 fd00::2/128] [10.0.0.0/8] [] [] 1420": {Addresses: both, Routes: prefixes("10.1.2.3/8 10.0.0.0/8")},
-		"[100.64.0.2/32] [] [] [] 1279":                       {Addresses: both, MTU: 1279},
-		"[a.example ~b.example. ~.]} <nil>":                   {Domains: []string{"a.example", "~b.example.", "~."}},
-		"invalid MTU":                                         {MTU: 575},
-		"invalid address or route":                            {Routes: []netip.Prefix{{}}},
-		"invalid name server":                                 {DNS: addresses("fe80::1%eth0")},
-		"invalid search domain":                               {Domains: []string{"a\nb"}},
+		"[100.64.0.2/32 fd00::2/128] [10.0.0.0/8] [] [] [] 1420": {Addresses: both, Routes: prefixes("10.1.2.3/8 10.0.0.0/8")},
+		"[100.64.0.2/32] [] [] [] [] 1279":                       {Addresses: both, MTU: 1279},
+		"[a.example ~b.example. ~.]} <nil>":                      {Domains: []string{"a.example", "~b.example.", "~."}},
+		"invalid MTU":                                            {MTU: 575},
+		"invalid address or route":                               {Routes: []netip.Prefix{{}}},
+		"invalid name server":                                    {DNS: addresses("fe80::1%eth0")},
+		"invalid search domain":                                  {Domains: []string{"a\nb"}},
 	} {
 		if got := fmt.Sprint(s.Normalize()); !strings.Contains(got, want) {
 			t.Errorf("got %s, want %s", got, want)

@@ -38,9 +38,17 @@ func TestPlanRoutes(t *testing.T) {
 
 func TestPlanBranch(t *testing.T) {
 	const unrouted = "10.2.0.0/16 172.16.5.0/24 198.51.100.0/24 fd20::/48"
-	got, missing := planBranch(prefixes("172.16.0.0/12 192.168.0.0/16 192.168.1.128/25 "+unrouted), testNetwork())
+	got, missing := planBranch(prefixes("172.16.0.0/12 192.168.0.0/16 192.168.1.128/25 "+unrouted), nil, testNetwork())
 	if want := "172.16.0.0/12 wan, 192.168.0.0/16 wan, 192.168.1.128/25 wan, "; describeBranch(got) != want || !slices.Equal(missing, prefixes(unrouted)) {
 		t.Errorf("got %s without %v, want %s", describeBranch(got), missing, want)
+	}
+}
+
+// Another branch has 172.24.0.0/13, and the router's one route is for all that it claims.
+func TestPlanBranchAroundAnother(t *testing.T) {
+	got, missing := planBranch(prefixes("172.16.0.0/13 10.2.0.0/17"), prefixes("172.16.0.0/12 10.2.0.0/16"), testNetwork())
+	if describeBranch(got) != "172.16.0.0/13 wan, " || !slices.Equal(missing, prefixes("10.2.0.0/17")) {
+		t.Errorf("got %s without %v", describeBranch(got), missing)
 	}
 }
 

@@ -41,12 +41,14 @@ type branchLink struct {
 }
 
 // planBranch finds the interfaces of each network, and the networks that have none. A route that is wider than the
-// network counts only if it is an attached subnet: others, such as the default route, lead to the uplink.
-func planBranch(networks []netip.Prefix, n network) (links []branchLink, missing []netip.Prefix) {
+// network counts only if it is an attached subnet, or lies in a claimed prefix: others, such as the default route, lead
+// to the uplink.
+func planBranch(networks, claimed []netip.Prefix, n network) (links []branchLink, missing []netip.Prefix) {
 	for _, network := range networks {
 		var names []string
 		for _, r := range n.routes {
-			if r.to.Bits() > 0 && covers(network, r.to) || covers(r.to, network) && n.attached(r) {
+			inside := r.to.Bits() > 0 && (covers(network, r.to) || anyCovers(claimed, r.to))
+			if r.to.Overlaps(network) && (inside || n.attached(r)) {
 				names = append(names, r.link)
 			}
 		}
