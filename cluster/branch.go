@@ -26,6 +26,17 @@ type Branch struct {
 	Mapped   []BranchNetwork // those of Prefixes that have a LAN
 }
 
+// Reserved returns the unusable prefixes that a branch could have. They are routed nowhere, but no shorter prefix gets their
+// addresses: the rules of that network or branch would then hold for them.
+func (b Branch) Reserved() (all []netip.Prefix) {
+	for _, e := range b.Unusable {
+		if unfitPrefix(e.Network) == "" {
+			all = append(all, e.Network)
+		}
+	}
+	return all
+}
+
 // BranchError says why a network cannot be behind a device.
 type BranchError struct {
 	Device  string // name
@@ -101,16 +112,20 @@ func poolObstacles(p Pool) (all []obstacle) {
 	return all
 }
 
+// addresses returns the virtual, public and mesh addresses of a gateway. A host name is not looked up.
+func (g Gateway) addresses() []netip.Addr {
+	all := slices.Clone(g.Virtual)
+	for _, at := range append(splitAddrs(g.Public, netip.ParseAddrPort), g.Mesh...) {
+		all = append(all, at.Addr().Unmap())
+	}
+	return all
+}
+
 // gatewayObstacles returns the addresses that would be unreachable for gateways if they led into the tunnel. A branch may
 // surround a network that has such an address.
 func gatewayObstacles(gateways []Gateway, networks []Network) (all []obstacle) {
 	for _, g := range gateways {
-		addresses := slices.Clone(g.Virtual)
-		for _, at := range append(splitAddrs(g.Public, netip.ParseAddrPort), g.Mesh...) {
-			addresses = append(addresses, at.Addr())
-		}
-		for _, a := range addresses {
-			a = a.Unmap()
+		for _, a := range g.addresses() {
 			o := obstacle{prefixAt(a, a.BitLen()), 0, 128, fmt.Sprintf("contains %s, an address of gateway %s", a, g.Name), false}
 			for _, n := range networks {
 				for _, q := range n.Prefixes {
@@ -131,6 +146,7 @@ type branchTable struct {
 	byKey    map[Key]Branch
 	holders  bart.Table[Key] // by Networks
 	prefixes []netip.Prefix  // the Prefixes of all, the oldest claim first
+	reserved []netip.Prefix  // the Reserved prefixes of all
 }
 
 // settleBranches decides which networks are routed. It sorts claims.
@@ -154,7 +170,7 @@ func settleBranches(claims []branchClaim, obstacles []obstacle) *branchTable {
 				b.Unusable = append(b.Unusable, &BranchError{c.name, network, fmt.Sprintf("is also behind device %q", holder.name)})
 			}
 		}
-		t.all, t.prefixes = append(t.all, b), append(t.prefixes, b.Prefixes...)
+		t.all, t.prefixes, t.reserved = append(t.all, b), append(t.prefixes, b.Prefixes...), append(t.reserved, b.Reserved()...)
 	}
 	t.route(obstacles)
 	slices.SortFunc(t.all, func(a, b Branch) int { return cmp.Or(strings.Compare(a.Name, b.Name), compareKeys(a.Key, b.Key)) })
@@ -167,7 +183,7 @@ func (t *branchTable) route(obstacles []obstacle) {
 	for _, o := range obstacles {
 		others = append(others, o.prefix)
 	}
-	ranges := NewRanges(t.prefixes, others)
+	ranges := NewRanges(t.prefixes, t.reserved, others)
 	for i := range t.all {
 		b := &t.all[i]
 		b.Networks = ranges.Remaining(b.Prefixes)

@@ -32,6 +32,9 @@ func (s *Store) Branches() []Branch { return s.branches.table.Load().all }
 // BranchPrefixes returns the Prefixes of all branches, the oldest claim first. The slice is shared: read only.
 func (s *Store) BranchPrefixes() []netip.Prefix { return s.branches.table.Load().prefixes }
 
+// ReservedPrefixes returns the Reserved prefixes of all branches. The slice is shared: read only.
+func (s *Store) ReservedPrefixes() []netip.Prefix { return s.branches.table.Load().reserved }
+
 // Branch returns a device's entry in Branches, or the zero value. It reads nothing.
 func (s *Store) Branch(key Key) Branch { return s.branches.table.Load().byKey[key] }
 
@@ -111,7 +114,7 @@ func (s *Store) settleBranches() (changed []Key, err error) {
 	for _, b := range slices.Concat(was.all, is.all) {
 		old, now := was.byKey[b.Key], is.byKey[b.Key]
 		if old.Name != now.Name || !slices.Equal(old.Prefixes, now.Prefixes) || !slices.Equal(old.Networks, now.Networks) ||
-			!slices.Equal(old.Mapped, now.Mapped) {
+			!slices.Equal(old.Mapped, now.Mapped) || !slices.Equal(old.Reserved(), now.Reserved()) {
 			changed = append(changed, b.Key)
 		}
 	}

@@ -172,19 +172,12 @@ func TestBranchesOfPlans(t *testing.T) {
 	wantBranches(t, "br1 10.2.0.0/16 !0.0.0.0/0; br2 10.4.0.0/16", open(t, cfg))
 }
 
-func TestLongestPrefixWins(t *testing.T) {
-	s := twoRouters(t, openReplica(t, 0))
-	check(t, s.AddNetwork(t.Context(), Network{Name: "all", Prefixes: splitPrefixes([]byte("0.0.0.0/0 ::/0")), Via: []Node{testNode(0)}}))
-	check(t, s.AddNetwork(t.Context(), Network{Name: "cloud", Prefixes: splitPrefixes([]byte("10.5.0.0/16")), Via: []Node{testNode(0)}}))
-	check(t, s.PutGateway(t.Context(), Gateway{Node: testNode(0), Name: "gw", Public: "10.5.0.1:51820"}))
-	check(t, setBehind(t, s, 1, "10.0.0.0/8"))
-	check(t, setBehind(t, s, 2, "10.20.0.0/16 10.5.7.0/24"))
+// wantHolders compares the networks and branches to which addresses are routed.
+func wantHolders(t *testing.T, s *Store, holders map[string]string) {
+	t.Helper()
 	networks, err := s.Networks()
 	check(t, err)
-	for text, want := range map[string]string{
-		"8.8.8.8": "all", "2001:db8::1": "all", "10.1.0.1": "br1", "10.5.0.1": "cloud", "10.5.7.1": "br2", "10.20.0.1": "br2",
-		"10.0.0.1": "", "169.254.169.254": "", "127.0.0.1": "", "ff02::1": "",
-	} {
+	for text, want := range holders {
 		a, got := netip.MustParseAddr(text), ""
 		for _, n := range networks {
 			if anyContains(n.Routes, a) {
@@ -200,4 +193,53 @@ func TestLongestPrefixWins(t *testing.T) {
 			t.Errorf("%s belongs to %q, want %q", a, got, want)
 		}
 	}
+}
+
+func addNetwork(t *testing.T, s *Store, name, prefixes string) {
+	t.Helper()
+	check(t, s.AddNetwork(t.Context(), Network{Name: name, Prefixes: splitPrefixes([]byte(prefixes)), Via: []Node{testNode(0)}}))
+}
+
+func TestLongestPrefixWins(t *testing.T) {
+	s := twoRouters(t, openReplica(t, 0))
+	addNetwork(t, s, "all", "0.0.0.0/0 ::/0")
+	addNetwork(t, s, "cloud", "10.5.0.0/16")
+	check(t, s.PutGateway(t.Context(), Gateway{Node: testNode(0), Name: "gw", Public: "10.5.0.1:51820"}))
+	check(t, setBehind(t, s, 1, "10.0.0.0/8"))
+	check(t, setBehind(t, s, 2, "10.20.0.0/16 10.5.7.0/24"))
+	wantHolders(t, s, map[string]string{
+		"8.8.8.8": "all", "2001:db8::1": "all", "10.1.0.1": "br1", "10.5.0.1": "cloud", "10.5.7.1": "br2", "10.20.0.1": "br2",
+		"10.0.0.1": "", "169.254.169.254": "", "127.0.0.1": "", "ff02::1": "",
+	})
+}
+
+func TestDefaultRouteLacksGateways(t *testing.T) {
+	s, addr := twoRouters(t, openReplica(t, 0)), netip.MustParseAddr
+	addNetwork(t, s, "all", "0.0.0.0/0 ::/0")
+	check(t, s.PutGateway(t.Context(), Gateway{
+		Node: testNode(0), Name: "gw", Public: "192.0.2.1:51820", Mesh: []netip.AddrPort{netip.MustParseAddrPort("[fd01::1]:7946")},
+		Virtual: []netip.Addr{addr("192.0.2.100")}, Further: []netip.Addr{addr("172.16.0.1")},
+	}))
+	wantHolders(t, s, map[string]string{
+		"192.0.2.1": "", "fd01::1": "", "192.0.2.100": "", "172.16.0.1": "", "192.0.2.2": "all", "fd01::2": "all", "172.16.0.2": "all",
+	})
+}
+
+// The unusable prefixes lie inside a network, a default route and a branch.
+func TestUnusablePrefixIsReserved(t *testing.T) {
+	s := twoRouters(t, openReplica(t, 0))
+	addNetwork(t, s, "all", "0.0.0.0/0")
+	addNetwork(t, s, "corp", "172.16.0.0/12")
+	check(t, setBehind(t, s, 1, "192.168.0.0/16"))
+	check(t, setBehind(t, s, 2, "172.20.0.0/24 203.0.113.0/24"))
+	virtual := []netip.Addr{netip.MustParseAddr("172.20.0.1"), netip.MustParseAddr("203.0.113.1")}
+	check(t, s.PutGateway(t.Context(), Gateway{Node: testNode(0), Name: "gw", Virtual: virtual}))
+	wantHolders(t, s, map[string]string{"172.20.0.9": "", "172.20.1.9": "corp", "203.0.113.9": "all"})
+
+	d, err := s.Device(testKey(2))
+	check(t, err)
+	w := DesiredDevice{Name: d.Name, Key: d.Key, Enabled: true, Networks: splitNetworks([]byte("192.168.9.0/24=10.0.0.0/24 128.0.0.0/1"))}
+	_, err = s.ApplyDevices(t.Context(), []DeviceEdit{{&d, &w, true}}, nil)
+	check(t, err)
+	wantHolders(t, s, map[string]string{"192.168.9.9": "", "192.168.8.9": "br1", "172.20.0.9": "corp", "203.0.113.9": "all"})
 }

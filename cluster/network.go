@@ -22,7 +22,7 @@ type Network struct {
 	Probe    netip.AddrPort // what they try to reach in it; port 0: by ICMP echo, else by TCP; zero: nothing
 	Routed   bool           // packets keep the device's address, instead of being masqueraded
 
-	Routes   []netip.Prefix // Prefixes without the pool and the longer prefixes of other networks and of branches
+	Routes   []netip.Prefix // the parts of Prefixes that lead to Via, see route
 	Shadowed []Overlap      // prefixes without effect, after changes on both sides of a partition
 }
 
@@ -91,7 +91,7 @@ func (n Network) contains(a netip.Addr) bool {
 }
 
 // Networks returns all networks, by name. Of two with the same prefix, the older one has it; the pool goes before both.
-// The result changes with networks, branches, admissions and the setting "pool".
+// The result changes with networks, branches, gateways, admissions and the setting "pool".
 func (s *Store) Networks() (all []Network, err error) {
 	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
 		all, err = v.networks(snapshot{txn})
@@ -105,16 +105,37 @@ func (s *Store) Networks() (all []Network, err error) {
 		return nil, err
 	}
 	shadow(all, pool.All())
-	lists := [][]netip.Prefix{pool.All(), s.branches.table.Load().prefixes}
-	for _, n := range all {
-		lists = append(lists, n.Prefixes)
+	var gateways []Gateway
+	if slices.ContainsFunc(all, func(n Network) bool { return slices.ContainsFunc(n.Prefixes, IsDefaultRoute) }) {
+		if gateways, err = s.Gateways(); err != nil {
+			return nil, err
+		}
 	}
-	ranges := NewRanges(lists...)
-	for i := range all {
-		all[i].Routes = ranges.Remaining(all[i].Prefixes)
-	}
+	route(all, pool, s.branches.table.Load(), gateways)
 	slices.SortFunc(all, func(a, b Network) int { return strings.Compare(a.Name, b.Name) })
 	return all, nil
+}
+
+// route gives each network its Routes: its Prefixes without the pool and the longer prefixes of other networks and of branches.
+// A default route lacks the addresses of gateways, so that administrators reach them while its exits are dead. It keeps the
+// Reserved prefixes of branches, which would otherwise leave with another outer address.
+func route(networks []Network, pool Pool, branches *branchTable, gateways []Gateway) {
+	taken := slices.Concat(pool.All(), branches.prefixes)
+	for _, n := range networks {
+		taken = append(taken, n.Prefixes...)
+	}
+	var hosts []netip.Prefix
+	for _, g := range gateways {
+		for _, a := range slices.Concat(g.addresses(), g.Further) {
+			hosts = append(hosts, prefixAt(a, a.BitLen()))
+		}
+	}
+	forNamed, forDefault := NewRanges(taken, branches.reserved), NewRanges(taken, hosts)
+	for i := range networks {
+		n := &networks[i]
+		named := filter(n.Prefixes, func(p netip.Prefix) bool { return !IsDefaultRoute(p) })
+		n.Routes = append(forNamed.Remaining(named), forDefault.Remaining(filter(n.Prefixes, IsDefaultRoute))...)
+	}
 }
 
 // Network returns a network, or an error that wraps ErrNotFound.

@@ -299,5 +299,6 @@ func (s *RuleState) readRanges(store *cluster.Store) error {
 	for _, b := range store.Branches() {
 		s.Branches[b.Key] = b.Prefixes
 	}
+	s.Reserved = store.ReservedPrefixes()
 	return err
 }

@@ -18,6 +18,7 @@ type RuleState struct {
 	Branches   map[cluster.Key][]netip.Prefix
 	Networks   map[string][]netip.Prefix
 	Routed     map[string][]netip.Prefix // those of Networks that are not masqueraded
+	Reserved   []netip.Prefix            // see [cluster.Branch.Reserved]
 	Layout
 }
 
@@ -273,7 +274,7 @@ type selection struct {
 
 func (s RuleState) selection() selection {
 	x := selection{byTag: map[string][]cluster.Key{}, byRuleID: map[string][]cluster.Key{}, branches: map[cluster.Key][]netip.Prefix{}}
-	x.ranges = cluster.NewRanges(s.Pool, allPrefixes(s.Networks), allPrefixes(s.Branches))
+	x.ranges = cluster.NewRanges(s.Pool, allPrefixes(s.Networks), allPrefixes(s.Branches), s.Reserved)
 	for key, prefixes := range s.Branches {
 		x.branches[key] = x.ranges.Remaining(prefixes)
 	}

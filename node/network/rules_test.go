@@ -187,13 +187,15 @@ func TestRulesOfNestedRanges(t *testing.T) {
 		return cluster.Network{Name: name, Prefixes: []netip.Prefix{netip.MustParsePrefix(prefix)}, Routed: routed}
 	}
 	nested := func(d cluster.Defaults, rules ...string) *CompiledRules {
-		return ruleState(t, d, rules...).WithBranch(cluster.Key{2}, []netip.Prefix{netip.MustParsePrefix("10.20.7.0/24")}).
+		s := ruleState(t, d, rules...)
+		s.Reserved = []netip.Prefix{netip.MustParsePrefix("10.6.0.0/24"), netip.MustParsePrefix("10.20.6.0/24")}
+		return s.WithBranch(cluster.Key{2}, []netip.Prefix{netip.MustParsePrefix("10.20.7.0/24")}).
 			WithNetworks(cluster.NetworkEdits{Put: []cluster.Network{
 				network("corp", "10.0.0.0/8", true), network("cloud", "10.5.0.0/16", false),
 				network("lab", "10.20.9.0/24", false), network("egress", "0.0.0.0/0", false),
 			}}).Compile()
 	}
-	const hosts = "10.1.0.1 10.5.0.1 10.20.0.1 10.20.7.1 10.20.9.1 100.64.0.8 8.8.8.8 9.9.9.9"
+	const hosts = "10.1.0.1 10.5.0.1 10.6.0.1 10.20.0.1 10.20.6.1 10.20.7.1 10.20.9.1 100.64.0.8 8.8.8.8 9.9.9.9"
 	device, inbound := netip.MustParseAddr("100.64.0.7"), nested(cluster.FirstDefaults)
 	for to, open := range map[string]string{
 		"network:corp": "10.1.0.1", "tag:branch": "10.20.0.1", "network:lab": "10.20.9.1", "network:egress": "8.8.8.8", "internet": "8.8.8.8",

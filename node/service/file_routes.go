@@ -46,7 +46,7 @@ func (s *Service) clusterRoutes(gateways fileGateways, coming ...netip.Prefix) (
 	}
 	branches := slices.Concat(s.store.BranchPrefixes(), coming)
 	r.pool, r.networks = pool.All(), slices.DeleteFunc(r.networks, cluster.IsDefaultRoute)
-	r.ranges = cluster.NewRanges(r.pool, r.networks, branches)
+	r.ranges = cluster.NewRanges(r.pool, r.networks, branches, s.store.ReservedPrefixes())
 	r.networks = append(r.networks, summary...)
 	r.addBranches(branches)
 	return r, cmp.Or(err1, err2, err3, err4)
