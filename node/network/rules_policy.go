@@ -366,7 +366,7 @@ func (s RuleState) set(end cluster.Selector, x selection) (set filter.Set) {
 			set.Prefixes = append(appendSingles(set.Prefixes, s.Selectable[key].Addresses), x.branches[key]...)
 		}
 	case cluster.SelectNetwork:
-		set.Prefixes = x.ranges.Remaining(s.Networks[end.Name])
+		set = s.networkSet(s.Networks[end.Name], x)
 	case cluster.SelectPrefix:
 		set.Prefixes = []netip.Prefix{end.Prefix}
 	case cluster.SelectDevices:
@@ -374,11 +374,30 @@ func (s RuleState) set(end cluster.Selector, x selection) (set filter.Set) {
 	case cluster.SelectGateways:
 		set.Prefixes = appendSingles(nil, s.Gateways)
 	case cluster.SelectInternet:
-		set.Internet, set.Except = true, appendSingles(slices.Clone(s.Links), slices.Concat(s.Gateways, s.Further))
-		set.Except = append(set.Except, slices.DeleteFunc(allPrefixes(s.Networks), cluster.IsDefaultRoute)...)
+		set = s.internet()
 	case cluster.SelectAny:
 		set.Prefixes = everywhere
 	}
+	return set
+}
+
+func (s RuleState) internet() filter.Set {
+	except := appendSingles(slices.Clone(s.Links), slices.Concat(s.Gateways, s.Further))
+	return filter.Set{Internet: true, Except: append(except, slices.DeleteFunc(allPrefixes(s.Networks), cluster.IsDefaultRoute)...)}
+}
+
+// networkSet returns the addresses of a network. A default route stands for the internet of its IP version: it also leads to
+// private ranges that nobody has named, and these stay closed.
+func (s RuleState) networkSet(prefixes []netip.Prefix, x selection) (set filter.Set) {
+	if slices.ContainsFunc(prefixes, cluster.IsDefaultRoute) {
+		set = s.internet()
+		for _, p := range everywhere {
+			if !slices.Contains(prefixes, p) {
+				set.Except = append(set.Except, p)
+			}
+		}
+	}
+	set.Prefixes = x.ranges.Remaining(slices.DeleteFunc(slices.Clone(prefixes), cluster.IsDefaultRoute))
 	return set
 }
 

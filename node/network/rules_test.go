@@ -195,7 +195,8 @@ func TestRulesOfNestedRanges(t *testing.T) {
 				network("lab", "10.20.9.0/24", false), network("egress", "0.0.0.0/0", false),
 			}}).Compile()
 	}
-	const hosts = "10.1.0.1 10.5.0.1 10.6.0.1 10.20.0.1 10.20.6.1 10.20.7.1 10.20.9.1 100.64.0.8 8.8.8.8 9.9.9.9"
+	const hosts = "10.1.0.1 10.5.0.1 10.6.0.1 10.20.0.1 10.20.6.1 10.20.7.1 10.20.9.1 100.64.0.8 8.8.8.8 9.9.9.9 " +
+		"192.168.5.5 172.17.0.1 203.0.113.2" // in no network, and gateways
 	device, inbound := netip.MustParseAddr("100.64.0.7"), nested(cluster.FirstDefaults)
 	for to, open := range map[string]string{
 		"network:corp": "10.1.0.1", "tag:branch": "10.20.0.1", "network:lab": "10.20.9.1", "network:egress": "8.8.8.8", "internet": "8.8.8.8",
@@ -206,6 +207,10 @@ func TestRulesOfNestedRanges(t *testing.T) {
 				t.Errorf("a rule to %s: %s is open: %v", to, host, got)
 			}
 		}
+	}
+	rules := nested(cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny}, "devices network:egress")
+	if rules.Allows(netip.MustParseAddr("fd00::7"), netip.MustParseAddrPort("[2600::1]:22")) {
+		t.Error("a rule for the default route of IPv4 opens IPv6")
 	}
 	for host := range strings.FieldsSeq(hosts) {
 		if got := inbound.Allows(netip.MustParseAddr(host), netip.AddrPortFrom(device, 22)); got != (host == "10.1.0.1") {
