@@ -226,6 +226,10 @@ func (r *receiver) fromTrunk(from *trunk, m []byte, now time.Duration) {
 	if h.kind == toTrunk && !tun.DecrementTTL(packet) { // three gateways may disagree in a circle
 		h.kind = unreachable
 	}
+	if h.kind == toTUN && p.Src.Is6() && g.refuses(packet) {
+		r.refuseByTrunk(from, packet, now)
+		return
+	}
 	r.forward(h, m, n, now)
 }
 

@@ -68,3 +68,10 @@ func (g *Gateway) refuse(p *peer, packet []byte, now time.Duration) {
 		g.stage(p, b, now)
 	}
 }
+
+// refuseByTrunk is refuse at an exit, for a device of another gateway.
+func (r *receiver) refuseByTrunk(from *trunk, packet []byte, now time.Duration) {
+	if b := tun.Unreachable(packet, 0); b != nil {
+		r.forward(hop{kind: toTrunk, trunk: from}, withRoom(b), len(b), now)
+	}
+}

@@ -1,11 +1,15 @@
 package vpn
 
 import (
+	"bytes"
 	"net/netip"
 	"testing"
 
 	"golang.zx2c4.com/wireguard/conn"
+	wgtun "golang.zx2c4.com/wireguard/tun"
 
+	"gatemesh/vpn/filter"
+	"gatemesh/vpn/tun"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -55,6 +59,29 @@ func TestTrunkKeepsBatchesAndAllocatesNothing(t *testing.T) {
 	})
 	if n != 0 || bind.calls != 2*runs || bind.messages != 2*runs*batch {
 		t.Errorf("%v allocations, %d messages in %d calls", n, bind.messages, bind.calls)
+	}
+}
+
+// withoutIPv6 is the TUN of a host that cannot carry IPv6.
+type withoutIPv6 struct{ wgtun.Device }
+
+func (withoutIPv6) Refuses([]byte) bool { return true }
+
+func TestExitRefusesIPv6ByTrunk(t *testing.T) {
+	g := idle(t)
+	g.SetFilter(filter.Compile(openPolicy()), false)
+	g.dev.Store(new(wgtun.Device(withoutIPv6{g.tun()})))
+	from, r := g.trunkTo(PartnerID{2}), &receiver{g: g}
+	receive := func(packet []byte) { r.fromTrunk(from, withRoom(packet), g.now()) }
+
+	packet := udpPacket("fd00::2", "2001:db8::1", 1, 7, 0)
+	receive(packet)
+	o := &r.onward
+	if len(r.out) != 0 || o.hop.trunk != from || len(o.sizes) != 1 || !bytes.Equal(o.buffers[0][headerSize:][:o.sizes[0]], tun.Unreachable(packet, 0)) {
+		t.Errorf("%d packets for the TUN, and %x for %+v", len(r.out), o.buffers, o.hop)
+	}
+	if receive(udpPacket("10.0.0.2", "192.0.2.9", 1, 7, 0)); len(r.out) != 1 {
+		t.Error("IPv4 does not pass")
 	}
 }
 

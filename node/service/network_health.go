@@ -81,7 +81,8 @@ func networkProblems(n cluster.Network, exits []api.Exit, ipv6Default bool) []ap
 			o.Prefix, o.With, o.Other)
 	}
 	if slices.Contains(n.Prefixes, defaultRoutes[0]) && !ipv6Default {
-		add(api.Warn, "add ::/0 with "+set+" --prefixes`", "has the default route of IPv4 only: IPv6 leaves at each device's own gateway")
+		add(api.Warn, "add ::/0 with "+set+" --prefixes`; an exit without IPv6 refuses it, and programs then use IPv4",
+			"has the default route of IPv4 only: IPv6 leaves at each device's own gateway")
 	}
 	if len(exits) == 0 {
 		add(api.Fail, "name others with "+set+" --via`", "is unreachable: its gateways have left the cluster")
