@@ -83,13 +83,17 @@ type obstacle struct {
 	isPool           bool
 }
 
+func (o obstacle) blocks(p netip.Prefix) bool {
+	return o.prefix.Overlaps(p) && o.minBits <= p.Bits() && p.Bits() <= o.maxBits
+}
+
 // obstacleTo returns why no device can have a network; "": one can.
 func obstacleTo(network netip.Prefix, obstacles []obstacle) string {
 	if reason := unfitPrefix(network); reason != "" {
 		return reason
 	}
 	for _, o := range obstacles {
-		if o.prefix.Overlaps(network) && o.minBits <= network.Bits() && network.Bits() <= o.maxBits {
+		if o.blocks(network) {
 			return o.reason
 		}
 	}

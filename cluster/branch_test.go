@@ -141,7 +141,7 @@ func TestBranchYieldsToCluster(t *testing.T) {
 	check(t, b.PutGateway(t.Context(), Gateway{Node: testNode(1), Name: "gw", Public: "10.22.0.1:1"}))
 	converge(t, a, b)
 	wantBranches(t, "br1 10.23.0.0/24 !10.20.0.0/24 !10.21.0.0/24 !10.22.0.0/24", a, b)
-	check(t, a.RemoveNetwork(t.Context(), "n"))
+	check(t, a.RemoveNetwork(t.Context(), "n", false))
 	wantBranches(t, "br1 10.21.0.0/24 10.23.0.0/24 !10.20.0.0/24 !10.22.0.0/24", a)
 }
 
@@ -242,4 +242,23 @@ func TestUnusablePrefixIsReserved(t *testing.T) {
 	_, err = s.ApplyDevices(t.Context(), []DeviceEdit{{&d, &w, true}}, nil)
 	check(t, err)
 	wantHolders(t, s, map[string]string{"192.168.9.9": "", "192.168.8.9": "br1", "172.20.0.9": "corp", "203.0.113.9": "all"})
+}
+
+func TestNetworkThatABranchNeeds(t *testing.T) {
+	s := twoRouters(t, openReplica(t, 0))
+	check(t, s.PutGateway(t.Context(), Gateway{Node: testNode(0), Name: "gw", Public: "172.16.0.200:51820"}))
+	addNetwork(t, s, "lan", "172.16.0.0/24")
+	check(t, setBehind(t, s, 1, "172.16.0.0/12"))
+	change := func(prefix string) error {
+		return s.EditNetwork(t.Context(), "lan", func(n *Network) error { n.Prefixes = splitPrefixes([]byte(prefix)); return nil })
+	}
+	for _, err := range []error{s.RemoveNetwork(t.Context(), "lan", false), change("172.16.0.0/25"), change("172.0.0.0/8")} {
+		if !errors.As(err, new(*NetworkError)) || !strings.Contains(err.Error(), `"lan" is needed: without it 172.16.0.0/12 of device "br1"`) {
+			t.Errorf("got %v", err)
+		}
+	}
+	wantHolders(t, s, map[string]string{"172.16.0.200": "lan", "172.17.0.1": "br1"})
+	check(t, change("172.16.0.128/25"))
+	check(t, s.RemoveNetwork(t.Context(), "lan", true))
+	wantBranches(t, "br1 !172.16.0.0/12", s)
 }

@@ -93,7 +93,7 @@ func TestNetworksAfterPartition(t *testing.T) {
 	}
 
 	check(t, a.EditNetwork(t.Context(), "second", func(n *Network) error { n.Routed = true; return nil }))
-	check(t, a.RemoveNetwork(t.Context(), "z-first"))
+	check(t, a.RemoveNetwork(t.Context(), "z-first", false))
 	converge(t, a, b)
 	want(same + "second [10.99.0.0/24 10.98.0.0/24] 1 [" + pool + "]\n")
 }

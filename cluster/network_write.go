@@ -123,15 +123,16 @@ func (s *Store) EditNetwork(ctx context.Context, name string, edit func(*Network
 	})
 }
 
-// RemoveNetwork deletes a network. It returns an error that wraps ErrNotFound.
-func (s *Store) RemoveNetwork(ctx context.Context, name string) error {
-	return s.ApplyNetworks(ctx, NetworkEdits{Remove: []string{name}})
+// RemoveNetwork deletes a network. Errors: ErrNotFound (wrapped), and without force *NetworkError.
+func (s *Store) RemoveNetwork(ctx context.Context, name string, force bool) error {
+	return s.ApplyNetworks(ctx, NetworkEdits{Remove: []string{name}, Force: force})
 }
 
 // NetworkEdits are changes that are checked as a whole, so that a prefix can pass from one network to another.
 type NetworkEdits struct {
 	Put    []Network // are added, or replace those of their names
 	Remove []string
+	Force  bool // also if a branch is then no longer routed
 }
 
 // ApplyNetworks makes the edits in one transaction. Errors are those of AddNetwork and RemoveNetwork.
@@ -159,6 +160,10 @@ func (s *Store) editNetworks(t *tx, edits NetworkEdits) (err error) {
 	if len(edits.Put) > MaxNamedNetworks {
 		return &LimitError{What: "number of networks", Got: len(edits.Put), Max: MaxNamedNetworks}
 	}
+	before, err := t.networks()
+	if err != nil {
+		return err
+	}
 	for _, name := range edits.Remove {
 		if _, err := t.network(name); err != nil {
 			return err
@@ -177,6 +182,35 @@ func (s *Store) editNetworks(t *tx, edits NetworkEdits) (err error) {
 	for i, n := range edits.Put {
 		if err := s.checkNetwork(t, was[i], n); err != nil {
 			return err
+		}
+	}
+	if edits.Force {
+		return nil
+	}
+	return s.checkBranchesStay(t, before)
+}
+
+// checkBranchesStay refuses to take a gateway's address out of a network if a branch surrounds it, see gatewayObstacles. before
+// is the networks before this transaction has changed them.
+func (s *Store) checkBranchesStay(t *tx, before []Network) error {
+	after, err1 := t.networks()
+	gateways, err2 := s.Gateways()
+	if err := cmp.Or(err1, err2); err != nil {
+		return err
+	}
+	for _, o := range gatewayObstacles(gateways, after) {
+		b, prefix, found := t.branches.find(o.blocks)
+		if !found {
+			continue
+		}
+		i := slices.IndexFunc(before, func(n Network) bool {
+			return slices.ContainsFunc(n.Prefixes, func(q netip.Prefix) bool { return q.Bits() > prefix.Bits() && Covers(q, o.prefix) })
+		})
+		if i >= 0 {
+			return &NetworkError{
+				before[i].Name, fmt.Sprintf("is needed: without it %s of device %q is not routed, because that %s", prefix, b.Name, o.reason),
+				fmt.Sprintf("first run `gatemesh device set %s --networks`; `network remove` and `config apply` also take --force", b.Name),
+			}
 		}
 	}
 	return nil

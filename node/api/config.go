@@ -52,7 +52,7 @@ type ConfigApply struct {
 	Remove bool   `json:"remove"` // remove devices and rules that are not in Config; without it such a document is refused, unless DryRun is set
 	// Merge keeps the devices and rules that are not in Config, and the key of one that Config names without a key.
 	Merge bool `json:"merge,omitempty"`
-	Force bool `json:"force,omitempty"` // also if that locks the caller out, or removes a network that rules name
+	Force bool `json:"force,omitempty"` // also if that locks the caller out, or removes a network that rules name or a branch needs
 }
 
 // ConfigApplied lists what was changed, or with DryRun what would be.

@@ -15,7 +15,7 @@ type Networks interface {
 	ShowNetwork(ctx context.Context, name string) (Network, error)
 	AddNetwork(ctx context.Context, n NewNetwork) (Network, error)
 	ChangeNetwork(ctx context.Context, name string, c NetworkChange) (Network, error)
-	// RemoveNetwork refuses a network that rules name, unless force is set.
+	// RemoveNetwork refuses a network that rules name or a branch needs, unless force is set.
 	RemoveNetwork(ctx context.Context, name string, force bool) error
 }
 

@@ -46,7 +46,7 @@ func configCommand() *cli.Command {
 					&cli.BoolFlag{Name: "dry-run", Usage: "show the changes without making them"},
 					mergeFlag,
 					&cli.BoolFlag{Name: "remove", Usage: "remove devices, networks and rules that are not in the file"},
-					&cli.BoolFlag{Name: "force", Usage: "also if that locks you out, or removes a network that rules name"},
+					&cli.BoolFlag{Name: "force", Usage: "also if that locks you out, or removes a network that rules name or a branch needs"},
 					jsonFlag,
 				},
 				Action: configApply,

@@ -22,7 +22,7 @@ func networkCommand() *cli.Command {
 		jsonFlag,
 	}
 	prefixes := &cli.StringFlag{Name: "prefixes", Usage: "`PREFIXES` its addresses, separated by commas"}
-	force := &cli.BoolFlag{Name: "force", Usage: "remove it although rules name it"}
+	force := &cli.BoolFlag{Name: "force", Usage: "remove it although rules name it or a branch needs it"}
 	return &cli.Command{
 		Name: "network", Usage: "manage the networks behind gateways",
 		Description: "Every device reaches a network through the nearest healthy gateway that offers it, as the rules allow.\n" +

@@ -74,6 +74,7 @@ func (s *Service) planNetworks(ctx context.Context, a api.ConfigApply) (plan net
 		return plan, api.Errorf(api.Invalid, "add --merge to keep them, or --remove to remove them",
 			"%d networks are not in the file: %s", len(plan.Remove), nameFew(plan.Remove))
 	}
+	plan.Force = a.Force || a.DryRun
 	return plan, networkError("", s.store.TryNetworks(ctx, plan.NetworkEdits))
 }
 

@@ -82,7 +82,7 @@ func (s *Service) RemoveNetwork(ctx context.Context, name string, force bool) er
 		err = checkUnnamed(c, c.Rules, name)
 	}
 	if err == nil {
-		err = s.changingNetworks(ctx, cluster.NetworkEdits{Remove: []string{name}}, func() error { return s.store.RemoveNetwork(ctx, name) })
+		err = s.changingNetworks(ctx, cluster.NetworkEdits{Remove: []string{name}}, func() error { return s.store.RemoveNetwork(ctx, name, force) })
 	}
 	if err != nil {
 		return networkError(name, err)
