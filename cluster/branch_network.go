@@ -43,6 +43,9 @@ func Unmapped(prefixes []netip.Prefix) []BranchNetwork {
 	return all
 }
 
+// maxMapped is how many networks of one device may be mapped. The engine goes through them for each packet.
+const maxMapped = 16
+
 // unfitMapping returns why a network cannot be mapped; "": it can, or is not mapped. own is all networks of its device.
 func (n BranchNetwork) unfitMapping(own []BranchNetwork, obstacles []obstacle) string {
 	switch {
@@ -50,6 +53,8 @@ func (n BranchNetwork) unfitMapping(own []BranchNetwork, obstacles []obstacle) s
 		return ""
 	case n.LAN.Bits() != n.Prefix.Bits() || n.LAN.Addr().Is4() != n.Prefix.Addr().Is4():
 		return fmt.Sprintf("cannot be mapped to %s, which has another size", n.LAN)
+	case len(filter(own, func(o BranchNetwork) bool { return o.LAN.IsValid() })) > maxMapped:
+		return fmt.Sprintf("cannot be mapped: the device has more than %d mapped networks", maxMapped)
 	case n.LAN == n.Prefix.Masked():
 		return "is mapped to itself"
 	case unfitPrefix(n.LAN) != "":

@@ -262,3 +262,20 @@ func TestNetworkThatABranchNeeds(t *testing.T) {
 	check(t, s.RemoveNetwork(t.Context(), "lan", true))
 	wantBranches(t, "br1 !172.16.0.0/12", s)
 }
+
+func TestLimitsOfMappings(t *testing.T) {
+	s := twoRouters(t, openReplica(t, 0))
+	var networks string
+	for i := range maxMapped {
+		networks += fmt.Sprintf("10.77.%d.0/24=192.168.%d.0/24 ", i, i)
+	}
+	check(t, setBehind(t, s, 1, networks))
+	if err := setBehind(t, s, 1, networks+"10.78.0.0/24=172.16.0.0/24"); !strings.Contains(fmt.Sprint(err), "more than 16 mapped") {
+		t.Errorf("one more: %v", err)
+	}
+	for _, pool := range []string{"192.168.0.0/16", "192.168.1.0/25"} {
+		if err := setPool(t, s, pool); !errors.As(err, new(*PoolError)) || !strings.Contains(err.Error(), `behind device "br1"`) {
+			t.Errorf("the pool %s over a mapped LAN: %v", pool, err)
+		}
+	}
+}
