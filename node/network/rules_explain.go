@@ -136,12 +136,12 @@ func (c *CompiledRules) Allows(from netip.Addr, to netip.AddrPort) bool {
 // Peers returns a function that reports whether a device may open a flow to a branch's prefix, or the reverse. The function
 // is for one goroutine.
 func (c *CompiledRules) Peers() func(d *cluster.Device, branch netip.Prefix) bool {
-	var last *cluster.Device
+	var last *cluster.Key
 	var device filter.Party
 	branches := map[netip.Prefix]filter.Party{}
 	return func(d *cluster.Device, branch netip.Prefix) bool {
-		if d != last {
-			last, device = d, c.filter.PartyOf(appendSingles(slices.Clone(c.Branches[d.Key]), d.Addresses)...)
+		if last == nil || *last != d.Key {
+			last, device = new(d.Key), c.filter.PartyOf(appendSingles(slices.Clone(c.Branches[d.Key]), d.Addresses)...)
 		}
 		party, known := branches[branch]
 		if !known {

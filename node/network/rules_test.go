@@ -218,3 +218,37 @@ func TestRulesOfNestedRanges(t *testing.T) {
 		}
 	}
 }
+
+// The branch has 10.20.0.0/16 and the tag branch.
+func TestPeers(t *testing.T) {
+	device := func(key byte, address string) cluster.Device {
+		return cluster.Device{Key: cluster.Key{key}, Addresses: []netip.Addr{netip.MustParseAddr(address)}}
+	}
+	devices := []cluster.Device{device(7, "100.64.0.7"), device(8, "100.64.0.8"), device(2, "100.64.0.2")}
+	for rule, want := range map[string]string{
+		"100.64.0.7 tag:branch:tcp/22": "[true false false]",
+		"tag:branch 100.64.0.8":        "[false true false]", // it needs the route for its answers
+		"100.64.0.7 10.20.3.4":         "[true false false]",
+		"100.64.0.7 10.0.0.0/8":        "[true false false]",
+		"10.30.0.5 tag:branch":         "[false false true]", // a host behind the device
+		"100.64.0.7 devices":           "[true false false]",
+		"100.64.0.7 10.21.0.0/16":      "[false false false]",
+		"100.64.0.7 100.64.0.9":        "[false false false]", // only the router
+		"devices internet":             "[false false false]",
+		"":                             "[true true true]",
+	} {
+		s := ruleState(t, cluster.Defaults{Devices: cluster.Allow})
+		if rule != "" {
+			s = ruleState(t, cluster.FirstDefaults, rule)
+		}
+		peers := s.WithBranch(cluster.Key{2}, []netip.Prefix{netip.MustParsePrefix("10.30.0.0/16")}).Compile().Peers()
+		var got []bool
+		var d cluster.Device
+		for _, d = range devices {
+			got = append(got, peers(&d, netip.MustParsePrefix("10.20.0.0/16")))
+		}
+		if fmt.Sprint(got) != want {
+			t.Errorf("rule %q: %v, want %s", rule, got, want)
+		}
+	}
+}

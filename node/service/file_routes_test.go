@@ -44,3 +44,49 @@ func TestAllowedIPs(t *testing.T) {
 		}
 	}
 }
+
+func TestOutdatedRoutes(t *testing.T) {
+	parse := func(text string) []netip.Prefix {
+		prefixes, _, err := cluster.ParseAllowedIPs(text)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return prefixes
+	}
+	routes := func(summary string, branches ...string) clusterRoutes {
+		var all []netip.Prefix
+		for _, b := range branches {
+			all = append(all, netip.MustParsePrefix(b))
+		}
+		r := clusterRoutes{pool: parse("100.64.0.0/10"), networks: parse(summary)}
+		r.ranges = cluster.NewRanges(r.pool, all)
+		r.addBranches(all)
+		return r
+	}
+	const a, b, c, inA, summary = "10.1.0.0/16", "10.2.0.0/16", "10.3.0.0/16", "10.1.5.0/24", "10.0.0.0/8"
+	for _, test := range []struct {
+		name       string
+		was, is    clusterRoutes
+		own, needs string
+		want       bool
+	}{
+		{"no change", routes("", a), routes("", a), "", a, false},
+		{"a new branch that it needs", routes("", a), routes("", a, b, c), "", b, true},
+		{"the first branch", routes(""), routes("", a), "", a, true},
+		{"new branches that it does not need", routes("", a), routes("", a, b, c), "", a, false},
+		{"a branch is gone", routes("", a, b), routes("", b), "", "", true},
+		{"a branch is replaced", routes("", a, b), routes("", a, c), "", "", true},
+		{"inside another branch", routes("", a), routes("", a, inA), "", inA, false},
+		{"inside its own network", routes("", a), routes("", a, inA), a, "", true},
+		{"a branch needs a new one", routes("", a), routes("", a, b), a, b, true},
+		{"a branch needs none", routes("", a), routes("", a, b), a, "", false},
+		{"a summary is set", routes("", a), routes(summary, a), "", "", true},
+		{"inside the summary", routes(summary, a), routes(summary, b, c), "", b, false},
+	} {
+		f, own := cluster.DeviceFile{AllowCluster: true}, cluster.Unmapped(parse(test.own))
+		f.Routes = test.was.mark(f, own)
+		if got := test.is.outdated(f, own, func(p netip.Prefix) bool { return p.String() == test.needs }); got != test.want {
+			t.Errorf("%s: outdated is %v", test.name, got)
+		}
+	}
+}

@@ -56,7 +56,7 @@ func PlanImport(q api.Import, pool cluster.Pool) (cluster.Import, api.ImportPlan
 	}
 	for _, b := range p.im.ImportedBranches() {
 		if len(b.Unusable) > 0 {
-			p.warnf("%v: it is kept, but not routed (of two that overlap, `gatemesh status` will say which)", b.Unusable[0])
+			p.warnf("%v: it is kept, but not routed (of two with the same prefix, `gatemesh status` will say which)", b.Unusable[0])
 		}
 	}
 	plan := api.ImportPlan{Pool: p.im.Pool.Prefixes[:1:1], Settings: map[string]string{}, Warnings: append([]string{}, p.warnings...)}

@@ -59,6 +59,7 @@ export function Settings() {
 const known: Record<string, { label: string; choices?: string[]; warning?: string }> = {
   pool: { label: "Address pool" },
   "device-allowed-ips": { label: "Routed through the tunnel" },
+  "branch-summary": { label: "Range of all branches" },
   "device-dns": { label: "DNS" },
   "device-mtu": { label: "MTU of devices" },
   "client-balancers": { label: "Balancers of clients" },
