@@ -9,6 +9,8 @@ import (
 	"io"
 	"net"
 	"net/netip"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -93,4 +95,42 @@ func TestLabKernelBranch(t *testing.T) {
 	use("after the kill", standing)
 	use("new connection", connect())
 	t.Logf("served by: %v", ownerNames(gws[1]))
+}
+
+// TestLabBranchFiles adds one shop without a summary and one inside it. The laptop loads no file for the second shop.
+func TestLabBranchFiles(t *testing.T) {
+	lab := newLab(t)
+	gws := threeGateways(t, lab)
+	g := gws[0]
+	wantMarked := func(want ...string) {
+		waitEnrolled(lab, gws)
+		for _, g := range gws {
+			var marked []string
+			lab.Within(10*time.Second, func() bool {
+				marked = nil
+				for line := range strings.Lines(g.CLI("device", "list")) {
+					if strings.Contains(line, "file has old routes") {
+						marked = append(marked, strings.Fields(line)[0])
+					}
+				}
+				return slices.Equal(marked, want)
+			})
+			lab.Must(slices.Equal(marked, want), "%s marks the files of %v, want %v", g.Name, marked, want)
+		}
+	}
+	g.AddDevice("admin", "--allowed-ips", "cluster")
+	g.AddDevice("guest", "--allowed-ips", "cluster")
+	g.AddDevice("office", "--networks", "10.20.0.0/16")
+	g.CLI("rule", "allow", "--from", "admin", "--to", "10.77.0.0/16")
+	g.AddDevice("shop1", "--networks", "10.77.1.0/24")
+	wantMarked("admin")
+
+	g.CLI("cluster", "set", "branch-summary", "10.77.0.0/16")
+	laptop := lab.Client("laptop", g.AddDevice("laptop", "--allowed-ips", "cluster"))
+	g.CLI("rule", "allow", "--from", "laptop", "--to", "devices")
+	shop := lab.Client("shop2", g.AddDevice("shop2", "--networks", "10.77.2.0/24"))
+	wantMarked("admin", "guest", "office", "shop1") // they lack the summary
+	greet(t, shop.Node, "10.77.2.5")
+	connect(t, lab, []*labtest.Client{laptop, shop})
+	waitGreeting(lab, laptop.Node, "", "10.77.2.5", "shop2 sees "+laptop.Config.Addresses[0].Addr().String())
 }
