@@ -27,6 +27,7 @@ type dataplane struct {
 	pool   *poolRouter
 	routes *network.Host
 	mtu    int          // bytes
+	port   uint16       // UDP, for devices; 0: any
 	kind   string       // DataplaneTUN or DataplaneUserspace
 	device wgtun.Device // the first one
 
@@ -36,8 +37,8 @@ type dataplane struct {
 }
 
 // openDataplane opens a TUN device where that is configured and permitted, or else the user space.
-func openDataplane(cfg *Config, pool *poolRouter, routes *network.Host, mtu int) (*dataplane, error) {
-	d := &dataplane{cfg: cfg, pool: pool, routes: routes, mtu: mtu, kind: cfg.Dataplane, device: cfg.TUN}
+func openDataplane(cfg *Config, pool *poolRouter, routes *network.Host, s setup) (*dataplane, error) {
+	d := &dataplane{cfg: cfg, pool: pool, routes: routes, mtu: s.mtu, port: s.port, kind: cfg.Dataplane, device: cfg.TUN}
 	if cfg.TUN != nil {
 		return d, nil
 	}
@@ -79,6 +80,7 @@ func (d *dataplane) guards(protocol uint8, src netip.Addr, dst netip.AddrPort) b
 func (d *dataplane) openTUN() (wgtun.Device, error) {
 	k, err := d.pool.openTUN(tun.Config{
 		MTU:          d.mtu,
+		Port:         d.port,
 		Forwarding:   tun.Forwarding(d.cfg.Forwarding),
 		OpenFirewall: d.cfg.OpenFirewall,
 		StateDir:     d.cfg.Data,

@@ -279,7 +279,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	if err != nil {
 		return err
 	}
-	plane, err := openDataplane(&n.cfg, n.pool, n.host, setup.mtu)
+	plane, err := openDataplane(&n.cfg, n.pool, n.host, setup)
 	if err != nil {
 		return err
 	}

@@ -65,6 +65,16 @@ func (h hop) filtered(f *policy, p *filter.Packet, now time.Duration) hop {
 	return h
 }
 
+// loops reports whether p is addressed to the endpoint of the device to which h leads. The host routes the gateway's datagrams
+// into the TUN if the device has sent from an address inside the tunnel, and each datagram would come back inside the next.
+func (h hop) loops(p *filter.Packet) bool {
+	if h.kind != toPeer || p.Protocol != filter.UDP {
+		return false
+	}
+	to := h.peer.endpoint.Load()
+	return to != nil && to.addr == netip.AddrPortFrom(p.Dst, p.DstPort)
+}
+
 // isControl reports whether a is one of Config.ControlAddrs.
 func (g *Gateway) isControl(a netip.Addr) bool {
 	return a == g.cfg.ControlAddrs[0] || a == g.cfg.ControlAddrs[1]
@@ -152,6 +162,8 @@ func (g *Gateway) fromHost(p *filter.Packet, now time.Duration) hop {
 	}
 	f, h := g.routes.policy.Load(), g.deviceHop(p.Dst)
 	switch {
+	case p.SrcPort == g.port && h.loops(p):
+		return hop{}
 	case f.hairpin:
 		return h.filtered(f, p, now)
 	case h.kind == toPeer && f.Pass(p, filter.FromNetwork, &h.peer.flows, now):

@@ -89,6 +89,24 @@ func TestNextHop(t *testing.T) {
 	check("and at the destination", far, "10.0.0.4", "10.0.0.2", 1, hop{})
 }
 
+// A device whose AllowedIPs include the gateway's address sends its datagrams through its own tunnel.
+func TestOwnDatagramsDoNotLoop(t *testing.T) {
+	g := idle(t)
+	g.port = 99
+	anna, _ := live(t, g, netip.MustParseAddr("10.0.0.2"))
+	anna.endpoint.Store(&endpoint{addr: netip.MustParseAddrPort("10.0.0.2:7")})
+	for _, hairpin := range []bool{false, true} {
+		g.SetFilter(filter.Compile(openPolicy()), hairpin)
+		for ports, want := range map[[2]byte]hopKind{{99, 7}: denied, {99, 8}: toPeer, {98, 7}: toPeer} {
+			var p filter.Packet
+			p.Parse(udpPacket("192.0.2.1", "10.0.0.2", ports[0], ports[1], 32))
+			if got := g.fromHost(&p, g.now()); got.kind != want {
+				t.Errorf("hairpin %v, ports %v: hop %d, want %d", hairpin, ports, got.kind, want)
+			}
+		}
+	}
+}
+
 func TestNoHairpinInUserspace(t *testing.T) {
 	g := idle(t)
 	u, err := tun.NewUserspace(tun.UserspaceConfig{})

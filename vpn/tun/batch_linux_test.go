@@ -66,7 +66,7 @@ func (l ruleList) script() string {
 func everyRule() ruleList {
 	c := Config{
 		Name: "gatemesh0", Addresses: mustPrefixes("100.64.0.1/10 fd00:1::1/64"), Masquerade: mustPrefixes("100.64.0.0/10 fd00:1::/64"),
-		Outside: mustPrefixes("100.100.0.0/17"),
+		Outside: mustPrefixes("100.100.0.0/17"), Port: 51820,
 		Networks: Networks{
 			Branches: mustPrefixes("10.20.0.0/24 10.20.1.0/24 10.30.0.0/23 fd00:20::/48"), Kept: mustPrefixes("10.30.1.0/24"),
 			ByDevice: [][]netip.Prefix{mustPrefixes("10.20.0.0/24 10.20.1.0/24"), mustPrefixes("10.30.0.0/23 fd00:20::/48")},

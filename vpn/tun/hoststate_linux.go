@@ -98,6 +98,7 @@ type hostRecord struct {
 	Changes   []sysctlChange `json:"changes"`
 	Firewall  bool           `json:"firewall,omitempty"` // it may hold rules of openFirewall
 	Isolated  []guest        `json:"isolated,omitempty"` // see isolatedGuests, which cannot tell once forwarding is on
+	Port      uint16         `json:"port,omitempty"`     // it may have a bypass
 }
 
 // write replaces the record in dir. It does not sync: like the settings, the record is void after a crash of the
@@ -192,6 +193,11 @@ func readLeftovers(c Config, ns *namespace) hostRecord {
 func undoLeftovers(c Config, r hostRecord, others []neighbour, isolated []guest) (kept []sysctlChange, err error) {
 	if r.Interface == "" {
 		return nil, nil
+	}
+	if r.Port != 0 { // a gateway that has the port by now puts its bypass back
+		if err := removeBypass(r.Port); err != nil {
+			c.Log.Warn("policy rules of a killed gateway may be left", "error", err)
+		}
 	}
 	if slices.ContainsFunc(others, func(n neighbour) bool { return n.link.Attrs().Name == r.Interface }) {
 		return r.Changes, nil // the table of that name is in use

@@ -39,16 +39,26 @@ func OverlappingRoutes(prefix netip.Prefix, own string) ([]Use, error) {
 	return uses, nil
 }
 
-// otherRoutes returns the routes of all tables except those of the interface with the name own, and linkNames.
-func otherRoutes(family int, own string) ([]netlink.Route, map[int]string, error) {
+// allRoutes returns the routes of all tables.
+func allRoutes(family int) ([]netlink.Route, error) {
 	routes, err := dumpAll(func() ([]netlink.Route, error) {
 		return netlink.RouteListFiltered(family, &netlink.Route{Table: unix.RT_TABLE_UNSPEC}, netlink.RT_FILTER_TABLE)
 	})
 	if err != nil {
-		return nil, nil, fmt.Errorf("list routes: %w", err)
+		return nil, fmt.Errorf("list routes: %w", err)
+	}
+	return routes, nil
+}
+
+// otherRoutes returns allRoutes except those of bypasses and of the interface with the name own, and linkNames.
+func otherRoutes(family int, own string) ([]netlink.Route, map[int]string, error) {
+	routes, err := allRoutes(family)
+	if err != nil {
+		return nil, nil, err
 	}
 	names, err := linkNames()
-	return slices.DeleteFunc(routes, func(r netlink.Route) bool { return own != "" && names[r.LinkIndex] == own }), names, err
+	ours := func(r netlink.Route) bool { return isBypassTable(r.Table) || own != "" && names[r.LinkIndex] == own }
+	return slices.DeleteFunc(routes, ours), names, err
 }
 
 // routeOverlap returns r's destination and whether it counts as overlapping prefix.

@@ -111,6 +111,8 @@ func (l *ruleList) checkAddresses(c Config, f ipFamily) {
 
 	// A provider's routers may have addresses in 100.64.0.0/10, and path MTU discovery needs their errors.
 	l.add("spoofed", "errors of routers", f.icmpErrors, daddr.local(is), goBack)
+	// WireGuard authenticates these, and the answers take the bypass.
+	l.add("spoofed", "routers of branches", f.in(saddr, c.Networks.tunnelled()), udpTo(c.Port), daddr.local(is), goBack)
 	l.add("spoofed", "forged", f.any(), counter, drop)
 	l.add("inner", "not for neighbours", f.any(), counter, drop)
 }

@@ -57,6 +57,7 @@ func (t *Kernel) reconcile() (changed []string, err error) {
 	}{
 		{"interface", t.ensureLink},
 		{"addresses", t.ensureAddresses},
+		{"bypass", t.ensureBypass}, // before a branch is routed
 		{"routes", t.ensureRoutes},
 		{"nft table", t.ensureTable},
 		{"forwarding", t.ensureForwarding},

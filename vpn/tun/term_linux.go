@@ -112,6 +112,15 @@ func tcpFlagWithoutReset(name string, flag byte) term {
 		append(loadTransportByte(unix.IPPROTO_TCP, flagsOffset), keepBits([]byte{flag | rst}), is.compare([]byte{flag}))...)
 }
 
+// udpTo matches datagrams for a port. It returns the zero term for port 0.
+func udpTo(port uint16) term {
+	if port == 0 {
+		return term{}
+	}
+	return newTerm(fmt.Sprintf("udp dport %d", port), loadMeta(expr.MetaKeyL4PROTO), is.compare([]byte{unix.IPPROTO_UDP}),
+		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 2, Len: 2}, is.compare(be.AppendUint16(nil, port)))
+}
+
 // ctBits compares some bits of a flow's state or status with zero.
 func ctBits(text string, key expr.CtKey, bits uint32, toZero relation) term {
 	return newTerm(text, &expr.Ct{Key: key, Register: 1}, keepBits(native32(bits)), toZero.compare(native32(0)))

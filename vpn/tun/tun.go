@@ -74,6 +74,9 @@ type Config struct {
 	// Networks are those behind devices, and those that are not masqueraded.
 	Networks Networks
 
+	// Port is the gateway's UDP port. Its datagrams are routed past the interface if their peer is in a branch. 0: none.
+	Port uint16
+
 	// Forwarding limits what else the host forwards. Empty: ForwardAuto.
 	Forwarding Forwarding
 

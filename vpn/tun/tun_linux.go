@@ -53,6 +53,9 @@ type Kernel struct {
 	nat       *nat                        // nil: there is no table
 	notOpened error                       // why Config.OpenFirewall failed
 
+	bypassed     bool // the host may have rules or routes of the bypass
+	bypassFailed bool // at the last attempt
+
 	host    atomic.Pointer[Host]
 	routes6 atomic.Pointer[bart.Lite] // see routes6
 	sockets []*os.File                // of subscribe
@@ -181,6 +184,7 @@ func (t *Kernel) recordChanges(ns *namespace, others []neighbour, changes []sysc
 	}
 	r := hostRecord{
 		Boot: ns.boot, Namespace: ns.id, Interface: t.link.Attrs().Name, Changes: changes, Firewall: t.want.OpenFirewall, Isolated: t.isolated,
+		Port: t.want.Port,
 	}
 	if err := r.write(t.state); err != nil {
 		return err
@@ -246,6 +250,9 @@ func (t *Kernel) undo() error {
 	var errs []error
 	if t.nat != nil && t.want.OpenFirewall {
 		errs = append(errs, closeFirewall(t.want.Name))
+	}
+	if t.bypassed {
+		errs = append(errs, removeBypass(t.want.Port))
 	}
 	gateways, err := neighbours()
 	errs = append(errs, err, t.closeDevice())

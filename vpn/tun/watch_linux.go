@@ -27,7 +27,7 @@ const (
 	fightGap     = 1500 * time.Millisecond
 )
 
-// subscribe has the kernel signal t.changed when interfaces, addresses, routes, forwarding or nftables change. The
+// subscribe has the kernel signal t.changed when interfaces, addresses, routes, rules, forwarding or nftables change. The
 // messages only wake it, so one that is lost to an overflow does no harm.
 func (t *Kernel) subscribe() error {
 	for protocol, groups := range map[int][]int{
@@ -35,6 +35,7 @@ func (t *Kernel) subscribe() error {
 		unix.NETLINK_ROUTE: {
 			unix.RTNLGRP_LINK, unix.RTNLGRP_IPV4_IFADDR, unix.RTNLGRP_IPV4_ROUTE, unix.RTNLGRP_IPV4_NETCONF,
 			unix.RTNLGRP_IPV6_IFINFO, unix.RTNLGRP_IPV6_IFADDR, unix.RTNLGRP_IPV6_ROUTE, unix.RTNLGRP_IPV6_NETCONF,
+			unix.RTNLGRP_IPV4_RULE, unix.RTNLGRP_IPV6_RULE,
 		},
 	} {
 		fd, err := unix.Socket(unix.AF_NETLINK, unix.SOCK_RAW|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, protocol)
@@ -211,9 +212,7 @@ var internet6 = netip.MustParsePrefix("2000::/3")
 
 // routes6 returns the IPv6 destinations to which any routing table leads; nil if that is all the internet, or not known.
 func routes6() *bart.Lite {
-	routes, err := dumpAll(func() ([]netlink.Route, error) {
-		return netlink.RouteListFiltered(netlink.FAMILY_V6, &netlink.Route{Table: unix.RT_TABLE_UNSPEC}, netlink.RT_FILTER_TABLE)
-	})
+	routes, err := allRoutes(netlink.FAMILY_V6)
 	if err != nil {
 		return nil
 	}

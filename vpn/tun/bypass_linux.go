@@ -1,0 +1,167 @@
+package tun
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+
+	"github.com/gaissmai/bart"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+)
+
+// A branch's router may send from an address in its own networks, which are routed into the tunnel. The bypass keeps the
+// gateway's datagrams for such an address outside: a policy rule for the WireGuard port selects a table that routes each branch
+// as the main table would without the tunnel.
+//
+//	32765: from all iif lo ipproto udp sport 51820 lookup 1735248492
+//
+// The reverse path filter finds the same rule for the datagrams that come in, which a firewall mark would not achieve. A host
+// without branches gets no rule, because the first policy rule slows every route lookup down.
+const (
+	bypassPriority = 32765                // last before the main table, so that the host's own rules go first
+	bypassTables   = interfaceGroup << 16 // plus the port, which no other gateway of the namespace has
+	bypassMetric   = 1024                 // IPv6 has no metric 0
+)
+
+func bypassTable(port uint16) int { return bypassTables | int(port) }
+
+func isBypassTable(table int) bool { return table&^0xffff == bypassTables }
+
+// ensureBypass makes the bypass follow the branches and the host's routes. It reports no change, because the host may change its
+// routes as often as it likes, and no error, because few devices depend on the bypass.
+func (t *Kernel) ensureBypass(c Config) (changed bool, err error) {
+	branches := c.Networks.tunnelled()
+	if c.Port == 0 || len(branches) == 0 && !t.bypassed {
+		return false, nil
+	}
+	failure := setBypass(c.Port, t.link.Attrs().Index, branches)
+	if failure != nil && !t.bypassFailed {
+		c.Log.Warn("a branch's router that sends from its own networks may get no answer", "error", failure)
+	}
+	t.bypassed, t.bypassFailed = len(branches) > 0 || failure != nil, failure != nil
+	return false, nil
+}
+
+// removeBypass removes the rules and routes of a port, if there are any.
+func removeBypass(port uint16) error { return setBypass(port, 0, nil) }
+
+// setBypass writes the rules and routes that differ. tunnel is the index of the interface.
+func setBypass(port uint16, tunnel int, branches []netip.Prefix) error {
+	if err := setBypassRules(port, branches); err != nil {
+		return err // a kernel without policy routing would put the routes into the main table
+	}
+	routes, err := allRoutes(netlink.FAMILY_ALL)
+	if err != nil {
+		return err
+	}
+	want := bypassRoutes(routes, tunnel, branches)
+	for _, r := range routes {
+		if r.Table != bypassTable(port) {
+			continue
+		}
+		dst, _ := prefixOf(r.Dst)
+		if w, ok := want[dst]; !ok {
+			stale := netlink.Route{Table: r.Table, Dst: r.Dst, Scope: r.Scope}
+			if failure := netlink.RouteDel(&stale); failure != nil && !errors.Is(failure, unix.ESRCH) {
+				err = cmp.Or(err, fmt.Errorf("remove route %s from table %d: %w", dst, r.Table, failure))
+			}
+		} else if sameNextHops(w, r) {
+			delete(want, dst)
+		}
+	}
+	for dst, r := range want {
+		r.Table = bypassTable(port)
+		if failure := netlink.RouteReplace(&r); failure != nil {
+			err = cmp.Or(err, fmt.Errorf("add route %s to table %d: %w", dst, r.Table, failure))
+		}
+	}
+	return err
+}
+
+// setBypassRules leaves one rule for each address family that has branches.
+func setBypassRules(port uint16, branches []netip.Prefix) error {
+	have, err := dumpAll(func() ([]netlink.Rule, error) { return netlink.RuleList(netlink.FAMILY_ALL) })
+	if err != nil {
+		return fmt.Errorf("list policy rules: %w", err)
+	}
+	for family, is := range map[int]func(netip.Addr) bool{netlink.FAMILY_V4: netip.Addr.Is4, netlink.FAMILY_V6: netip.Addr.Is6} {
+		rule := netlink.NewRule()
+		rule.Family, rule.Priority, rule.Table = family, bypassPriority, bypassTable(port)
+		rule.IifName, rule.IPProto, rule.Sport = "lo", unix.IPPROTO_UDP, netlink.NewRulePortRange(port, port)
+		exists := slices.ContainsFunc(have, func(r netlink.Rule) bool { return r.Family == family && r.Table == rule.Table })
+		switch wanted := len(ofFamily(branches, is)) > 0; {
+		case wanted && !exists:
+			err = netlink.RuleAdd(rule)
+		case exists && !wanted:
+			err = netlink.RuleDel(rule)
+		}
+		if err != nil {
+			return fmt.Errorf("change the policy rule for UDP port %d: %w", port, err)
+		}
+	}
+	return nil
+}
+
+// bypassRoutes returns the routes that the main table would have for the branches without the tunnel, by destination. A branch
+// to which the host has no other route gets none.
+func bypassRoutes(routes []netlink.Route, tunnel int, branches []netip.Prefix) map[netip.Prefix]netlink.Route {
+	var main bart.Table[*netlink.Route]
+	for i, r := range routes {
+		dst, ok := prefixOf(r.Dst)
+		if !ok || r.Table != unix.RT_TABLE_MAIN || r.LinkIndex == tunnel || r.Tos != 0 {
+			continue
+		}
+		if best, ok := main.Get(dst); !ok || r.Priority < best.Priority {
+			main.Insert(dst, &routes[i])
+		}
+	}
+	want := map[netip.Prefix]netlink.Route{}
+	add := func(dst netip.Prefix, r *netlink.Route) {
+		if r.Type == unix.RTN_UNICAST {
+			want[dst] = copyRoute(dst, r)
+		}
+	}
+	for _, p := range branches {
+		if r, ok := main.LookupPrefix(p); ok {
+			add(p, r)
+		}
+		for dst, r := range main.Subnets(p) {
+			add(dst, r)
+		}
+	}
+	return want
+}
+
+// copyRoute returns a route to dst with the next hops of r, without the flags by which the kernel reports their state.
+func copyRoute(dst netip.Prefix, r *netlink.Route) netlink.Route {
+	c := netlink.Route{
+		Dst: ipNet(dst), Priority: bypassMetric, Protocol: unix.RTPROT_STATIC, Scope: r.Scope, Src: r.Src, MTU: r.MTU,
+		LinkIndex: r.LinkIndex, Gw: r.Gw, Via: r.Via, Flags: r.Flags & unix.RTNH_F_ONLINK,
+	}
+	for _, hop := range r.MultiPath {
+		if hop.Flags&unix.RTNH_F_DEAD == 0 {
+			c.MultiPath = append(c.MultiPath, &netlink.NexthopInfo{
+				LinkIndex: hop.LinkIndex, Hops: hop.Hops, Gw: hop.Gw, Via: hop.Via, Flags: hop.Flags & unix.RTNH_F_ONLINK,
+			})
+		}
+	}
+	return c
+}
+
+// sameNextHops reports whether two routes send packets the same way.
+func sameNextHops(a, b netlink.Route) bool {
+	text := func(r netlink.Route) (hops []string) {
+		if len(r.MultiPath) == 0 {
+			r.MultiPath = []*netlink.NexthopInfo{{LinkIndex: r.LinkIndex, Gw: r.Gw, Via: r.Via}}
+		}
+		for _, hop := range r.MultiPath {
+			hops = append(hops, fmt.Sprint(hop.LinkIndex, hop.Gw, hop.Via))
+		}
+		slices.Sort(hops)
+		return hops
+	}
+	return a.Src.Equal(b.Src) && a.MTU == b.MTU && slices.Equal(text(a), text(b))
+}
