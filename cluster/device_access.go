@@ -1,7 +1,9 @@
 package cluster
 
 import (
+	"cmp"
 	"net/netip"
+	"strconv"
 	"sync"
 	"time"
 
@@ -19,6 +21,7 @@ type Access struct {
 	Received     Received       // see SaveTimestamps; without a timestamp if there is none since the last reset
 	Expires      time.Time      // zero: never
 	Keepalive    uint16         // in seconds; 0: never
+	MTU          uint16         // that its file names, or else SettingDeviceMTU; 0: neither does
 	Enabled      bool
 	HasClient    bool // see DeviceFile.Client
 }
@@ -52,11 +55,25 @@ func readAccess(r snapshot, key Key, read deviceReader) (Access, error) {
 	}
 	f := fileOf(e)
 	a.HasClient = f.Client != nil
+	if a.MTU, err = deviceMTU(r, f); err != nil {
+		return a, err
+	}
 	for _, b := range f.Backups {
 		a.Backups = append(a.Backups, b.Node)
 	}
 	a.Received, err = readTimestamp(r, key)
 	return a, err
+}
+
+// deviceMTU returns [Access.MTU]. Files and settings are replicated unchecked, so it ignores a value that no device can have.
+func deviceMTU(r reader, f DeviceFile) (uint16, error) {
+	const least = 576 // RFC 791
+	text, _, err := readSetting(r, SettingDeviceMTU)
+	setting, _ := strconv.Atoi(string(text))
+	if mtu := cmp.Or(f.MTU, setting); mtu >= least && mtu <= maxGatewayMTU {
+		return uint16(mtu), err
+	}
+	return 0, err
 }
 
 // accessCache keeps the Access of devices that were asked for. When it is full, a new entry displaces a random one.
@@ -95,12 +112,22 @@ func (c *accessCache) put(key Key, a Access, version uint64) {
 	c.entries[key] = &a
 }
 
+func (c *accessCache) clear() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.version++
+	c.entries = nil
+}
+
 // note follows a committed write to the database; a nil value is a deletion. It ignores keys that readAccess does not read.
 func (c *accessCache) note(at string, value []byte) {
 	id := at[1:]
 	switch at[0] {
 	case atView, atTimestamp:
 	case atEntity, atHeld:
+		if ref(id) == settingRef(SettingDeviceMTU) {
+			c.clear()
+		}
 		if !ref(id).isDevice() {
 			return
 		}

@@ -67,6 +67,7 @@ type Device struct {
 	Sent         Timestamp      // latest TAI64N sent to it by any gateway
 	ClockReset   uint64         // grows with each reset of its clock, which voids what was received before; 0: none
 	Keepalive    time.Duration  // of silence, after which it is sent a persistent keepalive; 0: never
+	MTU          int            // of its interface, in bytes; 0: as Config.MTU
 }
 
 // Mapping lets the hosts behind a device have other addresses than the cluster sees.

@@ -205,6 +205,9 @@ func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
 		g.count.badPacket.Add(1)
 		return
 	}
+	if p.SYN && from.mtu.Load() != 0 { // hosts behind the device do not know its MTU
+		tun.ClampMSS(m[headerSize:][:n], g.mtuOf(from))
+	}
 	if last.peer != from || last.packet != p {
 		last.peer, last.trunk, last.packet = from, nil, p
 		last.hop = g.fromDevice(from, &last.packet, now)

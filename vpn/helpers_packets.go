@@ -70,7 +70,7 @@ func (t *transmitter) sendShared(to *peer, kp *keypair, buffers [][]byte, sizes 
 		if p == nil {
 			break
 		}
-		n := p.fill(buffers[done:], sizes[done:], g.cfg.MTU)
+		n := p.fill(buffers[done:], sizes[done:], g.mtuOf(to))
 		if len(p.messages) == 0 || !kp.sealer.reserve(p.messages, p.key) {
 			break
 		}

@@ -17,12 +17,17 @@ type unreachables struct {
 	sent   int           // errors in the current second
 }
 
-// add makes an error about packet, an IP packet that could not be delivered. It copies.
-func (u *unreachables) add(packet []byte, now time.Duration) {
+// mayAnswer reports whether the rate permits another error.
+func (u *unreachables) mayAnswer(now time.Duration) bool {
 	if now-u.second >= time.Second {
 		u.second, u.sent = now, 0
 	}
-	if u.sent >= unreachablePerSecond {
+	return u.sent < unreachablePerSecond
+}
+
+// add makes an error about packet, an IP packet that could not be delivered. It copies.
+func (u *unreachables) add(packet []byte, now time.Duration) {
+	if !u.mayAnswer(now) {
 		return
 	}
 	if b := tun.Unreachable(packet, headerSize); b != nil {

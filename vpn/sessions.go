@@ -126,6 +126,7 @@ func (g *Gateway) addPeer(p *peer) *peer {
 // setDevice takes over what the cluster knows. Called with p.mu held, or before p is published.
 func (p *peer) setDevice(d Device) {
 	p.psk, p.keepalive = d.PresharedKey, d.Keepalive
+	p.mtu.Store(int32(d.MTU))
 	p.mergeReceived(d.ClockReset, d.Received)
 	p.sent = later(p.sent, d.Sent)
 	p.addresses = canonical(d.Addresses)

@@ -89,6 +89,9 @@ func (t *transmitter) sendBatch(buffers [][]byte, sizes []int, now time.Duration
 func (t *transmitter) sendHop(h hop, buffers [][]byte, sizes []int, now time.Duration) {
 	switch h.kind {
 	case toPeer:
+		if h.peer.mtu.Load() != 0 {
+			t.fitMTU(h.peer, buffers, sizes, now)
+		}
 		t.sendRun(h.peer, buffers, sizes, now)
 	case toTrunk:
 		t.sendTrunk(h.trunk, buffers, sizes, now)
@@ -121,7 +124,7 @@ func (t *transmitter) sendRun(p *peer, buffers [][]byte, sizes []int, now time.D
 		n := t.sendShared(p, kp, buffers, sizes, now)
 		buffers, sizes = buffers[n:], sizes[n:]
 	}
-	bytes := 0
+	bytes, mtu := 0, g.mtuOf(p)
 	t.out = t.out[:0]
 	for i, b := range buffers {
 		n := sizes[i]
@@ -132,7 +135,7 @@ func (t *transmitter) sendRun(p *peer, buffers [][]byte, sizes []int, now time.D
 			g.stage(p, b[headerSize:headerSize+n], now)
 			continue
 		}
-		m, ok := sealPacket(kp, b, n, g.cfg.MTU)
+		m, ok := sealPacket(kp, b, n, mtu)
 		if !ok {
 			kp = nil
 			g.stage(p, b[headerSize:headerSize+n], now)
@@ -279,7 +282,7 @@ func (g *Gateway) sendStaged(p *peer, packets [][]byte) {
 			continue
 		}
 		n := len(b) - headerSize
-		m, ok := sealPacket(kp, b[:cap(b)], n, g.cfg.MTU)
+		m, ok := sealPacket(kp, b[:cap(b)], n, g.mtuOf(p))
 		if !ok {
 			g.count.overflow.Add(1)
 			continue

@@ -212,7 +212,7 @@ func (m *Manager) Lookup(k vpn.Key) (vpn.Device, bool) {
 		mappings = append(mappings, vpn.Mapping(n))
 	}
 	return vpn.Device{
-		Key: k, PresharedKey: a.PresharedKey, Keepalive: time.Duration(a.Keepalive) * time.Second,
+		Key: k, PresharedKey: a.PresharedKey, Keepalive: time.Duration(a.Keepalive) * time.Second, MTU: int(a.MTU),
 		Addresses: append(slices.Clip(a.Addresses), branch.Networks...), Mappings: mappings,
 		ClockReset: received.Reset, Received: received.Timestamp, Sent: sent,
 	}, true

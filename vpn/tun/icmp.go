@@ -24,6 +24,26 @@ func Unreachable(packet []byte, offset int) []byte {
 	return unreachable6(packet, offset)
 }
 
+// TooBig returns the error "fragmentation needed" (RFC 1191) or "packet too big" (RFC 4443 §3.2) about an IP packet that
+// exceeds mtu bytes, like [Unreachable]. It also returns nil for an IPv4 packet that may be fragmented, and for IPv6 if mtu is
+// less than IPv6 allows.
+func TooBig(packet []byte, mtu int) []byte {
+	const dontFragment = 0x40
+	b := Unreachable(packet, 0)
+	if b == nil {
+		return nil
+	}
+	_, src, dst, _ := ParseIP(b)
+	if src.Is4() && packet[6]&dontFragment == 0 || src.Is6() && mtu < mostQuoted6 {
+		return nil
+	}
+	icmp := b[byFamily(src, ipv4Header, ipv6Header):]
+	icmp[0], icmp[1] = byFamily[byte](src, unreachableType4, packetTooBig), byFamily[byte](src, fragmentationNeeded, 0)
+	be.PutUint32(icmp[4:], uint32(mtu))
+	setICMPChecksum(src, dst, icmp)
+	return b
+}
+
 // answerable reports whether an address belongs to a single host, so that ICMP errors may be sent to and about it.
 func answerable(a netip.Addr) bool {
 	return !a.IsUnspecified() && !a.IsMulticast() && !a.IsLoopback() && a != netip.AddrFrom4([4]byte{255, 255, 255, 255})

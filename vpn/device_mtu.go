@@ -1,0 +1,48 @@
+package vpn
+
+import (
+	"cmp"
+	"time"
+
+	"gatemesh/vpn/filter"
+	"gatemesh/vpn/tun"
+)
+
+// mtuOf returns the size up to which the packets for a device are padded.
+func (g *Gateway) mtuOf(p *peer) int { return min(g.cfg.MTU, cmp.Or(int(p.mtu.Load()), g.cfg.MTU)) }
+
+// fitMTU lowers the segment size in the SYNs for a device with a small MTU, and tells the senders of larger packets that MTU.
+// Those packets are sent all the same: the device's line may carry fragments, and not every sender learns from the error.
+func (t *transmitter) fitMTU(to *peer, buffers [][]byte, sizes []int, now time.Duration) {
+	mtu := t.g.mtuOf(to)
+	var p, told filter.Packet
+	for i, b := range buffers {
+		if sizes[i] == 0 {
+			continue
+		}
+		packet := b[headerSize:][:sizes[i]]
+		tun.ClampMSS(packet, mtu)
+		if len(packet) <= mtu || p.Parse(packet) == 0 || p == told || !t.mayAnswer(now) {
+			continue
+		}
+		if answer := tun.TooBig(packet, mtu); answer != nil {
+			told = p
+			t.sent++
+			t.sendAs(to, answer, now)
+		}
+	}
+}
+
+// sendAs routes an ICMP error as if a device had sent it, so that it passes the filter and leaves at the exit of its flow.
+func (t *transmitter) sendAs(from *peer, packet []byte, now time.Duration) {
+	var p filter.Packet
+	p.Parse(packet)
+	switch h, b := t.g.fromDevice(from, &p, now), withRoom(packet); h.kind {
+	case toTUN:
+		if _, err := t.g.tun().Write([][]byte{b[:headerSize+len(packet)]}, headerSize); err != nil {
+			t.g.count.writeErrors.Add(1)
+		}
+	case toPeer, toTrunk:
+		t.sendHop(h, [][]byte{b}, []int{len(packet)}, now)
+	}
+}

@@ -1,0 +1,63 @@
+package vpn
+
+import (
+	"net/netip"
+	"testing"
+
+	"golang.zx2c4.com/wireguard/conn"
+
+	"gatemesh/vpn/filter"
+	"gatemesh/vpn/vpntest"
+)
+
+func TestDeviceMTU(t *testing.T) {
+	g := idle(t)
+	annaAddr, benAddr := netip.MustParseAddr("10.0.0.2"), netip.MustParseAddr("10.0.0.3")
+	narrow, anna := live(t, g, annaAddr)
+	_, ben := live(t, g, benAddr)
+	narrow.mtu.Store(1300)
+	g.SetFilter(filter.Compile(openPolicy()), false)
+	got := map[*keypair][]byte{}
+	g.cfg.Bind = sendFuncBind{discardBind{g.cfg.Bind}, func(messages [][]byte) {
+		for _, m := range messages {
+			for _, kp := range []*keypair{anna, ben} {
+				if plain, result := kp.opener.open(append([]byte{}, m...)); result == opened {
+					got[kp] = plain
+				}
+			}
+		}
+	}}
+	var from conn.Endpoint = &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}
+	send := func(kp *keypair, packet []byte) {
+		clear(got)
+		m, _ := kp.sealer.seal(withRoom(packet), len(packet))
+		r := &receiver{g: g}
+		r.datagram(m[:cap(m)], len(m), from, g.now())
+		r.flush(g.now())
+	}
+	syn := []byte{0, 1, 0, 7, 0, 0, 0, 0, 0, 0, 0, 0, 6 << 4, 2, 0, 0, 0, 0, 0, 0, 2, 4, 0x05, 0xb4}
+	send(anna, vpntest.Packet(annaAddr, benAddr, filter.TCP, syn))
+	if p := got[ben]; len(p) < 44 || be.Uint16(p[42:]) != 1260 {
+		t.Errorf("the SYN from the device: %x", p)
+	}
+	send(ben, vpntest.Packet(benAddr, annaAddr, filter.TCP, syn))
+	if p := got[anna]; len(p) < 44 || be.Uint16(p[42:]) != 1260 {
+		t.Errorf("the SYN to the device: %x", p)
+	}
+	for _, c := range []struct {
+		size  int
+		flags byte
+		told  bool
+	}{{1300, 0x40, false}, {1301, 0x40, true}, {1301, 0, false}} {
+		packet := udpPacket("10.0.0.3", "10.0.0.2", 1, 7, c.size-28)
+		packet[6] = c.flags
+		send(ben, packet)
+		p := got[ben]
+		if told := len(p) > 28 && p[20] == 3 && p[21] == 4 && be.Uint16(p[26:]) == 1300; told != c.told {
+			t.Errorf("%+v: the sender got %.28x", c, p)
+		}
+		if n := len(got[anna]); n < c.size || c.size == 1300 && n != 1300 {
+			t.Errorf("%+v: the device got %d bytes with padding", c, n)
+		}
+	}
+}
