@@ -17,17 +17,12 @@ type unreachables struct {
 	sent   int           // errors in the current second
 }
 
-// mayAnswer reports whether the rate permits another error.
-func (u *unreachables) mayAnswer(now time.Duration) bool {
+// add makes an error about packet, an IP packet that could not be delivered. It copies.
+func (u *unreachables) add(packet []byte, now time.Duration) {
 	if now-u.second >= time.Second {
 		u.second, u.sent = now, 0
 	}
-	return u.sent < unreachablePerSecond
-}
-
-// add makes an error about packet, an IP packet that could not be delivered. It copies.
-func (u *unreachables) add(packet []byte, now time.Duration) {
-	if !u.mayAnswer(now) {
+	if u.sent >= unreachablePerSecond {
 		return
 	}
 	if b := tun.Unreachable(packet, headerSize); b != nil {

@@ -70,6 +70,18 @@ func checkFlows(name string, dropped uint64) []api.Check {
 	}}
 }
 
+// checkBypass warns if the host has refused the policy routing for the WireGuard port.
+func checkBypass(h tun.Host) []api.Check {
+	if h.BypassErr == nil {
+		return nil
+	}
+	return []api.Check{{
+		Name: "routes", Result: api.Warn,
+		Text: "devices that send from a branch's networks may get no answer from this gateway: " + h.BypassErr.Error(),
+		Hint: "the host needs policy routing (`ip rule`); where /proc/sys is read-only, set net.ipv4.conf.all.rp_filter=2",
+	}}
+}
+
 // checkUserspace tells what the userspace data plane carries. echo is the result of tun.CheckEcho.
 func checkUserspace(echo error) api.Check {
 	c := api.Check{Name: "forwarding", Result: api.OK, Text: "not needed: the userspace data plane carries TCP, UDP and ping itself"}

@@ -121,7 +121,7 @@ func (s *Service) checkNetworks(r *Running) []api.Check {
 		all = append(all, api.Check{Name: "networks", Result: api.OK, Text: "each has a gateway that carries it"})
 	}
 	host, _ := r.Host()
-	return slices.Concat(all, r.CheckRoutes(), checkStateful(host))
+	return slices.Concat(all, r.CheckRoutes(), checkStateful(host), checkBypass(host))
 }
 
 // checkNetworkConflicts reports networks that were defined on both sides of a partition. It passes over all device names.

@@ -16,10 +16,15 @@ import (
 // gateway's datagrams for such an address outside: a policy rule for the WireGuard port selects a table that routes each branch
 // as the main table would without the tunnel.
 //
+//	32764: from all oif gatemesh0 ipproto udp sport 51820 lookup main
 //	32765: from all iif lo ipproto udp sport 51820 lookup 1735248492
 //
-// The reverse path filter finds the same rule for the datagrams that come in, which a firewall mark would not achieve. A host
-// without branches gets no rule, because the first policy rule slows every route lookup down.
+// The first rule is for a device behind a branch whose datagrams come through that branch's tunnel: an answer names the interface
+// on which the device's datagram came in. The reverse path filter finds the second rule for datagrams from outside, which a
+// firewall mark would not achieve. That needs the first rule too, because Linux gives the filter a packet's ports only if some
+// rule without "iif lo" has ports (findings/linux-rp-filter-ignores-ports.sh).
+//
+// A host without branches gets no rule, because the first policy rule slows every route lookup down.
 const (
 	bypassPriority = 32765                // last before the main table, so that the host's own rules go first
 	bypassTables   = interfaceGroup << 16 // plus the port, which no other gateway of the namespace has
@@ -31,33 +36,52 @@ func bypassTable(port uint16) int { return bypassTables | int(port) }
 func isBypassTable(table int) bool { return table&^0xffff == bypassTables }
 
 // ensureBypass makes the bypass follow the branches and the host's routes. It reports no change, because the host may change its
-// routes as often as it likes, and no error, because few devices depend on the bypass.
+// routes as often as it likes, and no error, because few devices depend on the bypass: see Host.BypassErr.
 func (t *Kernel) ensureBypass(c Config) (changed bool, err error) {
 	branches := c.Networks.tunnelled()
 	if c.Port == 0 || len(branches) == 0 && !t.bypassed {
 		return false, nil
 	}
-	failure := setBypass(c.Port, t.link.Attrs().Index, branches)
-	if failure != nil && !t.bypassFailed {
-		c.Log.Warn("a branch's router that sends from its own networks may get no answer", "error", failure)
+	failure := setBypass(c.Port, t.link.Attrs(), branches)
+	if failure == nil && len(ofFamily(branches, netip.Addr.Is4)) > 0 {
+		failure = loosenPathFilter(c.Name)
 	}
-	t.bypassed, t.bypassFailed = len(branches) > 0 || failure != nil, failure != nil
+	if failure != nil && t.bypassErr == nil {
+		c.Log.Warn("devices that send from a branch's networks may get no answer", "error", failure)
+	}
+	t.bypassed, t.bypassErr = len(branches) > 0 || failure != nil, failure
 	return false, nil
 }
 
-// removeBypass removes the rules and routes of a port, if there are any.
-func removeBypass(port uint16) error { return setBypass(port, 0, nil) }
+// loosenPathFilter makes a strict rp_filter loose for the tunnel, whose sources the engine checks. A strict filter would follow
+// the bypass, and drop the datagrams for the WireGuard port that come through a branch's tunnel.
+func loosenPathFilter(tunnel string) error {
+	key := "net/ipv4/conf/" + tunnel + "/rp_filter"
+	all, _ := readSysctl("net/ipv4/conf/all/rp_filter")
+	if own, _ := readSysctl(key); max(all, own) != "1" { // the kernel takes the greater value
+		return nil
+	}
+	return writeSysctl(key, "2")
+}
 
-// setBypass writes the rules and routes that differ. tunnel is the index of the interface.
-func setBypass(port uint16, tunnel int, branches []netip.Prefix) error {
-	if err := setBypassRules(port, branches); err != nil {
+// removeBypass removes the rules and routes of a port, if there are any.
+func removeBypass(port uint16) error {
+	if err := setBypass(port, new(netlink.LinkAttrs), nil); !errors.Is(err, unix.EOPNOTSUPP) { // else the kernel has no policy routing
+		return err
+	}
+	return nil
+}
+
+// setBypass writes the rules and routes that differ.
+func setBypass(port uint16, tunnel *netlink.LinkAttrs, branches []netip.Prefix) error {
+	if err := setBypassRules(port, tunnel.Name, branches); err != nil {
 		return err // a kernel without policy routing would put the routes into the main table
 	}
 	routes, err := allRoutes(netlink.FAMILY_ALL)
 	if err != nil {
 		return err
 	}
-	want := bypassRoutes(routes, tunnel, branches)
+	want := bypassRoutes(routes, tunnel.Index, branches)
 	for _, r := range routes {
 		if r.Table != bypassTable(port) {
 			continue
@@ -81,25 +105,37 @@ func setBypass(port uint16, tunnel int, branches []netip.Prefix) error {
 	return err
 }
 
-// setBypassRules leaves one rule for each address family that has branches.
-func setBypassRules(port uint16, branches []netip.Prefix) error {
+// bypassRules returns the two rules of an address family.
+func bypassRules(family int, port uint16, tunnel string) []netlink.Rule {
+	inside := *netlink.NewRule()
+	inside.Family, inside.IPProto, inside.Sport = family, unix.IPPROTO_UDP, netlink.NewRulePortRange(port, port)
+	outside := inside
+	inside.Priority, inside.OifName, inside.Table = bypassPriority-1, tunnel, unix.RT_TABLE_MAIN
+	outside.Priority, outside.IifName, outside.Table = bypassPriority, "lo", bypassTable(port)
+	return []netlink.Rule{inside, outside}
+}
+
+// setBypassRules leaves the rules of each address family that has branches.
+func setBypassRules(port uint16, tunnel string, branches []netip.Prefix) error {
 	have, err := dumpAll(func() ([]netlink.Rule, error) { return netlink.RuleList(netlink.FAMILY_ALL) })
 	if err != nil {
 		return fmt.Errorf("list policy rules: %w", err)
 	}
 	for family, is := range map[int]func(netip.Addr) bool{netlink.FAMILY_V4: netip.Addr.Is4, netlink.FAMILY_V6: netip.Addr.Is6} {
-		rule := netlink.NewRule()
-		rule.Family, rule.Priority, rule.Table = family, bypassPriority, bypassTable(port)
-		rule.IifName, rule.IPProto, rule.Sport = "lo", unix.IPPROTO_UDP, netlink.NewRulePortRange(port, port)
-		exists := slices.ContainsFunc(have, func(r netlink.Rule) bool { return r.Family == family && r.Table == rule.Table })
-		switch wanted := len(ofFamily(branches, is)) > 0; {
-		case wanted && !exists:
-			err = netlink.RuleAdd(rule)
-		case exists && !wanted:
-			err = netlink.RuleDel(rule)
-		}
-		if err != nil {
-			return fmt.Errorf("change the policy rule for UDP port %d: %w", port, err)
+		wanted := len(ofFamily(branches, is)) > 0
+		for _, rule := range bypassRules(family, port, tunnel) {
+			exists := slices.ContainsFunc(have, func(r netlink.Rule) bool {
+				return r.Family == family && r.Priority == rule.Priority && r.Table == rule.Table && r.Sport != nil && *r.Sport == *rule.Sport
+			})
+			switch {
+			case wanted && !exists:
+				err = netlink.RuleAdd(&rule)
+			case exists && !wanted:
+				err = netlink.RuleDel(&rule) // without a name it matches any interface
+			}
+			if err != nil {
+				return fmt.Errorf("change a policy rule for UDP port %d: %w", port, err)
+			}
 		}
 	}
 	return nil

@@ -1,8 +1,11 @@
 package tun
 
 import (
+	"fmt"
 	"strings"
 	"testing"
+
+	"gatemesh/node/testenv"
 )
 
 func TestBypass(t *testing.T) {
@@ -37,6 +40,10 @@ func TestBypass(t *testing.T) {
 		own4: "via 192.0.2.2", own6: "via 2001:db8::2",
 		"10.20.0.2 ipproto udp sport 53": "gatemesh0", "fd20::2 ipproto tcp sport 51820": "gatemesh0",
 		own4 + " from 192.0.2.2 iif g0": "gatemesh0", // a neighbour's own WireGuard
+		own4 + " oif gatemesh0":         "gatemesh0", own6 + " from 2001:db8::1 oif gatemesh0": "gatemesh0",
+		// The reverse path filter.
+		"192.0.2.1 from 10.20.0.2 iif g0 ipproto udp dport 51820": "local", "192.0.2.1 from 10.20.0.2 iif g0 ipproto udp dport 53": "Invalid",
+		"192.0.2.1 from 10.20.0.2 iif gatemesh0 ipproto udp dport 51820": "local",
 	})
 	if use := gw.must(tunOrder{Do: "use"}).Text; strings.Contains(use, "table 17") {
 		t.Errorf("the bypass counts as the host's own routes: %s", use)
@@ -60,11 +67,38 @@ func TestBypass(t *testing.T) {
 		t.Errorf("after a kill, and a start with another port:\n%s", got)
 	}
 	gw.must(branches)
+	gw.kill()
+	gw, o.Config.StateDir = startHelper(t, n.gw), t.TempDir()
+	gw.must(o)
+	if got := rules(); got != before {
+		t.Errorf("after a kill, and a start without the record:\n%s", got)
+	}
+	gw.must(branches)
 	gw.must(tunOrder{Do: "close", ID: "1"})
 	if got := rules(); got != before {
 		t.Errorf("after Close:\n%s", got)
 	}
 	if log := gw.stderr.String(); strings.Contains(log, "WARN") {
 		t.Error(log)
+	}
+}
+
+func TestBypassFails(t *testing.T) {
+	n := newTestNet(t)
+	testenv.NeedPrograms(t, "nsenter", "mount")
+	n.set("net.ipv4.conf.all.rp_filter", "1")
+	before := n.state()
+	gw, o := startHelper(t, n.gw), gatewayOrder(t, 1)
+	o.Config.Port = 51820
+	gw.must(o)
+	const file = "/proc/sys/net/ipv4/conf/gatemesh0/rp_filter"
+	n.run("nsenter", "-m", "-n", "-t", fmt.Sprint(gw.cmd.Process.Pid), "mount", "--bind", "-r", file, file) // `ip netns exec` has made the mounts private
+	gw.must(tunOrder{Do: "networks", ID: "1", Config: Config{Networks: Networks{Branches: mustPrefixes("10.20.0.0/16")}}})
+	if got := gw.must(tunOrder{Do: "look", ID: "1"}).Text; !strings.Contains(got, "rp_filter") {
+		t.Errorf("the host reports %s", got)
+	}
+	gw.must(tunOrder{Do: "close", ID: "1"})
+	if got := n.state(); got != before {
+		t.Errorf("after Close:\n%s", got)
 	}
 }

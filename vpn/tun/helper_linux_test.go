@@ -3,6 +3,7 @@ package tun
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -151,7 +152,7 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 	case "look": // what Watch does after a change of the host
 		x := h.tuns[o.ID]
 		x.look(&x.repairs)
-		return tunAnswer{Text: fmt.Sprint(x.Host().Fault)}, nil
+		return tunAnswer{Text: fmt.Sprint(cmp.Or(x.Host().Fault, x.Host().BypassErr))}, nil
 	case "send":
 		for _, p := range o.Packets {
 			if _, err := h.tuns[o.ID].Write([][]byte{append(make([]byte, 16), p...)}, 16); err != nil {

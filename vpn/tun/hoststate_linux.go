@@ -191,13 +191,16 @@ func readLeftovers(c Config, ns *namespace) hostRecord {
 // undoLeftovers reverts what an earlier gateway has left; the kernel has removed its interface. It returns the changes
 // that stay: all while other gateways run here, else those that guests depend on, and then the table stays too.
 func undoLeftovers(c Config, r hostRecord, others []neighbour, isolated []guest) (kept []sysctlChange, err error) {
-	if r.Interface == "" {
-		return nil, nil
-	}
-	if r.Port != 0 { // a gateway that has the port by now puts its bypass back
-		if err := removeBypass(r.Port); err != nil {
+	for _, port := range slices.Compact([]uint16{r.Port, c.Port}) { // a gateway that has r.Port by now puts its bypass back
+		if port == 0 {
+			continue
+		}
+		if err := removeBypass(port); err != nil {
 			c.Log.Warn("policy rules of a killed gateway may be left", "error", err)
 		}
+	}
+	if r.Interface == "" {
+		return nil, nil
 	}
 	if slices.ContainsFunc(others, func(n neighbour) bool { return n.link.Attrs().Name == r.Interface }) {
 		return r.Changes, nil // the table of that name is in use

@@ -96,6 +96,7 @@ type Config struct {
 type Host struct {
 	Interface string
 	Fault     error // why the set-up cannot be kept; nil: it is in place
+	BypassErr error // why the datagrams of Config.Port may take the wrong way to a branch's addresses
 
 	TunnelOnly []string // "IPv4", "IPv6": the families that are forwarded for the tunnel only; read only
 

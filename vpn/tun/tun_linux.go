@@ -53,8 +53,8 @@ type Kernel struct {
 	nat       *nat                        // nil: there is no table
 	notOpened error                       // why Config.OpenFirewall failed
 
-	bypassed     bool // the host may have rules or routes of the bypass
-	bypassFailed bool // at the last attempt
+	bypassed  bool  // the host may have rules or routes of the bypass
+	bypassErr error // of the last attempt
 
 	host    atomic.Pointer[Host]
 	routes6 atomic.Pointer[bart.Lite] // see routes6

@@ -183,7 +183,7 @@ func (t *Kernel) Host() Host { return *t.host.Load() }
 // survey finds out what Host and Refuses tell.
 func (t *Kernel) survey(fault error) {
 	c := t.possible()
-	h := Host{Interface: c.Name, Fault: fault, IPv6Disabled: !ipv6Enabled(c.Name), OpenFirewall: c.OpenFirewall}
+	h := Host{Interface: c.Name, Fault: fault, BypassErr: t.bypassErr, IPv6Disabled: !ipv6Enabled(c.Name), OpenFirewall: c.OpenFirewall}
 	h.RuleTexts = t.nat.written.texts()
 	for _, f := range ipFamilies {
 		if c.Forwarding.restricts(f, t.changes) {
