@@ -92,7 +92,7 @@ var AdminSettings = []AdminSetting{
 	{SettingClientBalancers, "", "none", "balancers that the clients of tagged devices try first: TAG=HOST:PORT, …", parses(ParseBalancers)},
 	{SettingDeviceAllowedIPs, "", "all", "destinations that new devices route through the tunnel; cluster: the pool and all networks", checkAllowedIPs},
 	{SettingDeviceDNS, "", "none", "resolvers and search domains of new devices", parses(ParseDNS)},
-	{SettingDeviceMTU, "", "auto", "MTU in the configuration of new devices", orNone(between(1280, 1420))},
+	{SettingDeviceMTU, "", "auto", "MTU of devices without --mtu: in new files, and for the gateways", orNone(between(1280, 1420))},
 	{SettingDNS, "off", "", "whether gateways answer DNS queries inside the tunnel: on or off", oneOf("on", "off")},
 	{SettingDNSDomain, DefaultDNSDomain, "", "domain in which devices and gateways have their names", parses(parseOwnDomain)},
 	{SettingDNSPublicName, "", "none", "NAME[:PORT] of the cluster in new device files; see `gatemesh dns`", orNone(checkPublicName)},

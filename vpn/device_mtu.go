@@ -8,7 +8,10 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// mtuOf returns the size up to which the packets for a device are padded.
+// tooBigInterval is the mean time between two errors about packets for one device. A second's worth may be sent at once.
+const tooBigInterval = 10 * time.Millisecond
+
+// mtuOf returns a device's MTU, or the gateway's if that is less.
 func (g *Gateway) mtuOf(p *peer) int { return min(g.cfg.MTU, cmp.Or(int(p.mtu.Load()), g.cfg.MTU)) }
 
 // fitMTU lowers the segment size in the SYNs for a device with a small MTU, and tells the senders of larger packets that MTU.
@@ -22,12 +25,16 @@ func (t *transmitter) fitMTU(to *peer, buffers [][]byte, sizes []int, now time.D
 		}
 		packet := b[headerSize:][:sizes[i]]
 		tun.ClampMSS(packet, mtu)
-		if len(packet) <= mtu || p.Parse(packet) == 0 || p == told || !t.mayAnswer(now) {
+		if len(packet) <= mtu {
+			continue
+		}
+		due := max(now, time.Duration(to.tooBigDue.Load())) + tooBigInterval
+		if due > now+time.Second || p.Parse(packet) == 0 || p == told {
 			continue
 		}
 		if answer := tun.TooBig(packet, mtu); answer != nil {
 			told = p
-			t.sent++
+			to.tooBigDue.Store(int64(due)) // a race lets one more error pass
 			t.sendAs(to, answer, now)
 		}
 	}

@@ -48,7 +48,7 @@ func TestDeviceMTU(t *testing.T) {
 		size  int
 		flags byte
 		told  bool
-	}{{1300, 0x40, false}, {1301, 0x40, true}, {1301, 0, false}} {
+	}{{1300, 0x40, false}, {1301, 0x40, true}, {1301, 0, false}, {1420, 0x40, true}} {
 		packet := udpPacket("10.0.0.3", "10.0.0.2", 1, 7, c.size-28)
 		packet[6] = c.flags
 		send(ben, packet)
@@ -56,8 +56,40 @@ func TestDeviceMTU(t *testing.T) {
 		if told := len(p) > 28 && p[20] == 3 && p[21] == 4 && be.Uint16(p[26:]) == 1300; told != c.told {
 			t.Errorf("%+v: the sender got %.28x", c, p)
 		}
-		if n := len(got[anna]); n < c.size || c.size == 1300 && n != 1300 {
+		if n := len(got[anna]); n != c.size {
 			t.Errorf("%+v: the device got %d bytes with padding", c, n)
+		}
+	}
+}
+
+// A sender that ignores the errors gets a limited number of them, and uses up none of those about another device.
+func TestTooBigIsLimitedForEachDevice(t *testing.T) {
+	g := idle(t)
+	_, sender := live(t, g, netip.MustParseAddr("fd00::2"))
+	policy := openPolicy()
+	policy.Devices = []netip.Prefix{netip.MustParsePrefix("fd00::/64")}
+	g.SetFilter(filter.Compile(policy), false)
+	told := 0
+	g.cfg.Bind = sendFuncBind{discardBind{g.cfg.Bind}, func(messages [][]byte) {
+		for _, m := range messages {
+			if p, result := sender.opener.open(append([]byte{}, m...)); result == opened && len(p) > 48 && p[40] == 2 && be.Uint32(p[44:]) == 1280 {
+				told++
+			}
+		}
+	}}
+	from, r, now := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}, &receiver{g: g}, g.now()
+	for _, address := range []string{"fd00::3", "fd00::4"} {
+		narrow, _ := live(t, g, netip.MustParseAddr(address))
+		narrow.mtu.Store(1280)
+		packet := udpPacket("fd00::2", address, 1, 7, 1300)
+		told = 0
+		for range 150 {
+			m, _ := sender.sealer.seal(withRoom(packet), len(packet))
+			r.datagram(m[:cap(m)], len(m), from, now)
+			r.flush(now)
+		}
+		if told != 100 {
+			t.Errorf("%d errors about %s, want 100", told, address)
 		}
 	}
 }

@@ -205,7 +205,7 @@ func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
 		g.count.badPacket.Add(1)
 		return
 	}
-	if p.SYN && from.mtu.Load() != 0 { // hosts behind the device do not know its MTU
+	if p.SYN && g.mtuOf(from) < g.cfg.MTU { // hosts behind the device do not know its MTU
 		tun.ClampMSS(m[headerSize:][:n], g.mtuOf(from))
 	}
 	if last.peer != from || last.packet != p {

@@ -50,14 +50,10 @@ func messageType(b []byte) uint32 {
 	return 0
 }
 
-// padded returns the length of a packet of n bytes after padding: a multiple of 16 that never exceeds the MTU,
-// except that a packet beyond the MTU is padded by what its last MTU-sized part needs (as wireguard-go does).
+// padded returns the length of a packet of n bytes after padding: a multiple of 16, but at most the MTU. A packet beyond the MTU
+// is not padded: it exceeds a device's MTU, and padding could make it exceed the gateway's, too.
 func padded(n, mtu int) int {
-	last := n
-	if last > mtu {
-		last %= mtu
-	}
-	return n + min((last+paddingMultiple-1)&^(paddingMultiple-1), mtu) - last
+	return max(n, min((n+paddingMultiple-1)&^(paddingMultiple-1), mtu))
 }
 
 // Limits and timers of the protocol (whitepaper §6).

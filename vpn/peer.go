@@ -26,6 +26,7 @@ type peer struct {
 	paused          atomic.Bool  // nothing is sealed
 	transferred     atomic.Bool  // paused because a final export gave the session away
 	mtu             atomic.Int32 // see Device
+	tooBigDue       atomic.Int64 // when the errors of fitMTU would have been sent at their mean rate, on the engine's clock
 	reportHeardFrom atomic.Int64 // from when on HeardWhilePaused is reported, on the engine's clock; 0: not paused; written under mu
 	heard           atomic.Int64 // when the last authenticated message came in or the device was taken over, on the engine's clock; 0: never
 

@@ -89,7 +89,7 @@ func (t *transmitter) sendBatch(buffers [][]byte, sizes []int, now time.Duration
 func (t *transmitter) sendHop(h hop, buffers [][]byte, sizes []int, now time.Duration) {
 	switch h.kind {
 	case toPeer:
-		if h.peer.mtu.Load() != 0 {
+		if t.g.mtuOf(h.peer) < t.g.cfg.MTU {
 			t.fitMTU(h.peer, buffers, sizes, now)
 		}
 		t.sendRun(h.peer, buffers, sizes, now)

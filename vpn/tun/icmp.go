@@ -29,12 +29,12 @@ func Unreachable(packet []byte, offset int) []byte {
 // less than IPv6 allows.
 func TooBig(packet []byte, mtu int) []byte {
 	const dontFragment = 0x40
-	b := Unreachable(packet, 0)
-	if b == nil {
+	_, dst, src, ok := ParseIP(packet) // of the error
+	if !ok || src.Is4() && packet[6]&dontFragment == 0 || src.Is6() && mtu < mostQuoted6 {
 		return nil
 	}
-	_, src, dst, _ := ParseIP(b)
-	if src.Is4() && packet[6]&dontFragment == 0 || src.Is6() && mtu < mostQuoted6 {
+	b := Unreachable(packet, 0)
+	if b == nil {
 		return nil
 	}
 	icmp := b[byFamily(src, ipv4Header, ipv6Header):]
