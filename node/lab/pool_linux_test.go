@@ -96,6 +96,46 @@ func TestLabPoolSparesHost(t *testing.T) {
 	waitStatusLine(t, lab, a, `device "d7"`, false)
 }
 
+// A cloud has its package mirror and metadata service behind the default route. The host keeps them, also when the pool grows.
+// The pool cannot grow into a route of the host.
+func TestLabPoolLeavesCloudServices(t *testing.T) {
+	const mirror, metadata = "100.100.2.148", "100.100.100.200"
+	lab := newLab(t)
+	g := lab.Gateway("gw1")
+	provider(lab, []*labtest.Gateway{g}, "198.51.100.1", mirror, metadata)
+	g.Start()
+	g.WaitReady()
+	clients := []*labtest.Client{lab.Client("first", g.AddDevice("first"))}
+	check := func() {
+		connect(t, lab, clients)
+		for _, address := range []string{mirror, metadata} {
+			lab.Must(lab.Within(5*time.Second, func() bool { return answersPing(g.Node, address) }), "the host reaches %s", address)
+		}
+	}
+	check()
+	g.CLI("cluster", "set", "pool", "100.64.0.0/15")
+	clients = append(clients, lab.Client("second", g.AddDevice("second")))
+	lab.Eventually(recoverLimit, "the host routes the wider pool", func() bool { return strings.Contains(g.Run("ip", "route"), "100.64.0.0/15") })
+	check()
+	g.Run("ip", "route", "add", "100.66.0.0/24", "dev", "eth0")
+	_, err := g.TryCLI("cluster", "set", "pool", "100.64.0.0/14")
+	lab.Must(err != nil && strings.Contains(err.Error(), "100.66.0.0/24"), "a pool that cannot grow says why: %v", err)
+	lab.Must(!strings.Contains(g.CLI("status"), "100.64.0.0/14"), "the pool is unchanged")
+}
+
+// The host has the route and the firewall rule that Tailscale sets up.
+func TestLabPoolBesideTailscale(t *testing.T) {
+	lab := newLab(t)
+	g := lab.Gateway("gw1")
+	g.Run("sh", "-ec", "ip route add 100.100.100.100 dev eth0 table 52; ip rule add pref 5270 lookup 52; "+
+		nftRule("input", `iifname != "tailscale0" ip saddr 100.64.0.0/10 drop`))
+	g.Start()
+	g.WaitReady()
+	c := lab.Client("laptop", g.AddDevice("laptop"))
+	c.Up()
+	lab.Eventually(recoverLimit, "the device reaches the gateway's host", func() bool { return answersPing(c.Node, "10.71.0.1") })
+}
+
 // The gateways' own address cannot be kept outside. A gateway whose host needs it says so, and joins once the pool has
 // moved.
 func TestLabPoolRefused(t *testing.T) {
@@ -104,7 +144,7 @@ func TestLabPoolRefused(t *testing.T) {
 	a.Start()
 	a.WaitReady()
 	provider(lab, []*labtest.Gateway{b}, "100.64.0.1")
-	for i, flags := range [][]string{nil, {"--key", a.Key(), "--join", a.Addr.String()}, nil} { // create, join, restart
+	for i, flags := range [][]string{{"--pool", "100.64.0.0/16"}, {"--key", a.Key(), "--join", a.Addr.String()}, nil} { // create, join, restart
 		b.Start(flags...)
 		b.Process.MayEnd()
 		lab.Eventually(recoverLimit, "gw2 decides", func() bool { return b.Process.Ended() || b.Ready() })

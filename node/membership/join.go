@@ -127,12 +127,9 @@ func (m *Manager) createCluster(ctx context.Context) (Cluster, error) {
 	if !m.storeIsEmpty() {
 		return Cluster{}, errPartialJoin
 	}
-	key, pool := NewClusterKey(), netip.MustParsePrefix(DefaultPool)
+	key, pool := NewClusterKey(), m.firstPool()
 	if m.cfg.Key != nil {
 		key = *m.cfg.Key
-	}
-	if m.cfg.Pool.IsValid() {
-		pool = m.cfg.Pool
 	}
 	if err := m.cfg.CheckPool(pool); err != nil {
 		return Cluster{}, api.Hintf("create the cluster with another --pool, or run with --dataplane userspace", "%w", err)
@@ -146,6 +143,18 @@ func (m *Manager) createCluster(ctx context.Context) (Cluster, error) {
 		return m.cluster, fmt.Errorf("create cluster: %w", err)
 	}
 	return m.cluster, nil
+}
+
+// firstPool returns the pool for a new cluster.
+func (m *Manager) firstPool() netip.Prefix {
+	if m.cfg.Pool.IsValid() {
+		return m.cfg.Pool
+	}
+	if err := m.cfg.CheckPool(sharedAddresses); err != nil {
+		m.log.Info("this host uses 100.64.0.0/10, so devices get other addresses", "pool", secondPool, "reason", err)
+		return netip.MustParsePrefix(secondPool)
+	}
+	return netip.MustParsePrefix(DefaultPool)
 }
 
 // joinByAddress asks the members that --join names until one answers. It never creates a cluster instead.

@@ -42,7 +42,7 @@ type Config struct {
 	Join  string       // host[:port] of members, separated by commas; needs Key or Login
 	Token *JoinToken   // in place of Key and Join
 	Login *Login       // gets a token at Join
-	Pool  netip.Prefix // of a new cluster; zero: DefaultPool
+	Pool  netip.Prefix // of a new cluster; zero: see firstPool
 
 	// BootstrapExpect lets the gateways at Join create the cluster, once so many of them answer and all are new; 0: never.
 	BootstrapExpect int
@@ -70,8 +70,12 @@ type Config struct {
 	Stop func()
 }
 
-// DefaultPool is the pool of inner IPv4 addresses of a new cluster.
-const DefaultPool = "100.64.0.0/10"
+// DefaultPool is the pool of inner IPv4 addresses of a new cluster. It is a small part of 100.64.0.0/10, in which clouds have their
+// package mirrors and metadata services. A smaller pool would make it likely that both sides of a split give out one address.
+const DefaultPool = "100.64.0.0/16"
+
+// secondPool replaces DefaultPool on a host that uses 100.64.0.0/10. Tailscale drops that whole range on other interfaces.
+const secondPool = "10.71.0.0/16"
 
 // DefaultCapacity is how many devices a gateway serves at most unless it is told otherwise.
 const DefaultCapacity = 1024

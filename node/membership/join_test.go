@@ -1,0 +1,28 @@
+package membership
+
+import (
+	"errors"
+	"log/slog"
+	"net/netip"
+	"testing"
+)
+
+func TestFirstPool(t *testing.T) {
+	for _, c := range []struct{ flag, route, want string }{
+		{"", "192.168.1.0/24", "100.64.0.0/16"},
+		{"", "100.100.100.100/32", "10.71.0.0/16"},
+		{"100.80.0.0/24", "100.100.100.100/32", "100.80.0.0/24"},
+	} {
+		m := &Manager{log: slog.New(slog.DiscardHandler)}
+		m.cfg.Pool, _ = netip.ParsePrefix(c.flag)
+		m.cfg.CheckPool = func(p netip.Prefix) error {
+			if p.Overlaps(netip.MustParsePrefix(c.route)) {
+				return errors.New("overlaps")
+			}
+			return nil
+		}
+		if got := m.firstPool(); got.String() != c.want {
+			t.Errorf("%+v: got %s", c, got)
+		}
+	}
+}
