@@ -102,7 +102,7 @@ func TestLabPoolLeavesCloudServices(t *testing.T) {
 	const mirror, metadata = "100.100.2.148", "100.100.100.200"
 	lab := newLab(t)
 	g := lab.Gateway("gw1")
-	provider(lab, []*labtest.Gateway{g}, "198.51.100.1", mirror, metadata)
+	provider(lab, []*labtest.Gateway{g}, "203.0.113.1", mirror, metadata)
 	g.Start()
 	g.WaitReady()
 	clients := []*labtest.Client{lab.Client("first", g.AddDevice("first"))}
