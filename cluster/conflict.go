@@ -50,7 +50,7 @@ func isListed(r ref, field string) bool {
 	case kindUser:
 		return field == fieldPassword || field == fieldRole || field == fieldTOTP || field == fieldDisabled
 	case kindGateway:
-		return len(r.id()) == len(Node{}) && slices.Contains([]string{"name", "public", "capacity", fieldSite, fieldProbe}, field)
+		return len(r.id()) == len(Node{}) && slices.Contains([]string{"name", "public", "capacity", fieldSite, fieldProbe, fieldNoNAT}, field)
 	}
 	return false
 }

@@ -47,6 +47,9 @@ type Gateway struct {
 
 	Site string // where it stands, such as berlin; "": nowhere in particular
 
+	// NoNAT are the sources whose packets leave its host with their own addresses, whatever their destination.
+	NoNAT []netip.Prefix
+
 	// TCP is where devices reach its device port: HOST:PORT, :PORT at the host of Public, or TCPOff; "": at Public.
 	TCP string
 
@@ -126,6 +129,7 @@ var gatewayFields = []struct {
 	{fieldProbe, func(g *Gateway) string { return ProbeText(g.Probe) }, func(g *Gateway, v string) { g.Probe = ParseProbe(v) }},
 	{fieldTCP, func(g *Gateway) string { return g.TCP }, func(g *Gateway, v string) { g.TCP = v }},
 	{fieldEphemeral, func(g *Gateway) string { return flagText(g.Ephemeral) }, func(g *Gateway, v string) { g.Ephemeral = v != "" }},
+	{fieldNoNAT, func(g *Gateway) string { return joinAddrs(g.NoNAT) }, func(g *Gateway, v string) { g.NoNAT = splitAddrs(v, netip.ParsePrefix) }},
 }
 
 const (
@@ -142,6 +146,7 @@ const (
 	fieldProbe     = "probe"
 	fieldTCP       = "tcp"
 	fieldEphemeral = "ephemeral"
+	fieldNoNAT     = "no-nat"
 
 	roleActive  = "active"
 	roleStandby = "standby"
@@ -150,7 +155,7 @@ const (
 // optionalGatewayFields are not written while they are empty.
 var optionalGatewayFields = []string{
 	fieldAdmin, fieldDataplane, fieldVirtual, fieldSite, fieldFurther, fieldLinks, fieldDNS, fieldHealth, fieldProbe, fieldTCP,
-	fieldEphemeral, fieldAdminURL,
+	fieldEphemeral, fieldAdminURL, fieldNoNAT,
 }
 
 // ProbeText returns ADDRESS, or ADDRESS:PORT for TCP, as people write what is probed; "" for zero.

@@ -36,10 +36,6 @@ func (p Pool) Fit(server []netip.Prefix, peers []netip.Addr) (fit Pool, notes []
 	outside := filter(peers, func(a netip.Addr) bool { return !anyContains(fit.Imported, a) })
 	fit.Imported = append(fit.Imported, cover(outside)...)
 	notes = slices.Concat(notes, notes4, notes6)
-	if public := filter(fit.Imported, func(q netip.Prefix) bool { return !isPrivate(q.Addr()) }); len(public) > 0 {
-		notes = append(notes, fmt.Sprintf("devices keep their public addresses in %s, but their connections leave with the gateway's address (NAT)",
-			joinPrefixes(public, ", ")))
-	}
 	fit.ULA = ipv6
 	return fit.withImported().With(ipv4), notes
 }

@@ -207,6 +207,8 @@ type Gateway struct {
 	Probe      string `json:"probe"`       // ADDRESS that it pings, or ADDRESS:PORT for TCP; "": none
 	ProbeState string `json:"probe_state"` // ProbeAnswered and so on; "" without a probe
 
+	NoNAT []netip.Prefix `json:"no_nat"` // sources that it does not masquerade
+
 	Addresses  []string   `json:"addresses"`   // where other gateways may reach it
 	Holds      []string   `json:"holds"`       // virtual addresses
 	AdmittedBy string     `json:"admitted_by"` // name of a gateway; "" if this one is not a member

@@ -44,6 +44,8 @@ type GatewayChange struct {
 	Site     *string `json:"site,omitempty"` // "": none
 	// Probe is as in Gateway. The answer waits up to 3 s for its ProbeState.
 	Probe *string `json:"probe,omitempty"`
+	// NoNAT are the sources that it does not masquerade: prefixes, separated by commas; "": none.
+	NoNAT *string `json:"no_nat,omitempty"`
 }
 
 // RoleChange is the wanted role.

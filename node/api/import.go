@@ -24,6 +24,7 @@ type Import struct {
 // ImportPlan is what an import makes of a server, besides its key and its peers.
 type ImportPlan struct {
 	Pool      []netip.Prefix    `json:"pool"`               // from which new devices get their addresses
+	NoNAT     []netip.Prefix    `json:"no_nat"`             // sources that the gateway which imports does not masquerade
 	Settings  map[string]string `json:"settings"`           // of the cluster
 	Capacity  int               `json:"capacity"`           // that a gateway needs to serve all clients; 0: the default will do
 	Warnings  []string          `json:"warnings"`           // what gateways cannot do as the server did
@@ -44,6 +45,9 @@ type WireGuardServer struct {
 	MTU        int    `json:"mtu"`         // of its interface, in bytes; 0: not set
 	// Addresses are its own inside the tunnel, each with the length of its network: 10.8.0.1/24.
 	Addresses []netip.Prefix `json:"addresses"`
+	// NAT4 and NAT6 say that its files translate some addresses of its clients. Its host's firewall may do so in any case.
+	NAT4 bool `json:"nat4,omitempty"`
+	NAT6 bool `json:"nat6,omitempty"`
 	// Defaults is what its software writes into the files of new clients.
 	Defaults ClientSettings  `json:"defaults"`
 	Peers    []WireGuardPeer `json:"peers"`

@@ -12,6 +12,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
+	"gatemesh/node/wgquick"
 )
 
 var verboseFlag = &cli.BoolFlag{Name: "verbose", Aliases: []string{"v"}, Usage: "show everything known about each gateway"}
@@ -22,7 +23,7 @@ func gatewayCommand() *cli.Command {
 		Subcommands: []*cli.Command{
 			{Name: "list", Aliases: []string{"ls"}, Usage: "list gateways", Flags: listFlags(verboseFlag), Action: gatewayList},
 			{
-				Name: "set", Usage: "change a gateway's name, public address, capacity, site or probe", ArgsUsage: "NAME",
+				Name: "set", Usage: "change a gateway's name, public address, capacity, site, probe or NAT", ArgsUsage: "NAME",
 				Description: "It can be run at any gateway. The change takes effect at once and survives restarts, until that gateway is\n" +
 					"started with another value for the same flag.\n\n" +
 					"A gateway whose probe fails hands its devices to gateways whose probes are answered, so give each one a probe.",
@@ -32,6 +33,7 @@ func gatewayCommand() *cli.Command {
 					&cli.IntFlag{Name: "capacity", Usage: "`N` devices to serve at most"},
 					&cli.StringFlag{Name: "site", Usage: "`SITE` where it stands, or none"},
 					&cli.StringFlag{Name: "probe", Usage: "`ADDRESS[:PORT]` a host behind it that it pings, or connects to by TCP; or none"},
+					&cli.StringFlag{Name: "no-nat", Usage: "`PREFIX,…` addresses of devices that it does not masquerade, or none"},
 					jsonFlag,
 				},
 				Action: gatewaySet,
@@ -106,11 +108,11 @@ func gatewayDetails(w io.Writer, gateways []api.Gateway) error {
 		}
 		_, err := fmt.Fprintf(w, "name         %s\nid           %s\nstate        %s\nrole         %s\nsite         %s\nsessions     %d of %d\n"+
 			"public       %s\nmesh         %s\nhost         %s\nsystem       %s, %s\nversion      %s (protocol %s, data format %d)\n"+
-			"admitted     %s\nstarted      %s\nround trip   %s\nclock        %s\ntrunk        %s\nprobe        %s\n",
+			"admitted     %s\nstarted      %s\nround trip   %s\nclock        %s\ntrunk        %s\nprobe        %s\nno NAT       %s\n",
 			g.Name, g.ID, stateSince(g, now), g.Role, dash(g.Site), g.Sessions, g.Capacity, dash(g.Public)+holding(g),
 			dash(strings.Join(g.Addresses, ", ")), dash(g.Hostname), g.OS, g.Arch, dash(g.Version), protocol(g), g.Format,
 			admitted, ago(started(g), now), milliseconds(g.RoundTrip, ""),
-			milliseconds(g.ClockOffset, "ahead of this gateway's"), trunkText(g.Trunk), probeText(g))
+			milliseconds(g.ClockOffset, "ahead of this gateway's"), trunkText(g.Trunk), probeText(g), dash(wgquick.Join(g.NoNAT, false)))
 		if err != nil {
 			return err
 		}
@@ -237,8 +239,13 @@ func gatewaySet(c *cli.Context) error {
 	} else if c.IsSet("probe") {
 		ch.Probe = &s
 	}
+	if s := c.String("no-nat"); s == "none" {
+		ch.NoNAT = new("")
+	} else if c.IsSet("no-nat") {
+		ch.NoNAT = &s
+	}
 	if ch == (api.GatewayChange{}) {
-		return usagef("missing --public, --name, --capacity, --site or --probe")
+		return usagef("missing --public, --name, --capacity, --site, --probe or --no-nat")
 	}
 	return ask(c, func(s api.Service) error {
 		g, err := s.ChangeGateway(c.Context, name, ch)

@@ -75,9 +75,13 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 		add(nil, "A gateway serves only %d devices unless it has a --capacity. If this one has none, it gets %d; give that to every other one.",
 			node.DefaultCapacity, plan.Capacity)
 	}
-	if !r.Masquerades {
-		add(nil, "Gateways masquerade (NAT), which the server's files do not: other hosts will see a gateway's address in place of a client's. "+
-			"To prevent that, add their network with `gatemesh network add --routed`.")
+	if len(plan.NoNAT) > 0 && plan.Userspace == "" {
+		add(nil, "This gateway routes %s without NAT, as the server did. Gateways that join masquerade, unless you give them "+
+			"`gatemesh gateway set NAME --no-nat`.", wgquick.Join(plan.NoNAT, false))
+	}
+	if masqueradesMore(&r.Server, plan.NoNAT) {
+		add(nil, "Gateways masquerade (NAT) addresses that the server's files do not: other hosts will see a gateway's address in place of a "+
+			"client's. If they have a route to the clients, prevent that with `gatemesh gateway set NAME --no-nat PREFIX,…`.")
 	}
 	add(nil, "Closed from now on: clients reach no link-local address and no cloud's metadata service, unless a rule names it, "+
 		"and not the host's loopback. "+
@@ -95,6 +99,14 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 	add(nil, "While the gateway at the address in their files is dead, clients that start cannot connect, and those behind a router "+
 		"are cut off. To prevent that, make that address a --virtual-address of the gateways, or renew their files with `gatemesh device file`.")
 	return all
+}
+
+// masqueradesMore reports whether the gateway translates an address of a client for which the server's files have no NAT.
+func masqueradesMore(s *api.WireGuardServer, noNAT []netip.Prefix) bool {
+	newlyTranslated := func(a netip.Addr) bool {
+		return (a.Is4() && !s.NAT4 || a.Is6() && !s.NAT6) && !slices.ContainsFunc(noNAT, func(p netip.Prefix) bool { return p.Contains(a) })
+	}
+	return slices.ContainsFunc(s.Peers, func(p api.WireGuardPeer) bool { return slices.ContainsFunc(p.Addresses, newlyTranslated) })
 }
 
 // print writes the report for people. full adds a line for each device, and names all that a change concerns.

@@ -143,6 +143,7 @@ func (m *manager) accessInterface(r *record, config yamlNode) {
 	}
 	m.setPublicAddress(host)
 	m.Masquerades = accessSetting(config, "vpn.nat44", "WG_IPV4_NAT_ENABLED") != "false"
+	m.Server.NAT6 = accessSetting(config, "vpn.nat66", "WG_IPV6_NAT_ENABLED") != "false"
 }
 
 // accessNetwork adds the network of one IP version; "0" is none. Without a setting the clients show whether the

@@ -64,12 +64,29 @@ const (
 
 // explainHooks says of each command what does the same here. The server's interface and addresses must be known.
 func (b *builder) explainHooks() {
+	b.Server.NAT4 = b.Masquerades // as far as the readers know
 	for i := range b.Hooks {
 		h := &b.Hooks[i]
 		if h.words != nil {
+			b.noteNAT(strings.Join(h.words, " "))
 			h.explain(explanation(h.Key, b.normalForm(h.words)))
 		}
 		b.Masquerades = b.Masquerades || h.Effect == Masquerades
+	}
+}
+
+var (
+	translates = regexp.MustCompile(`(?i)masquerade|\b(snat|snpt|netmap)\b`)
+	onlyIPv4   = regexp.MustCompile(`\biptables|\brule ip |\bip saddr\b|\bipv4\b`)
+	onlyIPv6   = regexp.MustCompile(`\bip6tables|\brule ip6 |\bip6 saddr\b|\bipv6\b`)
+)
+
+// noteNAT records the IP versions in which a command translates some addresses. One that names no version counts for both.
+func (b *builder) noteNAT(command string) {
+	if translates.MatchString(command) {
+		four, six := onlyIPv4.MatchString(command), onlyIPv6.MatchString(command)
+		b.Server.NAT4 = b.Server.NAT4 || four || !six
+		b.Server.NAT6 = b.Server.NAT6 || six || !four
 	}
 }
 

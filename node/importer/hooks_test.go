@@ -81,3 +81,18 @@ func TestHooksThatChangeTheServer(t *testing.T) {
 		})
 	}
 }
+
+func TestNoteNAT(t *testing.T) {
+	for command, want := range map[string][2]bool{
+		"iptables -t nat -A POSTROUTING -s 10.0.0.0/25 -j MASQUERADE": {true, false},
+		"/sbin/ip6tables -t nat -A POSTROUTING -j SNAT --to ::1":      {false, true},
+		"nft add rule ip nat post masquerade":                         {true, false},
+		"nft add rule inet nat post masquerade":                       {true, true},
+		"iptables -A FORWARD -i wg0 -j ACCEPT":                        {false, false},
+	} {
+		var b builder
+		if b.noteNAT(command); [2]bool{b.Server.NAT4, b.Server.NAT6} != want {
+			t.Errorf("%s: %v, %v", command, b.Server.NAT4, b.Server.NAT6)
+		}
+	}
+}

@@ -175,6 +175,7 @@ func (b *builder) addNetwork(tree configTree) error {
 		}
 		b.Server.MTU = cmp.Or(r.mtu(r.at(unit.last("Link", "MTUBytes"))), b.Server.MTU)
 		b.Masquerades = !slices.Contains([]string{"", "no", "false", "off", "0"}, unit.last("Network", "IPMasquerade").value)
+		b.Server.NAT6 = slices.Contains([]string{"ipv6", "both"}, unit.last("Network", "IPMasquerade").value)
 		return r.err
 	}
 	return err

@@ -55,6 +55,7 @@ func (b *builder) addConnection(file string, c ini) error {
 	b.Server.Port = r.number("the port", r.at(c.last("wireguard", "listen-port")))
 	b.Server.MTU = r.mtu(r.at(c.last("wireguard", "mtu")))
 	b.Masquerades = c.last("ipv4", "method").value == "shared"
+	b.Server.NAT6 = c.last("ipv6", "method").value == "shared"
 	if mark := c.last("wireguard", "fwmark"); mark.value != "" {
 		b.hook(mark.where, "FwMark", mark.value)
 	}

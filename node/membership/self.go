@@ -99,7 +99,7 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 			Hostname: host, Version: m.cfg.Version, Format: cluster.Format,
 			Started: m.started.UTC().Truncate(time.Second), WireGuard: gatewayKey, Ephemeral: m.cfg.Ephemeral,
 			Admin: g.Admin, Dataplane: g.Dataplane, Virtual: g.Virtual, DNS: g.DNS, Further: g.Further, // package node writes these
-			Links: g.Links, HealthPort: g.HealthPort, Probe: g.Probe, TCP: g.TCP, AdminURL: g.AdminURL,
+			Links: g.Links, HealthPort: g.HealthPort, Probe: g.Probe, TCP: g.TCP, AdminURL: g.AdminURL, NoNAT: g.NoNAT,
 		}
 	})
 	if err != nil {

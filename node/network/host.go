@@ -126,6 +126,7 @@ func (h *Host) replan(starting bool) (hostPlan, error) {
 	}
 	plan := planBranches(branches, use, h.plan)
 	plan.addRouted(networks, h.self, len(own.Virtual) > 0)
+	plan.NoNAT = own.NoNAT
 	return plan, cmp.Or(err1, err2, err3)
 }
 

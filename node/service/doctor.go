@@ -68,6 +68,7 @@ func (s *Service) gatewayChecks(r *Running) []api.Check {
 	all := []api.Check{s.membership.CheckAddress(), r.PoolState(), s.checkClocks(r)}
 	all = slices.Concat(all, r.Uplink.Check(), r.Paths.Check())
 	all = append(all, s.checkNetworks(r)...)
+	all = append(all, s.checkNoNAT(r)...)
 	all = append(all, s.cfg.Access.CheckDirectories()...)
 	all = append(all, r.Alerts.Checks()...)
 	if s.sessions.Has(session.Isolated) {

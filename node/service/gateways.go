@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/netip"
 	"slices"
 	"time"
 
@@ -78,6 +79,7 @@ func (s *Service) gateway(r *Running, g cluster.Gateway, members map[cluster.Nod
 		Role: roleOf(g.Standby), Addresses: []string{}, Format: max(1, g.Format), Holds: s.heldBy(g.Node),
 	}
 	out.Probe, out.ProbeState = cluster.ProbeText(g.Probe), r.Uplink.State(g)
+	out.NoNAT = append([]netip.Prefix{}, g.NoNAT...)
 	out.Trunk = trunkOf(r.Engine.TrunkStats(g.Node))
 	out.Admin, out.Dataplane = cmp.Or(g.AdminURL, g.Admin), g.Dataplane
 	for _, a := range g.Mesh {
@@ -179,7 +181,14 @@ func (s *Service) ChangeGateway(ctx context.Context, ref string, c api.GatewayCh
 	if err != nil {
 		return api.Gateway{}, err
 	}
+	noNAT, err := parseNoNAT(c.NoNAT)
+	if err != nil {
+		return api.Gateway{}, err
+	}
 	err = s.store.EditGateway(ctx, g.Node, func(g *cluster.Gateway) {
+		if c.NoNAT != nil {
+			g.NoNAT = noNAT
+		}
 		if c.Probe != nil {
 			g.Probe = probe
 		}

@@ -1,9 +1,11 @@
 package service
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"net/netip"
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
@@ -41,19 +43,19 @@ func (s *Service) Import(ctx context.Context, q api.Import) (api.ImportPlan, err
 			return plan, importError(err)
 		}
 	}
-	return plan, s.install(ctx, &im, q.Server.Public)
+	return plan, s.install(ctx, &im, q.Server.Public, plan.NoNAT)
 }
 
 // ImportAtStart is Import for a gateway that does not run yet. The caller has checked the host.
 func (s *Service) ImportAtStart(ctx context.Context, server api.WireGuardServer) error {
-	im, _, err := s.planImport(api.Import{Server: server})
+	im, plan, err := s.planImport(api.Import{Server: server})
 	if err == nil {
 		err = s.store.CheckImport(&im)
 	}
 	if err != nil {
 		return importError(err)
 	}
-	return s.install(ctx, &im, server.Public)
+	return s.install(ctx, &im, server.Public, plan.NoNAT)
 }
 
 // UserspaceReason says why a gateway that was configured with a data plane uses the one in userspace.
@@ -106,17 +108,27 @@ func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16) error
 	return r.CheckImport(port, im.Pool)
 }
 
-// install writes an import. This gateway takes the server's place, so it gets its public address, unless it has one.
-func (s *Service) install(ctx context.Context, im *cluster.Import, public string) error {
-	if _, valid := parseEndpoint(public); valid && !s.cfg.KnowsPublic {
-		if err := s.store.EditGateway(ctx, s.self, func(g *cluster.Gateway) { g.Public = public }); err != nil {
+// install writes an import. This gateway takes the server's place, so it routes what the server routed, and gets its public address,
+// unless it has one.
+func (s *Service) install(ctx context.Context, im *cluster.Import, public string, noNAT []netip.Prefix) error {
+	if _, valid := parseEndpoint(public); !valid || s.cfg.KnowsPublic {
+		public = ""
+	}
+	if public != "" || len(noNAT) > 0 {
+		err := s.store.EditGateway(ctx, s.self, func(g *cluster.Gateway) {
+			g.Public = cmp.Or(public, g.Public)
+			if len(noNAT) > 0 {
+				g.NoNAT = noNAT
+			}
+		})
+		if err != nil {
 			return importError(err)
 		}
 	}
 	if err := s.store.Import(ctx, im); err != nil {
 		return importError(err)
 	}
-	s.log.Info("server imported", "devices", len(im.Devices), "pool", im.Pool.All())
+	s.log.Info("server imported", "devices", len(im.Devices), "pool", im.Pool.All(), "no_nat", noNAT)
 	return nil
 }
 

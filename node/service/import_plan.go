@@ -12,6 +12,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
+	"gatemesh/vpn/tun"
 )
 
 // maxPeers bounds the peers of an imported server.
@@ -29,7 +30,8 @@ func (p *importPlanner) warnf(format string, args ...any) {
 	p.warnings = append(p.warnings, fmt.Sprintf(format, args...))
 }
 
-// PlanImport returns what a cluster with a pool makes of a server. It does no I/O. Errors are of type *api.Error.
+// PlanImport returns what a cluster with a pool makes of a server. It reads only this host's interfaces. Errors are of type
+// *api.Error.
 func PlanImport(q api.Import, pool cluster.Pool) (cluster.Import, api.ImportPlan, error) {
 	server := &q.Server
 	p := importPlanner{im: cluster.Import{Settings: map[string][]byte{}}, dryRun: q.DryRun}
@@ -63,6 +65,7 @@ func PlanImport(q api.Import, pool cluster.Pool) (cluster.Import, api.ImportPlan
 	if slices.Contains(p.im.Pool.Imported, p.im.Pool.ULA) {
 		plan.Pool = append(plan.Pool, p.im.Pool.ULA)
 	}
+	plan.NoNAT = routedByServer(server, p.im.Pool.Imported, tun.LinkAround)
 	if n, step := len(server.Peers), membership.DefaultCapacity; n > step {
 		plan.Capacity = (n/step + 1) * step
 	}

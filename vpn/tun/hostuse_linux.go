@@ -46,6 +46,22 @@ func OnLinkRoutes() (all []netip.Prefix, err error) {
 	return all, nil
 }
 
+// LinkAround returns the interface on whose network the addresses of a prefix lie, so that the neighbours ask for them by ARP or
+// neighbour discovery; the zero Link if there is none. Tunnels do not count.
+func LinkAround(p netip.Prefix) (Link, error) {
+	subnets, err := hostSubnets("")
+	for _, s := range subnets {
+		i, err := net.InterfaceByName(s.name)
+		if err != nil || i.Flags&net.FlagBroadcast == 0 || s.address.Bits() > p.Bits() || !s.address.Contains(p.Addr()) {
+			continue
+		}
+		all, _ := readSysctl("net/ipv4/conf/all/proxy_arp")
+		own, _ := readSysctl("net/ipv4/conf/" + s.name + "/proxy_arp")
+		return Link{Name: s.name, ProxyARP: p.Addr().Is4() && (all == "1" || own == "1")}, nil
+	}
+	return Link{}, err
+}
+
 func isOnLink(r netlink.Route) bool {
 	return r.Type == unix.RTN_UNICAST && r.Gw == nil && r.Via == nil && len(r.MultiPath) == 0
 }

@@ -24,12 +24,17 @@ type Networks struct {
 	// RoutedByOthers are the routed networks that only other gateways serve. If this host is in one, it gets packets with
 	// the addresses of devices from there.
 	RoutedByOthers []netip.Prefix
+
+	// NoNAT are sources that are not masqueraded, whatever their destination. Unlike those of Routed their flows are tracked, so
+	// the host's own firewall and NAT apply as they did to a WireGuard server.
+	NoNAT []netip.Prefix
 }
 
 // Equal reports whether both have the same prefixes in the same order.
 func (n Networks) Equal(o Networks) bool {
 	return slices.Equal(n.Branches, o.Branches) && slices.Equal(n.Kept, o.Kept) && slices.Equal(n.Routed, o.Routed) &&
-		slices.Equal(n.RoutedByOthers, o.RoutedByOthers) && slices.EqualFunc(n.ByDevice, o.ByDevice, slices.Equal)
+		slices.Equal(n.RoutedByOthers, o.RoutedByOthers) && slices.Equal(n.NoNAT, o.NoNAT) &&
+		slices.EqualFunc(n.ByDevice, o.ByDevice, slices.Equal)
 }
 
 // tunnelled returns Branches without Kept.
@@ -66,4 +71,10 @@ type HostUse struct {
 	Local  []Use // its addresses, the networks on its links, its routers and name servers
 	Remote []Use // its other routes, but for the default
 	Peers  []Use // the hosts to which it has connections
+}
+
+// Link is the result of [LinkAround].
+type Link struct {
+	Name     string // of the interface
+	ProxyARP bool   // the host answers for the prefix there, which is one of IPv4
 }

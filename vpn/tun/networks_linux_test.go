@@ -70,6 +70,28 @@ func TestBranchesAndRoutedNetworks(t *testing.T) {
 	}
 }
 
+// The gateway leaves the sources of NoNAT alone, so the host's own NAT decides.
+func TestNoNAT(t *testing.T) {
+	n := newFirewallNet(t)
+	n.run("ip", "-n", n.lan, "route", "add", "default", "via", "192.0.2.1")
+	n.run("ip", "-n", n.lan, "route", "add", "default", "via", "2001:db8::1")
+	gw, o := startHelper(t, n.gw), gatewayOrder(t, 1)
+	gw.must(o)
+	check := func(noNAT string, want4, want6 any) {
+		t.Helper()
+		gw.must(tunOrder{Do: "networks", ID: "1", Config: Config{Networks: Networks{NoNAT: mustPrefixes(noNAT)}}})
+		for to, want := range map[netip.AddrPort]any{lan4: want4, lan6: want6} {
+			if a := gw.must(tunOrder{Do: "dial", ID: "1", To: to}); !strings.HasPrefix(a.Text, fmt.Sprintf("from %s ", want)) {
+				t.Errorf("no NAT for %s: the server saw %q, want %s", noNAT, a.Text, want)
+			}
+		}
+	}
+	check(o.Device[1].String()+"/128", "192.0.2.1", o.Device[1])
+	check("0.0.0.0/0 ::/0", o.Device[0], o.Device[1])
+	n.in("nft", "table ip own { chain out { type nat hook postrouting priority srcnat; oifname g0 masquerade; }; }")
+	check("0.0.0.0/0 ::/0", "192.0.2.1", o.Device[1])
+}
+
 func TestReadHostUse(t *testing.T) {
 	n := newTestNet(t)
 	n.in("sh", "-ec", "ip route add default via 192.0.2.2; ip route add 10.0.0.0/8 via 192.0.2.2; ip route add fd30::/48 via 2001:db8::2")

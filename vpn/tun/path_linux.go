@@ -18,7 +18,7 @@ const (
 )
 
 // Paths returns the ways on which echo requests can show that the host carries the packets of devices. It leaves out routed
-// networks, whose replies may return to another gateway. It must be called in the network namespace of Open.
+// networks and sources without NAT, whose replies may return to another gateway. It must be called in the network namespace of Open.
 func (t *Kernel) Paths(q PathQuery) ([]Path, error) {
 	t.mu.Lock()
 	c := t.possible()
@@ -68,7 +68,7 @@ type pathList struct {
 func (l *pathList) add(kind PathKind, to netip.Addr, name string) bool {
 	c, from := l.config, l.sources[to.Is4()]
 	inTunnel := withinAny(to, slices.Concat(c.Addresses, c.Masquerade, c.Networks.tunnelled())) && !withinAny(to, c.Outside)
-	if !from.IsValid() || !to.IsGlobalUnicast() || inTunnel || withinAny(to, c.Networks.Routed) ||
+	if !from.IsValid() || !to.IsGlobalUnicast() || inTunnel || withinAny(to, c.Networks.Routed) || withinAny(from, c.Networks.NoNAT) ||
 		slices.ContainsFunc(l.all, func(p Path) bool { return p.To == to && p.Kind != ToSubnet }) || routeOf(to).own {
 		return false
 	}

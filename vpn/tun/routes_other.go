@@ -13,6 +13,9 @@ func NextHops(string) ([]Use, error) { return nil, nil }
 // OnLinkRoutes returns nothing: only Linux is asked so far.
 func OnLinkRoutes() ([]netip.Prefix, error) { return nil, nil }
 
+// LinkAround returns nothing: only Linux has a kernel data plane.
+func LinkAround(netip.Prefix) (Link, error) { return Link{}, nil }
+
 // Peers returns nothing: only Linux has a kernel data plane.
 func Peers(netip.Prefix) ([]Use, error) { return nil, nil }
 

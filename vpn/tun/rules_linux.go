@@ -136,7 +136,11 @@ func otherExitRules(n Networks, h hostLinks) (l ruleList) {
 
 // masquerade translates the sources of devices. NAT skips packets that belong to no tracked flow, so those are dropped.
 func (l *ruleList) masquerade(c Config, f ipFamily) {
-	sources := f.in(saddr, slices.Concat(c.Masquerade, c.Networks.tunnelled()))
+	var translated []netip.Prefix
+	for _, p := range slices.Concat(c.Masquerade, c.Networks.tunnelled()) {
+		translated = append(translated, subtract(p, c.Networks.NoNAT)...)
+	}
+	sources := f.in(saddr, translated)
 	fromTunnel, leaving := iifname.match(is, c.Name), oifname.match(isNot, c.Name)
 	// Such a FIN comes from a device that has moved here. Without the reset it would retransmit for minutes.
 	l.add("forward", "FIN of an unknown flow", fromTunnel, leaving, ctInvalid, sources, tcpFin, rejectAsTCP)

@@ -1,0 +1,59 @@
+package service
+
+import (
+	"fmt"
+	"net/netip"
+	"strings"
+	"testing"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/vpn/tun"
+)
+
+// testLinks is a host with proxy ARP on eth1, and none on eth2.
+func testLinks(p netip.Prefix) (tun.Link, error) {
+	for network, link := range map[string]tun.Link{
+		"192.168.7.0/24": {Name: "eth1", ProxyARP: true}, "192.168.8.0/24": {Name: "eth2"}, "2001:db8:7::/64": {Name: "eth1"},
+	} {
+		if netip.MustParsePrefix(network).Contains(p.Addr()) {
+			return link, nil
+		}
+	}
+	return tun.Link{}, nil
+}
+
+func TestRoutedByServer(t *testing.T) {
+	imported, err := parseNoNAT(new("192.168.7.208/28,192.168.8.208/28,10.8.0.0/24,203.0.113.0/28,2001:db8:8::/64,2001:db8:7::100/120,fd08::/64"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	for want, server := range map[string]*api.WireGuardServer{
+		"[192.168.7.208/28 2001:db8:8::/64]": {}, "[2001:db8:8::/64]": {NAT4: true}, "[192.168.7.208/28]": {NAT6: true},
+	} {
+		if got := fmt.Sprint(routedByServer(server, imported, testLinks)); got != want {
+			t.Errorf("got %s, want %s", got, want)
+		}
+	}
+}
+
+func TestParseNoNATRefuses(t *testing.T) {
+	for _, text := range []string{"all", "10.0.0.1/8", "10.0.0.0/8,", "::ffff:10.0.0.0/104", strings.Repeat("10.0.0.0/8,", maxNoNAT) + "::/0"} {
+		if got, err := parseNoNAT(&text); err == nil {
+			t.Errorf("%.40q is taken for %v", text, got)
+		}
+	}
+}
+
+func TestJudgeNoNAT(t *testing.T) {
+	g := cluster.Gateway{Name: "gw", NoNAT: []netip.Prefix{netip.MustParsePrefix("192.168.0.0/16")}}
+	for _, c := range []struct {
+		pool   string
+		kernel bool
+		want   string
+	}{{"192.168.7.208/28", true, "[]"}, {"192.168.9.0/24", true, "[]"}, {"192.168.8.208/28", true, "eth2/proxy_arp"}, {"192.168.7.208/28", false, "as root"}} {
+		if got := fmt.Sprint(judgeNoNAT(g, []netip.Prefix{netip.MustParsePrefix(c.pool)}, c.kernel, testLinks)); !strings.Contains(got, c.want) {
+			t.Errorf("%+v: %s", c, got)
+		}
+	}
+}
