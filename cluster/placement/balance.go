@@ -98,7 +98,7 @@ func ActiveHasRoom(own Load, peers []Load) bool {
 
 // Owed returns how many of its sessions this gateway should give to a peer, so that all active gateways end up with the
 // same load for their capacity. Those above that load fill the peer in proportion to their excess, so they need not agree
-// on anything.
+// on anything. A move ends a device's connections: an excess below two sessions or a sixteenth is not worth that.
 func Owed(own Load, peers []Load, to cluster.Node) int {
 	active := slices.DeleteFunc(append(slices.Clone(peers), own), func(l Load) bool {
 		return l.Standby || l.Draining || l.Capacity <= 0 || l.Age >= MaxLoadAge
@@ -116,15 +116,11 @@ func Owed(own Load, peers []Load, to cluster.Node) int {
 			lack = -above(l)
 		}
 	}
-	if !slices.Contains(active, own) || lack <= 0 || above(own) < toleratedExcess(float64(own.Sessions)) {
+	if !slices.Contains(active, own) || lack <= 0 || above(own) < max(2, float64(own.Sessions)/16) {
 		return 0
 	}
 	return int(math.Round(lack * above(own) / excess))
 }
-
-// toleratedExcess is the number of sessions above the average from which on a gateway's devices go elsewhere. Another
-// gateway ends a device's connections, and a smaller excess is not worth that.
-func toleratedExcess(sessions float64) float64 { return max(2, sessions/16) }
 
 // share returns the expected load relative to the capacity.
 func (l Load) share() float64 { return (l.expected() + float64(l.Arriving)) / float64(l.Capacity) }

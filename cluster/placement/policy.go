@@ -3,6 +3,7 @@ package placement
 import (
 	"bytes"
 	"cmp"
+	"math"
 	"math/rand/v2"
 	"slices"
 
@@ -24,7 +25,7 @@ type Wish struct {
 }
 
 // returnsToLast reports whether Last is among the loads, and can take the device without getting ahead of the average by
-// what Owed would move away again.
+// more than chance explains: devices wake in random order, so the sessions of a gateway vary by their square root.
 func (w Wish) returnsToLast(loads []Load) bool {
 	var last Load
 	var sessions, capacity float64
@@ -41,7 +42,7 @@ func (w Wish) returnsToLast(loads []Load) bool {
 		return false
 	}
 	after := last.share()*float64(last.Capacity) + 1
-	return after-(sessions+1)*float64(last.Capacity)/capacity < toleratedExcess(after)
+	return after-(sessions+1)*float64(last.Capacity)/capacity < 2+math.Sqrt(after)
 }
 
 // narrow deletes the loads outside the group that gets the device.

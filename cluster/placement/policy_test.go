@@ -24,10 +24,10 @@ func TestReturnToLastGateway(t *testing.T) {
 		wish   Wish
 		want   bool
 	}{
-		"a little ahead":       {load: Load{Sessions: 1}, want: true},
-		"too far ahead":        {load: Load{Sessions: 3}},
-		"busy, a little ahead": {others: 500, load: Load{Sessions: 540}, want: true},
-		"busy, too far ahead":  {others: 500, load: Load{Sessions: 560}},
+		"a little ahead":       {load: Load{Sessions: 3}, want: true},
+		"too far ahead":        {load: Load{Sessions: 6}},
+		"busy, a little ahead": {others: 500, load: Load{Sessions: 530}, want: true},
+		"busy, too far ahead":  {others: 500, load: Load{Sessions: 540}},
 		"round-robin":          {wish: Wish{Policy: cluster.RoundRobin}, want: true},
 		"draining":             {load: Load{Draining: true}},
 		"standby":              {load: Load{Standby: true}},

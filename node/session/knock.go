@@ -22,7 +22,7 @@ const kindCall = "call-device"
 
 const (
 	knockWait    = 300 * time.Millisecond // for news of the device's ordinary handshake, and of its other paths
-	answeredWait = 2 * time.Second        // for the end of that handshake, if a gateway has answered it
+	answeredWait = 2 * time.Second        // for the end of that handshake, if a gateway has answered it; for the last gateway's path
 	knockLife    = 10 * time.Second       // for which a knock waits until this gateway may act
 	sameBoot     = 500 * time.Millisecond // all peers of a device initiate within this time
 	maxKnocks    = 1 << 16
@@ -87,6 +87,8 @@ type knockFacts struct {
 	answered bool // a gateway has answered the initiation that it sent to the cluster when it booted
 	held     bool // this gateway may not take devices of its owner now
 	yields   bool // it may be with the other side of a split, which has the better right
+
+	awaitsLast bool // it should return to its last gateway, to which it has not opened its path yet
 }
 
 // decide returns whether the device is called now, or the knock is to be looked at again.
@@ -94,7 +96,7 @@ func (f knockFacts) decide() (call, again bool) {
 	switch {
 	case f.served, f.fixed, f.yields && !f.booted, f.age > knockLife:
 		return false, false
-	case f.held, f.answered && f.age < answeredWait:
+	case f.held, (f.answered || f.awaitsLast) && f.age < answeredWait:
 		return false, true
 	}
 	return true, false
@@ -151,6 +153,9 @@ func (m *Manager) factsOf(n knock, row placement.Session, p partition) knockFact
 	}
 	if f.booted {
 		f.held = p.holdsBackCaller(row.Owner) || m.Has(Starting) || m.cfg.Silenced()
+	}
+	if last := m.lastGateway(row.Device, m.now()); !last.IsZero() && m.lives(last) { // a waking client opens its paths one by one
+		f.awaitsLast = !slices.Contains(m.OpenPaths(row.Device), last) && m.fileNames(row.Device, last)
 	}
 	if p.reach == rejoining && row.Owner == m.self { // it may be about to learn that others have taken over
 		f.held = true
