@@ -18,6 +18,7 @@ type Access struct {
 	PresharedKey Key            // zero: none
 	Addresses    []netip.Prefix // Device.Addresses, each as a prefix of full length
 	Backups      []Node         // the backup gateways of its client, or else of its last file
+	Endpoint     netip.Addr     // of its last file; invalid: a host name, or not known
 	Received     Received       // see SaveTimestamps; without a timestamp if there is none since the last reset
 	Expires      time.Time      // zero: never
 	Keepalive    uint16         // in seconds; 0: never
@@ -54,6 +55,9 @@ func readAccess(r snapshot, key Key, read deviceReader) (Access, error) {
 		a.Addresses[i] = netip.PrefixFrom(addr, addr.BitLen())
 	}
 	f := fileOf(e)
+	if at, err := netip.ParseAddrPort(f.Endpoint); err == nil {
+		a.Endpoint = at.Addr()
+	}
 	a.HasClient = f.Client != nil
 	if a.MTU, err = deviceMTU(r, f); err != nil {
 		return a, err

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net/netip"
 	"sync/atomic"
 	"time"
 
@@ -122,6 +123,7 @@ func New(cfg Config) (*Node, error) {
 		},
 		Silenced: n.membership.Silenced, Publish: n.events.Publish, EventsWanted: n.events.Wanted,
 		Arrived: n.history.onArrival, Exit: n.reportExit, Uplink: n.reportUplink, Probe: cfg.Probe, Resolve: cfg.Resolve,
+		IsLocal:  func(a netip.Addr) bool { return cmp.Or(cfg.Network, mesh.System).Local(a) },
 		TookOver: func(devices []cluster.Key) { n.clients.Serving(devices...) },
 	})
 	n.access = access.New(access.Config{

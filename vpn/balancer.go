@@ -39,8 +39,8 @@ func (g *Gateway) PassedWithin(k Key, d time.Duration) bool {
 	})
 }
 
-// callCandidate is noteCandidate behind a balancer. It does not wait for RekeyTimeout, because the last initiation has
-// most likely gone to a flow that no longer exists. Called with p.mu held.
+// callCandidate starts a handshake at a candidate address. It does not wait for RekeyTimeout, because the last initiation has
+// most likely gone to an address that the device has left. Called with p.mu held.
 func (g *Gateway) callCandidate(p *peer, from *endpoint) {
 	now := g.now()
 	age := now - time.Duration(p.sentHandshake.Load())
@@ -91,7 +91,7 @@ func (e *earlyMessages) take(channel channelID, now time.Duration) (messages [][
 
 // holdEarly keeps a message for a channel that is not open, and reports whether it has. header is that of its datagram.
 func (g *Gateway) holdEarly(m []byte, header uint32, from *partner, now time.Duration) bool {
-	if from == nil || header&directionMask != toProxy || len(m) > maxEarlySize || !g.behindBalancer.Load() {
+	if from == nil || header&directionMask != toProxy || len(m) > maxEarlySize {
 		return false
 	}
 	id := channelID{from, header >> 8, true}

@@ -45,7 +45,6 @@ func TestEarlyMessagesAreBounded(t *testing.T) {
 func TestCandidateCallsAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g, p, far, _ := takenOver(t)
-		g.SetBehindBalancer(true)
 		calls := 0
 		for port := range uint16(100) {
 			g.receiveOne(sealed(t, far, ""), netip.AddrPortFrom(netip.MustParseAddr("198.51.100.66"), port+1))

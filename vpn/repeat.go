@@ -1,7 +1,6 @@
 package vpn
 
 import (
-	"net/netip"
 	"slices"
 	"time"
 )
@@ -27,10 +26,10 @@ type unconfirmedResponse struct {
 	repeat     *endpoint     // where the next copy goes; nil: there is none
 }
 
-// RepeatResponse sends the response to the device's last initiation once more, to addr, because a NAT may have dropped
+// RepeatResponse sends the response to the device's last initiation once more, by a direct route, because a NAT may have dropped
 // the first. The copy leaves within 40 ms, unless the device has confirmed by then. RepeatResponse does not block.
-func (g *Gateway) RepeatResponse(k Key, addr netip.AddrPort) {
-	ep, err := g.parseEndpoint(addr)
+func (g *Gateway) RepeatResponse(k Key, to Route) {
+	ep, err := g.directEndpoint(to.Addr, to.Local)
 	p := g.peer(k)
 	if err != nil || p == nil {
 		return
@@ -38,7 +37,7 @@ func (g *Gateway) RepeatResponse(k Key, addr netip.AddrPort) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.response != nil && len(p.response.ports) < maxCopies {
-		p.response.repeat = newEndpoint(ep)
+		p.response.repeat = ep
 		g.scheduleRepeat(p)
 	}
 }

@@ -22,7 +22,7 @@ func TestCopiesOfResponseKeepApart(t *testing.T) {
 			k := v.scriptedDevice.identity.public
 			v.enqueue(v.initiation(), intruder, c.injected)
 			v.handleHandshake(v.takeHandshake())
-			v.RepeatResponse(k, c.to)
+			v.RepeatResponse(k, Route{Addr: c.to})
 			var sent [3]uint64
 			for i, d := range []time.Duration{c.after - 1, 1, time.Second} {
 				time.Sleep(d)
@@ -32,7 +32,7 @@ func TestCopiesOfResponseKeepApart(t *testing.T) {
 			if sent != [...]uint64{1, 2, 2} {
 				t.Errorf("%s: %v responses just before %v, then, and later", name, sent, c.after)
 			}
-			v.RepeatResponse(k, intruder.AddrPort)
+			v.RepeatResponse(k, Route{Addr: intruder.AddrPort})
 			time.Sleep(repeatWait - 1)
 			if v.fireTimers(v.peer(k), v.now()); v.Stats().ResponsesSent != 2 {
 				t.Errorf("%s: a third copy to the first address did not wait", name)
@@ -50,7 +50,7 @@ func TestCopiesOfResponseHaveOwnKeys(t *testing.T) {
 			copies := [][]byte{s.deliver(s.initiation(0), router)}
 			p := s.g.peer(s.device.Key)
 			for range 2 {
-				s.g.RepeatResponse(s.device.Key, rebooted)
+				s.g.RepeatResponse(s.device.Key, Route{Addr: rebooted})
 				s.wait(repeatWait)
 				s.g.fireTimers(p, s.g.now())
 				copies = append(copies, s.received)

@@ -266,10 +266,16 @@ func (g *Gateway) endpointChanged(kp *keypair, from *endpoint, injected bool) {
 	}
 }
 
-// roam sets the device's address to the source of a packet under confirmed keys.
+// roam sets the device's address to the source of a packet under confirmed keys. A handshake of Initiate that goes
+// elsewhere starts again at the new address.
 func (g *Gateway) roam(p *peer, from *endpoint) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	if old := p.endpoint.Load(); p.target != nil && old != nil && old.addr != from.addr && !p.target.leadsTo(from.addr) {
+		p.target = nil
+		p.sentHandshake.Store(0)
+		defer g.requestHandshake(p, g.now())
+	}
 	g.moveEndpoint(p, from)
 }
 
@@ -284,10 +290,7 @@ func (g *Gateway) noteCandidate(p *peer, from *endpoint) {
 	case old == nil || old.leadsTo(from.addr):
 		g.moveEndpoint(p, from)
 	case current == nil || !current.imported.Load(): // a message under older keys is late, or a replay
-	case g.behindBalancer.Load():
+	default:
 		g.callCandidate(p, from)
-	case p.candidate == nil || p.candidate.addr != from.addr:
-		p.candidate = from
-		g.requestHandshake(p, g.now())
 	}
 }

@@ -27,6 +27,8 @@ type Route struct {
 	// there first. A device that gets both copies drops the second as a replay, and so follows the first. The trial ends
 	// with a message from there, or with one through the proxy after DirectTrial.
 	Direct netip.AddrPort
+	// DirectLocal is to Direct what Local is to Addr.
+	DirectLocal netip.Addr
 }
 
 var errNoChannel = errors.New("no channel for that route")
@@ -40,7 +42,7 @@ func (g *Gateway) endpointOf(k Key, r Route) (*endpoint, error) {
 	if c == nil {
 		return nil, errNoChannel
 	}
-	return g.withTrial(c, r.Direct, DirectTrial), nil
+	return g.withTrial(c, Route{Addr: r.Direct, Local: r.DirectLocal}, DirectTrial), nil
 }
 
 // directEndpoint ignores local if the bind cannot choose its source address.
@@ -58,11 +60,11 @@ func (g *Gateway) directEndpoint(addr netip.AddrPort, local netip.Addr) (*endpoi
 	return newEndpoint(ep), nil
 }
 
-// withTrial returns the endpoint of a channel that tries addr first, if that is usable. A device that needs a stream
+// withTrial returns the endpoint of a channel that tries a direct route first, if that is usable. A device that needs a stream
 // gets no trial: it may receive UDP that it cannot answer.
-func (g *Gateway) withTrial(c *channel, addr netip.AddrPort, d time.Duration) *endpoint {
-	direct, err := g.directEndpoint(addr, netip.Addr{})
-	if err != nil || IsStream(c.Addr) || IsStream(addr) {
+func (g *Gateway) withTrial(c *channel, to Route, d time.Duration) *endpoint {
+	direct, err := g.directEndpoint(to.Addr, to.Local)
+	if err != nil || IsStream(c.Addr) || IsStream(to.Addr) {
 		return c.device
 	}
 	return &endpoint{Endpoint: c.device.Endpoint, addr: c.Addr, src: c.Local, via: c, direct: direct, trialEnd: g.now() + d}
@@ -89,7 +91,7 @@ func (e *endpoint) answers(from conn.Endpoint, now time.Duration) bool {
 }
 
 // TryDirect begins a trial (see Route.Direct) of at least d with a keepalive, if a proxy passes the device's messages on.
-func (g *Gateway) TryDirect(k Key, addr netip.AddrPort, d time.Duration) {
+func (g *Gateway) TryDirect(k Key, to Route, d time.Duration) {
 	p := g.peer(k)
 	if p == nil {
 		return
@@ -98,7 +100,7 @@ func (g *Gateway) TryDirect(k Key, addr netip.AddrPort, d time.Duration) {
 	at := p.endpoint.Load()
 	proxied := at != nil && at.via != nil
 	if proxied {
-		p.endpoint.Store(g.withTrial(at.via, addr, max(d, at.trialEnd-g.now())))
+		p.endpoint.Store(g.withTrial(at.via, to, max(d, at.trialEnd-g.now())))
 	}
 	p.mu.Unlock()
 	if proxied {

@@ -36,6 +36,16 @@ func (g *Gateway) Session(k Key) Session {
 	return Session{}
 }
 
+// RouteOf returns the route on which a device was heard last; the zero value if there is none.
+func (g *Gateway) RouteOf(k Key) Route {
+	if p := g.peer(k); p != nil {
+		if at := p.endpoint.Load(); at != nil {
+			return at.route()
+		}
+	}
+	return Route{}
+}
+
 func (p *peer) session(now time.Duration) Session {
 	p.mu.Lock()
 	defer p.mu.Unlock()

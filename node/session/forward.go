@@ -1,11 +1,14 @@
 package session
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/fxamacker/cbor/v2"
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
@@ -15,7 +18,8 @@ import (
 const (
 	// kindPacket carries a packet to the successor of its device: the device's key, then the packet.
 	kindPacket = "packet"
-	// kindKeepaliveRequest asks the successor of a device for another keepalive: the device's key.
+	// kindKeepaliveRequest asks the successor of a device for another keepalive: the device's key, then the rowRoute
+	// on which the sender hears the device.
 	kindKeepaliveRequest = "knock"
 )
 
@@ -159,22 +163,34 @@ func (m *Manager) onStillHeard(k cluster.Key) {
 	}
 	next, do := is.afterHeard(now.Sub(since), m.Has(Stopping) || proxy)
 	if do == askSuccessorToRetry {
-		_ = m.mesh.Send(mesh.ID(to), kindKeepaliveRequest, k[:]) // if it is lost, the device is heard again
+		at := m.engine.RouteOf(k)
+		if b, err := cbor.Marshal(rowRoute{at.Addr, at.Local, at.Proxy}); err == nil {
+			_ = m.mesh.Send(mesh.ID(to), kindKeepaliveRequest, append(k[:], b...)) // if it is lost, the device is heard again
+		}
 	} else if is == transferred && do == rehandshake {
 		m.transferFailed(k)
 	}
 	m.transition(k, next, do)
 }
 
-// onKeepaliveRequest sends a keepalive to a device that still sends to its previous gateway.
-func (m *Manager) onKeepaliveRequest(_ context.Context, _ mesh.ID, payload []byte) ([]byte, error) {
+// onKeepaliveRequest sends a keepalive to a device that still sends to its previous gateway. If the device has moved
+// since the transfer, it is called at its new address.
+func (m *Manager) onKeepaliveRequest(_ context.Context, from mesh.ID, payload []byte) ([]byte, error) {
 	var k cluster.Key
-	if len(payload) != len(k) {
-		return nil, errors.New("not a device")
+	var at rowRoute
+	if len(payload) <= len(k) || cbor.Unmarshal(payload[len(k):], &at) != nil || !zoneless(at.Endpoint, at.Local) {
+		return nil, errors.New("not a device and its route")
 	}
 	copy(k[:], payload)
-	if m.isActive(k) {
-		m.engine.Keepalive(k)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.ownershipOf(k) != active {
+		return nil, nil
+	}
+	m.engine.Keepalive(k)
+	if own, _ := m.table.Own(k); own.Claimed && !own.Proxy.IsZero() && at.Endpoint.IsValid() && at.Endpoint != own.Endpoint {
+		own.Endpoint, own.Local, own.Proxy = at.Endpoint, at.Local, cmp.Or(at.Proxy, cluster.Node(from))
+		m.initiate(own)
 	}
 	return nil, nil
 }

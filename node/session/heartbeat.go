@@ -37,6 +37,7 @@ type loadReport struct {
 	Uplink   []byte             `cbor:"31,keyasint,omitempty"` // see Config.Uplink
 	Arriving int                `cbor:"40,keyasint,omitempty"` // see Manager.arriving
 	Paths    []byte             `cbor:"53,keyasint,omitempty"` // see Config.Uplink
+	Address  addressKind        `cbor:"61,keyasint,omitempty"` // of its public address
 }
 
 // steeredCount is how many devices that From passed on were confirmed by the reporting gateway since its process began.
@@ -112,6 +113,7 @@ func (m *Manager) Heartbeat() []byte {
 		Standby: standby, Full: m.Has(full), Clock: m.now().UnixMicro(), Port: m.engine.Port(),
 		Virtual: m.cfg.Virtual.Heartbeat(), Host: m.cfg.Host, Rx: traffic.RxBytes, Tx: traffic.TxBytes,
 		Overflow: m.nextOverflow(sessions), Uplink: uplink, Paths: paths, Arriving: m.arriving(),
+		Address: m.addressKindOf(m.self),
 	}.encode()
 }
 

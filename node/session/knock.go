@@ -164,8 +164,10 @@ func (m *Manager) factsOf(n knock, row placement.Session, p partition) knockFact
 		received, _ := m.table.Timestamps(row.Device)
 		f.answered = vpn.TimeOf(received.Timestamp).After(time.UnixMilli(n.boot).Add(-sameBoot))
 	}
+	to, usable := m.pinholeRoute(row.Device)
+	moved := usable && to.Addr.Addr() != row.Endpoint.Addr() // its endpoint may not work from there
 	f.served = row.Owner == m.self && !row.Claimed &&
-		(!f.booted || m.engine.HeardWithin(row.Device, f.age) || f.answered && m.engine.KeyedWithin(row.Device, f.age+sameBoot))
+		(!f.booted && (!moved || m.steering.underWay(row.Device, m.now())) || m.engine.HeardWithin(row.Device, f.age) || f.answered && m.engine.KeyedWithin(row.Device, f.age+sameBoot))
 	return f
 }
 
@@ -209,5 +211,5 @@ func (m *Manager) call(k cluster.Key, arbiter cluster.Node) {
 		m.ownership[k] = initiating
 		m.steering.acceptSteered(k, arbiter, m.now())
 	}
-	m.engine.Call(k, vpn.Route{Addr: at})
+	m.engine.Call(k, m.directTo(k, arbiter, at))
 }

@@ -42,6 +42,8 @@ type Config struct {
 	// Uplink returns at most 128 and 160 bytes for a heartbeat, which arrive as Peer.Uplink and Peer.Paths.
 	Uplink func() (uplink, paths []byte)
 
+	// IsLocal reports whether this host has an address.
+	IsLocal func(netip.Addr) bool
 	// Probe reports whether this host receives from the network towards some devices; true if it cannot tell.
 	Probe func(ctx context.Context, toward []netip.Addr) bool
 	// Resolve is [net.Resolver.LookupNetIP], for the endpoints of devices.
@@ -77,6 +79,7 @@ type Manager struct {
 	expiries     *expiries
 	policies     *policies
 	balancers    balancers
+	public       ownPublic
 	portChanges  portChanges
 	guests       guests
 	forwarder    *forwarder
@@ -110,6 +113,7 @@ func New(cfg Config) *Manager {
 		reports:      newPathReports(cfg.Self, time.Now()),
 		knocks:       knockQueue{wakeup: make(chan struct{}, 1)},
 		callees:      callees{wakeup: make(chan struct{}, 1), byKey: map[cluster.Key]*callee{}},
+		public:       ownPublic{wakeup: make(chan struct{}, 1)},
 		failover:     newFailoverQueue(),
 		copies:       newSessionCopies(),
 		symptoms:     newSymptoms(),
@@ -184,6 +188,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	select {
 	case <-ctx.Done():
 	case <-m.mesh.Awake(): // a single gateway has no use for these
+		g.Go(func() error { return m.publicLoop(ctx) })
 		g.Go(func() error { return m.askLoop(ctx) })
 		g.Go(func() error { return m.reportLoop(ctx) })
 		g.Go(func() error { return m.copyLoop(ctx) })

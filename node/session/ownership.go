@@ -281,6 +281,9 @@ func (m *Manager) transition(device cluster.Key, next ownership, do action) {
 		if !ok {
 			return
 		}
+		if at := m.engine.RouteOf(device); at.Addr.IsValid() && at.Addr != own.Endpoint { // it has moved during the pause
+			own.Endpoint, own.Local, own.Proxy = at.Addr, at.Local, at.Proxy
+		}
 		m.forwarder.stop(device)
 		m.table.Claim([]placement.Session{own}, m.store.Stamp())
 		if do == resume || m.Has(Stopping) {

@@ -25,8 +25,10 @@ func (m *Manager) OnPinhole(e vpn.PinholeEvent) {
 	booted := e.Knock && !e.Rekey
 	m.heardPinhole(booted)
 	if changed || booted { // the response may have gone to another port, or come before the router was open
-		m.engine.RepeatResponse(e.Device, e.Endpoint)
-		m.engine.TryDirect(e.Device, e.Endpoint, vpn.DirectTrial)
+		if to, ok := m.pinholeRoute(e.Device); ok {
+			m.engine.RepeatResponse(e.Device, to)
+			m.engine.TryDirect(e.Device, to, vpn.DirectTrial)
+		}
 	}
 	switch row, owned := m.table.Owner(e.Device); {
 	case booted:
@@ -34,7 +36,20 @@ func (m *Manager) OnPinhole(e vpn.PinholeEvent) {
 		m.knocks.put(e.Device, e.Initiated.UnixMilli(), time.Now())
 	case !owned, !m.lives(row.Owner), changed && row.Claimed:
 		m.knocks.put(e.Device, 0, time.Now())
+	case changed && row.Owner == m.self && e.Endpoint.Addr() != row.Endpoint.Addr():
+		m.knocks.put(e.Device, 0, time.Now())
 	}
+}
+
+// pinholeRoute returns the route through this gateway's open path to a device, if the device may be led there.
+func (m *Manager) pinholeRoute(k cluster.Key) (to vpn.Route, ok bool) {
+	at, open := m.paths.address(k, m.self)
+	row, known := m.table.Latest(k)
+	front := m.self
+	if known {
+		front = row.Front()
+	}
+	return m.directTo(k, front, at), open && (m.mayLead(m.self, k, front, at) || m.isLastResort(front, row.Local) && !row.Released)
 }
 
 // maxGuesses bounds the initiations that one stray keepalive causes.
@@ -97,8 +112,11 @@ func (m *Manager) closeLeftPath(row placement.Session) {
 // answerAtPinhole sends a response to the device's pinhole, too, if it went elsewhere. Neither address is sure: the one
 // that another gateway saw is closed behind a symmetric NAT, and the pinhole is out of date after a reboot.
 func (m *Manager) answerAtPinhole(k cluster.Key, answered netip.AddrPort) {
-	if at := m.addressOf(k, answered); at != answered && !vpn.IsStream(answered) {
-		m.engine.RepeatResponse(k, at)
+	if m.addressOf(k, answered) == answered || vpn.IsStream(answered) {
+		return
+	}
+	if to, ok := m.pinholeRoute(k); ok {
+		m.engine.RepeatResponse(k, to)
 	}
 }
 

@@ -179,6 +179,9 @@ func (m *Manager) readPolicy() ([]cluster.Key, error) {
 	next := &policy{name, preferences, map[cluster.Node]cluster.Gateway{}}
 	for _, g := range members {
 		next.gateways[g.Node] = cluster.Gateway{Name: g.Name, Site: g.Site}
+		if g.Node == m.self {
+			m.public.setRecord(g)
+		}
 	}
 	if reflect.DeepEqual(next, m.policies.current.Load()) {
 		return nil, nil

@@ -66,13 +66,18 @@ func (m *Manager) routeTo(row placement.Session, transferred bool) vpn.Route {
 	}
 	direct := m.addressOf(row.Device, row.Endpoint)
 	_, virtual := m.cfg.Virtual.Lookup(row.Local)
-	wanted := transferred || virtual || front != row.Owner || m.Pinned(row)
+	leads := m.isLastResort(front, row.Local) || m.mayLead(m.self, row.Device, front, row.Endpoint)
+	wanted := transferred || virtual || front != row.Owner || m.Pinned(row) || !leads
 	if wanted && (m.CanProxy(front) || !m.lives(front)) { // a dead one may come back
-		if r := (vpn.Route{Addr: row.Endpoint, Local: row.Local, Proxy: front, Direct: direct}); m.openRoute(row.Device, r) {
+		r := vpn.Route{Addr: row.Endpoint, Local: row.Local, Proxy: front}
+		if leads {
+			r = m.withDirect(row.Device, r, direct)
+		}
+		if m.openRoute(row.Device, r) {
 			return r
 		}
 	}
-	return vpn.Route{Addr: direct}
+	return m.directTo(row.Device, front, direct)
 }
 
 // initiate starts a handshake with the device of a row.
@@ -92,8 +97,8 @@ func (m *Manager) routeThrough(front cluster.Node, k cluster.Key, d datagram) vp
 	stray := m.frontOf(own) == m.self && !own.Claimed && !own.Released && m.store.Now().Sub(own.Handshake) < strayTime
 	r := vpn.Route{Addr: d.From, Local: d.Local, Proxy: front}
 	balanced := m.isBalanced(placement.Session{Device: k, Endpoint: d.From, Local: d.Local, Proxy: front})
-	if own.Proxy.IsZero() && !balanced {
-		r.Direct = own.Endpoint
+	if own.Proxy.IsZero() && !balanced && m.mayLead(m.self, k, front, d.From) {
+		r = m.withDirect(k, r, own.Endpoint)
 	}
 	usable := balanced || !stray && !m.awaitsHolderLoop(own, front, d) && m.CanProxy(front) // a balancer has closed the old route
 	if is != active && is != initiating || !usable || !m.openRoute(k, r) {
@@ -115,6 +120,12 @@ func (m *Manager) fileNames(k cluster.Key, gateway cluster.Node) bool {
 	return err == nil && slices.Contains(a.Backups, gateway)
 }
 
+// willLead is mayLead for a device whose initiation has come here. Its pinholes may be about to open.
+func (m *Manager) willLead(n cluster.Node, k cluster.Key, from netip.AddrPort) bool {
+	kind := m.addressKindOf(n)
+	return kind == 0 || !from.Addr().Is4() || kind.isDurable(m.dialsPrivate(k, m.self), m.hasPinhole(k, n))
+}
+
 // placeReachably is place, but keeps a device here that might not hear the target, or is not worth passing on. last is its
 // latest row, from the source of its initiation.
 func (m *Manager) placeReachably(
@@ -123,7 +134,7 @@ func (m *Manager) placeReachably(
 	target, here = m.place(last.Device, own, now, r)
 	switch {
 	case here:
-	case m.Pinned(last) && m.Ready():
+	case (m.Pinned(last) || !m.willLead(target, last.Device, from)) && m.Ready():
 		preferred := m.policies.preferred(last.Device)
 		returns := target == m.lastGateway(last.Device, now) && now.Sub(last.Handshake) < proxiedConnectionLife
 		wanted := returns || preferred != nil && preferred(target) && !preferred(m.self)
@@ -167,6 +178,9 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 	if m.Has(evacuating) && m.holderOf(last) == proxy { // its virtual address has gone ahead, which says nothing about it
 		return known
 	}
+	if !m.mayLead(m.self, e.Device, proxy, e.Endpoint) { // the direct way is not tried
+		return known
+	}
 	// It may be proxied only because one datagram was lost. If nothing has changed since the last trial, one keepalive will do.
 	_, open := m.paths.address(e.Device, m.self)
 	at, trial := e.Endpoint, vpn.DirectTrial
@@ -175,7 +189,7 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 	} else if served && !last.Claimed && last.Endpoint == e.Endpoint && !open {
 		trial = 0
 	}
-	m.engine.TryDirect(e.Device, m.addressOf(e.Device, at), trial)
+	m.engine.TryDirect(e.Device, m.directTo(e.Device, proxy, m.addressOf(e.Device, at)), trial)
 	if trial > 0 { // an answer that is on its way through the proxy leads the device back there
 		m.failover.retryKeepalives(time.Now(), e.Device)
 	}
@@ -185,8 +199,9 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 
 // hasOtherPath reports whether a proxied device can do without its proxy, at another owner that takes devices.
 func (m *Manager) hasOtherPath(row placement.Session) bool {
-	return !m.Pinned(row) && slices.ContainsFunc(m.paths.gateways(row.Device), func(n cluster.Node) bool {
-		return n != row.Owner && n != row.Proxy && m.peers.accepts(n)
+	dead := m.isLastResort(m.frontOf(row), row.Local) // then a path is worth a try even if the client seemed not to roam
+	return (dead || !m.Pinned(row)) && slices.ContainsFunc(m.paths.gateways(row.Device), func(n cluster.Node) bool {
+		return n != row.Owner && n != row.Proxy && m.peers.accepts(n) && (dead || m.mayLead(n, row.Device, row.Proxy, row.Endpoint))
 	})
 }
 
@@ -212,7 +227,8 @@ func (m *Manager) leaveProxies(ctx context.Context) {
 // keepPinned keeps a pinned device here, and reports so, if a successor cannot reach it even through this gateway.
 func (m *Manager) keepPinned(k cluster.Key, successor cluster.Node) bool {
 	row, _ := m.table.Own(k)
-	if !m.Pinned(row) || m.frontOf(row) != m.self || m.CanProxy(successor) || m.reaches(row)(successor) || m.Has(Stopping) {
+	follows := (!m.Pinned(row) || m.reaches(row)(successor)) && m.mayLead(successor, k, m.self, row.Endpoint)
+	if follows || m.frontOf(row) != m.self || m.CanProxy(successor) || m.Has(Stopping) {
 		return false
 	}
 	m.mu.Lock()
@@ -226,7 +242,7 @@ func (m *Manager) keepPinned(k cluster.Key, successor cluster.Node) bool {
 func (m *Manager) becomesProxy(k cluster.Key, successor cluster.Node) bool {
 	row, _ := m.table.Owner(k)
 	untried := func(n cluster.Node) bool {
-		return n != successor && m.peers.accepts(n) && !slices.Contains(m.missed[k], n)
+		return n != successor && m.peers.accepts(n) && !slices.Contains(m.missed[k], n) && m.mayLead(n, k, m.self, row.Endpoint)
 	}
 	return row.Proxy == m.self && (m.Pinned(row) || !slices.ContainsFunc(m.paths.gateways(k), untried))
 }

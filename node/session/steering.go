@@ -314,7 +314,9 @@ func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool
 	owner, owned := m.table.Owner(device)
 	to, _ := m.forwarder.successor(device)
 	last := m.latestAt(device, from, m.self, route.Local)
-	accepts := func(n cluster.Node) bool { return m.peers.accepts(n) && (m.CanProxy(n) || !m.Pinned(last)) }
+	accepts := func(n cluster.Node) bool {
+		return m.peers.accepts(n) && (m.CanProxy(n) || !m.Pinned(last) && m.willLead(n, device, from))
+	}
 	request := handshakeRequest{
 		device: device, from: from, now: now, owner: owner, owned: owned, successor: to, accepts: accepts,
 		moveToActive: owned && m.shouldMoveToActive(owner.Owner, now), comesHome: owned && m.comesHome(device, owner.Owner),
