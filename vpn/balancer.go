@@ -2,6 +2,7 @@ package vpn
 
 import (
 	"bytes"
+	"cmp"
 	"slices"
 	"sync"
 	"time"
@@ -13,8 +14,10 @@ import (
 const (
 	// candidateRetry is how long an initiation to a candidate address may go unanswered while the device sends from there.
 	candidateRetry = time.Second
-	// candidateInterval is the least time before an initiation to another candidate. Replays may come from any address.
+	// candidateInterval is the least time between the first two initiations that candidates cause. The time doubles with each
+	// further initiation: replays may come from any address, and an initiation cancels the handshake that is under way.
 	candidateInterval = 200 * time.Millisecond
+	maxCandidateCalls = 6 // from which on the interval exceeds RekeyTimeout, so that a retransmission comes first
 
 	maxEarlyMessages = 1024        // that wait for their channels
 	maxEarlySize     = 2048        // bytes; more than any tunnel MTU needs
@@ -39,17 +42,36 @@ func (g *Gateway) PassedWithin(k Key, d time.Duration) bool {
 	})
 }
 
-// callCandidate starts a handshake at a candidate address. It does not wait for RekeyTimeout, because the last initiation has
-// most likely gone to an address that the device has left. Called with p.mu held.
+// callCandidate starts a handshake that goes to a candidate address, too. It does not wait for RekeyTimeout, because the last
+// initiation has most likely gone to an address that the device has left. Called with p.mu held.
 func (g *Gateway) callCandidate(p *peer, from *endpoint) {
 	now := g.now()
 	age := now - time.Duration(p.sentHandshake.Load())
-	if p.candidate != nil && (age < candidateInterval || age < candidateRetry && p.candidate.route() == from.route()) {
+	known := p.candidate
+	if known == nil {
+		p.candidateCalls = 0
+	} else if age < candidateInterval<<(p.candidateCalls-1) || age < candidateRetry && known.route() == from.route() {
+		if p.candidateCalls == maxCandidateCalls {
+			p.candidate = from // for the next retransmission
+		}
 		return
 	}
-	p.candidate, p.target, p.attempts = from, nil, 0
+	p.candidate, p.candidateCalls = from, min(p.candidateCalls+1, maxCandidateCalls)
 	p.sentHandshake.Store(0)
 	g.requestHandshake(p, now)
+}
+
+// destinations returns where an initiation goes: to the candidate address, if there is one, and always to the known address.
+// The device answers the first copy, and drops the second as a replay. Called with p.mu held.
+func (p *peer) destinations() (to []*endpoint) {
+	known := cmp.Or(p.target, p.endpoint.Load())
+	if known == nil {
+		return nil
+	}
+	if kp := p.current.Load(); kp != nil && kp.imported.Load() && p.candidate != nil && p.candidate.route() != known.route() {
+		to = append(to, p.candidate)
+	}
+	return append(to, known)
 }
 
 // earlyMessages holds what owners have sent into channels that this proxy has not opened yet. The request to open a

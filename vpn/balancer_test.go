@@ -2,6 +2,7 @@ package vpn
 
 import (
 	"net/netip"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -42,20 +43,30 @@ func TestEarlyMessagesAreBounded(t *testing.T) {
 	}
 }
 
-func TestCandidateCallsAreLimited(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		g, p, far, _ := takenOver(t)
-		calls := 0
-		for port := range uint16(100) {
-			g.receiveOne(sealed(t, far, ""), netip.AddrPortFrom(netip.MustParseAddr("198.51.100.66"), port+1))
-			if p.sentHandshake.Load() == 0 { // as the worker does
-				calls++
-				p.sentHandshake.Store(int64(g.now()))
+// Somebody replays recorded messages at the successor. The device still gets each initiation, and ever more time to answer.
+func TestReplaysDoNotStarveRenewal(t *testing.T) {
+	const ms = time.Millisecond
+	for ports, want := range map[int][]time.Duration{
+		1:    {0, 1000 * ms, 2000 * ms, 3000 * ms, 4600 * ms, 7800 * ms},
+		1000: {0, 200 * ms, 600 * ms, 1400 * ms, 3000 * ms, 6200 * ms},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			g, _, far, sent := takenOver(t)
+			var got []time.Duration
+			for i, begin := 0, time.Now(); i < 100; i++ {
+				*sent = nil
+				g.receiveOne(sealed(t, far, ""), netip.AddrPortFrom(netip.MustParseAddr("198.51.100.66"), uint16(1+i%ports)))
+				if q, ok := g.initiations.take(); ok {
+					g.initiate(q)
+				}
+				if slices.ContainsFunc(*sent, func(m sentMessage) bool { return m.kind == typeInitiation && m.to == deviceAddr }) {
+					got = append(got, time.Since(begin))
+				}
+				time.Sleep(100 * ms)
 			}
-			time.Sleep(10 * time.Millisecond)
-		}
-		if want := int(time.Second / candidateInterval); calls != want {
-			t.Errorf("%d handshakes in a second, want %d", calls, want)
-		}
-	})
+			if !slices.Equal(got, want) {
+				t.Errorf("replays from %d ports: the device got initiations at %v, want %v", ports, got, want)
+			}
+		})
+	}
 }

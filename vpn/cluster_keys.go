@@ -160,14 +160,13 @@ func (g *Gateway) likelyIdentity(p *peer) *clusterIdentity {
 
 // initiateUnderOtherKeys repeats the initiation that was just sent under each of the cluster's other keys, because
 // nobody knows which file a silent device has by now. It ignores all but one. A plain rekey needs none of this.
-func (g *Gateway) initiateUnderOtherKeys(p *peer, q initiationRequest, to *endpoint) {
+func (g *Gateway) initiateUnderOtherKeys(p *peer, q initiationRequest, to []*endpoint) {
 	if kp := p.current.Load(); kp != nil && kp.confirmed.Load() && !q.retry && q.target == nil {
 		return
 	}
 	for _, id := range g.identities.all() {
-		if m := g.addInitiation(p, id); m != nil && g.sendHandshake(p, m, to) {
-			g.count.initiationsSent.Add(1)
-			p.txBytes.Add(initiationSize)
+		if m := g.addInitiation(p, id); m != nil {
+			g.sendInitiation(p, m, to)
 		}
 	}
 }

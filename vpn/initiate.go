@@ -64,7 +64,7 @@ func (g *Gateway) initiate(q initiationRequest) {
 		g.retrySoon(p)
 		return
 	}
-	m, e, err := g.makeInitiation(p, to)
+	m, e, err := g.makeInitiation(p, to[0])
 	if err != nil {
 		g.cfg.Log.Debug("make initiation", "error", err)
 		g.retrySoon(p)
@@ -74,14 +74,24 @@ func (g *Gateway) initiate(q initiationRequest) {
 	if p.dead.Load() { // dropped meanwhile
 		return
 	}
-	if !g.sendHandshake(p, m[:], to) {
+	if !g.sendInitiation(p, m[:], to) {
 		g.retrySoon(p)
 		return
 	}
-	g.count.initiationsSent.Add(1)
-	p.txBytes.Add(initiationSize)
 	p.timers.anySent()
 	g.initiateUnderOtherKeys(p, q, to)
+}
+
+// sendInitiation sends an initiation to each endpoint, and reports whether any copy has left.
+func (g *Gateway) sendInitiation(p *peer, m []byte, to []*endpoint) (sent bool) {
+	for _, e := range to {
+		if g.sendHandshake(p, m, e) {
+			g.count.initiationsSent.Add(1)
+			p.txBytes.Add(initiationSize)
+			sent = true
+		}
+	}
+	return sent
 }
 
 // peerToInitiate returns the state of the device, which Initiate makes if there is none.
@@ -101,7 +111,7 @@ func (g *Gateway) peerToInitiate(q initiationRequest, d Device) (*peer, error) {
 
 // beginInitiation decides whether an initiation is sent now, and where to, and schedules its retransmission. If ok, the
 // caller must send it or call retrySoon.
-func (g *Gateway) beginInitiation(p *peer, q initiationRequest, d Device) (to *endpoint, ok bool) {
+func (g *Gateway) beginInitiation(p *peer, q initiationRequest, d Device) (to []*endpoint, ok bool) {
 	now := g.now()
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -136,13 +146,7 @@ func (g *Gateway) beginInitiation(p *peer, q initiationRequest, d Device) (to *e
 		g.route(p)
 	}
 	q.resetAttempts(p)
-	if to = p.target; to == nil {
-		to = p.endpoint.Load()
-		if kp := p.current.Load(); kp != nil && kp.imported.Load() && p.candidate != nil && p.attempts%2 == 0 {
-			to = p.candidate // the device's response decides which address is right
-		}
-	}
-	if to == nil {
+	if to = p.destinations(); len(to) == 0 {
 		return nil, false
 	}
 	p.sentHandshake.Store(int64(now)) // before sending, so that no other handshake is requested meanwhile

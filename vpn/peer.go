@@ -63,6 +63,7 @@ type peer struct {
 	cookieAt       time.Duration // 0: no cookie
 	lastMAC1       [macSize]byte
 	attempts       int32 // beside the booleans, to save padding
+	candidateCalls uint8 // handshakes that candidates have caused since the takeover, up to maxCandidateCalls
 	hasLastMAC1    bool
 	routed         bool // addresses are in allowedIPs
 	established    bool // was confirmed, or started by Initiate: Ended will be reported

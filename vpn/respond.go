@@ -280,7 +280,7 @@ func (g *Gateway) roam(p *peer, from *endpoint) {
 }
 
 // noteCandidate is roam for imported keys. The message may be a replay of one that the device sent to its former
-// gateway, so the new address is only a candidate. The next handshake, which starts now, tries it first.
+// gateway, so the new address is only a candidate. The next handshake, which starts now, goes there too.
 func (g *Gateway) noteCandidate(p *peer, from *endpoint) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -644,9 +644,9 @@ func TestReplayDivertsNothing(t *testing.T) {
 		if !slices.Equal(*sent, []sentMessage{{deviceAddr, 7, 4}, {deviceAddr, 8, 4}}) {
 			t.Errorf("sent %v", *sent)
 		}
-		// The requested handshake goes there and to the known address in turn.
+		// The requested handshake goes there and to the known address, and so does its retransmission.
 		*sent = nil
-		for range 4 {
+		for range 2 {
 			q, ok := b.initiations.take()
 			if !ok {
 				t.Fatal("no handshake was asked for")
