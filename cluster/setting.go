@@ -39,6 +39,16 @@ const (
 	BalancerAbsent        = "absent"         // no balancer: the address is a name with a record for each gateway
 )
 
+// SettingGatewayNAT describes the NAT between the gateways and the internet. While it is not set, a new flow of a gateway behind
+// a NAT is taken to leave from any address.
+const SettingGatewayNAT = "gateway-nat"
+
+// Values of SettingGatewayNAT.
+const (
+	NATOneToOne = "one-to-one" // all that a gateway sends to the internet leaves from its public address and port
+	NATAbsent   = "absent"     // a public name that resolves to a private address does so for devices, too
+)
+
 // Settings for people.
 const (
 	SettingLoginHours = "login-hours" // for which a new login is good, decimal
@@ -98,6 +108,7 @@ var AdminSettings = []AdminSetting{
 	{SettingDNSPublicName, "", "none", "NAME[:PORT] of the cluster in new device files; see `gatemesh dns`", orNone(checkPublicName)},
 	{SettingDNSResolvers, "", "host", "who is asked about other names: [DOMAIN=]ADDRESS[:PORT], …", parses(ParseResolvers)},
 	{SettingGatewayMTU, "", "default", "MTU of the gateways, from their next start", orNone(between(minGatewayMTU, maxGatewayMTU))},
+	{SettingGatewayNAT, "", "unset", "NAT between the gateways and the internet: one-to-one or absent", orNone(oneOf(NATOneToOne, NATAbsent))},
 	{SettingGatewayPort, "", "default", "UDP port of gateways without --listen, from their next start", orNone(between(1, 65535))},
 	{SettingHistoryDays, "90", "", "days for which events and traffic are kept", between(1, 3650)},
 	{SettingHistoryDetailDays, "7", "", "days for which traffic is kept in steps of 5 minutes, not by the hour", between(1, 3650)},

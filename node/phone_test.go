@@ -4,6 +4,7 @@ import (
 	"encoding/base64"
 	"fmt"
 	"net/netip"
+	"strings"
 	"sync"
 	"time"
 
@@ -167,8 +168,15 @@ func (f *fleet) phoneFile(name string, backups bool) vpntest.ClientConfig {
 	e := succeeds(f.gateways[0].AddDevice(f.t.Context(),
 		api.NewDevice{Name: name, PublicKey: cluster.KeyString(public), File: api.FileOptions{NoBackups: new(!backups)}}))
 	key := func(s string) [32]byte { return [32]byte(succeeds(base64.StdEncoding.DecodeString(s))) }
+	endpoint, err := netip.ParseAddrPort(e.Endpoint)
+	if err != nil { // a name
+		endpoint = mapped.public(f.gateways[0].Addr)
+		if strings.Contains(e.Endpoint, ".lan:") {
+			endpoint = oneLAN.public(f.gateways[0].Addr)
+		}
+	}
 	c := vpntest.ClientConfig{
-		PrivateKey: private, PeerKey: key(e.PublicKey), Endpoint: netip.MustParseAddrPort(e.Endpoint), Keepalive: e.Keepalive,
+		PrivateKey: private, PeerKey: key(e.PublicKey), Endpoint: endpoint, Keepalive: e.Keepalive,
 		Addresses: []netip.Addr{netip.MustParseAddr(e.Device.Addresses[0])},
 	}
 	if e.PresharedKey != "" {

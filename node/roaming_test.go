@@ -2,10 +2,14 @@ package node_test
 
 import (
 	"net/netip"
+	"strings"
+	"sync"
 	"testing"
 	"time"
 
+	"gatemesh/node"
 	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
 )
 
 // inOffice runs a subtest with two gateways and a phone that the first one serves.
@@ -31,10 +35,7 @@ func TestPhoneLeavesOffice(t *testing.T) {
 	t.Parallel()
 	for _, l := range []layout{mapped, twoAddresses} {
 		inOffice(t, "after a drain, "+string(l), l, officeWiFi, false, func(f *fleet, p *phone) {
-			drained := succeeds(f.gateways[0].Drain(f.t.Context(), api.Drain{}))
-			if direct := drained.Left == 0; direct != (l == twoAddresses) {
-				f.t.Errorf("%+v", drained)
-			}
+			f.drainLeaves(l == mapped)
 			p.wantBack(stepWatch, 0)
 			p.move(carrierNAT)
 			p.wantBack(time.Second, time.Second)
@@ -44,6 +45,124 @@ func TestPhoneLeavesOffice(t *testing.T) {
 		p.SetEndpoint(f.t, netip.AddrPortFrom(f.gateways[0].Addr, 51820))
 		p.move(homeRouter)
 		p.wantBack(time.Second, 26*time.Second)
+	})
+}
+
+// drainLeaves drains the first gateway, which must leave the device behind because of a NAT, or no device.
+func (f *fleet) drainLeaves(left bool) {
+	f.t.Helper()
+	d := succeeds(f.gateways[0].Drain(f.t.Context(), api.Drain{}))
+	if left != (d.Left == 1) || left && !strings.Contains(d.LeftBehind[0].Hint, "gateway-nat one-to-one") {
+		f.t.Errorf("drain: %+v; want the device left behind a NAT: %t", d, left)
+	}
+}
+
+func TestGatewaysBehindNAT(t *testing.T) {
+	t.Parallel()
+	for _, at := range []place{officeWiFi, unfiltered} {
+		inOffice(t, "one-to-one, at "+at.name, mapped, at, false, func(f *fleet, p *phone) {
+			changeSettings(f.t, f.last(), map[string]string{"gateway-nat": "one-to-one"})
+			time.Sleep(time.Second)
+			f.drainLeaves(at == officeWiFi)
+			p.wantBack(stepWatch, 0)
+			p.move(carrierNAT)
+			p.wantBack(time.Second, time.Second)
+		})
+	}
+	inOffice(t, "a stop loses no packet", mapped, unfiltered, false, func(f *fleet, p *phone) {
+		var stop sync.WaitGroup
+		stop.Go(f.gateways[0].Stop)
+		defer stop.Wait()
+		p.wantBack(300*time.Millisecond, 0)
+		if got := p.Peer(f.t).Endpoint; got != mapped.public(f.last().Addr) {
+			f.t.Errorf("the phone still sends to %v, which is about to end", got)
+		}
+		p.wantBack(stepWatch, 0)
+	})
+	withFleet(t, "a gateway that joins gets no device that it would need a proxy for", 0, 0, func(f *fleet) {
+		f.startIn(mapped)
+		f.WaitReady(15*time.Second, f.gateways...)
+		for i, name := range []string{"anna", "ben"} {
+			f.newPhone(byte(i+1), mapped, unfiltered, f.phoneFile(name, false)).wantBack(time.Second, time.Second)
+		}
+		f.startIn(mapped)
+		for _, want := range []int{0, 1} {
+			time.Sleep(10 * time.Second)
+			n := 0
+			for _, name := range []string{"anna", "ben"} {
+				if succeeds(f.last().ShowDevice(f.t.Context(), name)).Gateway == "b" {
+					n++
+				}
+			}
+			if n != want {
+				f.t.Errorf("the new gateway serves %d devices, want %d", n, want)
+			}
+			changeSettings(f.t, f.last(), map[string]string{"gateway-nat": "one-to-one"})
+		}
+	})
+	withFleet(t, "a standby that cannot be a proxy steers", 0, 0, func(f *fleet) {
+		f.startIn(mapped)
+		f.startIn(mapped, asStandby)
+		f.WaitReady(15*time.Second, f.gateways...)
+		f.Internet.Cut(f.gateways[0].Addr, f.last().Addr, true)
+		time.Sleep(probesFail)
+		for i, c := range []struct {
+			at    place
+			owner string
+		}{{unfiltered, "a"}, {homeRouter, "b"}} { // the router drops the answer, so the standby answers the retry
+			file := f.phoneFile(c.owner, false)
+			file.Endpoint = mapped.public(f.last().Addr)
+			f.newPhone(byte(i+1), mapped, c.at, file).wantBack(time.Second, 6*time.Second)
+			if got := succeeds(f.last().ShowDevice(f.t.Context(), c.owner)).Gateway; got != c.owner {
+				f.t.Errorf("at the %s the phone is served by %q, want %s", c.at.name, got, c.owner)
+			}
+		}
+	})
+}
+
+func TestPublicNames(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		layout   layout
+		domain   string
+		resolves bool // to the host's private address
+		left     bool
+	}{
+		"split-horizon DNS":          {mapped, ".example.org", true, true},
+		"a name that has no address": {mapped, ".example.org", false, true},
+		"names of a LAN":             {oneLAN, ".lan", true, false},
+	} {
+		withFleet(t, name, 0, 0, func(f *fleet) {
+			for _, host := range []string{"a" + c.domain, "b" + c.domain} {
+				f.startIn(c.layout, func(cfg *node.Config) {
+					if cfg.Public = host + ":51820"; c.resolves {
+						f.Names.Store(host, f.last().Addr)
+					}
+				})
+			}
+			f.WaitReady(15*time.Second, f.gateways...)
+			time.Sleep(3 * time.Second) // the lookups end
+			p := f.newPhone(1, c.layout, officeWiFi, f.phoneFile("phone", false))
+			p.wantBack(2*time.Second, time.Second)
+			f.drainLeaves(c.left)
+			p.wantBack(stepWatch, 0)
+			p.move(carrierNAT)
+			p.wantBack(time.Second, time.Second)
+		})
+	}
+	withFleet(t, "a device that sends to the private address of a host keeps to private addresses", 0, 0, func(f *fleet) {
+		f.startIn(twoAddresses)
+		f.startIn(twoAddresses)
+		f.WaitReady(15*time.Second, f.gateways...)
+		f.Internet.Lend(f.gateways[0].Addr, f.gateways[0].Addr, time.Hour) // so that the gateway sees where a datagram was sent
+		file := f.phoneFile("phone", false)
+		file.Endpoint = oneLAN.public(f.gateways[0].Addr)
+		p := f.newPhone(1, twoAddresses, officeWiFi, file)
+		p.wantBack(2*time.Second, time.Second)
+		f.drainLeaves(false)
+		if got := p.Peer(f.t).Endpoint; got != netip.AddrPortFrom(f.last().Addr, nodetest.DevicePort) {
+			f.t.Errorf("the phone sends to %v", got)
+		}
 	})
 }
 

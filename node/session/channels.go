@@ -101,13 +101,13 @@ func (m *Manager) answerRoute(i steeredInitiation, from cluster.Node) vpn.Route 
 	if i.Returned {
 		return vpn.Route{Addr: i.From, Local: i.Local}
 	}
-	if i.Channel == 0 || m.openChannel(vpn.Channel{Device: i.Device, Addr: i.From, Local: i.Local, Partner: from}, i.Channel) == 0 {
-		return m.directTo(i.Device, from, i.From)
-	}
 	r := vpn.Route{Addr: i.From, Local: i.Local, Proxy: from}
-	if !m.Pinned(m.latestAt(i.Device, i.From, from, i.Local)) && m.mayLead(m.self, i.Device, from, i.From) {
+	if i.Channel == 0 || m.openChannel(vpn.Channel{Device: i.Device, Addr: i.From, Local: i.Local, Partner: from}, i.Channel) == 0 {
+		return m.directTo(rowBy(i.Device, r), i.From)
+	}
+	if !m.Pinned(m.latestAt(i.Device, i.From, from, i.Local)) && m.maySendDirectly(m.self, rowBy(i.Device, r)) {
 		at := i.From
-		if m.addressKindOf(m.self)&translatedAddress != 0 { // only the pinhole's flow restores the public address
+		if !m.allowsDirect(m.self, rowBy(i.Device, r), false) { // only the pinhole's flow restores the public address
 			at = m.addressOf(i.Device, at)
 		}
 		r = m.withDirect(i.Device, r, at)
@@ -254,8 +254,8 @@ func (m *Manager) callThrough(front cluster.Node) {
 func (m *Manager) onProxyDown(id cluster.Node) {
 	for _, c := range m.engine.Channels() {
 		if own, _ := m.table.Own(c.Device); own.Proxy == id && !own.Released && c == m.channelOf(own) && !m.isBalanced(own) {
-			if m.isLastResort(m.frontOf(own), own.Local) || m.mayLead(m.self, c.Device, id, c.Addr) {
-				m.engine.TryDirect(c.Device, m.directTo(c.Device, id, m.addressOf(c.Device, c.Addr)), vpn.DirectTrial)
+			if m.maySendDirectly(m.self, own) {
+				m.engine.TryDirect(c.Device, m.directTo(own, m.addressOf(c.Device, c.Addr)), vpn.DirectTrial)
 			}
 			m.reviewProxied(c.Device, false)
 		}

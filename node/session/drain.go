@@ -330,7 +330,7 @@ func (m *Manager) transferTo(ctx context.Context, to successor, keys []cluster.K
 // pauseAndExport stops sending to devices and returns their sessions for the successor, in the order of paused. A device
 // is left out while a handshake with it is in progress.
 func (m *Manager) pauseAndExport(to successor, keys []cluster.Key) (paused []cluster.Key, request transferRequest) {
-	request.Final, request.Spread = true, !m.Has(evacuating|demoted)
+	request.Final, request.Spread, request.Stopping = true, !m.Has(evacuating|demoted), m.Has(Stopping)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, k := range keys {

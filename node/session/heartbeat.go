@@ -38,6 +38,7 @@ type loadReport struct {
 	Arriving int                `cbor:"40,keyasint,omitempty"` // see Manager.arriving
 	Paths    []byte             `cbor:"53,keyasint,omitempty"` // see Config.Uplink
 	Address  addressKind        `cbor:"61,keyasint,omitempty"` // of its public address
+	Stopping bool               `cbor:"62,keyasint,omitempty"`
 }
 
 // steeredCount is how many devices that From passed on were confirmed by the reporting gateway since its process began.
@@ -113,7 +114,7 @@ func (m *Manager) Heartbeat() []byte {
 		Standby: standby, Full: m.Has(full), Clock: m.now().UnixMicro(), Port: m.engine.Port(),
 		Virtual: m.cfg.Virtual.Heartbeat(), Host: m.cfg.Host, Rx: traffic.RxBytes, Tx: traffic.TxBytes,
 		Overflow: m.nextOverflow(sessions), Uplink: uplink, Paths: paths, Arriving: m.arriving(),
-		Address: m.addressKindOf(m.self),
+		Address: m.addressKindOf(m.self), Stopping: m.Has(Stopping),
 	}.encode()
 }
 

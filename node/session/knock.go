@@ -34,6 +34,8 @@ type knock struct {
 	// boot is when a spare peer has started afresh, so that the device may have lost all its keys: by the device's clock,
 	// in milliseconds since 1970. 0: the knock was a keepalive or a rekey.
 	boot int64
+	// moved means that the device has changed networks, where its endpoint may not work. See hasMoved.
+	moved bool
 }
 
 // knockQueue holds the knocks that are not decided yet.
@@ -45,17 +47,17 @@ type knockQueue struct {
 }
 
 // put adds a knock. Those of one boot count as one.
-func (q *knockQueue) put(k cluster.Key, boot int64, at time.Time) {
+func (q *knockQueue) put(k cluster.Key, n knock) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	old, waits := q.waiting[k]
-	if waits && (boot == 0 || old.boot != 0 && at.Sub(old.at) < knockWait) || len(q.waiting) >= maxKnocks {
+	if waits && (n.boot == 0 || old.boot != 0 && n.at.Sub(old.at) < knockWait) || len(q.waiting) >= maxKnocks {
 		return
 	}
 	if q.waiting == nil {
 		q.waiting = map[cluster.Key]knock{}
 	}
-	q.waiting[k] = knock{at, boot}
+	q.waiting[k] = n
 	wake(q.wakeup)
 }
 
@@ -124,7 +126,7 @@ func (m *Manager) knockLoop(ctx context.Context) error {
 			if call, again := m.factsOf(n, row, p).decide(); call {
 				m.haveCalled(row)
 			} else if again {
-				m.knocks.put(k, n.boot, n.at)
+				m.knocks.put(k, n)
 			}
 		}
 	}
@@ -164,10 +166,13 @@ func (m *Manager) factsOf(n knock, row placement.Session, p partition) knockFact
 		received, _ := m.table.Timestamps(row.Device)
 		f.answered = vpn.TimeOf(received.Timestamp).After(time.UnixMilli(n.boot).Add(-sameBoot))
 	}
-	to, usable := m.pinholeRoute(row.Device)
-	moved := usable && to.Addr.Addr() != row.Endpoint.Addr() // its endpoint may not work from there
+	doubt := f.booted
+	if n.moved {
+		to, usable := m.pinholeRoute(row.Device)
+		doubt = usable && to.Addr.Addr() != row.Endpoint.Addr() && !m.steering.underWay(row.Device, m.now())
+	}
 	f.served = row.Owner == m.self && !row.Claimed &&
-		(!f.booted && (!moved || m.steering.underWay(row.Device, m.now())) || m.engine.HeardWithin(row.Device, f.age) || f.answered && m.engine.KeyedWithin(row.Device, f.age+sameBoot))
+		(!doubt || m.engine.HeardWithin(row.Device, f.age) || f.answered && m.engine.KeyedWithin(row.Device, f.age+sameBoot))
 	return f
 }
 
@@ -211,5 +216,5 @@ func (m *Manager) call(k cluster.Key, arbiter cluster.Node) {
 		m.ownership[k] = initiating
 		m.steering.acceptSteered(k, arbiter, m.now())
 	}
-	m.engine.Call(k, m.directTo(k, arbiter, at))
+	m.engine.Call(k, m.directTo(m.rowOf(k), at))
 }

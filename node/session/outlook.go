@@ -45,7 +45,12 @@ var (
 		api.CutOff, "the load balancer has not moved the device to another gateway",
 		"take this gateway out of the load balancer, or have the balancer check /readyz and move existing flows",
 	}
-	noAnswer = prospect{api.Uncertain, "the device has not answered another gateway", "it may be offline; it is retried until its keys expire"}
+	noAnswer  = prospect{api.Uncertain, "the device has not answered another gateway", "it may be offline; it is retried until its keys expire"}
+	behindNAT = prospect{
+		api.Uncertain, "the other gateways are behind a NAT or have private addresses, so the device could learn an address that fails in another network",
+		"load a file with backup gateways on the device (`gatemesh device file NAME`); behind 1:1 NAT, as in a cloud, run" +
+			" `gatemesh cluster set gateway-nat one-to-one`; without any NAT, `gatemesh cluster set gateway-nat absent`",
+	}
 )
 
 // footing is what a device has besides the gateway that it sends to.
@@ -243,8 +248,11 @@ func (m *Manager) leftBehind(devices []cluster.Key) (all []api.LeftBehind) {
 	for _, k := range devices {
 		row, _ := m.table.Latest(k)
 		p := m.footingOf(row, candidates).prospect()
+		direct := func(c placement.Candidate) bool { return m.maySendDirectly(c.Node, row) }
 		if row.Proxy == m.self && m.isBalanced(row) {
 			p = notMoved
+		} else if p.outcome != api.CutOff && len(candidates) > 0 && !slices.ContainsFunc(candidates, direct) {
+			p = behindNAT
 		} else if p.outcome != api.CutOff || p == noGateway && len(candidates) > 0 { // the latter: its only successor is trying
 			p = noAnswer
 		}

@@ -229,7 +229,7 @@ func (m *Manager) onPathReport(_ context.Context, from mesh.ID, payload []byte) 
 	for _, p := range r.Paths {
 		m.setPath(p.Device, gateway, p.Endpoint)
 		if p.Boot != 0 {
-			m.knocks.put(p.Device, p.Boot, time.Now())
+			m.knocks.put(p.Device, knock{at: time.Now(), boot: p.Boot})
 		}
 	}
 	if !r.Restarted {

@@ -155,6 +155,15 @@ func (p *peers) noteLoad(id cluster.Node, load int, now time.Time) {
 	}
 }
 
+// noteStopping records that a peer is stopping, before its next heartbeat says so.
+func (p *peers) noteStopping(id cluster.Node) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if l := p.loads[id]; l != nil {
+		l.Stopping = true
+	}
+}
+
 func (p *peers) isAlive(id cluster.Node) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -17,6 +17,7 @@ func (m *Manager) OnPinhole(e vpn.PinholeEvent) {
 		return // a path has no room for a zone, and a link-local device is behind no router
 	}
 	m.ownPaths.Lock()
+	was, _ := m.paths.address(e.Device, m.self)
 	changed := m.setPath(e.Device, m.self, e.Endpoint)
 	m.ownPaths.Unlock()
 	if !e.Endpoint.IsValid() {
@@ -33,23 +34,29 @@ func (m *Manager) OnPinhole(e vpn.PinholeEvent) {
 	switch row, owned := m.table.Owner(e.Device); {
 	case booted:
 		m.reports.changed(e.Device, e.Initiated.UnixMilli())
-		m.knocks.put(e.Device, e.Initiated.UnixMilli(), time.Now())
+		m.knocks.put(e.Device, knock{at: time.Now(), boot: e.Initiated.UnixMilli()})
 	case !owned, !m.lives(row.Owner), changed && row.Claimed:
-		m.knocks.put(e.Device, 0, time.Now())
-	case changed && row.Owner == m.self && e.Endpoint.Addr() != row.Endpoint.Addr():
-		m.knocks.put(e.Device, 0, time.Now())
+		m.knocks.put(e.Device, knock{at: time.Now()})
+	case row.Owner == m.self && hasMoved(was.Addr(), e.Endpoint.Addr(), row.Endpoint.Addr()):
+		m.knocks.put(e.Device, knock{at: time.Now(), moved: true})
 	}
 }
 
-// pinholeRoute returns the route through this gateway's open path to a device, if the device may be led there.
+// hasMoved reports whether a device has changed networks without its session: the IP address of its pinhole was one and is
+// another. That the session has another address alone says nothing, as with two IP versions or behind a balancer.
+func hasMoved(was, is, session netip.Addr) bool {
+	return was.IsValid() && was != is && is != session && is.BitLen() == session.BitLen()
+}
+
+// pinholeRoute returns the route through this gateway's open path to a device, and whether this gateway may use it.
 func (m *Manager) pinholeRoute(k cluster.Key) (to vpn.Route, ok bool) {
 	at, open := m.paths.address(k, m.self)
 	row, known := m.table.Latest(k)
-	front := m.self
-	if known {
-		front = row.Front()
+	if !known || row.Released && !m.lives(row.Front()) { // the device connects anew, at any gateway
+		row = placement.Session{Device: k, Owner: m.self}
 	}
-	return m.directTo(k, front, at), open && (m.mayLead(m.self, k, front, at) || m.isLastResort(front, row.Local) && !row.Released)
+	row.Endpoint = at
+	return m.directTo(row, at), open && m.maySendDirectly(m.self, row)
 }
 
 // maxGuesses bounds the initiations that one stray keepalive causes.

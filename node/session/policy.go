@@ -172,7 +172,8 @@ func (m *Manager) readPolicy() ([]cluster.Key, error) {
 	preferences, err2 := m.store.Preferences()
 	members, err3 := m.store.Members()
 	balancer, err4 := m.store.AdminSetting(cluster.SettingLoadBalancer)
-	if err := cmp.Or(err1, err2, err3, err4); err != nil {
+	nat, err5 := m.store.AdminSetting(cluster.SettingGatewayNAT)
+	if err := cmp.Or(err1, err2, err3, err4, err5); err != nil {
 		return nil, err
 	}
 	m.updateBalancers(members, balancer)
@@ -180,7 +181,7 @@ func (m *Manager) readPolicy() ([]cluster.Key, error) {
 	for _, g := range members {
 		next.gateways[g.Node] = cluster.Gateway{Name: g.Name, Site: g.Site}
 		if g.Node == m.self {
-			m.public.setRecord(g)
+			m.public.setRecord(publicRecord{g.Public, g.Virtual, nat})
 		}
 	}
 	if reflect.DeepEqual(next, m.policies.current.Load()) {

@@ -6,16 +6,18 @@ import (
 	"net/netip"
 	"slices"
 	"strconv"
+	"strings"
 	"sync/atomic"
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
 	"gatemesh/vpn"
 )
 
-// A client keeps the source of the last authentic message as its endpoint. So a gateway that writes to a device first must
-// do so from an address that works wherever the dialled address does. Otherwise it writes through the device's front.
-// Only IPv4 is considered: IPv6 is rarely translated.
+// A client keeps the source of the last authentic message as its endpoint, also after it has changed networks. So a gateway
+// that is not a device's front sends to the device directly only if the source address will work wherever the address in the
+// device's file does. Otherwise the front is the proxy. Only IPv4 is considered: IPv6 is rarely translated.
 
 const (
 	publicReview  = time.Minute
@@ -27,7 +29,8 @@ type addressKind uint8
 
 const (
 	privateAddress    addressKind = 1 << iota // it works only within one network
-	translatedAddress                         // a NAT or a balancer has it; a new flow of the gateway may leave from another
+	translatedAddress                         // a NAT or a balancer has it; a new flow of the gateway may leave from another address
+	oneToOneNAT                               // with translatedAddress: new flows to the internet leave from the public address
 )
 
 // carrierNAT is the shared address space of RFC 6598.
@@ -37,13 +40,26 @@ func isPrivate(a netip.Addr) bool {
 	return a.IsPrivate() || a.IsLoopback() || a.IsLinkLocalUnicast() || carrierNAT.Contains(a)
 }
 
-// isDurable reports whether a gateway with this kind of address may write to a device first. dialledPrivate describes the
-// device's endpoint; pinhole means that the device has opened the flow, so that a NAT restores the public address.
-func (k addressKind) isDurable(dialledPrivate, pinhole bool) bool {
-	if private := k&privateAddress != 0; private != dialledPrivate {
-		return dialledPrivate
+// isLocalName reports whether a host name cannot exist in the internet's DNS.
+func isLocalName(name string) bool {
+	name = strings.ToLower(strings.TrimSuffix(name, "."))
+	under := func(domain string) bool { return strings.HasSuffix(name, domain) }
+	return !strings.Contains(name, ".") || slices.ContainsFunc([]string{".local", ".lan", ".internal", ".home.arpa"}, under)
+}
+
+// position is what a gateway knows of a device when it decides whether to send directly.
+type position struct {
+	privateEndpoint bool // the device sends to a private address
+	privateSource   bool // its datagrams come from a private address, so a NAT before the gateways may not lie in between
+	pinhole         bool // it has opened a flow to the gateway's public address, which a NAT restores in answers
+}
+
+// allowsDirect reports whether a gateway with this kind of address may send to a device directly.
+func (k addressKind) allowsDirect(p position) bool {
+	if private := k&privateAddress != 0; private != p.privateEndpoint {
+		return p.privateEndpoint
 	}
-	return k&translatedAddress == 0 || pinhole
+	return k&translatedAddress == 0 || p.pinhole || k&oneToOneNAT != 0 && !p.privateSource
 }
 
 // publicAddress is what a gateway has found out about its own public address.
@@ -53,46 +69,69 @@ type publicAddress struct {
 	port   uint16     // 0: not known
 }
 
-// classify describes the public address of a gateway. addrs are those of its host part.
-func classify(addrs, virtual []netip.Addr, port uint16, isLocal func(netip.Addr) bool) publicAddress {
-	var p publicAddress
-	for _, a := range addrs {
-		if a = a.Unmap(); !a.Is4() || a.IsLoopback() {
-			continue
+// publicFacts is what a publicAddress follows from.
+type publicFacts struct {
+	name       string       // the host part of the public address; "": that is an IP address
+	addrs      []netip.Addr // of the host part; none: the name has not resolved
+	virtual    []netip.Addr
+	isLocal    func(netip.Addr) bool
+	globalHost bool   // the host has a global address besides the virtual ones
+	nat        string // the value of [cluster.SettingGatewayNAT]
+}
+
+// classify describes a public address. Of several addresses of a name, the gateway's own counts.
+func (f publicFacts) classify() (p publicAddress) {
+	addrs := slices.DeleteFunc(slices.Clone(f.addrs), func(a netip.Addr) bool { return !a.Is4() || a.IsLoopback() })
+	var a netip.Addr
+	i := slices.IndexFunc(addrs, func(a netip.Addr) bool { return slices.Contains(f.virtual, a) || f.isLocal(a) })
+	if len(addrs) > 0 {
+		a = addrs[max(i, 0)]
+	}
+	global, own := a.IsValid() && !isPrivate(a), i >= 0
+	switch {
+	case f.name == "" && !a.IsValid():
+	case global && slices.Contains(f.virtual, a):
+		if !f.globalHost { // a gateway that does not hold the address sends from its own
+			p.kind = translatedAddress
 		}
-		if p = (publicAddress{port: port}); isPrivate(a) {
-			p.kind = privateAddress
-		}
-		if slices.Contains(virtual, a) {
-			return p
-		}
-		if isLocal(a) {
-			if !isPrivate(a) {
-				p.source = a
-			}
-			return p
-		}
-		p.kind |= translatedAddress
+	case global && own:
+		p.source = a
+	case global, f.name != "" && !isLocalName(f.name) && f.nat != cluster.NATAbsent: // outside, the name may have another address
+		p.kind = translatedAddress
+	case own, !a.IsValid():
+		p.kind = privateAddress
+	default:
+		p.kind = privateAddress | translatedAddress
+	}
+	if p.kind == translatedAddress && f.nat == cluster.NATOneToOne {
+		p.kind |= oneToOneNAT
 	}
 	return p
+}
+
+// publicRecord is what the store says about this gateway's public address.
+type publicRecord struct {
+	endpoint string // host:port
+	virtual  []netip.Addr
+	nat      string
 }
 
 // ownPublic keeps this gateway's publicAddress.
 type ownPublic struct {
 	wakeup  chan struct{} // capacity 1
-	record  atomic.Pointer[cluster.Gateway]
+	record  atomic.Pointer[publicRecord]
 	current atomic.Pointer[publicAddress]
 }
 
-// setRecord takes this gateway's record from the store.
-func (o *ownPublic) setRecord(g cluster.Gateway) {
-	if old := o.record.Swap(&g); old == nil || old.Public != g.Public || !slices.Equal(old.Virtual, g.Virtual) {
+func (o *ownPublic) setRecord(r publicRecord) {
+	if old := o.record.Swap(&r); old == nil || old.endpoint != r.endpoint || old.nat != r.nat || !slices.Equal(old.virtual, r.virtual) {
 		wake(o.wakeup)
 	}
 }
 
-// publicLoop follows this gateway's public address. A name that does not resolve changes nothing.
+// publicLoop follows this gateway's public address. A name that ceases to resolve keeps its addresses.
 func (m *Manager) publicLoop(ctx context.Context) error {
+	f := publicFacts{isLocal: m.cfg.IsLocal}
 	for {
 		select {
 		case <-ctx.Done():
@@ -100,27 +139,34 @@ func (m *Manager) publicLoop(ctx context.Context) error {
 		case <-m.public.wakeup:
 		case <-time.After(publicReview):
 		}
-		if g := m.public.record.Load(); g != nil {
-			if addrs, port, err := m.resolvePublic(ctx, g.Public); err == nil {
-				m.public.current.Store(new(classify(addrs, g.Virtual, port, m.cfg.IsLocal)))
-			}
+		r := m.public.record.Load()
+		if r == nil {
+			continue
 		}
+		host, service, _ := net.SplitHostPort(r.endpoint) // checked when it was set
+		port, _ := strconv.ParseUint(service, 10, 16)
+		if a, err := netip.ParseAddr(host); err == nil || host == "" {
+			f.name, f.addrs = "", []netip.Addr{a.Unmap()}
+		} else if found := m.lookUp(ctx, host); len(found) > 0 || f.name != host {
+			f.name, f.addrs = host, found
+		}
+		own := m.mesh.Addr().Addr().Unmap()
+		f.virtual, f.nat, f.globalHost = r.virtual, r.nat, !isPrivate(own) && m.cfg.IsLocal(own)
+		p := f.classify()
+		p.port = uint16(port)
+		m.public.current.Store(&p)
 	}
 }
 
-func (m *Manager) resolvePublic(ctx context.Context, endpoint string) ([]netip.Addr, uint16, error) {
-	if at, err := netip.ParseAddrPort(endpoint); err == nil {
-		return []netip.Addr{at.Addr()}, at.Port(), nil
-	}
-	host, service, err := net.SplitHostPort(endpoint)
-	if err != nil {
-		return nil, 0, err
-	}
-	port, _ := strconv.ParseUint(service, 10, 16) // checked when it was set
+// lookUp returns the addresses of a name; none if the lookup fails.
+func (m *Manager) lookUp(ctx context.Context, name string) (addrs []netip.Addr) {
 	ctx, cancel := context.WithTimeout(ctx, publicTimeout)
 	defer cancel()
-	addrs, err := m.cfg.Resolve(ctx, "ip", host)
-	return addrs, uint16(port), err
+	found, _ := m.cfg.Resolve(ctx, "ip", name) // status warns of a name that does not exist
+	for _, a := range found {
+		addrs = append(addrs, a.Unmap())
+	}
+	return addrs
 }
 
 // addressKindOf returns the kind of a living gateway's public address.
@@ -133,34 +179,58 @@ func (m *Manager) addressKindOf(n cluster.Node) addressKind {
 	if p == nil {
 		return 0
 	}
-	if port := m.engine.Port(); p.port != 0 && port != 0 && p.port != port {
-		return p.kind | translatedAddress
+	if port := m.engine.Port(); p.port != 0 && port != 0 && p.port != port { // a port forward
+		return p.kind&privateAddress | translatedAddress
 	}
 	return p.kind
 }
 
-// dialsPrivate reports whether the endpoint in a device's file is private. If the file has no address, its front's counts.
-func (m *Manager) dialsPrivate(k cluster.Key, front cluster.Node) bool {
-	if a, _ := m.store.Access(k); a.Endpoint.Is4() { // the device may just have been removed
+// hasPrivateEndpoint reports whether the device of a row sends to a private address. Only a front that has its public address
+// on its host sees that. Otherwise the device's file tells; if that has a name, the front's public address.
+func (m *Manager) hasPrivateEndpoint(row placement.Session) bool {
+	front := m.frontOf(row)
+	kind := m.addressKindOf(front)
+	seen := kind == 0 && isPrivate(row.Local)
+	if a, _ := m.store.Access(row.Device); a.Endpoint.Is4() && (!seen || !m.lives(front)) { // the device may just have been removed
 		return isPrivate(a.Endpoint)
 	}
-	return m.addressKindOf(front)&privateAddress != 0
+	return seen || kind&privateAddress != 0
 }
 
-// mayLead reports whether a gateway may write first to a device that its front sees at an address.
-func (m *Manager) mayLead(n cluster.Node, k cluster.Key, front cluster.Node, seen netip.AddrPort) bool {
-	kind := m.addressKindOf(n)
-	if kind == 0 || !seen.Addr().Is4() {
-		return true
+// allowsDirect reports whether a gateway's public address allows it to send to the device of a row without a proxy. A device
+// whose front is gone has nothing to lose.
+func (m *Manager) allowsDirect(n cluster.Node, row placement.Session, pinhole bool) bool {
+	kind, source := m.addressKindOf(n), row.Endpoint.Addr()
+	return kind == 0 || !source.Is4() || m.losesFront(row) ||
+		kind.allowsDirect(position{m.hasPrivateEndpoint(row), isPrivate(source), pinhole})
+}
+
+// maySendDirectly is allowsDirect with the paths that are open now.
+func (m *Manager) maySendDirectly(n cluster.Node, row placement.Session) bool {
+	_, open := m.paths.address(row.Device, n)
+	return m.allowsDirect(n, row, open)
+}
+
+// mayAnswerDirectly is allowsDirect for a device whose initiation has come from an address, so that its paths may be about to open.
+func (m *Manager) mayAnswerDirectly(n cluster.Node, last placement.Session, from netip.AddrPort) bool {
+	last.Endpoint = from
+	return m.addressKindOf(n) == 0 || m.allowsDirect(n, last, m.hasPinhole(last.Device, n))
+}
+
+// losesFront reports whether the gateway that the device of a row sends to is dead or stopping, and no other takes its address.
+func (m *Manager) losesFront(row placement.Session) bool {
+	front := m.frontOf(row)
+	if r, _ := m.peers.report(front); m.lives(front) && !r.Stopping {
+		return false
 	}
-	_, open := m.paths.address(k, n)
-	return kind.isDurable(m.dialsPrivate(k, front), open)
+	virtual, _ := m.cfg.Virtual.Lookup(row.Local)
+	return len(virtual.Next) == 0
 }
 
-// directTo returns the route without a proxy to a device at an address.
-func (m *Manager) directTo(k cluster.Key, front cluster.Node, at netip.AddrPort) vpn.Route {
+// directTo returns the route without a proxy to the device of a row, at an address.
+func (m *Manager) directTo(row placement.Session, at netip.AddrPort) vpn.Route {
 	r := vpn.Route{Addr: at}
-	if p := m.public.current.Load(); p != nil && p.source.IsValid() && at.Addr().Is4() && !m.dialsPrivate(k, front) {
+	if p := m.public.current.Load(); p != nil && p.source.IsValid() && at.Addr().Is4() && !m.hasPrivateEndpoint(row) {
 		r.Local = p.source
 	}
 	return r
@@ -168,15 +238,11 @@ func (m *Manager) directTo(k cluster.Key, front cluster.Node, at netip.AddrPort)
 
 // withDirect adds the trial of the direct way to a route through a proxy.
 func (m *Manager) withDirect(k cluster.Key, r vpn.Route, at netip.AddrPort) vpn.Route {
-	r.Direct, r.DirectLocal = at, m.directTo(k, r.Proxy, at).Local
+	r.Direct, r.DirectLocal = at, m.directTo(rowBy(k, r), at).Local
 	return r
 }
 
-// isLastResort reports whether a device that sends to an address of a front has nothing to lose by following any gateway.
-func (m *Manager) isLastResort(front cluster.Node, local netip.Addr) bool {
-	if m.lives(front) {
-		return false
-	}
-	virtual, _ := m.cfg.Virtual.Lookup(local)
-	return len(virtual.Next) == 0
+// rowBy returns a row that has only a device and its route through a proxy.
+func rowBy(k cluster.Key, r vpn.Route) placement.Session {
+	return placement.Session{Device: k, Endpoint: r.Addr, Local: r.Local, Proxy: r.Proxy}
 }

@@ -66,18 +66,18 @@ func (m *Manager) routeTo(row placement.Session, transferred bool) vpn.Route {
 	}
 	direct := m.addressOf(row.Device, row.Endpoint)
 	_, virtual := m.cfg.Virtual.Lookup(row.Local)
-	leads := m.isLastResort(front, row.Local) || m.mayLead(m.self, row.Device, front, row.Endpoint)
-	wanted := transferred || virtual || front != row.Owner || m.Pinned(row) || !leads
+	allowed := m.maySendDirectly(m.self, row)
+	wanted := transferred || virtual || front != row.Owner || m.Pinned(row) || !allowed
 	if wanted && (m.CanProxy(front) || !m.lives(front)) { // a dead one may come back
 		r := vpn.Route{Addr: row.Endpoint, Local: row.Local, Proxy: front}
-		if leads {
+		if allowed {
 			r = m.withDirect(row.Device, r, direct)
 		}
 		if m.openRoute(row.Device, r) {
 			return r
 		}
 	}
-	return m.directTo(row.Device, front, direct)
+	return m.directTo(row, direct)
 }
 
 // initiate starts a handshake with the device of a row.
@@ -96,8 +96,8 @@ func (m *Manager) routeThrough(front cluster.Node, k cluster.Key, d datagram) vp
 	own, _ := m.table.Own(k)
 	stray := m.frontOf(own) == m.self && !own.Claimed && !own.Released && m.store.Now().Sub(own.Handshake) < strayTime
 	r := vpn.Route{Addr: d.From, Local: d.Local, Proxy: front}
-	balanced := m.isBalanced(placement.Session{Device: k, Endpoint: d.From, Local: d.Local, Proxy: front})
-	if own.Proxy.IsZero() && !balanced && m.mayLead(m.self, k, front, d.From) {
+	balanced := m.isBalanced(rowBy(k, r))
+	if own.Proxy.IsZero() && !balanced && m.maySendDirectly(m.self, rowBy(k, r)) {
 		r = m.withDirect(k, r, own.Endpoint)
 	}
 	usable := balanced || !stray && !m.awaitsHolderLoop(own, front, d) && m.CanProxy(front) // a balancer has closed the old route
@@ -120,28 +120,24 @@ func (m *Manager) fileNames(k cluster.Key, gateway cluster.Node) bool {
 	return err == nil && slices.Contains(a.Backups, gateway)
 }
 
-// willLead is mayLead for a device whose initiation has come here. Its pinholes may be about to open.
-func (m *Manager) willLead(n cluster.Node, k cluster.Key, from netip.AddrPort) bool {
-	kind := m.addressKindOf(n)
-	return kind == 0 || !from.Addr().Is4() || kind.isDurable(m.dialsPrivate(k, m.self), m.hasPinhole(k, n))
-}
-
 // placeReachably is place, but keeps a device here that might not hear the target, or is not worth passing on. last is its
 // latest row, from the source of its initiation.
 func (m *Manager) placeReachably(
 	last placement.Session, from netip.AddrPort, own placement.Load, now time.Time, r *rand.Rand,
 ) (target cluster.Node, here bool) {
 	target, here = m.place(last.Device, own, now, r)
-	switch {
-	case here:
-	case (m.Pinned(last) || !m.willLead(target, last.Device, from)) && m.Ready():
+	if here {
+		return target, true
+	}
+	switch direct := m.mayAnswerDirectly(target, last, from); {
+	case (m.Pinned(last) || !direct && m.proxiesWell(target)) && m.Ready():
 		preferred := m.policies.preferred(last.Device)
 		returns := target == m.lastGateway(last.Device, now) && now.Sub(last.Handshake) < proxiedConnectionLife
 		wanted := returns || preferred != nil && preferred(target) && !preferred(m.self)
 		worth := func(l placement.Load) bool { return l.Node == target && (wanted || placement.WorthProxying(own, l)) }
 		here = !m.proxiesWell(target) || !slices.ContainsFunc(m.peers.peerLoads(now), worth)
 	case !m.proxiesWell(target) && placement.ActiveHasRoom(own, nil):
-		here = last.RoamingAt(from) != placement.Follows && !m.hasPinhole(last.Device, target)
+		here = !direct || last.RoamingAt(from) != placement.Follows && !m.hasPinhole(last.Device, target)
 	}
 	return target, here
 }
@@ -163,7 +159,8 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 	if vpn.IsStream(e.Endpoint) { // that says nothing about the device's UDP
 		return known
 	}
-	if m.isBalanced(placement.Session{Device: e.Device, Owner: m.self, Endpoint: e.Endpoint, Local: e.Local, Proxy: proxy}) {
+	row := placement.Session{Device: e.Device, Owner: m.self, Endpoint: e.Endpoint, Local: e.Local, Proxy: proxy}
+	if m.isBalanced(row) {
 		if served && e.Endpoint != last.Endpoint && e.Endpoint.Addr() == last.Endpoint.Addr() {
 			m.portChanges.note(e.Device, m.engine.Session(e.Device).RxBytes, time.Now())
 		}
@@ -178,7 +175,7 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 	if m.Has(evacuating) && m.holderOf(last) == proxy { // its virtual address has gone ahead, which says nothing about it
 		return known
 	}
-	if !m.mayLead(m.self, e.Device, proxy, e.Endpoint) { // the direct way is not tried
+	if !m.maySendDirectly(m.self, row) { // the direct way is not tried
 		return known
 	}
 	// It may be proxied only because one datagram was lost. If nothing has changed since the last trial, one keepalive will do.
@@ -189,7 +186,7 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 	} else if served && !last.Claimed && last.Endpoint == e.Endpoint && !open {
 		trial = 0
 	}
-	m.engine.TryDirect(e.Device, m.directTo(e.Device, proxy, m.addressOf(e.Device, at)), trial)
+	m.engine.TryDirect(e.Device, m.directTo(row, m.addressOf(e.Device, at)), trial)
 	if trial > 0 { // an answer that is on its way through the proxy leads the device back there
 		m.failover.retryKeepalives(time.Now(), e.Device)
 	}
@@ -199,9 +196,8 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 
 // hasOtherPath reports whether a proxied device can do without its proxy, at another owner that takes devices.
 func (m *Manager) hasOtherPath(row placement.Session) bool {
-	dead := m.isLastResort(m.frontOf(row), row.Local) // then a path is worth a try even if the client seemed not to roam
-	return (dead || !m.Pinned(row)) && slices.ContainsFunc(m.paths.gateways(row.Device), func(n cluster.Node) bool {
-		return n != row.Owner && n != row.Proxy && m.peers.accepts(n) && (dead || m.mayLead(n, row.Device, row.Proxy, row.Endpoint))
+	return !m.Pinned(row) && slices.ContainsFunc(m.paths.gateways(row.Device), func(n cluster.Node) bool {
+		return n != row.Owner && n != row.Proxy && m.peers.accepts(n) && m.maySendDirectly(n, row)
 	})
 }
 
@@ -227,7 +223,7 @@ func (m *Manager) leaveProxies(ctx context.Context) {
 // keepPinned keeps a pinned device here, and reports so, if a successor cannot reach it even through this gateway.
 func (m *Manager) keepPinned(k cluster.Key, successor cluster.Node) bool {
 	row, _ := m.table.Own(k)
-	follows := (!m.Pinned(row) || m.reaches(row)(successor)) && m.mayLead(successor, k, m.self, row.Endpoint)
+	follows := (!m.Pinned(row) || m.reaches(row)(successor)) && m.maySendDirectly(successor, row)
 	if follows || m.frontOf(row) != m.self || m.CanProxy(successor) || m.Has(Stopping) {
 		return false
 	}
@@ -242,7 +238,7 @@ func (m *Manager) keepPinned(k cluster.Key, successor cluster.Node) bool {
 func (m *Manager) becomesProxy(k cluster.Key, successor cluster.Node) bool {
 	row, _ := m.table.Owner(k)
 	untried := func(n cluster.Node) bool {
-		return n != successor && m.peers.accepts(n) && !slices.Contains(m.missed[k], n) && m.mayLead(n, k, m.self, row.Endpoint)
+		return n != successor && m.peers.accepts(n) && !slices.Contains(m.missed[k], n) && m.maySendDirectly(n, row)
 	}
 	return row.Proxy == m.self && (m.Pinned(row) || !slices.ContainsFunc(m.paths.gateways(k), untried))
 }

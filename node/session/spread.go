@@ -62,8 +62,8 @@ func (m *Manager) newcomers() map[cluster.Node]time.Time {
 	return admitted
 }
 
-// give transfers up to n devices that connected before a time and prefer no other gateway. Those with the least traffic
-// go first, for they have the fewest connections to lose.
+// give transfers up to n devices that connected before a time and prefer no other gateway, if the receiver may send to them
+// directly. Those with the least traffic go first, for they have the fewest connections to lose.
 func (m *Manager) give(ctx context.Context, to successor, n int, before time.Time) {
 	sessions := map[cluster.Key]vpn.Session{}
 	for _, s := range m.engine.Sessions() {
@@ -71,7 +71,8 @@ func (m *Manager) give(ctx context.Context, to successor, n int, before time.Tim
 	}
 	devices := m.activeDevices(func(row placement.Session) bool {
 		preferred := m.policies.preferred(row.Device)
-		return sessions[row.Device].Confirmed && !row.Claimed && row.Since.Before(before) && (preferred == nil || preferred(to.Node))
+		return sessions[row.Device].Confirmed && !row.Claimed && row.Since.Before(before) && (preferred == nil || preferred(to.Node)) &&
+			m.maySendDirectly(to.Node, row)
 	})
 	if len(devices) == 0 {
 		return

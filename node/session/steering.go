@@ -315,7 +315,8 @@ func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool
 	to, _ := m.forwarder.successor(device)
 	last := m.latestAt(device, from, m.self, route.Local)
 	accepts := func(n cluster.Node) bool {
-		return m.peers.accepts(n) && (m.CanProxy(n) || !m.Pinned(last) && m.willLead(n, device, from))
+		return m.peers.accepts(n) && (m.CanProxy(n) ||
+			!m.Pinned(last) && (m.mayAnswerDirectly(n, last, from) || !placement.ActiveHasRoom(m.ownLoad(), nil)))
 	}
 	request := handshakeRequest{
 		device: device, from: from, now: now, owner: owner, owned: owned, successor: to, accepts: accepts,

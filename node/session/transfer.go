@@ -35,6 +35,8 @@ type transferRequest struct {
 	Routes  []rowRoute `cbor:"4,keyasint,omitempty"` // of the same rows
 	Spread  bool       `cbor:"5,keyasint,omitempty"` // the sender keeps other devices: this is no drain
 	Flows   []byte     `cbor:"6,keyasint,omitempty"` // a chunk of vpn.Gateway.ExportFlows
+
+	Stopping bool `cbor:"7,keyasint,omitempty"` // the sender's process ends, so the sender cannot be a proxy
 }
 
 // rowRoute is the route in a table row.
@@ -91,6 +93,9 @@ func (m *Manager) onTransfer(_ context.Context, from mesh.ID, payload []byte) ([
 	}
 	if !m.Ready() || m.Has(Draining) {
 		return nil, errors.New("does not accept devices now")
+	}
+	if r.Stopping {
+		m.peers.noteStopping(cluster.Node(from))
 	}
 	if err := m.engine.ImportFlows(r.Flows); err != nil {
 		m.log.Debug("flows refused", "err", err)
