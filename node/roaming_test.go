@@ -1,15 +1,19 @@
 package node_test
 
 import (
+	"fmt"
 	"net/netip"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
+	"gatemesh/cluster/placement"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
+	"gatemesh/vpn/vpntest"
 )
 
 // inOffice runs a subtest with two gateways and a phone that the first one serves.
@@ -183,4 +187,76 @@ func TestPhoneMovesInTakeover(t *testing.T) {
 		p.setOffline(false)
 		p.wantBack(time.Second, time.Second)
 	})
+}
+
+// drainAndReturn drains a gateway while the devices ping, and undoes that.
+func (f *fleet) drainAndReturn(g *nodetest.Gateway) {
+	stop := steadily(f.devices)
+	succeeds(g.Drain(f.t.Context(), api.Drain{}))
+	succeeds(g.Drain(f.t.Context(), api.Drain{Undo: true}))
+	time.Sleep(500 * time.Millisecond)
+	stop()
+}
+
+func (f *fleet) ownerOf(d *nodetest.Device) *nodetest.Gateway {
+	return f.gateways[f.shown(f.last(), d).Gateway[0]-'a']
+}
+
+func TestOneMissIsNoProof(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "a new port, then drains in turn", 3, 0, func(f *fleet) {
+		a := f.gateways[0]
+		d := f.repliesWithin(time.Second, f.Device(1, "anna", a, a, nodetest.NewFile, nodetest.Behind(vpntest.Symmetric)))
+		f.devices = append(f.devices, d)
+		time.Sleep(2 * time.Second)
+		d.Router.Restart() // the paths are out of date until the next keepalives
+		f.recovers(d)
+		f.drainAndReturn(a)
+		if row := f.row(d); row.Proxy.IsZero() || row.Roaming != placement.Missed {
+			f.t.Errorf("want a proxied device that has missed a path: %+v", row)
+		}
+		f.drainAndReturn(f.ownerOf(d))
+		time.Sleep(26 * time.Second)
+		if r := f.shown(a, d).Reach; r.Dependent {
+			f.t.Errorf("the device is said to depend on one gateway: %+v", r)
+		}
+		f.killUnnoticed(f.ownerOf(d))
+	})
+	withFleet(t, "the next keepalive proves it", 2, 0, func(f *fleet) {
+		a := f.gateways[0]
+		d := f.repliesWithin(time.Second, f.Device(1, "anna", a, a, nodetest.NewFile, nodetest.Roaming(vpntest.FixedEndpoint)))
+		f.devices = append(f.devices, d)
+		time.Sleep(2 * time.Second)
+		f.drainAndReturn(a)
+		for _, want := range []string{api.Uncertain, api.CutOff} {
+			if r := f.shown(a, d).Reach; !r.Dependent || r.Failures[1].Outcome != want {
+				f.t.Errorf("want the outcome %q without the proxy: %+v", want, r)
+			}
+			time.Sleep(26 * time.Second)
+		}
+	})
+}
+
+// A device has missed all its paths in a drain, and is pinned. One path works again when its proxy dies.
+func TestDeadProxyHasEveryPathTried(t *testing.T) {
+	t.Parallel()
+	for i := range 2 {
+		withFleet(t, fmt.Sprint("path ", i), 4, 0, func(f *fleet) {
+			a := f.gateways[0]
+			d := f.repliesWithin(time.Second, f.Device(1, "anna", a, a, nodetest.Spares(f.gateways...), nodetest.Behind(vpntest.Symmetric)))
+			f.devices = append(f.devices, d)
+			time.Sleep(2 * time.Second)
+			for _, g := range f.gateways[1:] {
+				f.Internet.Cut(d.Addr, g.Addr, true)
+			}
+			f.drainAndReturn(a)
+			owner := f.ownerOf(f.wantProxied(1)[0])
+			others := slices.DeleteFunc(slices.Clone(f.gateways[1:]), func(g *nodetest.Gateway) bool { return g == owner })
+			f.Internet.Cut(d.Addr, others[i].Addr, false)
+			f.suffer(a, 4*time.Second, 0, func() {
+				a.Kill()
+				time.Sleep(5 * time.Second)
+			})
+		})
+	}
 }

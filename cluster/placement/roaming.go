@@ -15,19 +15,25 @@ const (
 	Follows                       // it followed without a pinhole: any gateway reaches it
 	Filtered                      // it did not follow without a pinhole, as behind a NAT
 	Fixed                         // it did not follow even through a pinhole: its client does not roam
+	Missed                        // it did not follow through a pinhole that may be out of date; Fixed if the pinhole is heard again
 )
+
+// IgnoresPaths reports whether a device has not followed through a pinhole.
+func (r Roaming) IgnoresPaths() bool { return r == Fixed || r == Missed }
 
 // After returns what is known once a device has followed a gateway, or has not. pinhole: it had one to that gateway.
 func (r Roaming) After(followed, pinhole bool) Roaming {
 	switch {
 	case followed && !pinhole:
 		return Follows
-	case followed && r == Fixed:
+	case followed && r.IgnoresPaths():
 		return RoamingUnknown
 	case followed:
 		return r
-	case pinhole || r == Fixed:
+	case r == Fixed:
 		return Fixed
+	case pinhole:
+		return Missed
 	}
 	return Filtered
 }

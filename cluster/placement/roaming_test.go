@@ -15,14 +15,18 @@ func TestRoamingIsLearnedAndUnlearned(t *testing.T) {
 		{true, false, Follows, RoamingUnknown},
 		{false, false, Filtered, RoamingUnknown},
 		{true, true, Filtered, RoamingUnknown},
-		{false, true, Fixed, Fixed},
-		{false, false, Fixed, Fixed},
+		{false, true, Missed, RoamingUnknown},
+		{false, true, Missed, RoamingUnknown},
 		{true, true, RoamingUnknown, RoamingUnknown},
 	} {
 		s.Roaming = s.Roaming.After(step.followed, step.pinhole)
 		if s.RoamingAt(s.Endpoint) != step.here || s.RoamingAt(netip.MustParseAddrPort("198.51.100.1:1")) != step.elsewhere {
 			t.Fatalf("%+v: %d", step, s.Roaming)
 		}
+	}
+	s.Roaming = Fixed.After(false, false).After(false, true)
+	if s.RoamingAt(netip.MustParseAddrPort("198.51.100.1:1")) != Fixed || Fixed.After(true, true) != RoamingUnknown {
+		t.Error("a client is not fixed everywhere, or stays so after it has followed")
 	}
 }
 

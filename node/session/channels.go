@@ -219,6 +219,8 @@ func (m *Manager) reviewProxied(k cluster.Key, fresh bool) {
 		m.callAgain(own)
 	case fresh:
 		m.openRoute(k, vpn.Route{Addr: own.Endpoint, Local: own.Local, Proxy: own.Proxy})
+	case !m.lives(own.Proxy) && m.losesFront(own) && !m.awaitsTransfer(own):
+		m.callAtNextPath(own)
 	case m.mustLeaveProxy(own), m.mustJoinFront(own):
 		m.conditions.set(leavingProxies, true)
 		wake(m.drainWakeup)

@@ -200,6 +200,7 @@ func (m *Manager) retryTransfer(k cluster.Key) {
 	defer m.mu.Unlock()
 	delete(m.keepUntil, k)
 	delete(m.missed, k)
+	delete(m.searches, k)
 }
 
 func (m *Manager) isTransferred(k cluster.Key) bool {

@@ -9,6 +9,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
+	"gatemesh/node/api"
 	"gatemesh/vpn"
 )
 
@@ -76,7 +77,7 @@ func (m *Manager) Exposures(ctx context.Context, living []Gateway) (all []Exposu
 		}
 	}
 	add := func(k cluster.Key, gateways []cluster.Node, p prospect) {
-		e := Exposure{Gateways: gateways, Uncertain: p == untried, Hint: p.hint}
+		e := Exposure{Gateways: gateways, Uncertain: p.outcome == api.Uncertain, Hint: p.hint}
 		i := slices.IndexFunc(all, func(o Exposure) bool {
 			return o.Uncertain == e.Uncertain && o.Hint == e.Hint && slices.Equal(o.Gateways, gateways)
 		})

@@ -189,10 +189,54 @@ func (m *Manager) haveCalled(row placement.Session) {
 	wish.Last = m.lastGateway(row.Device, now)
 	switch caller, ok := m.steering.caller(wish, loads); {
 	case !ok:
-	case caller == m.self:
-		m.call(row.Device, m.self)
-	case m.mesh.Send(mesh.ID(caller), kindCall, row.Device[:]) == nil: // if not, the device knocks again
-		m.peers.countSteered(caller, now)
+	default:
+		m.askToCall(caller, row.Device)
+	}
+}
+
+// askToCall has a gateway call a device.
+func (m *Manager) askToCall(caller cluster.Node, k cluster.Key) {
+	if caller == m.self {
+		m.call(k, m.self)
+	} else if m.mesh.Send(mesh.ID(caller), kindCall, k[:]) == nil { // if not, the device knocks again
+		m.peers.countSteered(caller, m.now())
+	}
+}
+
+// searchPause is the least time between the calls of two gateways in a search. A client keeps only one handshake.
+const searchPause = 500 * time.Millisecond
+
+// search is how far the owner has come with a device whose proxy is dead. Each gateway with an open path calls the device in turn,
+// whatever is known of its client: a path may be out of date, and so may that knowledge.
+type search struct {
+	called []cluster.Node
+	next   time.Time
+}
+
+// awaitsTransfer reports whether the device of a row is about to be transferred away from its proxy, which a call would prevent.
+func (m *Manager) awaitsTransfer(own placement.Session) bool {
+	m.mu.Lock()
+	kept := m.mustKeep(own.Device)
+	m.mu.Unlock()
+	return !kept && !own.Released && m.mustLeaveProxy(own)
+}
+
+// callAtNextPath takes the next step of a search, beginning with this gateway's path.
+func (m *Manager) callAtNextPath(own placement.Session) {
+	if p := m.assess(); p.holdsBack(own.Proxy) || m.isBalanced(own) { // a lost proxy may serve the device itself by now
+		return
+	}
+	open := placement.Prefer(m.OpenPaths(own.Device), func(n cluster.Node) bool { return n == m.self })
+	m.mu.Lock()
+	s, is := m.searches[own.Device], m.ownershipOf(own.Device)
+	i := slices.IndexFunc(open, func(n cluster.Node) bool { return !slices.Contains(s.called, n) })
+	due := i >= 0 && (is == active || is == initiating) && !time.Now().Before(s.next)
+	if due {
+		m.searches[own.Device] = search{append(s.called, open[i]), time.Now().Add(searchPause)}
+	}
+	m.mu.Unlock()
+	if due {
+		m.askToCall(open[i], own.Device)
 	}
 }
 

@@ -23,15 +23,16 @@ const newFileHint = "load a file with backup gateways on the device (`gatemesh d
 const HealthCheckHint = "use a load balancer that checks /readyz, and say so with `gatemesh cluster set load-balancer health-checked`"
 
 var (
-	byProxy   = prospect{api.Survives, "the device goes on sending to the same gateway", ""}
-	byVirtual = prospect{api.Survives, "another gateway takes the virtual address", ""}
-	byRoaming = prospect{api.Survives, "the device has followed another gateway before", ""}
-	byClient  = prospect{api.Survives, "the device's client connects to another gateway by TCP", ""}
-	byPath    = prospect{api.Likely, "a path is open, and nearly all clients follow", ""}
-	untried   = prospect{api.Uncertain, "no other path is open, and behind a router the device would need one", newFileHint}
-	noPath    = prospect{api.CutOff, "the device hears no other gateway, as is usual behind a router", newFileHint}
-	noGateway = prospect{api.CutOff, "no other gateway takes devices", "start one, or see `gatemesh gateway list`"}
-	noRoaming = prospect{
+	byProxy    = prospect{api.Survives, "the device goes on sending to the same gateway", ""}
+	byVirtual  = prospect{api.Survives, "another gateway takes the virtual address", ""}
+	byRoaming  = prospect{api.Survives, "the device has followed another gateway before", ""}
+	byClient   = prospect{api.Survives, "the device's client connects to another gateway by TCP", ""}
+	byPath     = prospect{api.Likely, "a path is open, and nearly all clients follow", ""}
+	untried    = prospect{api.Uncertain, "no other path is open, and behind a router the device would need one", newFileHint}
+	missedPath = prospect{api.Uncertain, "the device has not followed through an open path, which may have been out of date", "look again in a minute"}
+	noPath     = prospect{api.CutOff, "the device hears no other gateway, as is usual behind a router", newFileHint}
+	noGateway  = prospect{api.CutOff, "no other gateway takes devices", "start one, or see `gatemesh gateway list`"}
+	noRoaming  = prospect{
 		api.CutOff, "the device's client sends only to the endpoint in its file",
 		"give two gateways a --virtual-address, and name it in the file (`gatemesh device file NAME --endpoint HOST:PORT`)",
 	}
@@ -82,6 +83,8 @@ func (f footing) prospect() prospect {
 		return noHealthCheck
 	case f.roaming == placement.Fixed:
 		return noRoaming
+	case f.roaming == placement.Missed:
+		return missedPath
 	case f.roaming == placement.Follows:
 		return byRoaming
 	case f.path:
@@ -116,7 +119,7 @@ func (m *Manager) isDependent(k cluster.Key, p prospect) bool {
 			return b.Node != f.Gateway && m.lives(b.Node)
 		})
 	}
-	return p.isCertainDependence()
+	return p == missedPath || p.isCertainDependence()
 }
 
 func (p prospect) isCertainDependence() bool {
@@ -253,7 +256,7 @@ func (m *Manager) leftBehind(devices []cluster.Key) (all []api.LeftBehind) {
 			p = notMoved
 		} else if p.outcome != api.CutOff && len(candidates) > 0 && !slices.ContainsFunc(candidates, direct) {
 			p = behindNAT
-		} else if p.outcome != api.CutOff || p == noGateway && len(candidates) > 0 { // the latter: its only successor is trying
+		} else if p.outcome != api.CutOff && p != missedPath || p == noGateway && len(candidates) > 0 { // the latter: its only successor is trying
 			p = noAnswer
 		}
 		d, _ := m.store.Device(k) // it may just have been removed

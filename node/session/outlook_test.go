@@ -7,13 +7,13 @@ import (
 )
 
 func TestProspect(t *testing.T) {
-	roaming := [...]placement.Roaming{placement.RoamingUnknown, placement.Follows, placement.Filtered, placement.Fixed}
+	roaming := [...]placement.Roaming{placement.RoamingUnknown, placement.Follows, placement.Filtered, placement.Fixed, placement.Missed}
 	for f, want := range map[footing][len(roaming)]prospect{
-		{}:                             {noGateway, noGateway, noGateway, noGateway},
-		{virtual: true}:                {noGateway, noGateway, noGateway, noGateway},
-		{gateway: true}:                {untried, byRoaming, noPath, noRoaming},
-		{gateway: true, path: true}:    {byPath, byRoaming, byPath, noRoaming},
-		{gateway: true, virtual: true}: {byVirtual, byVirtual, byVirtual, byVirtual},
+		{}:                             {noGateway, noGateway, noGateway, noGateway, noGateway},
+		{virtual: true}:                {noGateway, noGateway, noGateway, noGateway, noGateway},
+		{gateway: true}:                {untried, byRoaming, noPath, noRoaming, missedPath},
+		{gateway: true, path: true}:    {byPath, byRoaming, byPath, noRoaming, missedPath},
+		{gateway: true, virtual: true}: {byVirtual, byVirtual, byVirtual, byVirtual, byVirtual},
 	} {
 		for i := range roaming {
 			if f.roaming = roaming[i]; f.prospect() != want[i] {

@@ -152,6 +152,7 @@ func (m *Manager) onSessionEnded(e vpn.Event, owned bool) {
 	delete(m.keepUntil, e.Device)
 	delete(m.invited, e.Device)
 	delete(m.missed, e.Device)
+	delete(m.searches, e.Device)
 	delete(m.claims, e.Device)
 	m.forwarder.stop(e.Device)
 	m.copies.forget(e.Device)

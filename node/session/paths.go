@@ -15,7 +15,7 @@ func (m *Manager) reaches(row placement.Session) func(cluster.Node) bool {
 	open := m.paths.gateways(row.Device)
 	front := m.firstSuccessor(row)
 	return func(n cluster.Node) bool {
-		return n == front || row.Roaming != placement.Fixed && slices.Contains(open, n)
+		return n == front || !row.Roaming.IgnoresPaths() && slices.Contains(open, n)
 	}
 }
 
@@ -50,7 +50,7 @@ func (m *Manager) OpenPaths(device cluster.Key) []cluster.Node {
 func (m *Manager) trustedPaths(row placement.Session) []cluster.Node {
 	open := m.paths.gateways(row.Device)
 	unnamed := func(n cluster.Node) bool { return n != row.Front() && m.lives(n) && !m.fileNames(row.Device, n) }
-	if row.Roaming == placement.Fixed || row.Roaming == placement.Filtered && slices.ContainsFunc(open, unnamed) {
+	if row.Roaming.IgnoresPaths() || row.Roaming == placement.Filtered && slices.ContainsFunc(open, unnamed) {
 		return nil
 	}
 	return open

@@ -31,7 +31,11 @@ func (m *Manager) OnPinhole(e vpn.PinholeEvent) {
 			m.engine.TryDirect(e.Device, to, vpn.DirectTrial)
 		}
 	}
-	switch row, owned := m.table.Owner(e.Device); {
+	row, owned := m.table.Owner(e.Device)
+	if !changed && !booted && row.Roaming == placement.Missed {
+		m.confirmMiss(e.Device)
+	}
+	switch {
 	case booted:
 		m.reports.changed(e.Device, e.Initiated.UnixMilli())
 		m.knocks.put(e.Device, knock{at: time.Now(), boot: e.Initiated.UnixMilli()})

@@ -25,7 +25,7 @@ func (m *Manager) frontOf(row placement.Session) cluster.Node {
 // ceases to be as soon as a new file opens a pinhole. A device on TCP hears only the gateway that has its connection,
 // and a device behind a load balancer only the gateway that has its flow.
 func (m *Manager) Pinned(row placement.Session) bool {
-	return vpn.IsStream(row.Endpoint) || m.isBalanced(row) || row.Roaming == placement.Fixed ||
+	return vpn.IsStream(row.Endpoint) || m.isBalanced(row) || row.Roaming.IgnoresPaths() ||
 		row.Roaming == placement.Filtered && len(m.paths.gateways(row.Device)) == 0
 }
 
@@ -156,6 +156,7 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 		invited = false // it does not answer from where it was invited: something else led it here, such as a load balancer
 	}
 	delete(m.invited, e.Device)
+	delete(m.searches, e.Device)
 	if vpn.IsStream(e.Endpoint) { // that says nothing about the device's UDP
 		return known
 	}
@@ -169,6 +170,9 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 	if proxy.IsZero() {
 		if invited && !(e.Local.IsValid() && e.Local == last.Local) { // else the address came here, not the device
 			return known.After(true, m.hasPinhole(e.Device, m.self))
+		}
+		if known == placement.Missed { // without a proxy, no keepalive can show whether the pinhole was out of date
+			return placement.RoamingUnknown
 		}
 		return known
 	}
@@ -192,6 +196,18 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 	}
 	// A path outlives the file that opened it by minutes. That a device with a renewed file ignores it says nothing about its client.
 	return known.After(false, open && m.fileNames(e.Device, m.self))
+}
+
+// confirmMiss follows a keepalive of a device's spare peer from its known address. The path works, so a device that has
+// ignored it has a client that does not roam.
+func (m *Manager) confirmMiss(k cluster.Key) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if row, owned := m.table.Owner(k); owned && row.Owner == m.self && row.Roaming == placement.Missed && !row.Claimed && !row.Proxy.IsZero() {
+		row.Roaming = placement.Fixed
+		m.table.Put(row)
+		wake(m.rowWritten)
+	}
 }
 
 // hasOtherPath reports whether a proxied device can do without its proxy, at another owner that takes devices.

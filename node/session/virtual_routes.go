@@ -33,7 +33,7 @@ func (m *Manager) firstSuccessor(row placement.Session) cluster.Node {
 	other := func(n cluster.Node) bool { return !n.IsZero() && n != row.Owner }
 	switch {
 	case !virtual:
-	case row.Proxy.IsZero() && row.Roaming != placement.Fixed && slices.ContainsFunc(m.OpenPaths(row.Device), other):
+	case row.Proxy.IsZero() && !row.Roaming.IgnoresPaths() && slices.ContainsFunc(m.OpenPaths(row.Device), other):
 	case other(v.Holder):
 		return v.Holder
 	case len(v.Next) > 0:
@@ -49,7 +49,7 @@ func (m *Manager) awaitsHolder(row placement.Session, p partition) bool {
 	if !v.Holder.IsZero() || len(v.Next) == 0 || p.outnumbered || !slices.Contains(p.lost, mesh.ID(row.Owner)) {
 		return false
 	}
-	return row.Roaming == placement.Fixed || !slices.ContainsFunc(m.OpenPaths(row.Device), m.lives)
+	return row.Roaming.IgnoresPaths() || !slices.ContainsFunc(m.OpenPaths(row.Device), m.lives)
 }
 
 // leftByAddress reports whether the route of a row leads through a former holder.
