@@ -68,7 +68,7 @@ func (p *peer) destinations() (to []*endpoint) {
 	if known == nil {
 		return nil
 	}
-	if kp := p.current.Load(); kp != nil && kp.imported.Load() && p.candidate != nil && p.candidate.route() != known.route() {
+	if p.candidate != nil && p.candidate.route() != known.route() {
 		to = append(to, p.candidate)
 	}
 	return append(to, known)

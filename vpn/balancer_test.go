@@ -43,6 +43,33 @@ func TestEarlyMessagesAreBounded(t *testing.T) {
 	}
 }
 
+// A device answers the renewal, and moves before it has received a message under the new keys.
+func TestMoveDuringRenewal(t *testing.T) {
+	for _, usedNewKeys := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			g, p, far, sent := takenOver(t)
+			local, _ := g.indices.reserve()
+			renewed := newKeypair(p, g.identities.current(), &keys{local: local, remote: 9}, g.now(), true)
+			p.mu.Lock()
+			p.install(renewed)
+			g.indices.put(renewed)
+			p.mu.Unlock()
+			if usedNewKeys {
+				g.receiveOne(sealed(t, newKeypair(nil, nil, &keys{local: 9, remote: local}, g.now(), false), ""), deviceAddr)
+			}
+			elsewhere := netip.MustParseAddrPort("203.0.113.77:7")
+			g.receiveOne(sealed(t, far, ""), elsewhere)
+			if q, ok := g.initiations.take(); ok {
+				g.initiate(q)
+			}
+			called := slices.ContainsFunc(*sent, func(m sentMessage) bool { return m.kind == typeInitiation && m.to == elsewhere })
+			if called == usedNewKeys {
+				t.Errorf("the device has used the new keys: %t; it is called at its new address: %t", usedNewKeys, called)
+			}
+		})
+	}
+}
+
 // Somebody replays recorded messages at the successor. The device still gets each initiation, and ever more time to answer.
 func TestReplaysDoNotStarveRenewal(t *testing.T) {
 	const ms = time.Millisecond

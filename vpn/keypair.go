@@ -215,6 +215,13 @@ func (o *opener) open(m []byte) ([]byte, openResult) {
 	return plain, opened
 }
 
+// hasAccepted reports whether a message has come under these keys.
+func (o *opener) hasAccepted() bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.top > 0
+}
+
 // accept is the rest of open for a message that has proven authentic under a copy of the key.
 func (o *opener) accept(m []byte) openResult {
 	o.mu.Lock()

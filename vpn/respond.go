@@ -280,7 +280,8 @@ func (g *Gateway) roam(p *peer, from *endpoint) {
 }
 
 // noteCandidate is roam for imported keys. The message may be a replay of one that the device sent to its former
-// gateway, so the new address is only a candidate. The next handshake, which starts now, goes there too.
+// gateway, so the new address is only a candidate. The next handshake, which starts now, goes there too. A device
+// keeps to the imported keys until it has received a message under the new keys, and may move just before that.
 func (g *Gateway) noteCandidate(p *peer, from *endpoint) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -289,7 +290,7 @@ func (g *Gateway) noteCandidate(p *peer, from *endpoint) {
 	case p.dead.Load():
 	case old == nil || old.leadsTo(from.addr):
 		g.moveEndpoint(p, from)
-	case current == nil || !current.imported.Load(): // a message under older keys is late, or a replay
+	case current == nil || !current.imported.Load() && current.opener.hasAccepted(): // a message under older keys is late, or a replay
 	default:
 		g.callCandidate(p, from)
 	}
