@@ -112,6 +112,8 @@ func TestImportIntoRunningCluster(t *testing.T) {
 	withFleet(t, "all gateways take the server's port", 3, 0, func(f *fleet) {
 		s := newOldServer(3, 443)
 		s.Public = "vpn.example.org:443"
+		f.Names.Store("vpn.example.org", f.gateways[0].Addr)
+		changeSettings(f.t, f.last(), map[string]string{"gateway-nat": "absent"}) // so devices may be steered to private addresses
 		if _, err := f.gateways[0].Import(f.t.Context(), api.Import{Server: s.WireGuardServer}); err != nil {
 			f.t.Fatal(err)
 		}

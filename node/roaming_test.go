@@ -45,6 +45,16 @@ func TestPhoneLeavesOffice(t *testing.T) {
 			p.wantBack(time.Second, time.Second)
 		})
 	}
+	inOffice(t, "it is listed as silent if nobody finds it", mapped, officeWiFi, false, func(f *fleet, p *phone) {
+		p.SetEndpoint(f.t, netip.AddrPortFrom(f.gateways[0].Addr, 51820))
+		for _, want := range []bool{false, true} {
+			time.Sleep(30 * time.Second)
+			if got := succeeds(f.last().ShowDevice(f.t.Context(), "phone")).Silent; got != want {
+				f.t.Errorf("at the %s: silent is %t", p.at.name, got)
+			}
+			p.move(homeRouter)
+		}
+	})
 	inOffice(t, "a backup gateway finds it", mapped, officeWiFi, true, func(f *fleet, p *phone) {
 		p.SetEndpoint(f.t, netip.AddrPortFrom(f.gateways[0].Addr, 51820))
 		p.move(homeRouter)
@@ -86,14 +96,15 @@ func TestGatewaysBehindNAT(t *testing.T) {
 	withFleet(t, "a gateway that joins gets no device that it would need a proxy for", 0, 0, func(f *fleet) {
 		f.startIn(mapped)
 		f.WaitReady(15*time.Second, f.gateways...)
-		for i, name := range []string{"anna", "ben"} {
+		names := []string{"anna", "ben", "carl", "dora"}
+		for i, name := range names {
 			f.newPhone(byte(i+1), mapped, unfiltered, f.phoneFile(name, false)).wantBack(time.Second, time.Second)
 		}
 		f.startIn(mapped)
-		for _, want := range []int{0, 1} {
+		for _, want := range []int{0, 2} {
 			time.Sleep(10 * time.Second)
 			n := 0
-			for _, name := range []string{"anna", "ben"} {
+			for _, name := range names {
 				if succeeds(f.last().ShowDevice(f.t.Context(), name)).Gateway == "b" {
 					n++
 				}
@@ -176,6 +187,18 @@ func TestPhoneMovesInTakeover(t *testing.T) {
 		p.move(carrierNAT)
 		go func() { _, _ = f.gateways[0].Drain(f.t.Context(), api.Drain{}) }() // it leaves the phone proxied
 		time.Sleep(20 * time.Millisecond)
+		p.wantBack(stepWatch, time.Second)
+	})
+	inOffice(t, "it wakes as the claim expires", oneLAN, unfiltered, false, func(f *fleet, p *phone) {
+		f.Internet.SetFaults(vpntest.Faults{Latency: 15 * time.Millisecond})
+		p.sleep()
+		seen := tap(f.World)
+		go func() { _, _ = f.gateways[0].Drain(f.t.Context(), api.Drain{}) }() // it waits for the phone
+		for callsIn(seen) == 0 {
+			time.Sleep(time.Millisecond)
+		}
+		time.Sleep(2*time.Second - 30*time.Millisecond)
+		p.wake(unfiltered)
 		p.wantBack(stepWatch, time.Second)
 	})
 	inOffice(t, "after the renewal has left", oneLAN, unfiltered, false, func(f *fleet, p *phone) {

@@ -110,6 +110,9 @@ func (m *Manager) OnEvent(e vpn.Event) {
 	if write && (e.Kind == vpn.Confirmed || e.Kind == vpn.Roamed) {
 		m.closeLeftPath(row)
 	}
+	if e.Kind == vpn.Answered {
+		m.prolongClaim(e.Device)
+	}
 	if e.Kind == vpn.Initiating {
 		m.startClaimTimer(e.Device)
 		m.noteCall(e)

@@ -23,6 +23,7 @@ const (
 	recallEnd      = time.Hour        // after the last failure: by then a deaf gateway has stopped trying
 	stayTime       = 15 * time.Second // into a split, by which the larger side has taken the devices that it reaches
 	claimTimeout   = 2 * time.Second  // for the answer to the first handshake under a claim
+	confirmTimeout = time.Second      // for the first message after a response under a claim
 )
 
 // patience returns the silence after which a device is recalled that was recalled so often before. It grows because most
@@ -123,6 +124,14 @@ func (m *Manager) startClaimTimer(k cluster.Key) {
 	if deadline, ok := m.claims[k]; ok && deadline.IsZero() {
 		m.claims[k] = time.Now().Add(claimTimeout)
 		wake(m.failover.wakeup)
+	}
+}
+
+// prolongClaim keeps a claim while a device that has sent an initiation confirms the response. If its previous owner took the
+// device back meanwhile, this gateway would drop the new keys that the device is about to use. m.mu is held.
+func (m *Manager) prolongClaim(k cluster.Key) {
+	if deadline, least := m.claims[k], time.Now().Add(confirmTimeout); !deadline.IsZero() && deadline.Before(least) {
+		m.claims[k] = least
 	}
 }
 
