@@ -272,6 +272,9 @@ type Device struct {
 
 	Conflicts []string `json:"conflicts,omitempty"` // IDs of those about it
 
+	// Silent means that its gateway has a session with it, but has not heard it for longer than the keepalive of 25 s.
+	Silent bool `json:"silent,omitempty"`
+
 	Tags    []string   `json:"tags,omitempty"`
 	Owner   string     `json:"owner"` // name of the person who added it as their own; "": nobody
 	Note    string     `json:"note"`

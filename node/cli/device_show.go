@@ -148,6 +148,9 @@ func failureText(f api.Failure, d api.Device) string {
 // deviceMarks is what follows the gateway of a device that has problems.
 func deviceMarks(d api.Device) string {
 	var marks []string
+	if d.Silent {
+		marks = append(marks, "silent")
+	}
 	if r := d.Reach; r != nil && r.Dependent {
 		if f := r.Failures[len(r.Failures)-1]; f.Outcome == api.CutOff {
 			marks = append(marks, "depends on "+f.Gateway)

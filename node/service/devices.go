@@ -259,7 +259,7 @@ func (s *Service) device(d *indexedDevice, names map[cluster.Node]string, stats 
 	out.Networks = convertNetworks[api.BranchNetwork](d.Networks)
 	v := s.sessions.Device(d.Key, stats)
 	if v.Connected {
-		out.Gateway, out.Endpoint = names[v.Gateway], vpn.AddrText(v.Endpoint)
+		out.Gateway, out.Endpoint, out.Silent = names[v.Gateway], vpn.AddrText(v.Endpoint), v.Silent
 	}
 	if v.Connected || v.CutOff {
 		out.Reach = s.sessions.Reach(d.Key, stats, func(n cluster.Node) string { return gatewayName(n, names) })

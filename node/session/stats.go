@@ -117,6 +117,7 @@ func (m *Manager) Served() int {
 type Device struct {
 	Connected        bool
 	CutOff           bool           // a gateway has its keys, but the gateway that it sends to is dead
+	Silent           bool           // Connected, but not heard for silentAfter
 	Gateway          cluster.Node   // valid if Connected
 	Endpoint         netip.AddrPort // valid if Connected
 	Handshake        time.Time      // the last one; zero: none is known
@@ -141,6 +142,7 @@ func (m *Manager) Device(k cluster.Key, stats Stats) Device {
 	d.CutOff = connected && owned && !m.routeLives(owner)
 	if connected && owned && !d.CutOff {
 		d.Connected, d.Gateway, d.Endpoint = true, owner.Owner, s.Endpoint
+		d.Silent = s.Silent && s.gateway == owner.Owner
 		if s.gateway == owner.Owner && s.Since > 0 {
 			d.Since = time.Unix(s.Since, 0).UTC()
 		}
