@@ -78,6 +78,12 @@ func (d *Device) Up() error {
 // again.
 func (d *Device) Down() { d.dev.Close() }
 
+// Sleep stops the client. It keeps its endpoints and loses its keys.
+func (d *Device) Sleep() error { return d.dev.Down() }
+
+// Wake ends Sleep.
+func (d *Device) Wake() error { return d.dev.Up() }
+
 // Roam gives the client another socket, at another port.
 func (d *Device) Roam() error { return d.dev.IpcSet("listen_port=0\n") }
 
