@@ -218,6 +218,7 @@ export interface Device {
   enabled: boolean
   problems: Array<string> | null
   conflicts?: Array<string> | null
+  silent?: boolean
   tags?: Array<string> | null
   owner: string
   note: string
