@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net/netip"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -183,7 +184,8 @@ func TestLabNeverWorseThanOneServer(t *testing.T) {
 	o.pingAll(phones, time.Second)
 	var lags labtest.Durations
 	for step := range steps {
-		drained := o.gateways[random.IntN(len(o.gateways))]
+		owner := ownerNames(o.gateways[0])[fmt.Sprint("phone", random.IntN(stories))]
+		drained := o.gateways[max(0, slices.IndexFunc(o.gateways, func(g *labtest.Gateway) bool { return g.Name == owner }))]
 		if step == 2 {
 			o.addGateway()
 			o.lab.Observe(7 * time.Second) // it is given devices
