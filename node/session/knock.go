@@ -22,7 +22,8 @@ const kindCall = "call-device"
 
 const (
 	knockWait    = 300 * time.Millisecond // for news of the device's ordinary handshake, and of its other paths
-	answeredWait = 2 * time.Second        // for the end of that handshake, if a gateway has answered it; for the last gateway's path
+	answeredWait = 2 * time.Second        // for the end of that handshake, if a gateway has answered it
+	lastPathWait = callRetry              // for the path to its last gateway, if the first handshake of that path fails
 	knockLife    = 10 * time.Second       // for which a knock waits until this gateway may act
 	sameBoot     = 500 * time.Millisecond // all peers of a device initiate within this time
 	maxKnocks    = 1 << 16
@@ -98,7 +99,7 @@ func (f knockFacts) decide() (call, again bool) {
 	switch {
 	case f.served, f.fixed, f.yields && !f.booted, f.age > knockLife:
 		return false, false
-	case f.held, (f.answered || f.awaitsLast) && f.age < answeredWait:
+	case f.held, f.answered && f.age < answeredWait, f.awaitsLast && f.age < lastPathWait:
 		return false, true
 	}
 	return true, false

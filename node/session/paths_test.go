@@ -108,7 +108,7 @@ func TestKnockDecision(t *testing.T) {
 		"its handshake is under way":        {knockFacts{booted: true, answered: true}, false, true},
 		"the response was lost":             {knockFacts{booted: true, answered: true, age: answeredWait}, true, false},
 		"no path to its last gateway yet":   {knockFacts{awaitsLast: true}, false, true},
-		"no path to its last gateway":       {knockFacts{awaitsLast: true, age: answeredWait}, true, false},
+		"no path to its last gateway":       {knockFacts{awaitsLast: true, age: lastPathWait}, true, false},
 		"a keepalive on the smaller side":   {knockFacts{yields: true}, false, false},
 		"a boot on the smaller side":        {knockFacts{booted: true, yields: true}, true, false},
 		"this gateway may not act yet":      {knockFacts{held: true}, false, true},
