@@ -57,7 +57,8 @@ type UserspaceConfig struct {
 	// a net.Dialer.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 
-	// Routed reports whether Dial has a route to an IPv6 address, as [HostRoutes] does. It must not block. nil: to all.
+	// Routed reports whether Dial has a route to an IPv6 address, as [HostRoutes] does. It must not block. An answer is
+	// kept for up to a second. nil: to all.
 	Routed func(netip.Addr) bool
 
 	// Guards reports whether the rules keep a link-local or translated IPv4 destination closed to a source. The protocol is
@@ -87,6 +88,7 @@ type Userspace struct {
 	own    atomic.Pointer[[]netip.Addr]
 	dial   func(ctx context.Context, network, address string) (net.Conn, error)
 	routed func(netip.Addr) bool
+	routes routeCache
 	guards func(protocol uint8, src netip.Addr, dst netip.AddrPort) bool
 	log    *slog.Logger
 

@@ -4,6 +4,8 @@ import (
 	"net"
 	"net/netip"
 	"slices"
+	"sync"
+	"time"
 
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 )
@@ -56,7 +58,33 @@ func (u *Userspace) Refuses(packet []byte) bool {
 		return false
 	}
 	dst := fromStack(ip.DestinationAddress())
-	return forwardable(dst, *u.own.Load()) && !u.routed(dst)
+	return forwardable(dst, *u.own.Load()) && !u.routes.lookup(dst, u.routed)
+}
+
+const (
+	routeCacheTime = time.Second
+	routeCacheSize = 4096 // destinations
+)
+
+// routeCache keeps the answers of UserspaceConfig.Routed, each of which may cost a socket.
+type routeCache struct {
+	mu      sync.Mutex
+	expires time.Time // of all answers
+	answers map[netip.Addr]bool
+}
+
+func (c *routeCache) lookup(dst netip.Addr, routed func(netip.Addr) bool) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if now := time.Now(); !now.Before(c.expires) || len(c.answers) >= routeCacheSize {
+		c.expires, c.answers = now.Add(routeCacheTime), map[netip.Addr]bool{}
+	}
+	answer, ok := c.answers[dst]
+	if !ok {
+		answer = routed(dst)
+		c.answers[dst] = answer
+	}
+	return answer
 }
 
 // HostRoutes reports whether this host has a route and a source address for a destination. It sends nothing.
