@@ -26,7 +26,7 @@ type Branch struct {
 	Mapped   []BranchNetwork // those of Prefixes that have a LAN
 }
 
-// Reserved returns the unusable prefixes that a branch could have. They are routed nowhere, but no shorter prefix gets their
+// Reserved returns the unusable prefixes that a branch could have. No shorter prefix except a default route gets their
 // addresses: the rules of that network or branch would then hold for them.
 func (b Branch) Reserved() (all []netip.Prefix) {
 	for _, e := range b.Unusable {

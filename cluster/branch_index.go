@@ -29,11 +29,12 @@ type branchIndex struct {
 // read only. See KindBranch for changes.
 func (s *Store) Branches() []Branch { return s.branches.table.Load().all }
 
-// BranchPrefixes returns the Prefixes of all branches, the oldest claim first. The slice is shared: read only.
-func (s *Store) BranchPrefixes() []netip.Prefix { return s.branches.table.Load().prefixes }
-
-// ReservedPrefixes returns the Reserved prefixes of all branches. The slice is shared: read only.
-func (s *Store) ReservedPrefixes() []netip.Prefix { return s.branches.table.Load().reserved }
+// BranchPrefixes returns the Prefixes of all branches, the oldest claim first, and their Reserved prefixes at the same moment.
+// The slices are shared: read only.
+func (s *Store) BranchPrefixes() (usable, reserved []netip.Prefix) {
+	t := s.branches.table.Load()
+	return t.prefixes, t.reserved
+}
 
 // Branch returns a device's entry in Branches, or the zero value. It reads nothing.
 func (s *Store) Branch(key Key) Branch { return s.branches.table.Load().byKey[key] }
@@ -105,7 +106,7 @@ func (x *branchIndex) follow(changes []changedEntity) (stale bool) {
 
 // settleBranches publishes a new table, and returns the devices for which it differs.
 func (s *Store) settleBranches() (changed []Key, err error) {
-	obstacles, err := s.branchObstacles()
+	obstacles, err := s.branchObstacles(NetworkEdits{})
 	if err != nil {
 		return nil, err
 	}
@@ -133,14 +134,14 @@ func (s *Store) publishBranches() (changed []Ref) {
 	return changed
 }
 
-// branchObstacles returns what goes before all branches, as committed.
-func (s *Store) branchObstacles() ([]obstacle, error) {
+// branchObstacles returns what goes before all branches, as committed and then changed by edits.
+func (s *Store) branchObstacles(edits NetworkEdits) ([]obstacle, error) {
 	pool, err1 := s.Pool()
 	if errors.Is(err1, ErrNoPool) { // it has not arrived yet
 		err1 = nil
 	}
 	gateways, err2 := s.Gateways()
-	networks, err3 := s.Networks()
+	networks, _, err3 := s.networksAfter(edits)
 	if errors.Is(err3, ErrNoPool) {
 		err3 = nil
 	}

@@ -225,7 +225,7 @@ func TestDefaultRouteLacksGateways(t *testing.T) {
 	})
 }
 
-// The unusable prefixes lie inside a network, a default route and a branch.
+// The unusable prefixes lie inside a network, a default route and a branch. Only the default route gets their addresses.
 func TestUnusablePrefixIsReserved(t *testing.T) {
 	s := twoRouters(t, openReplica(t, 0))
 	addNetwork(t, s, "all", "0.0.0.0/0")
@@ -234,14 +234,17 @@ func TestUnusablePrefixIsReserved(t *testing.T) {
 	check(t, setBehind(t, s, 2, "172.20.0.0/24 203.0.113.0/24"))
 	virtual := []netip.Addr{netip.MustParseAddr("172.20.0.1"), netip.MustParseAddr("203.0.113.1")}
 	check(t, s.PutGateway(t.Context(), Gateway{Node: testNode(0), Name: "gw", Virtual: virtual}))
-	wantHolders(t, s, map[string]string{"172.20.0.9": "", "172.20.1.9": "corp", "203.0.113.9": "all"})
+	wantHolders(t, s, map[string]string{"172.20.0.9": "all", "172.20.0.1": "", "172.20.1.9": "corp", "203.0.113.9": "all"})
 
 	d, err := s.Device(testKey(2))
 	check(t, err)
 	w := DesiredDevice{Name: d.Name, Key: d.Key, Enabled: true, Networks: splitNetworks([]byte("192.168.9.0/24=10.0.0.0/24 128.0.0.0/1"))}
 	_, err = s.ApplyDevices(t.Context(), []DeviceEdit{{&d, &w, true}}, nil)
 	check(t, err)
-	wantHolders(t, s, map[string]string{"192.168.9.9": "", "192.168.8.9": "br1", "172.20.0.9": "corp", "203.0.113.9": "all"})
+	wantHolders(t, s, map[string]string{"192.168.9.9": "all", "192.168.8.9": "br1", "172.20.0.9": "corp", "203.0.113.9": "all"})
+
+	check(t, s.RemoveNetwork(t.Context(), "all", false))
+	wantHolders(t, s, map[string]string{"192.168.9.9": "", "192.168.8.9": "br1"})
 }
 
 func TestNetworkThatABranchNeeds(t *testing.T) {
@@ -252,8 +255,9 @@ func TestNetworkThatABranchNeeds(t *testing.T) {
 	change := func(prefix string) error {
 		return s.EditNetwork(t.Context(), "lan", func(n *Network) error { n.Prefixes = splitPrefixes([]byte(prefix)); return nil })
 	}
+	const want = `"lan" must keep the gateway's address: otherwise 172.16.0.0/12 of device "br1"`
 	for _, err := range []error{s.RemoveNetwork(t.Context(), "lan", false), change("172.16.0.0/25"), change("172.0.0.0/8")} {
-		if !errors.As(err, new(*NetworkError)) || !strings.Contains(err.Error(), `"lan" is needed: without it 172.16.0.0/12 of device "br1"`) {
+		if !errors.As(err, new(*NetworkError)) || !strings.Contains(err.Error(), want) {
 			t.Errorf("got %v", err)
 		}
 	}

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -44,27 +45,30 @@ func (s *Store) claiming(ctx context.Context, edits []DeviceEdit, settings map[s
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
-	if err := s.CheckBranches(edits, settings); err != nil {
+	if err := s.CheckBranches(edits, settings, NetworkEdits{}); err != nil {
 		return err
 	}
 	return write()
 }
 
-// CheckBranches returns why ApplyDevices would refuse the networks that edits give to devices: a *BranchError or
-// a *LimitError. It writes nothing.
-func (s *Store) CheckBranches(edits []DeviceEdit, settings map[string][]byte) error {
+// CheckBranches returns why ApplyDevices would refuse the networks that edits give to devices, once networks is applied: a
+// *BranchError or a *LimitError. Without networks.Force it returns a *NetworkError if a branch that stays would no longer be
+// routed. It writes nothing.
+func (s *Store) CheckBranches(edits []DeviceEdit, settings map[string][]byte, networks NetworkEdits) error {
 	claiming := filter(edits, DeviceEdit.claimsNetworks)
-	if len(claiming) == 0 {
+	mustStay := len(networks.Put)+len(networks.Remove) > 0 && !networks.Force
+	if len(claiming) == 0 && !mustStay {
 		return nil
 	}
-	obstacles, err := s.branchObstacles()
+	obstacles, err := s.branchObstacles(networks)
 	if err != nil {
 		return err
 	}
 	if prefix, err := ParsePool(string(settings[SettingPool])); err == nil {
 		obstacles = append(obstacles, poolObstacles(Pool{Prefixes: []netip.Prefix{prefix}})...)
 	}
-	table := settleBranches(s.branches.claimsAfter(edits), obstacles)
+	claims := s.branches.claimsAfter(edits)
+	table := settleBranches(claims, obstacles)
 	for _, e := range claiming {
 		if n := len(e.New.Networks); n > MaxNetworks {
 			return &LimitError{What: fmt.Sprintf("number of networks of device %q", e.New.Name), Got: n, Max: MaxNetworks}
@@ -78,7 +82,12 @@ func (s *Store) CheckBranches(edits []DeviceEdit, settings map[string][]byte) er
 			return unusable[0]
 		}
 	}
-	return nil
+	if !mustStay {
+		return nil
+	}
+	before, err1 := s.NetworksWithoutRoutes()
+	obstaclesBefore, err2 := s.branchObstacles(NetworkEdits{})
+	return cmp.Or(err1, err2, checkBranchesStay(settleBranches(claims, obstaclesBefore), before, obstacles))
 }
 
 // claimsAfter returns all claims as edits would leave them.

@@ -92,19 +92,11 @@ func (n Network) contains(a netip.Addr) bool {
 
 // Networks returns all networks, by name. Of two with the same prefix, the older one has it; the pool goes before both.
 // The result changes with networks, branches, gateways, admissions and the setting "pool".
-func (s *Store) Networks() (all []Network, err error) {
-	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
-		all, err = v.networks(snapshot{txn})
-		return err
-	})
+func (s *Store) Networks() ([]Network, error) {
+	all, pool, err := s.networksAfter(NetworkEdits{})
 	if err != nil || len(all) == 0 {
 		return nil, err
 	}
-	pool, err := s.PoolInUse()
-	if err != nil {
-		return nil, err
-	}
-	shadow(all, pool.All())
 	var gateways []Gateway
 	if slices.ContainsFunc(all, func(n Network) bool { return slices.ContainsFunc(n.Prefixes, IsDefaultRoute) }) {
 		if gateways, err = s.Gateways(); err != nil {
@@ -112,29 +104,65 @@ func (s *Store) Networks() (all []Network, err error) {
 		}
 	}
 	route(all, pool, s.branches.table.Load(), gateways)
-	slices.SortFunc(all, func(a, b Network) int { return strings.Compare(a.Name, b.Name) })
 	return all, nil
 }
 
+// NetworksWithoutRoutes is Networks for callers that need no Routes, of which a default route can have thousands.
+func (s *Store) NetworksWithoutRoutes() ([]Network, error) {
+	all, _, err := s.networksAfter(NetworkEdits{})
+	return all, err
+}
+
+// networksAfter returns the networks as edits would leave them, by name and without Routes. If there are any, it also returns
+// the pool in use.
+func (s *Store) networksAfter(edits NetworkEdits) (all []Network, pool Pool, err error) {
+	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
+		all, err = v.networks(snapshot{txn})
+		return err
+	})
+	all = filter(all, func(n Network) bool { return !slices.Contains(edits.Remove, n.Name) })
+	for _, n := range edits.Put {
+		if i := slices.IndexFunc(all, func(o Network) bool { return o.Name == n.Name }); i >= 0 {
+			all[i] = n
+		} else {
+			all = append(all, n)
+		}
+	}
+	if err != nil || len(all) == 0 {
+		return nil, pool, err
+	}
+	if pool, err = s.PoolInUse(); err != nil {
+		return nil, pool, err
+	}
+	shadow(all, pool.All())
+	slices.SortFunc(all, func(a, b Network) int { return strings.Compare(a.Name, b.Name) })
+	return all, pool, nil
+}
+
 // route gives each network its Routes: its Prefixes without the pool and the longer prefixes of other networks and of branches.
-// A default route lacks the addresses of gateways, so that administrators reach them while its exits are dead. It keeps the
-// Reserved prefixes of branches, which would otherwise leave with another outer address.
+// A default route has all that is routed nowhere else, so also the Reserved prefixes of branches, which would otherwise leave
+// with another outer address. It lacks the addresses of gateways, so that administrators reach them while its exits are dead.
 func route(networks []Network, pool Pool, branches *branchTable, gateways []Gateway) {
-	taken := slices.Concat(pool.All(), branches.prefixes)
+	taken := slices.Concat(pool.All(), branches.prefixes, branches.reserved)
 	for _, n := range networks {
 		taken = append(taken, n.Prefixes...)
 	}
-	var hosts []netip.Prefix
+	forNamed, elsewhere := NewRanges(taken), pool.All()
+	for i, n := range networks {
+		networks[i].Routes = forNamed.Remaining(filter(n.Prefixes, func(p netip.Prefix) bool { return !IsDefaultRoute(p) }))
+		elsewhere = append(elsewhere, networks[i].Routes...)
+	}
+	for _, b := range branches.all {
+		elsewhere = append(elsewhere, b.Networks...)
+	}
 	for _, g := range gateways {
 		for _, a := range slices.Concat(g.addresses(), g.Further) {
-			hosts = append(hosts, prefixAt(a, a.BitLen()))
+			elsewhere = append(elsewhere, prefixAt(a, a.BitLen()))
 		}
 	}
-	forNamed, forDefault := NewRanges(taken, branches.reserved), NewRanges(taken, hosts)
-	for i := range networks {
-		n := &networks[i]
-		named := filter(n.Prefixes, func(p netip.Prefix) bool { return !IsDefaultRoute(p) })
-		n.Routes = append(forNamed.Remaining(named), forDefault.Remaining(filter(n.Prefixes, IsDefaultRoute))...)
+	forDefault := NewRanges(elsewhere)
+	for i, n := range networks {
+		networks[i].Routes = append(n.Routes, forDefault.Remaining(filter(n.Prefixes, IsDefaultRoute))...)
 	}
 }
 

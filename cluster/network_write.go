@@ -187,19 +187,16 @@ func (s *Store) editNetworks(t *tx, edits NetworkEdits) (err error) {
 	if edits.Force {
 		return nil
 	}
-	return s.checkBranchesStay(t, before)
-}
-
-// checkBranchesStay refuses to take a gateway's address out of a network if a branch surrounds it, see gatewayObstacles. before
-// is the networks before this transaction has changed them.
-func (s *Store) checkBranchesStay(t *tx, before []Network) error {
 	after, err1 := t.networks()
 	gateways, err2 := s.Gateways()
-	if err := cmp.Or(err1, err2); err != nil {
-		return err
-	}
-	for _, o := range gatewayObstacles(gateways, after) {
-		b, prefix, found := t.branches.find(o.blocks)
+	return cmp.Or(err1, err2, checkBranchesStay(t.branches, before, gatewayObstacles(gateways, after)))
+}
+
+// checkBranchesStay refuses to take a gateway's address out of a network if a branch surrounds it, see gatewayObstacles. branches
+// were settled with the networks before the change; obstacles are those after the change.
+func checkBranchesStay(branches *branchTable, before []Network, obstacles []obstacle) error {
+	for _, o := range obstacles {
+		b, prefix, found := branches.find(o.blocks)
 		if !found {
 			continue
 		}
@@ -208,7 +205,8 @@ func (s *Store) checkBranchesStay(t *tx, before []Network) error {
 		})
 		if i >= 0 {
 			return &NetworkError{
-				before[i].Name, fmt.Sprintf("is needed: without it %s of device %q is not routed, because that %s", prefix, b.Name, o.reason),
+				before[i].Name,
+				fmt.Sprintf("must keep the gateway's address: otherwise %s of device %q is not routed, because it %s", prefix, b.Name, o.reason),
 				fmt.Sprintf("first run `gatemesh device set %s --networks`; `network remove` and `config apply` also take --force", b.Name),
 			}
 		}

@@ -289,16 +289,16 @@ func (r *Rules) readLayout(gateways bool) (l Layout, err error) {
 
 // readRanges replaces the networks behind gateways and behind devices.
 func (s *RuleState) readRanges(store *cluster.Store) error {
-	s.Networks, s.Routed, s.Branches = map[string][]netip.Prefix{}, map[string][]netip.Prefix{}, map[cluster.Key][]netip.Prefix{}
-	all, err := store.Networks()
+	s.Networks, s.Routed = map[string][]netip.Prefix{}, map[string][]netip.Prefix{}
+	s.Branches, s.Reserved = map[cluster.Key][]netip.Prefix{}, map[cluster.Key][]netip.Prefix{}
+	all, err := store.NetworksWithoutRoutes()
 	for _, n := range all {
 		if s.Networks[n.Name] = n.Prefixes; n.Routed {
 			s.Routed[n.Name] = n.Prefixes
 		}
 	}
 	for _, b := range store.Branches() {
-		s.Branches[b.Key] = b.Prefixes
+		s.Branches[b.Key], s.Reserved[b.Key] = b.Prefixes, b.Reserved()
 	}
-	s.Reserved = store.ReservedPrefixes()
 	return err
 }

@@ -17,8 +17,8 @@ type RuleState struct {
 	Selectable map[cluster.Key]Selectable
 	Branches   map[cluster.Key][]netip.Prefix
 	Networks   map[string][]netip.Prefix
-	Routed     map[string][]netip.Prefix // those of Networks that are not masqueraded
-	Reserved   []netip.Prefix            // see [cluster.Branch.Reserved]
+	Routed     map[string][]netip.Prefix      // those of Networks that are not masqueraded
+	Reserved   map[cluster.Key][]netip.Prefix // see [cluster.Branch.Reserved]
 	Layout
 }
 
@@ -75,9 +75,9 @@ func (s RuleState) WithNetworks(edits cluster.NetworkEdits) RuleState {
 	return s
 }
 
-// WithBranch returns the state after the networks behind a device have changed.
+// WithBranch returns the state after the networks behind a device have changed. It takes all of them for usable.
 func (s RuleState) WithBranch(key cluster.Key, prefixes []netip.Prefix) RuleState {
-	s.Branches = withEntry(s.Branches, key, prefixes)
+	s.Branches, s.Reserved = withEntry(s.Branches, key, prefixes), withEntry(s.Reserved, key, nil)
 	return s
 }
 
@@ -274,7 +274,7 @@ type selection struct {
 
 func (s RuleState) selection() selection {
 	x := selection{byTag: map[string][]cluster.Key{}, byRuleID: map[string][]cluster.Key{}, branches: map[cluster.Key][]netip.Prefix{}}
-	x.ranges = cluster.NewRanges(s.Pool, allPrefixes(s.Networks), allPrefixes(s.Branches), s.Reserved)
+	x.ranges = cluster.NewRanges(s.Pool, allPrefixes(s.Networks), allPrefixes(s.Branches), allPrefixes(s.Reserved))
 	for key, prefixes := range s.Branches {
 		x.branches[key] = x.ranges.Remaining(prefixes)
 	}

@@ -188,7 +188,7 @@ func TestRulesOfNestedRanges(t *testing.T) {
 	}
 	nested := func(d cluster.Defaults, rules ...string) *CompiledRules {
 		s := ruleState(t, d, rules...)
-		s.Reserved = []netip.Prefix{netip.MustParsePrefix("10.6.0.0/24"), netip.MustParsePrefix("10.20.6.0/24")}
+		s.Reserved = map[cluster.Key][]netip.Prefix{{3}: {netip.MustParsePrefix("10.6.0.0/24"), netip.MustParsePrefix("10.20.6.0/24")}}
 		return s.WithBranch(cluster.Key{2}, []netip.Prefix{netip.MustParsePrefix("10.20.7.0/24")}).
 			WithNetworks(cluster.NetworkEdits{Put: []cluster.Network{
 				network("corp", "10.0.0.0/8", true), network("cloud", "10.5.0.0/16", false),

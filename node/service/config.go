@@ -79,14 +79,14 @@ func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (api.Confi
 		return out, err
 	}
 	edits, err := s.changedDevices(a, settings)
-	if err == nil {
-		err = s.store.CheckBranches(edits, settings)
-	}
 	if err != nil {
 		return out, configError(err)
 	}
 	networks, err := s.planNetworks(ctx, a)
-	if err = cmp.Or(err, checkApart(networks.Put, edits, settings)); err != nil {
+	if err == nil {
+		err = s.checkTogether(networks.NetworkEdits, edits, settings, a.Force || a.DryRun)
+	}
+	if err != nil {
 		return out, err
 	}
 	changes = append(changes, networks.changes...)

@@ -74,32 +74,22 @@ func (s *Service) planNetworks(ctx context.Context, a api.ConfigApply) (plan net
 		return plan, api.Errorf(api.Invalid, "add --merge to keep them, or --remove to remove them",
 			"%d networks are not in the file: %s", len(plan.Remove), nameFew(plan.Remove))
 	}
-	plan.Force = a.Force || a.DryRun
+	plan.Force = true // checkTogether checks the branches as the document leaves them
 	return plan, networkError("", s.store.TryNetworks(ctx, plan.NetworkEdits))
 }
 
-// checkApart refuses networks that lie in the new pool, or have the prefix of a new branch, of the same document. The store
-// sees that only once the networks are written.
-func checkApart(networks []cluster.Network, edits []cluster.DeviceEdit, settings map[string][]byte) error {
-	check := func(with string, clash func(other, p netip.Prefix) bool, others ...netip.Prefix) error {
-		for _, other := range others {
-			for _, n := range networks {
-				if i := slices.IndexFunc(n.Prefixes, func(p netip.Prefix) bool { return clash(other, p) }); i >= 0 {
-					return api.Errorf(api.Invalid, "a prefix can be in one place only: choose another range",
-						"network %q cannot have %s, which overlaps %s (%s)", n.Name, n.Prefixes[i], with, other)
-				}
-			}
-		}
-		return nil
-	}
-	pool, _ := cluster.ParsePool(string(settings[cluster.SettingPool])) // zero, which overlaps nothing, if it stays
-	err := check("the address pool", cluster.Covers, pool)
-	for _, e := range edits {
-		if err == nil && e.New != nil && (e.Old == nil || e.New.ChangesNetworks(e.Old)) {
-			err = check(fmt.Sprintf("a network behind device %q", e.New.Name), func(a, b netip.Prefix) bool { return a == b }, cluster.BranchPrefixesOf(e.New.Networks)...)
+// checkTogether checks the networks, the branches and the pool of a document against each other. The store sees them together
+// only once the networks are written. With force, a branch that stays may become unusable.
+func (s *Service) checkTogether(networks cluster.NetworkEdits, edits []cluster.DeviceEdit, settings map[string][]byte, force bool) error {
+	pool, _ := cluster.ParsePool(string(settings[cluster.SettingPool])) // zero, which covers nothing, if it stays
+	for _, n := range networks.Put {
+		if i := slices.IndexFunc(n.Prefixes, func(p netip.Prefix) bool { return cluster.Covers(pool, p) }); i >= 0 {
+			return api.Errorf(api.Invalid, "a prefix can be in one place only: choose another range",
+				"network %q cannot have %s, which overlaps the address pool (%s)", n.Name, n.Prefixes[i], pool)
 		}
 	}
-	return err
+	networks.Force = force
+	return networkError("", s.store.CheckBranches(edits, settings, networks))
 }
 
 func changedFields(was, is api.NewNetwork) (fields []string) {

@@ -33,7 +33,7 @@ type clusterRoutes struct {
 // clusterRoutes returns the routes as they will be once a branch with the coming networks has been added.
 func (s *Service) clusterRoutes(gateways fileGateways, coming ...netip.Prefix) (r clusterRoutes, err error) {
 	pool, err1 := s.store.PoolInUse()
-	networks, err2 := s.store.Networks()
+	networks, err2 := s.store.NetworksWithoutRoutes()
 	setting, err3 := s.store.AdminSetting(cluster.SettingDeviceAllowedIPs)
 	summaryText, err4 := s.store.AdminSetting(cluster.SettingBranchSummary)
 	summary, _ := cluster.ParseBranchSummary(summaryText) // both were checked when they were set
@@ -44,9 +44,10 @@ func (s *Service) clusterRoutes(gateways fileGateways, coming ...netip.Prefix) (
 	for _, g := range gateways {
 		r.gateways = append(append(r.gateways, g.ip), g.Virtual...)
 	}
-	branches := slices.Concat(s.store.BranchPrefixes(), coming)
+	usable, reserved := s.store.BranchPrefixes()
+	branches := slices.Concat(usable, coming)
 	r.pool, r.networks = pool.All(), slices.DeleteFunc(r.networks, cluster.IsDefaultRoute)
-	r.ranges = cluster.NewRanges(r.pool, r.networks, branches, s.store.ReservedPrefixes())
+	r.ranges = cluster.NewRanges(r.pool, r.networks, branches, reserved)
 	r.networks = append(r.networks, summary...)
 	r.addBranches(branches)
 	return r, cmp.Or(err1, err2, err3, err4)
