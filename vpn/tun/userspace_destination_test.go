@@ -10,14 +10,14 @@ import (
 )
 
 func TestUserspaceCachesRoutes(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		routed, lookups := netip.MustParseAddr("2001:db8::1"), 0
-		u, err := NewUserspace(UserspaceConfig{Routed: func(dst netip.Addr) bool { lookups++; return dst == routed }})
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer u.Close()
-		refuses := func(dst netip.Addr) bool { return u.Refuses(vpntest.EchoRequest(sender6, dst, 1, 1, nil)) }
+	routed, lookups := netip.MustParseAddr("2001:db8::1"), 0
+	u, err := NewUserspace(UserspaceConfig{Routed: func(dst netip.Addr) bool { lookups++; return dst == routed }})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer u.Close()
+	refuses := func(dst netip.Addr) bool { return u.Refuses(vpntest.EchoRequest(sender6, dst, 1, 1, nil)) }
+	synctest.Test(t, func(t *testing.T) { // the goroutines of the stack would stop the fake clock
 		for second := range 2 {
 			for range 10 {
 				if refuses(routed) || !refuses(routed.Next()) {
