@@ -65,6 +65,7 @@ const known: Record<string, { label: string; choices?: string[]; warning?: strin
   "client-balancers": { label: "Balancers of clients" },
   "load-balancer": { label: "Load balancer", choices: ["", "health-checked", "unchecked", "absent"] },
   "gateway-mtu": { label: "MTU of gateways" },
+  "gateway-nat": { label: "NAT in front of gateways", choices: ["", "one-to-one", "absent"] },
   "gateway-port": {
     label: "UDP port",
     warning: "Devices whose file has the old port cannot reach a gateway that has restarted.",

@@ -403,6 +403,7 @@ export interface Gateway {
   site: string
   probe: string
   probe_state: string
+  no_nat: Array<string> | null
   addresses: Array<string> | null
   holds: Array<string> | null
   admitted_by: string
