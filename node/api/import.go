@@ -45,7 +45,7 @@ type WireGuardServer struct {
 	MTU        int    `json:"mtu"`         // of its interface, in bytes; 0: not set
 	// Addresses are its own inside the tunnel, each with the length of its network: 10.8.0.1/24.
 	Addresses []netip.Prefix `json:"addresses"`
-	// NAT4 and NAT6 say that its files translate some addresses of its clients. Its host's firewall may do so in any case.
+	// NAT4 and NAT6 say that its files translate some addresses of its clients, or have a hook that may. Its host's firewall may do so in any case.
 	NAT4 bool `json:"nat4,omitempty"`
 	NAT6 bool `json:"nat6,omitempty"`
 	// Defaults is what its software writes into the files of new clients.

@@ -71,6 +71,9 @@ func (b *builder) explainHooks() {
 			b.noteNAT(strings.Join(h.words, " "))
 			h.explain(explanation(h.Key, b.normalForm(h.words)))
 		}
+		if h.Effect == Unknown { // a script or `nft -f` may translate
+			b.Server.NAT4, b.Server.NAT6 = true, true
+		}
 		b.Masquerades = b.Masquerades || h.Effect == Masquerades
 	}
 }
@@ -173,6 +176,10 @@ var explanations = []struct {
 		regexp.MustCompile(`^sysctl( -[qw]+)*( net.ipv[46].(ip_forward|conf.\S+.forwarding)=1)+$|^echo 1 > /proc/sys/net/\S+forward(ing)?$`), Covered,
 		"gatemesh switches forwarding on by itself",
 	},
+	{
+		regexp.MustCompile(`^sysctl( -[qw]+)*( net.ipv4.(ip_forward|conf.\S+.proxy_arp)=1)+$|^echo 1 > /proc/sys/net/\S+/proxy_arp$`), Manual,
+		"gatemesh does not switch proxy ARP on: put the setting into /etc/sysctl.d",
+	},
 	{regexp.MustCompile(inNAT + `(` + fromTunnel + `|` + toOther + `)* (-j MASQUERADE|masquerade)$`), Masquerades, hereNAT},
 	{regexp.MustCompile(`^firewall-cmd (--zone[= ]\S+ )?(--add-masquerade|--add-rich-rule=rule family=ipv[46] source address= POOL masquerade)$`), Masquerades, hereNAT},
 	{
@@ -209,7 +216,7 @@ var explanations = []struct {
 	{regexp.MustCompile(`^ip( -[46])? route (add|replace) \S+( via \S+)? dev %i$`), Manual, "gatemesh routes the networks in a client's AllowedIPs by itself; any other needs `gatemesh device set NAME --networks`"},
 }
 
-var undoes = regexp.MustCompile(`^(iptables (-t \w+ )?-[DFX]|(nft|ufw( route)?|ip( -[46])? \w+|tc \w+) (del|delete|flush)|firewall-cmd .*--remove|sysctl .*forward\w*=0|echo 0 > /proc/sys/net)\b`)
+var undoes = regexp.MustCompile(`^(iptables (-t \w+ )?-[DFX]|(nft|ufw( route)?|ip( -[46])? \w+|tc \w+) (del|delete|flush)|firewall-cmd .*--remove|sysctl .*(forward\w*|proxy_arp)=0|echo 0 > /proc/sys/net)\b`)
 
 func explanation(key, command string) (Effect, string) {
 	if strings.HasSuffix(key, "Down") && undoes.MatchString(command) {

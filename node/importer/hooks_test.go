@@ -82,6 +82,24 @@ func TestHooksThatChangeTheServer(t *testing.T) {
 	}
 }
 
+func TestUnknownHookMayTranslate(t *testing.T) {
+	for line, want := range map[string]bool{
+		"PostUp=/etc/wireguard/up.sh":                 true,
+		"PostUp=nft -f /etc/wireguard/rules":          true,
+		"PostUp=iptables -A FORWARD -i wg0 -j ACCEPT": false,
+		"PostUp=sysctl -w net.ipv4.conf.eth1.proxy_arp=1¶PostDown=sysctl -w net.ipv4.conf.eth1.proxy_arp=0": false,
+		"PostUp=echo 1 > /proc/sys/net/ipv4/conf/all/proxy_arp":                                             false,
+	} {
+		r, err := Read("-", piped("[Interface]¶"+line+"¶"+confHead))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if r.Server.NAT4 != want || r.Server.NAT6 != want {
+			t.Errorf("%s: %v, %v", line, r.Server.NAT4, r.Server.NAT6)
+		}
+	}
+}
+
 func TestNoteNAT(t *testing.T) {
 	for command, want := range map[string][2]bool{
 		"iptables -t nat -A POSTROUTING -s 10.0.0.0/25 -j MASQUERADE": {true, false},

@@ -16,6 +16,9 @@ import (
 // maxNoNAT is how many prefixes a gateway can exempt from NAT: as many as a pool has.
 const maxNoNAT = 64
 
+// globalIPv6 is the range from which global unicast addresses are allocated.
+var globalIPv6 = netip.MustParsePrefix("2000::/3")
+
 // parseNoNAT reads [api.GatewayChange.NoNAT], which may be nil.
 func parseNoNAT(text *string) (all []netip.Prefix, err error) {
 	if text == nil || *text == "" {
@@ -49,7 +52,7 @@ func routedByServer(server *api.WireGuardServer, imported []netip.Prefix, around
 		if p.Addr().Is4() {
 			return server.NAT4 || !link.ProxyARP
 		}
-		return server.NAT6 || p.Addr().IsPrivate() || link.Name != "" || err != nil
+		return server.NAT6 || !globalIPv6.Contains(p.Addr()) || link.Name != "" || err != nil
 	})
 }
 

@@ -24,7 +24,7 @@ func testLinks(p netip.Prefix) (tun.Link, error) {
 }
 
 func TestRoutedByServer(t *testing.T) {
-	imported, err := parseNoNAT(new("192.168.7.208/28,192.168.8.208/28,10.8.0.0/24,203.0.113.0/28,2001:db8:8::/64,2001:db8:7::100/120,fd08::/64"))
+	imported, err := parseNoNAT(new("192.168.7.208/28,192.168.8.208/28,10.8.0.0/24,203.0.113.0/28,2001:db8:8::/64,2001:db8:7::100/120,fd08::/64,fec0::/64,dead:beef::/64"))
 	if err != nil {
 		t.Fatal(err)
 	}
