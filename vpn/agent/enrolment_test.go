@@ -251,18 +251,27 @@ func TestFleetEnrolsWhileTheIssuerIsDead(t *testing.T) {
 		for _, c := range clients {
 			c.connects(5 * time.Second)
 		}
-		names, load := map[string]bool{}, map[string]int{}
+		// Two gateways may give out one address at the same moment. The later device then gets another address.
+		conflicts, err := f.gateways[1].ListConflicts(f.t.Context())
+		f.must(err)
+		if slices.ContainsFunc(conflicts, func(c api.Conflict) bool { return c.Reason != "readdressed" }) {
+			f.t.Errorf("conflicts: %+v", conflicts)
+		}
+		names, addresses, load := map[string]bool{}, map[string]bool{}, map[string]int{}
 		for _, d := range f.list() {
 			names[d.Name] = true
 			load[d.Gateway]++
-			if !strings.HasPrefix(d.Name, "kiosk") || !slices.Equal(d.Tags, []string{"kiosk"}) || d.Client == nil || len(d.Problems)+len(d.Conflicts) > 0 {
+			for _, a := range d.Addresses {
+				addresses[a] = true
+			}
+			if !strings.HasPrefix(d.Name, "kiosk") || !slices.Equal(d.Tags, []string{"kiosk"}) || d.Client == nil || len(d.Problems) > 0 {
 				f.t.Fatalf("%+v", d)
 			}
 		}
 		ratio := float64(max(load["b"], load["c"], load["d"])) * 3 / float64(n)
-		f.t.Logf("sessions %v, max/mean %.3f", load, ratio)
-		if len(names) != n || !names["kiosk"] || load["b"]+load["c"]+load["d"] != n || testenv.Long() && ratio > 1.05 {
-			f.t.Errorf("%d names for %d clients, sessions %v", len(names), n, load)
+		f.t.Logf("sessions %v, max/mean %.3f, %d address conflicts", load, ratio, len(conflicts))
+		if len(names) != n || len(addresses) != 2*n || !names["kiosk"] || load["b"]+load["c"]+load["d"] != n || testenv.Long() && ratio > 1.05 {
+			f.t.Errorf("%d names and %d addresses for %d clients, sessions %v", len(names), len(addresses), n, load)
 		}
 		keys, err := f.gateways[1].ListEnrolKeys(f.t.Context())
 		if err != nil || keys[0].Spent != n || keys[0].State != api.TokenUsed {
