@@ -98,9 +98,9 @@ func TestLabSetupLost(t *testing.T) {
 			p := g.Node.Start("rival", nil, "timeout", "120", "sh", "-c", "while sleep 0.05; do nft flush ruleset; done")
 			return func() { p.Kill() }
 		},
-		"another route to 100.64.0.0/16": func(g *labtest.Gateway) func() {
-			g.Run("ip", "route", "replace", "blackhole", "100.64.0.0/16")
-			return func() { g.Run("ip", "route", "del", "blackhole", "100.64.0.0/16") }
+		"another route to 100.64.0.0/12": func(g *labtest.Gateway) func() {
+			g.Run("ip", "route", "replace", "blackhole", "100.64.0.0/12")
+			return func() { g.Run("ip", "route", "del", "blackhole", "100.64.0.0/12") }
 		},
 	} {
 		counts, _ := owners(t, gws, clients)

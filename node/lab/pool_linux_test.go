@@ -113,14 +113,14 @@ func TestLabPoolLeavesCloudServices(t *testing.T) {
 		}
 	}
 	check()
-	g.CLI("cluster", "set", "pool", "100.64.0.0/15")
+	g.CLI("cluster", "set", "pool", "100.64.0.0/11")
 	clients = append(clients, lab.Client("second", g.AddDevice("second")))
-	lab.Eventually(recoverLimit, "the host routes the wider pool", func() bool { return strings.Contains(g.Run("ip", "route"), "100.64.0.0/15") })
+	lab.Eventually(recoverLimit, "the host routes the wider pool", func() bool { return strings.Contains(g.Run("ip", "route"), "100.64.0.0/11") })
 	check()
-	g.Run("ip", "route", "add", "100.66.0.0/24", "dev", "eth0")
-	_, err := g.TryCLI("cluster", "set", "pool", "100.64.0.0/14")
-	lab.Must(err != nil && strings.Contains(err.Error(), "100.66.0.0/24"), "a pool that cannot grow says why: %v", err)
-	lab.Must(!strings.Contains(g.CLI("status"), "100.64.0.0/14"), "the pool is unchanged")
+	g.Run("ip", "route", "add", "100.112.0.0/24", "dev", "eth0")
+	_, err := g.TryCLI("cluster", "set", "pool", "100.64.0.0/10")
+	lab.Must(err != nil && strings.Contains(err.Error(), "100.112.0.0/24"), "a pool that cannot grow says why: %v", err)
+	lab.Must(!strings.Contains(g.CLI("status"), "100.64.0.0/10"), "the pool is unchanged")
 }
 
 // The host has the route and the firewall rule that Tailscale sets up.

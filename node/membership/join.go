@@ -150,9 +150,10 @@ func (m *Manager) firstPool() netip.Prefix {
 	if m.cfg.Pool.IsValid() {
 		return m.cfg.Pool
 	}
-	if err := m.cfg.CheckPool(sharedAddresses); err != nil {
+	second := netip.MustParsePrefix(secondPool)
+	if err := m.cfg.CheckPool(sharedAddresses); err != nil && m.cfg.CheckPool(second) == nil {
 		m.log.Info("this host uses 100.64.0.0/10, so devices get other addresses", "pool", secondPool, "reason", err)
-		return netip.MustParsePrefix(secondPool)
+		return second
 	}
 	return netip.MustParsePrefix(DefaultPool)
 }

@@ -4,20 +4,24 @@ import (
 	"errors"
 	"log/slog"
 	"net/netip"
+	"strings"
 	"testing"
 )
 
 func TestFirstPool(t *testing.T) {
-	for _, c := range []struct{ flag, route, want string }{
-		{"", "192.168.1.0/24", "100.64.0.0/16"},
+	for _, c := range []struct{ flag, routes, want string }{
+		{"", "192.168.1.0/24", "100.64.0.0/12"},
 		{"", "100.100.100.100/32", "10.71.0.0/16"},
+		{"", "100.100.100.100/32 10.0.0.0/8", "100.64.0.0/12"},
 		{"100.80.0.0/24", "100.100.100.100/32", "100.80.0.0/24"},
 	} {
 		m := &Manager{log: slog.New(slog.DiscardHandler)}
 		m.cfg.Pool, _ = netip.ParsePrefix(c.flag)
 		m.cfg.CheckPool = func(p netip.Prefix) error {
-			if p.Overlaps(netip.MustParsePrefix(c.route)) {
-				return errors.New("overlaps")
+			for route := range strings.FieldsSeq(c.routes) {
+				if p.Overlaps(netip.MustParsePrefix(route)) {
+					return errors.New("overlaps")
+				}
 			}
 			return nil
 		}

@@ -70,9 +70,9 @@ type Config struct {
 	Stop func()
 }
 
-// DefaultPool is the pool of inner IPv4 addresses of a new cluster. It is a small part of 100.64.0.0/10, in which clouds have their
+// DefaultPool is the pool of inner IPv4 addresses of a new cluster. It is the first quarter of 100.64.0.0/10, in whose second half clouds have their
 // package mirrors and metadata services. A smaller pool would make it likely that both sides of a split give out one address.
-const DefaultPool = "100.64.0.0/16"
+const DefaultPool = "100.64.0.0/12"
 
 // secondPool replaces DefaultPool on a host that uses 100.64.0.0/10. Tailscale drops that whole range on other interfaces.
 const secondPool = "10.71.0.0/16"
