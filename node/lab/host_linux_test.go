@@ -56,6 +56,11 @@ func TestLabSetupTaken(t *testing.T) {
 		return out
 	}
 	want := state()
+	defer func() {
+		if t.Failed() {
+			t.Logf("the set-up was:\n%s\nand is:\n%s", want, state())
+		}
+	}()
 	for _, fault := range []string{
 		"nft flush ruleset",
 		"nft flush chain inet gatemesh0 postrouting",
