@@ -245,17 +245,37 @@ func TestOneMissIsNoProof(t *testing.T) {
 		}
 		f.killUnnoticed(f.ownerOf(d))
 	})
-	withFleet(t, "the next keepalive proves it", 2, 0, func(f *fleet) {
+	withFleet(t, "the path opens again at the same port", 2, 0, func(f *fleet) {
+		a := f.gateways[0]
+		d := f.repliesWithin(time.Second, f.Device(1, "anna", a, a, nodetest.NewFile, nodetest.Behind(vpntest.PortKept)))
+		f.devices = append(f.devices, d)
+		time.Sleep(2 * time.Second)
+		d.Router.Restart()
+		f.recovers(d)
+		f.drainAndReturn(a)
+		if row := f.row(d); row.Roaming != placement.Missed {
+			f.t.Errorf("want a device that has missed a path: %+v", row)
+		}
+		time.Sleep(26 * time.Second)
+		f.repliesWithin(time.Second, d)
+		time.Sleep(time.Second)
+		if row := f.row(d); !row.Proxy.IsZero() || row.Roaming.IgnoresPaths() {
+			f.t.Errorf("want a device that has followed: %+v", row)
+		}
+	})
+	withFleet(t, "a second miss proves it", 2, 0, func(f *fleet) {
 		a := f.gateways[0]
 		d := f.repliesWithin(time.Second, f.Device(1, "anna", a, a, nodetest.NewFile, nodetest.Roaming(vpntest.FixedEndpoint)))
 		f.devices = append(f.devices, d)
 		time.Sleep(2 * time.Second)
 		f.drainAndReturn(a)
-		for _, want := range []string{api.Uncertain, api.CutOff} {
+		for _, want := range []string{api.Uncertain, api.Uncertain, api.CutOff} {
 			if r := f.shown(a, d).Reach; !r.Dependent || r.Failures[1].Outcome != want {
 				f.t.Errorf("want the outcome %q without the proxy: %+v", want, r)
 			}
-			time.Sleep(26 * time.Second)
+			time.Sleep(2 * time.Second)
+			f.repliesWithin(time.Second, d)
+			time.Sleep(24 * time.Second)
 		}
 	})
 }

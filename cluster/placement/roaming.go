@@ -15,7 +15,7 @@ const (
 	Follows                       // it followed without a pinhole: any gateway reaches it
 	Filtered                      // it did not follow without a pinhole, as behind a NAT
 	Fixed                         // it did not follow even through a pinhole: its client does not roam
-	Missed                        // it did not follow through a pinhole that may be out of date; Fixed if the pinhole is heard again
+	Missed                        // it did not follow through a pinhole that may be out of date; Fixed after a second miss
 )
 
 // IgnoresPaths reports whether a device has not followed through a pinhole.

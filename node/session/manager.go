@@ -99,6 +99,7 @@ type Manager struct {
 	keepUntil map[cluster.Key]time.Time      // devices that no successor reached: not transferred before
 	missed    map[cluster.Key][]cluster.Node // successors that did not reach a device, while others with a path are left to try
 	searches  map[cluster.Key]search         // devices whose proxy is dead
+	retrials  map[cluster.Key]time.Time      // devices that have missed a path: when their second trial ends, see confirmMiss
 	invited   map[cluster.Key]rowRoute       // devices taken over and not heard since, with the other gateway that they sent to
 	lingering map[cluster.Key]bool           // devices whose sessions outlast their transfer, see drainLingering
 	claims    map[cluster.Key]time.Time      // devices taken over that have not answered: when they are given back; zero: not called yet
@@ -134,6 +135,7 @@ func New(cfg Config) *Manager {
 		lingering:    map[cluster.Key]bool{},
 		claims:       map[cluster.Key]time.Time{},
 		searches:     map[cluster.Key]search{},
+		retrials:     map[cluster.Key]time.Time{},
 		missed:       map[cluster.Key][]cluster.Node{},
 		keepUntil:    map[cluster.Key]time.Time{},
 	}

@@ -156,6 +156,7 @@ func (m *Manager) onSessionEnded(e vpn.Event, owned bool) {
 	delete(m.invited, e.Device)
 	delete(m.missed, e.Device)
 	delete(m.searches, e.Device)
+	delete(m.retrials, e.Device)
 	delete(m.claims, e.Device)
 	m.forwarder.stop(e.Device)
 	m.copies.forget(e.Device)

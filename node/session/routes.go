@@ -157,6 +157,7 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 	}
 	delete(m.invited, e.Device)
 	delete(m.searches, e.Device)
+	delete(m.retrials, e.Device)
 	if vpn.IsStream(e.Endpoint) { // that says nothing about the device's UDP
 		return known
 	}
@@ -198,12 +199,22 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 	return known.After(false, open && m.fileNames(e.Device, m.self))
 }
 
-// confirmMiss follows a keepalive of a device's spare peer from its known address. The path works, so a device that has
-// ignored it has a client that does not roam.
+// confirmMiss follows a keepalive of a device's spare peer from its known address. The keepalive may have opened the path
+// again, at a router that keeps ports, so the first one starts another trial. A device that is heard through its proxy
+// after that trial has a client that does not roam.
 func (m *Manager) confirmMiss(k cluster.Key) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if row, owned := m.table.Owner(k); owned && row.Owner == m.self && row.Roaming == placement.Missed && !row.Claimed && !row.Proxy.IsZero() {
+	row, owned := m.table.Owner(k)
+	to, usable := m.pinholeRoute(k)
+	if !owned || row.Owner != m.self || row.Roaming != placement.Missed || row.Claimed || row.Proxy.IsZero() || !usable {
+		return
+	}
+	if end, tried := m.retrials[k]; !tried {
+		m.retrials[k] = time.Now().Add(vpn.DirectTrial)
+		m.engine.TryDirect(k, to, vpn.DirectTrial)
+		m.failover.retryKeepalives(time.Now(), k)
+	} else if m.engine.HeardWithin(k, time.Since(end)) && m.engine.RouteOf(k).Proxy == row.Proxy {
 		row.Roaming = placement.Fixed
 		m.table.Put(row)
 		wake(m.rowWritten)
