@@ -60,6 +60,14 @@ func TestPhoneLeavesOffice(t *testing.T) {
 		p.move(homeRouter)
 		p.wantBack(time.Second, 26*time.Second)
 	})
+	inOffice(t, "a backup gateway finds it after its path has closed", mapped, officeWiFi, true, func(f *fleet, p *phone) {
+		p.SetEndpoint(f.t, netip.AddrPortFrom(f.gateways[0].Addr, 51820))
+		p.setOffline(true)
+		time.Sleep(65 * time.Second)
+		p.move(homeRouter)
+		p.setOffline(false)
+		p.wantBack(time.Second, 26*time.Second)
+	})
 }
 
 // drainLeaves drains the first gateway, which must leave the device behind because of a NAT, or no device.

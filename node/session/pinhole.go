@@ -41,15 +41,16 @@ func (m *Manager) OnPinhole(e vpn.PinholeEvent) {
 		m.knocks.put(e.Device, knock{at: time.Now(), boot: e.Initiated.UnixMilli()})
 	case !owned, !m.lives(row.Owner), changed && row.Claimed:
 		m.knocks.put(e.Device, knock{at: time.Now()})
-	case row.Owner == m.self && hasMoved(was.Addr(), e.Endpoint.Addr(), row.Endpoint.Addr()):
+	case row.Owner == m.self && hasMoved(was.Addr(), e.Endpoint.Addr(), row.Endpoint.Addr(), !m.engine.HeardWithin(e.Device, silentAfter)):
 		m.knocks.put(e.Device, knock{at: time.Now(), moved: true})
 	}
 }
 
 // hasMoved reports whether a device has changed networks without its session: the IP address of its pinhole was one and is
-// another. That the session has another address alone says nothing, as with two IP versions or behind a balancer.
-func hasMoved(was, is, session netip.Addr) bool {
-	return was.IsValid() && was != is && is != session && is.BitLen() == session.BitLen()
+// another, or the pinhole was closed and the session is silent. That the session has another address alone says nothing, as
+// with two IP versions or behind a balancer.
+func hasMoved(was, is, session netip.Addr, silent bool) bool {
+	return (was.IsValid() || silent) && was != is && is != session && is.BitLen() == session.BitLen()
 }
 
 // pinholeRoute returns the route through this gateway's open path to a device, and whether this gateway may use it.

@@ -82,8 +82,11 @@ func TestHasMoved(t *testing.T) {
 		"10.2.0.7 198.51.100.7 2001:db8::7":  false,
 	} {
 		a := addresses(wasIsSession)
-		if hasMoved(a[0], a[1], a[2]) != want || hasMoved(netip.Addr{}, a[1], a[2]) {
-			t.Errorf("%s: want %t, and false for a path that has just opened", wasIsSession, want)
+		if hasMoved(a[0], a[1], a[2], false) != want || hasMoved(a[0], a[1], a[2], true) != want {
+			t.Errorf("%s: want %t", wasIsSession, want)
+		}
+		if hasMoved(netip.Addr{}, a[1], a[2], false) || a[0] != a[1] && hasMoved(netip.Addr{}, a[1], a[2], true) != want {
+			t.Errorf("%s, after the path has closed: want %t if the session is silent, otherwise false", wasIsSession, want)
 		}
 	}
 }
