@@ -75,7 +75,7 @@ type publicFacts struct {
 	addrs      []netip.Addr // of the host part; none: the name has not resolved
 	virtual    []netip.Addr
 	isLocal    func(netip.Addr) bool
-	globalHost bool   // the host has a global address besides the virtual ones
+	globalHost bool   // the gateway's mesh address is global, and on its host
 	nat        string // the value of [cluster.SettingGatewayNAT]
 }
 
@@ -90,6 +90,7 @@ func (f publicFacts) classify() (p publicAddress) {
 	global, own := a.IsValid() && !isPrivate(a), i >= 0
 	switch {
 	case f.name == "" && !a.IsValid():
+	case !a.IsValid() && f.globalHost && !isLocalName(f.name): // as with the host's own name at 127.0.1.1 in /etc/hosts
 	case global && slices.Contains(f.virtual, a):
 		if !f.globalHost { // a gateway that does not hold the address sends from its own
 			p.kind = translatedAddress

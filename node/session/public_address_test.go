@@ -44,6 +44,9 @@ func TestClassify(t *testing.T) {
 		{name: public, addrs: "10.0.0.1", nat: cluster.NATAbsent, want: privateAddress},
 		{name: public, addrs: "127.0.1.1", want: translatedAddress},
 		{name: public, want: translatedAddress},
+		{name: public, addrs: "127.0.1.1", globalHost: true},
+		{name: public, addrs: "127.0.1.1", globalHost: true, nat: cluster.NATAbsent},
+		{name: public, addrs: "203.0.113.1", globalHost: true, want: translatedAddress},
 		{name: "gw1", addrs: "127.0.1.1", want: privateAddress},
 		{name: "gw1.LAN.", addrs: "10.0.0.1", want: privateAddress},
 	} {
