@@ -184,6 +184,14 @@ func TestBalancerDrain(t *testing.T) {
 			f.t.Errorf("when the balancer moves the flow: %+v", d)
 		}
 	})
+	withBalancer(t, "a device that is offline is not blamed on a NAT", "health-checked", 2, 1, func(f *fleet, _ *balancer) {
+		a := f.gateways[0]
+		f.devices[0].Close()
+		d := succeeds(a.Drain(f.t.Context(), api.Drain{}))
+		if d.Left != 1 || strings.Contains(d.LeftBehind[0].Reason, "NAT") {
+			f.t.Errorf("%+v", d)
+		}
+	})
 	withBalancer(t, "a device that is switched off is not left behind", "health-checked", 2, 1, func(f *fleet, _ *balancer) {
 		time.AfterFunc(time.Second, f.devices[0].Close)
 		if d := succeeds(f.gateways[0].Drain(f.t.Context(), api.Drain{})); d.Left != 0 {

@@ -49,8 +49,9 @@ var (
 	noAnswer  = prospect{api.Uncertain, "the device has not answered another gateway", "it may be offline; it is retried until its keys expire"}
 	behindNAT = prospect{
 		api.Uncertain, "the other gateways are behind a NAT or have private addresses, so the device could learn an address that fails in another network",
-		"load a file with backup gateways on the device (`gatemesh device file NAME`); behind 1:1 NAT, as in a cloud, run" +
-			" `gatemesh cluster set gateway-nat one-to-one`; without any NAT, `gatemesh cluster set gateway-nat absent`",
+		"give the gateways public addresses that work wherever the device's endpoint does, and load a file with backup gateways on the device" +
+			" (`gatemesh device file NAME`); with global addresses behind 1:1 NAT that keeps the port, `gatemesh cluster set gateway-nat one-to-one`" +
+			" may do instead; with names for the hosts' own addresses in a LAN, `gatemesh cluster set gateway-nat absent`",
 	}
 )
 
@@ -250,11 +251,13 @@ func (m *Manager) leftBehind(devices []cluster.Key) (all []api.LeftBehind) {
 	names, candidates := map[prospect][]string{}, m.servingCandidates()
 	for _, k := range devices {
 		row, _ := m.table.Latest(k)
-		p := m.footingOf(row, candidates).prospect()
+		f := m.footingOf(row, candidates)
+		p := f.prospect()
+		mustFollow := !f.virtual && !m.isBalanced(row) && m.frontOf(row) == m.self // else the device needs no other address
 		direct := func(c placement.Candidate) bool { return m.maySendDirectly(c.Node, row) }
 		if row.Proxy == m.self && m.isBalanced(row) {
 			p = notMoved
-		} else if p.outcome != api.CutOff && len(candidates) > 0 && !slices.ContainsFunc(candidates, direct) {
+		} else if p.outcome != api.CutOff && mustFollow && len(candidates) > 0 && !slices.ContainsFunc(candidates, direct) {
 			p = behindNAT
 		} else if p.outcome != api.CutOff && p != missedPath || p == noGateway && len(candidates) > 0 { // the latter: its only successor is trying
 			p = noAnswer
