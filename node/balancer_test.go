@@ -200,6 +200,25 @@ func TestBalancerDrain(t *testing.T) {
 	})
 }
 
+func TestBalancerSpread(t *testing.T) {
+	t.Parallel()
+	withBalancer(t, "a new backend gets its share", "health-checked", 2, 12, func(f *fleet, b *balancer) {
+		f.gateways = append(f.gateways, f.Gateway(3, "c"))
+		f.last().Start(behindBalancer)
+		time.Sleep(12 * time.Second)
+		n := 0
+		for _, d := range f.devices {
+			if f.ownerOf(f.repliesWithin(time.Second, d)) == f.last() {
+				n++
+			}
+		}
+		if n < 3 {
+			f.t.Errorf("the new gateway serves %d of 12 devices", n)
+		}
+		b.wantNoDirectAnswers()
+	})
+}
+
 func TestBalancerFailover(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {

@@ -63,7 +63,8 @@ func (m *Manager) newcomers() map[cluster.Node]time.Time {
 }
 
 // give transfers up to n devices that connected before a time and prefer no other gateway, if the receiver may send to them
-// directly. Those with the least traffic go first, for they have the fewest connections to lose.
+// directly or a load balancer chooses their way. Those with the least traffic go first, for they have the fewest
+// connections to lose.
 func (m *Manager) give(ctx context.Context, to successor, n int, before time.Time) {
 	sessions := map[cluster.Key]vpn.Session{}
 	for _, s := range m.engine.Sessions() {
@@ -72,7 +73,7 @@ func (m *Manager) give(ctx context.Context, to successor, n int, before time.Tim
 	devices := m.activeDevices(func(row placement.Session) bool {
 		preferred := m.policies.preferred(row.Device)
 		return sessions[row.Device].Confirmed && !row.Claimed && row.Since.Before(before) && (preferred == nil || preferred(to.Node)) &&
-			m.maySendDirectly(to.Node, row)
+			(m.isBalanced(row) || m.maySendDirectly(to.Node, row))
 	})
 	if len(devices) == 0 {
 		return
