@@ -1,6 +1,7 @@
 package node_test
 
 import (
+	"cmp"
 	"crypto/ecdh"
 	"flag"
 	"fmt"
@@ -13,11 +14,12 @@ import (
 
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
+	"gatemesh/node/testenv"
 	"gatemesh/vpn/vpntest"
 )
 
 // A seed fixes a story, but not the keys and the scheduler. What a story finds becomes a test in roaming_test.go.
-var stories = flag.Int("node.stories", 0, "stories of TestNeverWorseThanOneServer; 0: skip the test")
+var stories = flag.Int("node.stories", 0, "stories of TestNeverWorseThanOneServer; 0: 12 in a long run, otherwise none")
 
 const (
 	storySteps = 8
@@ -41,9 +43,9 @@ type story struct {
 func TestNeverWorseThanOneServer(t *testing.T) {
 	t.Parallel()
 	if *stories == 0 {
-		t.Skip("a story does not repeat exactly, and may find a rare race; -node.stories N runs this test")
+		testenv.SkipUnlessLong(t, "a story does not repeat exactly, and may find a rare race")
 	}
-	for seed := range *stories {
+	for seed := range cmp.Or(*stories, 12) {
 		withFleet(t, fmt.Sprint(seed), 0, 0, func(f *fleet) {
 			s := &story{fleet: f, Rand: rand.New(rand.NewPCG(uint64(seed), 33))}
 			s.layout = []layout{mapped, twoAddresses, forwarded, oneLAN}[seed%4]
