@@ -202,8 +202,10 @@ func TestPhoneMovesInTakeover(t *testing.T) {
 		p.sleep()
 		seen := tap(f.World)
 		go func() { _, _ = f.gateways[0].Drain(f.t.Context(), api.Drain{}) }() // it waits for the phone
-		for callsIn(seen) == 0 {
-			time.Sleep(time.Millisecond)
+		for end := time.Now().Add(5 * time.Second); callsIn(seen) == 0; time.Sleep(time.Millisecond) {
+			if time.Now().After(end) {
+				f.t.Fatal("the successor has not called the phone")
+			}
 		}
 		time.Sleep(2*time.Second - 30*time.Millisecond)
 		p.wake(unfiltered)
