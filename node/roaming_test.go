@@ -101,6 +101,19 @@ func TestGatewaysBehindNAT(t *testing.T) {
 		}
 		p.wantBack(stepWatch, 0)
 	})
+	inOffice(t, "a stop after a drain loses no packet", mapped, unfiltered, false, func(f *fleet, p *phone) {
+		f.drainLeaves(true)
+		f.Internet.SetFaults(vpntest.Faults{Latency: 30 * time.Millisecond, Site: netip.MustParsePrefix("10.0.0.0/24")})
+		p.wantBack(stepWatch, 0)
+		var stop sync.WaitGroup
+		stop.Go(f.gateways[0].Stop)
+		defer stop.Wait()
+		for end := time.Now().Add(stepWatch); time.Now().Before(end); time.Sleep(time.Millisecond) {
+			if !p.Ping(nodetest.Inner, pingPause) {
+				f.t.Fatalf("a ping to %v was lost", p.Peer(f.t).Endpoint)
+			}
+		}
+	})
 	withFleet(t, "a gateway that joins gets no device that it would need a proxy for", 0, 0, func(f *fleet) {
 		f.startIn(mapped)
 		f.WaitReady(15*time.Second, f.gateways...)

@@ -224,6 +224,8 @@ func (m *Manager) reviewProxied(k cluster.Key, fresh bool) {
 	case m.mustLeaveProxy(own), m.mustJoinFront(own):
 		m.conditions.set(leavingProxies, true)
 		wake(m.drainWakeup)
+	case m.lives(own.Proxy) && m.losesFront(own) && !own.Released && !m.isBalanced(own): // the proxy is stopping, and waits for this
+		m.engine.TryDirect(k, m.directTo(own, m.addressOf(k, own.Endpoint)), vpn.DirectTrial)
 	}
 }
 

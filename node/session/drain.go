@@ -71,12 +71,20 @@ func (m *Manager) Undrain() (devices int) {
 // Shutdown moves all devices to other gateways before the process ends, and writes their timestamps to disk. It takes at
 // most about 10 s, or 35 s behind a load balancer. Run must still run.
 func (m *Manager) Shutdown(ctx context.Context) {
+	// An owner that may not send directly does so once the proxy is stopping, at its next review of the channels.
+	awaitsTrial := slices.ContainsFunc(m.Proxied(), func(row placement.Session) bool {
+		return !m.isBalanced(row) && !m.maySendDirectly(row.Owner, row)
+	})
+	linger := stopLinger
+	if awaitsTrial {
+		linger += channelReview
+	}
 	m.conditions.set(Stopping, true)
 	had, _ := m.remainingDevices()
-	if len(m.drain(ctx, stopTimeout)) < len(had) {
+	if len(m.drain(ctx, stopTimeout)) < len(had) || awaitsTrial {
 		select {
 		case <-ctx.Done():
-		case <-time.After(stopLinger):
+		case <-time.After(linger):
 		}
 	}
 	m.logLeftBehind()
