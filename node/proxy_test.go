@@ -123,6 +123,10 @@ func TestProxySteering(t *testing.T) {
 		f.devices[0] = f.repliesWithin(110*time.Millisecond, boot(home))
 		f.wantProxied(1)[0].Close()
 		time.Sleep(10 * time.Minute) // its session ends
+		for _, g := range f.gateways {
+			g.Skew(2 * time.Hour) // until then it would return to its last gateway
+		}
+		time.Sleep(2 * time.Second)
 		f.devices[0] = f.repliesWithin(20*time.Millisecond, boot(home))
 		f.wantProxied(0)
 	})

@@ -9,6 +9,7 @@ import (
 	"net/netip"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -94,7 +95,7 @@ type Gateway struct {
 	Name             string
 	w                *World
 	dir              string
-	skew             time.Duration
+	skew             atomic.Int64 // a time.Duration
 	cancel           context.CancelFunc
 	done             chan struct{}
 	err              error // of Run, valid when done is closed
@@ -108,8 +109,8 @@ func (w *World) Gateway(i int, name string) *Gateway {
 // Dir returns its data directory.
 func (g *Gateway) Dir() string { return g.dir }
 
-// Skew sets the gateway's wall clock apart from the next start on.
-func (g *Gateway) Skew(d time.Duration) { g.skew = d }
+// Skew sets the gateway's wall clock apart, also while it runs.
+func (g *Gateway) Skew(d time.Duration) { g.skew.Store(int64(d)) }
 
 // Start starts the gateway and returns at once. Change may alter its
 // configuration before.
@@ -128,7 +129,7 @@ func (g *Gateway) Start(change ...func(*node.Config)) {
 		},
 		AllowLocalServers: true, // the directories of tests are on loopback
 		Resolve:           g.w.resolve, Host: g.Addr.String(),
-		Now: func() time.Time { return time.Now().Add(g.skew) },
+		Now: func() time.Time { return time.Now().Add(time.Duration(g.skew.Load())) },
 		Log: slog.New(slog.NewTextHandler(testWriter{g.w, g.Name}, nil)),
 	}
 	for _, f := range change {
