@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/vpntest"
 )
@@ -66,4 +67,42 @@ func TestNoProxyAfterLongSleep(t *testing.T) {
 			f.t.Errorf("the only device is proxied: %+v", row)
 		}
 	})
+}
+
+// A waking device reaches only its backup gateway at first. That gateway waits for the last gateway, unless that is drained.
+func TestBackupWaitsForLastGateway(t *testing.T) {
+	t.Parallel()
+	for name, drained := range map[string]bool{"serving": false, "drained": true} {
+		withFleet(t, name, 2, 0, func(f *fleet) {
+			last, backup := f.gateways[0], f.gateways[1]
+			private, file := f.Enrol(last, "laptop")
+			time.Sleep(time.Second)
+			boot := func() *nodetest.Device { return f.Connect(1, private, file, last, nodetest.Spares(last, backup)) }
+			d := f.repliesWithin(time.Second, boot())
+			time.Sleep(time.Second)
+			if f.ownerOf(d) != last {
+				f.t.Fatal("the device is not served by the gateway in its file")
+			}
+			d.Close()
+			time.Sleep(10 * time.Minute)
+
+			want := last
+			if drained {
+				want = backup
+				succeeds(last.Drain(f.t.Context(), api.Drain{}))
+				time.Sleep(time.Second)
+			}
+			f.Internet.Cut(d.Addr, last.Addr, true)
+			d = boot()
+			if replied := d.Ping(nodetest.Inner, 2*time.Second); replied != drained {
+				f.t.Errorf("a reply within 2 s: %t", replied)
+			}
+			f.Internet.Cut(d.Addr, last.Addr, false)
+			f.repliesWithin(5*time.Second, d)
+			time.Sleep(time.Second)
+			if got := f.ownerOf(d); got != want {
+				f.t.Errorf("the device is at %s, want %s", got.Name, want.Name)
+			}
+		})
+	}
 }

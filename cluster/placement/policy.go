@@ -24,6 +24,9 @@ type Wish struct {
 	Last    cluster.Node // served the device before, and may still have the state of its connections; zero: none
 }
 
+// PrefersLast reports whether Caller would choose Last among these loads. It changes loads.
+func (w Wish) PrefersLast(loads []Load) bool { return w.returnsToLast(w.narrow(loads)) }
+
 // returnsToLast reports whether Last is among the loads, and can take the device without getting ahead of the average by
 // more than chance explains: devices wake in random order, so the sessions of a gateway vary by their square root.
 func (w Wish) returnsToLast(loads []Load) bool {

@@ -152,13 +152,10 @@ func (m *Manager) factsOf(n knock, row placement.Session, p partition) knockFact
 	f := knockFacts{
 		age: time.Since(n.at), booted: n.boot != 0, yields: p.yields,
 		fixed: row.Roaming == placement.Fixed && m.lives(row.Owner) && m.lives(m.frontOf(row)),
-		held:  p.holdsBack(row.Owner) || m.Has(Starting) || m.cfg.Silenced(),
+		held:  p.holdsBack(row.Owner) || m.Has(Starting) || m.cfg.Silenced(), awaitsLast: m.awaitsLastPath(row),
 	}
 	if f.booted {
 		f.held = p.holdsBackCaller(row.Owner) || m.Has(Starting) || m.cfg.Silenced()
-	}
-	if last := m.lastGateway(row.Device, m.now()); !last.IsZero() && m.lives(last) { // a waking client opens its paths one by one
-		f.awaitsLast = !slices.Contains(m.OpenPaths(row.Device), last) && m.fileNames(row.Device, last)
 	}
 	if p.reach == rejoining && row.Owner == m.self { // it may be about to learn that others have taken over
 		f.held = true
@@ -177,20 +174,33 @@ func (m *Manager) factsOf(n knock, row placement.Session, p partition) knockFact
 	return f
 }
 
-// haveCalled has a device called by a gateway with an open path: by its owner, or else as the policy says.
-func (m *Manager) haveCalled(row placement.Session) {
-	now, open, own := m.now(), m.OpenPaths(row.Device), m.ownLoad()
-	if row.Owner == m.self && slices.Contains(open, m.self) && !own.Draining {
-		m.call(row.Device, m.self)
-		return
+// awaitsLastPath reports whether a device would return to its last gateway, but has no path to that gateway yet. A waking client
+// opens its paths one by one.
+func (m *Manager) awaitsLastPath(row placement.Session) bool {
+	last := m.lastGateway(row.Device, m.now())
+	if last.IsZero() || !m.fileNames(row.Device, last) {
+		return false
 	}
+	open := m.OpenPaths(row.Device)
+	wish, loads := m.callerChoice(row, append(open, last))
+	return !slices.Contains(open, last) && wish.PrefersLast(loads)
+}
+
+// callerChoice returns the wish of a device and the loads of the gateways that could call the device.
+func (m *Manager) callerChoice(row placement.Session, gateways []cluster.Node) (placement.Wish, []placement.Load) {
+	now, own := m.now(), m.ownLoad()
 	own.Pending = m.steering.answering(now)
-	loads := slices.DeleteFunc(append(m.peers.peerLoads(now), own), func(l placement.Load) bool { return !slices.Contains(open, l.Node) })
 	wish := m.policies.wish(row.Device, m.homeOf(row), func(cluster.Node) bool { return true })
 	wish.Last = m.lastGateway(row.Device, now)
-	switch caller, ok := m.steering.caller(wish, loads); {
-	case !ok:
-	default:
+	return wish, slices.DeleteFunc(append(m.peers.peerLoads(now), own), func(l placement.Load) bool { return !slices.Contains(gateways, l.Node) })
+}
+
+// haveCalled has a device called by a gateway with an open path: by its owner, or else as the policy says.
+func (m *Manager) haveCalled(row placement.Session) {
+	open := m.OpenPaths(row.Device)
+	if row.Owner == m.self && slices.Contains(open, m.self) && !m.ownLoad().Draining {
+		m.call(row.Device, m.self)
+	} else if caller, ok := m.steering.caller(m.callerChoice(row, open)); ok {
 		m.askToCall(caller, row.Device)
 	}
 }

@@ -57,7 +57,7 @@ func hasMoved(was, is, session netip.Addr, silent bool) bool {
 func (m *Manager) pinholeRoute(k cluster.Key) (to vpn.Route, ok bool) {
 	at, open := m.paths.address(k, m.self)
 	row, known := m.table.Latest(k)
-	if !known || row.Released && !m.lives(row.Front()) { // the device connects anew, at any gateway
+	if !known || row.Released && !m.lives(row.Front()) { // the device reconnects, at any gateway
 		row = placement.Session{Device: k, Owner: m.self}
 	}
 	row.Endpoint = at

@@ -75,8 +75,14 @@ type publicFacts struct {
 	addrs      []netip.Addr // of the host part; none: the name has not resolved
 	virtual    []netip.Addr
 	isLocal    func(netip.Addr) bool
-	globalHost bool   // the gateway's mesh address is global, and on its host
+	globalHost bool   // see isGlobalHost
 	nat        string // the value of [cluster.SettingGatewayNAT]
+}
+
+// isGlobalHost reports whether a gateway's mesh address is a global IPv4 address of its host. A global IPv6 address says nothing
+// about a NAT for IPv4.
+func isGlobalHost(mesh netip.Addr, isLocal func(netip.Addr) bool) bool {
+	return mesh.Is4() && !isPrivate(mesh) && isLocal(mesh)
 }
 
 // classify describes a public address. Of several addresses of a name, the gateway's own counts.
@@ -152,7 +158,7 @@ func (m *Manager) publicLoop(ctx context.Context) error {
 			f.name, f.addrs = host, found
 		}
 		own := m.mesh.Addr().Addr().Unmap()
-		f.virtual, f.nat, f.globalHost = r.virtual, r.nat, !isPrivate(own) && m.cfg.IsLocal(own)
+		f.virtual, f.nat, f.globalHost = r.virtual, r.nat, isGlobalHost(own, m.cfg.IsLocal)
 		p := f.classify()
 		p.port = uint16(port)
 		m.public.current.Store(&p)

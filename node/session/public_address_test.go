@@ -93,3 +93,11 @@ func TestHasMoved(t *testing.T) {
 		}
 	}
 }
+
+func TestIsGlobalHost(t *testing.T) {
+	for mesh, want := range map[string]bool{"192.0.2.1": true, "10.0.0.1": false, "2001:db8::1": false} {
+		if got := isGlobalHost(netip.MustParseAddr(mesh), func(netip.Addr) bool { return true }); got != want {
+			t.Errorf("%s: %v", mesh, got)
+		}
+	}
+}
