@@ -151,9 +151,14 @@ func (m *Manager) firstPool() netip.Prefix {
 		return m.cfg.Pool
 	}
 	second := netip.MustParsePrefix(secondPool)
-	if err := m.cfg.CheckPool(sharedAddresses); err != nil && m.cfg.CheckPool(second) == nil {
+	switch err := m.cfg.CheckPool(sharedAddresses); {
+	case err == nil:
+	case m.cfg.CheckPool(second) == nil:
 		m.log.Info("this host uses 100.64.0.0/10, so devices get other addresses", "pool", secondPool, "reason", err)
 		return second
+	default:
+		m.log.Warn("the pool lies in 100.64.0.0/10, which this host also uses; if Tailscale runs here, create the cluster with another --pool",
+			"pool", DefaultPool, "reason", err)
 	}
 	return netip.MustParsePrefix(DefaultPool)
 }
