@@ -82,7 +82,7 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 	if masqueradesMore(&r.Server, plan.NoNAT) {
 		add(nil, "Gateways masquerade (NAT) addresses that the server's files do not: other hosts will see a gateway's address in place of a "+
 			"client's. If they have a route to the clients, prevent that with `gatemesh gateway set NAME --no-nat PREFIX,…`.")
-	} else if slices.ContainsFunc(r.Hooks, func(h importer.Hook) bool { return h.Effect == importer.Unknown }) {
+	} else if !r.Masquerades && slices.ContainsFunc(r.Hooks, importer.Hook.MayTranslate) {
 		add(nil, "Gateways masquerade (NAT) all clients, because a hook of unknown effect may have done so. "+
 			"If the server routed without NAT, restore that with `gatemesh gateway set NAME --no-nat PREFIX,…`.")
 	}

@@ -71,12 +71,15 @@ func (b *builder) explainHooks() {
 			b.noteNAT(strings.Join(h.words, " "))
 			h.explain(explanation(h.Key, b.normalForm(h.words)))
 		}
-		if h.Effect == Unknown { // a script or `nft -f` may translate
+		if h.MayTranslate() {
 			b.Server.NAT4, b.Server.NAT6 = true, true
 		}
 		b.Masquerades = b.Masquerades || h.Effect == Masquerades
 	}
 }
+
+// MayTranslate reports whether a hook of unknown effect, such as a script or `nft -f`, may have set up NAT for the running server.
+func (h Hook) MayTranslate() bool { return h.Effect == Unknown && !strings.HasSuffix(h.Key, "Down") }
 
 var (
 	translates = regexp.MustCompile(`(?i)masquerade|\b(snat|snpt|netmap)\b`)
@@ -177,7 +180,7 @@ var explanations = []struct {
 		"gatemesh switches forwarding on by itself",
 	},
 	{
-		regexp.MustCompile(`^sysctl( -[qw]+)*( net.ipv4.(ip_forward|conf.\S+.proxy_arp)=1)+$|^echo 1 > /proc/sys/net/\S+/proxy_arp$`), Manual,
+		regexp.MustCompile(`^sysctl( -[qw]+)*( net.ipv[46].(ip_forward|conf.\S+.(forwarding|proxy_arp))=1)+$|^echo 1 > /proc/sys/net/\S+/proxy_arp$`), Manual,
 		"gatemesh does not switch proxy ARP on: put the setting into /etc/sysctl.d",
 	},
 	{regexp.MustCompile(inNAT + `(` + fromTunnel + `|` + toOther + `)* (-j MASQUERADE|masquerade)$`), Masquerades, hereNAT},

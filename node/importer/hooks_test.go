@@ -84,9 +84,11 @@ func TestHooksThatChangeTheServer(t *testing.T) {
 
 func TestUnknownHookMayTranslate(t *testing.T) {
 	for line, want := range map[string]bool{
-		"PostUp=/etc/wireguard/up.sh":                 true,
-		"PostUp=nft -f /etc/wireguard/rules":          true,
-		"PostUp=iptables -A FORWARD -i wg0 -j ACCEPT": false,
+		"PostUp=/etc/wireguard/up.sh":       true,
+		"PostDown=/etc/wireguard/notify.sh": false,
+		"PostUp=sysctl -w net.ipv4.conf.eth1.proxy_arp=1 net.ipv6.conf.all.forwarding=1":                    false,
+		"PostUp=nft -f /etc/wireguard/rules":                                                                true,
+		"PostUp=iptables -A FORWARD -i wg0 -j ACCEPT":                                                       false,
 		"PostUp=sysctl -w net.ipv4.conf.eth1.proxy_arp=1¶PostDown=sysctl -w net.ipv4.conf.eth1.proxy_arp=0": false,
 		"PostUp=echo 1 > /proc/sys/net/ipv4/conf/all/proxy_arp":                                             false,
 	} {
