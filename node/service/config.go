@@ -89,6 +89,7 @@ func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (api.Confi
 	if err != nil {
 		return out, err
 	}
+	networks.Force = a.Force || slices.ContainsFunc(edits, changesBranch) // otherwise the write checks the branches again
 	changes = append(changes, networks.changes...)
 	var removed []string
 	for _, e := range edits {

@@ -92,6 +92,11 @@ func (s *Service) checkTogether(networks cluster.NetworkEdits, edits []cluster.D
 	return networkError("", s.store.CheckBranches(edits, settings, networks))
 }
 
+// changesBranch reports whether an edit removes a branch or changes its networks.
+func changesBranch(e cluster.DeviceEdit) bool {
+	return e.Old != nil && len(e.Old.Networks) > 0 && (e.New == nil || e.New.Networks != nil && !slices.Equal(e.New.Networks, e.Old.Networks))
+}
+
 func changedFields(was, is api.NewNetwork) (fields []string) {
 	field := func(name string, was, is any) {
 		if a, b := fmt.Sprint(was), fmt.Sprint(is); a != b {
