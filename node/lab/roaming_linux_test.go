@@ -226,7 +226,7 @@ func (o *mappedOffice) pairsOfPhones(n int, random *rand.Rand) (phones []*labPho
 	waitEnrolled(o.lab, o.gateways)
 	for i := range n {
 		network := random.IntN(len(phoneNetworks))
-		phones = append(phones, o.phone(fmt.Sprint("phone", i), files[2*i], network), o.phone(fmt.Sprint("twin", i), files[2*i+1], network))
+		phones = append(phones, o.phone(fmt.Sprint("phone", i), files[2*i], network), o.phone(fmt.Sprint("single", i), files[2*i+1], network))
 	}
 	return phones
 }
