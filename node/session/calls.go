@@ -97,6 +97,11 @@ func (m *Manager) callRound(ctx context.Context, lookups *errgroup.Group, now ti
 			c.unanswered.Store(nil)
 			left, c.lookups = left-1, c.lookups+1
 			endpoint, attempt := c.endpoint, c.lookups-1
+			if row, _ := m.table.Owner(k); m.lives(row.Owner) {
+				c.orphaned = time.Time{}
+			} else if c.orphaned.IsZero() {
+				c.orphaned = now
+			}
 			if c.orphaned.IsZero() || now.Sub(c.orphaned) < vpn.RekeyAttemptTime { // a successor gives up as the engine does
 				lookups.Go(func() error { m.followName(ctx, k, endpoint, attempt); return nil })
 			}
