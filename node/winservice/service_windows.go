@@ -170,7 +170,7 @@ func (s Service) remove(ctx context.Context, handle *mgr.Service) error {
 	if err := awaitState(ctx, handle, svc.Stopped); err != nil {
 		return fmt.Errorf("stop the service: %w", err)
 	}
-	if err := handle.Delete(); err != nil {
+	if err := handle.Delete(); err != nil && !errors.Is(err, windows.ERROR_SERVICE_MARKED_FOR_DELETE) {
 		return fmt.Errorf("remove the service: %w", err)
 	}
 	_ = eventlog.Remove(s.Name) // a source that remains does no harm
