@@ -82,8 +82,9 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 	if masqueradesMore(&r.Server, plan.NoNAT) {
 		add(nil, "Gateways masquerade (NAT) addresses that the server's files do not: other hosts will see a gateway's address in place of a "+
 			"client's. If they have a route to the clients, prevent that with `gatemesh gateway set NAME --no-nat PREFIX,…`.")
-	} else if !r.Masquerades && slices.ContainsFunc(r.Hooks, importer.Hook.MayTranslate) {
-		add(nil, "Gateways masquerade (NAT) all clients, because a hook of unknown effect may have done so. "+
+	} else if slices.ContainsFunc(r.Hooks, importer.Hook.MayTranslate) && masqueradesMore(
+		&api.WireGuardServer{Peers: r.Server.Peers, NAT4: r.Masquerades}, plan.NoNAT) { // as if those hooks had no NAT
+		add(nil, "Gateways masquerade (NAT) all clients, in both IP versions; a hook of unknown effect may have done the same. "+
 			"If the server routed without NAT, restore that with `gatemesh gateway set NAME --no-nat PREFIX,…`.")
 	}
 	add(nil, "Closed from now on: clients reach no link-local address and no cloud's metadata service, unless a rule names it, "+
