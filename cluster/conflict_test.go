@@ -11,7 +11,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 // conflictsOf returns the conflicts as text, without their IDs.

@@ -12,7 +12,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 // TestAcknowledgedWriteIsOnDisk checks that a write is in Badger's write-ahead log when the call returns, and that the

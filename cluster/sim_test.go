@@ -15,7 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 var (

@@ -14,7 +14,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 var secretHash = sha256.Sum256([]byte("secret"))

@@ -8,7 +8,7 @@ import (
 
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 // three returns three gateways that have been meshed for a while.

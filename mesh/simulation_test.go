@@ -9,7 +9,7 @@ import (
 
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 // storm starts n gateways within a second, each with the address of one that started earlier. It

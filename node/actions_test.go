@@ -15,8 +15,8 @@ import (
 	"filippo.io/age"
 
 	"gatemesh/cluster"
-	"gatemesh/node/agefile"
 	"gatemesh/node/api"
+	"gatemesh/node/api/agefile"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/vpntest"
 )

@@ -8,7 +8,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/admin"
 	"gatemesh/node/api"
-	"gatemesh/node/health"
+	"gatemesh/node/monitor/health"
 )
 
 // serveAdmin answers requests on the admin port until ctx ends.

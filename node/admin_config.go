@@ -12,8 +12,8 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
+	"gatemesh/node/admin/certificate"
 	"gatemesh/node/api"
-	"gatemesh/node/certificate"
 	"gatemesh/node/membership"
 )
 

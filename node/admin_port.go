@@ -17,8 +17,8 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
+	"gatemesh/node/admin/certificate"
 	"gatemesh/node/api"
-	"gatemesh/node/certificate"
 )
 
 const (

@@ -5,11 +5,11 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
-	"gatemesh/node/alert"
-	"gatemesh/node/alert/notify"
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
 	"gatemesh/node/membership"
+	"gatemesh/node/membership/datadir"
+	"gatemesh/node/monitor/alert"
+	"gatemesh/node/monitor/alert/notify"
 )
 
 // alertsFile lies in the store's directory, so that it goes with the store when the gateway leaves its cluster.

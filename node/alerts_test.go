@@ -18,10 +18,10 @@ import (
 	"time"
 
 	"gatemesh/node"
-	"gatemesh/node/alert/notify"
 	"gatemesh/node/api"
+	"gatemesh/node/monitor/alert/notify"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 // alerted is a fleet whose gateways send to webhooks in memory.

@@ -18,8 +18,8 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
 	"gatemesh/node/network"
-	"gatemesh/node/outbound"
-	"gatemesh/node/vip"
+	"gatemesh/node/network/outbound"
+	"gatemesh/node/session/vip"
 	"gatemesh/vpn/tun"
 )
 

@@ -12,7 +12,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/private"
+	"gatemesh/node/membership/private"
 )
 
 // SocketName is the control socket's name in the data directory.

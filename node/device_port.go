@@ -13,8 +13,8 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/deviceport"
 	"gatemesh/node/membership"
+	"gatemesh/node/session/deviceport"
 	"gatemesh/vpn"
 	"gatemesh/vpn/agent/control"
 )

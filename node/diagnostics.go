@@ -3,8 +3,8 @@ package node
 import (
 	"strings"
 
-	"gatemesh/node/datadir"
-	"gatemesh/node/diagnostics"
+	"gatemesh/node/membership/datadir"
+	"gatemesh/node/monitor/diagnostics"
 	"gatemesh/node/service"
 )
 

@@ -28,11 +28,11 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node"
+	"gatemesh/node/admin/directory/directorytest"
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
-	"gatemesh/node/directory/directorytest"
+	"gatemesh/node/membership/datadir"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 // diagnosticsAt returns the archive of a gateway, and its files by GATEWAY/NAME.

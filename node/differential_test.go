@@ -14,7 +14,7 @@ import (
 
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/vpntest"
 )
 

@@ -11,8 +11,8 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/dns"
 	"gatemesh/node/membership"
+	"gatemesh/node/network/dns"
 	"gatemesh/vpn"
 )
 

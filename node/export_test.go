@@ -8,10 +8,10 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
-	"gatemesh/node/agefile"
 	"gatemesh/node/api"
+	"gatemesh/node/api/agefile"
 	"gatemesh/node/membership"
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 // Invite makes a join token that only the gateway with this key can use.

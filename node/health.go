@@ -17,8 +17,8 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/admin"
 	"gatemesh/node/api"
-	"gatemesh/node/health"
 	"gatemesh/node/membership"
+	"gatemesh/node/monitor/health"
 	"gatemesh/node/session"
 )
 

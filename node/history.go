@@ -16,8 +16,8 @@ import (
 	"gatemesh/cluster/disk"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
-	"gatemesh/node/history"
+	"gatemesh/node/membership/datadir"
+	"gatemesh/node/monitor/history"
 	"gatemesh/node/session"
 	"gatemesh/vpn"
 )

@@ -8,10 +8,10 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/alert/notify"
 	"gatemesh/node/api"
+	"gatemesh/node/monitor/alert/notify"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 func cutOff(names ...string) string   { return about(notify.Firing, "gateway-cut-off", names...) }

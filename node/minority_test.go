@@ -10,7 +10,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/node"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/vpntest"
 )
 

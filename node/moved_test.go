@@ -12,7 +12,7 @@ import (
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 // A gateway gets another address while it runs. Then all restart, and find each other at the current addresses.

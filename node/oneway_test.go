@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"gatemesh/node/nodetest"
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 // One gateway receives nothing from another, while a third reaches both. None is considered dead, no device changes its

@@ -11,8 +11,8 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
 	"gatemesh/node/membership"
+	"gatemesh/node/membership/datadir"
 )
 
 // open opens the data directory, and carries out a reset that was scheduled before the last stop.

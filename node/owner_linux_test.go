@@ -4,7 +4,7 @@ import (
 	"os"
 	"testing"
 
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 func TestRootKeepsOutOfTheServicesDirectory(t *testing.T) {

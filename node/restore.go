@@ -16,8 +16,8 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
 	"gatemesh/node/membership"
+	"gatemesh/node/membership/datadir"
 	"gatemesh/node/service"
 )
 

@@ -16,7 +16,7 @@ import (
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/vpntest"
 )
 

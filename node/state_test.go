@@ -9,7 +9,7 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
+	"gatemesh/node/membership/datadir"
 	"gatemesh/node/nodetest"
 )
 

@@ -9,7 +9,7 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 // Many gateways start in the same second, with nothing but the same key.

@@ -20,7 +20,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 var races = flag.Int("races", testenv.Size(12, 60), "races of a token that is used twice at once")

@@ -9,7 +9,7 @@ import (
 
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/vip"
+	"gatemesh/node/session/vip"
 )
 
 // validateVirtual returns an error for virtual addresses that no host could hold.

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"gatemesh/node/nodetest"
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/vpntest"
 )
 

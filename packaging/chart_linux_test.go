@@ -16,8 +16,8 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
-	"gatemesh/node/testenv"
+	"gatemesh/node/lab/labtest"
+	"gatemesh/node/nodetest/testenv"
 )
 
 // kubernetes is a kube-apiserver with its etcd, and nothing that would run pods.

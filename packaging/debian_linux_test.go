@@ -15,8 +15,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"gatemesh/node/labtest"
-	"gatemesh/node/testenv"
+	"gatemesh/node/lab/labtest"
+	"gatemesh/node/nodetest/testenv"
 )
 
 const (

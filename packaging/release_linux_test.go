@@ -13,7 +13,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 // The tags of the releases that the tests build.

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn"
 	"gatemesh/vpn/vpntest"
 )

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/vpntest"
 )
 

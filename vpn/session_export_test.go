@@ -10,7 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/vpntest"
 
 	"golang.zx2c4.com/wireguard/conn"

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 // simulation runs gateways that place devices with Placer and PeerLoad, on a clock of its own. Reports are made every

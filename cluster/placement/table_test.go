@@ -15,7 +15,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 func tai(n byte) (b [12]byte) {

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // rows waits until the table has the rows of these devices and no others.

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 func TestBrowserFailures(t *testing.T) {

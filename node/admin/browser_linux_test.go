@@ -1,7 +1,7 @@
 //go:build lab && !race
 
 // The browser tests have Chromium use the page of the real program, with stock WireGuard clients, in a lab. They need
-// root, what node/labtest and node/directory/directorytest need, and Debian's chromium and zbar-tools:
+// root, what node/lab/labtest and node/admin/directory/directorytest need, and Debian's chromium and zbar-tools:
 //
 //	go test -tags lab ./node/admin                     # one browser test
 //	GATEMESH_TEST=long go test -tags lab ./node/admin  # all browser tests
@@ -24,7 +24,7 @@ import (
 
 	"github.com/chromedp/chromedp"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 const (

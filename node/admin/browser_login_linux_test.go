@@ -13,7 +13,7 @@ import (
 	"github.com/pquerna/otp"
 	"github.com/pquerna/otp/totp"
 
-	"gatemesh/node/directory/directorytest"
+	"gatemesh/node/admin/directory/directorytest"
 )
 
 func TestBrowserOneTimeCodes(t *testing.T) {

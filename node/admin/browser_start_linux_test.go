@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 func setupLink(t *testing.T, g *labtest.Gateway) string {

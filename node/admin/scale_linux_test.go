@@ -22,7 +22,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/node/api"
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 	"gatemesh/vpn/vpntest"
 )
 

@@ -13,7 +13,7 @@ import (
 	"net/url"
 	"strings"
 
-	"gatemesh/node/private"
+	"gatemesh/node/membership/private"
 )
 
 // maxAnswer bounds what a client reads of an answer, in bytes.

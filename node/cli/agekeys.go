@@ -7,8 +7,8 @@ import (
 	"filippo.io/age"
 	"github.com/urfave/cli/v2"
 
-	"gatemesh/node/agefile"
 	"gatemesh/node/api"
+	"gatemesh/node/api/agefile"
 )
 
 const passphraseEnv = "GATEMESH_PASSPHRASE"

@@ -14,9 +14,9 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node"
-	"gatemesh/node/agefile"
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
+	"gatemesh/node/api/agefile"
+	"gatemesh/node/membership/datadir"
 )
 
 func backupCommand() *cli.Command {

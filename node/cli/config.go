@@ -15,7 +15,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
+	"gatemesh/node/membership/datadir"
 )
 
 var mergeFlag = &cli.BoolFlag{Name: "merge", Usage: "add and change only; keep all that the file omits"}

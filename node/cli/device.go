@@ -12,7 +12,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
-	"gatemesh/node/wgquick"
+	"gatemesh/node/api/wgquick"
 )
 
 func deviceCommand() *cli.Command {

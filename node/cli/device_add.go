@@ -18,7 +18,7 @@ import (
 	"golang.org/x/text/transform"
 
 	"gatemesh/node/api"
-	"gatemesh/node/wgquick"
+	"gatemesh/node/api/wgquick"
 )
 
 // maxNamesFile bounds a list of names, in bytes.

@@ -17,7 +17,7 @@ import (
 	_ "time/tzdata"
 
 	"gatemesh/node/api"
-	"gatemesh/node/wgquick"
+	"gatemesh/node/api/wgquick"
 )
 
 func TestParseExpiry(t *testing.T) {

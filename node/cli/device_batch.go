@@ -15,8 +15,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
-	"gatemesh/node/wgquick"
+	"gatemesh/node/api/wgquick"
+	"gatemesh/node/membership/datadir"
 )
 
 // batchDir is the directory for the files of a batch. They have the only copies of the private keys, so they are on the

@@ -17,8 +17,8 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
-	"gatemesh/node/wgquick"
+	"gatemesh/node/api/wgquick"
+	"gatemesh/node/membership/datadir"
 )
 
 // Limits, in bytes.

@@ -9,7 +9,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
-	"gatemesh/node/wgquick"
+	"gatemesh/node/api/wgquick"
 )
 
 var networksFlag = &cli.StringFlag{Name: "networks", Usage: "`PREFIXES` that lie behind the device, as behind a branch's router, each also as PREFIX=LAN; or none"}

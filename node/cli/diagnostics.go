@@ -10,7 +10,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
+	"gatemesh/node/membership/datadir"
 )
 
 func diagnosticsCommand() *cli.Command {

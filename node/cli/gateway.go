@@ -12,7 +12,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
-	"gatemesh/node/wgquick"
+	"gatemesh/node/api/wgquick"
 )
 
 var verboseFlag = &cli.BoolFlag{Name: "verbose", Aliases: []string{"v"}, Usage: "show everything known about each gateway"}

@@ -17,7 +17,7 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/importer"
+	"gatemesh/node/cli/importer"
 )
 
 const importName = "import"

@@ -14,8 +14,8 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/importer"
-	"gatemesh/node/wgquick"
+	"gatemesh/node/api/wgquick"
+	"gatemesh/node/cli/importer"
 )
 
 // importReport is all that an administrator should know before an import. It holds no secret.

@@ -9,8 +9,8 @@ import (
 	"path/filepath"
 
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
-	"gatemesh/node/private"
+	"gatemesh/node/membership/datadir"
+	"gatemesh/node/membership/private"
 )
 
 // savedFlags maps names of flags to the values with which the gateway last became ready, so that a restart needs none.

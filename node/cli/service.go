@@ -15,7 +15,7 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/installer"
+	"gatemesh/node/cli/installer"
 )
 
 const (

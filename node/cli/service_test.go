@@ -11,7 +11,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"gatemesh/node/installer"
+	"gatemesh/node/cli/installer"
 	"gatemesh/node/membership"
 )
 

@@ -8,7 +8,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"gatemesh/node/installer"
+	"gatemesh/node/cli/installer"
 )
 
 // systemData returns the data directory of the service if this process is elevated, and "" otherwise.

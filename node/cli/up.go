@@ -17,9 +17,9 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/health"
 	"gatemesh/node/idle"
 	"gatemesh/node/membership"
+	"gatemesh/node/monitor/health"
 )
 
 func env(name string) []string { return []string{"GATEMESH_" + name} }

@@ -8,7 +8,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 func TestHostChanged(t *testing.T) {

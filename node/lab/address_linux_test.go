@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 	"gatemesh/node/membership"
 )
 

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // TestLabBalance connects sixty clients that all have the address of gateway 1 only. Each gateway gets a third, and

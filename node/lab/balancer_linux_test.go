@@ -19,8 +19,8 @@ import (
 	"time"
 
 	"gatemesh/node/api"
-	"gatemesh/node/labtest"
-	"gatemesh/node/testenv"
+	"gatemesh/node/lab/labtest"
+	"gatemesh/node/nodetest/testenv"
 )
 
 // balancerHost is the number of the balancer's addresses. docs/install.md has the same.

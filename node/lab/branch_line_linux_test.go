@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // A branch's router reaches the gateways over a line without NAT, from an address in its own network. Then its gateway dies.

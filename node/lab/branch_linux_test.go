@@ -14,7 +14,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // branchEchoes returns an error unless a megabyte comes back unchanged, which takes packets of full size in both directions.

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // A branch's line drops large frames. With --mtu a PC behind the router exchanges data with a server, and the server learns the

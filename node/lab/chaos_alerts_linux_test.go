@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // effectKind is what a fault does to one gateway.

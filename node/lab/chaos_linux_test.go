@@ -17,7 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"gatemesh/node/api"
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 var (

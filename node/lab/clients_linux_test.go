@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 var kernelRelease = flag.String("lab.kernel", "", "release of a Linux kernel in /boot, for TestLabKernelClient")

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // inner is the address that every gateway has inside the tunnel.

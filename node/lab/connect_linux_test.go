@@ -14,7 +14,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // privateEtc runs a program with the directory $0 as /etc and an empty /run, so that it cannot reach the machine's DNS.

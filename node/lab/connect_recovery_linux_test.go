@@ -13,7 +13,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 	"gatemesh/vpn/agent"
 )
 

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // crowd is many stock devices in this process, each with a pinger.

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // gatewaysOf starts n gateways, the first of which creates a cluster, and returns when each sees all.

@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // TestLabNarrowPath puts a router with an MTU of 1,400 bytes on the way from a gateway to a client.

@@ -17,7 +17,7 @@ import (
 	"github.com/miekg/dns"
 	"golang.org/x/sys/unix"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // dnsLab is a gateway with both name servers, its host's resolver, a connected device and a stranger.

@@ -1,5 +1,5 @@
 // Package lab tests the real gatemesh program with stock WireGuard clients in network namespaces, which
-// [gatemesh/node/labtest] makes. The tests need Linux, root and the build tag lab:
+// [gatemesh/node/lab/labtest] makes. The tests need Linux, root and the build tag lab:
 //
 //	go test -tags lab ./node/lab                                  # the main job, about three minutes
 //	GATEMESH_TEST=long go test -tags lab -timeout 60m ./node/lab  # all tests

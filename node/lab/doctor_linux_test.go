@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // hostFault is a way to break a gateway's host or one of its links.

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // TestLabEqualLANs has two shops with the same LANs. The kernels at both ends check the checksums.

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // TestLabKill kills gateways of pinging clients. Another gateway continues, and the clients do nothing for it.

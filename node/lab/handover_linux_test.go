@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // TestLabCrowdKill serves two hundred pinging stock devices and several times kills the gateway with the most. It

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // TestLabHistory kills and drains the busiest gateway under pinging devices. Then it compares the history with what the

@@ -18,7 +18,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster/disk"
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 	"gatemesh/vpn/vpntest"
 )
 

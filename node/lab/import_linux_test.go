@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // stockServer is wireguard-go as a server, on the machine that will be the first gateway.

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // The server gave its client an address from a corner of the LAN, by proxy ARP, and a global IPv6 address. It had no NAT.

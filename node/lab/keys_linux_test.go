@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // settled reports whether all gateways have and use a single key of each kind.

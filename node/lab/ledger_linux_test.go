@@ -11,7 +11,7 @@ import (
 	"sync"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // ledgerPrefix begins the names of the ledger's devices.

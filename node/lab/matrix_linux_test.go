@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // TestLabMatrix probes every cell of the table "Who reaches whom" in docs/networks.md: by IPv4 and IPv6, with TCP, UDP and

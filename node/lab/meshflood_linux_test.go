@@ -20,7 +20,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // meshFloodEnv describes the flood, as JSON, to the process that sends it.

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 var churnTime = flag.Duration("lab.churn", 0, "let TestLabNATChurn run so long, such as 30m")

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // Columns of TestLabNAT. The entry is the gateway that a device is configured for.

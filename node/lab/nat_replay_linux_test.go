@@ -12,7 +12,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // TestLabNATReplay records all that leaves a home: initiations, knocks at spare peers, keepalives and data. An attacker

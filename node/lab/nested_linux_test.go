@@ -16,7 +16,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 const greetingPort = 79

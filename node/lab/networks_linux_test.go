@@ -15,7 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // Each source and round has a port of its own in both ranges, by which an arrival is known whatever has translated it.

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // provider makes a router with some addresses, and the default route of the gateways. The first is their next hop.

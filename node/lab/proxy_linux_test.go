@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // TestLabProxyCost sends TCP streams from behind a router through a proxy, and compares its CPU time with the owner's.

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 var lastRelease = flag.String("lab.last", "", "program of the last release, for TestLabLastRelease and to compare with")

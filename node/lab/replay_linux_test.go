@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // TestLabReplay records what stock devices send to every gateway, and replays all of it from another address to every

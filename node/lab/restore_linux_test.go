@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // TestLabTotalLoss loses all three gateways with their data. One is restored on its host, and two new gateways replace the

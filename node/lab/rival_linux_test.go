@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // TestLabCutOwner disconnects the gateway with the most devices from the other gateways, but not from its devices or

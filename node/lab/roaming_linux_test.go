@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // Networks that a phone visits. Each has a segment of that name, whose first address is the router's.

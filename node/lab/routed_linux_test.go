@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // routedRun is three gateways in front of a routed network, whose server answers by way of a virtual address. Their

@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // TestLabServiceUser runs a gateway as the systemd unit does: not as root, and with the unit's capabilities.

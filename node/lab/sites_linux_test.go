@@ -10,7 +10,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // threeSites is the lab of TestLabNetworks. The sites meet only on the internet, but for the servers. rome2 starts later.

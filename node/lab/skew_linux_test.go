@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // Gateways of this version and of the next one form a cluster. Both replicate to each other, this version passes on

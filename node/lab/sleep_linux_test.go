@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // TestLabSleep stops the clients of laptops until their sessions have ended. Their masqueraded connections must go on.

@@ -6,7 +6,7 @@ import (
 	"sync"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // report ends the pings and logs the results.

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // TestLabLongStream keeps a TCP stream and a ping running through one gateway; in the long form for five minutes, over

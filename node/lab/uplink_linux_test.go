@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // TestLabUplink cuts gateways from the host that stock clients ping behind them: Must show 4 of the issue on monitoring.

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // TestLabUserspace runs three gateways without privileges as processes on one machine. Stock clients reach a TCP server

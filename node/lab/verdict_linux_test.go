@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 var verdictClusters = flag.Int("lab.verdicts", 2, "random clusters in TestLabVerdict, from -lab.seed on")

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // virtualRun is three gateways with two virtual addresses, and devices that can reach nothing else.

@@ -16,7 +16,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
-	"gatemesh/node/labtest"
+	"gatemesh/node/lab/labtest"
 )
 
 // solveLimit ends the wait for the end of alerts. A check must be in order for a minute, and is read every 30 s.

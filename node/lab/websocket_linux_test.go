@@ -12,8 +12,8 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/labtest"
-	"gatemesh/node/testenv"
+	"gatemesh/node/lab/labtest"
+	"gatemesh/node/nodetest/testenv"
 )
 
 const (

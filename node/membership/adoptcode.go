@@ -11,7 +11,7 @@ import (
 	"strings"
 
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
+	"gatemesh/node/membership/datadir"
 )
 
 // AdoptionCode lets a member of another cluster adopt this gateway. `gatemesh adoption-code` shows it. It has 100 random

@@ -14,7 +14,7 @@ import (
 
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
+	"gatemesh/node/membership/datadir"
 )
 
 const (

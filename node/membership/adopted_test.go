@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"gatemesh/mesh"
-	"gatemesh/node/datadir"
+	"gatemesh/node/membership/datadir"
 )
 
 // A code that is renewed after it was proven is no longer valid.

@@ -15,7 +15,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
+	"gatemesh/node/membership/datadir"
 )
 
 // Two gateways that could not see each other at their first start may have created two clusters with one key. Each of

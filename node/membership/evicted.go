@@ -12,7 +12,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
+	"gatemesh/node/membership/datadir"
 )
 
 // Nobody replicates to an evicted gateway, so its own store may not say that it was evicted. It finds out when members

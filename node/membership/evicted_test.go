@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/node/datadir"
+	"gatemesh/node/membership/datadir"
 )
 
 func TestEvaluateRefusals(t *testing.T) {

@@ -6,7 +6,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
+	"gatemesh/node/membership/datadir"
 )
 
 // The data directory remembers a join until it is finished. Otherwise a gateway that is stopped meanwhile would create a

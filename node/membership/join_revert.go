@@ -6,7 +6,7 @@ import (
 	"fmt"
 
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
+	"gatemesh/node/membership/datadir"
 )
 
 // A gateway that was adopted, was told to switch clusters, or merges into an older duplicate, has left its cluster before it

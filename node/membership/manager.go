@@ -18,7 +18,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
+	"gatemesh/node/membership/datadir"
 )
 
 // Config is what a Manager needs. All functions may be called from several goroutines and must not block.

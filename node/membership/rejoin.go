@@ -10,7 +10,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
+	"gatemesh/node/membership/datadir"
 )
 
 // rejoinPause is how long a restored gateway waits before it asks all members of its backup again.

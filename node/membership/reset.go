@@ -9,7 +9,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
+	"gatemesh/node/membership/datadir"
 )
 
 // ErrReset says that the gateway has given up its cluster. The caller opens the same data directory again, without any

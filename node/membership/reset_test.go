@@ -11,7 +11,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
+	"gatemesh/node/membership/datadir"
 )
 
 // Only one reset can be scheduled, and no earlier data is overwritten.

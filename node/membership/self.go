@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/node/datadir"
+	"gatemesh/node/membership/datadir"
 )
 
 const roomCheckInterval = 5 * time.Second // between tries to write the own entry while the disk is full

@@ -12,7 +12,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
+	"gatemesh/node/membership/datadir"
 )
 
 // A gateway that has just created a cluster of its own can switch to another one. It schedules the reset, and then has a

@@ -10,7 +10,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
+	"gatemesh/node/membership/datadir"
 )
 
 // switchAtStart has a gateway that is alone in its cluster c, and has no devices, follow a --join or --key that leads to

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/tun"
 )
 

@@ -4,7 +4,7 @@ import (
 	"encoding/base64"
 	"net/netip"
 
-	"gatemesh/node/datadir"
+	"gatemesh/node/membership/datadir"
 	"gatemesh/vpn/vpntest"
 )
 

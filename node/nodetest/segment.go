@@ -6,7 +6,7 @@ import (
 	"sync"
 
 	"gatemesh/node"
-	"gatemesh/node/vip"
+	"gatemesh/node/session/vip"
 	"gatemesh/vpn/vpntest"
 )
 

@@ -18,8 +18,8 @@ import (
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
+	"gatemesh/node/nodetest/testenv"
 	"gatemesh/node/service"
-	"gatemesh/node/testenv"
 	"gatemesh/vpn/vpntest"
 )
 

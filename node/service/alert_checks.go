@@ -9,8 +9,8 @@ import (
 	"strings"
 	"time"
 
-	"gatemesh/node/alert"
 	"gatemesh/node/api"
+	"gatemesh/node/monitor/alert"
 )
 
 const (

@@ -5,8 +5,8 @@ import (
 	"slices"
 	"strings"
 
-	"gatemesh/node/alert"
 	"gatemesh/node/api"
+	"gatemesh/node/monitor/alert"
 )
 
 // withAlerts answers a request once the gateway has started.

@@ -9,8 +9,8 @@ import (
 
 	"filippo.io/age"
 
-	"gatemesh/node/agefile"
 	"gatemesh/node/api"
+	"gatemesh/node/api/agefile"
 )
 
 var errNoPassphrase = api.Errorf(api.Invalid, "a backup holds all secrets of the cluster, so it has one", "the passphrase is empty")

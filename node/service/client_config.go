@@ -11,7 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/node/api"
-	"gatemesh/node/deviceport"
+	"gatemesh/node/session/deviceport"
 	"gatemesh/vpn/agent/control"
 )
 

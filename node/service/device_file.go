@@ -12,8 +12,8 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/api/wgquick"
 	"gatemesh/node/session"
-	"gatemesh/node/wgquick"
 )
 
 // deviceKeepalive is the PersistentKeepalive in a device's file, in seconds. It keeps a NAT open.

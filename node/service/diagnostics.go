@@ -12,8 +12,8 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/diagnostics"
 	"gatemesh/node/membership"
+	"gatemesh/node/monitor/diagnostics"
 	"gatemesh/vpn"
 	"gatemesh/vpn/tun"
 )

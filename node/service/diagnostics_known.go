@@ -10,9 +10,9 @@ import (
 	"strings"
 
 	"gatemesh/cluster"
-	"gatemesh/node/alert"
 	"gatemesh/node/api"
-	"gatemesh/node/diagnostics"
+	"gatemesh/node/monitor/alert"
+	"gatemesh/node/monitor/diagnostics"
 )
 
 // knownKeys adds the cluster's keys. Preshared keys are too many to search for: their form gives them away.

@@ -6,8 +6,8 @@ import (
 	"sync"
 
 	"gatemesh/cluster"
+	"gatemesh/node/admin/directory"
 	"gatemesh/node/api"
-	"gatemesh/node/directory"
 )
 
 // Directory implements [api.Directories].

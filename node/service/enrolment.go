@@ -10,7 +10,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/deviceport"
+	"gatemesh/node/session/deviceport"
 	"gatemesh/vpn/agent/control"
 )
 

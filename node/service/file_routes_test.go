@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"gatemesh/cluster"
-	"gatemesh/node/wgquick"
+	"gatemesh/node/api/wgquick"
 )
 
 func TestAllowedIPs(t *testing.T) {

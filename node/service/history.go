@@ -13,7 +13,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/history"
+	"gatemesh/node/monitor/history"
 	"gatemesh/vpn"
 )
 

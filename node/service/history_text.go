@@ -9,7 +9,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/history"
+	"gatemesh/node/monitor/history"
 )
 
 // sentences say what happened to a gateway, and whether that can explain a complaint. BY stands for those that recorded it.

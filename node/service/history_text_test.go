@@ -5,7 +5,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/history"
+	"gatemesh/node/monitor/history"
 )
 
 func TestEventsNameTheirGateway(t *testing.T) {

@@ -13,7 +13,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
-	"gatemesh/node/metrics"
+	"gatemesh/node/monitor/metrics"
 )
 
 // Metrics implements [api.Meters].

@@ -10,8 +10,8 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/dns"
-	"gatemesh/node/vip"
+	"gatemesh/node/network/dns"
+	"gatemesh/node/session/vip"
 )
 
 // infrastructure is what devices use besides the gateway that serves them. Its methods are pure.

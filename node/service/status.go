@@ -7,8 +7,8 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/datadir"
 	"gatemesh/node/membership"
+	"gatemesh/node/membership/datadir"
 	"gatemesh/node/session"
 )
 

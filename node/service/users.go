@@ -8,7 +8,7 @@ import (
 	"unicode/utf8"
 
 	"gatemesh/cluster"
-	"gatemesh/node/access"
+	"gatemesh/node/admin/access"
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
 )

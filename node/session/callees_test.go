@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/node/vip"
+	"gatemesh/node/session/vip"
 )
 
 func TestCallSchedule(t *testing.T) {

@@ -13,7 +13,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
-	"gatemesh/node/vip"
+	"gatemesh/node/session/vip"
 	"gatemesh/vpn"
 )
 

@@ -11,7 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
-	"gatemesh/node/vip"
+	"gatemesh/node/session/vip"
 )
 
 const (

@@ -8,7 +8,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
-	"gatemesh/node/vip"
+	"gatemesh/node/session/vip"
 )
 
 // loadReport is the payload of a heartbeat: what other gateways need to know to send devices to this one.

@@ -4,7 +4,7 @@ import (
 	"net/netip"
 	"testing"
 
-	"gatemesh/node/vip"
+	"gatemesh/node/session/vip"
 )
 
 func FuzzDecodeReport(f *testing.F) {

@@ -16,7 +16,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/vip"
+	"gatemesh/node/session/vip"
 	"gatemesh/vpn"
 )
 

@@ -14,7 +14,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 var histories = flag.Int("model.histories", testenv.Size(50, 250), "histories of TestClaimHistories")

@@ -5,7 +5,7 @@ import (
 	"net/netip"
 	"time"
 
-	"gatemesh/node/vip"
+	"gatemesh/node/session/vip"
 )
 
 const (

@@ -11,7 +11,7 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/agent"
 	"gatemesh/vpn/vpntest"
 )

@@ -24,9 +24,9 @@ import (
 	"golang.zx2c4.com/wireguard/tun"
 
 	"gatemesh/node/api"
+	"gatemesh/node/api/wgquick"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/testenv"
-	"gatemesh/node/wgquick"
+	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/agent"
 	"gatemesh/vpn/agent/control"
 	"gatemesh/vpn/agent/host"

@@ -15,8 +15,8 @@ import (
 	"slices"
 	"sync"
 
-	"gatemesh/node/datadir"
-	"gatemesh/node/private"
+	"gatemesh/node/membership/datadir"
+	"gatemesh/node/membership/private"
 	"gatemesh/vpn/agent/control"
 )
 

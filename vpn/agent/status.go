@@ -15,7 +15,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"gatemesh/node/private"
+	"gatemesh/node/membership/private"
 )
 
 // Values of Status.State.

@@ -16,8 +16,8 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/tun"
 
+	"gatemesh/node/api/wgquick"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/wgquick"
 	"gatemesh/vpn/agent"
 	"gatemesh/vpn/agent/host"
 	"gatemesh/vpn/vpntest"

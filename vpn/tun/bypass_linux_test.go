@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 func TestBypass(t *testing.T) {

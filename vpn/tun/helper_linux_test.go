@@ -28,7 +28,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/adapters/gonet"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 // The tests of Open run it in processes of their own, each in a network namespace

@@ -18,7 +18,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 var (

@@ -18,7 +18,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 	"gvisor.dev/gvisor/pkg/waiter"
 
-	"gatemesh/node/testenv"
+	"gatemesh/node/nodetest/testenv"
 )
 
 // onOwnHost runs the test again in a process with a network of its own, and reports whether this is that process. There

@@ -1,0 +1,237 @@
+package directory
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"crypto/subtle"
+	"errors"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/coreos/go-oidc/v3/oidc"
+	"golang.org/x/oauth2"
+
+	"gatemesh/node/api"
+	"gatemesh/node/network/outbound"
+)
+
+// OpenID asks the provider of valid settings, by the authorization code flow with PKCE. Nothing is cached, so a signing
+// key counts no longer than the provider publishes it. Each call takes at most five seconds, Recheck 30.
+type OpenID struct {
+	api.OIDC
+	Dialer outbound.Dialer
+}
+
+// maxRefreshToken bounds Person.Handle, in bytes.
+const maxRefreshToken = 8 << 10
+
+// refreshTimeout is long because an answer that comes too late loses the new refresh token.
+const refreshTimeout = 30 * time.Second
+
+// Source stands for the settings that say who people are. A login is void under another one.
+func (o OpenID) Source() string { return digest(api.ByOIDC, o.Issuer, o.ClientID, o.GroupsClaim) }
+
+// derive returns state, nonce or verifier of a login. None of them tells the secret, or fits another provider.
+func (o OpenID) derive(purpose, secret string) string {
+	return digest(purpose, "1", secret, o.Source()) + digest(purpose, "2", secret, o.Source())
+}
+
+// Begin returns where to send a browser that has come to the gateway at origin. Errors are a [Fault].
+func (o OpenID) Begin(ctx context.Context, origin string) (api.OpenIDStart, error) {
+	ctx, cancel := o.limit(ctx, timeout)
+	defer cancel()
+	p, err := o.discover(ctx, origin)
+	if err != nil {
+		return api.OpenIDStart{}, err
+	}
+	secret := rand.Text()
+	options := []oauth2.AuthCodeOption{oidc.Nonce(o.derive("nonce", secret)), oauth2.S256ChallengeOption(o.derive("verifier", secret))}
+	if slices.Contains(p.client.Scopes, oidc.ScopeOfflineAccess) {
+		options = append(options, oauth2.SetAuthURLParam("prompt", "consent")) // OpenID Connect Core 1.0, section 11
+	}
+	return api.OpenIDStart{URL: p.client.AuthCodeURL(o.derive("state", secret), options...), Secret: secret}, nil
+}
+
+var errStale = api.Errorf(api.Unauthenticated, "log in again", "this login has taken too long, or has begun in another browser")
+
+// Finish returns the person whose browser has come back. Errors are a [Fault], or have the code Unauthenticated or
+// Forbidden.
+func (o OpenID) Finish(ctx context.Context, origin string, back api.OpenIDCallback) (Person, error) {
+	switch {
+	case back.Secret == "" || subtle.ConstantTimeCompare([]byte(back.State), []byte(o.derive("state", back.Secret))) != 1:
+		return Person{}, errStale
+	case back.Error == "access_denied":
+		return Person{}, api.Errorf(api.Forbidden, "try again, or ask who manages your account", "%s has not let you in", o.Name)
+	case back.Error != "" || back.Code == "":
+		return Person{}, &Fault{
+			openIDProvider + " has refused the request", fmt.Sprintf("error %.64q", back.Error), "check the client's settings there",
+		}
+	}
+	ctx, cancel := o.limit(ctx, timeout)
+	defer cancel()
+	p, err := o.discover(ctx, origin)
+	if err != nil {
+		return Person{}, err
+	}
+	token, err := p.client.Exchange(ctx, back.Code, oauth2.VerifierOption(o.derive("verifier", back.Secret)))
+	if oauthError(err) == "invalid_grant" {
+		return Person{}, errStale
+	} else if err != nil {
+		return Person{}, o.fault(err)
+	}
+	person, err := o.person(ctx, p, token, o.derive("nonce", back.Secret))
+	if err != nil {
+		return Person{}, o.fault(err)
+	}
+	if Role(o.Groups, person.Groups) == "" {
+		return Person{}, api.Errorf(api.Forbidden, "ask an administrator to add you to one, or to check `gatemesh directory oidc --scope`",
+			"%q is in no group that may use this VPN; %s", person.Name, person.groupsSent)
+	}
+	return person, nil
+}
+
+// Probe returns a [Fault] unless the provider describes itself.
+func (o OpenID) Probe(ctx context.Context) error {
+	_, err := o.Begin(ctx, "")
+	return err
+}
+
+// Recheck returns what the provider now says of the person with a Handle, which is a refresh token. Errors are [ErrGone],
+// [ErrUnconfirmed] or a [Fault]. The handle may be spent afterwards: one that is returned replaces it, even beside an error.
+func (o OpenID) Recheck(ctx context.Context, handle string) (Person, error) {
+	ctx, cancel := o.limit(ctx, refreshTimeout)
+	defer cancel()
+	p, err := o.discover(ctx, "")
+	if err != nil {
+		return Person{}, err
+	}
+	refresh := func(handle string) (*oauth2.Token, error) {
+		return p.client.TokenSource(ctx, &oauth2.Token{RefreshToken: handle}).Token()
+	}
+	token, err := refresh(handle)
+	if refusesToken(err) {
+		return Person{}, ErrGone
+	}
+	if failsForToken(err) { // a provider that works refuses a made-up token properly
+		if _, control := refresh(rand.Text()); refusesToken(control) {
+			return Person{}, ErrUnconfirmed
+		}
+	}
+	if err != nil {
+		return Person{}, o.fault(err)
+	}
+	person, err := o.person(ctx, p, token, "")
+	if errors.Is(err, errUserInfoRefused) {
+		return Person{Handle: person.Handle}, ErrUnconfirmed
+	} else if errors.Is(err, ErrGone) {
+		return Person{Handle: person.Handle}, err
+	} else if err != nil {
+		return Person{Handle: person.Handle}, o.fault(err)
+	}
+	return person, nil
+}
+
+// VerifyRefusal returns nil for a person who was found but has no role, and else [ErrUnconfirmed]: a refused token does not
+// tell whether the person has left.
+func (OpenID) VerifyRefusal(_ context.Context, found bool) error {
+	if found {
+		return nil
+	}
+	return ErrUnconfirmed
+}
+
+var errUserInfoRefused = errors.New("the user info is refused")
+
+// refusedStatus matches the error of go-oidc for user info that is refused. The error has no type, and begins with the status.
+var refusedStatus = regexp.MustCompile(`^40[134] `)
+
+// person reads the ID token, and asks for the user info if that lacks groups or name. Without a nonce the token is
+// a refreshed one, which may come without an ID token. The Handle is set beside an error, too.
+func (o OpenID) person(ctx context.Context, p *provider, token *oauth2.Token, nonce string) (Person, error) {
+	if len(token.RefreshToken) > maxRefreshToken {
+		return Person{}, fmt.Errorf("the refresh token has %d bytes", len(token.RefreshToken))
+	}
+	person := Person{Handle: token.RefreshToken}
+	var c claims
+	if raw, _ := token.Extra("id_token").(string); raw != "" || nonce != "" {
+		id, err := p.VerifierContext(ctx, &oidc.Config{ClientID: o.ClientID}).Verify(ctx, raw)
+		if err == nil {
+			err = id.Claims(&c)
+		}
+		switch party := c.text("azp"); {
+		case err != nil:
+			return person, err
+		case nonce != "" && id.Nonce != nonce:
+			return person, errors.New("the ID token is that of another login")
+		case party != "" && party != o.ClientID:
+			return person, errors.New("the ID token is that of another client")
+		}
+	}
+	if _, known := c.list(o.claim()); (!known || c.name() == "") && p.UserInfoEndpoint() != "" {
+		info, err := p.UserInfo(ctx, oauth2.StaticTokenSource(token))
+		if err != nil && refusedStatus.MatchString(err.Error()) {
+			return person, fmt.Errorf("%w: %w", errUserInfoRefused, err)
+		} else if err != nil {
+			return person, err
+		}
+		if c != nil && info.Subject != c.text("sub") {
+			return person, errors.New("the user info is that of another person")
+		}
+		if err := info.Claims(&c); err != nil {
+			return person, err
+		}
+	}
+	if c.text("sub") == "" {
+		return person, errors.New("the provider names no subject")
+	}
+	person.ID, person.Name = digest(api.ByOIDC, o.Issuer, c.text("sub")), firstName(c.name(), c.text("sub"), "?")
+	groups, known := c.list(o.claim())
+	if !known && nonce == "" && Role(o.Groups, nil) == "" { // also the result of a wrong setting at the provider
+		return person, fmt.Errorf("%w: the groups claim is missing", ErrGone)
+	}
+	if person.groupsSent = fmt.Sprintf("the provider has sent no claim %q", o.claim()); known {
+		person.groupsSent = "the provider has sent the groups: " + cmp.Or(printable(strings.Join(groups, ", "), maxText), "none")
+	}
+	groups = slices.DeleteFunc(groups, func(g string) bool { return g == api.EveryGroup || o.Groups[g] == "" })
+	slices.Sort(groups)
+	person.Groups = slices.Compact(groups)
+	return person, nil
+}
+
+func (o OpenID) claim() string { return cmp.Or(o.GroupsClaim, "groups") }
+
+// Test tries the settings as far as that goes without a person. origin is that of a gateway; "": not known.
+func (o OpenID) Test(ctx context.Context, origin string) []api.Check {
+	ctx, cancel := o.limit(ctx, timeout)
+	defer cancel()
+	p, err := o.discover(ctx, origin)
+	if err != nil {
+		return []api.Check{o.fault(err).Check("oidc")}
+	}
+	checks := []api.Check{passed("oidc", "%s answers; it must allow the redirect URI %s%s",
+		o.Issuer, cmp.Or(origin, "https://GATEWAY:PORT"), api.OpenIDCallbackPath)}
+	checks = append(checks, passed("oidc scopes", "logins request %s", strings.Join(p.client.Scopes, " ")))
+	// A provider checks the client before the code.
+	p.client.RedirectURL = cmp.Or(origin, "https://localhost") + api.OpenIDCallbackPath
+	_, err = p.client.Exchange(ctx, rand.Text(), oauth2.VerifierOption(oauth2.GenerateVerifier()))
+	switch code := oauthError(err); {
+	case err == nil || code == "invalid_grant":
+		checks = append(checks, passed("oidc client", "the provider does not object to the client %s and its secret", o.ClientID))
+	case code == "" || refusesClient(code):
+		checks = append(checks, o.fault(err).Check("oidc client"))
+	default:
+		checks = append(checks, api.Check{Name: "oidc client", Result: api.Warn, Text: o.fault(err).Detail, Hint: "try a login"})
+	}
+	if !slices.Contains(p.client.Scopes, oidc.ScopeOfflineAccess) {
+		checks = append(checks, api.Check{
+			Name: "oidc recheck", Result: api.Warn,
+			Hint: "allow the scope offline_access at the provider; if the provider does not list it, name all scopes with --scope",
+			Text: "logins do not request offline_access; a login without a refresh token cannot be rechecked, and ends after an hour",
+		})
+	}
+	return checks
+}

@@ -1,0 +1,93 @@
+package e2e
+
+import (
+	"encoding/json"
+	"net/http"
+	"os/exec"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/pquerna/otp/totp"
+
+	"gatemesh/node/api"
+)
+
+// command runs the program at the gateway's control socket, and returns all its output.
+func (g *httpsGateway) command(wantOK bool, args ...string) string {
+	g.t.Helper()
+	out, err := exec.Command("gatemesh", append([]string{"--socket", g.socket}, args...)...).CombinedOutput()
+	if wantOK != (err == nil) {
+		g.t.Fatalf("%v: %v\n%s", args, err, out)
+	}
+	return string(out)
+}
+
+// call sends a request to the API, and fails unless the answer has a status.
+func (g *httpsGateway) call(status int, token, method, path string, body any) []byte {
+	g.t.Helper()
+	text := ""
+	if body != nil {
+		text = marshal(body)
+	}
+	resp, answer := g.request(token, method, "/api/v1"+path, text)
+	if resp.StatusCode != status {
+		g.t.Fatalf("%s %s: %s, want %d: %s", method, path, resp.Status, status, answer)
+	}
+	return answer
+}
+
+func TestUserRemoveAsksFirst(t *testing.T) {
+	t.Parallel()
+	g := startHTTPS(t)
+	g.call(200, g.login(api.RoleUser), "POST", "/me/devices", api.NewOwnDevice{Name: "pc", PublicKey: randomKey()})
+	if out := g.command(false, "user", "remove", "user"); !strings.Contains(out, "disables 1 device of user: user.pc") {
+		t.Error(out)
+	}
+	g.command(true, "device", "enable", "user.pc")
+	g.command(true, "user", "remove", "--yes", "user")
+	if out := g.command(false, "device", "enable", "user.pc"); !strings.Contains(out, "device set --no-owner user.pc") {
+		t.Error(out)
+	}
+	g.command(true, "device", "set", "--no-owner", "user.pc")
+	g.command(true, "device", "enable", "user.pc")
+}
+
+// A user whose role requires one-time codes can do nothing but set them up, also in a login from before the setting.
+func TestRoleRequiresOneTimeCodes(t *testing.T) {
+	t.Parallel()
+	g := startHTTPS(t)
+	admin, viewer := g.login(api.RoleAdmin), g.login(api.RoleViewer)
+	g.command(false, "cluster", "set", "totp-roles", "admins")
+	g.command(true, "cluster", "set", "totp-roles", "admin,operator")
+	var d openAPI
+	if err := json.Unmarshal(g.call(200, viewer, "GET", "/openapi.json", nil), &d); err != nil {
+		t.Fatal(err)
+	}
+	allowed := []string{"GET /v1/me", "POST /v1/me/totp", "PUT /v1/me/totp", "DELETE /v1/login"}
+	for _, op := range d.operations() {
+		if !slices.Contains(allowed, op.String()) && !slices.Contains(op.Roles, "anybody") {
+			g.call(403, admin, op.method, strings.Replace(strings.TrimPrefix(op.path, "/v1"), "{ref}", "x", 1), nil)
+		}
+	}
+	if resp, _ := g.request(admin, "GET", "/metrics", ""); resp.StatusCode != http.StatusForbidden {
+		t.Errorf("/metrics: %s", resp.Status)
+	}
+	g.call(200, viewer, "GET", "/status", nil)
+	if out := g.command(true, "user", "list"); !strings.Contains(out, "missing") {
+		t.Error(out)
+	}
+
+	var s api.TOTPSecret
+	_ = json.Unmarshal(g.call(200, admin, "POST", "/me/totp", nil), &s) // without a secret the next call fails
+	code, _ := totp.GenerateCode(s.Secret, time.Now())
+	g.call(200, admin, "PUT", "/me/totp", api.TOTPChange{Password: testPassword, Secret: s.Secret, Code: code})
+	g.call(200, admin, "GET", "/users", nil)
+
+	recovery := strings.Fields(g.command(true, "user", "recovery-codes", "admin"))[0]
+	g.call(200, "", "POST", "/login", api.Credentials{Name: "admin", Password: testPassword, Code: recovery})
+	if out := g.command(true, "audit", "list", "--json"); !strings.Contains(out, "recovery code") || strings.Contains(out, recovery) {
+		t.Error(out)
+	}
+}

@@ -1,0 +1,546 @@
+package e2e
+
+import (
+	"bytes"
+	"cmp"
+	"crypto/rand"
+	"crypto/tls"
+	"encoding/base64"
+	"encoding/json"
+	"flag"
+	"fmt"
+	"io"
+	"maps"
+	"net/http"
+	"net/netip"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/node/api"
+)
+
+var update = flag.Bool("update", false, "write docs/api.md")
+
+const testPassword = "a sentence is a good one"
+
+// httpsGateway is the real program, asked from outside.
+type httpsGateway struct {
+	t           *testing.T
+	socket, url string
+	client      *http.Client
+}
+
+func startHTTPS(t *testing.T) *httpsGateway {
+	data := t.TempDir()
+	listen, err1 := freePort()
+	mesh, err2 := freePort()
+	admin, err3 := freePort()
+	g := &httpsGateway{t: t, socket: filepath.Join(data, "s"), url: "https://127.0.0.1:" + admin, client: &http.Client{
+		Transport:     &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}},
+		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+		Timeout:       3 * time.Minute,
+	}}
+	up := exec.Command("gatemesh", "up", "--name", "gwa", "--data", data, "--socket", g.socket, "--dataplane", "userspace",
+		"--listen", ":"+listen, "--mesh", "127.0.0.1:"+mesh, "--admin", "127.0.0.1:"+admin, "--allow-local-servers")
+	if err := cmp.Or(err1, err2, err3, up.Start()); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = up.Process.Kill(); _ = up.Wait() })
+	for i := 0; i < 1500 && status(g.socket, io.Discard, io.Discard) != 0; i++ {
+		time.Sleep(20 * time.Millisecond)
+	}
+	return g
+}
+
+// request returns an answer and its body; of a stream only the header.
+func (g *httpsGateway) request(token, method, path, body string, header ...string) (*http.Response, []byte) {
+	g.t.Helper()
+	r, err := http.NewRequest(method, g.url+path, strings.NewReader(body))
+	if err != nil {
+		g.t.Fatal(err)
+	}
+	if token != "" {
+		r.AddCookie(&http.Cookie{Name: api.LoginCookie, Value: token})
+	}
+	for pair := range slices.Chunk(header, 2) {
+		r.Header.Set(pair[0], pair[1])
+	}
+	resp, err := g.client.Do(r)
+	if err != nil {
+		g.t.Fatal(err)
+	}
+	defer resp.Body.Close()
+	if resp.Header.Get("Content-Type") == "application/x-ndjson" {
+		return resp, nil
+	}
+	b, err := io.ReadAll(resp.Body)
+	if err != nil {
+		g.t.Fatal(err)
+	}
+	return resp, b
+}
+
+// login adds a user who is called like the role, and returns the token of a login.
+func (g *httpsGateway) login(role string) string {
+	g.t.Helper()
+	socket := api.NewClient(g.socket)
+	defer socket.Close()
+	if _, err := socket.AddUser(g.t.Context(), api.NewUser{Name: role, Role: role, Password: testPassword}); err != nil {
+		g.t.Fatal(err)
+	}
+	resp, body := g.request("", http.MethodPost, "/api/v1/login", fmt.Sprintf(`{"name":%q,"password":%q}`, role, testPassword))
+	for _, c := range resp.Cookies() {
+		if c.Name == api.LoginCookie && c.HttpOnly && c.Secure && c.SameSite == http.SameSiteStrictMode {
+			return c.Value
+		}
+	}
+	g.t.Fatalf("login as %s: %s %s", role, resp.Status, body)
+	return ""
+}
+
+// openAPI is what the test reads of the document.
+type openAPI struct {
+	OpenAPI    string
+	Paths      map[string]map[string]*operation
+	Components struct{ Schemas map[string]*schema }
+}
+
+type operation struct {
+	method, path string
+	Summary      string
+	Roles        []string `json:"x-roles"`
+	Parameters   []struct {
+		Name, In string
+		Schema   *schema
+	}
+	RequestBody *content
+	Responses   map[string]*content
+}
+
+type content struct {
+	Content map[string]struct{ Schema *schema }
+}
+
+func (c *content) json() *schema {
+	if c == nil {
+		return nil
+	}
+	return c.Content["application/json"].Schema
+}
+
+type schema struct {
+	Ref        string `json:"$ref"`
+	Type       any    // a name, or several
+	AnyOf      []*schema
+	Items      *schema
+	Properties map[string]*schema
+}
+
+func (op *operation) String() string { return op.method + " " + op.path }
+
+// operations returns them by path.
+func (d *openAPI) operations() (all []*operation) {
+	for _, path := range slices.Sorted(maps.Keys(d.Paths)) {
+		for _, method := range []string{"get", "post", "put", "patch", "delete"} {
+			if op := d.Paths[path][method]; op != nil {
+				op.method, op.path = strings.ToUpper(method), path
+				all = append(all, op)
+			}
+		}
+	}
+	return all
+}
+
+// resolve returns the schema that s stands for, and the name of its type.
+func (d *openAPI) resolve(s *schema) (_ *schema, kind string, nullable bool) {
+	if len(s.AnyOf) > 0 {
+		s, nullable = s.AnyOf[0], true
+	}
+	if s.Ref != "" {
+		s = d.Components.Schemas[filepath.Base(s.Ref)]
+	}
+	if kinds, ok := s.Type.([]any); ok {
+		return s, kinds[0].(string), true
+	}
+	kind, _ = s.Type.(string)
+	return s, kind, nullable
+}
+
+// generate returns a value that fits a schema, with all its fields. text gives the strings, by the name of their field.
+func (d *openAPI) generate(s *schema, field string, text func(field string) string) any {
+	switch s, kind, _ := d.resolve(s); kind {
+	case "object":
+		object := map[string]any{}
+		for name, p := range s.Properties {
+			object[name] = d.generate(p, name, text)
+		}
+		return object
+	case "array":
+		return []any{d.generate(s.Items, field, text)}
+	case "string":
+		return text(field)
+	case "boolean":
+		return false
+	}
+	return -1
+}
+
+// mismatch returns where a value does not fit its schema; "": nowhere.
+func (d *openAPI) mismatch(s *schema, v any, at string) (wrong string) {
+	s, kind, nullable := d.resolve(s)
+	fits := kind == ""
+	switch v := v.(type) {
+	case nil:
+		fits = fits || nullable
+	case bool:
+		fits = fits || kind == "boolean"
+	case float64:
+		fits = fits || kind == "number" || kind == "integer"
+	case string:
+		fits = fits || kind == "string"
+	case []any:
+		for i := 0; i < len(v) && kind == "array"; i++ {
+			wrong = cmp.Or(wrong, d.mismatch(s.Items, v[i], at+"[]"))
+		}
+		fits = fits || kind == "array"
+	case map[string]any:
+		for name, field := range v {
+			if p := s.Properties[name]; p != nil {
+				wrong = cmp.Or(wrong, d.mismatch(p, field, at+"."+name))
+			} else if len(s.Properties) > 0 {
+				wrong = at + "." + name
+			}
+		}
+		fits = fits || kind == "object"
+	}
+	if !fits {
+		return at
+	}
+	return wrong
+}
+
+// input is a request for an operation.
+type input struct {
+	what, ref, query, body string
+	malformed              bool // it must be refused as invalid
+}
+
+// canary stands in all fields that are for secrets, and must not come back.
+const canary = "CANARY-canary-0123456789"
+
+// badInputs returns requests that are generated from an operation's description, and that change nothing.
+func (d *openAPI) badInputs(op *operation) (all []input) {
+	body := op.RequestBody.json()
+	if strings.Contains(op.path, "{ref}") {
+		all = append(all, input{what: "unknown ref", ref: "gma1-" + canary, body: "{}"}, input{what: "long ref", ref: strings.Repeat("%00é", 500), body: "{}"})
+	}
+	for _, p := range op.Parameters {
+		if p.In == "query" && op.Responses["200"] != nil {
+			in := input{what: "parameter " + p.Name, query: p.Name + "=" + strings.Repeat("x", 9000), body: "{}", malformed: true}
+			all = append(all, in)
+		}
+	}
+	if op.RequestBody == nil {
+		return all
+	}
+	all = append(all, input{what: "no JSON", body: canary, malformed: true}, input{what: "no body", malformed: true})
+	if body == nil {
+		return all
+	}
+	all = append(all, input{what: "an array", body: `["` + canary + `"]`, malformed: true})
+	s, _, _ := d.resolve(body)
+	for name, p := range s.Properties {
+		wrong := any(canary)
+		if _, kind, _ := d.resolve(p); kind == "string" {
+			wrong = []string{canary}
+		}
+		all = append(all, input{what: "wrong type of " + name, body: marshal(map[string]any{name: wrong}), malformed: true})
+	}
+	if len(s.Properties) > 0 {
+		all = append(all, input{what: "unknown field", body: `{"unknown":"` + canary + `"}`, malformed: true})
+	}
+	if nonsense := marshal(d.generate(body, "", nonsenseFor)); strings.Contains(nonsense, ":\"") {
+		all = append(all, input{what: "nonsense", body: nonsense})
+	}
+	return all
+}
+
+func nonsenseFor(field string) string {
+	for _, secret := range []string{"pass", "secret", "key", "token", "code", "old", "new"} {
+		if strings.Contains(field, secret) {
+			return canary
+		}
+	}
+	return "\x00 <nonsense>"
+}
+
+func marshal(v any) string {
+	b, _ := json.Marshal(v)
+	return string(b)
+}
+
+func randomKey() string {
+	k := make([]byte, 32)
+	rand.Read(k)
+	return base64.StdEncoding.EncodeToString(k)
+}
+
+// check sends a request and holds the answer to the document. It returns the status and the body.
+func (d *openAPI) check(g *httpsGateway, op *operation, role, token string, in input) (int, []byte) {
+	g.t.Helper()
+	path := "/api" + strings.Replace(op.path, "{ref}", cmp.Or(in.ref, "nothing"), 1) + "?" + in.query
+	resp, body := g.request(token, op.method, path, in.body)
+	fail := func(why string) { g.t.Errorf("%s as %s, %s: %s: %s %.300s", op, role, in.what, why, resp.Status, body) }
+	var p api.Problem
+	if resp.StatusCode >= 400 {
+		if resp.Header.Get("Content-Type") != "application/problem+json" || json.Unmarshal(body, &p) != nil || p.Detail == "" {
+			fail("no problem details")
+		}
+		if bytes.Contains(body, []byte(canary)) {
+			fail("a secret came back")
+		}
+	}
+	loggedIn := slices.Contains(api.Roles, role)
+	switch allowed := slices.Contains(op.Roles, role) || slices.Contains(op.Roles, "anybody"); {
+	case !allowed && !loggedIn && p.Code != api.Unauthenticated, !allowed && loggedIn && p.Code != api.Forbidden:
+		fail("not kept out")
+	case !allowed:
+	case resp.StatusCode == http.StatusInternalServerError:
+		fail("a fault of the gateway")
+	case in.malformed && p.Code != api.Invalid && p.Code != api.NotFound:
+		fail("not refused as invalid")
+	case resp.StatusCode == http.StatusOK && op.Responses["200"].json() != nil:
+		var v any
+		if err := json.Unmarshal(body, &v); err != nil {
+			fail(err.Error())
+		} else if at := d.mismatch(op.Responses["200"].json(), v, "answer"); at != "" {
+			fail(at + " is not as described")
+		}
+	}
+	return resp.StatusCode, body
+}
+
+// TestAuthorisation calls every operation of the OpenAPI document with good and bad input, in each role and as nobody.
+// docs/api.md holds who may call what, so that no change to that goes unseen.
+func TestAuthorisation(t *testing.T) {
+	t.Parallel()
+	g := startHTTPS(t)
+	tokens := map[string]string{"nobody": "", "a forger": "gml1-" + canary}
+	for _, role := range api.Roles {
+		tokens[role] = g.login(role)
+	}
+	var d openAPI
+	if _, body := g.request(tokens[api.RoleViewer], http.MethodGet, "/api/v1/openapi.json", ""); json.Unmarshal(body, &d) != nil || d.OpenAPI != "3.1.0" {
+		t.Fatalf("no OpenAPI 3.1 document: %.200s", body)
+	}
+	all := d.operations()
+	checkAPIPage(t, all)
+	for path, want := range map[string]int{
+		"/": 200, "/healthz": 200, "/api/v1/openapi.json": 401, "/api/v1/nothing": 404, "/v1/status": 404, "/web/dist/": 404, "/debug/pprof/": 404,
+		"/metrics": 401,
+	} {
+		if resp, _ := g.request("", http.MethodGet, path, ""); resp.StatusCode != want {
+			t.Errorf("%s without a login: %s", path, resp.Status)
+		}
+	}
+	resp, body := g.request(tokens[api.RoleViewer], http.MethodGet, "/metrics", "", "Accept", "application/openmetrics-text")
+	if !strings.HasPrefix(resp.Header.Get("Content-Type"), "application/openmetrics-text") || !bytes.HasSuffix(body, []byte("# EOF\n")) {
+		t.Errorf("no OpenMetrics: %s, %v", resp.Status, resp.Header)
+	}
+	if resp, _ := g.request(tokens[api.RoleAdmin], http.MethodPost, "/api/v1/setup-link", ""); resp.StatusCode != http.StatusForbidden {
+		t.Errorf("a setup link over the network: %s", resp.Status)
+	}
+	if resp, _ := g.request(tokens[api.RoleAdmin], http.MethodPost, "/api/v1/drain", "{}", "Sec-Fetch-Site", "same-site"); resp.StatusCode != http.StatusForbidden {
+		t.Errorf("a request from another site: %s", resp.Status)
+	}
+
+	callers := []string{"nobody", "a forger", api.RoleUser, api.RoleViewer, api.RoleOperator, api.RoleAdmin}
+	calls := 0
+	for _, role := range callers {
+		good := goodInputs(g, role)
+		for _, op := range all {
+			allowed := slices.Contains(op.Roles, role) || slices.Contains(op.Roles, "anybody")
+			in, want := good(op)
+			if want == atTheEnd && allowed {
+				continue
+			}
+			if status, body := d.check(g, op, role, tokens[role], in); allowed && status != want {
+				t.Errorf("%s as %s: %d, want %d: %.300s", op, role, status, want, body)
+			}
+			calls++
+		}
+	}
+	checkAudit(g)
+	for _, role := range callers { // after the good ones, since wrong passwords lock
+		for _, op := range all {
+			for _, in := range d.badInputs(op) {
+				d.check(g, op, role, tokens[role], in)
+				calls++
+			}
+		}
+	}
+	for _, role := range callers[2:5] {
+		logout, me := d.Paths["/v1/login"]["delete"], d.Paths["/v1/me"]["get"]
+		if status, _ := d.check(g, logout, role, tokens[role], input{}); status != http.StatusOK {
+			t.Errorf("%s cannot log out", role)
+		}
+		d.check(g, me, "logged out", tokens[role], input{})
+	}
+	if status, body := d.check(g, d.Paths["/v1/reset"]["post"], api.RoleAdmin, tokens[api.RoleAdmin], input{body: "{}"}); status != http.StatusOK {
+		t.Errorf("reset: %s", body)
+	}
+	t.Logf("%d operations, %d requests", len(all), calls)
+}
+
+// atTheEnd stands for the status of an operation that ends the login or the gateway.
+const atTheEnd = 0
+
+// goodInputs returns, for one caller, a well-formed request for each operation and the status that it gets if it is
+// allowed. A gateway that is alone, with devices and without a directory, must refuse some of them.
+func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
+	socket, ctx, me := api.NewClient(g.socket), g.t.Context(), strings.ReplaceAll(role, " ", "")
+	defer socket.Close()
+	var backup bytes.Buffer
+	_, err1 := socket.AddDevice(ctx, api.NewDevice{Name: me + "-kept", PublicKey: randomKey()})
+	_, err2 := socket.AddDevice(ctx, api.NewDevice{Name: me + "-gone", PublicKey: randomKey()})
+	token, err3 := socket.CreateToken(ctx, api.NewToken{})
+	if err := cmp.Or(err1, err2, err3, socket.Backup(ctx, &backup)); err != nil {
+		g.t.Fatal(err)
+	}
+	kept := api.NewNetwork{Name: "kept", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.98.0.0/24")}, Via: []string{"gwa"}}
+	_, _ = socket.AddNetwork(ctx, kept) // it exists after the first role
+	device := func(name string) string {
+		return fmt.Sprintf(`{"name":"%s-%s","public_key":%q}`, me, name, randomKey())
+	}
+	own, password := randomKey(), marshal(testPassword)
+	known := map[string]struct {
+		ref, body string
+		status    int
+	}{
+		"PATCH /v1/alert-rules/{ref}":      {"cpu", `{"threshold":80}`, 200},
+		"POST /v1/alerts/test":             {"", `{"receiver":"nobody"}`, 404},
+		"POST /v1/receivers":               {"", `{"name":"log","kind":"syslog","url":"udp://127.0.0.1:9"}`, 200},
+		"DELETE /v1/receivers/{ref}":       {"log", "", 200},
+		"POST /v1/silences":                {"", `{"seconds":60}`, 200},
+		"DELETE /v1/silences/{ref}":        {"01234567", "", 404},
+		"POST /v1/api-tokens":              {"", `{"name":"robot","role":"viewer"}`, 200},
+		"DELETE /v1/api-tokens/{ref}":      {"robot", "", 200},
+		"POST /v1/backup/encrypted":        {"", `{"passphrase":` + password + `}`, 200},
+		"POST /v1/batch":                   {"", `{"devices":[` + device("unplanned") + `]}`, 400},
+		"PATCH /v1/batch":                  {"", `{"devices":["` + me + `-kept"],"details":{"note":"a note"}}`, 200},
+		"POST /v1/batch/plan":              {"", `{"devices":[` + device("planned") + `],"texts":true}`, 200},
+		"POST /v1/candidates":              {"", `{"address":"127.0.0.1:1"}`, 400},
+		"POST /v1/config":                  {"", `{"dry_run":true}`, 200},
+		"POST /v1/conflicts/{ref}/resolve": {"0123456789", `{"take":"winner"}`, 404},
+		"PUT /v1/policy":                   {"", `{"policy":"least-loaded"}`, 200},
+		"PUT /v1/preferences/{ref}":        {"branch", `{"prefer":"site:berlin","force":true}`, 200},
+		"DELETE /v1/preferences/{ref}":     {"sales", "", 404},
+		"POST /v1/devices":                 {"", device("new"), 200},
+		"GET /v1/devices/{ref}":            {me + "-kept", "", 200},
+		"PATCH /v1/devices/{ref}":          {me + "-kept", `{"enabled":false}`, 200},
+		"DELETE /v1/devices/{ref}":         {me + "-gone", "", 200},
+		"POST /v1/devices/{ref}/file":      {me + "-kept", "{}", 200},
+		"POST /v1/devices/{ref}/rekey":     {me + "-kept", `{"public_key":"` + randomKey() + `"}`, 200},
+		"POST /v1/devices/{ref}/restore":   {me + "-gone", "", 200},
+		"POST /v1/directory/test":          {"", `{"directory":{"ldap":{"url":"ldaps://127.0.0.1:1","bind_dn":"cn=a","bind_password":"b","base_dn":"dc=c","groups":{"*":"user"}}}}`, 200},
+		"POST /v1/drain":                   {"", `{"undo":true}`, 200},
+		"POST /v1/gateways":                {"", `{"address":"127.0.0.1:1"}`, 400},
+		"PATCH /v1/gateways/{ref}":         {"gwa", `{"capacity":50}`, 200},
+		"DELETE /v1/gateways/{ref}":        {"gwa", "", 400},
+		"POST /v1/gateways/{ref}/admit":    {"gwb", "", 404},
+		"POST /v1/gateways/{ref}/evict":    {"gwb", "{}", 404},
+		"POST /v1/gateways/{ref}/role":     {"gwa", `{"role":"active"}`, 200},
+		"POST /v1/import":                  {"", `{"server":{"kind":"wg-quick","addresses":["10.8.0.1/24"]},"dry_run":true}`, 200},
+		"POST /v1/invitations":             {"", `{"device":"` + me + `-invited"}`, 200},
+		"DELETE /v1/invitations/{ref}":     {me + "-invited", "", 200},
+		"POST /v1/enrol-keys":              {"", `{"name":"` + me + `-enrol"}`, 200},
+		"DELETE /v1/enrol-keys/{ref}":      {me + "-enrol", "", 200},
+		"POST /v1/join":                    {"", marshal(api.Join{Token: token.Secret}), 400},
+		"POST /v1/keys/{ref}/retire":       {"0123456789", "{}", 404},
+		"POST /v1/keys/{ref}/rotate":       {"gossip", "{}", 200},
+		"POST /v1/login":                   {"", `{"name":"user","password":` + password + `}`, 200},
+		"DELETE /v1/login":                 {"", "", atTheEnd},
+		"POST /v1/login/code":              {"", `{"code":"gms1-` + canary + `"}`, 401},
+		"GET /v1/login/oidc":               {"", "", 303},
+		"GET /v1/login/oidc/callback":      {"", "", 303},
+		"DELETE /v1/logins/{ref}":          {"0123456789", "", 404},
+		"POST /v1/me/devices":              {"", `{"name":"own","public_key":"` + own + `"}`, 200},
+		"DELETE /v1/me/devices/{ref}":      {me + "-kept", "", 404}, // not the caller's own
+		"PUT /v1/me/password":              {"", `{"old":` + password + `,"new":` + password + `}`, 200},
+		"POST /v1/me/recovery-codes":       {"", `{"password":` + password + `,"code":""}`, 400},
+		"POST /v1/users/{ref}/recovery":    {"user", "", 400},
+		"PUT /v1/me/totp":                  {"", `{"password":` + password + `,"secret":"` + strings.Repeat("A", 32) + `","code":"no"}`, 400},
+		"POST /v1/networks":                {"", `{"name":"lan","prefixes":["10.99.0.0/24"],"via":["gwa"],"routed":false}`, 200},
+		"GET /v1/networks/{ref}":           {"kept", "", 200},
+		"PATCH /v1/networks/{ref}":         {"lan", `{"prefixes":["10.99.0.0/16"]}`, 200},
+		"DELETE /v1/networks/{ref}":        {"lan", "", 200},
+		"POST /v1/reset":                   {"", "{}", atTheEnd},
+		"POST /v1/restore":                 {"", backup.String(), 200},
+		"POST /v1/restore/encrypted":       {"", `{"file":"bm8gYmFja3Vw","passphrase":` + password + `}`, 400},
+		"PATCH /v1/rules":                  {"", `{"add":[{"from":"` + me + `-kept","to":"any:icmp"}]}`, 200},
+		"GET /v1/rules/test":               {"", "", 400},
+		"PATCH /v1/settings":               {"", `{"device-mtu":"1380"}`, 200},
+		"POST /v1/sync/{ref}":              {"gwb", "", 404},
+		"DELETE /v1/tokens/{ref}":          {token.ID, "", 200},
+		"POST /v1/users":                   {"", `{"name":"other","role":"viewer","password":` + password + `}`, 200},
+		"PATCH /v1/users/{ref}":            {"other", `{"role":"operator"}`, 200},
+		"DELETE /v1/users/{ref}":           {"other", "", 200},
+		"PUT /v1/users/{ref}/password":     {"other", `{"password":` + password + `}`, 404},
+	}
+	return func(op *operation) (input, int) {
+		k, ok := known[op.String()]
+		if !ok { // the zero values will do
+			k.status = http.StatusOK
+			if op.RequestBody != nil {
+				k.body = "{}"
+			}
+		}
+		return input{what: "good input", ref: k.ref, body: k.body}, k.status
+	}
+}
+
+// checkAudit fails unless the changes of the help desk and of a user are recorded with their name and address.
+func checkAudit(g *httpsGateway) {
+	socket := api.NewClient(g.socket)
+	defer socket.Close()
+	records, err := socket.ListAudit(g.t.Context(), api.AuditQuery{})
+	for _, role := range []string{api.RoleUser, api.RoleOperator, api.RoleAdmin} {
+		if !slices.ContainsFunc(records, func(r api.AuditRecord) bool {
+			return r.Actor == role && r.Source == "password from 127.0.0.1" && strings.HasPrefix(r.Object, "device")
+		}) {
+			g.t.Errorf("no audit record names %s: %v", role, err)
+		}
+	}
+	for _, r := range records {
+		if r.Actor == "unknown" && strings.HasPrefix(r.Source, "https") || strings.Contains(marshal(r), testPassword) {
+			g.t.Errorf("audit record %+v", r)
+		}
+	}
+}
+
+func checkAPIPage(t *testing.T, all []*operation) {
+	var page bytes.Buffer
+	page.WriteString("# Who may call what\n\n`go test ./node/cli/e2e -run TestAuthorisation -update` writes this page from `/api/v1/openapi.json`, " +
+		"which also has the types.\n[admin.md](admin.md#the-api) says how to call the API.\n\n" +
+		"| operation | | admin | operator | viewer | user | anybody |\n|---|---|:-:|:-:|:-:|:-:|:-:|\n")
+	for _, op := range all {
+		fmt.Fprintf(&page, "| `%s /api%s` | %s |", op.method, op.path, op.Summary)
+		for _, role := range append(slices.Clone(api.Roles), "anybody") {
+			page.WriteString(map[bool]string{true: " ✓ |", false: " |"}[slices.Contains(op.Roles, role)])
+		}
+		page.WriteString("\n")
+	}
+	if *update {
+		if err := os.WriteFile("docs/api.md", page.Bytes(), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if old, err := os.ReadFile("docs/api.md"); err != nil || !bytes.Equal(old, page.Bytes()) {
+		t.Errorf("docs/api.md differs from the OpenAPI document; if that is right, run the test with -update (%v)", err)
+	}
+}

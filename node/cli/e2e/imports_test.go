@@ -1,0 +1,259 @@
+package e2e
+
+import (
+	"go/parser"
+	"go/token"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+
+	"gatemesh/node/cli"
+)
+
+// mayImport is the picture in ARCHITECTURE.md: which of our packages each of
+// our packages may know. "+" before a name: in its tests only.
+var mayImport = map[string][]string{
+	".":            {"node/cli"},
+	"node/cli/e2e": {"+node/cli", "+node/api", "+node/api/agefile", "+node/membership"},
+	"node/cli":     {"bench", "node", "node/api/wgquick", "node/api/agefile", "node/api", "node/cli/importer", "node/membership", "node/membership/datadir", "node/monitor/health", "node/cli/installer", "node/membership/private", "vpn/agent", "vpn/agent/command"},
+	"node": {
+		"node/service", "node/session", "node/session/vip", "node/membership", "node/membership/replication", "node/membership/datadir", "node/api",
+		"node/admin", "node/admin/access", "node/admin/certificate", "node/network", "node/network/dns", "+node/admin/directory/directorytest",
+		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/filter", "vpn/tun", "node/monitor/diagnostics", "node/monitor/health", "node/monitor/history", "cluster/disk",
+		"node/session/follow", "node/session/deviceport", "node/membership/private", "vpn/agent/control",
+		"node/monitor/alert", "node/monitor/alert/notify", "node/network/outbound", "+cluster/placement", "+node/api/agefile", "+node/nodetest", "+vpn/vpntest", "+mesh/meshtest",
+	},
+	"node/service": {
+		"node/api/wgquick", "node/api/agefile", "node/network", "node/network/dns", "node/monitor/metrics", "node/monitor/history", "node/monitor/alert", "node/network/outbound",
+		"node/admin/access", "node/admin/directory", "node/session", "node/membership", "node/session/vip", "node/membership/replication", "node/membership/datadir", "node/api",
+		"cluster", "cluster/placement", "mesh", "mesh/discovery", "vpn", "vpn/filter", "vpn/tun", "node/monitor/diagnostics", "vpn/agent/control",
+		"node/session/deviceport",
+	},
+	"node/session":                {"node/api", "node/session/vip", "cluster", "cluster/placement", "mesh", "vpn", "+vpn/vpntest"},
+	"node/network":                {"node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/filter", "vpn/tun"},
+	"node/network/dns":            {"node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/tun"},
+	"node/session/follow":         {"cluster", "vpn", "vpn/agent/control"},
+	"node/session/deviceport":     {"vpn/agent/control", "vpn/wsconn", "+mesh/meshtest"},
+	"node/monitor/history":        {"node/api", "node/membership/datadir", "cluster", "mesh", "vpn"},
+	"node/membership/replication": {"node/api", "cluster", "mesh"},
+	"node/monitor/metrics":        {"node/api", "node/network/dns", "node/monitor/health", "node/session", "vpn"},
+	"node/session/vip":            {"node/api", "cluster"},
+	"node/admin/access":           {"node/api", "node/admin/directory", "node/network/outbound", "node/membership", "cluster"},
+	"node/api":                    {"node/membership/private"},
+	"node/admin":                  {"node/api", "+vpn/vpntest", "+node/lab/labtest", "+node/admin/directory/directorytest"},
+	"node/admin/web":              {"node/api"},
+	"node/admin/certificate":      {"node/api", "node/membership/datadir", "cluster"},
+	"node/cli/importer":           {"node/api", "node/cli/importer/sqlite"},
+	"node/cli/importer/sqlite":    {},
+	"node/membership/datadir":     {"node/membership/private"},
+	"node/membership/private":     {},
+	"node/monitor/health":         {},
+	"node/monitor/diagnostics":    {"node/api", "mesh"},
+
+	"node/monitor/alert":        {"node/monitor/alert/notify", "node/api", "node/membership/datadir", "cluster", "mesh"},
+	"node/monitor/alert/notify": {"node/api", "node/network/outbound"},
+	"node/network/outbound":     {"node/api", "vpn/filter"},
+
+	"node/cli/installer":  {"node/api", "node/membership/datadir", "node/membership/private", "node/cli/winservice", "packaging"},
+	"node/cli/winservice": {},
+	"packaging":           {"+node/lab/labtest"},
+
+	"vpn/agent/host":  {},
+	"vpn/agent/proxy": {"vpn/agent/host"},
+
+	"node/admin/directory":               {"node/api", "node/network/outbound", "+node/admin/directory/directorytest"},
+	"node/admin/directory/directorytest": {"node/api"},
+
+	"node/membership":       {"node/api", "node/membership/datadir", "cluster", "mesh", "mesh/discovery"},
+	"node/nodetest":         {"node", "node/service", "node/session/vip", "node/api", "node/membership", "node/membership/datadir", "mesh/discovery", "mesh/meshtest", "vpn/vpntest"},
+	"node/api/agefile":      {"node/api"},
+	"node/api/wgquick":      {"node/api"},
+	"node/lab":              {"+node/lab/labtest", "+node/api", "+node/membership", "+cluster", "+cluster/disk", "+vpn/agent", "+vpn/agent/control", "+vpn/agent/host", "+vpn/vpntest"},
+	"node/lab/labtest":      {},
+	"cluster":               {"cluster/disk"},
+	"cluster/disk":          {},
+	"node/idle":             {},
+	"node/nodetest/testenv": {},
+	"cluster/placement":     {"cluster"},
+	"mesh":                  {"+mesh/meshtest"},
+	"mesh/discovery":        {"mesh", "+mesh/meshtest"},
+	"mesh/meshtest":         {"mesh", "mesh/discovery"},
+	"vpn":                   {"vpn/filter", "vpn/poll", "vpn/tun", "vpn/udp", "+vpn/vpntest"},
+	"vpn/tun":               {"vpn/poll", "+vpn", "+vpn/vpntest"},
+	"vpn/filter":            {"vpn/tun", "+vpn/vpntest"},
+	"vpn/udp":               {"vpn/poll"},
+	"vpn/poll":              {},
+	"vpn/wsconn":            {},
+	"vpn/client":            {"+vpn/vpntest"},
+	"vpn/vpntest":           {"vpn", "vpn/client"},
+	"bench":                 {"node/api", "vpn/client", "+node", "+node/service", "+node/membership", "+mesh/meshtest", "+vpn", "+vpn/vpntest"},
+
+	"vpn/agent/control": {},
+	"vpn/agent": {
+		"vpn/agent/control", "vpn/agent/host", "vpn/udp", "vpn/wsconn", "node/membership/datadir", "node/membership/private",
+		"+node", "+node/nodetest", "+node/api", "+node/api/wgquick", "+vpn/vpntest",
+	},
+	"vpn/agent/command":          {"vpn/agent", "vpn/agent/control", "vpn/agent/host", "vpn/agent/proxy", "node/cli/winservice"},
+	"vpn/agent/gatemesh-connect": {"vpn/agent", "vpn/agent/command", "+vpn/agent/control"},
+}
+
+// TestImports holds the arrows between the packages, and fails for a package
+// that has no place in the picture.
+func TestImports(t *testing.T) {
+	seen := map[string]bool{}
+	err := filepath.WalkDir(".", func(path string, d fs.DirEntry, err error) error {
+		if err != nil || d.IsDir() && path != "." && strings.HasPrefix(d.Name(), ".") || d.Name() == "testdata" {
+			if d != nil && d.IsDir() {
+				return filepath.SkipDir
+			}
+			return err
+		}
+		if d.IsDir() {
+			if _, err := os.Stat(filepath.Join(path, "go.mod")); err == nil && path != "." {
+				return filepath.SkipDir // another module
+			}
+			return nil
+		}
+		if !strings.HasSuffix(path, ".go") {
+			return nil
+		}
+		pkg := filepath.ToSlash(filepath.Dir(path))
+		allowed, known := mayImport[pkg]
+		if !known {
+			t.Errorf("%s: package %s is not in the picture", path, pkg)
+			return nil
+		}
+		seen[pkg] = true
+		f, err := parser.ParseFile(token.NewFileSet(), path, nil, parser.ImportsOnly)
+		if err != nil {
+			return err
+		}
+		test := strings.HasSuffix(path, "_test.go")
+		for _, spec := range f.Imports {
+			name, err := strconv.Unquote(spec.Path.Value)
+			if err != nil {
+				return err
+			}
+			ours, ok := strings.CutPrefix(name, "gatemesh/")
+			if !ok || test && ours == pkg || ours == "node/idle" || ours == "node/nodetest/testenv" { // which every package may know
+				continue
+			}
+			if !slices.Contains(allowed, ours) && !(test && slices.Contains(allowed, "+"+ours)) {
+				t.Errorf("%s imports %s: not an arrow of the picture", path, ours)
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, pkg := range []string{".", "node", "node/cli", "node/api", "cluster", "mesh", "vpn"} {
+		if !seen[pkg] {
+			t.Errorf("package %s of the picture is not there", pkg)
+		}
+	}
+}
+
+var (
+	fileInDocs = regexp.MustCompile("`((?:[a-z0-9_]+/)+[a-z0-9_]+\\.(?:go|txt|md))`")
+	funcInDocs = regexp.MustCompile("`([a-z0-9_/]+\\.go)`, `(\\w+)`:")
+	commandIn  = regexp.MustCompile("(?m)(?:^    (?:sudo )?(?:\\./)?|`)gatemesh((?: [a-z][a-z-]*)+)")
+	linkInDocs = regexp.MustCompile(`\]\(([^)#:]+)\)`)
+)
+
+// TestDocsNameFiles fails if the documentation names a file or function that does not exist, or if one of the ways
+// through the code in ARCHITECTURE.md has more files than a newcomer reads.
+func TestDocsNameFiles(t *testing.T) {
+	pages, err := filepath.Glob("docs/*.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, page := range append(pages, "README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md") {
+		text, err := os.ReadFile(page)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, m := range fileInDocs.FindAllSubmatch(text, -1) {
+			if _, err := os.Stat(string(m[1])); err != nil {
+				t.Errorf("%s: %v", page, err)
+			}
+		}
+		for _, m := range funcInDocs.FindAllSubmatch(text, -1) {
+			code, err := os.ReadFile(string(m[1]))
+			if err == nil && !regexp.MustCompile(`(?m)^func (\([^)]+\) )?`+string(m[2])+`[(\[]`).Match(code) {
+				t.Errorf("%s: %s has no function %s", page, m[1], m[2])
+			}
+		}
+		for _, m := range linkInDocs.FindAllSubmatch(text, -1) {
+			if _, err := os.Stat(filepath.Join(filepath.Dir(page), string(m[1]))); err != nil {
+				t.Errorf("%s: link: %v", page, err)
+			}
+		}
+		if page != "ARCHITECTURE.md" {
+			continue
+		}
+		way := ""
+		for line := range strings.Lines(string(text)) {
+			if strings.HasPrefix(line, "**") {
+				way = strings.TrimSpace(line)
+			}
+			if strings.HasPrefix(line, "13. ") {
+				t.Errorf("%s: %s has more than 12 files", page, way)
+			}
+		}
+	}
+}
+
+// TestSecurityNamesTests fails if SECURITY.md relies on a test that does not exist.
+func TestSecurityNamesTests(t *testing.T) {
+	exists := map[string]bool{}
+	declaration := regexp.MustCompile(`(?m)^func (Test\w+)\(`)
+	err := filepath.WalkDir(".", func(path string, _ fs.DirEntry, err error) error {
+		if err != nil || !strings.HasSuffix(path, "_test.go") {
+			return err
+		}
+		code, err := os.ReadFile(path)
+		for _, m := range declaration.FindAllSubmatch(code, -1) {
+			exists[string(m[1])] = true
+		}
+		return err
+	})
+	page, err2 := os.ReadFile("SECURITY.md")
+	named := regexp.MustCompile("`(Test\\w+)`").FindAllSubmatch(page, -1)
+	if err != nil || err2 != nil || len(named) == 0 {
+		t.Fatalf("%d tests named: %v, %v", len(named), err, err2)
+	}
+	for _, m := range named {
+		if !exists[string(m[1])] {
+			t.Errorf("there is no %s", m[1])
+		}
+	}
+}
+
+// TestHintsNameCommands fails if a hint, a help text or the documentation names a command that does not exist.
+func TestHintsNameCommands(t *testing.T) {
+	found := 0
+	err := filepath.WalkDir(".", func(path string, d fs.DirEntry, err error) error {
+		if err != nil || d.IsDir() || strings.HasSuffix(path, "_test.go") || filepath.Ext(path) != ".go" && filepath.Ext(path) != ".md" {
+			return err
+		}
+		text, err := os.ReadFile(path)
+		for _, m := range commandIn.FindAllSubmatch(text, -1) {
+			found++
+			words := append(append([]string{"gatemesh"}, strings.Fields(string(m[1]))...), "--help")
+			if cli.Main(words, io.Discard, io.Discard) != 0 {
+				t.Errorf("%s: there is no command %q", path, strings.Join(words[:len(words)-1], " "))
+			}
+		}
+		return err
+	})
+	if err != nil || found < 50 {
+		t.Errorf("%d commands found, %v", found, err)
+	}
+}

@@ -1,0 +1,148 @@
+//go:build mutation
+
+package e2e
+
+import (
+	"cmp"
+	"encoding/json"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+)
+
+// mutation is a mistake in the product, and a test that must fail because of the mistake.
+type mutation struct {
+	name      string
+	edits     []sourceEdit
+	pkg, test string
+	flags     []string // for the test binary
+	failure   string   // regular expression for the test's message, so that a failure for another reason does not count
+}
+
+// sourceEdit replaces text that occurs exactly once in a file.
+type sourceEdit struct{ file, old, new string }
+
+var mutations = []mutation{
+	// The plain `go test ./...` catches these mistakes.
+	{
+		name:  "answer a replayed initiation",
+		edits: []sourceEdit{{"vpn/initiation_filter.go", "case !after(ts, f.received),", "case after(f.received, ts),"}},
+		pkg:   "./vpn", test: "TestReplayedInitiationIsRefused", failure: `\d+ responses to replays`,
+	},
+	{
+		name:  "reuse a counter range",
+		edits: []sourceEdit{{"vpn/keypair.go", "	s.subrangesGiven++\n", ""}},
+		pkg:   "./vpn", test: "TestEachExportHasItsOwnCounters", failure: `export \d+ has counters of an earlier export`,
+	},
+	{
+		name: "ignore the send fence",
+		edits: []sourceEdit{
+			{"vpn/gateway.go", "	if g.fenced() {\n		g.count.fenced.Add(uint64(len(messages)))\n		return false\n	}\n", ""},
+		},
+		pkg: "./vpn", test: "TestFence", failure: `\d+ messages left after the deadline`,
+	},
+	{
+		name:  "let a disabled device in",
+		edits: []sourceEdit{{"node/session/manager.go", "if !a.Enabled || m.hasExpired(", "if m.hasExpired("}},
+		pkg:   "./node", test: "TestDisable", failure: `a disabled device is answered`,
+	},
+	{
+		name:  "pass a forbidden packet",
+		edits: []sourceEdit{{"vpn/forward.go", "	case !passes:\n", "	case !passes && forDevice:\n"}},
+		pkg:   "./vpn", test: "TestForbiddenPacketIsDropped", failure: `forbidden packets have reached the network`,
+	},
+	{
+		name:  "acknowledge a write before the fsync",
+		edits: []sourceEdit{{"cluster/disk/open.go", "WithSyncWrites(true)", "WithSyncWrites(false)"}},
+		pkg:   "./cluster", test: "TestAcknowledgedWriteIsOnDisk", failure: `acknowledged while .* not on the disk`,
+	},
+
+	// The design of the replication rules these mistakes out.
+	foundBySimulator("timestamp-only ties", []sourceEdit{
+		{"cluster/cell.go", "	return bytes.Compare(s.replica[:], o.replica[:])\n", "	return 0\n"},
+		{"cluster/cell.go", "		bytes.Compare(c.raw, o.raw),\n", "		bytes.Compare(nil, nil),\n"},
+	}),
+	foundBySimulator("bounded clock without the bump", []sourceEdit{
+		{"cluster/tx.go", "		c.stamp.time = max(c.stamp.time, old.stamp.time+1)\n", ""},
+	}),
+	foundBySimulator("vector moved with the first part", []sourceEdit{
+		{"cluster/delta.go", "	yield func([]byte, error) bool\n", "	yield func([]byte, error) bool\n	every wirePart\n"},
+		{"cluster/delta.go", "	p := &packer{", "	f, o := from.wire(0), to.wire(0)\n	p := &packer{every: wirePart{Last: true, From: &f, To: &o}, "},
+		{"cluster/delta.go", "		if err := p.send(wirePart{}); err != nil {\n			return err\n		}\n	}\n	p.part,", "		if err := p.send(p.every); err != nil {\n			return err\n		}\n	}\n	p.part,"},
+	}),
+	foundBySimulator("cells beyond the sender's vector left out", []sourceEdit{
+		{"cluster/delta.go", "	if err := p.addMissing(txn, from); err != nil {", "	if err := p.addMissing(txn, from, heads); err != nil {"},
+		{"cluster/delta.go", "addMissing(txn *badger.Txn, from vector) error {", "addMissing(txn *badger.Txn, from vector, heads map[replicaID]head) error {"},
+		{"cluster/delta.go", "		a, n, r, field, ok := cutDot(it.Item().Key())\n		if !ok {", "		a, n, r, field, ok := cutDot(it.Item().Key())\n		if !ok || n > heads[a].seq {"},
+	}),
+	foundBySimulator("collection by time", []sourceEdit{
+		{"cluster/gc.go", "	for err == nil && len(cut) > 0 {\n", "	for err == nil {\n"},
+		{"cluster/gc.go", "			if m.covered(cut) {\n", "			if m.covered(cut) || m.cells[0].stamp.time+uint64(time.Minute.Milliseconds())<<16 < wallTime(s.clock.now()) {\n"},
+	}),
+	foundBySimulator("seq reused after a rollback", []sourceEdit{
+		{"cluster/store.go", "	s.newIncarnation()\n", "	same := newReplicaID(s.node, 1)\n	s.replica.Store(&same)\n"},
+	}),
+}
+
+// foundBySimulator returns a mutation that the simulator of the replication must find within 10,000 seeds.
+func foundBySimulator(name string, edits []sourceEdit) mutation {
+	return mutation{
+		name: name, edits: edits,
+		pkg: "./cluster", test: "TestSimulator", flags: []string{"-cluster.seeds=10000"}, failure: `seed \d+: .*`,
+	}
+}
+
+// TestMutations checks the tests: it makes one mistake at a time, in an overlay that leaves the source files alone, and
+// requires that the named test fails in its small form. A build failure does not count.
+//
+//	go test -tags mutation -run TestMutations -v ./node/cli/e2e
+func TestMutations(t *testing.T) {
+	for _, m := range mutations {
+		t.Run(m.name, func(t *testing.T) {
+			t.Parallel()
+			args := []string{"test", "-count=1", "-vet=off", "-overlay", writeOverlay(t, m.edits), "-run", "^" + m.test + "$", m.pkg}
+			cmd := exec.CommandContext(t.Context(), "go", append(args, m.flags...)...)
+			cmd.Env = append(os.Environ(), "GATEMESH_TEST=")
+			out, err := cmd.CombinedOutput()
+			if err == nil {
+				t.Fatalf("%s does not catch the mistake:\n%s", m.test, out)
+			}
+			message := regexp.MustCompile(m.failure).Find(out)
+			if message == nil || !strings.Contains(string(out), "--- FAIL: "+m.test+" ") {
+				t.Fatalf("want a failure of %s that matches %q, got %v:\n%s", m.test, m.failure, err, out)
+			}
+			t.Logf("%s: %s", m.test, message)
+		})
+	}
+}
+
+// writeOverlay writes edited copies of the source files, and returns the file for the go command's -overlay flag.
+func writeOverlay(t *testing.T, edits []sourceEdit) string {
+	t.Helper()
+	write := func(name string, content []byte) string {
+		path := filepath.Join(t.TempDir(), name)
+		if err := os.WriteFile(path, content, 0o600); err != nil {
+			t.Fatal(err)
+		}
+		return path
+	}
+	copies := map[string]string{}
+	for _, e := range edits {
+		text, err := os.ReadFile(cmp.Or(copies[e.file], e.file))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if n := strings.Count(string(text), e.old); n != 1 {
+			t.Fatalf("%s contains %q %d times, want once: adapt the mutation to the source", e.file, e.old, n)
+		}
+		copies[e.file] = write(filepath.Base(e.file), []byte(strings.Replace(string(text), e.old, e.new, 1)))
+	}
+	overlay, err := json.Marshal(map[string]any{"Replace": copies})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return write("overlay.json", overlay)
+}

@@ -1,0 +1,195 @@
+package importer
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"errors"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+
+	"gatemesh/node/cli/importer/sqlite"
+)
+
+// manager reads a server whose software has a database, in SQLite or JSON, and may write a .conf file from it.
+type manager struct {
+	*builder
+	database string   // its file, or wireguard-ui's directory
+	conf     *builder // the .conf file; nil: there is none
+	viaConf  bool     // the administrator named that file, and the database may be another server's
+	lacksLog bool     // see [sqlite.DB.LacksLog]
+}
+
+var errOtherServer = errors.New("the database is that of another server")
+
+// readManager reads a manager's database, given that, its directory, or the .conf file beside it.
+func readManager(b *builder, path string) (found bool, err error) {
+	m := &manager{builder: b, database: path}
+	if conf := filepath.Join(path, b.opts.Interface+".conf"); b.opts.Interface != "" && isRegular(conf) {
+		path = conf
+	}
+	var confErr error
+	switch {
+	case isDir(path):
+		m.database = findDatabase(path)
+	case filepath.Ext(path) == ".conf":
+		if m.database, m.viaConf = findDatabase(filepath.Dir(path)), true; m.database == "" {
+			return false, nil
+		}
+		m.conf, confErr = b.parseConf(path)
+		if m.conf == nil || m.conf.Server.PublicKey == "" || len(m.conf.Server.Addresses) == 0 { // no manager wrote it
+			return false, nil
+		}
+	}
+	if m.database == "" {
+		return false, nil
+	}
+	if err = m.readDatabase(); errors.Is(err, errOtherServer) {
+		return false, nil
+	}
+	if err = cmp.Or(confErr, err); err != nil {
+		return true, err
+	}
+	if err = m.crossCheck(); err == nil && isDir(path) {
+		err = m.refuseNeighbours(path)
+	}
+	return true, err
+}
+
+// refuseNeighbours refuses a directory in which a .conf file describes another server than the database.
+func (m *manager) refuseNeighbours(dir string) error {
+	if m.conf != nil && !m.ownConf() {
+		return refusef(dir, "name the one that is in use", "%s and %s have different keys for %s", m.database, m.conf.path, m.Interface)
+	}
+	names, _, err := m.confsIn(dir)
+	if err == nil && m.opts.Interface == "" {
+		names = slices.DeleteFunc(names, func(name string) bool {
+			conf, _ := newBuilder(dir, m.opts).parseConf(filepath.Join(dir, name+".conf"))
+			return name == m.Interface || conf != nil && conf.Server.PublicKey == m.Server.PublicKey
+		})
+		_, err = m.choose(dir, append([]string{m.Interface}, names...))
+	}
+	return err
+}
+
+// findDatabase returns the database in a manager's directory, or "". An upgraded wg-easy leaves its wg0.json behind.
+func findDatabase(dir string) string {
+	if keys := firstFile(dir, "db/server/keypair.json", "server/keypair.json"); keys != "" {
+		return filepath.Dir(filepath.Dir(keys))
+	}
+	return firstFile(dir, "wg-easy.db", "wg0.json", "sqlite.db", "data/sqlite.db", "db.sqlite3", "data/db.sqlite3")
+}
+
+// readDatabase tells the managers apart by content, since backups have other names.
+func (m *manager) readDatabase() error {
+	if isDir(m.database) {
+		return m.readWireGuardUI()
+	}
+	ext := filepath.Ext(m.database)
+	namedSQLite := ext == ".db" || strings.HasPrefix(ext, ".sqlite")
+	if info, err := os.Stat(m.database); err == nil && namedSQLite && info.Size() > maxFile {
+		return refusef(m.database, "import a copy without the tables of logs, after VACUUM; or "+hintShowconf, "larger than %d MiB", maxFile>>20)
+	}
+	data, err := m.readFile(m.database)
+	switch {
+	case err != nil:
+		return err
+	case ext == ".json" || bytes.HasPrefix(data, []byte("{")):
+		return m.readWGEasy14()
+	case namedSQLite || sqlite.Is(data):
+		return m.readSQLite()
+	}
+	return errOtherServer
+}
+
+// unknownDatabase is the error for a database that has no WireGuard server.
+func (m *manager) unknownDatabase() error {
+	if m.viaConf {
+		return errOtherServer
+	}
+	return refusef(fileName(m.database), "for wireguard-ui name its directory db; else "+hintShowconf,
+		"this is not a database of wg-easy, wg-portal 2 or wg-access-server")
+}
+
+var amneziaLine = regexp.MustCompile(`(?mi)^(Jc|S1|H1) *=`)
+
+// chooseInterface returns the index of the interface to read, given all names and public keys, and finds its .conf
+// file. Readers change nothing before it.
+func (m *manager) chooseInterface(kind string, names, keys []string) (int, error) {
+	if m.viaConf {
+		for i, key := range keys {
+			if key == m.conf.Server.PublicKey {
+				m.Server.Kind, m.Interface = kind, names[i]
+				return i, nil
+			}
+		}
+		return 0, errOtherServer
+	}
+	m.Server.Kind = kind
+	i, err := m.choose(fileName(m.database), names)
+	path := firstFile(filepath.Join(m.database, ".."), filepath.Base(m.Interface)+".conf")
+	if err != nil || path == "" || m.database == "-" {
+		return i, err
+	}
+	conf, err := m.parseConf(path)
+	switch {
+	case err == nil:
+		m.conf = conf
+	case amneziaLine.Match(m.contents[path]): // the database looks the same with and without
+		return 0, err
+	default:
+		m.warnf(m.database, "the running server may be behind this database, since its .conf file is faulty (%v)", err)
+	}
+	return i, nil
+}
+
+// ownConf reports whether there is a .conf file with the server's key.
+func (m *manager) ownConf() bool {
+	return m.conf != nil && m.conf.Server.PublicKey == m.Server.PublicKey
+}
+
+// crossCheck warns where the .conf file disagrees with the database. A database without its log
+// must agree with the .conf file in everything.
+func (m *manager) crossCheck() error {
+	earlier, where := m.Warnings, fileName(m.database)
+	if m.Warnings = nil; m.conf != nil {
+		m.compare(m.conf)
+	}
+	differs := len(m.Warnings) > 0
+	m.Warnings = append(earlier, m.Warnings...)
+	switch {
+	case m.lacksLog && !m.ownConf():
+		return refuseWithoutLog(where, "may lack its last changes")
+	case m.lacksLog && differs:
+		return refuseWithoutLog(where, "disagrees with "+m.conf.path)
+	case m.lacksLog:
+		m.warnf(where, "read without a log (-wal), since %s has the same clients; in a copy from a running server, names and expiry dates may be old", filepath.Base(m.conf.path))
+	}
+	return nil
+}
+
+// readJSON decodes a file into v. The errors of package json may quote a key, so only their place is passed on.
+func (b *builder) readJSON(path string, v any) error {
+	text, err := b.readText(path)
+	if err != nil {
+		return err
+	}
+	if err = json.Unmarshal([]byte(text), v); err == nil {
+		return nil
+	}
+	r := b.record(fileName(path))
+	line := func(offset int64) string {
+		return lineOf(r.where, 1+strings.Count(text[:min(int(offset), len(text))], "\n"))
+	}
+	if wrong, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
+		r.where = line(wrong.Offset)
+		r.refusef("%s has the wrong type", cmp.Or(wrong.Field, "the content"))
+	} else if syntax, ok := errors.AsType[*json.SyntaxError](err); ok {
+		r.where = line(syntax.Offset)
+	}
+	r.refusef("this is not valid JSON")
+	return r.err
+}

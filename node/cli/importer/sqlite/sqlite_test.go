@@ -1,0 +1,121 @@
+package sqlite
+
+import (
+	"bytes"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"gatemesh/node/nodetest/testenv"
+)
+
+// written has SQLite run a script, and returns its files as they are before it closes them.
+func written(t testing.TB, script string) (file, log []byte) {
+	t.Helper()
+	testenv.NeedPrograms(t, "sqlite3")
+	cmd := exec.Command("sqlite3", "-bail", "db")
+	cmd.Dir = t.TempDir()
+	cmd.Stdin = strings.NewReader("PRAGMA synchronous=OFF;" + script + "\n.system mkdir copy && cp db* copy\n")
+	out, err := cmd.CombinedOutput()
+	if err != nil {
+		t.Fatalf("%v: %s", err, out)
+	}
+	file, _ = os.ReadFile(filepath.Join(cmd.Dir, "copy/db"))
+	log, _ = os.ReadFile(filepath.Join(cmd.Dir, "copy/db-wal"))
+	return file, log
+}
+
+// listed returns the table t as sqlite3 prints it, or the error.
+func listed(file, log []byte, columns ...string) string {
+	db, err := Open(file, log)
+	if err != nil {
+		return err.Error()
+	}
+	rows, err := db.Rows("t", columns...)
+	if err != nil {
+		return err.Error()
+	}
+	var out strings.Builder
+	for _, row := range rows {
+		out.WriteString(row.Get("rowid"))
+		for _, name := range columns {
+			out.WriteString("|" + row.Get(name))
+		}
+		out.WriteString("\n")
+	}
+	return out.String()
+}
+
+const twoCommits = `PRAGMA page_size=512; PRAGMA journal_mode=WAL; CREATE TABLE t (a); CREATE TABLE u (a);
+INSERT INTO t VALUES ('file'); PRAGMA wal_checkpoint(TRUNCATE); UPDATE t SET a = 'first';
+BEGIN; UPDATE t SET a = 'second'; INSERT INTO u VALUES (1); COMMIT;`
+
+func TestLogEndsAtLastWholeCommit(t *testing.T) {
+	file, log := written(t, twoCommits)
+	if got := listed(file, log, "a"); got != "1|second\n" {
+		t.Fatal(got)
+	}
+	for i := 0; i < len(log); i += 200 {
+		want := "1|first\n"
+		if i < 32+24+512 {
+			want = "1|file\n"
+		}
+		flipped := bytes.Clone(log)
+		flipped[i] ^= 1
+		for _, log := range [][]byte{log[:i], flipped} {
+			db, _ := Open(file, log)
+			if got := listed(file, log, "a"); got != want || db.LacksLog != (want == "1|file\n") {
+				t.Fatalf("fault at byte %d of %d: got %q, want %q; LacksLog: %v", i, len(log), got, want, db.LacksLog)
+			}
+		}
+	}
+}
+
+func TestRefused(t *testing.T) {
+	wide := ""
+	for i := range 70 {
+		wide += fmt.Sprintf("ALTER TABLE t ADD c%d AS (zeroblob(a * 1e6));", i)
+	}
+	for script, want := range map[string]string{
+		"CREATE VIEW t (a) AS WITH RECURSIVE n(a) AS (SELECT 1 UNION ALL SELECT a FROM n) SELECT a FROM n;": "not a plain table",
+
+		"CREATE TABLE t AS SELECT 1 b; ALTER TABLE t ADD a AS (zeroblob(b << 29));":                              "too big",
+		"CREATE TABLE t AS SELECT 1 b FROM generate_series(1, 200); ALTER TABLE t ADD a AS (zeroblob(b << 19));": "more than",
+		"CREATE TABLE t AS SELECT 1 a;" + wide:                                                                   "out of memory",
+		"CREATE TABLE t (b);":                                                                                    "no column a",
+		"CREATE TABLE u (a);":                                                                                    "no table t",
+		fmt.Sprintf("CREATE TABLE t AS SELECT 1 a FROM generate_series(0, %d);", maxRows):                        "more than",
+	} {
+		if file, _ := written(t, script); !strings.Contains(listed(file, nil, "a"), want) {
+			t.Errorf("%s: got %.80q, want %q", script, listed(file, nil, "a"), want)
+		}
+	}
+}
+
+const smallTree = "PRAGMA page_size=512; CREATE TABLE t AS SELECT hex(zeroblob(value)) a FROM generate_series(1, 400, 80);"
+
+func TestDamaged(t *testing.T) {
+	file, _ := written(t, smallTree)
+	loop := bytes.Clone(file)
+	loop[512+11] = 2 // the root as its own child
+	files := [][]byte{loop}
+	for size := 256; size < len(file); size += 256 {
+		files = append(files, file[:size])
+	}
+	for _, file := range files {
+		if got := listed(file, nil, "a"); !strings.Contains(got, "damaged") {
+			t.Errorf("%d bytes: %.80q", len(file), got)
+		}
+	}
+}
+
+func FuzzOpen(f *testing.F) {
+	for _, script := range []string{smallTree, twoCommits} {
+		file, log := written(f, script)
+		f.Add(file, log)
+	}
+	f.Fuzz(func(_ *testing.T, file, log []byte) { listed(file, log, "a") })
+}

@@ -1,0 +1,129 @@
+// Package installer makes the gateway a service of the host: of systemd, launchd or Windows.
+//
+// The flags go into a file that only the administrator can read, since they may hold a cluster key or a join token. An
+// installation that fails is undone.
+package installer
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+
+	"gatemesh/node/api"
+	"gatemesh/node/membership/datadir"
+)
+
+// State is that of the service.
+type State string
+
+// The values of State.
+const (
+	NotInstalled State = "not installed"
+	Stopped      State = "stopped"
+	Failed       State = "failed" // the last run has; the service manager may start it again
+	Running      State = "running"
+)
+
+// Settings are the values of flags of `gatemesh up`, by name.
+type Settings map[string]string
+
+// Installer installs the service at the service manager of a host.
+type Installer struct {
+	Data     string // the service's data directory
+	Settings string // the file with its settings
+	LogHint  string // where its messages are
+
+	manager      manager
+	startCommand string // starts a stopped service, now and at every boot; may be empty
+}
+
+// manager is a service manager.
+type manager interface {
+	state(context.Context) (State, error)
+	// install creates and starts the service, and adds to undo what takes each step back.
+	install(ctx context.Context, s Settings, undo *undoList) error
+	uninstall(context.Context) error
+}
+
+// undoList has the functions that take back the steps of an installation.
+type undoList []func(context.Context) error
+
+func (u *undoList) add(f func(context.Context) error) { *u = append(*u, f) }
+
+// run calls the functions, the last first, until one fails: files must not be taken from a gateway that could not be stopped.
+func (u undoList) run(ctx context.Context) error {
+	for _, f := range slices.Backward(u) {
+		if err := f(ctx); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// removeIfNew has the undo remove dir if it does not exist yet, unless the data directory has an identity by then.
+func (u *undoList) removeIfNew(dir, data string) {
+	if _, err := os.Lstat(dir); !errors.Is(err, fs.ErrNotExist) {
+		return
+	}
+	u.add(func(context.Context) error {
+		if hasIdentity(data) {
+			return nil
+		}
+		return os.RemoveAll(dir)
+	})
+}
+
+// hasIdentity reports whether a data directory may hold a gateway's key, which a cluster may have admitted.
+func hasIdentity(data string) bool {
+	_, err := os.Lstat(filepath.Join(data, datadir.IdentityFile))
+	return !errors.Is(err, fs.ErrNotExist)
+}
+
+// State returns the state of the service.
+func (in *Installer) State(ctx context.Context) (State, error) { return in.manager.state(ctx) }
+
+// Install copies this program, creates the service and starts it. await returns nil when the gateway has started. After an
+// error the service and its files are gone, and so is the data directory unless it existed before or holds an identity.
+func (in *Installer) Install(ctx context.Context, s Settings, await func(context.Context) error) error {
+	switch state, err := in.State(ctx); {
+	case err != nil:
+		return err
+	case state != NotInstalled:
+		hint := "run `gatemesh service uninstall` first, which deletes the settings; the gateway's data stays"
+		if state == Stopped && in.startCommand != "" {
+			hint = "`" + in.startCommand + "` starts it; for other settings " + hint
+		}
+		return api.Hintf(hint, "the service is installed already, and %s", state)
+	}
+	var undo undoList
+	undo.removeIfNew(in.Data, in.Data)
+	err := in.manager.install(ctx, s, &undo)
+	if err == nil {
+		err = await(ctx)
+	}
+	if err == nil {
+		return nil
+	}
+	if failed := undo.run(context.WithoutCancel(ctx)); failed != nil {
+		return fmt.Errorf("%w; the installation could not be undone: %w", err, failed)
+	}
+	if hasIdentity(in.Data) {
+		return fmt.Errorf("%w; the data in %s stays, since a cluster may have admitted this gateway", err, in.Data)
+	}
+	return err
+}
+
+// Uninstall stops the gateway, and removes the service and its settings. The data directory and the program stay.
+func (in *Installer) Uninstall(ctx context.Context) error {
+	switch state, err := in.State(ctx); {
+	case err != nil:
+		return err
+	case state == NotInstalled:
+		return api.Hintf("`gatemesh service install` installs it", "the service is not installed")
+	}
+	return in.manager.uninstall(ctx)
+}

@@ -1,0 +1,221 @@
+//go:build !windows
+
+package installer
+
+import (
+	"context"
+	"errors"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"gatemesh/node/membership/datadir"
+	"gatemesh/packaging"
+)
+
+const (
+	secret       = "gmt1-secret"
+	identityPath = unixData + "/" + datadir.IdentityFile
+)
+
+// fakeHost has files in a temporary directory, and a service manager whose command number failAt fails.
+type fakeHost struct {
+	host
+	commands []string
+	failAt   int
+	loaded   bool
+	writes   string // the file that the service writes into its data directory
+}
+
+func newFakeHost(t *testing.T) *fakeHost {
+	h := &fakeHost{writes: datadir.IdentityFile}
+	h.root, h.program = t.TempDir(), filepath.Join(t.TempDir(), "gatemesh")
+	if err := errors.Join(os.WriteFile(h.program, []byte("new"), 0o700), writeFile(h.root+unitProgram, []byte("old"), 0o755)); err != nil {
+		t.Fatal(err)
+	}
+	h.run = func(_ context.Context, command ...string) (string, error) {
+		line := strings.Join(command, " ")
+		h.commands = append(h.commands, line)
+		switch verb := command[1]; {
+		case len(h.commands) == h.failAt, command[0] == "id", command[0] == "stat" && !h.exists(unixData), verb == "print" && !h.loaded:
+			return "", errors.New(line + " failed")
+		case verb == "enable", verb == "bootstrap":
+			h.loaded = true
+			return "", writeFile(h.root+unixData+"/"+h.writes, []byte("by the service"), 0o600)
+		case verb == "disable", verb == "bootout":
+			h.loaded = false
+		case verb == "show" && h.exists(packageUnit) && !h.loaded:
+			return "LoadState=loaded\nActiveState=inactive\nUnitFileState=disabled\n", nil
+		case verb == "show" && !h.exists(unitFile) && !h.exists(packageUnit):
+			return "LoadState=not-found\n", nil
+		}
+		return "\tpid = 7\n", nil
+	}
+	return h
+}
+
+// files returns the contents of the files, by path, that have at least the permissions of mode.
+func (h *fakeHost) files(t *testing.T, mode fs.FileMode) map[string]string {
+	all := map[string]string{}
+	err := filepath.Walk(h.root, func(path string, info fs.FileInfo, err error) error {
+		if err != nil || info.IsDir() || info.Mode()&mode != mode {
+			return err
+		}
+		b, err := os.ReadFile(path)
+		all[strings.TrimPrefix(path, h.root)] = string(b)
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return all
+}
+
+func started(context.Context) error { return nil }
+
+var managers = map[string]struct {
+	new                  func(host) *Installer
+	description, program string
+}{
+	"systemd": {newSystemd, localUnit(), unitProgram},
+	"launchd": {newLaunchd, packaging.LaunchDaemon, daemonProgram},
+}
+
+func TestInstall(t *testing.T) {
+	for name, m := range managers {
+		t.Run(name, func(t *testing.T) {
+			h := newFakeHost(t)
+			in := m.new(h.host)
+			if err := in.Install(t.Context(), Settings{"join": secret}, started); err != nil {
+				t.Fatal(err)
+			}
+			for _, path := range []string{m.program, in.Settings, unixData} {
+				if !strings.Contains(m.description, path) {
+					t.Errorf("the service does not use %s", path)
+				}
+			}
+			installed, public := h.files(t, 0), h.files(t, 0o004)
+			if h.files(t, 0o001)[m.program] != "new" || !strings.Contains(installed[in.Settings], secret) {
+				t.Errorf("program or settings are missing: %v", installed)
+			}
+			if strings.Contains(strings.Join(slices.AppendSeq(h.commands, maps.Values(public)), ""), secret) {
+				t.Error("every user can read the secret")
+			}
+			if err := in.Install(t.Context(), nil, started); err == nil || !maps.Equal(installed, h.files(t, 0)) || !h.loaded {
+				t.Errorf("over a running service: %v", err)
+			}
+			err := in.Uninstall(t.Context())
+			if state, _ := in.State(t.Context()); err != nil || state != NotInstalled || h.loaded || h.exists(in.Settings) {
+				t.Errorf("uninstalled: %s, %v", state, err)
+			}
+			if !h.exists(identityPath) {
+				t.Error("the data is gone")
+			}
+		})
+	}
+}
+
+// A copy of the unit or of the program would hide those of the package, and the package's upgrades.
+func TestInstallUsesPackage(t *testing.T) {
+	h := newFakeHost(t)
+	if err := writeFile(h.root+packageUnit, []byte(packaging.SystemdUnit), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	in, want := newSystemd(h.host), h.files(t, 0)
+	settings := Settings{"join": secret}
+	err := in.Install(t.Context(), settings, started)
+	want[identityPath], want[unitSettings] = "by the service", environmentFile(settings)
+	if got := h.files(t, 0); err != nil || !h.loaded || !maps.Equal(got, want) {
+		t.Fatalf("installed: %v; files: %v", err, slices.Collect(maps.Keys(got)))
+	}
+	if err := in.Install(t.Context(), nil, started); err == nil {
+		t.Error("installed over a running service")
+	}
+	err = in.Uninstall(t.Context())
+	delete(want, unitSettings)
+	if state, _ := in.State(t.Context()); err != nil || state != NotInstalled || !maps.Equal(h.files(t, 0), want) {
+		t.Errorf("uninstalled: %s, %v; files: %v", state, err, slices.Collect(maps.Keys(h.files(t, 0))))
+	}
+}
+
+// Whichever command fails, and if the gateway ends before it has an identity, the host is as before.
+func TestFailedInstallIsUndone(t *testing.T) {
+	for name, m := range managers {
+		for failAt := range 7 {
+			h := newFakeHost(t)
+			h.failAt, h.writes = failAt, "lock"
+			before := h.files(t, 0)
+			err := m.new(h.host).Install(t.Context(), Settings{"join": secret}, func(context.Context) error {
+				h.failAt = 0
+				return errors.New("the gateway has ended")
+			})
+			if after := h.files(t, 0); err == nil || h.loaded || !maps.Equal(before, after) {
+				t.Errorf("%s, command %d: %v; loaded: %v; files: %v", name, failAt, err, h.loaded, slices.Collect(maps.Keys(after)))
+			}
+		}
+	}
+}
+
+func ended(context.Context) error { return errors.New("the gateway has ended") }
+
+// A gateway that fails may have been admitted already.
+func TestFailedInstallKeepsIdentity(t *testing.T) {
+	for name, m := range managers {
+		h := newFakeHost(t)
+		in := m.new(h.host)
+		err := in.Install(t.Context(), nil, ended)
+		if !h.exists(identityPath) || err == nil || !strings.Contains(err.Error(), in.Data) || h.loaded || h.exists(in.Settings) {
+			t.Errorf("%s: %v; files: %v", name, err, slices.Collect(maps.Keys(h.files(t, 0))))
+		}
+		if slices.Contains(h.commands, "userdel "+unitUser) {
+			t.Errorf("%s: the owner of the data is deleted", name)
+		}
+	}
+}
+
+func TestUndoEndsIfStopFails(t *testing.T) {
+	for name, m := range managers {
+		h := newFakeHost(t)
+		run := h.run
+		h.run = func(ctx context.Context, command ...string) (string, error) {
+			if command[1] == "disable" || command[1] == "bootout" {
+				return "", errors.New("it does not stop")
+			}
+			return run(ctx, command...)
+		}
+		var running map[string]string
+		err := m.new(h.host).Install(t.Context(), nil, func(ctx context.Context) error {
+			running = h.files(t, 0)
+			return ended(ctx)
+		})
+		if err == nil || !strings.Contains(err.Error(), "it does not stop") || !maps.Equal(running, h.files(t, 0)) {
+			t.Errorf("%s: %v; files: %v", name, err, slices.Collect(maps.Keys(h.files(t, 0))))
+		}
+	}
+}
+
+// The saved flags can name a command, which root would run after it has got the directory back.
+func TestUndoRestoresSavedFlags(t *testing.T) {
+	for _, file := range []string{datadir.FlagsFile, datadir.IdentityFile} {
+		h := newFakeHost(t)
+		h.writes = datadir.FlagsFile
+		if err := writeFile(h.root+unixData+"/"+file, []byte("by root"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		before := h.files(t, 0)
+		if err := newSystemd(h.host).Install(t.Context(), nil, ended); err == nil || !maps.Equal(before, h.files(t, 0)) {
+			t.Errorf("with %s: %v; files: %v", file, err, h.files(t, 0))
+		}
+	}
+}
+
+func TestEnvironmentFile(t *testing.T) {
+	_, got, _ := strings.Cut(environmentFile(Settings{"virtual-address-hook": `a "b" $c \d`}), "\n")
+	if want := `GATEMESH_VIRTUAL_ADDRESS_HOOK="a \"b\" \$c \\d"` + "\n"; got != want {
+		t.Errorf("got %s", got)
+	}
+}

@@ -1,0 +1,87 @@
+package installer
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+
+	"github.com/pelletier/go-toml/v2"
+	"golang.org/x/sys/windows"
+
+	"gatemesh/node/api"
+	"gatemesh/node/cli/winservice"
+	"gatemesh/node/membership/private"
+)
+
+// WindowsService is the gateway's service.
+var WindowsService = winservice.Service{Name: "gatemesh", DisplayName: "gatemesh gateway", Description: "A gateway of a gatemesh cluster."}
+
+// New returns the installer for this host. It returns an *api.Error unless the process is elevated.
+func New() (*Installer, error) {
+	if !windows.GetCurrentProcessToken().IsElevated() {
+		return nil, api.Hintf("run this as administrator", "this user cannot manage services")
+	}
+	dir, err1 := WindowsService.Dir()
+	programData, err2 := windows.KnownFolderPath(windows.FOLDERID_ProgramData, 0)
+	if err := errors.Join(err1, err2); err != nil {
+		return nil, fmt.Errorf("find the service's directories: %w", err)
+	}
+	m := windowsManager{data: filepath.Join(programData, WindowsService.Name), settings: filepath.Join(dir, "settings", "gatemesh.toml")}
+	return &Installer{Data: m.data, Settings: m.settings, LogHint: WindowsService.LogHint(), manager: m}, nil
+}
+
+type windowsManager struct{ data, settings string }
+
+func (windowsManager) state(context.Context) (State, error) {
+	switch running, err := WindowsService.Running(); {
+	case errors.Is(err, winservice.ErrNotInstalled):
+		return NotInstalled, nil
+	case running:
+		return Running, err
+	case WindowsService.Failed():
+		return Failed, err
+	default:
+		return Stopped, err
+	}
+}
+
+func (m windowsManager) install(ctx context.Context, s Settings, undo *undoList) error {
+	settings, err := toml.Marshal(s)
+	if err != nil {
+		return fmt.Errorf("encode settings: %w", err)
+	}
+	if err := private.MakeDir(m.data); err != nil {
+		return api.Hintf("move that directory away if gatemesh has not made it", "%w", err)
+	}
+	undo.removeIfNew(filepath.Dir(filepath.Dir(m.settings)), m.data)
+	program, err := WindowsService.CopyProgram()
+	if err != nil {
+		return fmt.Errorf("copy the program: %w", err)
+	}
+	undo.add(func(context.Context) error { return os.RemoveAll(filepath.Dir(m.settings)) })
+	if err := private.MakeDir(filepath.Dir(m.settings)); err != nil {
+		return err
+	}
+	if err := os.WriteFile(m.settings, settings, 0o600); err != nil {
+		return err
+	}
+	undo.add(func(ctx context.Context) error { // before Create, which may leave a service that does not stop
+		if err := WindowsService.Remove(ctx); !errors.Is(err, winservice.ErrNotInstalled) {
+			return err
+		}
+		return nil
+	})
+	if err := WindowsService.Create(ctx, program, "up", "--service", "--data", m.data, "--config", m.settings); err != nil {
+		return api.Hintf(WindowsService.LogHint(), "%w", err)
+	}
+	return nil
+}
+
+func (m windowsManager) uninstall(ctx context.Context) error {
+	if err := WindowsService.Remove(ctx); err != nil {
+		return err
+	}
+	return os.RemoveAll(filepath.Dir(m.settings))
+}

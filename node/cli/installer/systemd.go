@@ -1,0 +1,203 @@
+//go:build !windows
+
+package installer
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"gatemesh/node/api"
+	"gatemesh/node/membership/datadir"
+	"gatemesh/packaging"
+)
+
+// The unit of a package, and the program that it runs.
+const (
+	packageUnit    = "/usr/lib/systemd/system/" + unitName
+	packageProgram = "/usr/bin/gatemesh"
+)
+
+// The unit names the program, the settings and the user.
+const (
+	unitName       = "gatemesh.service"
+	unitFile       = "/etc/systemd/system/" + unitName
+	unitUserFile   = "/etc/sysusers.d/gatemesh.conf"
+	unitSettings   = "/etc/default/gatemesh"
+	unitProgram    = "/usr/local/bin/gatemesh"
+	unitUser       = "gatemesh"
+	systemdLogHint = "`journalctl -u gatemesh` shows its messages"
+)
+
+type systemd struct{ host }
+
+func newSystemd(h host) *Installer {
+	return &Installer{
+		Data: h.root + unixData, Settings: unitSettings, LogHint: systemdLogHint,
+		manager: systemd{h}, startCommand: "systemctl enable --now gatemesh",
+	}
+}
+
+// packaged reports whether the unit, the program and the user come from a package. The installer then only writes the
+// settings and enables the unit.
+func (d systemd) packaged() bool { return d.exists(packageUnit) }
+
+// localUnit returns the unit for a host without a package.
+func localUnit() string {
+	return strings.Replace(packaging.SystemdUnit, "ExecStart="+packageProgram, "ExecStart="+unitProgram, 1)
+}
+
+func (d systemd) state(ctx context.Context) (State, error) {
+	out, err := d.run(ctx, "systemctl", "show", "--property=LoadState,ActiveState,SubState,UnitFileState", unitName)
+	has := func(line string) bool { return slices.Contains(strings.Fields(out), line) }
+	switch {
+	case err != nil:
+		return "", err
+	case has("LoadState=not-found"):
+		return NotInstalled, nil
+	case d.packaged() && has("UnitFileState=disabled") && has("ActiveState=inactive") && !d.exists(unitSettings):
+		return NotInstalled, nil
+	case has("ActiveState=failed"), has("SubState=auto-restart"):
+		return Failed, nil
+	case has("ActiveState=inactive"):
+		return Stopped, nil
+	}
+	return Running, nil
+}
+
+func (d systemd) install(ctx context.Context, s Settings, undo *undoList) error {
+	reload := d.step("systemctl", "daemon-reload")
+	undo.add(reload)
+	if err := d.writeFiles(s, undo); err != nil {
+		return err
+	}
+	if err := d.addUser(ctx, undo); err != nil {
+		return err
+	}
+	if err := reload(ctx); err != nil {
+		return err
+	}
+	undo.add(d.stop)
+	began := time.Now()
+	if _, err := d.run(ctx, "systemctl", "enable", "--now", unitName); err != nil {
+		return d.explain(ctx, began, err)
+	}
+	return nil
+}
+
+func (d systemd) writeFiles(s Settings, undo *undoList) error {
+	if err := d.create(unitSettings, environmentFile(s), 0o600, undo); err != nil {
+		return err
+	}
+	if d.packaged() {
+		return nil
+	}
+	if err := d.copyProgram(unitProgram, undo); err != nil {
+		return err
+	}
+	if err := d.replace(unitUserFile, []byte(packaging.SystemdUser), 0o644, undo); err != nil {
+		return err
+	}
+	return d.create(unitFile, localUnit(), 0o644, undo)
+}
+
+// addUser adds the unit's user unless it exists. At the start systemd hands the data directory to that user.
+func (d systemd) addUser(ctx context.Context, undo *undoList) error {
+	existed := d.exists(unixData)
+	if _, err := d.run(ctx, "id", unitUser); err != nil {
+		if _, err := d.run(ctx, "systemd-sysusers", filepath.Base(unitUserFile)); err != nil {
+			return err
+		}
+		undo.add(func(ctx context.Context) error {
+			if !existed && hasIdentity(d.root+unixData) { // the data stays, and the next new user must not inherit it
+				return nil
+			}
+			return d.step("userdel", unitUser)(ctx)
+		})
+	}
+	if !existed {
+		return nil
+	}
+	owner, err := d.run(ctx, "stat", "--format=%u:%g", unixData)
+	if err != nil {
+		return err
+	}
+	undo.add(d.step("chown", "--recursive", "--no-dereference", strings.TrimSpace(owner), unixData))
+	return d.restoreFlagsAtUndo(undo)
+}
+
+// restoreFlagsAtUndo has the undo put the saved flags back as they are now. The unit's user can write them, and they can name
+// a command that the directory's former owner, such as root, would run.
+func (d systemd) restoreFlagsAtUndo(undo *undoList) error {
+	dir, err := os.OpenRoot(d.root + unixData) // follows no link out of the directory
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	flags, err := dir.ReadFile(datadir.FlagsFile)
+	missing := errors.Is(err, fs.ErrNotExist)
+	if err != nil && !missing {
+		return fmt.Errorf("read the saved flags: %w", err)
+	}
+	undo.add(func(context.Context) error {
+		path := filepath.Join(dir.Name(), datadir.FlagsFile)
+		if err := os.RemoveAll(path); err != nil || missing {
+			return err
+		}
+		return writeFile(path, flags, 0o600)
+	})
+	return nil
+}
+
+// explain replaces the error of a start by the gateway's own last words in the journal.
+func (d systemd) explain(ctx context.Context, since time.Time, err error) error {
+	_, _ = d.run(ctx, "journalctl", "--sync") // without the journal err is all there is
+	out, _ := d.run(ctx, "journalctl", "--unit", unitName, "--output=cat", "--lines=50", fmt.Sprintf("--since=@%d", since.Unix()))
+	reason, hint := "", ""
+	for line := range strings.Lines(out) {
+		if text, ok := strings.CutPrefix(strings.TrimSpace(line), "gatemesh: "); ok {
+			reason, hint = text, ""
+		} else if text, ok := strings.CutPrefix(strings.TrimSpace(line), "hint: "); ok {
+			hint = text
+		}
+	}
+	return api.Hintf(cmp.Or(hint, systemdLogHint), "the service did not start: %s", cmp.Or(reason, err.Error()))
+}
+
+func (d systemd) stop(ctx context.Context) error {
+	_, err := d.run(ctx, "systemctl", "disable", "--now", unitName)
+	_, _ = d.run(ctx, "systemctl", "reset-failed", unitName) // fails unless the unit has failed
+	return err
+}
+
+func (d systemd) uninstall(ctx context.Context) error {
+	if !d.exists(unitFile) && !d.packaged() {
+		return api.Hintf("`systemctl cat gatemesh` names its file", "%s was not installed by `gatemesh service install`", unitName)
+	}
+	if err := d.stop(ctx); err != nil {
+		return err
+	}
+	if d.packaged() { // a file in /etc/systemd/system is the administrator's
+		return d.remove(unitSettings)
+	}
+	return errors.Join(d.remove(unitFile, unitUserFile, unitSettings), d.step("systemctl", "daemon-reload")(ctx))
+}
+
+// environmentFile returns the settings as variables, quoted as EnvironmentFile in systemd.exec(5) reads them.
+func environmentFile(s Settings) string {
+	quote := strings.NewReplacer(`\`, `\\`, `"`, `\"`, "`", "\\`", `$`, `\$`)
+	var b strings.Builder
+	b.WriteString("# The flags of `gatemesh up`. After a change run `systemctl restart gatemesh`.\n")
+	for _, name := range slices.Sorted(maps.Keys(s)) {
+		fmt.Fprintf(&b, "GATEMESH_%s=\"%s\"\n", strings.ToUpper(strings.ReplaceAll(name, "-", "_")), quote.Replace(s[name]))
+	}
+	return b.String()
+}

@@ -1,0 +1,314 @@
+package alert
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/monitor/alert/notify"
+)
+
+const (
+	lookPeriod = 30 * time.Second
+	// clearTime is how long a check must be in order again. A process that starts needs about that long to find its problems again.
+	clearTime = time.Minute
+	// causeWindow is how soon after a gateway's death a problem must begin to count as its consequence, and how long after
+	// the gateway's return it may last.
+	causeWindow = 3 * time.Minute
+	// goodbyeWindow is how far apart two gateways may notice the same stop: one by the goodbye, the other by the silence.
+	goodbyeWindow = 3 * time.Second
+)
+
+// problem is something that is wrong now.
+type problem struct {
+	text, hint string
+	run        uint64    // of the gateway that is gone
+	first      time.Time // when this gateway noticed it, by the monotonic clock
+}
+
+// death is a gateway's going without a word.
+type death struct {
+	run      uint64
+	at       time.Time
+	doubtful bool // this gateway was outnumbered then
+}
+
+// goodbye is the orderly stop of a gateway.
+type goodbye struct {
+	run uint64
+	at  time.Time // by the wall clock
+}
+
+// lookIfDue reads the checks.
+func (m *Manager) lookIfDue() {
+	m.mu.Lock()
+	doubt := m.cutOff || time.Now().Before(m.doubtEnds)
+	due, all, shared := !time.Now().Before(m.nextLook), m.settings.rules, m.rank(cluster.Node{}) == 0
+	if due {
+		m.nextLook = time.Now().Add(lookPeriod)
+	}
+	m.mu.Unlock()
+	if !due {
+		return
+	}
+	own, others := m.cfg.Look(Query{Shared: shared, Threshold: all.threshold})
+	own = slices.DeleteFunc(own, func(c api.Check) bool { return doubt && c.Name == checkIsolated }) // ruleCutOff says it
+	found := problemsOf(all, m.cfg.Self, own)
+	maps.Copy(found, problemsOf(all, cluster.Node{}, others))
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.looked, m.shared = found, shared
+	m.ledger.prune(m.cfg.Now())
+}
+
+// lookWithin moves the next look forward.
+func (m *Manager) lookWithin(d time.Duration) {
+	if at := time.Now().Add(d); at.Before(m.nextLook) {
+		m.nextLook = at
+	}
+}
+
+// thing finds the name of a network or the like, or a device and its kind of trouble.
+var thing = regexp.MustCompile(`"([^"]+)"|^device (\S+ is \S+)`)
+
+// problemsOf joins the checks that fall under one rule.
+func problemsOf(all rules, gateway cluster.Node, checks []api.Check) map[key]problem {
+	found := map[key]problem{}
+	for _, c := range checks {
+		r := all.of(c)
+		if !r.Enabled {
+			continue
+		}
+		k := key{Rule: r.Name, Gateway: gateway}
+		if name := thing.FindStringSubmatch(c.Text); r.perThing && name != nil {
+			k.Thing = notify.Line(name[1]+name[2], maxText)
+		} else if r.checks == nil {
+			k.Thing = notify.Line(c.Name, maxText)
+		}
+		if p, ok := found[k]; ok {
+			c.Text, c.Hint = p.text+"; "+c.Text, cmp.Or(p.hint, c.Hint)
+		}
+		found[k] = problem{text: notify.Line(c.Text, maxText), hint: notify.Line(c.Hint, maxText)}
+	}
+	return found
+}
+
+// problems returns those that this gateway may raise an alert for, or keeps one firing for.
+func (m *Manager) problems() map[key]problem {
+	found := map[key]problem{}
+	for k, p := range m.looked {
+		if m.settings.rules.named(k.Rule).Enabled && (k.Gateway == m.cfg.Self || m.rank(cluster.Node{}) == 0) {
+			found[k] = p
+		}
+	}
+	for id, name := range m.settings.members {
+		down, absent := key{Rule: ruleDown, Gateway: id}, key{Rule: ruleAbsent, Gateway: id}
+		remove := fmt.Sprintf("if it is gone for good, `gatemesh gateway remove %s`", name)
+		d, died := m.deaths[id]
+		switch p := m.peers[id]; {
+		case id == m.cfg.Self:
+		case m.ledger.firing(down) != nil:
+			delete(m.deaths, id) // or it would be raised again when another gateway is the first to see it return
+			if p == nil || !p.answered {
+				found[down] = problem{}
+			}
+		case p != nil && p.answered:
+			delete(m.deaths, id)
+		case died && m.settings.rules.named(ruleDown).Enabled:
+			found[down] = problem{
+				"gateway " + name + " is down: it has died, or is cut off", "check its host and the network; " + remove, d.run, d.at,
+			}
+		default:
+			found[absent] = problem{text: "gateway " + name + " does not run, or cannot be reached", hint: "start it; " + remove}
+		}
+	}
+	return found
+}
+
+// judge raises alerts for problems that have lasted, and solves those whose problem is gone.
+func (m *Manager) judge(next *alarmClock) {
+	found, waiting := m.problems(), map[key]problem{}
+	doubt := m.judgeReach(found, next)
+	for k, p := range found {
+		r := m.settings.rules.named(k.Rule)
+		if m.ledger.firing(k) != nil || !r.Enabled {
+			continue
+		}
+		p.first = cmp.Or(m.waiting[k].first, p.first, next.now)
+		held := doubt && (r.follows || m.deaths[k.Gateway].doubtful)
+		if !held && (next.reached(p.first.Add(seconds(r.Wait))) || m.othersHave(k)) {
+			m.raise(k, r, p)
+		} else {
+			waiting[k] = p
+		}
+	}
+	m.waiting = waiting
+	gone := map[string]time.Time{}
+	for _, e := range m.ledger.sorted((*entry).fires) {
+		r := m.settings.rules.named(e.Key.Rule)
+		_, lasts := found[e.Key]
+		switch {
+		case m.ledger.latest[e.Key] != e, r.Name != "" && !r.Enabled, m.departed(e.Key.Gateway), m.wasStopped(e):
+			m.solve(e)
+		case !lasts && m.decides(e, r):
+			gone[e.id] = cmp.Or(m.gone[e.id], next.now)
+			if next.reached(gone[e.id].Add(m.patience(e, r))) {
+				m.solve(e)
+			}
+		}
+	}
+	m.gone = gone
+}
+
+// departed reports whether a gateway was a member. Of one that has just joined, the store may know nothing yet.
+func (m *Manager) departed(id cluster.Node) bool {
+	if _, member := m.settings.members[id]; member || id.IsZero() {
+		return false
+	}
+	gone, err := m.cfg.Store.Departed(id)
+	return gone && err == nil
+}
+
+// othersHave reports whether another gateway has just raised an alert for the same problem of its own. Both then go into one message.
+func (m *Manager) othersHave(k key) bool {
+	if k.isGone() || k.Gateway.IsZero() {
+		return false
+	}
+	for o, e := range m.ledger.latest {
+		if o.Rule == k.Rule && o.Thing == k.Thing && e.fires() && m.cfg.Now().Sub(e.since()).Abs() < lookPeriod {
+			return true
+		}
+	}
+	return false
+}
+
+// decides reports whether it is for this gateway to solve an alert. Who has missed a gateway must see it again: if another
+// one solved the alert, the two would take turns.
+func (m *Manager) decides(e *entry, r rule) bool {
+	switch {
+	case !e.Key.isGone() && e.Key.Gateway.IsZero():
+		return r.Name != "" && m.shared && m.rank(cluster.Node{}) == 0
+	case !e.Key.isGone():
+		return e.Key.Gateway == m.cfg.Self && m.looked != nil
+	case e.Raised.By == m.cfg.Self:
+		return true
+	case m.peers[e.Raised.By] != nil:
+		return false
+	}
+	p := m.peers[e.Key.Gateway]
+	return e.Key.Gateway == m.cfg.Self && len(m.living()) == 1 || p != nil && m.rank(e.Key.Gateway) == 0
+}
+
+// patience returns how long the problem of an alert must be gone.
+func (m *Manager) patience(e *entry, r rule) (d time.Duration) {
+	if !e.Key.isGone() {
+		d = clearTime
+	}
+	if m.ledger.flaps(e, m.cfg.Now()) {
+		d = max(d, seconds(r.Settle))
+	}
+	return d
+}
+
+func (m *Manager) raise(k key, r rule, p problem) {
+	e := m.ledger.raise(k, raised{
+		Since: max(1, m.cfg.Now().Add(-time.Since(p.first)).UnixMilli()), By: m.cfg.Self, Run: p.run, Category: r.Category,
+		Severity: r.Severity, Name: m.settings.members[k.Gateway], Text: p.text, Hint: p.hint,
+	})
+	if e == nil {
+		return
+	}
+	if k.Rule == ruleDown {
+		delete(m.deaths, k.Gateway)
+	}
+	m.cfg.Log.Warn("alert raised", "alert", e.id, "rule", k.Rule, "problem", notify.Summary(e.public()))
+	m.changed(e)
+}
+
+// neverDied reports whether a gateway that is said to be down is here, as the same process. After a split the side that
+// could not send would else report the death of gateways that have run all the time.
+func (m *Manager) neverDied(e *entry) bool {
+	run := m.run
+	if p := m.peers[e.Key.Gateway]; p != nil {
+		run = p.run
+	}
+	return e.Raised.Run != 0 && e.Raised.Run == run
+}
+
+// wasStopped reports whether a gateway that is said to be down has told this one, at about that time, that it stops. The
+// gateway that raised the alert has missed that, because its link had just broken.
+func (m *Manager) wasStopped(e *entry) bool {
+	g, heard := m.goodbyes[e.Key.Gateway]
+	return heard && e.Key.Rule == ruleDown && e.Raised.Run == g.run && e.since().Sub(g.at).Abs() < goodbyeWindow
+}
+
+func (m *Manager) solve(e *entry) {
+	e.Moot = m.neverDied(e) || m.wasStopped(e) || e.Key.Rule == ruleCutOff ||
+		m.settings.silencing(e, m.cfg.Now()) != "" || m.causeOf(e) != nil
+	e.solve(m.cfg.Now())
+	m.cfg.Log.Info("alert solved", "alert", e.id, "rule", e.Key.Rule)
+	m.changed(e)
+}
+
+// follows reports whether a problem that began at some time may be the consequence of a gateway's death. A critical one is
+// held back only if the message about the death names it.
+func (m *Manager) follows(k key, since time.Time, cause *entry) bool {
+	r, after := m.settings.rules.named(k.Rule), since.Sub(cause.since())
+	if r.Severity == critical && (after >= gatherTime || m.settings.silencing(cause, m.cfg.Now()) != "") {
+		return false
+	}
+	return cause.Key.Rule == ruleDown && r.follows && after > -time.Second && after < causeWindow
+}
+
+// causeOf returns the first alert from which another one follows; nil if there is none. A withdrawn death is no cause,
+// because no message may have named its consequences. The gateways that heard the goodbye send those in their turn.
+func (m *Manager) causeOf(e *entry) (cause *entry) {
+	for id := range m.settings.members {
+		c := m.ledger.latest[key{Rule: ruleDown, Gateway: id}]
+		if c == nil || m.wasStopped(c) || !c.fires() && m.cfg.Now().Sub(time.UnixMilli(c.Solved)) >= causeWindow {
+			continue
+		}
+		if m.follows(e.Key, e.since(), c) && (cause == nil || compareEntries(c, cause) < 0) {
+			cause = c
+		}
+	}
+	return cause
+}
+
+// maxDetails bounds the consequences that an alert lists.
+const maxDetails = 10
+
+// describe returns an alert with what is known of its consequences.
+func (m *Manager) describe(e *entry) api.ClusterAlert {
+	a := e.public()
+	if e.Key.Rule != ruleDown && e.Key.Rule != ruleCutOff || !e.fires() {
+		return a
+	}
+	var texts []string
+	for k, p := range m.waiting {
+		held := e.Key == key{Rule: ruleCutOff, Gateway: m.cfg.Self} && m.settings.rules.named(k.Rule).follows
+		if held || m.follows(k, m.cfg.Now().Add(-time.Since(p.first)), e) {
+			texts = append(texts, p.text)
+		}
+	}
+	for k, o := range m.ledger.latest {
+		if o.fires() && m.follows(k, o.since(), e) {
+			texts = append(texts, o.Raised.Text)
+		}
+	}
+	for _, move := range m.cfg.Moves(m.settings.members) {
+		if e.Key.Rule == ruleDown && move.Cause == api.MoveFailover && move.From == a.Gateway && move.Time.After(a.Since.Add(-time.Second)) {
+			a.Details = []string{fmt.Sprintf("devices that other gateways have taken over from %s: %d", a.Gateway, move.Devices)}
+			break
+		}
+	}
+	slices.Sort(texts)
+	texts = slices.Compact(texts)
+	a.Details = append(a.Details, texts[:min(len(texts), maxDetails)]...)
+	return a
+}

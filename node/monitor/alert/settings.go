@@ -1,0 +1,257 @@
+package alert
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/monitor/alert/notify"
+)
+
+// Each receiver, changed rule and silence is one setting of the store, in JSON.
+const (
+	ReceiverPrefix = cluster.AlertPrefix + "receiver:"
+	rulePrefix     = cluster.AlertPrefix + "rule:"
+	silencePrefix  = cluster.AlertPrefix + "silence:"
+)
+
+const (
+	maxReceivers = 16
+	maxSilence   = 90 * day
+)
+
+type receiver struct {
+	api.NewReceiver
+	Added time.Time `json:"added"`
+
+	key string // in the ledger; an earlier receiver of the same name had another
+}
+
+// takes reports whether an alert is for this receiver. That it fails is for the others.
+func (r receiver) takes(e *entry) bool {
+	return (len(r.Categories) == 0 || slices.Contains(r.Categories, e.Raised.Category)) &&
+		(r.Severity != critical || e.Raised.Severity == critical) && (e.Key.Rule != ruleReceiver || e.Key.Thing != r.Name)
+}
+
+func (r receiver) public() api.Receiver {
+	return api.Receiver{
+		Name: r.Name, Kind: r.Kind, Server: notify.Server(r.NewReceiver), To: r.To, Categories: r.Categories,
+		Severity: cmp.Or(r.Severity, warning),
+	}
+}
+
+// settings is what the store says.
+type settings struct {
+	members   map[cluster.Node]string // their names
+	rules     rules
+	receivers []receiver
+	suspended []string // names of receivers that do not count
+	silences  []api.Silence
+}
+
+// current returns the settings, and reads them again if they have changed.
+func (m *Manager) current() (*settings, error) {
+	m.reading.Lock()
+	defer m.reading.Unlock()
+	if m.stale.Swap(false) {
+		s, err := readSettings(m.cfg.Store)
+		if err != nil {
+			m.stale.Store(true)
+			return nil, err
+		}
+		m.mu.Lock()
+		m.settings = s
+		m.mu.Unlock()
+	}
+	return m.settings, nil
+}
+
+func readSettings(store *cluster.Store) (*settings, error) {
+	admissions, err1 := store.Admissions()
+	names, err2 := store.GatewayNames()
+	stored, err3 := store.AlertSettings()
+	if err := cmp.Or(err1, err2, err3); err != nil {
+		return nil, err
+	}
+	s := &settings{members: map[cluster.Node]string{}, rules: slices.Clone(catalogue)}
+	for _, a := range admissions {
+		id := cluster.NodeOf(a.Key)
+		s.members[id] = notify.Line(cmp.Or(names[id], a.Name, id.String()), 63)
+	}
+	for i, r := range s.rules {
+		var c api.AlertRuleChange
+		if json.Unmarshal(stored[rulePrefix+r.Name].Settings, &c) != nil {
+			continue
+		}
+		if changed, err := r.with(c); err == nil {
+			s.rules[i] = changed
+		}
+	}
+	for _, setting := range slices.Sorted(maps.Keys(stored)) {
+		var r receiver
+		var silence api.Silence
+		switch name, isReceiver := strings.CutPrefix(setting, ReceiverPrefix); {
+		case strings.HasPrefix(setting, silencePrefix) && json.Unmarshal(stored[setting].Settings, &silence) == nil:
+			s.silences = append(s.silences, silence)
+		case !isReceiver || !validName.MatchString(name) || stored[setting].Settings == nil && !stored[setting].Suspended:
+		case json.Unmarshal(stored[setting].Settings, &r) == nil && r.Name == name && checkReceiver(r.NewReceiver) == nil:
+			r.key = digest(r.Name, fmt.Sprint(r.Added.UnixMilli()))
+			s.receivers = append(s.receivers, r)
+		default:
+			s.suspended = append(s.suspended, name)
+		}
+	}
+	return s, nil
+}
+
+// change writes the setting that f returns. A nil value removes it; the summary is for the audit log.
+func (m *Manager) change(ctx context.Context, f func(*settings) (setting, summary string, value any, err error)) error {
+	m.changing.Lock()
+	defer m.changing.Unlock()
+	m.stale.Store(true) // subscribers may hear of the last change later than its writer
+	s, err := m.current()
+	if err != nil {
+		return err
+	}
+	setting, summary, value, err := f(s)
+	d := cluster.Directory{Summary: summary}
+	if err == nil && value != nil {
+		d.Settings, err = json.Marshal(value)
+	}
+	if err != nil {
+		return err
+	}
+	defer m.stale.Store(true)
+	return m.cfg.Store.SetDirectories(ctx, map[string]cluster.Directory{setting: d})
+}
+
+// Rules implements [api.Alerts.ListAlertRules].
+func (m *Manager) Rules() (all []api.AlertRule, err error) {
+	s, err := m.current()
+	if err != nil {
+		return nil, err
+	}
+	for _, r := range s.rules {
+		all = append(all, r.AlertRule)
+	}
+	return all, nil
+}
+
+// ChangeRule implements [api.Alerts.ChangeAlertRule]. Only what was set is stored, so the rest follows later defaults.
+func (m *Manager) ChangeRule(ctx context.Context, name string, c api.AlertRuleChange) (api.AlertRule, error) {
+	var r rule
+	err := m.change(ctx, func(s *settings) (string, string, any, error) {
+		if err := checkRule(name); err != nil {
+			return "", "", nil, err
+		}
+		was, usual := s.rules.named(name), rules(catalogue).named(name)
+		if c.Reset {
+			was = usual
+		}
+		var err error
+		if r, err = was.with(c); err != nil || !r.Changed {
+			return rulePrefix + name, "", nil, err
+		}
+		stored := api.AlertRuleChange{
+			Enabled: unless(r.Enabled, usual.Enabled), Severity: unless(r.Severity, usual.Severity), Wait: unless(r.Wait, usual.Wait),
+			Settle: unless(r.Settle, usual.Settle), Threshold: unless(r.Threshold, usual.Threshold),
+		}
+		summary, err := json.Marshal(stored)
+		return rulePrefix + name, string(summary), stored, err
+	})
+	return r.AlertRule, err
+}
+
+func unless[T comparable](v, usual T) *T {
+	if v == usual {
+		return nil
+	}
+	return &v
+}
+
+// Receivers implements [api.Alerts.ListReceivers].
+func (m *Manager) Receivers() ([]api.Receiver, error) {
+	s, err := m.current()
+	if err != nil {
+		return nil, err
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	all := []api.Receiver{}
+	for _, r := range s.receivers {
+		shown := r.public()
+		for _, e := range m.ledger.sorted(func(e *entry) bool { return e.fires() && e.Key.Rule == ruleReceiver && e.Key.Thing == r.Name }) {
+			shown.Problem = notify.Summary(e.public())
+		}
+		if o := m.outboxes[r.key]; o != nil && o.failure != nil {
+			shown.Problem = o.failure.Message
+		}
+		all = append(all, shown)
+	}
+	for _, name := range s.suspended {
+		all = append(all, api.Receiver{Name: name, Problem: "an evicted gateway, or a later version, has written it"})
+	}
+	return all, nil
+}
+
+func checkCategory(name string) error {
+	return oneOf("category", name, api.AlertCategories, "use one of "+strings.Join(api.AlertCategories, ", "))
+}
+
+func checkReceiver(r api.NewReceiver) error {
+	if !validName.MatchString(r.Name) {
+		return api.Errorf(api.Invalid, "use letters, digits, '-' and '_', 40 at most", "that is no name for a receiver")
+	}
+	for _, c := range r.Categories {
+		if err := checkCategory(c); err != nil {
+			return err
+		}
+	}
+	return cmp.Or(oneOf("severity", cmp.Or(r.Severity, warning), api.Severities, "use warning or critical"), notify.Check(r))
+}
+
+// AddReceiver implements [api.Alerts.AddReceiver].
+func (m *Manager) AddReceiver(ctx context.Context, n api.NewReceiver) error {
+	n.Categories = slices.Compact(slices.Sorted(slices.Values(n.Categories)))
+	r := receiver{NewReceiver: n, Added: m.cfg.Now().UTC()}
+	return m.change(ctx, func(s *settings) (string, string, any, error) {
+		err := checkReceiver(n)
+		switch {
+		case err != nil:
+		case slices.ContainsFunc(s.receivers, func(o receiver) bool { return o.Name == n.Name }):
+			err = api.Errorf(api.Exists, "remove it first, or choose another name", "receiver %q exists already", n.Name)
+		case len(s.receivers) >= maxReceivers:
+			err = api.Errorf(api.Invalid, "remove one; an Alertmanager can pass alerts on to more", "there are %d receivers already", maxReceivers)
+		}
+		return ReceiverPrefix + n.Name, strings.Join(slices.Concat([]string{n.Kind, notify.Server(n)}, n.To), " "), r, err
+	})
+}
+
+func (s *settings) receiverNames() []string {
+	names := slices.Clone(s.suspended)
+	for _, r := range s.receivers {
+		names = append(names, r.Name)
+	}
+	return names
+}
+
+func (s *settings) noReceiver(name string) error {
+	return notFound("receiver", name, s.receiverNames(), "`gatemesh alert receiver list` lists them")
+}
+
+// RemoveReceiver implements [api.Alerts.RemoveReceiver].
+func (m *Manager) RemoveReceiver(ctx context.Context, name string) error {
+	return m.change(ctx, func(s *settings) (_, _ string, _ any, err error) {
+		if !slices.Contains(s.receiverNames(), name) {
+			err = s.noReceiver(name)
+		}
+		return ReceiverPrefix + name, "", nil, err
+	})
+}
