@@ -101,3 +101,6 @@ func validKey(k Key) error {
 	}
 	return nil
 }
+
+// GatewayID identifies a gateway.
+type GatewayID = Node

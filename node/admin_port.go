@@ -30,7 +30,7 @@ const (
 // with it after the start is a warning: devices do not need it.
 type adminPort struct {
 	cfg          *Config
-	self         cluster.Node
+	self         cluster.GatewayID
 	store        *cluster.Store
 	mesh         *mesh.Mesh
 	dataplane    string

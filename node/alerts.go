@@ -22,8 +22,8 @@ func (n *Node) newAlerts(joined membership.Cluster, peers *mesh.Mesh) *alert.Man
 		File: filepath.Join(n.cfg.Data, datadir.StoreDir, alertsFile),
 		Call: peers.Call, Send: notify.Sender{Dial: n.cfg.DialAlerts, Outbound: n.cfg.outbound()}.Send, Publish: n.events.Publish,
 		Look: n.service.AlertChecks, Silenced: n.membership.Silenced,
-		Moves: func(names map[cluster.Node]string) []api.Move {
-			return n.sessions.Moves(func(id cluster.Node) string { return names[id] })
+		Moves: func(names map[cluster.GatewayID]string) []api.Move {
+			return n.sessions.Moves(func(id cluster.GatewayID) string { return names[id] })
 		},
 	})
 	peers.Handle(alert.Kind, m.OnCall)

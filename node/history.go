@@ -25,7 +25,7 @@ import (
 // chronicle tells the history what this gateway does and sees.
 type chronicle struct {
 	*history.History
-	self cluster.Node
+	self cluster.GatewayID
 	lost sync.Map // mesh.ID of the gateways that are down
 }
 
@@ -129,7 +129,7 @@ func (c *chronicle) onEvent(e api.Event) {
 
 func (c *chronicle) onMeshEvent(e mesh.Event, doubtful bool) {
 	c.OnMeshEvent(e)
-	about := cluster.Node(e.Member.ID)
+	about := cluster.GatewayID(e.Member.ID)
 	switch e.Kind {
 	case mesh.Down:
 		down := history.Event{Kind: api.EventFailed, Gateway: about, Text: "it fell silent; its host or the network has failed"}

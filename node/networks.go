@@ -32,7 +32,7 @@ func (n *Node) followNetworks(engine *vpn.Gateway, peers *mesh.Mesh) []func(cont
 	}
 	n.trunks = network.NewTrunks(network.TrunksConfig{
 		Self: n.self, Store: n.store, Engine: engine, Mesh: peers, Log: n.log, Resolve: n.cfg.Resolve, Routable: owners.SetRoutable,
-		Report: func(id cluster.Node) (uint16, uint64) {
+		Report: func(id cluster.GatewayID) (uint16, uint64) {
 			p := n.sessions.Peer(id)
 			return p.Port, p.Incarnation
 		},

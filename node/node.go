@@ -39,7 +39,7 @@ type Node struct {
 	log     *slog.Logger
 	dir     *datadir.Dir
 	key     ed25519.PrivateKey
-	self    cluster.Node
+	self    cluster.GatewayID
 	store   *cluster.Store
 	closers []closer
 
@@ -438,7 +438,7 @@ func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster) error
 
 // onMeshEvent hands an event of the mesh to all parts that follow the other gateways.
 func (n *Node) onMeshEvent(e mesh.Event) {
-	id := cluster.Node(e.Member.ID)
+	id := cluster.GatewayID(e.Member.ID)
 	switch e.Kind {
 	case mesh.Up:
 		n.log.Info("gateway up", "gateway", e.Member.Name, "id", id, "addr", e.Member.Addr)

@@ -21,7 +21,7 @@ import (
 // reconciler brings the running parts in line with the store after each change, whether an administrator made it here
 // or another gateway sent it.
 type reconciler struct {
-	self       cluster.Node
+	self       cluster.GatewayID
 	store      *cluster.Store
 	engine     *vpn.Gateway
 	mesh       *mesh.Mesh

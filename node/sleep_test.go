@@ -22,7 +22,7 @@ func TestWakeAtLastGateway(t *testing.T) {
 		}
 		with(t, name, 2, 0, func(f *fleet) {
 			var boots []func(...nodetest.Option) *nodetest.Device
-			var last []cluster.Node
+			var last []cluster.GatewayID
 			for i := range 6 {
 				boots = append(boots, f.oldFile(i+1))
 				f.devices = append(f.devices, f.repliesWithin(time.Second, boots[i](kind)))

@@ -24,7 +24,7 @@ func (f *fleet) wantSessions(want ...int) {
 	got := make([]int, len(f.gateways))
 	for i, g := range f.gateways {
 		for _, d := range f.devices {
-			if f.row(d).Owner == cluster.Node(meshID(g)) {
+			if f.row(d).Owner == cluster.GatewayID(meshID(g)) {
 				got[i]++
 			}
 		}

@@ -66,7 +66,7 @@ func (n *Node) reportUplink() (uplink, paths []byte) {
 
 // onPeerReport passes on what heartbeats say about the networks behind another gateway.
 func (n *Node) onPeerReport(e mesh.Event) {
-	p := n.sessions.Peer(cluster.Node(e.Member.ID))
+	p := n.sessions.Peer(cluster.GatewayID(e.Member.ID))
 	n.exits.OnPeer(e, p.Exit)
 	n.uplink.OnPeer(e, p.Uplink, p.Serving && !p.Draining, p.Full)
 	n.paths.OnPeer(e, p.Paths, p.Serving && !p.Draining, p.Full)

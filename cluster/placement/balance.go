@@ -23,7 +23,7 @@ const (
 
 // Load is what is known about a gateway's load. For the local gateway, Arriving, Growth and Age are zero.
 type Load struct {
-	Node     cluster.Node
+	Node     cluster.GatewayID
 	Sessions int           // reported
 	Pending  int           // devices sent to it that are not in its report yet
 	Arriving int           // further ones that may become sessions; they count for the balance, but fill no gateway
@@ -57,7 +57,7 @@ func (l Load) hasRoom() bool {
 // no active one has room, and a standby sends every device to an active one with room. The random choice keeps
 // gateways with the same reports from all sending to the same peer (Mitzenmacher, The Power of Two Choices, 2001).
 // rnd must not be used concurrently.
-func Choose(own Load, peers []Load, rnd *rand.Rand) (target cluster.Node, here bool) {
+func Choose(own Load, peers []Load, rnd *rand.Rand) (target cluster.GatewayID, here bool) {
 	full := own.isFull()
 	standby := false
 	best := draw(peers, own.Node, -1, standby, rnd)
@@ -99,7 +99,7 @@ func ActiveHasRoom(own Load, peers []Load) bool {
 // Owed returns how many of its sessions this gateway should give to a peer, so that all active gateways end up with the
 // same load for their capacity. Those above that load fill the peer in proportion to their excess, so they need not agree
 // on anything. A move ends a device's connections: an excess below two sessions or a sixteenth is not worth that.
-func Owed(own Load, peers []Load, to cluster.Node) int {
+func Owed(own Load, peers []Load, to cluster.GatewayID) int {
 	active := slices.DeleteFunc(append(slices.Clone(peers), own), func(l Load) bool {
 		return l.Standby || l.Draining || l.Capacity <= 0 || l.Age >= MaxLoadAge
 	})
@@ -127,7 +127,7 @@ func (l Load) share() float64 { return (l.expected() + float64(l.Arriving)) / fl
 
 // draw returns the index of a random peer with room, weighted by capacity, or -1. It considers only the given role
 // and neither self nor index but.
-func draw(peers []Load, self cluster.Node, but int, standby bool, rnd *rand.Rand) int {
+func draw(peers []Load, self cluster.GatewayID, but int, standby bool, rnd *rand.Rand) int {
 	chosen, total := -1, 0
 	for i := range peers {
 		p := &peers[i]
@@ -197,7 +197,7 @@ func (o *PeerLoad) Report(at time.Time, sessions int, counted uint64) {
 
 // Load returns the peer's load at a time. A device that the peer has not counted after one to two MaxLoadAge is taken
 // as lost.
-func (o *PeerLoad) Load(n cluster.Node, capacity int, draining bool, at time.Time) Load {
+func (o *PeerLoad) Load(n cluster.GatewayID, capacity int, draining bool, at time.Time) Load {
 	l := Load{
 		Node: n, Sessions: o.sessions, Growth: o.growth, Age: MaxLoadAge,
 		Capacity: capacity, Draining: draining,

@@ -22,14 +22,14 @@ type simulation struct {
 	redirects int
 	arrivals  int
 	delay     func(*rand.Rand) time.Duration // of a report; nil: reports are never delivered
-	paths     func() []cluster.Node          // that a new device holds open; nil: every gateway reaches it
+	paths     func() []cluster.GatewayID     // that a new device holds open; nil: every gateway reaches it
 	unreached int                            // devices sent to a gateway without a path
 	policy    string
 	groups    func(entry int) []Group // of a Wish; nil: none
 }
 
 type simGateway struct {
-	node      cluster.Node
+	node      cluster.GatewayID
 	placer    *Placer
 	capacity  int
 	sessions  int
@@ -124,10 +124,10 @@ func (s *simulation) arrive(at time.Duration, entry int) {
 				peers = append(peers, g.peerLoads[i].Load(p.node, p.capacity, false, s.wall()))
 			}
 		}
-		reaches := func(cluster.Node) bool { return true }
+		reaches := func(cluster.GatewayID) bool { return true }
 		if s.paths != nil {
 			open := s.paths()
-			reaches = func(n cluster.Node) bool { return slices.Contains(open, n) }
+			reaches = func(n cluster.GatewayID) bool { return slices.Contains(open, n) }
 		}
 		wish := Wish{Policy: s.policy, Reaches: reaches}
 		if s.groups != nil {
@@ -350,7 +350,7 @@ func TestSuccessors(t *testing.T) {
 	for i, capacity := range []int{100, 100, 200, 0, 100} {
 		alive = append(alive, Candidate{Node: testNode(i), Capacity: capacity})
 	}
-	count := map[cluster.Node]int{}
+	count := map[cluster.GatewayID]int{}
 	const n = 20_000
 	for i := range n {
 		k := cluster.Key{byte(i), byte(i >> 8), byte(i >> 16)}
@@ -374,7 +374,7 @@ func TestSuccessors(t *testing.T) {
 			t.Errorf("node %d takes over %.3f, want %.2f", i, got, want)
 		}
 	}
-	if len(Successors(cluster.Key{}, cluster.Node{}, nil)) != 0 {
+	if len(Successors(cluster.Key{}, cluster.GatewayID{}, nil)) != 0 {
 		t.Error("a successor without candidates")
 	}
 }

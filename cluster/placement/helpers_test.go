@@ -17,7 +17,7 @@ var (
 )
 
 // testNode returns the i-th gateway.
-func testNode(i int) (n cluster.Node) {
+func testNode(i int) (n cluster.GatewayID) {
 	binary.BigEndian.PutUint64(n[:], uint64(i)+1)
 	return n
 }

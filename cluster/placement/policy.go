@@ -14,14 +14,14 @@ import (
 const maxCredit = 8
 
 // Group is a set of gateways, such as those of a site.
-type Group func(cluster.Node) bool
+type Group func(cluster.GatewayID) bool
 
 // Wish is what decides on the gateway of a device besides the loads.
 type Wish struct {
-	Policy  string       // one of cluster.Policies; any other means cluster.LeastLoaded
-	Groups  []Group      // the first one that has an active gateway with room gets the device; without one, any gateway
-	Reaches Group        // see Reaching; nil: all
-	Last    cluster.Node // served the device before, and may still have the state of its connections; zero: none
+	Policy  string            // one of cluster.Policies; any other means cluster.LeastLoaded
+	Groups  []Group           // the first one that has an active gateway with room gets the device; without one, any gateway
+	Reaches Group             // see Reaching; nil: all
+	Last    cluster.GatewayID // served the device before, and may still have the state of its connections; zero: none
 }
 
 // PrefersLast reports whether Caller would choose Last among these loads. It changes loads.
@@ -61,17 +61,17 @@ func (w Wish) narrow(loads []Load) []Load {
 // Placer applies policies at one gateway. It remembers whose turn it is, and has no clock and no lock. Each gateway deals
 // out the devices that come to it, so the shares are right without any agreement.
 type Placer struct {
-	self   cluster.Node
-	credit map[cluster.Node]float64 // turns that a gateway is owed
+	self   cluster.GatewayID
+	credit map[cluster.GatewayID]float64 // turns that a gateway is owed
 }
 
 // NewPlacer returns the Placer of a gateway.
-func NewPlacer(self cluster.Node) *Placer {
-	return &Placer{self: self, credit: map[cluster.Node]float64{}}
+func NewPlacer(self cluster.GatewayID) *Placer {
+	return &Placer{self: self, credit: map[cluster.GatewayID]float64{}}
 }
 
 // Place is Choose for a wish, with the same promises about draining, full and standby gateways. It changes peers.
-func (p *Placer) Place(w Wish, own Load, peers []Load, rnd *rand.Rand) (target cluster.Node, here bool) {
+func (p *Placer) Place(w Wish, own Load, peers []Load, rnd *rand.Rand) (target cluster.GatewayID, here bool) {
 	loads := w.narrow(append(peers, own))
 	if w.returnsToLast(loads) && (w.Last == own.Node || w.Reaches == nil || w.Reaches(w.Last)) {
 		return w.Last, w.Last == own.Node
@@ -92,7 +92,7 @@ func (p *Placer) Place(w Wish, own Load, peers []Load, rnd *rand.Rand) (target c
 }
 
 // Caller is LeastLoaded for a wish. It changes loads.
-func (p *Placer) Caller(w Wish, loads []Load) (cluster.Node, bool) {
+func (p *Placer) Caller(w Wish, loads []Load) (cluster.GatewayID, bool) {
 	if loads = w.narrow(loads); w.returnsToLast(loads) {
 		return w.Last, true
 	}
@@ -105,9 +105,9 @@ func (p *Placer) Caller(w Wish, loads []Load) (cluster.Node, bool) {
 // turn returns which of some gateways is next, and false if the policy takes no turns or none of them has room. It is the
 // smooth weighted round-robin of nginx: all earn their share of each device, and the one with the most credit pays for it.
 // One that is not among some, or has no room, keeps its credit; the latter earns none, so it gets no burst afterwards.
-func (p *Placer) turn(policy string, all, some []Load) (cluster.Node, bool) {
+func (p *Placer) turn(policy string, all, some []Load) (cluster.GatewayID, bool) {
 	if policy != cluster.RoundRobin && policy != cluster.Weighted {
-		return cluster.Node{}, false
+		return cluster.GatewayID{}, false
 	}
 	standby := !slices.ContainsFunc(all, func(l Load) bool { return !l.Standby && l.hasRoom() })
 	weight := func(l Load) float64 {
@@ -121,7 +121,7 @@ func (p *Placer) turn(policy string, all, some []Load) (cluster.Node, bool) {
 	}
 	some = slices.DeleteFunc(slices.Clone(some), func(l Load) bool { return weight(l) == 0 })
 	if len(some) == 0 {
-		return cluster.Node{}, false
+		return cluster.GatewayID{}, false
 	}
 	var total float64
 	for _, l := range all {
@@ -138,8 +138,8 @@ func (p *Placer) turn(policy string, all, some []Load) (cluster.Node, bool) {
 }
 
 // compareFromSelf orders gateways in a circle that begins with this one, so that not all begin their turns with the same.
-func (p *Placer) compareFromSelf(a, b cluster.Node) int {
-	wraps := func(n cluster.Node) bool { return bytes.Compare(n[:], p.self[:]) < 0 }
+func (p *Placer) compareFromSelf(a, b cluster.GatewayID) int {
+	wraps := func(n cluster.GatewayID) bool { return bytes.Compare(n[:], p.self[:]) < 0 }
 	if wraps(a) != wraps(b) {
 		return bytes.Compare(b[:], a[:])
 	}

@@ -14,7 +14,7 @@ const reachSlack = 8
 // reach it. Any other may need a proxy, so it stays only if it has less than half the load of each of them and of this
 // gateway, or if none of these is active and has room. That way a new gateway gets devices whose files do not name it.
 // Reaching changes peers.
-func Reaching(own Load, peers []Load, reaches func(cluster.Node) bool) []Load {
+func Reaching(own Load, peers []Load, reaches func(cluster.GatewayID) bool) []Load {
 	least := own
 	for _, l := range peers {
 		if reaches(l.Node) && compareLoads(l, least) < 0 {
@@ -32,9 +32,9 @@ func Reaching(own Load, peers []Load, reaches func(cluster.Node) bool) []Load {
 
 // LeastLoaded returns the gateway with the least load for its capacity, and false if there is none. Active gateways with
 // room come first, then standby ones with room, then full ones, then draining ones: no device is refused.
-func LeastLoaded(loads []Load) (cluster.Node, bool) {
+func LeastLoaded(loads []Load) (cluster.GatewayID, bool) {
 	if len(loads) == 0 {
-		return cluster.Node{}, false
+		return cluster.GatewayID{}, false
 	}
 	return slices.MinFunc(loads, compareLoads).Node, true
 }

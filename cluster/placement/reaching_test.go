@@ -11,7 +11,7 @@ import (
 func TestPlacementAlongOpenPaths(t *testing.T) {
 	run := func(gateways, named, devices int, span time.Duration) *simulation {
 		s := simulate(1, equalGateways(gateways, 4096)...)
-		s.paths = func() (open []cluster.Node) {
+		s.paths = func() (open []cluster.GatewayID) {
 			for _, i := range s.rnd.Perm(named)[:min(named, 3)] {
 				open = append(open, testNode(i+1))
 			}
@@ -36,7 +36,7 @@ func TestPlacementAlongOpenPaths(t *testing.T) {
 
 func TestReachingPassesOverStandby(t *testing.T) {
 	own, active := Load{Node: testNode(0), Capacity: 10, Standby: true}, Load{Node: testNode(1), Capacity: 10}
-	if len(Reaching(own, []Load{active}, func(cluster.Node) bool { return false })) != 1 {
+	if len(Reaching(own, []Load{active}, func(cluster.GatewayID) bool { return false })) != 1 {
 		t.Error("a standby gateway keeps a device although an active one has room")
 	}
 }

@@ -47,7 +47,7 @@ func (s Session) RoamingAt(at netip.AddrPort) Roaming {
 }
 
 // Front returns the gateway that the device sends to.
-func (s Session) Front() cluster.Node {
+func (s Session) Front() cluster.GatewayID {
 	if s.Proxy.IsZero() {
 		return s.Owner
 	}

@@ -33,7 +33,7 @@ func (o Overflow) Next(sessions int, site []Load) Overflow {
 
 // includes reports whether a device is among those that leave the site.
 func (o Overflow) includes(device cluster.Key) bool {
-	return o > 0 && uniform(device, cluster.Node{}) < float64(o)/float64(MaxOverflow)
+	return o > 0 && uniform(device, cluster.GatewayID{}) < float64(o)/float64(MaxOverflow)
 }
 
 // Site is that of a gateway whose devices are taken over.
@@ -48,32 +48,32 @@ type Site struct {
 //
 // The gateway that was first stays second at least. So however gateways disagree about sites, as while a change spreads,
 // that one takes the device over no later than a second successor does.
-func (s Site) First(device cluster.Key, ranked []cluster.Node, candidates []Candidate, open Group) []cluster.Node {
+func (s Site) First(device cluster.Key, ranked []cluster.GatewayID, candidates []Candidate, open Group) []cluster.GatewayID {
 	if len(ranked) < 2 {
 		return ranked
 	}
-	candidate := func(n cluster.Node) Candidate {
+	candidate := func(n cluster.GatewayID) Candidate {
 		return candidates[slices.IndexFunc(candidates, func(c Candidate) bool { return c.Node == n })]
 	}
 	first, stays := candidate(ranked[0]), !s.Overflow.includes(device)
-	Prefer(ranked, func(n cluster.Node) bool {
+	Prefer(ranked, func(n cluster.GatewayID) bool {
 		c := candidate(n)
 		return s.Has(n) == stays && !c.Full && (!c.Standby || first.Standby) && (open(n) || !open(first.Node))
 	})
-	Prefer(ranked[1:], func(n cluster.Node) bool { return n == first.Node })
+	Prefer(ranked[1:], func(n cluster.GatewayID) bool { return n == first.Node })
 	return ranked
 }
 
 // Backups returns up to n gateways for a device's file: the first of ranked, then others of its site, but one of another
 // site at least, so that the device outlives the loss of a site. site returns "" for a gateway without one. Only those
 // that are fit move ahead. It changes ranked.
-func Backups(ranked []cluster.Node, n int, site func(cluster.Node) string, fit Group) []cluster.Node {
+func Backups(ranked []cluster.GatewayID, n int, site func(cluster.GatewayID) string, fit Group) []cluster.GatewayID {
 	if len(ranked) <= n {
 		return ranked
 	}
 	if home := site(ranked[0]); home != "" {
-		Prefer(ranked[1:], func(g cluster.Node) bool { return fit(g) && site(g) == home })
-		elsewhere := func(g cluster.Node) bool { return fit(g) && site(g) != home }
+		Prefer(ranked[1:], func(g cluster.GatewayID) bool { return fit(g) && site(g) == home })
+		elsewhere := func(g cluster.GatewayID) bool { return fit(g) && site(g) != home }
 		if i := slices.IndexFunc(ranked, elsewhere); i >= n {
 			ranked[n-1] = ranked[i]
 		}

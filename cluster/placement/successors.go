@@ -13,7 +13,7 @@ import (
 
 // Candidate is a gateway that may take over devices.
 type Candidate struct {
-	Node     cluster.Node
+	Node     cluster.GatewayID
 	Capacity int
 	Standby  bool // takes over only if no active gateway has room
 	Full     bool // as it reports; matters only if a standby gateway has room
@@ -37,9 +37,9 @@ func (w Candidate) rank(spare bool) int {
 // that comes or goes does not move the devices of others, and each takes over in proportion to its capacity. Active
 // gateways come before standby ones, unless they are full and a standby has room. The dead one and those without
 // capacity are left out.
-func Successors(device cluster.Key, dead cluster.Node, alive []Candidate) []cluster.Node {
+func Successors(device cluster.Key, dead cluster.GatewayID, alive []Candidate) []cluster.GatewayID {
 	type ranked struct {
-		node  cluster.Node
+		node  cluster.GatewayID
 		class int
 		score float64
 	}
@@ -56,7 +56,7 @@ func Successors(device cluster.Key, dead cluster.Node, alive []Candidate) []clus
 	slices.SortFunc(rank, func(a, b ranked) int {
 		return cmp.Or(cmp.Compare(a.class, b.class), cmp.Compare(b.score, a.score), bytes.Compare(a.node[:], b.node[:]))
 	})
-	nodes := make([]cluster.Node, len(rank))
+	nodes := make([]cluster.GatewayID, len(rank))
 	for i, r := range rank {
 		nodes[i] = r.node
 	}
@@ -65,7 +65,7 @@ func Successors(device cluster.Key, dead cluster.Node, alive []Candidate) []clus
 
 // Prefer moves the gateways that reach a device to the front of its successors, and keeps their order otherwise. It
 // changes ranked and returns it.
-func Prefer(ranked []cluster.Node, reaches func(cluster.Node) bool) []cluster.Node {
+func Prefer(ranked []cluster.GatewayID, reaches func(cluster.GatewayID) bool) []cluster.GatewayID {
 	front := 0
 	for i, n := range ranked {
 		if reaches(n) {
@@ -78,7 +78,7 @@ func Prefer(ranked []cluster.Node, reaches func(cluster.Node) bool) []cluster.No
 }
 
 // uniform hashes a device and a gateway to a number strictly between 0 and 1. All versions must agree on it.
-func uniform(device cluster.Key, n cluster.Node) float64 {
+func uniform(device cluster.Key, n cluster.GatewayID) float64 {
 	const label = "gatemesh heir v1"
 	var b [len(label) + 32 + 32]byte
 	copy(b[:], label)

@@ -15,15 +15,15 @@ import (
 // Session is a table row: a gateway serves a device, or did.
 type Session struct {
 	Device    cluster.Key
-	Owner     cluster.Node
-	Epoch     uint64         // see Store.Stamp; the row with the greatest (Epoch, Owner) owns the device
-	Claimed   bool           // taken over by the owner, which has not heard from the device since
-	Released  bool           // the owner stopped serving: keys expired, device removed or transferred
-	Index     uint32         // receiver index of the owner's current keys; 0: none
-	Previous  uint32         // receiver index of the previous keys, which late messages may use; 0: none
-	Endpoint  netip.AddrPort // confirmed address of the device, as Front sees it
-	Proxy     cluster.Node   // that the device sends to, and that passes its datagrams on; zero: it sends to the owner
-	Local     netip.Addr     // of Front, that the device sends to; invalid: not known
+	Owner     cluster.GatewayID
+	Epoch     uint64            // see Store.Stamp; the row with the greatest (Epoch, Owner) owns the device
+	Claimed   bool              // taken over by the owner, which has not heard from the device since
+	Released  bool              // the owner stopped serving: keys expired, device removed or transferred
+	Index     uint32            // receiver index of the owner's current keys; 0: none
+	Previous  uint32            // receiver index of the previous keys, which late messages may use; 0: none
+	Endpoint  netip.AddrPort    // confirmed address of the device, as Front sees it
+	Proxy     cluster.GatewayID // that the device sends to, and that passes its datagrams on; zero: it sends to the owner
+	Local     netip.Addr        // of Front, that the device sends to; invalid: not known
 	Roaming   Roaming
 	Since     time.Time // to the millisecond, like Handshake
 	Handshake time.Time // last one; old sessions expire by it
@@ -45,7 +45,7 @@ func (s *Session) MergeReceived(r cluster.Received) {
 
 // writer identifies one run of a gateway. Only that gateway writes its rows.
 type writer struct {
-	node        cluster.Node
+	node        cluster.GatewayID
 	incarnation uint64
 }
 
@@ -93,28 +93,28 @@ type Table struct {
 	mu          sync.Mutex // guards the fields below and the rows
 	self        writer
 	writers     map[writer]*writerRows
-	newest      map[cluster.Node]*writerRows
-	devices     map[cluster.Key][]*row   // rows of a device, one per writer
-	indices     map[uint32]cluster.Key   // devices by Index and Previous
-	risen       map[cluster.Key]struct{} // devices with a greater Received since the last RisenTimestamps
-	counts      map[cluster.Node]int     // number of devices that a gateway owns
-	turnover    uint64                   // see Turnover
-	oldest      time.Time                // rows with an earlier handshake are ignored
+	newest      map[cluster.GatewayID]*writerRows
+	devices     map[cluster.Key][]*row    // rows of a device, one per writer
+	indices     map[uint32]cluster.Key    // devices by Index and Previous
+	risen       map[cluster.Key]struct{}  // devices with a greater Received since the last RisenTimestamps
+	counts      map[cluster.GatewayID]int // number of devices that a gateway owns
+	turnover    uint64                    // see Turnover
+	oldest      time.Time                 // rows with an earlier handshake are ignored
 	subscribers []func(Session)
 	moves       []cluster.Key // see TakeMoves
 	moved       chan struct{} // capacity 1; nil: nobody takes moves
 }
 
 // NewTable returns an empty table. incarnation must be greater than at the last start, such as a stamp taken now.
-func NewTable(self cluster.Node, incarnation uint64, log *slog.Logger) *Table {
+func NewTable(self cluster.GatewayID, incarnation uint64, log *slog.Logger) *Table {
 	if log == nil {
 		log = slog.Default()
 	}
 	t := &Table{
 		log: log, changed: make(chan struct{}, 1),
 		self:    writer{self, incarnation},
-		writers: map[writer]*writerRows{}, newest: map[cluster.Node]*writerRows{},
-		devices: map[cluster.Key][]*row{}, counts: map[cluster.Node]int{},
+		writers: map[writer]*writerRows{}, newest: map[cluster.GatewayID]*writerRows{},
+		devices: map[cluster.Key][]*row{}, counts: map[cluster.GatewayID]int{},
 		indices: map[uint32]cluster.Key{}, risen: map[cluster.Key]struct{}{},
 	}
 	t.writerOf(t.self)
@@ -209,7 +209,7 @@ func (r *row) outranks(o *row) bool {
 }
 
 // OwnedBy returns the sessions that a gateway owns, unsorted.
-func (t *Table) OwnedBy(n cluster.Node) []Session {
+func (t *Table) OwnedBy(n cluster.GatewayID) []Session {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	c := t.newest[n]
@@ -241,7 +241,7 @@ func (t *Table) Owned() iter.Seq[Session] {
 }
 
 // Count returns the number of devices that a gateway owns, in constant time.
-func (t *Table) Count(n cluster.Node) int {
+func (t *Table) Count(n cluster.GatewayID) int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.counts[n]

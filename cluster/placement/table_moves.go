@@ -5,7 +5,7 @@ import "gatemesh/cluster"
 // Move says who owns a device whose owner may have changed.
 type Move struct {
 	Device cluster.Key
-	Owner  cluster.Node // zero: nobody
+	Owner  cluster.GatewayID // zero: nobody
 }
 
 // WatchMoves returns a channel that receives a value when TakeMoves has something: at first all devices, then those that

@@ -71,10 +71,10 @@ type wireRow struct {
 }
 
 func (w wireWriter) writer() (writer, error) {
-	if len(w.Node) != len(cluster.Node{}) || max(w.From, w.To, w.Incarnation) >= maxNumber || w.From > w.To {
+	if len(w.Node) != len(cluster.GatewayID{}) || max(w.From, w.To, w.Incarnation) >= maxNumber || w.From > w.To {
 		return writer{}, fmt.Errorf("%w: writer out of bounds", cluster.ErrInvalidPart)
 	}
-	return writer{cluster.Node(w.Node), w.Incarnation}, nil
+	return writer{cluster.GatewayID(w.Node), w.Incarnation}, nil
 }
 
 // known returns the writers that a digest lists, sorted: each gateway's latest run, and earlier ones that have rows.
@@ -225,7 +225,7 @@ func fromMillis(ms int64) time.Time {
 }
 
 // session decodes a row.
-func (w wireRow) session(owner cluster.Node) (Session, error) {
+func (w wireRow) session(owner cluster.GatewayID) (Session, error) {
 	s := Session{
 		Owner: owner, Epoch: w.Epoch, Released: w.Released,
 		Since: fromMillis(w.Since), Handshake: fromMillis(w.Handshake),

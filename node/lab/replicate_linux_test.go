@@ -166,7 +166,7 @@ func poll(t *testing.T, limit time.Duration, ok func() bool) {
 }
 
 // fillStore adds devices to the store of a gateway that is not running.
-func fillStore(t *testing.T, g *labtest.Gateway, self cluster.Node, n int) {
+func fillStore(t *testing.T, g *labtest.Gateway, self cluster.GatewayID, n int) {
 	t.Helper()
 	s, err := cluster.Open(cluster.Config{Dir: filepath.Join(g.Data, "store"), Node: self})
 	if err != nil {

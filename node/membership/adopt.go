@@ -39,7 +39,7 @@ func (m *Manager) AddGateway(ctx context.Context, a api.GatewayAt) (out api.Adde
 	if a.Fingerprint == "" {
 		return out, api.Errorf(api.Invalid, "look at the gateway first", "no fingerprint is given")
 	}
-	var id cluster.Node // its next one
+	var id cluster.GatewayID // its next one
 	var token IssuedToken
 	answer, err := m.contactCandidate(ctx, a, func(at netip.AddrPort, _ mesh.ID, info adoptionInfo) (_ []byte, err error) {
 		if err := errors.Join(m.checkOtherCluster(info), m.checkWouldAdmit(at)); err != nil {
@@ -142,7 +142,7 @@ func (m *Manager) issueTokenFor(ctx context.Context, key ed25519.PublicKey, labe
 }
 
 // waitAdmitted waits until a gateway is a member. It returns false if that takes too long.
-func (m *Manager) waitAdmitted(ctx context.Context, id cluster.Node) bool {
+func (m *Manager) waitAdmitted(ctx context.Context, id cluster.GatewayID) bool {
 	ctx, cancel := context.WithTimeout(ctx, admittedWait)
 	defer cancel()
 	for {

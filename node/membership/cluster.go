@@ -67,7 +67,7 @@ func (c *Cluster) checkSame(id []byte) error {
 
 // LoadCluster reads the cluster that self is a member of. ok is false if it is in none, or if a join was interrupted. A
 // gateway whose admission is suspended is still a member.
-func LoadCluster(store *cluster.Store, self cluster.Node) (c Cluster, ok bool, err error) {
+func LoadCluster(store *cluster.Store, self cluster.GatewayID) (c Cluster, ok bool, err error) {
 	a, _, err := store.Admitted(self)
 	if err != nil || a.Key == nil {
 		return c, false, err

@@ -20,10 +20,10 @@ const (
 )
 
 // overdue reports whether the gateway self is to remove the ephemeral member n.
-func overdue(n, self cluster.Node, members []cluster.Admission, peers []mesh.Member, now time.Time) bool {
-	byNode := map[cluster.Node]mesh.Member{self: {Status: mesh.Alive}}
+func overdue(n, self cluster.GatewayID, members []cluster.Admission, peers []mesh.Member, now time.Time) bool {
+	byNode := map[cluster.GatewayID]mesh.Member{self: {Status: mesh.Alive}}
 	for _, p := range peers {
-		byNode[cluster.Node(p.ID)] = p
+		byNode[cluster.GatewayID(p.ID)] = p
 	}
 	absent := byNode[n]
 	// Without a link since its own start, this gateway does not know when the absence began.

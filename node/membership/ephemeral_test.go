@@ -50,7 +50,7 @@ func TestEphemeralOverdue(t *testing.T) {
 			members, peers = append(members, a), append(peers, p)
 		}
 		self := len(c.others)
-		if got := overdue(cluster.Node(peers[0].ID), cluster.Node(peers[self].ID), members, peers[:self], now); got != c.want {
+		if got := overdue(cluster.GatewayID(peers[0].ID), cluster.GatewayID(peers[self].ID), members, peers[:self], now); got != c.want {
 			t.Errorf("%s: got %v", name, got)
 		}
 	}

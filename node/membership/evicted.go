@@ -46,9 +46,9 @@ type evictionWatch struct {
 	changed  chan struct{} // capacity 1
 	silenced atomic.Bool
 
-	mu       sync.Mutex               // guards the fields below
-	removed  bool                     // a member has said that it was removed, not evicted
-	refusals map[cluster.Node]refusal // by members that have not connected since
+	mu       sync.Mutex                    // guards the fields below
+	removed  bool                          // a member has said that it was removed, not evicted
+	refusals map[cluster.GatewayID]refusal // by members that have not connected since
 }
 
 // refusal is that of one member.
@@ -59,12 +59,12 @@ type refusal struct {
 }
 
 func newEvictionWatch() *evictionWatch {
-	return &evictionWatch{changed: make(chan struct{}, 1), refusals: map[cluster.Node]refusal{}}
+	return &evictionWatch{changed: make(chan struct{}, 1), refusals: map[cluster.GatewayID]refusal{}}
 }
 
 // evaluateRefusals returns whether this gateway believes the refusals, and whether one that it believes says that it was
 // evicted. It believes those with a credible cause, and all of them if they outnumber the connected members.
-func evaluateRefusals(refusals map[cluster.Node]refusal, connected int, credible func(cause []byte) bool, now time.Time,
+func evaluateRefusals(refusals map[cluster.GatewayID]refusal, connected int, credible func(cause []byte) bool, now time.Time,
 ) (silenced, evicted bool) {
 	var recent []refusal
 	for _, r := range refusals {
@@ -83,7 +83,7 @@ func evaluateRefusals(refusals map[cluster.Node]refusal, connected int, credible
 // ExclusionCause is [mesh.Config.ExclusionCause]: the node that was evicted or removed, followed by the node that did it.
 // It tells nothing else of the eviction, whose hash must stay unknown to the evicted gateway.
 func (m *Manager) ExclusionCause(peer mesh.ID) []byte {
-	subject, by, ok, err := m.store.ExclusionCause(cluster.Node(peer))
+	subject, by, ok, err := m.store.ExclusionCause(cluster.GatewayID(peer))
 	if err != nil || !ok {
 		return nil // the peer counts refusals instead
 	}
@@ -93,12 +93,12 @@ func (m *Manager) ExclusionCause(peer mesh.ID) []byte {
 // isCredible reports whether the cause of a refusal is an eviction or removal that a member wrote and that this gateway lacks.
 // If this gateway has the eviction, its own store decides: the refusing member may not know yet that it was admitted again.
 func (m *Manager) isCredible(cause []byte) bool {
-	const size = len(cluster.Node{})
+	const size = len(cluster.GatewayID{})
 	if len(cause) != 2*size {
 		return false
 	}
-	_, known, err1 := m.store.Evicted(cluster.Node(cause[:size]))
-	_, member, err2 := m.store.Admitted(cluster.Node(cause[size:]))
+	_, known, err1 := m.store.Evicted(cluster.GatewayID(cause[:size]))
+	_, member, err2 := m.store.Admitted(cluster.GatewayID(cause[size:]))
 	return err1 == nil && err2 == nil && member && !known
 }
 
@@ -108,7 +108,7 @@ func (m *Manager) Silenced() bool { return m.eviction.silenced.Load() }
 
 // OnMeshEvent takes in an event of the mesh. It does not block.
 func (m *Manager) OnMeshEvent(e mesh.Event) {
-	id := cluster.Node(e.Member.ID)
+	id := cluster.GatewayID(e.Member.ID)
 	m.eviction.mu.Lock()
 	switch e.Kind {
 	case mesh.RefusedByPeer:
@@ -141,7 +141,7 @@ func (m *Manager) evaluateEviction() (evicted bool) {
 	m.dropNonMembers(m.eviction.refusals)
 	connected := 0
 	for _, peer := range members {
-		if _, refuses := m.eviction.refusals[cluster.Node(peer.ID)]; peer.Linked && !refuses {
+		if _, refuses := m.eviction.refusals[cluster.GatewayID(peer.ID)]; peer.Linked && !refuses {
 			connected++
 		}
 	}
@@ -170,7 +170,7 @@ func (m *Manager) evaluateEviction() (evicted bool) {
 }
 
 // dropNonMembers removes the refusals of gateways that are no longer members.
-func (m *Manager) dropNonMembers(refusals map[cluster.Node]refusal) {
+func (m *Manager) dropNonMembers(refusals map[cluster.GatewayID]refusal) {
 	for id := range refusals {
 		if _, member, err := m.store.Admitted(id); err == nil && !member {
 			delete(refusals, id)

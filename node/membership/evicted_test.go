@@ -39,9 +39,9 @@ func TestEvaluateRefusals(t *testing.T) {
 		{"long ago", []refusal{by(true, refusalExpiry)}, 0, false, false},
 		{"one long ago", []refusal{by(true, refusalExpiry), by(false, 0)}, 0, true, false},
 	} {
-		refusals := map[cluster.Node]refusal{}
+		refusals := map[cluster.GatewayID]refusal{}
 		for i, r := range c.refusals {
-			refusals[cluster.Node{byte(i)}] = r
+			refusals[cluster.GatewayID{byte(i)}] = r
 		}
 		if silenced, evicted := evaluateRefusals(refusals, c.connected, credible, now); silenced != c.silenced || evicted != c.evicted {
 			t.Errorf("%s: silenced %v, evicted %v", c.name, silenced, evicted)
@@ -62,7 +62,7 @@ func TestRefusalsOfNonMembers(t *testing.T) {
 	g.Go(func() { _ = store.Run(ctx) })
 	defer func() { stop(); g.Wait(); store.Close() }()
 	m := &Manager{store: store, self: self}
-	var ids []cluster.Node
+	var ids []cluster.GatewayID
 	for range 3 {
 		err := store.Admit(ctx, cluster.Admission{Key: key.Public().(ed25519.PublicKey), Sponsor: self, At: time.Unix(1e9, 0)})
 		if err != nil {
@@ -71,11 +71,11 @@ func TestRefusalsOfNonMembers(t *testing.T) {
 		ids = append(ids, cluster.NodeOf(key.Public().(ed25519.PublicKey)))
 		_, key = datadir.NewSeed()
 	}
-	refusals := map[cluster.Node]refusal{ids[1]: {evicted: true}, ids[2]: {evicted: true}}
+	refusals := map[cluster.GatewayID]refusal{ids[1]: {evicted: true}, ids[2]: {evicted: true}}
 	if m.dropNonMembers(refusals); len(refusals) != 2 {
 		t.Fatalf("%d members refuse", len(refusals))
 	}
-	cause := func(subject, by cluster.Node) []byte { return slices.Concat(subject[:], by[:]) }
+	cause := func(subject, by cluster.GatewayID) []byte { return slices.Concat(subject[:], by[:]) }
 	if !m.isCredible(cause(self, ids[2])) || !m.isCredible(cause(ids[2], ids[1])) {
 		t.Error("an eviction by a member is not believed")
 	}
@@ -83,7 +83,7 @@ func TestRefusalsOfNonMembers(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name, c := range map[string][]byte{
-		"by an evicted gateway": cause(self, ids[2]), "by a stranger": cause(self, cluster.Node{1}),
+		"by an evicted gateway": cause(self, ids[2]), "by a stranger": cause(self, cluster.GatewayID{1}),
 		"that the store has": cause(ids[2], ids[1]), "that is cut short": cause(self, ids[1])[1:],
 	} {
 		if m.isCredible(c) {

@@ -143,7 +143,7 @@ func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 		return nil
 	}
 	alive := m.Alive()
-	lowest := !slices.ContainsFunc(members, func(id cluster.Node) bool {
+	lowest := !slices.ContainsFunc(members, func(id cluster.GatewayID) bool {
 		return alive[id] && bytes.Compare(id[:], m.self[:]) < 0
 	})
 	kinds := r.KindsToReplace()
@@ -166,7 +166,7 @@ func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 		remove = append(remove, r.Undeleted...)
 	}
 	for _, kind := range cluster.KeyKinds {
-		step := cluster.NextRotationStep(&r, kind, m.self, members, func(id cluster.Node) bool { return alive[id] })
+		step := cluster.NextRotationStep(&r, kind, m.self, members, func(id cluster.GatewayID) bool { return alive[id] })
 		if len(step.Accept) == 0 {
 			continue
 		}

@@ -38,7 +38,7 @@ func (m *Manager) watchLAN(ctx context.Context) error {
 		unlinked := m.unlinkedMembers()
 		for _, g := range seen {
 			// One that was admitted meanwhile is known by its cluster, one that missed a new key by its ID.
-			if m.inThisCluster(g) || slices.Contains(unlinked, cluster.Node(g.ID)) {
+			if m.inThisCluster(g) || slices.Contains(unlinked, cluster.GatewayID(g.ID)) {
 				m.mesh.SeenAt(g.ID, g.Addr)
 			}
 		}
@@ -81,13 +81,13 @@ func (m *Manager) inThisCluster(g discovery.Gateway) bool {
 }
 
 // unlinkedMembers returns the other admitted gateways to which there is no link.
-func (m *Manager) unlinkedMembers() []cluster.Node {
+func (m *Manager) unlinkedMembers() []cluster.GatewayID {
 	members, err := m.Members()
 	if err != nil {
 		m.log.Error("read admissions", "err", err)
 	}
 	peers := m.mesh.Members()
-	return slices.DeleteFunc(members, func(n cluster.Node) bool {
-		return n == m.self || slices.ContainsFunc(peers, func(p mesh.Member) bool { return p.Linked && cluster.Node(p.ID) == n })
+	return slices.DeleteFunc(members, func(n cluster.GatewayID) bool {
+		return n == m.self || slices.ContainsFunc(peers, func(p mesh.Member) bool { return p.Linked && cluster.GatewayID(p.ID) == n })
 	})
 }

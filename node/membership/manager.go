@@ -85,7 +85,7 @@ type Manager struct {
 	cfg     Config // Key, Join and Token change while joining
 	store   *cluster.Store
 	log     *slog.Logger
-	self    cluster.Node
+	self    cluster.GatewayID
 	started time.Time
 
 	partialJoinCluster string // hex ID of the cluster whose data an interrupted join left in the store; "" if none or unknown
@@ -212,9 +212,9 @@ func (m *Manager) OnChange(refs []cluster.Ref) {
 }
 
 // Members returns the admitted gateways.
-func (m *Manager) Members() ([]cluster.Node, error) {
+func (m *Manager) Members() ([]cluster.GatewayID, error) {
 	admissions, err := m.store.Admissions()
-	out := make([]cluster.Node, len(admissions))
+	out := make([]cluster.GatewayID, len(admissions))
 	for i, a := range admissions {
 		out[i] = cluster.NodeOf(a.Key)
 	}
@@ -222,11 +222,11 @@ func (m *Manager) Members() ([]cluster.Node, error) {
 }
 
 // Alive returns the gateways that are up, this one included.
-func (m *Manager) Alive() map[cluster.Node]bool {
-	out := map[cluster.Node]bool{m.self: true}
+func (m *Manager) Alive() map[cluster.GatewayID]bool {
+	out := map[cluster.GatewayID]bool{m.self: true}
 	for _, peer := range m.mesh.Members() {
 		if peer.Status == mesh.Alive {
-			out[cluster.Node(peer.ID)] = true
+			out[cluster.GatewayID(peer.ID)] = true
 		}
 	}
 	return out
@@ -234,11 +234,11 @@ func (m *Manager) Alive() map[cluster.Node]bool {
 
 // Running returns this gateway and those to which it has a link. Unlike Alive it does not believe gossip, which may tell a
 // newcomer for some seconds that a stopped gateway is alive.
-func (m *Manager) Running() map[cluster.Node]bool {
-	out := map[cluster.Node]bool{m.self: true}
+func (m *Manager) Running() map[cluster.GatewayID]bool {
+	out := map[cluster.GatewayID]bool{m.self: true}
 	for _, peer := range m.mesh.Members() {
 		if peer.Linked {
-			out[cluster.Node(peer.ID)] = true
+			out[cluster.GatewayID(peer.ID)] = true
 		}
 	}
 	return out

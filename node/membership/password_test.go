@@ -73,7 +73,7 @@ func FuzzParseVerifier(f *testing.F) {
 
 // Logins at the mesh port, which strangers can send, and those at the admin port do not wait for each other.
 func TestMeshLoginsHaveTheirOwnHashSlot(t *testing.T) {
-	store, err := cluster.Open(cluster.Config{Node: cluster.Node{1}, Log: slog.New(slog.DiscardHandler)})
+	store, err := cluster.Open(cluster.Config{Node: cluster.GatewayID{1}, Log: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		t.Fatal(err)
 	}

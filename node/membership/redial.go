@@ -38,15 +38,15 @@ func (m *Manager) redialMembers(ctx context.Context) error {
 }
 
 // withoutDirectLink returns the other members that are reached through a relay, or not at all.
-func (m *Manager) withoutDirectLink() []cluster.Node {
+func (m *Manager) withoutDirectLink() []cluster.GatewayID {
 	members, err := m.Members()
 	if err != nil {
 		m.log.Error("read admissions", "err", err)
 	}
 	peers := m.mesh.Members()
-	return slices.DeleteFunc(members, func(n cluster.Node) bool {
+	return slices.DeleteFunc(members, func(n cluster.GatewayID) bool {
 		return n == m.self || slices.ContainsFunc(peers, func(p mesh.Member) bool {
-			return cluster.Node(p.ID) == n && p.Linked && p.Relay == mesh.ID{}
+			return cluster.GatewayID(p.ID) == n && p.Linked && p.Relay == mesh.ID{}
 		})
 	})
 }
@@ -61,7 +61,7 @@ func (m *Manager) dialJoinAddresses(ctx context.Context) {
 
 // dialPublicAddresses tries the mesh port of members at the host of their --public. Behind 1:1 NAT, as in clouds, a gateway
 // knows only its private address, and that host is the way to it.
-func (m *Manager) dialPublicAddresses(ctx context.Context, members []cluster.Node) {
+func (m *Manager) dialPublicAddresses(ctx context.Context, members []cluster.GatewayID) {
 	var lookups errgroup.Group
 	lookups.SetLimit(maxResolved)
 	for _, n := range members {

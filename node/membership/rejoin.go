@@ -36,7 +36,7 @@ func (m *Manager) rejoinAfterRestore(ctx context.Context) error {
 	members := m.KnownAddresses() // now, before newcomers join here that the cluster does not know
 	ids := m.unlinkedMembers()
 	m.log.Info("restored from a backup; contacting its members", "addresses", len(members))
-	isMember := func(n cluster.Node) bool { gone, err := m.store.Departed(n); return err != nil || !gone }
+	isMember := func(n cluster.GatewayID) bool { gone, err := m.store.Departed(n); return err != nil || !gone }
 	allReplaced := func() bool { return len(ids) > 0 && !slices.ContainsFunc(ids, isMember) }
 	for logged := false; len(members) > 0 && !allReplaced(); {
 		err := m.rejoinAny(ctx, append(m.findOnLAN(ctx, ids), members...))
@@ -60,10 +60,10 @@ func (m *Manager) rejoinAfterRestore(ctx context.Context) error {
 }
 
 // findOnLAN returns where the given gateways announce themselves now.
-func (m *Manager) findOnLAN(ctx context.Context, ids []cluster.Node) (addrs []netip.AddrPort) {
+func (m *Manager) findOnLAN(ctx context.Context, ids []cluster.GatewayID) (addrs []netip.AddrPort) {
 	seen, _ := m.ScanLAN(ctx, lanScan) // watchLAN logs the same error
 	for _, g := range seen {
-		if g.Ours && slices.Contains(ids, cluster.Node(g.ID)) && len(addrs) < maxResolved {
+		if g.Ours && slices.Contains(ids, cluster.GatewayID(g.ID)) && len(addrs) < maxResolved {
 			addrs = append(addrs, g.Addr)
 		}
 	}

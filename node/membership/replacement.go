@@ -48,7 +48,7 @@ func inherit(own *cluster.Gateway, old cluster.Gateway) {
 }
 
 // otherMembers returns the entries of the members other than self.
-func otherMembers(store *cluster.Store, self cluster.Node) ([]cluster.Gateway, error) {
+func otherMembers(store *cluster.Store, self cluster.GatewayID) ([]cluster.Gateway, error) {
 	all, err := store.Members()
 	if err != nil {
 		return nil, fmt.Errorf("read gateways: %w", err)
@@ -57,7 +57,7 @@ func otherMembers(store *cluster.Store, self cluster.Node) ([]cluster.Gateway, e
 }
 
 // findOther returns the member with a name or ID, other than self. Errors have a hint.
-func findOther(store *cluster.Store, self cluster.Node, ref string) (cluster.Gateway, error) {
+func findOther(store *cluster.Store, self cluster.GatewayID, ref string) (cluster.Gateway, error) {
 	all, err := otherMembers(store, self)
 	if err != nil {
 		return cluster.Gateway{}, err
@@ -74,7 +74,7 @@ func findOther(store *cluster.Store, self cluster.Node, ref string) (cluster.Gat
 }
 
 // Replace has the gateway self, which does not run, replace the member with a name or ID. It returns that member's name.
-func Replace(ctx context.Context, store *cluster.Store, self cluster.Node, ref string) (string, error) {
+func Replace(ctx context.Context, store *cluster.Store, self cluster.GatewayID, ref string) (string, error) {
 	old, err := findOther(store, self, ref)
 	if err != nil {
 		return "", err
@@ -83,7 +83,7 @@ func Replace(ctx context.Context, store *cluster.Store, self cluster.Node, ref s
 }
 
 // FormerOnHost returns the name of the only member other than self that had this host name or one of these addresses; "": none.
-func FormerOnHost(store *cluster.Store, self cluster.Node, hostname string, addrs []netip.Addr) (string, error) {
+func FormerOnHost(store *cluster.Store, self cluster.GatewayID, hostname string, addrs []netip.Addr) (string, error) {
 	all, err := otherMembers(store, self)
 	all = slices.DeleteFunc(all, func(g cluster.Gateway) bool {
 		return (hostname == "" || g.Hostname != hostname) && !slices.ContainsFunc(g.Mesh, func(a netip.AddrPort) bool {

@@ -76,7 +76,7 @@ func TestResetFails(t *testing.T) {
 // While other members say that this gateway was evicted, and then that it was not, a store whose reset is scheduled
 // keeps refusing changes.
 func TestResetWhileEvicted(t *testing.T) {
-	store, err := cluster.Open(cluster.Config{Node: cluster.Node{1}})
+	store, err := cluster.Open(cluster.Config{Node: cluster.GatewayID{1}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -53,13 +53,13 @@ type tokenPayload struct {
 	Standby bool          `cbor:"6,keyasint,omitempty"` // the newcomer becomes a standby gateway
 	Host    string        `cbor:"7,keyasint,omitempty"` // prefix from which it may be used; "": from anywhere
 	Members []tokenMember `cbor:"8,keyasint"`           // where to join; the first is the issuer
-	For     []byte        `cbor:"9,keyasint,omitempty"` // 16 bytes, the only cluster.Node that may use it; none: any
+	For     []byte        `cbor:"9,keyasint,omitempty"` // 16 bytes, the only cluster.GatewayID that may use it; none: any
 }
 
 // tokenMember is a member and where its mesh listens.
 type tokenMember struct {
 	_    struct{} `cbor:",toarray"`
-	Node []byte   // 16 bytes, a cluster.Node: the fingerprint of its key
+	Node []byte   // 16 bytes, a cluster.GatewayID: the fingerprint of its key
 	Addr string   // host:port
 }
 
@@ -71,12 +71,12 @@ func parseTokenPayload(b []byte) (c tokenPayload, err error) {
 	ok := len(c.Cluster) == 16 && len(c.ID) == len(cluster.TokenID{}) && len(c.Key) == keyNameSize &&
 		c.Expires > 0 && c.Expires < 1<<38 && c.Uses >= 1 && c.Uses <= cluster.MaxUses &&
 		len(c.Members) >= 1 && len(c.Members) <= maxTokenMembers
-	if _, e := c.host(); e != nil || len(c.For) != 0 && len(c.For) != len(cluster.Node{}) {
+	if _, e := c.host(); e != nil || len(c.For) != 0 && len(c.For) != len(cluster.GatewayID{}) {
 		ok = false
 	}
 	for _, p := range c.Members {
 		host, port, e := SplitPort(p.Addr)
-		ok = ok && len(p.Node) == len(cluster.Node{}) && len(p.Addr) <= maxMemberAddr && e == nil && host != "" && port != 0 &&
+		ok = ok && len(p.Node) == len(cluster.GatewayID{}) && len(p.Addr) <= maxMemberAddr && e == nil && host != "" && port != 0 &&
 			!strings.ContainsFunc(p.Addr, func(r rune) bool { return r <= ' ' || r > '~' })
 	}
 	if !ok {
@@ -93,8 +93,8 @@ func (c *tokenPayload) host() (netip.Prefix, error) {
 	return netip.ParsePrefix(c.Host)
 }
 
-func (c *tokenPayload) issuer() cluster.Node { return cluster.Node(c.Members[0].Node) }
-func (c *tokenPayload) expires() time.Time   { return time.Unix(c.Expires, 0).UTC() }
+func (c *tokenPayload) issuer() cluster.GatewayID { return cluster.GatewayID(c.Members[0].Node) }
+func (c *tokenPayload) expires() time.Time        { return time.Unix(c.Expires, 0).UTC() }
 
 // newJoinToken signs a payload with a cluster key.
 func newJoinToken(key ClusterKey, c tokenPayload) (JoinToken, error) {

@@ -91,7 +91,7 @@ type IssuedToken struct {
 
 // IssueToken makes a join token. If only is not nil, no other gateway can use it. Zero fields of want mean defaults; an
 // *api.Error says what cannot be. maker is what [TokenMaker] returns.
-func (m *Manager) IssueToken(ctx context.Context, want api.NewToken, maker string, only *cluster.Node) (out IssuedToken, err error) {
+func (m *Manager) IssueToken(ctx context.Context, want api.NewToken, maker string, only *cluster.GatewayID) (out IssuedToken, err error) {
 	if err := checkNewToken(&want); err != nil {
 		return out, err
 	}
@@ -162,7 +162,7 @@ func checkNewToken(t *api.NewToken) error {
 // reach it, and some other members.
 func (m *Manager) tokenMembers(given []string) []tokenMember {
 	var out []tokenMember
-	add := func(node cluster.Node, addr string) {
+	add := func(node cluster.GatewayID, addr string) {
 		known := func(o tokenMember) bool { return o.Addr == addr }
 		if len(out) < maxTokenMembers && !slices.ContainsFunc(out, known) {
 			out = append(out, tokenMember{Node: node[:], Addr: addr})
@@ -185,7 +185,7 @@ func (m *Manager) tokenMembers(given []string) []tokenMember {
 	others := 0
 	for _, peer := range m.mesh.Members() {
 		if peer.Status == mesh.Alive && useful(peer.Addr) && others < maxOtherMembers {
-			add(cluster.Node(peer.ID), peer.Addr.String())
+			add(cluster.GatewayID(peer.ID), peer.Addr.String())
 			others++
 		}
 	}
@@ -194,7 +194,7 @@ func (m *Manager) tokenMembers(given []string) []tokenMember {
 
 // DescribeToken returns a token of the store for people. names are those of the gateways. ok is false if it is not a
 // join token.
-func (m *Manager) DescribeToken(t cluster.Token, names map[cluster.Node]string) (out api.Token, ok bool) {
+func (m *Manager) DescribeToken(t cluster.Token, names map[cluster.GatewayID]string) (out api.Token, ok bool) {
 	terms, ok := parseTokenTerms(t.Purpose)
 	if !ok {
 		return out, false

@@ -39,7 +39,7 @@ type redeemReply struct {
 
 // validateAndRedeem checks the terms of a token that a newcomer has proven, and counts the use. A refusal is a
 // *mesh.RefusedError.
-func (m *Manager) validateAndRedeem(ctx context.Context, newcomer cluster.Node, c mesh.Newcomer) error {
+func (m *Manager) validateAndRedeem(ctx context.Context, newcomer cluster.GatewayID, c mesh.Newcomer) error {
 	payload, err := parseTokenPayload(c.ID)
 	if err != nil {
 		return err
@@ -73,7 +73,7 @@ func (m *Manager) validateAndRedeem(ctx context.Context, newcomer cluster.Node, 
 }
 
 // redeemAtIssuer counts the use of a token by a newcomer.
-func (m *Manager) redeemAtIssuer(ctx context.Context, issuer cluster.Node, id cluster.TokenID, by cluster.Node) error {
+func (m *Manager) redeemAtIssuer(ctx context.Context, issuer cluster.GatewayID, id cluster.TokenID, by cluster.GatewayID) error {
 	if issuer == m.self {
 		return m.redeemLocally(ctx, id, by)
 	}
@@ -111,11 +111,11 @@ func (m *Manager) redeemAtIssuer(ctx context.Context, issuer cluster.Node, id cl
 // onRedeem counts a use for another member.
 func (m *Manager) onRedeem(ctx context.Context, _ mesh.ID, payload []byte) ([]byte, error) {
 	var r redeemRequest
-	if cbor.Unmarshal(payload, &r) != nil || len(r.Token) != len(cluster.TokenID{}) || len(r.By) != len(cluster.Node{}) {
+	if cbor.Unmarshal(payload, &r) != nil || len(r.Token) != len(cluster.TokenID{}) || len(r.By) != len(cluster.GatewayID{}) {
 		return nil, errors.New("malformed request to redeem a token")
 	}
 	var reply redeemReply
-	err := m.redeemLocally(ctx, cluster.TokenID(r.Token), cluster.Node(r.By))
+	err := m.redeemLocally(ctx, cluster.TokenID(r.Token), cluster.GatewayID(r.By))
 	var refused *mesh.RefusedError
 	switch {
 	case errors.As(err, &refused):
@@ -156,7 +156,7 @@ func (m *Manager) WarnUnconfirmedTokens() {
 }
 
 // redeemLocally counts a use of a token that this gateway has issued. Just after the start it waits until canRedeem.
-func (m *Manager) redeemLocally(ctx context.Context, id cluster.TokenID, by cluster.Node) error {
+func (m *Manager) redeemLocally(ctx context.Context, id cluster.TokenID, by cluster.GatewayID) error {
 	if m.canRedeem() {
 		m.store.ConfirmTokens()
 	}

@@ -119,7 +119,7 @@ func FuzzParseTokenPayload(f *testing.F) {
 		if err != nil {
 			return
 		}
-		if len(c.Members) > maxTokenMembers || c.issuer() != cluster.Node(c.Members[0].Node) || c.expires().Unix() != c.Expires {
+		if len(c.Members) > maxTokenMembers || c.issuer() != cluster.GatewayID(c.Members[0].Node) || c.expires().Unix() != c.Expires {
 			t.Fatalf("%+v", c)
 		}
 		again, err := cbor.Marshal(c)

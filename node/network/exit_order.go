@@ -14,7 +14,7 @@ import (
 
 // candidate is a gateway that offers a network, as this gateway sees it.
 type candidate struct {
-	node     cluster.Node
+	node     cluster.GatewayID
 	alive    bool
 	fitness  Fitness
 	reach    reach

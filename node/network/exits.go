@@ -20,7 +20,7 @@ import (
 
 // ExitsConfig is what Exits needs. All fields are required.
 type ExitsConfig struct {
-	Self  cluster.Node
+	Self  cluster.GatewayID
 	Store *cluster.Store
 	Probe func(context.Context, netip.AddrPort) error // see [Probe]
 	Log   *slog.Logger
@@ -34,9 +34,9 @@ type Exits struct {
 
 	mu       sync.Mutex // guards the fields below, and orders the calls of set
 	networks []cluster.Network
-	gateways map[cluster.Node]cluster.Gateway
-	peers    map[cluster.Node]exitPeer // those that are alive
-	probes   map[string]*probe         // by network
+	gateways map[cluster.GatewayID]cluster.Gateway
+	peers    map[cluster.GatewayID]exitPeer // those that are alive
+	probes   map[string]*probe              // by network
 	fitness  Fitness
 	cutOff   bool       // see Heartbeat
 	report   exitReport // is replaced, never changed
@@ -59,7 +59,7 @@ type probe struct {
 func NewExits(cfg ExitsConfig) *Exits {
 	return &Exits{
 		cfg: cfg, changed: make(chan struct{}, 1), fitness: Reluctant,
-		peers: map[cluster.Node]exitPeer{}, probes: map[string]*probe{},
+		peers: map[cluster.GatewayID]exitPeer{}, probes: map[string]*probe{},
 	}
 }
 
@@ -113,7 +113,7 @@ func (x *Exits) read() error {
 	}
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.networks, x.gateways = networks, map[cluster.Node]cluster.Gateway{}
+	x.networks, x.gateways = networks, map[cluster.GatewayID]cluster.Gateway{}
 	for _, g := range gateways {
 		x.gateways[g.Node] = g
 	}
@@ -185,7 +185,7 @@ func (x *Exits) Heartbeat(f Fitness, cutOff bool) []byte {
 func (x *Exits) OnPeer(e mesh.Event, report []byte) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	id := cluster.Node(e.Member.ID)
+	id := cluster.GatewayID(e.Member.ID)
 	was := x.peers[id]
 	var is exitPeer
 	switch e.Kind {

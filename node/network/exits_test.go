@@ -36,7 +36,7 @@ func TestOrderExits(t *testing.T) {
 
 func TestExitsOwnAddress(t *testing.T) {
 	mesh := []netip.AddrPort{netip.MustParseAddrPort("192.0.2.2:7946"), netip.MustParseAddrPort("10.99.0.2:7946")}
-	routes := routesOf([]netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}, []candidate{{}, {node: cluster.Node{2}, mesh: mesh}})
+	routes := routesOf([]netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}, []candidate{{}, {node: cluster.GatewayID{2}, mesh: mesh}})
 	if len(routes) != 2 || routes[1].Prefix.String() != "10.99.0.2/32" || len(routes[1].Exits) != 1 || routes[1].Exits[0][0] != 2 {
 		t.Error(routes)
 	}
@@ -120,9 +120,9 @@ func TestPlanBranches(t *testing.T) {
 
 // A gateway that is no exit of a routed network may still be a host in it.
 func TestPlanHasAllRoutedNetworks(t *testing.T) {
-	self, other := cluster.Node{1}, cluster.Node{2}
-	network := func(prefix string, routed bool, via cluster.Node) cluster.Network {
-		return cluster.Network{Routes: []netip.Prefix{netip.MustParsePrefix(prefix)}, Routed: routed, Via: []cluster.Node{via}}
+	self, other := cluster.GatewayID{1}, cluster.GatewayID{2}
+	network := func(prefix string, routed bool, via cluster.GatewayID) cluster.Network {
+		return cluster.Network{Routes: []netip.Prefix{netip.MustParsePrefix(prefix)}, Routed: routed, Via: []cluster.GatewayID{via}}
 	}
 	networks := []cluster.Network{network("10.1.0.0/16", true, self), network("10.2.0.0/16", true, other), network("10.3.0.0/16", false, other)}
 	for virtual, want := range map[bool]string{false: "[10.1.0.0/16] [10.2.0.0/16]", true: "[10.1.0.0/16 10.2.0.0/16] []"} {

@@ -28,7 +28,7 @@ const (
 // Host has the kernel of this gateway follow the networks: branches lead into the tunnel, around what the host needs for
 // itself, and routed networks are not masqueraded. Without a kernel's interface it does nothing.
 type Host struct {
-	self    cluster.Node
+	self    cluster.GatewayID
 	store   *cluster.Store
 	log     *slog.Logger
 	changed chan struct{}             // capacity 1
@@ -41,7 +41,7 @@ type Host struct {
 }
 
 // NewHost returns a Host that waits for Attach.
-func NewHost(self cluster.Node, store *cluster.Store, log *slog.Logger) *Host {
+func NewHost(self cluster.GatewayID, store *cluster.Store, log *slog.Logger) *Host {
 	h := &Host{self: self, store: store, log: log, changed: make(chan struct{}, 1)}
 	store.Subscribe(func(refs []cluster.Ref) {
 		if slices.ContainsFunc(refs, changesNetworks) {
@@ -190,7 +190,7 @@ func claimedBits(b cluster.Branch, part netip.Prefix) (bits int) {
 
 // addRouted adds the routed networks. A gateway serves those of which it is an exit, and all if it has a virtual address,
 // which may be the way back.
-func (p *hostPlan) addRouted(networks []cluster.Network, self cluster.Node, virtual bool) {
+func (p *hostPlan) addRouted(networks []cluster.Network, self cluster.GatewayID, virtual bool) {
 	for _, n := range networks {
 		switch {
 		case !n.Routed:

@@ -13,7 +13,7 @@ import (
 
 // OwnersConfig is what Owners needs. All fields are required.
 type OwnersConfig struct {
-	Self   cluster.Node
+	Self   cluster.GatewayID
 	Table  *placement.Table
 	Lookup vpn.LookupFunc
 	Set    func(...vpn.Owner) // the engine's SetOwners
@@ -27,17 +27,17 @@ type Owners struct {
 
 	mu       sync.Mutex // guards the fields below
 	edited   []cluster.Key
-	gateways []cluster.Node // see SetRoutable
+	gateways []cluster.GatewayID // see SetRoutable
 
 	// Only Run uses these.
 	devices  map[cluster.Key]*ownedDevice
-	routable []cluster.Node
+	routable []cluster.GatewayID
 }
 
 type ownedDevice struct {
-	owner    cluster.Node
-	via      cluster.Node   // to which the engine routes the prefixes; zero: none
-	prefixes []netip.Prefix // nil: not read yet, or the device may not connect
+	owner    cluster.GatewayID
+	via      cluster.GatewayID // to which the engine routes the prefixes; zero: none
+	prefixes []netip.Prefix    // nil: not read yet, or the device may not connect
 }
 
 // NewOwners returns an Owners that knows no gateways.
@@ -46,8 +46,8 @@ func NewOwners(cfg OwnersConfig) *Owners {
 }
 
 // SetRoutable names the other gateways that have a trunk. The devices of all others are unreachable. It keeps the slice.
-func (o *Owners) SetRoutable(gateways []cluster.Node) {
-	slices.SortFunc(gateways, func(a, b cluster.Node) int { return slices.Compare(a[:], b[:]) })
+func (o *Owners) SetRoutable(gateways []cluster.GatewayID) {
+	slices.SortFunc(gateways, func(a, b cluster.GatewayID) int { return slices.Compare(a[:], b[:]) })
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.gateways = gateways
@@ -174,7 +174,7 @@ func (o *Owners) route(c *routeChanges, d *ownedDevice) {
 
 func (c *routeChanges) remove(d *ownedDevice) {
 	if !d.via.IsZero() {
-		d.via, c.removed = cluster.Node{}, append(c.removed, vpn.Owner{Prefixes: d.prefixes})
+		d.via, c.removed = cluster.GatewayID{}, append(c.removed, vpn.Owner{Prefixes: d.prefixes})
 	}
 }
 

@@ -13,13 +13,13 @@ import (
 
 func TestOwnersFollowTableAndStore(t *testing.T) {
 	// The table writes only rows of its own gateway, so that one plays the other.
-	other, anna, ben := cluster.Node{2}, cluster.Key{8}, cluster.Key{9}
+	other, anna, ben := cluster.GatewayID{2}, cluster.Key{8}, cluster.Key{9}
 	one, two := netip.MustParsePrefix("100.64.0.2/32"), netip.MustParsePrefix("10.20.0.0/16")
 	table, lookups := placement.NewTable(other, 1, nil), 0
 	stored := map[cluster.Key][]netip.Prefix{anna: {one, two}, ben: {two}}
 	routes := map[netip.Prefix]bool{}
 	o := NewOwners(OwnersConfig{
-		Self: cluster.Node{1}, Table: table,
+		Self: cluster.GatewayID{1}, Table: table,
 		Lookup: func(k vpn.Key) (vpn.Device, bool) { lookups++; return vpn.Device{Addresses: stored[k]}, true },
 		Set: func(changes ...vpn.Owner) {
 			for _, c := range changes {
@@ -47,13 +47,13 @@ func TestOwnersFollowTableAndStore(t *testing.T) {
 	table.Confirm(placement.Session{Device: anna, Handshake: now}, 1)
 	table.WatchMoves()
 	want("the owner has no trunk", 0)
-	o.SetRoutable([]cluster.Node{other})
+	o.SetRoutable([]cluster.GatewayID{other})
 	want("it has one", 1, one, two)
 	table.Confirm(placement.Session{Device: anna, Handshake: now}, 2)
 	want("new keys", 0, one, two)
 	o.SetRoutable(nil)
 	want("it is dead", 0)
-	o.SetRoutable([]cluster.Node{other})
+	o.SetRoutable([]cluster.GatewayID{other})
 	want("it is back", 0, one, two)
 
 	table.Confirm(placement.Session{Device: ben, Handshake: now}, 3)

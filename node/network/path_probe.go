@@ -90,11 +90,11 @@ func (p prober) sizes(attempt int) []int {
 
 // path is a way through the host, or a link to another gateway, and what its probes have shown.
 type path struct {
-	tun.Path              // zero for a link
-	gateway  cluster.Node // of a link
-	name     string       // of the gateway at its end; "": none
-	recalled bool         // the host may no longer list it; see remembered
-	listed   time.Time    // when it last did
+	tun.Path                   // zero for a link
+	gateway  cluster.GatewayID // of a link
+	name     string            // of the gateway at its end; "": none
+	recalled bool              // the host may no longer list it; see remembered
+	listed   time.Time         // when it last did
 	pathState
 }
 

@@ -41,7 +41,7 @@ type PathKernel interface {
 
 // PathsConfig is what Paths needs. All fields are required, and the functions but Ping must not block.
 type PathsConfig struct {
-	Self   cluster.Node
+	Self   cluster.GatewayID
 	Store  *cluster.Store
 	Engine PathEngine
 	MTU    int // of the tunnel, in bytes
@@ -68,9 +68,9 @@ type Paths struct {
 	mu        sync.Mutex // guards the fields below, and orders the calls of cfg.Away
 	paths     []path     // replaced by the holder of turn, never changed
 	subnets   []tun.Path
-	peers     map[cluster.Node]witness // those that are alive
-	addresses map[cluster.Node][]byte  // of the same; see decodeAddresses
-	verdict   pathVerdict              // of the last conclusive round
+	peers     map[cluster.GatewayID]witness // those that are alive
+	addresses map[cluster.GatewayID][]byte  // of the same; see decodeAddresses
+	verdict   pathVerdict                   // of the last conclusive round
 	history   uplinkHistory
 	standing  uplinkStanding
 }
@@ -86,12 +86,12 @@ type shownPaths struct {
 // planInputs is what the paths were derived from, besides the store and the host.
 type planInputs struct {
 	kernel PathKernel
-	peers  []cluster.Node
+	peers  []cluster.GatewayID
 }
 
 // NewPaths returns Paths that probe nothing before Run or Probe.
 func NewPaths(cfg PathsConfig) *Paths {
-	p := &Paths{cfg: cfg, turn: make(chan struct{}, 1), peers: map[cluster.Node]witness{}, addresses: map[cluster.Node][]byte{}}
+	p := &Paths{cfg: cfg, turn: make(chan struct{}, 1), peers: map[cluster.GatewayID]witness{}, addresses: map[cluster.GatewayID][]byte{}}
 	cfg.Store.Subscribe(func(refs []cluster.Ref) {
 		if slices.ContainsFunc(refs, changesNetworks) {
 			p.stale.Store(true)
@@ -231,7 +231,7 @@ func (p *Paths) proberOf(to path) prober {
 func (p *Paths) plan(kernel PathKernel) []path {
 	p.mu.Lock()
 	was := slices.Clone(p.paths)
-	alive := slices.SortedFunc(maps.Keys(p.peers), func(a, b cluster.Node) int { return bytes.Compare(a[:], b[:]) })
+	alive := slices.SortedFunc(maps.Keys(p.peers), func(a, b cluster.GatewayID) int { return bytes.Compare(a[:], b[:]) })
 	p.mu.Unlock()
 	stale := p.stale.Swap(false) || kernel != p.planned.kernel || !slices.Equal(alive, p.planned.peers)
 	if kernel != nil { // after a miss, a device may have got the source address
@@ -254,7 +254,7 @@ func (p *Paths) plan(kernel PathKernel) []path {
 }
 
 // findPaths returns the paths to probe, with what was known of them, and the subnets of the host.
-func (p *Paths) findPaths(kernel PathKernel, alive []cluster.Node, was []path) (paths []path, subnets []tun.Path, err error) {
+func (p *Paths) findPaths(kernel PathKernel, alive []cluster.GatewayID, was []path) (paths []path, subnets []tun.Path, err error) {
 	gateways, err := p.cfg.Store.Gateways()
 	if err != nil {
 		return nil, nil, err
@@ -297,7 +297,7 @@ func (p *Paths) findPaths(kernel PathKernel, alive []cluster.Node, was []path) (
 	return inherit(paths, was), subnets, err
 }
 
-func (p *Paths) addressesOf(id cluster.Node) []netip.Addr {
+func (p *Paths) addressesOf(id cluster.GatewayID) []netip.Addr {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return decodeAddresses(p.addresses[id])
@@ -339,7 +339,7 @@ func (p *Paths) apply(paths []path, began time.Time, conclusive bool) {
 
 // applyLinkMTUs tells the engine of the links whose MTU has changed. The caller holds p.mu.
 func (p *Paths) applyLinkMTUs(was []path) {
-	before := map[cluster.Node]int{}
+	before := map[cluster.GatewayID]int{}
 	for _, q := range was {
 		if q.isLink() && q.mtu != 0 {
 			before[q.gateway] = q.mtu
@@ -364,7 +364,7 @@ func (p *Paths) applyLinkMTUs(was []path) {
 func (p *Paths) OnPeer(e mesh.Event, report []byte, takes, full bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	switch id := cluster.Node(e.Member.ID); e.Kind {
+	switch id := cluster.GatewayID(e.Member.ID); e.Kind {
 	case mesh.Heartbeat:
 		addresses, passing, history := pathReport(report).split()
 		if !bytes.Equal(addresses, p.addresses[id]) {
@@ -423,7 +423,7 @@ func (p *Paths) Fails() bool {
 }
 
 // IsSilent reports whether the WireGuard port of another gateway answers no probe of any size.
-func (p *Paths) IsSilent(id cluster.Node) bool {
+func (p *Paths) IsSilent(id cluster.GatewayID) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return slices.ContainsFunc(p.paths, func(q path) bool { return q.gateway == id && q.isLost() })

@@ -106,7 +106,7 @@ func (h *fakeHost) hasMissed() bool {
 	return slices.ContainsFunc(h.paths, func(p path) bool { return p.empty > 0 })
 }
 
-func newFakeHost(store *cluster.Store, self cluster.Node) *fakeHost {
+func newFakeHost(store *cluster.Store, self cluster.GatewayID) *fakeHost {
 	h := new(fakeHost)
 	h.host.Store(new(tun.Host))
 	h.Paths = NewPaths(PathsConfig{
@@ -127,14 +127,14 @@ func newFakeHost(store *cluster.Store, self cluster.Node) *fakeHost {
 func withTwoHosts(t *testing.T, name string, test func(t *testing.T, a, b *fakeHost)) {
 	t.Run(name, func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			store, err := cluster.Open(cluster.Config{Node: cluster.Node{1}, Log: slog.New(slog.DiscardHandler)})
+			store, err := cluster.Open(cluster.Config{Node: cluster.GatewayID{1}, Log: slog.New(slog.DiscardHandler)})
 			if err != nil {
 				t.Fatal(err)
 			}
 			ctx, cancel := context.WithCancel(t.Context())
 			var running sync.WaitGroup
 			defer func() { cancel(); running.Wait(); store.Close() }()
-			hosts := []*fakeHost{newFakeHost(store, cluster.Node{1}), newFakeHost(store, cluster.Node{2})}
+			hosts := []*fakeHost{newFakeHost(store, cluster.GatewayID{1}), newFakeHost(store, cluster.GatewayID{2})}
 			for i, h := range hosts {
 				running.Go(func() { _ = h.Run(ctx) })
 				running.Go(func() {
@@ -335,7 +335,7 @@ func TestPaths(t *testing.T) {
 		a.want(t, api.OK, "10.0.1.1 on bond0", false)
 	})
 	withTwoHosts(t, "a cancelled round", func(t *testing.T, a, _ *fakeHost) {
-		h := newFakeHost(a.cfg.Store, cluster.Node{3})
+		h := newFakeHost(a.cfg.Store, cluster.GatewayID{3})
 		h.Probe(t.Context())
 		h.drops.Store(true)
 		ctx, cancel := context.WithCancel(t.Context())
@@ -361,7 +361,7 @@ func TestSubnetBehindAPolicyRouteIsProbed(t *testing.T) {
 
 func TestLinkMTUNeedsAgreement(t *testing.T) {
 	for _, c := range []struct{ first, second, want int }{{1312, 1312, 1312}, {1312, 1216, 0}, {64, 64, 0}} {
-		link := path{gateway: cluster.Node{1}}
+		link := path{gateway: cluster.GatewayID{1}}
 		link = link.after(sample{size: c.first}, 1420, time.Time{}).after(sample{size: c.second}, 1420, time.Time{})
 		if link.mtu != c.want {
 			t.Errorf("%+v: MTU %d", c, link.mtu)

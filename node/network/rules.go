@@ -26,7 +26,7 @@ const (
 // RulesConfig is what Rules needs. All fields are required.
 type RulesConfig struct {
 	Store     *cluster.Store
-	Self      cluster.Node
+	Self      cluster.GatewayID
 	SetFilter func(f *filter.Filter, hairpin bool) // that of the engine
 	Host      func() (OwnHost, error)              // may be slow: it reads all routes
 	Log       *slog.Logger

@@ -24,7 +24,7 @@ func TestRevocationDoesNotWaitForTheHost(t *testing.T) {
 			}
 		}
 		log := slog.New(slog.DiscardHandler)
-		store, err := cluster.Open(cluster.Config{Node: cluster.Node{1}, Log: log})
+		store, err := cluster.Open(cluster.Config{Node: cluster.GatewayID{1}, Log: log})
 		check(err)
 		ctx, cancel := context.WithCancel(t.Context())
 		var g errgroup.Group

@@ -30,18 +30,18 @@ const (
 
 // TrunksConfig is what Trunks needs. All fields are required.
 type TrunksConfig struct {
-	Self   cluster.Node
+	Self   cluster.GatewayID
 	Store  *cluster.Store
 	Engine *vpn.Gateway
 	Mesh   *mesh.Mesh
 	Log    *slog.Logger
 
 	// Report returns the WireGuard port and the engine's incarnation in a gateway's last heartbeat; 0: there was none.
-	Report func(cluster.Node) (port uint16, incarnation uint64)
+	Report func(cluster.GatewayID) (port uint16, incarnation uint64)
 	// Resolve is [net.Resolver.LookupNetIP].
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
 	// Routable is told the gateways to which packets are to be routed. It must not block.
-	Routable func([]cluster.Node)
+	Routable func([]cluster.GatewayID)
 }
 
 // Trunks tells the engine which gateways have a trunk to this one, and carries the packets that take the mesh instead.
@@ -51,8 +51,8 @@ type Trunks struct {
 
 	mu      sync.Mutex // guards the fields below
 	stale   bool       // members have changed in the store
-	sighted map[cluster.Node]sighting
-	named   map[cluster.Node][]netip.AddrPort // what public names resolve to
+	sighted map[cluster.GatewayID]sighting
+	named   map[cluster.GatewayID][]netip.AddrPort // what public names resolve to
 }
 
 // sighting is what the mesh has said of a gateway.
@@ -68,7 +68,7 @@ type sighting struct {
 func NewTrunks(cfg TrunksConfig) *Trunks {
 	t := &Trunks{
 		cfg: cfg, changed: make(chan struct{}, 1), stale: true,
-		sighted: map[cluster.Node]sighting{}, named: map[cluster.Node][]netip.AddrPort{},
+		sighted: map[cluster.GatewayID]sighting{}, named: map[cluster.GatewayID][]netip.AddrPort{},
 	}
 	cfg.Store.Subscribe(t.onChange)
 	cfg.Mesh.Handle(kindDetour, func(_ context.Context, from mesh.ID, payload []byte) ([]byte, error) {
@@ -90,7 +90,7 @@ func (t *Trunks) onChange(refs []cluster.Ref) {
 
 // OnMeshEvent follows the other gateways. TrunksConfig.Report must know of the event already. It does not block.
 func (t *Trunks) OnMeshEvent(e mesh.Event) {
-	id := cluster.Node(e.Member.ID)
+	id := cluster.GatewayID(e.Member.ID)
 	port, incarnation := t.cfg.Report(id)
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -123,7 +123,7 @@ type trunkEnd struct {
 func (t *Trunks) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error {
-		ends := map[cluster.Node]*trunkEnd{}
+		ends := map[cluster.GatewayID]*trunkEnd{}
 		for {
 			if err := t.readMembers(ctx, g, ends); err != nil {
 				return fmt.Errorf("read gateways for trunks: %w", err)
@@ -140,7 +140,7 @@ func (t *Trunks) Run(ctx context.Context) error {
 }
 
 // readMembers brings ends in line with the store, if that has changed.
-func (t *Trunks) readMembers(ctx context.Context, g *errgroup.Group, ends map[cluster.Node]*trunkEnd) error {
+func (t *Trunks) readMembers(ctx context.Context, g *errgroup.Group, ends map[cluster.GatewayID]*trunkEnd) error {
 	t.mu.Lock()
 	stale := t.stale
 	t.stale = false
@@ -152,7 +152,7 @@ func (t *Trunks) readMembers(ctx context.Context, g *errgroup.Group, ends map[cl
 	if err != nil {
 		return err
 	}
-	members := map[cluster.Node]bool{}
+	members := map[cluster.GatewayID]bool{}
 	for _, gw := range gateways {
 		_, admitted, err := t.cfg.Store.Admitted(gw.Node)
 		if err != nil {
@@ -175,7 +175,7 @@ func (t *Trunks) readMembers(ctx context.Context, g *errgroup.Group, ends map[cl
 	return nil
 }
 
-func (t *Trunks) start(ctx context.Context, g *errgroup.Group, id cluster.Node) *trunkEnd {
+func (t *Trunks) start(ctx context.Context, g *errgroup.Group, id cluster.GatewayID) *trunkEnd {
 	ctx, stop := context.WithCancel(ctx)
 	used := make(chan struct{}, 1)
 	d := newDetour(func(ctx context.Context, batch []byte) error {
@@ -189,9 +189,9 @@ func (t *Trunks) start(ctx context.Context, g *errgroup.Group, id cluster.Node) 
 }
 
 // apply tells the engine, and returns when the next downGrace ends; nil: none runs.
-func (t *Trunks) apply(ends map[cluster.Node]*trunkEnd) (again <-chan time.Time) {
+func (t *Trunks) apply(ends map[cluster.GatewayID]*trunkEnd) (again <-chan time.Time) {
 	var trunks []vpn.Trunk
-	var routable []cluster.Node
+	var routable []cluster.GatewayID
 	wait := 2 * downGrace
 	t.mu.Lock()
 	for id, end := range ends {
@@ -227,7 +227,7 @@ func trunkAddrs(s sighting, public string) (addrs []netip.AddrPort) {
 }
 
 // resolveWhenUsed looks up a gateway's public name while packets take the mesh, and its mesh address does not answer.
-func (t *Trunks) resolveWhenUsed(ctx context.Context, id cluster.Node, used <-chan struct{}) {
+func (t *Trunks) resolveWhenUsed(ctx context.Context, id cluster.GatewayID, used <-chan struct{}) {
 	var last time.Time
 	for {
 		select {
@@ -252,7 +252,7 @@ func (t *Trunks) resolveWhenUsed(ctx context.Context, id cluster.Node, used <-ch
 }
 
 // resolve returns nothing unless the gateway's public address has a name.
-func (t *Trunks) resolve(ctx context.Context, id cluster.Node) (addrs []netip.AddrPort, err error) {
+func (t *Trunks) resolve(ctx context.Context, id cluster.GatewayID) (addrs []netip.AddrPort, err error) {
 	gw, err := t.cfg.Store.Gateway(id)
 	if err != nil {
 		return nil, err

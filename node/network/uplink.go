@@ -25,7 +25,7 @@ const missesToTell = uplinkMisses + 3
 
 // UplinkConfig is what Uplink needs. All fields are required, and the functions but Probe must not block.
 type UplinkConfig struct {
-	Self    cluster.Node
+	Self    cluster.GatewayID
 	Store   *cluster.Store
 	Probe   func(context.Context, netip.AddrPort) error // see [Probe]
 	Away    func(why string)                            // has the devices handed over; "" ends that
@@ -49,7 +49,7 @@ type Uplink struct {
 	err      error // of the last miss
 	standing uplinkStanding
 	told     bool // an event has said that the probe fails and the gateway stays
-	peers    map[cluster.Node]uplinkPeer
+	peers    map[cluster.GatewayID]uplinkPeer
 }
 
 // probed is an address and what its probes have shown.
@@ -66,7 +66,7 @@ type uplinkPeer struct {
 
 // NewUplink returns an Uplink that probes nothing before Run.
 func NewUplink(cfg UplinkConfig) *Uplink {
-	u := &Uplink{cfg: cfg, changed: make(chan struct{}, 1), judged: make(chan struct{}), peers: map[cluster.Node]uplinkPeer{}}
+	u := &Uplink{cfg: cfg, changed: make(chan struct{}, 1), judged: make(chan struct{}), peers: map[cluster.GatewayID]uplinkPeer{}}
 	u.judge = sync.OnceFunc(func() { close(u.judged) })
 	cfg.Store.Subscribe(func(refs []cluster.Ref) {
 		if slices.ContainsFunc(refs, func(r cluster.Ref) bool { return r.Kind == "gateway" }) {
@@ -161,7 +161,7 @@ func (u *Uplink) OnPeer(e mesh.Event, report []byte, takes, full bool) {
 	p.takes, p.full = takes, full
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if id := cluster.Node(e.Member.ID); e.Kind == mesh.Heartbeat && p.state != "" {
+	if id := cluster.GatewayID(e.Member.ID); e.Kind == mesh.Heartbeat && p.state != "" {
 		u.peers[id] = p
 	} else {
 		delete(u.peers, id)

@@ -28,7 +28,7 @@ func (s *Service) AdoptionCode(ctx context.Context, q api.AdoptionCodeQuery) (ap
 	}
 	s.audit(ctx, action, "adoption code")
 	return api.AdoptionCode{
-		Code: code.String(), Mesh: r.Mesh.Addr().String(), Fingerprint: cluster.Node(r.Mesh.ID()).String(),
+		Code: code.String(), Mesh: r.Mesh.Addr().String(), Fingerprint: cluster.GatewayID(r.Mesh.ID()).String(),
 	}, nil
 }
 

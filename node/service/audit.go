@@ -64,7 +64,7 @@ func (s *Service) ListAudit(_ context.Context, q api.AuditQuery) ([]api.AuditRec
 	return out, err
 }
 
-func auditRecord(r cluster.AuditRecord, names map[cluster.Node]string) api.AuditRecord {
+func auditRecord(r cluster.AuditRecord, names map[cluster.GatewayID]string) api.AuditRecord {
 	a := api.AuditRecord{
 		Time: r.Time, Gateway: auditGateway(r.Origin, names), Origin: r.Origin.String(), Run: runText(r.Run), Seq: r.Seq,
 		Level: r.Level, Actor: r.Actor.Name, Source: r.Actor.Source, Action: r.Action, Object: r.Object,
@@ -79,7 +79,7 @@ func auditRecord(r cluster.AuditRecord, names map[cluster.Node]string) api.Audit
 	return a
 }
 
-func auditGateway(id cluster.Node, names map[cluster.Node]string) string {
+func auditGateway(id cluster.GatewayID, names map[cluster.GatewayID]string) string {
 	return cmp.Or(names[id], id.String())
 }
 

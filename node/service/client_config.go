@@ -118,7 +118,7 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 func (all fileGateways) clientBackups(device cluster.Key, f cluster.DeviceFile) (chosen []cluster.BackupGateway) {
 	dead := func(b cluster.BackupGateway) bool { return !all.byNode(b.Node).alive }
 	if !all.byNode(f.Gateway).alive {
-		f.Gateway = cluster.Node{}
+		f.Gateway = cluster.GatewayID{}
 	}
 	fresh := slices.DeleteFunc(all.backups(device, f), dead)
 	if f.Client == nil || len(all) == 1 || all.namesOneSite(f) {
@@ -187,7 +187,7 @@ func (s *clientSettings) gatewaysFor(device cluster.Key, f cluster.DeviceFile, b
 			shared = append(shared, g.virtualEndpoints()...)
 		}
 	}
-	for _, n := range placement.Successors(device, cluster.Node{}, running) {
+	for _, n := range placement.Successors(device, cluster.GatewayID{}, running) {
 		g := s.gateways.byNode(n)
 		backup := slices.ContainsFunc(backups, func(b cluster.BackupGateway) bool { return b.Node == n })
 		add(control.Gateway{Name: g.Name, Endpoint: g.Public, PublicKey: g.WireGuard, Backup: backup, TCP: g.TCPEndpoint()})

@@ -17,9 +17,9 @@ func configsOf(networks int, endpoints ...string) *ClientConfigs {
 	var members []cluster.Gateway
 	for i, endpoint := range endpoints {
 		id := byte(i + 1)
-		members = append(members, cluster.Gateway{Node: cluster.Node{id}, Name: fmt.Sprint("g", id), Public: endpoint, Capacity: 1, WireGuard: cluster.Key{id}})
+		members = append(members, cluster.Gateway{Node: cluster.GatewayID{id}, Name: fmt.Sprint("g", id), Public: endpoint, Capacity: 1, WireGuard: cluster.Key{id}})
 	}
-	c.settings.gateways = newFileGateways(members, func(cluster.Node) bool { return true })
+	c.settings.gateways = newFileGateways(members, func(cluster.GatewayID) bool { return true })
 	c.settings.routes.settingCluster = true
 	for i := range networks {
 		c.settings.routes.networks = append(c.settings.routes.networks, netip.PrefixFrom(netip.AddrFrom4([4]byte{10, byte(i >> 8), byte(i), 0}), 25))
@@ -36,9 +36,9 @@ func TestEndpointsOfAClient(t *testing.T) {
 		{"192.0.2.1:7", "192.0.2.1:8", cluster.DeviceFile{}, "[192.0.2.1:7 192.0.2.100:7]"},
 		{"192.0.2.1:7", "192.0.2.1:8", cluster.DeviceFile{Endpoint: "192.0.2.100:7"}, "[192.0.2.100:7 192.0.2.1:7]"},
 		{"203.0.113.1:7", "192.0.2.1:8", cluster.DeviceFile{Endpoint: "lb.example.org:7"}, "[lb.example.org:7 203.0.113.1:7]"},
-		{"203.0.113.1:7", "192.0.2.1:8", cluster.DeviceFile{Endpoint: "203.0.113.9:7", Gateway: cluster.Node{9}}, "[203.0.113.1:7]"},
+		{"203.0.113.1:7", "192.0.2.1:8", cluster.DeviceFile{Endpoint: "203.0.113.9:7", Gateway: cluster.GatewayID{9}}, "[203.0.113.1:7]"},
 		{"[2001:db8::1]:7", "192.0.2.1:8", cluster.DeviceFile{IPv4Only: true}, "[]"},
-		{"127.0.0.1:7", "192.0.2.1:8", cluster.DeviceFile{Endpoint: "203.0.113.9:7", Gateway: cluster.Node{9}}, "[]"},
+		{"127.0.0.1:7", "192.0.2.1:8", cluster.DeviceFile{Endpoint: "203.0.113.9:7", Gateway: cluster.GatewayID{9}}, "[]"},
 		{"bad\nname:7", "192.0.2.1:8", cluster.DeviceFile{}, "[]"},
 	} {
 		configs := configsOf(1, c.public)
@@ -94,7 +94,7 @@ func TestImportedFileKeepsWhatIsNotSet(t *testing.T) {
 func TestFileOfAClientIsNeverOutdated(t *testing.T) {
 	s := configsOf(1, "192.0.2.1:7", "192.0.2.2:7").settings
 	for _, client := range []*cluster.Client{nil, {}} {
-		f := cluster.DeviceFile{Endpoint: "192.0.2.9:7", Gateway: cluster.Node{9}, Routes: 2, Client: client}
+		f := cluster.DeviceFile{Endpoint: "192.0.2.9:7", Gateway: cluster.GatewayID{9}, Routes: 2, Client: client}
 		if problem, outdated := s.gateways.problem(f), s.routes.outdated(f, nil, nil); (problem != "") != (client == nil) || outdated != (client == nil) {
 			t.Errorf("client %v: problem %q, old routes: %v", client, problem, outdated)
 		}

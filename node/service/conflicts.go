@@ -88,7 +88,7 @@ func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resoluti
 }
 
 // conflict returns a conflict for the administrator, without secret values.
-func conflict(c cluster.Conflict, names map[cluster.Node]string) api.Conflict {
+func conflict(c cluster.Conflict, names map[cluster.GatewayID]string) api.Conflict {
 	out := api.Conflict{
 		ID: c.ID, Reason: string(c.Reason), Kind: c.Ref.Kind, Object: c.Ref.ID, Name: c.Name, Field: c.Field, IDs: c.IDs,
 	}
@@ -104,7 +104,7 @@ func conflict(c cluster.Conflict, names map[cluster.Node]string) api.Conflict {
 	return out
 }
 
-func side(s cluster.ConflictSide, names map[cluster.Node]string) api.Side {
+func side(s cluster.ConflictSide, names map[cluster.GatewayID]string) api.Side {
 	out := api.Side{Value: s.Text, Secret: s.Secret}
 	if s.Secret {
 		out.Value = ""

@@ -107,7 +107,7 @@ func withOptions(f cluster.DeviceFile, o api.FileOptions) (cluster.DeviceFile, e
 		return f, api.Errorf(api.Invalid, "write it like 10.0.0.53,example.org", "--dns: %v", err)
 	}
 	if o.Endpoint != nil {
-		f.Endpoint, f.Gateway = *o.Endpoint, cluster.Node{}
+		f.Endpoint, f.Gateway = *o.Endpoint, cluster.GatewayID{}
 		if _, ok := parseEndpoint(f.Endpoint); !ok && f.Endpoint != "" {
 			return f, api.Errorf(api.Invalid, "write it like vpn.example.org:51820", "--endpoint %.80q is not HOST:PORT", f.Endpoint)
 		}
@@ -279,5 +279,5 @@ func (s *Service) clientGateways() (fileGateways, error) {
 			members = append(members, g)
 		}
 	}
-	return newFileGateways(members, func(n cluster.Node) bool { return n == s.self || s.sessions.Peer(n).Alive }), nil
+	return newFileGateways(members, func(n cluster.GatewayID) bool { return n == s.self || s.sessions.Peer(n).Alive }), nil
 }

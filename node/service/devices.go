@@ -63,7 +63,7 @@ func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error
 // deviceView is what the descriptions of all devices have in common.
 type deviceView struct {
 	fileSettings
-	names     map[cluster.Node]string
+	names     map[cluster.GatewayID]string
 	keys      cluster.WireGuardKeys
 	stats     session.Stats
 	conflicts map[cluster.Key][]string
@@ -254,7 +254,7 @@ func parseDeviceKey(s string) (cluster.Key, error) {
 }
 
 // device returns a device of the store together with its session.
-func (s *Service) device(d *indexedDevice, names map[cluster.Node]string, stats session.Stats) api.Device {
+func (s *Service) device(d *indexedDevice, names map[cluster.GatewayID]string, stats session.Stats) api.Device {
 	out := api.Device{Name: d.Name, ID: d.id, Enabled: d.Enabled, Addresses: d.addresses}
 	out.Networks = convertNetworks[api.BranchNetwork](d.Networks)
 	v := s.sessions.Device(d.Key, stats)
@@ -262,7 +262,7 @@ func (s *Service) device(d *indexedDevice, names map[cluster.Node]string, stats 
 		out.Gateway, out.Endpoint, out.Silent = names[v.Gateway], vpn.AddrText(v.Endpoint), v.Silent
 	}
 	if v.Connected || v.CutOff {
-		out.Reach = s.sessions.Reach(d.Key, stats, func(n cluster.Node) string { return gatewayName(n, names) })
+		out.Reach = s.sessions.Reach(d.Key, stats, func(n cluster.GatewayID) string { return gatewayName(n, names) })
 	}
 	if !v.Since.IsZero() {
 		out.Since = new(v.Since)

@@ -84,13 +84,13 @@ func (s *Service) countProbes(ctx context.Context, r *Running) func() uint64 {
 }
 
 // malformedCounts returns the counts of this gateway, and of the gateways behind the same balancer that answer in time.
-func (s *Service) malformedCounts(ctx context.Context, r *Running) map[cluster.Node]uint64 {
-	counts := map[cluster.Node]uint64{s.self: r.Engine.Stats().Malformed}
+func (s *Service) malformedCounts(ctx context.Context, r *Running) map[cluster.GatewayID]uint64 {
+	counts := map[cluster.GatewayID]uint64{s.self: r.Engine.Stats().Malformed}
 	own := s.sessions.BalancerOf(s.self)
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	for _, m := range r.Mesh.Members() {
-		if id := cluster.Node(m.ID); own.Address != "" && m.Linked && s.sessions.BalancerOf(id) == own {
+		if id := cluster.GatewayID(m.ID); own.Address != "" && m.Linked && s.sessions.BalancerOf(id) == own {
 			if answer, err := r.Mesh.Call(ctx, m.ID, kindMalformed, nil); err == nil && len(answer) == 8 {
 				counts[id] = binary.BigEndian.Uint64(answer)
 			}

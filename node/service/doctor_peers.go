@@ -43,9 +43,9 @@ func (s *Service) checkGateways(r *Running, seen []discovery.Gateway) (all []api
 	if err != nil {
 		return []api.Check{{Name: "gateways", Result: api.Fail, Text: err.Error()}}
 	}
-	linked := map[cluster.Node]bool{s.self: true}
+	linked := map[cluster.GatewayID]bool{s.self: true}
 	for _, m := range r.Mesh.Members() {
-		linked[cluster.Node(m.ID)] = m.Linked
+		linked[cluster.GatewayID(m.ID)] = m.Linked
 	}
 	var missing, heard []string
 	for _, a := range admitted {
@@ -79,7 +79,7 @@ func (s *Service) checkGateways(r *Running, seen []discovery.Gateway) (all []api
 			who = "the caller from"
 		}
 		if refusal.ByUs && strings.Contains(refusal.Reason, "suspended") {
-			hint = "only a former member had admitted it; if it is yours: `gatemesh gateway admit " + cluster.Node(refusal.ID).String() + "`"
+			hint = "only a former member had admitted it; if it is yours: `gatemesh gateway admit " + cluster.GatewayID(refusal.ID).String() + "`"
 		}
 		if strings.Contains(refusal.Reason, "version") {
 			hint = "update the older of the two"
@@ -94,7 +94,7 @@ func (s *Service) checkGateways(r *Running, seen []discovery.Gateway) (all []api
 // checkRelays reports the gateways that this one reaches only through another.
 func (s *Service) checkRelays(r *Running) []api.Check {
 	name := func(id mesh.ID) string {
-		if g, err := s.store.Gateway(cluster.Node(id)); err == nil {
+		if g, err := s.store.Gateway(cluster.GatewayID(id)); err == nil {
 			return g.Name
 		}
 		return id.String()
@@ -116,7 +116,7 @@ func (s *Service) checkRelays(r *Running) []api.Check {
 
 // departed reports whether a gateway is known to be a member no longer. Nothing about it is a fault of this cluster.
 func (s *Service) departed(id mesh.ID) bool {
-	gone, err := s.store.Departed(cluster.Node(id))
+	gone, err := s.store.Departed(cluster.GatewayID(id))
 	return gone && err == nil
 }
 
@@ -216,7 +216,7 @@ func (s *Service) onReach(ctx context.Context, from mesh.ID, payload []byte) ([]
 		return nil, errors.New("not an address")
 	}
 	known := slices.ContainsFunc(r.Mesh.Members(), func(m mesh.Member) bool { return m.ID == from && m.Addr == at })
-	g, err := s.store.Gateway(cluster.Node(from))
+	g, err := s.store.Gateway(cluster.GatewayID(from))
 	known = known || err == nil && slices.Contains(g.Mesh, at)
 	if !known {
 		return nil, errors.New("not an address of this gateway")
@@ -252,7 +252,7 @@ func (s *Service) checkClocks(r *Running) api.Check {
 	var ahead, behind []string
 	compared := 0
 	for _, m := range r.Mesh.Members() {
-		peer := s.sessions.Peer(cluster.Node(m.ID))
+		peer := s.sessions.Peer(cluster.GatewayID(m.ID))
 		if m.Status != mesh.Alive || !peer.ClockKnown {
 			continue
 		}
@@ -360,11 +360,11 @@ func (s *Service) checkLAN(ctx context.Context) (seen []discovery.Gateway, all [
 	own, others, foreign := false, map[mesh.ID]bool{}, map[netip.AddrPort]bool{}
 	var duplicates []string
 	for _, g := range seen {
-		_, admitted, err := s.store.Admitted(cluster.Node(g.ID))
+		_, admitted, err := s.store.Admitted(cluster.GatewayID(g.ID))
 		switch {
 		case !g.Ours || s.departed(g.ID):
 			foreign[g.Addr] = true
-		case cluster.Node(g.ID) == s.self:
+		case cluster.GatewayID(g.ID) == s.self:
 			own = true
 		case err == nil && admitted:
 			others[g.ID] = true // once, though it may be seen on several interfaces

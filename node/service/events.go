@@ -81,7 +81,7 @@ func (e *Events) PublishMember(event mesh.Event, doubtful bool) {
 	default:
 		return
 	}
-	e.Publish(api.Event{Kind: kind, Gateway: event.Member.Name, GatewayID: cluster.Node(event.Member.ID).String()})
+	e.Publish(api.Event{Kind: kind, Gateway: event.Member.Name, GatewayID: cluster.GatewayID(event.Member.ID).String()})
 }
 
 // PublishChanges publishes what changed in the store, whichever gateway wrote it. The details are read from the store

@@ -144,7 +144,7 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 }
 
 // addGateways lists the suspended gateways and the members in the report about an evicted gateway.
-func (s *Service) addGateways(e *api.Eviction, evicted cluster.Node, names map[cluster.Node]string) error {
+func (s *Service) addGateways(e *api.Eviction, evicted cluster.GatewayID, names map[cluster.GatewayID]string) error {
 	suspended, err1 := s.membership.Pending()
 	members, err2 := s.store.Admissions()
 	names[evicted] = e.Name

@@ -24,7 +24,7 @@ type fileGateway struct {
 	unresolved bool // its endpoint is a host name that does not exist
 }
 
-func newFileGateways(members []cluster.Gateway, alive func(cluster.Node) bool) (all fileGateways) {
+func newFileGateways(members []cluster.Gateway, alive func(cluster.GatewayID) bool) (all fileGateways) {
 	for _, g := range members {
 		ip, valid := parseEndpoint(g.Public)
 		shared := slices.ContainsFunc(members, func(o cluster.Gateway) bool {
@@ -48,7 +48,7 @@ func parseEndpoint(s string) (ip netip.Addr, ok bool) {
 }
 
 // byNode returns the zero value for a gateway that is no member.
-func (all fileGateways) byNode(n cluster.Node) fileGateway {
+func (all fileGateways) byNode(n cluster.GatewayID) fileGateway {
 	if i := slices.IndexFunc(all, func(g fileGateway) bool { return g.Node == n }); i >= 0 {
 		return all[i]
 	}
@@ -73,7 +73,7 @@ func (all fileGateways) namesMember(f cluster.DeviceFile) bool {
 
 // endpoint returns where the cluster's peer leads in the file that follows f, and whose address that is. It stays with
 // its gateway while that lives; an address that was no gateway's stays for good. "" leaves the choice to the caller.
-func (all fileGateways) endpoint(f cluster.DeviceFile) (string, cluster.Node) {
+func (all fileGateways) endpoint(f cluster.DeviceFile) (string, cluster.GatewayID) {
 	switch g := all.byNode(f.Gateway); {
 	case f.Gateway.IsZero():
 		if at := all.byEndpoint(f.Endpoint); !at.unresolved { // else the administrator insists on the name
@@ -85,7 +85,7 @@ func (all fileGateways) endpoint(f cluster.DeviceFile) (string, cluster.Node) {
 		f.Endpoint = ""
 	}
 	if _, ok := parseEndpoint(f.Endpoint); !ok {
-		return "", cluster.Node{}
+		return "", cluster.GatewayID{}
 	}
 	return f.Endpoint, f.Gateway
 }
@@ -120,14 +120,14 @@ func (all fileGateways) candidates(f cluster.DeviceFile) (some []placement.Candi
 // elsewhere, nothing else holds the path to it open. The device's successors follow, living ones first, and not all of
 // one site. A single gateway is no backup for itself.
 func (all fileGateways) backups(device cluster.Key, f cluster.DeviceFile) (chosen []cluster.BackupGateway) {
-	ranked := placement.Successors(device, cluster.Node{}, all.candidates(f))
-	if len(all) == 1 || slices.Equal(ranked, []cluster.Node{f.Gateway}) {
+	ranked := placement.Successors(device, cluster.GatewayID{}, all.candidates(f))
+	if len(all) == 1 || slices.Equal(ranked, []cluster.GatewayID{f.Gateway}) {
 		return nil
 	}
-	placement.Prefer(ranked, func(n cluster.Node) bool { return all.byNode(n).alive })
-	placement.Prefer(ranked, func(n cluster.Node) bool { return n == f.Gateway })
-	site := func(n cluster.Node) string { return all.byNode(n).Site }
-	for _, n := range placement.Backups(ranked, cluster.MaxBackups, site, func(n cluster.Node) bool { return all.byNode(n).alive }) {
+	placement.Prefer(ranked, func(n cluster.GatewayID) bool { return all.byNode(n).alive })
+	placement.Prefer(ranked, func(n cluster.GatewayID) bool { return n == f.Gateway })
+	site := func(n cluster.GatewayID) string { return all.byNode(n).Site }
+	for _, n := range placement.Backups(ranked, cluster.MaxBackups, site, func(n cluster.GatewayID) bool { return all.byNode(n).alive }) {
 		chosen = append(chosen, cluster.BackupGateway{Node: n, Endpoint: all.byNode(n).Public})
 	}
 	return chosen

@@ -13,7 +13,7 @@ import (
 func gatewaysOf(words string) fileGateways {
 	var members []cluster.Gateway
 	for w := range strings.SplitSeq(words, " ") {
-		g := cluster.Gateway{Node: cluster.Node{w[0]}, Public: w[:1] + ":1", Capacity: 100, WireGuard: cluster.Key{w[0]}}
+		g := cluster.Gateway{Node: cluster.GatewayID{w[0]}, Public: w[:1] + ":1", Capacity: 100, WireGuard: cluster.Key{w[0]}}
 		if _, public, ok := strings.Cut(w, "="); ok {
 			g.Public = public
 		}
@@ -27,10 +27,10 @@ func gatewaysOf(words string) fileGateways {
 		}
 		members = append(members, g)
 	}
-	return newFileGateways(members, func(n cluster.Node) bool { return !strings.Contains(words, string(n[:1])+"-dead") })
+	return newFileGateways(members, func(n cluster.GatewayID) bool { return !strings.Contains(words, string(n[:1])+"-dead") })
 }
 
-var fileAtA = cluster.DeviceFile{Endpoint: "a:1", Gateway: cluster.Node{'a'}}
+var fileAtA = cluster.DeviceFile{Endpoint: "a:1", Gateway: cluster.GatewayID{'a'}}
 
 func TestBackupGateways(t *testing.T) {
 	virtual := cluster.DeviceFile{Endpoint: "192.0.2.100:1"}
@@ -104,7 +104,7 @@ func TestFileProblem(t *testing.T) {
 			t.Errorf("%q, then %q: problem %q, want %q", c.then, c.now, got, c.problem)
 		}
 		if f.Endpoint, f.Gateway = now.endpoint(f); f.Endpoint == "" {
-			b := now.byNode(cluster.Node{'b'})
+			b := now.byNode(cluster.GatewayID{'b'})
 			f.Endpoint, f.Gateway = b.Public, b.Node
 		}
 		f.Backups = now.backups(cluster.Key{}, f)

@@ -38,13 +38,13 @@ func (s *Service) ListGateways(context.Context) ([]api.Gateway, error) {
 	if err != nil {
 		return nil, err
 	}
-	admitted := map[cluster.Node]cluster.Admission{}
+	admitted := map[cluster.GatewayID]cluster.Admission{}
 	for _, a := range admissions {
 		admitted[cluster.NodeOf(a.Key)] = a
 	}
-	members := map[cluster.Node]mesh.Member{}
+	members := map[cluster.GatewayID]mesh.Member{}
 	for _, m := range r.Mesh.Members() {
-		members[cluster.Node(m.ID)] = m
+		members[cluster.GatewayID(m.ID)] = m
 	}
 	out := make([]api.Gateway, 0, len(known))
 	for _, g := range known {
@@ -55,7 +55,7 @@ func (s *Service) ListGateways(context.Context) ([]api.Gateway, error) {
 		if slices.ContainsFunc(suspended, func(a cluster.Admission) bool { return cluster.NodeOf(a.Key) == g.Node }) {
 			l.State, l.Serving = api.Suspended, false
 		}
-		if relay := cluster.Node(members[g.Node].Relay); !relay.IsZero() {
+		if relay := cluster.GatewayID(members[g.Node].Relay); !relay.IsZero() {
 			l.Relay = gatewayName(relay, names)
 		}
 		out = append(out, l)
@@ -64,7 +64,7 @@ func (s *Service) ListGateways(context.Context) ([]api.Gateway, error) {
 }
 
 // gatewayName returns the name of a gateway, or its ID if none is known.
-func gatewayName(id cluster.Node, names map[cluster.Node]string) string {
+func gatewayName(id cluster.GatewayID, names map[cluster.GatewayID]string) string {
 	if name := names[id]; name != "" {
 		return name
 	}
@@ -72,7 +72,7 @@ func gatewayName(id cluster.Node, names map[cluster.Node]string) string {
 }
 
 // gateway returns what the store, the heartbeats of a gateway and the mesh know of it.
-func (s *Service) gateway(r *Running, g cluster.Gateway, members map[cluster.Node]mesh.Member) api.Gateway {
+func (s *Service) gateway(r *Running, g cluster.Gateway, members map[cluster.GatewayID]mesh.Member) api.Gateway {
 	out := api.Gateway{
 		Name: g.Name, ID: g.Node.String(), State: api.Failed, Capacity: g.Capacity, Public: g.Public, Site: g.Site,
 		Version: g.Version, OS: g.OS, Arch: g.Arch, Hostname: g.Hostname, Started: g.Started,
@@ -143,7 +143,7 @@ func protocolText() string {
 func Compatibility() (protocol string, format int) { return protocolText(), cluster.Format }
 
 // oneGateway returns one gateway of the list.
-func (s *Service) oneGateway(ctx context.Context, id cluster.Node) (api.Gateway, error) {
+func (s *Service) oneGateway(ctx context.Context, id cluster.GatewayID) (api.Gateway, error) {
 	all, err := s.ListGateways(ctx)
 	if err != nil {
 		return api.Gateway{}, err

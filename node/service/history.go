@@ -50,7 +50,7 @@ func (s *Service) History(_ context.Context, want api.HistoryQuery) (api.History
 		out.Warning = problems[0].Text
 	}
 	former := sync.OnceValue(s.cfg.History.Names) // of gateways that were reset
-	name := func(n cluster.Node) string {
+	name := func(n cluster.GatewayID) string {
 		if names[n] != "" {
 			return names[n]
 		}
@@ -109,7 +109,7 @@ func historyTime(want api.HistoryQuery, now time.Time) (q history.Query, err err
 }
 
 // membersEver returns the names of all gateways that the store knows of, and when they came and went.
-func (s *Service) membersEver() (names map[cluster.Node]string, events []history.Incident, err error) {
+func (s *Service) membersEver() (names map[cluster.GatewayID]string, events []history.Incident, err error) {
 	gateways, err1 := s.store.Gateways()
 	admissions, err2 := s.store.Admissions()
 	evictions, err3 := s.store.Evictions()
@@ -117,8 +117,8 @@ func (s *Service) membersEver() (names map[cluster.Node]string, events []history
 	if err := errors.Join(err1, err2, err3, err4); err != nil {
 		return nil, nil, err
 	}
-	names = map[cluster.Node]string{}
-	add := func(kind string, at time.Time, n cluster.Node, by ...cluster.Node) {
+	names = map[cluster.GatewayID]string{}
+	add := func(kind string, at time.Time, n cluster.GatewayID, by ...cluster.GatewayID) {
 		events = append(events, history.Incident{Event: history.Event{Time: at.UnixMilli(), Kind: kind, Gateway: n}, By: by})
 	}
 	for _, a := range admissions {
@@ -140,7 +140,7 @@ func (s *Service) membersEver() (names map[cluster.Node]string, events []history
 
 // historySubject sets the device or the gateway of a query, and returns the device's name. Those that are gone have a
 // history, too: a device is then found by its key.
-func (s *Service) historySubject(of string, names map[cluster.Node]string, q *history.Query) (device string, err error) {
+func (s *Service) historySubject(of string, names map[cluster.GatewayID]string, q *history.Query) (device string, err error) {
 	if of == "" {
 		return "", nil
 	}
@@ -184,7 +184,7 @@ func (s *Service) historySubject(of string, names map[cluster.Node]string, q *hi
 }
 
 // stays returns those that overlap the time of a query, and the last of them for people.
-func (s *Service) stays(q history.Query, all []history.Stay, name func(cluster.Node) string) (some []history.Stay, out []api.Stay) {
+func (s *Service) stays(q history.Query, all []history.Stay, name func(cluster.GatewayID) string) (some []history.Stay, out []api.Stay) {
 	out = []api.Stay{}
 	owner, connected := s.sessions.ConnectedAt(*q.Device)
 	for i, st := range all {
@@ -203,7 +203,7 @@ func (s *Service) stays(q history.Query, all []history.Stay, name func(cluster.N
 }
 
 // connectedAt counts the devices of a gateway, or of all if it is zero.
-func (s *Service) connectedAt(gateway cluster.Node) (n int) {
+func (s *Service) connectedAt(gateway cluster.GatewayID) (n int) {
 	for _, row := range s.sessions.Connected() {
 		if gateway.IsZero() || row.Owner == gateway {
 			n++

@@ -44,7 +44,7 @@ var sentences = map[string]struct {
 }
 
 // tell puts an incident into words. Its text may come from any gateway.
-func tell(e history.Incident, name func(cluster.Node) string) api.HistoryEvent {
+func tell(e history.Incident, name func(cluster.GatewayID) string) api.HistoryEvent {
 	out := api.HistoryEvent{Time: time.UnixMilli(e.Time).UTC(), Kind: printable(e.Kind), Devices: e.Devices, By: []string{}}
 	if !e.Gateway.IsZero() {
 		out.Gateway = name(e.Gateway)

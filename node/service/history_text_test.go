@@ -10,11 +10,11 @@ import (
 
 func TestEventsNameTheirGateway(t *testing.T) {
 	for want, e := range map[string]history.Event{
-		"paris: this gateway is full": {Kind: api.EventFiring, Gateway: cluster.Node{1}, Text: "this gateway is full"},
-		"gateway paris is down":       {Kind: api.EventSolved, Gateway: cluster.Node{1}, Text: "gateway paris is down"},
+		"paris: this gateway is full": {Kind: api.EventFiring, Gateway: cluster.GatewayID{1}, Text: "this gateway is full"},
+		"gateway paris is down":       {Kind: api.EventSolved, Gateway: cluster.GatewayID{1}, Text: "gateway paris is down"},
 		"of a later version [2J":      {Kind: "new", Text: "of a later version\x1b[2J"},
 	} {
-		if got := tell(history.Incident{Event: e}, func(cluster.Node) string { return "paris" }).Text; got != want {
+		if got := tell(history.Incident{Event: e}, func(cluster.GatewayID) string { return "paris" }).Text; got != want {
 			t.Errorf("got %q, want %q", got, want)
 		}
 	}

@@ -31,7 +31,7 @@ func (s *Service) KeyRing(context.Context) (api.KeyRing, error) {
 	online := s.membership.Alive()
 	out := api.KeyRing{Gateway: s.membership.Self().Name, Keys: []api.Key{}, Status: []api.KeyStatus{}}
 	for _, kind := range cluster.KeyKinds {
-		t := cluster.NextRotationStep(&r, kind, s.self, members, func(m cluster.Node) bool { return online[m] })
+		t := cluster.NextRotationStep(&r, kind, s.self, members, func(m cluster.GatewayID) bool { return online[m] })
 		status := api.KeyStatus{Kind: string(kind), Rotating: len(t.Accept) > 1, WaitingFor: []api.KeyWait{}}
 		for _, m := range t.WaitsFor {
 			status.WaitingFor = append(status.WaitingFor, api.KeyWait{Name: names[m], ID: m.String(), Online: online[m]})
@@ -52,7 +52,7 @@ func (s *Service) KeyRing(context.Context) (api.KeyRing, error) {
 	return out, err
 }
 
-func showKey(k cluster.SharedKey, state string, r *cluster.Keyring, members []cluster.Node, names map[cluster.Node]string) api.Key {
+func showKey(k cluster.SharedKey, state string, r *cluster.Keyring, members []cluster.GatewayID, names map[cluster.GatewayID]string) api.Key {
 	out := api.Key{
 		Kind: string(k.Kind), ID: k.ID.String(), State: state, Of: len(members), Urgent: k.Urgent, Skipped: []string{},
 	}
@@ -91,7 +91,7 @@ func (s *Service) RotateKey(ctx context.Context, kind string, q api.Rotation) (a
 	if err != nil {
 		return api.KeyRing{}, err
 	}
-	var skip []cluster.Node
+	var skip []cluster.GatewayID
 	for _, ref := range q.Skip {
 		g, err := s.store.FindGateway(ref)
 		if err != nil {

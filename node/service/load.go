@@ -23,7 +23,7 @@ const (
 )
 
 // meter turns the byte counters of gateways into rates.
-type meter map[cluster.Node]reading
+type meter map[cluster.GatewayID]reading
 
 type reading struct {
 	session.Gateway

@@ -90,7 +90,7 @@ func (s *Service) storeMetrics() (metrics.Store, error) {
 	return m, err
 }
 
-func (s *Service) peerMetrics(r *Running, losses map[cluster.Node]uint64) (all []metrics.Peer, err error) {
+func (s *Service) peerMetrics(r *Running, losses map[cluster.GatewayID]uint64) (all []metrics.Peer, err error) {
 	gateways, err := s.store.AdmittedGateways()
 	if err != nil {
 		return nil, err
@@ -110,7 +110,7 @@ func (s *Service) peerMetrics(r *Running, losses map[cluster.Node]uint64) (all [
 		if p.Lacks > 0 {
 			p.Lag = max(time.Since(replicas[i].Since), 0).Truncate(time.Second) // as exact as Since is
 		}
-		if i := slices.IndexFunc(members, func(m mesh.Member) bool { return cluster.Node(m.ID) == id }); i >= 0 {
+		if i := slices.IndexFunc(members, func(m mesh.Member) bool { return cluster.GatewayID(m.ID) == id }); i >= 0 {
 			p.Up, p.RTT, p.Relayed = members[i].Status == mesh.Alive, members[i].RTT, members[i].Relay != mesh.ID{}
 		}
 		all = append(all, p)
@@ -119,8 +119,8 @@ func (s *Service) peerMetrics(r *Running, losses map[cluster.Node]uint64) (all [
 }
 
 // distinctNames adds the ID to a name that several gateways have: two series with the same labels fail a scrape.
-func distinctNames(gateways []cluster.Gateway) map[cluster.Node]string {
-	names, uses := map[cluster.Node]string{}, map[string]int{}
+func distinctNames(gateways []cluster.Gateway) map[cluster.GatewayID]string {
+	names, uses := map[cluster.GatewayID]string{}, map[string]int{}
 	for _, g := range gateways {
 		uses[g.Name]++
 	}

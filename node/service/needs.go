@@ -46,7 +46,7 @@ func (in infrastructure) needs() []need {
 }
 
 // living returns the living gateways that match.
-func (in infrastructure) living(match func(fileGateway) bool) (nodes []cluster.Node) {
+func (in infrastructure) living(match func(fileGateway) bool) (nodes []cluster.GatewayID) {
 	for _, g := range in.gateways {
 		if g.alive && match(g) {
 			nodes = append(nodes, g.Node)
@@ -57,8 +57,8 @@ func (in infrastructure) living(match func(fileGateway) bool) (nodes []cluster.N
 
 // providers returns the exits that carry the network. An exit that has missed probes, or would masquerade a routed
 // network, counts only if there is no healthy exit.
-func (n exitNetwork) providers() []cluster.Node {
-	var healthy, used []cluster.Node
+func (n exitNetwork) providers() []cluster.GatewayID {
+	var healthy, used []cluster.GatewayID
 	for i, e := range n.exits {
 		if e.Rank > 0 {
 			used = append(used, n.Via[i])
@@ -82,12 +82,12 @@ func (in infrastructure) networkNeeds() (all []need) {
 			subject: fmt.Sprintf("network %q", n.Name), providers: providers,
 			hint: fmt.Sprintf("it needs working gateways on two hosts; see `gatemesh network show %s`", n.Name),
 		})
-		if !n.Routed || slices.ContainsFunc(n.Via, func(id cluster.Node) bool { return in.hasVirtualNextHop(n, in.gateways.byNode(id)) }) {
+		if !n.Routed || slices.ContainsFunc(n.Via, func(id cluster.GatewayID) bool { return in.hasVirtualNextHop(n, in.gateways.byNode(id)) }) {
 			continue
 		}
 		for _, exit := range providers {
 			all = append(all, need{
-				subject: fmt.Sprintf("the route back from network %q", n.Name), providers: []cluster.Node{exit}, uncertain: true,
+				subject: fmt.Sprintf("the route back from network %q", n.Name), providers: []cluster.GatewayID{exit}, uncertain: true,
 				hint: "start its gateways with the same --virtual-address inside a named network, and make that address the LAN's next hop",
 			})
 		}
@@ -118,7 +118,7 @@ func (in infrastructure) resolverNeeds() (all []need) {
 	if !in.names.Inside {
 		return nil
 	}
-	providers, independent := map[string][]cluster.Node{}, map[string]bool{}
+	providers, independent := map[string][]cluster.GatewayID{}, map[string]bool{}
 	for _, r := range in.names.Resolvers {
 		nodes, depends := in.providersOf(r.Addr.Addr())
 		providers[r.Domain], independent[r.Domain] = append(providers[r.Domain], nodes...), independent[r.Domain] || !depends
@@ -136,7 +136,7 @@ func (in infrastructure) resolverNeeds() (all []need) {
 
 // providersOf returns the living gateways that an address depends on: the gateways whose hosts have the address, or else
 // the exits of its network. depends is false if the address is neither.
-func (in infrastructure) providersOf(a netip.Addr) (nodes []cluster.Node, depends bool) {
+func (in infrastructure) providersOf(a netip.Addr) (nodes []cluster.GatewayID, depends bool) {
 	has := func(g fileGateway) bool {
 		return slices.Contains(g.Further, a) || slices.ContainsFunc(g.Mesh, func(m netip.AddrPort) bool { return m.Addr() == a })
 	}
@@ -170,14 +170,14 @@ func (in infrastructure) publicNameNeeds() []need {
 
 // virtualNeeds includes the addresses that only dead gateways can hold.
 func (in infrastructure) virtualNeeds() (all []need) {
-	providers := map[netip.Addr][]cluster.Node{}
+	providers := map[netip.Addr][]cluster.GatewayID{}
 	for _, g := range in.gateways {
 		for _, a := range g.Virtual {
 			providers[a] = nil
 		}
 	}
 	for _, v := range in.virtual {
-		providers[v.Addr] = slices.DeleteFunc(append(slices.Clone(v.Next), v.Holder), cluster.Node.IsZero)
+		providers[v.Addr] = slices.DeleteFunc(append(slices.Clone(v.Next), v.Holder), cluster.GatewayID.IsZero)
 	}
 	for _, a := range slices.SortedFunc(maps.Keys(providers), netip.Addr.Compare) {
 		all = append(all, need{
@@ -191,9 +191,9 @@ func (in infrastructure) virtualNeeds() (all []need) {
 // relayNeeds returns the relays of this gateway's connections. Whether another gateway could relay them is not known.
 func (in infrastructure) relayNeeds() (all []need) {
 	for _, m := range in.members {
-		if relay := cluster.Node(m.Relay); m.Linked && !relay.IsZero() {
+		if relay := cluster.GatewayID(m.Relay); m.Linked && !relay.IsZero() {
 			all = append(all, need{
-				subject: "gateway " + in.gateways.byNode(cluster.Node(m.ID)).Name, providers: []cluster.Node{relay}, uncertain: true,
+				subject: "gateway " + in.gateways.byNode(cluster.GatewayID(m.ID)).Name, providers: []cluster.GatewayID{relay}, uncertain: true,
 				hint: "let the gateways reach each other's mesh port without a relay; see `gatemesh doctor`",
 			})
 		}

@@ -13,7 +13,7 @@ import (
 func TestVirtualAddressAsNextHop(t *testing.T) {
 	lanA, lanB := netip.MustParsePrefix("10.1.0.0/24"), netip.MustParsePrefix("10.2.0.0/24")
 	partOfA, beyondRouter := netip.MustParsePrefix("10.1.0.0/25"), netip.MustParsePrefix("10.3.0.0/24")
-	exit := cluster.Node{1}
+	exit := cluster.GatewayID{1}
 	for virtual, want := range map[string][]string{ // the networks whose route back depends on one gateway
 		"192.0.2.100": {"a", "b", "beyond"},
 		"10.1.0.250":  {"b"},
@@ -25,7 +25,7 @@ func TestVirtualAddressAsNextHop(t *testing.T) {
 		}}}}
 		for name, prefix := range map[string]netip.Prefix{"a": partOfA, "b": lanB, "beyond": beyondRouter} {
 			in.networks = append(in.networks, exitNetwork{
-				cluster.Network{Name: name, Prefixes: []netip.Prefix{prefix}, Via: []cluster.Node{exit}, Routed: true},
+				cluster.Network{Name: name, Prefixes: []netip.Prefix{prefix}, Via: []cluster.GatewayID{exit}, Routed: true},
 				[]api.Exit{{Rank: 1, Health: api.ExitHealthy}},
 			})
 		}

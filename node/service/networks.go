@@ -129,7 +129,7 @@ func definitionOf(n cluster.Network, gateways []cluster.Gateway) api.NewNetwork 
 }
 
 // gatewayOf returns the zero Gateway if there is none.
-func gatewayOf(id cluster.Node, gateways []cluster.Gateway) cluster.Gateway {
+func gatewayOf(id cluster.GatewayID, gateways []cluster.Gateway) cluster.Gateway {
 	if i := slices.IndexFunc(gateways, func(g cluster.Gateway) bool { return g.Node == id }); i >= 0 {
 		return gateways[i]
 	}

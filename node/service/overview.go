@@ -44,8 +44,8 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 	if err := cmp.Or(err1, err2, err3, err4, err5); err != nil {
 		return o, err
 	}
-	name := func(n cluster.Node) string { return gatewayName(n, names) }
-	defect := func(n cluster.Node) (c api.Check) {
+	name := func(n cluster.GatewayID) string { return gatewayName(n, names) }
+	defect := func(n cluster.GatewayID) (c api.Check) {
 		if answer := problems[n.String()]; answer != nil {
 			c = defectOf(answer())
 		}
@@ -67,11 +67,11 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 }
 
 // absentGateways returns the members that are not among the living, by name. One that is just connecting is neither.
-func (s *Service) absentGateways(r *Running, living []session.Gateway, names map[cluster.Node]string) (absent []absentGateway, err error) {
+func (s *Service) absentGateways(r *Running, living []session.Gateway, names map[cluster.GatewayID]string) (absent []absentGateway, err error) {
 	admissions, err := s.store.Admissions()
-	members := map[cluster.Node]mesh.Member{}
+	members := map[cluster.GatewayID]mesh.Member{}
 	for _, m := range r.Mesh.Members() {
-		members[cluster.Node(m.ID)] = m
+		members[cluster.GatewayID(m.ID)] = m
 	}
 	for _, a := range admissions {
 		id := cluster.NodeOf(a.Key)
@@ -124,7 +124,7 @@ func (s *Service) fewNames(devices []cluster.Key) (names []string) {
 }
 
 // hostsOf groups gateways by their machine. The hosts are sorted by name.
-func hostsOf(living []session.Gateway, name func(cluster.Node) string, defect func(cluster.Node) api.Check) []host {
+func hostsOf(living []session.Gateway, name func(cluster.GatewayID) string, defect func(cluster.GatewayID) api.Check) []host {
 	byID := map[uint64]host{}
 	for _, g := range living {
 		h := byID[g.Host]

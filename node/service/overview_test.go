@@ -27,7 +27,7 @@ func TestLoadOfTwoDays(t *testing.T) {
 		case 10: // it restarts
 			g.Run, g.Rx = g.Run+1, 0
 		case 20: // another one is back after a split, with all that it has ever carried
-			living = append(living, session.Gateway{Node: cluster.Node{1}, Rx: uint64(minute) << 40, At: now})
+			living = append(living, session.Gateway{Node: cluster.GatewayID{1}, Rx: uint64(minute) << 40, At: now})
 		}
 		h.look(now, living, true)
 	}

@@ -130,10 +130,10 @@ func (s *Service) checkHostNames() (all []api.Check) {
 
 // newEndpoint returns the endpoint for a file that has none, and whose address that is: the cluster's public name, else this
 // gateway's endpoint, else another living gateway's. It returns an *api.Error if none of them resolves.
-func (s *Service) newEndpoint(r *Running, gateways fileGateways) (string, cluster.Node, error) {
+func (s *Service) newEndpoint(r *Running, gateways fileGateways) (string, cluster.GatewayID, error) {
 	public, err := s.publicEndpoint()
 	if err != nil || public != "" && !s.hostNames.isUnknown(public) {
-		return public, cluster.Node{}, err
+		return public, cluster.GatewayID{}, err
 	}
 	own, node := s.defaultEndpoint(r)
 	if !s.hostNames.isUnknown(own) {
@@ -144,7 +144,7 @@ func (s *Service) newEndpoint(r *Running, gateways fileGateways) (string, cluste
 			return g.Public, g.Node, nil
 		}
 	}
-	return "", cluster.Node{}, api.Errorf(api.Unavailable,
+	return "", cluster.GatewayID{}, api.Errorf(api.Unavailable,
 		"correct it with `gatemesh gateway set NAME --public HOST:PORT`; if only devices can resolve it, add it to /etc/hosts of the gateways",
 		"this gateway's public name %s does not resolve, so wg-quick would refuse the file", hostNameOf(own))
 }

@@ -54,7 +54,7 @@ func (s *Service) findGone(ref string) (cluster.Gateway, error) {
 }
 
 // revokeTokensOf revokes the join tokens that a gateway has issued.
-func (s *Service) revokeTokensOf(ctx context.Context, issuer cluster.Node) error {
+func (s *Service) revokeTokensOf(ctx context.Context, issuer cluster.GatewayID) error {
 	tokens, err := s.store.Tokens()
 	for _, t := range tokens {
 		if t.Issuer == issuer && !t.Revoked {

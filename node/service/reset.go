@@ -63,7 +63,7 @@ func (s *Service) LeaveAtStop(ctx context.Context) {
 	for _, m := range r.Mesh.Members() {
 		if m.Linked {
 			others++
-			if !s.sessions.Peer(cluster.Node(m.ID)).Draining {
+			if !s.sessions.Peer(cluster.GatewayID(m.ID)).Draining {
 				staying++
 			}
 		}

@@ -33,7 +33,7 @@ import (
 
 // Config is what a Service needs from the start. All fields are required but Network.
 type Config struct {
-	Self       cluster.Node
+	Self       cluster.GatewayID
 	Store      *cluster.Store
 	Membership *membership.Manager
 	Sessions   *session.Manager
@@ -103,7 +103,7 @@ type Running struct {
 // Service implements [api.Service]. Until Start is called it refuses most requests with [api.Unavailable].
 type Service struct {
 	cfg        Config
-	self       cluster.Node
+	self       cluster.GatewayID
 	store      *cluster.Store
 	membership *membership.Manager
 	sessions   *session.Manager

@@ -54,7 +54,7 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 	for _, m := range peers {
 		if m.Status == mesh.Alive {
 			out.Gateways++
-			out.Sessions += s.sessions.Peer(cluster.Node(m.ID)).Sessions
+			out.Sessions += s.sessions.Peer(cluster.GatewayID(m.ID)).Sessions
 		}
 	}
 	if out.Virtual, err = s.virtualAddresses(); err != nil {
@@ -88,7 +88,7 @@ func (s *Service) missingMembers(peers []mesh.Member) (failed, stopped []string,
 	failed, stopped = []string{}, []string{}
 	for _, a := range admissions {
 		id := cluster.NodeOf(a.Key)
-		switch i := slices.IndexFunc(peers, func(m mesh.Member) bool { return cluster.Node(m.ID) == id }); {
+		switch i := slices.IndexFunc(peers, func(m mesh.Member) bool { return cluster.GatewayID(m.ID) == id }); {
 		case id == s.self, i >= 0 && peers[i].Status == mesh.Alive:
 		case i >= 0 && peers[i].Stopped:
 			stopped = append(stopped, names[id])

@@ -20,7 +20,7 @@ type model struct {
 
 // host is the living gateways of one machine. They die together.
 type host struct {
-	nodes    []cluster.Node
+	nodes    []cluster.GatewayID
 	gateways []string
 	devices  int // that they serve
 
@@ -32,9 +32,9 @@ type host struct {
 // need is something that works as long as one of its providers lives: a part of the infrastructure, or the connection of
 // some devices.
 type need struct {
-	providers []cluster.Node // living gateways; none: it has failed already
-	uncertain bool           // it may work without them
-	hint      string         // how to get another provider
+	providers []cluster.GatewayID // living gateways; none: it has failed already
+	uncertain bool                // it may work without them
+	hint      string              // how to get another provider
 
 	subject string   // such as `network "servers"`; "" for devices
 	devices int      // how many
@@ -43,7 +43,7 @@ type need struct {
 
 // failsWithout reports whether a host has all providers of a need that is met now.
 func (n need) failsWithout(h host) bool {
-	return len(n.providers) > 0 && !slices.ContainsFunc(n.providers, func(p cluster.Node) bool { return !slices.Contains(h.nodes, p) })
+	return len(n.providers) > 0 && !slices.ContainsFunc(n.providers, func(p cluster.GatewayID) bool { return !slices.Contains(h.nodes, p) })
 }
 
 // absentGateway is a member that this gateway does not hear.

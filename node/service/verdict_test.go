@@ -9,9 +9,9 @@ import (
 	"gatemesh/node/session"
 )
 
-func nodesOf(names string) (nodes []cluster.Node) {
+func nodesOf(names string) (nodes []cluster.GatewayID) {
 	for _, name := range strings.Fields(names) {
-		nodes = append(nodes, cluster.Node{name[0]})
+		nodes = append(nodes, cluster.GatewayID{name[0]})
 	}
 	return nodes
 }
@@ -83,8 +83,8 @@ func TestJudgeNeeds(t *testing.T) {
 		},
 		{nil, "d", "without the host of a and b, devices might move to d, where it is broken"},
 	} {
-		name := func(n cluster.Node) string { return string(n[:1]) }
-		hosts := hostsOf(living, name, func(n cluster.Node) api.Check {
+		name := func(n cluster.GatewayID) string { return string(n[:1]) }
+		hosts := hostsOf(living, name, func(n cluster.GatewayID) api.Check {
 			if name(n) != c.defective {
 				return defectOf([]api.Check{{Name: "clock", Text: "it is late"}})
 			}

@@ -25,7 +25,7 @@ func (s *Service) virtualAddresses() ([]api.VirtualAddress, error) {
 }
 
 // heldBy returns the virtual addresses that a gateway holds.
-func (s *Service) heldBy(n cluster.Node) []string {
+func (s *Service) heldBy(n cluster.GatewayID) []string {
 	held := []string{}
 	for _, v := range s.cfg.Virtual.All() {
 		if v.Holder == n {
@@ -56,12 +56,12 @@ func (s *Service) checkVirtual() (all []api.Check) {
 
 // defaultEndpoint returns what a device's file names unless told otherwise, and whose address that is. A virtual address
 // replaces the host's own in the same prefix, but not one that an administrator has chosen.
-func (s *Service) defaultEndpoint(r *Running) (string, cluster.Node) {
+func (s *Service) defaultEndpoint(r *Running) (string, cluster.GatewayID) {
 	public := s.membership.Self().Public
 	own := netip.AddrPortFrom(r.Mesh.Addrs().Default, r.Engine.Port())
 	for _, p := range s.cfg.Virtual.Own() {
 		if public == own.String() && p.Contains(own.Addr()) {
-			return netip.AddrPortFrom(p.Addr(), own.Port()).String(), cluster.Node{}
+			return netip.AddrPortFrom(p.Addr(), own.Port()).String(), cluster.GatewayID{}
 		}
 	}
 	return public, s.self

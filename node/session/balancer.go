@@ -35,17 +35,17 @@ type Balancer struct {
 }
 
 // findBalancers returns the balancer of each member that has one. setting is the value of [cluster.SettingLoadBalancer].
-func findBalancers(members []cluster.Gateway, setting string) map[cluster.Node]Balancer {
+func findBalancers(members []cluster.Gateway, setting string) map[cluster.GatewayID]Balancer {
 	if setting != cluster.BalancerUnchecked && setting != cluster.BalancerHealthChecked {
 		return nil
 	}
-	sharing := map[string][]cluster.Node{}
+	sharing := map[string][]cluster.GatewayID{}
 	for _, g := range members {
 		if public, _ := netip.ParseAddrPort(g.Public); g.Public != "" && !slices.Contains(g.Virtual, public.Addr()) {
 			sharing[g.Public] = append(sharing[g.Public], g.Node)
 		}
 	}
-	found := map[cluster.Node]Balancer{}
+	found := map[cluster.GatewayID]Balancer{}
 	for address, gateways := range sharing {
 		if len(gateways) > 1 {
 			for _, n := range gateways {
@@ -58,8 +58,8 @@ func findBalancers(members []cluster.Gateway, setting string) map[cluster.Node]B
 
 // balancers keeps in memory what the store says about load balancers.
 type balancers struct {
-	current atomic.Pointer[map[cluster.Node]Balancer] // the last result of findBalancers; only policyLoop writes it
-	targets atomic.Pointer[sync.Map]                  // cluster.Key to deviceTarget; nil until policyLoop runs
+	current atomic.Pointer[map[cluster.GatewayID]Balancer] // the last result of findBalancers; only policyLoop writes it
+	targets atomic.Pointer[sync.Map]                       // cluster.Key to deviceTarget; nil until policyLoop runs
 }
 
 // onChange is called by the store after each commit. It replaces the map, so a read that is under way fills the old map.
@@ -105,7 +105,7 @@ func (m *Manager) isToldToUse(k cluster.Key, b Balancer) bool {
 	return target.public || target.endpoint == b.Address
 }
 
-func (b *balancers) all() map[cluster.Node]Balancer {
+func (b *balancers) all() map[cluster.GatewayID]Balancer {
 	if all := b.current.Load(); all != nil {
 		return *all
 	}
@@ -124,7 +124,7 @@ func (m *Manager) updateBalancers(members []cluster.Gateway, setting string) {
 }
 
 // BalancerOf returns the load balancer in front of a gateway.
-func (m *Manager) BalancerOf(gateway cluster.Node) Balancer { return m.balancers.all()[gateway] }
+func (m *Manager) BalancerOf(gateway cluster.GatewayID) Balancer { return m.balancers.all()[gateway] }
 
 // balancerOfRow returns the balancer on which the device of a row depends. A device with an open path reaches a gateway
 // without the balancer, and a loopback source is a tunnel that ends on the gateway's host.

@@ -9,7 +9,7 @@ import (
 
 func TestFindBalancers(t *testing.T) {
 	const shared = "192.0.2.100:51820"
-	a, b := cluster.Node{1}, cluster.Node{2}
+	a, b := cluster.GatewayID{1}, cluster.GatewayID{2}
 	own, other := []netip.Addr{netip.MustParseAddr("192.0.2.100")}, []netip.Addr{netip.MustParseAddr("10.0.0.1")}
 	unchecked, checked := Balancer{Address: shared}, Balancer{shared, true}
 	for _, c := range []struct {
@@ -35,7 +35,7 @@ func TestFindBalancers(t *testing.T) {
 
 func TestTargetOf(t *testing.T) {
 	const own, name = "192.0.2.1:51820", "vpn.example.org:51820"
-	client, gateway := new(cluster.Client), cluster.Node{1}
+	client, gateway := new(cluster.Client), cluster.GatewayID{1}
 	for what, c := range map[string]struct {
 		file      cluster.DeviceFile
 		preferred string

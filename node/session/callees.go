@@ -27,7 +27,7 @@ type callee struct {
 	endpoint   string // host:port
 	persistent bool   // it has a keepalive, so it is called until it answers
 	addresses  []netip.Addr
-	configured cluster.Node // the gateway at the address in its file; zero: unknown
+	configured cluster.GatewayID // the gateway at the address in its file; zero: unknown
 
 	calls    int       // by whichever gateway, since it was served
 	lookups  int       // by followName

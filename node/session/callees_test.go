@@ -35,9 +35,9 @@ func TestCallSchedule(t *testing.T) {
 }
 
 func TestChooseCaller(t *testing.T) {
-	oldest, holder, configured := cluster.Node{1}, cluster.Node{2}, cluster.Node{3}
-	all := []cluster.Node{oldest, holder, configured}
-	for n, want := range []cluster.Node{{}, oldest, holder, configured} {
+	oldest, holder, configured := cluster.GatewayID{1}, cluster.GatewayID{2}, cluster.GatewayID{3}
+	all := []cluster.GatewayID{oldest, holder, configured}
+	for n, want := range []cluster.GatewayID{{}, oldest, holder, configured} {
 		if got := chooseCaller(all[:n], []vip.Status{{Holder: holder}}, configured); got != want {
 			t.Errorf("of %d gateways %v calls, want %v", n, got, want)
 		}

@@ -116,7 +116,7 @@ func (m *Manager) callRound(ctx context.Context, lookups *errgroup.Group, now ti
 }
 
 // callers returns the gateways that take devices, the oldest member first.
-func (m *Manager) callers() (nodes []cluster.Node) {
+func (m *Manager) callers() (nodes []cluster.GatewayID) {
 	members, err := m.store.Admissions()
 	if err != nil {
 		m.log.Error("read admissions", "err", err)
@@ -134,7 +134,7 @@ func (m *Manager) callers() (nodes []cluster.Node) {
 
 // chooseCaller returns the candidate that a device's router is most likely to let in: the one in its file, the holder of
 // a virtual address, or else the first, which has usually replaced the old server. Zero: there is none.
-func chooseCaller(candidates []cluster.Node, virtual []vip.Status, configured cluster.Node) cluster.Node {
+func chooseCaller(candidates []cluster.GatewayID, virtual []vip.Status, configured cluster.GatewayID) cluster.GatewayID {
 	if slices.Contains(candidates, configured) {
 		return configured
 	}

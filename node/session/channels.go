@@ -54,24 +54,24 @@ func zoneless(addr netip.AddrPort, local netip.Addr) bool {
 // channelRequests collects requests, so that thousands of takeovers need few messages.
 type channelRequests struct {
 	mu      sync.Mutex // guards the field below
-	waiting map[cluster.Node][]channelRequest
+	waiting map[cluster.GatewayID][]channelRequest
 }
 
 // CanProxy reports whether this gateway and another one reach each other's WireGuard port at their mesh addresses, so that
 // either can be the other's proxy.
-func (m *Manager) CanProxy(id cluster.Node) bool {
+func (m *Manager) CanProxy(id cluster.GatewayID) bool {
 	r, _ := m.peers.report(id)
 	return r.Port != 0 && m.engine.Reaches(id)
 }
 
 // proxiesWell is CanProxy for a link that also carries full-size packets. A smaller link is used only where there is no choice.
-func (m *Manager) proxiesWell(id cluster.Node) bool {
+func (m *Manager) proxiesWell(id cluster.GatewayID) bool {
 	return m.CanProxy(id) && m.engine.LinkMTU(id) == 0
 }
 
 // probePartner is called with each heartbeat of another gateway.
 func (m *Manager) probePartner(member mesh.Member) {
-	if r, _ := m.peers.report(cluster.Node(member.ID)); r.Port != 0 {
+	if r, _ := m.peers.report(cluster.GatewayID(member.ID)); r.Port != 0 {
 		m.engine.Probe(member.ID, netip.AddrPortFrom(member.Addr.Addr().Unmap(), r.Port), m.mesh.Addr().Addr().Unmap())
 	}
 }
@@ -83,13 +83,13 @@ func (m *Manager) openChannel(c vpn.Channel, number uint32) uint32 {
 	}
 	number, err := m.engine.OpenChannel(c, number)
 	if err != nil {
-		m.log.Debug("channel not opened", "gateway", cluster.Node(c.Partner), "err", err)
+		m.log.Debug("channel not opened", "gateway", cluster.GatewayID(c.Partner), "err", err)
 	}
 	return number
 }
 
 // offerChannel opens the channel through which the target of an initiation may answer, and returns its number; 0: none.
-func (m *Manager) offerChannel(k cluster.Key, from vpn.Route, target cluster.Node) uint32 {
+func (m *Manager) offerChannel(k cluster.Key, from vpn.Route, target cluster.GatewayID) uint32 {
 	if !m.CanProxy(target) {
 		return 0
 	}
@@ -97,7 +97,7 @@ func (m *Manager) offerChannel(k cluster.Key, from vpn.Route, target cluster.Nod
 }
 
 // answerRoute returns the route by which to answer an initiation that another gateway has passed on or returned.
-func (m *Manager) answerRoute(i steeredInitiation, from cluster.Node) vpn.Route {
+func (m *Manager) answerRoute(i steeredInitiation, from cluster.GatewayID) vpn.Route {
 	if i.Returned {
 		return vpn.Route{Addr: i.From, Local: i.Local}
 	}
@@ -125,7 +125,7 @@ func (m *Manager) openRoute(k cluster.Key, r vpn.Route) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.waiting == nil {
-		q.waiting = map[cluster.Node][]channelRequest{}
+		q.waiting = map[cluster.GatewayID][]channelRequest{}
 	}
 	q.waiting[r.Proxy] = append(q.waiting[r.Proxy], channelRequest{k, r.Addr, r.Local, number})
 	return true
@@ -193,7 +193,7 @@ func (m *Manager) channelLoop(ctx context.Context) error {
 		case <-tick.C:
 		}
 		serving := slices.DeleteFunc(m.peers.successorCandidates(), func(s successor) bool { return !m.CanProxy(s.Node) })
-		fresh := map[cluster.Node]bool{}
+		fresh := map[cluster.GatewayID]bool{}
 		for _, s := range serving {
 			if fresh[s.Node] = !slices.Contains(known, s); fresh[s.Node] {
 				m.callThrough(s.Node)
@@ -240,7 +240,7 @@ func (m *Manager) callAgain(own placement.Session) {
 
 // callThrough calls the devices of a gateway that has restarted through it, if they have not followed this one meanwhile.
 // Nobody knew that they are pinned.
-func (m *Manager) callThrough(front cluster.Node) {
+func (m *Manager) callThrough(front cluster.GatewayID) {
 	var rows []placement.Session
 	m.mu.Lock()
 	for k, was := range m.invited {
@@ -255,7 +255,7 @@ func (m *Manager) callThrough(front cluster.Node) {
 }
 
 // onProxyDown tries to reach the devices of a dead proxy directly. The trials last until the devices are heard.
-func (m *Manager) onProxyDown(id cluster.Node) {
+func (m *Manager) onProxyDown(id cluster.GatewayID) {
 	for _, c := range m.engine.Channels() {
 		if own, _ := m.table.Own(c.Device); own.Proxy == id && !own.Released && c == m.channelOf(own) && !m.isBalanced(own) {
 			if m.maySendDirectly(m.self, own) {

@@ -27,9 +27,9 @@ type sessionCopies struct {
 
 	mu       sync.Mutex // guards the fields below
 	due      map[cluster.Key]attempt
-	copied   map[cluster.Key]successor // who has the newest keys
-	inFlight map[cluster.Node]bool     // successors that have not answered yet
-	unsure   map[cluster.Key]bool      // devices that may have another successor now
+	copied   map[cluster.Key]successor  // who has the newest keys
+	inFlight map[cluster.GatewayID]bool // successors that have not answered yet
+	unsure   map[cluster.Key]bool       // devices that may have another successor now
 }
 
 // attempt is a copy that is to be made.
@@ -41,7 +41,7 @@ type attempt struct {
 func newSessionCopies() *sessionCopies {
 	return &sessionCopies{
 		wakeup: make(chan struct{}, 1),
-		due:    map[cluster.Key]attempt{}, copied: map[cluster.Key]successor{}, inFlight: map[cluster.Node]bool{},
+		due:    map[cluster.Key]attempt{}, copied: map[cluster.Key]successor{}, inFlight: map[cluster.GatewayID]bool{},
 	}
 }
 
@@ -95,20 +95,20 @@ func (c *sessionCopies) takeUnsure() map[cluster.Key]bool {
 }
 
 // beginCall records that a successor is being called, until endCall.
-func (c *sessionCopies) beginCall(id cluster.Node) {
+func (c *sessionCopies) beginCall(id cluster.GatewayID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.inFlight[id] = true
 }
 
-func (c *sessionCopies) endCall(id cluster.Node) {
+func (c *sessionCopies) endCall(id cluster.GatewayID) {
 	c.mu.Lock()
 	delete(c.inFlight, id)
 	c.mu.Unlock()
 	wake(c.wakeup)
 }
 
-func (c *sessionCopies) callInFlight(id cluster.Node) bool {
+func (c *sessionCopies) callInFlight(id cluster.GatewayID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.inFlight[id]

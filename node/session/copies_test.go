@@ -11,8 +11,8 @@ import (
 
 func TestSessionCopies(t *testing.T) {
 	k, x := cluster.Key{1}, newSessionCopies()
-	first := successor{placement.Candidate{Node: cluster.Node{1}, Capacity: 1}, 7}
-	second := successor{placement.Candidate{Node: cluster.Node{2}, Capacity: 1}, 8}
+	first := successor{placement.Candidate{Node: cluster.GatewayID{1}, Capacity: 1}, 7}
+	second := successor{placement.Candidate{Node: cluster.GatewayID{2}, Capacity: 1}, 8}
 	now := time.Unix(1000, 0)
 	due := func(want bool) {
 		t.Helper()

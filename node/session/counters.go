@@ -22,10 +22,10 @@ type Counters struct {
 	NotPassedOn  uint64 // initiations that were for another one, and were answered here because the mesh refused them
 	Returned     uint64 // of PassedOn, those that the other gateway could not answer
 
-	Losses    map[cluster.Node]uint64 // how often another gateway went down
-	Failovers uint64                  // losses after which this gateway came to serve devices
-	Taken     map[string]uint64       // devices that it took over and served, by the Cause of an api.Move
-	Abandoned uint64                  // devices that it gave up taking over
+	Losses    map[cluster.GatewayID]uint64 // how often another gateway went down
+	Failovers uint64                       // losses after which this gateway came to serve devices
+	Taken     map[string]uint64            // devices that it took over and served, by the Cause of an api.Move
+	Abandoned uint64                       // devices that it gave up taking over
 
 	// Gaps counts the devices of failovers whose gap, from the last heartbeat of their gateway until this one served them,
 	// was at most the bound of the same index. GapCount includes those above all bounds.
@@ -41,7 +41,7 @@ type counters struct {
 }
 
 func newCounters() *counters {
-	return &counters{Counters: Counters{Losses: map[cluster.Node]uint64{}, Taken: map[string]uint64{}}}
+	return &counters{Counters: Counters{Losses: map[cluster.GatewayID]uint64{}, Taken: map[string]uint64{}}}
 }
 
 // add increments one of c's own fields.
@@ -51,7 +51,7 @@ func (c *counters) add(field *uint64) {
 	*field++
 }
 
-func (c *counters) lost(gateway cluster.Node) {
+func (c *counters) lost(gateway cluster.GatewayID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.Losses[gateway]++

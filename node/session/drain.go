@@ -301,9 +301,9 @@ func (m *Manager) activeDevices(filter func(placement.Session) bool) (devices []
 
 // linkedSuccessors returns the candidates that can be called right now.
 func (m *Manager) linkedSuccessors() []successor {
-	linked := map[cluster.Node]bool{}
+	linked := map[cluster.GatewayID]bool{}
 	for _, member := range m.mesh.Members() {
-		linked[cluster.Node(member.ID)] = member.Linked
+		linked[cluster.GatewayID(member.ID)] = member.Linked
 	}
 	return slices.DeleteFunc(m.peers.successorCandidates(), func(s successor) bool { return !linked[s.Node] })
 }

@@ -16,7 +16,7 @@ const transferLinger = 100 * time.Millisecond
 // flushProxies waits until the last messages to paused devices have passed their proxies. A device refuses them once it
 // has seen the higher counters of the successor.
 func (m *Manager) flushProxies(routes []rowRoute) {
-	flushed := map[cluster.Node]bool{}
+	flushed := map[cluster.GatewayID]bool{}
 	for _, r := range routes {
 		if !flushed[r.Proxy] && m.peers.isAlive(r.Proxy) {
 			flushed[r.Proxy] = true

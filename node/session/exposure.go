@@ -15,7 +15,7 @@ import (
 
 // Gateway is what a living gateway last said of itself.
 type Gateway struct {
-	Node     cluster.Node
+	Node     cluster.GatewayID
 	Host     uint64 // see Config.Host
 	Takes    bool   // devices: it is ready and does not drain
 	Sessions int
@@ -52,7 +52,7 @@ func (p *peers) gateways() (all []Gateway) {
 
 // Exposure is connected devices whose connection depends on the gateways of one host.
 type Exposure struct {
-	Gateways  []cluster.Node // the devices stay connected as long as one of these lives
+	Gateways  []cluster.GatewayID // the devices stay connected as long as one of these lives
 	Devices   []cluster.Key
 	Uncertain bool   // other gateways may reach the devices, but none has tried
 	Hint      string // what would help the devices
@@ -70,13 +70,13 @@ const (
 // their owners say that they are silent: a firewall may block the paths. It waits for these answers until ctx ends, at
 // most a second. living is the result of Gateways.
 func (m *Manager) Exposures(ctx context.Context, living []Gateway) (all []Exposure) {
-	hosts, takers := map[cluster.Node]uint64{}, []cluster.Node(nil)
+	hosts, takers := map[cluster.GatewayID]uint64{}, []cluster.GatewayID(nil)
 	for _, g := range living {
 		if hosts[g.Node] = g.Host; g.Takes {
 			takers = append(takers, g.Node)
 		}
 	}
-	add := func(k cluster.Key, gateways []cluster.Node, p prospect) {
+	add := func(k cluster.Key, gateways []cluster.GatewayID, p prospect) {
 		e := Exposure{Gateways: gateways, Uncertain: p.outcome == api.Uncertain, Hint: p.hint}
 		i := slices.IndexFunc(all, func(o Exposure) bool {
 			return o.Uncertain == e.Uncertain && o.Hint == e.Hint && slices.Equal(o.Gateways, gateways)
@@ -86,10 +86,10 @@ func (m *Manager) Exposures(ctx context.Context, living []Gateway) (all []Exposu
 		}
 		all[i].Devices = append(all[i].Devices, k)
 	}
-	asked, now := map[cluster.Key][]cluster.Node{}, m.store.Now()
+	asked, now := map[cluster.Key][]cluster.GatewayID{}, m.store.Now()
 	for row := range m.table.Owned() {
 		host, known := hosts[m.frontOf(row)]
-		elsewhere := func(n cluster.Node) bool { h, lives := hosts[n]; return lives && h != host }
+		elsewhere := func(n cluster.GatewayID) bool { h, lives := hosts[n]; return lives && h != host }
 		if !known || !m.isConnected(row, now) || !slices.ContainsFunc(takers, elsewhere) {
 			continue
 		}
@@ -119,9 +119,9 @@ func (m *Manager) Exposures(ctx context.Context, living []Gateway) (all []Exposu
 }
 
 // reachedBy returns the gateways that are known to reach the device of a row. takers are the gateways that take devices.
-func (m *Manager) reachedBy(row placement.Session, takers []cluster.Node) []cluster.Node {
+func (m *Manager) reachedBy(row placement.Session, takers []cluster.GatewayID) []cluster.GatewayID {
 	virtual, _ := m.cfg.Virtual.Lookup(row.Local)
-	gateways, open := append([]cluster.Node{m.frontOf(row)}, virtual.Next...), m.trustedPaths(row)
+	gateways, open := append([]cluster.GatewayID{m.frontOf(row)}, virtual.Next...), m.trustedPaths(row)
 	balancer := m.balancerOfRow(row)
 	follows := row.Roaming == placement.Follows && balancer.Address == ""
 	for _, n := range takers {

@@ -36,9 +36,9 @@ var keepaliveRetries = []time.Duration{100 * time.Millisecond, 300 * time.Millis
 type failoverQueue struct {
 	wakeup chan struct{} // capacity 1
 
-	mu      sync.Mutex                 // guards the fields below
-	down    []cluster.Node             // gateways whose devices are to be taken over
-	recheck map[cluster.Node]time.Time // gateways that are down here, but not for others: when to take over after all
+	mu      sync.Mutex                      // guards the fields below
+	down    []cluster.GatewayID             // gateways whose devices are to be taken over
+	recheck map[cluster.GatewayID]time.Time // gateways that are down here, but not for others: when to take over after all
 	retries []keepaliveRetry
 	recalls map[cluster.Key]time.Time // when
 }
@@ -50,11 +50,11 @@ type keepaliveRetry struct {
 }
 
 func newFailoverQueue() *failoverQueue {
-	return &failoverQueue{wakeup: make(chan struct{}, 1), recheck: map[cluster.Node]time.Time{}, recalls: map[cluster.Key]time.Time{}}
+	return &failoverQueue{wakeup: make(chan struct{}, 1), recheck: map[cluster.GatewayID]time.Time{}, recalls: map[cluster.Key]time.Time{}}
 }
 
 // ownerDown has the devices of a gateway taken over.
-func (q *failoverQueue) ownerDown(id cluster.Node) {
+func (q *failoverQueue) ownerDown(id cluster.GatewayID) {
 	q.mu.Lock()
 	q.down = append(q.down, id)
 	q.mu.Unlock()
@@ -63,7 +63,7 @@ func (q *failoverQueue) ownerDown(id cluster.Node) {
 
 // retryLater has the devices of a gateway taken over after reconnectGrace. It is down, but another gateway passed on
 // something newer from it: either that was delayed, or the gateway is alive and will link to this one soon.
-func (q *failoverQueue) retryLater(id cluster.Node, now time.Time) {
+func (q *failoverQueue) retryLater(id cluster.GatewayID, now time.Time) {
 	q.mu.Lock()
 	if _, waits := q.recheck[id]; !waits {
 		q.recheck[id] = now.Add(reconnectGrace)
@@ -113,7 +113,7 @@ func (q *failoverQueue) dueRecalls(now time.Time) (devices []cluster.Key) {
 }
 
 // dueOwners removes and returns the gateways whose devices are to be taken over now.
-func (q *failoverQueue) dueOwners(now time.Time) []cluster.Node {
+func (q *failoverQueue) dueOwners(now time.Time) []cluster.GatewayID {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	due := q.down
@@ -154,7 +154,7 @@ type plannedTakeover struct {
 // planFailover returns when this gateway takes over each session that a dead gateway owned: at once if it is the first
 // successor of the device, otherwise later by its rank.
 func planFailover(
-	self cluster.Node, sessions []placement.Session, successors func(placement.Session) []cluster.Node, now time.Time,
+	self cluster.GatewayID, sessions []placement.Session, successors func(placement.Session) []cluster.GatewayID, now time.Time,
 ) []plannedTakeover {
 	var out []plannedTakeover
 	for _, s := range sessions {
@@ -219,7 +219,7 @@ func (m *Manager) failoverLoop(ctx context.Context) error {
 
 // startFailover returns the takeovers of the devices that a dead gateway owned. It starts at once with those that the
 // gateway had just answered: only this gateway knows where they are now.
-func (m *Manager) startFailover(dead cluster.Node, now time.Time) []plannedTakeover {
+func (m *Manager) startFailover(dead cluster.GatewayID, now time.Time) []plannedTakeover {
 	var answered map[cluster.Key]placement.Session
 	p := m.assess()
 	if !m.peers.isAlive(dead) && !m.isLinked(dead) && !m.Has(Isolated) && !p.replies(dead) { // else it is, or may be, alive
@@ -237,7 +237,7 @@ func (m *Manager) startFailover(dead cluster.Node, now time.Time) []plannedTakeo
 	if m.Has(evacuating) && len(alive) > 1 {
 		alive = alive[1:] // without this gateway, as the others see it
 	}
-	return planFailover(m.self, sessions, func(s placement.Session) []cluster.Node { return m.successors(s, alive) }, now)
+	return planFailover(m.self, sessions, func(s placement.Session) []cluster.GatewayID { return m.successors(s, alive) }, now)
 }
 
 // rowOf returns the table row of a device's owner, or a new row if there is none.
@@ -370,7 +370,7 @@ func (m *Manager) OnPeer(e mesh.Event) {
 	m.reports.onMeshEvent(e, time.Now())
 	m.moves.onMeshEvent(e)
 	m.engine.SetPartitionSuspected(m.peers.partitionSuspected())
-	id := cluster.Node(e.Member.ID)
+	id := cluster.GatewayID(e.Member.ID)
 	report, _ := m.peers.report(id)
 	m.cfg.Virtual.SetClaims(id, report.Virtual)
 	switch e.Kind {
@@ -396,7 +396,7 @@ func (m *Manager) OnPeer(e mesh.Event) {
 }
 
 // onGatewayDown has the devices of a gateway taken over, and takes back those that were just transferred to it.
-func (m *Manager) onGatewayDown(id cluster.Node) {
+func (m *Manager) onGatewayDown(id cluster.GatewayID) {
 	m.failover.ownerDown(id)
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -412,7 +412,7 @@ func (m *Manager) onGatewayDown(id cluster.Node) {
 }
 
 // cancelFailover gives up the handshakes with devices of a gateway that is back.
-func (m *Manager) cancelFailover(id cluster.Node) {
+func (m *Manager) cancelFailover(id cluster.GatewayID) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for device, o := range m.ownership {
@@ -443,7 +443,7 @@ func (m *Manager) keepaliveAll() {
 }
 
 // isLinked reports whether there is a link to a gateway right now, which is known before the mesh event arrives.
-func (m *Manager) isLinked(id cluster.Node) bool {
+func (m *Manager) isLinked(id cluster.GatewayID) bool {
 	return slices.ContainsFunc(m.mesh.Members(), func(member mesh.Member) bool {
 		return member.ID == mesh.ID(id) && member.Linked
 	})

@@ -21,7 +21,7 @@ import (
 func BenchmarkTakeOver(b *testing.B) {
 	const devices = 10_000
 	log := slog.New(slog.DiscardHandler)
-	self, dead := cluster.Node{1}, cluster.Node{2}
+	self, dead := cluster.GatewayID{1}, cluster.GatewayID{2}
 	store, err := cluster.Open(cluster.Config{Node: self, Log: log})
 	if err != nil {
 		b.Fatal(err)
@@ -62,7 +62,7 @@ func BenchmarkTakeOver(b *testing.B) {
 }
 
 // newTestManager returns a Manager with an engine that does not run, in a mesh without members.
-func newTestManager(tb testing.TB, self cluster.Node, store *cluster.Store, log *slog.Logger) *Manager {
+func newTestManager(tb testing.TB, self cluster.GatewayID, store *cluster.Store, log *slog.Logger) *Manager {
 	private, _ := vpntest.NewKey()
 	g, err := vpn.New(vpn.Config{
 		PrivateKey: private, Bind: vpntest.NewInternet(1).Bind(netip.MustParseAddr("10.0.0.1")), TUN: vpntest.NewTUN(0),

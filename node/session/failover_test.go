@@ -12,16 +12,16 @@ import (
 )
 
 func TestPlanFailover(t *testing.T) {
-	self, b, dead := cluster.Node{1}, cluster.Node{2}, cluster.Node{3}
+	self, b, dead := cluster.GatewayID{1}, cluster.GatewayID{2}, cluster.GatewayID{3}
 	alive := []placement.Candidate{{Node: self, Capacity: 100}, {Node: b, Capacity: 100}}
 	now := time.Unix(100, 0)
 	var sessions []placement.Session
 	for i := range 200 {
 		sessions = append(sessions, placement.Session{Device: cluster.Key{byte(i), 1}, Owner: dead})
 	}
-	at := func(me cluster.Node) map[cluster.Key]time.Time {
+	at := func(me cluster.GatewayID) map[cluster.Key]time.Time {
 		out := map[cluster.Key]time.Time{}
-		successors := func(s placement.Session) []cluster.Node { return placement.Successors(s.Device, dead, alive) }
+		successors := func(s placement.Session) []cluster.GatewayID { return placement.Successors(s.Device, dead, alive) }
 		for _, d := range planFailover(me, sessions, successors, now) {
 			out[d.session.Device] = d.at
 		}
@@ -48,7 +48,7 @@ func TestPlanFailover(t *testing.T) {
 // before it tells anybody.
 func TestFailoverOfAnsweredDevice(t *testing.T) {
 	log := slog.New(slog.DiscardHandler)
-	self, dead, device := cluster.Node{1}, cluster.Node{2}, cluster.Key{9}
+	self, dead, device := cluster.GatewayID{1}, cluster.GatewayID{2}, cluster.Key{9}
 	store, err := cluster.Open(cluster.Config{Node: self, Log: log})
 	if err != nil {
 		t.Fatal(err)
@@ -75,9 +75,9 @@ func TestFailoverOfAnsweredDevice(t *testing.T) {
 	}
 	row, owned := m.table.Owner(device)
 	request := handshakeRequest{
-		device: device, from: after, now: time.Now(), owner: row, owned: owned, accepts: func(cluster.Node) bool { return true },
+		device: device, from: after, now: time.Now(), owner: row, owned: owned, accepts: func(cluster.GatewayID) bool { return true },
 	}
-	never := func(int, *rand.Rand) (cluster.Node, bool) { t.Error("not passed to the owner"); return self, true }
+	never := func(int, *rand.Rand) (cluster.GatewayID, bool) { t.Error("not passed to the owner"); return self, true }
 	if d := m.steering.decide(request, never); d.gateway != dead {
 		t.Fatalf("passed to %v, want its owner", d.gateway)
 	}

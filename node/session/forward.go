@@ -37,9 +37,9 @@ type forwarder struct {
 }
 
 type forwardedDevice struct {
-	to      cluster.Node // zero until the successor has answered; packets are held until then
-	since   time.Time    // that it answered
-	packets [][]byte     // held
+	to      cluster.GatewayID // zero until the successor has answered; packets are held until then
+	since   time.Time         // that it answered
+	packets [][]byte          // held
 }
 
 func newForwarder() *forwarder { return &forwarder{devices: map[cluster.Key]*forwardedDevice{}} }
@@ -54,7 +54,7 @@ func (f *forwarder) hold(k cluster.Key) {
 }
 
 // start sends the packets held for a device to its successor, and all that follow.
-func (f *forwarder) start(k cluster.Key, to cluster.Node, now time.Time, send func(cluster.Node, cluster.Key, []byte)) {
+func (f *forwarder) start(k cluster.Key, to cluster.GatewayID, now time.Time, send func(cluster.GatewayID, cluster.Key, []byte)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	d := f.devices[k]
@@ -69,7 +69,7 @@ func (f *forwarder) start(k cluster.Key, to cluster.Node, now time.Time, send fu
 
 // successor returns the gateway to which a device was transferred, and when it answered; zero: it has not yet, or the
 // device was not transferred.
-func (f *forwarder) successor(k cluster.Key) (to cluster.Node, since time.Time) {
+func (f *forwarder) successor(k cluster.Key) (to cluster.GatewayID, since time.Time) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if d := f.devices[k]; d != nil {
@@ -79,7 +79,7 @@ func (f *forwarder) successor(k cluster.Key) (to cluster.Node, since time.Time) 
 }
 
 // devicesAt returns the devices that were transferred to a gateway.
-func (f *forwarder) devicesAt(id cluster.Node) (keys []cluster.Key) {
+func (f *forwarder) devicesAt(id cluster.GatewayID) (keys []cluster.Key) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for k, d := range f.devices {
@@ -113,7 +113,7 @@ func (f *forwarder) takeHeld(d *forwardedDevice) [][]byte {
 }
 
 // forward sends or holds a packet for a device, or drops it if there is no room. It copies what it holds.
-func (f *forwarder) forward(k cluster.Key, packet []byte, send func(cluster.Node, cluster.Key, []byte)) {
+func (f *forwarder) forward(k cluster.Key, packet []byte, send func(cluster.GatewayID, cluster.Key, []byte)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	d := f.devices[k]
@@ -132,7 +132,7 @@ func (f *forwarder) forward(k cluster.Key, packet []byte, send func(cluster.Node
 func (m *Manager) Forward(k vpn.Key, packet []byte) { m.forwarder.forward(k, packet, m.sendPacket) }
 
 // sendPacket sends a packet to the gateway of its device. It is lost if the queue is full, as in a router.
-func (m *Manager) sendPacket(to cluster.Node, k cluster.Key, packet []byte) {
+func (m *Manager) sendPacket(to cluster.GatewayID, k cluster.Key, packet []byte) {
 	b := append(make([]byte, 0, len(k)+len(packet)), k[:]...)
 	_ = m.mesh.Send(mesh.ID(to), kindPacket, append(b, packet...))
 }
@@ -189,7 +189,7 @@ func (m *Manager) onKeepaliveRequest(_ context.Context, from mesh.ID, payload []
 	}
 	m.engine.Keepalive(k)
 	if own, _ := m.table.Own(k); own.Claimed && !own.Proxy.IsZero() && at.Endpoint.IsValid() && at.Endpoint != own.Endpoint {
-		own.Endpoint, own.Local, own.Proxy = at.Endpoint, at.Local, cmp.Or(at.Proxy, cluster.Node(from))
+		own.Endpoint, own.Local, own.Proxy = at.Endpoint, at.Local, cmp.Or(at.Proxy, cluster.GatewayID(from))
 		m.initiate(own)
 	}
 	return nil, nil

@@ -12,8 +12,8 @@ import (
 func TestForwarder(t *testing.T) {
 	k, f := cluster.Key{1}, newForwarder()
 	var sent []byte
-	send := func(to cluster.Node, _ cluster.Key, packet []byte) {
-		if to != (cluster.Node{2}) {
+	send := func(to cluster.GatewayID, _ cluster.Key, packet []byte) {
+		if to != (cluster.GatewayID{2}) {
 			t.Errorf("sent to %v", to)
 		}
 		sent = append(sent, packet[0])
@@ -24,7 +24,7 @@ func TestForwarder(t *testing.T) {
 	f.forward(k, p, send)
 	p[0] = 8 // its caller's again
 	f.forward(k, []byte{2}, send)
-	f.start(k, cluster.Node{2}, time.Time{}, send)
+	f.start(k, cluster.GatewayID{2}, time.Time{}, send)
 	f.forward(k, []byte{3}, send)
 	if !slices.Equal(sent, []byte{1, 2, 3}) || len(f.stop(k)) != 0 {
 		t.Errorf("sent %v", sent)

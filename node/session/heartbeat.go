@@ -43,8 +43,8 @@ type loadReport struct {
 
 // steeredCount is how many devices that From passed on were confirmed by the reporting gateway since its process began.
 type steeredCount struct {
-	From cluster.Node `cbor:"1,keyasint"`
-	N    uint64       `cbor:"2,keyasint"`
+	From cluster.GatewayID `cbor:"1,keyasint"`
+	N    uint64            `cbor:"2,keyasint"`
 }
 
 // maxLoad bounds the numbers of devices that another gateway tells.
@@ -80,7 +80,7 @@ func decodeReport(b []byte) (r loadReport, err error) {
 }
 
 // steeredFrom returns how many devices that a gateway passed on were confirmed by the reporting one.
-func (r loadReport) steeredFrom(from cluster.Node) uint64 {
+func (r loadReport) steeredFrom(from cluster.GatewayID) uint64 {
 	for _, c := range r.Steered {
 		if c.From == from {
 			return c.N

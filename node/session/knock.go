@@ -134,7 +134,7 @@ func (m *Manager) knockLoop(ctx context.Context) error {
 }
 
 // arbiter returns the gateway that decides on a device's knocks; zero: none.
-func (m *Manager) arbiter(row placement.Session) cluster.Node {
+func (m *Manager) arbiter(row placement.Session) cluster.GatewayID {
 	if m.lives(row.Owner) {
 		return row.Owner
 	}
@@ -145,7 +145,7 @@ func (m *Manager) arbiter(row placement.Session) cluster.Node {
 	if ranked := placement.Successors(row.Device, row.Owner, open); len(ranked) > 0 {
 		return ranked[0]
 	}
-	return cluster.Node{}
+	return cluster.GatewayID{}
 }
 
 func (m *Manager) factsOf(n knock, row placement.Session, p partition) knockFacts {
@@ -187,10 +187,10 @@ func (m *Manager) awaitsLastPath(row placement.Session) bool {
 }
 
 // callerChoice returns the wish of a device and the loads of the gateways that could call the device.
-func (m *Manager) callerChoice(row placement.Session, gateways []cluster.Node) (placement.Wish, []placement.Load) {
+func (m *Manager) callerChoice(row placement.Session, gateways []cluster.GatewayID) (placement.Wish, []placement.Load) {
 	now, own := m.now(), m.ownLoad()
 	own.Pending = m.steering.answering(now)
-	wish := m.policies.wish(row.Device, m.homeOf(row), func(cluster.Node) bool { return true })
+	wish := m.policies.wish(row.Device, m.homeOf(row), func(cluster.GatewayID) bool { return true })
 	wish.Last = m.lastGateway(row.Device, now)
 	return wish, slices.DeleteFunc(append(m.peers.peerLoads(now), own), func(l placement.Load) bool { return !slices.Contains(gateways, l.Node) })
 }
@@ -206,7 +206,7 @@ func (m *Manager) haveCalled(row placement.Session) {
 }
 
 // askToCall has a gateway call a device.
-func (m *Manager) askToCall(caller cluster.Node, k cluster.Key) {
+func (m *Manager) askToCall(caller cluster.GatewayID, k cluster.Key) {
 	if caller == m.self {
 		m.call(k, m.self)
 	} else if m.mesh.Send(mesh.ID(caller), kindCall, k[:]) == nil { // if not, the device knocks again
@@ -220,7 +220,7 @@ const searchPause = 500 * time.Millisecond
 // search is how far the owner has come with a device whose proxy is dead. Each gateway with an open path calls the device in turn,
 // whatever is known of its client: a path may be out of date, and so may that knowledge.
 type search struct {
-	called []cluster.Node
+	called []cluster.GatewayID
 	next   time.Time
 }
 
@@ -237,10 +237,10 @@ func (m *Manager) callAtNextPath(own placement.Session) {
 	if p := m.assess(); p.holdsBack(own.Proxy) || m.isBalanced(own) { // a lost proxy may serve the device itself by now
 		return
 	}
-	open := placement.Prefer(m.OpenPaths(own.Device), func(n cluster.Node) bool { return n == m.self })
+	open := placement.Prefer(m.OpenPaths(own.Device), func(n cluster.GatewayID) bool { return n == m.self })
 	m.mu.Lock()
 	s, is := m.searches[own.Device], m.ownershipOf(own.Device)
-	i := slices.IndexFunc(open, func(n cluster.Node) bool { return !slices.Contains(s.called, n) })
+	i := slices.IndexFunc(open, func(n cluster.GatewayID) bool { return !slices.Contains(s.called, n) })
 	due := i >= 0 && (is == active || is == initiating) && !time.Now().Before(s.next)
 	if due {
 		m.searches[own.Device] = search{append(s.called, open[i]), time.Now().Add(searchPause)}
@@ -255,12 +255,12 @@ func (m *Manager) onCall(_ context.Context, from mesh.ID, payload []byte) ([]byt
 	if len(payload) != len(cluster.Key{}) {
 		return nil, errors.New("not a device")
 	}
-	m.call(cluster.Key(payload), cluster.Node(from))
+	m.call(cluster.Key(payload), cluster.GatewayID(from))
 	return nil, nil
 }
 
 // call starts a handshake at a device's pinhole, on behalf of an arbiter. It claims nothing before that succeeds.
-func (m *Manager) call(k cluster.Key, arbiter cluster.Node) {
+func (m *Manager) call(k cluster.Key, arbiter cluster.GatewayID) {
 	at, open := m.paths.address(k, m.self)
 	if !open || !m.Ready() || m.Has(Stopping) {
 		return

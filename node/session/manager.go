@@ -22,7 +22,7 @@ import (
 
 // Config is what a Manager needs. All fields are required.
 type Config struct {
-	Self  cluster.Node
+	Self  cluster.GatewayID
 	Store *cluster.Store
 	Now   func() time.Time // the wall clock
 	Log   *slog.Logger
@@ -54,7 +54,7 @@ type Config struct {
 // Create it with New, give its callbacks to the engine and the mesh, then call Attach and Run.
 type Manager struct {
 	cfg   Config
-	self  cluster.Node
+	self  cluster.GatewayID
 	store *cluster.Store
 	now   func() time.Time
 	log   *slog.Logger
@@ -93,16 +93,16 @@ type Manager struct {
 	channelRequests channelRequests
 	announcements   announcements
 
-	mu        sync.Mutex                     // makes reading and writing our table rows one step, and guards the fields below
-	ownership map[cluster.Key]ownership      // of devices that are neither active nor none, which the table tells
-	endpoints *endpointIndex                 // of active devices
-	keepUntil map[cluster.Key]time.Time      // devices that no successor reached: not transferred before
-	missed    map[cluster.Key][]cluster.Node // successors that did not reach a device, while others with a path are left to try
-	searches  map[cluster.Key]search         // devices whose proxy is dead
-	retrials  map[cluster.Key]time.Time      // devices that have missed a path: when their second trial ends, see confirmMiss
-	invited   map[cluster.Key]rowRoute       // devices taken over and not heard since, with the other gateway that they sent to
-	lingering map[cluster.Key]bool           // devices whose sessions outlast their transfer, see drainLingering
-	claims    map[cluster.Key]time.Time      // devices taken over that have not answered: when they are given back; zero: not called yet
+	mu        sync.Mutex                          // makes reading and writing our table rows one step, and guards the fields below
+	ownership map[cluster.Key]ownership           // of devices that are neither active nor none, which the table tells
+	endpoints *endpointIndex                      // of active devices
+	keepUntil map[cluster.Key]time.Time           // devices that no successor reached: not transferred before
+	missed    map[cluster.Key][]cluster.GatewayID // successors that did not reach a device, while others with a path are left to try
+	searches  map[cluster.Key]search              // devices whose proxy is dead
+	retrials  map[cluster.Key]time.Time           // devices that have missed a path: when their second trial ends, see confirmMiss
+	invited   map[cluster.Key]rowRoute            // devices taken over and not heard since, with the other gateway that they sent to
+	lingering map[cluster.Key]bool                // devices whose sessions outlast their transfer, see drainLingering
+	claims    map[cluster.Key]time.Time           // devices taken over that have not answered: when they are given back; zero: not called yet
 }
 
 // New returns a Manager that is Starting and knows no sessions.
@@ -136,7 +136,7 @@ func New(cfg Config) *Manager {
 		claims:       map[cluster.Key]time.Time{},
 		searches:     map[cluster.Key]search{},
 		retrials:     map[cluster.Key]time.Time{},
-		missed:       map[cluster.Key][]cluster.Node{},
+		missed:       map[cluster.Key][]cluster.GatewayID{},
 		keepUntil:    map[cluster.Key]time.Time{},
 	}
 	m.count = m.moves.counters

@@ -183,7 +183,7 @@ func (m *Manager) onDatagram(_ context.Context, from mesh.ID, payload []byte) ([
 	if err != nil {
 		return nil, err
 	}
-	m.engine.InjectTransport(d.Message, d.From, func(k vpn.Key) vpn.Route { return m.routeThrough(cluster.Node(from), k, d) })
+	m.engine.InjectTransport(d.Message, d.From, func(k vpn.Key) vpn.Route { return m.routeThrough(cluster.GatewayID(from), k, d) })
 	index := binary.LittleEndian.Uint32(d.Message[4:])
 	if own, ok := m.table.ByIndex(index); ok && own.Owner == m.self && index != own.Index && index != own.Previous {
 		// The sender gave way to this gateway, but the device made its keys with another one.

@@ -35,9 +35,9 @@ func (g *modelGateway) passesOn(owner placement.Session) bool {
 }
 
 // successors is Manager.successors.
-func (g *modelGateway) successors(owner cluster.Node) []cluster.Node {
+func (g *modelGateway) successors(owner cluster.GatewayID) []cluster.GatewayID {
 	r := g.m.router
-	return placement.Prefer(placement.Successors(modelDevice, owner, g.weighted()), func(n cluster.Node) bool {
+	return placement.Prefer(placement.Successors(modelDevice, owner, g.weighted()), func(n cluster.GatewayID) bool {
 		return r != nil && !r.ignored && r.pinholes>>(n[0]-1)&1 == 1
 	})
 }

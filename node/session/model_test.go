@@ -99,7 +99,7 @@ type modelExport struct {
 type modelGateway struct {
 	m         *model
 	i         int
-	node      cluster.Node
+	node      cluster.GatewayID
 	boot      int
 	up        bool
 	skew      time.Duration
@@ -150,7 +150,7 @@ func newModel(seed uint64, n int) *model {
 	}
 	m.client = modelClient{keys: map[uint64]map[uint64]bool{}, highest: map[uint64]uint64{}, pings: map[uint64]time.Duration{}, handshake: -time.Hour}
 	for i := range n {
-		g := &modelGateway{m: m, i: i, node: cluster.Node{byte(i + 1)}, skew: time.Duration(m.rnd.IntN(60)-30) * time.Second}
+		g := &modelGateway{m: m, i: i, node: cluster.GatewayID{byte(i + 1)}, skew: time.Duration(m.rnd.IntN(60)-30) * time.Second}
 		m.gws = append(m.gws, g)
 		m.reach[i] = true
 	}

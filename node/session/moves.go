@@ -34,13 +34,13 @@ var moveWindow = map[string]time.Duration{api.MoveFailover: 30 * time.Second, ap
 
 // Arrival is one gateway's part of a move. Only that gateway changes it.
 type Arrival struct {
-	From    cluster.Node  `cbor:"1,keyasint"`
-	To      cluster.Node  `cbor:"2,keyasint"`
-	Cause   string        `cbor:"3,keyasint"`
-	Time    int64         `cbor:"4,keyasint"` // of the first device, in milliseconds since 1970
-	Devices int32         `cbor:"5,keyasint"`
-	Gap     time.Duration `cbor:"6,keyasint"` // the longest from From's last heartbeat until a device was served; 0: unknown
-	Version uint64        `cbor:"7,keyasint"` // grows with each change
+	From    cluster.GatewayID `cbor:"1,keyasint"`
+	To      cluster.GatewayID `cbor:"2,keyasint"`
+	Cause   string            `cbor:"3,keyasint"`
+	Time    int64             `cbor:"4,keyasint"` // of the first device, in milliseconds since 1970
+	Devices int32             `cbor:"5,keyasint"`
+	Gap     time.Duration     `cbor:"6,keyasint"` // the longest from From's last heartbeat until a device was served; 0: unknown
+	Version uint64            `cbor:"7,keyasint"` // grows with each change
 
 	heard    time.Time // From's last heartbeat, by the monotonic clock; zero: unknown
 	reported uint64    // the Version that Config.Arrived has got
@@ -56,23 +56,23 @@ type arriving struct {
 
 // moveLog is the last arrivals at all gateways.
 type moveLog struct {
-	self   cluster.Node
+	self   cluster.GatewayID
 	now    func() time.Time
 	wakeup chan struct{} // capacity 1: there is something to tell
 
 	counters *counters
 
-	mu       sync.Mutex                // guards the fields below, and the arrivals
-	arrivals []*Arrival                // by Time
-	open     map[cluster.Node]*Arrival // own ones that further devices may join, by From
+	mu       sync.Mutex                     // guards the fields below, and the arrivals
+	arrivals []*Arrival                     // by Time
+	open     map[cluster.GatewayID]*Arrival // own ones that further devices may join, by From
 	pending  map[cluster.Key]arriving
-	heard    map[cluster.Node]time.Time // last heartbeats of gateways that are down
+	heard    map[cluster.GatewayID]time.Time // last heartbeats of gateways that are down
 }
 
-func newMoveLog(self cluster.Node, now func() time.Time) *moveLog {
+func newMoveLog(self cluster.GatewayID, now func() time.Time) *moveLog {
 	return &moveLog{
 		self: self, now: now, wakeup: make(chan struct{}, 1), counters: newCounters(),
-		open: map[cluster.Node]*Arrival{}, pending: map[cluster.Key]arriving{}, heard: map[cluster.Node]time.Time{},
+		open: map[cluster.GatewayID]*Arrival{}, pending: map[cluster.Key]arriving{}, heard: map[cluster.GatewayID]time.Time{},
 	}
 }
 
@@ -82,7 +82,7 @@ func (l *moveLog) onMeshEvent(e mesh.Event) {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	switch id := cluster.Node(e.Member.ID); {
+	switch id := cluster.GatewayID(e.Member.ID); {
 	case e.Kind == mesh.Down && e.Member.Heartbeat != nil:
 		l.heard[id] = time.Now().Add(-e.Member.HeartbeatAge)
 	case e.Kind == mesh.Synced:
@@ -257,13 +257,13 @@ func decodeArrivals(b []byte) (told []Arrival, err error) {
 }
 
 // Moves returns the last moves in the cluster, the newest first. name returns what a gateway is called.
-func (m *Manager) Moves(name func(cluster.Node) string) []api.Move {
+func (m *Manager) Moves(name func(cluster.GatewayID) string) []api.Move {
 	return joinArrivals(m.moves.all(), name)
 }
 
 // joinArrivals makes one move of the arrivals from one gateway, for one cause, at about one time. They are sorted by Time.
-func joinArrivals(arrivals []Arrival, name func(cluster.Node) string) []api.Move {
-	moves, last := []api.Move{}, map[cluster.Node]int{}
+func joinArrivals(arrivals []Arrival, name func(cluster.GatewayID) string) []api.Move {
+	moves, last := []api.Move{}, map[cluster.GatewayID]int{}
 	for _, a := range arrivals {
 		if a.Devices == 0 {
 			continue

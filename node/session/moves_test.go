@@ -17,19 +17,19 @@ import (
 func FuzzMoves(f *testing.F) {
 	told := []Arrival{{Cause: api.MoveDrain, Time: 1 << 62, Devices: 1}, {Cause: "later", Devices: 1}}
 	for i := range maxArrivals - len(told) {
-		told = append(told, Arrival{From: cluster.Node{byte(i)}, To: cluster.Node{1}, Cause: api.MoveFailover, Time: int64(i), Devices: 2, Gap: 1e6})
+		told = append(told, Arrival{From: cluster.GatewayID{byte(i)}, To: cluster.GatewayID{1}, Cause: api.MoveFailover, Time: int64(i), Devices: 2, Gap: 1e6})
 	}
 	seed, _ := cbor.Marshal(told)
 	f.Add(seed)
 	f.Fuzz(func(t *testing.T, b []byte) {
 		told, _ := decodeArrivals(b)
-		l := newMoveLog(cluster.Node{9}, time.Now)
+		l := newMoveLog(cluster.GatewayID{9}, time.Now)
 		l.merge(told)
 		once := l.all()
 		if l.merge(told); !slices.Equal(once, l.all()) {
 			t.Error("the same message has changed the log again")
 		}
-		moves := joinArrivals(once, cluster.Node.String)
+		moves := joinArrivals(once, cluster.GatewayID.String)
 		if _, err := json.Marshal(moves); err != nil || len(once) > maxArrivals || len(moves) > maxMoves {
 			t.Errorf("%d moves of %d arrivals, %v", len(moves), len(once), err)
 		}
@@ -37,7 +37,7 @@ func FuzzMoves(f *testing.F) {
 }
 
 func TestCountersNeverGoDown(t *testing.T) {
-	l, dead := newMoveLog(cluster.Node{9}, time.Now), cluster.Node{1}
+	l, dead := newMoveLog(cluster.GatewayID{9}, time.Now), cluster.GatewayID{1}
 	l.heard[dead] = time.Now().Add(-7 * time.Second)
 	continued, called, silent := cluster.Key{1}, cluster.Key{2}, cluster.Key{3}
 	l.begin(api.MoveFailover, []placement.Session{

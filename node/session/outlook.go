@@ -152,7 +152,7 @@ func (m *Manager) renewedInVain(k cluster.Key, p prospect, stats Stats) bool {
 }
 
 // Reach describes the session of a device; nil if nobody owns it. name returns what a gateway is called.
-func (m *Manager) Reach(k cluster.Key, stats Stats, name func(cluster.Node) string) *api.Reach {
+func (m *Manager) Reach(k cluster.Key, stats Stats, name func(cluster.GatewayID) string) *api.Reach {
 	row, owned := m.table.Owner(k)
 	if !owned {
 		return nil
@@ -168,7 +168,7 @@ func (m *Manager) Reach(k cluster.Key, stats Stats, name func(cluster.Node) stri
 	if _, ok := m.cfg.Virtual.Lookup(row.Local); ok {
 		r.Virtual = row.Local.String()
 	}
-	failure := func(dead, next cluster.Node, p prospect) api.Failure {
+	failure := func(dead, next cluster.GatewayID, p prospect) api.Failure {
 		if next.IsZero() {
 			p = noGateway
 		}
@@ -186,8 +186,8 @@ func (m *Manager) Reach(k cluster.Key, stats Stats, name func(cluster.Node) stri
 	withoutProxy := row.Owner
 	if p == byPath && !slices.Contains(open, row.Owner) { // see mustLeaveProxy
 		direct := row
-		direct.Proxy = cluster.Node{}
-		others := slices.DeleteFunc(m.successors(direct, candidates), func(n cluster.Node) bool { return n == row.Proxy })
+		direct.Proxy = cluster.GatewayID{}
+		others := slices.DeleteFunc(m.successors(direct, candidates), func(n cluster.GatewayID) bool { return n == row.Proxy })
 		withoutProxy = cmp.Or(others...)
 	}
 	r.Proxy, r.Failures = name(row.Proxy), []api.Failure{failure(row.Owner, successor, byProxy), failure(row.Proxy, withoutProxy, p)}

@@ -44,7 +44,7 @@ const successorGrace = time.Second
 
 // afterRow returns the ownership and the action that follow when row is the greatest in the table for a device. known is
 // false if the table has none.
-func (o ownership) afterRow(self cluster.Node, row placement.Session, known bool) (ownership, action) {
+func (o ownership) afterRow(self cluster.GatewayID, row placement.Session, known bool) (ownership, action) {
 	foreign := known && row.Owner != self && !row.Released
 	switch {
 	case o == none || !foreign && (o == active || o == initiating):
@@ -173,7 +173,7 @@ func (m *Manager) onSessionEnded(e vpn.Event, owned bool) {
 // rowAfter returns the row to write for a device after an event, and whether to write one. own is the row that this
 // gateway wrote last, owner the row of the device's owner if owned. Where this gateway is not the owner, the row is
 // written as released: it keeps the timestamps of the device, which reveal replays.
-func rowAfter(self cluster.Node, own, owner placement.Session, owned bool, e vpn.Event) (row placement.Session, write bool) {
+func rowAfter(self cluster.GatewayID, own, owner placement.Session, owned bool, e vpn.Event) (row placement.Session, write bool) {
 	ours := owned && owner.Owner == self
 	live := own.Device == e.Device && !own.Released // this gateway has keys, even if another one claimed the device
 	row = own

@@ -11,7 +11,7 @@ import (
 )
 
 func TestOwnership(t *testing.T) {
-	self, other := cluster.Node{1}, cluster.Node{2}
+	self, other := cluster.GatewayID{1}, cluster.GatewayID{2}
 	claim := placement.Session{Owner: other, Epoch: 9, Claimed: true}
 	confirmation := placement.Session{Owner: other, Epoch: 9}
 	released := placement.Session{Owner: other, Epoch: 9, Released: true}
@@ -76,7 +76,7 @@ func TestOwnership(t *testing.T) {
 }
 
 func TestRowAfter(t *testing.T) {
-	self, other := cluster.Node{1}, cluster.Node{2}
+	self, other := cluster.GatewayID{1}, cluster.GatewayID{2}
 	at := time.UnixMilli(1_000_000)
 	addr := netip.MustParseAddrPort("192.0.2.9:4000")
 	ts := vpn.Timestamp{1}

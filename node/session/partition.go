@@ -153,19 +153,21 @@ func (p *partition) planAsking(silent []mesh.ID, now time.Time) {
 	}
 }
 
-func (p *partition) isLost(id cluster.Node) bool  { return slices.Contains(p.lost, mesh.ID(id)) }
-func (p *partition) replies(id cluster.Node) bool { return slices.Contains(p.replying, mesh.ID(id)) }
+func (p *partition) isLost(id cluster.GatewayID) bool { return slices.Contains(p.lost, mesh.ID(id)) }
+func (p *partition) replies(id cluster.GatewayID) bool {
+	return slices.Contains(p.replying, mesh.ID(id))
+}
 
 // othersLive reports whether lost gateways are known to serve their devices.
 func (p *partition) othersLive() bool { return len(p.replying) > 0 || p.reach == deferring }
 
 // holdsBack reports whether the takeover of a gateway's devices has to wait.
-func (p *partition) holdsBack(owner cluster.Node) bool {
+func (p *partition) holdsBack(owner cluster.GatewayID) bool {
 	return p.muted || p.replies(owner) || !p.mayClaim() && p.isLost(owner)
 }
 
 // holdsBackCaller is holdsBack for a device that asks for this gateway. That the others live does not help such a device.
-func (p *partition) holdsBackCaller(owner cluster.Node) bool {
+func (p *partition) holdsBackCaller(owner cluster.GatewayID) bool {
 	return p.muted || p.holdsBack(owner) && !p.othersLive()
 }
 
@@ -386,6 +388,6 @@ func (m *Manager) callOwnDevices() {
 // planAgain has the takeovers of the devices of all lost gateways planned anew.
 func (m *Manager) planAgain(p partition) {
 	for _, id := range p.lost {
-		m.failover.ownerDown(cluster.Node(id))
+		m.failover.ownerDown(cluster.GatewayID(id))
 	}
 }

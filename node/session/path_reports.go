@@ -58,9 +58,9 @@ type pathReports struct {
 	started time.Time     // this process
 
 	mu       sync.Mutex // guards the fields below
-	backlogs map[cluster.Node]pathBacklog
-	inFlight map[cluster.Node]bool      // one call at a time keeps the reports in order
-	gone     map[cluster.Node]time.Time // when a gateway's last process ended, while its paths are kept
+	backlogs map[cluster.GatewayID]pathBacklog
+	inFlight map[cluster.GatewayID]bool      // one call at a time keeps the reports in order
+	gone     map[cluster.GatewayID]time.Time // when a gateway's last process ended, while its paths are kept
 }
 
 type pathBacklog struct {
@@ -68,15 +68,15 @@ type pathBacklog struct {
 	changed map[cluster.Key]int64 // with reportedPath.Boot
 }
 
-func newPathReports(self cluster.Node, now time.Time) *pathReports {
+func newPathReports(self cluster.GatewayID, now time.Time) *pathReports {
 	return &pathReports{
 		wakeup: make(chan struct{}, 1), started: now,
-		backlogs: map[cluster.Node]pathBacklog{}, inFlight: map[cluster.Node]bool{}, gone: map[cluster.Node]time.Time{self: now},
+		backlogs: map[cluster.GatewayID]pathBacklog{}, inFlight: map[cluster.GatewayID]bool{}, gone: map[cluster.GatewayID]time.Time{self: now},
 	}
 }
 
 func (r *pathReports) onMeshEvent(e mesh.Event, now time.Time) {
-	id := cluster.Node(e.Member.ID)
+	id := cluster.GatewayID(e.Member.ID)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	switch e.Kind {
@@ -108,10 +108,10 @@ func (r *pathReports) changed(k cluster.Key, boot int64) {
 }
 
 // take removes and returns the backlogs that can be sent now. done must follow for each.
-func (r *pathReports) take() map[cluster.Node]pathBacklog {
+func (r *pathReports) take() map[cluster.GatewayID]pathBacklog {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	due := map[cluster.Node]pathBacklog{}
+	due := map[cluster.GatewayID]pathBacklog{}
 	for id, b := range r.backlogs {
 		if !r.inFlight[id] && (b.all || len(b.changed) > 0) {
 			due[id], r.backlogs[id], r.inFlight[id] = b, pathBacklog{}, true
@@ -121,7 +121,7 @@ func (r *pathReports) take() map[cluster.Node]pathBacklog {
 }
 
 // done ends the call to a peer. If it failed, the peer is told everything again.
-func (r *pathReports) done(id cluster.Node, failed bool) {
+func (r *pathReports) done(id cluster.GatewayID, failed bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	delete(r.inFlight, id)
@@ -132,10 +132,10 @@ func (r *pathReports) done(id cluster.Node, failed bool) {
 }
 
 // expired returns, once, the gateways whose former paths have reached formerPathLife.
-func (r *pathReports) expired(now time.Time) (gateways []cluster.Node) {
+func (r *pathReports) expired(now time.Time) (gateways []cluster.GatewayID) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	maps.DeleteFunc(r.gone, func(id cluster.Node, since time.Time) bool {
+	maps.DeleteFunc(r.gone, func(id cluster.GatewayID, since time.Time) bool {
 		over := now.Sub(since) >= formerPathLife
 		if over {
 			gateways = append(gateways, id)
@@ -180,7 +180,7 @@ func (m *Manager) reportLoop(ctx context.Context) error {
 }
 
 // reportPaths sends a backlog. Its calls need no timeout: they end with the link.
-func (m *Manager) reportPaths(ctx context.Context, to cluster.Node, b pathBacklog) error {
+func (m *Manager) reportPaths(ctx context.Context, to cluster.GatewayID, b pathBacklog) error {
 	var paths []reportedPath
 	if b.all {
 		paths = m.paths.of(m.self)
@@ -214,7 +214,7 @@ func (m *Manager) onPathReport(_ context.Context, from mesh.ID, payload []byte) 
 	if err != nil {
 		return nil, err
 	}
-	gateway := cluster.Node(from)
+	gateway := cluster.GatewayID(from)
 	var former []reportedPath
 	if r.First {
 		listed := make(map[cluster.Key]bool, len(r.Paths))

@@ -19,12 +19,12 @@ const (
 
 // path is where one gateway sees a device. Every gateway keeps those of all, so it is packed into 32 bytes.
 type path struct {
-	gateway unique.Handle[cluster.Node]
+	gateway unique.Handle[cluster.GatewayID]
 	ip      [16]byte
 	port    uint16
 }
 
-func newPath(gateway cluster.Node, at netip.AddrPort) path {
+func newPath(gateway cluster.GatewayID, at netip.AddrPort) path {
 	return path{unique.Make(gateway), at.Addr().As16(), at.Port()}
 }
 
@@ -40,7 +40,7 @@ type devicePaths struct {
 }
 
 // index returns where the path of a gateway is in open, or -1. d may be nil.
-func (d *devicePaths) index(gateway cluster.Node) int {
+func (d *devicePaths) index(gateway cluster.GatewayID) int {
 	if d == nil {
 		return -1
 	}
@@ -54,7 +54,7 @@ type pathTable struct {
 }
 
 // set records where a gateway sees a device, and reports whether that is news. An invalid address closes the path.
-func (t *pathTable) set(k cluster.Key, gateway cluster.Node, at netip.AddrPort, now time.Time) (changed bool) {
+func (t *pathTable) set(k cluster.Key, gateway cluster.GatewayID, at netip.AddrPort, now time.Time) (changed bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	d := t.devices[k]
@@ -77,7 +77,7 @@ func (t *pathTable) set(k cluster.Key, gateway cluster.Node, at netip.AddrPort, 
 }
 
 // begin records where its front sees a device, unless follow has done so.
-func (t *pathTable) begin(k cluster.Key, front cluster.Node, at netip.AddrPort) {
+func (t *pathTable) begin(k cluster.Key, front cluster.GatewayID, at netip.AddrPort) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if d := t.devices[k]; d != nil && d.session == (path{}) {
@@ -87,7 +87,7 @@ func (t *pathTable) begin(k cluster.Key, front cluster.Node, at netip.AddrPort) 
 
 // follow records where its front sees a device. If that shows that the device has moved away from the path of self, it
 // closes the path and returns true. What two fronts see cannot be compared.
-func (t *pathTable) follow(k cluster.Key, front cluster.Node, at netip.AddrPort, self cluster.Node) (left bool) {
+func (t *pathTable) follow(k cluster.Key, front cluster.GatewayID, at netip.AddrPort, self cluster.GatewayID) (left bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	d := t.devices[k]
@@ -115,14 +115,14 @@ func (t *pathTable) close(k cluster.Key, i int) {
 }
 
 // gateways returns those with a path to a device, also dead ones. The slice belongs to the caller.
-func (t *pathTable) gateways(k cluster.Key) []cluster.Node {
+func (t *pathTable) gateways(k cluster.Key) []cluster.GatewayID {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	d := t.devices[k]
 	if d == nil {
 		return nil
 	}
-	out := make([]cluster.Node, len(d.open))
+	out := make([]cluster.GatewayID, len(d.open))
 	for i, p := range d.open {
 		out[i] = p.gateway.Value()
 	}
@@ -138,7 +138,7 @@ func (t *pathTable) settled(k cluster.Key, now time.Time) bool {
 }
 
 // address returns where a gateway sees a device.
-func (t *pathTable) address(k cluster.Key, gateway cluster.Node) (at netip.AddrPort, open bool) {
+func (t *pathTable) address(k cluster.Key, gateway cluster.GatewayID) (at netip.AddrPort, open bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	d := t.devices[k]
@@ -149,7 +149,7 @@ func (t *pathTable) address(k cluster.Key, gateway cluster.Node) (at netip.AddrP
 }
 
 // of returns the paths of one gateway, unsorted.
-func (t *pathTable) of(gateway cluster.Node) (paths []reportedPath) {
+func (t *pathTable) of(gateway cluster.GatewayID) (paths []reportedPath) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for k, d := range t.devices {

@@ -16,11 +16,11 @@ import (
 )
 
 func TestPathClosesWhenDeviceLeaves(t *testing.T) {
-	self, owner, other := cluster.Node{1}, cluster.Node{2}, cluster.Node{3}
+	self, owner, other := cluster.GatewayID{1}, cluster.GatewayID{2}, cluster.GatewayID{3}
 	at, k := netip.MustParseAddrPort, cluster.Key{7}
 	for name, c := range map[string]struct {
 		pinhole string
-		by      cluster.Node
+		by      cluster.GatewayID
 		seen    string // after the owner saw 192.0.2.1:1
 		closes  bool
 	}{
@@ -41,7 +41,7 @@ func TestPathClosesWhenDeviceLeaves(t *testing.T) {
 }
 
 func pathManager(tb testing.TB) *Manager {
-	self, log := cluster.Node{1}, slog.New(slog.DiscardHandler)
+	self, log := cluster.GatewayID{1}, slog.New(slog.DiscardHandler)
 	store, err := cluster.Open(cluster.Config{Node: self, Log: log})
 	if err != nil {
 		tb.Fatal(err)
@@ -56,15 +56,15 @@ func pathManager(tb testing.TB) *Manager {
 
 func TestFormerPathsExpire(t *testing.T) {
 	m, k, then := pathManager(t), cluster.Key{7}, time.Now().Add(-formerPathLife)
-	away, back := cluster.Node{2}, cluster.Node{3}
+	away, back := cluster.GatewayID{2}, cluster.GatewayID{3}
 	m.reports = newPathReports(m.self, then)
-	for _, n := range []cluster.Node{m.self, away, back} {
+	for _, n := range []cluster.GatewayID{m.self, away, back} {
 		m.setPath(k, n, netip.MustParseAddrPort("192.0.2.1:1"))
 	}
 	m.reports.onMeshEvent(mesh.Event{Kind: mesh.Down, Member: mesh.Member{ID: mesh.ID(away)}}, then)
 	m.reports.onMeshEvent(mesh.Event{Kind: mesh.Down, Member: mesh.Member{ID: mesh.ID(back)}}, then)
 	m.reports.onMeshEvent(mesh.Event{Kind: mesh.Up, Member: mesh.Member{ID: mesh.ID(back)}}, then)
-	if m.expireFormerPaths(); !slices.Equal(m.paths.gateways(k), []cluster.Node{back}) {
+	if m.expireFormerPaths(); !slices.Equal(m.paths.gateways(k), []cluster.GatewayID{back}) {
 		t.Errorf("paths of %v are left, want only that of %v", m.paths.gateways(k), back)
 	}
 }
@@ -133,12 +133,12 @@ func BenchmarkPathTable(b *testing.B) {
 	before, at := heap(), netip.MustParseAddrPort("192.0.2.1:1")
 	for i := range devices {
 		for g := range byte(4) {
-			paths.set(cluster.Key{byte(i), byte(i >> 8)}, cluster.Node{g}, at, time.Time{})
+			paths.set(cluster.Key{byte(i), byte(i >> 8)}, cluster.GatewayID{g}, at, time.Time{})
 		}
 	}
 	size := heap() - before
 	for b.Loop() {
-		paths.set(cluster.Key{}, cluster.Node{3}, at, time.Time{})
+		paths.set(cluster.Key{}, cluster.GatewayID{3}, at, time.Time{})
 	}
 	b.ReportMetric(float64(size)/devices, "B/device")
 }

@@ -14,18 +14,18 @@ import (
 
 // peers is what this gateway knows of the other gateways, from their links and heartbeats.
 type peers struct {
-	self cluster.Node
+	self cluster.GatewayID
 
 	mu        sync.Mutex // guards the fields below
-	loads     map[cluster.Node]*peerState
-	alive     map[cluster.Node]bool
-	down      map[cluster.Node]bool // were alive and are not any more
-	lost      map[cluster.Node]bool // went down without leaving, and have not synced since
-	returning map[cluster.Node]bool // were down, are alive, and have not synced yet
-	synced    map[cluster.Node]bool
-	leads     map[cluster.Node]time.Duration      // of their clocks, as last heard
-	overflows map[cluster.Node]placement.Overflow // as last heard
-	fence     fence[cluster.Node]
+	loads     map[cluster.GatewayID]*peerState
+	alive     map[cluster.GatewayID]bool
+	down      map[cluster.GatewayID]bool // were alive and are not any more
+	lost      map[cluster.GatewayID]bool // went down without leaving, and have not synced since
+	returning map[cluster.GatewayID]bool // were down, are alive, and have not synced yet
+	synced    map[cluster.GatewayID]bool
+	leads     map[cluster.GatewayID]time.Duration      // of their clocks, as last heard
+	overflows map[cluster.GatewayID]placement.Overflow // as last heard
+	fence     fence[cluster.GatewayID]
 
 	suspended time.Duration // of the host since its boot, as of the last heartbeat
 
@@ -41,18 +41,18 @@ type peerState struct {
 	clock    clockSkew
 }
 
-func newPeers(self cluster.Node) *peers {
+func newPeers(self cluster.GatewayID) *peers {
 	total, _ := suspended()
 	return &peers{
-		self: self, suspended: total, loads: map[cluster.Node]*peerState{}, syncedChanged: make(chan struct{}),
-		alive: map[cluster.Node]bool{}, down: map[cluster.Node]bool{}, lost: map[cluster.Node]bool{},
-		returning: map[cluster.Node]bool{}, synced: map[cluster.Node]bool{}, leads: map[cluster.Node]time.Duration{},
-		overflows: map[cluster.Node]placement.Overflow{},
+		self: self, suspended: total, loads: map[cluster.GatewayID]*peerState{}, syncedChanged: make(chan struct{}),
+		alive: map[cluster.GatewayID]bool{}, down: map[cluster.GatewayID]bool{}, lost: map[cluster.GatewayID]bool{},
+		returning: map[cluster.GatewayID]bool{}, synced: map[cluster.GatewayID]bool{}, leads: map[cluster.GatewayID]time.Duration{},
+		overflows: map[cluster.GatewayID]placement.Overflow{},
 	}
 }
 
 func (p *peers) onMeshEvent(e mesh.Event, now time.Time) {
-	id := cluster.Node(e.Member.ID)
+	id := cluster.GatewayID(e.Member.ID)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch e.Kind {
@@ -111,7 +111,7 @@ func (p *peers) onHeartbeat(now time.Time) (until time.Time, asleep time.Duratio
 			asleep, p.suspended = d, total
 		}
 	}
-	alive := make([]cluster.Node, 0, len(p.alive))
+	alive := make([]cluster.GatewayID, 0, len(p.alive))
 	for id := range p.alive {
 		alive = append(alive, id)
 	}
@@ -129,7 +129,7 @@ func (p *peers) hasSlept(now time.Time) bool {
 }
 
 // hasReturned reports, once, whether a peer that has just synced had been down.
-func (p *peers) hasReturned(id cluster.Node) bool {
+func (p *peers) hasReturned(id cluster.GatewayID) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	was := p.returning[id]
@@ -138,7 +138,7 @@ func (p *peers) hasReturned(id cluster.Node) bool {
 }
 
 // countSteered counts an initiation that was passed on to a peer.
-func (p *peers) countSteered(id cluster.Node, now time.Time) {
+func (p *peers) countSteered(id cluster.GatewayID, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if l := p.loads[id]; l != nil {
@@ -147,7 +147,7 @@ func (p *peers) countSteered(id cluster.Node, now time.Time) {
 }
 
 // noteLoad takes the load that a peer has told with an initiation; 0: none.
-func (p *peers) noteLoad(id cluster.Node, load int, now time.Time) {
+func (p *peers) noteLoad(id cluster.GatewayID, load int, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if l := p.loads[id]; l != nil && load > 0 {
@@ -156,7 +156,7 @@ func (p *peers) noteLoad(id cluster.Node, load int, now time.Time) {
 }
 
 // noteStopping records that a peer is stopping, before its next heartbeat says so.
-func (p *peers) noteStopping(id cluster.Node) {
+func (p *peers) noteStopping(id cluster.GatewayID) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if l := p.loads[id]; l != nil {
@@ -164,13 +164,13 @@ func (p *peers) noteStopping(id cluster.Node) {
 	}
 }
 
-func (p *peers) isAlive(id cluster.Node) bool {
+func (p *peers) isAlive(id cluster.GatewayID) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.alive[id]
 }
 
-func (p *peers) isDown(id cluster.Node) bool {
+func (p *peers) isDown(id cluster.GatewayID) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.down[id]
@@ -185,20 +185,20 @@ func (p *peers) partitionSuspected() bool {
 }
 
 // accepts reports whether a peer takes devices.
-func (p *peers) accepts(id cluster.Node) bool {
+func (p *peers) accepts(id cluster.GatewayID) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.takesDevices(id)
 }
 
 // takesDevices is accepts with p.mu held.
-func (p *peers) takesDevices(id cluster.Node) bool {
+func (p *peers) takesDevices(id cluster.GatewayID) bool {
 	l := p.loads[id]
 	return p.alive[id] && l != nil && l.Serving && !l.Draining
 }
 
 // takesSince returns since when a peer has taken devices without a break; zero: it does not take them.
-func (p *peers) takesSince(id cluster.Node) time.Time {
+func (p *peers) takesSince(id cluster.GatewayID) time.Time {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if l := p.loads[id]; l != nil {
@@ -207,14 +207,14 @@ func (p *peers) takesSince(id cluster.Node) time.Time {
 	return time.Time{}
 }
 
-func (p *peers) overflow(id cluster.Node) placement.Overflow {
+func (p *peers) overflow(id cluster.GatewayID) placement.Overflow {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.overflows[id]
 }
 
 // report returns the last load report of a peer, and false if there is none.
-func (p *peers) report(id cluster.Node) (loadReport, bool) {
+func (p *peers) report(id cluster.GatewayID) (loadReport, bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if l := p.loads[id]; l != nil {
@@ -271,11 +271,11 @@ func (p *peers) successorCandidates() []successor {
 	return out
 }
 
-func (l *peerState) candidate(id cluster.Node) placement.Candidate {
+func (l *peerState) candidate(id cluster.GatewayID) placement.Candidate {
 	return placement.Candidate{Node: id, Capacity: l.Capacity, Standby: l.Standby, Full: l.Full}
 }
 
-func (p *peers) isStandby(id cluster.Node) bool {
+func (p *peers) isStandby(id cluster.GatewayID) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	l := p.loads[id]
@@ -283,7 +283,7 @@ func (p *peers) isStandby(id cluster.Node) bool {
 }
 
 // clock returns how far a peer's wall clock is ahead of ours, and whether that is known.
-func (p *peers) clock(id cluster.Node) (time.Duration, bool) {
+func (p *peers) clock(id cluster.GatewayID) (time.Duration, bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if l := p.loads[id]; l != nil {
@@ -354,7 +354,7 @@ type Peer struct {
 }
 
 // Peer returns what is known of another gateway.
-func (m *Manager) Peer(id cluster.Node) Peer {
+func (m *Manager) Peer(id cluster.GatewayID) Peer {
 	r, reported := m.peers.report(id)
 	offset, known := m.peers.clock(id)
 	return Peer{

@@ -91,7 +91,7 @@ func (m *Manager) OnStrayPinholes(from []netip.AddrPort) {
 }
 
 // setPath records where a gateway sees a device, and reports whether that is news. An invalid address closes the path.
-func (m *Manager) setPath(k cluster.Key, gateway cluster.Node, at netip.AddrPort) (changed bool) {
+func (m *Manager) setPath(k cluster.Key, gateway cluster.GatewayID, at netip.AddrPort) (changed bool) {
 	if !m.paths.set(k, gateway, at, time.Now()) {
 		return false
 	}
@@ -134,7 +134,7 @@ func (m *Manager) answerAtPinhole(k cluster.Key, answered netip.AddrPort) {
 
 // place chooses the gateway for a new device, by the policy among those that it holds a path open to. At a first connect
 // the paths open only while the answer is under way, so its file has to tell which they will be. m.steering.mu is held.
-func (m *Manager) place(k cluster.Key, own placement.Load, now time.Time, r *rand.Rand) (target cluster.Node, here bool) {
+func (m *Manager) place(k cluster.Key, own placement.Load, now time.Time, r *rand.Rand) (target cluster.GatewayID, here bool) {
 	open := m.OpenPaths(k)
 	if len(open) == 0 || !m.paths.settled(k, time.Now()) {
 		a, _ := m.store.Access(k) // it may just have been removed
@@ -143,8 +143,8 @@ func (m *Manager) place(k cluster.Key, own placement.Load, now time.Time, r *ran
 		}
 		open = append(open, a.Backups...)
 	}
-	reaches := func(n cluster.Node) bool { return len(open) == 0 || slices.Contains(open, n) }
-	wish := m.policies.wish(k, m.self, func(n cluster.Node) bool { return n == m.self || reaches(n) || m.proxiesWell(n) })
+	reaches := func(n cluster.GatewayID) bool { return len(open) == 0 || slices.Contains(open, n) }
+	wish := m.policies.wish(k, m.self, func(n cluster.GatewayID) bool { return n == m.self || reaches(n) || m.proxiesWell(n) })
 	wish.Last = m.lastGateway(k, now)
 	if len(open) > 0 {
 		wish.Reaches = reaches
@@ -159,12 +159,12 @@ const (
 )
 
 // lastGateway returns the gateway at which the session of a device has ended; zero: none, or connectionLife has passed.
-func (m *Manager) lastGateway(k cluster.Key, now time.Time) cluster.Node {
+func (m *Manager) lastGateway(k cluster.Key, now time.Time) cluster.GatewayID {
 	if row, _ := m.table.Latest(k); row.Released && row.Endpoint.IsValid() && now.Sub(row.Handshake) < connectionLife {
 		return row.Owner
 	}
-	return cluster.Node{}
+	return cluster.GatewayID{}
 }
 
 // lives reports whether a gateway is this one or is alive.
-func (m *Manager) lives(n cluster.Node) bool { return n == m.self || m.peers.isAlive(n) }
+func (m *Manager) lives(n cluster.GatewayID) bool { return n == m.self || m.peers.isAlive(n) }

@@ -17,16 +17,16 @@ import (
 type policy struct {
 	name        string
 	preferences cluster.Preferences
-	gateways    map[cluster.Node]cluster.Gateway // only their names, and their sites if those count
+	gateways    map[cluster.GatewayID]cluster.Gateway // only their names, and their sites if those count
 }
 
 // siteOf returns the gateways at the site of one; nil: it has none.
-func (p *policy) siteOf(n cluster.Node) placement.Group {
+func (p *policy) siteOf(n cluster.GatewayID) placement.Group {
 	site := p.gateways[n].Site
 	if site == "" {
 		return nil
 	}
-	return func(n cluster.Node) bool { return p.gateways[n].Site == site }
+	return func(n cluster.GatewayID) bool { return p.gateways[n].Site == site }
 }
 
 // policies keeps the policy and the tags of devices in memory, so that neither a handshake nor a failover reads them.
@@ -110,17 +110,17 @@ func (p *policies) preferred(k cluster.Key) placement.Group {
 	if preference.Tag == "" {
 		return nil
 	}
-	return func(n cluster.Node) bool { return preference.Includes(now.gateways[n]) }
+	return func(n cluster.GatewayID) bool { return preference.Includes(now.gateways[n]) }
 }
 
 // wish returns what decides on a device that comes by way of a gateway: its preference, that gateway's site, the policy.
 // Of the first two only usable gateways count.
-func (p *policies) wish(k cluster.Key, entry cluster.Node, usable placement.Group) placement.Wish {
+func (p *policies) wish(k cluster.Key, entry cluster.GatewayID, usable placement.Group) placement.Wish {
 	now := p.current.Load()
 	w := placement.Wish{Policy: now.name}
 	for _, in := range []placement.Group{p.preferred(k), now.siteOf(entry)} {
 		if in != nil {
-			w.Groups = append(w.Groups, func(n cluster.Node) bool { return in(n) && usable(n) })
+			w.Groups = append(w.Groups, func(n cluster.GatewayID) bool { return in(n) && usable(n) })
 		}
 	}
 	return w
@@ -177,7 +177,7 @@ func (m *Manager) readPolicy() ([]cluster.Key, error) {
 		return nil, err
 	}
 	m.updateBalancers(members, balancer)
-	next := &policy{name, preferences, map[cluster.Node]cluster.Gateway{}}
+	next := &policy{name, preferences, map[cluster.GatewayID]cluster.Gateway{}}
 	for _, g := range members {
 		next.gateways[g.Node] = cluster.Gateway{Name: g.Name, Site: g.Site}
 		if g.Node == m.self {
@@ -212,7 +212,7 @@ func (m *Manager) nextOverflow(sessions int) placement.Overflow {
 }
 
 // overflowOf returns the Overflow in the last heartbeat of a gateway, dead or alive.
-func (m *Manager) overflowOf(n cluster.Node) placement.Overflow {
+func (m *Manager) overflowOf(n cluster.GatewayID) placement.Overflow {
 	if n == m.self {
 		return placement.Overflow(m.policies.overflow.Load())
 	}
@@ -226,14 +226,14 @@ func within(in placement.Group, loads []placement.Load) []placement.Load {
 
 // comesHome reports whether a device that knocks here is to leave its owner for this gateway's site. This gateway itself
 // must have room, or the device might go from one foreign gateway to another with each handshake.
-func (m *Manager) comesHome(k cluster.Key, owner cluster.Node) bool {
+func (m *Manager) comesHome(k cluster.Key, owner cluster.GatewayID) bool {
 	site := m.policies.current.Load().siteOf(m.self)
 	return site != nil && !site(owner) && m.policies.preferred(k) == nil && placement.ActiveHasRoom(m.ownLoad(), nil)
 }
 
 // homeOf returns the gateway whose site a device belongs to that knocks at all its backup gateways: that of its file, or
 // else its last owner.
-func (m *Manager) homeOf(row placement.Session) cluster.Node {
+func (m *Manager) homeOf(row placement.Session) cluster.GatewayID {
 	for _, g := range m.policies.current.Load().gateways {
 		if g.Site != "" { // else it does not matter
 			file, _ := m.store.DeviceFile(row.Device) // the device may just have been removed

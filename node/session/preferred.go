@@ -32,7 +32,7 @@ type guests struct {
 // gift is the transfer of a device to a gateway, during one unbroken time in which that took devices.
 type gift struct {
 	device cluster.Key
-	to     cluster.Node
+	to     cluster.GatewayID
 	since  time.Time
 }
 

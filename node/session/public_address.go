@@ -177,7 +177,7 @@ func (m *Manager) lookUp(ctx context.Context, name string) (addrs []netip.Addr) 
 }
 
 // addressKindOf returns the kind of a living gateway's public address.
-func (m *Manager) addressKindOf(n cluster.Node) addressKind {
+func (m *Manager) addressKindOf(n cluster.GatewayID) addressKind {
 	if n != m.self {
 		r, _ := m.peers.report(n)
 		return r.Address
@@ -206,20 +206,20 @@ func (m *Manager) hasPrivateEndpoint(row placement.Session) bool {
 
 // allowsDirect reports whether a gateway's public address allows it to send to the device of a row without a proxy. A device
 // whose front is gone has nothing to lose.
-func (m *Manager) allowsDirect(n cluster.Node, row placement.Session, pinhole bool) bool {
+func (m *Manager) allowsDirect(n cluster.GatewayID, row placement.Session, pinhole bool) bool {
 	kind, source := m.addressKindOf(n), row.Endpoint.Addr()
 	return kind == 0 || !source.Is4() || m.losesFront(row) ||
 		kind.allowsDirect(position{m.hasPrivateEndpoint(row), isPrivate(source), pinhole})
 }
 
 // maySendDirectly is allowsDirect with the paths that are open now.
-func (m *Manager) maySendDirectly(n cluster.Node, row placement.Session) bool {
+func (m *Manager) maySendDirectly(n cluster.GatewayID, row placement.Session) bool {
 	_, open := m.paths.address(row.Device, n)
 	return m.allowsDirect(n, row, open)
 }
 
 // mayAnswerDirectly is allowsDirect for a device whose initiation has come from an address, so that its paths may be about to open.
-func (m *Manager) mayAnswerDirectly(n cluster.Node, last placement.Session, from netip.AddrPort) bool {
+func (m *Manager) mayAnswerDirectly(n cluster.GatewayID, last placement.Session, from netip.AddrPort) bool {
 	last.Endpoint = from
 	return m.addressKindOf(n) == 0 || m.allowsDirect(n, last, m.hasPinhole(last.Device, n))
 }

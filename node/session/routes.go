@@ -17,7 +17,7 @@ import (
 const strayTime = time.Second
 
 // frontOf returns the gateway that has the address to which the device of a row sends. It does not take m.mu.
-func (m *Manager) frontOf(row placement.Session) cluster.Node {
+func (m *Manager) frontOf(row placement.Session) cluster.GatewayID {
 	return cmp.Or(m.holderOf(row), row.Front())
 }
 
@@ -32,7 +32,7 @@ func (m *Manager) Pinned(row placement.Session) bool {
 // latestAt returns the latest row of a device whose initiation comes from an address to the gateway front, at its
 // address local. The way of the initiation decides whether the device is pinned. So the row names that gateway and
 // local, and its endpoint is the source if TCP or loopback is involved.
-func (m *Manager) latestAt(k cluster.Key, from netip.AddrPort, front cluster.Node, local netip.Addr) placement.Session {
+func (m *Manager) latestAt(k cluster.Key, from netip.AddrPort, front cluster.GatewayID, local netip.Addr) placement.Session {
 	last, _ := m.table.Latest(k)
 	last.Proxy, last.Local = front, local
 	if last.Device = k; vpn.IsStream(from) || vpn.IsStream(last.Endpoint) {
@@ -89,7 +89,7 @@ func (m *Manager) initiate(row placement.Session) {
 
 // routeThrough returns the route through front, which has passed an authentic message of a device here over the mesh. That
 // happens when the device has a new port, or its proxy has restarted. The zero Route leaves the device where it is.
-func (m *Manager) routeThrough(front cluster.Node, k cluster.Key, d datagram) vpn.Route {
+func (m *Manager) routeThrough(front cluster.GatewayID, k cluster.Key, d datagram) vpn.Route {
 	m.mu.Lock()
 	is := m.ownershipOf(k)
 	m.mu.Unlock()
@@ -109,13 +109,13 @@ func (m *Manager) routeThrough(front cluster.Node, k cluster.Key, d datagram) vp
 }
 
 // hasPinhole reports whether a device holds a path open to a gateway, or is about to by its file.
-func (m *Manager) hasPinhole(k cluster.Key, gateway cluster.Node) bool {
+func (m *Manager) hasPinhole(k cluster.Key, gateway cluster.GatewayID) bool {
 	_, open := m.paths.address(k, gateway)
 	return open || m.fileNames(k, gateway)
 }
 
 // fileNames reports whether the last file of a device has a gateway as a backup gateway.
-func (m *Manager) fileNames(k cluster.Key, gateway cluster.Node) bool {
+func (m *Manager) fileNames(k cluster.Key, gateway cluster.GatewayID) bool {
 	a, err := m.store.Access(k)
 	return err == nil && slices.Contains(a.Backups, gateway)
 }
@@ -124,7 +124,7 @@ func (m *Manager) fileNames(k cluster.Key, gateway cluster.Node) bool {
 // latest row, from the source of its initiation.
 func (m *Manager) placeReachably(
 	last placement.Session, from netip.AddrPort, own placement.Load, now time.Time, r *rand.Rand,
-) (target cluster.Node, here bool) {
+) (target cluster.GatewayID, here bool) {
 	target, here = m.place(last.Device, own, now, r)
 	if here {
 		return target, true
@@ -146,7 +146,7 @@ func (m *Manager) placeReachably(
 // m.mu is held.
 func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 	last, _ := m.table.Latest(e.Device)
-	known, proxy := last.RoamingAt(e.Endpoint), cluster.Node(e.Proxy)
+	known, proxy := last.RoamingAt(e.Endpoint), cluster.GatewayID(e.Proxy)
 	served := last.Owner == m.self && !last.Released
 	_, invited := m.invited[e.Device]
 	invited = invited || served && !last.Proxy.IsZero()
@@ -223,7 +223,7 @@ func (m *Manager) confirmMiss(k cluster.Key) {
 
 // hasOtherPath reports whether a proxied device can do without its proxy, at another owner that takes devices.
 func (m *Manager) hasOtherPath(row placement.Session) bool {
-	return !m.Pinned(row) && slices.ContainsFunc(m.paths.gateways(row.Device), func(n cluster.Node) bool {
+	return !m.Pinned(row) && slices.ContainsFunc(m.paths.gateways(row.Device), func(n cluster.GatewayID) bool {
 		return n != row.Owner && n != row.Proxy && m.peers.accepts(n) && m.maySendDirectly(n, row)
 	})
 }
@@ -248,7 +248,7 @@ func (m *Manager) leaveProxies(ctx context.Context) {
 }
 
 // keepPinned keeps a pinned device here, and reports so, if a successor cannot reach it even through this gateway.
-func (m *Manager) keepPinned(k cluster.Key, successor cluster.Node) bool {
+func (m *Manager) keepPinned(k cluster.Key, successor cluster.GatewayID) bool {
 	row, _ := m.table.Own(k)
 	follows := (!m.Pinned(row) || m.reaches(row)(successor)) && m.maySendDirectly(successor, row)
 	if follows || m.frontOf(row) != m.self || m.CanProxy(successor) || m.Has(Stopping) {
@@ -262,9 +262,9 @@ func (m *Manager) keepPinned(k cluster.Key, successor cluster.Node) bool {
 
 // becomesProxy reports whether this gateway becomes the proxy of a transferred device that still sends here, instead of
 // taking it back. Other successors with an open path are tried first. m.mu is held.
-func (m *Manager) becomesProxy(k cluster.Key, successor cluster.Node) bool {
+func (m *Manager) becomesProxy(k cluster.Key, successor cluster.GatewayID) bool {
 	row, _ := m.table.Owner(k)
-	untried := func(n cluster.Node) bool {
+	untried := func(n cluster.GatewayID) bool {
 		return n != successor && m.peers.accepts(n) && !slices.Contains(m.missed[k], n) && m.maySendDirectly(n, row)
 	}
 	return row.Proxy == m.self && (m.Pinned(row) || !slices.ContainsFunc(m.paths.gateways(k), untried))

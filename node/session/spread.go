@@ -46,14 +46,14 @@ func (m *Manager) spread(ctx context.Context) {
 }
 
 // newcomers returns the times of admission of the members that have joined lately, and after this gateway.
-func (m *Manager) newcomers() map[cluster.Node]time.Time {
+func (m *Manager) newcomers() map[cluster.GatewayID]time.Time {
 	own, _, err := m.store.Admitted(m.self)
 	all, err2 := m.store.Admissions()
 	if err = cmp.Or(err, err2); err != nil {
 		m.log.Error("read admissions", "err", err)
 		return nil
 	}
-	admitted := map[cluster.Node]time.Time{}
+	admitted := map[cluster.GatewayID]time.Time{}
 	for _, a := range all {
 		if a.At.After(own.At) && m.store.Now().Sub(a.At) < spreadUntil {
 			admitted[cluster.NodeOf(a.Key)] = a.At

@@ -40,13 +40,13 @@ type sessionStats struct {
 	Since     int64          `cbor:"6,keyasint,omitempty"` // seconds since 1970; 0: unknown
 	Silent    bool           `cbor:"7,keyasint,omitempty"` // not heard for silentAfter
 
-	gateway cluster.Node // that says so
+	gateway cluster.GatewayID // that says so
 }
 
 // Stats is what the gateways said of their sessions at one moment. The zero value has no answers.
 type Stats struct {
 	sessions map[cluster.Key]sessionStats
-	answered map[cluster.Node]bool
+	answered map[cluster.GatewayID]bool
 	problems map[cluster.Key][]string
 	reused   bool // see Reuse
 }
@@ -82,7 +82,7 @@ func (m *Manager) Connected() map[cluster.Key]placement.Session {
 }
 
 // ConnectedAt returns the gateway that serves a device, as far as the session table tells.
-func (m *Manager) ConnectedAt(k cluster.Key) (gateway cluster.Node, ok bool) {
+func (m *Manager) ConnectedAt(k cluster.Key) (gateway cluster.GatewayID, ok bool) {
 	row, owned := m.table.Owner(k)
 	return row.Owner, owned && m.isConnected(row, m.store.Now())
 }
@@ -116,14 +116,14 @@ func (m *Manager) Served() int {
 // Device is the session of one device.
 type Device struct {
 	Connected        bool
-	CutOff           bool           // a gateway has its keys, but the gateway that it sends to is dead
-	Silent           bool           // Connected, but not heard for silentAfter
-	Gateway          cluster.Node   // valid if Connected
-	Endpoint         netip.AddrPort // valid if Connected
-	Handshake        time.Time      // the last one; zero: none is known
-	Since            time.Time      // from when Gateway has served it; zero: unknown
-	RxBytes, TxBytes uint64         // since the last handshake or takeover; 0 if its gateway did not answer
-	Problems         []string       // of its alarms
+	CutOff           bool              // a gateway has its keys, but the gateway that it sends to is dead
+	Silent           bool              // Connected, but not heard for silentAfter
+	Gateway          cluster.GatewayID // valid if Connected
+	Endpoint         netip.AddrPort    // valid if Connected
+	Handshake        time.Time         // the last one; zero: none is known
+	Since            time.Time         // from when Gateway has served it; zero: unknown
+	RxBytes, TxBytes uint64            // since the last handshake or takeover; 0 if its gateway did not answer
+	Problems         []string          // of its alarms
 }
 
 // Device joins the session table with stats. Where the gateway of a device did not answer, the table must do.
@@ -178,7 +178,7 @@ func (m *Manager) Stats(ctx context.Context, devices ...cluster.Key) Stats {
 		}
 	}
 	_ = g.Wait() // no error is returned
-	stats := Stats{sessions: map[cluster.Key]sessionStats{}, answered: map[cluster.Node]bool{m.self: true}}
+	stats := Stats{sessions: map[cluster.Key]sessionStats{}, answered: map[cluster.GatewayID]bool{m.self: true}}
 	stats.problems = m.problems()
 	for _, s := range m.ownSessionStats(devices) {
 		stats.sessions[s.Device] = s
@@ -188,9 +188,9 @@ func (m *Manager) Stats(ctx context.Context, devices ...cluster.Key) Stats {
 			m.log.Debug("no session statistics from a gateway", "id", member.ID, "err", errs[i])
 			continue
 		}
-		stats.answered[cluster.Node(member.ID)] = true
+		stats.answered[cluster.GatewayID(member.ID)] = true
 		for _, s := range answers[i] {
-			s.gateway = cluster.Node(member.ID)
+			s.gateway = cluster.GatewayID(member.ID)
 			if old, ok := stats.sessions[s.Device]; !ok || s.Handshake.After(old.Handshake) {
 				stats.sessions[s.Device] = s
 			}

@@ -35,7 +35,7 @@ const (
 
 // decision is where the last initiation of a device was sent.
 type decision struct {
-	target cluster.Node
+	target cluster.GatewayID
 	epoch  uint64         // of the device's table row then; a greater one shows that the target answered
 	from   netip.AddrPort // of the last initiation
 	at     time.Time      // of the last initiation
@@ -44,7 +44,7 @@ type decision struct {
 
 // destination is the gateway that answers an initiation.
 type destination struct {
-	gateway cluster.Node
+	gateway cluster.GatewayID
 	remote  bool // another gateway, to which the initiation is passed on
 }
 
@@ -55,21 +55,21 @@ type handshakeRequest struct {
 	now          time.Time
 	owner        placement.Session // valid if owned
 	owned        bool
-	successor    cluster.Node            // that this gateway transferred the device to; zero: none
-	accepts      func(cluster.Node) bool // whether a gateway takes devices
-	moveToActive bool                    // its owner is a standby gateway, and an active one has room
-	comesHome    bool                    // see Manager.comesHome
+	successor    cluster.GatewayID            // that this gateway transferred the device to; zero: none
+	accepts      func(cluster.GatewayID) bool // whether a gateway takes devices
+	moveToActive bool                         // its owner is a standby gateway, and an active one has room
+	comesHome    bool                         // see Manager.comesHome
 }
 
 // steering decides which gateway answers an initiation. It remembers its decisions, and which devices are being answered
 // here. It has no clock and does no I/O.
 type steering struct {
-	self cluster.Node
+	self cluster.GatewayID
 
 	mu                sync.Mutex // guards the fields below
 	decisions         map[cluster.Key]decision
 	pendingHandshakes map[cluster.Key]pendingHandshake
-	steeredConfirmed  map[cluster.Node]uint64 // devices confirmed here, by the gateway that passed them on
+	steeredConfirmed  map[cluster.GatewayID]uint64 // devices confirmed here, by the gateway that passed them on
 	lastExpiry        time.Time
 	rnd               *rand.Rand
 	placer            *placement.Placer
@@ -77,16 +77,16 @@ type steering struct {
 
 // pendingHandshake is a device that was answered and has not confirmed yet.
 type pendingHandshake struct {
-	from  cluster.Node // that passed the initiation on; this gateway if the device sent it here
+	from  cluster.GatewayID // that passed the initiation on; this gateway if the device sent it here
 	until time.Time
 }
 
-func newSteering(self cluster.Node, seed uint64) *steering {
+func newSteering(self cluster.GatewayID, seed uint64) *steering {
 	return &steering{
 		self:              self,
 		decisions:         map[cluster.Key]decision{},
 		pendingHandshakes: map[cluster.Key]pendingHandshake{},
-		steeredConfirmed:  map[cluster.Node]uint64{},
+		steeredConfirmed:  map[cluster.GatewayID]uint64{},
 		rnd:               rand.New(rand.NewPCG(seed, 0)),
 		placer:            placement.NewPlacer(self),
 	}
@@ -101,7 +101,7 @@ func newSteering(self cluster.Node, seed uint64) *steering {
 //	answered here, no other owner since ─────────────► here
 //	owner accepts devices, need not move ────────────► the owner
 //	otherwise ───────────────────────────────────────► place
-func (s *steering) decide(request handshakeRequest, place func(answering int, r *rand.Rand) (cluster.Node, bool)) destination {
+func (s *steering) decide(request handshakeRequest, place func(answering int, r *rand.Rand) (cluster.GatewayID, bool)) destination {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.expire(request.now)
@@ -140,14 +140,14 @@ func (s *steering) decide(request handshakeRequest, place func(answering int, r 
 }
 
 // caller chooses the gateway that calls a device.
-func (s *steering) caller(w placement.Wish, loads []placement.Load) (cluster.Node, bool) {
+func (s *steering) caller(w placement.Wish, loads []placement.Load) (cluster.GatewayID, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.placer.Caller(w, loads)
 }
 
 // remember records a decision. s.mu is held.
-func (s *steering) remember(device cluster.Key, target cluster.Node, epoch uint64, from netip.AddrPort, now time.Time) {
+func (s *steering) remember(device cluster.Key, target cluster.GatewayID, epoch uint64, from netip.AddrPort, now time.Time) {
 	s.decisions[device] = decision{target: target, epoch: epoch, from: from, at: now, until: now.Add(decisionTTL)}
 	if target == s.self {
 		s.pendingHandshakes[device] = pendingHandshake{s.self, now.Add(pendingTTL)}
@@ -155,7 +155,7 @@ func (s *steering) remember(device cluster.Key, target cluster.Node, epoch uint6
 }
 
 // ownedElsewhere reports whether another gateway owns the device and accepts devices.
-func (r *handshakeRequest) ownedElsewhere(self cluster.Node) bool {
+func (r *handshakeRequest) ownedElsewhere(self cluster.GatewayID) bool {
 	return r.owned && r.owner.Owner != self && r.accepts(r.owner.Owner)
 }
 
@@ -170,7 +170,7 @@ func (s *steering) answerHere(device cluster.Key, epoch uint64, from netip.AddrP
 // row says who answered: the target may have died between its answer and telling the others. Such a device sends to the
 // dead gateway for good, for its client followed the answer. rowOf returns a device's table row.
 func (s *steering) unconfirmed(
-	down cluster.Node, now time.Time, rowOf func(cluster.Key) placement.Session,
+	down cluster.GatewayID, now time.Time, rowOf func(cluster.Key) placement.Session,
 ) map[cluster.Key]placement.Session {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -195,7 +195,7 @@ func (s *steering) forget(device cluster.Key) {
 }
 
 // acceptSteered records that a device is answered here because another gateway passed its initiation on.
-func (s *steering) acceptSteered(device cluster.Key, from cluster.Node, now time.Time) {
+func (s *steering) acceptSteered(device cluster.Key, from cluster.GatewayID, now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.expire(now)
@@ -314,7 +314,7 @@ func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool
 	owner, owned := m.table.Owner(device)
 	to, _ := m.forwarder.successor(device)
 	last := m.latestAt(device, from, m.self, route.Local)
-	accepts := func(n cluster.Node) bool {
+	accepts := func(n cluster.GatewayID) bool {
 		return m.peers.accepts(n) && (m.CanProxy(n) ||
 			!m.Pinned(last) && (m.mayAnswerDirectly(n, last, from) || !placement.ActiveHasRoom(m.ownLoad(), nil)))
 	}
@@ -322,7 +322,7 @@ func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool
 		device: device, from: from, now: now, owner: owner, owned: owned, successor: to, accepts: accepts,
 		moveToActive: owned && m.shouldMoveToActive(owner.Owner, now), comesHome: owned && m.comesHome(device, owner.Owner),
 	}
-	d := m.steering.decide(request, func(answering int, r *rand.Rand) (cluster.Node, bool) {
+	d := m.steering.decide(request, func(answering int, r *rand.Rand) (cluster.GatewayID, bool) {
 		own := m.ownLoad()
 		own.Sessions += answering
 		return m.placeReachably(last, from, own, now, r)
@@ -364,7 +364,7 @@ func (m *Manager) onInitiation(_ context.Context, from mesh.ID, payload []byte) 
 	if err := cbor.Unmarshal(payload, &i); err != nil || !i.valid() {
 		return nil, errors.New("not an initiation")
 	}
-	m.peers.noteLoad(cluster.Node(from), i.Load, m.now())
+	m.peers.noteLoad(cluster.GatewayID(from), i.Load, m.now())
 	if i.Returned {
 		m.count.add(&m.count.Returned)
 		owner, _ := m.table.Owner(i.Device)
@@ -373,9 +373,9 @@ func (m *Manager) onInitiation(_ context.Context, from mesh.ID, payload []byte) 
 		i.Returned = true
 		return nil, m.sendInitiation(from, i)
 	} else {
-		m.steering.acceptSteered(i.Device, cluster.Node(from), m.now())
+		m.steering.acceptSteered(i.Device, cluster.GatewayID(from), m.now())
 	}
-	m.engine.Inject(i.Device, i.Initiation, m.answerRoute(i, cluster.Node(from)))
+	m.engine.Inject(i.Device, i.Initiation, m.answerRoute(i, cluster.GatewayID(from)))
 	return nil, nil
 }
 
@@ -414,7 +414,7 @@ func (m *Manager) isStandby() bool {
 }
 
 // shouldMoveToActive reports whether the owner of a device is a standby gateway although an active one has room.
-func (m *Manager) shouldMoveToActive(owner cluster.Node, now time.Time) bool {
+func (m *Manager) shouldMoveToActive(owner cluster.GatewayID, now time.Time) bool {
 	if owner == m.self && !m.isStandby() || owner != m.self && !m.peers.isStandby(owner) {
 		return false
 	}

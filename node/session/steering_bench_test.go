@@ -17,17 +17,17 @@ func BenchmarkDecide(b *testing.B) {
 	for _, n := range []int{2, 16, 64} {
 		for _, known := range []bool{true, false} {
 			b.Run(fmt.Sprintf("peers=%d/known=%t", n, known), func(b *testing.B) {
-				self := cluster.Node{1}
+				self := cluster.GatewayID{1}
 				peers := make([]placement.Load, n)
 				for i := range peers {
-					peers[i] = placement.Load{Node: cluster.Node{2, byte(i)}, Sessions: 100 + i, Capacity: 1000}
+					peers[i] = placement.Load{Node: cluster.GatewayID{2, byte(i)}, Sessions: 100 + i, Capacity: 1000}
 				}
-				place := func(answering int, r *rand.Rand) (cluster.Node, bool) {
+				place := func(answering int, r *rand.Rand) (cluster.GatewayID, bool) {
 					return placement.Choose(placement.Load{Node: self, Sessions: 150 + answering, Capacity: 1000}, peers, r)
 				}
 				s := newSteering(self, 1)
 				now := time.Unix(5000, 0)
-				k := handshakeRequest{accepts: func(cluster.Node) bool { return true }}
+				k := handshakeRequest{accepts: func(cluster.GatewayID) bool { return true }}
 				b.ReportAllocs()
 				for i := 0; b.Loop(); i++ {
 					device := uint64(i)

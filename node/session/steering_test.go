@@ -11,20 +11,20 @@ import (
 )
 
 func TestSteering(t *testing.T) {
-	self, b, c := cluster.Node{1}, cluster.Node{2}, cluster.Node{3}
+	self, b, c := cluster.GatewayID{1}, cluster.GatewayID{2}, cluster.GatewayID{3}
 	device := cluster.Key{9}
 	t0 := time.Unix(5000, 0)
-	everyone := func(cluster.Node) bool { return true }
-	nobody := func(cluster.Node) bool { return false }
-	to := func(target cluster.Node) func(int, *rand.Rand) (cluster.Node, bool) {
-		return func(int, *rand.Rand) (cluster.Node, bool) { return target, target == self }
+	everyone := func(cluster.GatewayID) bool { return true }
+	nobody := func(cluster.GatewayID) bool { return false }
+	to := func(target cluster.GatewayID) func(int, *rand.Rand) (cluster.GatewayID, bool) {
+		return func(int, *rand.Rand) (cluster.GatewayID, bool) { return target, target == self }
 	}
-	never := func(int, *rand.Rand) (cluster.Node, bool) {
+	never := func(int, *rand.Rand) (cluster.GatewayID, bool) {
 		t.Helper()
 		t.Error("placement was asked though something older decides")
 		return self, true
 	}
-	owner := func(n cluster.Node, epoch uint64) placement.Session {
+	owner := func(n cluster.GatewayID, epoch uint64) placement.Session {
 		return placement.Session{Device: device, Owner: n, Epoch: epoch}
 	}
 
@@ -79,7 +79,7 @@ func TestSteering(t *testing.T) {
 		}
 		// Its decided target died, another has it since.
 		s.decide(handshakeRequest{device: cluster.Key{7}, now: t0, accepts: everyone}, to(b))
-		alive := func(n cluster.Node) bool { return n == c }
+		alive := func(n cluster.GatewayID) bool { return n == c }
 		k = handshakeRequest{device: cluster.Key{7}, now: t0.Add(time.Minute), accepts: alive, owned: true, owner: owner(c, 1)}
 		if v := s.decide(k, never); v.gateway != c {
 			t.Fatalf("%+v, want its living owner", v)
@@ -124,7 +124,7 @@ func TestSteering(t *testing.T) {
 		}
 	})
 	t.Run("served by a standby", func(t *testing.T) {
-		for _, standby := range []cluster.Node{self, c} {
+		for _, standby := range []cluster.GatewayID{self, c} {
 			s := newSteering(self, 1)
 			k := handshakeRequest{device: device, now: t0, accepts: everyone, owned: true, owner: owner(standby, 1), moveToActive: true}
 			if v := s.decide(k, to(b)); !v.remote || v.gateway != b {
@@ -142,7 +142,7 @@ func TestSteering(t *testing.T) {
 		s.acceptSteered(cluster.Key{8}, c, t0)
 		asked := false
 		s.decide(handshakeRequest{device: device, now: t0.Add(decisionTTL + 2*time.Second), accepts: everyone},
-			func(answering int, _ *rand.Rand) (cluster.Node, bool) {
+			func(answering int, _ *rand.Rand) (cluster.GatewayID, bool) {
 				asked = true
 				if answering != 0 {
 					t.Error("a device is being answered for ever")
@@ -157,7 +157,7 @@ func TestSteering(t *testing.T) {
 
 // What others sent is counted when it is confirmed, once, and told to them.
 func TestCounts(t *testing.T) {
-	self, b := cluster.Node{1}, cluster.Node{2}
+	self, b := cluster.GatewayID{1}, cluster.GatewayID{2}
 	t0 := time.Unix(5000, 0)
 	s := newSteering(self, 1)
 	s.acceptSteered(cluster.Key{1}, b, t0)

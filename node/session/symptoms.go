@@ -40,7 +40,7 @@ const turnWindow = time.Minute
 
 // turns follows the addresses at which a device confirms new keys.
 type turns struct {
-	front       cluster.Node
+	front       cluster.GatewayID
 	index       uint32
 	at          time.Time // of the last keys
 	last, other netip.AddrPort

@@ -53,7 +53,7 @@ func TestTurns(t *testing.T) {
 		got := false
 		for i, r := range strings.Fields(tt.rows) {
 			at := netip.AddrPortFrom(netip.AddrFrom4([4]byte{r[1]}), uint16(r[2]))
-			row := placement.Session{Owner: cluster.Node{r[0]}, Endpoint: at, Index: uint32(r[3])}
+			row := placement.Session{Owner: cluster.GatewayID{r[0]}, Endpoint: at, Index: uint32(r[3])}
 			got = seen.observe(row, time.Unix(int64(i)*tt.gap, 0)) || got
 		}
 		if got != tt.want {

@@ -41,9 +41,9 @@ type transferRequest struct {
 
 // rowRoute is the route in a table row.
 type rowRoute struct {
-	Endpoint netip.AddrPort `cbor:"1,keyasint"`
-	Local    netip.Addr     `cbor:"2,keyasint"`
-	Proxy    cluster.Node   `cbor:"3,keyasint"`
+	Endpoint netip.AddrPort    `cbor:"1,keyasint"`
+	Local    netip.Addr        `cbor:"2,keyasint"`
+	Proxy    cluster.GatewayID `cbor:"3,keyasint"`
 }
 
 var errTransfer = errors.New("session transfer is out of bounds")
@@ -62,7 +62,7 @@ func decodeTransfer(b []byte) (r transferRequest, err error) {
 }
 
 // requestTransfer sends sessions to a gateway and returns which of them it took.
-func (m *Manager) requestTransfer(ctx context.Context, to cluster.Node, r transferRequest) ([]bool, error) {
+func (m *Manager) requestTransfer(ctx context.Context, to cluster.GatewayID, r transferRequest) ([]bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, transferTimeout)
 	defer cancel()
 	b, err := cbor.Marshal(r)
@@ -95,7 +95,7 @@ func (m *Manager) onTransfer(_ context.Context, from mesh.ID, payload []byte) ([
 		return nil, errors.New("does not accept devices now")
 	}
 	if r.Stopping {
-		m.peers.noteStopping(cluster.Node(from))
+		m.peers.noteStopping(cluster.GatewayID(from))
 	}
 	if err := m.engine.ImportFlows(r.Flows); err != nil {
 		m.log.Debug("flows refused", "err", err)
@@ -109,13 +109,13 @@ func (m *Manager) onTransfer(_ context.Context, from mesh.ID, payload []byte) ([
 			m.log.Debug("session copy refused", "err", err)
 			continue
 		}
-		if r.Final && !m.mayTransfer(cluster.Node(from), k) {
-			m.log.Debug("device belongs to another gateway", "device", k, "from", cluster.Node(from))
+		if r.Final && !m.mayTransfer(cluster.GatewayID(from), k) {
+			m.log.Debug("device belongs to another gateway", "device", k, "from", cluster.GatewayID(from))
 			continue
 		}
 		taken[i] = true
 		if r.Final {
-			sessions = append(sessions, r.row(i, cluster.Node(from), m.rowOf(k)))
+			sessions = append(sessions, r.row(i, cluster.GatewayID(from), m.rowOf(k)))
 		}
 	}
 	if r.Final {
@@ -129,13 +129,13 @@ func (m *Manager) onTransfer(_ context.Context, from mesh.ID, payload []byte) ([
 }
 
 // mayTransfer reports whether a gateway may transfer a device to this one: no other gateway that is alive owns it.
-func (m *Manager) mayTransfer(from cluster.Node, k cluster.Key) bool {
+func (m *Manager) mayTransfer(from cluster.GatewayID, k cluster.Key) bool {
 	s, owned := m.table.Owner(k)
 	return !owned || s.Owner == from || s.Owner != m.self && !m.peers.isAlive(s.Owner)
 }
 
 // row returns the sender's row for export i of a final request. The one that is known here may be older.
-func (r transferRequest) row(i int, from cluster.Node, known placement.Session) placement.Session {
+func (r transferRequest) row(i int, from cluster.GatewayID, known placement.Session) placement.Session {
 	known.Owner, known.Epoch = from, max(known.Epoch, r.Epochs[i])
 	if i < len(r.Routes) && zoneless(r.Routes[i].Endpoint, r.Routes[i].Local) {
 		known.Endpoint, known.Local, known.Proxy = r.Routes[i].Endpoint, r.Routes[i].Local, r.Routes[i].Proxy

@@ -20,7 +20,7 @@ const (
 )
 
 // holderOf returns who holds the virtual address to which the device of a row sends; zero: nobody, or it is none.
-func (m *Manager) holderOf(row placement.Session) cluster.Node {
+func (m *Manager) holderOf(row placement.Session) cluster.GatewayID {
 	v, _ := m.cfg.Virtual.Lookup(row.Local)
 	return v.Holder
 }
@@ -28,9 +28,9 @@ func (m *Manager) holderOf(row placement.Session) cluster.Node {
 // firstSuccessor returns the gateway to which the device of a row sends once its owner is gone. The answer is the same
 // before and after a virtual address moves. It returns the owner if no gateway comes first. That includes a holder's
 // devices with other open paths, which spread over all gateways.
-func (m *Manager) firstSuccessor(row placement.Session) cluster.Node {
+func (m *Manager) firstSuccessor(row placement.Session) cluster.GatewayID {
 	v, virtual := m.cfg.Virtual.Lookup(row.Local)
-	other := func(n cluster.Node) bool { return !n.IsZero() && n != row.Owner }
+	other := func(n cluster.GatewayID) bool { return !n.IsZero() && n != row.Owner }
 	switch {
 	case !virtual:
 	case row.Proxy.IsZero() && !row.Roaming.IgnoresPaths() && slices.ContainsFunc(m.OpenPaths(row.Device), other):
@@ -57,7 +57,7 @@ func (m *Manager) leftByAddress(row placement.Session) bool { return m.frontOf(r
 
 // awaitsHolderLoop reports whether a datagram came to another gateway only because a virtual address has moved there,
 // while the old route still works. Answers by the new one would arrive before its channel is open.
-func (m *Manager) awaitsHolderLoop(own placement.Session, front cluster.Node, d datagram) bool {
+func (m *Manager) awaitsHolderLoop(own placement.Session, front cluster.GatewayID, d datagram) bool {
 	return m.IsVirtual(own.Local) && d.Local == own.Local && d.From == own.Endpoint && front != own.Front() && m.lives(own.Front())
 }
 

@@ -30,7 +30,7 @@ import (
 
 // Config is what a Manager needs. All fields are required.
 type Config struct {
-	Self  cluster.Node
+	Self  cluster.GatewayID
 	Store *cluster.Store
 	// Keys returns secrets that all members have, and no evicted gateway.
 	Keys func() ([][32]byte, error)
@@ -61,7 +61,7 @@ type Manager struct {
 // New returns a Manager that follows the store.
 func New(cfg Config) *Manager {
 	m := &Manager{cfg: cfg, store: cfg.Store, limits: newLimits(cfg.Now), offboardDue: make(chan struct{}, 1)}
-	m.contacts.heard = map[cluster.Node]bool{}
+	m.contacts.heard = map[cluster.GatewayID]bool{}
 	m.faults.byMethod = map[string]*directory.Fault{}
 	m.faults.ofOwners = map[string][]api.Check{}
 	m.followMembers()

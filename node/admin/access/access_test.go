@@ -34,13 +34,13 @@ func withGateway(t *testing.T, test func(*testing.T, gateway)) {
 	defer func() { membership.PasswordMemory = was }()
 	synctest.Test(t, func(t *testing.T) {
 		log := slog.New(slog.DiscardHandler)
-		store, err := cluster.Open(cluster.Config{Node: cluster.Node{1}, Log: log})
+		store, err := cluster.Open(cluster.Config{Node: cluster.GatewayID{1}, Log: log})
 		must(t, err)
 		defer store.Close()
 		go store.Run(t.Context())
 		must(t, store.SetSettings(t.Context(), map[string][]byte{"pool": []byte("10.0.0.0/24"), "ula": []byte("fd00::/64")}))
 		m := New(Config{
-			Self: cluster.Node{1}, Store: store, Keys: func() ([][32]byte, error) { return [][32]byte{{7}}, nil },
+			Self: cluster.GatewayID{1}, Store: store, Keys: func() ([][32]byte, error) { return [][32]byte{{7}}, nil },
 			Spread: func(context.Context) {}, Now: time.Now, Log: log, Warn: log.Warn,
 		})
 		test(t, gateway{m, t, api.WithCaller(t.Context(), api.Caller{Address: netip.MustParseAddr("192.0.2.1")})})

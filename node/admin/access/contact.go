@@ -15,12 +15,12 @@ const contactLimit = 10 * time.Minute
 // contacts knows which members this gateway does not hear.
 type contacts struct {
 	mu      sync.Mutex // guards the fields below
-	heard   map[cluster.Node]bool
-	unheard map[cluster.Node]time.Time // since when; has every other member, also those that are heard
+	heard   map[cluster.GatewayID]bool
+	unheard map[cluster.GatewayID]time.Time // since when; has every other member, also those that are heard
 }
 
 // OnContact is told when this gateway has caught up with another one, and when it has lost it.
-func (m *Manager) OnContact(n cluster.Node, heard bool) {
+func (m *Manager) OnContact(n cluster.GatewayID, heard bool) {
 	c := &m.contacts
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -40,7 +40,7 @@ func (m *Manager) followMembers() {
 	c := &m.contacts
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	unheard := map[cluster.Node]time.Time{}
+	unheard := map[cluster.GatewayID]time.Time{}
 	for _, a := range all {
 		n := cluster.NodeOf(a.Key)
 		if since, known := c.unheard[n]; known {
@@ -66,7 +66,7 @@ func (c *contacts) lostAfter(made, now time.Time) bool {
 
 // hearsMajority reports whether self and the members that it hears are more than half of all. Of two equal halves, the one
 // with the lowest ID counts as the majority, so at most one side of a split has it.
-func (c *contacts) hearsMajority(self cluster.Node) bool {
+func (c *contacts) hearsMajority(self cluster.GatewayID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	heard, lowest := 1, self

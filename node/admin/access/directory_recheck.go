@@ -98,8 +98,8 @@ func (m *Manager) recheckDirectory(ctx context.Context, r recheckRound) error {
 }
 
 // recheckers returns this gateway and the gateways that it hears.
-func (m *Manager) recheckers() []cluster.Node {
-	all := []cluster.Node{m.cfg.Self}
+func (m *Manager) recheckers() []cluster.GatewayID {
+	all := []cluster.GatewayID{m.cfg.Self}
 	m.contacts.mu.Lock()
 	defer m.contacts.mu.Unlock()
 	for n := range m.contacts.unheard {
@@ -111,12 +111,12 @@ func (m *Manager) recheckers() []cluster.Node {
 }
 
 // rechecker chooses by rendezvous hashing. The choice changes with the round, as not every gateway may reach the directory.
-func rechecker(gateways []cluster.Node, round time.Time) cluster.Node {
-	weight := func(n cluster.Node) []byte {
+func rechecker(gateways []cluster.GatewayID, round time.Time) cluster.GatewayID {
+	weight := func(n cluster.GatewayID) []byte {
 		sum := sha256.Sum256(fmt.Append(nil, n, round.Unix()))
 		return sum[:]
 	}
-	return slices.MaxFunc(gateways, func(a, b cluster.Node) int { return bytes.Compare(weight(a), weight(b)) })
+	return slices.MaxFunc(gateways, func(a, b cluster.GatewayID) int { return bytes.Compare(weight(a), weight(b)) })
 }
 
 // question is a standing that a directory is asked about: that of a login, of an owner, or of both.

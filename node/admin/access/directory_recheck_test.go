@@ -309,7 +309,7 @@ func TestMinorityUsesOnlyNewTokens(t *testing.T) {
 		p := g.newProvider()
 		p.addOwners("anna", "bob")
 		g.skip(time.Second)
-		g.contacts.unheard = map[cluster.Node]time.Time{{2}: g.cfg.Now(), {3}: g.cfg.Now()}
+		g.contacts.unheard = map[cluster.GatewayID]time.Time{{2}: g.cfg.Now(), {3}: g.cfg.Now()}
 		p.logIn("anna", "anna!")
 		p.round("anna bob")
 		if got := fmt.Sprint(p.spent); got != "map[anna!:true]" {
@@ -324,13 +324,13 @@ func TestOneSideOfASplitHasTheMajority(t *testing.T) {
 		for split := range 1 << members { // bit i is the side of member i
 			var sides [2]bool
 			for i := range members {
-				c := contacts{heard: map[cluster.Node]bool{}, unheard: map[cluster.Node]time.Time{}}
+				c := contacts{heard: map[cluster.GatewayID]bool{}, unheard: map[cluster.GatewayID]time.Time{}}
 				for j := range members {
-					if n := (cluster.Node{byte(j)}); j != i {
+					if n := (cluster.GatewayID{byte(j)}); j != i {
 						c.unheard[n], c.heard[n] = time.Time{}, split>>i&1 == split>>j&1
 					}
 				}
-				if c.hearsMajority(cluster.Node{byte(i)}) {
+				if c.hearsMajority(cluster.GatewayID{byte(i)}) {
 					sides[split>>i&1] = true
 				}
 			}

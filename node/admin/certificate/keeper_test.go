@@ -34,7 +34,7 @@ func newGateway(t *testing.T) *gateway {
 		Identity: ed25519.NewKeyFromSeed(make([]byte, 32)), Data: t.TempDir(), Log: slog.New(slog.DiscardHandler),
 		Now: func() time.Time { return time.Now().Add(time.Duration(g.ahead.Load())) },
 	}
-	g.Store = must(cluster.Open(cluster.Config{Node: cluster.Node{1}, Log: g.Log}))
+	g.Store = must(cluster.Open(cluster.Config{Node: cluster.GatewayID{1}, Log: g.Log}))
 	background(t, func(ctx context.Context) { _ = g.Store.Run(ctx); _ = g.Store.Close() })
 	return g
 }

@@ -21,7 +21,7 @@ const (
 // alert is something that an administrator should know. It is listed until some time after it was resolved.
 type alert struct {
 	kind     alertKind
-	peer     cluster.Node
+	peer     cluster.GatewayID
 	text     string
 	since    time.Time
 	resolved time.Time // zero: it is active
@@ -39,7 +39,7 @@ type alertLog struct {
 }
 
 // set raises or resolves an alert. ok is false if nothing changed by that.
-func (l *alertLog) set(kind alertKind, peer cluster.Node, active bool, text string, now time.Time) (changed alert, ok bool) {
+func (l *alertLog) set(kind alertKind, peer cluster.GatewayID, active bool, text string, now time.Time) (changed alert, ok bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	i := slices.IndexFunc(l.list, func(a alert) bool { return a.kind == kind && a.peer == peer && a.resolved.IsZero() })

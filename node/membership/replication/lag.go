@@ -23,7 +23,7 @@ const (
 // lagTable follows how far each member is with the cluster's configuration.
 type lagTable struct {
 	mu    sync.Mutex // guards peers
-	peers map[cluster.Node]*lag
+	peers map[cluster.GatewayID]*lag
 }
 
 // lag is how far one member is.
@@ -111,16 +111,16 @@ func (l *lag) hasDiverged(ours []byte, now time.Time) bool {
 
 // update takes in what the mesh knows of all members and forgets gateways that are no longer members. It returns a copy.
 func (t *lagTable) update(
-	members []cluster.Node, progress []mesh.Progress, ours []byte, isBehind func([]byte) bool,
-	revocations func(n cluster.Node, digest, upTo []byte) int, now time.Time,
-) map[cluster.Node]lag {
-	linked := map[cluster.Node]mesh.Progress{}
+	members []cluster.GatewayID, progress []mesh.Progress, ours []byte, isBehind func([]byte) bool,
+	revocations func(n cluster.GatewayID, digest, upTo []byte) int, now time.Time,
+) map[cluster.GatewayID]lag {
+	linked := map[cluster.GatewayID]mesh.Progress{}
 	for _, p := range progress {
-		linked[cluster.Node(p.Peer)] = p
+		linked[cluster.GatewayID(p.Peer)] = p
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	peers, out := map[cluster.Node]*lag{}, map[cluster.Node]lag{}
+	peers, out := map[cluster.GatewayID]*lag{}, map[cluster.GatewayID]lag{}
 	for _, n := range members {
 		l := t.peers[n]
 		if l == nil {

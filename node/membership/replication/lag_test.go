@@ -11,7 +11,7 @@ import (
 func TestAlerts(t *testing.T) {
 	var a alertLog
 	now := time.Unix(1000, 0)
-	one, two := cluster.Node{1}, cluster.Node{2}
+	one, two := cluster.GatewayID{1}, cluster.GatewayID{2}
 	if _, changed := a.set(alertLag, one, false, "x", now); changed {
 		t.Error("an alert that was not active is resolved")
 	}
@@ -35,7 +35,7 @@ func TestAlerts(t *testing.T) {
 		t.Errorf("%d kept after a day, want those that are active", n)
 	}
 	for i := range 2 * maxAlerts {
-		peer := cluster.Node{3, byte(i), byte(i >> 8)}
+		peer := cluster.GatewayID{3, byte(i), byte(i >> 8)}
 		a.set(alertPush, peer, true, "", now)
 		a.set(alertPush, peer, false, "", now)
 	}

@@ -31,7 +31,7 @@ const (
 
 // Config is what a Monitor works with. All of it is required.
 type Config struct {
-	Self  cluster.Node
+	Self  cluster.GatewayID
 	Store *cluster.Store
 	Mesh  *mesh.Mesh
 	// Horizon is how long a gateway that is away keeps deletions from being forgotten.
@@ -70,7 +70,7 @@ func (m *Monitor) watch(ctx context.Context) {
 	}
 	tick := time.NewTicker(lagInterval)
 	defer tick.Stop()
-	repaired := map[cluster.Node]time.Time{}
+	repaired := map[cluster.GatewayID]time.Time{}
 	for {
 		select {
 		case <-ctx.Done():
@@ -95,13 +95,13 @@ func (m *Monitor) watch(ctx context.Context) {
 }
 
 // measure returns how far all other members are, and resolves the alerts about gateways that are members no longer.
-func (m *Monitor) measure() map[cluster.Node]lag {
+func (m *Monitor) measure() map[cluster.GatewayID]lag {
 	admissions, err := m.cfg.Store.Admissions()
 	if err != nil {
 		m.cfg.Log.Error("read admissions", "err", err)
 		return nil
 	}
-	var others []cluster.Node
+	var others []cluster.GatewayID
 	for _, a := range admissions {
 		if node := cluster.NodeOf(a.Key); node != m.cfg.Self {
 			others = append(others, node)
@@ -116,7 +116,7 @@ func (m *Monitor) measure() map[cluster.Node]lag {
 		cells, _, err := m.cfg.Store.Missing(digest)
 		return err == nil && cells > 0
 	}
-	revocations := func(peer cluster.Node, digest, upTo []byte) int {
+	revocations := func(peer cluster.GatewayID, digest, upTo []byte) int {
 		n, _ := m.cfg.Store.MissingRevocations(peer, digest, upTo) // isBehind has read the digest
 		return n
 	}
@@ -124,7 +124,7 @@ func (m *Monitor) measure() map[cluster.Node]lag {
 }
 
 // alert raises or resolves an alert. It is logged and published only when that changes.
-func (m *Monitor) alert(kind alertKind, peer cluster.Node, active bool, text string) {
+func (m *Monitor) alert(kind alertKind, peer cluster.GatewayID, active bool, text string) {
 	a, changed := m.alerts.set(kind, peer, active, text, time.Now())
 	if !changed {
 		return
@@ -210,7 +210,7 @@ func (m *Monitor) Status() (api.Sync, error) {
 }
 
 // Peers returns those of Status, without passing over the deletions. names are those of the gateways.
-func (m *Monitor) Peers(names map[cluster.Node]string) (all []api.SyncPeer, err error) {
+func (m *Monitor) Peers(names map[cluster.GatewayID]string) (all []api.SyncPeer, err error) {
 	all = []api.SyncPeer{}
 	for node, l := range m.measure() {
 		p := api.SyncPeer{
@@ -234,7 +234,7 @@ func (m *Monitor) Peers(names map[cluster.Node]string) (all []api.SyncPeer, err 
 }
 
 // Alerts returns those of Status, without reading the store. names are those of the gateways.
-func (m *Monitor) Alerts(names map[cluster.Node]string) []api.Alert {
+func (m *Monitor) Alerts(names map[cluster.GatewayID]string) []api.Alert {
 	all := []api.Alert{}
 	for _, a := range m.alerts.recent(time.Now()) {
 		x := api.Alert{Kind: string(a.kind), Gateway: names[a.peer], ID: a.peer.String(), Text: a.text, Since: second(a.since)}

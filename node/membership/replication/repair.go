@@ -45,7 +45,7 @@ type page struct {
 }
 
 // Repair exchanges with a peer the cells in which both differ, both ways. Of two repairs at a time the second fails.
-func (m *Monitor) Repair(ctx context.Context, peer cluster.Node) (r api.Resynced, err error) {
+func (m *Monitor) Repair(ctx context.Context, peer cluster.GatewayID) (r api.Resynced, err error) {
 	ctx, cancel := context.WithTimeout(ctx, repairTimeout)
 	defer cancel()
 	if r.Buckets, r.Received, err = m.fetch(ctx, peer); err != nil {
@@ -63,7 +63,7 @@ func (m *Monitor) Repair(ctx context.Context, peer cluster.Node) (r api.Resynced
 
 // fetch merges what a peer has in the buckets that differ. It returns how many differ and how many entities changed
 // here.
-func (m *Monitor) fetch(ctx context.Context, peer cluster.Node) (differ, changed int, err error) {
+func (m *Monitor) fetch(ctx context.Context, peer cluster.GatewayID) (differ, changed int, err error) {
 	if !m.repairing.TryLock() {
 		return 0, 0, errRunning
 	}
@@ -151,7 +151,7 @@ func (m *Monitor) onPage(_ context.Context, _ mesh.ID, body []byte) ([]byte, err
 func (m *Monitor) onRepair(ctx context.Context, from mesh.ID, _ []byte) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, repairTimeout)
 	defer cancel()
-	_, changed, err := m.fetch(ctx, cluster.Node(from))
+	_, changed, err := m.fetch(ctx, cluster.GatewayID(from))
 	if err != nil {
 		return nil, err
 	}

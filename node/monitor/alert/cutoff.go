@@ -53,7 +53,7 @@ func (m *Manager) judgeReach(found map[key]problem, next *alarmClock) (doubt boo
 }
 
 // onRefused notes that a gateway refuses this one, and so is not down.
-func (m *Manager) onRefused(id cluster.Node) {
+func (m *Manager) onRefused(id cluster.GatewayID) {
 	delete(m.deaths, id)
 	if e := m.ledger.firing(key{Rule: ruleDown, Gateway: id}); e != nil && e.Raised.By == m.cfg.Self {
 		m.solve(e)

@@ -116,7 +116,7 @@ func (m *Manager) nextGroup(r receiver, o *outbox, next *alarmClock) []*entry {
 	if o.items = items; o.busy {
 		return nil
 	}
-	delay := gatherTime + time.Duration(m.rank(cluster.Node{}))*rankStep
+	delay := gatherTime + time.Duration(m.rank(cluster.GatewayID{}))*rankStep
 	for _, first := range all {
 		n := byAlert[first]
 		if !next.reached(items[n].due.Add(delay)) || !next.reached(items[n].retry) {

@@ -48,7 +48,7 @@ type goodbye struct {
 func (m *Manager) lookIfDue() {
 	m.mu.Lock()
 	doubt := m.cutOff || time.Now().Before(m.doubtEnds)
-	due, all, shared := !time.Now().Before(m.nextLook), m.settings.rules, m.rank(cluster.Node{}) == 0
+	due, all, shared := !time.Now().Before(m.nextLook), m.settings.rules, m.rank(cluster.GatewayID{}) == 0
 	if due {
 		m.nextLook = time.Now().Add(lookPeriod)
 	}
@@ -59,7 +59,7 @@ func (m *Manager) lookIfDue() {
 	own, others := m.cfg.Look(Query{Shared: shared, Threshold: all.threshold})
 	own = slices.DeleteFunc(own, func(c api.Check) bool { return doubt && c.Name == checkIsolated }) // ruleCutOff says it
 	found := problemsOf(all, m.cfg.Self, own)
-	maps.Copy(found, problemsOf(all, cluster.Node{}, others))
+	maps.Copy(found, problemsOf(all, cluster.GatewayID{}, others))
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.looked, m.shared = found, shared
@@ -77,7 +77,7 @@ func (m *Manager) lookWithin(d time.Duration) {
 var thing = regexp.MustCompile(`"([^"]+)"|^device (\S+ is \S+)`)
 
 // problemsOf joins the checks that fall under one rule.
-func problemsOf(all rules, gateway cluster.Node, checks []api.Check) map[key]problem {
+func problemsOf(all rules, gateway cluster.GatewayID, checks []api.Check) map[key]problem {
 	found := map[key]problem{}
 	for _, c := range checks {
 		r := all.of(c)
@@ -102,7 +102,7 @@ func problemsOf(all rules, gateway cluster.Node, checks []api.Check) map[key]pro
 func (m *Manager) problems() map[key]problem {
 	found := map[key]problem{}
 	for k, p := range m.looked {
-		if m.settings.rules.named(k.Rule).Enabled && (k.Gateway == m.cfg.Self || m.rank(cluster.Node{}) == 0) {
+		if m.settings.rules.named(k.Rule).Enabled && (k.Gateway == m.cfg.Self || m.rank(cluster.GatewayID{}) == 0) {
 			found[k] = p
 		}
 	}
@@ -166,7 +166,7 @@ func (m *Manager) judge(next *alarmClock) {
 }
 
 // departed reports whether a gateway was a member. Of one that has just joined, the store may know nothing yet.
-func (m *Manager) departed(id cluster.Node) bool {
+func (m *Manager) departed(id cluster.GatewayID) bool {
 	if _, member := m.settings.members[id]; member || id.IsZero() {
 		return false
 	}
@@ -192,7 +192,7 @@ func (m *Manager) othersHave(k key) bool {
 func (m *Manager) decides(e *entry, r rule) bool {
 	switch {
 	case !e.Key.isGone() && e.Key.Gateway.IsZero():
-		return r.Name != "" && m.shared && m.rank(cluster.Node{}) == 0
+		return r.Name != "" && m.shared && m.rank(cluster.GatewayID{}) == 0
 	case !e.Key.isGone():
 		return e.Key.Gateway == m.cfg.Self && m.looked != nil
 	case e.Raised.By == m.cfg.Self:

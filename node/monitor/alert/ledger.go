@@ -30,9 +30,9 @@ const (
 
 // key names a problem.
 type key struct {
-	Rule    string       `cbor:"1,keyasint"`
-	Gateway cluster.Node `cbor:"2,keyasint"`           // zero: the whole cluster
-	Thing   string       `cbor:"3,keyasint,omitempty"` // a network, a receiver, an unknown check
+	Rule    string            `cbor:"1,keyasint"`
+	Gateway cluster.GatewayID `cbor:"2,keyasint"`           // zero: the whole cluster
+	Thing   string            `cbor:"3,keyasint,omitempty"` // a network, a receiver, an unknown check
 }
 
 func (k key) isGone() bool { return k.Rule == ruleDown || k.Rule == ruleCutOff || k.Rule == ruleAbsent }
@@ -52,14 +52,14 @@ type entry struct {
 
 // raised is what the gateway knew that raised an alert. Of several the first counts.
 type raised struct {
-	Since    int64        `cbor:"1,keyasint"` // milliseconds since 1970
-	By       cluster.Node `cbor:"2,keyasint"`
-	Run      uint64       `cbor:"3,keyasint,omitempty"` // of the gateway that is gone; 0: unknown
-	Category string       `cbor:"4,keyasint"`
-	Severity string       `cbor:"5,keyasint"`
-	Name     string       `cbor:"6,keyasint,omitempty"` // of Key.Gateway
-	Text     string       `cbor:"7,keyasint"`
-	Hint     string       `cbor:"8,keyasint,omitempty"`
+	Since    int64             `cbor:"1,keyasint"` // milliseconds since 1970
+	By       cluster.GatewayID `cbor:"2,keyasint"`
+	Run      uint64            `cbor:"3,keyasint,omitempty"` // of the gateway that is gone; 0: unknown
+	Category string            `cbor:"4,keyasint"`
+	Severity string            `cbor:"5,keyasint"`
+	Name     string            `cbor:"6,keyasint,omitempty"` // of Key.Gateway
+	Text     string            `cbor:"7,keyasint"`
+	Hint     string            `cbor:"8,keyasint,omitempty"`
 }
 
 // told is what a receiver has heard of an alert.
@@ -228,4 +228,4 @@ func (l *ledger) prune(now time.Time) {
 	}
 }
 
-func compareNodes(a, b cluster.Node) int { return slices.Compare(a[:], b[:]) }
+func compareNodes(a, b cluster.GatewayID) int { return slices.Compare(a[:], b[:]) }

@@ -14,7 +14,7 @@ import (
 )
 
 func raisedAt(at time.Time, by byte) raised {
-	return raised{Since: at.UnixMilli(), By: cluster.Node{by}, Category: "disk", Severity: critical, Text: "full"}
+	return raised{Since: at.UnixMilli(), By: cluster.GatewayID{by}, Category: "disk", Severity: critical, Text: "full"}
 }
 
 func TestCopiesMergeInAnyOrder(t *testing.T) {
@@ -56,7 +56,7 @@ func TestLedgerIsBoundedAndRepeatsNoID(t *testing.T) {
 }
 
 func TestEveryProblemHasARule(t *testing.T) {
-	found := problemsOf(catalogue, cluster.Node{}, []api.Check{
+	found := problemsOf(catalogue, cluster.GatewayID{}, []api.Check{
 		{Name: "disk", Result: api.OK},
 		{Name: "new", Result: api.Warn, Text: "one\n"},
 		{Name: "new", Result: api.Warn, Text: "two"},
@@ -100,10 +100,10 @@ func FuzzUpdate(f *testing.F) {
 }
 
 func TestDeathThatOthersHaveReported(t *testing.T) {
-	dead := cluster.Node{2}
+	dead := cluster.GatewayID{2}
 	m := &Manager{
-		ledger: newLedger("c"), deaths: map[cluster.Node]death{dead: {run: 7}},
-		settings: &settings{rules: catalogue, members: map[cluster.Node]string{dead: "b"}},
+		ledger: newLedger("c"), deaths: map[cluster.GatewayID]death{dead: {run: 7}},
+		settings: &settings{rules: catalogue, members: map[cluster.GatewayID]string{dead: "b"}},
 	}
 	e := entry{Key: key{Rule: ruleDown, Gateway: dead}, Episode: 1, Raised: raisedAt(time.Now(), 1), Solved: 1}
 	for _, run := range []uint64{5, 7} {

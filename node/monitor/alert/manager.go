@@ -24,7 +24,7 @@ import (
 
 // Config is what a Manager needs. All fields are required.
 type Config struct {
-	Self    cluster.Node
+	Self    cluster.GatewayID
 	Cluster string // its name
 	Store   *cluster.Store
 	File    string // of the ledger
@@ -40,7 +40,7 @@ type Config struct {
 	// Look returns the checks of this gateway, and those of the cluster. It may call the Manager.
 	Look func(Query) (own, shared []api.Check)
 	// Moves returns the last moves of devices.
-	Moves func(names map[cluster.Node]string) []api.Move
+	Moves func(names map[cluster.GatewayID]string) []api.Move
 }
 
 // Query says which checks are wanted.
@@ -63,12 +63,12 @@ type Manager struct {
 	mu        sync.Mutex // guards the fields below
 	settings  *settings  // replaced, never changed; under reading, too
 	ledger    *ledger
-	peers     map[cluster.Node]*peer   // that are linked
-	deaths    map[cluster.Node]death   // that this gateway has seen, and that have no alert yet
-	goodbyes  map[cluster.Node]goodbye // the last that this gateway has heard from each
-	started   time.Time                // when Run began, or the process last woke from a stall
-	cutOff    bool                     // as of the last pass, see judgeReach
-	doubtEnds time.Time                // of what it sees of the cluster, after it was outnumbered
+	peers     map[cluster.GatewayID]*peer   // that are linked
+	deaths    map[cluster.GatewayID]death   // that this gateway has seen, and that have no alert yet
+	goodbyes  map[cluster.GatewayID]goodbye // the last that this gateway has heard from each
+	started   time.Time                     // when Run began, or the process last woke from a stall
+	cutOff    bool                          // as of the last pass, see judgeReach
+	doubtEnds time.Time                     // of what it sees of the cluster, after it was outnumbered
 	nextLook  time.Time
 	looked    map[key]problem      // as of the last look
 	shared    bool                 // the last look included the cluster's checks
@@ -84,8 +84,8 @@ func New(cfg Config) *Manager {
 		cfg: cfg, run: rand.Uint64() | 1,
 		wakeup: make(chan struct{}, 1), unsaved: make(chan struct{}, 1),
 		settings: &settings{rules: catalogue}, ledger: newLedger(cfg.Cluster),
-		peers: map[cluster.Node]*peer{}, deaths: map[cluster.Node]death{}, gone: map[string]time.Time{}, outboxes: map[string]*outbox{},
-		goodbyes: map[cluster.Node]goodbye{},
+		peers: map[cluster.GatewayID]*peer{}, deaths: map[cluster.GatewayID]death{}, gone: map[string]time.Time{}, outboxes: map[string]*outbox{},
+		goodbyes: map[cluster.GatewayID]goodbye{},
 	}
 	m.stale.Store(true)
 	m.load()

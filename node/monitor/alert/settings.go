@@ -49,7 +49,7 @@ func (r receiver) public() api.Receiver {
 
 // settings is what the store says.
 type settings struct {
-	members   map[cluster.Node]string // their names
+	members   map[cluster.GatewayID]string // their names
 	rules     rules
 	receivers []receiver
 	suspended []string // names of receivers that do not count
@@ -80,7 +80,7 @@ func readSettings(store *cluster.Store) (*settings, error) {
 	if err := cmp.Or(err1, err2, err3); err != nil {
 		return nil, err
 	}
-	s := &settings{members: map[cluster.Node]string{}, rules: slices.Clone(catalogue)}
+	s := &settings{members: map[cluster.GatewayID]string{}, rules: slices.Clone(catalogue)}
 	for _, a := range admissions {
 		id := cluster.NodeOf(a.Key)
 		s.members[id] = notify.Line(cmp.Or(names[id], a.Name, id.String()), 63)

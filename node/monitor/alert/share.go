@@ -75,7 +75,7 @@ func (m *Manager) OnPeer(e mesh.Event, draining, doubtful bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	defer wake(m.wakeup)
-	id := cluster.Node(e.Member.ID)
+	id := cluster.GatewayID(e.Member.ID)
 	switch p := m.peers[id]; e.Kind {
 	case mesh.Up, mesh.Synced: // also after a link was replaced, which may lead to another process
 		fresh := &peer{unsent: map[string]bool{}}
@@ -115,8 +115,8 @@ func (m *Manager) OnPeer(e mesh.Event, draining, doubtful bool) {
 }
 
 // living returns the gateways that take part, this one included.
-func (m *Manager) living() []cluster.Node {
-	all := []cluster.Node{m.cfg.Self}
+func (m *Manager) living() []cluster.GatewayID {
+	all := []cluster.GatewayID{m.cfg.Self}
 	for id, p := range m.peers {
 		if p.answered {
 			all = append(all, id)
@@ -126,8 +126,8 @@ func (m *Manager) living() []cluster.Node {
 }
 
 // rank returns how many living gateways but one come before this one; -1 if that one is this one.
-func (m *Manager) rank(but cluster.Node) int {
-	all := slices.DeleteFunc(m.living(), func(id cluster.Node) bool { return id == but })
+func (m *Manager) rank(but cluster.GatewayID) int {
+	all := slices.DeleteFunc(m.living(), func(id cluster.GatewayID) bool { return id == but })
 	slices.SortFunc(all, compareNodes)
 	return slices.Index(all, m.cfg.Self)
 }
@@ -163,7 +163,7 @@ func (m *Manager) share(ctx context.Context, tasks *sync.WaitGroup, next *alarmC
 	}
 }
 
-func (m *Manager) call(ctx context.Context, to cluster.Node, p *peer, u update, ids []string) {
+func (m *Manager) call(ctx context.Context, to cluster.GatewayID, p *peer, u update, ids []string) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	b, err := m.cfg.Call(ctx, mesh.ID(to), Kind, encode(u))
@@ -199,7 +199,7 @@ func (m *Manager) OnCall(_ context.Context, from mesh.ID, payload []byte) ([]byt
 	for _, key := range u.Reached {
 		m.reached(key)
 	}
-	if p := m.peers[cluster.Node(from)]; p != nil && !u.More {
+	if p := m.peers[cluster.GatewayID(from)]; p != nil && !u.More {
 		p.heard = true
 	}
 	return encode(update{Run: m.run}), nil

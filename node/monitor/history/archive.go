@@ -43,7 +43,7 @@ func (r retention) steps(d day) int {
 // archive is all that this gateway knows: blocks on disk, and the rows in memory that are to be folded into them.
 type archive struct {
 	dir  string
-	self cluster.Node
+	self cluster.GatewayID
 
 	mu       sync.RWMutex // guards the fields below, and the files
 	blocks   map[blockID]summary
@@ -55,7 +55,7 @@ type archive struct {
 
 // openArchive reads a directory, which may be missing. It removes what a crash has left, and blocks that it cannot open:
 // other gateways have copies. The archive can be used also after an error.
-func openArchive(dir string, self cluster.Node) (*archive, error) {
+func openArchive(dir string, self cluster.GatewayID) (*archive, error) {
 	a := &archive{
 		dir: dir, self: self, blocks: map[blockID]summary{}, head: map[blockID]map[series]row{},
 		journal: journal{path: filepath.Join(dir, "journal_"+self.String())},
@@ -111,7 +111,7 @@ func (a *archive) withBlock(id blockID, f func(*block) error) error {
 }
 
 // add merges the records of a gateway into the head.
-func (a *archive) add(gateway cluster.Node, records []record) {
+func (a *archive) add(gateway cluster.GatewayID, records []record) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for _, r := range records {
@@ -149,7 +149,7 @@ func (a *archive) trusted(today day) day {
 	a.mu.RLock()
 	defer a.mu.RUnlock()
 	oldest, days := today+1, 0
-	for _, id := range slices.Backward(a.within(cluster.Node{}, 0, today)) {
+	for _, id := range slices.Backward(a.within(cluster.GatewayID{}, 0, today)) {
 		if id.Day < oldest && days < 3 {
 			oldest, days = id.Day, days+1
 		}
@@ -282,7 +282,7 @@ type dayRow struct {
 
 // read returns the rows of a series, of one gateway or of all if that is zero, oldest first. It leaves out what it cannot read,
 // and returns the first such error too.
-func (a *archive) read(s series, gateway cluster.Node, first, last day) (rows []dayRow, err error) {
+func (a *archive) read(s series, gateway cluster.GatewayID, first, last day) (rows []dayRow, err error) {
 	a.mu.RLock()
 	defer a.mu.RUnlock()
 	for _, id := range a.within(gateway, first, last) {
@@ -306,7 +306,7 @@ func (a *archive) read(s series, gateway cluster.Node, first, last day) (rows []
 }
 
 // within returns the blocks on disk or in the head that read selects. a.mu is held.
-func (a *archive) within(gateway cluster.Node, first, last day) []blockID {
+func (a *archive) within(gateway cluster.GatewayID, first, last day) []blockID {
 	ids := slices.AppendSeq(slices.Collect(maps.Keys(a.blocks)), maps.Keys(a.head))
 	ids = slices.DeleteFunc(ids, func(id blockID) bool {
 		return id.Day < first || id.Day > last || !gateway.IsZero() && id.Gateway != gateway

@@ -27,7 +27,7 @@ func BenchmarkNinetyDays(b *testing.B) {
 	keep := g.retention()
 	for d := keep.first; d <= dayOf(time.Now()); d++ {
 		dead, noon := int(d)%3, d.start().Add(12*time.Hour).UnixMilli()
-		records := map[cluster.Node][]record{}
+		records := map[cluster.GatewayID][]record{}
 		add := func(gateway int, s series, from, to int, events ...Event) {
 			r := row{First: from, Events: events, Points: make([]byte, 0, (to-from)*pointSize)}
 			for range 2 * (to - from) {
@@ -39,11 +39,11 @@ func BenchmarkNinetyDays(b *testing.B) {
 					Endpoint: netip.AddrPortFrom(netip.AddrFrom4([4]byte{192, 0, 2, byte(s)}), uint16(s>>8)),
 				}}
 			}
-			node := cluster.Node{byte(gateway + 1)}
+			node := cluster.GatewayID{byte(gateway + 1)}
 			records[node] = append(records[node], record{Day: d, Series: s, Row: r})
 		}
 		for i := range 3 {
-			add(i, gatewaySeries, 0, fineSteps, Event{Time: noon, Kind: api.MoveFailover, Gateway: cluster.Node{byte(dead + 1)}, Devices: 1})
+			add(i, gatewaySeries, 0, fineSteps, Event{Time: noon, Kind: api.MoveFailover, Gateway: cluster.GatewayID{byte(dead + 1)}, Devices: 1})
 			add(i, connectedSeries, 0, fineSteps)
 		}
 		for i, k := range keys {
@@ -81,7 +81,7 @@ func BenchmarkNinetyDays(b *testing.B) {
 	}
 	b.Run("fold", func(b *testing.B) { // of a whole day of one gateway
 		for b.Loop() {
-			g.archive.add(cluster.Node{1}, []record{{Day: dayOf(time.Now()), Row: pointRow(0, 1, 1)}})
+			g.archive.add(cluster.GatewayID{1}, []record{{Day: dayOf(time.Now()), Row: pointRow(0, 1, 1)}})
 			if err := g.archive.fold(keep); err != nil {
 				b.Fatal(err)
 			}

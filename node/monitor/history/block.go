@@ -38,7 +38,7 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 type blockID struct {
 	_       struct{} `cbor:",toarray"`
 	Day     day
-	Gateway cluster.Node
+	Gateway cluster.GatewayID
 }
 
 func (id blockID) String() string {

@@ -34,7 +34,7 @@ const (
 )
 
 type received struct {
-	from    cluster.Node
+	from    cluster.GatewayID
 	records []record
 }
 
@@ -118,7 +118,7 @@ func (h *History) onRecords(_ context.Context, from mesh.ID, payload []byte) ([]
 	today := dayOf(h.cfg.Now())
 	records = slices.DeleteFunc(records, func(r record) bool { return r.Day < today-1 || r.Day > today+1 })
 	select { // not into the archive, which a fold holds for long: more urgent messages wait behind this one
-	case h.inbox <- received{cluster.Node(from), records}:
+	case h.inbox <- received{cluster.GatewayID(from), records}:
 	default:
 	}
 	wake(h.wakeup)
@@ -202,9 +202,9 @@ func (h *History) fetchLoop(ctx context.Context) error {
 // fetch merges a peer's blocks where they differ from ours, the newest first. It leaves out those of a
 // third gateway that can be asked itself. One block that fails keeps no other away.
 func (h *History) fetch(ctx context.Context, from mesh.ID) (failed error) {
-	third := map[cluster.Node]bool{}
+	third := map[cluster.GatewayID]bool{}
 	for _, m := range h.mesh.Members() {
-		third[cluster.Node(m.ID)] = m.Linked && m.ID != from
+		third[cluster.GatewayID(m.ID)] = m.Linked && m.ID != from
 	}
 	for before := (blockID{Day: dayOf(h.cfg.Now()) + 2}); ; {
 		var page []listed

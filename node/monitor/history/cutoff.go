@@ -58,7 +58,7 @@ func cutOffAt(all []Incident, replaced []bool, i int) (cut Incident, ok bool) {
 		case len(witnesses) == 0, started && e.Gateway == gateway:
 			return cut, false
 		case started:
-			witnesses = slices.DeleteFunc(witnesses, func(n cluster.Node) bool { return n == e.Gateway })
+			witnesses = slices.DeleteFunc(witnesses, func(n cluster.GatewayID) bool { return n == e.Gateway })
 		case e.Kind == api.EventUp && e.By[0] == gateway && slices.Contains(witnesses, e.Gateway):
 			cut.Until = e.Time
 			return cut, true
@@ -69,7 +69,7 @@ func cutOffAt(all []Incident, replaced []bool, i int) (cut Incident, ok bool) {
 
 // markReplaced marks the loss and the return of each link between the two sides, and what only repeats them.
 func markReplaced(all []Incident, replaced []bool, cut Incident) {
-	type link struct{ from, to cluster.Node }
+	type link struct{ from, to cluster.GatewayID }
 	lost, back := map[link]bool{}, map[link]bool{}
 	for i := from(all, cut.Time-sameEvent.Milliseconds()); i < len(all) && all[i].Time <= cut.Until+2*sameEvent.Milliseconds(); i++ {
 		e := all[i]

@@ -28,7 +28,7 @@ const (
 
 // Config is what a History needs. All fields are required.
 type Config struct {
-	Self   cluster.Node
+	Self   cluster.GatewayID
 	Dir    string // made when there is something to write
 	Limits func() Limits
 	// Spare returns the bytes that may still be written to the volume. If it is negative, the history frees as many.

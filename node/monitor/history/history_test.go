@@ -48,7 +48,7 @@ func gateways(t testing.TB, n int) (list []*gateway) {
 
 func (g *gateway) open() {
 	g.History = New(Config{
-		Self: cluster.Node(g.id), Dir: g.dir, Log: slog.New(slog.DiscardHandler),
+		Self: cluster.GatewayID(g.id), Dir: g.dir, Log: slog.New(slog.DiscardHandler),
 		Limits: func() Limits { g.mu.Lock(); defer g.mu.Unlock(); return g.limits },
 		Spare:  func() int64 { return g.volume.Load() - g.Size() },
 		Now:    func() time.Time { return time.Now().Add(time.Duration(g.skew.Load())) },
@@ -341,8 +341,8 @@ func TestUnwritableDirectory(t *testing.T) {
 }
 
 func TestViewsAreJoined(t *testing.T) {
-	a, b, c := cluster.Node{1}, cluster.Node{2}, cluster.Node{3}
-	at := func(by cluster.Node, events ...Event) dayRow {
+	a, b, c := cluster.GatewayID{1}, cluster.GatewayID{2}, cluster.GatewayID{3}
+	at := func(by cluster.GatewayID, events ...Event) dayRow {
 		return dayRow{blockID: blockID{Gateway: by}, row: row{Events: events}}
 	}
 	failed := func(ms int64) Event { return Event{Time: ms, Kind: api.EventFailed, Gateway: a} }

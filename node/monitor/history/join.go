@@ -24,8 +24,8 @@ const staleStay = FineStep + time.Minute
 // Incident is an event as all gateways together recorded it. Devices is their sum, Gap the longest.
 type Incident struct {
 	Event
-	By    []cluster.Node // that recorded it; of a move: that took the devices
-	Until int64          // the end of an api.EventCutOff, like Time
+	By    []cluster.GatewayID // that recorded it; of a move: that took the devices
+	Until int64               // the end of an api.EventCutOff, like Time
 }
 
 func byTime(a, b Incident) int { return cmp.Compare(a.Time, b.Time) }
@@ -36,14 +36,14 @@ func joinEvents(rows []dayRow) []Incident {
 	for _, r := range rows {
 		for _, e := range r.Events {
 			if e.Devices > 0 || moveWindow[e.Kind] == 0 {
-				all = append(all, Incident{Event: e, By: []cluster.Node{r.Gateway}})
+				all = append(all, Incident{Event: e, By: []cluster.GatewayID{r.Gateway}})
 			}
 		}
 	}
 	slices.SortStableFunc(all, byTime)
 	type subject struct {
 		kind, text string
-		gateway    cluster.Node
+		gateway    cluster.GatewayID
 	}
 	var joined []Incident
 	last := map[subject]int{}
@@ -65,7 +65,7 @@ func joinEvents(rows []dayRow) []Incident {
 
 // Stay is a time in which one gateway served a device.
 type Stay struct {
-	Gateway     cluster.Node
+	Gateway     cluster.GatewayID
 	From, Until time.Time      // Until: when it last heard the device, or gave it away
 	Endpoint    netip.AddrPort // the last one
 	Cause       string         // of the move by which the device came; "": it connected

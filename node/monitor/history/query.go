@@ -15,7 +15,7 @@ const maxKeys = 16
 // Query selects a part of the history: that of a device, of a gateway, or else of the cluster.
 type Query struct {
 	Device       *cluster.Key
-	Gateway      cluster.Node
+	Gateway      cluster.GatewayID
 	Since, Until time.Time
 	Step         time.Duration // a multiple of FineStep; it is rounded up to hours for days that have no finer steps
 }
@@ -32,7 +32,7 @@ type Answer struct {
 func (h *History) Read(q Query) (Answer, error) {
 	h.takeQueued()
 	first, last := dayOf(q.Since.Truncate(q.Step)), dayOf(q.Until.Truncate(q.Step).Add(q.Step-1))
-	gateways, err := h.archive.read(gatewaySeries, cluster.Node{}, first, last)
+	gateways, err := h.archive.read(gatewaySeries, cluster.GatewayID{}, first, last)
 	a := Answer{Step: q.Step, Events: joinEvents(gateways)}
 	if q.Step%CoarseStep != 0 && slices.ContainsFunc(gateways, func(r dayRow) bool { return r.steps == coarseSteps }) {
 		q.Step = q.Step.Truncate(CoarseStep) + CoarseStep
@@ -70,7 +70,7 @@ func (h *History) Read(q Query) (Answer, error) {
 func (h *History) readDevice(k cluster.Key, first day) (rows []dayRow, err error) {
 	keys := []series{seriesOf(k)}
 	for i := 0; i < min(len(keys), maxKeys); i++ {
-		more, e := h.archive.read(keys[i], cluster.Node{}, first, dayOf(h.cfg.Now())+1)
+		more, e := h.archive.read(keys[i], cluster.GatewayID{}, first, dayOf(h.cfg.Now())+1)
 		for _, r := range more {
 			for _, event := range r.Events {
 				if former := series(event.Former); former > connectedSeries && !slices.Contains(keys, former) {
@@ -125,9 +125,9 @@ func (h *History) LastRun() (alive time.Time, stopped bool) {
 }
 
 // Names returns what gateways were called when they last started. The caller owns the map.
-func (h *History) Names() map[cluster.Node]string {
-	names := map[cluster.Node]string{}
-	rows, _ := h.archive.read(gatewaySeries, cluster.Node{}, 0, dayOf(h.cfg.Now())+1) // Read reports errors
+func (h *History) Names() map[cluster.GatewayID]string {
+	names := map[cluster.GatewayID]string{}
+	rows, _ := h.archive.read(gatewaySeries, cluster.GatewayID{}, 0, dayOf(h.cfg.Now())+1) // Read reports errors
 	for _, r := range rows {
 		for _, e := range r.Events {
 			if e.Name != "" {

@@ -86,15 +86,15 @@ type stay struct {
 
 // Event is something that a gateway did or saw.
 type Event struct {
-	Time    int64         `cbor:"1,keyasint"`           // milliseconds since 1970
-	Kind    string        `cbor:"2,keyasint"`           // one of api.Event or api.Move
-	Gateway cluster.Node  `cbor:"3,keyasint"`           // that it is about; zero: none
-	Text    string        `cbor:"4,keyasint,omitempty"` // at most 600 bytes
-	Devices int           `cbor:"5,keyasint,omitempty"`
-	Gap     time.Duration `cbor:"6,keyasint,omitempty"` // see api.Move
-	Version uint64        `cbor:"7,keyasint,omitempty"` // grows when Devices or Gap change
-	Former  uint64        `cbor:"8,keyasint,omitempty"` // of a device with a new key: the series of the old one
-	Name    string        `cbor:"9,keyasint,omitempty"` // of a gateway that starts: the store forgets it
+	Time    int64             `cbor:"1,keyasint"`           // milliseconds since 1970
+	Kind    string            `cbor:"2,keyasint"`           // one of api.Event or api.Move
+	Gateway cluster.GatewayID `cbor:"3,keyasint"`           // that it is about; zero: none
+	Text    string            `cbor:"4,keyasint,omitempty"` // at most 600 bytes
+	Devices int               `cbor:"5,keyasint,omitempty"`
+	Gap     time.Duration     `cbor:"6,keyasint,omitempty"` // see api.Move
+	Version uint64            `cbor:"7,keyasint,omitempty"` // grows when Devices or Gap change
+	Former  uint64            `cbor:"8,keyasint,omitempty"` // of a device with a new key: the series of the old one
+	Name    string            `cbor:"9,keyasint,omitempty"` // of a gateway that starts: the store forgets it
 }
 
 // compareEvents is 0 for two versions of one event.

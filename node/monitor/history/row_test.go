@@ -78,7 +78,7 @@ func FuzzRecords(f *testing.F) {
 		if merged.check(fineSteps) != nil || merged.coarse().check(coarseSteps) != nil {
 			t.Errorf("records merge to a row that cannot be read again: %+v", merged)
 		}
-		rows := []dayRow{{blockID{Gateway: cluster.Node{1}}, fineSteps, merged}}
+		rows := []dayRow{{blockID{Gateway: cluster.GatewayID{1}}, fineSteps, merged}}
 		events := joinEvents(rows)
 		concerning(events, joinStays(rows, events))
 	})

@@ -123,7 +123,7 @@ func (s *Server) checkPublic(v *view) (all []api.Check) {
 		}
 		return all
 	}
-	alive, serving := map[cluster.Node]bool{}, 0
+	alive, serving := map[cluster.GatewayID]bool{}, 0
 	for _, l := range s.cfg.Loads() {
 		alive[l.Node] = true
 	}

@@ -51,7 +51,7 @@ func (s *Server) exchange(ctx context.Context, r *resolver, q question) (*dns.Ms
 }
 
 // exchangeAt sends a request of kindQuery to another gateway.
-func (s *Server) exchangeAt(ctx context.Context, exit cluster.Node, payload []byte) (*dns.Msg, error) {
+func (s *Server) exchangeAt(ctx context.Context, exit cluster.GatewayID, payload []byte) (*dns.Msg, error) {
 	b, err := s.cfg.Mesh.Call(ctx, mesh.ID(exit), kindQuery, payload)
 	if err != nil {
 		return nil, err
@@ -61,7 +61,7 @@ func (s *Server) exchangeAt(ctx context.Context, exit cluster.Node, payload []by
 }
 
 // exitsTo returns the gateways that offer the network of an address.
-func exitsTo(a netip.Addr, networks []cluster.Network) []cluster.Node {
+func exitsTo(a netip.Addr, networks []cluster.Network) []cluster.GatewayID {
 	for _, n := range networks {
 		if slices.ContainsFunc(n.Routes, func(p netip.Prefix) bool { return p.Contains(a) }) {
 			return n.Via

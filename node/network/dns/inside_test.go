@@ -55,7 +55,7 @@ func testServer(resolvers string) *Server {
 		d.Key, d.Created = cluster.Key{31: byte(100 - i)}, time.Unix(int64(i), 0)
 		v.inside.hosts.set(d.Key, deviceHost(d))
 	}
-	g := cluster.Gateway{Node: cluster.Node{1}, Name: "gwa", Mesh: []netip.AddrPort{ipPort("192.0.2.1:7946"), ipPort("127.0.0.1:7946")}}
+	g := cluster.Gateway{Node: cluster.GatewayID{1}, Name: "gwa", Mesh: []netip.AddrPort{ipPort("192.0.2.1:7946"), ipPort("127.0.0.1:7946")}}
 	v.inside.hosts.set(gatewayID(g.Node), gatewayHost(g))
 	s.view.Store(v)
 	return s

@@ -76,7 +76,7 @@ func gatewayHost(g cluster.Gateway) *host {
 	return h
 }
 
-func gatewayID(n cluster.Node) (id cluster.Key) {
+func gatewayID(n cluster.GatewayID) (id cluster.Key) {
 	copy(id[:], n[:])
 	return id
 }

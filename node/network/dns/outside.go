@@ -45,7 +45,7 @@ func (s *Server) publicZone() *publicZone {
 		return o.zone
 	}
 	z := &publicZone{name: v.inside.public, servers: nameServers(v.inside.public, v.gateways)}
-	addresses := map[cluster.Node][]netip.Addr{}
+	addresses := map[cluster.GatewayID][]netip.Addr{}
 	var own []netip.Addr
 	for _, g := range v.gateways {
 		a, name, port := publicHost(g)

@@ -68,7 +68,7 @@ func nameServers(zone string, gateways []cluster.Gateway) (all []nameServer) {
 
 // rankAddresses returns the addresses of the gateways that should get devices, least loaded first; equal ones in random
 // order. If none is healthy, all that live count. addresses has none for a gateway that the public name cannot lead to.
-func rankAddresses(loads []placement.Load, addresses map[cluster.Node][]netip.Addr) (best []netip.Addr) {
+func rankAddresses(loads []placement.Load, addresses map[cluster.GatewayID][]netip.Addr) (best []netip.Addr) {
 	const active, standby, unhealthy = 0, 1, 2
 	class := func(l placement.Load) int {
 		switch {

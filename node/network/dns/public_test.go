@@ -98,9 +98,9 @@ func FuzzOutside(f *testing.F) {
 }
 
 func TestRankAddresses(t *testing.T) {
-	addresses := map[cluster.Node][]netip.Addr{}
+	addresses := map[cluster.GatewayID][]netip.Addr{}
 	for i := range byte(4) {
-		addresses[cluster.Node{i}] = ips(fmt.Sprintf("192.0.2.%d", i))
+		addresses[cluster.GatewayID{i}] = ips(fmt.Sprintf("192.0.2.%d", i))
 	}
 	for want, loads := range map[string][]placement.Load{
 		"[192.0.2.1 192.0.2.0]": {{Sessions: 5, Capacity: 10}, {Sessions: 9, Capacity: 100}, {Capacity: 9, Standby: true}, {Capacity: 9, Draining: true}},
@@ -108,7 +108,7 @@ func TestRankAddresses(t *testing.T) {
 		"[192.0.2.0]":           {{Capacity: 9, Draining: true}},
 	} {
 		for i := range loads {
-			loads[i].Node = cluster.Node{byte(i)}
+			loads[i].Node = cluster.GatewayID{byte(i)}
 		}
 		if got := fmt.Sprint(rankAddresses(loads, addresses)); got != want {
 			t.Errorf("%s, want %s", got, want)

@@ -36,7 +36,7 @@ type Mesh interface {
 
 // Config is what a Server needs. All fields are required but Outside and Dial.
 type Config struct {
-	Self    cluster.Node
+	Self    cluster.GatewayID
 	Store   *cluster.Store
 	Engine  Engine
 	Mesh    Mesh                    // must not run yet

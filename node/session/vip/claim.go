@@ -41,8 +41,8 @@ func Usable(a netip.Addr) bool { return a.IsGlobalUnicast() && !a.Is4In6() && a.
 // Status says who holds an address, and who will.
 type Status struct {
 	Addr   netip.Addr
-	Holder cluster.Node   // zero: nobody
-	Next   []cluster.Node // the other living gateways that can hold it, in the order in which they would; read only
+	Holder cluster.GatewayID   // zero: nobody
+	Next   []cluster.GatewayID // the other living gateways that can hold it, in the order in which they would; read only
 }
 
 // Equal reports whether both say the same.
@@ -51,7 +51,7 @@ func (s Status) Equal(o Status) bool {
 }
 
 // claims are those of the living gateways to one address.
-type claims map[cluster.Node]Claim
+type claims map[cluster.GatewayID]Claim
 
 // status elects. Of two holders the later one counts, for the segment has heard it last. The order does not depend on
 // the address, so addresses that the same gateways share move together.
@@ -68,7 +68,7 @@ func (all claims) status(addr netip.Addr) Status {
 			s.Next = append(s.Next, n)
 		}
 	}
-	slices.SortFunc(s.Next, func(a, b cluster.Node) int {
+	slices.SortFunc(s.Next, func(a, b cluster.GatewayID) int {
 		return cmp.Or(cmp.Compare(all[b].Priority, all[a].Priority), bytes.Compare(a[:], b[:]))
 	})
 	return s

@@ -53,7 +53,7 @@ type actions struct {
 
 // election decides whether this gateway holds one address. It has no clock and does no I/O.
 type election struct {
-	self   cluster.Node
+	self   cluster.GatewayID
 	mac    MAC
 	own    Claim
 	latest uint32 // the greatest term that it has seen

@@ -27,7 +27,7 @@ type modelGateway struct {
 	dead, frozen, unplugged bool
 	side                    int // heartbeats pass within a side
 	woken                   bool
-	heard                   map[cluster.Node]time.Time
+	heard                   map[cluster.GatewayID]time.Time
 	inbox                   []Frame
 	kernel                  time.Time // has the address until
 }
@@ -35,7 +35,7 @@ type modelGateway struct {
 func newSegmentModel(macs ...byte) *segmentModel {
 	m := &segmentModel{now: time.Unix(1e9, 0)}
 	for i, mac := range macs {
-		g := &modelGateway{election: election{self: cluster.Node{byte(i + 1)}, mac: MAC{mac}}}
+		g := &modelGateway{election: election{self: cluster.GatewayID{byte(i + 1)}, mac: MAC{mac}}}
 		g.start()
 		m.gateways = append(m.gateways, g)
 	}
@@ -45,7 +45,7 @@ func newSegmentModel(macs ...byte) *segmentModel {
 func (g *modelGateway) start() {
 	*g = modelGateway{
 		election: election{self: g.self, mac: g.mac, own: Claim{Addr: testAddr}}, side: g.side,
-		view: view{Standing: Standing{Priority: Active}, peers: claims{}}, heard: map[cluster.Node]time.Time{},
+		view: view{Standing: Standing{Priority: Active}, peers: claims{}}, heard: map[cluster.GatewayID]time.Time{},
 	}
 }
 

@@ -19,7 +19,7 @@ import (
 
 // Config is what a Keeper needs. Its functions must not block.
 type Config struct {
-	Self      cluster.Node
+	Self      cluster.GatewayID
 	Addresses []netip.Prefix // that this gateway can hold; none: it only follows who holds those of others
 	Hook      []string       // a program that leads an address here; its arguments are followed by address and interface
 	Open      OpenFunc       // nil: this machine's
@@ -109,7 +109,7 @@ func (k *Keeper) Wake() {
 }
 
 // SetClaims takes the valid claims of another gateway's heartbeat; none if it is down. It does not block.
-func (k *Keeper) SetClaims(from cluster.Node, list []Claim) {
+func (k *Keeper) SetClaims(from cluster.GatewayID, list []Claim) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	changed := false
@@ -138,7 +138,7 @@ func (k *Keeper) setOwn(c Claim) {
 }
 
 // put reports whether the claim is new. k.mu is held.
-func (k *Keeper) put(from cluster.Node, c Claim) bool {
+func (k *Keeper) put(from cluster.GatewayID, c Claim) bool {
 	if k.claims[c.Addr] == nil {
 		k.claims[c.Addr] = claims{}
 	}
