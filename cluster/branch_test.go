@@ -12,7 +12,7 @@ import (
 )
 
 func setBehind(t *testing.T, s *Store, device int, networks string) error {
-	return s.SetBranchNetworks(t.Context(), testKey(device), splitNetworks([]byte(networks)))
+	return s.ChangeDevices(t.Context(), []Key{testKey(device)}, DeviceChange{Networks: append([]BranchNetwork{}, splitNetworks([]byte(networks))...)})
 }
 
 // wantBranches compares the routed networks of all branches, and after "!" the others.
@@ -158,7 +158,7 @@ func TestBranchesOfPlans(t *testing.T) {
 			w := DesiredDevice{Name: d.Name, Key: d.Key, Enabled: true, Networks: splitNetworks([]byte(text))}
 			edits = append(edits, DeviceEdit{&d, &w, imported})
 		}
-		_, err := s.ApplyDevices(t.Context(), edits, nil)
+		err := s.Apply(t.Context(), Change{Devices: edits})
 		return err
 	}
 	check(t, apply(false, "10.1.0.0/16", "10.2.0.0/16"))
@@ -239,7 +239,7 @@ func TestUnusablePrefixIsReserved(t *testing.T) {
 	d, err := s.Device(testKey(2))
 	check(t, err)
 	w := DesiredDevice{Name: d.Name, Key: d.Key, Enabled: true, Networks: splitNetworks([]byte("192.168.9.0/24=10.0.0.0/24 128.0.0.0/1"))}
-	_, err = s.ApplyDevices(t.Context(), []DeviceEdit{{&d, &w, true}}, nil)
+	err = s.Apply(t.Context(), Change{Devices: []DeviceEdit{{&d, &w, true}}})
 	check(t, err)
 	wantHolders(t, s, map[string]string{"192.168.9.9": "all", "192.168.8.9": "br1", "172.20.0.9": "corp", "203.0.113.9": "all"})
 

@@ -10,33 +10,14 @@ import (
 	"slices"
 )
 
-// SetBranchNetworks replaces the networks behind a device; none clears them. Errors: ErrNotFound (wrapped), *BranchError,
-// *LimitError.
-func (s *Store) SetBranchNetworks(ctx context.Context, key Key, networks []BranchNetwork) error {
-	d, err := s.Device(key)
-	if err != nil {
-		return err
-	}
-	w := DesiredDevice{Name: d.Name, Key: key, Networks: append([]BranchNetwork{}, networks...)}
-	return s.claiming(ctx, []DeviceEdit{{Old: &d, New: &w}}, nil, func() error {
-		return s.update(ctx, func(t *tx) error {
-			e, err := t.aliveDevice(key)
-			if err != nil {
-				return err
-			}
-			return t.putChanged(deviceRef(key), w.addressCells(e))
-		})
-	})
-}
-
 // claimsNetworks reports whether an edit gives a device networks that have to be checked. An import takes what it finds.
 func (e DeviceEdit) claimsNetworks() bool {
 	return e.New != nil && !e.imported && len(e.New.Networks) > 0 && (e.Old == nil || e.New.ChangesNetworks(e.Old))
 }
 
 // claiming calls write unless CheckBranches refuses. Of two requests for one network at this gateway, one is refused.
-func (s *Store) claiming(ctx context.Context, edits []DeviceEdit, settings map[string][]byte, write func() error) error {
-	if !slices.ContainsFunc(edits, DeviceEdit.claimsNetworks) {
+func (s *Store) claiming(ctx context.Context, c Change, write func() error) error {
+	if !slices.ContainsFunc(c.Devices, DeviceEdit.claimsNetworks) {
 		return write()
 	}
 	select {
@@ -45,13 +26,14 @@ func (s *Store) claiming(ctx context.Context, edits []DeviceEdit, settings map[s
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
-	if err := s.CheckBranches(edits, settings, NetworkEdits{}); err != nil {
+	c.Networks.Force = true // the transaction checks that branches stay routed
+	if err := s.CheckBranches(c.Devices, c.Settings, c.Networks); err != nil {
 		return err
 	}
 	return write()
 }
 
-// CheckBranches returns why ApplyDevices would refuse the networks that edits give to devices, once networks is applied: a
+// CheckBranches returns why Apply would refuse the networks that edits give to devices, once networks is applied: a
 // *BranchError or a *LimitError. Without networks.Force it returns a *NetworkError if a branch that stays would no longer be
 // routed. It writes nothing.
 func (s *Store) CheckBranches(edits []DeviceEdit, settings map[string][]byte, networks NetworkEdits) error {

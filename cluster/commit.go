@@ -20,6 +20,7 @@ const (
 type request struct {
 	run      func(*tx) error // may run more than once; nil: only raise the clock's ceiling
 	failed   func()          // called by the committer when run's writes are lost; may be nil
+	applied  func()          // called by the committer when later requests see run's writes; may be nil
 	local    bool            // to be pushed to other gateways
 	received bool            // merges what another gateway sent, so it may be kept in memory, see unsavedWrites
 	actor    *Actor          // logged as the author; nil: not logged
@@ -223,6 +224,11 @@ func (s *Store) update(ctx context.Context, run func(*tx) error) error {
 
 // updateAlways is update even if the store is read-only, except for a full disk.
 func (s *Store) updateAlways(ctx context.Context, run func(*tx) error) error {
+	return s.submit(ctx, s.localRequest(ctx, run))
+}
+
+// localRequest returns the request for a transaction on behalf of ctx's actor.
+func (s *Store) localRequest(ctx context.Context, run func(*tx) error) *request {
 	run = s.idempotent(ctx, run)
 	r := newRequest(func(t *tx) error {
 		if ctx.Err() != nil { // t has its stamp already, so it is older than what the caller does after giving up
@@ -231,7 +237,7 @@ func (s *Store) updateAlways(ctx context.Context, run func(*tx) error) error {
 		return run(t)
 	})
 	r.actor = actorOf(ctx)
-	return s.submit(ctx, r)
+	return r
 }
 
 func (s *Store) submit(ctx context.Context, r *request) error {

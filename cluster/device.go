@@ -19,7 +19,7 @@ const (
 	fieldName    = "name"
 	fieldCreated = "created" // Unix milliseconds, decimal
 	fieldPSK     = "psk"     // 32 bytes or none
-	// fieldClockReset is the time of the last ResetDeviceClock, like fieldCreated. The cell's rank names the reset.
+	// fieldClockReset is the time of the last DeviceChange.ResetClock, like fieldCreated. The cell's rank names the reset.
 	fieldClockReset = "clock-reset"
 	// fieldOff is followed by the node that disabled the device. The cell's rank is a causal length: odd means
 	// disabled, even enabled again. The device is enabled if no rank is odd, so enabling it does not undo a disable

@@ -46,7 +46,7 @@ func TestAccessFollowsChanges(t *testing.T) {
 	if a, _, kept := s.access.get(k); !kept || a.Received != taiOf(5) {
 		t.Errorf("after a handshake: %+v, kept: %v", a, kept)
 	}
-	check(t, s.ResetDeviceClock(ctx, k))
+	check(t, s.ChangeDevices(ctx, []Key{k}, DeviceChange{ResetClock: true}))
 	if seen.Received.Reset == 0 || seen.Received.Timestamp != [12]byte{} {
 		t.Errorf("after a reset: %+v", seen)
 	}

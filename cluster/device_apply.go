@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"cmp"
-	"context"
 	"errors"
 	"fmt"
 	"maps"
@@ -11,7 +10,7 @@ import (
 	"time"
 )
 
-// ErrDevicesChanged says that a device was changed between PlanDevices and ApplyDevices.
+// ErrDevicesChanged says that a device was changed between PlanDevices and Apply.
 var ErrDevicesChanged = errors.New("devices were changed meanwhile")
 
 // AddressError says why a device cannot have an address.
@@ -157,99 +156,24 @@ func checkDesired(want []DesiredDevice, pool Pool) error {
 	return nil
 }
 
-// editsPerWrite is the number of edits that are tried in one transaction.
-const editsPerWrite = 128
-
-// ApplyDevices applies edits in order, and settings together with the first of them. Few edits are one transaction,
-// many are several. It returns how many edits were applied. Errors:
-// ErrDevicesChanged, ErrPoolFull, ErrNoPool, *AddressError, and those of SetSettings and CheckBranches.
-func (s *Store) ApplyDevices(ctx context.Context, edits []DeviceEdit, settings map[string][]byte) (done int, err error) {
-	err = s.claiming(ctx, edits, settings, func() (err error) {
-		for scope := scopeOf(edits); err == nil && (done < len(edits) || len(settings) > 0); settings = nil {
-			rest, n := edits[done:], 0
-			if many := leadingAdditions(rest); many > editsPerWrite && len(settings) == 0 {
-				n, err = s.applyOverlapping(ctx, scope, rest[:many])
-			} else {
-				n, err = s.applyEdits(ctx, scope, rest[:untilManyAdditions(rest)], settings, nil)
-			}
-			done += n
-		}
-		return err
-	})
-	return done, err
-}
-
-// leadingAdditions counts those without networks: of two claims to a network the earlier one holds.
-func leadingAdditions(edits []DeviceEdit) (n int) {
-	for n < len(edits) && edits[n].Old == nil && !edits[n].claimsNetworks() {
-		n++
-	}
-	return n
-}
-
-// untilManyAdditions counts the edits before the next long row of additions, but at least those of one transaction.
-func untilManyAdditions(edits []DeviceEdit) (n int) {
-	for n < len(edits) && (n == 0 || leadingAdditions(edits[n:]) <= editsPerWrite) {
-		n += editsPerWrite
-	}
-	return min(n, len(edits))
-}
-
-// editScope is what all edits of a plan name, whichever transaction they are in.
-type editScope struct {
-	devices   map[Key]bool
-	addresses map[netip.Addr]struct{}
-}
-
-func scopeOf(edits []DeviceEdit) editScope {
-	scope := editScope{map[Key]bool{}, map[netip.Addr]struct{}{}}
+// editSteps returns a step for each edit of a plan. No step allocates an address that the plan names.
+func (s *Store) editSteps(edits []DeviceEdit) []step {
+	devices, addresses, created := map[Key]bool{}, map[netip.Addr]struct{}{}, s.clock.now()
 	for _, e := range edits {
 		if e.Old != nil {
-			scope.devices[e.Old.Key] = true
+			devices[e.Old.Key] = true
 		}
 		if e.New != nil {
-			scope.devices[e.New.Key] = true
+			devices[e.New.Key] = true
 			for _, a := range e.New.Addresses {
-				scope.addresses[a] = struct{}{}
+				addresses[a] = struct{}{}
 			}
 		}
 	}
-	return scope
-}
-
-// applyEdits is ApplyDevices for some edits of a plan. The committer calls prepared, unless it is nil, when it has applied
-// the last of them in memory.
-func (s *Store) applyEdits(
-	ctx context.Context, scope editScope, edits []DeviceEdit, settings map[string][]byte, prepared func(),
-) (done int, err error) {
-	for n := min(editsPerWrite, max(len(edits), 1)); done < len(edits) || len(settings) > 0; {
-		some := edits[done:min(done+n, len(edits))]
-		created, last := s.clock.now(), done+len(some) == len(edits)
-		err := s.update(ctx, func(t *tx) error {
-			t.reserved = scope.addresses
-			if err := t.setSettings(settings); err != nil {
-				return err
-			}
-			for _, e := range some {
-				if err := t.edit(e, scope.devices, created); err != nil {
-					return err
-				}
-			}
-			if last && prepared != nil {
-				prepared()
-			}
-			return nil
-		})
-		if errors.Is(err, ErrTooLarge) && n > 1 {
-			n /= 2
-			continue
-		}
-		if err != nil {
-			return done, err
-		}
-		done, settings = done+len(some), nil
-	}
-	return done, nil
+	return stepsFor(edits, func(t *tx, e DeviceEdit) error {
+		t.reserved = addresses
+		return t.edit(e, devices, created)
+	})
 }
 
 // edit applies one edit. It returns ErrDevicesChanged if the device differs from the plan.

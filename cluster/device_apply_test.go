@@ -34,11 +34,7 @@ func apply(t testing.TB, s *Store, want []DesiredDevice) {
 	t.Helper()
 	edits, err := PlanDevices(devices(t, s), want, Pool{ULA: testULA}.With(testPool))
 	check(t, err)
-	n, err := s.ApplyDevices(t.Context(), edits, nil)
-	check(t, err)
-	if n != len(edits) {
-		t.Fatalf("carried out %d of %d", n, len(edits))
-	}
+	check(t, s.Apply(t.Context(), Change{Devices: edits}))
 	left, err := PlanDevices(devices(t, s), want, Pool{ULA: testULA}.With(testPool))
 	check(t, err)
 	if len(left) > 0 || s.CountDevices() != len(want) {
@@ -121,13 +117,13 @@ func TestDesiredAddresses(t *testing.T) {
 	before := seq()
 	edits, err := PlanDevices(nil, want, Pool{ULA: testULA}.With(testPool))
 	check(t, err)
-	_, err = s.ApplyDevices(t.Context(), edits, nil)
+	err = s.Apply(t.Context(), Change{Devices: edits})
 	check(t, err)
 	if after := seq(); after != before+1 {
 		t.Errorf("%d transactions, want 1", after-before)
 	}
 	sound(t, s)
-	if _, err := s.ApplyDevices(t.Context(), []DeviceEdit{{New: &DesiredDevice{Name: "d5", Key: testKey(5)}}}, nil); !errors.Is(err, ErrPoolFull) {
+	if err := s.Apply(t.Context(), Change{Devices: []DeviceEdit{{New: &DesiredDevice{Name: "d5", Key: testKey(5)}}}}); !errors.Is(err, ErrPoolFull) {
 		t.Errorf("a sixth device: %v", err)
 	}
 }
@@ -187,7 +183,7 @@ func TestChangedMeanwhile(t *testing.T) {
 			Name: "c", Key: testKey(2), Addresses: devices(t, s)[0].Addresses,
 		}),
 	} {
-		if _, err := s.ApplyDevices(t.Context(), edits, nil); !errors.Is(err, ErrDevicesChanged) {
+		if err := s.Apply(t.Context(), Change{Devices: edits}); !errors.Is(err, ErrDevicesChanged) {
 			t.Errorf("%s: %v", what, err)
 		}
 	}
@@ -196,32 +192,29 @@ func TestChangedMeanwhile(t *testing.T) {
 	}
 }
 
-// Additions go to the disk together, but not before the removals that make room for them. After a failure the count is right.
+// A change of several transactions is refused whole. Additions get the addresses that removals before them release.
 func TestApplyManyAdditions(t *testing.T) {
 	const room = 1021 // of a /22
-	s := withPool(t, openReplica(t, 0), "10.0.0.0/22")
-	apply := func(from, n int) (int, error) {
+	s, other := withPool(t, openReplica(t, 0), "10.0.0.0/22"), withPool(t, openReplica(t, 1), "10.0.0.0/22")
+	apply := func(s *Store, from, n int) error {
 		want := make([]DesiredDevice, n)
 		for i := range want {
 			want[i] = DesiredDevice{Name: fmt.Sprint("d", from+i), Key: benchKey(from + i), Enabled: true}
 		}
 		edits, err := PlanDevices(devices(t, s), want, must(s.Pool()))
 		check(t, err)
-		return s.ApplyDevices(t.Context(), edits, map[string][]byte{"round": fmt.Append(nil, from)})
+		return s.Apply(t.Context(), Change{Devices: edits, Settings: map[string][]byte{"round": fmt.Append(nil, from)}})
 	}
-	done, err := apply(0, room+500)
-	had := s.CountDevices()
-	if !errors.Is(err, ErrPoolFull) || done != had || done < room-editsPerWrite {
-		t.Fatalf("%d edits done, %d devices: %v", done, had, err)
+	digest := string(s.Digest())
+	if err := apply(s, 0, room+1); !errors.Is(err, ErrPoolFull) || string(s.Digest()) != digest {
+		t.Fatalf("%d devices after %v", s.CountDevices(), err)
 	}
-	other := withPool(t, openReplica(t, 1), "10.0.0.0/22") // in a pool so full, any other order gives other addresses
-	s, other = other, s
-	_, _ = apply(0, room+500)
+	check(t, errors.Join(apply(s, 0, room), apply(other, 0, room))) // in a pool so full, any other order gives other addresses
 	if !slices.EqualFunc(devices(t, s), devices(t, other), func(a, b Device) bool { return a.Key == b.Key && a.Addresses[0] == b.Addresses[0] }) {
 		t.Error("one file gives two clusters different devices or addresses")
 	}
-	if done, err = apply(10_000, room); err != nil || done != had+room || s.CountDevices() != room {
-		t.Fatalf("%d edits done, %d devices: %v", done, s.CountDevices(), err)
+	if err := apply(s, 10_000, room); err != nil || s.CountDevices() != room || devices(t, s)[0].Name != "d10000" {
+		t.Fatalf("%d devices: %v", s.CountDevices(), err)
 	}
 	sound(t, s)
 }

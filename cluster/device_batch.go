@@ -1,15 +1,15 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/netip"
-	"slices"
-	"sync/atomic"
+	"time"
 
 	"github.com/dgraph-io/badger/v4"
-	"golang.org/x/sync/errgroup"
 )
 
 // BatchError says which of several new devices is refused.
@@ -60,7 +60,7 @@ func (t *tx) chooseAddresses(w *DesiredDevice) error {
 }
 
 // AddDevices adds those devices whose keys are not there yet, so it can be repeated after a failure. Errors: those of
-// PlanDevices and ApplyDevices.
+// PlanDevices and Apply.
 func (s *Store) AddDevices(ctx context.Context, want []DesiredDevice) error {
 	pool, err := s.Pool()
 	if err != nil {
@@ -77,73 +77,84 @@ func (s *Store) AddDevices(ctx context.Context, want []DesiredDevice) error {
 			return err
 		}
 	}
-	return s.applyLastAlone(ctx, edits)
+	return s.Apply(ctx, Change{Devices: edits})
 }
 
-// applyLastAlone is ApplyDevices that begins the last edit only when all others are durable.
-func (s *Store) applyLastAlone(ctx context.Context, edits []DeviceEdit) error {
-	scope, last := scopeOf(edits), max(len(edits)-1, 0)
-	if _, err := s.applyOverlapping(ctx, scope, edits[:last]); err != nil {
-		return err
-	}
-	_, err := s.applyEdits(ctx, scope, edits[last:], nil, nil)
-	return err
+// DeviceChange changes the fields of a device that are not nil.
+type DeviceChange struct {
+	Name *string
+	// Enabled enables or disables the device. Enabling does not undo a concurrent disable on another gateway.
+	Enabled    *bool
+	Networks   []BranchNetwork   // replace those behind the device; an empty list clears them
+	Details    map[string]string // as in a DesiredDevice
+	Tag, Untag []string          // added and removed after Details are set
+	ResetClock bool              // voids the timestamps that any gateway has received from the device
 }
 
-// applyOverlapping is applyEdits that prepares transactions while earlier ones go to the disk. They keep their order, which
-// decides who gets an address that two devices draw.
-func (s *Store) applyOverlapping(ctx context.Context, scope editScope, edits []DeviceEdit) (done int, err error) {
-	var g errgroup.Group
-	var durable atomic.Int64
-	g.SetLimit(4)
-	for some := range slices.Chunk(edits, editsPerWrite/2) { // these fit with notes and endpoints, too
-		outcome := make(chan bool, 1)
-		tell := func(ok bool) {
-			select {
-			case outcome <- ok:
-			default:
-			}
-		}
-		g.Go(func() error {
-			n, err := s.applyEdits(ctx, scope, some, nil, func() { tell(true) })
-			durable.Add(int64(n))
-			tell(err == nil)
-			return err
-		})
-		if !<-outcome {
-			break
+// TagsOf returns the tags that a device has after the change, or a *DetailError.
+func (c DeviceChange) TagsOf(d Details) (Tags, error) {
+	if text, ok := c.Details[DetailTags]; ok {
+		if err := d.parseTags(text); err != nil {
+			return "", &DetailError{DetailTags, err}
 		}
 	}
-	err = g.Wait()
-	return int(durable.Load()), err
+	return d.Tags.With(c.Tag, c.Untag)
 }
 
-// SetDetails writes the given details of devices; "" removes one. Many devices take several transactions. Errors:
-// ErrNotFound (wrapped), *DetailError.
-func (s *Store) SetDetails(ctx context.Context, keys []Key, texts map[string]string) error {
-	return s.updateEach(ctx, keys, func(t *tx, key Key) error {
-		if _, err := t.aliveDevice(key); err != nil {
-			return err
+// ChangeDevices makes the same change to each device, all or nothing as Apply does. A name or networks are for one device
+// only. Errors: ErrNotFound (wrapped), *NameError, *ExistsError, *DetailError, *BranchError, *LimitError, *OwnerDisabledError.
+func (s *Store) ChangeDevices(ctx context.Context, keys []Key, c DeviceChange) error {
+	var claims Change
+	if c.Networks != nil || c.Name != nil {
+		if len(keys) != 1 {
+			return &LimitError{What: "number of devices that get a name or networks", Got: len(keys), Min: 1, Max: 1}
 		}
-		return t.putDetails(key, texts)
-	})
-}
-
-// updateEach runs a change for each device, in as many transactions as that takes.
-func (s *Store) updateEach(ctx context.Context, keys []Key, change func(*tx, Key) error) error {
-	const perWrite = 32 // fits with the longest details and their audit records
-	for some := range slices.Chunk(keys, perWrite) {
-		err := s.update(ctx, func(t *tx) error {
-			for _, key := range some {
-				if err := change(t, key); err != nil {
-					return err
-				}
-			}
-			return nil
-		})
+		d, err := s.Device(keys[0])
 		if err != nil {
 			return err
 		}
+		claims.Devices = []DeviceEdit{{Old: &d, New: &DesiredDevice{Name: d.Name, Key: d.Key, Networks: c.Networks}}}
 	}
-	return nil
+	now := s.clock.now()
+	steps := stepsFor(keys, func(t *tx, key Key) error { return t.changeDevice(key, c, now) })
+	return s.claiming(ctx, claims, func() error { return s.updateAll(ctx, steps) })
+}
+
+func (t *tx) changeDevice(key Key, c DeviceChange, now time.Time) error {
+	e, err := t.aliveDevice(key)
+	if err != nil {
+		return err
+	}
+	fields := (&DesiredDevice{Networks: c.Networks}).addressCells(e)
+	if c.Name != nil {
+		if err := cmp.Or(checkName(*c.Name), t.checkNameFree(*c.Name, key)); err != nil {
+			return err
+		}
+		fields[fieldName] = []byte(*c.Name)
+	}
+	texts := map[string]string{}
+	maps.Copy(texts, c.Details)
+	if len(c.Tag)+len(c.Untag) > 0 {
+		tags, err := c.TagsOf(detailsOf(t.shown(deviceRef(key))))
+		if err != nil {
+			return err
+		}
+		texts[DetailTags] = string(tags)
+	}
+	err = cmp.Or(t.putChanged(deviceRef(key), fields), t.putDetails(key, texts))
+	if err == nil && c.ResetClock {
+		err = t.resetClock(key, e, now)
+	}
+	switch {
+	case err != nil || c.Enabled == nil:
+		return err
+	case *c.Enabled:
+		return t.enable(key, e)
+	}
+	return t.disable(key, e)
+}
+
+// updateEach runs a change for each device, all or nothing as Apply does.
+func (s *Store) updateEach(ctx context.Context, keys []Key, change func(*tx, Key) error) error {
+	return s.updateAll(ctx, stepsFor(keys, change))
 }

@@ -43,7 +43,7 @@ type detail struct {
 	parse func(*Details, string) error
 }
 
-// details has all of them. One that is added here is read with the device, is written by ApplyDevices, survives a new
+// details has all of them. One that is added here is read with the device, is written by Apply, survives a new
 // key, and appears in the audit log and in conflicts.
 var details = map[string]detail{
 	DetailNote:      {func(d Details) string { return d.Note }, (*Details).parseNote},

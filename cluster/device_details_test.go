@@ -9,7 +9,7 @@ import (
 )
 
 func setDetail(t *testing.T, s *Store, name, text string) error {
-	return s.SetDetails(t.Context(), []Key{testKey(0)}, map[string]string{name: text})
+	return s.ChangeDevices(t.Context(), []Key{testKey(0)}, DeviceChange{Details: map[string]string{name: text}})
 }
 
 // An expiry does not disable a device, and DevicesWith finds the devices that have one.

@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"regexp"
@@ -79,18 +78,4 @@ func (t *tx) putTags(key Key, tags Tags) error {
 		c.rank = old.rank + 1
 	}
 	return t.write(deviceRef(key), c)
-}
-
-// ChangeTags adds and removes tags of devices, with the errors of SetDetails.
-func (s *Store) ChangeTags(ctx context.Context, keys []Key, add, remove []string) error {
-	return s.updateEach(ctx, keys, func(t *tx, key Key) error {
-		if _, err := t.aliveDevice(key); err != nil {
-			return err
-		}
-		tags, err := detailsOf(t.shown(deviceRef(key))).Tags.With(add, remove)
-		if err != nil {
-			return err
-		}
-		return t.putDetails(key, map[string]string{DetailTags: string(tags)})
-	})
 }

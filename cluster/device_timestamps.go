@@ -7,6 +7,7 @@ import (
 	"encoding/binary"
 	"maps"
 	"slices"
+	"time"
 )
 
 // timestampsPerWrite limits one transaction of SaveTimestamps, and so how long other writes wait for it.
@@ -17,7 +18,7 @@ func timestampKey(k Key) []byte { return keyAt(atTimestamp, k[:]) }
 // Received is the greatest TAI64N received from a device since a reset of its clock. Copies merge by maximum and the
 // reset counts first, so no copy from before a reset can undo it.
 type Received struct {
-	Reset     uint64   `cbor:"1,keyasint"` // grows with each ResetDeviceClock; 0: none
+	Reset     uint64   `cbor:"1,keyasint"` // grows with each DeviceChange.ResetClock; 0: none
 	Timestamp [12]byte `cbor:"2,keyasint"`
 }
 
@@ -41,21 +42,13 @@ func decodeReceived(b []byte) (r Received) {
 	return r
 }
 
-// ResetDeviceClock voids the timestamps that any gateway has received from a device. It returns an error that wraps
-// ErrNotFound.
-func (s *Store) ResetDeviceClock(ctx context.Context, key Key) error {
-	now := s.clock.now()
-	return s.update(ctx, func(t *tx) error {
-		e, err := t.aliveDevice(key)
-		if err != nil {
-			return err
-		}
-		rank := t.time // above resets that this gateway has not seen
-		if c := e.get(fieldClockReset); c != nil {
-			rank = max(rank, c.rank+1)
-		}
-		return t.write(deviceRef(key), cell{field: fieldClockReset, rank: rank, value: []byte(formatTime(now))})
-	})
+// resetClock carries out [DeviceChange.ResetClock].
+func (t *tx) resetClock(key Key, e *entity, now time.Time) error {
+	rank := t.time // above resets that this gateway has not seen
+	if c := e.get(fieldClockReset); c != nil {
+		rank = max(rank, c.rank+1)
+	}
+	return t.write(deviceRef(key), cell{field: fieldClockReset, rank: rank, value: []byte(formatTime(now))})
 }
 
 // SaveTimestamps stores the greatest TAI64N received from each device, on this disk only, so that replayed handshake

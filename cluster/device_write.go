@@ -33,7 +33,7 @@ func (s *Store) AddDevice(ctx context.Context, name string, key Key) (Device, er
 	return s.AddDeviceWithFile(ctx, name, key, DeviceFile{}, nil)
 }
 
-// AddDeviceWithFile is AddDevice, SetDeviceFile, SetDetails and SetBranchNetworks in one transaction.
+// AddDeviceWithFile is AddDevice, SetDeviceFile and ChangeDevices in one transaction.
 func (s *Store) AddDeviceWithFile(
 	ctx context.Context, name string, key Key, f DeviceFile, details map[string]string, networks ...netip.Prefix,
 ) (Device, error) {
@@ -59,7 +59,7 @@ func (s *Store) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d Dev
 		d.Details, d.Networks = detailsOf(t.entities[deviceRef(key)]), networks
 		return d, err
 	}
-	err = s.claiming(ctx, []DeviceEdit{{New: &w}}, nil, func() (err error) {
+	err = s.claiming(ctx, Change{Devices: []DeviceEdit{{New: &w}}}, func() (err error) {
 		d, err = s.updateDevice(ctx, f, add)
 		return err
 	})
@@ -276,40 +276,6 @@ func (t *tx) removeDevice(key Key) error {
 	return t.write(deviceRef(key), cell{generation: e.generation() + 1})
 }
 
-// RenameDevice renames a device. It returns an error that wraps ErrNotFound, an *ExistsError or a *NameError.
-func (s *Store) RenameDevice(ctx context.Context, key Key, name string) error {
-	if err := checkName(name); err != nil {
-		return err
-	}
-	return s.update(ctx, func(t *tx) error {
-		if _, err := t.aliveDevice(key); err != nil {
-			return err
-		}
-		if err := t.checkNameFree(name, key); err != nil {
-			return err
-		}
-		if t.isUnchanged(deviceRef(key), fieldName, []byte(name)) {
-			return nil
-		}
-		return t.put(deviceRef(key), fieldName, []byte(name))
-	})
-}
-
-// EnableDevice enables or disables a device. Enabling does not undo a disable that is made on another gateway at the
-// same time. It returns an *OwnerDisabledError, or an error that wraps ErrNotFound.
-func (s *Store) EnableDevice(ctx context.Context, key Key, on bool) error {
-	return s.update(ctx, func(t *tx) error {
-		e, err := t.aliveDevice(key)
-		if err != nil {
-			return err
-		}
-		if on {
-			return t.enable(key, e)
-		}
-		return t.disable(key, e)
-	})
-}
-
 // disable raises the rank of this node's fieldOff to the next odd one, even if it is odd already, so that an enable
 // that is on its way does not undo it.
 func (t *tx) disable(key Key, e *entity) error {
@@ -337,30 +303,13 @@ func (t *tx) enable(key Key, e *entity) error {
 	return nil
 }
 
-// SetPresharedKey sets a device's preshared key; the zero key removes it. It returns an error that wraps ErrNotFound.
-func (s *Store) SetPresharedKey(ctx context.Context, key, psk Key) error {
-	var value []byte
-	if psk != (Key{}) {
-		value = psk[:]
-	}
-	return s.update(ctx, func(t *tx) error {
-		if _, err := t.aliveDevice(key); err != nil {
-			return err
-		}
-		if t.isUnchanged(deviceRef(key), fieldPSK, value) {
-			return nil
-		}
-		return t.put(deviceRef(key), fieldPSK, value)
-	})
-}
-
 // RekeyDevice replaces a device's public key in one transaction. Name, addresses, preshared key, creation time,
 // details and a disabled state stay. It returns an error that wraps ErrNotFound, ErrInvalidKey, or an *ExistsError.
 func (s *Store) RekeyDevice(ctx context.Context, old, key Key) (Device, error) {
 	return s.RekeyDeviceWithFile(ctx, old, key, nil, DeviceFile{})
 }
 
-// RekeyDeviceWithFile is RekeyDevice, SetDeviceFile and, unless psk is nil, SetPresharedKey in one transaction.
+// RekeyDeviceWithFile is RekeyDevice and SetDeviceFile in one transaction. psk replaces the preshared key; nil: it stays.
 func (s *Store) RekeyDeviceWithFile(ctx context.Context, old, key Key, psk *Key, f DeviceFile) (Device, error) {
 	if err := validKey(key); err != nil {
 		return Device{}, err

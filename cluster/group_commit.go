@@ -118,6 +118,9 @@ func (p *pipeline) apply(r *request) {
 	}
 	maps.Copy(g.writes, t.mine)
 	g.bytes += size
+	if r.applied != nil {
+		r.applied()
+	}
 	g.push = g.push || r.local && len(t.refs) > 0 || t.seq > 0 // a merge may add conflicts
 	for at := range t.refs {
 		if k := at.kind(); k != kindAudit && k != kindAuditCut { // no subscriber depends on them

@@ -28,8 +28,7 @@ type IdempotencyKey [16]byte
 type idempotencyContextKey struct{}
 
 // WithIdempotencyKey makes a write with the context happen at most once. The key is stored in the same transaction,
-// on this disk only, for a day. A second write with the same key changes nothing and returns ErrRepeated. A request
-// with two writes needs two keys.
+// on this disk only, for a day. A second write with the same key changes nothing and returns ErrRepeated.
 func WithIdempotencyKey(ctx context.Context, id IdempotencyKey) context.Context {
 	return context.WithValue(ctx, idempotencyContextKey{}, id)
 }

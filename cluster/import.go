@@ -24,6 +24,7 @@ type Import struct {
 	Pool       Pool // of [Pool.Fit]
 	Settings   map[string][]byte
 	Devices    []DesiredDevice
+	Gateway    func(*Gateway) // edits the entry of this gateway, as for EditGateway; nil: it stays
 }
 
 // ImportState is the cluster's last import. The zero value: there was none.
@@ -99,7 +100,7 @@ func (s *Store) planImport(im *Import) ([]DeviceEdit, error) {
 // the same call finishes it. The key comes first, so that a device which is added meanwhile gets it. The pool comes last,
 // so that no gateway takes the address of a client whose device is not there yet for one that its host needs.
 //
-// Errors: *HasDevicesError, ErrRetiredKey, and those of PlanDevices and ApplyDevices.
+// Errors: *HasDevicesError, ErrRetiredKey, and those of PlanDevices and Apply.
 func (s *Store) Import(ctx context.Context, im *Import) error {
 	if err := s.beginImport(ctx, im); err != nil {
 		return err
@@ -121,7 +122,7 @@ func (s *Store) beginImport(ctx context.Context, im *Import) error {
 	if err != nil {
 		return err
 	}
-	err = s.update(ctx, func(t *tx) error {
+	steps := []step{func(t *tx) error {
 		was, _, err := readSetting(t, SettingImport)
 		n, err2 := readNumber(t, metaDevices)
 		if err := errors.Join(err, err2); err != nil {
@@ -134,16 +135,11 @@ func (s *Store) beginImport(ctx context.Context, im *Import) error {
 			return err
 		}
 		return t.setSettings(im.mark(importBegun))
-	})
-	if err != nil {
-		return err
+	}}
+	if im.Gateway != nil {
+		steps = append(steps, func(t *tx) error { return t.editGateway(s.node, im.Gateway) })
 	}
-	if slices.ContainsFunc(edits, func(e DeviceEdit) bool { return e.Old != nil }) { // one may free an address for another
-		_, err = s.ApplyDevices(ctx, edits, nil)
-	} else {
-		err = s.applyLastAlone(ctx, edits)
-	}
-	return err
+	return s.updateAll(ctx, append(steps, s.editSteps(edits)...))
 }
 
 // endImport writes the pool and the settings, unless what another gateway wrote meanwhile has locked clients out.

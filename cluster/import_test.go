@@ -119,7 +119,7 @@ func TestImportRefused(t *testing.T) {
 
 // An import is cut off after each of its transactions. The server may have run, and changed, before it is repeated.
 func TestImportInterrupted(t *testing.T) {
-	const peers = 2*editsPerWrite + 1
+	const peers = 8*stepsPerWrite + 1 // more than one transaction holds
 	for commits := 1; ; commits++ {
 		s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
 		ctx, cancel := context.WithCancel(t.Context())

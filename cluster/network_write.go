@@ -137,23 +137,15 @@ type NetworkEdits struct {
 
 // ApplyNetworks makes the edits in one transaction. Errors are those of AddNetwork and RemoveNetwork.
 func (s *Store) ApplyNetworks(ctx context.Context, edits NetworkEdits) error {
-	if len(edits.Put)+len(edits.Remove) == 0 {
-		return nil
-	}
-	return s.update(ctx, func(t *tx) error { return s.editNetworks(t, edits) })
+	return s.Apply(ctx, Change{Networks: edits})
 }
 
 // TryNetworks returns what ApplyNetworks would, and changes nothing.
-func (s *Store) TryNetworks(ctx context.Context, edits NetworkEdits) error {
+func (s *Store) TryNetworks(edits NetworkEdits) error {
 	if len(edits.Put)+len(edits.Remove) == 0 {
 		return nil
 	}
-	passed := errors.New("only tried")
-	err := s.submit(ctx, newRequest(func(t *tx) error { return cmp.Or(s.editNetworks(t, edits), passed) }))
-	if errors.Is(err, passed) {
-		return nil
-	}
-	return err
+	return s.dryRun(func(t *tx) error { return s.editNetworks(t, edits) })
 }
 
 func (s *Store) editNetworks(t *tx, edits NetworkEdits) (err error) {

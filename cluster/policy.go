@@ -129,23 +129,43 @@ func (s *Store) Preferences() (Preferences, error) {
 // EditPreferences stores what edit makes of the preferences, in one transaction. edit may be called several times and must
 // not do anything else. It may fail with a *LimitError.
 func (s *Store) EditPreferences(ctx context.Context, edit func(Preferences) Preferences) error {
+	return s.update(ctx, func(t *tx) error { return t.editPreferences(edit) })
+}
+
+// ChangeGateway is EditGateway after which the preferences that name the gateway follow a new name.
+func (s *Store) ChangeGateway(ctx context.Context, n Node, edit func(*Gateway)) error {
 	return s.update(ctx, func(t *tx) error {
-		text, _, err := readSetting(t, SettingPreferences)
-		if err != nil {
+		var was, is string
+		if err := t.editGateway(n, func(g *Gateway) { was = g.Name; edit(g); is = g.Name }); err != nil || was == is {
 			return err
 		}
-		all, err := ParsePreferences(string(text))
-		if err != nil {
-			return err
-		}
-		was := all.String()
-		if all = edit(all); len(all) > maxPreferences {
-			return &LimitError{What: "the number of preferences", Got: len(all), Max: maxPreferences}
-		} else if all.String() == was {
-			return nil
-		}
-		return t.setSettings(map[string][]byte{SettingPreferences: []byte(all.String())})
+		return t.editPreferences(func(all Preferences) Preferences {
+			for i := range all {
+				if all[i].Gateway == was {
+					all[i].Gateway = is
+				}
+			}
+			return all
+		})
 	})
+}
+
+func (t *tx) editPreferences(edit func(Preferences) Preferences) error {
+	text, _, err := readSetting(t, SettingPreferences)
+	if err != nil {
+		return err
+	}
+	all, err := ParsePreferences(string(text))
+	if err != nil {
+		return err
+	}
+	was := all.String()
+	if all = edit(all); len(all) > maxPreferences {
+		return &LimitError{What: "the number of preferences", Got: len(all), Max: maxPreferences}
+	} else if all.String() == was {
+		return nil
+	}
+	return t.setSettings(map[string][]byte{SettingPreferences: []byte(all.String())})
 }
 
 // Members returns the entries of the gateways that belong to the cluster, as Gateways sorts them. Unlike Gateways it

@@ -99,7 +99,7 @@ func TestPoolSparesReservedAddresses(t *testing.T) {
 	}
 	chosen := []DeviceEdit{{New: &DesiredDevice{Name: "x", Key: testKey(9), Addresses: []netip.Addr{addr("10.0.0.2")}}}}
 	const want = `address 10.0.0.2 of device "x" is needed by the host of gateway b`
-	if _, err := a.ApplyDevices(t.Context(), chosen, nil); err == nil || err.Error() != want {
+	if err := a.Apply(t.Context(), Change{Devices: chosen}); err == nil || err.Error() != want {
 		t.Errorf("got %v, want %s", err, want)
 	}
 	check(t, a.Evict(t.Context(), b.node))

@@ -187,34 +187,15 @@ func (b Rulebook) With(c RuleChange) Rulebook {
 // ChangeRules makes a change. A large one takes several transactions, in an order in which no flow stops that is allowed
 // before and after. Errors: ErrNotFound (wrapped) for a device.
 func (s *Store) ChangeRules(ctx context.Context, c RuleChange) error {
-	const perWrite = 32 // fits with the longest ends and notes, and their audit records
-	var steps []func(*tx) error
-	for _, key := range c.Named {
-		steps = append(steps, func(t *tx) error { return t.putRuleID(key) })
-	}
-	for _, r := range c.Put {
-		steps = append(steps, func(t *tx) error { return t.putRule(r) })
-	}
+	return s.updateAll(ctx, c.steps())
+}
+
+func (c RuleChange) steps() []step {
+	steps := append(stepsFor(c.Named, (*tx).putRuleID), stepsFor(c.Put, (*tx).putRule)...)
 	if c.Defaults != (Defaults{}) || len(c.Put) > 0 { // else an import could leave the rules without effect
 		steps = append(steps, func(t *tx) error { return t.putDefaults(c.Defaults) })
 	}
-	for _, id := range c.Remove {
-		steps = append(steps, func(t *tx) error { return t.removeRule(id) })
-	}
-	for some := range slices.Chunk(steps, perWrite) {
-		err := s.update(ctx, func(t *tx) error {
-			for _, step := range some {
-				if err := step(t); err != nil {
-					return err
-				}
-			}
-			return nil
-		})
-		if err != nil {
-			return err
-		}
-	}
-	return nil
+	return append(steps, stepsFor(c.Remove, (*tx).removeRule)...)
 }
 
 func (t *tx) putRuleID(key Key) error {

@@ -244,19 +244,31 @@ func (s *Store) checkUse(w *wireMint, e *entity, disk []byte, hash [32]byte, by 
 // RevokeToken revokes a token for good, on any gateway. The issuer may still grant uses until it hears of it. It
 // returns an error that wraps ErrNotFound.
 func (s *Store) RevokeToken(ctx context.Context, id TokenID) error {
-	return s.update(ctx, func(t *tx) error {
-		e, err := t.entity(tokenRef(id))
-		if err != nil {
+	return s.update(ctx, func(t *tx) error { return t.revokeToken(id) })
+}
+
+func (t *tx) revokeToken(id TokenID) error {
+	e, err := t.entity(tokenRef(id))
+	if err != nil {
+		return err
+	}
+	if _, ok := decodeToken(e); !ok {
+		return fmt.Errorf("token %s: %w", id, ErrNotFound)
+	}
+	if e.get(fieldRevoked) != nil {
+		return nil
+	}
+	return t.write(tokenRef(id), cell{field: fieldRevoked, rank: 1})
+}
+
+// revoking returns first, followed by steps that revoke those of the tokens that still exist.
+func revoking(tokens []TokenID, first step) []step {
+	return append([]step{first}, stepsFor(tokens, func(t *tx, id TokenID) error {
+		if err := t.revokeToken(id); !errors.Is(err, ErrNotFound) {
 			return err
 		}
-		if _, ok := decodeToken(e); !ok {
-			return fmt.Errorf("token %s: %w", id, ErrNotFound)
-		}
-		if e.get(fieldRevoked) != nil {
-			return nil
-		}
-		return t.write(tokenRef(id), cell{field: fieldRevoked, rank: 1})
-	})
+		return nil
+	})...)
 }
 
 // DropToken deletes a token that was revoked or has expired; others must be revoked first. It returns an error that

@@ -213,7 +213,7 @@ func (p *planted) plantNames() {
 	store, log := node.Inside(a.Node)
 	root := cluster.WithActor(ctx, cluster.Actor{Name: "root"})
 	_, err = store.AddDevice(root, "kunigunde", cluster.Key{9})
-	p.must(err, store.RenameDevice(root, cluster.Key{9}, "spare"))
+	p.must(err, store.ChangeDevices(root, []cluster.Key{{9}}, cluster.DeviceChange{Name: new("spare")}))
 	log.Warn("stale", "problem", "kunigunde is used twice")
 	log.Warn("mail refused", "err", errors.New("no mailbox ottilie@kranich-gmbh.de for Ottilie at 10.1.2.3:25"))
 }

@@ -63,6 +63,8 @@ type DetailChange struct {
 	Tag     []string          `json:"tag,omitempty"`   // added to the tags that each has
 	Untag   []string          `json:"untag,omitempty"` // taken from them
 	Force   bool              `json:"force,omitempty"` // also if that locks the caller out
+	// Networks is as in a DeviceChange, and for one device only.
+	Networks []BranchNetwork `json:"networks,omitzero"`
 }
 
 // PlanDevices implements [DeviceBatches].

@@ -58,28 +58,21 @@ func deviceSet(c *cli.Context) error {
 	if c.Bool(noOwnerFlag.Name) {
 		change.Details["owner"] = ""
 	}
-	networks, err := parseNetworks(c, len(devices))
-	if err != nil {
+	if change.Networks, err = parseNetworks(c, len(devices)); err != nil {
 		return err
 	}
-	details := len(change.Details)+len(change.Tag)+len(change.Untag) > 0
-	if !details && networks == nil {
+	if len(change.Details)+len(change.Tag)+len(change.Untag) == 0 && change.Networks == nil {
 		return usagef("nothing to change: give a flag such as --expires or --note")
 	}
 	for _, d := range devices {
 		change.Devices = append(change.Devices, d.Name)
 	}
 	err = ask(c, func(s api.Service) error {
-		if networks != nil {
-			if _, err := s.ChangeDevice(c.Context, devices[0].Name, api.DeviceChange{Networks: networks}); err != nil {
-				return err
-			}
+		err := s.SetDetails(c.Context, change)
+		if err == nil && change.Networks != nil {
 			tellOfOldRoutes(c, s)
 		}
-		if !details {
-			return nil
-		}
-		return s.SetDetails(c.Context, change)
+		return err
 	})
 	if err != nil {
 		return err

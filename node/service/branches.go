@@ -16,17 +16,6 @@ func mayRouteToDevice(ctx context.Context) error {
 	return nil
 }
 
-// setNetworks replaces the networks behind a device.
-func (s *Service) setNetworks(ctx context.Context, d cluster.Device, networks []cluster.BranchNetwork) error {
-	d.Networks = networks
-	write := func() error { return done(s.store.SetBranchNetworks(once(ctx, 4), d.Key, networks)) }
-	if err := s.changingDevices(ctx, true, []cluster.Device{d}, write); err != nil {
-		return err
-	}
-	s.log.Info("networks behind device set", "device", d.Name, "networks", networks)
-	return nil
-}
-
 // convertNetworks converts between the API and the store. It keeps nil and an empty list apart.
 func convertNetworks[To, From api.BranchNetwork | cluster.BranchNetwork](networks []From) []To {
 	if networks == nil {

@@ -82,7 +82,7 @@ func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (api.Confi
 	if err != nil {
 		return out, configError(err)
 	}
-	networks, err := s.planNetworks(ctx, a)
+	networks, err := s.planNetworks(a)
 	if err == nil {
 		err = s.checkTogether(networks.NetworkEdits, edits, settings, a.Force || a.DryRun)
 	}
@@ -114,10 +114,8 @@ func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (api.Confi
 		if a.DryRun {
 			return nil
 		}
-		if err := s.store.ApplyNetworks(ctx, networks.NetworkEdits); err != nil {
-			return networkError("", err)
-		}
-		return configError(s.writeConfig(ctx, a, edits, settings))
+		change := cluster.Change{Networks: networks.NetworkEdits, Settings: settings, Devices: edits, Rules: rules.change}
+		return networkError("", configError(s.store.Apply(ctx, change)))
 	})
 	if err != nil {
 		return out, err
@@ -134,17 +132,6 @@ func checkRemovals(a api.ConfigApply, what string, names []string) error {
 	}
 	return api.Errorf(api.Invalid, "add --merge to keep them, or --remove to remove them",
 		"%d %s are not in the file: %s", len(names), what, nameFew(names))
-}
-
-func (s *Service) writeConfig(ctx context.Context, a api.ConfigApply, edits []cluster.DeviceEdit, settings map[string][]byte) error {
-	done, err := s.store.ApplyDevices(ctx, edits, settings)
-	if err == nil {
-		err = s.applyConfigRules(ctx, a)
-	}
-	if err != nil && done > 0 {
-		err = fmt.Errorf("after %d of %d devices: %w", done, len(edits), err)
-	}
-	return err
 }
 
 // nameFew joins up to five names with commas.
@@ -215,12 +202,13 @@ func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte) 
 			return nil, err
 		}
 	}
-	desired := make([]cluster.DesiredDevice, len(want))
+	desired, now := make([]cluster.DesiredDevice, len(want)), s.cfg.Now()
 	for i, w := range want {
 		d, err := parseDesired(w)
 		if err != nil {
 			return nil, err
 		}
+		d.Created = now // rules name a new device by its key and this time
 		desired[i] = d
 	}
 	pool, err := s.store.Pool()

@@ -2,7 +2,6 @@ package service
 
 import (
 	"cmp"
-	"context"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -31,7 +30,7 @@ type networkPlan struct {
 }
 
 // planNetworks returns the checked edits that lead to the networks of a document.
-func (s *Service) planNetworks(ctx context.Context, a api.ConfigApply) (plan networkPlan, err error) {
+func (s *Service) planNetworks(a api.ConfigApply) (plan networkPlan, err error) {
 	if a.Config.Networks == nil {
 		return plan, nil
 	}
@@ -75,11 +74,11 @@ func (s *Service) planNetworks(ctx context.Context, a api.ConfigApply) (plan net
 			"%d networks are not in the file: %s", len(plan.Remove), nameFew(plan.Remove))
 	}
 	plan.Force = true // checkTogether checks the branches as the document leaves them
-	return plan, networkError("", s.store.TryNetworks(ctx, plan.NetworkEdits))
+	return plan, networkError("", s.store.TryNetworks(plan.NetworkEdits))
 }
 
-// checkTogether checks the networks, the branches and the pool of a document against each other. The store sees them together
-// only once the networks are written. With force, a branch that stays may become unusable.
+// checkTogether checks the networks, the branches and the pool of a document against each other.
+// With force, a branch that stays may become unusable.
 func (s *Service) checkTogether(networks cluster.NetworkEdits, edits []cluster.DeviceEdit, settings map[string][]byte, force bool) error {
 	pool, _ := cluster.ParsePool(string(settings[cluster.SettingPool])) // zero, which covers nothing, if it stays
 	for _, n := range networks.Put {

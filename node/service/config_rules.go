@@ -2,7 +2,6 @@ package service
 
 import (
 	"cmp"
-	"context"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -89,7 +88,7 @@ func findAfter(edits []cluster.DeviceEdit, find func(string) (cluster.Device, er
 
 // edited returns a device, as far as rules see it, after an edit that does not remove it.
 func edited(e cluster.DeviceEdit) (d cluster.Device) {
-	if e.Old != nil {
+	if d.Created = e.New.Created; e.Old != nil {
 		d = *e.Old
 	}
 	kept := slices.DeleteFunc(slices.Clone(d.Addresses), func(a netip.Addr) bool {
@@ -119,15 +118,6 @@ func foreseeConfig(networks cluster.NetworkEdits, edits []cluster.DeviceEdit, p 
 	return func(s network.RuleState) network.RuleState {
 		return p.foresee(withDevices(s.WithNetworks(networks), devices))
 	}
-}
-
-// applyConfigRules writes the rules of a configuration whose devices were applied: only now new ones can be named.
-func (s *Service) applyConfigRules(ctx context.Context, a api.ConfigApply) error {
-	p, err := s.planConfigRules(a, nil)
-	if err != nil {
-		return err
-	}
-	return s.store.ChangeRules(ctx, p.change)
 }
 
 // describe says what a plan does, and lists apart what it removes.

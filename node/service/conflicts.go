@@ -69,7 +69,7 @@ func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resoluti
 	if err != nil {
 		return api.Conflict{}, err
 	}
-	c, err := s.store.ResolveConflict(once(ctx, 0), id, r.Take == api.TakeOther)
+	c, err := s.store.ResolveConflict(once(ctx), id, r.Take == api.TakeOther)
 	err = done(err)
 	var choice *cluster.ChoiceError
 	var exists *cluster.ExistsError

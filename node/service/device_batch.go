@@ -7,6 +7,7 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"slices"
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
@@ -148,51 +149,59 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) error {
 		}
 		devices = append(devices, d)
 	}
-	err := s.mayChangeDetails(ctx, devices, c)
-	if err == nil {
-		err = s.setDetails(ctx, devices, c)
+	if c.Networks != nil && len(devices) != 1 {
+		return api.Errorf(api.Invalid, "name one device", "a network can be behind only one device")
 	}
+	change := cluster.DeviceChange{Details: c.Details, Tag: c.Tag, Untag: c.Untag, Networks: convertNetworks[cluster.BranchNetwork](c.Networks)}
+	err := s.changeDevices(ctx, devices, change, c.Force)
 	if errors.Is(err, cluster.ErrNotFound) {
 		return api.Errorf(api.NotFound, "it was removed meanwhile; repeat the command without it", "%v", err)
 	}
 	return deviceError("", err)
 }
 
-// mayChangeDetails refuses a change that gives a device a tag which the caller may not assign, or that lifts the limits
+// mayChange refuses a change that gives a device a tag which the caller may not assign, or that lifts the limits
 // of a privileged device.
-func (s *Service) mayChangeDetails(ctx context.Context, devices []cluster.Device, c api.DetailChange) error {
-	return s.checkPrivileges(ctx, func(p privileges) error {
-		for _, d := range devices {
-			set, err1 := retagged(d, c.Details, nil, nil) // is written before tags are added and removed
-			after, err2 := retagged(d, c.Details, c.Tag, c.Untag)
-			err := cmp.Or(err1, err2, p.mayAssign(d.Tags, set.Tags), p.mayAssign(d.Tags, after.Tags), p.mayLiftLimits(d, c.Details))
-			if err != nil {
-				return err
-			}
-		}
-		return nil
-	})
+func (p privileges) mayChange(d cluster.Device, c cluster.DeviceChange) error {
+	set, err1 := cluster.DeviceChange{Details: c.Details}.TagsOf(d.Details)
+	after, err2 := c.TagsOf(d.Details)
+	err := cmp.Or(err1, err2, p.mayAssign(d.Tags, set), p.mayAssign(d.Tags, after), p.mayLiftLimits(d, c.Details))
+	if err == nil && c.Enabled != nil && *c.Enabled {
+		return p.mayGrantAccess("enable", d)
+	}
+	return err
 }
 
-// setDetails checks the tags of all devices before it changes any.
-func (s *Service) setDetails(ctx context.Context, devices []cluster.Device, c api.DetailChange) (err error) {
-	keys, after := make([]cluster.Key, len(devices)), make([]cluster.Device, len(devices))
+// changeDevices makes a change in one transaction, if the caller may make it and it breaks no expectation. Without force,
+// new tags must not lock the caller out.
+func (s *Service) changeDevices(ctx context.Context, devices []cluster.Device, c cluster.DeviceChange, force bool) (err error) {
+	if err := mayRouteToDevice(ctx); err != nil && c.Networks != nil {
+		return err
+	}
+	err = s.checkPrivileges(ctx, func(p privileges) (err error) {
+		for _, d := range devices {
+			err = cmp.Or(err, p.mayChange(d, c))
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	keys, after := make([]cluster.Key, len(devices)), slices.Clone(devices)
 	for i, d := range devices {
-		if after[i], err = retagged(d, c.Details, c.Tag, c.Untag); err != nil {
+		if after[i].Tags, err = c.TagsOf(d.Details); err != nil {
 			return err
 		}
-		keys[i] = d.Key
+		keys[i], after[i].Networks = d.Key, c.Networks
 	}
-	_, sets := c.Details[cluster.DetailTags]
-	edits := len(c.Tag)+len(c.Untag) > 0
-	write := func() error {
-		if err := s.store.SetDetails(ctx, keys, c.Details); err != nil || !edits {
-			return err
-		}
-		return s.store.ChangeTags(ctx, keys, c.Tag, c.Untag)
-	}
-	if !sets && !edits {
+	write := func() error { return done(s.store.ChangeDevices(once(ctx), keys, c)) }
+	_, setsTags := c.Details[cluster.DetailTags]
+	retags := setsTags || len(c.Tag)+len(c.Untag) > 0
+	if !retags && c.Networks == nil {
 		return write()
 	}
-	return s.changingDevices(ctx, c.Force, after, write)
+	if err = s.changingDevices(ctx, force || !retags, after, write); err == nil && c.Networks != nil {
+		s.log.Info("networks behind device set", "device", devices[0].Name, "networks", c.Networks)
+	}
+	return err
 }

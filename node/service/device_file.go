@@ -32,7 +32,7 @@ func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOpt
 	f, err := s.planFile(d.Key, d.Key, o, d.Networks)
 	if err = cmp.Or(err, err1); err == nil {
 		f.Renewed = old.Renewed || !slices.Equal(old.Backups, f.Backups)
-		err = done(s.store.SetDeviceFile(once(ctx, 0), d.Key, f))
+		err = done(s.store.SetDeviceFile(once(ctx), d.Key, f))
 	}
 	if err != nil {
 		return api.Enrolment{}, deviceError(ref, err)

@@ -68,7 +68,7 @@ func (s *Service) RestoreDevice(ctx context.Context, ref string) (api.Device, er
 	}
 	var exists *cluster.ExistsError
 	var address *cluster.AddressError
-	switch err := done(s.store.RestoreDevice(once(ctx, 0), d)); {
+	switch err := done(s.store.RestoreDevice(once(ctx), d)); {
 	case errors.As(err, &exists):
 		return api.Device{}, api.Errorf(api.Exists, "`gatemesh device show "+exists.ID+"` shows it",
 			"cannot restore %s: another device has its %s now", d.Name, exists.Field)

@@ -136,7 +136,7 @@ func (s *Service) addDevice(ctx context.Context, key cluster.Key, d api.NewDevic
 	want := cluster.DesiredDevice{Name: d.Name, Key: key, Details: d.Details, Networks: networks, File: f}
 	want.PresharedKey = newPresharedKey(d.NoPresharedKey)
 	err = s.addingDevices(ctx, []cluster.DesiredDevice{want}, func() (err error) {
-		added, err = s.store.AddDesiredDevice(once(ctx, 0), want)
+		added, err = s.store.AddDesiredDevice(once(ctx), want)
 		return err
 	})
 	if errors.Is(err, cluster.ErrRepeated) {
@@ -154,36 +154,19 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 	if _, err := s.started(); err != nil {
 		return api.Device{}, err
 	}
-	if _, err := cluster.NormalDetails(c.Details); err != nil { // before anything is changed
-		return api.Device{}, deviceError(ref, err)
-	}
-	if err := mayRouteToDevice(ctx); err != nil && c.Networks != nil {
-		return api.Device{}, err
-	}
 	d, err := s.findOnce(ctx, ref)
 	if errors.Is(err, cluster.ErrRepeated) && c.Name != nil { // it has its new name
 		d, err = s.store.FindDevice(*c.Name)
 	}
+	change := cluster.DeviceChange{Details: c.Details, Networks: convertNetworks[cluster.BranchNetwork](c.Networks), ResetClock: c.ResetClock}
+	if c.Name != nil && *c.Name != d.Name {
+		change.Name = c.Name
+	}
+	if c.Enabled != nil && *c.Enabled != d.Enabled {
+		change.Enabled = c.Enabled
+	}
 	if err == nil {
-		err = s.mayChangeDetails(ctx, []cluster.Device{d}, api.DetailChange{Details: c.Details})
-	}
-	if err == nil && c.Enabled != nil && *c.Enabled && !d.Enabled {
-		err = s.checkPrivileges(ctx, func(p privileges) error { return p.mayGrantAccess("enable", d) })
-	}
-	if err == nil && c.Networks != nil { // first: it is the likeliest to be refused
-		err = s.setNetworks(ctx, d, convertNetworks[cluster.BranchNetwork](c.Networks))
-	}
-	if err == nil && c.Name != nil && *c.Name != d.Name {
-		err = done(s.store.RenameDevice(once(ctx, 0), d.Key, *c.Name))
-	}
-	if err == nil && c.Enabled != nil && *c.Enabled != d.Enabled {
-		err = done(s.store.EnableDevice(once(ctx, 1), d.Key, *c.Enabled))
-	}
-	if err == nil && len(c.Details) > 0 {
-		err = done(s.setDetails(once(ctx, 3), []cluster.Device{d}, api.DetailChange{Details: c.Details}))
-	}
-	if err == nil && c.ResetClock {
-		err = done(s.store.ResetDeviceClock(once(ctx, 2), d.Key))
+		err = s.changeDevices(ctx, []cluster.Device{d}, change, false)
 	}
 	if err != nil {
 		return api.Device{}, deviceError(ref, err)
@@ -210,7 +193,7 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 	}
 	if former := d.Key; err == nil {
 		psk := newPresharedKey(k.NoPresharedKey || d.PresharedKey == cluster.Key{}) // its client may take none
-		if d, err = s.store.RekeyDeviceWithFile(once(ctx, 0), former, key, psk, f); err == nil {
+		if d, err = s.store.RekeyDeviceWithFile(once(ctx), former, key, psk, f); err == nil {
 			s.cfg.History.Rekeyed(former, key)
 		}
 	}
@@ -231,7 +214,7 @@ func (s *Service) RemoveDevice(ctx context.Context, ref string) error {
 	d, err := s.findOnce(ctx, ref)
 	var removed cluster.RemovedDevice
 	if err == nil {
-		removed, err = s.store.TakeDevice(once(ctx, 0), d.Key)
+		removed, err = s.store.TakeDevice(once(ctx), d.Key)
 	}
 	if errors.Is(err, cluster.ErrRepeated) {
 		return nil

@@ -43,13 +43,14 @@ func (s *Service) EvictGateway(ctx context.Context, ref string, o api.EvictOptio
 		hint := "evict it at another gateway, or take it out here with `gatemesh gateway reset`"
 		return api.Eviction{}, api.Errorf(api.Invalid, hint, "%s is this gateway itself", g.Name)
 	}
-	if err := s.store.EvictAndRotateKeys(ctx, g.Node, o.Since); err != nil {
+	tokens, err := s.tokensOf(g.Node)
+	if err != nil {
+		return api.Eviction{}, err
+	}
+	if err := s.store.EvictAndRotateKeys(ctx, g.Node, o.Since, tokens...); err != nil {
 		return api.Eviction{}, gatewayError(ref, err)
 	}
 	s.log.Warn("gateway evicted", "gateway", g.Name, "id", g.Node)
-	if err := s.revokeTokensOf(ctx, g.Node); err != nil {
-		return api.Eviction{}, err
-	}
 	v, _, err := s.store.Evicted(g.Node)
 	if err != nil {
 		return api.Eviction{}, err

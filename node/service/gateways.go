@@ -185,7 +185,7 @@ func (s *Service) ChangeGateway(ctx context.Context, ref string, c api.GatewayCh
 	if err != nil {
 		return api.Gateway{}, err
 	}
-	err = s.store.EditGateway(ctx, g.Node, func(g *cluster.Gateway) {
+	err = s.store.ChangeGateway(ctx, g.Node, func(g *cluster.Gateway) {
 		if c.NoNAT != nil {
 			g.NoNAT = noNAT
 		}
@@ -205,9 +205,6 @@ func (s *Service) ChangeGateway(ctx context.Context, ref string, c api.GatewayCh
 			g.Site = *c.Site
 		}
 	})
-	if err == nil && c.Name != nil {
-		err = s.renamePreferred(ctx, g.Name, *c.Name)
-	}
 	if err != nil {
 		return api.Gateway{}, err
 	}

@@ -25,18 +25,15 @@ func (s *Service) Remember(ctx context.Context, r api.Request, answer []byte) er
 	return err
 }
 
-// once makes the store carry out the step-th write of a request only once, however often the request comes.
-func once(ctx context.Context, step byte) context.Context {
-	r, ok := api.RequestOf(ctx)
-	if !ok {
-		return ctx
+// once makes the store carry out the transaction of a request only once, however often the request comes.
+func once(ctx context.Context) context.Context {
+	if r, ok := api.RequestOf(ctx); ok {
+		return cluster.WithIdempotencyKey(ctx, cluster.IdempotencyKey(r))
 	}
-	id := cluster.IdempotencyKey(r)
-	id[0] ^= step
-	return cluster.WithIdempotencyKey(ctx, id)
+	return ctx
 }
 
-// findOnce is FindDevice for the first write of a request. It returns cluster.ErrRepeated if the device is not found
+// findOnce is FindDevice for the write of a request. It returns cluster.ErrRepeated if the device is not found
 // because that write was carried out before, and renamed or removed it.
 func (s *Service) findOnce(ctx context.Context, ref string) (cluster.Device, error) {
 	d, err := s.store.FindDevice(ref)

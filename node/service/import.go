@@ -38,12 +38,11 @@ func (s *Service) Import(ctx context.Context, q api.Import) (api.ImportPlan, err
 		return plan, err
 	}
 	ctx = context.WithoutCancel(ctx) // half an import serves nobody
-	if plan.Capacity > 0 && s.membership.Self().Capacity == membership.DefaultCapacity {
-		if err := s.store.EditGateway(ctx, s.self, func(g *cluster.Gateway) { g.Capacity = plan.Capacity }); err != nil {
-			return plan, importError(err)
-		}
+	capacity := plan.Capacity
+	if s.membership.Self().Capacity != membership.DefaultCapacity {
+		capacity = 0
 	}
-	return plan, s.install(ctx, &im, q.Server.Public, plan.NoNAT)
+	return plan, s.install(ctx, &im, q.Server.Public, plan.NoNAT, capacity)
 }
 
 // ImportAtStart is Import for a gateway that does not run yet. The caller has checked the host.
@@ -55,7 +54,7 @@ func (s *Service) ImportAtStart(ctx context.Context, server api.WireGuardServer)
 	if err != nil {
 		return importError(err)
 	}
-	return s.install(ctx, &im, server.Public, plan.NoNAT)
+	return s.install(ctx, &im, server.Public, plan.NoNAT, 0)
 }
 
 // UserspaceReason says why a gateway that was configured with a data plane uses the one in userspace.
@@ -109,20 +108,17 @@ func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16) error
 }
 
 // install writes an import. This gateway takes the server's place, so it routes what the server routed, and gets its public address,
-// unless it has one.
-func (s *Service) install(ctx context.Context, im *cluster.Import, public string, noNAT []netip.Prefix) error {
+// unless it has one. With a capacity of 0 the gateway keeps its own.
+func (s *Service) install(ctx context.Context, im *cluster.Import, public string, noNAT []netip.Prefix, capacity int) error {
 	if _, valid := parseEndpoint(public); !valid || s.cfg.KnowsPublic {
 		public = ""
 	}
-	if public != "" || len(noNAT) > 0 {
-		err := s.store.EditGateway(ctx, s.self, func(g *cluster.Gateway) {
-			g.Public = cmp.Or(public, g.Public)
+	if public != "" || len(noNAT) > 0 || capacity > 0 {
+		im.Gateway = func(g *cluster.Gateway) {
+			g.Public, g.Capacity = cmp.Or(public, g.Public), cmp.Or(capacity, g.Capacity)
 			if len(noNAT) > 0 {
 				g.NoNAT = noNAT
 			}
-		})
-		if err != nil {
-			return importError(err)
 		}
 	}
 	if err := s.store.Import(ctx, im); err != nil {

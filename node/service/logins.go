@@ -75,7 +75,7 @@ func (s *Service) doOnce(ctx context.Context, do func(context.Context) error) er
 			return err
 		}
 	}
-	return done(do(once(ctx, 0)))
+	return done(do(once(ctx)))
 }
 
 // SetupLink implements [api.Setups].

@@ -190,22 +190,10 @@ func (s *Service) RemovePreference(ctx context.Context, tag string) (api.Policy,
 }
 
 func (s *Service) editPreferences(ctx context.Context, edit func(cluster.Preferences) cluster.Preferences) (api.Policy, error) {
-	if err := done(s.store.EditPreferences(once(ctx, 0), edit)); err != nil {
+	if err := done(s.store.EditPreferences(once(ctx), edit)); err != nil {
 		return api.Policy{}, deviceError("", err)
 	}
 	return s.ShowPolicy(ctx)
-}
-
-// renamePreferred has preferences follow a gateway that gets another name.
-func (s *Service) renamePreferred(ctx context.Context, was, is string) error {
-	return s.store.EditPreferences(ctx, func(all cluster.Preferences) cluster.Preferences {
-		for i := range all {
-			if all[i].Gateway == was {
-				all[i].Gateway = is
-			}
-		}
-		return all
-	})
 }
 
 // checkPolicy warns of preferences that have no effect.

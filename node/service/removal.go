@@ -1,6 +1,7 @@
 package service
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -19,14 +20,15 @@ func (s *Service) RemoveGateway(ctx context.Context, ref string) (api.RemovedGat
 		return api.RemovedGateway{}, api.Errorf(api.Unavailable, "try again in a moment", "this gateway does not know yet which others are alive")
 	}
 	g, err := s.findGone(ref)
-	if err == nil {
-		err = s.store.RemoveGateway(ctx, g.Node)
+	tokens, err2 := s.tokensOf(g.Node)
+	if err = cmp.Or(err, err2); err == nil {
+		err = s.store.RemoveGateway(ctx, g.Node, tokens...)
 	}
 	if err != nil {
 		return api.RemovedGateway{}, gatewayError(ref, err)
 	}
 	s.log.Info("gateway removed", "gateway", g.Name, "id", g.Node)
-	return api.RemovedGateway{Name: g.Name, ID: g.Node.String()}, s.revokeTokensOf(ctx, g.Node)
+	return api.RemovedGateway{Name: g.Name, ID: g.Node.String()}, nil
 }
 
 // findGone finds a gateway that is not alive. Its replacement may run under the same name already.
@@ -53,15 +55,13 @@ func (s *Service) findGone(ref string) (cluster.Gateway, error) {
 		"%s is alive", g.Name)
 }
 
-// revokeTokensOf revokes the join tokens that a gateway has issued.
-func (s *Service) revokeTokensOf(ctx context.Context, issuer cluster.GatewayID) error {
+// tokensOf returns the join tokens that a gateway has issued and that are not revoked.
+func (s *Service) tokensOf(issuer cluster.GatewayID) (ids []cluster.TokenID, err error) {
 	tokens, err := s.store.Tokens()
 	for _, t := range tokens {
 		if t.Issuer == issuer && !t.Revoked {
-			if err := s.store.RevokeToken(ctx, t.ID); err != nil && !errors.Is(err, cluster.ErrNotFound) {
-				return err
-			}
+			ids = append(ids, t.ID)
 		}
 	}
-	return err
+	return ids, err
 }

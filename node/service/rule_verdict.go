@@ -169,19 +169,6 @@ func (s *Service) addingDevices(ctx context.Context, want []cluster.DesiredDevic
 	return s.changingDevices(ctx, true, devices, write)
 }
 
-// retagged returns a device with the tags that it has after details were set, and then tags added and removed.
-func retagged(d cluster.Device, details map[string]string, add, remove []string) (cluster.Device, error) {
-	details, err := cluster.NormalDetails(details)
-	if text, ok := details[cluster.DetailTags]; ok {
-		d.Tags = cluster.Tags(text)
-	}
-	if err == nil {
-		d.Tags, err = d.Tags.With(add, remove)
-	}
-	d.Networks = nil
-	return d, err
-}
-
 // changingNetworks is keepingExpectations for a write that makes these edits.
 func (s *Service) changingNetworks(ctx context.Context, edits cluster.NetworkEdits, write func() error) error {
 	return s.keepingExpectations(ctx, true, func(state network.RuleState) network.RuleState { return state.WithNetworks(edits) }, write)

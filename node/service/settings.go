@@ -38,7 +38,7 @@ func (s *Service) ChangeSettings(ctx context.Context, want map[string]string) (a
 	if err != nil || len(settings) == 0 {
 		return out, err
 	}
-	if err := done(s.store.SetSettings(once(ctx, 0), settings)); err != nil {
+	if err := done(s.store.SetSettings(once(ctx), settings)); err != nil {
 		return out, deviceError("", err)
 	}
 	s.log.Info("settings changed", "changes", len(changes))

@@ -58,7 +58,7 @@ func (s *Service) RevokeToken(ctx context.Context, ref string) (out api.Token, e
 	if err != nil {
 		return out, err
 	}
-	if err := done(s.store.RevokeToken(once(ctx, 0), id)); err != nil {
+	if err := done(s.store.RevokeToken(once(ctx), id)); err != nil {
 		return out, deviceError(ref, err)
 	}
 	s.log.Info("join token revoked", "id", id)

@@ -84,7 +84,7 @@ func (s *Service) AddUser(ctx context.Context, u api.NewUser) (api.User, error) 
 	if err != nil {
 		return api.User{}, err
 	}
-	if err := done(s.store.AddUser(once(ctx, 0), u.Name, u.Role, v)); err != nil {
+	if err := done(s.store.AddUser(once(ctx), u.Name, u.Role, v)); err != nil {
 		return api.User{}, userError(u.Name, err)
 	}
 	s.log.Info("user added", "user", u.Name, "role", u.Role)
@@ -147,7 +147,7 @@ func (s *Service) SetPassword(ctx context.Context, name string, p api.Password) 
 	if err != nil {
 		return err
 	}
-	return userError(name, done(s.store.SetPassword(once(ctx, 0), name, v)))
+	return userError(name, done(s.store.SetPassword(once(ctx), name, v)))
 }
 
 // RemoveUser implements [api.Users].

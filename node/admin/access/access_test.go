@@ -312,7 +312,7 @@ func TestOwnDevices(t *testing.T) {
 		g.owns(namesake, "anna.laptop_"+l.ID[:6])
 
 		_, err = g.store.RekeyDevice(g.ctx, cluster.Key{1, 9}, cluster.Key{5, 9})
-		must(t, errors.Join(err, g.store.SetDetails(g.ctx, []cluster.Key{{3, 9}}, map[string]string{cluster.DetailOwner: ""})))
+		must(t, errors.Join(err, g.store.ChangeDevices(g.ctx, []cluster.Key{{3, 9}}, cluster.DeviceChange{Details: map[string]string{cluster.DetailOwner: ""}})))
 		g.owns(anna, "anna.laptop")
 	})
 }
