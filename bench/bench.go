@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 // Kinds of runs.
@@ -180,19 +181,10 @@ func (r *run) note(format string, args ...any) {
 	r.Progress.say("%s", text)
 }
 
-// sleep returns early, with an error, if ctx ends.
-func sleep(ctx context.Context, d time.Duration) error {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
-	return ctx.Err()
-}
-
 // until reports whether done has become true within that time, and before ctx ended.
 func until(ctx context.Context, within time.Duration, done func() bool) bool {
 	for end := time.Now().Add(within); !done(); {
-		if !time.Now().Before(end) || sleep(ctx, 20*time.Millisecond) != nil {
+		if !time.Now().Before(end) || loop.Sleep(ctx, 20*time.Millisecond) != nil {
 			return false
 		}
 	}

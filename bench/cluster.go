@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 // How long one gateway may take to answer before the next is asked.
@@ -165,7 +166,7 @@ func (r *run) watch(ctx context.Context) {
 	for _, g := range r.members {
 		states[g.ID] = g.State
 	}
-	for sleep(ctx, 250*time.Millisecond) == nil {
+	for loop.Sleep(ctx, 250*time.Millisecond) == nil {
 		gateways, err := c.gateways(ctx)
 		switch {
 		case ctx.Err() != nil:

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -67,7 +68,7 @@ func (r *run) storm(ctx context.Context, window time.Duration) error {
 	knocker.Go(func() {
 		defer stop()
 		r.knock(storming, window)
-		_ = sleep(storming, r.Timeout) // the storm ends either way
+		_ = loop.Sleep(storming, r.Timeout) // the storm ends either way
 	})
 	packet, heard := make([]byte, MinSize), false
 	for storming.Err() == nil {

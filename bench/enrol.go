@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/vpn/client"
 )
 
@@ -172,7 +173,7 @@ func (r *run) remove(ctx context.Context, match func(api.Device) bool) (int, err
 		if n := min(int(removed.Load()), most); n > done {
 			advanced, done = time.Now(), n
 		}
-		if denied(cmp.Or(failure, err)) || time.Since(advanced) > retryFor || sleep(ctx, retryGap) != nil {
+		if denied(cmp.Or(failure, err)) || time.Since(advanced) > retryFor || loop.Sleep(ctx, retryGap) != nil {
 			return int(removed.Load()), fmt.Errorf("up to %s of %s could not be removed: %w", count(len(ids), "device"), r.name,
 				cmp.Or(failure, err, ctx.Err(), errListed))
 		}

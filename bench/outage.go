@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -193,8 +194,8 @@ func (r *run) outage(ctx context.Context, verb string, cause func(context.Contex
 	defer stop()
 	pinger.Go(func() { r.sendPings(pinging, devices, math.MaxInt64, float64(interval)/float64(len(devices)), MinSize) })
 	r.Progress.show(func() string { return "pinging" })
-	if err := sleep(ctx, max(calm, interval)); err != nil {
-		return o, err
+	if loop.Sleep(ctx, max(calm, interval)) != nil {
+		return o, ctx.Err()
 	}
 	before := r.owners(ctx, devices)
 	gateways, err := r.api.gateways(ctx)
@@ -214,8 +215,8 @@ func (r *run) outage(ctx context.Context, verb string, cause func(context.Contex
 	})
 	until(ctx, r.Timeout, func() bool { return len(silent(devices, gone)) == 0 })
 	settling := f.now()
-	if err := sleep(ctx, settleTime(interval)); err != nil {
-		return o, err
+	if loop.Sleep(ctx, settleTime(interval)) != nil {
+		return o, ctx.Err()
 	}
 	stop()
 	pinger.Wait()

@@ -8,6 +8,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"gatemesh/node/loop"
 )
 
 // maxQueued is how many bytes may wait for an output that blocks. Further text is dropped.
@@ -67,10 +69,7 @@ func (p *Progress) printf(format string, args ...any) {
 	if p.queue.Len() < maxQueued {
 		fmt.Fprintf(&p.queue, format, args...)
 	}
-	select {
-	case p.wake <- struct{}{}:
-	default:
-	}
+	loop.Wake(p.wake)
 }
 
 // show replaces the function that says what is going on. Any goroutine may call that.

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 // writeCounts is what has become of the writes of a run.
@@ -108,7 +109,7 @@ func (r *run) write(ctx context.Context, c *caller, id string, w *writeCounts, t
 	if err != nil {
 		w.failed.Add(1)
 		w.lastFailure.Store(&err)
-		_ = sleep(ctx, 100*time.Millisecond) // the caller looks at ctx
+		_ = loop.Sleep(ctx, 100*time.Millisecond) // the caller looks at ctx
 		return false
 	}
 	times.add(time.Since(began))

@@ -12,6 +12,8 @@ import (
 	"net/netip"
 	"slices"
 	"time"
+
+	"gatemesh/node/loop"
 )
 
 // A backup is a stream: 16 bytes of magic, then frames.
@@ -289,10 +291,7 @@ func (s *Store) Restore(ctx context.Context, r io.Reader) (Backup, error) {
 		}
 		return s.restorePart(data)
 	})
-	select {
-	case s.changed <- struct{}{}:
-	default:
-	}
+	loop.Wake(s.changed)
 	return b, err
 }
 

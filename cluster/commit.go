@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"slices"
 	"time"
+
+	"gatemesh/node/loop"
 )
 
 const (
@@ -190,10 +192,7 @@ func (s *Store) publish(g *group) {
 		changed = append(changed, s.publishBranches()...)
 	}
 	if g.push {
-		select {
-		case s.changed <- struct{}{}:
-		default:
-		}
+		loop.Wake(s.changed)
 	}
 	s.notify(changed)
 	for i, r := range g.done {

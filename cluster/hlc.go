@@ -3,6 +3,8 @@ package cluster
 import (
 	"sync"
 	"time"
+
+	"gatemesh/node/loop"
 )
 
 const (
@@ -106,10 +108,7 @@ func (s *Store) StampAfter(seen uint64) uint64 {
 	}
 	t, above := s.clock.next()
 	if above {
-		select {
-		case s.raise <- struct{}{}:
-		default:
-		}
+		loop.Wake(s.raise)
 	}
 	return max(t, seen+1)
 }

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+
+	"gatemesh/node/loop"
 )
 
 // placedCell is a cell with its entity.
@@ -229,10 +231,7 @@ func (s *Store) suspectClone(a replicaID) {
 	if !s.cloned.Swap(true) {
 		s.log.Debug("a peer has writes of this gateway that are not here", "replica", fmt.Sprintf("%x", a))
 	}
-	select {
-	case s.raise <- struct{}{}:
-	default:
-	}
+	loop.Wake(s.raise)
 }
 
 // maxDeltas limits how many incoming deltas are tracked.

@@ -41,6 +41,24 @@ type Ref struct {
 	ID   string // a device's key in base64, a gateway's ID in hex, a setting's or user's name
 }
 
+// OfKind returns a predicate that matches references to entities of the given kinds.
+func OfKind(kinds ...string) func(Ref) bool {
+	return func(r Ref) bool { return slices.Contains(kinds, r.Kind) }
+}
+
+// DeviceKeys returns the keys of the devices among refs.
+func DeviceKeys(refs []Ref) (keys []Key) {
+	for _, r := range refs {
+		if r.Kind != "device" {
+			continue
+		}
+		if k, err := ParseKey(r.ID); err == nil {
+			keys = append(keys, k)
+		}
+	}
+	return keys
+}
+
 func compareRefs(a, b Ref) int {
 	return cmp.Or(strings.Compare(a.Kind, b.Kind), strings.Compare(a.ID, b.ID))
 }

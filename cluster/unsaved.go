@@ -6,6 +6,8 @@ import (
 	"sync/atomic"
 
 	"github.com/dgraph-io/badger/v4"
+
+	"gatemesh/node/loop"
 )
 
 // unsavedWrites are the changes that other gateways sent while the disk was full. They are kept in memory, where every
@@ -51,21 +53,14 @@ func (u *unsavedWrites) add(g *group) bool {
 // onRefusal records that a change of another gateway was refused.
 func (u *unsavedWrites) onRefusal() {
 	if u.state.Swap(outdated) != outdated {
-		u.signal()
+		loop.Wake(u.changed)
 	}
 }
 
 // onRoom records that the disk has room.
 func (u *unsavedWrites) onRoom() {
 	if u.state.CompareAndSwap(outdated, catchingUp) {
-		u.signal()
-	}
-}
-
-func (u *unsavedWrites) signal() {
-	select {
-	case u.changed <- struct{}{}:
-	default:
+		loop.Wake(u.changed)
 	}
 }
 

@@ -10,7 +10,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -120,12 +120,12 @@ func (f *hostFollower) sourcesToMembers() (sources []netip.Addr) {
 
 // watchAddr keeps Addr and Addrs true while the host changes.
 func (m *Mesh) watchAddr(ctx context.Context) error {
-	var host *idle.Host // nil: the addresses are read each time
+	var host *loop.Host // nil: the addresses are read each time
 	if m.cfg.Network == System {
-		host = idle.WatchHost()
+		host = loop.WatchHost()
 		defer host.Close()
 	}
-	for wait, quiet := addrCheckInterval, 0; sleep(ctx, wait) == nil; quiet++ {
+	for wait, quiet := addrCheckInterval, 0; loop.Sleep(ctx, wait) == nil; quiet++ {
 		own, changed := m.Addrs(), false
 		if host.Changed() {
 			quiet = 0
@@ -134,7 +134,7 @@ func (m *Mesh) watchAddr(ctx context.Context) error {
 			own, changed = m.follower.check()
 		}
 		if wait = addrCheckInterval; quiet > addrChecks && m.Resting() && !own.Missing {
-			wait = idle.Until(idle.Period)
+			wait = loop.Until(loop.Period)
 		}
 		m.mu.Lock()
 		changed = changed || own != m.own
@@ -163,10 +163,7 @@ func (m *Mesh) changeAddr(to netip.AddrPort) error {
 	m.mu.Lock()
 	m.addr, m.gossipBoot = to, boot
 	m.mu.Unlock()
-	select {
-	case m.addrChanged <- struct{}{}:
-	default: // a restart is pending already and will use the new address
-	}
+	loop.Wake(m.addrChanged) // a restart is pending already and will use the new address
 	for _, l := range m.links() {
 		l.close(errAddrChanged)
 	}

@@ -9,6 +9,8 @@ import (
 	"net/netip"
 	"slices"
 	"time"
+
+	"gatemesh/node/loop"
 )
 
 // Config.Admit returns these for former members. ErrEvicted is final; after ErrSuspended the
@@ -62,7 +64,7 @@ func (m *Mesh) Recheck() {
 		}
 	}
 	m.mu.Unlock()
-	wake(m.dialDue)
+	loop.Wake(m.dialDue)
 	for _, l := range m.links() {
 		m.recheckLink(l)
 	}
@@ -177,7 +179,7 @@ func (m *Mesh) onRefusal(peer ed25519.PublicKey, body []byte) error {
 			Kind: RefusedByPeer, Member: member, Evicted: no.code != refusedSuspended, Removed: no.code == refusedRemoved,
 			Cause: no.cause,
 		})
-		wake(m.eventsReady)
+		loop.Wake(m.eventsReady)
 	}
 	return err
 }

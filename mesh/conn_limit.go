@@ -8,6 +8,8 @@ import (
 	"net/netip"
 	"sync"
 	"time"
+
+	"gatemesh/node/loop"
 )
 
 // Limits of connections before the other side has authenticated.
@@ -218,5 +220,5 @@ func (l *connLimiter) waitForHandshake(ctx context.Context, s *unauthenticatedCo
 		l.tokens--
 	}
 	l.mu.Unlock()
-	return wait <= handshakeWait && sleep(ctx, wait) == nil
+	return wait <= handshakeWait && loop.Sleep(ctx, wait) == nil
 }

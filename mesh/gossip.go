@@ -16,6 +16,8 @@ import (
 
 	"github.com/hashicorp/memberlist"
 	"github.com/hashicorp/serf/serf"
+
+	"gatemesh/node/loop"
 )
 
 // Tags of serf members.
@@ -140,10 +142,7 @@ func (o supersededTimeout) ReconnectTimeout(member *serf.Member, timeout time.Du
 func (m *Mesh) runGossip(ctx context.Context) error {
 	release := context.AfterFunc(ctx, m.transport.stop)
 	defer release()
-	select {
-	case <-m.Awake():
-	case <-ctx.Done():
-	}
+	loop.Wait(ctx, m.Awake(), nil)
 	for ctx.Err() == nil {
 		if err := m.runSerf(ctx); err != nil {
 			return err
@@ -283,7 +282,7 @@ func (m *Mesh) onGossip(e serf.MemberEvent) {
 	for _, l := range closing {
 		l.close(errGoodbyeReceived)
 	}
-	wake(m.dialDue)
+	loop.Wake(m.dialDue)
 }
 
 // recordGossipNode records the status of one name in serf. It may return a link that the caller

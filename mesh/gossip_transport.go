@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/memberlist"
+
+	"gatemesh/node/loop"
 )
 
 // transport gives memberlist the datagrams of the port and those streams that do not begin with a
@@ -58,8 +60,8 @@ func (t *transport) receive(ctx context.Context) error {
 		case errors.Is(err, net.ErrClosed):
 			return fmt.Errorf("receive: %w", err)
 		default: // an ICMP error for a packet that was sent
-			if err := sleep(ctx, time.Millisecond); err != nil {
-				return err
+			if loop.Sleep(ctx, time.Millisecond) != nil {
+				return ctx.Err()
 			}
 			continue
 		}

@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 )
 
 // heartbeat is the body of kindHeartbeat.
@@ -64,7 +64,7 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 		m.mu.Unlock()
 		if m.Resting() {
 			m.sendHeartbeats(seq) // to no link, but the caller counts on being asked
-			interval = idle.Until(idle.Period)
+			interval = loop.Until(loop.Period)
 			timer.Reset(interval)
 			continue
 		}
@@ -82,10 +82,7 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 
 // HeartbeatNow sends the next heartbeat early, because its payload has news. It does not block.
 func (m *Mesh) HeartbeatNow() {
-	select {
-	case m.beatNow <- struct{}{}:
-	default:
-	}
+	loop.Wake(m.beatNow)
 }
 
 // sendHeartbeats gives every link its next heartbeat.
@@ -138,7 +135,7 @@ func (m *Mesh) onStall(gap time.Duration, now time.Time) {
 	}
 	if m.cfg.Events != nil {
 		m.events = append(m.events, Event{Kind: Stalled, Gap: gap})
-		wake(m.eventsReady)
+		loop.Wake(m.eventsReady)
 	}
 	m.mu.Unlock()
 	m.log.Warn("process was suspended", "gap", gap)
@@ -293,7 +290,7 @@ func (m *Mesh) onWitnessReply(l *link, body []byte) error {
 	defer m.mu.Unlock()
 	if p := m.peers[ID(t.ID)]; p != nil && !p.askedAt.IsZero() {
 		p.replies[l.id] = t.Hear
-		wake(m.witnessed)
+		loop.Wake(m.witnessed)
 	}
 	return nil
 }

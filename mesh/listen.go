@@ -8,6 +8,8 @@ import (
 	"net"
 	"net/netip"
 	"time"
+
+	"gatemesh/node/loop"
 )
 
 // tlsHandshake is the first byte of a TLS connection: the content type of a
@@ -89,8 +91,8 @@ func (p *port) accept(ctx context.Context, spawn func(func()), serve func(*unaut
 			return fmt.Errorf("accept: %w", err)
 		default: // out of file descriptors, or the other side is gone already
 			p.log.Debug("accept", "err", err)
-			if err := sleep(ctx, 50*time.Millisecond); err != nil {
-				return err
+			if loop.Sleep(ctx, 50*time.Millisecond) != nil {
+				return ctx.Err()
 			}
 			continue
 		}
@@ -118,18 +120,6 @@ func addrOf(a net.Addr) netip.AddrPort {
 		p = a.AddrPort()
 	}
 	return netip.AddrPortFrom(p.Addr().Unmap().WithZone(""), p.Port())
-}
-
-// sleep waits for d or the end of ctx.
-func sleep(ctx context.Context, d time.Duration) error {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
 }
 
 // serveConn determines the protocol of an accepted connection and serves it.

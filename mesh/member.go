@@ -9,6 +9,8 @@ import (
 	"net/netip"
 	"slices"
 	"time"
+
+	"gatemesh/node/loop"
 )
 
 // ID identifies a gateway: the first 16 bytes of the SHA-256 of its Ed25519 public key.
@@ -142,17 +144,12 @@ func (m *Mesh) queueEvent(k EventKind, p *peer) {
 		return
 	}
 	m.events = append(m.events, Event{Kind: k, Member: p.member(time.Now())})
-	wake(m.eventsReady)
+	loop.Wake(m.eventsReady)
 }
 
 // deliverEvents calls Config.Events for one event after the other.
 func (m *Mesh) deliverEvents(ctx context.Context) error {
-	for {
-		select {
-		case <-m.eventsReady:
-		case <-ctx.Done():
-			return ctx.Err()
-		}
+	for loop.Wait(ctx, m.eventsReady, nil) {
 		m.mu.Lock()
 		events := m.events
 		m.events = nil
@@ -161,6 +158,7 @@ func (m *Mesh) deliverEvents(ctx context.Context) error {
 			m.cfg.Events(e)
 		}
 	}
+	return ctx.Err()
 }
 
 // Members returns all other members, ordered by ID.

@@ -82,7 +82,7 @@ type Config struct {
 	Heartbeat func() []byte
 
 	// Rest says that this is the only gateway. Until another one shows up, or [Mesh.Wake] is called,
-	// Heartbeat and Advertise are called only every [idle.Period], and gossip does not run.
+	// Heartbeat and Advertise are called only every [loop.Period], and gossip does not run.
 	Rest bool
 
 	// KnownAddrs returns every address at which a member was ever seen. The mesh keeps dialing
@@ -374,13 +374,5 @@ func (m *Mesh) goodbye(k kind) {
 		case <-timeout.Done():
 			l.close(errGoodbyeSent)
 		}
-	}
-}
-
-// wake fills a channel of capacity 1.
-func wake(c chan struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
 	}
 }

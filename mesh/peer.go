@@ -5,6 +5,8 @@ import (
 	"net/netip"
 	"slices"
 	"time"
+
+	"gatemesh/node/loop"
 )
 
 const (
@@ -198,8 +200,8 @@ func (m *Mesh) installLink(l *link, ours hello) bool {
 		l.logRoute()
 	}
 	m.endIfOutdated(l, ours)
-	wake(m.dialDue)
-	wake(m.witnessed)
+	loop.Wake(m.dialDue)
+	loop.Wake(m.witnessed)
 	return true
 }
 
@@ -235,8 +237,8 @@ func (m *Mesh) onLinkClosed(l *link) {
 	p.updateStatus(time.Now())
 	if p.up {
 		p.nextDial = time.Now()
-		wake(m.dialDue)
-		wake(m.witnessed)
+		loop.Wake(m.dialDue)
+		loop.Wake(m.witnessed)
 	}
 }
 
@@ -253,7 +255,7 @@ func (m *Mesh) setGone(p *peer, k EventKind) *link {
 	p.downSince, p.nextDial = now, now.Add(heartbeatInterval)
 	p.updateStatus(now)
 	m.queueEvent(k, p)
-	wake(m.dialDue)
+	loop.Wake(m.dialDue)
 	return l
 }
 

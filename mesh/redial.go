@@ -9,7 +9,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -23,7 +23,7 @@ const (
 	higherIDDelay      = time.Second            // lets the gateway with the lower ID dial first
 	rejoinMin          = 2 * time.Second
 	rejoinMax          = 5 * time.Second
-	restingRejoin      = 10 * idle.Period
+	restingRejoin      = 10 * loop.Period
 	maxDials           = 32
 	maxSeeds           = 64
 	maxAddrs           = 4096 // entries of maps by address
@@ -97,7 +97,7 @@ func (m *Mesh) redial(ctx context.Context) error {
 			m.joinMissing()
 			rejoin = now.Add(rejoinMin + mrand.N(rejoinMax-rejoinMin))
 			if m.Resting() {
-				rejoin = now.Add(idle.Until(restingRejoin))
+				rejoin = now.Add(loop.Until(restingRejoin))
 			}
 		}
 		next := m.dialPeers(ctx, now)
@@ -201,7 +201,7 @@ func (m *Mesh) dialPeer(ctx context.Context, p *peer) {
 	p.dials--
 	p.scheduleDial(pause)
 	m.mu.Unlock()
-	wake(m.dialDue)
+	loop.Wake(m.dialDue)
 }
 
 // scheduleDial sets when to dial p again, after about pause; 0 means with growing pauses. The
@@ -234,7 +234,7 @@ func (m *Mesh) dialStaggered(ctx context.Context, addrs []netip.AddrPort, timeou
 	staggered, stop := context.WithCancel(ctx)
 	for i, a := range addrs {
 		m.spawn(func() {
-			if err := sleep(staggered, time.Duration(i)*addrStagger); err != nil {
+			if err := loop.Sleep(staggered, time.Duration(i)*addrStagger); err != nil {
 				all <- dialResult{a, ID{}, err}
 				return
 			}
@@ -255,7 +255,7 @@ func (m *Mesh) redialSoon(p *peer, now time.Time) {
 	if m.self.id.Compare(p.id) > 0 {
 		p.nextDial = p.nextDial.Add(redialSpread)
 	}
-	wake(m.dialDue)
+	loop.Wake(m.dialDue)
 }
 
 // onDatagram is called for each datagram of the cluster. Its source is not authenticated, so it

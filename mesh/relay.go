@@ -9,6 +9,8 @@ import (
 	"net/netip"
 	"slices"
 	"time"
+
+	"gatemesh/node/loop"
 )
 
 // How long direct dials have before a relay is used.
@@ -88,7 +90,7 @@ func (m *Mesh) onNeighbors(l *link, body []byte) error {
 			p.hostRefused = true
 		}
 	}
-	wake(m.witnessed)
+	loop.Wake(m.witnessed)
 	return nil
 }
 
@@ -114,7 +116,7 @@ func (m *Mesh) onHostRefused(p *peer) {
 	defer m.mu.Unlock()
 	if p.link == nil {
 		p.hostRefused = true
-		wake(m.witnessed)
+		loop.Wake(m.witnessed)
 	}
 }
 

@@ -3,7 +3,7 @@ package mesh
 import "sync"
 
 // rest is the time in which a gateway has never had another one to talk to. It runs no gossip, and its heartbeats are
-// idle.Period apart. It ends once and for all, so a gateway that has peers, or has lost them, never depends on it.
+// loop.Period apart. It ends once and for all, so a gateway that has peers, or has lost them, never depends on it.
 //
 //	        Wake, a link, gossip         a heartbeat has run
 //	resting ────────────────────► awake ────────────────────► links may start

@@ -7,7 +7,7 @@ import (
 
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 )
 
 // A single gateway is seldom asked for a heartbeat, and takes that for no stall. Before its first peer is up it has been
@@ -35,8 +35,8 @@ func TestRest(t *testing.T) {
 			}
 		})
 		a.launch()
-		time.Sleep(time.Hour + idle.Period/2)
-		if got, want := resting.Load(), int64(time.Hour/idle.Period); got < want || got > want+2 || awake.Load() > 0 {
+		time.Sleep(time.Hour + loop.Period/2)
+		if got, want := resting.Load(), int64(time.Hour/loop.Period); got < want || got > want+2 || awake.Load() > 0 {
 			t.Errorf("%d heartbeats in an hour of rest, want %d; %d others", got, want, awake.Load())
 		}
 

@@ -5,6 +5,8 @@ import (
 	"iter"
 	mrand "math/rand/v2"
 	"time"
+
+	"gatemesh/node/loop"
 )
 
 // State is data that all members replicate. Merge must be commutative, associative and idempotent,
@@ -80,29 +82,20 @@ func (m *Mesh) syncConns() []*syncConn {
 // pushChanges sends local changes of a state to all peers.
 func (m *Mesh) pushChanges(ctx context.Context, name string) error {
 	changed := m.cfg.States[name].Changed()
-	for {
-		select {
-		case <-changed:
-		case <-ctx.Done():
-			return ctx.Err()
-		}
+	for loop.Wait(ctx, changed, nil) {
 		for _, x := range m.syncConns() {
 			x.update(name, func(r *stateSync) { r.changed = true })
 		}
 	}
+	return ctx.Err()
 }
 
 // spreadDigests sends digests to all peers a moment after a peer's data was merged, so that those
 // who lack it can ask.
 func (m *Mesh) spreadDigests(ctx context.Context) error {
-	for {
-		select {
-		case <-m.merged:
-		case <-ctx.Done():
+	for loop.Wait(ctx, m.merged, nil) {
+		if loop.Sleep(ctx, spreadDelay+mrand.N(spreadDelay/2)) != nil {
 			return ctx.Err()
-		}
-		if err := sleep(ctx, spreadDelay+mrand.N(spreadDelay/2)); err != nil {
-			return err
 		}
 		select {
 		case <-m.merged:
@@ -112,6 +105,7 @@ func (m *Mesh) spreadDigests(ctx context.Context) error {
 			x.update("", func(r *stateSync) { r.offer = true })
 		}
 	}
+	return ctx.Err()
 }
 
 // Resync exchanges digests with all linked peers now. It returns when what they had is merged, or

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"golang.org/x/time/rate"
+
+	"gatemesh/node/loop"
 )
 
 // syncConn synchronizes states over one bulk connection.
@@ -47,7 +49,7 @@ func (l *link) bulk(w *wire) error {
 	if len(x.states) == 0 {
 		l.mesh.onSynced(l)
 	}
-	wake(x.wakeWriter)
+	loop.Wake(x.wakeWriter)
 	written := make(chan error, 1)
 	l.mesh.spawn(func() {
 		err := x.write()
@@ -87,7 +89,7 @@ func (x *syncConn) update(name string, f func(*stateSync)) {
 		}
 	}
 	x.mu.Unlock()
-	wake(x.wakeWriter)
+	loop.Wake(x.wakeWriter)
 }
 
 // read handles the peer's frames until the connection ends.
@@ -150,7 +152,7 @@ func (x *syncConn) onPart(body []byte) error {
 	}
 	r.merging, r.behind, r.failed = true, r.behind || behind, r.failed || err != nil
 	x.mu.Unlock()
-	wake(m.merged)
+	loop.Wake(m.merged)
 	return nil
 }
 

@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -19,6 +18,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/admin/certificate"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -60,7 +60,7 @@ func (n *Node) openAdmin(ctx context.Context, peers *mesh.Mesh, dataplane string
 		cfg: &n.cfg, self: n.self, store: n.store, mesh: peers, dataplane: dataplane, log: n.log, certificates: certificates,
 		changed: make(chan struct{}, 1),
 	}
-	n.store.Subscribe(p.onChange)
+	loop.Follow(n.store.Subscribe, cluster.OfKind("gateway", "admission", "key", "setting"), p.changed)
 	if n.cfg.Admin != "" {
 		p.listen()
 	}
@@ -104,13 +104,11 @@ func (p *adminPort) serve(ctx context.Context, answer answerFunc) error {
 		if p.listener != nil {
 			p.serveOpen(ctx, answer)
 		}
-		select {
-		case <-ctx.Done():
+		if loop.Sleep(ctx, adminRetry) != nil {
 			return nil
-		case <-time.After(adminRetry):
 		}
 		if p.listen(); p.listener != nil {
-			wake(p.changed)
+			loop.Wake(p.changed)
 		}
 	}
 	return nil
@@ -124,19 +122,9 @@ func (p *adminPort) serveOpen(ctx context.Context, answer answerFunc) {
 	g.Go(func() error { defer stop(); return answer(ctx, p.listener, p.certificates.TLS()) })
 	if err := g.Wait(); err != nil {
 		p.setClosed(err)
-		wake(p.changed)
+		loop.Wake(p.changed)
 	}
 	p.listener = nil
-}
-
-// onChange is called by the store after each commit. It does not block.
-func (p *adminPort) onChange(refs []cluster.Ref) {
-	matters := func(r cluster.Ref) bool {
-		return r.Kind == "gateway" || r.Kind == "admission" || r.Kind == "key" || r.Kind == "setting"
-	}
-	if slices.ContainsFunc(refs, matters) {
-		wake(p.changed)
-	}
 }
 
 // follow updates the certificates and the gateway's entry until ctx ends.
@@ -145,17 +133,12 @@ func (p *adminPort) follow(ctx context.Context) error {
 	if p.cfg.Admin != "" {
 		refresh = time.Tick(adminRefresh)
 	}
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-p.changed:
-		case <-refresh:
-		}
+	for loop.Wait(ctx, p.changed, refresh) {
 		if err := p.update(ctx, p.cfg.Admin != ""); err != nil && ctx.Err() == nil {
 			p.log.Error("update certificates", "err", err)
 		}
 	}
+	return nil
 }
 
 // update publishes what has changed, and then has the certificates follow if they are needed.

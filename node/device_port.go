@@ -8,11 +8,11 @@ import (
 	"net"
 	"net/netip"
 	"strconv"
-	"sync"
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/node/membership"
 	"gatemesh/node/session/deviceport"
 	"gatemesh/vpn"
@@ -61,16 +61,14 @@ type devicePort struct {
 	*deviceport.Port
 	cfg     *Config
 	store   *cluster.Store
-	address string               // at which it listens
-	clients map[cluster.Key]bool // devices that follow the cluster; nil: not read yet. Only wanted uses it
-
-	mu      sync.Mutex           // guards the field below
-	changed map[cluster.Key]bool // devices, since wanted has read them
+	address string                     // at which it listens
+	clients map[cluster.Key]bool       // devices that follow the cluster; nil: not read yet. Only wanted uses it
+	changed *loop.Pending[cluster.Key] // devices, since wanted has read them
 }
 
 // newDevicePort publishes the port's address and returns the port, which its Run opens. The gateway's entry has been written.
 func (n *Node) newDevicePort(ctx context.Context, engine *vpn.Gateway) (*devicePort, error) {
-	p := &devicePort{cfg: &n.cfg, store: n.store, address: n.cfg.TCP, changed: map[cluster.Key]bool{}}
+	p := &devicePort{cfg: &n.cfg, store: n.store, address: n.cfg.TCP, changed: loop.NewPending[cluster.Key]()}
 	if p.address == TCPAuto {
 		p.address = fmt.Sprintf(":%d", engine.Port())
 	}
@@ -94,15 +92,8 @@ func (n *Node) newDevicePort(ctx context.Context, engine *vpn.Gateway) (*deviceP
 
 // onChange is called by the store after each commit. It does not block.
 func (p *devicePort) onChange(refs []cluster.Ref) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	for _, ref := range refs {
-		if ref.Kind != "device" || p.cfg.TCP != TCPAuto {
-			continue
-		}
-		if k, err := cluster.ParseKey(ref.ID); err == nil {
-			p.changed[k] = true
-		}
+	if p.cfg.TCP == TCPAuto {
+		p.changed.Add(cluster.DeviceKeys(refs)...)
 	}
 	p.Changed()
 }
@@ -120,11 +111,7 @@ func (p *devicePort) wanted() (bool, error) {
 
 // hasClients reports whether a device follows the cluster. It reads all devices once, and then those that have changed.
 func (p *devicePort) hasClients() (bool, error) {
-	p.mu.Lock()
-	changed := p.changed
-	p.changed = map[cluster.Key]bool{}
-	p.mu.Unlock()
-	clients := p.clients
+	changed, clients := p.changed.Take(), p.clients
 	p.clients = nil // after an error all devices are read again
 	if clients == nil {
 		clients = map[cluster.Key]bool{}
@@ -137,7 +124,7 @@ func (p *devicePort) hasClients() (bool, error) {
 			return false, err
 		}
 	}
-	for k := range changed {
+	for _, k := range changed {
 		f, err := p.store.DeviceFile(k)
 		if err != nil && !errors.Is(err, cluster.ErrNotFound) {
 			return false, err

@@ -17,6 +17,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/admin"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/node/membership"
 	"gatemesh/node/monitor/health"
 	"gatemesh/node/session"
@@ -74,10 +75,8 @@ func (n *Node) openHealth(ctx context.Context, g *errgroup.Group) error {
 			}
 			n.log.Warn("health port is not open; the gateway keeps trying", "health", n.cfg.Health, "err", err)
 			for ; err != nil; l, err = network.Listen(n.cfg.Health) {
-				select {
-				case <-ctx.Done():
+				if loop.Sleep(ctx, healthRetry) != nil {
 					return nil
-				case <-time.After(healthRetry):
 				}
 			}
 		}

@@ -6,12 +6,12 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
-	"slices"
 	"strconv"
 	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/node/service"
 	"gatemesh/vpn/tun"
 )
@@ -154,11 +154,7 @@ func (n *Node) checkRestart(running setup) []api.Check {
 // watchImports returns a channel that gets a value when an import begins or ends, at whichever gateway.
 func (n *Node) watchImports() <-chan struct{} {
 	changed := make(chan struct{}, 1)
-	n.store.Subscribe(func(refs []cluster.Ref) {
-		if slices.Contains(refs, cluster.Ref{Kind: "setting", ID: cluster.SettingImport}) {
-			wake(changed)
-		}
-	})
+	loop.Follow(n.store.Subscribe, func(r cluster.Ref) bool { return r == cluster.Ref{Kind: "setting", ID: cluster.SettingImport} }, changed)
 	return changed
 }
 

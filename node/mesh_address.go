@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 var errNoMeshAddress = errors.New("this host does not have the address of --mesh")
@@ -27,14 +28,10 @@ func (n *Node) waitForMeshAddress(ctx context.Context) error {
 	n.service.SetWaiting(api.Errorf(api.Unavailable, meshAddressHint,
 		"the gateway waits until this host has the address of --mesh %s", n.cfg.Mesh))
 	defer n.service.SetWaiting(nil)
-	for {
-		select {
-		case <-ctx.Done():
-			return ctx.Err()
-		case <-time.After(500 * time.Millisecond):
-		}
+	for loop.Sleep(ctx, 500*time.Millisecond) == nil {
 		if err := probeMeshPort(&n.cfg); !errors.Is(err, errNoMeshAddress) {
 			return err
 		}
 	}
+	return ctx.Err()
 }

@@ -8,7 +8,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 	"gatemesh/node/membership"
 	"gatemesh/node/network"
 	"gatemesh/node/session"
@@ -23,10 +23,7 @@ func (n *Node) followNetworks(engine *vpn.Gateway, peers *mesh.Mesh) []func(cont
 		Self: n.self, Table: n.sessions.Table(), Lookup: n.sessions.Lookup, Set: engine.SetOwners,
 	})
 	runOwners := func(ctx context.Context) error {
-		select {
-		case <-ctx.Done():
-		case <-peers.Awake(): // a single gateway owns all devices
-		}
+		loop.Wait(ctx, peers.Awake(), nil) // a single gateway owns all devices
 		n.store.Subscribe(owners.OnChange)
 		return owners.Run(ctx)
 	}
@@ -74,7 +71,7 @@ func (n *Node) hostAddresses() func() (network.OwnHost, error) {
 	if n.cfg.Bind != nil { // a test's network
 		return n.readAddresses
 	}
-	host := idle.WatchHost()
+	host := loop.WatchHost()
 	n.onClose("host", func() error { host.Close(); return nil })
 	var known network.OwnHost
 	return func() (_ network.OwnHost, err error) {

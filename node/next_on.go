@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"gatemesh/node/loop"
 )
 
 // runNext writes what the file "next" in the data directory says, of a kind that only this version knows, as soon as
@@ -16,14 +18,8 @@ import (
 func (n *Node) runNext(ctx context.Context) error {
 	var known []string
 	written, refused := "", ""
-	tick := time.NewTicker(100 * time.Millisecond)
-	defer tick.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-tick.C:
-		}
+	tick := time.Tick(100 * time.Millisecond)
+	for loop.Wait(ctx, nil, tick) {
 		if b, err := os.ReadFile(filepath.Join(n.cfg.Data, "next")); err == nil && string(b) != written {
 			err := n.store.PutNext(ctx, "colour", string(b))
 			switch {
@@ -40,4 +36,5 @@ func (n *Node) runNext(ctx context.Context) error {
 			n.log.Info("next is known", "all", strings.Join(recent, ", "))
 		}
 	}
+	return nil
 }

@@ -18,6 +18,7 @@ import (
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/admin/access"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/node/membership"
 	"gatemesh/node/membership/datadir"
 	"gatemesh/node/membership/replication"
@@ -276,7 +277,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	n.onClose("mesh", peers.Close)
 
 	tracker := newKeyTracker(n.store, n.log)
-	n.store.Subscribe(tracker.onChange)
+	loop.Follow(n.store.Subscribe, cluster.OfKind("key", "admission"), tracker.changed)
 	keys, err := tracker.read()
 	if err != nil {
 		return err

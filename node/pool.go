@@ -16,12 +16,12 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 	"gatemesh/vpn/tun"
 )
 
 const (
-	nameServerInterval = idle.Period            // between looks at the name servers, which DHCP may bring late
+	nameServerInterval = loop.Period            // between looks at the name servers, which DHCP may bring late
 	hostRouteInterval  = time.Minute            // between looks at the routes, of which a host may have very many
 	poolPause          = 100 * time.Millisecond // between two updates, however many devices are being added
 	maxPeers           = 128                    // kept outside the tunnel; each costs up to 24 routes
@@ -55,15 +55,7 @@ func (h hostUses) all() []tun.Use { return slices.Concat(h.servers, h.hops, h.ro
 
 func newPoolRouter(store *cluster.Store, log *slog.Logger) *poolRouter {
 	r := &poolRouter{store: store, log: log, changed: make(chan struct{}, 1)}
-	store.Subscribe(func(refs []cluster.Ref) {
-		matters := func(r cluster.Ref) bool { return r.Kind == "setting" || r.Kind == "device" || r.Kind == "gateway" }
-		if slices.ContainsFunc(refs, matters) {
-			select {
-			case r.changed <- struct{}{}:
-			default:
-			}
-		}
-	})
+	loop.Follow(store.Subscribe, cluster.OfKind("setting", "device", "gateway"), r.changed)
 	return r
 }
 
@@ -228,7 +220,7 @@ func (r *poolRouter) run(ctx context.Context) error {
 	var tick <-chan time.Time
 	r.mu.Lock()
 	if r.name != "" {
-		tick = idle.After(nameServerInterval)
+		tick = loop.After(nameServerInterval)
 	}
 	r.mu.Unlock()
 	for {
@@ -236,7 +228,7 @@ func (r *poolRouter) run(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-tick:
-			tick = idle.After(nameServerInterval)
+			tick = loop.After(nameServerInterval)
 			r.mu.Lock()
 			due := r.hostIsStale() || !r.applied
 			r.mu.Unlock()
@@ -246,10 +238,7 @@ func (r *poolRouter) run(ctx context.Context) error {
 		case <-r.changed:
 		}
 		r.update(ctx)
-		select {
-		case <-ctx.Done():
-		case <-time.After(poolPause):
-		}
+		_ = loop.Sleep(ctx, poolPause)
 	}
 }
 

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/vishvananda/netlink"
+
+	"gatemesh/node/loop"
 )
 
 const probeTimeout = 500 * time.Millisecond
@@ -39,10 +41,8 @@ func probeNetwork(ctx context.Context, toward []netip.Addr) bool {
 		}
 	}
 	for pause := time.Millisecond; len(toward) > 0 && pause < probeTimeout; pause *= 2 {
-		select {
-		case <-ctx.Done():
+		if loop.Sleep(ctx, pause) != nil {
 			return false
-		case <-time.After(pause):
 		}
 		for index, before := range received {
 			if link, err := netlink.LinkByIndex(index); err == nil && packetsReceived(link) != before {

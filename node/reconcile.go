@@ -6,12 +6,12 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
-	"sync"
+	"sync/atomic"
 	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 	"gatemesh/node/membership"
 	"gatemesh/node/service"
 	"gatemesh/node/session"
@@ -30,17 +30,14 @@ type reconciler struct {
 	events     *service.Events
 	log        *slog.Logger
 
-	wakeup chan struct{} // capacity 1
-
-	mu        sync.Mutex // guards the fields below
-	devices   map[cluster.Key]struct{}
-	instances bool // members, their states or settings have changed
+	devices   *loop.Pending[cluster.Key] // its channel also signals instances
+	instances atomic.Bool                // members, their states or settings have changed
 }
 
 func newReconciler(n *Node, engine *vpn.Gateway, peers *mesh.Mesh) *reconciler {
 	return &reconciler{
 		self: n.self, store: n.store, engine: engine, mesh: peers, sessions: n.sessions, membership: n.membership, events: n.events,
-		log: n.log, wakeup: make(chan struct{}, 1), devices: map[cluster.Key]struct{}{},
+		log: n.log, devices: loop.NewPending[cluster.Key](),
 	}
 }
 
@@ -48,57 +45,32 @@ func newReconciler(n *Node, engine *vpn.Gateway, peers *mesh.Mesh) *reconciler {
 func (r *reconciler) onChange(refs []cluster.Ref) {
 	r.events.PublishChanges(refs)
 	r.membership.OnChange(refs)
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	for _, ref := range refs {
-		switch ref.Kind {
-		case "device":
-			if k, err := cluster.ParseKey(ref.ID); err == nil {
-				r.devices[k] = struct{}{}
-			}
-		case "admission", "setting":
-			r.instances = true
-		}
+	r.devices.Add(cluster.DeviceKeys(refs)...)
+	if slices.ContainsFunc(refs, cluster.OfKind("admission", "setting")) {
+		r.onMembers()
 	}
-	wake(r.wakeup)
 }
 
 // onMembers is called when a gateway has come up or gone down. It does not block.
 func (r *reconciler) onMembers() {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.instances = true
-	wake(r.wakeup)
-}
-
-// take returns what changed since the last call.
-func (r *reconciler) take() (devices []cluster.Key, instances bool) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	for k := range r.devices {
-		devices = append(devices, k)
-	}
-	instances = r.instances
-	r.devices = map[cluster.Key]struct{}{} // clear would keep the room that an import took
-	r.instances = false
-	return devices, instances
+	r.instances.Store(true)
+	loop.Wake(r.devices.C)
 }
 
 func (r *reconciler) run(ctx context.Context) error {
-	for tick := idle.After(time.Minute); ; {
+	for tick := loop.After(time.Minute); ; {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-tick:
-			tick = idle.After(time.Minute)
+			tick = loop.After(time.Minute)
 			r.countInstances()
-		case <-r.wakeup:
-			devices, instances := r.take()
-			if len(devices) > 0 {
+		case <-r.devices.C:
+			if devices := r.devices.Take(); len(devices) > 0 {
 				r.engine.Refresh(devices...)
 				r.sessions.DevicesChanged(devices)
 			}
-			if instances {
+			if r.instances.Swap(false) {
 				r.countInstances()
 			}
 		}

@@ -6,7 +6,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 	"gatemesh/node/network"
 	"gatemesh/node/session"
 	"gatemesh/vpn"
@@ -38,9 +38,9 @@ func (n *Node) newUplink() *network.Uplink {
 
 // newPaths builds what probes the ways that the packets of devices take.
 func (n *Node) newPaths(engine *vpn.Gateway, plane *dataplane) *network.Paths {
-	var host *idle.Host
+	var host *loop.Host
 	if plane.kernel.Load() != nil {
-		host = idle.WatchHost()
+		host = loop.WatchHost()
 		n.onClose("paths", func() error { host.Close(); return nil })
 	}
 	return network.NewPaths(network.PathsConfig{

@@ -5,11 +5,11 @@ import (
 	"errors"
 	"log/slog"
 	"maps"
-	"slices"
 	"sync"
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/node/loop"
 	"gatemesh/vpn"
 )
 
@@ -42,13 +42,6 @@ func newKeyTracker(store *cluster.Store, log *slog.Logger) *keyTracker {
 	}
 }
 
-// onChange is called by the store after each commit. It does not block.
-func (t *keyTracker) onChange(refs []cluster.Ref) {
-	if slices.ContainsFunc(refs, func(r cluster.Ref) bool { return r.Kind == "key" || r.Kind == "admission" }) {
-		wake(t.changed)
-	}
-}
-
 // onEvent notes the key of a confirmed handshake. It does not block.
 func (t *keyTracker) onEvent(e vpn.Event) {
 	if e.Kind != vpn.Confirmed {
@@ -57,7 +50,7 @@ func (t *keyTracker) onEvent(e vpn.Event) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.inUse[e.Device] = e.ClusterKey
-	wake(t.confirmed)
+	loop.Wake(t.confirmed)
 }
 
 // run fails if the keys cannot be read: the engine might go on under a retired one.
@@ -123,12 +116,4 @@ func (t *keyTracker) record(ctx context.Context) error {
 		t.changes[device]++
 	}
 	return nil
-}
-
-// wake signals a channel of capacity 1. It does not block.
-func wake(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
 }

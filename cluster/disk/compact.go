@@ -7,6 +7,8 @@ import (
 
 	"github.com/dgraph-io/badger/v4"
 	"golang.org/x/sync/errgroup"
+
+	"gatemesh/node/loop"
 )
 
 const (
@@ -34,10 +36,7 @@ func startCompactor(db *badger.DB, spare func() uint64, log *slog.Logger) *compa
 // look does not block. Badger holds up writes at 15 new tables, so it must be called before each commit.
 func (c *compactor) look() {
 	if c.newTables() > maxNewTables {
-		select {
-		case c.due <- struct{}{}:
-		default:
-		}
+		loop.Wake(c.due)
 	}
 }
 

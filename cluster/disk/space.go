@@ -11,7 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 )
 
 // On a full volume the kernel kills the process at a write to a sparse memory-mapped file, and again at every start,
@@ -99,7 +99,7 @@ func (v *Volume) NextCheck() <-chan time.Time {
 	if v.dir != "" && v.free.Load() < 4*v.minFree {
 		return time.After(CheckInterval)
 	}
-	return idle.After(idle.Period)
+	return loop.After(loop.Period)
 }
 
 func (v *Volume) checkSpace() error {

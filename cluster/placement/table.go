@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/node/loop"
 )
 
 // Session is a table row: a gateway serves a device, or did.
@@ -126,7 +127,7 @@ func (t *Table) Put(s Session) {
 	t.mu.Lock()
 	t.put(s)
 	t.mu.Unlock()
-	t.wake()
+	loop.Wake(t.changed)
 }
 
 // Confirm writes a row of this gateway that owns the device, whatever the clocks say: its Epoch is the stamp, or
@@ -136,7 +137,7 @@ func (t *Table) Confirm(s Session, stamp uint64) {
 	s.Claimed, s.Epoch = false, t.nextEpoch(s.Device, stamp)
 	t.put(s)
 	t.mu.Unlock()
-	t.wake()
+	loop.Wake(t.changed)
 }
 
 // put needs mu.
@@ -164,13 +165,6 @@ func toMillisecond(at time.Time) time.Time {
 		return time.Time{}
 	}
 	return time.UnixMilli(at.UnixMilli()).UTC()
-}
-
-func (t *Table) wake() {
-	select {
-	case t.changed <- struct{}{}:
-	default:
-	}
 }
 
 // Changed receives a value after this gateway wrote a row.

@@ -1,6 +1,9 @@
 package placement
 
-import "gatemesh/cluster"
+import (
+	"gatemesh/cluster"
+	"gatemesh/node/loop"
+)
 
 // Claim takes over devices for this gateway. Like Confirm it writes rows that own their device, but with Claimed set,
 // and above the given Epoch, which others may not know yet. After a claim this gateway may send to the device.
@@ -12,7 +15,7 @@ func (t *Table) Claim(sessions []Session, stamp uint64) {
 		t.put(s)
 	}
 	t.mu.Unlock()
-	t.wake()
+	loop.Wake(t.changed)
 }
 
 // Withdraw takes back this gateway's claim on a device. Its row falls below all others, so the previous owner owns again.
@@ -24,7 +27,7 @@ func (t *Table) Withdraw(k cluster.Key) {
 		t.put(s)
 	}
 	t.mu.Unlock()
-	t.wake()
+	loop.Wake(t.changed)
 }
 
 // nextEpoch returns an epoch greater than all known of a device, at least stamp. It needs mu.

@@ -1,6 +1,9 @@
 package placement
 
-import "gatemesh/cluster"
+import (
+	"gatemesh/cluster"
+	"gatemesh/node/loop"
+)
 
 // Move says who owns a device whose owner may have changed.
 type Move struct {
@@ -26,10 +29,7 @@ func (t *Table) noteMove(k cluster.Key) {
 		return
 	}
 	if t.moves = append(t.moves, k); len(t.moves) == 1 {
-		select {
-		case t.moved <- struct{}{}:
-		default:
-		}
+		loop.Wake(t.moved)
 	}
 }
 

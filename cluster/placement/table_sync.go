@@ -9,9 +9,10 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
-
 	"github.com/fxamacker/cbor/v2"
+
+	"gatemesh/cluster"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -318,7 +319,7 @@ func (t *Table) Merge(b []byte) (behind bool, err error) {
 	told, subscribers := watch.changes(), t.subscribers
 	t.mu.Unlock()
 	if renamed {
-		t.wake()
+		loop.Wake(t.changed)
 	}
 	for _, s := range told {
 		for _, fn := range subscribers {

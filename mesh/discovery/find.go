@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"gatemesh/mesh"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -94,16 +95,13 @@ func Announce(ctx context.Context, cfg Config) error {
 // repeat announces role r n times, because packets get lost, and then answers requests until ctx
 // ends.
 func (f *finder) repeat(ctx context.Context, r role, every time.Duration, n int) error {
-	tick := time.NewTicker(every)
-	defer tick.Stop()
+	tick := time.Tick(every)
 	for range n {
 		if err := f.announce(r); err != nil {
 			return err
 		}
-		select {
-		case <-ctx.Done():
+		if !loop.Wait(ctx, nil, tick) {
 			return nil
-		case <-tick.C:
 		}
 	}
 	<-ctx.Done()

@@ -19,7 +19,7 @@ import (
 	"golang.org/x/net/ipv6"
 
 	"gatemesh/mesh"
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -43,7 +43,7 @@ func (m MDNS) Open(name string, port uint16, log *slog.Logger) (Conn, error) {
 		lan: m, name: name, port: port, log: log, cancel: cancel,
 		seen: make(chan announcement, 64), ended: make(chan struct{}),
 	}
-	host := idle.WatchHost()
+	host := loop.WatchHost()
 	if err := c.open(); err != nil {
 		host.Close()
 		cancel()
@@ -255,17 +255,12 @@ func (c *mdnsConn) Close() error {
 }
 
 // follow restarts mDNS when the interfaces change, until ctx ends.
-func (c *mdnsConn) follow(ctx context.Context, host *idle.Host) {
+func (c *mdnsConn) follow(ctx context.Context, host *loop.Host) {
 	defer close(c.ended)
 	defer host.Close()
-	for period := interfaceInterval; ; {
-		select {
-		case <-idle.After(period):
-		case <-ctx.Done():
-			return
-		}
+	for period := interfaceInterval; loop.Sleep(ctx, loop.Until(period)) == nil; {
 		c.mu.Lock()
-		if period = idle.Period; c.browsing || c.offline {
+		if period = loop.Period; c.browsing || c.offline {
 			period = interfaceInterval
 		}
 		if c.closed || !host.Changed() || slices.Equal(interfaces(), c.interfaces) {

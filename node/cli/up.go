@@ -17,7 +17,7 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 	"gatemesh/node/membership"
 	"gatemesh/node/monitor/health"
 )
@@ -159,7 +159,7 @@ func run(ctx context.Context, cfg *node.Config, systemd *health.Systemd) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	background.Go(func() { systemd.Run(ctx) })
-	background.Go(func() { idle.ReturnMemory(ctx) })
+	background.Go(func() { loop.ReturnMemory(ctx) })
 	for {
 		n, err := node.New(*cfg)
 		if err != nil {

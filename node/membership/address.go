@@ -12,6 +12,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -21,8 +22,8 @@ const (
 
 // OnAddrsChanged is [mesh.Config.AddrsChanged].
 func (m *Manager) OnAddrsChanged() {
-	wake(m.addressChanged)
-	wake(m.scanDue)
+	loop.Wake(m.addressChanged)
+	loop.Wake(m.scanDue)
 }
 
 // watchOwnAddress writes the own entry again when the gateway's addresses have changed, so that others and new devices
@@ -44,11 +45,8 @@ func (m *Manager) watchOwnAddress(ctx context.Context) error {
 			}
 			retry = time.After(roomCheckInterval)
 		}
-		select {
-		case <-ctx.Done():
+		if !loop.Wait(ctx, m.addressChanged, retry) {
 			return nil
-		case <-m.addressChanged:
-		case <-retry:
 		}
 	}
 }
@@ -146,7 +144,7 @@ func (m *Manager) resolveMeshPublic(ctx context.Context) {
 		now.addr = slices.MinFunc(addrs, netip.AddrPort.Compare) // IPv4 first, as port forwards are
 	}
 	m.meshPublic.Store(&now)
-	wake(m.addressChanged)
+	loop.Wake(m.addressChanged)
 }
 
 // watchMeshPublic follows the name in Config.MeshPublic: routers with a port forward often have a dynamic address.
@@ -159,7 +157,7 @@ func (m *Manager) watchMeshPublic(ctx context.Context) error {
 		if m.meshPublic.Load().failed {
 			pause = resolveRetry
 		}
-		if sleep(ctx, pause) != nil {
+		if loop.Sleep(ctx, pause) != nil {
 			return nil
 		}
 		m.resolveMeshPublic(ctx)

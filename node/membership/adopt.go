@@ -12,6 +12,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -149,7 +150,7 @@ func (m *Manager) waitAdmitted(ctx context.Context, id cluster.GatewayID) bool {
 		if _, ok, err := m.store.Admitted(id); err == nil && ok {
 			return true
 		}
-		if sleep(ctx, admittedPoll) != nil {
+		if loop.Sleep(ctx, admittedPoll) != nil {
 			return false
 		}
 	}

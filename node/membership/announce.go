@@ -7,6 +7,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/mesh/discovery"
+	"gatemesh/node/loop"
 )
 
 // discoveryConfig returns the configuration with which the LAN is searched for members that have a cluster key. port is
@@ -37,10 +38,7 @@ func (m *Manager) announce(ctx context.Context) error {
 			g.Go(func() error { m.announceUnder(under, k); return nil })
 		}
 		for same := true; ctx.Err() == nil && same; {
-			select {
-			case <-ctx.Done():
-			case <-m.announceChanged:
-			}
+			loop.Wait(ctx, m.announceChanged, nil)
 			now, err := m.clusterKeys()
 			same = err == nil && sameKeys(keys, now) || err != nil && len(keys) == 0
 		}

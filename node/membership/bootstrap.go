@@ -16,6 +16,7 @@ import (
 
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 // Gateways that start together with the same key, --join and --bootstrap-expect elect the one that creates the cluster.
@@ -152,7 +153,7 @@ func (m *Manager) joinOrWin(ctx context.Context, c *candidacy) ([]netip.AddrPort
 			logged[err.Error()] = true
 			m.log.Warn("waiting for the other gateways", "reason", err)
 		}
-		if err := sleep(ctx, joinRetryPause); err != nil {
+		if err := loop.Sleep(ctx, joinRetryPause); err != nil {
 			return nil, err
 		}
 	}

@@ -7,7 +7,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 )
 
 // An ephemeral gateway that is killed cannot leave its cluster, so the other gateways remove it. A silent gateway may still be
@@ -46,12 +46,7 @@ func overdue(n, self cluster.GatewayID, members []cluster.Admission, peers []mes
 // removeEphemeral removes the ephemeral gateways that have left or are overdue, until ctx ends.
 func (m *Manager) removeEphemeral(ctx context.Context) error {
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "ephemeral timeout"})
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-idle.After(ephemeralCheck):
-		}
+	for loop.Sleep(ctx, loop.Until(ephemeralCheck)) == nil {
 		gateways, err1 := m.store.Gateways()
 		members, err2 := m.store.Admissions()
 		if err := cmp.Or(err1, err2); err != nil {
@@ -74,4 +69,5 @@ func (m *Manager) removeEphemeral(ctx context.Context) error {
 			}
 		}
 	}
+	return nil
 }

@@ -12,6 +12,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/node/membership/datadir"
 )
 
@@ -121,16 +122,16 @@ func (m *Manager) OnMeshEvent(e mesh.Event) {
 	case mesh.Up:
 		delete(m.eviction.refusals, id)
 	case mesh.Down:
-		wake(m.scanDue)
+		loop.Wake(m.scanDue)
 	case mesh.Synced:
 		m.store.ConfirmTokens()
 	default:
 	}
 	m.eviction.mu.Unlock()
 	m.evaluateEviction()
-	wake(m.eviction.changed)
-	wake(m.keysChanged)
-	wake(m.linksChanged)
+	loop.Wake(m.eviction.changed)
+	loop.Wake(m.keysChanged)
+	loop.Wake(m.linksChanged)
 }
 
 // evaluateEviction updates Silenced and returns whether this gateway was evicted, as far as it knows now.
@@ -194,11 +195,8 @@ func (m *Manager) watchEviction(ctx context.Context) error {
 		if m.Silenced() {
 			again = time.After(evictionPoll)
 		}
-		select {
-		case <-ctx.Done():
+		if !loop.Wait(ctx, m.eviction.changed, again) {
 			return nil
-		case <-m.eviction.changed:
-		case <-again:
 		}
 	}
 }

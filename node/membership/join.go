@@ -15,6 +15,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -187,7 +188,7 @@ func (m *Manager) joinByAddress(ctx context.Context) ([]netip.AddrPort, error) {
 			m.log.Warn("cannot reach a member, retrying", "err", err,
 				"hint", "the port is "+mesh.DefaultListen[1:]+" unless --join names another")
 		}
-		if err := sleep(ctx, joinRetryPause); err != nil {
+		if err := loop.Sleep(ctx, joinRetryPause); err != nil {
 			return nil, err
 		}
 	}
@@ -221,7 +222,7 @@ func (m *Manager) joinOnLAN(ctx context.Context) ([]netip.AddrPort, error) {
 			return nil, err
 		}
 		m.log.Warn("joining over the LAN failed, retrying", "members", members, "err", err)
-		if err := sleep(ctx, joinRetryPause); err != nil {
+		if err := loop.Sleep(ctx, joinRetryPause); err != nil {
 			return nil, err
 		}
 	}
@@ -260,7 +261,7 @@ func (m *Manager) askMembers(ctx context.Context, targets []joinTarget) ([]error
 	var g errgroup.Group
 	for i, target := range targets {
 		g.Go(func() error {
-			if results[i] = sleep(ctx, time.Duration(i)*min(joinStagger, maxStagger/time.Duration(len(targets)))); results[i] != nil {
+			if results[i] = loop.Sleep(ctx, time.Duration(i)*min(joinStagger, maxStagger/time.Duration(len(targets)))); results[i] != nil {
 				return nil
 			}
 			state := &exclusiveStore{m.store, &chosen, int64(i + 1)}

@@ -11,7 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 )
 
 // The gossip key and the cluster key can be replaced while the cluster runs. The valid keys are in the store. Each
@@ -112,7 +112,7 @@ func (m *Manager) rotateKeys(ctx context.Context) error {
 	for late := false; ; {
 		due := tick.C
 		if m.mesh.Resting() { // with others, the members must not all be late at the same moment
-			due = idle.After(keyCheckInterval.Truncate(idle.Period))
+			due = loop.After(keyCheckInterval.Truncate(loop.Period))
 		}
 		if err := m.rotateStep(ctx, late); err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
 			m.log.Warn("key rotation failed", "err", err)
@@ -188,7 +188,7 @@ func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 			switched = append(switched, kind)
 		}
 	}
-	wake(m.announceChanged)
+	loop.Wake(m.announceChanged)
 	if err := m.store.ReportKeys(ctx, status); err != nil {
 		return fmt.Errorf("write down which keys are in use: %w", err)
 	}

@@ -11,6 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 // boundTokenTTL is the lifetime of a token that only one gateway can use: the result of a login or an adoption.
@@ -93,9 +94,9 @@ func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, passwo
 
 // waitLoginTurn waits for the delay of a login, and then until no other delayed login of the user is being checked.
 func (m *Manager) waitLoginTurn(ctx context.Context, user string, delay time.Duration) error {
-	err := sleep(ctx, delay)
+	err := loop.Sleep(ctx, delay)
 	for delay > 0 && err == nil && !m.logins.takeTurn(user, time.Now()) {
-		err = sleep(ctx, rand.N(delayedLoginInterval))
+		err = loop.Sleep(ctx, rand.N(delayedLoginInterval))
 	}
 	return err
 }

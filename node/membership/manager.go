@@ -18,6 +18,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/node/membership/datadir"
 )
 
@@ -196,7 +197,7 @@ func (m *Manager) OnChange(refs []cluster.Ref) {
 	for _, r := range refs {
 		members = members || slices.Contains([]string{"admission", "key", "ring"}, r.Kind)
 		if r.Kind == "gateway" && r.ID == m.self.String() {
-			wake(m.entryChanged)
+			loop.Wake(m.entryChanged)
 		}
 	}
 	if !members {
@@ -206,9 +207,9 @@ func (m *Manager) OnChange(refs []cluster.Ref) {
 		m.log.Error("read evictions", "err", err)
 	}
 	m.mesh.Recheck()
-	wake(m.keysChanged)
-	wake(m.linksChanged)
-	wake(m.eviction.changed)
+	loop.Wake(m.keysChanged)
+	loop.Wake(m.linksChanged)
+	loop.Wake(m.eviction.changed)
 }
 
 // Members returns the admitted gateways.
@@ -258,24 +259,4 @@ func (m *Manager) KnownAddresses() []netip.AddrPort {
 		}
 	}
 	return out
-}
-
-// wake puts a value into a channel of capacity 1.
-func wake(c chan struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
-}
-
-// sleep waits for d unless ctx ends before.
-func sleep(ctx context.Context, d time.Duration) error {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return nil
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	}
 }

@@ -11,6 +11,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
+	"gatemesh/node/loop"
 )
 
 // Pauses of redialMembers, which double.
@@ -21,7 +22,7 @@ const (
 
 // redialMembers looks for members without a direct link at addresses that the mesh does not know, until ctx ends.
 func (m *Manager) redialMembers(ctx context.Context) error {
-	for pause := redialMin; sleep(ctx, pause) == nil; {
+	for pause := redialMin; loop.Sleep(ctx, pause) == nil; {
 		if missing := m.withoutDirectLink(); len(missing) > 0 {
 			m.dialJoinAddresses(ctx)
 			m.dialPublicAddresses(ctx, missing)

@@ -10,6 +10,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/node/membership/datadir"
 )
 
@@ -52,7 +53,7 @@ func (m *Manager) rejoinAfterRestore(ctx context.Context) error {
 			logged = true
 			m.log.Warn("the cluster refuses this gateway", "err", err, "hint", refused.Hint)
 		}
-		if sleep(ctx, rejoinPause) != nil {
+		if loop.Sleep(ctx, rejoinPause) != nil {
 			return nil
 		}
 	}

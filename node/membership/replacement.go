@@ -12,6 +12,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 // A new gateway replaces a lost one: it takes the name, public address, capacity, role, site and networks, and the lost gateway
@@ -110,7 +111,7 @@ func (m *Manager) ReplaceAtStart(ctx context.Context, ref string) {
 		err = errors.New("--replace acts only at the start at which a gateway joins; reset this gateway and join again")
 	}
 	for end := time.Now().Add(replaceWait); err == nil && time.Now().Before(end); {
-		if err = sleep(ctx, replacePoll); m.Alive()[old.Node] {
+		if err = loop.Sleep(ctx, replacePoll); m.Alive()[old.Node] {
 			err = errors.New("it is alive")
 		}
 	}

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/node/loop"
 	"gatemesh/node/membership/datadir"
 )
 
@@ -111,7 +112,7 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 
 // publishWhenWritable writes the own entry as soon as there is room on a disk that was full at the start.
 func (m *Manager) publishWhenWritable(ctx context.Context) error {
-	for m.publishLater && sleep(ctx, roomCheckInterval) == nil {
+	for m.publishLater && loop.Sleep(ctx, roomCheckInterval) == nil {
 		switch err := m.publishSelf(ctx); {
 		case errors.Is(err, cluster.ErrReadOnly):
 		case ctx.Err() != nil:
@@ -150,16 +151,12 @@ func (m *Manager) applyOwnEntry() error {
 
 // watchOwnEntry applies changes that administrators make to this gateway's entry.
 func (m *Manager) watchOwnEntry(ctx context.Context) error {
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-m.entryChanged:
-			if err := m.applyOwnEntry(); err != nil {
-				m.log.Error("apply own entry", "err", err)
-			}
+	for loop.Wait(ctx, m.entryChanged, nil) {
+		if err := m.applyOwnEntry(); err != nil {
+			m.log.Error("apply own entry", "err", err)
 		}
 	}
+	return nil
 }
 
 // chooseName sets the gateway's name at this start: the flag or what an administrator has changed since, else the name

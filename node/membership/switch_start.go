@@ -10,6 +10,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/node/membership/datadir"
 )
 
@@ -76,7 +77,7 @@ func (m *Manager) switchToMember(ctx context.Context, foreign, configured bool) 
 			logged = err.Error()
 			m.log.Warn("cannot reach a member, retrying", "err", err, "hint", "without --join this gateway stays in its own cluster")
 		}
-		if err := sleep(ctx, joinRetryPause); err != nil {
+		if err := loop.Sleep(ctx, joinRetryPause); err != nil {
 			return err
 		}
 	}

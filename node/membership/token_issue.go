@@ -15,6 +15,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -231,7 +232,7 @@ func (m *Manager) DescribeToken(t cluster.Token, names map[cluster.GatewayID]str
 
 // deleteOldTokens deletes tokens that have expired long ago.
 func (m *Manager) deleteOldTokens(ctx context.Context) error {
-	for sleep(ctx, tokenCleanupInterval) == nil {
+	for loop.Sleep(ctx, tokenCleanupInterval) == nil {
 		all, err := m.store.Tokens()
 		if err != nil {
 			m.log.Error("read tokens", "err", err)

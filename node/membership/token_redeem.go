@@ -11,6 +11,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
+	"gatemesh/node/loop"
 )
 
 // The uses of a join token are counted at the gateway that issued it, because two members that cannot reach each other
@@ -165,7 +166,7 @@ func (m *Manager) redeemLocally(ctx context.Context, id cluster.TokenID, by clus
 		if !errors.Is(err, cluster.ErrUnconfirmed) || time.Now().After(end) {
 			return redeemRefusal(err)
 		}
-		if err := sleep(ctx, confirmPause); err != nil {
+		if err := loop.Sleep(ctx, confirmPause); err != nil {
 			return err
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gatemesh/mesh"
+	"gatemesh/node/loop"
 )
 
 // kindDetour is a call with packets for a gateway whose trunk does not carry them: each after its length in two bytes.
@@ -47,7 +48,7 @@ func (d *detour) put(packet []byte) bool {
 		return false
 	}
 	d.queue = append(binary.BigEndian.AppendUint16(d.queue, uint16(len(packet))), packet...)
-	wake(d.waiting)
+	loop.Wake(d.waiting)
 	return true
 }
 
@@ -59,7 +60,7 @@ func (d *detour) take(batch []byte, size int) []byte {
 	for n < len(d.queue) {
 		end := n + 2 + int(binary.BigEndian.Uint16(d.queue[n:]))
 		if n > 0 && end > size {
-			wake(d.waiting)
+			loop.Wake(d.waiting)
 			break
 		}
 		n = end
@@ -73,12 +74,7 @@ func (d *detour) run(ctx context.Context) {
 	var batch []byte
 	var p pace
 	var last time.Time
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-d.waiting:
-		}
+	for loop.Wait(ctx, d.waiting, nil) {
 		if time.Since(last) > detourMemory {
 			p = newPace()
 		}

@@ -15,6 +15,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/vpn"
 )
 
@@ -66,11 +67,7 @@ func NewExits(cfg ExitsConfig) *Exits {
 // Attach gives the engine its first routes, by [vpn.Gateway.SetNetworks]. Call it before the engine and the mesh run.
 func (x *Exits) Attach(set func(vpn.PartnerID, []vpn.Network)) error {
 	x.set = set
-	x.cfg.Store.Subscribe(func(refs []cluster.Ref) {
-		if slices.ContainsFunc(refs, changesNetworks) {
-			wake(x.changed)
-		}
-	})
+	loop.Follow(x.cfg.Store.Subscribe, changesNetworks, x.changed)
 	return x.read()
 }
 
@@ -94,10 +91,8 @@ func (x *Exits) Run(ctx context.Context) error {
 			}
 		}
 		x.mu.Unlock()
-		select {
-		case <-ctx.Done():
+		if !loop.Wait(ctx, x.changed, nil) {
 			return nil
-		case <-x.changed:
 		}
 		if err := x.read(); err != nil && ctx.Err() == nil {
 			x.cfg.Log.Error("follow networks", "err", err)
@@ -137,8 +132,7 @@ func (x *Exits) read() error {
 }
 
 func (x *Exits) probeLoop(ctx context.Context, name string, p *probe) {
-	tick := time.NewTicker(probeInterval)
-	defer tick.Stop()
+	tick := time.Tick(probeInterval)
 	for {
 		attempt, cancel := context.WithTimeout(ctx, probeInterval)
 		err := x.cfg.Probe(attempt, p.to)
@@ -146,10 +140,8 @@ func (x *Exits) probeLoop(ctx context.Context, name string, p *probe) {
 			return
 		}
 		x.onProbe(name, p, err)
-		select {
-		case <-ctx.Done():
+		if !loop.Wait(ctx, nil, tick) {
 			return
-		case <-tick.C:
 		}
 	}
 }

@@ -17,6 +17,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/vpn/tun"
 )
 
@@ -43,11 +44,7 @@ type Host struct {
 // NewHost returns a Host that waits for Attach.
 func NewHost(self cluster.GatewayID, store *cluster.Store, log *slog.Logger) *Host {
 	h := &Host{self: self, store: store, log: log, changed: make(chan struct{}, 1)}
-	store.Subscribe(func(refs []cluster.Ref) {
-		if slices.ContainsFunc(refs, changesNetworks) {
-			wake(h.changed)
-		}
-	})
+	loop.Follow(store.Subscribe, changesNetworks, h.changed)
 	return h
 }
 
@@ -59,7 +56,7 @@ func (h *Host) Attach(k *tun.Kernel) {
 	h.kernel = k
 	h.mu.Unlock()
 	h.update(first)
-	wake(h.changed)
+	loop.Wake(h.changed)
 }
 
 // Run follows the store and the host until ctx ends.
@@ -71,17 +68,11 @@ func (h *Host) Run(ctx context.Context) error {
 		} else if len(h.store.Branches()) > 0 {
 			again = time.After(hostInterval)
 		}
-		select {
-		case <-ctx.Done():
+		if !loop.Wait(ctx, h.changed, again) {
 			return nil
-		case <-again:
-		case <-h.changed:
 		}
 		h.update(false)
-		select {
-		case <-ctx.Done():
-		case <-time.After(hostPause):
-		}
+		_ = loop.Sleep(ctx, hostPause)
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
+	"gatemesh/node/loop"
 	"gatemesh/vpn"
 )
 
@@ -51,21 +52,16 @@ func (o *Owners) SetRoutable(gateways []cluster.GatewayID) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.gateways = gateways
-	wake(o.changed)
+	loop.Wake(o.changed)
 }
 
 // OnChange is for [cluster.Store.Subscribe].
 func (o *Owners) OnChange(refs []cluster.Ref) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	for _, ref := range refs {
-		if ref.Kind != "device" {
-			continue
-		}
-		if k, err := cluster.ParseKey(ref.ID); err == nil {
-			o.edited = append(o.edited, k)
-			wake(o.changed)
-		}
+	if keys := cluster.DeviceKeys(refs); len(keys) > 0 {
+		o.edited = append(o.edited, keys...)
+		loop.Wake(o.changed)
 	}
 }
 

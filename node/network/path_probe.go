@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 	"gatemesh/vpn"
 	"gatemesh/vpn/tun"
 )
@@ -164,7 +164,7 @@ func (p path) isFull(mtu int) bool { return p.size == mtu && p.skipped < maxSkip
 
 // isDue spares addresses that answer nobody.
 func (p path) isDue(now time.Time) bool {
-	return p.proven || !p.isLost() || p.cause != "" || now.Sub(p.probed) > silentInterval-idle.Period/2
+	return p.proven || !p.isLost() || p.cause != "" || now.Sub(p.probed) > silentInterval-loop.Period/2
 }
 
 // remembered returns the addresses that have answered and are still to be probed, even if the host has lost the interface or

@@ -14,13 +14,13 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 	"gatemesh/vpn"
 	"gatemesh/vpn/tun"
 )
 
 const (
-	silentInterval = 10 * idle.Period // between the rounds of a path that has never answered
+	silentInterval = 10 * loop.Period // between the rounds of a path that has never answered
 	routerMemory   = 10 * time.Minute // for which a router that has answered is probed after its routes have gone
 	maxFreshRounds = 4                // of one call of Paths.Probe
 )
@@ -49,7 +49,7 @@ type PathsConfig struct {
 
 	// Kernel returns nil while the data plane is not the kernel's, or is known to be out of order.
 	Kernel      func() (PathKernel, tun.Host)
-	HostChanged func() bool                                 // see [idle.Host.Changed]
+	HostChanged func() bool                                 // see [loop.Host.Changed]
 	Ping        func(context.Context, netip.AddrPort) error // from the host itself; see [Probe]
 	Away        func(why string)                            // has the devices handed over; "" ends that
 }
@@ -100,13 +100,11 @@ func NewPaths(cfg PathsConfig) *Paths {
 	return p
 }
 
-// Run probes every [idle.Period] until ctx ends, and without a pause while a failure is to be confirmed.
+// Run probes every [loop.Period] until ctx ends, and without a pause while a failure is to be confirmed.
 func (p *Paths) Run(ctx context.Context) error {
 	for {
-		select {
-		case <-ctx.Done():
+		if loop.Sleep(ctx, loop.Until(loop.Period)) != nil {
 			return nil
-		case <-idle.After(idle.Period):
 		}
 		for range uplinkMisses {
 			if p.round(ctx, false) && !p.isAboutToFail() {

@@ -14,13 +14,13 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 	"gatemesh/vpn/filter"
 )
 
 const (
 	rulesPause        = 25 * time.Millisecond // between two updates, however many devices are being tagged
-	rulesHostInterval = idle.Period           // between looks at the host's addresses, and between tries after an error
+	rulesHostInterval = loop.Period           // between looks at the host's addresses, and between tries after an error
 )
 
 // RulesConfig is what Rules needs. All fields are required.
@@ -92,11 +92,11 @@ func (r *Rules) onChange(refs []cluster.Ref) {
 			r.stale.networks = true
 		case "gateway", "admission":
 			r.stale.gateways = true
-			wake(r.askHost)
+			loop.Wake(r.askHost)
 		default:
 			continue
 		}
-		wake(r.wakeup)
+		loop.Wake(r.wakeup)
 	}
 }
 
@@ -109,14 +109,14 @@ func (r *Rules) Run(ctx context.Context) error {
 }
 
 func (r *Rules) followChanges(ctx context.Context) {
-	tick := idle.After(rulesHostInterval)
+	tick := loop.After(rulesHostInterval)
 	for failed, published := false, false; ; {
 		published = published || r.publishAddresses(ctx)
 		select {
 		case <-ctx.Done():
 			return
 		case <-tick:
-			tick = idle.After(rulesHostInterval)
+			tick = loop.After(rulesHostInterval)
 			if !failed {
 				continue
 			}
@@ -127,10 +127,7 @@ func (r *Rules) followChanges(ctx context.Context) {
 			r.cfg.Log.Error("rules cannot be read: no packet of a device passes", "err", err)
 		}
 		failed, published = err != nil, false
-		select {
-		case <-ctx.Done():
-		case <-time.After(rulesPause):
-		}
+		_ = loop.Sleep(ctx, rulesPause)
 	}
 }
 
@@ -157,15 +154,9 @@ func (r *Rules) publishAddresses(ctx context.Context) (done bool) {
 // followHost asks the host regularly, and when a gateway's entry changes. It has its own goroutine and asks without a lock, so
 // that no revocation waits for the answer. While the host gives no answer, the last one holds.
 func (r *Rules) followHost(ctx context.Context) {
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-idle.After(rulesHostInterval):
-		case <-r.askHost:
-		}
+	for loop.Wait(ctx, r.askHost, loop.After(rulesHostInterval)) {
 		if host, err := r.cfg.Host(); err == nil && r.setHost(host) {
-			wake(r.wakeup)
+			loop.Wake(r.wakeup)
 		}
 	}
 }
@@ -196,7 +187,7 @@ func (r *Rules) SetOutdated(is bool) {
 	}
 	r.outdated = is
 	if _, err := r.update(true); err != nil {
-		wake(r.wakeup) // Run reports the error and tries again
+		loop.Wake(r.wakeup) // Run reports the error and tries again
 	}
 }
 

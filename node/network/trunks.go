@@ -15,6 +15,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
+	"gatemesh/node/loop"
 	"gatemesh/vpn"
 )
 
@@ -80,11 +81,11 @@ func NewTrunks(cfg TrunksConfig) *Trunks {
 }
 
 func (t *Trunks) onChange(refs []cluster.Ref) {
-	if slices.ContainsFunc(refs, func(r cluster.Ref) bool { return r.Kind == "gateway" || r.Kind == "admission" }) {
+	if slices.ContainsFunc(refs, cluster.OfKind("gateway", "admission")) {
 		t.mu.Lock()
 		defer t.mu.Unlock()
 		t.stale = true
-		wake(t.changed)
+		loop.Wake(t.changed)
 	}
 }
 
@@ -108,7 +109,7 @@ func (t *Trunks) OnMeshEvent(e mesh.Event) {
 	}
 	if s != t.sighted[id] {
 		t.sighted[id] = s
-		wake(t.changed)
+		loop.Wake(t.changed)
 	}
 }
 
@@ -179,7 +180,7 @@ func (t *Trunks) start(ctx context.Context, g *errgroup.Group, id cluster.Gatewa
 	ctx, stop := context.WithCancel(ctx)
 	used := make(chan struct{}, 1)
 	d := newDetour(func(ctx context.Context, batch []byte) error {
-		wake(used)
+		loop.Wake(used)
 		_, err := t.cfg.Mesh.Call(ctx, mesh.ID(id), kindDetour, batch)
 		return err
 	})
@@ -229,12 +230,7 @@ func trunkAddrs(s sighting, public string) (addrs []netip.AddrPort) {
 // resolveWhenUsed looks up a gateway's public name while packets take the mesh, and its mesh address does not answer.
 func (t *Trunks) resolveWhenUsed(ctx context.Context, id cluster.GatewayID, used <-chan struct{}) {
 	var last time.Time
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-used:
-		}
+	for loop.Wait(ctx, used, nil) {
 		if time.Since(last) < resolveInterval || t.cfg.Engine.Reaches(id) {
 			continue
 		}
@@ -247,7 +243,7 @@ func (t *Trunks) resolveWhenUsed(ctx context.Context, id cluster.GatewayID, used
 		t.mu.Lock()
 		t.named[id] = addrs
 		t.mu.Unlock()
-		wake(t.changed)
+		loop.Wake(t.changed)
 	}
 }
 
@@ -269,12 +265,4 @@ func (t *Trunks) resolve(ctx context.Context, id cluster.GatewayID) (addrs []net
 		addrs = append(addrs, netip.AddrPortFrom(a.Unmap(), uint16(port)))
 	}
 	return addrs, err
-}
-
-// wake signals a channel of capacity 1. It does not block.
-func wake(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
 }

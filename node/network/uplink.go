@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"log/slog"
 	"net/netip"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -15,6 +14,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 // VerdictWait is the time in which a gateway learns of a new probe, finds out whether it is answered, and tells the others.
@@ -68,11 +68,7 @@ type uplinkPeer struct {
 func NewUplink(cfg UplinkConfig) *Uplink {
 	u := &Uplink{cfg: cfg, changed: make(chan struct{}, 1), judged: make(chan struct{}), peers: map[cluster.GatewayID]uplinkPeer{}}
 	u.judge = sync.OnceFunc(func() { close(u.judged) })
-	cfg.Store.Subscribe(func(refs []cluster.Ref) {
-		if slices.ContainsFunc(refs, func(r cluster.Ref) bool { return r.Kind == "gateway" }) {
-			wake(u.changed)
-		}
-	})
+	loop.Follow(cfg.Store.Subscribe, cluster.OfKind("gateway"), u.changed)
 	return u
 }
 
@@ -108,10 +104,7 @@ func (u *Uplink) Run(ctx context.Context) error {
 
 // WaitJudged returns when it is known whether the gateway stays, or ctx ends.
 func (u *Uplink) WaitJudged(ctx context.Context) {
-	select {
-	case <-ctx.Done():
-	case <-u.judged:
-	}
+	loop.Wait(ctx, u.judged, nil)
 }
 
 // read returns what is to be probed. A new address begins a new history: one that corrects a mistake counts at once.

@@ -11,6 +11,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -31,7 +32,7 @@ func (s *Service) audit(ctx context.Context, action, object string) {
 
 // auditLoop deletes audit records that are older than the setting audit-days, until ctx ends.
 func (s *Service) auditLoop(ctx context.Context) error {
-	for sleep(ctx, auditTrimPeriod) == nil {
+	for loop.Sleep(ctx, auditTrimPeriod) == nil {
 		text, err := s.store.AdminSetting(cluster.SettingAuditDays)
 		days := 0
 		if err == nil {

@@ -14,6 +14,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 // kindReach asks a peer to connect to the address of our mesh in the request, and to send probes to our public address.
@@ -177,7 +178,7 @@ func (s *Service) checkPublic(ctx context.Context, asked int, arrived func() uin
 	came := func() int {
 		return int(min(arrived(), uint64(asked*probes))) / probes
 	}
-	for end := time.Now().Add(probeWait); came() < asked && time.Now().Before(end) && sleep(ctx, probePoll) == nil; {
+	for end := time.Now().Add(probeWait); came() < asked && time.Now().Before(end) && loop.Sleep(ctx, probePoll) == nil; {
 	}
 	reached := came()
 	c.Text = fmt.Sprintf("%s (UDP, devices) is reached by %d of %d gateways asked", public, reached, asked)

@@ -5,10 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -20,42 +20,6 @@ const (
 	settleDelay          = time.Second // batches changes
 )
 
-// changedDevices collects the keys of the devices that the store has changed.
-type changedDevices struct {
-	wakeup chan struct{} // capacity 1
-
-	mu  sync.Mutex // guards ids
-	ids map[string]struct{}
-}
-
-func (c *changedDevices) onChange(refs []cluster.Ref) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for _, r := range refs {
-		if r.Kind != "device" {
-			continue
-		}
-		c.ids[r.ID] = struct{}{}
-		select {
-		case c.wakeup <- struct{}{}:
-		default:
-		}
-	}
-}
-
-func (c *changedDevices) take() (keys []cluster.Key) {
-	c.mu.Lock()
-	ids := c.ids
-	c.ids = map[string]struct{}{}
-	c.mu.Unlock()
-	for id := range ids {
-		if k, err := cluster.ParseKey(id); err == nil {
-			keys = append(keys, k)
-		}
-	}
-	return keys
-}
-
 // ephemeralWatch is what this process has seen of ephemeral devices.
 type ephemeralWatch struct {
 	lastSeen      map[cluster.Key]time.Time // when each may last have been connected, or else was first watched
@@ -66,8 +30,8 @@ type ephemeralWatch struct {
 // the same result. It sleeps while no device changes and none is ephemeral.
 func (s *Service) enrolledLoop(ctx context.Context) error {
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "enrolled device"})
-	changed := &changedDevices{wakeup: make(chan struct{}, 1), ids: map[string]struct{}{}}
-	s.store.Subscribe(changed.onChange)
+	changed := loop.NewPending[cluster.Key]()
+	s.store.Subscribe(func(refs []cluster.Ref) { changed.Add(cluster.DeviceKeys(refs)...) })
 	keys, err := s.store.EnrolledDevices()
 	if err != nil {
 		return fmt.Errorf("read enrolled devices: %w", err)
@@ -75,7 +39,7 @@ func (s *Service) enrolledLoop(ctx context.Context) error {
 	watch := &ephemeralWatch{lastSeen: map[cluster.Key]time.Time{}}
 	for {
 		var failure error
-		keys = slices.DeleteFunc(append(keys, changed.take()...), func(k cluster.Key) bool { // the rest is tried again
+		keys = slices.DeleteFunc(append(keys, changed.Take()...), func(k cluster.Key) bool { // the rest is tried again
 			err := s.reviewDevice(ctx, k, watch.lastSeen)
 			if err != nil {
 				failure = err
@@ -90,12 +54,8 @@ func (s *Service) enrolledLoop(ctx context.Context) error {
 		if len(watch.lastSeen)+len(keys) > 0 {
 			due = time.After(ephemeralCheck)
 		}
-		select {
-		case <-ctx.Done():
-		case <-changed.wakeup:
-		case <-due:
-		}
-		if sleep(ctx, settleDelay) != nil {
+		loop.Wait(ctx, changed.C, due)
+		if loop.Sleep(ctx, settleDelay) != nil {
 			return nil
 		}
 	}

@@ -12,6 +12,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 // maxQueuedEvents bounds the events that wait for one listener.
@@ -125,10 +126,7 @@ func (l *listener) put(e api.Event) {
 	} else {
 		l.dropped++
 	}
-	select {
-	case l.wake <- struct{}{}:
-	default:
-	}
+	loop.Wake(l.wake)
 }
 
 // take empties the queue. Its last event says how many were dropped after the others, if any were.

@@ -12,6 +12,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/node/membership"
 	"gatemesh/node/session"
 )
@@ -277,7 +278,7 @@ func (s *Service) SetRole(ctx context.Context, ref string, c api.RoleChange) (ap
 		return out, gatewayError(ref, err)
 	}
 	for end := time.Now().Add(reportWait); g.Node != s.self && time.Now().Before(end); {
-		if p := s.sessions.Peer(g.Node); !p.Alive || p.Reported || sleep(ctx, reportPoll) != nil {
+		if p := s.sessions.Peer(g.Node); !p.Alive || p.Reported || loop.Sleep(ctx, reportPoll) != nil {
 			break
 		}
 	}

@@ -8,6 +8,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/node/session"
 )
 
@@ -109,7 +110,7 @@ func (s *Service) Load(context.Context) ([]api.LoadSample, error) {
 // loadLoop records the load, and drops the index of devices when nobody uses it. The first sample waits until the other
 // gateways are heard: else it would show an outage.
 func (s *Service) loadLoop(ctx context.Context) error {
-	for wait := earlyPeriod; sleep(ctx, wait) == nil; wait = loadPeriod {
+	for wait := earlyPeriod; loop.Sleep(ctx, wait) == nil; wait = loadPeriod {
 		s.load.look(s.cfg.Now(), s.sessions.Gateways(), true)
 		s.index.dropIfIdle()
 	}

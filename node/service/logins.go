@@ -6,6 +6,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 // whenStarted passes a request on once the gateway is in its cluster.
@@ -110,7 +111,7 @@ func (s *Service) Spread(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, spreadWait)
 	defer cancel()
 	for r != nil && !r.Replication.Applied(mark) {
-		if sleep(ctx, storedPoll) != nil {
+		if loop.Sleep(ctx, storedPoll) != nil {
 			return
 		}
 	}

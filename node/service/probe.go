@@ -7,6 +7,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/node/network"
 )
 
@@ -37,7 +38,7 @@ func parseGatewayProbe(s *string) (netip.AddrPort, error) {
 // gateway that is down never does.
 func (s *Service) waitForProbe(ctx context.Context, r *Running, g cluster.Gateway) {
 	for end := time.Now().Add(network.VerdictWait); r.Uplink.State(g) == api.ProbeUnknown && time.Now().Before(end); {
-		if g.Node != s.self && !s.sessions.Peer(g.Node).Alive || sleep(ctx, reportPoll) != nil {
+		if g.Node != s.self && !s.sessions.Peer(g.Node).Alive || loop.Sleep(ctx, reportPoll) != nil {
 			return
 		}
 	}

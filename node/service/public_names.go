@@ -11,6 +11,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 // wg-quick refuses a whole file if one of its endpoints does not resolve. So each gateway looks up the host names that it
@@ -27,13 +28,8 @@ type hostNames struct {
 	unknown sync.Map      // its keys are the names that do not exist
 }
 
-func (h *hostNames) onChange(refs []cluster.Ref) {
-	if slices.ContainsFunc(refs, func(r cluster.Ref) bool { return r.Kind == "gateway" || r.ID == cluster.SettingDNSPublicName }) {
-		select {
-		case h.changed <- struct{}{}:
-		default:
-		}
-	}
+func changesHostNames(r cluster.Ref) bool {
+	return r.Kind == "gateway" || r.ID == cluster.SettingDNSPublicName
 }
 
 // isUnknown reports whether an endpoint has a host name that does not exist.
@@ -93,11 +89,8 @@ func (s *Service) lookupLoop(ctx context.Context) error {
 			}
 		}
 		lookups.Wait()
-		select {
-		case <-ctx.Done():
+		if !loop.Wait(ctx, s.hostNames.changed, again) {
 			return nil
-		case <-s.hostNames.changed:
-		case <-again:
 		}
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/node/membership"
 )
 
@@ -56,7 +57,7 @@ func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetD
 // has all its changes and goes on running: its data directory may hold the last copy.
 func (s *Service) LeaveAtStop(ctx context.Context) {
 	r, err := s.started()
-	if err != nil || s.store.Refusal() != nil || sleep(ctx, stopNotice) != nil {
+	if err != nil || s.store.Refusal() != nil || loop.Sleep(ctx, stopNotice) != nil {
 		return
 	}
 	others, staying := 0, 0
@@ -107,7 +108,7 @@ func (s *Service) awaitCopies(ctx context.Context, r *Running, want int) int {
 	mark := s.store.Mark()
 	for end := time.Now().Add(leaveWait); ; {
 		copies := r.Replication.Copies(mark)
-		if copies >= want || !time.Now().Before(end) || sleep(ctx, storedPoll) != nil {
+		if copies >= want || !time.Now().Before(end) || loop.Sleep(ctx, storedPoll) != nil {
 			return copies
 		}
 	}

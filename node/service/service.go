@@ -16,6 +16,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/admin/access"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/node/membership"
 	"gatemesh/node/membership/datadir"
 	"gatemesh/node/membership/replication"
@@ -154,7 +155,7 @@ func New(cfg Config) *Service {
 	cfg.Store.Subscribe(s.index.onChange)
 	cfg.Store.Subscribe(s.changes.count)
 	s.hostNames.changed = make(chan struct{}, 1)
-	cfg.Store.Subscribe(s.hostNames.onChange)
+	loop.Follow(cfg.Store.Subscribe, changesHostNames, s.hostNames.changed)
 	return s
 }
 
@@ -197,16 +198,4 @@ func (s *Service) started() (*Running, error) {
 		return nil, api.Errorf(api.Unavailable, "wait until `gatemesh status` says that it is ready", "%s", text)
 	}
 	return r, nil
-}
-
-// sleep waits for d. It returns an error if ctx ends before that.
-func sleep(ctx context.Context, d time.Duration) error {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return nil
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	}
 }

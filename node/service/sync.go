@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -59,7 +60,7 @@ func (s *Service) Stored(ctx context.Context, before any) (api.Stored, bool) {
 	of := max(len(admissions), 1)
 	for end := time.Now().Add(storedWait); ; {
 		on := 1 + r.Replication.Copies(mark)
-		if on > 1 || of == 1 || !time.Now().Before(end) || sleep(ctx, storedPoll) != nil {
+		if on > 1 || of == 1 || !time.Now().Before(end) || loop.Sleep(ctx, storedPoll) != nil {
 			return api.Stored{On: min(on, of), Of: of}, true
 		}
 	}

@@ -12,6 +12,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
+	"gatemesh/node/loop"
 	"gatemesh/vpn"
 )
 
@@ -160,8 +161,7 @@ func (m *Manager) awaitsBalancer(k cluster.Key) bool {
 // the next keepalive, and that of a device that was switched off never does.
 func (m *Manager) waitForBalancer(ctx context.Context, deadline time.Time) (ceased bool) {
 	m.log.Info("waiting for the load balancer to leave this gateway out", "limit", time.Until(deadline).Round(time.Second))
-	tick := time.NewTicker(drainPause)
-	defer tick.Stop()
+	tick := time.Tick(drainPause)
 	for count, last := m.datagramsFromDevices(), time.Now(); m.Has(Draining) && len(m.linkedSuccessors()) > 0; {
 		if now := m.datagramsFromDevices(); now != count {
 			count, last = now, time.Now()
@@ -170,10 +170,8 @@ func (m *Manager) waitForBalancer(ctx context.Context, deadline time.Time) (ceas
 		if ceased && !slices.ContainsFunc(m.Proxied(), m.isBalanced) || !time.Now().Before(deadline) {
 			return ceased
 		}
-		select {
-		case <-ctx.Done():
+		if !loop.Wait(ctx, nil, tick) {
 			return false
-		case <-tick.C:
 		}
 	}
 	return false

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/node/loop"
 	"gatemesh/vpn"
 )
 
@@ -121,7 +122,7 @@ func (all *callees) onEvent(e vpn.Event, at netip.AddrPort) {
 	case !ok || !c.hasName():
 	case e.Kind == vpn.Initiating && e.Endpoint == at:
 		c.unanswered.Store(new(time.Now()))
-		wake(all.wakeup)
+		loop.Wake(all.wakeup)
 	case e.Kind == vpn.Confirmed || e.Kind == vpn.Ended:
 		c.unanswered.Store(nil)
 	}
@@ -132,7 +133,7 @@ func (m *Manager) DevicesChanged(devices []cluster.Key) {
 	for _, k := range devices {
 		m.callees.changed.Store(k, nil)
 	}
-	wake(m.callees.wakeup)
+	loop.Wake(m.callees.wakeup)
 }
 
 // OnWanted is the engine's [vpn.Config.Wanted].
@@ -143,7 +144,7 @@ func (m *Manager) OnWanted(a netip.Addr) bool {
 	}
 	c, ok := v.(*callee)
 	if ok && !c.wanted.Swap(true) {
-		wake(m.callees.wakeup)
+		loop.Wake(m.callees.wakeup)
 	}
 	return ok && c.ours.Load()
 }

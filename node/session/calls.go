@@ -13,6 +13,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
+	"gatemesh/node/loop"
 	"gatemesh/node/session/vip"
 	"gatemesh/vpn"
 )
@@ -43,15 +44,9 @@ func (m *Manager) callLoop(ctx context.Context) error {
 		if next := m.callRound(ctx, &lookups, time.Now()); !next.IsZero() {
 			due = time.After(time.Until(next))
 		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(callInterval):
-		}
-		select {
-		case <-ctx.Done():
+		_ = loop.Sleep(ctx, callInterval)
+		if !loop.Wait(ctx, m.callees.wakeup, due) {
 			return lookups.Wait()
-		case <-m.callees.wakeup:
-		case <-due:
 		}
 	}
 }

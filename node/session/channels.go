@@ -13,6 +13,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
+	"gatemesh/node/loop"
 	"gatemesh/vpn"
 )
 
@@ -183,15 +184,9 @@ func (m *Manager) isInitiating(k cluster.Key) bool {
 
 // channelLoop closes unused channels, and looks after the devices whose proxy has come back or is leaving.
 func (m *Manager) channelLoop(ctx context.Context) error {
-	tick := time.NewTicker(channelReview)
-	defer tick.Stop()
+	tick := time.Tick(channelReview)
 	var known []successor
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-tick.C:
-		}
+	for loop.Wait(ctx, nil, tick) {
 		serving := slices.DeleteFunc(m.peers.successorCandidates(), func(s successor) bool { return !m.CanProxy(s.Node) })
 		fresh := map[cluster.GatewayID]bool{}
 		for _, s := range serving {
@@ -209,6 +204,7 @@ func (m *Manager) channelLoop(ctx context.Context) error {
 		})
 		m.announceChannels()
 	}
+	return nil
 }
 
 // reviewProxied looks after a proxied device of this gateway. fresh means that its proxy may have forgotten the channel.
@@ -223,7 +219,7 @@ func (m *Manager) reviewProxied(k cluster.Key, fresh bool) {
 		m.callAtNextPath(own)
 	case m.mustLeaveProxy(own), m.mustJoinFront(own):
 		m.conditions.set(leavingProxies, true)
-		wake(m.drainWakeup)
+		loop.Wake(m.drainWakeup)
 	case m.lives(own.Proxy) && m.losesFront(own) && !own.Released && !m.isBalanced(own): // the proxy is stopping, and waits for this
 		m.engine.TryDirect(k, m.directTo(own, m.addressOf(k, own.Endpoint)), vpn.DirectTrial)
 	}

@@ -11,6 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
+	"gatemesh/node/loop"
 	"gatemesh/node/session/vip"
 )
 
@@ -51,7 +52,7 @@ func (c *sessionCopies) scheduleCopy(k cluster.Key) {
 	c.due[k] = attempt{}
 	delete(c.copied, k)
 	c.mu.Unlock()
-	wake(c.wakeup)
+	loop.Wake(c.wakeup)
 }
 
 // scheduleCopyAt schedules a copy for later.
@@ -82,7 +83,7 @@ func (c *sessionCopies) review(k cluster.Key) {
 	}
 	c.unsure[k] = true
 	c.mu.Unlock()
-	wake(c.wakeup)
+	loop.Wake(c.wakeup)
 }
 
 // takeUnsure removes and returns the devices given to review.
@@ -105,7 +106,7 @@ func (c *sessionCopies) endCall(id cluster.GatewayID) {
 	c.mu.Lock()
 	delete(c.inFlight, id)
 	c.mu.Unlock()
-	wake(c.wakeup)
+	loop.Wake(c.wakeup)
 }
 
 func (c *sessionCopies) callInFlight(id cluster.GatewayID) bool {

@@ -11,6 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -82,10 +83,7 @@ func (m *Manager) Shutdown(ctx context.Context) {
 	m.conditions.set(Stopping, true)
 	had, _ := m.remainingDevices()
 	if len(m.drain(ctx, stopTimeout)) < len(had) || awaitsTrial {
-		select {
-		case <-ctx.Done():
-		case <-time.After(linger):
-		}
+		_ = loop.Sleep(ctx, linger)
 	}
 	m.logLeftBehind()
 	if err := m.saveTimestamps(ctx, m.table.RisenTimestamps()); err != nil {
@@ -98,7 +96,7 @@ func (m *Manager) drain(ctx context.Context, stall time.Duration) (left []cluste
 	deadline := time.Now().Add(balancerTimeout)
 	m.Set(Draining, true) // /readyz fails from now on
 	m.cfg.Publish(api.Event{Kind: api.EventDraining, GatewayID: m.self.String()})
-	wake(m.drainWakeup)
+	loop.Wake(m.drainWakeup)
 	m.waitRelieved(ctx)
 	m.waitForTransfers(ctx, stall)
 	ceased := m.BalancerOf(m.self).Address != "" && m.waitForBalancer(ctx, deadline)
@@ -119,8 +117,7 @@ func (m *Manager) drain(ctx context.Context, stall time.Duration) (left []cluste
 // waitForTransfers waits until their new gateways have heard all devices. It gives up if their number has not fallen for
 // the time of stall, no other gateway reaches the rest, or there is no successor.
 func (m *Manager) waitForTransfers(ctx context.Context, stall time.Duration) {
-	tick := time.NewTicker(drainPoll)
-	defer tick.Stop()
+	tick := time.Tick(drainPoll)
 	for fewest, since := -1, time.Now(); ; {
 		devices, kept := m.remainingDevices()
 		left := len(devices)
@@ -130,10 +127,8 @@ func (m *Manager) waitForTransfers(ctx context.Context, stall time.Duration) {
 		if left == kept || !m.Has(Draining) || time.Since(since) >= stall || len(m.linkedSuccessors()) == 0 {
 			return
 		}
-		select {
-		case <-ctx.Done():
+		if !loop.Wait(ctx, nil, tick) {
 			return
-		case <-tick.C:
 		}
 	}
 }
@@ -243,7 +238,7 @@ func (m *Manager) drainLoop(ctx context.Context) error {
 			continue
 		case <-guestsDue:
 			if guestsDue = nil; m.Has(evacuating) || m.returnGuests(ctx) {
-				wake(m.guests.wakeup)
+				loop.Wake(m.guests.wakeup)
 			}
 			continue
 		}
@@ -382,8 +377,8 @@ func (m *Manager) undoTransfer(k cluster.Key) {
 // moves all its devices to active gateways that have room.
 func (m *Manager) RoleChanged(standby bool) {
 	m.conditions.set(demoted, standby)
-	wake(m.copies.wakeup)
-	wake(m.drainWakeup)
+	loop.Wake(m.copies.wakeup)
+	loop.Wake(m.drainWakeup)
 }
 
 // returnToActive has a standby gateway transfer devices to active ones, as far as those have room: all devices if it has

@@ -6,6 +6,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
+	"gatemesh/node/loop"
 )
 
 // The transfer of a proxied session can overtake the datagrams between proxy and owner, in both directions.
@@ -38,10 +39,7 @@ func (m *Manager) drainLingering(ctx context.Context, devices []cluster.Key, can
 	if len(proxied) == 0 {
 		return
 	}
-	select {
-	case <-ctx.Done():
-	case <-time.After(transferLinger):
-	}
+	_ = loop.Sleep(ctx, transferLinger)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for k := range m.lingering {

@@ -5,13 +5,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
-	"slices"
 	"sync"
 	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 // Each gateway ends a device's access by its own wall clock. Lookup refuses the device from then on, and expiryLoop has
@@ -76,42 +75,21 @@ func (g expiryGroup) String() string {
 
 // expiries holds the devices that have an expiry.
 type expiries struct {
-	wakeup     chan struct{} // capacity 1
-	newsWakeup chan struct{} // capacity 1
+	changed    *loop.Pending[cluster.Key] // to be read from the store
+	newsWakeup chan struct{}              // capacity 1
 
-	mu      sync.Mutex // guards the fields below
-	all     map[cluster.Key]expiry
-	next    time.Time                // before it advance has nothing to do
-	soon    expiryGroup              // enabled devices that are expiring
-	news    [expired + 1]expiryGroup // enabled devices that have reached a stage since the last report
-	changed map[cluster.Key]bool     // to be read from the store
+	mu   sync.Mutex // guards the fields below
+	all  map[cluster.Key]expiry
+	next time.Time                // before it advance has nothing to do
+	soon expiryGroup              // enabled devices that are expiring
+	news [expired + 1]expiryGroup // enabled devices that have reached a stage since the last report
 }
 
 func newExpiries() *expiries {
 	return &expiries{
-		wakeup: make(chan struct{}, 1), newsWakeup: make(chan struct{}, 1),
-		all: map[cluster.Key]expiry{}, changed: map[cluster.Key]bool{},
+		changed: loop.NewPending[cluster.Key](), newsWakeup: make(chan struct{}, 1),
+		all: map[cluster.Key]expiry{},
 	}
-}
-
-// onChange is called by the store after each commit.
-func (x *expiries) onChange(refs []cluster.Ref) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	for _, ref := range refs {
-		if k, err := cluster.ParseKey(ref.ID); err == nil && ref.Kind == "device" {
-			x.changed[k] = true
-			wake(x.wakeup)
-		}
-	}
-}
-
-func (x *expiries) takeChanged() []cluster.Key {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	keys := slices.Collect(maps.Keys(x.changed))
-	x.changed = map[cluster.Key]bool{}
-	return keys
 }
 
 // set records a device as the store has it; the zero value if it is gone.
@@ -159,7 +137,7 @@ func (x *expiries) advance(now, started time.Time) (ended []cluster.Key, wait ti
 			x.next = e.due()
 		}
 	}
-	wake(x.newsWakeup)
+	loop.Wake(x.newsWakeup)
 	return ended, x.next.Sub(now)
 }
 
@@ -196,12 +174,12 @@ func (m *Manager) Expiring() string {
 // expiryLoop disconnects devices when they expire. It fails if the store cannot be read.
 func (m *Manager) expiryLoop(ctx context.Context) error {
 	x, started := m.expiries, m.now()
-	m.store.Subscribe(x.onChange)
+	m.store.Subscribe(func(refs []cluster.Ref) { x.changed.Add(cluster.DeviceKeys(refs)...) })
 	keys, err := m.store.DevicesWith(cluster.DetailExpires)
 	if err != nil {
 		return fmt.Errorf("read expiries: %w", err)
 	}
-	for ; ; keys = x.takeChanged() {
+	for ; ; keys = x.changed.Take() {
 		for _, k := range keys {
 			d, err := m.store.Device(k)
 			if err != nil && !errors.Is(err, cluster.ErrNotFound) {
@@ -218,11 +196,8 @@ func (m *Manager) expiryLoop(ctx context.Context) error {
 		if x.any() {
 			due = time.After(min(wait, clockCheck))
 		}
-		select {
-		case <-ctx.Done():
+		if !loop.Wait(ctx, x.changed.C, due) {
 			return nil
-		case <-x.wakeup:
-		case <-due:
 		}
 	}
 }
@@ -230,16 +205,9 @@ func (m *Manager) expiryLoop(ctx context.Context) error {
 // expiryNewsLoop logs expiries and publishes them as events.
 func (m *Manager) expiryNewsLoop(ctx context.Context) error {
 	x, alarm := m.expiries, false
-	for {
-		select {
-		case <-ctx.Done():
+	for loop.Wait(ctx, x.newsWakeup, nil) {
+		if loop.Sleep(ctx, newsDelay) != nil {
 			return nil
-		case <-x.newsWakeup:
-		}
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-time.After(newsDelay):
 		}
 		x.mu.Lock()
 		news, soon := x.news, x.soon
@@ -259,4 +227,5 @@ func (m *Manager) expiryNewsLoop(ctx context.Context) error {
 			m.cfg.Publish(api.Event{Kind: api.EventAlertResolved, Text: "no device is about to expire"})
 		}
 	}
+	return nil
 }

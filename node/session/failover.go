@@ -12,6 +12,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/vpn"
 )
 
@@ -58,7 +59,7 @@ func (q *failoverQueue) ownerDown(id cluster.GatewayID) {
 	q.mu.Lock()
 	q.down = append(q.down, id)
 	q.mu.Unlock()
-	wake(q.wakeup)
+	loop.Wake(q.wakeup)
 }
 
 // retryLater has the devices of a gateway taken over after reconnectGrace. It is down, but another gateway passed on
@@ -69,7 +70,7 @@ func (q *failoverQueue) retryLater(id cluster.GatewayID, now time.Time) {
 		q.recheck[id] = now.Add(reconnectGrace)
 	}
 	q.mu.Unlock()
-	wake(q.wakeup)
+	loop.Wake(q.wakeup)
 }
 
 // hasPending reports whether something is due later.
@@ -84,7 +85,7 @@ func (q *failoverQueue) retryKeepalives(now time.Time, devices ...cluster.Key) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if len(q.retries) == 0 { // else failoverLoop is ticking
-		wake(q.wakeup)
+		loop.Wake(q.wakeup)
 	}
 	for _, after := range keepaliveRetries {
 		q.retries = append(q.retries, keepaliveRetry{devices, now.Add(after)})
@@ -96,7 +97,7 @@ func (q *failoverQueue) recallAt(k cluster.Key, at time.Time) {
 	q.mu.Lock()
 	q.recalls[k] = at
 	q.mu.Unlock()
-	wake(q.wakeup)
+	loop.Wake(q.wakeup)
 }
 
 // dueRecalls removes and returns the devices of recallAt whose time has come.
@@ -177,13 +178,7 @@ func (m *Manager) failoverLoop(ctx context.Context) error {
 	var recall recalls
 	var test *trial
 	was := connected
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-m.failover.wakeup:
-		case <-timer.C:
-		}
+	for loop.Wait(ctx, m.failover.wakeup, timer.C) {
 		if m.cfg.Silenced() {
 			continue // SilencedChanged wakes the loop
 		}
@@ -215,6 +210,7 @@ func (m *Manager) failoverLoop(ctx context.Context) error {
 			timer.Reset(recallInterval)
 		}
 	}
+	return nil
 }
 
 // startFailover returns the takeovers of the devices that a dead gateway owned. It starts at once with those that the
@@ -296,7 +292,7 @@ func (m *Manager) takeOver(sessions []placement.Session, cause string) {
 		m.takeOverBatch(batch, cause)
 	}
 	if cause == api.MoveFailover {
-		wake(m.holderWakeup) // an address may have moved meanwhile
+		loop.Wake(m.holderWakeup) // an address may have moved meanwhile
 	}
 }
 
@@ -385,14 +381,14 @@ func (m *Manager) OnPeer(e mesh.Event) {
 	case mesh.Synced:
 		m.cancelFailover(id)
 		m.conditions.set(spreading, true)
-		wake(m.drainWakeup)
+		loop.Wake(m.drainWakeup)
 		if m.peers.hasReturned(id) {
 			m.keepaliveAll()
 			m.recallWithdrawn()
 		}
 	default:
 	}
-	wake(m.copies.wakeup) // devices may have other successors now
+	loop.Wake(m.copies.wakeup) // devices may have other successors now
 }
 
 // onGatewayDown has the devices of a gateway taken over, and takes back those that were just transferred to it.

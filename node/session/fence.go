@@ -3,7 +3,7 @@ package session
 import (
 	"time"
 
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 )
 
 // No datagram leaves for a device unless this gateway's heartbeat ran within the last fenceLease. That is less than the
@@ -15,7 +15,7 @@ const (
 	fenceResync = 3 * time.Second        // for at most this long
 
 	// restLease takes the place of fenceLease while the mesh rests: there is no gateway that could take over.
-	restLease = 2 * idle.Period
+	restLease = 2 * loop.Period
 )
 
 // fence decides until when datagrams may leave. It has no clock, and its owner serializes the calls.

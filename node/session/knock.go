@@ -10,6 +10,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
+	"gatemesh/node/loop"
 	"gatemesh/vpn"
 )
 
@@ -59,7 +60,7 @@ func (q *knockQueue) put(k cluster.Key, n knock) {
 		q.waiting = map[cluster.Key]knock{}
 	}
 	q.waiting[k] = n
-	wake(q.wakeup)
+	loop.Wake(q.wakeup)
 }
 
 // takeDue removes and returns the knocks that have waited for knockWait.
@@ -74,7 +75,7 @@ func (q *knockQueue) takeDue(now time.Time) map[cluster.Key]knock {
 		}
 	}
 	if len(q.waiting) > 0 {
-		wake(q.wakeup)
+		loop.Wake(q.wakeup)
 	} else {
 		q.waiting = nil // a map keeps the room that a crowd took
 	}
@@ -107,16 +108,9 @@ func (f knockFacts) decide() (call, again bool) {
 
 // knockLoop has devices called that knocked and are not served.
 func (m *Manager) knockLoop(ctx context.Context) error {
-	for {
-		select {
-		case <-ctx.Done():
+	for loop.Wait(ctx, m.knocks.wakeup, nil) {
+		if loop.Sleep(ctx, failoverInterval) != nil {
 			return nil
-		case <-m.knocks.wakeup:
-		}
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-time.After(failoverInterval):
 		}
 		p := m.assess()
 		for k, n := range m.knocks.takeDue(time.Now()) {
@@ -131,6 +125,7 @@ func (m *Manager) knockLoop(ctx context.Context) error {
 			}
 		}
 	}
+	return nil
 }
 
 // arbiter returns the gateway that decides on a device's knocks; zero: none.

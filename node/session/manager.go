@@ -230,11 +230,3 @@ func (m *Manager) Lookup(k vpn.Key) (vpn.Device, bool) {
 // newPace limits a loop that each handshake wakes, and whose round costs more than that handshake. The first rounds run at
 // once; in a storm each gathers 10 ms.
 func newPace() *rate.Limiter { return rate.NewLimiter(100, 64) }
-
-// wake signals a channel of capacity 1. It does not block.
-func wake(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
-}

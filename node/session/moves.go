@@ -14,6 +14,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 // A gateway records which devices it takes over, for only it knows when. It tells the others, and each tells all that it
@@ -88,7 +89,7 @@ func (l *moveLog) onMeshEvent(e mesh.Event) {
 	case e.Kind == mesh.Synced:
 		delete(l.heard, id)
 		delete(l.open, id) // its next death is another one
-		wake(l.wakeup)
+		loop.Wake(l.wakeup)
 	}
 }
 
@@ -140,7 +141,7 @@ func (l *moveLog) count(k cluster.Key, served bool) {
 	}
 	p.Version++
 	l.pending[k] = arriving{p.Arrival, served, true}
-	wake(l.wakeup)
+	loop.Wake(l.wakeup)
 }
 
 // confirmed notes that a device has answered this gateway, failed that it will not, and withdrawn that it has not so far.
@@ -201,16 +202,9 @@ func (l *moveLog) all() []Arrival {
 
 // moveLoop tells the other gateways of arrivals.
 func (m *Manager) moveLoop(ctx context.Context) error {
-	for {
-		select {
-		case <-ctx.Done():
+	for loop.Wait(ctx, m.moves.wakeup, nil) {
+		if loop.Sleep(ctx, tellPause) != nil { // first: a failover has more urgent messages
 			return nil
-		case <-m.moves.wakeup:
-		}
-		select { // first: a failover has more urgent messages
-		case <-ctx.Done():
-			return nil
-		case <-time.After(tellPause):
 		}
 		m.reportArrivals()
 		all := m.moves.all()
@@ -222,6 +216,7 @@ func (m *Manager) moveLoop(ctx context.Context) error {
 			_ = m.mesh.Send(member.ID, kindMoves, b) // the next message has it all again
 		}
 	}
+	return nil
 }
 
 // reportArrivals gives Config.Arrived the arrivals here that have changed.

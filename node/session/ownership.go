@@ -7,6 +7,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/vpn"
 )
 
@@ -84,7 +85,7 @@ func (m *Manager) OnEvent(e vpn.Event) {
 	if e.Kind == vpn.Answered {
 		m.answerAtPinhole(e.Device, e.Endpoint)
 	}
-	defer wake(m.rowWritten)
+	defer loop.Wake(m.rowWritten)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	owner, owned := m.table.Owner(e.Device)
@@ -139,7 +140,7 @@ func (m *Manager) onConfirmed(row placement.Session, e vpn.Event, takenOver bool
 	m.moves.confirmed(e.Device)
 	m.forwarder.stop(e.Device)
 	if m.Has(evacuating) {
-		wake(m.drainWakeup)
+		loop.Wake(m.drainWakeup)
 	}
 	if !m.resting() { // the first successor gets all sessions anyway
 		m.copies.scheduleCopy(e.Device)
@@ -293,7 +294,7 @@ func (m *Manager) transition(device cluster.Key, next ownership, do action) {
 		m.table.Claim([]placement.Session{own}, m.store.Stamp())
 		if do == resume || m.Has(Stopping) {
 			m.engine.Unpause(device)
-			wake(m.drainWakeup)
+			loop.Wake(m.drainWakeup)
 			return
 		}
 		m.initiate(own)

@@ -12,6 +12,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
+	"gatemesh/node/loop"
 	"gatemesh/vpn"
 )
 
@@ -154,6 +155,7 @@ func (p *partition) planAsking(silent []mesh.ID, now time.Time) {
 }
 
 func (p *partition) isLost(id cluster.GatewayID) bool { return slices.Contains(p.lost, mesh.ID(id)) }
+
 func (p *partition) replies(id cluster.GatewayID) bool {
 	return slices.Contains(p.replying, mesh.ID(id))
 }
@@ -210,10 +212,10 @@ func (m *Manager) assess() partition {
 	m.engine.SetLiveness(m.liveness(w.now))
 	w.askIfDue(now)
 	if w.now.wantsProbe(now) && w.now.network.Before(w.now.since) {
-		wake(w.probe)
+		loop.Wake(w.probe)
 	}
 	if w.now.reach != before.reach || !w.now.changed.Equal(before.changed) || w.now.failed.After(before.failed) {
-		wake(m.failover.wakeup)
+		loop.Wake(m.failover.wakeup)
 	}
 	return w.now
 }
@@ -267,16 +269,12 @@ func (w *partitionWatch) askIfDue(now time.Time) {
 
 // askLoop asks gateways through their trunks whenever assess wants that. Heartbeats must not wait for a socket.
 func (m *Manager) askLoop(ctx context.Context) error {
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case gateways := <-m.partition.ask:
-			for _, id := range gateways {
-				m.engine.AskLiveness(id)
-			}
+	for gateways := range loop.Receive(ctx, m.partition.ask) {
+		for _, id := range gateways {
+			m.engine.AskLiveness(id)
 		}
 	}
+	return nil
 }
 
 // notePinned tells the next observations whether this gateway owns a pinned device. A device whose proxy is lost does not
@@ -331,12 +329,7 @@ func (m *Manager) restartRecalls() {
 
 // probeLoop asks the network towards the devices for an answer whenever assess wants one.
 func (m *Manager) probeLoop(ctx context.Context) error {
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-m.partition.probe:
-		}
+	for loop.Wait(ctx, m.partition.probe, nil) {
 		var toward []netip.Addr
 		for _, s := range sample(slices.Collect(m.table.Owned())) {
 			toward = append(toward, vpn.SourceIP(s.Endpoint))
@@ -348,6 +341,7 @@ func (m *Manager) probeLoop(ctx context.Context) error {
 			m.assess()
 		}
 	}
+	return nil
 }
 
 // sample returns up to sampleSize of the sessions, which it reorders.

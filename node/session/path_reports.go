@@ -14,6 +14,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
+	"gatemesh/node/loop"
 )
 
 // Each gateway tells the others of its own open paths: all of them over a new link, then the changes. Keepalives and
@@ -83,7 +84,7 @@ func (r *pathReports) onMeshEvent(e mesh.Event, now time.Time) {
 	case mesh.Up, mesh.Synced:
 		r.backlogs[id] = pathBacklog{all: true, changed: r.backlogs[id].changed}
 		delete(r.gone, id)
-		wake(r.wakeup)
+		loop.Wake(r.wakeup)
 	case mesh.Down, mesh.Left:
 		delete(r.backlogs, id)
 		r.gone[id] = now
@@ -104,7 +105,7 @@ func (r *pathReports) changed(k cluster.Key, boot int64) {
 			b.changed[k] = boot
 		}
 	}
-	wake(r.wakeup)
+	loop.Wake(r.wakeup)
 }
 
 // take removes and returns the backlogs that can be sent now. done must follow for each.
@@ -128,7 +129,7 @@ func (r *pathReports) done(id cluster.GatewayID, failed bool) {
 	if b, alive := r.backlogs[id]; alive && failed {
 		r.backlogs[id] = pathBacklog{all: true, changed: b.changed}
 	}
-	wake(r.wakeup)
+	loop.Wake(r.wakeup)
 }
 
 // expired returns, once, the gateways whose former paths have reached formerPathLife.

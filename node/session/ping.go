@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -18,13 +18,11 @@ const (
 func (m *Manager) Ping(ctx context.Context) {
 	fresh := pingFresh
 	if m.resting() {
-		fresh += idle.Period
+		fresh += loop.Period
 	}
 	for time.Since(m.peers.lastHeartbeat()) > fresh {
-		select {
-		case <-ctx.Done():
+		if loop.Sleep(ctx, pingPoll) != nil {
 			return
-		case <-time.After(pingPoll):
 		}
 	}
 	m.isActive(cluster.Key{})              // takes m.mu

@@ -11,6 +11,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
+	"gatemesh/node/loop"
 )
 
 // policy is what the store says about where devices belong. It is read only.
@@ -55,10 +56,10 @@ func (p *policies) onChange(refs []cluster.Ref) {
 		switch {
 		case ref.Kind == "setting", ref.Kind == "gateway", ref.Kind == "admission":
 			p.stale = true
-			wake(p.wakeup)
+			loop.Wake(p.wakeup)
 		case ref.Kind == "device" && p.tags != nil:
 			p.changed[ref.ID] = true
-			wake(p.wakeup)
+			loop.Wake(p.wakeup)
 		}
 	}
 }
@@ -135,10 +136,8 @@ func (m *Manager) policyLoop(ctx context.Context) error {
 		if err := m.readPolicies(); err != nil {
 			m.log.Error("read policy", "err", err)
 		}
-		select {
-		case <-ctx.Done():
+		if !loop.Wait(ctx, m.policies.wakeup, nil) {
 			return nil
-		case <-m.policies.wakeup:
 		}
 	}
 }
@@ -188,7 +187,7 @@ func (m *Manager) readPolicy() ([]cluster.Key, error) {
 		return nil, nil
 	}
 	m.policies.current.Store(next)
-	wake(m.copies.wakeup)
+	loop.Wake(m.copies.wakeup)
 	if m.policies.keepTags(len(preferences) > 0) {
 		return m.store.DevicesWith(cluster.DetailTags)
 	}
@@ -206,7 +205,7 @@ func (m *Manager) nextOverflow(sessions int) placement.Overflow {
 	}
 	if is != was {
 		m.policies.overflow.Store(uint32(is))
-		wake(m.copies.wakeup)
+		loop.Wake(m.copies.wakeup)
 	}
 	return is
 }

@@ -9,6 +9,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
+	"gatemesh/node/loop"
 )
 
 // A device that is served elsewhere than it prefers is transferred there by its owner, as in a drain. Successors take no
@@ -47,7 +48,7 @@ type haven struct {
 func (m *Manager) checkPreferred(k cluster.Key) {
 	if in := m.policies.preferred(k); in != nil && !in(m.self) {
 		m.guests.keys.Store(k, nil)
-		wake(m.guests.wakeup)
+		loop.Wake(m.guests.wakeup)
 	}
 }
 

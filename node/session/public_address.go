@@ -12,6 +12,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
+	"gatemesh/node/loop"
 	"gatemesh/vpn"
 )
 
@@ -132,20 +133,14 @@ type ownPublic struct {
 
 func (o *ownPublic) setRecord(r publicRecord) {
 	if old := o.record.Swap(&r); old == nil || old.endpoint != r.endpoint || old.nat != r.nat || !slices.Equal(old.virtual, r.virtual) {
-		wake(o.wakeup)
+		loop.Wake(o.wakeup)
 	}
 }
 
 // publicLoop follows this gateway's public address. A name that ceases to resolve keeps its addresses.
 func (m *Manager) publicLoop(ctx context.Context) error {
 	f := publicFacts{isLocal: m.cfg.IsLocal}
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-m.public.wakeup:
-		case <-time.After(publicReview):
-		}
+	for loop.Wait(ctx, m.public.wakeup, time.After(publicReview)) {
 		r := m.public.record.Load()
 		if r == nil {
 			continue
@@ -163,6 +158,7 @@ func (m *Manager) publicLoop(ctx context.Context) error {
 		p.port = uint16(port)
 		m.public.current.Store(&p)
 	}
+	return nil
 }
 
 // lookUp returns the addresses of a name; none if the lookup fails.

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/node/loop"
 )
 
 // A lost gateway may have claimed devices of this one and died before anybody heard of it. A stock client would send
@@ -123,7 +124,7 @@ func (r *recalls) due(p partition, silences iter.Seq2[cluster.Key, time.Duration
 func (m *Manager) startClaimTimer(k cluster.Key) {
 	if deadline, ok := m.claims[k]; ok && deadline.IsZero() {
 		m.claims[k] = time.Now().Add(claimTimeout)
-		wake(m.failover.wakeup)
+		loop.Wake(m.failover.wakeup)
 	}
 }
 

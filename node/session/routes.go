@@ -10,6 +10,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
+	"gatemesh/node/loop"
 	"gatemesh/vpn"
 )
 
@@ -217,7 +218,7 @@ func (m *Manager) confirmMiss(k cluster.Key) {
 	} else if m.engine.HeardWithin(k, time.Since(end)) && m.engine.RouteOf(k).Proxy == row.Proxy {
 		row.Roaming = placement.Fixed
 		m.table.Put(row)
-		wake(m.rowWritten)
+		loop.Wake(m.rowWritten)
 	}
 }
 

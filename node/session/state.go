@@ -1,6 +1,10 @@
 package session
 
-import "sync/atomic"
+import (
+	"sync/atomic"
+
+	"gatemesh/node/loop"
+)
 
 // Condition is a reason why this gateway does not simply serve devices. Several can hold at once, and each ends by
 // itself; State tells the one that matters most.
@@ -116,7 +120,7 @@ func (m *Manager) Has(c Condition) bool { return m.conditions.has(c) }
 func (m *Manager) Set(c Condition, on bool) (changed bool) {
 	changed = m.conditions.set(c, on)
 	if changed && on && c&evacuating != 0 {
-		wake(m.drainWakeup)
+		loop.Wake(m.drainWakeup)
 	}
 	if changed {
 		m.refreshHeartbeat()
@@ -127,7 +131,7 @@ func (m *Manager) Set(c Condition, on bool) (changed bool) {
 
 // SilencedChanged is to be called when the answer of Config.Silenced has changed. It does not block.
 func (m *Manager) SilencedChanged() {
-	wake(m.failover.wakeup)
+	loop.Wake(m.failover.wakeup)
 	m.refreshHeartbeat()
 	m.announce()
 }

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -20,14 +20,14 @@ const (
 // timestampLoop saves the greatest TAI64N timestamp that any gateway received from each device. So an old initiation is
 // still refused after a restart of all gateways. It also expires rows of the session table, and alarms.
 func (m *Manager) timestampLoop(ctx context.Context) error {
-	tick, expire := idle.After(timestampInterval), idle.After(expireInterval)
+	tick, expire := loop.After(timestampInterval), loop.After(expireInterval)
 	var written, awake <-chan struct{} // nil: tick comes soon enough
 	for failed := false; ; {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-expire:
-			expire = idle.After(expireInterval)
+			expire = loop.After(expireInterval)
 			m.table.Expire(m.now().Add(-rowLife))
 			m.symptoms.expire(time.Now())
 			m.steering.tidy(m.now())
@@ -36,11 +36,11 @@ func (m *Manager) timestampLoop(ctx context.Context) error {
 		case <-awake:
 		case <-tick:
 		}
-		tick, written, awake = idle.After(timestampInterval), nil, nil
+		tick, written, awake = loop.After(timestampInterval), nil, nil
 		m.endAlarms()
 		timestamps := m.table.RisenTimestamps()
 		if len(timestamps) == 0 && m.mesh.Resting() {
-			tick, written, awake = idle.After(idle.Period), m.rowWritten, m.mesh.Awake()
+			tick, written, awake = loop.After(loop.Period), m.rowWritten, m.mesh.Awake()
 		}
 		err := m.saveTimestamps(ctx, timestamps)
 		if err != nil && !failed && ctx.Err() == nil {

@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"time"
 
+	"gatemesh/node/loop"
 	"gatemesh/node/session/vip"
 )
 
@@ -38,19 +39,17 @@ func (m *Manager) OnOwnClaims() {
 
 // OnHolders is [vip.Config.StatusChanged].
 func (m *Manager) OnHolders() {
-	wake(m.copies.wakeup)
-	wake(m.holderWakeup)
-	wake(m.failover.wakeup)
+	loop.Wake(m.copies.wakeup)
+	loop.Wake(m.holderWakeup)
+	loop.Wake(m.failover.wakeup)
 }
 
 // waitRelieved returns when other gateways have taken the virtual addresses of this one, as far as they can.
 func (m *Manager) waitRelieved(ctx context.Context) {
 	m.cfg.Virtual.Wake()
 	for end := time.Now().Add(reliefTimeout); m.cfg.Virtual.Relievable() && time.Now().Before(end); {
-		select {
-		case <-ctx.Done():
+		if loop.Sleep(ctx, reliefPoll) != nil {
 			return
-		case <-time.After(reliefPoll):
 		}
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
+	"gatemesh/node/loop"
 	"gatemesh/vpn"
 )
 
@@ -92,7 +93,7 @@ func (m *Manager) followHolders(early bool) {
 		case m.holderOf(row).IsZero() || !m.isActive(row.Device):
 		case m.mustJoinFront(row):
 			m.conditions.set(leavingProxies, true)
-			wake(m.drainWakeup)
+			loop.Wake(m.drainWakeup)
 		case m.leftByAddress(row):
 			if r := m.routeTo(row, false); !early || m.frontOf(row) == m.self || !m.lives(row.Front()) {
 				routes[row.Device] = r

@@ -11,6 +11,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"gatemesh/node/loop"
 	"gatemesh/vpn/agent/control"
 	"gatemesh/vpn/agent/host"
 )
@@ -37,11 +38,8 @@ func (a *Agent) follow(ctx context.Context) {
 			}
 			retry, wait = time.After(wait), min(2*wait, maxFollowWait)
 		}
-		select {
-		case <-ctx.Done():
+		if !loop.Wait(ctx, a.outdated, retry) {
 			return
-		case <-a.outdated:
-		case <-retry:
 		}
 	}
 }
@@ -146,7 +144,7 @@ func (a *Agent) holdPathsOpen(ctx context.Context) error {
 // under the new key is complete, and stays on disk until a ping under the new key is answered.
 func (a *Agent) adoptKey(ctx context.Context) error {
 	next := key(a.store.State().Config.ClusterKey)
-	if next == a.tunnel.clusterKey() || !sleep(ctx, a.tunnel.bind.untilNextInitiation()) {
+	if next == a.tunnel.clusterKey() || loop.Sleep(ctx, a.tunnel.bind.untilNextInitiation()) != nil {
 		return nil
 	}
 	defer a.tunnel.abandon(next)

@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"gatemesh/node/loop"
 	"gatemesh/vpn/agent/control"
 )
 
@@ -88,11 +89,8 @@ func (a *Agent) enrol(ctx context.Context) error {
 		default:
 			a.setDisconnected(verdict.reason)
 		}
-		select {
-		case <-ctx.Done():
+		if !loop.Wait(ctx, a.networkChanged, time.After(wait+rand.N(wait/2))) { // devices that were switched on together must not retry together
 			return nil
-		case <-a.networkChanged:
-		case <-time.After(wait + rand.N(wait/2)): // devices that were switched on together must not retry together
 		}
 	}
 }
@@ -115,12 +113,7 @@ func (a *Agent) resumeNewer() error {
 // explainFailures makes an inquiry after a round of the search has failed, until ctx ends. WireGuard does not answer a
 // device that it refuses, so only the device port can tell a disabled device from a blocked path.
 func (a *Agent) explainFailures(ctx context.Context) {
-	for wait := minInquiryWait; ; {
-		select {
-		case <-ctx.Done():
-			return
-		case <-a.roundFailed:
-		}
+	for wait := minInquiryWait; loop.Wait(ctx, a.roundFailed, nil); {
 		before, verdict := a.store.State(), a.connection().verdict
 		if pin, _ := before.devicePort(); pin == (control.Pin{}) || before.PresharedKey == (key{}) { // it could prove nothing
 			continue
@@ -133,7 +126,7 @@ func (a *Agent) explainFailures(ctx context.Context) {
 		if result == control.DeviceActive && (verdict != "" || a.store.State().Config.Version != before.Config.Version) {
 			a.networkChanged.raise() // begins a new search
 		}
-		sleep(ctx, wait)
+		_ = loop.Sleep(ctx, wait)
 		if wait = min(2*wait, maxInquiryWait); a.connection().reason == "" {
 			wait = minInquiryWait
 			a.roundFailed.clear()

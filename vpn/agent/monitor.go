@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"gatemesh/node/loop"
 	"gatemesh/vpn/agent/control"
 )
 
@@ -123,7 +124,7 @@ func (a *Agent) pingGap() time.Duration { return min(max(attemptGap, 2*a.roundTr
 // watchClock raises a.woke when the wall clock has advanced much further than a timer, which runs on the monotonic clock.
 // That clock stands still during sleep, so WireGuard would go on using keys that the gateway has dropped.
 func (a *Agent) watchClock(ctx context.Context) {
-	for before := a.options.Now().Round(0); sleep(ctx, clockPeriod); {
+	for before := a.options.Now().Round(0); loop.Sleep(ctx, clockPeriod) == nil; {
 		now := a.options.Now().Round(0) // without the monotonic reading
 		if now.Sub(before) > sleepGap {
 			a.woke.raise()

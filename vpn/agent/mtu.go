@@ -8,6 +8,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"gatemesh/node/loop"
 	"gatemesh/vpn/agent/control"
 )
 
@@ -53,11 +54,8 @@ func (a *Agent) measurePath(ctx context.Context) {
 		default:
 			a.setPathMTU(0)
 		}
-		select {
-		case <-ctx.Done():
+		if !loop.Wait(ctx, a.pathChanged, again) {
 			return
-		case <-a.pathChanged:
-		case <-again:
 		}
 	}
 }

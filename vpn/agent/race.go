@@ -7,6 +7,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"gatemesh/node/loop"
 	"gatemesh/vpn/agent/control"
 )
 
@@ -15,27 +16,13 @@ type signal chan struct{}
 
 func newSignal() signal { return make(signal, 1) }
 
-func (s signal) raise() {
-	select {
-	case s <- struct{}{}:
-	default:
-	}
-}
+func (s signal) raise() { loop.Wake(s) }
 
 func (s signal) clear() {
 	select {
 	case <-s:
 	default:
 	}
-}
-
-// sleep waits for d, and reports whether ctx is still live.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
-	return ctx.Err() == nil
 }
 
 // race is a set of attempts that the first answered ping ends. A later attempt does not end an earlier one, so a slow
@@ -78,7 +65,7 @@ func (r *race) ping() {
 }
 
 // wait waits for d, and reports whether the race is still open.
-func (r *race) wait(d time.Duration) bool { return sleep(r.ctx, d) }
+func (r *race) wait(d time.Duration) bool { return loop.Sleep(r.ctx, d) == nil }
 
 // pingEvery sends n pings and waits for gap after each. It reports whether the race is still open.
 func (r *race) pingEvery(gap time.Duration, n int) bool {

@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"time"
 
+	"gatemesh/node/loop"
 	"gatemesh/vpn/agent/control"
 )
 
@@ -44,13 +45,10 @@ func (a *Agent) onTCP() bool { return isTCP(a.tunnel.clusterPeer().endpoint) }
 func (a *Agent) returnToUDP(ctx context.Context) {
 	for ctx.Err() == nil {
 		if !a.onTCP() {
-			select {
-			case <-ctx.Done():
-			case <-a.transportChanged:
-			}
+			loop.Wait(ctx, a.transportChanged, nil)
 			continue
 		}
-		for wait := a.returns.firstWait(time.Now()); sleep(ctx, wait) && a.onTCP(); wait = min(2*wait, maxProbeGap) {
+		for wait := a.returns.firstWait(time.Now()); loop.Sleep(ctx, wait) == nil && a.onTCP(); wait = min(2*wait, maxProbeGap) {
 			if addr, ok := a.probeUDP(ctx); ok {
 				a.returns.last = time.Now()
 				a.logFailure(a.tcp.leaveFor(addr))

@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"gatemesh/node/loop"
 	"gatemesh/vpn/agent/control"
 )
 
@@ -203,7 +204,7 @@ func (r *round) attempt(endpoint string, known []netip.AddrPort) {
 	unresolved, resolved := context.WithCancel(r.ctx)
 	defer resolved()
 	r.run(func() {
-		if sleep(unresolved, lookupPatience) {
+		if loop.Sleep(unresolved, lookupPatience) == nil {
 			r.sendToEach(known)
 		}
 	})

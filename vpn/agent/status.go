@@ -15,6 +15,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"gatemesh/node/loop"
 	"gatemesh/node/membership/private"
 )
 
@@ -127,7 +128,7 @@ func (a *Agent) ServeStatus(ctx context.Context, l net.Listener) {
 	for ctx.Err() == nil {
 		c, err := l.Accept()
 		if err != nil { // out of file descriptors, for instance, which must not end the tunnel
-			sleep(ctx, time.Second)
+			_ = loop.Sleep(ctx, time.Second)
 			continue
 		}
 		requests.Go(func() error {

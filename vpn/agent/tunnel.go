@@ -15,6 +15,8 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/device"
 	"golang.zx2c4.com/wireguard/tun"
+
+	"gatemesh/node/loop"
 )
 
 // defaultKeepalive holds a router's mapping open, in seconds. Some forget a flow after 30 s.
@@ -205,11 +207,8 @@ func (t *tunnel) awaitHandshake(ctx context.Context, k key) bool {
 		if t.peers()[k].handshake != "" {
 			return true
 		}
-		select {
-		case <-ctx.Done():
+		if !loop.Wait(ctx, keepalive, poll.C) {
 			return false
-		case <-keepalive:
-		case <-poll.C:
 		}
 	}
 }

@@ -12,6 +12,8 @@ import (
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
+
+	"gatemesh/node/loop"
 )
 
 // SetPrefixes replaces Addresses, Masquerade and Outside, and makes the host match them. Connections of prefixes
@@ -25,7 +27,7 @@ func (t *Kernel) SetPrefixes(addresses, masquerade []netip.Prefix, outside ...ne
 	if err == nil {
 		t.want = c
 		_, err = t.reconcile()
-		t.wake() // Watch tries again after a failure
+		loop.Wake(t.changed) // Watch tries again after a failure
 	}
 	if err != nil {
 		return fmt.Errorf("set prefixes of TUN: %w", err)
@@ -38,7 +40,7 @@ func (t *Kernel) SetNetworks(n Networks) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.want.Networks = n
-	defer t.wake() // Watch tries again after a failure, and looks at the firewall
+	defer loop.Wake(t.changed) // Watch tries again after a failure, and looks at the firewall
 	if _, err := t.reconcile(); err != nil {
 		return fmt.Errorf("set networks of TUN: %w", err)
 	}

@@ -15,6 +15,8 @@ import (
 	"github.com/gaissmai/bart"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
+
+	"gatemesh/node/loop"
 )
 
 const (
@@ -65,7 +67,7 @@ func (t *Kernel) listen(socket *os.File) {
 		} else if isRenewal(start[:]) {
 			continue
 		}
-		t.wake()
+		loop.Wake(t.changed)
 	}
 }
 
@@ -74,13 +76,6 @@ func (t *Kernel) listen(socket *os.File) {
 func isRenewal(message []byte) bool {
 	const kind, flags = 4, unix.NLMSG_HDRLEN + 2 // offsets of nlmsg_type and ifa_flags
 	return binary.NativeEndian.Uint16(message[kind:]) == unix.RTM_NEWADDR && message[flags]&unix.IFA_F_DEPRECATED != 0
-}
-
-func (t *Kernel) wake() {
-	select {
-	case t.changed <- struct{}{}:
-	default:
-	}
 }
 
 // Watch puts back what other programs take away of the set-up, until ctx ends. It sleeps until the kernel tells of a
@@ -94,18 +89,14 @@ func (t *Kernel) Watch(ctx context.Context, report func(Host)) {
 		}
 		report(t.Host())
 		if r.failures > 0 || r.fault != nil {
-			t.wake()
+			loop.Wake(t.changed)
 		}
 		next := time.Now().Add(pause)
-		select {
-		case <-ctx.Done():
+		if !loop.Wait(ctx, t.changed, nil) {
 			return
-		case <-t.changed:
 		}
-		select {
-		case <-ctx.Done():
+		if loop.Sleep(ctx, max(settleTime, time.Until(next))) != nil {
 			return
-		case <-time.After(max(settleTime, time.Until(next))):
 		}
 	}
 }

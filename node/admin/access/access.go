@@ -25,6 +25,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/admin/directory"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/node/network/outbound"
 )
 
@@ -85,10 +86,7 @@ func (m *Manager) onChange(refs []cluster.Ref) {
 		m.endSetupIfDone()
 	}
 	if kinds["user"] || kinds["owner"] || kinds["device"] || kinds["token"] || kinds[string(cluster.GrantInvitation)] {
-		select {
-		case m.offboardDue <- struct{}{}:
-		default:
-		}
+		loop.Wake(m.offboardDue)
 	}
 }
 
@@ -104,14 +102,8 @@ var kept = map[cluster.GrantKind]time.Duration{
 
 // Run deletes expired grants every hour, until ctx ends.
 func (m *Manager) Run(ctx context.Context) error {
-	tick := time.NewTicker(time.Hour)
-	defer tick.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-tick.C:
-		}
+	tick := time.Tick(time.Hour)
+	for loop.Wait(ctx, nil, tick) {
 		m.writes.prune(m.cfg.Now())
 		for kind, d := range kept {
 			err := m.store.PurgeGrants(ctx, kind, m.cfg.Now().Add(-d))
@@ -120,6 +112,7 @@ func (m *Manager) Run(ctx context.Context) error {
 			}
 		}
 	}
+	return nil
 }
 
 // Prefixes of secrets, by which people and scanners know them.

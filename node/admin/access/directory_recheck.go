@@ -17,6 +17,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/admin/directory"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 // In each round one gateway asks the directory, since a provider may take a refresh token that comes twice for a stolen one,
@@ -33,10 +34,8 @@ func (m *Manager) RunRechecks(ctx context.Context) error {
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "directory"})
 	for {
 		round := m.cfg.Now().Truncate(recheckEvery).Add(recheckEvery)
-		select {
-		case <-ctx.Done():
+		if loop.Sleep(ctx, round.Sub(m.cfg.Now())) != nil {
 			return nil
-		case <-time.After(round.Sub(m.cfg.Now())):
 		}
 		if err := m.recheckAll(ctx, round); err != nil && ctx.Err() == nil {
 			m.cfg.Log.Error("recheck the people of the directories", "err", err)

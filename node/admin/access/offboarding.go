@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/node/loop"
 	"gatemesh/node/membership"
 )
 
@@ -135,25 +136,18 @@ func (m *Manager) enabledDevices(keys []cluster.Key) (enabled []cluster.Key, err
 func (m *Manager) RunOffboarding(ctx context.Context) error {
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "disabled owner"})
 	disabled := map[string]bool{}
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-time.After(offboardDelay):
-		}
+	for loop.Sleep(ctx, offboardDelay) == nil {
 		var retry <-chan time.Time
 		if err := m.offboardAll(ctx, disabled); err != nil && ctx.Err() == nil {
 			if retry = time.After(offboardRetry); !errors.Is(err, cluster.ErrReadOnly) { // the store has logged that
 				m.cfg.Log.Error("disable the devices of disabled owners", "err", err)
 			}
 		}
-		select {
-		case <-ctx.Done():
+		if !loop.Wait(ctx, m.offboardDue, retry) {
 			return nil
-		case <-retry:
-		case <-m.offboardDue:
 		}
 	}
+	return nil
 }
 
 // offboardAll keeps in disabled the IDs of the owners whom it has seen disabled.

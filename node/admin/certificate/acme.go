@@ -21,6 +21,7 @@ import (
 	"golang.org/x/crypto/acme"
 
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/node/membership/datadir"
 )
 
@@ -77,10 +78,8 @@ func (a *fromACME) run(ctx context.Context) {
 		} else {
 			pause = firstPause
 		}
-		select {
-		case <-ctx.Done():
+		if loop.Sleep(ctx, wait) != nil {
 			return
-		case <-time.After(wait):
 		}
 	}
 }

@@ -78,7 +78,7 @@ var mayImport = map[string][]string{
 	"node/lab/labtest":      {},
 	"cluster":               {"cluster/disk"},
 	"cluster/disk":          {},
-	"node/idle":             {},
+	"node/loop":             {},
 	"node/nodetest/testenv": {},
 	"cluster/placement":     {"cluster"},
 	"mesh":                  {"+mesh/meshtest"},
@@ -141,7 +141,7 @@ func TestImports(t *testing.T) {
 				return err
 			}
 			ours, ok := strings.CutPrefix(name, "gatemesh/")
-			if !ok || test && ours == pkg || ours == "node/idle" || ours == "node/nodetest/testenv" { // which every package may know
+			if !ok || test && ours == pkg || ours == "node/loop" || ours == "node/nodetest/testenv" { // which every package may know
 				continue
 			}
 			if !slices.Contains(allowed, ours) && !(test && slices.Contains(allowed, "+"+ours)) {

@@ -18,6 +18,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 // State is the name under which gateways exchange the cluster's configuration, see [mesh.Config].
@@ -64,19 +65,10 @@ func (m *Monitor) Run(ctx context.Context) error {
 
 // watch raises and resolves alerts, and repairs replicas that differ without a reason.
 func (m *Monitor) watch(ctx context.Context) {
-	select {
-	case <-ctx.Done():
-	case <-m.cfg.Mesh.Awake():
-	}
-	tick := time.NewTicker(lagInterval)
-	defer tick.Stop()
+	loop.Wait(ctx, m.cfg.Mesh.Awake(), nil)
+	tick := time.Tick(lagInterval)
 	repaired := map[cluster.GatewayID]time.Time{}
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-tick.C:
-		}
+	for loop.Wait(ctx, nil, tick) {
 		for peer, l := range m.measure() {
 			now := time.Now()
 			diverged := l.hasDiverged(m.cfg.Store.Digest(), now)
@@ -143,10 +135,8 @@ func (m *Monitor) alert(kind alertKind, peer cluster.GatewayID, active bool, tex
 func (m *Monitor) acknowledge(ctx context.Context) {
 	for {
 		period := min(acknowledgeInterval, m.cfg.Horizon/10)
-		select {
-		case <-ctx.Done():
+		if loop.Sleep(ctx, period/2+rand.N(period)) != nil {
 			return
-		case <-time.After(period/2 + rand.N(period)):
 		}
 		err := m.cfg.Store.AcknowledgeTombstones(ctx, m.cfg.Horizon)
 		if err != nil && !errors.Is(err, cluster.ErrReadOnly) && ctx.Err() == nil {
@@ -177,11 +167,8 @@ func (m *Monitor) followOutdated(ctx context.Context) {
 		if m.cfg.Store.Outdated() { // the disk may have been full again when the store said that it had room
 			again = time.After(lagInterval)
 		}
-		select {
-		case <-ctx.Done():
+		if !loop.Wait(ctx, m.cfg.Store.OutdatedChanged(), again) {
 			return
-		case <-again:
-		case <-m.cfg.Store.OutdatedChanged():
 		}
 		if !m.cfg.Store.Room().ReadOnly {
 			limited, cancel := context.WithTimeout(ctx, lagLimit)

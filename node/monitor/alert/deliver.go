@@ -13,6 +13,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/node/monitor/alert/notify"
 )
 
@@ -192,7 +193,7 @@ func (m *Manager) send(ctx context.Context, r receiver, msg notify.Message) erro
 func (m *Manager) onSent(r receiver, o *outbox, alerts []api.ClusterAlert, heard told, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	defer wake(m.wakeup)
+	defer loop.Wake(m.wakeup)
 	o.busy = false
 	m.count(r, o, err)
 	for _, a := range alerts {
@@ -290,7 +291,7 @@ func (m *Manager) reached(key string) {
 			it.retry, it.due = time.Time{}, time.Now()
 		}
 	}
-	wake(m.wakeup)
+	loop.Wake(m.wakeup)
 }
 
 func (m *Manager) test(ctx context.Context, r receiver, firing, solved notify.Message) api.Check {

@@ -19,6 +19,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/node/monitor/alert/notify"
 )
 
@@ -98,7 +99,7 @@ func (m *Manager) onChange(refs []cluster.Ref) {
 		return r.Kind == "admission" || r.Kind == "gateway" || r.Kind == "setting" && strings.HasPrefix(r.ID, cluster.AlertPrefix)
 	}) {
 		m.stale.Store(true)
-		wake(m.wakeup)
+		loop.Wake(m.wakeup)
 	}
 }
 
@@ -116,13 +117,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	m.mu.Unlock()
 	timer := time.NewTimer(0)
 	defer timer.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-timer.C:
-		case <-m.wakeup:
-		}
+	for loop.Wait(ctx, m.wakeup, timer.C) {
 		if _, err := m.current(); err != nil {
 			m.cfg.Log.Warn("settings of alerts not read", "err", err)
 		}
@@ -141,6 +136,7 @@ func (m *Manager) Run(ctx context.Context) error {
 		m.mu.Unlock()
 		timer.Reset(time.Until(next.at))
 	}
+	return nil
 }
 
 // alarmClock finds the next time at which there is something to do.
@@ -219,11 +215,4 @@ func (m *Manager) List(q api.AlertQuery) ([]api.ClusterAlert, error) {
 	}
 	slices.SortStableFunc(all, func(a, b api.ClusterAlert) int { return place(a) - place(b) })
 	return all, nil
-}
-
-func wake(c chan struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
 }

@@ -14,6 +14,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
+	"gatemesh/node/loop"
 	"gatemesh/node/membership/datadir"
 )
 
@@ -74,7 +75,7 @@ func (m *Manager) OnPeer(e mesh.Event, draining, doubtful bool) {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	defer wake(m.wakeup)
+	defer loop.Wake(m.wakeup)
 	id := cluster.GatewayID(e.Member.ID)
 	switch p := m.peers[id]; e.Kind {
 	case mesh.Up, mesh.Synced: // also after a link was replaced, which may lead to another process
@@ -137,7 +138,7 @@ func (m *Manager) changed(e *entry) {
 	for _, p := range m.peers {
 		p.unsent[e.id] = true
 	}
-	wake(m.unsaved)
+	loop.Wake(m.unsaved)
 }
 
 // share begins a call to each gateway that lacks something.
@@ -172,7 +173,7 @@ func (m *Manager) call(ctx context.Context, to cluster.GatewayID, p *peer, u upd
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	defer wake(m.wakeup)
+	defer loop.Wake(m.wakeup)
 	p.busy = false
 	if err == nil {
 		p.greeted, p.answered, p.run = true, true, u.Run
@@ -192,7 +193,7 @@ func (m *Manager) OnCall(_ context.Context, from mesh.ID, payload []byte) ([]byt
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	defer wake(m.wakeup)
+	defer loop.Wake(m.wakeup)
 	for _, in := range entries {
 		m.merge(in)
 	}
@@ -216,7 +217,7 @@ func (m *Manager) merge(in entry) {
 	if !changed {
 		return
 	}
-	wake(m.unsaved)
+	loop.Wake(m.unsaved)
 	// Another gateway was first. Its alert may be solved before this one, which has just started, judges or sees the return.
 	if e.Key.Rule == ruleDown && (known == nil && e.fires() || e.Raised.Run == m.deaths[e.Key.Gateway].run) {
 		delete(m.deaths, e.Key.Gateway)
@@ -251,13 +252,7 @@ func (m *Manager) load() {
 // saveLoop writes the ledger after changes, apart from Run: a slow or full disk delays no alert.
 func (m *Manager) saveLoop(ctx context.Context) {
 	var retry <-chan time.Time
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-m.unsaved:
-		case <-retry:
-		}
+	for loop.Wait(ctx, m.unsaved, retry) {
 		err := m.save()
 		if err != nil && retry == nil {
 			m.cfg.Log.Warn("alerts not saved", "err", err)

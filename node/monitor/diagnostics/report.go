@@ -12,6 +12,8 @@ import (
 	"strings"
 	"time"
 	"unicode"
+
+	"gatemesh/node/loop"
 )
 
 // Part is one file in the directory of a gateway.
@@ -54,10 +56,7 @@ func begin[T any](ctx context.Context, read func(context.Context) (T, error)) fu
 		value, err = read(ctx)
 	}()
 	return func() (none T, _ error) {
-		select {
-		case <-done:
-		case <-ctx.Done():
-		}
+		loop.Wait(ctx, done, nil)
 		select {
 		case <-done:
 			return value, err

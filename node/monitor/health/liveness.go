@@ -5,6 +5,8 @@ import (
 	"log/slog"
 	"sync"
 	"time"
+
+	"gatemesh/node/loop"
 )
 
 const (
@@ -46,10 +48,7 @@ func (l *Liveness) Live(ctx context.Context) bool {
 	if r == nil {
 		return true
 	}
-	select {
-	case <-r.decided:
-	case <-ctx.Done():
-	}
+	loop.Wait(ctx, r.decided, nil)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return !r.ended.IsZero()

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/coreos/go-systemd/v22/daemon"
+
+	"gatemesh/node/loop"
 )
 
 const (
@@ -40,10 +42,7 @@ func (s *Systemd) Follow(g Gateway) {
 
 // Changed has the gateway's state told now. It does not block.
 func (s *Systemd) Changed() {
-	select {
-	case s.changed <- struct{}{}:
-	default:
-	}
+	loop.Wake(s.changed)
 }
 
 // Run notifies until ctx ends, which is to mean that the process ends: after STOPPING=1 systemd takes no READY=1, so a restart
@@ -78,11 +77,7 @@ func (s *Systemd) Run(ctx context.Context) {
 		if live && watchdog > 0 {
 			s.notify(daemon.SdNotifyWatchdog)
 		}
-		select {
-		case <-ctx.Done():
-		case <-tick.C:
-		case <-s.changed:
-		}
+		loop.Wait(ctx, s.changed, tick.C)
 	}
 }
 

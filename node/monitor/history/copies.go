@@ -14,6 +14,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
+	"gatemesh/node/loop"
 )
 
 // Builds without a history ignore all three.
@@ -83,7 +84,7 @@ func (h *History) fetchLater(from mesh.ID, tries int) {
 	h.copies.mu.Lock()
 	defer h.copies.mu.Unlock()
 	h.copies.due[from] = tries
-	wake(h.copies.wakeup)
+	loop.Wake(h.copies.wakeup)
 }
 
 func (h *History) fetchFromAll() {
@@ -95,16 +96,12 @@ func (h *History) fetchFromAll() {
 }
 
 func (h *History) sendLoop(ctx context.Context) error {
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case message := <-h.outbox:
-			if h.broadcast(message); len(message) >= messageBytes {
-				sleep(ctx, sendPause)
-			}
+	for message := range loop.Receive(ctx, h.outbox) {
+		if h.broadcast(message); len(message) >= messageBytes {
+			_ = loop.Sleep(ctx, sendPause)
 		}
 	}
+	return nil
 }
 
 func (h *History) broadcast(message []byte) {
@@ -121,7 +118,7 @@ func (h *History) onRecords(_ context.Context, from mesh.ID, payload []byte) ([]
 	case h.inbox <- received{cluster.GatewayID(from), records}:
 	default:
 	}
-	wake(h.wakeup)
+	loop.Wake(h.wakeup)
 	return nil, err
 }
 
@@ -181,7 +178,7 @@ func (h *History) fetchLoop(ctx context.Context) error {
 			continue
 		case <-h.copies.wakeup:
 		}
-		if !sleep(ctx, fetchDelay) {
+		if loop.Sleep(ctx, fetchDelay) != nil {
 			return nil
 		}
 		h.copies.mu.Lock()
@@ -190,7 +187,7 @@ func (h *History) fetchLoop(ctx context.Context) error {
 		h.copies.mu.Unlock()
 		for from, tries := range due {
 			if tries == 0 {
-				wake(h.untidy)
+				loop.Wake(h.untidy)
 			} else if err := h.fetch(ctx, from); err != nil {
 				h.cfg.Log.Debug("history not fetched", "from", from, "err", err)
 				h.fetchLater(from, tries-1)

@@ -15,7 +15,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -120,7 +120,7 @@ func (h *History) recordIn(s series, e Event) {
 	case h.events <- record{Day: dayOf(time.UnixMilli(e.Time)), Series: s, Row: row{Events: []Event{e}}}:
 	default: // a storm
 	}
-	wake(h.wakeup)
+	loop.Wake(h.wakeup)
 }
 
 // Flush records all that the engine has counted, for a gateway that is about to stop. It waits a moment for the others to
@@ -140,7 +140,7 @@ func (h *History) Flush(ctx context.Context) {
 }
 
 // LimitsChanged is to be called when the answer of Config.Limits may have changed. It does not block.
-func (h *History) LimitsChanged() { wake(h.untidy) }
+func (h *History) LimitsChanged() { loop.Wake(h.untidy) }
 
 func (h *History) recordLoop(ctx context.Context) error {
 	timer := time.NewTimer(idlePeriod)
@@ -158,13 +158,13 @@ func (h *History) recordLoop(ctx context.Context) error {
 		if h.pass(false) {
 			period = busyPeriod
 		} else if h.recorder.engine.Count() == 0 {
-			period = idle.Until(idle.Period)
+			period = loop.Until(loop.Period)
 		}
 		now := h.cfg.Now()
 		timer.Reset(min(period, now.Truncate(FineStep).Add(FineStep).Sub(now)))
 		used, full := h.archive.usage()
 		if spare := h.cfg.Spare(); full && !h.cramped.Load() || spare < 0 && used > 0 || (spare < 0) != h.cramped.Load() {
-			wake(h.untidy)
+			loop.Wake(h.untidy)
 		}
 	}
 }
@@ -221,11 +221,8 @@ func (h *History) tidyLoop(ctx context.Context) error {
 		if h.failure.Load() != nil {
 			period = retryPeriod
 		}
-		select {
-		case <-ctx.Done():
+		if !loop.Wait(ctx, h.untidy, time.After(period)) {
 			return nil
-		case <-h.untidy:
-		case <-time.After(period):
 		}
 		h.prune()
 		h.fold()
@@ -238,7 +235,7 @@ func (h *History) tidyLoop(ctx context.Context) error {
 			}
 		}
 		h.prune()
-		if h.failure.Load() != nil && !sleep(ctx, retryPeriod/4) { // a full head asks at each pass
+		if h.failure.Load() != nil && loop.Sleep(ctx, retryPeriod/4) != nil { // a full head asks at each pass
 			return nil
 		}
 	}
@@ -276,7 +273,7 @@ func (h *History) report(err error) {
 		h.failure.Store(nil)
 	} else if h.failure.Swap(&err) == nil {
 		h.cfg.Log.Warn("history cannot be written; it stays in memory and at other gateways", "err", err)
-		wake(h.untidy)
+		loop.Wake(h.untidy)
 	}
 }
 
@@ -315,23 +312,5 @@ func waiting[T any](c <-chan T) func(yield func(T) bool) {
 				return
 			}
 		}
-	}
-}
-
-// wake signals a channel of capacity 1. It does not block.
-func wake(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
-}
-
-// sleep reports whether d has passed before ctx ended.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(d):
-		return true
 	}
 }

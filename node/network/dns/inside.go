@@ -9,6 +9,7 @@ import (
 	"github.com/miekg/dns"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
+	"gatemesh/node/loop"
 	"gatemesh/vpn/tun"
 )
 
@@ -95,18 +96,14 @@ func (s *Server) answerAtOnce(r *request) (m *dns.Msg) {
 func (s *Server) forwardLoop(ctx context.Context) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case q := <-s.queries:
-			wg.Go(func() {
-				defer q.release()
-				q.answer.payload = pack(s.forward(ctx, q.answer.to.Addr(), q.request), q.datagramSize())
-				s.cfg.Engine.Send(q.answer.appendTo(nil))
-			})
-		}
+	for q := range loop.Receive(ctx, s.queries) {
+		wg.Go(func() {
+			defer q.release()
+			q.answer.payload = pack(s.forward(ctx, q.answer.to.Addr(), q.request), q.datagramSize())
+			s.cfg.Engine.Send(q.answer.appendTo(nil))
+		})
 	}
+	return nil
 }
 
 // answerInside answers a query that came over TCP.

@@ -11,6 +11,7 @@ import (
 	"github.com/miekg/dns"
 
 	"gatemesh/cluster"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -81,11 +82,8 @@ func (s *Server) lookupLoop(ctx context.Context) error {
 		o.mu.Lock()
 		o.resolved = resolved
 		o.mu.Unlock()
-		select {
-		case <-ctx.Done():
+		if !loop.Wait(ctx, o.lookup, again) {
 			return nil
-		case <-o.lookup:
-		case <-again:
 		}
 	}
 }

@@ -19,6 +19,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
+	"gatemesh/node/loop"
 	"gatemesh/vpn"
 )
 
@@ -130,29 +131,18 @@ func (s *Server) onChange(refs []cluster.Ref) {
 		default:
 			continue
 		}
-		wake(s.wakeup)
-	}
-}
-
-func wake(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
+		loop.Wake(s.wakeup)
 	}
 }
 
 func (s *Server) followLoop(ctx context.Context) error {
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-s.wakeup:
-		}
+	for loop.Wait(ctx, s.wakeup, nil) {
 		if err := s.catchUp(); err != nil && ctx.Err() == nil {
 			s.cfg.Log.Error("cannot read names; trying again", "err", err)
-			sleep(ctx, time.Second)
+			_ = loop.Sleep(ctx, time.Second)
 		}
 	}
+	return nil
 }
 
 // catchUp brings the view up to date. After an error the changes are still to be applied.
@@ -241,7 +231,7 @@ func (s *Server) readView() error {
 	}
 	s.view.Store(v)
 	s.cfg.Engine.SetResolver(answered, s.query)
-	wake(s.outside.lookup)
+	loop.Wake(s.outside.lookup)
 	return nil
 }
 

@@ -21,6 +21,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/stack"
 	"gvisor.dev/gvisor/pkg/tcpip/transport/tcp"
 
+	"gatemesh/node/loop"
 	"gatemesh/vpn/tun"
 )
 
@@ -47,7 +48,7 @@ func serveTCP(ctx context.Context, l net.Listener, source func(netip.Addr) netip
 	for ctx.Err() == nil {
 		c, err := l.Accept()
 		if err != nil {
-			sleep(ctx, 100*time.Millisecond) // descriptors may have run out
+			_ = loop.Sleep(ctx, 100*time.Millisecond) // descriptors may have run out
 			continue
 		}
 		from := source(addrOf(c.RemoteAddr()))
@@ -196,12 +197,4 @@ func (t *tcpStack) sendAll(ctx context.Context, send func([]byte)) {
 func (t *tcpStack) close() {
 	t.stack.Destroy()
 	t.link.Close()
-}
-
-// sleep waits for d, or until ctx ends.
-func sleep(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
 }

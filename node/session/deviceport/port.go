@@ -17,6 +17,8 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+
+	"gatemesh/node/loop"
 )
 
 const (
@@ -69,10 +71,7 @@ func (p *Port) Handle(pattern string, h http.Handler) { p.mux.Handle(pattern, h)
 
 // Changed tells the Port that the results of Wanted or Secrets may have changed. It does not block.
 func (p *Port) Changed() {
-	select {
-	case p.changed <- struct{}{}:
-	default:
-	}
+	loop.Wake(p.changed)
 }
 
 // State returns what the port does now.
@@ -94,11 +93,7 @@ func (p *Port) Run(ctx context.Context) error {
 				p.cfg.Log.Warn("device port is not open; the gateway keeps trying", "err", err)
 			}
 		}
-		select {
-		case <-ctx.Done():
-		case <-p.changed:
-		case <-retry:
-		}
+		loop.Wait(ctx, p.changed, retry)
 	}
 	return nil
 }
@@ -126,16 +121,12 @@ func (p *Port) serve(ctx context.Context) error {
 	group.Go(func() error { return server.Serve(tls.NewListener(limit(l), p.tlsConfig())) })
 	group.Go(func() error {
 		defer server.Close()
-		for {
-			select {
-			case <-ctx.Done():
-				return nil
-			case <-p.changed:
-			}
+		for loop.Wait(ctx, p.changed, nil) {
 			if wanted, err := p.refresh(); !wanted || err != nil { // the keys may be outdated after an error
 				return err
 			}
 		}
+		return nil
 	})
 	err = group.Wait()
 	handlers.Lock()

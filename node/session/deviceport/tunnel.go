@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"gatemesh/node/loop"
 	"gatemesh/vpn/wsconn"
 )
 
@@ -57,12 +58,7 @@ func TunnelHandler(open func(source netip.AddrPort, send func(datagrams [][]byte
 
 // reviewTunnel returns errUnused when no session has used a connection for two reviews.
 func reviewTunnel(ctx context.Context, c *conn, stream Stream) error {
-	for wasUsed := true; ; {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-time.After(tunnelReview):
-		}
+	for wasUsed := true; loop.Sleep(ctx, tunnelReview) == nil; {
 		used := stream.InUse()
 		if !used && !wasUsed {
 			return errUnused
@@ -70,4 +66,5 @@ func reviewTunnel(ctx context.Context, c *conn, stream Stream) error {
 		c.setStranger(!used)
 		wasUsed = used
 	}
+	return nil
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/node/loop"
 	"gatemesh/vpn"
 	"gatemesh/vpn/agent/control"
 )
@@ -85,7 +86,7 @@ func (s *Server) clientOf(k cluster.Key) *client {
 	if c == nil {
 		c = newClient(k)
 		s.clients[k], s.unread[k] = c, c
-		wake(s.arrived)
+		loop.Wake(s.arrived)
 	}
 	return c
 }
@@ -120,11 +121,11 @@ func (s *Server) answer(c *client, r control.Request, b []byte) []byte {
 func (s *Server) schedule(c *client) {
 	if c.needsPush() && (s.pushing[c.key] == nil || c.nextPush.IsZero()) { // new, or due at once
 		s.pushing[c.key] = c
-		wake(s.arrived)
+		loop.Wake(s.arrived)
 	}
 	if _, unsaved := c.record(); unsaved && s.saving[c.key] == nil {
 		s.saving[c.key] = c
-		wake(s.unsaved)
+		loop.Wake(s.unsaved)
 	}
 }
 
@@ -172,13 +173,8 @@ func (s *Server) OnChange(refs []cluster.Ref) {
 	if idle {
 		return
 	}
-	for _, ref := range refs {
-		if ref.Kind != "device" {
-			continue
-		}
-		if k, err := cluster.ParseKey(ref.ID); err == nil {
-			s.markUnread(k)
-		}
+	for _, k := range cluster.DeviceKeys(refs) {
+		s.markUnread(k)
 	}
 }
 
@@ -188,7 +184,7 @@ func (s *Server) markUnread(k cluster.Key) {
 	defer s.mu.Unlock()
 	if c := s.clients[k]; c != nil {
 		s.unread[k] = c
-		wake(s.changed)
+		loop.Wake(s.changed)
 	}
 }
 
@@ -202,14 +198,6 @@ func (s *Server) GatewaysChanged() {
 // markStale wakes Run only if there are clients. s.mu is held.
 func (s *Server) markStale() {
 	if s.stale = true; len(s.clients) > 0 {
-		wake(s.changed)
-	}
-}
-
-// wake signals a channel of capacity 1. It does not block.
-func wake(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
+		loop.Wake(s.changed)
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -42,7 +43,7 @@ func (k *Keeper) listen(ctx context.Context, a *address) {
 				offer(a.frames, f)
 			}
 		})
-		if !sleep(ctx, repeatInterval) {
+		if loop.Sleep(ctx, repeatInterval) != nil {
 			return
 		}
 		k.cfg.Log.Debug("cannot listen on the segment, retrying", "address", a.addr, "err", err)
@@ -165,14 +166,4 @@ func (a *address) diagnose(now time.Time) *api.Error {
 			"virtual address %s is held by a gateway with MAC %s that this one is not connected to", a.addr, e.rival.from)
 	}
 	return nil
-}
-
-// sleep returns false if ctx ends first.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(d):
-		return true
-	}
 }

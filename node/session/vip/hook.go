@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"gatemesh/node/loop"
 )
 
 const (
@@ -36,7 +38,7 @@ func (k *Keeper) callHook(ctx context.Context, a *address) {
 			return
 		}
 		a.hookFailure.Store(&hookFailure{err, count, time.Now()})
-		if !sleep(ctx, pause) {
+		if loop.Sleep(ctx, pause) != nil {
 			return
 		}
 	}

@@ -21,7 +21,7 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/tun"
 
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 )
 
 // linkAlias marks the client's interface. The routing table and the firewall table exist once per network namespace, and
@@ -168,7 +168,7 @@ func (h *Host) Run(ctx context.Context) error {
 	defer events.close()
 	for changed := true; ctx.Err() == nil; {
 		h.repair(changed)
-		if changed, err = events.wait(ctx, time.Now().Add(idle.Until(idle.Period))); err != nil {
+		if changed, err = events.wait(ctx, time.Now().Add(loop.Until(loop.Period))); err != nil {
 			return err
 		}
 	}

@@ -13,12 +13,11 @@ import (
 	"slices"
 	"sync"
 	"syscall"
-	"time"
 
 	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/tun"
 
-	"gatemesh/node/idle"
+	"gatemesh/node/loop"
 )
 
 // system is a new TUN interface on Windows or macOS, and the calls that configure it. Addresses and routes end with the
@@ -167,16 +166,12 @@ func (h *sharedHost) Apply(s Settings) error {
 
 // Run compares the host with the settings every 3 s, and logs failures. It returns nil when ctx ends.
 func (h *sharedHost) Run(ctx context.Context) error {
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-time.After(idle.Until(idle.Period)):
-		}
+	for loop.Sleep(ctx, loop.Until(loop.Period)) == nil {
 		h.mu.Lock()
 		h.repair()
 		h.mu.Unlock()
 	}
+	return nil
 }
 
 // repair applies the last settings again. h.mu is held.

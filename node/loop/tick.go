@@ -1,8 +1,4 @@
-// Package idle lets a process with nothing to do sleep, and hold no more memory than it needs.
-//
-// A timer that wakes a Go program costs about five context switches, however little follows: the poller, a second thread that
-// looks for work, and the runtime's monitor all get up. Timers that are due at the same instant share them.
-package idle
+package loop
 
 import "time"
 
@@ -17,4 +13,7 @@ func Until(period time.Duration) time.Duration {
 }
 
 // After is [time.After] for [Until].
+//
+// A timer that wakes a Go program costs about five context switches, however little follows: the poller, a second thread that
+// looks for work, and the runtime's monitor all get up. Timers that are due at the same instant share them.
 func After(period time.Duration) <-chan time.Time { return time.After(Until(period)) }

@@ -1,6 +1,6 @@
 //go:build !linux
 
-package idle
+package loop
 
 // Host tells whether the host's interfaces, addresses or routes have changed. Only Linux has one.
 type Host struct{}
