@@ -55,7 +55,7 @@ type Adoptee interface {
 type AdoptConfig struct {
 	Key     ed25519.PrivateKey // this gateway's private key
 	Secret  [32]byte           // of the adoption code; proven, never sent
-	Gateway ID                 // expected gateway; another one is sent nothing; zero means any
+	Gateway GatewayID          // expected gateway; another one is sent nothing; zero means any
 	Network Network            // nil means System
 }
 
@@ -102,11 +102,11 @@ func parseOfferBody(body []byte) (offerBody, error) {
 // network the offer may have been accepted.
 func Adopt(
 	ctx context.Context, cfg AdoptConfig, addr netip.AddrPort,
-	decide func(id ID, about []byte) (offer []byte, err error),
+	decide func(id GatewayID, about []byte) (offer []byte, err error),
 ) ([]byte, error) {
 	var answer []byte
 	err := withTLS(ctx, cfg.Key, cfg.Network, addr, protoAdopt, func(w *wire, self identity) (err error) {
-		if cfg.Gateway != (ID{}) && IDOf(w.key) != cfg.Gateway {
+		if cfg.Gateway != (GatewayID{}) && IDOf(w.key) != cfg.Gateway {
 			return &WrongGatewayError{Want: cfg.Gateway, Got: IDOf(w.key)}
 		}
 		answer, err = cfg.adopt(w, self, decide)
@@ -118,7 +118,7 @@ func Adopt(
 	return answer, nil
 }
 
-func (cfg AdoptConfig) adopt(w *wire, self identity, decide func(ID, []byte) ([]byte, error)) ([]byte, error) {
+func (cfg AdoptConfig) adopt(w *wire, self identity, decide func(GatewayID, []byte) ([]byte, error)) ([]byte, error) {
 	code := Credential{Kind: credentialAdoption, Secret: cfg.Secret}
 	proof, err := code.prove(w, memberSide, w.key, self.public())
 	if err != nil {

@@ -25,9 +25,9 @@ var (
 // gossip, no longer dialed, and reported as Left, even if it was Down. What it sent and was not
 // merged yet is discarded. The list replaces the last one: a member that is no longer on it may
 // reconnect. Block does not wait and may be called before Run.
-func (m *Mesh) Block(ids ...ID) {
+func (m *Mesh) Block(ids ...GatewayID) {
 	m.mu.Lock()
-	maps.DeleteFunc(m.blocked, func(id ID, _ struct{}) bool { return !slices.Contains(ids, id) })
+	maps.DeleteFunc(m.blocked, func(id GatewayID, _ struct{}) bool { return !slices.Contains(ids, id) })
 	m.mu.Unlock()
 	for _, id := range ids {
 		m.mu.Lock()
@@ -105,7 +105,7 @@ func (m *Mesh) expel(l *link, why reason) {
 	l.block(why)
 }
 
-func (m *Mesh) isBlocked(id ID) bool {
+func (m *Mesh) isBlocked(id GatewayID) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	_, blocked := m.blocked[id]
@@ -141,7 +141,7 @@ func (l *link) block(why reason) {
 }
 
 // exclusionCause returns refusal.Cause for a peer that is refused for this reason. The caller does not hold m.mu.
-func (m *Mesh) exclusionCause(peer ID, why reason) []byte {
+func (m *Mesh) exclusionCause(peer GatewayID, why reason) []byte {
 	if m.cfg.ExclusionCause == nil || !why.excludes() {
 		return nil
 	}
@@ -190,14 +190,14 @@ const maxRefusals = 64
 // Refusal says why there is no link with the gateway at an address.
 type Refusal struct {
 	Addr   netip.AddrPort
-	ID     ID     // zero if unknown
-	Reason string // for people
+	ID     GatewayID // zero if unknown
+	Reason string    // for people
 	ByUs   bool
 	At     time.Time // the last time
 }
 
 // recordRefusal remembers err if it is a refusal worth showing.
-func (m *Mesh) recordRefusal(a netip.AddrPort, id ID, err error, byUs bool) {
+func (m *Mesh) recordRefusal(a netip.AddrPort, id GatewayID, err error, byUs bool) {
 	var no *RefusedError
 	if !errors.As(err, &no) || no.code == refusedDuplicate || no.code == refusedSelf || no.code == refusedLeaving ||
 		no.code == refusedLink || !a.IsValid() {

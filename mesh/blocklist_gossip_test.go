@@ -11,7 +11,7 @@ import (
 func TestBlockedInGossip(t *testing.T) {
 	key := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
 	m := &Mesh{
-		blocked: map[ID]struct{}{}, peers: map[ID]*peer{}, pruneNames: make(chan string, 64),
+		blocked: map[GatewayID]struct{}{}, peers: map[GatewayID]*peer{}, pruneNames: make(chan string, 64),
 		gossipNodes: map[string]gossipNode{},
 	}
 	id := IDOf(key.Public().(ed25519.PublicKey))

@@ -15,7 +15,7 @@ import (
 // roll is the list of evicted members that the gateways of a test share.
 type roll struct {
 	mu      sync.Mutex
-	evicted map[mesh.ID]bool
+	evicted map[mesh.GatewayID]bool
 }
 
 func (r *roll) admit(k ed25519.PublicKey, _ []byte) error {
@@ -27,7 +27,7 @@ func (r *roll) admit(k ed25519.PublicKey, _ []byte) error {
 	return nil
 }
 
-func (r *roll) evict(id mesh.ID) {
+func (r *roll) evict(id mesh.GatewayID) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.evicted[id] = true
@@ -38,7 +38,7 @@ func (r *roll) evict(id mesh.ID) {
 func TestBlock(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		net := meshtest.NewNetwork(1)
-		known := &roll{evicted: map[mesh.ID]bool{}}
+		known := &roll{evicted: map[mesh.GatewayID]bool{}}
 		list := startCluster(t, net, 3, func(c *mesh.Config) {
 			if c.Name != "g3" { // the evicted one does not know it
 				c.Admit = known.admit
@@ -93,11 +93,11 @@ func TestBlock(t *testing.T) {
 func TestEvictedIsNotAnswered(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		net := meshtest.NewNetwork(1)
-		known := &roll{evicted: map[mesh.ID]bool{}}
+		known := &roll{evicted: map[mesh.GatewayID]bool{}}
 		admit := func(c *mesh.Config) { c.Admit = known.admit }
 		a, b := build(t, net, "a", 1, admit), build(t, net, "b", 2)
 		for _, g := range []*gateway{a, b} {
-			g.mesh.Handle("ask", func(context.Context, mesh.ID, []byte) ([]byte, error) { return []byte("secret"), nil })
+			g.mesh.Handle("ask", func(context.Context, mesh.GatewayID, []byte) ([]byte, error) { return []byte("secret"), nil })
 			g.launch()
 		}
 		b.mesh.Connect(addrs(a))

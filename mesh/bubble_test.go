@@ -132,9 +132,11 @@ func startCluster(t *testing.T, net *meshtest.Network, n int, change ...func(*me
 }
 
 func (g *gateway) addr() netip.AddrPort { return g.mesh.Addr() }
-func (g *gateway) id() mesh.ID          { return gatewayID(g.key) }
+func (g *gateway) id() mesh.GatewayID   { return gatewayID(g.key) }
 
-func gatewayID(key ed25519.PrivateKey) mesh.ID { return mesh.IDOf(key.Public().(ed25519.PublicKey)) }
+func gatewayID(key ed25519.PrivateKey) mesh.GatewayID {
+	return mesh.IDOf(key.Public().(ed25519.PublicKey))
+}
 
 // close stops the gateway in an orderly way.
 func (g *gateway) close() {
@@ -209,7 +211,7 @@ func within(t *testing.T, d time.Duration, what string, f func() bool) time.Dura
 // meshed reports whether all gateways see each other linked, alive and synced.
 func meshed(list ...*gateway) bool {
 	for _, g := range list {
-		good := map[mesh.ID]bool{g.id(): true}
+		good := map[mesh.GatewayID]bool{g.id(): true}
 		for _, m := range g.mesh.Members() {
 			good[m.ID] = m.Status == mesh.Alive && m.Linked && m.Synced
 		}

@@ -100,14 +100,14 @@ func FuzzMembersFrames(f *testing.F) {
 	f.Add(body(encode(kindHeartbeat, heartbeat{Seq: 1, Payload: []byte("p"), Echo: 3, Held: 4})))
 	f.Add(body(encode(kindWitnessQuery, witnessQuery{make([]byte, 16)})))
 	f.Add(body(encode(kindWitnessReply, witnessReply{make([]byte, 16), true})))
-	f.Add(body(encode(kindNeighbors, neighbors{joinIDs([]ID{{1}, {2}}), joinIDs([]ID{{3}})})))
+	f.Add(body(encode(kindNeighbors, neighbors{joinIDs([]GatewayID{{1}, {2}}), joinIDs([]GatewayID{{3}})})))
 	f.Add(body(encode(kindCall, message{"kind", []byte("p"), 9})))
 	f.Add(body(encode(kindAnswer, answer{9, outcomeError, []byte("text")})))
 	f.Add(body(encode(kindDigest, digest{Name: "config", Have: []byte("d"), Want: true, Ack: true, Ask: true})))
 	f.Add(body(encode(kindPart, part{"config", []byte("data")})))
 	f.Add(body(encode(kindEnd, end{"config", true})))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		m := &Mesh{peers: map[ID]*peer{}}
+		m := &Mesh{peers: map[GatewayID]*peer{}}
 		l := &link{mesh: m, calls: map[uint64]chan answer{}, out: make(chan []byte, 4)}
 		_ = m.onWitnessQuery(l, b)
 		_ = m.onWitnessReply(l, b)
@@ -131,7 +131,7 @@ func FuzzMembersFrames(f *testing.F) {
 }
 
 func FuzzParseNodeName(f *testing.F) {
-	f.Add(nodeName(ID{1, 2}, 3))
+	f.Add(nodeName(GatewayID{1, 2}, 3))
 	f.Add("g1")
 	f.Fuzz(func(t *testing.T, s string) {
 		if id, boot, ok := parseNodeName(s); ok && nodeName(id, boot) != s {

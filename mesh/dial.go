@@ -24,7 +24,7 @@ func isConnRefused(err error) bool {
 
 // dialLink dials a, makes a link and returns the ID of the gateway there. It is no error if that
 // gateway is linked already or a better link replaces this one.
-func (m *Mesh) dialLink(ctx context.Context, a netip.AddrPort, timeout time.Duration) (ID, error) {
+func (m *Mesh) dialLink(ctx context.Context, a netip.AddrPort, timeout time.Duration) (GatewayID, error) {
 	m.mu.Lock()
 	m.dialing[a]++
 	m.mu.Unlock()
@@ -33,7 +33,7 @@ func (m *Mesh) dialLink(ctx context.Context, a netip.AddrPort, timeout time.Dura
 	if m.dialing[a]--; m.dialing[a] == 0 {
 		delete(m.dialing, a)
 	}
-	if id != (ID{}) {
+	if id != (GatewayID{}) {
 		if len(m.idAt) >= maxAddrs {
 			clear(m.idAt)
 		}
@@ -47,16 +47,16 @@ func (m *Mesh) dialLink(ctx context.Context, a netip.AddrPort, timeout time.Dura
 	return id, err
 }
 
-func (m *Mesh) dialControl(ctx context.Context, a netip.AddrPort, timeout time.Duration) (ID, error) {
+func (m *Mesh) dialControl(ctx context.Context, a netip.AddrPort, timeout time.Duration) (GatewayID, error) {
 	w, err := m.dialWire(ctx, a, timeout)
 	if err != nil {
-		return ID{}, err
+		return GatewayID{}, err
 	}
 	return m.openLink(ctx, w, a)
 }
 
 // openLink makes a link of a connection that this gateway dialed, or closes it.
-func (m *Mesh) openLink(ctx context.Context, w *wire, a netip.AddrPort) (ID, error) {
+func (m *Mesh) openLink(ctx context.Context, w *wire, a netip.AddrPort) (GatewayID, error) {
 	id := IDOf(w.key)
 	if id == m.self.id {
 		w.close()
@@ -109,7 +109,7 @@ func (m *Mesh) dialWire(ctx context.Context, a netip.AddrPort, timeout time.Dura
 
 // lockDial reserves the right to make a link to id. It returns false if another attempt is in
 // progress or a link exists that ours would not replace.
-func (m *Mesh) lockDial(id ID, w *wire) bool {
+func (m *Mesh) lockDial(id GatewayID, w *wire) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	p := m.peer(id)
@@ -121,7 +121,7 @@ func (m *Mesh) lockDial(id ID, w *wire) bool {
 	return true
 }
 
-func (m *Mesh) unlockDial(id ID) {
+func (m *Mesh) unlockDial(id GatewayID) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if p := m.peers[id]; p != nil {

@@ -36,8 +36,8 @@ func TestEvaluatePeer(t *testing.T) {
 }
 
 func TestReplacesLink(t *testing.T) {
-	replacesLink := func(a, b ID) bool { return (&link{dialer: b, control: &wire{}}).yieldsTo(&wire{}, a) }
-	if low, high := (ID{1}), (ID{2}); !replacesLink(low, high) || replacesLink(high, low) || !replacesLink(low, low) {
+	replacesLink := func(a, b GatewayID) bool { return (&link{dialer: b, control: &wire{}}).yieldsTo(&wire{}, a) }
+	if low, high := (GatewayID{1}), (GatewayID{2}); !replacesLink(low, high) || replacesLink(high, low) || !replacesLink(low, low) {
 		t.Error("the lower dialer is to win, and the newer of two")
 	}
 }

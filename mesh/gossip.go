@@ -38,26 +38,26 @@ const (
 
 // gossipNode is one name in serf, which stands for one process of a member.
 type gossipNode struct {
-	id     ID
+	id     GatewayID
 	boot   uint64
 	status gossipStatus
 }
 
 // nodeName returns the name of a process in serf. It differs after each start, because serf takes a
 // known name at a new address for a conflict, and would keep the state of the old process.
-func nodeName(id ID, boot uint64) string {
+func nodeName(id GatewayID, boot uint64) string {
 	return fmt.Sprintf("%s-%016x", id, boot)
 }
 
 // parseNodeName is the inverse of nodeName and accepts no other form.
-func parseNodeName(s string) (ID, uint64, bool) {
+func parseNodeName(s string) (GatewayID, uint64, bool) {
 	if len(s) != 32+1+16 || s[32] != '-' {
-		return ID{}, 0, false
+		return GatewayID{}, 0, false
 	}
 	id, ok := parseID(s[:32])
 	boot, err := strconv.ParseUint(s[33:], 16, 64)
 	if !ok || err != nil || nodeName(id, boot) != s {
-		return ID{}, 0, false
+		return GatewayID{}, 0, false
 	}
 	return id, boot, true
 }

@@ -113,7 +113,7 @@ func (m *Mesh) links() []*link {
 }
 
 // linkTo returns the link to id, or nil if there is none.
-func (m *Mesh) linkTo(id ID) *link {
+func (m *Mesh) linkTo(id GatewayID) *link {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if p := m.peers[id]; p != nil {
@@ -158,7 +158,7 @@ func (m *Mesh) excuseDelay(late time.Duration, now time.Time) {
 // checkPeers runs the failure detector on all peers that are up, and returns when to run it again.
 func (m *Mesh) checkPeers(now time.Time) time.Duration {
 	wait := heartbeatInterval
-	var suspected, gone []ID
+	var suspected, gone []GatewayID
 	var dead []*link
 	m.mu.Lock()
 	for _, p := range m.peers {
@@ -173,7 +173,7 @@ func (m *Mesh) checkPeers(now time.Time) time.Duration {
 				p.askedAt = time.Time{}
 			}
 		case peerSuspected:
-			p.askedAt, p.replies = now, map[ID]bool{}
+			p.askedAt, p.replies = now, map[GatewayID]bool{}
 			suspected = append(suspected, p.id)
 		case peerLinkBroken:
 			if l := p.link; l != nil {
@@ -202,7 +202,7 @@ func (m *Mesh) checkPeers(now time.Time) time.Duration {
 
 // askWitnesses asks all peers that are not suspected themselves whether they hear the suspected
 // ones.
-func (m *Mesh) askWitnesses(suspected []ID, now time.Time) {
+func (m *Mesh) askWitnesses(suspected []GatewayID, now time.Time) {
 	var witnesses []*link
 	m.mu.Lock()
 	for _, p := range m.peers {
@@ -266,11 +266,11 @@ func (m *Mesh) onWitnessQuery(l *link, body []byte) error {
 	if err := decode(body, &q); err != nil {
 		return err
 	}
-	if len(q.ID) != len(ID{}) {
+	if len(q.ID) != len(GatewayID{}) {
 		return errFrame
 	}
 	m.mu.Lock()
-	p := m.peers[ID(q.ID)]
+	p := m.peers[GatewayID(q.ID)]
 	hear := p != nil && p.isFresh(time.Now())
 	m.mu.Unlock()
 	_ = l.put(encode(kindWitnessReply, witnessReply{q.ID, hear}))
@@ -283,12 +283,12 @@ func (m *Mesh) onWitnessReply(l *link, body []byte) error {
 	if err := decode(body, &t); err != nil {
 		return err
 	}
-	if len(t.ID) != len(ID{}) {
+	if len(t.ID) != len(GatewayID{}) {
 		return errFrame
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if p := m.peers[ID(t.ID)]; p != nil && !p.askedAt.IsZero() {
+	if p := m.peers[GatewayID(t.ID)]; p != nil && !p.askedAt.IsZero() {
 		p.replies[l.id] = t.Hear
 		loop.Wake(m.witnessed)
 	}

@@ -32,7 +32,7 @@ var (
 )
 
 // NotMemberError is ErrNotMember from a gateway that has proven the credential.
-type NotMemberError struct{ ID ID }
+type NotMemberError struct{ ID GatewayID }
 
 // Error implements error.
 func (e *NotMemberError) Error() string { return ErrNotMember.Error() }
@@ -268,7 +268,7 @@ func (w *wire) receive(s State) error {
 const replyMargin = 5 * time.Second
 
 // WrongGatewayError means that the gateway at an address has another key than expected.
-type WrongGatewayError struct{ Want, Got ID }
+type WrongGatewayError struct{ Want, Got GatewayID }
 
 // Error implements error.
 func (e *WrongGatewayError) Error() string {
@@ -276,13 +276,13 @@ func (e *WrongGatewayError) Error() string {
 }
 
 // Identify returns the ID of the gateway at addr, as proven by TLS. Nothing else is sent.
-func Identify(ctx context.Context, key ed25519.PrivateKey, network Network, addr netip.AddrPort) (id ID, err error) {
+func Identify(ctx context.Context, key ed25519.PrivateKey, network Network, addr netip.AddrPort) (id GatewayID, err error) {
 	err = withTLS(ctx, key, network, addr, protoJoin, func(w *wire, _ identity) error {
 		id = IDOf(w.key)
 		return nil
 	})
 	if err != nil {
-		return ID{}, fmt.Errorf("identify the gateway at %s: %w", addr, err)
+		return GatewayID{}, fmt.Errorf("identify the gateway at %s: %w", addr, err)
 	}
 	return id, nil
 }

@@ -40,11 +40,11 @@ var (
 //	        ◄ writer ─── digests, deltas
 type link struct {
 	mesh    *Mesh
-	id      ID
+	id      GatewayID
 	key     ed25519.PublicKey
 	hello   hello // of the peer
 	proto   uint  // version of the protocol on this link
-	dialer  ID
+	dialer  GatewayID
 	addr    netip.AddrPort // remote address; the peer's listener if we dialed; zero if relayed
 	control *wire
 	rtt     time.Duration // measured by the handshake; 0 if not measured
@@ -58,10 +58,10 @@ type link struct {
 	blocked  atomic.Bool // ignore what arrives, see block
 	expiring atomic.Bool // it ends after leaveGrace, unless its peer is admitted again
 
-	legs       atomic.Int32 // open or being dialed
-	calledBack chan *leg    // unbuffered: legs for askForLeg
-	neighbors  map[ID]bool  // to which the peer can relay; guarded by Mesh.mu
-	told       []byte       // the last kindNeighbors sent; guarded by Mesh.mu
+	legs       atomic.Int32       // open or being dialed
+	calledBack chan *leg          // unbuffered: legs for askForLeg
+	neighbors  map[GatewayID]bool // to which the peer can relay; guarded by Mesh.mu
+	told       []byte             // the last kindNeighbors sent; guarded by Mesh.mu
 
 	mu        sync.Mutex // guards the fields below
 	closed    bool
@@ -79,7 +79,7 @@ type sentHeartbeat struct {
 	at  time.Time
 }
 
-func newLink(m *Mesh, w *wire, theirs hello, dialer ID, addr netip.AddrPort) *link {
+func newLink(m *Mesh, w *wire, theirs hello, dialer GatewayID, addr netip.AddrPort) *link {
 	proto, _ := commonVersion(theirs.ProtoMin, theirs.ProtoMax)
 	return &link{
 		proto: proto,

@@ -24,7 +24,7 @@ const (
 // LoginConfig configures Login.
 type LoginConfig struct {
 	Key            ed25519.PrivateKey // this gateway's private key
-	Member         ID                 // expected member; another one is sent nothing
+	Member         GatewayID          // expected member; another one is sent nothing
 	Name, Version  string
 	User, Password string  // at most 64 and 256 bytes
 	Code           string  // the user's one-time code or a recovery code, at most 32 bytes; "": none

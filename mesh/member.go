@@ -13,29 +13,29 @@ import (
 	"gatemesh/node/loop"
 )
 
-// ID identifies a gateway: the first 16 bytes of the SHA-256 of its Ed25519 public key.
-type ID [16]byte
+// GatewayID identifies a gateway: the first 16 bytes of the SHA-256 of its Ed25519 public key.
+type GatewayID [16]byte
 
 // IDOf returns the ID of the holder of key.
-func IDOf(key ed25519.PublicKey) ID {
+func IDOf(key ed25519.PublicKey) GatewayID {
 	sum := sha256.Sum256(key)
-	return ID(sum[:16])
+	return GatewayID(sum[:16])
 }
 
 // String returns 32 hexadecimal digits.
-func (id ID) String() string { return hex.EncodeToString(id[:]) }
+func (id GatewayID) String() string { return hex.EncodeToString(id[:]) }
 
 // Compare orders IDs like [bytes.Compare].
-func (id ID) Compare(other ID) int { return bytes.Compare(id[:], other[:]) }
+func (id GatewayID) Compare(other GatewayID) int { return bytes.Compare(id[:], other[:]) }
 
 // parseID is the inverse of String and accepts no other form.
-func parseID(s string) (ID, bool) {
-	var id ID
+func parseID(s string) (GatewayID, bool) {
+	var id GatewayID
 	if len(s) != hex.EncodedLen(len(id)) {
-		return ID{}, false
+		return GatewayID{}, false
 	}
 	if _, err := hex.Decode(id[:], []byte(s)); err != nil || id.String() != s {
-		return ID{}, false
+		return GatewayID{}, false
 	}
 	return id, true
 }
@@ -68,13 +68,13 @@ func (s Status) String() string {
 
 // Member is another gateway, as this one sees it.
 type Member struct {
-	ID            ID
+	ID            GatewayID
 	Key           ed25519.PublicKey // nil until it was linked once
 	Name, Version string
 	Addr          netip.AddrPort // where it listens, as it says
 	Status        Status
 	Linked        bool          // a link to it is up
-	Relay         ID            // the member through which the link runs; zero if it is direct, or there is none
+	Relay         GatewayID     // the member through which the link runs; zero if it is direct, or there is none
 	Exited        bool          // Failed, and known not to run: it said so, or its host refuses connections
 	Stopped       bool          // Exited, and it said so: it did not die
 	Protocol      uint          // version of the protocol on the link; 0 without a link

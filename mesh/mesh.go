@@ -55,7 +55,7 @@ type Config struct {
 
 	// ExclusionCause returns what to tell an evicted, removed or suspended peer about the cause: at most
 	// 256 bytes, which arrive as Event.Cause. It may be nil, and may return nil.
-	ExclusionCause func(peer ID) []byte
+	ExclusionCause func(peer GatewayID) []byte
 
 	// Admit returns nil if the holder of the key is a member of the cluster, or the reason why it
 	// is not. The peer is told if that is ErrEvicted or ErrSuspended. voucher is what the peer got
@@ -182,12 +182,12 @@ type Mesh struct {
 	state       runState
 	stop        context.CancelFunc // cancels Run
 	leaving     bool               // a goodbye was sent; no new links
-	peers       map[ID]*peer
-	gossipNodes map[string]gossipNode  // by serf name
-	idAt        map[netip.AddrPort]ID  // the gateway that answered at an address
-	dialing     map[netip.AddrPort]int // dials in progress, by address
-	blocked     map[ID]struct{}        // see Block
-	rechecks    int                    // number of calls of Recheck
+	peers       map[GatewayID]*peer
+	gossipNodes map[string]gossipNode        // by serf name
+	idAt        map[netip.AddrPort]GatewayID // the gateway that answered at an address
+	dialing     map[netip.AddrPort]int       // dials in progress, by address
+	blocked     map[GatewayID]struct{}       // see Block
+	rechecks    int                          // number of calls of Recheck
 	events      []Event
 
 	lastTick   time.Time           // of the heartbeat loop; zero before the first
@@ -225,14 +225,14 @@ func New(cfg Config) (*Mesh, error) {
 		cfg: cfg, self: self, boot: boot, gossipBoot: boot, port: p, log: cfg.Log, limitedLog: NewLimitedLog(cfg.Log),
 		stateNames: slices.Sorted(maps.Keys(cfg.States)), handlers: map[string]Handler{},
 		mergeSlots: map[string]chan struct{}{}, leaveRequests: make(chan chan error),
-		pruneNames: make(chan string, 64), blocked: map[ID]struct{}{},
+		pruneNames: make(chan string, 64), blocked: map[GatewayID]struct{}{},
 		connects: make(chan []netip.AddrPort, 16), dialDue: make(chan struct{}, 1),
 		gossipJoins: make(chan netip.AddrPort, 64), merged: make(chan struct{}, 1), eventsReady: make(chan struct{}, 1),
 		witnessed: make(chan struct{}, 1), addrChanged: make(chan struct{}, 1),
 		beatNow:   make(chan struct{}, 1),
 		sightings: make(chan netip.AddrPort, maxDials), done: make(chan struct{}),
-		peers: map[ID]*peer{}, gossipNodes: map[string]gossipNode{},
-		idAt: map[netip.AddrPort]ID{}, dialing: map[netip.AddrPort]int{}, rest: newRest(cfg.Rest),
+		peers: map[GatewayID]*peer{}, gossipNodes: map[string]gossipNode{},
+		idAt: map[netip.AddrPort]GatewayID{}, dialing: map[netip.AddrPort]int{}, rest: newRest(cfg.Rest),
 	}
 	for _, name := range m.stateNames {
 		m.mergeSlots[name] = make(chan struct{}, maxMerges)
@@ -256,7 +256,7 @@ func (m *Mesh) Addr() netip.AddrPort {
 }
 
 // ID returns the ID of this gateway.
-func (m *Mesh) ID() ID { return m.self.id }
+func (m *Mesh) ID() GatewayID { return m.self.id }
 
 // Run runs the mesh until ctx ends, Close is called or a part fails. Then it tells the peers that
 // this process stops. Run may be called once. It returns nil when ctx has ended.

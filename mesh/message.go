@@ -44,14 +44,14 @@ func (e *RemoteError) Error() string { return e.Text }
 // Messages sent over one link are handled one after the other, in order. If too many wait, new ones
 // are dropped. Calls are handled concurrently, up to a limit, and their ctx ends with the link. A call
 // that has waited while this process was suspended is not handled.
-type Handler func(ctx context.Context, from ID, payload []byte) ([]byte, error)
+type Handler func(ctx context.Context, from GatewayID, payload []byte) ([]byte, error)
 
 // Handle sets the handler for a kind of message. It must be called before Run.
 func (m *Mesh) Handle(kind string, fn Handler) { m.handlers[kind] = fn }
 
 // Send queues a message for a member. It never blocks and does not keep payload. A nil error does
 // not mean that the message arrives. Errors are ErrNotLinked, ErrBusy and ErrTooLong.
-func (m *Mesh) Send(to ID, kind string, payload []byte) error {
+func (m *Mesh) Send(to GatewayID, kind string, payload []byte) error {
 	if len(payload) > MaxMessage || len(kind) > maxNameLen {
 		return ErrTooLong
 	}
@@ -64,7 +64,7 @@ func (m *Mesh) Send(to ID, kind string, payload []byte) error {
 
 // Call sends a message and waits for the answer. Errors are those of Send, ErrUnknownKind,
 // *RemoteError and those of ctx. After ErrNotLinked the peer may have handled the call or not.
-func (m *Mesh) Call(ctx context.Context, to ID, kind string, payload []byte) ([]byte, error) {
+func (m *Mesh) Call(ctx context.Context, to GatewayID, kind string, payload []byte) ([]byte, error) {
 	if len(payload) > MaxMessage || len(kind) > maxNameLen {
 		return nil, ErrTooLong
 	}

@@ -31,7 +31,7 @@ func TestSendKeepsItsOrder(t *testing.T) {
 		var mu sync.Mutex
 		var got []string
 		a, b := pair(t, meshtest.NewNetwork(1), func(g *gateway) {
-			g.mesh.Handle("note", func(_ context.Context, from mesh.ID, p []byte) ([]byte, error) {
+			g.mesh.Handle("note", func(_ context.Context, from mesh.GatewayID, p []byte) ([]byte, error) {
 				mu.Lock()
 				defer mu.Unlock()
 				got = append(got, fmt.Sprint(from, " ", string(p)))
@@ -65,7 +65,7 @@ func TestSendNeverBlocks(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		a, b := pair(t, n, func(g *gateway) {
-			g.mesh.Handle("note", func(context.Context, mesh.ID, []byte) ([]byte, error) {
+			g.mesh.Handle("note", func(context.Context, mesh.GatewayID, []byte) ([]byte, error) {
 				time.Sleep(time.Second)
 				return nil, nil
 			})
@@ -73,7 +73,7 @@ func TestSendNeverBlocks(t *testing.T) {
 		if err := a.mesh.Send(b.id(), "note", make([]byte, mesh.MaxMessage+1)); !errors.Is(err, mesh.ErrTooLong) {
 			t.Errorf("too long: %v", err)
 		}
-		if err := a.mesh.Send(mesh.ID{9}, "note", nil); !errors.Is(err, mesh.ErrNotLinked) {
+		if err := a.mesh.Send(mesh.GatewayID{9}, "note", nil); !errors.Is(err, mesh.ErrNotLinked) {
 			t.Errorf("nobody: %v", err)
 		}
 		n.CutOneWay(hosts(a), hosts(b)) // b no longer receives anything
@@ -98,17 +98,17 @@ func TestCall(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		a, b := pair(t, n, func(g *gateway) {
-			g.mesh.Handle("echo", func(_ context.Context, _ mesh.ID, p []byte) ([]byte, error) { return p, nil })
-			g.mesh.Handle("large", func(context.Context, mesh.ID, []byte) ([]byte, error) {
+			g.mesh.Handle("echo", func(_ context.Context, _ mesh.GatewayID, p []byte) ([]byte, error) { return p, nil })
+			g.mesh.Handle("large", func(context.Context, mesh.GatewayID, []byte) ([]byte, error) {
 				return make([]byte, mesh.MaxAnswer), nil
 			})
-			g.mesh.Handle("larger", func(context.Context, mesh.ID, []byte) ([]byte, error) {
+			g.mesh.Handle("larger", func(context.Context, mesh.GatewayID, []byte) ([]byte, error) {
 				return make([]byte, mesh.MaxAnswer+1), nil
 			})
-			g.mesh.Handle("fail", func(context.Context, mesh.ID, []byte) ([]byte, error) {
+			g.mesh.Handle("fail", func(context.Context, mesh.GatewayID, []byte) ([]byte, error) {
 				return nil, errors.New("no such device")
 			})
-			g.mesh.Handle("hang", func(ctx context.Context, _ mesh.ID, _ []byte) ([]byte, error) {
+			g.mesh.Handle("hang", func(ctx context.Context, _ mesh.GatewayID, _ []byte) ([]byte, error) {
 				<-ctx.Done()
 				return nil, ctx.Err()
 			})
@@ -130,7 +130,7 @@ func TestCall(t *testing.T) {
 		if _, err := a.mesh.Call(ctx, b.id(), "nonsense", nil); !errors.Is(err, mesh.ErrUnknownKind) {
 			t.Errorf("unknown: %v", err)
 		}
-		if _, err := a.mesh.Call(ctx, mesh.ID{9}, "echo", nil); !errors.Is(err, mesh.ErrNotLinked) {
+		if _, err := a.mesh.Call(ctx, mesh.GatewayID{9}, "echo", nil); !errors.Is(err, mesh.ErrNotLinked) {
 			t.Errorf("nobody: %v", err)
 		}
 		short, cancel := context.WithTimeout(ctx, time.Second)
@@ -165,7 +165,7 @@ func TestHeartbeatsGoBeforeMessages(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		a, b := pair(t, meshtest.NewNetwork(1), func(g *gateway) {
 			g.cfg.Heartbeat = nil
-			g.mesh.Handle("note", func(context.Context, mesh.ID, []byte) ([]byte, error) { return nil, nil })
+			g.mesh.Handle("note", func(context.Context, mesh.GatewayID, []byte) ([]byte, error) { return nil, nil })
 		})
 		at := time.Now()
 		for time.Since(at) < time.Second {

@@ -16,7 +16,7 @@ const (
 
 // peer is what this gateway knows about another one. Mesh.mu guards all fields.
 type peer struct {
-	id            ID
+	id            GatewayID
 	key           ed25519.PublicKey
 	name, version string
 	boot          uint64           // of the last linked process
@@ -42,8 +42,8 @@ type peer struct {
 	heartbeat   []byte
 	heartbeatAt time.Time
 
-	askedAt time.Time   // when witnesses were asked; zero if they were not
-	replies map[ID]bool // of witnesses: whether they hear it
+	askedAt time.Time          // when witnesses were asked; zero if they were not
+	replies map[GatewayID]bool // of witnesses: whether they hear it
 
 	downSince   time.Time // when it went down; valid while down
 	dials       int       // dials in progress
@@ -54,7 +54,7 @@ type peer struct {
 	nextDial    time.Time // when to dial it again
 	hostRefused bool      // since its last link ended, its host refused a connection: ours, or its relay's
 
-	via          ID        // the relay of its last link; zero if that was direct
+	via          GatewayID // the relay of its last link; zero if that was direct
 	relayAt      time.Time // when to dial it through a relay; zero while there is none, or no need
 	relayBackoff time.Duration
 	relayDialing bool
@@ -120,7 +120,7 @@ func (p *peer) addAddr(a netip.AddrPort, first bool) {
 
 // peer returns the entry of id and creates it if needed. It returns nil if id is blocked or there
 // are too many peers. The caller holds m.mu.
-func (m *Mesh) peer(id ID) *peer {
+func (m *Mesh) peer(id GatewayID) *peer {
 	p := m.peers[id]
 	if _, blocked := m.blocked[id]; p == nil && !blocked && len(m.peers) < maxPeers {
 		p = &peer{id: id, since: time.Now()}
@@ -217,7 +217,7 @@ func (m *Mesh) endIfOutdated(l *link, ours hello) {
 // yieldsTo reports whether a link over w replaces l although l works. Both ends must choose the
 // same: a direct link wins, then the dialer with the lower ID. Of two links by the same dialer the
 // newer wins, because it only dials again when it has lost the first.
-func (l *link) yieldsTo(w *wire, dialer ID) bool {
+func (l *link) yieldsTo(w *wire, dialer GatewayID) bool {
 	if direct := w.via == nil; direct != l.isDirect() {
 		return direct
 	}
@@ -261,7 +261,7 @@ func (m *Mesh) setGone(p *peer, k EventKind) *link {
 
 // markGone records that a peer has exited, if l is still its link; a nil l means that it has none.
 // The caller does not hold m.mu.
-func (m *Mesh) markGone(id ID, l *link, k EventKind, why string) {
+func (m *Mesh) markGone(id GatewayID, l *link, k EventKind, why string) {
 	m.mu.Lock()
 	p := m.peers[id]
 	gone := p != nil && p.up && p.link == l

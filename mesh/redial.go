@@ -40,7 +40,7 @@ func (m *Mesh) Connect(addrs []netip.AddrPort) {
 
 // SeenAt dials a once unless id is linked directly: somebody says that id listens there. That need
 // not be true, because links are authenticated. SeenAt does not block.
-func (m *Mesh) SeenAt(id ID, a netip.AddrPort) {
+func (m *Mesh) SeenAt(id GatewayID, a netip.AddrPort) {
 	if id == m.self.id || m.isBlocked(id) || m.linkTo(id).isDirect() {
 		return
 	}
@@ -221,7 +221,7 @@ func (p *peer) scheduleDial(pause time.Duration) {
 
 type dialResult struct {
 	addr netip.AddrPort
-	id   ID // of the gateway there
+	id   GatewayID // of the gateway there
 	err  error
 }
 
@@ -235,7 +235,7 @@ func (m *Mesh) dialStaggered(ctx context.Context, addrs []netip.AddrPort, timeou
 	for i, a := range addrs {
 		m.spawn(func() {
 			if err := loop.Sleep(staggered, time.Duration(i)*addrStagger); err != nil {
-				all <- dialResult{a, ID{}, err}
+				all <- dialResult{a, GatewayID{}, err}
 				return
 			}
 			id, err := m.dialLink(ctx, a, timeout)

@@ -26,28 +26,28 @@ type neighbors struct {
 	Refused []byte `cbor:"2,keyasint,omitempty"` // see peer.hostRefused
 }
 
-func joinIDs(ids []ID) (b []byte) {
-	slices.SortFunc(ids, ID.Compare)
+func joinIDs(ids []GatewayID) (b []byte) {
+	slices.SortFunc(ids, GatewayID.Compare)
 	for _, id := range ids {
 		b = append(b, id[:]...)
 	}
 	return b
 }
 
-func splitIDs(b []byte) (map[ID]bool, error) {
-	if len(b)%len(ID{}) != 0 || len(b) > maxPeers*len(ID{}) {
+func splitIDs(b []byte) (map[GatewayID]bool, error) {
+	if len(b)%len(GatewayID{}) != 0 || len(b) > maxPeers*len(GatewayID{}) {
 		return nil, fmt.Errorf("%w: list of members out of bounds", errFrame)
 	}
-	ids := map[ID]bool{}
-	for id := range slices.Chunk(b, len(ID{})) {
-		ids[ID(id)] = true
+	ids := map[GatewayID]bool{}
+	for id := range slices.Chunk(b, len(GatewayID{})) {
+		ids[GatewayID(id)] = true
 	}
 	return ids, nil
 }
 
 // tellNeighbors sends kindNeighbors to the peers that have not got the newest. The caller holds m.mu.
 func (m *Mesh) tellNeighbors(now time.Time) {
-	var heard, refused []ID
+	var heard, refused []GatewayID
 	for id, p := range m.peers {
 		if p.link.isDirect() && p.canTestify(now) {
 			heard = append(heard, id)
@@ -105,7 +105,7 @@ func (m *Mesh) carriers() (list []*peer) {
 }
 
 // relaysTo returns the carriers that can relay to id now. The caller holds Mesh.mu.
-func relaysTo(id ID, carriers []*peer, now time.Time) []*peer {
+func relaysTo(id GatewayID, carriers []*peer, now time.Time) []*peer {
 	return slices.DeleteFunc(slices.Clone(carriers), func(p *peer) bool { return !p.canTestify(now) || !p.link.neighbors[id] })
 }
 
@@ -123,7 +123,7 @@ func (m *Mesh) onHostRefused(p *peer) {
 // checkUnlinked looks for a relay to each peer that has no link. A peer whose host refuses and to
 // which nobody can relay is down.
 func (m *Mesh) checkUnlinked(ctx context.Context, now time.Time) {
-	var gone []ID
+	var gone []GatewayID
 	m.mu.Lock()
 	m.tellNeighbors(now)
 	carriers := m.carriers()
@@ -151,10 +151,10 @@ func (m *Mesh) checkUnlinked(ctx context.Context, now time.Time) {
 }
 
 // relayDelay returns how long after a relay was found it is used. The lower ID goes first.
-func (p *peer) relayDelay(self ID) (d time.Duration) {
+func (p *peer) relayDelay(self GatewayID) (d time.Duration) {
 	if p.key == nil {
 		d = relayNewAfter
-	} else if p.via == (ID{}) {
+	} else if p.via == (GatewayID{}) {
 		d = relayLostAfter
 	}
 	if self.Compare(p.id) > 0 {
@@ -196,9 +196,9 @@ func (m *Mesh) relayWhenDue(ctx context.Context, p *peer, relays []*peer, now ti
 func (l *link) isDirect() bool { return l != nil && l.control.via == nil }
 
 // relayID returns the relay of l; zero if l is direct.
-func (l *link) relayID() ID {
+func (l *link) relayID() GatewayID {
 	if l.isDirect() {
-		return ID{}
+		return GatewayID{}
 	}
 	return l.control.via.id
 }

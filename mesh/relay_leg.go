@@ -56,15 +56,15 @@ type relayTo struct {
 	ID []byte `cbor:"1,keyasint"`
 }
 
-func parseRelayTo(body []byte) (ID, error) {
+func parseRelayTo(body []byte) (GatewayID, error) {
 	var to relayTo
 	if err := decode(body, &to); err != nil {
-		return ID{}, err
+		return GatewayID{}, err
 	}
-	if len(to.ID) != len(ID{}) {
-		return ID{}, errFrame
+	if len(to.ID) != len(GatewayID{}) {
+		return GatewayID{}, errFrame
 	}
-	return ID(to.ID), nil
+	return GatewayID(to.ID), nil
 }
 
 // reserveLeg takes a place for a leg, which holdLeg gives back.
@@ -226,7 +226,7 @@ func splice(a, b *leg) {
 }
 
 // dialThrough opens an authenticated connection to a member, with the peer of l as the relay.
-func (l *link) dialThrough(ctx context.Context, to ID) (*wire, error) {
+func (l *link) dialThrough(ctx context.Context, to GatewayID) (*wire, error) {
 	g, err := l.openLeg(ctx, encode(kindRelayTo, relayTo{to[:]}))
 	if err != nil {
 		return nil, err

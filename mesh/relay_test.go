@@ -68,7 +68,7 @@ func TestRelayBehindNAT(t *testing.T) {
 				return syscall.EHOSTUNREACH
 			})
 			a, b, c := build(t, n, "a", 1, nat), build(t, n, "b", 2, nat), build(t, n, "c", 3, nat)
-			b.mesh.Handle("ask", func(_ context.Context, from mesh.ID, _ []byte) ([]byte, error) {
+			b.mesh.Handle("ask", func(_ context.Context, from mesh.GatewayID, _ []byte) ([]byte, error) {
 				return append(from[:], make([]byte, mesh.MaxAnswer-len(from))...), nil
 			})
 			for _, g := range []*gateway{a, b, c} {
@@ -77,7 +77,7 @@ func TestRelayBehindNAT(t *testing.T) {
 			}
 			t.Log(name, "behind NAT: relayed after", within(t, 3*time.Second, "relayed", func() bool { return relayed(a, b, c) }))
 			time.Sleep(time.Minute)
-			if got, err := a.mesh.Call(t.Context(), b.id(), "ask", nil); len(got) != mesh.MaxAnswer || mesh.ID(got) != a.id() {
+			if got, err := a.mesh.Call(t.Context(), b.id(), "ask", nil); len(got) != mesh.MaxAnswer || mesh.GatewayID(got) != a.id() {
 				t.Errorf("an answer of %d bytes: %v", len(got), err)
 			}
 			if k := a.count(mesh.Synced, b, time.Time{}); k != 1 {
@@ -116,7 +116,7 @@ func TestRelayComesAndGoes(t *testing.T) {
 			reject.Store(false)
 			n.Heal(hosts(a), hosts(b))
 			back := within(t, 9*time.Second, how+": direct", func() bool {
-				return meshed(a, b) && a.sees(b).Relay == mesh.ID{} && b.sees(a).Relay == mesh.ID{}
+				return meshed(a, b) && a.sees(b).Relay == mesh.GatewayID{} && b.sees(a).Relay == mesh.GatewayID{}
 			})
 			t.Log(how, "relayed after", there, "direct after", back)
 			neverDown(t, a, b)
@@ -208,7 +208,7 @@ func TestRelayKeepsEvictedOut(t *testing.T) {
 func TestRelayIsBounded(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		a, b, c := three(t, meshtest.NewNetwork(1))
-		kept := func(to mesh.ID) bool {
+		kept := func(to mesh.GatewayID) bool {
 			conn, err := a.mesh.OpenLeg(t.Context(), c.id(), to)
 			if err != nil {
 				return false
@@ -217,7 +217,7 @@ func TestRelayIsBounded(t *testing.T) {
 			_, err = conn.Read(make([]byte, 1))
 			return errors.Is(err, os.ErrDeadlineExceeded)
 		}
-		if kept(mesh.ID{1}) {
+		if kept(mesh.GatewayID{1}) {
 			t.Error("relayed to a stranger")
 		}
 		legs := 0

@@ -33,7 +33,7 @@ type State interface {
 
 // Progress tells how far a linked peer is with one state.
 type Progress struct {
-	Peer     ID
+	Peer     GatewayID
 	Digest   []byte    // its last digest, read-only; nil if none arrived on this link
 	DigestAt time.Time // when that arrived; zero if none did
 	// Unsaved says that the peer has some of what Digest describes in memory only. A State reports that with a method

@@ -29,7 +29,7 @@ const handshakeTimeout = 5 * time.Second
 // identity is a gateway's key with the self-signed certificate that TLS 1.3 requires. Only the key
 // matters; names and dates of certificates are ignored.
 type identity struct {
-	id   ID
+	id   GatewayID
 	key  ed25519.PrivateKey
 	cert tls.Certificate
 }

@@ -26,7 +26,7 @@ import (
 type chronicle struct {
 	*history.History
 	self cluster.GatewayID
-	lost sync.Map // mesh.ID of the gateways that are down
+	lost sync.Map // mesh.GatewayID of the gateways that are down
 }
 
 func (n *Node) openHistory() {

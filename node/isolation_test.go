@@ -61,10 +61,10 @@ func withLongFleet(t *testing.T, name string, gateways, devices int, test func(*
 
 func (f *fleet) last() *nodetest.Gateway { return f.gateways[len(f.gateways)-1] }
 
-func meshID(g *nodetest.Gateway) mesh.ID {
+func meshID(g *nodetest.Gateway) mesh.GatewayID {
 	s, _ := g.Status(context.Background())
 	id, _ := cluster.ParseNode(s.ID)
-	return mesh.ID(id)
+	return mesh.GatewayID(id)
 }
 
 // sides returns the addresses of some gateways, and those of the others.

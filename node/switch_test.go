@@ -125,7 +125,7 @@ func TestJoinClusterRefused(t *testing.T) {
 }
 
 // isBack fails unless x gives up its join, is what it was, and says why.
-func isBack(f *fleet, x *nodetest.Gateway, was mesh.ID, why string) {
+func isBack(f *fleet, x *nodetest.Gateway, was mesh.GatewayID, why string) {
 	if err := x.Ended(15 * time.Minute); !errors.Is(err, membership.ErrReset) {
 		f.t.Fatal(err)
 	}

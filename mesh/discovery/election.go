@@ -34,7 +34,7 @@ const (
 // a failed join, or makes a candidate look present until others see that its count does not rise.
 type beacon struct {
 	role  role
-	id    mesh.ID
+	id    mesh.GatewayID
 	boot  uint64 // of the process
 	count uint32 // rises with each beacon of the process
 	// Members only: the first bytes of the cluster's ID, and its creation time in Unix seconds.
@@ -97,7 +97,7 @@ func openBeacon(key, b []byte, port uint16) (beacon, error) {
 }
 
 // beaconID returns the sender that a beacon of the right length names.
-func beaconID(b []byte) mesh.ID { return mesh.ID(b[2:18]) }
+func beaconID(b []byte) mesh.GatewayID { return mesh.GatewayID(b[2:18]) }
 
 // election decides which of several gateways that start with the same cluster key creates the
 // cluster: the one with the lowest ID.
@@ -108,9 +108,9 @@ func beaconID(b []byte) mesh.ID { return mesh.ID(b[2:18]) }
 //
 // Times count from the start of this gateway.
 type election struct {
-	self          mesh.ID
+	self          mesh.GatewayID
 	foundingSince time.Duration // 0 if not a founder
-	others        map[mesh.ID]*candidate
+	others        map[mesh.GatewayID]*candidate
 }
 
 type candidate struct {
@@ -128,7 +128,7 @@ func (e *election) hear(h beacon, now time.Duration) {
 	case s == nil && len(e.others) >= maxCandidates:
 	case s == nil:
 		if e.others == nil {
-			e.others = map[mesh.ID]*candidate{}
+			e.others = map[mesh.GatewayID]*candidate{}
 		}
 		e.others[h.id] = &candidate{h, now}
 	case s.beacon.boot != h.boot, h.count > s.beacon.count:

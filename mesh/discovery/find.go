@@ -113,7 +113,7 @@ type finder struct {
 	conn  Conn
 	key   []byte
 	port  uint16
-	id    mesh.ID
+	id    mesh.GatewayID
 	boot  uint64
 	count uint32
 	log   *slog.Logger

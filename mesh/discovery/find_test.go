@@ -135,7 +135,7 @@ func TestLowestStarterVanishes(t *testing.T) {
 	})
 }
 
-func idOf(i int) mesh.ID {
+func idOf(i int) mesh.GatewayID {
 	return mesh.IDOf(seededKey(fmt.Sprint("s", i)).Public().(ed25519.PublicKey))
 }
 

@@ -24,7 +24,7 @@ const (
 
 // InspectGateway returns what a gateway of another cluster says about itself, before it is adopted.
 func (m *Manager) InspectGateway(ctx context.Context, a api.GatewayAt) (out api.Candidate, err error) {
-	_, err = m.contactCandidate(ctx, a, func(_ netip.AddrPort, id mesh.ID, info adoptionInfo) ([]byte, error) {
+	_, err = m.contactCandidate(ctx, a, func(_ netip.AddrPort, id mesh.GatewayID, info adoptionInfo) ([]byte, error) {
 		out = api.Candidate{
 			Fingerprint: id.String(), Name: info.Name, Version: info.Version, Cluster: ClusterName([16]byte(info.Cluster)),
 			Devices: info.Devices, Gateways: info.Gateways, Connected: info.Connected,
@@ -42,7 +42,7 @@ func (m *Manager) AddGateway(ctx context.Context, a api.GatewayAt) (out api.Adde
 	}
 	var id cluster.GatewayID // its next one
 	var token IssuedToken
-	answer, err := m.contactCandidate(ctx, a, func(at netip.AddrPort, _ mesh.ID, info adoptionInfo) (_ []byte, err error) {
+	answer, err := m.contactCandidate(ctx, a, func(at netip.AddrPort, _ mesh.GatewayID, info adoptionInfo) (_ []byte, err error) {
 		if err := errors.Join(m.checkOtherCluster(info), m.checkWouldAdmit(at)); err != nil {
 			return nil, err
 		}
@@ -73,7 +73,7 @@ func (m *Manager) AddGateway(ctx context.Context, a api.GatewayAt) (out api.Adde
 
 // contactCandidate connects to a gateway that is to be adopted, and sends it the offer that decide returns.
 func (m *Manager) contactCandidate(
-	ctx context.Context, a api.GatewayAt, decide func(netip.AddrPort, mesh.ID, adoptionInfo) ([]byte, error),
+	ctx context.Context, a api.GatewayAt, decide func(netip.AddrPort, mesh.GatewayID, adoptionInfo) ([]byte, error),
 ) ([]byte, error) {
 	code, err := ParseAdoptionCode(a.Code)
 	if err != nil {
@@ -86,7 +86,7 @@ func (m *Manager) contactCandidate(
 		if err != nil {
 			return nil, api.Errorf(api.Invalid, "it is 32 hex digits, as `gatemesh adoption-code` shows it", "that is not a fingerprint")
 		}
-		cfg.Gateway = mesh.ID(id)
+		cfg.Gateway = mesh.GatewayID(id)
 	}
 	ctx, cancel := context.WithTimeout(ctx, adoptTimeout)
 	defer cancel()
@@ -101,7 +101,7 @@ func (m *Manager) contactCandidate(
 	for _, at := range addrs {
 		answered := false // then another address would lead to the same gateway
 		var answer []byte
-		answer, err = mesh.Adopt(ctx, cfg, at, func(id mesh.ID, b []byte) ([]byte, error) {
+		answer, err = mesh.Adopt(ctx, cfg, at, func(id mesh.GatewayID, b []byte) ([]byte, error) {
 			answered = true
 			info, err := parseAdoptionInfo(b)
 			if err != nil {

@@ -234,9 +234,9 @@ func (m *Manager) reachableMember(ctx context.Context, t JoinToken) (joinTarget,
 		g.Go(func() error {
 			addrs, err := resolve(ctx, member.Addr)
 			for _, a := range addrs {
-				var id mesh.ID
+				var id mesh.GatewayID
 				if id, err = mesh.Identify(ctx, m.cfg.Identity, m.cfg.Network, a); err == nil && string(id[:]) != string(member.Node) {
-					err = &mesh.WrongGatewayError{Want: mesh.ID(member.Node), Got: id}
+					err = &mesh.WrongGatewayError{Want: mesh.GatewayID(member.Node), Got: id}
 				}
 				if err == nil {
 					found <- joinTarget{a, member.Node}

@@ -32,7 +32,7 @@ const (
 
 // candidacy is this gateway's part in the election.
 type candidacy struct {
-	self mesh.ID
+	self mesh.GatewayID
 
 	mu         sync.Mutex // guards the fields below
 	yieldUntil time.Time
@@ -53,7 +53,7 @@ func (c *candidacy) answer(_ context.Context, n mesh.Newcomer) ([]byte, error) {
 }
 
 // win reports whether this gateway creates the cluster, given the IDs of all candidates in ascending order.
-func (c *candidacy) win(candidates []mesh.ID) bool {
+func (c *candidacy) win(candidates []mesh.GatewayID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.won = candidates[0] == c.self && !time.Now().Before(c.yieldUntil)
@@ -62,7 +62,7 @@ func (c *candidacy) win(candidates []mesh.ID) bool {
 
 // round is what the addresses of --join have answered, none of which has admitted this gateway.
 type round struct {
-	candidates []mesh.ID        // distinct and ascending; this gateway is one if an address leads to it
+	candidates []mesh.GatewayID // distinct and ascending; this gateway is one if an address leads to it
 	otherKey   []netip.AddrPort // of gateways with another cluster key
 	failure    error            // of another address that is no candidate's; nil: none
 }
@@ -77,13 +77,13 @@ func newRound(targets []joinTarget, results []error) (r round) {
 			r.failure = err
 		}
 	}
-	slices.SortFunc(r.candidates, mesh.ID.Compare)
+	slices.SortFunc(r.candidates, mesh.GatewayID.Compare)
 	r.candidates = slices.Compact(r.candidates)
 	return r
 }
 
 // obstacle returns why no cluster can be created after this round, or nil. It is an *api.Error if waiting does not help.
-func (r round) obstacle(self mesh.ID, expect int) error {
+func (r round) obstacle(self mesh.GatewayID, expect int) error {
 	switch {
 	case len(r.otherKey) > max(1, len(r.candidates)): // the others may be right, and should go on waiting
 		return api.Hintf("give all gateways the same --key", "the gateway at %s has another cluster key", r.otherKey[0])
@@ -102,7 +102,7 @@ func (r round) obstacle(self mesh.ID, expect int) error {
 // bootstrap joins a member that --join names and returns its address. It returns nil if this gateway is elected to create
 // the cluster. The mesh's port is free again when it returns.
 func (m *Manager) bootstrap(ctx context.Context) ([]netip.AddrPort, error) {
-	c, key := &candidacy{self: mesh.ID(m.self)}, *m.cfg.Key
+	c, key := &candidacy{self: mesh.GatewayID(m.self)}, *m.cfg.Key
 	cfg := mesh.Config{
 		Key: m.cfg.Identity, Name: m.name, Version: m.cfg.Version, Listen: m.cfg.Listen, Network: m.cfg.Network, Rest: true,
 		Accept: c.answer, Log: m.log.With("component", "mesh"),

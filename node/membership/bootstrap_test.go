@@ -11,13 +11,13 @@ import (
 // Of two candidates of which only the lower sees the other, at most one creates the cluster.
 func TestCandidateYields(t *testing.T) {
 	lower := mesh.Newcomer{Key: make(ed25519.PublicKey, ed25519.PublicKeySize)}
-	self := mesh.ID{0xff}
+	self := mesh.GatewayID{0xff}
 	asked := &candidacy{self: self}
-	if _, err := asked.answer(t.Context(), lower); !errors.Is(err, mesh.ErrNotMember) || asked.win([]mesh.ID{self}) {
+	if _, err := asked.answer(t.Context(), lower); !errors.Is(err, mesh.ErrNotMember) || asked.win([]mesh.GatewayID{self}) {
 		t.Errorf("it answered %v, and won: %v", err, asked.won)
 	}
 	winner := &candidacy{self: self}
-	if !winner.win([]mesh.ID{self}) {
+	if !winner.win([]mesh.GatewayID{self}) {
 		t.Fatal("the only candidate has not won")
 	}
 	if _, err := winner.answer(t.Context(), lower); err == nil || errors.Is(err, mesh.ErrNotMember) {

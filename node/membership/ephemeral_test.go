@@ -37,7 +37,7 @@ func TestEphemeralOverdue(t *testing.T) {
 		for i, o := range append(c.others, alive) { // the last is this gateway
 			key := ed25519.PublicKey(append(make([]byte, 31), byte(i)))
 			a := cluster.Admission{Key: key, At: now.Add(-30 * day)}
-			p := mesh.Member{ID: mesh.ID(cluster.NodeOf(key)), Key: key, Status: mesh.Alive, Exited: o.exited, Since: now.Add(-o.absent)}
+			p := mesh.Member{ID: mesh.GatewayID(cluster.NodeOf(key)), Key: key, Status: mesh.Alive, Exited: o.exited, Since: now.Add(-o.absent)}
 			if o.absent > 0 {
 				p.Status = mesh.Failed
 			}

@@ -83,7 +83,7 @@ func evaluateRefusals(refusals map[cluster.GatewayID]refusal, connected int, cre
 
 // ExclusionCause is [mesh.Config.ExclusionCause]: the node that was evicted or removed, followed by the node that did it.
 // It tells nothing else of the eviction, whose hash must stay unknown to the evicted gateway.
-func (m *Manager) ExclusionCause(peer mesh.ID) []byte {
+func (m *Manager) ExclusionCause(peer mesh.GatewayID) []byte {
 	subject, by, ok, err := m.store.ExclusionCause(cluster.GatewayID(peer))
 	if err != nil || !ok {
 		return nil // the peer counts refusals instead

@@ -216,16 +216,16 @@ func (m *Manager) blockEvicted() error {
 	if err != nil {
 		return err
 	}
-	ids := make([]mesh.ID, len(evictions))
+	ids := make([]mesh.GatewayID, len(evictions))
 	for i, v := range evictions {
-		ids[i] = mesh.ID(v.Node)
+		ids[i] = mesh.GatewayID(v.Node)
 	}
 	removals, err := m.store.Removals()
 	if err != nil {
 		return err
 	}
 	for n := range removals {
-		ids = append(ids, mesh.ID(n))
+		ids = append(ids, mesh.GatewayID(n))
 	}
 	m.mesh.Block(ids...)
 	return nil

@@ -199,7 +199,7 @@ func (m *Manager) login(ctx context.Context, target string) (string, error) {
 }
 
 // firstToAnswer returns the first address of host[:port] at which a gateway answers, and its ID.
-func (m *Manager) firstToAnswer(ctx context.Context, target string) (at netip.AddrPort, id mesh.ID, err error) {
+func (m *Manager) firstToAnswer(ctx context.Context, target string) (at netip.AddrPort, id mesh.GatewayID, err error) {
 	addrs, err := m.resolveList(ctx, target)
 	if len(addrs) == 0 {
 		return at, id, err

@@ -47,7 +47,7 @@ func (m *Manager) withoutDirectLink() []cluster.GatewayID {
 	peers := m.mesh.Members()
 	return slices.DeleteFunc(members, func(n cluster.GatewayID) bool {
 		return n == m.self || slices.ContainsFunc(peers, func(p mesh.Member) bool {
-			return cluster.GatewayID(p.ID) == n && p.Linked && p.Relay == mesh.ID{}
+			return cluster.GatewayID(p.ID) == n && p.Linked && p.Relay == mesh.GatewayID{}
 		})
 	})
 }
@@ -76,7 +76,7 @@ func (m *Manager) dialPublicAddresses(ctx context.Context, members []cluster.Gat
 			addrs, _ := resolveWith(ctx, m.cfg.Resolve, target, maxResolved) // doctor reports names that do not resolve
 			for _, a := range addrs {
 				if a.Addr().IsGlobalUnicast() && !slices.Contains(g.Mesh, a) {
-					m.mesh.SeenAt(mesh.ID(n), a)
+					m.mesh.SeenAt(mesh.GatewayID(n), a)
 				}
 			}
 			return nil

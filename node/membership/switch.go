@@ -23,7 +23,7 @@ import (
 // switchTarget is a member of the other cluster, and what is proven to it.
 type switchTarget struct {
 	addr       netip.AddrPort
-	member     mesh.ID
+	member     mesh.GatewayID
 	credential mesh.Credential
 	join       datadir.Target // the same, for the next start
 	standby    bool           // the token says so
@@ -112,7 +112,7 @@ func (m *Manager) findTarget(ctx context.Context, j api.Join, next ed25519.Priva
 	switch {
 	case err != nil:
 		return to, err
-	case to.member == mesh.ID(m.self):
+	case to.member == mesh.GatewayID(m.self):
 		return to, api.Errorf(api.Invalid, "give that of a gateway of the other cluster", "that is the address of this gateway")
 	case j.Key != "":
 		to.credential, to.join = mesh.Credential{Secret: key}, datadir.Target{Key: key.String(), Address: to.addr.String()}
@@ -125,7 +125,7 @@ func (m *Manager) findTarget(ctx context.Context, j api.Join, next ed25519.Priva
 		return to, api.Errorf(api.Invalid, "it is 32 hex digits", "that is not a fingerprint")
 	}
 	token, err := mesh.Login(ctx, mesh.LoginConfig{
-		Key: next, Member: mesh.ID(trusted), Name: m.Self().Name, Version: m.cfg.Version, Network: m.cfg.Network,
+		Key: next, Member: mesh.GatewayID(trusted), Name: m.Self().Name, Version: m.cfg.Version, Network: m.cfg.Network,
 		User: j.User, Password: j.Password, Code: j.Code,
 	}, to.addr)
 	if err != nil {
@@ -148,18 +148,18 @@ func (m *Manager) targetOfToken(ctx context.Context, text string) (switchTarget,
 		return switchTarget{}, api.Errorf(api.Unavailable, "open the TCP and UDP port of the mesh, 7946 by default",
 			"no gateway that the join token names answers: %v", err)
 	}
-	return switchTarget{at.addr, mesh.ID(at.fingerprint), t.Credential(at.fingerprint), datadir.Target{Token: t.String()}, t.Standby}, nil
+	return switchTarget{at.addr, mesh.GatewayID(at.fingerprint), t.Credential(at.fingerprint), datadir.Target{Token: t.String()}, t.Standby}, nil
 }
 
 // memberOnLAN returns a gateway of another cluster that announces itself under a key, and answers.
-func (m *Manager) memberOnLAN(ctx context.Context, key ClusterKey) (netip.AddrPort, mesh.ID, error) {
+func (m *Manager) memberOnLAN(ctx context.Context, key ClusterKey) (netip.AddrPort, mesh.GatewayID, error) {
 	cfg, err := m.discoveryConfig(key, m.mesh.Addrs().Local.Port())
 	if err != nil {
-		return netip.AddrPort{}, mesh.ID{}, err
+		return netip.AddrPort{}, mesh.GatewayID{}, err
 	}
 	seen, err := discovery.Listen(ctx, cfg, 3*lanScan)
 	if err != nil {
-		return netip.AddrPort{}, mesh.ID{}, api.Errorf(api.Unavailable, addressHint, "cannot search the LAN: %v", err)
+		return netip.AddrPort{}, mesh.GatewayID{}, api.Errorf(api.Unavailable, addressHint, "cannot search the LAN: %v", err)
 	}
 	for _, g := range seen {
 		if g.Ours && g.Member && !m.inThisCluster(g) {
@@ -168,7 +168,7 @@ func (m *Manager) memberOnLAN(ctx context.Context, key ClusterKey) (netip.AddrPo
 			}
 		}
 	}
-	return netip.AddrPort{}, mesh.ID{}, api.Errorf(api.Unavailable, "check the key, or "+addressHint,
+	return netip.AddrPort{}, mesh.GatewayID{}, api.Errorf(api.Unavailable, "check the key, or "+addressHint,
 		"no other cluster with that key answers on this LAN")
 }
 

@@ -84,7 +84,7 @@ func (m *Manager) redeemAtIssuer(ctx context.Context, issuer cluster.GatewayID, 
 	if err != nil {
 		return fmt.Errorf("encode request to a token's issuer: %w", err)
 	}
-	b, err := m.mesh.Call(ctx, mesh.ID(issuer), kindRedeem, request)
+	b, err := m.mesh.Call(ctx, mesh.GatewayID(issuer), kindRedeem, request)
 	var remote *mesh.RemoteError
 	if errors.As(err, &remote) {
 		return fmt.Errorf("ask the token's issuer: %w", err)
@@ -110,7 +110,7 @@ func (m *Manager) redeemAtIssuer(ctx context.Context, issuer cluster.GatewayID, 
 }
 
 // onRedeem counts a use for another member.
-func (m *Manager) onRedeem(ctx context.Context, _ mesh.ID, payload []byte) ([]byte, error) {
+func (m *Manager) onRedeem(ctx context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
 	var r redeemRequest
 	if cbor.Unmarshal(payload, &r) != nil || len(r.Token) != len(cluster.TokenID{}) || len(r.By) != len(cluster.GatewayID{}) {
 		return nil, errors.New("malformed request to redeem a token")

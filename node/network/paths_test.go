@@ -139,7 +139,7 @@ func withTwoHosts(t *testing.T, name string, test func(t *testing.T, a, b *fakeH
 				running.Go(func() { _ = h.Run(ctx) })
 				running.Go(func() {
 					for ; ctx.Err() == nil; time.Sleep(200 * time.Millisecond) {
-						e := mesh.Event{Kind: mesh.Heartbeat, Member: mesh.Member{ID: mesh.ID(h.cfg.Self)}}
+						e := mesh.Event{Kind: mesh.Heartbeat, Member: mesh.Member{ID: mesh.GatewayID(h.cfg.Self)}}
 						hosts[1-i].OnPeer(e, h.Heartbeat(), !h.away.Load(), false)
 					}
 				})

@@ -72,7 +72,7 @@ func NewTrunks(cfg TrunksConfig) *Trunks {
 		sighted: map[cluster.GatewayID]sighting{}, named: map[cluster.GatewayID][]netip.AddrPort{},
 	}
 	cfg.Store.Subscribe(t.onChange)
-	cfg.Mesh.Handle(kindDetour, func(_ context.Context, from mesh.ID, payload []byte) ([]byte, error) {
+	cfg.Mesh.Handle(kindDetour, func(_ context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
 		packets, err := splitDetour(payload)
 		cfg.Engine.FromDetour(from, packets)
 		return nil, err
@@ -181,7 +181,7 @@ func (t *Trunks) start(ctx context.Context, g *errgroup.Group, id cluster.Gatewa
 	used := make(chan struct{}, 1)
 	d := newDetour(func(ctx context.Context, batch []byte) error {
 		loop.Wake(used)
-		_, err := t.cfg.Mesh.Call(ctx, mesh.ID(id), kindDetour, batch)
+		_, err := t.cfg.Mesh.Call(ctx, mesh.GatewayID(id), kindDetour, batch)
 		return err
 	})
 	g.Go(func() error { d.run(ctx); return nil })

@@ -30,7 +30,7 @@ func (s *Service) ownProblems(r *Running) []api.Check {
 	return slices.DeleteFunc(all, func(c api.Check) bool { return c.Result == api.OK })
 }
 
-func (s *Service) onProblems(context.Context, mesh.ID, []byte) ([]byte, error) {
+func (s *Service) onProblems(context.Context, mesh.GatewayID, []byte) ([]byte, error) {
 	r, err := s.started()
 	if err != nil {
 		return nil, err

@@ -99,7 +99,7 @@ func (s *Service) malformedCounts(ctx context.Context, r *Running) map[cluster.G
 	return counts
 }
 
-func (s *Service) onMalformed(context.Context, mesh.ID, []byte) ([]byte, error) {
+func (s *Service) onMalformed(context.Context, mesh.GatewayID, []byte) ([]byte, error) {
 	r, err := s.started()
 	if err != nil {
 		return nil, err

@@ -94,7 +94,7 @@ func (s *Service) checkGateways(r *Running, seen []discovery.Gateway) (all []api
 
 // checkRelays reports the gateways that this one reaches only through another.
 func (s *Service) checkRelays(r *Running) []api.Check {
-	name := func(id mesh.ID) string {
+	name := func(id mesh.GatewayID) string {
 		if g, err := s.store.Gateway(cluster.GatewayID(id)); err == nil {
 			return g.Name
 		}
@@ -102,7 +102,7 @@ func (s *Service) checkRelays(r *Running) []api.Check {
 	}
 	var relayed []string
 	for _, m := range r.Mesh.Members() {
-		if m.Relay != (mesh.ID{}) {
+		if m.Relay != (mesh.GatewayID{}) {
 			relayed = append(relayed, fmt.Sprintf("%s at %s (relayed by %s)", name(m.ID), m.Addr, name(m.Relay)))
 		}
 	}
@@ -116,7 +116,7 @@ func (s *Service) checkRelays(r *Running) []api.Check {
 }
 
 // departed reports whether a gateway is known to be a member no longer. Nothing about it is a fault of this cluster.
-func (s *Service) departed(id mesh.ID) bool {
+func (s *Service) departed(id mesh.GatewayID) bool {
 	gone, err := s.store.Departed(cluster.GatewayID(id))
 	return gone && err == nil
 }
@@ -130,7 +130,7 @@ func (s *Service) checkReach(ctx context.Context, r *Running) []api.Check {
 	asked := 0
 	var failed []string
 	for _, m := range r.Mesh.Members() {
-		if !m.Linked || m.Relay != (mesh.ID{}) || asked == maxReachAsked { // checkRelays reports the relayed
+		if !m.Linked || m.Relay != (mesh.GatewayID{}) || asked == maxReachAsked { // checkRelays reports the relayed
 			continue
 		}
 		answer, err := r.Mesh.Call(ctx, m.ID, kindReach, []byte(r.Mesh.Addr().String()))
@@ -207,7 +207,7 @@ func (s *Service) probe(ctx context.Context, public string) {
 
 // onReach tries to connect to the mesh of the peer that asks. It accepts only addresses that the peer is known to have:
 // otherwise a peer could use this gateway to scan ports.
-func (s *Service) onReach(ctx context.Context, from mesh.ID, payload []byte) ([]byte, error) {
+func (s *Service) onReach(ctx context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
 	r, err := s.started()
 	if err != nil {
 		return nil, err
@@ -358,7 +358,7 @@ func (s *Service) checkLAN(ctx context.Context) (seen []discovery.Gateway, all [
 		multicast.Hint = "gateways are not found by --key alone; give them --join"
 		return nil, []api.Check{multicast}
 	}
-	own, others, foreign := false, map[mesh.ID]bool{}, map[netip.AddrPort]bool{}
+	own, others, foreign := false, map[mesh.GatewayID]bool{}, map[netip.AddrPort]bool{}
 	var duplicates []string
 	for _, g := range seen {
 		_, admitted, err := s.store.Admitted(cluster.GatewayID(g.ID))

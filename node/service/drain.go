@@ -71,7 +71,7 @@ func drainPeer(ctx context.Context, peers *mesh.Mesh, g cluster.Gateway, undo bo
 	if err != nil {
 		return api.Drained{}, err
 	}
-	answer, err := peers.Call(ctx, mesh.ID(g.Node), kindDrain, request)
+	answer, err := peers.Call(ctx, mesh.GatewayID(g.Node), kindDrain, request)
 	var reply drainReply
 	if err == nil {
 		err = json.Unmarshal(answer, &reply)
@@ -88,7 +88,7 @@ func drainPeer(ctx context.Context, peers *mesh.Mesh, g cluster.Gateway, undo bo
 	return reply.Drained, nil
 }
 
-func (s *Service) onDrain(ctx context.Context, _ mesh.ID, payload []byte) ([]byte, error) {
+func (s *Service) onDrain(ctx context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
 	var q drainRequest
 	if json.Unmarshal(payload, &q) != nil {
 		return nil, errors.New("malformed request to drain")

@@ -111,7 +111,7 @@ func (s *Service) peerMetrics(r *Running, losses map[cluster.GatewayID]uint64) (
 			p.Lag = max(time.Since(replicas[i].Since), 0).Truncate(time.Second) // as exact as Since is
 		}
 		if i := slices.IndexFunc(members, func(m mesh.Member) bool { return cluster.GatewayID(m.ID) == id }); i >= 0 {
-			p.Up, p.RTT, p.Relayed = members[i].Status == mesh.Alive, members[i].RTT, members[i].Relay != mesh.ID{}
+			p.Up, p.RTT, p.Relayed = members[i].Status == mesh.Alive, members[i].RTT, members[i].Relay != mesh.GatewayID{}
 		}
 		all = append(all, p)
 	}

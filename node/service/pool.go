@@ -32,7 +32,7 @@ func (s *Service) checkNewPool(ctx context.Context, prefix string) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, poolWait)
 	defer cancel()
-	answer, err := s.onPool(ctx, mesh.ID(s.self), []byte(prefix))
+	answer, err := s.onPool(ctx, mesh.GatewayID(s.self), []byte(prefix))
 	if err != nil {
 		return err
 	}
@@ -49,7 +49,7 @@ func (s *Service) checkNewPool(ctx context.Context, prefix string) error {
 	return g.Wait()
 }
 
-func (s *Service) onPool(_ context.Context, _ mesh.ID, payload []byte) ([]byte, error) {
+func (s *Service) onPool(_ context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
 	r, err := s.started()
 	if err != nil {
 		return nil, err

@@ -138,7 +138,7 @@ type Service struct {
 	metrics   cached[[]byte]
 	conflicts cached[conflictIndex]
 	stats     polled[session.Stats]
-	problems  sync.Map // mesh.ID to *polled[[]api.Check]
+	problems  sync.Map // mesh.GatewayID to *polled[[]api.Check]
 }
 
 var _ api.WebService = (*Service)(nil)

@@ -96,7 +96,7 @@ func (m *Manager) OnStale(d vpn.Device, clock time.Time) {
 	}
 	a := Alarm{Device: d.Key, Problem: api.ClockWentBack, Received: cluster.Received{Reset: d.ClockReset, Timestamp: d.Received}}
 	if row, owned := m.table.Owner(d.Key); owned && row.Owner != m.self && m.peers.isAlive(row.Owner) {
-		m.sendAlarm(mesh.ID(row.Owner), kindLockout, a)
+		m.sendAlarm(mesh.GatewayID(row.Owner), kindLockout, a)
 		return
 	}
 	m.announceIfSilent(a)
@@ -131,7 +131,7 @@ func (m *Manager) announceAlarm(a Alarm) {
 	}
 }
 
-func (m *Manager) sendAlarm(to mesh.ID, kind string, a Alarm) {
+func (m *Manager) sendAlarm(to mesh.GatewayID, kind string, a Alarm) {
 	b, err := cbor.Marshal(a)
 	if err == nil {
 		err = m.mesh.Send(to, kind, b)
@@ -142,7 +142,7 @@ func (m *Manager) sendAlarm(to mesh.ID, kind string, a Alarm) {
 }
 
 func alarmHandler(f func(Alarm)) mesh.Handler {
-	return func(_ context.Context, _ mesh.ID, payload []byte) ([]byte, error) {
+	return func(_ context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
 		a, err := decodeAlarm(payload)
 		if err == nil {
 			f(a)

@@ -140,14 +140,14 @@ func (m *Manager) announceChannels() {
 	for proxy, requests := range q.waiting {
 		for batch := range slices.Chunk(requests, maxChannelRequests) {
 			if b, err := cbor.Marshal(batch); err == nil {
-				_ = m.mesh.Send(mesh.ID(proxy), kindChannels, b) // if it is lost, the device's next message comes over the mesh
+				_ = m.mesh.Send(mesh.GatewayID(proxy), kindChannels, b) // if it is lost, the device's next message comes over the mesh
 			}
 		}
 	}
 	q.waiting = nil
 }
 
-func (m *Manager) onChannels(_ context.Context, from mesh.ID, payload []byte) ([]byte, error) {
+func (m *Manager) onChannels(_ context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
 	requests, err := decodeChannelRequests(payload)
 	for _, r := range requests {
 		m.openChannel(vpn.Channel{Device: r.Device, Addr: r.Addr, Local: r.Local, Partner: from, AtProxy: true}, r.Number)

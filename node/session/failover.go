@@ -441,7 +441,7 @@ func (m *Manager) keepaliveAll() {
 // isLinked reports whether there is a link to a gateway right now, which is known before the mesh event arrives.
 func (m *Manager) isLinked(id cluster.GatewayID) bool {
 	return slices.ContainsFunc(m.mesh.Members(), func(member mesh.Member) bool {
-		return member.ID == mesh.ID(id) && member.Linked
+		return member.ID == mesh.GatewayID(id) && member.Linked
 	})
 }
 

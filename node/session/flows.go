@@ -41,7 +41,7 @@ func (m *Manager) copyFlows(ctx context.Context, to successor, devices ...cluste
 	err := m.engine.ExportFlows(to.incarnation, flowChunk, func(chunk []byte) error {
 		ctx, cancel := context.WithTimeout(ctx, transferTimeout)
 		defer cancel()
-		_, err := m.mesh.Call(ctx, mesh.ID(to.Node), kindFlows, chunk)
+		_, err := m.mesh.Call(ctx, mesh.GatewayID(to.Node), kindFlows, chunk)
 		return err
 	}, devices...)
 	if err != nil {
@@ -61,6 +61,6 @@ func (m *Manager) lastFlows(to successor, devices []cluster.Key) (first []byte) 
 	return first
 }
 
-func (m *Manager) onFlows(_ context.Context, _ mesh.ID, payload []byte) ([]byte, error) {
+func (m *Manager) onFlows(_ context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
 	return nil, m.engine.ImportFlows(payload)
 }

@@ -134,11 +134,11 @@ func (m *Manager) Forward(k vpn.Key, packet []byte) { m.forwarder.forward(k, pac
 // sendPacket sends a packet to the gateway of its device. It is lost if the queue is full, as in a router.
 func (m *Manager) sendPacket(to cluster.GatewayID, k cluster.Key, packet []byte) {
 	b := append(make([]byte, 0, len(k)+len(packet)), k[:]...)
-	_ = m.mesh.Send(mesh.ID(to), kindPacket, append(b, packet...))
+	_ = m.mesh.Send(mesh.GatewayID(to), kindPacket, append(b, packet...))
 }
 
 // onPacket sends a forwarded packet to its device.
-func (m *Manager) onPacket(_ context.Context, _ mesh.ID, payload []byte) ([]byte, error) {
+func (m *Manager) onPacket(_ context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
 	var k cluster.Key
 	if len(payload) <= len(k) {
 		return nil, errors.New("not a packet")
@@ -165,7 +165,7 @@ func (m *Manager) onStillHeard(k cluster.Key) {
 	if do == askSuccessorToRetry {
 		at := m.engine.RouteOf(k)
 		if b, err := cbor.Marshal(rowRoute{at.Addr, at.Local, at.Proxy}); err == nil {
-			_ = m.mesh.Send(mesh.ID(to), kindKeepaliveRequest, append(k[:], b...)) // if it is lost, the device is heard again
+			_ = m.mesh.Send(mesh.GatewayID(to), kindKeepaliveRequest, append(k[:], b...)) // if it is lost, the device is heard again
 		}
 	} else if is == transferred && do == rehandshake {
 		m.transferFailed(k)
@@ -175,7 +175,7 @@ func (m *Manager) onStillHeard(k cluster.Key) {
 
 // onKeepaliveRequest sends a keepalive to a device that still sends to its previous gateway. If the device has moved
 // since the transfer, it is called at its new address.
-func (m *Manager) onKeepaliveRequest(_ context.Context, from mesh.ID, payload []byte) ([]byte, error) {
+func (m *Manager) onKeepaliveRequest(_ context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
 	var k cluster.Key
 	var at rowRoute
 	if len(payload) <= len(k) || cbor.Unmarshal(payload[len(k):], &at) != nil || !zoneless(at.Endpoint, at.Local) {

@@ -204,7 +204,7 @@ func (m *Manager) haveCalled(row placement.Session) {
 func (m *Manager) askToCall(caller cluster.GatewayID, k cluster.Key) {
 	if caller == m.self {
 		m.call(k, m.self)
-	} else if m.mesh.Send(mesh.ID(caller), kindCall, k[:]) == nil { // if not, the device knocks again
+	} else if m.mesh.Send(mesh.GatewayID(caller), kindCall, k[:]) == nil { // if not, the device knocks again
 		m.peers.countSteered(caller, m.now())
 	}
 }
@@ -246,7 +246,7 @@ func (m *Manager) callAtNextPath(own placement.Session) {
 	}
 }
 
-func (m *Manager) onCall(_ context.Context, from mesh.ID, payload []byte) ([]byte, error) {
+func (m *Manager) onCall(_ context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
 	if len(payload) != len(cluster.Key{}) {
 		return nil, errors.New("not a device")
 	}

@@ -130,7 +130,7 @@ func New(cfg Config) *Manager {
 		rowWritten:   make(chan struct{}, 1),
 		ownership:    map[cluster.Key]ownership{},
 		endpoints:    newEndpointIndex(),
-		partition:    partitionWatch{probe: make(chan struct{}, 1), ask: make(chan []mesh.ID, 1)},
+		partition:    partitionWatch{probe: make(chan struct{}, 1), ask: make(chan []mesh.GatewayID, 1)},
 		invited:      map[cluster.Key]rowRoute{},
 		lingering:    map[cluster.Key]bool{},
 		claims:       map[cluster.Key]time.Time{},

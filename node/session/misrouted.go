@@ -144,7 +144,7 @@ func (m *Manager) routeMisrouted(p misroutedPacket, now time.Time) {
 	case m.peers.isAlive(owner.Owner) || m.isLinked(owner.Owner):
 		b, err := cbor.Marshal(datagram{p.from, p.message, p.local})
 		if err == nil {
-			_ = m.mesh.Send(mesh.ID(owner.Owner), kindDatagram, b) // lost if the queue is full, as in a router
+			_ = m.mesh.Send(mesh.GatewayID(owner.Owner), kindDatagram, b) // lost if the queue is full, as in a router
 		}
 	case m.engine.HasImport(owner.Device) && m.misrouted.mayInitiate(owner.Device, 0, now):
 		m.takeOver([]placement.Session{owner}, api.MoveFailover)
@@ -178,7 +178,7 @@ func (m *Manager) rehandshakeAt(from netip.AddrPort, now time.Time) {
 }
 
 // onDatagram opens a transport message that a device sent to another gateway.
-func (m *Manager) onDatagram(_ context.Context, from mesh.ID, payload []byte) ([]byte, error) {
+func (m *Manager) onDatagram(_ context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
 	d, err := decodeDatagram(payload)
 	if err != nil {
 		return nil, err

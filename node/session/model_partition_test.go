@@ -65,7 +65,7 @@ func (m *model) deafen(b int) {
 
 func (g *modelGateway) members() (all []mesh.Member) {
 	for i, o := range g.m.gws {
-		member := mesh.Member{ID: mesh.ID(o.node), Key: []byte{1}, Status: mesh.Alive, Linked: g.linkedTo(i), Synced: true}
+		member := mesh.Member{ID: mesh.GatewayID(o.node), Key: []byte{1}, Status: mesh.Alive, Linked: g.linkedTo(i), Synced: true}
 		if g.fallen[i] {
 			member.Status, member.Since, member.Exited = mesh.Failed, modelTime(g.watch.fell[i]), g.watch.exited[i]
 		}
@@ -89,7 +89,7 @@ func (g *modelGateway) assess() {
 	if was == onTrial {
 		g.advanceTrial(now.Sub(w.since))
 	}
-	w.observe(mesh.ID(g.node), g.members(), nil, w.device, w.called, now)
+	w.observe(mesh.GatewayID(g.node), g.members(), nil, w.device, w.called, now)
 	w.device, w.called = false, false
 	if w.reach != was {
 		w.tried = false

@@ -231,7 +231,7 @@ func (m *Manager) reportArrivals() {
 	}
 }
 
-func (m *Manager) onMoves(_ context.Context, _ mesh.ID, payload []byte) ([]byte, error) {
+func (m *Manager) onMoves(_ context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
 	told, err := decodeArrivals(payload)
 	m.moves.merge(told)
 	return nil, err

@@ -43,10 +43,10 @@ type sides struct {
 func (s sides) doubts() bool { return s.anyLost && (s.yields || !s.hearsPeer) }
 
 // replies is what other gateways have lately said through their trunks. It has no vpn.NoReply.
-type replies map[mesh.ID]vpn.Liveness
+type replies map[mesh.GatewayID]vpn.Liveness
 
 // sidesOf returns the sides and the lost gateways. Those that were lost before remain so until they have synced.
-func sidesOf(self mesh.ID, members []mesh.Member, before []mesh.ID, replied replies) (s sides, lost []mesh.ID) {
+func sidesOf(self mesh.GatewayID, members []mesh.Member, before []mesh.GatewayID, replied replies) (s sides, lost []mesh.GatewayID) {
 	var last time.Time
 	for _, m := range members {
 		failed := m.Status == mesh.Failed && m.Key != nil && (!m.Exited || !m.Stopped && replied[m.ID] != vpn.NoReply) // a firewall may reject
@@ -60,7 +60,7 @@ func sidesOf(self mesh.ID, members []mesh.Member, before []mesh.ID, replied repl
 	if len(lost) == 0 {
 		return sides{}, nil
 	}
-	here, there := []mesh.ID{self}, []mesh.ID(nil)
+	here, there := []mesh.GatewayID{self}, []mesh.GatewayID(nil)
 	for _, m := range members {
 		switch isLost := slices.Contains(lost, m.ID); {
 		case !isLost && m.Linked && m.HeartbeatAge < heardWithin:
@@ -70,8 +70,8 @@ func sidesOf(self mesh.ID, members []mesh.Member, before []mesh.ID, replied repl
 		}
 	}
 	s = sides{anyLost: true, hearsPeer: len(here) > 1, outnumbered: len(there) > len(here)}
-	lowest := slices.MinFunc(here, mesh.ID.Compare)
-	s.yields = s.outnumbered || len(there) == len(here) && slices.MinFunc(there, mesh.ID.Compare).Compare(lowest) < 0
+	lowest := slices.MinFunc(here, mesh.GatewayID.Compare)
+	s.yields = s.outnumbered || len(there) == len(here) && slices.MinFunc(there, mesh.GatewayID.Compare).Compare(lowest) < 0
 	for _, id := range there {
 		s.overtaken = s.overtaken || replied[id] == vpn.TakingOver
 		s.defers = s.defers || s.yields && (s.overtaken || replied[id] == vpn.Serving && id.Compare(lowest) < 0)
@@ -80,7 +80,7 @@ func sidesOf(self mesh.ID, members []mesh.Member, before []mesh.ID, replied repl
 }
 
 // silentPeers returns the peers that are not given up yet, if no peer at all is heard.
-func silentPeers(members []mesh.Member, now time.Time) (silent []mesh.ID) {
+func silentPeers(members []mesh.Member, now time.Time) (silent []mesh.GatewayID) {
 	for _, m := range members {
 		if m.Linked && m.HeartbeatAge < heardWithin {
 			return nil
@@ -95,22 +95,22 @@ func silentPeers(members []mesh.Member, now time.Time) (silent []mesh.ID) {
 type partition struct {
 	isolation
 	sides
-	lost     []mesh.ID
-	replying []mesh.ID   // those of lost that are alive, as far as this gateway has asked
-	toAsk    []mesh.ID   // through their trunks
-	asking   time.Time   // since when they are asked each askInterval; zero: they are not
-	trial    trialResult // for the next observation
-	changed  time.Time   // when a gateway last entered or left lost or replying
-	failed   time.Time   // latest failure of a gateway that is still away, lost or exited; zero: none is away
-	network  time.Time   // see signs
-	pinned   bool        // see signs
+	lost     []mesh.GatewayID
+	replying []mesh.GatewayID // those of lost that are alive, as far as this gateway has asked
+	toAsk    []mesh.GatewayID // through their trunks
+	asking   time.Time        // since when they are asked each askInterval; zero: they are not
+	trial    trialResult      // for the next observation
+	changed  time.Time        // when a gateway last entered or left lost or replying
+	failed   time.Time        // latest failure of a gateway that is still away, lost or exited; zero: none is away
+	network  time.Time        // see signs
+	pinned   bool             // see signs
 
 	started time.Time // this process
 	peers   int       // that the store listed then
 }
 
 // observe takes the members of the mesh and their replies, and whether a device was heard or called since the last time.
-func (p *partition) observe(self mesh.ID, members []mesh.Member, replied replies, device, called bool, now time.Time) {
+func (p *partition) observe(self mesh.GatewayID, members []mesh.Member, replied replies, device, called bool, now time.Time) {
 	before, wasReplying := p.lost, p.replying
 	p.sides, p.lost = sidesOf(self, members, before, replied)
 	s := signs{sides: p.sides, device: device, called: called, network: p.network, pinned: p.pinned, trial: p.trial}
@@ -122,8 +122,8 @@ func (p *partition) observe(self mesh.ID, members []mesh.Member, replied replies
 		}
 	}
 	s.asked = !p.asking.IsZero() && now.Sub(p.asking) >= askTime+3*rtt
-	s.lostMore = slices.ContainsFunc(p.lost, func(id mesh.ID) bool { return !slices.Contains(before, id) })
-	s.lostFewer = slices.ContainsFunc(before, func(id mesh.ID) bool { return !slices.Contains(p.lost, id) })
+	s.lostMore = slices.ContainsFunc(p.lost, func(id mesh.GatewayID) bool { return !slices.Contains(before, id) })
+	s.lostFewer = slices.ContainsFunc(before, func(id mesh.GatewayID) bool { return !slices.Contains(p.lost, id) })
 	if s.lostMore || s.lostFewer || len(p.replying) != len(wasReplying) {
 		p.changed = now
 	}
@@ -141,7 +141,7 @@ func (p *partition) observe(self mesh.ID, members []mesh.Member, replied replies
 }
 
 // planAsking decides whom to ask. A gateway that hears nobody begins before it has lost anybody, so that it loses no time.
-func (p *partition) planAsking(silent []mesh.ID, now time.Time) {
+func (p *partition) planAsking(silent []mesh.GatewayID, now time.Time) {
 	p.toAsk = silent
 	if p.doubts() {
 		p.toAsk = slices.Concat(silent, p.lost)
@@ -154,10 +154,12 @@ func (p *partition) planAsking(silent []mesh.ID, now time.Time) {
 	}
 }
 
-func (p *partition) isLost(id cluster.GatewayID) bool { return slices.Contains(p.lost, mesh.ID(id)) }
+func (p *partition) isLost(id cluster.GatewayID) bool {
+	return slices.Contains(p.lost, mesh.GatewayID(id))
+}
 
 func (p *partition) replies(id cluster.GatewayID) bool {
-	return slices.Contains(p.replying, mesh.ID(id))
+	return slices.Contains(p.replying, mesh.GatewayID(id))
 }
 
 // othersLive reports whether lost gateways are known to serve their devices.
@@ -175,8 +177,8 @@ func (p *partition) holdsBackCaller(owner cluster.GatewayID) bool {
 
 // partitionWatch keeps the partition up to date.
 type partitionWatch struct {
-	probe chan struct{}  // capacity 1
-	ask   chan []mesh.ID // capacity 1
+	probe chan struct{}         // capacity 1
+	ask   chan []mesh.GatewayID // capacity 1
 
 	calledUnbalanced atomic.Bool // since the last observation, see noteCall
 
@@ -200,7 +202,7 @@ func (m *Manager) assess() partition {
 	heard := w.knocked || received != w.received || unknown != w.unknown && before.reach != listening
 	members := m.mesh.Members()
 	called := w.calledUnbalanced.Swap(false) || c.InitiationsSent != w.sent && len(m.balancers.all()) == 0
-	w.now.observe(mesh.ID(m.self), members, m.repliesOf(members), heard, called, now)
+	w.now.observe(mesh.GatewayID(m.self), members, m.repliesOf(members), heard, called, now)
 	w.received, w.unknown, w.sent, w.knocked = received, unknown, c.InitiationsSent, false
 
 	m.engine.DeferRenewals(w.now.yields)
@@ -310,7 +312,7 @@ func (m *Manager) renewLease(until time.Time) {
 
 // Outnumbered reports whether this gateway has just lost more gateways than it hears, itself included. It does not block.
 func (m *Manager) Outnumbered() bool {
-	s, _ := sidesOf(mesh.ID(m.self), m.mesh.Members(), nil, nil)
+	s, _ := sidesOf(mesh.GatewayID(m.self), m.mesh.Members(), nil, nil)
 	return s.outnumbered
 }
 

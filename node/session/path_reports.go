@@ -198,7 +198,7 @@ func (m *Manager) reportPaths(ctx context.Context, to cluster.GatewayID, b pathB
 		if err != nil {
 			return err
 		}
-		answer, err := m.mesh.Call(ctx, mesh.ID(to), kindPaths, payload)
+		answer, err := m.mesh.Call(ctx, mesh.GatewayID(to), kindPaths, payload)
 		if err == nil && r.Restarted {
 			err = m.resumePaths(answer)
 		}
@@ -210,7 +210,7 @@ func (m *Manager) reportPaths(ctx context.Context, to cluster.GatewayID, b pathB
 }
 
 // onPathReport records the paths of another gateway.
-func (m *Manager) onPathReport(_ context.Context, from mesh.ID, payload []byte) ([]byte, error) {
+func (m *Manager) onPathReport(_ context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
 	r, err := decodePathReport(payload)
 	if err != nil {
 		return nil, err

@@ -61,9 +61,9 @@ func TestFormerPathsExpire(t *testing.T) {
 	for _, n := range []cluster.GatewayID{m.self, away, back} {
 		m.setPath(k, n, netip.MustParseAddrPort("192.0.2.1:1"))
 	}
-	m.reports.onMeshEvent(mesh.Event{Kind: mesh.Down, Member: mesh.Member{ID: mesh.ID(away)}}, then)
-	m.reports.onMeshEvent(mesh.Event{Kind: mesh.Down, Member: mesh.Member{ID: mesh.ID(back)}}, then)
-	m.reports.onMeshEvent(mesh.Event{Kind: mesh.Up, Member: mesh.Member{ID: mesh.ID(back)}}, then)
+	m.reports.onMeshEvent(mesh.Event{Kind: mesh.Down, Member: mesh.Member{ID: mesh.GatewayID(away)}}, then)
+	m.reports.onMeshEvent(mesh.Event{Kind: mesh.Down, Member: mesh.Member{ID: mesh.GatewayID(back)}}, then)
+	m.reports.onMeshEvent(mesh.Event{Kind: mesh.Up, Member: mesh.Member{ID: mesh.GatewayID(back)}}, then)
 	if m.expireFormerPaths(); !slices.Equal(m.paths.gateways(k), []cluster.GatewayID{back}) {
 		t.Errorf("paths of %v are left, want only that of %v", m.paths.gateways(k), back)
 	}
@@ -86,11 +86,11 @@ func FuzzPathReport(f *testing.F) {
 	f.Add(seed)
 	m := pathManager(f)
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if _, err := m.onPathReport(t.Context(), mesh.ID{2}, b); err != nil {
+		if _, err := m.onPathReport(t.Context(), mesh.GatewayID{2}, b); err != nil {
 			return
 		}
 		had := len(m.paths.devices)
-		answer, _ := m.onPathReport(t.Context(), mesh.ID{2}, empty)
+		answer, _ := m.onPathReport(t.Context(), mesh.GatewayID{2}, empty)
 		if former, err := decodePathReport(answer); err != nil || len(former.Paths) != had || len(m.paths.devices) > 0 {
 			t.Errorf("of %d paths %d came back and %d are left: %v", had, len(former.Paths), len(m.paths.devices), err)
 		}

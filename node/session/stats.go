@@ -200,7 +200,7 @@ func (m *Manager) Stats(ctx context.Context, devices ...cluster.Key) Stats {
 }
 
 // requestStats collects the pages of one gateway.
-func (m *Manager) requestStats(ctx context.Context, id mesh.ID, devices []cluster.Key) (all []sessionStats, err error) {
+func (m *Manager) requestStats(ctx context.Context, id mesh.GatewayID, devices []cluster.Key) (all []sessionStats, err error) {
 	var after [32]byte
 	for {
 		request := slices.Clone(after[:])
@@ -227,7 +227,7 @@ func (m *Manager) requestStats(ctx context.Context, id mesh.ID, devices []cluste
 	}
 }
 
-func (m *Manager) onStatsRequest(_ context.Context, _ mesh.ID, payload []byte) ([]byte, error) {
+func (m *Manager) onStatsRequest(_ context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
 	const size = len(cluster.Key{})
 	if len(payload) == 0 || len(payload)%size != 0 {
 		return nil, errors.New("no key given")

@@ -331,7 +331,7 @@ func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool
 		m.count.add(&m.count.AnsweredHere)
 		return true
 	}
-	err := m.sendInitiation(mesh.ID(d.gateway), steeredInitiation{
+	err := m.sendInitiation(mesh.GatewayID(d.gateway), steeredInitiation{
 		From: from, Initiation: initiation, Device: device, Local: route.Local, Channel: m.offerChannel(device, route, d.gateway),
 	})
 	if err != nil {
@@ -349,7 +349,7 @@ func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool
 }
 
 // sendInitiation does not block.
-func (m *Manager) sendInitiation(to mesh.ID, i steeredInitiation) error {
+func (m *Manager) sendInitiation(to mesh.GatewayID, i steeredInitiation) error {
 	i.Load = m.engine.Count() + m.arriving()
 	b, err := cbor.Marshal(i)
 	if err != nil {
@@ -359,7 +359,7 @@ func (m *Manager) sendInitiation(to mesh.ID, i steeredInitiation) error {
 }
 
 // onInitiation answers an initiation that another gateway passed on, or returns it.
-func (m *Manager) onInitiation(_ context.Context, from mesh.ID, payload []byte) ([]byte, error) {
+func (m *Manager) onInitiation(_ context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
 	var i steeredInitiation
 	if err := cbor.Unmarshal(payload, &i); err != nil || !i.valid() {
 		return nil, errors.New("not an initiation")

@@ -70,7 +70,7 @@ func (m *Manager) requestTransfer(ctx context.Context, to cluster.GatewayID, r t
 		return nil, err
 	}
 	defer clear(b) // it has secrets
-	answer, err := m.mesh.Call(ctx, mesh.ID(to), kindTransfer, b)
+	answer, err := m.mesh.Call(ctx, mesh.GatewayID(to), kindTransfer, b)
 	if err != nil {
 		return nil, err
 	}
@@ -85,7 +85,7 @@ func (m *Manager) requestTransfer(ctx context.Context, to cluster.GatewayID, r t
 }
 
 // onTransfer keeps the sessions that another gateway copies here, and takes over those that it transfers for good.
-func (m *Manager) onTransfer(_ context.Context, from mesh.ID, payload []byte) ([]byte, error) {
+func (m *Manager) onTransfer(_ context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
 	defer clear(payload)
 	r, err := decodeTransfer(payload)
 	if err != nil {

@@ -47,7 +47,7 @@ func (m *Manager) firstSuccessor(row placement.Session) cluster.GatewayID {
 // the mesh is cut it never does, and a claim would interrupt a working session when the cut heals.
 func (m *Manager) awaitsHolder(row placement.Session, p partition) bool {
 	v, _ := m.cfg.Virtual.Lookup(row.Local)
-	if !v.Holder.IsZero() || len(v.Next) == 0 || p.outnumbered || !slices.Contains(p.lost, mesh.ID(row.Owner)) {
+	if !v.Holder.IsZero() || len(v.Next) == 0 || p.outnumbered || !slices.Contains(p.lost, mesh.GatewayID(row.Owner)) {
 		return false
 	}
 	return row.Roaming.IgnoresPaths() || !slices.ContainsFunc(m.OpenPaths(row.Device), m.lives)

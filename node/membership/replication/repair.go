@@ -51,7 +51,7 @@ func (m *Monitor) Repair(ctx context.Context, peer cluster.GatewayID) (r api.Res
 	if r.Buckets, r.Received, err = m.fetch(ctx, peer); err != nil {
 		return r, err
 	}
-	b, err := m.cfg.Mesh.Call(ctx, mesh.ID(peer), kindRepair, nil)
+	b, err := m.cfg.Mesh.Call(ctx, mesh.GatewayID(peer), kindRepair, nil)
 	if err == nil {
 		err = cbor.Unmarshal(b, &r.Sent)
 	}
@@ -68,7 +68,7 @@ func (m *Monitor) fetch(ctx context.Context, peer cluster.GatewayID) (differ, ch
 		return 0, 0, errRunning
 	}
 	defer m.repairing.Unlock()
-	b, err := m.cfg.Mesh.Call(ctx, mesh.ID(peer), kindBuckets, nil)
+	b, err := m.cfg.Mesh.Call(ctx, mesh.GatewayID(peer), kindBuckets, nil)
 	if err != nil {
 		return 0, 0, err
 	}
@@ -82,7 +82,7 @@ func (m *Monitor) fetch(ctx context.Context, peer cluster.GatewayID) (differ, ch
 	}
 	buckets := ours.Diff(&theirs)
 	for after := []byte(nil); len(buckets) > 0; {
-		b, err := m.cfg.Mesh.Call(ctx, mesh.ID(peer), kindPage, encode(pageRequest{buckets, after}))
+		b, err := m.cfg.Mesh.Call(ctx, mesh.GatewayID(peer), kindPage, encode(pageRequest{buckets, after}))
 		if err != nil {
 			return 0, 0, err
 		}
@@ -128,7 +128,7 @@ func (m *Monitor) Handlers() map[string]mesh.Handler {
 	return map[string]mesh.Handler{kindBuckets: m.onBuckets, kindPage: m.onPage, kindRepair: m.onRepair}
 }
 
-func (m *Monitor) onBuckets(context.Context, mesh.ID, []byte) ([]byte, error) {
+func (m *Monitor) onBuckets(context.Context, mesh.GatewayID, []byte) ([]byte, error) {
 	b, err := m.cfg.Store.BucketHashes()
 	if err != nil {
 		return nil, err
@@ -136,7 +136,7 @@ func (m *Monitor) onBuckets(context.Context, mesh.ID, []byte) ([]byte, error) {
 	return encode(b[:]), nil
 }
 
-func (m *Monitor) onPage(_ context.Context, _ mesh.ID, body []byte) ([]byte, error) {
+func (m *Monitor) onPage(_ context.Context, _ mesh.GatewayID, body []byte) ([]byte, error) {
 	var of pageRequest
 	if err := cbor.Unmarshal(body, &of); err != nil || len(of.Buckets) > len(cluster.BucketHashes{}) || len(of.After) > maxCursor {
 		return nil, errMalformed
@@ -148,7 +148,7 @@ func (m *Monitor) onPage(_ context.Context, _ mesh.ID, body []byte) ([]byte, err
 	return encode(page{part, next}), nil
 }
 
-func (m *Monitor) onRepair(ctx context.Context, from mesh.ID, _ []byte) ([]byte, error) {
+func (m *Monitor) onRepair(ctx context.Context, from mesh.GatewayID, _ []byte) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, repairTimeout)
 	defer cancel()
 	_, changed, err := m.fetch(ctx, cluster.GatewayID(from))

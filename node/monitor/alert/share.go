@@ -167,7 +167,7 @@ func (m *Manager) share(ctx context.Context, tasks *sync.WaitGroup, next *alarmC
 func (m *Manager) call(ctx context.Context, to cluster.GatewayID, p *peer, u update, ids []string) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	b, err := m.cfg.Call(ctx, mesh.ID(to), Kind, encode(u))
+	b, err := m.cfg.Call(ctx, mesh.GatewayID(to), Kind, encode(u))
 	if err == nil {
 		u, _, err = decodeUpdate(b)
 	}
@@ -186,7 +186,7 @@ func (m *Manager) call(ctx context.Context, to cluster.GatewayID, p *peer, u upd
 }
 
 // OnCall is the mesh.Handler of Kind.
-func (m *Manager) OnCall(_ context.Context, from mesh.ID, payload []byte) ([]byte, error) {
+func (m *Manager) OnCall(_ context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
 	u, entries, err := decodeUpdate(payload)
 	if err != nil {
 		return nil, err

@@ -50,8 +50,8 @@ type Collector struct {
 	cfg        Config
 	collecting sync.Mutex // held during Collect
 
-	mu      sync.Mutex           // guards offered
-	offered map[mesh.ID]*offered // by who fetches it
+	mu      sync.Mutex                  // guards offered
+	offered map[mesh.GatewayID]*offered // by who fetches it
 }
 
 // offered is a report that another gateway fetches.
@@ -61,7 +61,7 @@ type offered struct {
 }
 
 // New returns a Collector.
-func New(cfg Config) *Collector { return &Collector{cfg: cfg, offered: map[mesh.ID]*offered{}} }
+func New(cfg Config) *Collector { return &Collector{cfg: cfg, offered: map[mesh.GatewayID]*offered{}} }
 
 // Collect returns the archive of gateways. One that does not report is named in it. There is one collection at a time.
 func (c *Collector) Collect(ctx context.Context, gateways []Gateway, keepNames bool) (api.Archive, error) {
@@ -119,7 +119,7 @@ func fetch(ctx context.Context, g Gateway, o options) (report []byte, err error)
 }
 
 // Handle is the [mesh.Handler] of Kind. It keeps one report for each gateway, until that has all of it or has given up.
-func (c *Collector) Handle(ctx context.Context, from mesh.ID, payload []byte) ([]byte, error) {
+func (c *Collector) Handle(ctx context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
 	var q request
 	if json.Unmarshal(payload, &q) != nil || q.Offset < 0 {
 		return nil, errors.New("not a request for diagnostics")
@@ -143,7 +143,7 @@ func (c *Collector) Handle(ctx context.Context, from mesh.ID, payload []byte) ([
 }
 
 // offer makes the report for a gateway, unless one is being made for it.
-func (c *Collector) offer(ctx context.Context, to mesh.ID, opts options) error {
+func (c *Collector) offer(ctx context.Context, to mesh.GatewayID, opts options) error {
 	o := &offered{key: opts.Key}
 	c.mu.Lock()
 	if before := c.offered[to]; before != nil && before.report == nil {

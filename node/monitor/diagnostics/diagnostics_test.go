@@ -147,7 +147,7 @@ func TestCollect(t *testing.T) {
 		locked := collector(func(context.Context) (Known, error) { <-stuck; return Known{}, nil }, hello, Part{"stacks.txt", Goroutines})
 		slow := collector(readKnown, Part{"slow.txt", func(context.Context) (any, error) { <-stuck; return Text(""), nil }}, hello)
 		via := func(c *Collector) func(context.Context, []byte) ([]byte, error) {
-			return func(ctx context.Context, q []byte) ([]byte, error) { return c.Handle(ctx, mesh.ID{1}, q) }
+			return func(ctx context.Context, q []byte) ([]byte, error) { return c.Handle(ctx, mesh.GatewayID{1}, q) }
 		}
 		answers := func(b []byte, err error) func(context.Context, []byte) ([]byte, error) {
 			return func(context.Context, []byte) ([]byte, error) { return b, err }
@@ -221,7 +221,7 @@ func FuzzHandle(f *testing.F) {
 	f.Fuzz(func(t *testing.T, first, second []byte) {
 		c := collector(readKnown)
 		for _, q := range [][]byte{first, second} {
-			if piece, _ := c.Handle(t.Context(), mesh.ID{}, q); len(piece) > pieceSize {
+			if piece, _ := c.Handle(t.Context(), mesh.GatewayID{}, q); len(piece) > pieceSize {
 				t.Error(len(piece))
 			}
 		}

@@ -57,8 +57,8 @@ type copies struct {
 	damaged atomic.Bool   // a query could not read a block
 	wakeup  chan struct{} // capacity 1
 
-	mu  sync.Mutex      // guards due
-	due map[mesh.ID]int // gateways to fetch from, with the tries that are left
+	mu  sync.Mutex             // guards due
+	due map[mesh.GatewayID]int // gateways to fetch from, with the tries that are left
 }
 
 // Handlers returns the handlers for the mesh, by kind.
@@ -80,7 +80,7 @@ func (h *History) OnMeshEvent(e mesh.Event) {
 	}
 }
 
-func (h *History) fetchLater(from mesh.ID, tries int) {
+func (h *History) fetchLater(from mesh.GatewayID, tries int) {
 	h.copies.mu.Lock()
 	defer h.copies.mu.Unlock()
 	h.copies.due[from] = tries
@@ -110,7 +110,7 @@ func (h *History) broadcast(message []byte) {
 	}
 }
 
-func (h *History) onRecords(_ context.Context, from mesh.ID, payload []byte) ([]byte, error) {
+func (h *History) onRecords(_ context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
 	records, err := decodeRecords(payload)
 	today := dayOf(h.cfg.Now())
 	records = slices.DeleteFunc(records, func(r record) bool { return r.Day < today-1 || r.Day > today+1 })
@@ -122,7 +122,7 @@ func (h *History) onRecords(_ context.Context, from mesh.ID, payload []byte) ([]
 	return nil, err
 }
 
-func (h *History) onList(_ context.Context, _ mesh.ID, payload []byte) ([]byte, error) {
+func (h *History) onList(_ context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
 	var before blockID
 	if cbor.Unmarshal(payload, &before) != nil {
 		return nil, errMalformed
@@ -144,7 +144,7 @@ func (a *archive) list(before blockID) (page []listed) {
 	return page
 }
 
-func (h *History) onRead(_ context.Context, _ mesh.ID, payload []byte) (piece []byte, err error) {
+func (h *History) onRead(_ context.Context, _ mesh.GatewayID, payload []byte) (piece []byte, err error) {
 	var q readRequest
 	if cbor.Unmarshal(payload, &q) != nil || q.Offset < 0 || q.Offset >= q.Block.Summary.Size {
 		return nil, errMalformed
@@ -183,7 +183,7 @@ func (h *History) fetchLoop(ctx context.Context) error {
 		}
 		h.copies.mu.Lock()
 		due := h.copies.due
-		h.copies.due = map[mesh.ID]int{}
+		h.copies.due = map[mesh.GatewayID]int{}
 		h.copies.mu.Unlock()
 		for from, tries := range due {
 			if tries == 0 {
@@ -198,7 +198,7 @@ func (h *History) fetchLoop(ctx context.Context) error {
 
 // fetch merges a peer's blocks where they differ from ours, the newest first. It leaves out those of a
 // third gateway that can be asked itself. One block that fails keeps no other away.
-func (h *History) fetch(ctx context.Context, from mesh.ID) (failed error) {
+func (h *History) fetch(ctx context.Context, from mesh.GatewayID) (failed error) {
 	third := map[cluster.GatewayID]bool{}
 	for _, m := range h.mesh.Members() {
 		third[cluster.GatewayID(m.ID)] = m.Linked && m.ID != from
@@ -250,7 +250,7 @@ func (a *archive) wants(l listed, keep retention) bool {
 	return need <= keep.bytes
 }
 
-func (h *History) fetchBlock(ctx context.Context, from mesh.ID, l listed) error {
+func (h *History) fetchBlock(ctx context.Context, from mesh.GatewayID, l listed) error {
 	var whole []byte
 	for int64(len(whole)) < l.Summary.Size {
 		piece, err := h.call(ctx, from, kindRead, readRequest{Block: l, Offset: int64(len(whole))})
@@ -270,7 +270,7 @@ func (h *History) fetchBlock(ctx context.Context, from mesh.ID, l listed) error 
 	return h.archive.absorb(l.ID, h.retention(), b)
 }
 
-func (h *History) call(ctx context.Context, to mesh.ID, kind string, request any) ([]byte, error) {
+func (h *History) call(ctx context.Context, to mesh.GatewayID, kind string, request any) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	return h.mesh.Call(ctx, to, kind, encode(request))

@@ -40,8 +40,8 @@ type Config struct {
 // Mesh is the part of [mesh.Mesh] that carries copies.
 type Mesh interface {
 	Members() []mesh.Member
-	Send(to mesh.ID, kind string, payload []byte) error
-	Call(ctx context.Context, to mesh.ID, kind string, payload []byte) ([]byte, error)
+	Send(to mesh.GatewayID, kind string, payload []byte) error
+	Call(ctx context.Context, to mesh.GatewayID, kind string, payload []byte) ([]byte, error)
 }
 
 // History records, copies and answers. Create it with New, give Handlers and OnMeshEvent to the mesh, then call Attach and Run.
@@ -76,7 +76,7 @@ func New(cfg Config) *History {
 		cfg: cfg, archive: a, recorder: recorder{stored: a.ownStep},
 		events: make(chan record, maxQueued), outbox: make(chan []byte, maxQueued), inbox: make(chan received, maxQueued),
 		wakeup: make(chan struct{}, 1), untidy: make(chan struct{}, 1),
-		copies: copies{wakeup: make(chan struct{}, 1), due: map[mesh.ID]int{}},
+		copies: copies{wakeup: make(chan struct{}, 1), due: map[mesh.GatewayID]int{}},
 	}
 }
 

@@ -24,8 +24,8 @@ import (
 type gateway struct {
 	*History
 	t            testing.TB
-	all          *sync.Map // mesh.ID to the *gateway, while it runs
-	id           mesh.ID
+	all          *sync.Map // mesh.GatewayID to the *gateway, while it runs
+	id           mesh.GatewayID
 	dir          string
 	skew, volume atomic.Int64 // of its clock; the bytes that the history may take
 	stop         func()
@@ -38,7 +38,7 @@ type gateway struct {
 func gateways(t testing.TB, n int) (list []*gateway) {
 	all := new(sync.Map)
 	for i := range n {
-		g := &gateway{t: t, all: all, id: mesh.ID{byte(i + 1)}, dir: t.TempDir(), limits: Limits{90, 7, 1e9}, stop: func() {}}
+		g := &gateway{t: t, all: all, id: mesh.GatewayID{byte(i + 1)}, dir: t.TempDir(), limits: Limits{90, 7, 1e9}, stop: func() {}}
 		g.volume.Store(1e12)
 		t.Cleanup(func() { g.stop() })
 		list = append(list, g)
@@ -60,7 +60,7 @@ func (g *gateway) start() {
 	g.open()
 	g.all.Range(func(id, peer any) bool {
 		peer.(*gateway).OnMeshEvent(mesh.Event{Kind: mesh.Synced, Member: mesh.Member{ID: g.id}})
-		g.OnMeshEvent(mesh.Event{Kind: mesh.Synced, Member: mesh.Member{ID: id.(mesh.ID)}})
+		g.OnMeshEvent(mesh.Event{Kind: mesh.Synced, Member: mesh.Member{ID: id.(mesh.GatewayID)}})
 		return true
 	})
 	g.all.Store(g.id, g)
@@ -90,19 +90,19 @@ func (g *gateway) kill() {
 func (g *gateway) Members() (members []mesh.Member) {
 	g.all.Range(func(id, _ any) bool {
 		if id != g.id {
-			members = append(members, mesh.Member{ID: id.(mesh.ID), Linked: true})
+			members = append(members, mesh.Member{ID: id.(mesh.GatewayID), Linked: true})
 		}
 		return true
 	})
 	return members
 }
 
-func (g *gateway) Send(to mesh.ID, kind string, payload []byte) error {
+func (g *gateway) Send(to mesh.GatewayID, kind string, payload []byte) error {
 	_, err := g.Call(context.Background(), to, kind, payload)
 	return err
 }
 
-func (g *gateway) Call(ctx context.Context, to mesh.ID, kind string, payload []byte) ([]byte, error) {
+func (g *gateway) Call(ctx context.Context, to mesh.GatewayID, kind string, payload []byte) ([]byte, error) {
 	peer, ok := g.all.Load(to)
 	if !ok {
 		return nil, mesh.ErrNotLinked

@@ -52,7 +52,7 @@ func (s *Server) exchange(ctx context.Context, r *resolver, q question) (*dns.Ms
 
 // exchangeAt sends a request of kindQuery to another gateway.
 func (s *Server) exchangeAt(ctx context.Context, exit cluster.GatewayID, payload []byte) (*dns.Msg, error) {
-	b, err := s.cfg.Mesh.Call(ctx, mesh.ID(exit), kindQuery, payload)
+	b, err := s.cfg.Mesh.Call(ctx, mesh.GatewayID(exit), kindQuery, payload)
 	if err != nil {
 		return nil, err
 	}
@@ -71,7 +71,7 @@ func exitsTo(a netip.Addr, networks []cluster.Network) []cluster.GatewayID {
 }
 
 // onQuery handles kindQuery. It asks none but the resolvers that the cluster has chosen.
-func (s *Server) onQuery(ctx context.Context, _ mesh.ID, payload []byte) ([]byte, error) {
+func (s *Server) onQuery(ctx context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
 	address, query, _ := strings.Cut(string(payload), " ")
 	at, _ := netip.ParseAddrPort(address)
 	r := parse([]byte(query))

@@ -32,7 +32,7 @@ type Engine interface {
 // Mesh reaches other gateways, as [mesh.Mesh] does.
 type Mesh interface {
 	Handle(kind string, fn mesh.Handler)
-	Call(ctx context.Context, to mesh.ID, kind string, payload []byte) ([]byte, error)
+	Call(ctx context.Context, to mesh.GatewayID, kind string, payload []byte) ([]byte, error)
 }
 
 // Config is what a Server needs. All fields are required but Outside and Dial.
