@@ -20,12 +20,12 @@ func (n *Node) newAlerts(joined membership.Cluster, peers *mesh.Mesh) *alert.Man
 	m := alert.New(alert.Config{
 		Self: n.self, Cluster: membership.ClusterName(joined.ID), Store: n.store, Now: n.cfg.Now, Log: n.log,
 		File: filepath.Join(n.cfg.Data, datadir.StoreDir, alertsFile),
-		Call: peers.Call, Send: notify.Sender{Dial: n.cfg.DialAlerts, Outbound: n.cfg.outbound()}.Send, Publish: n.events.Publish,
+		Mesh: peers, Send: notify.Sender{Dial: n.cfg.DialAlerts, Outbound: n.cfg.outbound()}.Send, Publish: n.events.Publish,
 		Look: n.service.AlertChecks, Silenced: n.membership.Silenced,
 		Moves: func(names map[cluster.GatewayID]string) []api.Move {
 			return n.sessions.Moves(func(id cluster.GatewayID) string { return names[id] })
 		},
 	})
-	peers.Handle(alert.Kind, m.OnCall)
+	alert.Kind.Handle(peers, m.OnCall)
 	return m
 }

@@ -71,9 +71,7 @@ func (n *Node) spareForHistory() int64 {
 
 // startHistory connects the history and records this start. The mesh does not run yet.
 func (n *Node) startHistory(engine *vpn.Gateway, peers *mesh.Mesh) {
-	for kind, h := range n.history.Handlers() {
-		peers.Handle(kind, h)
-	}
+	n.history.Handle(peers)
 	e := history.Event{Kind: api.EventStarted, Gateway: n.self, Name: n.membership.Self().Name, Text: "version " + n.cfg.Version}
 	if alive, stopped := n.history.LastRun(); !alive.IsZero() && !stopped {
 		e.Kind, e.Text = api.EventRecovered, "its process crashed or was killed; "+e.Text

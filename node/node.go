@@ -306,9 +306,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		Self: n.self, Store: n.store, Mesh: peers, Horizon: n.cfg.Horizon, Publish: n.events.Publish, Log: n.log,
 		Outdated: n.setOutdated,
 	})
-	for kind, h := range replicas.Handlers() {
-		peers.Handle(kind, h)
-	}
+	replicas.Attach()
 	n.paths = n.newPaths(engine, plane)
 	n.sessions.Attach(engine, peers)
 	if err := n.exits.Attach(engine.SetNetworks); err != nil {

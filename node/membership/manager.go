@@ -168,7 +168,7 @@ func (m *Manager) Start(ctx context.Context, to *mesh.Mesh, devicePort uint16) e
 	if err != nil {
 		return err
 	}
-	to.Handle(kindRedeem, m.onRedeem)
+	kindRedeem.Handle(to, m.onRedeem)
 	to.Connect(m.seeds)
 	m.published = addresses{to.Addr(), m.publicAddress()}
 	err = m.publishSelf(ctx)

@@ -7,8 +7,6 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/fxamacker/cbor/v2"
-
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/loop"
@@ -18,7 +16,7 @@ import (
 // could otherwise both accept the last use. The other members ask the issuer.
 
 // kindRedeem asks the issuer of a join token to count a use by a newcomer that has proven the token.
-const kindRedeem = "spend"
+const kindRedeem mesh.Method[redeemRequest, redeemReply] = "spend"
 
 const (
 	redeemTimeout = 5 * time.Second
@@ -30,6 +28,10 @@ const (
 type redeemRequest struct {
 	Token []byte `cbor:"1,keyasint"` // 16 bytes
 	By    []byte `cbor:"2,keyasint"` // 16 bytes, the newcomer
+}
+
+func (r *redeemRequest) Valid() bool {
+	return len(r.Token) == len(cluster.TokenID{}) && len(r.By) == len(cluster.GatewayID{})
 }
 
 // redeemReply is the answer. Empty means that the use was counted.
@@ -80,13 +82,9 @@ func (m *Manager) redeemAtIssuer(ctx context.Context, issuer cluster.GatewayID, 
 	}
 	ctx, cancel := context.WithTimeout(ctx, redeemTimeout)
 	defer cancel()
-	request, err := cbor.Marshal(redeemRequest{id[:], by[:]})
-	if err != nil {
-		return fmt.Errorf("encode request to a token's issuer: %w", err)
-	}
-	b, err := m.mesh.Call(ctx, mesh.GatewayID(issuer), kindRedeem, request)
+	reply, err := kindRedeem.Call(ctx, m.mesh, mesh.GatewayID(issuer), redeemRequest{id[:], by[:]})
 	var remote *mesh.RemoteError
-	if errors.As(err, &remote) {
+	if errors.As(err, &remote) || errors.Is(err, mesh.ErrMalformed) {
 		return fmt.Errorf("ask the token's issuer: %w", err)
 	}
 	if err != nil {
@@ -99,32 +97,19 @@ func (m *Manager) redeemAtIssuer(ctx context.Context, issuer cluster.GatewayID, 
 			Hint:   "try again when it is back, or create a token at another gateway",
 		}
 	}
-	var reply redeemReply
-	switch {
-	case cbor.Unmarshal(b, &reply) != nil:
-		return errors.New("the answer of the token's issuer is malformed")
-	case reply.Reason != "":
+	if reply.Reason != "" {
 		return &mesh.RefusedError{Reason: reply.Reason, Hint: reply.Hint}
 	}
 	return nil
 }
 
 // onRedeem counts a use for another member.
-func (m *Manager) onRedeem(ctx context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
-	var r redeemRequest
-	if cbor.Unmarshal(payload, &r) != nil || len(r.Token) != len(cluster.TokenID{}) || len(r.By) != len(cluster.GatewayID{}) {
-		return nil, errors.New("malformed request to redeem a token")
-	}
-	var reply redeemReply
+func (m *Manager) onRedeem(ctx context.Context, _ mesh.GatewayID, r redeemRequest) (redeemReply, error) {
 	err := m.redeemLocally(ctx, cluster.TokenID(r.Token), cluster.GatewayID(r.By))
-	var refused *mesh.RefusedError
-	switch {
-	case errors.As(err, &refused):
-		reply = redeemReply{refused.Reason, refused.Hint}
-	case err != nil:
-		return nil, err
+	if refused, ok := errors.AsType[*mesh.RefusedError](err); ok {
+		return redeemReply{refused.Reason, refused.Hint}, nil
 	}
-	return cbor.Marshal(reply)
+	return redeemReply{}, err
 }
 
 // canRedeem says whether this gateway may count uses of its own tokens. It may not until it has synced with another

@@ -12,7 +12,7 @@ import (
 )
 
 // kindDetour is a call with packets for a gateway whose trunk does not carry them: each after its length in two bytes.
-const kindDetour = "detour"
+const kindDetour mesh.Message[[]byte] = "detour"
 
 // Packets share the connection with heartbeats, which must not wait behind them. So one batch is under way at a time, and its
 // size follows the delay that it causes, as in LEDBAT (RFC 6817).

@@ -72,10 +72,10 @@ func NewTrunks(cfg TrunksConfig) *Trunks {
 		sighted: map[cluster.GatewayID]sighting{}, named: map[cluster.GatewayID][]netip.AddrPort{},
 	}
 	cfg.Store.Subscribe(t.onChange)
-	cfg.Mesh.Handle(kindDetour, func(_ context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
+	kindDetour.Handle(cfg.Mesh, func(from mesh.GatewayID, payload []byte) error {
 		packets, err := splitDetour(payload)
 		cfg.Engine.FromDetour(from, packets)
-		return nil, err
+		return err
 	})
 	return t
 }
@@ -181,8 +181,7 @@ func (t *Trunks) start(ctx context.Context, g *errgroup.Group, id cluster.Gatewa
 	used := make(chan struct{}, 1)
 	d := newDetour(func(ctx context.Context, batch []byte) error {
 		loop.Wake(used)
-		_, err := t.cfg.Mesh.Call(ctx, mesh.GatewayID(id), kindDetour, batch)
-		return err
+		return kindDetour.Call(ctx, t.cfg.Mesh, mesh.GatewayID(id), batch)
 	})
 	g.Go(func() error { d.run(ctx); return nil })
 	g.Go(func() error { t.resolveWhenUsed(ctx, id, used); return nil })

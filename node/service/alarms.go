@@ -6,14 +6,12 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/fxamacker/cbor/v2"
-
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 )
 
 // kindProblems asks a peer for its ownProblems.
-const kindProblems = "problems"
+const kindProblems mesh.Method[struct{}, []api.Check] = "problems"
 
 // Bounds of what a peer can put on the page.
 const (
@@ -30,19 +28,16 @@ func (s *Service) ownProblems(r *Running) []api.Check {
 	return slices.DeleteFunc(all, func(c api.Check) bool { return c.Result == api.OK })
 }
 
-func (s *Service) onProblems(context.Context, mesh.GatewayID, []byte) ([]byte, error) {
+func (s *Service) onProblems(context.Context, mesh.GatewayID, struct{}) ([]api.Check, error) {
 	r, err := s.started()
 	if err != nil {
 		return nil, err
 	}
-	return cbor.Marshal(s.ownProblems(r))
+	return s.ownProblems(r), nil
 }
 
-// decodeProblems returns none for a malformed answer.
-func decodeProblems(b []byte) (all []api.Check) {
-	if cbor.Unmarshal(b, &all) != nil {
-		return nil
-	}
+// sanitizeProblems bounds the problems that another gateway reports, and makes their texts printable.
+func sanitizeProblems(all []api.Check) []api.Check {
 	line := func(s string) string { return fmt.Sprintf("%.*s", maxProblemText, printable(s)) }
 	all = all[:min(len(all), maxProblems)]
 	for i, c := range all {
@@ -64,8 +59,8 @@ func (s *Service) askProblems(ctx context.Context, r *Running) map[string]func()
 		}
 		p, _ := s.problems.LoadOrStore(m.ID, &polled[[]api.Check]{})
 		answers[m.ID.String()] = p.(*polled[[]api.Check]).start(ctx, func(ctx context.Context) []api.Check {
-			b, _ := r.Mesh.Call(ctx, m.ID, kindProblems, nil) // silence has its own alarm, if it lasts
-			return decodeProblems(b)
+			all, _ := kindProblems.Call(ctx, r.Mesh, m.ID, struct{}{}) // silence has its own alarm, if it lasts
+			return sanitizeProblems(all)
 		})
 	}
 	return answers

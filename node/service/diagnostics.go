@@ -64,8 +64,8 @@ func (s *Service) Diagnostics(ctx context.Context, q api.DiagnosticsQuery) (api.
 		}
 		slices.SortFunc(members, func(a, b cluster.Gateway) int { return strings.Compare(a.Name, b.Name) })
 		for _, g := range members {
-			call := func(ctx context.Context, payload []byte) ([]byte, error) {
-				return r.Mesh.Call(ctx, mesh.GatewayID(g.Node), diagnostics.Kind, payload)
+			call := func(ctx context.Context, q diagnostics.Request) ([]byte, error) {
+				return diagnostics.Kind.Call(ctx, r.Mesh, mesh.GatewayID(g.Node), q)
 			}
 			if g.Node != s.self {
 				gateways = append(gateways, diagnostics.Gateway{Name: cmp.Or(g.Name, g.Node.String()), Call: call})

@@ -2,7 +2,6 @@ package service
 
 import (
 	"context"
-	"encoding/binary"
 	"fmt"
 	"net"
 	"slices"
@@ -15,8 +14,8 @@ import (
 	"gatemesh/node/session"
 )
 
-// kindMalformed asks a peer how many malformed datagrams its engine has counted. The answer has 8 bytes, big-endian.
-const kindMalformed = "malformed"
+// kindMalformed asks a peer how many malformed datagrams its engine has counted.
+const kindMalformed mesh.Method[struct{}, uint64] = "malformed"
 
 // checkBalancer describes the load balancer in front of this gateway, if there is one.
 func (s *Service) checkBalancer() []api.Check {
@@ -91,18 +90,18 @@ func (s *Service) malformedCounts(ctx context.Context, r *Running) map[cluster.G
 	defer cancel()
 	for _, m := range r.Mesh.Members() {
 		if id := cluster.GatewayID(m.ID); own.Address != "" && m.Linked && s.sessions.BalancerOf(id) == own {
-			if answer, err := r.Mesh.Call(ctx, m.ID, kindMalformed, nil); err == nil && len(answer) == 8 {
-				counts[id] = binary.BigEndian.Uint64(answer)
+			if n, err := kindMalformed.Call(ctx, r.Mesh, m.ID, struct{}{}); err == nil {
+				counts[id] = n
 			}
 		}
 	}
 	return counts
 }
 
-func (s *Service) onMalformed(context.Context, mesh.GatewayID, []byte) ([]byte, error) {
+func (s *Service) onMalformed(context.Context, mesh.GatewayID, struct{}) (uint64, error) {
 	r, err := s.started()
 	if err != nil {
-		return nil, err
+		return 0, err
 	}
-	return binary.BigEndian.AppendUint64(nil, r.Engine.Stats().Malformed), nil
+	return r.Engine.Stats().Malformed, nil
 }

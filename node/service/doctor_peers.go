@@ -19,7 +19,7 @@ import (
 
 // kindReach asks a peer to connect to the address of our mesh in the request, and to send probes to our public address.
 // The answer is why it cannot connect; empty if it can.
-const kindReach = "reach"
+const kindReach mesh.Method[netip.AddrPort, []byte] = "reach"
 
 // probes is how many datagrams a peer sends to the public address. They are malformed on purpose: the engine counts
 // those.
@@ -133,7 +133,7 @@ func (s *Service) checkReach(ctx context.Context, r *Running) []api.Check {
 		if !m.Linked || m.Relay != (mesh.GatewayID{}) || asked == maxReachAsked { // checkRelays reports the relayed
 			continue
 		}
-		answer, err := r.Mesh.Call(ctx, m.ID, kindReach, []byte(r.Mesh.Addr().String()))
+		answer, err := kindReach.Call(ctx, r.Mesh, m.ID, r.Mesh.Addr())
 		switch {
 		case err != nil: // the link broke
 		case len(answer) > 0:
@@ -207,19 +207,15 @@ func (s *Service) probe(ctx context.Context, public string) {
 
 // onReach tries to connect to the mesh of the peer that asks. It accepts only addresses that the peer is known to have:
 // otherwise a peer could use this gateway to scan ports.
-func (s *Service) onReach(ctx context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
+func (s *Service) onReach(ctx context.Context, from mesh.GatewayID, at netip.AddrPort) ([]byte, error) {
 	r, err := s.started()
 	if err != nil {
 		return nil, err
 	}
-	at, err := netip.ParseAddrPort(string(payload))
-	if err != nil {
-		return nil, errors.New("not an address")
-	}
 	known := slices.ContainsFunc(r.Mesh.Members(), func(m mesh.Member) bool { return m.ID == from && m.Addr == at })
 	g, err := s.store.Gateway(cluster.GatewayID(from))
 	known = known || err == nil && slices.Contains(g.Mesh, at)
-	if !known {
+	if !known || !at.IsValid() {
 		return nil, errors.New("not an address of this gateway")
 	}
 	network := s.cfg.Network

@@ -2,7 +2,6 @@ package service
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"time"
@@ -12,8 +11,8 @@ import (
 	"gatemesh/node/api"
 )
 
-// kindDrain has a peer drain itself, or end that. It is a call with a drainRequest, answered by a drainReply, in JSON.
-const kindDrain = "drain"
+// kindDrain has a peer drain itself, or end that.
+const kindDrain mesh.Method[drainRequest, drainReply] = "drain"
 
 const (
 	maxLeftBehind = 5000        // names in a drainReply; they fit mesh.MaxAnswer
@@ -67,15 +66,7 @@ func (s *Service) drainSelf(ctx context.Context, undo bool) (api.Drained, error)
 }
 
 func drainPeer(ctx context.Context, peers *mesh.Mesh, g cluster.Gateway, undo bool) (api.Drained, error) {
-	request, err := json.Marshal(drainRequest{undo, cluster.ActorOf(ctx)})
-	if err != nil {
-		return api.Drained{}, err
-	}
-	answer, err := peers.Call(ctx, mesh.GatewayID(g.Node), kindDrain, request)
-	var reply drainReply
-	if err == nil {
-		err = json.Unmarshal(answer, &reply)
-	}
+	reply, err := kindDrain.Call(ctx, peers, mesh.GatewayID(g.Node), drainRequest{undo, cluster.ActorOf(ctx)})
 	const look = "`gatemesh gateway list` shows whether it runs, and whether it is draining"
 	switch {
 	case errors.Is(err, mesh.ErrNotLinked):
@@ -88,20 +79,16 @@ func drainPeer(ctx context.Context, peers *mesh.Mesh, g cluster.Gateway, undo bo
 	return reply.Drained, nil
 }
 
-func (s *Service) onDrain(ctx context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
-	var q drainRequest
-	if json.Unmarshal(payload, &q) != nil {
-		return nil, errors.New("malformed request to drain")
-	}
+func (s *Service) onDrain(ctx context.Context, _ mesh.GatewayID, q drainRequest) (drainReply, error) {
 	if q.By != (cluster.Actor{}) {
 		ctx = cluster.WithActor(ctx, q.By)
 	}
 	drained, err := s.drainSelf(ctx, q.Undo)
 	reply := drainReply{Drained: nameAtMost(drained, maxLeftBehind)}
 	if err != nil && !errors.As(err, &reply.Refusal) {
-		return nil, err
+		return drainReply{}, err
 	}
-	return json.Marshal(reply)
+	return reply, nil
 }
 
 // nameAtMost shares n names among the reasons for which devices were left behind, and counts the other devices.

@@ -12,6 +12,7 @@ import (
 	"github.com/fxamacker/cbor/v2"
 
 	"gatemesh/cluster"
+	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/session"
 )
@@ -70,7 +71,8 @@ func FuzzDecodeProblems(f *testing.F) {
 	seed, _ := cbor.Marshal(slices.Repeat([]api.Check{{Result: api.OK, Text: "a\n\x1b" + strings.Repeat("b", 700)}}, 40))
 	f.Add(seed)
 	f.Fuzz(func(t *testing.T, b []byte) {
-		for i, c := range decodeProblems(b) {
+		all, _ := mesh.Decode[[]api.Check](b)
+		for i, c := range sanitizeProblems(all) {
 			if i >= maxProblems || c.Result == api.OK || strings.ContainsAny(c.Name+c.Text+c.Hint, "\n\x1b") || len([]rune(c.Text)) > maxProblemText {
 				t.Fatalf("%d: %+v", i, c)
 			}

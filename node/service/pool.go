@@ -12,7 +12,7 @@ import (
 )
 
 // kindPool asks a peer whether its host can route the prefix in the request. The answer is why not; empty if it can.
-const kindPool = "pool"
+const kindPool mesh.Method[[]byte, []byte] = "pool"
 
 // poolWait is how long the answers may take.
 const poolWait = 2 * time.Second
@@ -42,7 +42,7 @@ func (s *Service) checkNewPool(ctx context.Context, prefix string) error {
 	var g errgroup.Group
 	for _, m := range r.Mesh.Members() {
 		g.Go(func() error {
-			answer, _ := r.Mesh.Call(ctx, m.ID, kindPool, []byte(prefix))
+			answer, _ := kindPool.Call(ctx, r.Mesh, m.ID, []byte(prefix))
 			return refusal(m.Name, answer)
 		})
 	}

@@ -162,12 +162,12 @@ func New(cfg Config) *Service {
 // Start has the Service answer all requests, and those of other gateways. The mesh must not run yet.
 func (s *Service) Start(r Running) {
 	s.running.Store(&r)
-	r.Mesh.Handle(kindReach, s.onReach)
-	r.Mesh.Handle(kindMalformed, s.onMalformed)
-	r.Mesh.Handle(diagnostics.Kind, s.collector.Handle)
-	r.Mesh.Handle(kindPool, s.onPool)
-	r.Mesh.Handle(kindDrain, s.onDrain)
-	r.Mesh.Handle(kindProblems, s.onProblems)
+	kindReach.Handle(r.Mesh, s.onReach)
+	kindMalformed.Handle(r.Mesh, s.onMalformed)
+	diagnostics.Kind.Handle(r.Mesh, s.collector.Handle)
+	kindPool.Handle(r.Mesh, s.onPool)
+	kindDrain.Handle(r.Mesh, s.onDrain)
+	kindProblems.Handle(r.Mesh, s.onProblems)
 }
 
 // Run trims the audit log, records the cluster's load, looks up public names and looks after enrolled devices, until ctx ends.

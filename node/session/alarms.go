@@ -2,15 +2,11 @@ package session
 
 import (
 	"cmp"
-	"context"
-	"errors"
 	"maps"
 	"net/netip"
 	"slices"
 	"sync"
 	"time"
-
-	"github.com/fxamacker/cbor/v2"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
@@ -21,8 +17,8 @@ import (
 
 // Both carry an Alarm. They are sent with each new symptom, so one that is lost does no harm.
 const (
-	kindAlarm   = "device-alarm"   // to all gateways
-	kindLockout = "device-lockout" // to the device's owner, which knows whether it is well
+	kindAlarm   mesh.Message[Alarm] = "device-alarm"   // to all gateways
+	kindLockout mesh.Message[Alarm] = "device-lockout" // to the device's owner, which knows whether it is well
 )
 
 const (
@@ -47,14 +43,12 @@ type Alarm struct {
 	until time.Time
 }
 
-func decodeAlarm(b []byte) (a Alarm, err error) {
-	if cbor.Unmarshal(b, &a) != nil || alarmLife[a.Problem] == 0 {
-		return Alarm{}, errors.New("not a device alarm")
-	}
+// Valid reports whether the problem is known, and removes the zones of the addresses. It is for [mesh.Decode].
+func (a *Alarm) Valid() bool {
 	for i, at := range a.Addresses { // a zone may be any text
 		a.Addresses[i] = netip.AddrPortFrom(at.Addr().WithZone(""), at.Port())
 	}
-	return a, nil
+	return alarmLife[a.Problem] != 0
 }
 
 // symptoms has at most one entry of each kind for a device of the cluster.
@@ -131,24 +125,14 @@ func (m *Manager) announceAlarm(a Alarm) {
 	}
 }
 
-func (m *Manager) sendAlarm(to mesh.GatewayID, kind string, a Alarm) {
-	b, err := cbor.Marshal(a)
-	if err == nil {
-		err = m.mesh.Send(to, kind, b)
-	}
-	if err != nil {
+func (m *Manager) sendAlarm(to mesh.GatewayID, kind mesh.Message[Alarm], a Alarm) {
+	if err := kind.Send(m.mesh, to, a); err != nil {
 		m.log.Debug("device alarm not sent", "to", to, "err", err)
 	}
 }
 
-func alarmHandler(f func(Alarm)) mesh.Handler {
-	return func(_ context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
-		a, err := decodeAlarm(payload)
-		if err == nil {
-			f(a)
-		}
-		return nil, err
-	}
+func alarmHandler(f func(Alarm)) func(mesh.GatewayID, Alarm) error {
+	return func(_ mesh.GatewayID, a Alarm) error { f(a); return nil }
 }
 
 // raiseAlarm starts or prolongs an alarm at this gateway.

@@ -2,13 +2,10 @@ package session
 
 import (
 	"context"
-	"errors"
 	"net/netip"
 	"slices"
 	"sync"
 	"time"
-
-	"github.com/fxamacker/cbor/v2"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
@@ -21,7 +18,7 @@ import (
 // hears it through another gateway. Both ends keep it for as long as the session's row names it.
 
 // kindChannels carries a list of channelRequest from an owner to a proxy.
-const kindChannels = "channels"
+const kindChannels mesh.Message[channelBatch] = "channels"
 
 const (
 	channelReview      = time.Second
@@ -36,15 +33,11 @@ type channelRequest struct {
 	Number uint32         `cbor:"4,keyasint"`
 }
 
-func decodeChannelRequests(b []byte) (requests []channelRequest, err error) {
-	if err := cbor.Unmarshal(b, &requests); err != nil {
-		return nil, err
-	}
+type channelBatch []channelRequest
+
+func (b channelBatch) Valid() bool {
 	bad := func(r channelRequest) bool { return r.Number == 0 || !r.Addr.IsValid() || !zoneless(r.Addr, r.Local) }
-	if len(requests) > maxChannelRequests || slices.ContainsFunc(requests, bad) {
-		return nil, errors.New("channel requests are out of bounds")
-	}
-	return requests, nil
+	return len(b) <= maxChannelRequests && !slices.ContainsFunc(b, bad)
 }
 
 // zoneless reports whether the addresses of a route mean the same at every gateway, and fit into a row.
@@ -139,20 +132,17 @@ func (m *Manager) announceChannels() {
 	defer q.mu.Unlock()
 	for proxy, requests := range q.waiting {
 		for batch := range slices.Chunk(requests, maxChannelRequests) {
-			if b, err := cbor.Marshal(batch); err == nil {
-				_ = m.mesh.Send(mesh.GatewayID(proxy), kindChannels, b) // if it is lost, the device's next message comes over the mesh
-			}
+			_ = kindChannels.Send(m.mesh, mesh.GatewayID(proxy), batch) // if it is lost, the device's next message comes over the mesh
 		}
 	}
 	q.waiting = nil
 }
 
-func (m *Manager) onChannels(_ context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
-	requests, err := decodeChannelRequests(payload)
+func (m *Manager) onChannels(from mesh.GatewayID, requests channelBatch) error {
 	for _, r := range requests {
 		m.openChannel(vpn.Channel{Device: r.Device, Addr: r.Addr, Local: r.Local, Partner: from, AtProxy: true}, r.Number)
 	}
-	return nil, err
+	return nil
 }
 
 // channelOf returns this gateway's end of the channel that a row names; zero: it has none.

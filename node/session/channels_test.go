@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"github.com/fxamacker/cbor/v2"
+
+	"gatemesh/mesh"
 )
 
 func FuzzDecodeChannelRequests(f *testing.F) {
@@ -16,7 +18,7 @@ func FuzzDecodeChannelRequests(f *testing.F) {
 		f.Add(b)
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		requests, _ := decodeChannelRequests(b)
+		requests, _ := mesh.Decode[channelBatch](b)
 		for i, r := range requests {
 			if i >= maxChannelRequests || r.Number == 0 || !r.Addr.IsValid() || r.Addr.Addr().Zone() != "" {
 				t.Fatalf("request %d: %+v", i, r)

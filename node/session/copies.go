@@ -293,13 +293,13 @@ func (m *Manager) copyTo(ctx context.Context, to successor, keys []cluster.Key) 
 func (m *Manager) sendMinCounters() {
 	for _, to := range m.peers.successorCandidates() {
 		m.engine.MinCounters(to.incarnation, minCounterChunk, func(chunk []byte) {
-			if err := m.mesh.Send(mesh.GatewayID(to.Node), kindMinCounters, chunk); err != nil {
+			if err := kindMinCounters.Send(m.mesh, mesh.GatewayID(to.Node), chunk); err != nil {
 				m.log.Debug("counters not sent to the successor", "successor", to.Node, "err", err) // the next copy has them
 			}
 		})
 	}
 }
 
-func (m *Manager) onMinCounters(_ context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
-	return nil, m.engine.RaiseMinCounters(payload)
+func (m *Manager) onMinCounters(_ mesh.GatewayID, payload []byte) error {
+	return m.engine.RaiseMinCounters(payload)
 }

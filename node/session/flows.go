@@ -13,7 +13,7 @@ import (
 
 // kindFlows is a call with a chunk of vpn.Gateway.ExportFlows. One at a time is under way to a successor, so that the
 // flows of a large branch do not crowd a slow link.
-const kindFlows = "flows"
+const kindFlows mesh.Message[[]byte] = "flows"
 
 const (
 	flowChunk      = mesh.MaxMessage / 2
@@ -41,8 +41,7 @@ func (m *Manager) copyFlows(ctx context.Context, to successor, devices ...cluste
 	err := m.engine.ExportFlows(to.incarnation, flowChunk, func(chunk []byte) error {
 		ctx, cancel := context.WithTimeout(ctx, transferTimeout)
 		defer cancel()
-		_, err := m.mesh.Call(ctx, mesh.GatewayID(to.Node), kindFlows, chunk)
-		return err
+		return kindFlows.Call(ctx, m.mesh, mesh.GatewayID(to.Node), chunk)
 	}, devices...)
 	if err != nil {
 		m.log.Debug("flows not copied to the successor", "successor", to.Node, "err", err) // they stay due
@@ -61,6 +60,6 @@ func (m *Manager) lastFlows(to successor, devices []cluster.Key) (first []byte) 
 	return first
 }
 
-func (m *Manager) onFlows(_ context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
-	return nil, m.engine.ImportFlows(payload)
+func (m *Manager) onFlows(_ mesh.GatewayID, payload []byte) error {
+	return m.engine.ImportFlows(payload)
 }

@@ -2,13 +2,10 @@ package session
 
 import (
 	"cmp"
-	"context"
 	"errors"
 	"slices"
 	"sync"
 	"time"
-
-	"github.com/fxamacker/cbor/v2"
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
@@ -17,11 +14,17 @@ import (
 
 const (
 	// kindPacket carries a packet to the successor of its device: the device's key, then the packet.
-	kindPacket = "packet"
-	// kindKeepaliveRequest asks the successor of a device for another keepalive: the device's key, then the rowRoute
-	// on which the sender hears the device.
-	kindKeepaliveRequest = "knock"
+	kindPacket mesh.Message[[]byte] = "packet"
+	// kindKeepaliveRequest asks the successor of a device for another keepalive.
+	kindKeepaliveRequest mesh.Message[keepaliveRequest] = "knock"
 )
+
+type keepaliveRequest struct {
+	Device cluster.Key `cbor:"1,keyasint"`
+	Route  rowRoute    `cbor:"2,keyasint"` // on which the sender receives from the device
+}
+
+func (r *keepaliveRequest) Valid() bool { return zoneless(r.Route.Endpoint, r.Route.Local) }
 
 // Bounds of the packets that wait until a successor has answered.
 const (
@@ -134,18 +137,18 @@ func (m *Manager) Forward(k vpn.Key, packet []byte) { m.forwarder.forward(k, pac
 // sendPacket sends a packet to the gateway of its device. It is lost if the queue is full, as in a router.
 func (m *Manager) sendPacket(to cluster.GatewayID, k cluster.Key, packet []byte) {
 	b := append(make([]byte, 0, len(k)+len(packet)), k[:]...)
-	_ = m.mesh.Send(mesh.GatewayID(to), kindPacket, append(b, packet...))
+	_ = kindPacket.Send(m.mesh, mesh.GatewayID(to), append(b, packet...))
 }
 
 // onPacket sends a forwarded packet to its device.
-func (m *Manager) onPacket(_ context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
+func (m *Manager) onPacket(_ mesh.GatewayID, payload []byte) error {
 	var k cluster.Key
 	if len(payload) <= len(k) {
-		return nil, errors.New("not a packet")
+		return errors.New("not a packet")
 	}
 	copy(k[:], payload)
 	m.engine.Deliver(k, payload[len(k):])
-	return nil, nil
+	return nil
 }
 
 // onStillHeard reacts to a device that sends to this gateway although another one owns it. m.mu is held.
@@ -164,9 +167,8 @@ func (m *Manager) onStillHeard(k cluster.Key) {
 	next, do := is.afterHeard(now.Sub(since), m.Has(Stopping) || proxy)
 	if do == askSuccessorToRetry {
 		at := m.engine.RouteOf(k)
-		if b, err := cbor.Marshal(rowRoute{at.Addr, at.Local, at.Proxy}); err == nil {
-			_ = m.mesh.Send(mesh.GatewayID(to), kindKeepaliveRequest, append(k[:], b...)) // if it is lost, the device is heard again
-		}
+		request := keepaliveRequest{k, rowRoute{at.Addr, at.Local, at.Proxy}}
+		_ = kindKeepaliveRequest.Send(m.mesh, mesh.GatewayID(to), request) // if it is lost, the device is heard again
 	} else if is == transferred && do == rehandshake {
 		m.transferFailed(k)
 	}
@@ -175,22 +177,17 @@ func (m *Manager) onStillHeard(k cluster.Key) {
 
 // onKeepaliveRequest sends a keepalive to a device that still sends to its previous gateway. If the device has moved
 // since the transfer, it is called at its new address.
-func (m *Manager) onKeepaliveRequest(_ context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
-	var k cluster.Key
-	var at rowRoute
-	if len(payload) <= len(k) || cbor.Unmarshal(payload[len(k):], &at) != nil || !zoneless(at.Endpoint, at.Local) {
-		return nil, errors.New("not a device and its route")
-	}
-	copy(k[:], payload)
+func (m *Manager) onKeepaliveRequest(from mesh.GatewayID, r keepaliveRequest) error {
+	k, at := r.Device, r.Route
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.ownershipOf(k) != active {
-		return nil, nil
+		return nil
 	}
 	m.engine.Keepalive(k)
 	if own, _ := m.table.Own(k); own.Claimed && !own.Proxy.IsZero() && at.Endpoint.IsValid() && at.Endpoint != own.Endpoint {
 		own.Endpoint, own.Local, own.Proxy = at.Endpoint, at.Local, cmp.Or(at.Proxy, cluster.GatewayID(from))
 		m.initiate(own)
 	}
-	return nil, nil
+	return nil
 }

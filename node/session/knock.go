@@ -2,7 +2,6 @@ package session
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"sync"
 	"time"
@@ -19,7 +18,7 @@ import (
 // chooses: the device's owner if it lives, otherwise the first in rank with an open path.
 
 // kindCall carries the key of a device that the receiver is to call.
-const kindCall = "call-device"
+const kindCall mesh.Message[cluster.Key] = "call-device"
 
 const (
 	knockWait    = 300 * time.Millisecond // for news of the device's ordinary handshake, and of its other paths
@@ -204,7 +203,7 @@ func (m *Manager) haveCalled(row placement.Session) {
 func (m *Manager) askToCall(caller cluster.GatewayID, k cluster.Key) {
 	if caller == m.self {
 		m.call(k, m.self)
-	} else if m.mesh.Send(mesh.GatewayID(caller), kindCall, k[:]) == nil { // if not, the device knocks again
+	} else if kindCall.Send(m.mesh, mesh.GatewayID(caller), k) == nil { // if not, the device knocks again
 		m.peers.countSteered(caller, m.now())
 	}
 }
@@ -246,12 +245,9 @@ func (m *Manager) callAtNextPath(own placement.Session) {
 	}
 }
 
-func (m *Manager) onCall(_ context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
-	if len(payload) != len(cluster.Key{}) {
-		return nil, errors.New("not a device")
-	}
-	m.call(cluster.Key(payload), cluster.GatewayID(from))
-	return nil, nil
+func (m *Manager) onCall(from mesh.GatewayID, k cluster.Key) error {
+	m.call(k, cluster.GatewayID(from))
+	return nil
 }
 
 // call starts a handshake at a device's pinhole, on behalf of an arbiter. It claims nothing before that succeeds.

@@ -3,12 +3,9 @@ package session
 import (
 	"context"
 	"encoding/binary"
-	"errors"
 	"net/netip"
 	"slices"
 	"time"
-
-	"github.com/fxamacker/cbor/v2"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
@@ -18,7 +15,7 @@ import (
 )
 
 // kindDatagram carries a transport message that a device sent to the wrong gateway.
-const kindDatagram = "datagram"
+const kindDatagram mesh.Message[datagram] = "datagram"
 
 const (
 	misroutedQueueSize = 256                    // messages
@@ -92,14 +89,8 @@ type datagram struct {
 	Local   netip.Addr     `cbor:"3,keyasint"` // that the device sent it to
 }
 
-func decodeDatagram(b []byte) (d datagram, err error) {
-	if err := cbor.Unmarshal(b, &d); err != nil {
-		return datagram{}, err
-	}
-	if len(d.Message) < 32 || d.Message[0] != 4 || !d.From.IsValid() || d.From.Port() == 0 {
-		return datagram{}, errors.New("not a transport message")
-	}
-	return d, nil
+func (d *datagram) Valid() bool {
+	return len(d.Message) >= 32 && d.Message[0] == 4 && d.From.IsValid() && d.From.Port() != 0
 }
 
 // OnUnknown is the engine's [vpn.UnknownFunc]: it takes transport messages with an unknown receiver index.
@@ -142,10 +133,7 @@ func (m *Manager) routeMisrouted(p misroutedPacket, now time.Time) {
 		}
 	case !ok || p.message == nil: // passed on once: gateways that disagree must not send messages in circles
 	case m.peers.isAlive(owner.Owner) || m.isLinked(owner.Owner):
-		b, err := cbor.Marshal(datagram{p.from, p.message, p.local})
-		if err == nil {
-			_ = m.mesh.Send(mesh.GatewayID(owner.Owner), kindDatagram, b) // lost if the queue is full, as in a router
-		}
+		_ = kindDatagram.Send(m.mesh, mesh.GatewayID(owner.Owner), datagram{p.from, p.message, p.local}) // lost if the queue is full, as in a router
 	case m.engine.HasImport(owner.Device) && m.misrouted.mayInitiate(owner.Device, 0, now):
 		m.takeOver([]placement.Session{owner}, api.MoveFailover)
 		m.engine.InjectTransport(p.message, p.from, func(vpn.Key) vpn.Route { return vpn.Route{Addr: p.from, Local: p.local} })
@@ -178,18 +166,14 @@ func (m *Manager) rehandshakeAt(from netip.AddrPort, now time.Time) {
 }
 
 // onDatagram opens a transport message that a device sent to another gateway.
-func (m *Manager) onDatagram(_ context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
-	d, err := decodeDatagram(payload)
-	if err != nil {
-		return nil, err
-	}
+func (m *Manager) onDatagram(from mesh.GatewayID, d datagram) error {
 	m.engine.InjectTransport(d.Message, d.From, func(k vpn.Key) vpn.Route { return m.routeThrough(cluster.GatewayID(from), k, d) })
 	index := binary.LittleEndian.Uint32(d.Message[4:])
 	if own, ok := m.table.ByIndex(index); ok && own.Owner == m.self && index != own.Index && index != own.Previous {
 		// The sender gave way to this gateway, but the device made its keys with another one.
 		m.misrouted.put(index, vpn.Route{Addr: d.From}, nil)
 	}
-	return nil, nil
+	return nil
 }
 
 // endpointIndex finds this gateway's devices by their endpoints. A device has one endpoint, and an endpoint one device.

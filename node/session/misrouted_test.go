@@ -8,6 +8,7 @@ import (
 	"github.com/fxamacker/cbor/v2"
 
 	"gatemesh/cluster"
+	"gatemesh/mesh"
 	"gatemesh/vpn"
 )
 
@@ -78,7 +79,7 @@ func FuzzDecodeDatagram(f *testing.F) {
 	}
 	f.Add(b)
 	f.Fuzz(func(t *testing.T, b []byte) {
-		d, err := decodeDatagram(b)
+		d, err := mesh.Decode[datagram](b)
 		if err == nil && (len(d.Message) < 32 || !d.From.IsValid()) {
 			t.Fatalf("%+v", d)
 		}

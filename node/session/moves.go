@@ -3,12 +3,9 @@ package session
 import (
 	"cmp"
 	"context"
-	"errors"
 	"slices"
 	"sync"
 	"time"
-
-	"github.com/fxamacker/cbor/v2"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
@@ -21,7 +18,7 @@ import (
 // knows to a gateway that connects. So the record is the same everywhere, and outlives a rolling update.
 
 // kindMoves is a message with a list of Arrival.
-const kindMoves = "moves"
+const kindMoves mesh.Message[arrivalBatch] = "moves"
 
 const (
 	maxMoves    = 20
@@ -208,12 +205,11 @@ func (m *Manager) moveLoop(ctx context.Context) error {
 		}
 		m.reportArrivals()
 		all := m.moves.all()
-		b, err := cbor.Marshal(all)
-		if err != nil || len(all) == 0 {
+		if len(all) == 0 {
 			continue
 		}
 		for _, member := range m.mesh.Members() {
-			_ = m.mesh.Send(member.ID, kindMoves, b) // the next message has it all again
+			_ = kindMoves.Send(m.mesh, member.ID, all) // the next message has it all again
 		}
 	}
 	return nil
@@ -231,24 +227,21 @@ func (m *Manager) reportArrivals() {
 	}
 }
 
-func (m *Manager) onMoves(_ context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
-	told, err := decodeArrivals(payload)
+func (m *Manager) onMoves(_ mesh.GatewayID, told arrivalBatch) error {
 	m.moves.merge(told)
-	return nil, err
+	return nil
 }
 
-// decodeArrivals leaves out those that make no sense, such as the causes of later versions.
-func decodeArrivals(b []byte) (told []Arrival, err error) {
+type arrivalBatch []Arrival
+
+// Valid also removes the arrivals that make no sense, such as those with the causes of later versions.
+func (b *arrivalBatch) Valid() bool {
 	const year10000 = 253_402_300_800_000 // from which on a time has no JSON
-	if err := cbor.Unmarshal(b, &told); err != nil {
-		return nil, err
-	}
-	if len(told) > maxArrivals {
-		return nil, errors.New("too many moves")
-	}
-	return slices.DeleteFunc(told, func(a Arrival) bool {
+	n := len(*b)
+	*b = slices.DeleteFunc(*b, func(a Arrival) bool {
 		return moveWindow[a.Cause] == 0 || a.Devices < 0 || a.Gap < 0 || a.Time < 0 || a.Time >= year10000
-	}), nil
+	})
+	return n <= maxArrivals
 }
 
 // Moves returns the last moves in the cluster, the newest first. name returns what a gateway is called.

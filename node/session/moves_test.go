@@ -10,6 +10,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
+	"gatemesh/mesh"
 	"gatemesh/node/api"
 )
 
@@ -22,7 +23,7 @@ func FuzzMoves(f *testing.F) {
 	seed, _ := cbor.Marshal(told)
 	f.Add(seed)
 	f.Fuzz(func(t *testing.T, b []byte) {
-		told, _ := decodeArrivals(b)
+		told, _ := mesh.Decode[arrivalBatch](b)
 		l := newMoveLog(cluster.GatewayID{9}, time.Now)
 		l.merge(told)
 		once := l.all()

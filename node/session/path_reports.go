@@ -2,14 +2,12 @@ package session
 
 import (
 	"context"
-	"errors"
 	"maps"
 	"net/netip"
 	"slices"
 	"sync"
 	"time"
 
-	"github.com/fxamacker/cbor/v2"
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
@@ -21,7 +19,7 @@ import (
 // rekeys change nothing, so they cost no message.
 
 // kindPaths is a call with a pathReport. Its answer is one, too: the former paths of a caller that has Restarted.
-const kindPaths = "paths"
+const kindPaths mesh.Method[pathReport, pathReport] = "paths"
 
 const (
 	reportSize     = 512    // paths in one call
@@ -45,12 +43,9 @@ type reportedPath struct {
 	Boot     int64          `cbor:"3,keyasint,omitempty"` // see knock
 }
 
-func decodePathReport(b []byte) (r pathReport, err error) {
+func (r *pathReport) Valid() bool {
 	unusable := func(p reportedPath) bool { return p.Endpoint.IsValid() && p.Endpoint.Port() == 0 }
-	if cbor.Unmarshal(b, &r) != nil || len(r.Paths) > maxFormerPaths || slices.ContainsFunc(r.Paths, unusable) {
-		return pathReport{}, errors.New("not a path report")
-	}
-	return r, nil
+	return len(r.Paths) <= maxFormerPaths && !slices.ContainsFunc(r.Paths, unusable)
 }
 
 // pathReports is what each peer has still to be told. It has no clock and does no I/O.
@@ -194,27 +189,19 @@ func (m *Manager) reportPaths(ctx context.Context, to cluster.GatewayID, b pathB
 		n := min(len(paths), reportSize)
 		r := pathReport{Paths: paths[:n], First: first, Restarted: first && time.Since(m.reports.started) < formerPathLife}
 		paths = paths[n:]
-		payload, err := cbor.Marshal(r)
+		answer, err := kindPaths.Call(ctx, m.mesh, mesh.GatewayID(to), r)
 		if err != nil {
 			return err
 		}
-		answer, err := m.mesh.Call(ctx, mesh.GatewayID(to), kindPaths, payload)
-		if err == nil && r.Restarted {
-			err = m.resumePaths(answer)
-		}
-		if err != nil {
-			return err
+		if r.Restarted {
+			m.resumePaths(answer)
 		}
 	}
 	return nil
 }
 
 // onPathReport records the paths of another gateway.
-func (m *Manager) onPathReport(_ context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
-	r, err := decodePathReport(payload)
-	if err != nil {
-		return nil, err
-	}
+func (m *Manager) onPathReport(_ context.Context, from mesh.GatewayID, r pathReport) (pathReport, error) {
 	gateway := cluster.GatewayID(from)
 	var former []reportedPath
 	if r.First {
@@ -234,14 +221,13 @@ func (m *Manager) onPathReport(_ context.Context, from mesh.GatewayID, payload [
 		}
 	}
 	if !r.Restarted {
-		return nil, nil
+		return pathReport{}, nil
 	}
-	return cbor.Marshal(pathReport{Paths: former[:min(len(former), maxFormerPaths)]})
+	return pathReport{Paths: former[:min(len(former), maxFormerPaths)]}, nil
 }
 
 // resumePaths takes back the paths of this gateway's last process, unless the engine knows better.
-func (m *Manager) resumePaths(answer []byte) error {
-	r, err := decodePathReport(answer)
+func (m *Manager) resumePaths(r pathReport) {
 	m.ownPaths.Lock()
 	defer m.ownPaths.Unlock()
 	for _, p := range r.Paths {
@@ -250,7 +236,6 @@ func (m *Manager) resumePaths(answer []byte) error {
 			m.engine.ResumePinhole(p.Device, p.Endpoint)
 		}
 	}
-	return err
 }
 
 // expireFormerPaths closes the paths of gateways that have stayed away, and the resumed ones that no device confirmed.

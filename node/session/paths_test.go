@@ -74,7 +74,7 @@ func TestPathReportsFit(t *testing.T) {
 	answer, _ := cbor.Marshal(pathReport{Paths: slices.Repeat([]reportedPath{longest}, maxFormerPaths)})
 	longest.Boot = math.MaxInt64
 	call, _ := cbor.Marshal(pathReport{Paths: slices.Repeat([]reportedPath{longest}, reportSize)})
-	if _, err := decodePathReport(answer); err != nil || len(call) > mesh.MaxMessage || len(answer) > mesh.MaxAnswer {
+	if _, err := mesh.Decode[pathReport](answer); err != nil || len(call) > mesh.MaxMessage || len(answer) > mesh.MaxAnswer {
 		t.Errorf("a call has %d bytes, an answer %d: %v", len(call), len(answer), err)
 	}
 }
@@ -82,16 +82,19 @@ func TestPathReportsFit(t *testing.T) {
 // Whatever a gateway has reported, its next first report replaces it.
 func FuzzPathReport(f *testing.F) {
 	seed, _ := cbor.Marshal(pathReport{Paths: []reportedPath{{cluster.Key{7}, netip.MustParseAddrPort("192.0.2.1:1"), 1}, {}}})
-	empty, _ := cbor.Marshal(pathReport{First: true, Restarted: true})
 	f.Add(seed)
 	m := pathManager(f)
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if _, err := m.onPathReport(t.Context(), mesh.GatewayID{2}, b); err != nil {
+		r, err := mesh.Decode[pathReport](b)
+		if err != nil {
 			return
 		}
+		if _, err := m.onPathReport(t.Context(), mesh.GatewayID{2}, r); err != nil {
+			t.Fatal(err)
+		}
 		had := len(m.paths.devices)
-		answer, _ := m.onPathReport(t.Context(), mesh.GatewayID{2}, empty)
-		if former, err := decodePathReport(answer); err != nil || len(former.Paths) != had || len(m.paths.devices) > 0 {
+		former, err := m.onPathReport(t.Context(), mesh.GatewayID{2}, pathReport{First: true, Restarted: true})
+		if err != nil || !former.Valid() || len(former.Paths) != had || len(m.paths.devices) > 0 {
 			t.Errorf("of %d paths %d came back and %d are left: %v", had, len(former.Paths), len(m.paths.devices), err)
 		}
 	})

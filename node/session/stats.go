@@ -4,12 +4,10 @@ import (
 	"bytes"
 	"context"
 	"errors"
-	"fmt"
 	"net/netip"
 	"slices"
 	"time"
 
-	"github.com/fxamacker/cbor/v2"
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
@@ -20,7 +18,7 @@ import (
 
 // kindSessionStats asks a gateway for a page of sessionStats: those of devices above the key in the request, in order.
 // Further keys in the request select devices.
-const kindSessionStats = "sessions"
+const kindSessionStats mesh.Method[[]byte, []sessionStats] = "sessions"
 
 const (
 	statsPageSize = 4096        // sessions in one answer
@@ -207,13 +205,9 @@ func (m *Manager) requestStats(ctx context.Context, id mesh.GatewayID, devices [
 		for _, k := range devices {
 			request = append(request, k[:]...)
 		}
-		b, err := m.mesh.Call(ctx, id, kindSessionStats, request)
+		page, err := kindSessionStats.Call(ctx, m.mesh, id, request)
 		if err != nil {
 			return nil, err
-		}
-		var page []sessionStats
-		if err := cbor.Unmarshal(b, &page); err != nil {
-			return nil, fmt.Errorf("session statistics: %w", err)
 		}
 		all = append(all, page...)
 		if len(page) < statsPageSize {
@@ -227,7 +221,7 @@ func (m *Manager) requestStats(ctx context.Context, id mesh.GatewayID, devices [
 	}
 }
 
-func (m *Manager) onStatsRequest(_ context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
+func (m *Manager) onStatsRequest(_ context.Context, _ mesh.GatewayID, payload []byte) ([]sessionStats, error) {
 	const size = len(cluster.Key{})
 	if len(payload) == 0 || len(payload)%size != 0 {
 		return nil, errors.New("no key given")
@@ -240,7 +234,7 @@ func (m *Manager) onStatsRequest(_ context.Context, _ mesh.GatewayID, payload []
 		return bytes.Compare(s.Device[:], payload[:size]) <= 0
 	})
 	slices.SortFunc(page, func(a, b sessionStats) int { return bytes.Compare(a.Device[:], b.Device[:]) })
-	return cbor.Marshal(page[:min(len(page), statsPageSize)])
+	return page[:min(len(page), statsPageSize)], nil
 }
 
 // ownSessionStats returns this gateway's confirmed sessions with some devices; none: with all.

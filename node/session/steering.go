@@ -1,15 +1,11 @@
 package session
 
 import (
-	"context"
-	"errors"
 	"maps"
 	"math/rand/v2"
 	"net/netip"
 	"sync"
 	"time"
-
-	"github.com/fxamacker/cbor/v2"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
@@ -19,7 +15,7 @@ import (
 )
 
 // kindInitiation carries a steeredInitiation.
-const kindInitiation = "initiation"
+const kindInitiation mesh.Message[steeredInitiation] = "initiation"
 
 const (
 	// decisionTTL is how long the same gateway answers a device: cookies and retries need that.
@@ -298,7 +294,7 @@ type steeredInitiation struct {
 // initiationSize is the length of a handshake initiation (WireGuard whitepaper, section 5.4.2).
 const initiationSize = 148
 
-func (i *steeredInitiation) valid() bool {
+func (i *steeredInitiation) Valid() bool {
 	return len(i.Initiation) == initiationSize && i.Initiation[0] == 1 && i.From.IsValid() && i.From.Port() != 0 &&
 		i.Load >= 0 && i.Load <= maxLoad
 }
@@ -351,19 +347,11 @@ func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool
 // sendInitiation does not block.
 func (m *Manager) sendInitiation(to mesh.GatewayID, i steeredInitiation) error {
 	i.Load = m.engine.Count() + m.arriving()
-	b, err := cbor.Marshal(i)
-	if err != nil {
-		return err
-	}
-	return m.mesh.Send(to, kindInitiation, b)
+	return kindInitiation.Send(m.mesh, to, i)
 }
 
 // onInitiation answers an initiation that another gateway passed on, or returns it.
-func (m *Manager) onInitiation(_ context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
-	var i steeredInitiation
-	if err := cbor.Unmarshal(payload, &i); err != nil || !i.valid() {
-		return nil, errors.New("not an initiation")
-	}
+func (m *Manager) onInitiation(from mesh.GatewayID, i steeredInitiation) error {
 	m.peers.noteLoad(cluster.GatewayID(from), i.Load, m.now())
 	if i.Returned {
 		m.count.add(&m.count.Returned)
@@ -371,12 +359,12 @@ func (m *Manager) onInitiation(_ context.Context, from mesh.GatewayID, payload [
 		m.steering.answerHere(i.Device, owner.Epoch, i.From, m.now())
 	} else if !m.canServe(i.Device) {
 		i.Returned = true
-		return nil, m.sendInitiation(from, i)
+		return m.sendInitiation(from, i)
 	} else {
 		m.steering.acceptSteered(i.Device, cluster.GatewayID(from), m.now())
 	}
 	m.engine.Inject(i.Device, i.Initiation, m.answerRoute(i, cluster.GatewayID(from)))
-	return nil, nil
+	return nil
 }
 
 // canServe reports whether this gateway can answer a device that another one passed on.

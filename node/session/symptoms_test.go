@@ -10,6 +10,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
+	"gatemesh/mesh"
 	"gatemesh/node/api"
 )
 
@@ -66,7 +67,7 @@ func FuzzDecodeAlarm(f *testing.F) {
 	b, _ := cbor.Marshal(Alarm{Problem: api.UsedTwice, Addresses: [2]netip.AddrPort{netip.MustParseAddrPort("[fe80::1%\n]:1")}})
 	f.Add(b)
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if a, _ := decodeAlarm(b); strings.Contains(a.Name+a.Problem+a.Addresses[0].String()+a.Addresses[1].String(), "\n") {
+		if a, _ := mesh.Decode[Alarm](b); strings.Contains(a.Name+a.Problem+a.Addresses[0].String()+a.Addresses[1].String(), "\n") {
 			t.Errorf("%+v is not one line", a)
 		}
 	})

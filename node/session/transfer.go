@@ -8,8 +8,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/fxamacker/cbor/v2"
-
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
@@ -17,8 +15,8 @@ import (
 )
 
 const (
-	kindTransfer    = "handover" // a call with a transferRequest; its answer is a list of bool: which exports were taken
-	kindMinCounters = "floors"   // a chunk of vpn.Floors
+	kindTransfer    mesh.Method[transferRequest, []bool] = "handover" // a call with a transferRequest; its answer is a list of bool: which exports were taken
+	kindMinCounters mesh.Message[[]byte]                 = "floors"   // a chunk of vpn.Floors
 )
 
 const (
@@ -48,49 +46,25 @@ type rowRoute struct {
 
 var errTransfer = errors.New("session transfer is out of bounds")
 
-func decodeTransfer(b []byte) (r transferRequest, err error) {
-	if err := cbor.Unmarshal(b, &r); err != nil {
-		return transferRequest{}, err
-	}
-	if len(r.Exports) == 0 || len(r.Exports) > maxTransferSessions || len(r.Routes) > len(r.Exports) {
-		return transferRequest{}, errTransfer
-	}
-	if r.Final && len(r.Epochs) != len(r.Exports) || slices.Contains(r.Epochs, math.MaxUint64) {
-		return transferRequest{}, errTransfer
-	}
-	return r, nil
+func (r *transferRequest) Valid() bool {
+	n := len(r.Exports)
+	return n > 0 && n <= maxTransferSessions && len(r.Routes) <= n &&
+		(!r.Final || len(r.Epochs) == n) && !slices.Contains(r.Epochs, math.MaxUint64)
 }
 
 // requestTransfer sends sessions to a gateway and returns which of them it took.
 func (m *Manager) requestTransfer(ctx context.Context, to cluster.GatewayID, r transferRequest) ([]bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, transferTimeout)
 	defer cancel()
-	b, err := cbor.Marshal(r)
-	if err != nil {
-		return nil, err
-	}
-	defer clear(b) // it has secrets
-	answer, err := m.mesh.Call(ctx, mesh.GatewayID(to), kindTransfer, b)
-	if err != nil {
-		return nil, err
-	}
-	var taken []bool
-	if err := cbor.Unmarshal(answer, &taken); err != nil {
-		return nil, err
-	}
-	if len(taken) != len(r.Exports) {
+	taken, err := kindTransfer.Call(ctx, m.mesh, mesh.GatewayID(to), r)
+	if err == nil && len(taken) != len(r.Exports) {
 		return nil, errTransfer
 	}
-	return taken, nil
+	return taken, err
 }
 
 // onTransfer keeps the sessions that another gateway copies here, and takes over those that it transfers for good.
-func (m *Manager) onTransfer(_ context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
-	defer clear(payload)
-	r, err := decodeTransfer(payload)
-	if err != nil {
-		return nil, err
-	}
+func (m *Manager) onTransfer(_ context.Context, from mesh.GatewayID, r transferRequest) ([]bool, error) {
 	if !m.Ready() || m.Has(Draining) {
 		return nil, errors.New("does not accept devices now")
 	}
@@ -125,7 +99,7 @@ func (m *Manager) onTransfer(_ context.Context, from mesh.GatewayID, payload []b
 		}
 		m.takeOver(sessions, cause)
 	}
-	return cbor.Marshal(taken)
+	return taken, nil
 }
 
 // mayTransfer reports whether a gateway may transfer a device to this one: no other gateway that is alive owns it.

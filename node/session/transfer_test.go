@@ -4,6 +4,8 @@ import (
 	"testing"
 
 	"github.com/fxamacker/cbor/v2"
+
+	"gatemesh/mesh"
 )
 
 func FuzzDecodeTransfer(f *testing.F) {
@@ -14,7 +16,7 @@ func FuzzDecodeTransfer(f *testing.F) {
 	f.Add(b)
 	f.Add([]byte{0xa1, 2, 0x9b})
 	f.Fuzz(func(t *testing.T, b []byte) {
-		h, err := decodeTransfer(b)
+		h, err := mesh.Decode[transferRequest](b)
 		if err == nil && (len(h.Exports) == 0 || len(h.Exports) > maxTransferSessions) {
 			t.Fatalf("%d exports", len(h.Exports))
 		}

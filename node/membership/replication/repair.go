@@ -7,8 +7,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/fxamacker/cbor/v2"
-
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
@@ -17,9 +15,9 @@ import (
 // Calls between two gateways whose replicas differ although they have the same changes. The one that starts compares
 // the hashes of all buckets, fetches the cells of those that differ, and then has the other one do the same.
 const (
-	kindBuckets = "buckets" // returns the hashes of all buckets
-	kindPage    = "page"    // returns the cells of some buckets, page by page
-	kindRepair  = "repair"  // fetches from the caller what differs
+	kindBuckets mesh.Method[struct{}, []uint64] = "buckets" // returns the hashes of all buckets
+	kindPage    mesh.Method[pageRequest, page]  = "page"    // returns the cells of some buckets, page by page
+	kindRepair  mesh.Method[struct{}, int]      = "repair"  // fetches from the caller what differs
 )
 
 const (
@@ -38,6 +36,10 @@ type pageRequest struct {
 	After   []byte `cbor:"2,keyasint,omitempty"`
 }
 
+func (r *pageRequest) Valid() bool {
+	return len(r.Buckets) <= len(cluster.BucketHashes{}) && len(r.After) <= maxCursor
+}
+
 // page is its answer.
 type page struct {
 	Part []byte `cbor:"1,keyasint"`
@@ -51,10 +53,7 @@ func (m *Monitor) Repair(ctx context.Context, peer cluster.GatewayID) (r api.Res
 	if r.Buckets, r.Received, err = m.fetch(ctx, peer); err != nil {
 		return r, err
 	}
-	b, err := m.cfg.Mesh.Call(ctx, mesh.GatewayID(peer), kindRepair, nil)
-	if err == nil {
-		err = cbor.Unmarshal(b, &r.Sent)
-	}
+	r.Sent, err = kindRepair.Call(ctx, m.cfg.Mesh, mesh.GatewayID(peer), struct{}{})
 	if err == nil && (r.Buckets > 0 || r.Sent > 0) {
 		m.cfg.Log.Warn("replica mismatch repaired", "peer", peer, "buckets", r.Buckets, "received", r.Received, "sent", r.Sent)
 	}
@@ -68,27 +67,22 @@ func (m *Monitor) fetch(ctx context.Context, peer cluster.GatewayID) (differ, ch
 		return 0, 0, errRunning
 	}
 	defer m.repairing.Unlock()
-	b, err := m.cfg.Mesh.Call(ctx, mesh.GatewayID(peer), kindBuckets, nil)
+	theirs, err := kindBuckets.Call(ctx, m.cfg.Mesh, mesh.GatewayID(peer), struct{}{})
 	if err != nil {
 		return 0, 0, err
 	}
-	theirs, err := decodeBuckets(b)
-	if err != nil {
-		return 0, 0, err
+	if len(theirs) != len(cluster.BucketHashes{}) {
+		return 0, 0, fmt.Errorf("%w: buckets", errMalformed)
 	}
 	ours, err := m.cfg.Store.BucketHashes()
 	if err != nil {
 		return 0, 0, err
 	}
-	buckets := ours.Diff(&theirs)
+	buckets := ours.Diff((*cluster.BucketHashes)(theirs))
 	for after := []byte(nil); len(buckets) > 0; {
-		b, err := m.cfg.Mesh.Call(ctx, mesh.GatewayID(peer), kindPage, encode(pageRequest{buckets, after}))
+		got, err := kindPage.Call(ctx, m.cfg.Mesh, mesh.GatewayID(peer), pageRequest{buckets, after})
 		if err != nil {
 			return 0, 0, err
-		}
-		var got page
-		if err := cbor.Unmarshal(b, &got); err != nil {
-			return 0, 0, fmt.Errorf("%w: %w", errMalformed, err)
 		}
 		some, err := m.cfg.Store.RepairCells(got.Part)
 		if err != nil {
@@ -106,54 +100,26 @@ func (m *Monitor) fetch(ctx context.Context, peer cluster.GatewayID) (differ, ch
 	return len(buckets), changed, nil
 }
 
-func decodeBuckets(b []byte) (out cluster.BucketHashes, err error) {
-	var list []uint64
-	if err := cbor.Unmarshal(b, &list); err != nil || len(list) != len(out) {
-		return out, fmt.Errorf("%w: buckets", errMalformed)
-	}
-	return cluster.BucketHashes(list), nil
+// Attach registers the handlers for the calls of other gateways. The mesh must not be running yet.
+func (m *Monitor) Attach() {
+	kindBuckets.Handle(m.cfg.Mesh, m.onBuckets)
+	kindPage.Handle(m.cfg.Mesh, m.onPage)
+	kindRepair.Handle(m.cfg.Mesh, m.onRepair)
 }
 
-// encode encodes a body of ours, which cannot fail.
-func encode(v any) []byte {
-	b, err := cbor.Marshal(v)
-	if err != nil {
-		panic(err)
-	}
-	return b
-}
-
-// Handlers returns what answers the calls of other gateways, by kind.
-func (m *Monitor) Handlers() map[string]mesh.Handler {
-	return map[string]mesh.Handler{kindBuckets: m.onBuckets, kindPage: m.onPage, kindRepair: m.onRepair}
-}
-
-func (m *Monitor) onBuckets(context.Context, mesh.GatewayID, []byte) ([]byte, error) {
+func (m *Monitor) onBuckets(context.Context, mesh.GatewayID, struct{}) ([]uint64, error) {
 	b, err := m.cfg.Store.BucketHashes()
-	if err != nil {
-		return nil, err
-	}
-	return encode(b[:]), nil
+	return b[:], err
 }
 
-func (m *Monitor) onPage(_ context.Context, _ mesh.GatewayID, body []byte) ([]byte, error) {
-	var of pageRequest
-	if err := cbor.Unmarshal(body, &of); err != nil || len(of.Buckets) > len(cluster.BucketHashes{}) || len(of.After) > maxCursor {
-		return nil, errMalformed
-	}
+func (m *Monitor) onPage(_ context.Context, _ mesh.GatewayID, of pageRequest) (page, error) {
 	part, next, err := m.cfg.Store.RepairPage(of.Buckets, of.After)
-	if err != nil {
-		return nil, err
-	}
-	return encode(page{part, next}), nil
+	return page{part, next}, err
 }
 
-func (m *Monitor) onRepair(ctx context.Context, from mesh.GatewayID, _ []byte) ([]byte, error) {
+func (m *Monitor) onRepair(ctx context.Context, from mesh.GatewayID, _ struct{}) (int, error) {
 	ctx, cancel := context.WithTimeout(ctx, repairTimeout)
 	defer cancel()
 	_, changed, err := m.fetch(ctx, cluster.GatewayID(from))
-	if err != nil {
-		return nil, err
-	}
-	return encode(changed), nil
+	return changed, err
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/fxamacker/cbor/v2"
 
 	"gatemesh/cluster"
+	"gatemesh/mesh"
 	"gatemesh/node/api"
 )
 
@@ -89,9 +90,9 @@ func FuzzUpdate(f *testing.F) {
 	e := entry{Key: key{Rule: ruleDown}, Raised: raisedAt(time.Now(), 1), Told: map[string]told{history: {Messages: "a"}}}
 	f.Add(encode(update{Entries: []cbor.RawMessage{encode(e)}}))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		_, entries, _ := decodeUpdate(b)
+		u, _ := mesh.Decode[update](b)
 		l := newLedger("c")
-		for _, in := range entries {
+		for _, in := range u.validEntries() {
 			if e, _ := l.merge(in); e != nil && (!e.valid() || len(encode(e)) > 32<<10-maxUpdate) {
 				t.Errorf("%+v", e)
 			}

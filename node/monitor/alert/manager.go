@@ -32,7 +32,7 @@ type Config struct {
 	Now     func() time.Time
 	Log     *slog.Logger
 
-	Call    func(ctx context.Context, to mesh.GatewayID, kind string, payload []byte) ([]byte, error)
+	Mesh    mesh.Caller
 	Send    func(context.Context, api.NewReceiver, notify.Message) error
 	Publish func(api.Event)
 

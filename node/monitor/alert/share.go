@@ -19,7 +19,7 @@ import (
 )
 
 // Kind is the call by which a gateway tells another of entries of its ledger. Request and answer are an update.
-const Kind = "alerts"
+const Kind mesh.Method[update, update] = "alerts"
 
 const (
 	maxUpdate   = 20 << 10 // bytes, to which one more entry may come
@@ -36,17 +36,14 @@ type update struct {
 	Reached []string          `cbor:"5,keyasint,omitempty"` // keys of receivers that a test has reached
 }
 
-// decodeUpdate leaves out the entries that are not valid.
-func decodeUpdate(b []byte) (u update, entries []entry, err error) {
-	if err := cbor.Unmarshal(b, &u); err != nil {
-		return u, nil, errors.New("malformed alerts")
-	}
+// validEntries leaves out the entries that are not valid.
+func (u update) validEntries() (entries []entry) {
 	for _, raw := range u.Entries {
-		if e := (entry{}); cbor.Unmarshal(raw, &e) == nil && e.valid() {
+		if e, err := mesh.Decode[entry](raw); err == nil && e.valid() {
 			entries = append(entries, e)
 		}
 	}
-	return u, entries, nil
+	return entries
 }
 
 func encode(v any) []byte {
@@ -167,10 +164,7 @@ func (m *Manager) share(ctx context.Context, tasks *sync.WaitGroup, next *alarmC
 func (m *Manager) call(ctx context.Context, to cluster.GatewayID, p *peer, u update, ids []string) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	b, err := m.cfg.Call(ctx, mesh.GatewayID(to), Kind, encode(u))
-	if err == nil {
-		u, _, err = decodeUpdate(b)
-	}
+	u, err := Kind.Call(ctx, m.cfg.Mesh, mesh.GatewayID(to), u)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	defer loop.Wake(m.wakeup)
@@ -185,12 +179,9 @@ func (m *Manager) call(ctx context.Context, to cluster.GatewayID, p *peer, u upd
 	}
 }
 
-// OnCall is the mesh.Handler of Kind.
-func (m *Manager) OnCall(_ context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
-	u, entries, err := decodeUpdate(payload)
-	if err != nil {
-		return nil, err
-	}
+// OnCall handles Kind.
+func (m *Manager) OnCall(_ context.Context, from mesh.GatewayID, u update) (update, error) {
+	entries := u.validEntries()
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	defer loop.Wake(m.wakeup)
@@ -203,7 +194,7 @@ func (m *Manager) OnCall(_ context.Context, from mesh.GatewayID, payload []byte)
 	if p := m.peers[cluster.GatewayID(from)]; p != nil && !u.More {
 		p.heard = true
 	}
-	return encode(update{Run: m.run}), nil
+	return update{Run: m.run}, nil
 }
 
 // merge takes an entry of another gateway.
@@ -235,15 +226,14 @@ func (m *Manager) merge(in entry) {
 func (m *Manager) load() {
 	b, err := os.ReadFile(m.cfg.File)
 	var u update
-	var entries []entry
 	if err == nil {
-		u, entries, err = decodeUpdate(b)
+		err = cbor.Unmarshal(b, &u)
 	}
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		m.cfg.Log.Warn("saved alerts not read", "err", err)
 	}
 	if u.Cluster == m.cfg.Cluster {
-		for _, e := range entries {
+		for _, e := range u.validEntries() {
 			m.ledger.merge(e)
 		}
 	}

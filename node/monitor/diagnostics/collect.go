@@ -3,9 +3,7 @@ package diagnostics
 import (
 	"context"
 	"crypto/rand"
-	"encoding/json"
 	"errors"
-	"fmt"
 	"sync"
 	"time"
 
@@ -17,12 +15,16 @@ import (
 
 // Kind is the mesh call for a piece of a gateway's report. It carries a request in JSON. The answer has pieceSize bytes,
 // and fewer at the end.
-const Kind = "diagnostics"
+const Kind mesh.Method[Request, []byte] = "diagnostics"
 
-type request struct {
+// Request asks for a piece of a report.
+type Request struct {
 	options
 	Offset int `json:"offset"` // 0 has the report made
 }
+
+// Valid is for [mesh.Decode].
+func (q *Request) Valid() bool { return q.Offset >= 0 }
 
 const (
 	pieceSize      = 32 << 10 // bytes; heartbeats share the connection
@@ -42,7 +44,7 @@ type Config struct {
 type Gateway struct {
 	Name string
 	// Call makes a call of Kind; nil: it is this gateway.
-	Call func(ctx context.Context, payload []byte) ([]byte, error)
+	Call func(context.Context, Request) ([]byte, error)
 }
 
 // Collector makes archives, and this gateway's reports for those of others.
@@ -98,11 +100,7 @@ func fetch(ctx context.Context, g Gateway, o options) (report []byte, err error)
 	ctx, cancel := context.WithTimeout(ctx, gatewayTimeout)
 	defer cancel()
 	for len(report) <= maxReport {
-		payload, err := json.Marshal(request{o, len(report)})
-		if err != nil {
-			return nil, fmt.Errorf("encode request: %w", err)
-		}
-		piece, err := g.Call(ctx, payload)
+		piece, err := g.Call(ctx, Request{o, len(report)})
 		switch {
 		case errors.Is(err, mesh.ErrNotLinked):
 			return nil, errors.New("it is not connected; if it runs, run `gatemesh diagnostics` there, too")
@@ -118,12 +116,8 @@ func fetch(ctx context.Context, g Gateway, o options) (report []byte, err error)
 	return nil, errReport
 }
 
-// Handle is the [mesh.Handler] of Kind. It keeps one report for each gateway, until that has all of it or has given up.
-func (c *Collector) Handle(ctx context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
-	var q request
-	if json.Unmarshal(payload, &q) != nil || q.Offset < 0 {
-		return nil, errors.New("not a request for diagnostics")
-	}
+// Handle handles Kind. It keeps one report for each gateway, until that has all of it or has given up.
+func (c *Collector) Handle(ctx context.Context, from mesh.GatewayID, q Request) ([]byte, error) {
 	if q.Offset == 0 {
 		if err := c.offer(ctx, from, q.options); err != nil {
 			return nil, err

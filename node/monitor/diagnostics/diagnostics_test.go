@@ -146,22 +146,22 @@ func TestCollect(t *testing.T) {
 		large := collector(readKnown, hello, textPart("long.txt", long.String()))
 		locked := collector(func(context.Context) (Known, error) { <-stuck; return Known{}, nil }, hello, Part{"stacks.txt", Goroutines})
 		slow := collector(readKnown, Part{"slow.txt", func(context.Context) (any, error) { <-stuck; return Text(""), nil }}, hello)
-		via := func(c *Collector) func(context.Context, []byte) ([]byte, error) {
-			return func(ctx context.Context, q []byte) ([]byte, error) { return c.Handle(ctx, mesh.GatewayID{1}, q) }
+		via := func(c *Collector) func(context.Context, Request) ([]byte, error) {
+			return func(ctx context.Context, q Request) ([]byte, error) { return c.Handle(ctx, mesh.GatewayID{1}, q) }
 		}
-		answers := func(b []byte, err error) func(context.Context, []byte) ([]byte, error) {
-			return func(context.Context, []byte) ([]byte, error) { return b, err }
+		answers := func(b []byte, err error) func(context.Context, Request) ([]byte, error) {
+			return func(context.Context, Request) ([]byte, error) { return b, err }
 		}
 		a, err := own.Collect(t.Context(), []Gateway{
 			{"own", nil},
-			{"large", func(ctx context.Context, q []byte) ([]byte, error) { pieces++; return via(large)(ctx, q) }},
+			{"large", func(ctx context.Context, q Request) ([]byte, error) { pieces++; return via(large)(ctx, q) }},
 			{"locked", via(locked)},
 			{"slow", via(slow)},
 			{"away", answers(nil, mesh.ErrNotLinked)},
 			{"away", answers(nil, errors.New("s3cr3t-word"))},
 			{"endless", answers(make([]byte, pieceSize), nil)},
 			{"../evil", answers(gzipped(`[{"name":"../../x.sh","content":"x"}]`), nil)},
-			{"silent", func(ctx context.Context, _ []byte) ([]byte, error) {
+			{"silent", func(ctx context.Context, _ Request) ([]byte, error) {
 				_, err := own.Collect(ctx, nil, false)
 				if e, ok := errors.AsType[*api.Error](err); !ok || e.Code != api.TooMany {
 					t.Errorf("a second collection: %v", err)
@@ -217,10 +217,14 @@ func FuzzReport(f *testing.F) {
 }
 
 func FuzzHandle(f *testing.F) {
-	f.Add([]byte(`{"offset":0}`), []byte(`{"offset":70000}`))
+	f.Add([]byte("\xa1\x66offset\x00"), []byte("\xa1\x66offset\x1a\x00\x01\x11\x70")) // 0 and 70,000
 	f.Fuzz(func(t *testing.T, first, second []byte) {
 		c := collector(readKnown)
-		for _, q := range [][]byte{first, second} {
+		for _, b := range [][]byte{first, second} {
+			q, err := mesh.Decode[Request](b)
+			if err != nil {
+				continue
+			}
 			if piece, _ := c.Handle(t.Context(), mesh.GatewayID{}, q); len(piece) > pieceSize {
 				t.Error(len(piece))
 			}

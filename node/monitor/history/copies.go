@@ -10,8 +10,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/fxamacker/cbor/v2"
-
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/loop"
@@ -19,9 +17,9 @@ import (
 
 // Builds without a history ignore all three.
 const (
-	kindRecords = "history"       // message: the sender's own records
-	kindList    = "history-list"  // call: a blockID, for the listed blocks before it, the newest first
-	kindRead    = "history-block" // call: a readRequest, for a piece of that block
+	kindRecords mesh.Message[[]byte]             = "history"       // message: the sender's own records
+	kindList    mesh.Method[blockID, []listed]   = "history-list"  // call: a blockID, for the listed blocks before it, the newest first
+	kindRead    mesh.Method[readRequest, []byte] = "history-block" // call: a readRequest, for a piece of that block
 )
 
 // The history shares a connection with heartbeats, so it goes in small pieces.
@@ -51,6 +49,8 @@ type readRequest struct {
 	Offset int64
 }
 
+func (q *readRequest) Valid() bool { return q.Offset >= 0 && q.Offset < q.Block.Summary.Size }
+
 // copies is what remains to be exchanged with other gateways.
 type copies struct {
 	missed  atomic.Bool   // a gateway has connected since the last fold, and may lack what is in the head
@@ -61,9 +61,11 @@ type copies struct {
 	due map[mesh.GatewayID]int // gateways to fetch from, with the tries that are left
 }
 
-// Handlers returns the handlers for the mesh, by kind.
-func (h *History) Handlers() map[string]mesh.Handler {
-	return map[string]mesh.Handler{kindRecords: h.onRecords, kindList: h.onList, kindRead: h.onRead}
+// Handle registers the handlers for the messages and calls of other gateways.
+func (h *History) Handle(m mesh.Mux) {
+	kindRecords.Handle(m, h.onRecords)
+	kindList.Handle(m, h.onList)
+	kindRead.Handle(m, h.onRead)
 }
 
 // OnMeshEvent follows the other gateways. It does not block.
@@ -106,11 +108,11 @@ func (h *History) sendLoop(ctx context.Context) error {
 
 func (h *History) broadcast(message []byte) {
 	for _, m := range h.mesh.Members() {
-		_ = h.mesh.Send(m.ID, kindRecords, message) // it fetches what it has missed
+		_ = kindRecords.Send(h.mesh, m.ID, message) // it fetches what it has missed
 	}
 }
 
-func (h *History) onRecords(_ context.Context, from mesh.GatewayID, payload []byte) ([]byte, error) {
+func (h *History) onRecords(from mesh.GatewayID, payload []byte) error {
 	records, err := decodeRecords(payload)
 	today := dayOf(h.cfg.Now())
 	records = slices.DeleteFunc(records, func(r record) bool { return r.Day < today-1 || r.Day > today+1 })
@@ -119,18 +121,14 @@ func (h *History) onRecords(_ context.Context, from mesh.GatewayID, payload []by
 	default:
 	}
 	loop.Wake(h.wakeup)
-	return nil, err
+	return err
 }
 
-func (h *History) onList(_ context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
-	var before blockID
-	if cbor.Unmarshal(payload, &before) != nil {
-		return nil, errMalformed
-	}
+func (h *History) onList(_ context.Context, _ mesh.GatewayID, before blockID) ([]listed, error) {
 	if h.copies.missed.Swap(false) {
 		h.fold()
 	}
-	return encode(h.archive.list(before)), nil
+	return h.archive.list(before), nil
 }
 
 func (a *archive) list(before blockID) (page []listed) {
@@ -144,11 +142,7 @@ func (a *archive) list(before blockID) (page []listed) {
 	return page
 }
 
-func (h *History) onRead(_ context.Context, _ mesh.GatewayID, payload []byte) (piece []byte, err error) {
-	var q readRequest
-	if cbor.Unmarshal(payload, &q) != nil || q.Offset < 0 || q.Offset >= q.Block.Summary.Size {
-		return nil, errMalformed
-	}
+func (h *History) onRead(_ context.Context, _ mesh.GatewayID, q readRequest) (piece []byte, err error) {
 	h.archive.mu.RLock()
 	defer h.archive.mu.RUnlock()
 	if h.archive.blocks[q.Block.ID] != q.Block.Summary {
@@ -204,13 +198,9 @@ func (h *History) fetch(ctx context.Context, from mesh.GatewayID) (failed error)
 		third[cluster.GatewayID(m.ID)] = m.Linked && m.ID != from
 	}
 	for before := (blockID{Day: dayOf(h.cfg.Now()) + 2}); ; {
-		var page []listed
-		answer, err := h.call(ctx, from, kindList, before)
+		page, err := call(ctx, h.mesh, from, kindList, before)
 		if err != nil {
 			return err
-		}
-		if cbor.Unmarshal(answer, &page) != nil {
-			return errMalformed
 		}
 		keep := h.retention()
 		for _, l := range page {
@@ -253,7 +243,7 @@ func (a *archive) wants(l listed, keep retention) bool {
 func (h *History) fetchBlock(ctx context.Context, from mesh.GatewayID, l listed) error {
 	var whole []byte
 	for int64(len(whole)) < l.Summary.Size {
-		piece, err := h.call(ctx, from, kindRead, readRequest{Block: l, Offset: int64(len(whole))})
+		piece, err := call(ctx, h.mesh, from, kindRead, readRequest{Block: l, Offset: int64(len(whole))})
 		if err != nil {
 			return err
 		}
@@ -270,8 +260,8 @@ func (h *History) fetchBlock(ctx context.Context, from mesh.GatewayID, l listed)
 	return h.archive.absorb(l.ID, h.retention(), b)
 }
 
-func (h *History) call(ctx context.Context, to mesh.GatewayID, kind string, request any) ([]byte, error) {
+func call[Req, Resp any](ctx context.Context, c mesh.Caller, to mesh.GatewayID, method mesh.Method[Req, Resp], request Req) (Resp, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	return h.mesh.Call(ctx, to, kind, encode(request))
+	return method.Call(ctx, c, to, request)
 }

@@ -40,8 +40,8 @@ type Config struct {
 // Mesh is the part of [mesh.Mesh] that carries copies.
 type Mesh interface {
 	Members() []mesh.Member
-	Send(to mesh.GatewayID, kind string, payload []byte) error
-	Call(ctx context.Context, to mesh.GatewayID, kind string, payload []byte) ([]byte, error)
+	mesh.Sender
+	mesh.Caller
 }
 
 // History records, copies and answers. Create it with New, give Handlers and OnMeshEvent to the mesh, then call Attach and Run.
@@ -134,7 +134,7 @@ func (h *History) Flush(ctx context.Context) {
 	defer cancel()
 	var calls sync.WaitGroup
 	for _, m := range h.mesh.Members() {
-		calls.Go(func() { _, _ = h.mesh.Call(ctx, m.ID, kindRecords, nil) }) // it travels behind the messages
+		calls.Go(func() { _ = kindRecords.Call(ctx, h.mesh, m.ID, nil) }) // it travels behind the messages
 	}
 	calls.Wait()
 }

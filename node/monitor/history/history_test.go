@@ -110,8 +110,14 @@ func (g *gateway) Call(ctx context.Context, to mesh.GatewayID, kind string, payl
 	if len(payload) > mesh.MaxMessage {
 		g.t.Errorf("a message of %d bytes", len(payload))
 	}
-	return peer.(*gateway).Handlers()[kind](ctx, g.id, payload)
+	handlers := mux{}
+	peer.(*gateway).Handle(handlers)
+	return handlers[kind](ctx, g.id, payload)
 }
+
+type mux map[string]mesh.Handler
+
+func (m mux) Handle(kind string, fn mesh.Handler) { m[kind] = fn }
 
 func (g *gateway) Stats() vpn.Stats { return vpn.Stats{} }
 func (g *gateway) Count() int       { return 0 }

@@ -18,7 +18,7 @@ import (
 
 // kindQuery has another gateway ask a resolver that only it reaches. The request is the resolver's address and port, a
 // space, and the query; the answer is the resolver's.
-const kindQuery = "dns"
+const kindQuery mesh.Method[[]byte, []byte] = "dns"
 
 // exchange asks a resolver from this host, or from the gateways that offer the network in which it lies. Among these it
 // begins with this gateway, and goes on to the others: this host may have lost its connection to the network.
@@ -52,7 +52,7 @@ func (s *Server) exchange(ctx context.Context, r *resolver, q question) (*dns.Ms
 
 // exchangeAt sends a request of kindQuery to another gateway.
 func (s *Server) exchangeAt(ctx context.Context, exit cluster.GatewayID, payload []byte) (*dns.Msg, error) {
-	b, err := s.cfg.Mesh.Call(ctx, mesh.GatewayID(exit), kindQuery, payload)
+	b, err := kindQuery.Call(ctx, s.cfg.Mesh, mesh.GatewayID(exit), payload)
 	if err != nil {
 		return nil, err
 	}

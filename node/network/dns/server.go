@@ -31,8 +31,8 @@ type Engine interface {
 
 // Mesh reaches other gateways, as [mesh.Mesh] does.
 type Mesh interface {
-	Handle(kind string, fn mesh.Handler)
-	Call(ctx context.Context, to mesh.GatewayID, kind string, payload []byte) ([]byte, error)
+	mesh.Mux
+	mesh.Caller
 }
 
 // Config is what a Server needs. All fields are required but Outside and Dial.
@@ -93,7 +93,7 @@ func New(cfg Config) (*Server, error) {
 	}
 	s.limits = newLimits(cfg.Store.BranchID)
 	s.view.Store(new(view))
-	cfg.Mesh.Handle(kindQuery, s.onQuery)
+	kindQuery.Handle(cfg.Mesh, s.onQuery)
 	cfg.Store.Subscribe(s.onChange)
 	if err := s.readView(); err != nil {
 		return nil, fmt.Errorf("read names: %w", err)
