@@ -4,9 +4,11 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"net"
 	"net/netip"
+	"strconv"
 	"time"
 
 	"golang.zx2c4.com/wireguard/conn"
@@ -33,6 +35,7 @@ const (
 	DefaultDataplane = DataplaneAuto
 
 	DefaultForwarding = string(tun.ForwardAuto)
+	LetsEncrypt       = "letsencrypt" // of the command line; in a Config, an empty AdminACME
 )
 
 // How the packets of devices leave the gateway.
@@ -140,6 +143,85 @@ type Config struct {
 	ProbeExit func(context.Context, netip.AddrPort) error // see network.Probe; for networks, and for the gateway's own probe
 
 	DialAlerts func(ctx context.Context, network, address string) (net.Conn, error) // to receivers
+}
+
+// A Flag declares a flag of `gatemesh up`. The command line, the environment variable, the key in the configuration file, the
+// saved flags and the diagnostics all follow from it.
+type Flag struct {
+	Name    string // the environment variable is GATEMESH_NAME
+	Field   any    // points into a Config
+	Options FlagOptions
+	Default string // if it is "none", that word leaves Field zero
+	Usage   string // begins with the name of the value in backquotes, unless Field is a *bool
+}
+
+// FlagOptions is a set of properties of a [Flag].
+type FlagOptions uint8
+
+// Properties of a [Flag].
+const (
+	FlagSaved      FlagOptions = 1 << iota // the value is kept in the data directory for the next start
+	FlagPublic                             // diagnostics show the value; otherwise it is secret, and they show only whether it is set
+	FlagComputed                           // Default only describes what a zero Field means
+	FlagFile                               // the value is a path, and is made absolute
+	FlagRepeatable                         // the flag may be given several times
+	FlagNoEnv                              // there is no environment variable
+)
+
+// Has reports whether the flag has an option.
+func (f Flag) Has(o FlagOptions) bool { return f.Options&o != 0 }
+
+// Flags returns the flags that set the fields of c, in the order of the help text.
+func (c *Config) Flags() (all []Flag) {
+	add := func(name string, field any, options FlagOptions, def, usage string) {
+		all = append(all, Flag{name, field, options, def, usage})
+	}
+	const setting = FlagSaved | FlagPublic
+	add("key", &c.Key, 0, "", "`KEY` cluster key, gmk1-… or file:PATH")
+	add("join", &c.Join, FlagPublic, "", // a token goes to c.Token
+		"`TOKEN|HOST[:PORT]` join token, gmt1-… or file:PATH; or members, comma-separated, with --key or --user")
+	add("bootstrap-expect", &c.BootstrapExpect, FlagPublic|FlagComputed, "never",
+		"`N` create the cluster once --join leads to N gateways, this one included, and all are new")
+	add("ephemeral", &c.Ephemeral, FlagPublic, "", "the data directory does not last: leave the cluster at a stop, and be no backup gateway")
+	add("name", &c.Name, setting|FlagComputed, "the host's", "`NAME` name of this gateway")
+	add("data", &c.Data, FlagPublic|FlagComputed, "/var/lib/gatemesh for root, else in the user's home", "`DIR` data directory")
+	add("listen", &c.Listen, setting|FlagComputed, fmt.Sprintf("the cluster's gateway-port, or :%d", DefaultPort),
+		"`:PORT` UDP port for devices")
+	add("public", &c.Public, setting|FlagComputed, "follows the host", "`HOST:PORT` address that devices connect to")
+	add("tcp", &c.TCP, setting, TCPAuto, "`[ADDR]:PORT|off` TCP address for clients; auto: the port of --listen, while clients need it")
+	add("tcp-public", &c.TCPPublic, setting, "none", "`HOST:PORT` address that is forwarded or proxied to --tcp")
+	add("mesh", &c.Mesh, setting, DefaultMesh, "`[ADDR]:PORT` TCP and UDP address for other gateways")
+	add("mesh-public", &c.MeshPublic, setting, "none", "`HOST:PORT` address that is forwarded to --mesh, TCP and UDP")
+	add("mdns", &c.MDNS, setting, MDNSAuto, "`MODE` multicast DNS on the interfaces of --mesh: on, off, or auto (not with public addresses)")
+	add("virtual-address", &c.Virtual, setting|FlagRepeatable, "none",
+		"`ADDR/BITS` address that one gateway of this network holds at a time; repeatable")
+	add("virtual-address-hook", &c.VirtualHook, FlagSaved, "none",
+		"`COMMAND` has a cloud lead a virtual address here; gets address and interface")
+	add("dns", &c.DNS, setting, "none", "`[ADDR]:PORT` UDP and TCP address that answers for the cluster's public name")
+	add("health", &c.Health, setting, "none", "`[ADDR]:PORT` plain HTTP address for /livez, /readyz, /healthz and /role")
+	add("health-metrics", &c.HealthMetrics, setting, "", "serve /metrics there too, to anybody")
+	add("replace", &c.Replace, 0, "", "`GATEWAY` that is lost: when joining, take its name, settings and networks, and remove it")
+	add("capacity", &c.Capacity, setting, strconv.Itoa(DefaultCapacity), "`N` devices to serve at most")
+	add("standby", &c.Standby, setting, "", "serve devices only while no active gateway has room")
+	add("site", &c.Site, setting, "none", "`NAME` where it stands; devices stay at a site while that has room")
+	add("pool", &c.Pool, FlagPublic|FlagComputed, DefaultPool, "`PREFIX` address pool for devices; only when a cluster is created")
+	add("dataplane", &c.Dataplane, setting, DefaultDataplane, "`MODE` auto, tun or userspace")
+	add("forwarding", &c.Forwarding, setting, DefaultForwarding,
+		"`MODE` what the host routes: tunnel, all, or auto (all if forwarding was on, else tunnel)")
+	add("open-firewall", &c.OpenFirewall, setting, "", "keep rules in the host's firewall that let it forward packets of devices")
+	add("allow-local-servers", &c.AllowLocalServers, setting, "", "let receivers, directories, probes and resolvers be loopback or link-local")
+	add("forget-eviction", &c.ForgetEviction, FlagNoEnv, "",
+		"start although members have said that this gateway was evicted, and ask them again")
+	add("admin", &c.Admin, setting, DefaultAdmin, "`[ADDR]:PORT|off` TCP address of the web page and the API")
+	add("admin-cert", &c.AdminCert, FlagSaved|FlagFile, "none", "`FILE` certificate and chain for it in PEM, in place of the cluster's own")
+	add("admin-key", &c.AdminKey, FlagSaved|FlagFile, "", "`FILE` key of that certificate")
+	add("admin-domain", &c.AdminDomain, setting, "none",
+		"`NAME` get its certificate by ACME, under the issuer's terms; NAME:443 must lead to it")
+	add("admin-acme", &c.AdminACME, setting, LetsEncrypt, "`URL` ACME directory")
+	add("admin-url", &c.AdminURL, FlagSaved, "none", "`URL` of the web page at a reverse proxy, for links and redirects; it may have a path")
+	add("trusted-proxy", &c.TrustedProxies, FlagSaved, "none",
+		"`ADDR[/BITS],…` reverse proxies whose X-Forwarded-For names the client of the web page")
+	return all
 }
 
 // Started tells how a gateway came to its cluster.

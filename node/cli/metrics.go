@@ -1,11 +1,8 @@
 package cli
 
 import (
-	"strconv"
-
 	"github.com/urfave/cli/v2"
 
-	"gatemesh/node"
 	"gatemesh/node/api"
 )
 
@@ -23,16 +20,4 @@ func metricsCommand() *cli.Command {
 			})
 		},
 	}
-}
-
-// readHealthMetrics reads --health-metrics of `gatemesh up`. One that was saved does not stand in the way of --health none.
-func readHealthMetrics(given upSettings, cfg *node.Config) (err error) {
-	const flag = "health-metrics"
-	if cfg.HealthMetrics, err = strconv.ParseBool(given.value(flag, "false")); err != nil {
-		return usagef("%s is true or false, not %q", flag, given.value(flag, "false"))
-	}
-	if cfg.HealthMetrics && cfg.Health == "" && given.forThisStart(flag) != "" {
-		return usagef("--%s needs a port, such as --health :8080", flag)
-	}
-	return nil
 }

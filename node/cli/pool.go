@@ -4,12 +4,10 @@ import (
 	"cmp"
 	"encoding/base64"
 	"fmt"
-	"strconv"
 
 	"github.com/pelletier/go-toml/v2"
 	"github.com/urfave/cli/v2"
 
-	"gatemesh/node"
 	"gatemesh/node/api"
 )
 
@@ -70,19 +68,4 @@ func poolConfig(c *cli.Context) error {
 		_, err = fmt.Fprintf(c.App.Writer, "# further gateways of cluster %s\n%s", p.Cluster, b)
 		return err
 	})
-}
-
-// readPoolFlags reads --bootstrap-expect and --ephemeral. Like --key and --join, which they need, they are not saved.
-func readPoolFlags(given upSettings, cfg *node.Config) (err error) {
-	expect, ephemeral := cmp.Or(given.forThisStart("bootstrap-expect"), "0"), cmp.Or(given.forThisStart("ephemeral"), "false")
-	if cfg.BootstrapExpect, err = strconv.Atoi(expect); err != nil {
-		return usagef("bootstrap-expect %q is not a number", expect)
-	}
-	if cfg.Ephemeral, err = strconv.ParseBool(ephemeral); err != nil {
-		return usagef("ephemeral is true or false, not %q", ephemeral)
-	}
-	if cfg.Ephemeral && cfg.Key == nil && cfg.Token == nil {
-		return usagef("--ephemeral needs --key or a join token: every start is a join")
-	}
-	return nil
 }

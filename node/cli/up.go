@@ -31,79 +31,37 @@ func upCommand() *cli.Command {
 		Description: "Without flags it creates a cluster, or returns to the one that it is a member of. With --key it joins the cluster\n" +
 			"with that key, at --join or on the LAN. With a join token (`gatemesh token create`) it needs no key. Flags are\n" +
 			"saved in the data directory: a restart needs none but --data.",
-		Flags: slices.Concat([]cli.Flag{
-			configFlag,
-			&cli.StringFlag{Name: "key", Usage: "`KEY` cluster key, gmk1-… or file:PATH", EnvVars: env("KEY")},
-			&cli.StringFlag{
-				Name: "join", Usage: "`TOKEN|HOST[:PORT]` join token, gmt1-… or file:PATH; or members, comma-separated, with --key or --user",
-				EnvVars: env("JOIN"),
-			},
-			&cli.StringFlag{
-				Name: "bootstrap-expect", Usage: "`N` create the cluster once --join leads to N gateways, this one included, and all are new",
-				DefaultText: "never", EnvVars: env("BOOTSTRAP_EXPECT"),
-			},
-			&cli.BoolFlag{
-				Name: "ephemeral", Usage: "the data directory does not last: leave the cluster at a stop, and be no backup gateway",
-				EnvVars: env("EPHEMERAL"),
-			},
-			&cli.StringFlag{Name: "name", Usage: "`NAME` name of this gateway", DefaultText: "the host's", EnvVars: env("NAME")},
-			&cli.StringFlag{Name: "data", Usage: "`DIR` data directory", DefaultText: "/var/lib/gatemesh for root, else in the user's home", EnvVars: env("DATA")},
-			&cli.StringFlag{
-				Name: "listen", Usage: "`:PORT` UDP port for devices", EnvVars: env("LISTEN"),
-				DefaultText: fmt.Sprintf("the cluster's gateway-port, or :%d", node.DefaultPort),
-			},
-			&cli.StringFlag{Name: "public", Usage: "`HOST:PORT` address that devices connect to", DefaultText: "follows the host", EnvVars: env("PUBLIC")},
-			&cli.StringFlag{
-				Name: "tcp", Usage: "`[ADDR]:PORT|off` TCP address for clients; auto: the port of --listen, while clients need it",
-				Value: node.TCPAuto, EnvVars: env("TCP"),
-			},
-			&cli.StringFlag{Name: "tcp-public", Usage: "`HOST:PORT` address that is forwarded or proxied to --tcp", Value: "none", EnvVars: env("TCP_PUBLIC")},
-			&cli.StringFlag{Name: "mesh", Usage: "`[ADDR]:PORT` TCP and UDP address for other gateways", Value: node.DefaultMesh, EnvVars: env("MESH")},
-			&cli.StringFlag{Name: "mesh-public", Usage: "`HOST:PORT` address that is forwarded to --mesh, TCP and UDP", Value: "none", EnvVars: env("MESH_PUBLIC")},
-			&cli.StringFlag{
-				Name: "mdns", Usage: "`MODE` multicast DNS on the interfaces of --mesh: on, off, or auto (not with public addresses)",
-				Value: node.MDNSAuto, EnvVars: env("MDNS"),
-			},
-			&cli.StringSliceFlag{
-				Name: "virtual-address", Usage: "`ADDR/BITS` address that one gateway of this network holds at a time; repeatable",
-				DefaultText: "none", EnvVars: env("VIRTUAL_ADDRESS"),
-			},
-			&cli.StringFlag{
-				Name: "virtual-address-hook", Usage: "`COMMAND` has a cloud lead a virtual address here; gets address and interface",
-				Value: "none", EnvVars: env("VIRTUAL_ADDRESS_HOOK"),
-			},
-			&cli.StringFlag{Name: "dns", Usage: "`[ADDR]:PORT` UDP and TCP address that answers for the cluster's public name", Value: "none", EnvVars: env("DNS")},
-			&cli.StringFlag{Name: "health", Usage: "`[ADDR]:PORT` plain HTTP address for /livez, /readyz, /healthz and /role", Value: "none", EnvVars: env("HEALTH")},
-			&cli.BoolFlag{Name: "health-metrics", Usage: "serve /metrics there too, to anybody", EnvVars: env("HEALTH_METRICS")},
-			&cli.StringFlag{Name: "replace", Usage: "`GATEWAY` that is lost: when joining, take its name, settings and networks, and remove it", EnvVars: env("REPLACE")},
-			&cli.StringFlag{Name: "capacity", Usage: "`N` devices to serve at most", Value: strconv.Itoa(node.DefaultCapacity), EnvVars: env("CAPACITY")},
-			&cli.BoolFlag{
-				Name: "standby", Usage: "serve devices only while no active gateway has room",
-				EnvVars: env("STANDBY"),
-			},
-			&cli.StringFlag{Name: "site", Usage: "`NAME` where it stands; devices stay at a site while that has room", Value: "none", EnvVars: env("SITE")},
-			&cli.StringFlag{Name: "pool", Usage: "`PREFIX` address pool for devices; only when a cluster is created", DefaultText: node.DefaultPool, EnvVars: env("POOL")},
-			&cli.StringFlag{Name: "dataplane", Usage: "`MODE` auto, tun or userspace", Value: node.DefaultDataplane, EnvVars: env("DATAPLANE")},
-			&cli.StringFlag{
-				Name: "forwarding", Usage: "`MODE` what the host routes: tunnel, all, or auto (all if forwarding was on, else tunnel)",
-				Value: node.DefaultForwarding, EnvVars: env("FORWARDING"),
-			},
-			&cli.BoolFlag{
-				Name: "open-firewall", Usage: "keep rules in the host's firewall that let it forward packets of devices",
-				EnvVars: env("OPEN_FIREWALL"),
-			},
-			&cli.BoolFlag{
-				Name: "allow-local-servers", Usage: "let receivers, directories, probes and resolvers be loopback or link-local",
-				EnvVars: env("ALLOW_LOCAL_SERVERS"),
-			},
-			&cli.BoolFlag{Name: "forget-eviction", Usage: "start although members have said that this gateway was evicted, and ask them again"},
-			&cli.StringFlag{Name: "log", Usage: "`FORMAT` text or json", Value: "text", EnvVars: env("LOG")},
-			&cli.BoolFlag{Name: "debug", Usage: "log debug messages", EnvVars: env("DEBUG")},
-		}, adminFlags(), loginFlags(), []cli.Flag{
+		Flags: slices.Concat([]cli.Flag{configFlag}, gatewayFlags(), loginFlags(), []cli.Flag{
 			&cli.StringFlag{Name: importName, Usage: "`PATH` take the place of the WireGuard server in this file or directory", EnvVars: env("IMPORT")},
 		}, importFlags("with --import: ")),
 		Action: up,
 	}
+}
+
+// gatewayFlags returns the flags that [node.Config.Flags] declares, and the flags for logging.
+func gatewayFlags() (all []cli.Flag) {
+	for _, f := range new(node.Config).Flags() {
+		if f.Name == "admin" { // the help lists logging before the admin port
+			all = append(all,
+				&cli.StringFlag{Name: "log", Usage: "`FORMAT` text or json", Value: "text", EnvVars: env("LOG")},
+				&cli.BoolFlag{Name: "debug", Usage: "log debug messages", EnvVars: env("DEBUG")})
+		}
+		variable := env(strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_")))
+		if f.Has(node.FlagNoEnv) {
+			variable = nil
+		}
+		switch _, isBool := f.Field.(*bool); {
+		case isBool:
+			all = append(all, &cli.BoolFlag{Name: f.Name, Usage: f.Usage, EnvVars: variable})
+		case f.Has(node.FlagRepeatable):
+			all = append(all, &cli.StringSliceFlag{Name: f.Name, Usage: f.Usage, DefaultText: f.Default, EnvVars: variable})
+		case f.Has(node.FlagComputed):
+			all = append(all, &cli.StringFlag{Name: f.Name, Usage: f.Usage, DefaultText: f.Default, EnvVars: variable})
+		default:
+			all = append(all, &cli.StringFlag{Name: f.Name, Usage: f.Usage, Value: f.Default, EnvVars: variable})
+		}
+	}
+	return all
 }
 
 func up(c *cli.Context) error {
@@ -192,83 +150,76 @@ func run(ctx context.Context, cfg *node.Config, systemd *health.Systemd) error {
 
 // upConfig makes the settings of `gatemesh up` a configuration.
 func upConfig(given upSettings, data string) (cfg node.Config, err error) {
-	cfg = node.Config{
-		Data:      data,
-		Name:      given.value("name", ""),
-		Listen:    given.value("listen", ""),
-		Public:    given.value("public", ""),
-		Mesh:      given.value("mesh", node.DefaultMesh),
-		Dataplane: given.value("dataplane", node.DefaultDataplane),
-		Socket:    given.c.String(socketFlag.Name),
-		Version:   Version(),
-		MDNS:      given.value("mdns", node.MDNSAuto),
-		Container: os.Getenv("container") != "" || os.Getenv("KUBERNETES_SERVICE_HOST") != "", // podman and our image set the first
-	}
-	if given.c.Command.Name == benchGateway {
-		cfg.MDNS = node.MDNSOff
-	}
-	cfg.Forwarding = given.value("forwarding", node.DefaultForwarding)
-	cfg.ForgetEviction = given.forThisStart("forget-eviction") == "true"
 	if cfg.Log, err = newLog(given.c.App.ErrWriter, given.value("log", "text"), given.forThisStart("debug") == "true"); err != nil {
 		return cfg, err
 	}
-	if s := given.value("mesh-public", "none"); s != "none" {
-		cfg.MeshPublic = s
-	}
-	cfg.TCP = given.value("tcp", node.TCPAuto)
-	if s := given.value("tcp-public", "none"); s != "none" {
-		cfg.TCPPublic = s
-	}
-	if s := given.value("site", "none"); s != "none" {
-		cfg.Site = s
-	}
-	if s := given.value("dns", "none"); s != "none" {
-		cfg.DNS = s
-	}
-	if s := given.value("health", "none"); s != "none" && s != "off" {
-		cfg.Health = s
-	}
-	if err := readHealthMetrics(given, &cfg); err != nil {
-		return cfg, err
-	}
-	if err := readVirtual(given, &cfg); err != nil {
-		return cfg, err
-	}
-	if err := readAdmin(given, &cfg); err != nil {
-		return cfg, err
-	}
-	cfg.Replace = given.forThisStart("replace")
-	capacity := given.value("capacity", strconv.Itoa(node.DefaultCapacity))
-	if cfg.Capacity, err = strconv.Atoi(capacity); err != nil {
-		return cfg, usagef("capacity %q is not a number", capacity)
-	}
-	if cfg.Standby, err = strconv.ParseBool(given.value("standby", "false")); err != nil {
-		return cfg, usagef("standby is true or false, not %q", given.value("standby", "false"))
-	}
-	if cfg.OpenFirewall, err = strconv.ParseBool(given.value("open-firewall", "false")); err != nil {
-		return cfg, usagef("open-firewall is true or false, not %q", given.value("open-firewall", "false"))
-	}
-	if cfg.AllowLocalServers, err = strconv.ParseBool(given.value("allow-local-servers", "false")); err != nil {
-		return cfg, usagef("allow-local-servers is true or false, not %q", given.value("allow-local-servers", "false"))
-	}
-	if s := given.forThisStart("pool"); s != "" {
-		if cfg.Pool, err = netip.ParsePrefix(s); err != nil {
-			return cfg, usagef("pool %q is not a prefix such as %s", s, node.DefaultPool)
+	for _, f := range cfg.Flags() {
+		text, err := given.text(f)
+		if err == nil && text != "" {
+			err = setField(&cfg, f, text)
 		}
-	}
-	if s := given.forThisStart("key"); s != "" {
-		key, err := readKey(s)
 		if err != nil {
 			return cfg, err
 		}
-		cfg.Key = &key
 	}
-	if s := given.forThisStart("join"); s != "" {
-		if err := readJoin(s, &cfg); err != nil {
-			return cfg, err
+	cfg.Data, cfg.Socket, cfg.Version = data, given.c.String(socketFlag.Name), Version()
+	cfg.Container = os.Getenv("container") != "" || os.Getenv("KUBERNETES_SERVICE_HOST") != "" // podman and our image set the first
+	cfg.AdminOptional = given.value("admin", "") == ""                                         // only a port that was asked for has to be free
+	if given.c.Command.Name == benchGateway {
+		cfg.MDNS = node.MDNSOff
+	}
+	for field, zero := range map[*string]string{&cfg.Health: "off", &cfg.Admin: "off", &cfg.AdminACME: node.LetsEncrypt} {
+		if *field == zero {
+			*field = ""
 		}
 	}
-	return cfg, readPoolFlags(given, &cfg)
+	if cfg.AdminCert == "" && given.forThisStart("admin-key") == "" { // a saved key is of no use without its certificate
+		cfg.AdminKey = ""
+	}
+	switch {
+	case cfg.HealthMetrics && cfg.Health == "" && given.forThisStart("health-metrics") != "": // a saved value must not block --health none
+		return cfg, usagef("--health-metrics needs a port, such as --health :8080")
+	case cfg.Ephemeral && cfg.Key == nil && cfg.Token == nil:
+		return cfg, usagef("--ephemeral needs --key or a join token: every start is a join")
+	}
+	return cfg, nil
+}
+
+// setField parses text into the field of cfg that f points to.
+func setField(cfg *node.Config, f node.Flag, text string) (err error) {
+	switch f.Field {
+	case &cfg.Join:
+		return readJoin(text, cfg)
+	case &cfg.Virtual:
+		cfg.Virtual, err = parseVirtual(text)
+		return err
+	}
+	switch field := f.Field.(type) {
+	case *string:
+		*field = text
+	case *[]string:
+		*field = strings.Fields(text)
+	case *bool:
+		if *field, err = strconv.ParseBool(text); err != nil {
+			return usagef("%s is true or false, not %q", f.Name, text)
+		}
+	case *int:
+		if *field, err = strconv.Atoi(text); err != nil {
+			return usagef("%s %q is not a number", f.Name, text)
+		}
+	case *netip.Prefix:
+		if *field, err = netip.ParsePrefix(text); err != nil {
+			return usagef("%s %q is not a prefix such as %s", f.Name, text, f.Default)
+		}
+	case *[]netip.Prefix:
+		*field, err = parsePrefixList(f.Name, text)
+	case **membership.ClusterKey:
+		*field = new(membership.ClusterKey)
+		**field, err = readKey(text)
+	default:
+		return fmt.Errorf("--%s: no parser for %T", f.Name, field)
+	}
+	return err
 }
 
 // maxKeyFile bounds what is read of a key file, in bytes.

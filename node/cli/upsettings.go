@@ -5,12 +5,14 @@ import (
 	"fmt"
 	"maps"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 
-	"gatemesh/node/api"
-
 	"github.com/urfave/cli/v2"
+
+	"gatemesh/node"
+	"gatemesh/node/api"
 )
 
 // configEnv holds the settings of a gateway: base64 of what --config reads.
@@ -115,4 +117,26 @@ func (s upSettings) value(flag, def string) string {
 		return v
 	}
 	return def
+}
+
+// text returns the value of a declared flag, or its default. It returns "" if the flag's field is to stay zero.
+func (s upSettings) text(f node.Flag) (string, error) {
+	text := s.forThisStart(f.Name)
+	if f.Has(node.FlagSaved) {
+		text = s.value(f.Name, "")
+	}
+	if text == "" && !f.Has(node.FlagComputed) {
+		text = f.Default
+	}
+	switch {
+	case text == "none" && (f.Default == "none" || f.Has(node.FlagFile)):
+		return "", nil
+	case text == "" || !f.Has(node.FlagFile):
+		return text, nil
+	}
+	path, err := filepath.Abs(text)
+	if s.saved[f.Name] == text { // the next start may have another working directory
+		s.saved[f.Name] = path
+	}
+	return path, err
 }

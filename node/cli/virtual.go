@@ -5,27 +5,19 @@ import (
 	"net/netip"
 	"strings"
 
-	"gatemesh/node"
 	"gatemesh/node/api"
 )
 
-// readVirtual reads --virtual-address and its hook.
-func readVirtual(given upSettings, cfg *node.Config) error {
-	if s := given.value("virtual-address-hook", "none"); s != "none" {
-		cfg.VirtualHook = strings.Fields(s)
-	}
-	list := given.value("virtual-address", "none")
-	if list == "none" {
-		return nil
-	}
+// parseVirtual parses the value of --virtual-address.
+func parseVirtual(list string) (all []netip.Prefix, err error) {
 	for s := range strings.SplitSeq(list, ",") {
 		p, err := netip.ParsePrefix(strings.TrimSpace(s))
 		if err != nil {
-			return usagef("virtual address %.60q is not an address with a prefix length, such as 192.0.2.100/24", s)
+			return nil, usagef("virtual address %.60q is not an address with a prefix length, such as 192.0.2.100/24", s)
 		}
-		cfg.Virtual = append(cfg.Virtual, p)
+		all = append(all, p)
 	}
-	return nil
+	return all, nil
 }
 
 func virtualText(v api.VirtualAddress) string {
