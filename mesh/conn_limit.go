@@ -9,7 +9,7 @@ import (
 	"sync"
 	"time"
 
-	"gatemesh/node/loop"
+	"golang.org/x/time/rate"
 )
 
 // Limits of connections before the other side has authenticated.
@@ -139,12 +139,11 @@ func (s *unauthenticatedConn) CloseWrite() error {
 type connLimiter struct {
 	isPeer func(netip.Addr) bool // reports whether a member is at the address; called without a lock; may be nil
 
-	mu        sync.Mutex // guards the fields below
-	conns     map[*unauthenticatedConn]bool
-	perSource map[netip.Prefix]int
-	bytes     int64 // of gossip read from open connections
-	tokens    float64
-	filled    time.Time // when tokens was updated
+	mu         sync.Mutex // guards the fields below
+	conns      map[*unauthenticatedConn]bool
+	perSource  map[netip.Prefix]int
+	bytes      int64         // of gossip read from open connections
+	handshakes *rate.Limiter // nil before the first handshake
 }
 
 // sourcePrefix returns what a connection counts as: its address or, for a global IPv6 address that
@@ -212,13 +211,11 @@ func (l *connLimiter) waitForHandshake(ctx context.Context, s *unauthenticatedCo
 		return true
 	}
 	l.mu.Lock()
-	now := time.Now()
-	l.tokens = min(handshakeBurst, l.tokens+handshakeRate*now.Sub(l.filled).Seconds())
-	l.filled = now
-	wait := max(0, time.Duration((1-l.tokens)/handshakeRate*float64(time.Second)))
-	if wait <= handshakeWait {
-		l.tokens--
+	if l.handshakes == nil {
+		l.handshakes = rate.NewLimiter(handshakeRate, handshakeBurst)
 	}
 	l.mu.Unlock()
-	return wait <= handshakeWait && loop.Sleep(ctx, wait) == nil
+	ctx, cancel := context.WithTimeout(ctx, handshakeWait)
+	defer cancel()
+	return l.handshakes.Wait(ctx) == nil // fails at once, and takes no token, if it would miss the deadline
 }
