@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/jedib0t/go-pretty/v6/text"
 	"github.com/urfave/cli/v2"
 
@@ -119,7 +120,7 @@ func printDevices(w io.Writer, devices []api.Device, now time.Time) error {
 		tagged, branches = tagged || len(d.Tags) > 0, branches || len(d.Networks) > 0
 		expiries, notes = expiries || d.Expires != nil, notes || d.Note != ""
 	}
-	endRow := func(r []string, tags, networks, expires, note, id string) []string {
+	endRow := func(r table.Row, tags, networks, expires, note, id string) table.Row {
 		if tagged {
 			r = append(r, tags)
 		}
@@ -134,9 +135,9 @@ func printDevices(w io.Writer, devices []api.Device, now time.Time) error {
 		}
 		return append(r, id)
 	}
-	header := []string{"name", "address", "gateway", "endpoint", "handshake", "received", "sent"}
+	header := table.Row{"name", "address", "gateway", "endpoint", "handshake", "received", "sent"}
 	header = endRow(header, "tags", "networks", "expires", "note", "id")
-	cells := make([]string, 0, len(devices)*len(header))
+	rows := make([]table.Row, 0, len(devices))
 	for _, d := range devices {
 		state := dash(d.Gateway)
 		if d.Enrolment != nil && d.Enrolment.Pending {
@@ -146,12 +147,14 @@ func printDevices(w io.Writer, devices []api.Device, now time.Time) error {
 		} else if d.Expired {
 			state = "expired"
 		}
-		cells = append(cells, d.Name, dash(firstOf(d.Addresses)), state+deviceMarks(d), dash(d.Endpoint), ago(d.LastHandshake, now),
-			bytesText(d.RxBytes), bytesText(d.TxBytes))
-		cells = endRow(cells, dash(strings.Join(d.Tags, ",")), dash(text.Snip(api.JoinNetworks(d.Networks), maxNote, "…")),
-			expiryText(d), dash(text.Snip(d.Note, maxNote, "…")), d.ID)
+		row := table.Row{
+			d.Name, dash(firstOf(d.Addresses)), state + deviceMarks(d), dash(d.Endpoint), ago(d.LastHandshake, now),
+			bytesText(d.RxBytes), bytesText(d.TxBytes),
+		}
+		rows = append(rows, endRow(row, dash(strings.Join(d.Tags, ",")), dash(text.Snip(api.JoinNetworks(d.Networks), maxNote, "…")),
+			expiryText(d), dash(text.Snip(d.Note, maxNote, "…")), d.ID))
 	}
-	return printLongTable(w, header, cells)
+	return printTable(w, header, rows)
 }
 
 func needsFile(d api.Device) bool {

@@ -3,30 +3,28 @@ package cli
 import (
 	"bytes"
 	"encoding/json"
+	"fmt"
 	"slices"
 	"testing"
+	"time"
 
-	"pgregory.net/rapid"
+	"gatemesh/node/api"
 )
 
-func TestLongTableIsTheLibrarys(t *testing.T) {
-	cell := rapid.SampledFrom([]string{"", "-", "laptop", "two words", "ends ", "Zoë's", "日本語", "👩‍💻", "cut…", "wide\u3000", "12"})
-	rapid.Check(t, func(t *rapid.T) {
-		header := []string{"name", "address", "x", "handshake", "note", "id"}[:rapid.IntRange(1, 6).Draw(t, "columns")]
-		var cells []string
-		for range rapid.IntRange(0, 4).Draw(t, "rows") {
-			cells = append(append(cells, rapid.SliceOfN(cell, len(header)-1, len(header)-1).Draw(t, "row")...), "key=")
-		}
-		if len(cells) > 0 && rapid.IntRange(0, 9).Draw(t, "odd") == 9 {
-			cells[0] = "two\nlines\tand a tab"
-		}
-		width := rapid.IntRange(0, 70).Draw(t, "terminal")
-		got, want := tableBuffer{width: width}, tableBuffer{width: width}
-		err := printTable(&want, rowsOf(header, len(header))[0], rowsOf(cells, len(header)))
-		if err != nil || printLongTable(&got, header, cells) != nil || got.String() != want.String() {
-			t.Fatalf("got\n%q\nwant\n%q", got.String(), want.String())
-		}
-	})
+func BenchmarkDeviceTable(b *testing.B) {
+	devices := make([]api.Device, 20_000)
+	for i := range devices {
+		devices[i].Name, devices[i].ID = fmt.Sprint("device-", i), fmt.Sprintf("%044d", i)
+	}
+	for _, width := range []int{0, 40} {
+		b.Run(fmt.Sprint("width=", width), func(b *testing.B) {
+			for b.Loop() {
+				if err := printDevices(&tableBuffer{width: width}, devices, time.Now()); err != nil {
+					b.Fatal(err)
+				}
+			}
+		})
+	}
 }
 
 func FuzzIndenter(f *testing.F) {
