@@ -8,7 +8,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // During a partition two gateways may give two devices the same address. Every replica then decides alike: the device
@@ -30,9 +30,9 @@ const maxReassigned = 1000
 // resolve them; zero: not looked at yet.
 type addressConflicts map[string]time.Time
 
-func (c addressConflicts) load(txn *badger.Txn) {
+func (c addressConflicts) load(txn snapshot) {
 	for _, at := range []byte{atAddressConflict, atMissingAddress} {
-		it := txn.NewIterator(keysOnly([]byte{at}))
+		it := txn.NewIterator(crdt.KeysOnly([]byte{at}))
 		for it.Rewind(); it.Valid(); it.Next() {
 			c.note(string(it.Item().Key()), true)
 		}
@@ -113,7 +113,7 @@ func (t *tx) reassignLoser(conflict []byte, all bool) (done bool, err error) {
 	if !ok {
 		return false, nil
 	}
-	b, err := t.get(addressKey(a))
+	b, err := t.Get(addressKey(a))
 	if err != nil {
 		return false, err
 	}
@@ -122,19 +122,19 @@ func (t *tx) reassignLoser(conflict []byte, all bool) (done bool, err error) {
 		return false, err
 	}
 	for _, k := range decodeKeys(b) {
-		e, err := t.entity(deviceRef(k))
+		e, err := t.Entity(deviceRef(k))
 		if err != nil {
 			return false, err
 		}
-		shown := t.shown(deviceRef(k))
+		shown := t.Shown(deviceRef(k))
 		c := claimOf(shown, a)
-		if k == keeper || c == nil || shown.generation() != e.generation() || !all && c.stamp.replica.node() != t.replica.node() {
+		if k == keeper || c == nil || shown.Generation() != e.Generation() || !all && c.Stamp.Replica.Node() != t.Replica.Node() {
 			continue
 		}
-		if err := t.listConflict(placedCell{deviceRef(k), *c}); err != nil { // the device needs a new configuration
+		if err := t.ListConflict(crdt.PlacedCell{Ref: deviceRef(k), Cell: *c}); err != nil { // the device needs a new configuration
 			return false, err
 		}
-		return true, t.assignNew(k, c.field)
+		return true, t.assignNew(k, c.Field)
 	}
 	return false, nil
 }
@@ -154,13 +154,13 @@ func (t *tx) assignMissing(device []byte) (done bool, err error) {
 		return false, nil
 	}
 	r := deviceRef(Key(device))
-	e, err := t.entity(r)
+	e, err := t.Entity(r)
 	if err != nil {
 		return false, err
 	}
-	shown := t.shown(r)
+	shown := t.Shown(r)
 	for _, field := range families {
-		if shown.generation() != e.generation() || !misses(shown, field) {
+		if shown.Generation() != e.Generation() || !misses(shown, field) {
 			continue
 		}
 		return true, t.assignNew(Key(device), field)
@@ -174,7 +174,7 @@ func (t *tx) assignNew(key Key, field string) error {
 	if err != nil {
 		return err
 	}
-	return t.put(deviceRef(key), field, a.AsSlice())
+	return t.Put(deviceRef(key), field, a.AsSlice())
 }
 
 // AddressClaim is one of several devices with the same address.
@@ -182,23 +182,23 @@ type AddressClaim struct {
 	Address netip.Addr
 	Device  Key
 	Name    string
-	Keeps   bool // the oldest, which keeps the address; the others get new ones
-	By      Node // gateway that assigned it
+	Keeps   bool      // the oldest, which keeps the address; the others get new ones
+	By      GatewayID // gateway that assigned it
 	At      time.Time
 }
 
 // AddressConflicts returns the devices of all addresses that more than one device has. Conflicts are normally
 // resolved within seconds after a partition heals.
 func (s *Store) AddressConflicts() (all []AddressClaim, err error) {
-	err = s.view(func(txn *badger.Txn) error {
-		it := txn.NewIterator(keysOnly([]byte{atAddressConflict}))
+	err = s.View(func(txn snapshot) error {
+		it := txn.NewIterator(crdt.KeysOnly([]byte{atAddressConflict}))
 		defer it.Close()
 		for it.Rewind(); it.Valid(); it.Next() {
 			a, ok := netip.AddrFromSlice(it.Item().KeyCopy(nil)[1:])
 			if !ok {
 				continue
 			}
-			claims, err := claimsOn(snapshot{txn}, a)
+			claims, err := claimsOn(txn, a)
 			if err != nil {
 				return err
 			}
@@ -210,7 +210,7 @@ func (s *Store) AddressConflicts() (all []AddressClaim, err error) {
 }
 
 func claimsOn(r snapshot, a netip.Addr) (all []AddressClaim, err error) {
-	b, err := r.get(addressKey(a))
+	b, err := r.Get(addressKey(a))
 	if err != nil {
 		return nil, err
 	}
@@ -219,12 +219,12 @@ func claimsOn(r snapshot, a netip.Addr) (all []AddressClaim, err error) {
 		return nil, err
 	}
 	for _, k := range decodeKeys(b) {
-		e, err := readShown(r, deviceRef(k))
+		e, err := crdt.ReadShown(r, deviceRef(k))
 		if err != nil {
 			return nil, err
 		}
 		if c := claimOf(e, a); c != nil {
-			all = append(all, AddressClaim{a, k, string(e.value(fieldName)), k == keeper, c.stamp.replica.node(), c.stamp.wallTime()})
+			all = append(all, AddressClaim{a, k, string(e.Value(fieldName)), k == keeper, c.Stamp.Replica.Node(), c.Stamp.WallTime()})
 		}
 	}
 	return all, nil

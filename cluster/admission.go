@@ -11,7 +11,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // Fields of an admission.
@@ -22,11 +22,38 @@ const (
 	fieldLeft      = "left"     // set once the gateway has left for good
 )
 
+const kindAdmission = "admission" // the ID is the gateway's
+
+var _ = declare(kind{
+	name: kindAdmission, Kind: crdt.Kind{Membership: true, Rejects: isUnauthorized}, automatic: true,
+	fields: []field{
+		{name: fieldAdmission},
+		{name: fieldLeft},
+		{name: fieldEvicted + "*", flags: revokes | crdt.Unbounded}, // full or not, it can be evicted
+		{name: "*", flags: revokes},
+	},
+	title: func(id []byte, e *entity) string { a, _ := decodeAdmission(id, e); return a.Name },
+	audit: auditAdmission, index: (*tx).indexAdmission,
+})
+
+func auditAdmission(rec *AuditRecord, _ []byte, was, is *entity) {
+	switch {
+	case hasEviction(is) && !hasEviction(was):
+		rec.Action = "evict"
+	case hasRemoval(is) && !hasRemoval(was):
+		rec.Action = "remove"
+	case was.Get(fieldLeft) == nil && is.Get(fieldLeft) != nil:
+		rec.Action = "leave"
+	default:
+		rec.Action = "admit"
+	}
+}
+
 // Admission makes a gateway a member.
 type Admission struct {
 	Key       ed25519.PublicKey // of the gateway, whose node is NodeOf(Key)
 	Name      string            // at the time of admission; at most 255 bytes
-	Sponsor   Node
+	Sponsor   GatewayID
 	At        time.Time // to the millisecond
 	Statement []byte    // the sponsor's signature, see SignAdmission; at most 4 KiB
 	Limit     int       // max-instances as the sponsor knew it; 0: no limit
@@ -45,7 +72,7 @@ type wireAdmission struct {
 	KnownEvictions []uint64 `cbor:"7,keyasint,omitempty"`
 }
 
-func admissionRef(n Node) ref { return refOf(kindAdmission, n[:]) }
+func admissionRef(n GatewayID) ref { return crdt.RefOf(kindAdmission, n[:]) }
 
 // Admit records an admission and replaces an earlier one of the same key. It returns ErrEvicted if the gateway was
 // evicted.
@@ -73,35 +100,36 @@ func (s *Store) Admit(ctx context.Context, a Admission) error {
 		if err != nil {
 			return fmt.Errorf("encode admission: %w", err)
 		}
-		return t.put(admissionRef(n), fieldAdmission, value)
+		return t.Put(admissionRef(n), fieldAdmission, value)
 	})
 }
 
-// noteFirstSeen records when this replica first has the admission of a gateway.
-func (t *tx) noteFirstSeen(r ref) {
-	if r.kind() == kindAdmission && t.shownBefore[r].get(fieldAdmission) == nil && t.entities[r].get(fieldAdmission) != nil {
-		t.setNumber(keyAt(atFirstSeen, r.id()), t.time>>16)
+// indexAdmission records when this replica first has the admission of a gateway, and that the admissions have changed.
+func (t *tx) indexAdmission(r ref) error {
+	if t.Before(r).Get(fieldAdmission) == nil && t.Stored(r).Get(fieldAdmission) != nil {
+		t.SetNumber(crdt.KeyAt(atFirstSeen, r.ID()), t.Time>>16)
 	}
+	return t.raiseAdmissionsVersion()
 }
 
 // Admitted returns the admission of a gateway and whether it is valid. It returns invalid ones, too: see Suspended.
-func (s *Store) Admitted(n Node) (a Admission, ok bool, err error) {
-	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) (err error) {
-		a, ok, err = v.memberAdmission(snapshot{txn}, n)
+func (s *Store) Admitted(n GatewayID) (a Admission, ok bool, err error) {
+	err = s.viewMembership(func(txn snapshot, v *evictionEffects) (err error) {
+		a, ok, err = v.memberAdmission(txn, n)
 		return err
 	})
 	return a, ok, err
 }
 
-// evicted reports whether any gateway evicted this one, even if that eviction is ignored.
-func (e *entity) evicted() bool {
-	return slices.ContainsFunc(e.cells, func(c cell) bool { return strings.HasPrefix(c.field, fieldEvicted) })
+// hasEviction reports whether any gateway evicted this one, even if that eviction is ignored.
+func hasEviction(e *entity) bool {
+	return slices.ContainsFunc(e.Cells, func(c cell) bool { return strings.HasPrefix(c.Field, fieldEvicted) })
 }
 
 // Departed reports whether a gateway was a member and has left, or was removed or evicted.
-func (s *Store) Departed(n Node) (yes bool, err error) {
-	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) (err error) {
-		yes, err = v.departed(snapshot{txn}, n)
+func (s *Store) Departed(n GatewayID) (yes bool, err error) {
+	err = s.viewMembership(func(txn snapshot, v *evictionEffects) (err error) {
+		yes, err = v.departed(txn, n)
 		return err
 	})
 	return yes, err
@@ -111,25 +139,25 @@ func (s *Store) Departed(n Node) (yes bool, err error) {
 // wraps ErrNotFound if it has none.
 func (s *Store) Leave(ctx context.Context) error {
 	return s.updateAlways(ctx, func(t *tx) error {
-		e, err := t.entity(admissionRef(s.node))
+		e, err := t.Entity(admissionRef(s.node))
 		if err != nil {
 			return err
 		}
 		if _, ok := decodeAdmission(s.node[:], e); !ok {
 			return fmt.Errorf("gateway %s: %w", s.node, ErrNotFound)
 		}
-		if e.get(fieldLeft) != nil {
+		if e.Get(fieldLeft) != nil {
 			return nil
 		}
-		return t.write(admissionRef(s.node), cell{field: fieldLeft, rank: 1})
+		return t.Write(admissionRef(s.node), cell{Field: fieldLeft, Rank: 1})
 	})
 }
 
 // Admissions returns all valid admissions, by name, then node.
 func (s *Store) Admissions() ([]Admission, error) {
 	var as []Admission
-	err := s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
-		return v.each(snapshot{txn}, func(a Admission, valid bool) {
+	err := s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+		return v.each(txn, func(a Admission, valid bool) {
 			if valid {
 				as = append(as, a)
 			}
@@ -144,11 +172,11 @@ func (s *Store) Admissions() ([]Admission, error) {
 // decodeAdmission reads an admission; ok is false if there is none or its key does not match the node.
 func decodeAdmission(id []byte, e *entity) (Admission, bool) {
 	var w wireAdmission
-	c := e.get(fieldAdmission)
-	if c == nil || decoder.Unmarshal(c.value, &w) != nil {
+	c := e.Get(fieldAdmission)
+	if c == nil || decoder.Unmarshal(c.Value, &w) != nil {
 		return Admission{}, false
 	}
-	if len(w.Key) != ed25519.PublicKeySize || len(w.Sponsor) != len(Node{}) {
+	if len(w.Key) != ed25519.PublicKeySize || len(w.Sponsor) != len(GatewayID{}) {
 		return Admission{}, false
 	}
 	n := NodeOf(w.Key)
@@ -156,7 +184,7 @@ func decodeAdmission(id []byte, e *entity) (Admission, bool) {
 		return Admission{}, false
 	}
 	return Admission{
-		Key: w.Key, Name: w.Name, Sponsor: Node(w.Sponsor),
+		Key: w.Key, Name: w.Name, Sponsor: GatewayID(w.Sponsor),
 		At: time.UnixMilli(w.At).UTC(), Statement: w.Statement, Limit: max(w.Limit, 0),
 		knownEvictions: w.KnownEvictions,
 	}, true
@@ -204,4 +232,18 @@ func VerifyAdmission(statement []byte, cluster [16]byte) (newcomer, sponsor ed25
 	}
 	ms := int64(binary.BigEndian.Uint64(statement[81:]))
 	return newcomer, sponsor, time.UnixMilli(ms).UTC(), nil
+}
+
+// isUnauthorized reports whether a cell must be dropped because only another gateway may write its field, or because
+// it sets an admission's generation, which would delete what others wrote.
+func isUnauthorized(id []byte, c *cell) bool {
+	by := c.Stamp.Replica.Node()
+	if c.Field == fieldLeft {
+		return c.Generation > 0 || string(id) != string(by[:])
+	}
+	of, ok := strings.CutPrefix(c.Field, fieldEvicted)
+	if !ok {
+		of, ok = strings.CutPrefix(c.Field, fieldRemoved)
+	}
+	return c.Generation > 0 || ok && of != by.String()
 }

@@ -9,6 +9,8 @@ import (
 	"fmt"
 	"strings"
 	"time"
+
+	"gatemesh/cluster/crdt"
 )
 
 // Settings of the audit log, and the default.
@@ -51,7 +53,7 @@ func actorOf(ctx context.Context) *Actor {
 // AuditRecord describes what one transaction changed in one entity. The records that a gateway writes between two
 // starts form a hash chain; the first one names the last one from before the start.
 type AuditRecord struct {
-	Origin  Node
+	Origin  GatewayID
 	Run     uint64 // incarnation of the origin
 	Seq     uint64 // in this run, from 1
 	Time    time.Time
@@ -91,7 +93,7 @@ const (
 	kindAudit    = "audit"
 	fieldRecord  = "record"
 	auditContext = "gatemesh audit record v1\x00"
-	auditIDSize  = len(replicaID{}) + 8
+	auditIDSize  = len(crdt.ReplicaID{}) + 8
 )
 
 // An entity of kind "audit-cut", whose ID is a replica, says that the records up to its rank were deleted, and holds
@@ -101,8 +103,13 @@ const (
 	fieldCut     = "cut"
 )
 
-func auditRef(a replicaID, seq uint64) ref {
-	return refOf(kindAudit, binary.BigEndian.AppendUint64(a[:], seq))
+var (
+	_ = declare(kind{name: kindAudit, flags: unaudited | unreviewed, automatic: true, silent: true})
+	_ = declare(kind{name: kindAuditCut, flags: unaudited | unreviewed, automatic: true, silent: true})
+)
+
+func auditRef(a crdt.ReplicaID, seq uint64) ref {
+	return crdt.RefOf(kindAudit, binary.BigEndian.AppendUint64(a[:], seq))
 }
 
 func auditHash(id, body []byte) [32]byte {
@@ -148,8 +155,8 @@ func decodeAuditRecord(id, value []byte) (AuditRecord, error) {
 	if len(id) != auditIDSize {
 		return r, errAuditRecord
 	}
-	a := replicaID(id[:len(replicaID{})])
-	r.Origin, r.Run, r.Seq = a.node(), a.incarnation(), binary.BigEndian.Uint64(id[len(a):])
+	a := crdt.ReplicaID(id[:len(crdt.ReplicaID{})])
+	r.Origin, r.Run, r.Seq = a.Node(), a.Incarnation(), binary.BigEndian.Uint64(id[len(a):])
 	if len(value) < len(r.Hash) {
 		return r, errAuditRecord
 	}

@@ -3,12 +3,14 @@ package cluster
 import (
 	"bytes"
 	"cmp"
+	"encoding/binary"
 	"fmt"
-	"math"
 	"slices"
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
+
+	"gatemesh/cluster/crdt"
 )
 
 // AuditQuery selects records. Its zero value selects all.
@@ -29,15 +31,15 @@ func (s *Store) SearchAudit(q AuditQuery) (found []AuditRecord, err error) {
 			q.Since = found[0].Time
 		}
 	}
-	err = s.view(func(txn *badger.Txn) error {
-		prefix := append(keyAt(atEntity, kindPrefix(kindAudit)), byte(auditIDSize))
+	err = s.View(func(txn snapshot) error {
+		prefix := append(crdt.KeyAt(crdt.AtEntity, crdt.KindPrefix(kindAudit)), byte(auditIDSize))
 		it := txn.NewIterator(badger.IteratorOptions{Prefix: prefix, Reverse: true}) // so that q.Since rises early
 		defer it.Close()
 		var e entity
 		for it.Seek(slices.Concat(prefix, bytes.Repeat([]byte{0xff}, auditIDSize))); it.Valid(); it.Next() {
 			err := it.Item().Value(func(b []byte) error {
-				if e.decode(b) == nil && e.generation() == 0 { // else altered, or deleted by CutAudit
-					found = q.appendIfWanted(found, it.Item().Key()[len(prefix):], e.value(fieldRecord))
+				if e.Decode(b) == nil && e.Generation() == 0 { // else altered, or deleted by CutAudit
+					found = q.appendIfWanted(found, it.Item().Key()[len(prefix):], e.Value(fieldRecord))
 				}
 				return nil
 			})
@@ -76,9 +78,10 @@ func (q *AuditQuery) appendIfWanted(found []AuditRecord, id, value []byte) []Aud
 
 // peekAuditTime returns the time with which a wireAudit begins. It checks no hash.
 func peekAuditTime(value []byte) (time.Time, bool) {
-	r := plainReader{rest: value}
-	r.take(uint64(len(AuditRecord{}.Hash)))
-	r.head(cborMap)
-	key, ms := r.head(cborNumber), r.head(cborNumber)
-	return time.UnixMilli(int64(ms)), !r.gaveUp && key == 1 && ms <= math.MaxInt64
+	const start = len(AuditRecord{}.Hash) + 1                                // after the head of the map
+	ms, ok := bytes.CutPrefix(value[min(start, len(value)):], []byte{1, 27}) // key 1, a number of 8 bytes
+	if !ok || len(ms) < 8 {
+		return time.Time{}, false
+	}
+	return time.UnixMilli(int64(binary.BigEndian.Uint64(ms))), true
 }

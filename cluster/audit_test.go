@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 func by(name string) context.Context {
@@ -176,29 +176,24 @@ func TestAuditTampered(t *testing.T) {
 	for i := range 5 {
 		check(t, s.RecordAudit(by("anna"), "show", fmt.Sprint(i)))
 	}
-	a := *s.replica.Load()
-	at := func(seq uint64) []byte { return entityKey(auditRef(a, seq)) }
+	a := s.Replica()
+	at := func(seq uint64) []byte { return crdt.EntityKey(auditRef(a, seq)) }
 	good := contents(t, s)[string(at(3))]
 	set := func(key, value []byte) {
 		t.Helper()
-		check(t, s.db.Update(func(txn *badger.Txn) error {
-			if value == nil {
-				return txn.Delete(key)
-			}
-			return txn.Set(key, value)
-		}))
+		check(t, hooks(s).Overwrite(crdt.Overlay{string(key): value}))
 	}
 	faulty := func(what string, seq uint64, reason string) {
 		t.Helper()
 		_, faults, err := s.VerifyAudit()
 		check(t, err)
-		if len(faults) != 1 || faults[0].Seq != seq || faults[0].Run != a.incarnation() || faults[0].Origin != testNode(0) || faults[0].Reason != reason {
+		if len(faults) != 1 || faults[0].Seq != seq || faults[0].Run != a.Incarnation() || faults[0].Origin != testNode(0) || faults[0].Reason != reason {
 			t.Errorf("%s: %v", what, faults)
 		}
 	}
-	e, err := decodeEntity(good)
+	e, err := crdt.DecodeEntity(good)
 	check(t, err)
-	value := e.value(fieldRecord)
+	value := e.Value(fieldRecord)
 	begin := bytes.Index(good, value)
 	for i := range value {
 		bad := bytes.Clone(good)
@@ -214,22 +209,22 @@ func TestAuditTampered(t *testing.T) {
 	// Rewritten with a matching hash.
 	forged := AuditRecord{Time: time.Unix(1e9, 0), Action: "show", Object: "nothing", Level: AuditAll}
 	forged.Before, err = func() ([32]byte, error) {
-		r, err := decodeAuditRecord(auditRef(a, 3).id(), value)
+		r, err := decodeAuditRecord(auditRef(a, 3).ID(), value)
 		return r.Before, err
 	}()
 	check(t, err)
-	c := *e.get(fieldRecord)
-	c.value, err = forged.encode(auditRef(a, 3).id())
+	c := *e.Get(fieldRecord)
+	c.Value, err = forged.encode(auditRef(a, 3).ID())
 	check(t, err)
-	set(at(3), (&entity{[]cell{c.encoded()}}).encode())
+	set(at(3), (&entity{Cells: []cell{c.Encoded()}}).Encode())
 	faulty("forged", 4, "does not follow the one before it")
 	set(at(3), good)
 	verified(t, s, 5)
 
 	// The end of a chain, which the chain of the next start continues.
 	last := at(5)
-	s.newIncarnation()
-	a = *s.replica.Load()
+	hooks(s).Restart()
+	a = s.Replica()
 	check(t, s.RecordAudit(by("anna"), "show", "more"))
 	verified(t, s, 6)
 	set(last, nil)
@@ -237,7 +232,7 @@ func TestAuditTampered(t *testing.T) {
 }
 
 func FuzzRecord(f *testing.F) {
-	id := auditRef(newReplicaID(testNode(0), 7), 1).id()
+	id := auditRef(crdt.NewReplicaID(testNode(0), 7), 1).ID()
 	r := AuditRecord{Actor: Actor{"a", "b"}, Action: "set", Changes: []FieldChange{{"f", "x", "y"}}, Level: AuditAll}
 	good, err := r.encode(id)
 	check(f, err)

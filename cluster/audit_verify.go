@@ -10,12 +10,12 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // AuditFault names an audit record that is missing or was altered.
 type AuditFault struct {
-	Origin Node
+	Origin GatewayID
 	Run    uint64
 	Seq    uint64
 	Reason string // "is damaged", "is missing", …
@@ -30,7 +30,7 @@ func (f AuditFault) Error() string {
 // until the sequence has ended.
 func (s *Store) AuditRecords() iter.Seq2[AuditRecord, error] {
 	return func(yield func(AuditRecord, error) bool) {
-		err := s.view(func(txn *badger.Txn) error {
+		err := s.View(func(txn snapshot) error {
 			return eachAuditRecord(txn, func(r AuditRecord, err error) error {
 				if !yield(r, err) {
 					return errStopped
@@ -45,13 +45,13 @@ func (s *Store) AuditRecords() iter.Seq2[AuditRecord, error] {
 }
 
 // eachAuditRecord calls fn with the records, by replica and seq.
-func eachAuditRecord(txn *badger.Txn, fn func(AuditRecord, error) error) error {
-	prefix := append([]byte{atEntity, byte(len(kindAudit))}, kindAudit...)
-	it := txn.NewIterator(prefixed(prefix))
+func eachAuditRecord(txn snapshot, fn func(AuditRecord, error) error) error {
+	prefix := append([]byte{crdt.AtEntity, byte(len(kindAudit))}, kindAudit...)
+	it := txn.NewIterator(crdt.Prefixed(prefix))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); it.Next() {
-		at, _, ok := cutRef(it.Item().Key()[1:])
-		if !ok || len(at.id()) != auditIDSize {
+		at, _, ok := crdt.CutRef(it.Item().Key()[1:])
+		if !ok || len(at.ID()) != auditIDSize {
 			continue // written by a newer version
 		}
 		b, err := it.Item().ValueCopy(nil)
@@ -59,13 +59,13 @@ func eachAuditRecord(txn *badger.Txn, fn func(AuditRecord, error) error) error {
 			return fmt.Errorf("read audit: %w", err)
 		}
 		var value []byte
-		if e, err := decodeEntity(b); err == nil {
-			if e.generation() > 0 {
+		if e, err := crdt.DecodeEntity(b); err == nil {
+			if e.Generation() > 0 {
 				continue // deleted by CutAudit
 			}
-			value = e.value(fieldRecord)
+			value = e.Value(fieldRecord)
 		}
-		r, err := decodeAuditRecord(at.id(), value)
+		r, err := decodeAuditRecord(at.ID(), value)
 		if err != nil {
 			err = AuditFault{r.Origin, r.Run, r.Seq, err.Error()}
 		}
@@ -78,7 +78,7 @@ func eachAuditRecord(txn *badger.Txn, fn func(AuditRecord, error) error) error {
 
 // chain identifies the records that a gateway wrote in one run.
 type chain struct {
-	origin Node
+	origin GatewayID
 	run    uint64
 }
 
@@ -94,7 +94,7 @@ func (s *Store) VerifyAudit() (records int, faults []AuditFault, err error) {
 	if err != nil {
 		return 0, nil, err
 	}
-	v := verifier{cuts: cuts, hashes: map[[32]byte]Node{}}
+	v := verifier{cuts: cuts, hashes: map[[32]byte]GatewayID{}}
 	for c, cut := range cuts {
 		v.hashes[cut.hash] = c.origin
 	}
@@ -112,22 +112,22 @@ func (s *Store) VerifyAudit() (records int, faults []AuditFault, err error) {
 // cuts returns where chains were cut.
 func (s *Store) cuts() (map[chain]cutPoint, error) {
 	cuts := map[chain]cutPoint{}
-	err := s.eachEntity(kindAuditCut, func(id []byte, e *entity) error {
-		c := e.get(fieldCut)
-		if len(id) == len(replicaID{}) && c != nil && len(c.value) == 32 {
-			cuts[chainOf(replicaID(id))] = cutPoint{c.rank, [32]byte(c.value)}
+	err := s.Each(kindAuditCut, func(id []byte, e *entity) error {
+		c := e.Get(fieldCut)
+		if len(id) == len(crdt.ReplicaID{}) && c != nil && len(c.Value) == 32 {
+			cuts[chainOf(crdt.ReplicaID(id))] = cutPoint{c.Rank, [32]byte(c.Value)}
 		}
 		return nil
 	})
 	return cuts, err
 }
 
-func chainOf(a replicaID) chain { return chain{a.node(), a.incarnation()} }
+func chainOf(a crdt.ReplicaID) chain { return chain{a.Node(), a.Incarnation()} }
 
 // verifier checks records that come chain by chain, in order.
 type verifier struct {
 	cuts   map[chain]cutPoint
-	hashes map[[32]byte]Node // of valid records and of the last deleted ones
+	hashes map[[32]byte]GatewayID // of valid records and of the last deleted ones
 	faults []AuditFault
 	firsts []AuditRecord // records with seq 1
 
@@ -193,7 +193,7 @@ const cutsPerWrite = 256
 func (s *Store) CutAudit(ctx context.Context, own, others time.Time) (n int, err error) {
 	var old []AuditRecord
 	var kept chain // chain whose remaining records are kept
-	err = s.view(func(txn *badger.Txn) error {
+	err = s.View(func(txn snapshot) error {
 		return eachAuditRecord(txn, func(r AuditRecord, err error) error {
 			limit, c := others, chain{r.Origin, r.Run}
 			if r.Origin == s.node {
@@ -211,7 +211,7 @@ func (s *Store) CutAudit(ctx context.Context, own, others time.Time) (n int, err
 		return 0, err
 	}
 	for some := range slices.Chunk(old, cutsPerWrite) {
-		if err := s.submit(ctx, newRequest(func(t *tx) error { return t.cut(some) })); err != nil {
+		if err := s.submit(ctx, func(t *tx) error { return t.cut(some) }); err != nil {
 			return n, err
 		}
 		n += len(some)
@@ -222,30 +222,33 @@ func (s *Store) CutAudit(ctx context.Context, own, others time.Time) (n int, err
 // cut deletes records.
 func (t *tx) cut(rs []AuditRecord) error {
 	for i, r := range rs {
-		a := newReplicaID(r.Origin, r.Run)
-		gone, err := t.entity(auditRef(a, r.Seq))
+		a := crdt.NewReplicaID(r.Origin, r.Run)
+		gone, err := t.Entity(auditRef(a, r.Seq))
 		if err != nil {
 			return err
 		}
-		if gone.generation() == 0 {
-			if err := t.write(auditRef(a, r.Seq), cell{generation: 2}); err != nil {
+		if gone.Generation() == 0 {
+			if err := t.Write(auditRef(a, r.Seq), cell{Generation: 2}); err != nil {
 				return err
 			}
 		}
 		if i+1 < len(rs) && rs[i+1].Origin == r.Origin && rs[i+1].Run == r.Run {
 			continue
 		}
-		at := refOf(kindAuditCut, bytes.Clone(a[:]))
-		e, err := t.entity(at)
+		at := crdt.RefOf(kindAuditCut, bytes.Clone(a[:]))
+		e, err := t.Entity(at)
 		if err != nil {
 			return err
 		}
-		if c := e.get(fieldCut); c != nil && c.rank >= r.Seq {
+		if c := e.Get(fieldCut); c != nil && c.Rank >= r.Seq {
 			continue
 		}
-		if err := t.write(at, cell{field: fieldCut, rank: r.Seq, value: r.Hash[:]}); err != nil {
+		if err := t.Write(at, cell{Field: fieldCut, Rank: r.Seq, Value: r.Hash[:]}); err != nil {
 			return err
 		}
 	}
 	return nil
 }
+
+// errStopped says that the consumer ended a sequence.
+var errStopped = errors.New("stopped by the consumer")

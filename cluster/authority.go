@@ -10,7 +10,7 @@ import (
 	"regexp"
 	"strings"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // The key of the cluster's certificate authority is stored like the other shared keys, so no gateway gets it before the
@@ -23,8 +23,8 @@ var ErrNotMember = errors.New("this gateway is no valid member")
 // AuthorityKey returns the key of the certificate authority, which no evicted gateway has. If there is none, it makes
 // one; that may fail with ErrReadOnly or ErrNotMember.
 func (s *Store) AuthorityKey(ctx context.Context) (k SharedKey, err error) {
-	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
-		k, _, err = readAuthorityKey(snapshot{txn}, v)
+	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+		k, _, err = readAuthorityKey(txn, v)
 		return err
 	})
 	if err != nil || k.Safe {
@@ -56,13 +56,13 @@ func (s *Store) AuthorityKey(ctx context.Context) (k SharedKey, err error) {
 // readAuthorityKey returns the oldest safe key, or the zero key. So one that is made in a partition does not displace the
 // one that browsers trust. used says that the cluster has ever had one.
 func readAuthorityKey(s source, v *evictionEffects) (oldest SharedKey, used bool, err error) {
-	err = eachIn(s, kindKey, func(id []byte, e *entity) error {
+	err = crdt.EachIn(s, kindKey, func(id []byte, e *entity) error {
 		k, gone, ok := decodeSharedKey(id, e)
 		if !ok || k.Kind != authorityKey {
 			return nil
 		}
 		used = true
-		ignored, err := v.ignored(s, e.get(fieldSecret))
+		ignored, err := v.ignored(s, e.Get(fieldSecret))
 		k.Safe = !gone && !ignored && bytes.Equal(k.knownEvictions, v.hash())
 		if k.Safe && (!oldest.Safe || cmp.Or(k.Made.Compare(oldest.Made), bytes.Compare(k.ID[:], oldest.ID[:])) < 0) {
 			oldest = k

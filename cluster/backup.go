@@ -10,10 +10,9 @@ import (
 	"hash"
 	"io"
 	"net/netip"
-	"slices"
 	"time"
 
-	"gatemesh/node/loop"
+	"gatemesh/cluster/crdt"
 )
 
 // A backup is a stream: 16 bytes of magic, then frames.
@@ -64,10 +63,10 @@ type wireBackupEnd struct {
 }
 
 // count adds the cells of a part.
-func (b *Backup) count(p part) {
-	b.Cells += uint64(len(p.cells))
-	for _, r := range p.cells {
-		if r.ref.isDevice() && r.cell.field == "" && r.cell.generation%2 == 1 {
+func (b *Backup) count(cells []crdt.PlacedCell) {
+	b.Cells += uint64(len(cells))
+	for _, r := range cells {
+		if isDevice(r.Ref) && r.Cell.Field == "" && r.Cell.Generation%2 == 1 {
 			b.Devices++
 		}
 	}
@@ -100,7 +99,7 @@ func (s *Store) Backup(w io.Writer, b Backup) (Backup, error) {
 		if err != nil {
 			return b, err
 		}
-		p, err := decodePart(data)
+		p, err := crdt.DecodeCells(data)
 		if err != nil {
 			return b, err
 		}
@@ -195,7 +194,7 @@ func (r *backupReader) frame() (kind byte, body []byte, err error) {
 		return 0, nil, err
 	}
 	n := binary.BigEndian.Uint32(head)
-	if n > maxPart {
+	if n > crdt.MaxPart {
 		return 0, nil, r.fault("has a frame beyond its limit")
 	}
 	body, err = r.raw(int(n))
@@ -228,7 +227,7 @@ func (r *backupReader) read(part func([]byte) error) (b Backup, err error) {
 		case kind != framePart:
 			return b, r.fault("has a frame of an unknown kind")
 		}
-		p, err := decodePart(body)
+		p, err := crdt.DecodeCells(body)
 		if err != nil {
 			return b, r.fault("has a damaged part (" + err.Error() + ")")
 		}
@@ -289,24 +288,8 @@ func (s *Store) Restore(ctx context.Context, r io.Reader) (Backup, error) {
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
-		return s.restorePart(data)
+		return s.RestorePart(data)
 	})
-	loop.Wake(s.changed)
+	s.NotifyChanged()
 	return b, err
-}
-
-// restorePart merges a part like one from a member, except that it cannot serve as a full sync. Grants are
-// left out: only a member that still has them knows that they were not revoked since.
-func (s *Store) restorePart(data []byte) error {
-	p, err := decodePart(data)
-	if err != nil {
-		return err
-	}
-	if err := s.enter(); err != nil {
-		return err
-	}
-	defer s.leave()
-	p.cells = slices.DeleteFunc(p.cells, placedCell.revives)
-	_, err = s.mergePart(p)
-	return err
 }

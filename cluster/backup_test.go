@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 func backupOf(t testing.TB, s *Store) []byte {
@@ -74,7 +74,7 @@ func TestRestoreOld(t *testing.T) {
 	check(t, s.RemoveDevice(t.Context(), testKey(2)))
 	check(t, s.RenameDevice(t.Context(), testKey(3), "newname"))
 	add(t, s, "new", testKey(4))
-	check(t, s.db.Update(func(txn *badger.Txn) error { return txn.Delete(entityKey(deviceRef(testKey(2)))) }))
+	check(t, hooks(s).Overwrite(crdt.Overlay{string(crdt.EntityKey(deviceRef(testKey(2)))): nil}))
 	before := s.Digest()
 	_, err := s.Restore(t.Context(), bytes.NewReader(old))
 	check(t, err)
@@ -174,7 +174,7 @@ func FuzzReadBackup(f *testing.F) {
 		n := 0
 		_, err := ReadBackup(bytes.NewReader(b), func(part []byte) error {
 			n += len(part)
-			_, err := decodePart(part)
+			_, err := crdt.DecodePart(part)
 			return err
 		})
 		var bad *BackupError

@@ -19,7 +19,7 @@ func fill(b testing.TB, s *Store, n int) {
 	for i := 0; i < n; i += step {
 		check(b, s.update(context.Background(), func(t *tx) error {
 			for j := i; j < min(i+step, n); j++ {
-				t.written = 0
+				hooks(s).ResetSize(t.Tx)
 				if _, err := t.addDevice(fmt.Sprint("device-", j), benchKey(j), nil, wallStart); err != nil {
 					return err
 				}

@@ -60,14 +60,14 @@ type branchClaim struct {
 const sinceMark = " since="
 
 func branchClaimOf(key Key, e *entity) branchClaim {
-	if !e.alive() || len(e.value(fieldNetworks)) == 0 {
+	if !e.Alive() || len(e.Value(fieldNetworks)) == 0 {
 		return branchClaim{}
 	}
-	c := e.get(fieldNetworks)
-	_, text, _ := strings.Cut(string(c.value), sinceMark)
+	c := e.Get(fieldNetworks)
+	_, text, _ := strings.Cut(string(c.Value), sinceMark)
 	since, _ := strconv.ParseUint(text, 10, 64)
-	networks := splitNetworks(c.value)
-	return branchClaim{key, string(e.value(fieldName)), networks[:min(len(networks), MaxNetworks)], cmp.Or(since, c.stamp.time)}
+	networks := splitNetworks(c.Value)
+	return branchClaim{key, string(e.Value(fieldName)), networks[:min(len(networks), MaxNetworks)], cmp.Or(since, c.Stamp.Time)}
 }
 
 // value returns fieldNetworks for a claim that keeps its age.

@@ -9,12 +9,14 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // KindBranch is the Kind of a Ref that tells subscribers that a device's entry in [Store.Branches] has other prefixes or
 // another name. The device's own Ref comes with it, also if the cause lies elsewhere. Nothing is stored under this kind.
 const KindBranch = "branch"
+
+var _ = declare(kind{name: KindBranch, Kind: crdt.Kind{IDSize: len(Key{})}, idText: keyID})
 
 // branchIndex is in memory only; loadBranches builds it.
 type branchIndex struct {
@@ -59,9 +61,9 @@ func (s *Store) loadBranches() error {
 	if err != nil || len(keys) == 0 {
 		return err
 	}
-	err = s.view(func(txn *badger.Txn) error {
+	err = s.View(func(txn snapshot) error {
 		for _, key := range keys {
-			e, err := readShown(snapshot{txn}, deviceRef(key))
+			e, err := crdt.ReadShown(txn, deviceRef(key))
 			if err != nil {
 				return err
 			}
@@ -91,11 +93,11 @@ func (x *branchIndex) note(key Key, e *entity) bool {
 }
 
 // follow notes the claims of a commit, and reports whether branches have to be settled again.
-func (x *branchIndex) follow(changes []changedEntity) (stale bool) {
+func (x *branchIndex) follow(changes []crdt.ChangedEntity) (stale bool) {
 	for _, c := range changes {
-		switch r, kind := c.ref, c.ref.kind(); {
-		case r.isDevice():
-			stale = x.note(Key(r.id()), c.shown) || stale
+		switch r, kind := c.Ref, c.Ref.Kind(); {
+		case isDevice(r):
+			stale = x.note(Key(r.ID()), c.Shown) || stale
 		case len(x.claims) == 0:
 		case kind == KindNetwork, kind == kindGateway, kind == kindAdmission, r == settingRef(SettingPool), r == settingRef(settingULA):
 			stale = true
@@ -129,7 +131,7 @@ func (s *Store) publishBranches() (changed []Ref) {
 		s.log.Error("settle the networks behind devices", "err", err)
 	}
 	for _, key := range keys {
-		changed = append(changed, deviceRef(key).public(), refOf(KindBranch, key[:]).public())
+		changed = append(changed, publicRef(deviceRef(key)), publicRef(crdt.RefOf(KindBranch, key[:])))
 	}
 	return changed
 }

@@ -46,7 +46,7 @@ func TestBranchRefusals(t *testing.T) {
 	check(t, s.PutGateway(t.Context(), Gateway{
 		Node: testNode(0), Name: "gw", Public: "192.0.2.1:51820", Mesh: []netip.AddrPort{netip.MustParseAddrPort("[fd01::1]:7946")},
 	}))
-	servers := Network{Name: "servers", Prefixes: splitPrefixes([]byte("10.99.0.0/24")), Via: []Node{testNode(0)}}
+	servers := Network{Name: "servers", Prefixes: splitPrefixes([]byte("10.99.0.0/24")), Via: []GatewayID{testNode(0)}}
 	check(t, s.AddNetwork(t.Context(), servers))
 	for network, reason := range map[string]string{
 		"10.20.0.0/16":                `"br2" is also behind device "br1"`,
@@ -92,7 +92,7 @@ func TestOlderBranchWins(t *testing.T) {
 	a, b := twoRouters(t, openReplica(t, 0)), openReplica(t, 1)
 	converge(t, a, b)
 	check(t, setBehind(t, a, 2, "10.20.0.0/16"))
-	b.clock.see(a.clock.nextWithin(^uint64(0)))
+	b.StampAfter(a.Stamp())
 	check(t, setBehind(t, b, 1, "10.20.0.0/16 10.21.0.0/24"))
 	converge(t, a, b)
 	const settled = "br1 10.21.0.0/24 !10.20.0.0/16; br2 10.20.0.0/16"
@@ -137,7 +137,7 @@ func TestBranchYieldsToCluster(t *testing.T) {
 	converge(t, a, b)
 	check(t, setBehind(t, a, 1, "10.20.0.0/24 10.21.0.0/24 10.22.0.0/24 10.23.0.0/24"))
 	check(t, setPool(t, b, "10.20.0.0/24"))
-	check(t, b.AddNetwork(t.Context(), Network{Name: "n", Prefixes: splitPrefixes([]byte("10.21.0.0/24")), Via: []Node{testNode(1)}}))
+	check(t, b.AddNetwork(t.Context(), Network{Name: "n", Prefixes: splitPrefixes([]byte("10.21.0.0/24")), Via: []GatewayID{testNode(1)}}))
 	check(t, b.PutGateway(t.Context(), Gateway{Node: testNode(1), Name: "gw", Public: "10.22.0.1:1"}))
 	converge(t, a, b)
 	wantBranches(t, "br1 10.23.0.0/24 !10.20.0.0/24 !10.21.0.0/24 !10.22.0.0/24", a, b)
@@ -197,7 +197,7 @@ func wantHolders(t *testing.T, s *Store, holders map[string]string) {
 
 func addNetwork(t *testing.T, s *Store, name, prefixes string) {
 	t.Helper()
-	check(t, s.AddNetwork(t.Context(), Network{Name: name, Prefixes: splitPrefixes([]byte(prefixes)), Via: []Node{testNode(0)}}))
+	check(t, s.AddNetwork(t.Context(), Network{Name: name, Prefixes: splitPrefixes([]byte(prefixes)), Via: []GatewayID{testNode(0)}}))
 }
 
 func TestLongestPrefixWins(t *testing.T) {

@@ -6,8 +6,9 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/dgraph-io/badger/v4"
 	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster/crdt"
 )
 
 // Change is a set of writes that are accepted or refused together. They are made in the order of the fields.
@@ -96,22 +97,9 @@ func inParts(steps []step, write func(part step, last bool) error) (done int, er
 
 // dryRun returns the error that writing steps would return now. It runs them on a snapshot, outside the committer.
 func (s *Store) dryRun(steps ...step) error {
-	return s.view(func(txn *badger.Txn) error {
-		writes, now := overlay{}, s.clock.now()
-		_, err := inParts(steps, func(part step, _ bool) error {
-			t := newTx(snapshot{txn}, writes, *s.replica.Load())
-			t.mayWrite, t.branches, t.named = s.mayWrite, s.branches.table.Load(), s.ruleIndex.named.Load()
-			t.time, t.futureLimit, t.stampLimit = wallTime(now), futureLimit(now), futureLimit(now)
-			if err := sequence([]step{part, (*tx).finish})(t); err != nil {
-				return err
-			}
-			for key, value := range t.mine {
-				if key[0] != atDot { // most of the keys, and no step reads them
-					writes[key] = value
-				}
-			}
-			return nil
-		})
+	return s.View(func(txn snapshot) error {
+		writes := crdt.Overlay{}
+		_, err := inParts(steps, func(part step, _ bool) error { return s.DryRun(txn, writes, s.adapt(part)) })
 		return err
 	})
 }
@@ -129,10 +117,11 @@ func (s *Store) updateInParts(ctx context.Context, steps []step) error {
 			return s.update(ctx, part)
 		}
 		outcome := make(chan error, 2)
-		r := s.localRequest(pendingCtx, s.unlessReadOnly(part))
-		r.applied = func() { outcome <- nil }
 		pending.Go(func() error {
-			err := s.submit(pendingCtx, r)
+			err := s.update(pendingCtx, func(t *tx) error {
+				t.OnApplied(func() { outcome <- nil })
+				return part(t)
+			})
 			if outcome <- err; errors.Is(err, ErrTooLarge) {
 				return nil // inParts tries again
 			}

@@ -26,9 +26,9 @@ func (s *Store) SetPresharedKey(ctx context.Context, key, psk Key) error {
 		if _, err := t.aliveDevice(key); err != nil {
 			return err
 		}
-		if t.isUnchanged(deviceRef(key), fieldPSK, value) {
+		if t.IsUnchanged(deviceRef(key), fieldPSK, value) {
 			return nil
 		}
-		return t.put(deviceRef(key), fieldPSK, value)
+		return t.Put(deviceRef(key), fieldPSK, value)
 	})
 }

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // twoYears returns three replicas and the wall clock of the last two; the first one's clock is two years ahead. They
@@ -29,10 +29,10 @@ func twoYears(t *testing.T) (fast, a, b *Store, wall *fakeClock, key Key) {
 func lookThrough(t *testing.T, s *Store) {
 	t.Helper()
 	check(t, s.update(context.Background(), func(*tx) error {
-		s.releaseAt = time.Time{}
+		hooks(s).SetNextRelease(time.Time{})
 		return nil
 	}))
-	check(t, s.submit(context.Background(), newRequest(nil)))
+	check(t, s.Barrier(context.Background()))
 }
 
 // shownState returns the device and the setting as readers get them.
@@ -146,8 +146,8 @@ func TestEditsBeatTheFuture(t *testing.T) {
 func (s *Store) heldFor(t *testing.T, r ref) (e *entity, held bool) {
 	t.Helper()
 	check(t, s.update(context.Background(), func(tx *tx) (err error) {
-		e, err = tx.entity(r)
-		held = tx.held[r] != nil
+		e, err = tx.Entity(r)
+		held = tx.HasHeld(r)
 		return err
 	}))
 	return e, held
@@ -204,7 +204,9 @@ func TestHeldSurvivesARestart(t *testing.T) {
 	if got, want := shownState(t, s, key), "0, phone true 2"; got != want {
 		t.Errorf("shows %q, want %q", got, want)
 	}
-	if s.held == 0 {
+	held := false
+	check(t, s.submit(ctx, func(*tx) error { held = hooks(s).SetNextRelease(time.Time{}); return nil }))
+	if !held {
 		t.Error("nobody would look for what has become due")
 	}
 	if _, err := s.FindDevice("far1"); err == nil {
@@ -250,11 +252,11 @@ func TestDropWhatIsHeld(t *testing.T) {
 	drop := func(field string) {
 		t.Helper()
 		check(t, b.update(t.Context(), func(t *tx) error {
-			e, err := t.entity(r)
+			e, err := t.Entity(r)
 			if err != nil {
 				return err
 			}
-			return t.dropAll([]placedCell{{r, *e.get(field)}})
+			return t.DropAll([]crdt.PlacedCell{{Ref: r, Cell: *e.Get(field)}})
 		}))
 		sound(t, b)
 	}
@@ -263,8 +265,8 @@ func TestDropWhatIsHeld(t *testing.T) {
 		t.Errorf("shows %+v %v without the key", d, err)
 	}
 	drop(fieldName)
-	check(t, b.view(func(txn *badger.Txn) error {
-		if h, err := (snapshot{txn}).get(heldKey(r)); h != nil || err != nil {
+	check(t, b.View(func(txn snapshot) error {
+		if h, err := (txn).Get(crdt.HeldKey(r)); h != nil || err != nil {
 			t.Errorf("holds %x %v", h, err)
 		}
 		return nil

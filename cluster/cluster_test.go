@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/ecdh"
 	"crypto/ed25519"
@@ -18,6 +19,8 @@ import (
 
 	"github.com/dgraph-io/badger/v4"
 	"go.uber.org/goleak"
+
+	"gatemesh/cluster/crdt"
 )
 
 func TestMain(m *testing.M) {
@@ -37,8 +40,8 @@ func TestMain(m *testing.M) {
 var quiet = slog.New(slog.NewTextHandler(io.Discard, nil))
 
 // testNode returns the i-th node.
-func testNode(i int) Node {
-	var n Node
+func testNode(i int) GatewayID {
+	var n GatewayID
 	binary.BigEndian.PutUint64(n[:], uint64(i)+1)
 	return n
 }
@@ -199,8 +202,8 @@ func settled(all []*Store) bool {
 		before[i] = s.Digest()
 	}
 	for i, s := range all {
-		_ = s.submit(context.Background(), newRequest(nil))
-		_ = s.submit(context.Background(), newRequest(nil))
+		_ = s.Barrier(context.Background())
+		_ = s.Barrier(context.Background())
 		if !bytes.Equal(before[i], s.Digest()) {
 			return false
 		}
@@ -212,7 +215,7 @@ func settled(all []*Store) bool {
 func contents(t testing.TB, s *Store) map[string][]byte {
 	t.Helper()
 	all := map[string][]byte{}
-	check(t, s.view(func(txn *badger.Txn) error {
+	check(t, s.View(func(txn snapshot) error {
 		it := txn.NewIterator(badger.DefaultIteratorOptions)
 		defer it.Close()
 		for it.Rewind(); it.Valid(); it.Next() {
@@ -221,11 +224,11 @@ func contents(t testing.TB, s *Store) map[string][]byte {
 			if err != nil {
 				return err
 			}
-			local := [][]byte{metaCeiling, metaDisk, metaRestored, metaAudit, metaAdmissionsVersion}
-			if k[0] == atHead || k[0] == atHeld || k[0] == atFirstSeen || slices.ContainsFunc(local, func(m []byte) bool { return bytes.Equal(k, m) }) {
+			local := [][]byte{crdt.MetaCeiling, metaDisk, crdt.MetaRestored, metaAudit, metaAdmissionsVersion}
+			if k[0] == crdt.AtHead || k[0] == crdt.AtHeld || k[0] == atFirstSeen || slices.ContainsFunc(local, func(m []byte) bool { return bytes.Equal(k, m) }) {
 				continue
 			}
-			if string(k) == string(metaDevices) && bytes.Equal(v, number(0)) {
+			if string(k) == string(metaDevices) && bytes.Equal(v, crdt.Number(0)) {
 				continue // like a missing counter
 			}
 			all[string(k)] = v
@@ -262,46 +265,46 @@ func sound(t testing.TB, s *Store) {
 	soundAccess(t, s)
 	got := contents(t, s)
 	want := map[string][]byte{}
-	cells := map[replicaID]uint64{}
+	cells := map[crdt.ReplicaID]uint64{}
 	var print uint64
 	lists := map[string]keyList{}
 	devices, conflicts := uint64(0), uint64(0)
 	for k, v := range got {
-		if k[0] != atEntity {
+		if k[0] != crdt.AtEntity {
 			continue
 		}
 		want[k] = v
-		e, err := decodeEntity(v)
+		e, err := crdt.DecodeEntity(v)
 		check(t, err)
 		r := ref(k[1:])
-		for i := range e.cells {
-			c := &e.cells[i]
-			want[string(dotKey(r, c))] = []byte{}
-			if e.isTombstone() {
-				want[string(tombstoneKey(r))] = []byte{}
+		for i := range e.Cells {
+			c := &e.Cells[i]
+			want[string(crdt.DotKey(r, c))] = []byte{}
+			if e.IsTombstone() {
+				want[string(crdt.TombstoneKey(r))] = []byte{}
 			}
-			cells[c.stamp.replica]++
-			print ^= c.hash(r)
-			if c.field != "" && c.generation < e.generation() {
+			cells[c.Stamp.Replica]++
+			print ^= c.Hash(r)
+			if c.Field != "" && c.Generation < e.Generation() {
 				t.Errorf("%q has a cell of a life that is over", k)
 			}
 		}
-		if r.kind() == kindConflict && e.alive() {
+		if r.Kind() == crdt.KindConflict && e.Alive() {
 			conflicts++
 		}
-		check(t, s.view(func(txn *badger.Txn) (err error) {
-			e, err = readShown(snapshot{txn}, r)
+		check(t, s.View(func(txn snapshot) (err error) {
+			e, err = crdt.ReadShown(txn, r)
 			return err
 		}))
-		if !r.isDevice() || !e.alive() {
+		if !isDevice(r) || !e.Alive() {
 			continue
 		}
 		devices++
-		key := Key(r.id())
-		name := string(nameKey(string(e.value(fieldName))))
+		key := Key(r.ID())
+		name := string(nameKey(string(e.Value(fieldName))))
 		lists[name] = append(lists[name], key)
-		check(t, s.view(func(txn *badger.Txn) error {
-			d, err := deviceOf(snapshot{txn}, key, e)
+		check(t, s.View(func(txn snapshot) error {
+			d, err := deviceOf(txn, key, e)
 			if err != nil {
 				return err
 			}
@@ -324,15 +327,15 @@ func sound(t testing.TB, s *Store) {
 			want[string(atAddressConflict)+k[1:]] = []byte{}
 		}
 	}
-	want[string(metaFormat)] = number(format)
-	if got[string(metaStateHash)] != nil {
-		want[string(metaStateHash)] = number(print)
+	want[string(crdt.MetaFormat)] = crdt.Number(crdt.Format)
+	if got[string(crdt.MetaStateHash)] != nil {
+		want[string(crdt.MetaStateHash)] = crdt.Number(print)
 	}
 	if got[string(metaDevices)] != nil {
-		want[string(metaDevices)] = number(devices)
+		want[string(metaDevices)] = crdt.Number(devices)
 	}
-	if got[string(metaConflicts)] != nil || conflicts > 0 {
-		want[string(metaConflicts)] = number(conflicts)
+	if got[string(crdt.MetaConflicts)] != nil || conflicts > 0 {
+		want[string(crdt.MetaConflicts)] = crdt.Number(conflicts)
 	}
 	if len(got) != len(want) {
 		t.Errorf("%d keys, want %d", len(got), len(want))
@@ -342,11 +345,11 @@ func sound(t testing.TB, s *Store) {
 			t.Errorf("%q is %x, want %x", k, g, v)
 		}
 	}
-	check(t, s.view(func(txn *badger.Txn) error {
-		heads, err := readHeads(txn)
+	check(t, s.View(func(txn snapshot) error {
+		heads, err := crdt.ReadHeads(txn)
 		for a, h := range heads {
-			if h.cells != cells[a] {
-				t.Errorf("head of %x counts %d cells, want %d", a, h.cells, cells[a])
+			if h.Cells != cells[a] {
+				t.Errorf("head of %x counts %d cells, want %d", a, h.Cells, cells[a])
 			}
 		}
 		return err
@@ -409,9 +412,34 @@ func addr(s string) netip.Addr { return netip.MustParseAddr(s) }
 
 // viewedDevice is Device as it is in a store that is irregular.
 func viewedDevice(s *Store, key Key) (d Device, err error) {
-	err = s.view(func(txn *badger.Txn) error {
-		d, err = readDevice(snapshot{txn}, key)
+	err = s.View(func(txn snapshot) error {
+		d, err = readDevice(txn, key)
 		return err
 	})
 	return d, err
+}
+
+func hooks(s *Store) crdt.TestHooks { return crdt.TestHooks{Store: s.Store} }
+
+// PutGateway writes the fields that differ from the stored ones, in one transaction. If there are none, it writes
+// nothing.
+func (s *Store) PutGateway(ctx context.Context, g Gateway) error {
+	return s.EditGateway(ctx, g.Node, func(stored *Gateway) { *stored = g })
+}
+
+// Network returns a network, or an error that wraps ErrNotFound.
+func (s *Store) Network(name string) (Network, error) {
+	all, err := s.Networks()
+	if i := slices.IndexFunc(all, func(n Network) bool { return n.Name == name }); i >= 0 {
+		return all[i], nil
+	}
+	return Network{}, cmp.Or(err, fmt.Errorf("network %q: %w", name, ErrNotFound))
+}
+
+// Evict is EvictAndRotateKeys without new keys.
+func (s *Store) Evict(ctx context.Context, n GatewayID) error {
+	return s.update(ctx, func(t *tx) error {
+		_, err := s.evict(t, n, time.Time{})
+		return err
+	})
 }

@@ -7,31 +7,33 @@ import (
 	"sync"
 	"testing"
 	"testing/synctest"
+
+	"gatemesh/cluster/crdt"
 )
 
 // held is a store whose commits finish when the test says so.
 type held struct {
 	*Store
-	sent chan overlay // writes of each group
-	fate chan error   // result of each group; nil: commit it
+	sent chan crdt.Overlay // writes of each group
+	fate chan error        // result of each group; nil: commit it
 }
 
 func hold(t *testing.T) (h *held, ran chan error) {
 	t.Helper()
 	s, err := Open(Config{Node: testNode(0), Log: quiet})
 	check(t, err)
-	h = &held{Store: s, sent: make(chan overlay, 10), fate: make(chan error)}
-	s.pipeline.send = func(o overlay, done chan<- error) error {
+	h = &held{Store: s, sent: make(chan crdt.Overlay, 10), fate: make(chan error)}
+	hooks(s).InterceptCommits(func(o crdt.Overlay, done chan<- error) error {
 		h.sent <- o
 		go func() {
 			if err := <-h.fate; err != nil {
 				done <- err
 				return
 			}
-			done <- s.flush(o)
+			done <- hooks(s).Overwrite(o)
 		}()
 		return nil
-	}
+	})
 	ran = make(chan error, 1)
 	go func() { ran <- s.Run(context.Background()) }()
 	return h, ran
@@ -45,7 +47,7 @@ func (h *held) put(name, sees string, want bool) <-chan error {
 			if _, ok, err := readSetting(t, sees); err != nil || ok != want {
 				return fmt.Errorf("%s sees %s: %v, %w", name, sees, ok, err)
 			}
-			return t.put(settingRef(name), fieldValue, []byte{1})
+			return t.Put(settingRef(name), fieldValue, []byte{1})
 		})
 	}()
 	synctest.Wait()

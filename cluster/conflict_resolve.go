@@ -6,13 +6,19 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"fmt"
-	"net/netip"
 	"slices"
 	"strings"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
+
+var _ = declare(kind{name: crdt.KindConflict, flags: unreviewed, audit: func(rec *AuditRecord, _ []byte, _, _ *entity) {
+	resolved := rec.Action == "remove"
+	if rec.Action, rec.Changes = "resolve", nil; !resolved {
+		rec.Action = "" // conflicts are detected, not made by the actor
+	}
+}})
 
 // Reason is the kind of a [Conflict].
 type Reason string
@@ -36,7 +42,7 @@ type Conflict struct {
 	Stands ConflictSide // what is shown
 	Other  ConflictSide // what is not
 	IDs    []string     // of SameName: the device keys
-	order  stamp
+	order  crdt.Stamp
 }
 
 // ConflictSide is one of two writes; zero: none, or unknown.
@@ -44,7 +50,7 @@ type ConflictSide struct {
 	Text    string    // the value
 	Secret  bool      // the value is a secret and left out
 	Omitted bool      // the value was too large to keep
-	Node    Node      // writer
+	Node    GatewayID // writer
 	At      time.Time // by the writer's clock
 }
 
@@ -66,27 +72,27 @@ func (c Conflict) Devices() []string {
 }
 
 func (s *Store) sortedConflicts(prefix string) (all []Conflict, err error) {
-	err = s.view(func(txn *badger.Txn) error {
+	err = s.View(func(txn snapshot) error {
 		all, err = readConflicts(txn, prefix)
 		return err
 	})
-	slices.SortFunc(all, func(a, b Conflict) int { return cmp.Or(a.order.compare(b.order), strings.Compare(a.ID, b.ID)) })
+	slices.SortFunc(all, func(a, b Conflict) int { return cmp.Or(a.order.Compare(b.order), strings.Compare(a.ID, b.ID)) })
 	return all, err
 }
 
 // readConflicts looks for SameName only among the names that begin with prefix.
-func readConflicts(txn *badger.Txn, prefix string) (all []Conflict, err error) {
-	r := snapshot{txn}
-	err = eachOf(txn, kindConflict, func(id []byte, e *entity) error {
-		l, ok := decodeConflict(e)
+func readConflicts(txn snapshot, prefix string) (all []Conflict, err error) {
+	r := txn
+	err = crdt.EachOf(txn, crdt.KindConflict, func(id []byte, e *entity) error {
+		l, ok := crdt.DecodeConflict(e)
 		if !ok {
 			return nil
 		}
-		at, err := readShown(r, l.ref)
+		at, err := crdt.ReadShown(r, l.Ref)
 		if err != nil {
 			return err
 		}
-		if c, shown := l.conflict(hex.EncodeToString(id), at); shown {
+		if c, shown := conflictOf(&l, hex.EncodeToString(id), at); shown {
 			all = append(all, c)
 		}
 		return nil
@@ -98,64 +104,44 @@ func readConflicts(txn *badger.Txn, prefix string) (all []Conflict, err error) {
 	if err != nil {
 		return nil, err
 	}
-	err = eachHeld(txn, func(r ref, e, shown *entity) { all = append(all, futureConflict(r, e, shown)) })
+	err = crdt.EachHeld(txn, func(r ref, e, shown *entity) { all = append(all, futureConflict(r, e, shown)) })
 	return append(all, names...), err
 }
 
-// conflict compares a lost write with the current entity; shown is false if the values are equal.
-func (l *lostWrite) conflict(id string, e *entity) (c Conflict, shown bool) {
+// conflictOf compares a lost write with the current entity; shown is false if the values are equal.
+func conflictOf(l *crdt.LostWrite, id string, e *entity) (c Conflict, shown bool) {
 	c = Conflict{
-		ID: id, Reason: Overwritten, Ref: l.ref.public(), Name: string(e.value(fieldName)),
-		Field: publicField(l.cell.field), Other: sideOf(l.ref, &l.cell), order: l.cell.stamp,
+		ID: id, Reason: Overwritten, Ref: publicRef(l.Ref), Name: titleOf(l.Ref, e),
+		Field: labelOf(l.Ref, l.Cell.Field), Other: sideOf(l.Ref, &l.Cell), order: l.Cell.Stamp,
 	}
-	c.Other.Omitted = l.omitted
-	by := e.get(l.cell.field)
+	c.Other.Omitted = l.Omitted
+	by := e.Get(l.Cell.Field)
 	switch {
-	case l.cell.generation < e.generation() && (!e.alive() || by == nil):
-		c.Reason, by = Deleted, e.get("")
-		if c.Name == "" && l.cell.field == fieldName {
-			c.Name = string(l.cell.value)
+	case l.Cell.Generation < e.Generation() && (!e.Alive() || by == nil):
+		c.Reason, by = Deleted, e.Get("")
+		if c.Name == "" && l.Cell.Field == fieldName {
+			c.Name = c.Other.Text
 		}
-	case isAddressField(l.cell.field):
+	case isAddressField(l.Cell.Field):
 		c.Reason = Readdressed
-	case by != nil && !l.omitted && sameValue(by, &l.cell):
+	case by != nil && !l.Omitted && kindOf(l.Ref).SameValue(by, &l.Cell):
 		return c, false
 	}
 	if by != nil {
-		c.Stands = sideOf(l.ref, by)
+		c.Stands = sideOf(l.Ref, by)
 	}
 	return c, true
 }
 
-func publicField(field string) string {
-	switch {
-	case strings.HasPrefix(field, fieldOff):
-		return "enabled"
-	case isAddressField(field):
-		return "address"
-	}
-	return field
-}
-
 func sideOf(r ref, c *cell) ConflictSide {
-	s := ConflictSide{Node: c.stamp.replica.node(), At: c.stamp.wallTime(), Text: string(c.value)}
-	switch {
-	case c.field == "":
+	s := ConflictSide{Node: c.Stamp.Replica.Node(), At: c.Stamp.WallTime()}
+	switch text, ok := publicText(r, c); {
+	case c.Field != "":
+		s.Text, s.Secret = text, !ok
+	case c.Generation%2 == 0:
+		s.Text = "deleted"
+	default:
 		s.Text = "alive"
-		if c.generation%2 == 0 {
-			s.Text = "deleted"
-		}
-	case strings.HasPrefix(c.field, fieldOff):
-		s.Text = fmt.Sprint(c.rank%2 == 0)
-	case r.kind() == kindDevice && c.field == fieldNetworks:
-		s.Text = joinNetworks(splitNetworks(c.value))
-	case r.kind() == kindDevice && isDetail(c.field), c.field == DetailNote:
-		s.Text = detailText(c)
-	case r.kind() == kindDevice && c.field == fieldPSK, r.kind() == kindUser && c.field != fieldRole && c.field != fieldDisabled:
-		s.Text, s.Secret = "", true
-	case isAddressField(c.field) && len(c.value) > 0:
-		a, _ := netip.AddrFromSlice(c.value)
-		s.Text = a.String()
 	}
 	return s
 }
@@ -167,8 +153,8 @@ func derivedID(reason Reason, what string) string {
 }
 
 // sameNames finds names that several devices have.
-func sameNames(txn *badger.Txn, prefix string) (all []Conflict, err error) {
-	it := txn.NewIterator(keysOnly(nameKey(prefix)))
+func sameNames(txn snapshot, prefix string) (all []Conflict, err error) {
+	it := txn.NewIterator(crdt.KeysOnly(nameKey(prefix)))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); it.Next() {
 		if it.Item().ValueSize() <= int64(len(Key{})) {
@@ -181,12 +167,12 @@ func sameNames(txn *badger.Txn, prefix string) (all []Conflict, err error) {
 		name := string(it.Item().Key()[1:])
 		c := Conflict{ID: derivedID(SameName, name), Reason: SameName, Ref: Ref{kindDevice, name}, Name: name, Field: fieldName}
 		for _, k := range decodeKeys(b) {
-			e, err := readShown(snapshot{txn}, deviceRef(k))
+			e, err := crdt.ReadShown(txn, deviceRef(k))
 			if err != nil {
 				return nil, err
 			}
-			if n := e.get(fieldName); n != nil && n.stamp.compare(c.order) > 0 {
-				c.order = n.stamp
+			if n := e.Get(fieldName); n != nil && n.Stamp.Compare(c.order) > 0 {
+				c.order = n.Stamp
 			}
 			c.IDs = append(c.IDs, KeyString(k))
 		}
@@ -197,18 +183,18 @@ func sameNames(txn *badger.Txn, prefix string) (all []Conflict, err error) {
 
 // futureConflict describes an entity that has held cells.
 func futureConflict(r ref, e, shown *entity) Conflict {
-	c := Conflict{ID: derivedID(Future, string(r)), Reason: Future, Ref: r.public(), Name: string(shown.value(fieldName))}
-	for i := range e.cells {
-		o := &e.cells[i]
-		if s := shown.get(o.field); s != nil && s.compare(o) == 0 || o.stamp.compare(c.order) < 0 {
+	c := Conflict{ID: derivedID(Future, string(r)), Reason: Future, Ref: publicRef(r), Name: titleOf(r, shown)}
+	for i := range e.Cells {
+		o := &e.Cells[i]
+		if s := shown.Get(o.Field); s != nil && s.Compare(o) == 0 || o.Stamp.Compare(c.order) < 0 {
 			continue
 		}
-		c.order, c.Field, c.Other, c.Stands = o.stamp, publicField(o.field), sideOf(r, o), ConflictSide{}
-		if s := shown.get(o.field); s != nil {
+		c.order, c.Field, c.Other, c.Stands = o.Stamp, labelOf(r, o.Field), sideOf(r, o), ConflictSide{}
+		if s := shown.Get(o.Field); s != nil {
 			c.Stands = sideOf(r, s)
 		}
 		if c.Name == "" {
-			c.Name = string(e.value(fieldName))
+			c.Name = titleOf(r, e)
 		}
 	}
 	return c
@@ -269,59 +255,59 @@ func (t *tx) resolveLostWrite(c Conflict, other bool) error {
 	if err != nil {
 		return err
 	}
-	at := refOf(kindConflict, id)
-	e, err := t.entity(at)
+	at := crdt.RefOf(crdt.KindConflict, id)
+	e, err := t.Entity(at)
 	if err != nil {
 		return err
 	}
-	l, ok := decodeConflict(e)
+	l, ok := crdt.DecodeConflict(e)
 	if !ok {
 		return fmt.Errorf("conflict %q: %w", c.ID, ErrNotFound)
 	}
-	if _, err := t.entity(l.ref); err != nil {
+	if _, err := t.Entity(l.Ref); err != nil {
 		return err
 	}
-	current := t.shown(l.ref).get(l.cell.field)
+	current := t.Shown(l.Ref).Get(l.Cell.Field)
 	switch {
-	case c.Reason == Deleted && other && l.ref.kind() == KindNetwork:
+	case c.Reason == Deleted && other && l.Ref.Kind() == KindNetwork:
 		return &ChoiceError{c, "the network was removed", "add the network again, or keep the current state"}
 	case c.Reason == Deleted && other:
 		return &ChoiceError{c, "the device was deleted", "add the device again, or keep the current state"}
 	case c.Reason == Readdressed && other:
 		return &ChoiceError{c, "the address belongs to another device", "give the device its new configuration, then keep the current address"}
-	case other && l.omitted:
+	case other && l.Omitted:
 		return &ChoiceError{c, "the other value was too large to keep", "set it again, or keep the current value"}
 	case other:
 		err = t.rewriteLost(&l)
-	case c.Reason == Overwritten && current != nil && !strings.HasPrefix(l.cell.field, fieldOff):
-		err = t.write(l.ref, cell{field: current.field, value: current.value, supersedes: l.cell.history()})
+	case c.Reason == Overwritten && current != nil && !strings.HasPrefix(l.Cell.Field, fieldOff):
+		err = t.Write(l.Ref, cell{Field: current.Field, Value: current.Value, Supersedes: l.Cell.History()})
 	}
 	if err != nil {
 		return err
 	}
-	return t.write(at, cell{generation: 2})
+	return t.Write(at, cell{Generation: 2})
 }
 
 // rewriteLost writes a lost value again.
-func (t *tx) rewriteLost(l *lostWrite) error {
-	if l.ref.isDevice() {
-		key := Key(l.ref.id())
+func (t *tx) rewriteLost(l *crdt.LostWrite) error {
+	if isDevice(l.Ref) {
+		key := Key(l.Ref.ID())
 		e, err := t.aliveDevice(key)
 		if err != nil {
 			return err
 		}
-		switch on := l.cell.rank%2 == 0; {
-		case l.cell.field == fieldName:
-			if err := t.checkNameFree(string(l.cell.value), key); err != nil {
+		switch on := l.Cell.Rank%2 == 0; {
+		case l.Cell.Field == fieldName:
+			if err := t.checkNameFree(string(l.Cell.Value), key); err != nil {
 				return err
 			}
-		case strings.HasPrefix(l.cell.field, fieldOff) && on:
+		case strings.HasPrefix(l.Cell.Field, fieldOff) && on:
 			return t.enable(key, e)
-		case strings.HasPrefix(l.cell.field, fieldOff):
+		case strings.HasPrefix(l.Cell.Field, fieldOff):
 			return t.disable(key, e)
 		}
 	}
-	return t.write(l.ref, cell{field: l.cell.field, value: l.cell.value, supersedes: l.cell.history()})
+	return t.Write(l.Ref, cell{Field: l.Cell.Field, Value: l.Cell.Value, Supersedes: l.Cell.History()})
 }
 
 // resolveFuture writes the shown or, with other, the held values again, stamped now.
@@ -334,28 +320,28 @@ func (t *tx) resolveFuture(c Conflict, other bool) error {
 		}
 		r = deviceRef(key)
 	}
-	e, err := t.entity(r)
+	e, err := t.Entity(r)
 	if err != nil {
 		return err
 	}
-	take := t.shown(r).clone()
-	if t.held[r] == nil {
+	take := t.Shown(r).Clone()
+	if !t.HasHeld(r) {
 		return fmt.Errorf("conflict %q: %w", c.ID, ErrNotFound)
 	}
 	if other {
-		take = e.clone()
+		take = e.Clone()
 	}
-	if take.get(fieldValue) == nil && r.kind() == kindSetting {
+	if take.Get(fieldValue) == nil && r.Kind() == kindSetting {
 		return &ChoiceError{c, "the setting had no value before", "set it, or choose the other side"}
 	}
-	if generation := e.generation(); generation > 0 { // a new generation, whichever side is taken
-		next := nextGeneration(generation, t.time)
-		if !take.alive() {
+	if generation := e.Generation(); generation > 0 { // a new generation, whichever side is taken
+		next := crdt.NextGeneration(generation, t.Time)
+		if !take.Alive() {
 			next++
 		}
-		if err := t.write(r, cell{generation: next}); err != nil || !take.alive() {
+		if err := t.Write(r, cell{Generation: next}); err != nil || !take.Alive() {
 			return err
 		}
 	}
-	return t.copyFields(r, take.cells)
+	return t.CopyFields(r, take.Cells)
 }

@@ -9,8 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"pgregory.net/rapid"
-
+	"gatemesh/cluster/crdt"
 	"gatemesh/node/nodetest/testenv"
 )
 
@@ -45,7 +44,7 @@ func split(t testing.TB) (a, b, c *Store, key Key) {
 	t.Helper()
 	a, b, c, key = withPool(t, openReplica(t, 0), "10.0.0.0/24"), openReplica(t, 1), openReplica(t, 2), testKey(0)
 	add(t, a, "phone", key)
-	check(t, a.SetSettings(context.Background(), map[string][]byte{"x": []byte("0")}))
+	check(t, a.SetSettings(context.Background(), map[string][]byte{SettingJoinHosts: []byte("0")}))
 	converge(t, a, b, c)
 	return a, b, c, key
 }
@@ -102,8 +101,8 @@ func TestConflicts(t *testing.T) {
 			func(s *Store, k Key) error { return s.EnableDevice(ctx, k, false) }, nil,
 		},
 		{
-			"a setting", func(s *Store, _ Key) error { return s.SetSettings(ctx, map[string][]byte{"x": []byte("a")}) },
-			func(s *Store, _ Key) error { return s.SetSettings(ctx, map[string][]byte{"x": []byte("b")}) },
+			"a setting", func(s *Store, _ Key) error { return s.SetSettings(ctx, map[string][]byte{SettingJoinHosts: []byte("a")}) },
+			func(s *Store, _ Key) error { return s.SetSettings(ctx, map[string][]byte{SettingJoinHosts: []byte("b")}) },
 			[]string{"overwritten setting  value: b, not a"},
 		},
 		{
@@ -171,26 +170,6 @@ func TestConflictOfAChain(t *testing.T) {
 	converge(t, a, b, c)
 	if got := sameConflicts(t, a, b, c); len(got) != 1 || got[0].Stands.Text != "after" || got[0].Other.Text != "left" {
 		t.Errorf("got %+v", got)
-	}
-}
-
-// TestSeenIsNoConflict: a deletion whose writer had seen an edit is no conflict where that edit is still current, nor
-// is a later edit where an earlier one is.
-func TestSeenIsNoConflict(t *testing.T) {
-	ctx := context.Background()
-	a, b, c, key := split(t)
-	check(t, a.RenameDevice(ctx, key, "one"))
-	pull(t, storeState{c}, storeState{a})
-	pull(t, storeState{b}, storeState{a})
-	check(t, b.RenameDevice(ctx, key, "two"))
-	check(t, b.RenameDevice(ctx, key, "three"))
-	pull(t, storeState{c}, storeState{b})
-	check(t, b.SetPresharedKey(ctx, key, Key{1}))
-	pull(t, storeState{a}, storeState{b})
-	check(t, a.RemoveDevice(ctx, key))
-	converge(t, a, b, c)
-	if list := sameConflicts(t, a, b, c); len(list) > 0 {
-		t.Errorf("got %+v", list)
 	}
 }
 
@@ -310,7 +289,7 @@ func TestConflictsAreBounded(t *testing.T) {
 	ctx := context.Background()
 	a, b := openReplica(t, 0), openReplica(t, 1)
 	const extra = 30
-	for i := 0; i < maxConflicts+extra; i += 10 {
+	for i := 0; i < crdt.MaxConflicts+extra; i += 10 {
 		left, right := map[string][]byte{}, map[string][]byte{}
 		for j := range 10 {
 			left[fmt.Sprint(i+j)], right[fmt.Sprint(i+j)] = []byte("a"), []byte("b")
@@ -320,7 +299,7 @@ func TestConflictsAreBounded(t *testing.T) {
 	}
 	converge(t, a, b)
 	list := sameConflicts(t, a, b)
-	if len(list) != maxConflicts {
+	if len(list) != crdt.MaxConflicts {
 		t.Fatalf("%d listed", len(list))
 	}
 	for _, c := range list {
@@ -347,7 +326,7 @@ func TestNoLossIsSilent(t *testing.T) {
 		}
 		lost := map[string]bool{} // expected conflicts
 		value := func(i int) string {
-			v, _, err := all[i].Setting("x")
+			v, _, err := all[i].Setting(SettingJoinHosts)
 			check(t, err)
 			return string(v)
 		}
@@ -365,7 +344,7 @@ func TestNoLossIsSilent(t *testing.T) {
 				for o := range knows[i] {
 					history[v][o] = true
 				}
-				check(t, all[i].SetSettings(t.Context(), map[string][]byte{"x": []byte(v)}))
+				check(t, all[i].SetSettings(t.Context(), map[string][]byte{SettingJoinHosts: []byte(v)}))
 				knows[i][v] = true
 				continue
 			}
@@ -414,58 +393,48 @@ func seenBySomebody(v string, history map[string]map[string]bool) bool {
 	return false
 }
 
-// TestSeen: the newest stamp of each node is kept, whatever the order and grouping.
-func TestSeen(t *testing.T) {
-	some := rapid.SliceOfN(rapid.Custom(func(t *rapid.T) stamp {
-		return stamp{
-			rapid.Uint64Range(1, 50).Draw(t, "time"),
-			newReplicaID(testNode(rapid.IntRange(0, maxSupersedes-1).Draw(t, "node")), rapid.Uint64Range(0, 1).Draw(t, "incarnation")),
-		}
-	}), 0, 40)
-	rapid.Check(t, func(t *rapid.T) {
-		a, b := some.Draw(t, "a"), some.Draw(t, "b")
-		want := newestPerNode(a, b)
-		if got := newestPerNode(newestPerNode(b), newestPerNode(a), a); !reflect.DeepEqual(got, want) {
-			t.Fatalf("got %v, want %v", got, want)
-		}
-		for _, s := range append(a, b...) {
-			if !(&cell{supersedes: want}).saw(&cell{stamp: s}) {
-				t.Fatalf("%v is not seen by %v", s, want)
-			}
-		}
-	})
-	var many []stamp
-	for i := range 3 * maxSupersedes {
-		many = append(many, stamp{uint64(i), newReplicaID(testNode(i), 1)})
-	}
-	if got := newestPerNode(many); len(got) != maxSupersedes || !(&cell{supersedes: got}).saw(&cell{stamp: many[3*maxSupersedes-1]}) {
-		t.Errorf("%d stamps, or not the newest", len(got))
+// TestSeenIsNoConflict: a deletion whose writer had seen an edit is no conflict where that edit is still current, nor
+// is a later edit where an earlier one is.
+func TestSeenIsNoConflict(t *testing.T) {
+	ctx := context.Background()
+	a, b, c, key := split(t)
+	check(t, a.RenameDevice(ctx, key, "one"))
+	pull(t, storeState{c}, storeState{a})
+	pull(t, storeState{b}, storeState{a})
+	check(t, b.RenameDevice(ctx, key, "two"))
+	check(t, b.RenameDevice(ctx, key, "three"))
+	pull(t, storeState{c}, storeState{b})
+	check(t, b.SetPresharedKey(ctx, key, Key{1}))
+	pull(t, storeState{a}, storeState{b})
+	check(t, a.RemoveDevice(ctx, key))
+	converge(t, a, b, c)
+	if list := sameConflicts(t, a, b, c); len(list) > 0 {
+		t.Errorf("got %+v", list)
 	}
 }
 
 // FuzzLoss decodes random conflicts and tokens.
 func FuzzLoss(f *testing.F) {
 	s := openReplica(f, 0)
-	check(f, s.SetSettings(f.Context(), map[string][]byte{"x": []byte("a")}))
-	var l placedCell
+	check(f, s.SetSettings(f.Context(), map[string][]byte{SettingJoinHosts: []byte("a")}))
+	var l crdt.PlacedCell
 	check(f, s.update(f.Context(), func(t *tx) error {
-		e, err := t.entity(settingRef("x"))
-		l = placedCell{settingRef("x"), e.cells[0]}
-		return errors.Join(err, t.listConflict(l))
+		e, err := t.Entity(settingRef(SettingJoinHosts))
+		l = crdt.PlacedCell{Ref: settingRef(SettingJoinHosts), Cell: e.Cells[0]}
+		return errors.Join(err, t.ListConflict(l))
 	}))
 	mint(f, s, 1)
-	for _, kind := range []string{kindConflict, kindToken} {
-		check(f, s.eachEntity(kind, func(_ []byte, e *entity) error {
-			f.Add(e.cells[1].value)
+	for _, kind := range []string{crdt.KindConflict, kindToken} {
+		check(f, s.Each(kind, func(_ []byte, e *entity) error {
+			f.Add(e.Cells[1].Value)
 			return nil
 		}))
 	}
 	f.Add([]byte{})
 	f.Fuzz(func(t *testing.T, b []byte) {
-		life := cell{generation: 1}
-		e := merged(life, cell{field: fieldLost, generation: 1, value: b}, cell{field: fieldMint, generation: 1, value: b})
-		if l, ok := decodeConflict(e); ok {
-			c, _ := l.conflict("00", &entity{})
+		e := &entity{Cells: []cell{{Generation: 1}, {Field: crdt.FieldLost, Generation: 1, Value: b}, {Field: fieldMint, Generation: 1, Value: b}}}
+		if l, ok := crdt.DecodeConflict(e); ok {
+			c, _ := conflictOf(&l, "00", &entity{})
 			_ = c.Other.At.String()
 		}
 		if w, ok := decodeToken(e); ok {

@@ -8,10 +8,11 @@ import (
 	"iter"
 	"net/netip"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // Fields of a device. Its generation is in the cell of the empty field.
@@ -48,16 +49,77 @@ type Device struct {
 	Details
 }
 
-func deviceRef(k Key) ref { return refOf(kindDevice, k[:]) }
+const kindDevice = "device" // the ID is the public key
+
+var _ = declare(kind{
+	name: kindDevice, Kind: crdt.Kind{IDSize: len(Key{}), HoldBack: true}, idText: keyID, audit: auditDevice, index: (*tx).reindex,
+	fields: append(detailFields(), []field{
+		{name: existence, flags: revokes},
+		{name: fieldName, flags: public | conflicts},
+		{name: fieldPSK, flags: conflicts | revokes},
+		{name: fieldOwnerOff, flags: offFlags, label: "enabled", text: enabledText},
+		{name: fieldOff + "*", flags: offFlags | conflicts, label: "enabled", text: enabledText},
+		{name: fieldIPv4, flags: public, label: "address", text: addressText},
+		{name: fieldIPv6, flags: public, label: "address", text: addressText},
+		{name: fieldIPv4 + "/*", flags: public, label: "address", text: addressText},
+		{name: fieldIPv6 + "/*", flags: public, label: "address", text: addressText},
+		{name: fieldNetworks, flags: public | conflicts | revokes, text: func(c *cell) string { return joinNetworks(splitNetworks(c.Value)) }},
+		{name: fieldFile, flags: public, text: func(c *cell) string { return decodeDeviceFile(c.Value).endpoints() }},
+		{name: fieldClient, flags: unaudited},
+		{name: fieldCreated, flags: public},
+		{name: fieldRuleID, flags: public},
+		{name: fieldKeyInUse, flags: public},
+		{name: fieldClockReset, flags: public},
+		{name: fieldEnrolment, flags: public},
+	}...),
+})
+
+// offFlags are those of the fields that disable a device. auditDevice logs their combined effect.
+const offFlags = public | revokes | unaudited | crdt.Toggle
+
+// detailFields declares a field for each of the details.
+func detailFields() (all []field) {
+	for _, name := range detailNames {
+		f := field{name: name, flags: public | conflicts, text: detailText}
+		if name == DetailTags || name == DetailExpires {
+			f.flags |= revokes
+		}
+		all = append(all, f)
+	}
+	return all
+}
+
+func enabledText(c *cell) string { return strconv.FormatBool(c.Rank%2 == 0) }
+
+func addressText(c *cell) string {
+	a, _ := netip.AddrFromSlice(c.Value)
+	return string(a.AppendTo(nil)) // empty for no address
+}
+
+func auditDevice(rec *AuditRecord, id []byte, was, is *entity) {
+	if was.Alive() && is.Alive() && enabled(was) != enabled(is) {
+		rec.Changes = slices.Insert(rec.Changes, 0, FieldChange{"enabled", yesNo(enabled(was)), yesNo(enabled(is))})
+	}
+	dropIfUnchanged(rec, id, was, is)
+	affectsAccess := func(c FieldChange) bool { return c.Field != fieldName && c.Field != DetailNote }
+	if rec.Action == "change" && !slices.ContainsFunc(rec.Changes, affectsAccess) {
+		rec.Level = AuditAll
+	}
+}
+
+// isDevice reports whether r refers to a device that this version can show.
+func isDevice(r ref) bool { return r.Kind() == kindDevice && crdt.Kind{IDSize: len(Key{})}.Fits(r) }
+
+func deviceRef(k Key) ref { return crdt.RefOf(kindDevice, k[:]) }
 
 // claimedDevice builds a Device from its entity, with all addresses that it claims.
 func claimedDevice(key Key, e *entity) Device {
-	d := Device{Key: key, Name: string(e.value(fieldName)), Created: parseTime(string(e.value(fieldCreated))), Enabled: enabled(e)}
+	d := Device{Key: key, Name: string(e.Value(fieldName)), Created: parseTime(string(e.Value(fieldCreated))), Enabled: enabled(e)}
 	d.Details, d.RuleID, d.Enrolment = detailsOf(e), ruleIDOf(e), enrolmentOf(e)
-	if psk := e.value(fieldPSK); len(psk) == len(Key{}) {
+	if psk := e.Value(fieldPSK); len(psk) == len(Key{}) {
 		d.PresharedKey = Key(psk)
 	}
-	d.Exact, d.Networks = isExact(e), splitNetworks(e.value(fieldNetworks))
+	d.Exact, d.Networks = isExact(e), splitNetworks(e.Value(fieldNetworks))
 	d.Addresses = addressesOf(e)
 	return d
 }
@@ -83,8 +145,8 @@ func deviceOf(r reader, key Key, e *entity) (Device, error) {
 func isOff(field string) bool { return strings.HasPrefix(field, fieldOff) }
 
 func enabled(e *entity) bool {
-	for i := range e.cells {
-		if isOff(e.cells[i].field) && e.cells[i].rank%2 == 1 {
+	for i := range e.Cells {
+		if isOff(e.Cells[i].Field) && e.Cells[i].Rank%2 == 1 {
 			return false
 		}
 	}
@@ -94,7 +156,7 @@ func enabled(e *entity) bool {
 // ownerOfAddress returns the device that has an address: of several, the one with the oldest stamp. It returns the
 // zero key if there is none.
 func ownerOfAddress(r reader, a netip.Addr) (Key, error) {
-	b, err := r.get(addressKey(a))
+	b, err := r.Get(addressKey(a))
 	if err != nil || len(b) < len(Key{}) {
 		return Key{}, err
 	}
@@ -102,15 +164,15 @@ func ownerOfAddress(r reader, a netip.Addr) (Key, error) {
 		return Key(b), nil
 	}
 	var keeper Key
-	var oldest stamp
+	var oldest crdt.Stamp
 	for i, k := range decodeKeys(b) {
-		e, err := readShown(r, deviceRef(k))
+		e, err := crdt.ReadShown(r, deviceRef(k))
 		if err != nil {
 			return Key{}, err
 		}
 		c := claimOf(e, a)
-		if c != nil && (i == 0 || c.stamp.compare(oldest) < 0) {
-			keeper, oldest = k, c.stamp
+		if c != nil && (i == 0 || c.Stamp.Compare(oldest) < 0) {
+			keeper, oldest = k, c.Stamp
 		}
 	}
 	return keeper, nil
@@ -118,8 +180,8 @@ func ownerOfAddress(r reader, a netip.Addr) (Key, error) {
 
 // Device returns a device, or an error that wraps ErrNotFound. It is one point read, at most three.
 func (s *Store) Device(key Key) (d Device, err error) {
-	err = s.view(func(txn *badger.Txn) error {
-		d, _, err = s.deviceReader()(snapshot{txn}, key)
+	err = s.View(func(txn snapshot) error {
+		d, _, err = s.deviceReader()(txn, key)
 		return err
 	})
 	return d, err
@@ -137,11 +199,11 @@ func (s *Store) deviceReader() deviceReader {
 }
 
 func readRegularDevice(r snapshot, key Key) (Device, *entity, error) {
-	e, err := readEntity(r, deviceRef(key))
+	e, err := crdt.ReadEntity(r, deviceRef(key))
 	if err != nil {
 		return Device{}, nil, err
 	}
-	if !e.alive() {
+	if !e.Alive() {
 		return Device{}, nil, fmt.Errorf("device %s: %w", KeyString(key), ErrNotFound)
 	}
 	return claimedDevice(key, e), e, nil
@@ -150,8 +212,8 @@ func readRegularDevice(r snapshot, key Key) (Device, *entity, error) {
 // Devices yields all devices by name, then key, of one committed state. Close waits until the sequence has ended.
 func (s *Store) Devices() iter.Seq2[Device, error] {
 	return func(yield func(Device, error) bool) {
-		err := s.view(func(txn *badger.Txn) error {
-			it := txn.NewIterator(prefixed([]byte{atName}))
+		err := s.View(func(txn snapshot) error {
+			it := txn.NewIterator(crdt.Prefixed([]byte{atName}))
 			defer it.Close()
 			for it.Rewind(); it.Valid(); it.Next() {
 				b, err := it.Item().ValueCopy(nil)
@@ -159,7 +221,7 @@ func (s *Store) Devices() iter.Seq2[Device, error] {
 					return fmt.Errorf("read devices: %w", err)
 				}
 				for _, k := range decodeKeys(b) {
-					d, err := readDevice(snapshot{txn}, k)
+					d, err := readDevice(txn, k)
 					if err != nil {
 						return err
 					}
@@ -179,15 +241,15 @@ func (s *Store) Devices() iter.Seq2[Device, error] {
 // DeviceByAddress returns the device that has an address inside the tunnel, or an error that wraps ErrNotFound.
 func (s *Store) DeviceByAddress(a netip.Addr) (d Device, err error) {
 	a = a.Unmap().WithZone("")
-	err = s.view(func(txn *badger.Txn) error {
-		k, err := ownerOfAddress(snapshot{txn}, a)
+	err = s.View(func(txn snapshot) error {
+		k, err := ownerOfAddress(txn, a)
 		if err != nil {
 			return err
 		}
 		if k == (Key{}) {
 			return fmt.Errorf("device with address %s: %w", a, ErrNotFound)
 		}
-		d, err = readDevice(snapshot{txn}, k)
+		d, err = readDevice(txn, k)
 		return err
 	})
 	return d, err
@@ -196,7 +258,7 @@ func (s *Store) DeviceByAddress(a netip.Addr) (d Device, err error) {
 // FindDevice returns a device by its name, its base64 key, or a prefix of the key with at least 6 characters, in this
 // order. It returns an error that wraps ErrNotFound, or an *AmbiguousError with some of the keys.
 func (s *Store) FindDevice(nameOrKey string) (d Device, err error) {
-	err = s.view(func(txn *badger.Txn) error {
+	err = s.View(func(txn snapshot) error {
 		keys, err := findKeys(txn, nameOrKey)
 		if err != nil {
 			return err
@@ -205,7 +267,7 @@ func (s *Store) FindDevice(nameOrKey string) (d Device, err error) {
 		case 0:
 			return fmt.Errorf("device %q: %w", nameOrKey, ErrNotFound)
 		case 1:
-			d, err = readDevice(snapshot{txn}, keys[0])
+			d, err = readDevice(txn, keys[0])
 			return err
 		}
 		e := &AmbiguousError{Name: nameOrKey}
@@ -218,11 +280,11 @@ func (s *Store) FindDevice(nameOrKey string) (d Device, err error) {
 	return d, err
 }
 
-func findKeys(txn *badger.Txn, text string) (keyList, error) {
+func findKeys(txn snapshot, text string) (keyList, error) {
 	if len(text) == 0 || len(text) > MaxName {
 		return nil, nil
 	}
-	b, err := snapshot{txn}.get(nameKey(text))
+	b, err := txn.Get(nameKey(text))
 	if err != nil || b != nil {
 		return decodeKeys(b), err
 	}
@@ -233,26 +295,26 @@ func findKeys(txn *badger.Txn, text string) (keyList, error) {
 }
 
 // keysBeginning returns up to 16 keys of devices whose base64 begins with text.
-func keysBeginning(txn *badger.Txn, text string) (keys keyList, err error) {
+func keysBeginning(txn snapshot, text string) (keys keyList, err error) {
 	whole := strings.TrimRight(text, "=")
 	head, err := base64.RawStdEncoding.DecodeString(whole[:len(whole)/4*4])
 	if err != nil || len(head) > len(Key{}) {
 		return nil, nil // text that is no base64 begins no key
 	}
-	kind := append([]byte{atEntity}, refOf(kindDevice, nil)...)
+	kind := append([]byte{crdt.AtEntity}, crdt.RefOf(kindDevice, nil)...)
 	kind[len(kind)-1] = byte(len(Key{}))
-	it := txn.NewIterator(prefixed(append(kind, head...)))
+	it := txn.NewIterator(crdt.Prefixed(append(kind, head...)))
 	defer it.Close()
 	for it.Rewind(); it.Valid() && len(keys) < 16; it.Next() {
 		id := bytes.TrimPrefix(it.Item().Key(), kind)
 		if len(id) != len(Key{}) || !strings.HasPrefix(KeyString(Key(id)), text) {
 			continue
 		}
-		e, err := readShown(snapshot{txn}, deviceRef(Key(id)))
+		e, err := crdt.ReadShown(txn, deviceRef(Key(id)))
 		if err != nil {
 			return nil, err
 		}
-		if e.alive() {
+		if e.Alive() {
 			keys = append(keys, Key(id))
 		}
 	}

@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // maxCachedAccess bounds the accessCache. An entry takes some 250 bytes.
@@ -17,7 +17,7 @@ const maxCachedAccess = 1 << 15
 type Access struct {
 	PresharedKey Key            // zero: none
 	Addresses    []netip.Prefix // Device.Addresses, each as a prefix of full length
-	Backups      []Node         // the backup gateways of its client, or else of its last file
+	Backups      []GatewayID    // the backup gateways of its client, or else of its last file
 	Endpoint     netip.Addr     // of its last file; invalid: a host name, or not known
 	Received     Received       // see SaveTimestamps; without a timestamp if there is none since the last reset
 	Expires      time.Time      // zero: never
@@ -34,8 +34,8 @@ func (s *Store) Access(key Key) (Access, error) {
 	if ok {
 		return a, nil
 	}
-	err := s.view(func(txn *badger.Txn) (err error) {
-		a, err = readAccess(snapshot{txn}, key, s.deviceReader())
+	err := s.View(func(txn snapshot) (err error) {
+		a, err = readAccess(txn, key, s.deviceReader())
 		return err
 	})
 	if err == nil {
@@ -128,14 +128,14 @@ func (c *accessCache) note(at string, value []byte) {
 	id := at[1:]
 	switch at[0] {
 	case atView, atTimestamp:
-	case atEntity, atHeld:
+	case crdt.AtEntity, crdt.AtHeld:
 		if ref(id) == settingRef(SettingDeviceMTU) {
 			c.clear()
 		}
-		if !ref(id).isDevice() {
+		if !isDevice(ref(id)) {
 			return
 		}
-		id = string(ref(id).id())
+		id = string(ref(id).ID())
 	default:
 		return
 	}

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // soundAccess compares what Access has kept with the database. Then it asks for all devices, for its next call.
@@ -23,8 +23,8 @@ func soundAccess(t testing.TB, s *Store) {
 	}
 	for _, k := range keys {
 		got, err := s.Access(k)
-		check(t, s.view(func(txn *badger.Txn) error {
-			if want, wantErr := readAccess(snapshot{txn}, k, readDeviceAndEntity); !reflect.DeepEqual(got, want) || (err == nil) != (wantErr == nil) {
+		check(t, s.View(func(txn snapshot) error {
+			if want, wantErr := readAccess(txn, k, readDeviceAndEntity); !reflect.DeepEqual(got, want) || (err == nil) != (wantErr == nil) {
 				t.Errorf("access of %s: %+v, %v; stored: %+v, %v", KeyString(k), got, err, want, wantErr)
 			}
 			return nil
@@ -53,7 +53,7 @@ func TestAccessFollowsChanges(t *testing.T) {
 	check(t, s.SaveTimestamps(ctx, map[Key]Received{k: taiOf(6)})) // from before the reset
 	soundAccess(t, s)
 	check(t, s.SetDeviceFile(ctx, k, DeviceFile{Endpoint: "a:1", Backups: []BackupGateway{{testNode(1), "b:1"}}}))
-	if !slices.Equal(seen.Backups, []Node{testNode(1)}) || !seen.Enabled {
+	if !slices.Equal(seen.Backups, []GatewayID{testNode(1)}) || !seen.Enabled {
 		t.Errorf("with a new file: %+v", seen)
 	}
 	check(t, s.RemoveDevice(ctx, k))
@@ -66,7 +66,7 @@ func TestAccessFollowsChanges(t *testing.T) {
 func TestAccessKeepsNoStaleRead(t *testing.T) {
 	var c accessCache
 	k := testKey(0)
-	for _, written := range [][]byte{viewKey(k), timestampKey(k), entityKey(deviceRef(k)), heldKey(deviceRef(k))} {
+	for _, written := range [][]byte{viewKey(k), timestampKey(k), crdt.EntityKey(deviceRef(k)), crdt.HeldKey(deviceRef(k))} {
 		_, version, _ := c.get(k)
 		c.note(string(written), []byte{})
 		c.put(k, Access{Enabled: true}, version)
@@ -92,11 +92,13 @@ func TestTimestampsFollowUncommittedWrites(t *testing.T) {
 	removed, newer := testKey(0), testKey(1)
 	c.put(removed, Access{}, 0)
 	c.put(newer, Access{}, 0)
-	writes := overlay{string(viewKey(removed)): nil, string(timestampKey(removed)): nil, string(viewKey(newer)): {1}, string(timestampKey(newer)): taiOf(9).encode()}
-	for _, t1 := range []*tx{newTx(nil, writes, replicaID{}), newTx(layered{over: writes}, nil, replicaID{})} {
+	writes := crdt.Overlay{string(viewKey(removed)): nil, string(timestampKey(removed)): nil, string(viewKey(newer)): {1}, string(timestampKey(newer)): taiOf(9).encode()}
+	for _, before := range [][2]crdt.Overlay{{writes, nil}, {nil, writes}} {
+		inner, mine := crdt.TestHooks{}.TxAfter(before[0], before[1])
+		t1 := &tx{Tx: inner}
 		check(t, t1.saveTimestamps([]Key{removed, newer}, map[Key]Received{removed: taiOf(5), newer: taiOf(5)}, &c))
-		if len(t1.mine) != 0 {
-			t.Errorf("written: %q", t1.mine)
+		if len(mine) != 0 {
+			t.Errorf("written: %q", mine)
 		}
 	}
 }

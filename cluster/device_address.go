@@ -44,9 +44,9 @@ func addressFields(e *entity) (fields []string) {
 	if e == nil {
 		return nil
 	}
-	for i := range e.cells {
-		if isAddressField(e.cells[i].field) {
-			fields = append(fields, e.cells[i].field)
+	for i := range e.Cells {
+		if isAddressField(e.Cells[i].Field) {
+			fields = append(fields, e.Cells[i].Field)
 		}
 	}
 	return fields
@@ -54,8 +54,8 @@ func addressFields(e *entity) (fields []string) {
 
 // addressOf returns the address field of a device, invalid if it is deleted or has none.
 func addressOf(e *entity, field string) netip.Addr {
-	a, ok := netip.AddrFromSlice(e.value(field))
-	if !ok || !e.alive() || !strings.HasPrefix(field, familyOf(a)) {
+	a, ok := netip.AddrFromSlice(e.Value(field))
+	if !ok || !e.Alive() || !strings.HasPrefix(field, familyOf(a)) {
 		return netip.Addr{}
 	}
 	return a
@@ -63,8 +63,8 @@ func addressOf(e *entity, field string) netip.Addr {
 
 // addressesOf returns all addresses that a device claims, IPv4 first.
 func addressesOf(e *entity) (all []netip.Addr) {
-	for i := range e.cells {
-		if field := e.cells[i].field; isAddressField(field) {
+	for i := range e.Cells {
+		if field := e.Cells[i].Field; isAddressField(field) {
 			if a := addressOf(e, field); a.IsValid() && !slices.Contains(all, a) {
 				all = append(slices.Grow(all, max(1, len(families)-len(all))), a)
 			}
@@ -77,7 +77,7 @@ func addressesOf(e *entity) (all []netip.Addr) {
 func claimOf(e *entity, a netip.Addr) *cell {
 	for _, field := range addressFields(e) {
 		if addressOf(e, field) == a {
-			return e.get(field)
+			return e.Get(field)
 		}
 	}
 	return nil
@@ -85,8 +85,8 @@ func claimOf(e *entity, a netip.Addr) *cell {
 
 // goesWithout reports whether a device is meant to have no address in a field.
 func goesWithout(e *entity, field string) bool {
-	c := e.get(field)
-	return c != nil && len(c.value) == 0
+	c := e.Get(field)
+	return c != nil && len(c.Value) == 0
 }
 
 // misses reports whether a device lacks an address that it should have.
@@ -96,7 +96,7 @@ func misses(e *entity, family string) bool {
 
 // isExact reports whether a device is meant to have other than one address of each family.
 func isExact(e *entity) bool {
-	return slices.ContainsFunc(families[:], func(f string) bool { return goesWithout(e, f) || len(e.value(f+"/2")) > 0 })
+	return slices.ContainsFunc(families[:], func(f string) bool { return goesWithout(e, f) || len(e.Value(f+"/2")) > 0 })
 }
 
 // addressCells returns the fields that give a device the wanted addresses and networks. e is the device; nil: a new one.
@@ -121,7 +121,7 @@ func (w *DesiredDevice) addressCells(e *entity) map[string][]byte {
 	}
 	var has []BranchNetwork
 	if e != nil {
-		has = splitNetworks(e.value(fieldNetworks))
+		has = splitNetworks(e.Value(fieldNetworks))
 	}
 	if w.Networks != nil && !slices.Equal(w.Networks, has) { // an unchanged claim keeps its age
 		fields[fieldNetworks] = []byte(joinNetworks(w.Networks))

@@ -158,7 +158,7 @@ func checkDesired(want []DesiredDevice, pool Pool) error {
 
 // editSteps returns a step for each edit of a plan. No step allocates an address that the plan names.
 func (s *Store) editSteps(edits []DeviceEdit) []step {
-	devices, addresses, created := map[Key]bool{}, map[netip.Addr]struct{}{}, s.clock.now()
+	devices, addresses, created := map[Key]bool{}, map[netip.Addr]struct{}{}, s.now()
 	for _, e := range edits {
 		if e.Old != nil {
 			devices[e.Old.Key] = true
@@ -186,8 +186,8 @@ func (t *tx) edit(e DeviceEdit, planned map[Key]bool, created time.Time) error {
 		if err != nil {
 			return err
 		}
-		is := t.shown(deviceRef(e.Old.Key))
-		if string(is.value(fieldName)) != e.Old.Name || enabled(is) != e.Old.Enabled {
+		is := t.Shown(deviceRef(e.Old.Key))
+		if string(is.Value(fieldName)) != e.Old.Name || enabled(is) != e.Old.Enabled {
 			return fmt.Errorf("%w: %q", ErrDevicesChanged, e.Old.Name)
 		}
 		if e.New == nil {
@@ -216,7 +216,7 @@ func (t *tx) checkPlanned(w DesiredDevice, planned map[Key]bool) error {
 		keys = append(keys, addressKey(a))
 	}
 	for _, at := range keys {
-		b, err := t.get(at)
+		b, err := t.Get(at)
 		if err != nil {
 			return err
 		}
@@ -260,14 +260,14 @@ func (t *tx) applyDesired(old *Device, w DesiredDevice, created time.Time) error
 	}
 	delete(fields, fieldNetworks)
 	maps.Copy(fields, w.addressCells(e))
-	if err := t.putChanged(deviceRef(w.Key), fields); err != nil {
+	if err := t.PutChanged(deviceRef(w.Key), fields); err != nil {
 		return err
 	}
 	if err := t.putDetails(w.Key, w.Details); err != nil {
 		return err
 	}
 	switch {
-	case t.held[deviceRef(w.Key)] == nil && enabled(e) == w.Enabled:
+	case t.Held[deviceRef(w.Key)] == nil && enabled(e) == w.Enabled:
 		return nil
 	case w.Enabled:
 		return t.enable(w.Key, e)

@@ -7,8 +7,9 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/dgraph-io/badger/v4"
 	"pgregory.net/rapid"
+
+	"gatemesh/cluster/crdt"
 )
 
 var (
@@ -107,12 +108,12 @@ func TestDesiredAddresses(t *testing.T) {
 	seq := func() uint64 {
 		t.Helper()
 		check(t, s.SaveTimestamps(t.Context(), map[Key]Received{testKey(9): {}})) // the committer has resolved conflicts before this returns
-		var heads map[replicaID]head
-		check(t, s.view(func(txn *badger.Txn) (err error) {
-			heads, err = readHeads(txn)
+		var heads map[crdt.ReplicaID]crdt.Head
+		check(t, s.View(func(txn snapshot) (err error) {
+			heads, err = crdt.ReadHeads(txn)
 			return err
 		}))
-		return heads[*s.replica.Load()].seq
+		return heads[s.Replica()].Seq
 	}
 	before := seq()
 	edits, err := PlanDevices(nil, want, Pool{ULA: testULA}.With(testPool))

@@ -8,8 +8,6 @@ import (
 	"maps"
 	"net/netip"
 	"time"
-
-	"github.com/dgraph-io/badger/v4"
 )
 
 // BatchError says which of several new devices is refused.
@@ -24,9 +22,8 @@ func (e *BatchError) Unwrap() error { return e.Err }
 // ChooseAddresses sets the Addresses that new devices would get now. It writes and reserves nothing. Errors:
 // a *BatchError around an error of AddDevice.
 func (s *Store) ChooseAddresses(want []DesiredDevice) error {
-	return s.view(func(txn *badger.Txn) error {
-		t := newTx(snapshot{txn}, nil, replicaID{})
-		t.named = s.ruleIndex.named.Load()
+	return s.View(func(txn snapshot) error {
+		t := s.newTx(s.NewTx(txn))
 		for i := range want {
 			if err := t.chooseAddresses(&want[i]); err != nil {
 				return &BatchError{i, err}
@@ -115,7 +112,7 @@ func (s *Store) ChangeDevices(ctx context.Context, keys []Key, c DeviceChange) e
 		}
 		claims.Devices = []DeviceEdit{{Old: &d, New: &DesiredDevice{Name: d.Name, Key: d.Key, Networks: c.Networks}}}
 	}
-	now := s.clock.now()
+	now := s.now()
 	steps := stepsFor(keys, func(t *tx, key Key) error { return t.changeDevice(key, c, now) })
 	return s.claiming(ctx, claims, func() error { return s.updateAll(ctx, steps) })
 }
@@ -135,13 +132,13 @@ func (t *tx) changeDevice(key Key, c DeviceChange, now time.Time) error {
 	texts := map[string]string{}
 	maps.Copy(texts, c.Details)
 	if len(c.Tag)+len(c.Untag) > 0 {
-		tags, err := c.TagsOf(detailsOf(t.shown(deviceRef(key))))
+		tags, err := c.TagsOf(detailsOf(t.Shown(deviceRef(key))))
 		if err != nil {
 			return err
 		}
 		texts[DetailTags] = string(tags)
 	}
-	err = cmp.Or(t.putChanged(deviceRef(key), fields), t.putDetails(key, texts))
+	err = cmp.Or(t.PutChanged(deviceRef(key), fields), t.putDetails(key, texts))
 	if err == nil && c.ResetClock {
 		err = t.resetClock(key, e, now)
 	}

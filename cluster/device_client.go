@@ -49,13 +49,13 @@ func (s *Store) SetClients(ctx context.Context, byDevice map[Key]*Client) error 
 			return err
 		}
 		if byDevice[device] == nil {
-			return t.putChanged(deviceRef(device), map[string][]byte{fieldClient: nil})
+			return t.PutChanged(deviceRef(device), map[string][]byte{fieldClient: nil})
 		}
 		b, err := encoder.Marshal(byDevice[device])
 		if err != nil {
 			return fmt.Errorf("encode client: %w", err)
 		}
-		return t.putChanged(deviceRef(device), map[string][]byte{fieldClient: b})
+		return t.PutChanged(deviceRef(device), map[string][]byte{fieldClient: b})
 	})
 }
 

@@ -9,9 +9,9 @@ import (
 func TestClientReplacesTheBackupsOfItsFile(t *testing.T) {
 	ctx, s, k := t.Context(), withPool(t, openReplica(t, 0), "10.0.0.0/16"), testKey(0)
 	check(t, second(s.AddDeviceWithFile(ctx, "laptop", k, testFile, nil)))
-	has := func(client bool, backup Node) {
+	has := func(client bool, backup GatewayID) {
 		t.Helper()
-		if a, err := s.Access(k); err != nil || a.HasClient != client || !slices.Equal(a.Backups, []Node{backup}) {
+		if a, err := s.Access(k); err != nil || a.HasClient != client || !slices.Equal(a.Backups, []GatewayID{backup}) {
 			t.Errorf("%+v, %v; want client: %v, backup %v", a, err, client, backup)
 		}
 	}

@@ -10,8 +10,6 @@ import (
 	"strconv"
 	"strings"
 	"time"
-	"unicode"
-	"unicode/utf8"
 )
 
 // Names of the details, in cells, the audit log and conflicts.
@@ -59,9 +57,7 @@ var detailNames = slices.Sorted(maps.Keys(details))
 func isDetail(field string) bool { return slices.Contains(detailNames, field) }
 
 func (d *Details) parseNote(s string) error {
-	const joiners = "\u200c\u200d" // part of Persian words and of emoji
-	odd := func(r rune) bool { return !unicode.IsGraphic(r) && !strings.ContainsRune(joiners, r) }
-	if len(s) > MaxNote || !utf8.ValidString(s) || strings.ContainsFunc(s, odd) {
+	if len(s) > MaxNote || !isPrintable(s) {
 		return fmt.Errorf("want one line of at most %d bytes, without control characters", MaxNote)
 	}
 	d.Note = s
@@ -137,12 +133,12 @@ func (d Details) Texts() map[string]string {
 
 // detailsOf returns the details of a device. Cells are replicated unchecked, so it skips invalid ones.
 func detailsOf(e *entity) Details {
-	if !slices.ContainsFunc(e.cells, func(c cell) bool { return isDetail(c.field) }) {
+	if !slices.ContainsFunc(e.Cells, func(c cell) bool { return isDetail(c.Field) }) {
 		return Details{} // without the allocation of d
 	}
 	var d Details
 	for _, name := range detailNames {
-		if v := e.value(name); len(v) > 0 {
+		if v := e.Value(name); len(v) > 0 {
 			_ = details[name].parse(&d, string(v))
 		}
 	}
@@ -151,10 +147,10 @@ func detailsOf(e *entity) Details {
 
 // detailText returns the value of a detail's cell, safe to print.
 func detailText(c *cell) string {
-	if len(c.value) > 0 && details[c.field].parse(&Details{}, string(c.value)) != nil {
+	if len(c.Value) > 0 && details[c.Field].parse(&Details{}, string(c.Value)) != nil {
 		return "invalid"
 	}
-	return string(c.value)
+	return string(c.Value)
 }
 
 // DetailError says why a text is not valid for a detail.
@@ -193,13 +189,13 @@ func (t *tx) putDetails(key Key, texts map[string]string) error {
 	}
 	for _, name := range detailNames {
 		text, ok := texts[name]
-		if !ok || t.isUnchanged(deviceRef(key), name, []byte(text)) {
+		if !ok || t.IsUnchanged(deviceRef(key), name, []byte(text)) {
 			continue
 		}
 		if name == DetailTags {
 			err = t.putTags(key, Tags(text))
 		} else {
-			err = t.put(deviceRef(key), name, []byte(text))
+			err = t.Put(deviceRef(key), name, []byte(text))
 		}
 		if err != nil {
 			return err

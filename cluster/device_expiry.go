@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // ExpiredAt reports whether the device has an expiry, and that is not after now.
@@ -15,20 +15,20 @@ func (d Details) ExpiredAt(now time.Time) bool { return !d.Expires.IsZero() && !
 // decodes only those.
 func (s *Store) DevicesWith(details ...string) (keys []Key, err error) {
 	note := func(r ref, e *entity) {
-		has := func(detail string) bool { return len(e.value(detail)) > 0 }
-		if r.isDevice() && e.alive() && slices.ContainsFunc(details, has) {
-			keys = append(keys, Key(r.id()))
+		has := func(detail string) bool { return len(e.Value(detail)) > 0 }
+		if isDevice(r) && e.Alive() && slices.ContainsFunc(details, has) {
+			keys = append(keys, Key(r.ID()))
 		}
 	}
-	err = s.view(func(txn *badger.Txn) error {
-		it := txn.NewIterator(keysOnly([]byte(string(atEntity) + kindPrefix(kindDevice))))
+	err = s.View(func(txn snapshot) error {
+		it := txn.NewIterator(crdt.KeysOnly([]byte(string(crdt.AtEntity) + crdt.KindPrefix(kindDevice))))
 		defer it.Close()
 		for it.Rewind(); it.Valid(); it.Next() {
 			err := it.Item().Value(func(b []byte) error {
 				if !slices.ContainsFunc(details, func(detail string) bool { return bytes.Contains(b, []byte(detail)) }) {
 					return nil
 				}
-				e, err := decodeEntity(b)
+				e, err := crdt.DecodeEntity(b)
 				if err == nil {
 					note(ref(it.Item().Key()[1:]), e)
 				}
@@ -38,7 +38,7 @@ func (s *Store) DevicesWith(details ...string) (keys []Key, err error) {
 				return err
 			}
 		}
-		return eachHeld(txn, func(r ref, _, shown *entity) { note(r, shown) })
+		return crdt.EachHeld(txn, func(r ref, _, shown *entity) { note(r, shown) })
 	})
 	return keys, err
 }

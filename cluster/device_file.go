@@ -8,7 +8,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // fieldFile is a DeviceFile in CBOR. It is one cell, so that two files written at once are not mixed. A handshake does
@@ -23,7 +23,7 @@ const MaxBackups = 3
 type DeviceFile struct {
 	ClusterKey Key             `cbor:"1,keyasint"`           // public half of the cluster's WireGuard key
 	Endpoint   string          `cbor:"2,keyasint"`           // host:port of the cluster's peer; "": unknown, as after an import
-	Gateway    Node            `cbor:"3,keyasint"`           // whose address Endpoint was; zero: nobody's, such as a virtual one
+	Gateway    GatewayID       `cbor:"3,keyasint"`           // whose address Endpoint was; zero: nobody's, such as a virtual one
 	Backups    []BackupGateway `cbor:"4,keyasint,omitempty"` // at most MaxBackups
 
 	// What the administrator chose.
@@ -58,12 +58,12 @@ type DeviceFile struct {
 
 // BackupGateway is a gateway that a device's file names as a spare peer.
 type BackupGateway struct {
-	Node     Node   `cbor:"1,keyasint"`
-	Endpoint string `cbor:"2,keyasint"` // host:port
+	Node     GatewayID `cbor:"1,keyasint"`
+	Endpoint string    `cbor:"2,keyasint"` // host:port
 }
 
 // Names reports whether a gateway is one of the file's backup gateways.
-func (f DeviceFile) Names(n Node) bool {
+func (f DeviceFile) Names(n GatewayID) bool {
 	return slices.ContainsFunc(f.Backups, func(b BackupGateway) bool { return b.Node == n })
 }
 
@@ -87,9 +87,9 @@ func decodeDeviceFile(b []byte) (f DeviceFile) {
 
 // DeviceFile returns what a device's last file says; the zero value also if there is no such device.
 func (s *Store) DeviceFile(key Key) (f DeviceFile, err error) {
-	err = s.view(func(txn *badger.Txn) error {
-		e, err := readShown(snapshot{txn}, deviceRef(key))
-		if err == nil && e.alive() {
+	err = s.View(func(txn snapshot) error {
+		e, err := crdt.ReadShown(txn, deviceRef(key))
+		if err == nil && e.Alive() {
 			f = fileOf(e)
 		}
 		return err
@@ -106,7 +106,7 @@ func (s *Store) SetDeviceFile(ctx context.Context, key Key, f DeviceFile) error 
 		if err := t.keepKeyInUse(key, f.ClusterKey); err != nil {
 			return err
 		}
-		if err := t.putChanged(deviceRef(key), map[string][]byte{fieldClient: nil}); err != nil { // a running client reports again
+		if err := t.PutChanged(deviceRef(key), map[string][]byte{fieldClient: nil}); err != nil { // a running client reports again
 			return err
 		}
 		return t.putDeviceFile(key, f)
@@ -116,17 +116,17 @@ func (s *Store) SetDeviceFile(ctx context.Context, key Key, f DeviceFile) error 
 // putDeviceFile writes nothing for the zero value, and never replaces a file by one without an endpoint. The
 // transaction must have read the device.
 func (t *tx) putDeviceFile(key Key, f DeviceFile) error {
-	if f.Endpoint == "" && (f.ClusterKey == Key{} || t.entities[deviceRef(key)].get(fieldFile) != nil) {
+	if f.Endpoint == "" && (f.ClusterKey == Key{} || t.Stored(deviceRef(key)).Get(fieldFile) != nil) {
 		return nil
 	}
 	b, err := encoder.Marshal(f)
 	if err != nil {
 		return fmt.Errorf("encode device file: %w", err)
 	}
-	if t.isUnchanged(deviceRef(key), fieldFile, b) {
+	if t.IsUnchanged(deviceRef(key), fieldFile, b) {
 		return nil
 	}
-	return t.put(deviceRef(key), fieldFile, b)
+	return t.Put(deviceRef(key), fieldFile, b)
 }
 
 // maxDNS limits the entries of a file's DNS line.

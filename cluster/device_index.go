@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+
+	"gatemesh/cluster/crdt"
 )
 
 // keyList is the value of an index entry: device keys, sorted, without duplicates.
@@ -30,37 +32,37 @@ func (l keyList) encode() []byte {
 
 func compareKeys(a, b Key) int { return bytes.Compare(a[:], b[:]) }
 
-func nameKey(name string) []byte { return keyAt(atName, name) }
+func nameKey(name string) []byte { return crdt.KeyAt(atName, name) }
 
-func addressKey(a netip.Addr) []byte { return keyAt(atAddress, a.AsSlice()) }
+func addressKey(a netip.Addr) []byte { return crdt.KeyAt(atAddress, a.AsSlice()) }
 
 func addressConflictKey(a netip.Addr) []byte {
-	return keyAt(atAddressConflict, a.AsSlice())
+	return crdt.KeyAt(atAddressConflict, a.AsSlice())
 }
 
-func missingAddressKey(k Key) []byte { return keyAt(atMissingAddress, k[:]) }
+func missingAddressKey(k Key) []byte { return crdt.KeyAt(atMissingAddress, k[:]) }
 
 // missesAddress reports whether a device lacks an address of a family.
 func missesAddress(e *entity) bool {
-	return e.alive() && slices.ContainsFunc(families[:], func(f string) bool { return misses(e, f) })
+	return e.Alive() && slices.ContainsFunc(families[:], func(f string) bool { return misses(e, f) })
 }
 
 // reindex updates the index entries and the number of devices after a device changed.
 func (t *tx) reindex(r ref) error {
-	key := Key(r.id())
-	was, is := t.shownBefore[r], t.shown(r)
-	if was.alive() != is.alive() {
-		n, err := readNumber(t, metaDevices)
+	key := Key(r.ID())
+	was, is := t.Before(r), t.Shown(r)
+	if was.Alive() != is.Alive() {
+		n, err := crdt.ReadNumber(t, metaDevices)
 		if err != nil {
 			return err
 		}
-		if is.alive() {
+		if is.Alive() {
 			n++
 		} else {
 			n--
-			t.delete(timestampKey(key))
+			t.DeleteKey(timestampKey(key))
 		}
-		t.setNumber(metaDevices, n)
+		t.SetNumber(metaDevices, n)
 	}
 	if err := t.reindexName(key, was, is); err != nil {
 		return err
@@ -71,24 +73,24 @@ func (t *tx) reindex(r ref) error {
 	switch missing := missesAddress(is); {
 	case missing == missesAddress(was):
 	case missing:
-		t.set(missingAddressKey(key), []byte{})
+		t.SetKey(missingAddressKey(key), []byte{})
 	default:
-		t.delete(missingAddressKey(key))
+		t.DeleteKey(missingAddressKey(key))
 	}
 	return nil
 }
 
 func (t *tx) reindexName(key Key, was, is *entity) error {
-	if was.alive() == is.alive() && bytes.Equal(was.value(fieldName), is.value(fieldName)) {
+	if was.Alive() == is.Alive() && bytes.Equal(was.Value(fieldName), is.Value(fieldName)) {
 		return nil
 	}
-	if was.alive() {
-		if _, err := t.removeFromIndex(nameKey(string(was.value(fieldName))), key); err != nil {
+	if was.Alive() {
+		if _, err := t.removeFromIndex(nameKey(string(was.Value(fieldName))), key); err != nil {
 			return err
 		}
 	}
-	if is.alive() {
-		if _, err := t.addToIndex(nameKey(string(is.value(fieldName))), key); err != nil {
+	if is.Alive() {
+		if _, err := t.addToIndex(nameKey(string(is.Value(fieldName))), key); err != nil {
 			return err
 		}
 	}
@@ -111,12 +113,13 @@ func (t *tx) reindexAddresses(key Key, was, is []netip.Addr) error {
 			return err
 		}
 		if len(claims) > 1 {
-			t.set(addressConflictKey(a), []byte{})
+			t.SetKey(addressConflictKey(a), []byte{})
+			t.contested = true
 		} else if released { // only that can end a conflict
-			t.delete(addressConflictKey(a))
+			t.DeleteKey(addressConflictKey(a))
 		}
 		for _, k := range claims {
-			t.refs[deviceRef(k)] = struct{}{}
+			t.Touch(deviceRef(k))
 		}
 	}
 	return nil
@@ -124,7 +127,7 @@ func (t *tx) reindexAddresses(key Key, was, is []netip.Addr) error {
 
 // addToIndex adds a key to an index entry and returns the entry.
 func (t *tx) addToIndex(at []byte, key Key) (keyList, error) {
-	b, err := t.get(at)
+	b, err := t.Get(at)
 	if err != nil {
 		return nil, err
 	}
@@ -132,21 +135,21 @@ func (t *tx) addToIndex(at []byte, key Key) (keyList, error) {
 	if i, ok := slices.BinarySearchFunc(l, key, compareKeys); !ok {
 		l = slices.Insert(l, i, key)
 	}
-	t.set(at, l.encode())
+	t.SetKey(at, l.encode())
 	return l, nil
 }
 
 // removeFromIndex removes a key from an index entry and returns the rest.
 func (t *tx) removeFromIndex(at []byte, key Key) (keyList, error) {
-	b, err := t.get(at)
+	b, err := t.Get(at)
 	if err != nil {
 		return nil, err
 	}
 	l := slices.DeleteFunc(decodeKeys(b), func(k Key) bool { return k == key })
 	if len(l) == 0 {
-		t.delete(at)
+		t.DeleteKey(at)
 	} else {
-		t.set(at, l.encode())
+		t.SetKey(at, l.encode())
 	}
 	return l, nil
 }
@@ -161,17 +164,17 @@ type wireDevice struct {
 	Addresses [][]byte
 }
 
-func viewKey(k Key) []byte { return keyAt(atView, k[:]) }
+func viewKey(k Key) []byte { return crdt.KeyAt(atView, k[:]) }
 
 // updateView stores the wireDevice of a device, or deletes it with the device.
 func (t *tx) updateView(r ref) error {
-	key := Key(r.id())
-	if _, err := t.entity(r); err != nil {
+	key := Key(r.ID())
+	if _, err := t.Entity(r); err != nil {
 		return err
 	}
-	e := t.shown(r)
-	if !e.alive() {
-		t.delete(viewKey(key))
+	e := t.Shown(r)
+	if !e.Alive() {
+		t.DeleteKey(viewKey(key))
 		return nil
 	}
 	d, err := deviceOf(t, key, e)
@@ -182,7 +185,7 @@ func (t *tx) updateView(r ref) error {
 	if err != nil {
 		return err
 	}
-	t.set(viewKey(key), b)
+	t.SetKey(viewKey(key), b)
 	return nil
 }
 
@@ -208,7 +211,7 @@ func readDevice(r snapshot, key Key) (Device, error) {
 }
 
 func readDeviceAndEntity(r snapshot, key Key) (Device, *entity, error) {
-	b, err := r.get(viewKey(key))
+	b, err := r.Get(viewKey(key))
 	if err != nil {
 		return Device{}, nil, err
 	}
@@ -220,12 +223,12 @@ func readDeviceAndEntity(r snapshot, key Key) (Device, *entity, error) {
 		return Device{}, nil, fmt.Errorf("decode device: %w", err)
 	}
 	d := Device{Key: key, Name: w.Name, Created: parseTime(w.Created)}
-	e, err := readShown(r, deviceRef(key))
+	e, err := crdt.ReadShown(r, deviceRef(key))
 	if err != nil {
 		return Device{}, nil, err
 	}
 	d.Enabled, d.Details, d.RuleID, d.Enrolment = enabled(e), detailsOf(e), ruleIDOf(e), enrolmentOf(e)
-	d.Exact, d.Networks = isExact(e), splitNetworks(e.value(fieldNetworks))
+	d.Exact, d.Networks = isExact(e), splitNetworks(e.Value(fieldNetworks))
 	if len(w.PSK) == len(Key{}) {
 		d.PresharedKey = Key(w.PSK)
 	}

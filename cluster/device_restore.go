@@ -21,16 +21,16 @@ func (s *Store) TakeDevice(ctx context.Context, key Key) (RemovedDevice, error) 
 		if _, err := t.aliveDevice(key); err != nil {
 			return err
 		}
-		e := t.shown(deviceRef(key))
+		e := t.Shown(deviceRef(key))
 		if r.Device, err = deviceOf(t, key, e); err != nil {
 			return err
 		}
 		r.fields = map[string][]byte{}
-		for _, c := range e.cells {
-			ranked := c.field == "" || c.field == fieldClockReset || strings.HasPrefix(c.field, fieldOff)
-			lost := isAddressField(c.field) && len(c.value) > 0 && !slices.Contains(r.Addresses, addressOf(e, c.field))
+		for _, c := range e.Cells {
+			ranked := c.Field == "" || c.Field == fieldClockReset || strings.HasPrefix(c.Field, fieldOff)
+			lost := isAddressField(c.Field) && len(c.Value) > 0 && !slices.Contains(r.Addresses, addressOf(e, c.Field))
 			if !ranked && !lost {
-				r.fields[c.field] = slices.Clone(c.value)
+				r.fields[c.Field] = slices.Clone(c.Value)
 			}
 		}
 		if len(r.Networks) > 0 { // without sinceMark: who has taken them meanwhile keeps them
@@ -54,7 +54,7 @@ func (s *Store) RestoreDevice(ctx context.Context, r RemovedDevice) error {
 		if _, err := t.createDevice(r.Key, maps.Clone(r.fields)); err != nil || r.Enabled {
 			return err
 		}
-		return t.disable(r.Key, t.entities[deviceRef(r.Key)])
+		return t.disable(r.Key, t.Stored(deviceRef(r.Key)))
 	})
 }
 
@@ -66,7 +66,7 @@ func (t *tx) checkAddressesFree(d Device) error {
 		return err
 	}
 	for _, a := range d.Addresses {
-		holders, err := t.get(addressKey(a))
+		holders, err := t.Get(addressKey(a))
 		if err != nil {
 			return err
 		}

@@ -72,10 +72,10 @@ func (d *Details) parseTags(s string) error {
 
 // putTags writes the tags of a device that the transaction has read.
 func (t *tx) putTags(key Key, tags Tags) error {
-	c := cell{field: DetailTags, value: []byte(tags)}
+	c := cell{Field: DetailTags, Value: []byte(tags)}
 	lost := func(tag string) bool { return !tags.Has(tag) }
-	if old := t.entities[deviceRef(key)].get(DetailTags); old != nil && slices.ContainsFunc(Tags(old.value).List(), lost) {
-		c.rank = old.rank + 1
+	if old := t.Stored(deviceRef(key)).Get(DetailTags); old != nil && slices.ContainsFunc(Tags(old.Value).List(), lost) {
+		c.Rank = old.Rank + 1
 	}
-	return t.write(deviceRef(key), c)
+	return t.Write(deviceRef(key), c)
 }

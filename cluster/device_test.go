@@ -10,7 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 func TestDevices(t *testing.T) {
@@ -289,8 +289,8 @@ func TestDeletion(t *testing.T) {
 		}
 		e, err := readEntityOf(b, deviceRef(k))
 		check(t, err)
-		if len(e.cells) != 1 {
-			t.Errorf("%d cells of a deleted device are kept", len(e.cells))
+		if len(e.Cells) != 1 {
+			t.Errorf("%d cells of a deleted device are kept", len(e.Cells))
 		}
 	})
 	t.Run("enrolled again it lives", func(t *testing.T) {
@@ -330,8 +330,8 @@ func TestDeletion(t *testing.T) {
 }
 
 func readEntityOf(s *Store, r ref) (e *entity, err error) {
-	err = s.view(func(txn *badger.Txn) error {
-		e, err = readEntity(snapshot{txn}, r)
+	err = s.View(func(txn snapshot) error {
+		e, err = crdt.ReadEntity(txn, r)
 		return err
 	})
 	return e, err
@@ -341,7 +341,7 @@ func readEntityOf(s *Store, r ref) (e *entity, err error) {
 func TestNewLife(t *testing.T) {
 	for _, old := range []uint64{0, 1, 2, 3, 1000, 1001} {
 		for _, now := range []uint64{0, 1, 4, 1000} {
-			if l := nextGeneration(old, now); l%2 != 1 || l <= old || l < now {
+			if l := crdt.NextGeneration(old, now); l%2 != 1 || l <= old || l < now {
 				t.Errorf("after %d at %d: %d", old, now, l)
 			}
 		}
@@ -377,10 +377,10 @@ func testAddressConflict(t *testing.T) {
 		}
 	})
 	pull(t, storeState{d}, storeState{b})
-	check(t, d.submit(context.Background(), newRequest(nil)))
+	check(t, d.Barrier(context.Background()))
 	clear(changed)
 	pull(t, storeState{d}, storeState{a})
-	check(t, d.submit(context.Background(), newRequest(nil)))
+	check(t, d.Barrier(context.Background()))
 	same(t, c, d)
 	sound(t, d)
 	for d, err := range d.Devices() {
@@ -402,9 +402,9 @@ func testAddressConflict(t *testing.T) {
 	if contested == 0 {
 		t.Fatal("no collision among 20 devices in a /27")
 	}
-	v, err := decodeDigest(c.Digest())
+	v, err := crdt.DecodeDigest(c.Digest())
 	check(t, err)
-	if v[*c.replica.Load()] != 0 {
+	if v[c.Replica()] != 0 {
 		t.Error("a gateway that gave none of the addresses settled at once")
 	}
 	converge(t, a, b, c)
@@ -428,7 +428,7 @@ func testAddressConflict(t *testing.T) {
 			t.Errorf("%s has %v, want %v", d.Name, d.Addresses, want)
 		}
 	}
-	if v, _ := decodeDigest(a.Digest()); v[*c.replica.Load()] != 0 || v[*a.replica.Load()] != 11 || v[*b.replica.Load()] <= 10 {
+	if v, _ := crdt.DecodeDigest(a.Digest()); v[c.Replica()] != 0 || v[a.Replica()] != 11 || v[b.Replica()] <= 10 {
 		t.Error("somebody else settled than who gave the addresses")
 	}
 	t.Logf("%d of 20 devices got another address", contested)

@@ -8,12 +8,14 @@ import (
 	"maps"
 	"slices"
 	"time"
+
+	"gatemesh/cluster/crdt"
 )
 
 // timestampsPerWrite limits one transaction of SaveTimestamps, and so how long other writes wait for it.
 const timestampsPerWrite = 2048
 
-func timestampKey(k Key) []byte { return keyAt(atTimestamp, k[:]) }
+func timestampKey(k Key) []byte { return crdt.KeyAt(atTimestamp, k[:]) }
 
 // Received is the greatest TAI64N received from a device since a reset of its clock. Copies merge by maximum and the
 // reset counts first, so no copy from before a reset can undo it.
@@ -44,11 +46,11 @@ func decodeReceived(b []byte) (r Received) {
 
 // resetClock carries out [DeviceChange.ResetClock].
 func (t *tx) resetClock(key Key, e *entity, now time.Time) error {
-	rank := t.time // above resets that this gateway has not seen
-	if c := e.get(fieldClockReset); c != nil {
-		rank = max(rank, c.rank+1)
+	rank := t.Time // above resets that this gateway has not seen
+	if c := e.Get(fieldClockReset); c != nil {
+		rank = max(rank, c.Rank+1)
 	}
-	return t.write(deviceRef(key), cell{field: fieldClockReset, rank: rank, value: []byte(formatTime(now))})
+	return t.Write(deviceRef(key), cell{Field: fieldClockReset, Rank: rank, Value: []byte(formatTime(now))})
 }
 
 // SaveTimestamps stores the greatest TAI64N received from each device, on this disk only, so that replayed handshake
@@ -56,9 +58,7 @@ func (t *tx) resetClock(key Key, e *entity, now time.Time) error {
 // Removing a device removes its timestamp.
 func (s *Store) SaveTimestamps(ctx context.Context, clocks map[Key]Received) error {
 	for keys := range slices.Chunk(slices.Collect(maps.Keys(clocks)), timestampsPerWrite) {
-		r := newRequest(func(t *tx) error { return t.saveTimestamps(keys, clocks, &s.access) })
-		r.local = false // not replicated
-		if err := s.submit(ctx, r); err != nil {
+		if err := s.submit(ctx, func(t *tx) error { return t.saveTimestamps(keys, clocks, &s.access) }); err != nil {
 			return err
 		}
 	}
@@ -67,22 +67,22 @@ func (s *Store) SaveTimestamps(ctx context.Context, clocks map[Key]Received) err
 
 func (t *tx) saveTimestamps(keys []Key, clocks map[Key]Received, cache *accessCache) error {
 	for _, k := range keys {
-		if a, _, ok := cache.get(k); ok && !t.uncommitted(viewKey(k)) && !t.uncommitted(timestampKey(k)) {
+		if a, _, ok := cache.get(k); ok && !t.Uncommitted(viewKey(k)) && !t.Uncommitted(timestampKey(k)) {
 			if c := clocks[k]; c.After(a.Received) {
-				t.set(timestampKey(k), c.encode())
+				t.SetKey(timestampKey(k), c.encode())
 			}
 			continue
 		}
-		device, err := t.get(viewKey(k))
+		device, err := t.Get(viewKey(k))
 		if err != nil {
 			return err
 		}
-		known, err := t.get(timestampKey(k))
+		known, err := t.Get(timestampKey(k))
 		if err != nil {
 			return err
 		}
 		if c := clocks[k]; device != nil && c.After(decodeReceived(known)) {
-			t.set(timestampKey(k), c.encode())
+			t.SetKey(timestampKey(k), c.encode())
 		}
 	}
 	return nil
@@ -90,16 +90,16 @@ func (t *tx) saveTimestamps(keys []Key, clocks map[Key]Received, cache *accessCa
 
 // readTimestamp returns the stored TAI64N of a device, zero if there is none since the last reset of its clock.
 func readTimestamp(r snapshot, k Key) (received Received, err error) {
-	b, err := r.get(timestampKey(k))
+	b, err := r.Get(timestampKey(k))
 	if err != nil {
 		return received, err
 	}
-	e, err := readEntity(r, deviceRef(k))
+	e, err := crdt.ReadEntity(r, deviceRef(k))
 	if err != nil {
 		return received, err
 	}
-	if c := e.get(fieldClockReset); c != nil {
-		received.Reset = c.rank
+	if c := e.Get(fieldClockReset); c != nil {
+		received.Reset = c.Rank
 	}
 	return received.Max(decodeReceived(b)), nil
 }

@@ -25,11 +25,13 @@ func TestSaveTimestamps(t *testing.T) {
 	s = open(t, cfg)
 	want := func(device int, n byte) {
 		t.Helper()
-		txn := s.db.NewTransaction(false)
-		defer txn.Discard()
-		if c, err := readTimestamp(snapshot{txn}, testKey(device)); err != nil || c != taiOf(n) {
-			t.Errorf("device %d: %x, %v, want %d", device, c, err, n)
-		}
+		check(t, s.View(func(txn snapshot) error {
+			c, err := readTimestamp(txn, testKey(device))
+			if c != taiOf(n) {
+				t.Errorf("device %d: %x, want %d", device, c, n)
+			}
+			return err
+		}))
 	}
 	want(0, 5)
 	want(1, 6)

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"gatemesh/cluster/crdt"
 )
 
 // checkName returns a *NameError unless the name has 1 to 63 letters, digits, '-', '_' or '.', and begins and ends
@@ -49,14 +51,14 @@ func (s *Store) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d Dev
 	if err := validKey(key); err != nil {
 		return Device{}, err
 	}
-	w, created := DesiredDevice{Name: name, Key: key, Networks: networks}, s.clock.now()
+	w, created := DesiredDevice{Name: name, Key: key, Networks: networks}, s.now()
 	add := func(t *tx) (Device, error) {
 		d, err := t.addDevice(name, key, want.PresharedKey, created)
 		if err != nil {
 			return d, err
 		}
-		err = cmp.Or(t.putChanged(deviceRef(key), w.addressCells(nil)), t.putDetails(key, details))
-		d.Details, d.Networks = detailsOf(t.entities[deviceRef(key)]), networks
+		err = cmp.Or(t.PutChanged(deviceRef(key), w.addressCells(nil)), t.putDetails(key, details))
+		d.Details, d.Networks = detailsOf(t.Stored(deviceRef(key))), networks
 		return d, err
 	}
 	err = s.claiming(ctx, Change{Devices: []DeviceEdit{{New: &w}}}, func() (err error) {
@@ -110,15 +112,15 @@ func (t *tx) createDevice(key Key, fields map[string][]byte) (Device, error) {
 		return Device{}, err
 	}
 	r := deviceRef(key)
-	e, err := t.entity(r)
+	e, err := t.Entity(r)
 	if err != nil {
 		return Device{}, err
 	}
-	if err := t.write(r, cell{generation: nextGeneration(e.generation(), t.time)}); err != nil {
+	if err := t.Write(r, cell{Generation: crdt.NextGeneration(e.Generation(), t.Time)}); err != nil {
 		return Device{}, err
 	}
 	for _, f := range sortedKeys(fields) {
-		if err := t.put(r, f, fields[f]); err != nil {
+		if err := t.Put(r, f, fields[f]); err != nil {
 			return Device{}, err
 		}
 	}
@@ -140,10 +142,6 @@ func (t *tx) allocateMissing(key Key, fields map[string][]byte) error {
 	return nil
 }
 
-// nextGeneration returns the causal length of an entity that is created after old. It is odd, and at least the
-// clock's time: so it is above any tombstone, even one that was purged elsewhere.
-func nextGeneration(old, now uint64) uint64 { return max(old+1, now) | 1 }
-
 // allocating reads a transaction in which a device gets addresses of its own. The address index is updated only at
 // the end of the transaction.
 type allocating struct {
@@ -151,15 +149,15 @@ type allocating struct {
 	key Key
 }
 
-func (c allocating) get(key []byte) ([]byte, error) {
+func (c allocating) Get(key []byte) ([]byte, error) {
 	if len(key) > 0 && key[0] == atAddress {
 		return c.key[:], nil
 	}
-	return c.tx.get(key)
+	return c.tx.Get(key)
 }
 
 func (t *tx) checkNameFree(name string, but Key) error {
-	b, err := t.get(nameKey(name))
+	b, err := t.Get(nameKey(name))
 	if err != nil {
 		return err
 	}
@@ -172,10 +170,10 @@ func (t *tx) checkNameFree(name string, but Key) error {
 }
 
 func (t *tx) checkKeyFree(key Key) error {
-	if _, err := t.entity(deviceRef(key)); err != nil {
+	if _, err := t.Entity(deviceRef(key)); err != nil {
 		return err
 	}
-	if t.shown(deviceRef(key)).alive() {
+	if t.Shown(deviceRef(key)).Alive() {
 		return &ExistsError{Field: "key", Value: KeyString(key), ID: KeyString(key)}
 	}
 	return nil
@@ -202,7 +200,7 @@ func (t *tx) allocate(key Key, field string) (a netip.Addr, err error) {
 		if given || reserved {
 			return true
 		}
-		b, e := t.get(addressKey(a))
+		b, e := t.Get(addressKey(a))
 		if e != nil {
 			err = e
 		}
@@ -235,32 +233,14 @@ func (t *tx) allocate(key Key, field string) (a netip.Addr, err error) {
 
 // aliveDevice returns the entity of an existing device, or ErrNotFound.
 func (t *tx) aliveDevice(key Key) (*entity, error) {
-	e, err := t.entity(deviceRef(key))
+	e, err := t.Entity(deviceRef(key))
 	if err != nil {
 		return nil, err
 	}
-	if !t.shown(deviceRef(key)).alive() {
+	if !t.Shown(deviceRef(key)).Alive() {
 		return nil, fmt.Errorf("device %s: %w", KeyString(key), ErrNotFound)
 	}
-	return e, t.restoreShown(deviceRef(key))
-}
-
-// isUnchanged reports whether writing a value would have no effect, now or when held cells are released.
-func (t *tx) isUnchanged(r ref, field string, value []byte) bool {
-	return t.held[r] == nil && string(t.entities[r].value(field)) == string(value)
-}
-
-// putChanged writes those fields of an entity that differ. The transaction must have read it.
-func (t *tx) putChanged(r ref, fields map[string][]byte) error {
-	for _, f := range sortedKeys(fields) {
-		if t.isUnchanged(r, f, fields[f]) {
-			continue
-		}
-		if err := t.put(r, f, fields[f]); err != nil {
-			return err
-		}
-	}
-	return nil
+	return e, t.RestoreShown(deviceRef(key))
 }
 
 // RemoveDevice deletes a device. It returns an error that wraps ErrNotFound.
@@ -273,18 +253,18 @@ func (t *tx) removeDevice(key Key) error {
 	if err != nil {
 		return err
 	}
-	return t.write(deviceRef(key), cell{generation: e.generation() + 1})
+	return t.Write(deviceRef(key), cell{Generation: e.Generation() + 1})
 }
 
 // disable raises the rank of this node's fieldOff to the next odd one, even if it is odd already, so that an enable
 // that is on its way does not undo it.
 func (t *tx) disable(key Key, e *entity) error {
-	field := fieldOff + t.replica.node().String()
+	field := fieldOff + t.Replica.Node().String()
 	rank := uint64(1)
-	if c := e.get(field); c != nil {
-		rank = (c.rank + 1) | 1
+	if c := e.Get(field); c != nil {
+		rank = (c.Rank + 1) | 1
 	}
-	return t.write(deviceRef(key), cell{field: field, rank: rank})
+	return t.Write(deviceRef(key), cell{Field: field, Rank: rank})
 }
 
 // enable raises every odd rank to an even one. It returns an *OwnerDisabledError.
@@ -292,11 +272,11 @@ func (t *tx) enable(key Key, e *entity) error {
 	if err := t.checkOwnerEnabled(e); err != nil {
 		return err
 	}
-	for _, c := range e.clone().cells {
-		if !isOff(c.field) || c.rank%2 == 0 {
+	for _, c := range e.Clone().Cells {
+		if !isOff(c.Field) || c.Rank%2 == 0 {
 			continue
 		}
-		if err := t.write(deviceRef(key), cell{field: c.field, rank: c.rank + 1}); err != nil {
+		if err := t.Write(deviceRef(key), cell{Field: c.Field, Rank: c.Rank + 1}); err != nil {
 			return err
 		}
 	}
@@ -324,21 +304,21 @@ func (t *tx) rekeyDevice(old, key Key, psk *Key) (Device, error) {
 	if err := t.checkKeyFree(key); err != nil {
 		return Device{}, err
 	}
-	e := t.shown(deviceRef(old))
+	e := t.Shown(deviceRef(old))
 	was, err := deviceOf(t, old, e)
 	if err != nil {
 		return Device{}, err
 	}
 	fields := map[string][]byte{}
 	for _, f := range append([]string{fieldName, fieldCreated, fieldPSK, fieldRuleID}, detailNames...) {
-		if c := e.get(f); c != nil {
-			fields[f] = c.value
+		if c := e.Get(f); c != nil {
+			fields[f] = c.Value
 		}
 	}
 	replacePSK(fields, psk)
 	for _, f := range addressFields(e) {
 		if goesWithout(e, f) || slices.Contains(was.Addresses, addressOf(e, f)) {
-			fields[f] = e.value(f)
+			fields[f] = e.Value(f)
 		}
 	}
 	if len(was.Networks) > 0 {

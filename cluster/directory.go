@@ -9,7 +9,7 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // Settings that name a company's directories. They are not public, so every version hides them. Each is one cell: two
@@ -61,13 +61,13 @@ func decodeDirectory(value []byte) (d Directory, known []uint64) {
 
 // Directory returns the value of SettingLDAP or SettingOIDC.
 func (s *Store) Directory(setting string) (d Directory, err error) {
-	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
-		e, err := readShown(snapshot{txn}, settingRef(setting))
+	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+		e, err := crdt.ReadShown(txn, settingRef(setting))
 		if err != nil {
 			return err
 		}
-		if d.Suspended, err = v.suspendsDirectory(snapshot{txn}, setting, e.get(fieldValue)); err == nil && !d.Suspended {
-			d, _ = decodeDirectory(e.value(fieldValue))
+		if d.Suspended, err = v.suspendsDirectory(txn, setting, e.Get(fieldValue)); err == nil && !d.Suspended {
+			d, _ = decodeDirectory(e.Value(fieldValue))
 		}
 		return err
 	})
@@ -77,8 +77,8 @@ func (s *Store) Directory(setting string) (d Directory, err error) {
 // suspendsDirectory returns Directory.Suspended. A thief who has named a directory of their own could log in again after
 // the eviction. c may be nil.
 func (v *evictionEffects) suspendsDirectory(s source, setting string, c *cell) (bool, error) {
-	if (setting == SettingLDAP || setting == SettingOIDC) && c != nil && len(c.value) > 0 {
-		if _, known := decodeDirectory(c.value); v.inStolenPeriod(c, known) {
+	if (setting == SettingLDAP || setting == SettingOIDC) && c != nil && len(c.Value) > 0 {
+		if _, known := decodeDirectory(c.Value); v.inStolenPeriod(c, known) {
 			return true, nil
 		}
 	}
@@ -88,7 +88,7 @@ func (v *evictionEffects) suspendsDirectory(s source, setting string, c *cell) (
 // AlertSettings returns the settings with the AlertPrefix that were ever written, by name.
 func (s *Store) AlertSettings() (map[string]Directory, error) {
 	all := map[string]Directory{}
-	err := s.eachEntity(kindSetting, func(id []byte, _ *entity) error {
+	err := s.Each(kindSetting, func(id []byte, _ *entity) error {
 		if strings.HasPrefix(string(id), AlertPrefix) {
 			all[string(id)] = Directory{}
 		}
@@ -111,13 +111,13 @@ func (s *Store) SetDirectories(ctx context.Context, bySetting map[string]Directo
 		}
 		for _, setting := range slices.Sorted(maps.Keys(bySetting)) {
 			r, value := settingRef(setting), encodeDirectory(bySetting[setting], v.hashes)
-			e, err := t.entity(r)
+			e, err := t.Entity(r)
 			if err != nil {
 				return err
 			}
-			ignored, err := v.suspendsDirectory(t, setting, e.get(fieldValue))
-			if err == nil && (ignored || !t.isUnchanged(r, fieldValue, value)) {
-				err = t.put(r, fieldValue, value)
+			ignored, err := v.suspendsDirectory(t, setting, e.Get(fieldValue))
+			if err == nil && (ignored || !t.IsUnchanged(r, fieldValue, value)) {
+				err = t.Put(r, fieldValue, value)
 			}
 			if err != nil {
 				return err

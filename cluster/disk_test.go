@@ -49,7 +49,7 @@ func TestReadOnly(t *testing.T) {
 		if err := set("again"); !errors.Is(err, ErrReadOnly) || !s.Room().ReadOnly {
 			t.Fatalf("write on a full disk: %v, %+v", err, s.Room())
 		}
-		if err := s.restorePart(delta[0]); !errors.Is(err, ErrReadOnly) {
+		if err := s.RestorePart(delta[0]); !errors.Is(err, ErrReadOnly) {
 			t.Errorf("restore on a full disk: %v", err)
 		}
 		first, second := s.Stamp(), s.Stamp()
@@ -130,7 +130,7 @@ func TestBallast(t *testing.T) {
 		return info.Size()
 	}
 	const want = uint64(4 << 20) // 2 %
-	s.volume.GrowBallast()
+	hooks(s).GrowBallast()
 	if got := size(); got != int64(want) {
 		t.Skipf("ballast of %d bytes, want %d: this disk gives none", got, want)
 	}

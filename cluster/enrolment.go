@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // An enrol key is a grant with which devices add themselves, at any gateway. Its uses are a grow-only counter: each gateway
@@ -50,23 +50,23 @@ type Enrolment struct {
 }
 
 func enrolmentOf(e *entity) Enrolment {
-	value := e.value(fieldEnrolment)
+	value := e.Value(fieldEnrolment)
 	if len(value) == 0 {
 		return Enrolment{}
 	}
 	text, ephemeral := strings.CutSuffix(string(value), ephemeralMark)
 	id, _ := ParseGrantID(text)
-	unapproved := e.get(fieldUnapproved)
-	return Enrolment{Key: id, Ephemeral: ephemeral, Pending: unapproved != nil && unapproved.rank%2 == 1}
+	unapproved := e.Get(fieldUnapproved)
+	return Enrolment{Key: id, Ephemeral: ephemeral, Pending: unapproved != nil && unapproved.Rank%2 == 1}
 }
 
 // usesOf returns how many devices have enrolled with a key.
 func usesOf(e *entity) (n int) {
-	for i := range e.cells {
-		if strings.HasPrefix(e.cells[i].field, fieldUsed) {
-			n += int(e.cells[i].rank)
-		} else if strings.HasPrefix(e.cells[i].field, fieldRefunded) {
-			n -= int(e.cells[i].rank)
+	for i := range e.Cells {
+		if strings.HasPrefix(e.Cells[i].Field, fieldUsed) {
+			n += int(e.Cells[i].Rank)
+		} else if strings.HasPrefix(e.Cells[i].Field, fieldRefunded) {
+			n -= int(e.Cells[i].Rank)
 		}
 	}
 	return n
@@ -108,7 +108,7 @@ func (s *Store) EnrolDevice(ctx context.Context, id GrantID, a Applicant) (Devic
 	if err != nil {
 		return Device{}, fmt.Errorf("encode client: %w", err)
 	}
-	now := s.clock.now()
+	now := s.now()
 	return s.updateDevice(ctx, a.File, func(t *tx) (Device, error) {
 		if err := t.checkKeyFree(a.Key); err != nil {
 			return Device{}, err
@@ -128,53 +128,45 @@ func (s *Store) EnrolDevice(ctx context.Context, id GrantID, a Applicant) (Devic
 		if terms.Ephemeral {
 			enrolment += ephemeralMark
 		}
-		err = cmp.Or(t.put(r, fieldEnrolment, []byte(enrolment)), t.put(r, fieldClient, client),
+		err = cmp.Or(t.Put(r, fieldEnrolment, []byte(enrolment)), t.Put(r, fieldClient, client),
 			t.putDetails(a.Key, map[string]string{DetailTags: string(terms.Tags)}))
 		if err == nil && terms.Approve {
-			err = t.write(r, cell{field: fieldUnapproved, rank: 1})
+			err = t.Write(r, cell{Field: fieldUnapproved, Rank: 1})
 		}
-		return claimedDevice(a.Key, t.entities[r]), err
+		return claimedDevice(a.Key, t.Stored(r)), err
 	})
 }
 
 // useEnrolKey counts one use of an enrol key, if the key allows it.
 func (t *tx) useEnrolKey(id GrantID, now time.Time) (EnrolTerms, error) {
-	r := grantRef(GrantEnrolKey, id)
-	e, err := t.entity(r)
-	if err != nil {
-		return EnrolTerms{}, err
-	}
-	w, ok := decodeTerms(id[:], e)
-	if !ok {
-		return EnrolTerms{}, fmt.Errorf("%s %s: %w", GrantEnrolKey, id, ErrNotFound)
-	}
 	evictions, err := readEvictionEffects(t)
 	if err != nil {
 		return EnrolTerms{}, err
 	}
-	g, err := evictions.grantOf(t, GrantEnrolKey, id, &w, e)
+	g, err := evictions.readGrant(t, GrantEnrolKey, id)
 	if err := cmp.Or(err, g.CheckEnrolment(now)); err != nil {
 		return EnrolTerms{}, err
 	}
-	return g.Enrol, t.increment(r, e, fieldUsed)
+	r := grantRef(GrantEnrolKey, id)
+	return g.Enrol, t.increment(r, t.Stored(r), fieldUsed)
 }
 
 // increment adds one to this gateway's part of a counter of e.
 func (t *tx) increment(r ref, e *entity, counter string) error {
-	count := cell{field: counter + t.replica.node().String(), rank: 1}
-	if c := e.get(count.field); c != nil {
-		count.rank += c.rank
+	count := cell{Field: counter + t.Replica.Node().String(), Rank: 1}
+	if c := e.Get(count.Field); c != nil {
+		count.Rank += c.Rank
 	}
-	return t.write(r, count)
+	return t.Write(r, count)
 }
 
 // RefundIfReplaced takes back the use that this gateway has counted for a device, if another gateway's enrolment of the same
 // device has replaced its own. It reports whether that was so; then it must not be called again. It usually only reads.
 func (s *Store) RefundIfReplaced(ctx context.Context, id GrantID, device Key) (replaced bool, err error) {
-	err = s.view(func(txn *badger.Txn) error {
-		e, err := readEntity(snapshot{txn}, deviceRef(device))
-		if err == nil && e.alive() && enrolmentOf(e).Key == id {
-			replaced = e.get(fieldEnrolment).stamp.replica.node() != s.node
+	err = s.View(func(txn snapshot) error {
+		e, err := crdt.ReadEntity(txn, deviceRef(device))
+		if err == nil && e.Alive() && enrolmentOf(e).Key == id {
+			replaced = e.Get(fieldEnrolment).Stamp.Replica.Node() != s.node
 		}
 		return err
 	})
@@ -183,8 +175,8 @@ func (s *Store) RefundIfReplaced(ctx context.Context, id GrantID, device Key) (r
 	}
 	return true, s.update(ctx, func(t *tx) error {
 		r := grantRef(GrantEnrolKey, id)
-		e, err := t.entity(r)
-		if err != nil || !e.alive() {
+		e, err := t.Entity(r)
+		if err != nil || !e.Alive() {
 			return err
 		}
 		return t.increment(r, e, fieldRefunded)
@@ -220,8 +212,8 @@ func (t *tx) freeName(name string, key Key) (free string, err error) {
 // different gateways. A device that somebody has added keeps the name, or else the oldest. It usually only reads.
 func (s *Store) SettleName(ctx context.Context, name string) error {
 	var losers []Key
-	err := s.view(func(txn *badger.Txn) (err error) {
-		losers, err = nameLosers(snapshot{txn}, name)
+	err := s.View(func(txn snapshot) (err error) {
+		losers, err = nameLosers(txn, name)
 		return err
 	})
 	if err != nil {
@@ -239,7 +231,7 @@ func (s *Store) SettleName(ctx context.Context, name string) error {
 			if err != nil {
 				return err
 			}
-			return t.put(deviceRef(key), fieldName, []byte(free))
+			return t.Put(deviceRef(key), fieldName, []byte(free))
 		})
 		if err != nil {
 			return err
@@ -250,14 +242,14 @@ func (s *Store) SettleName(ctx context.Context, name string) error {
 
 // nameLosers returns the enrolled devices that must give up a name.
 func nameLosers(r reader, name string) (losers []Key, err error) {
-	b, err := r.get(nameKey(name))
+	b, err := r.Get(nameKey(name))
 	keys := decodeKeys(b)
 	if err != nil || len(keys) < 2 {
 		return nil, err
 	}
 	var enrolled []Device
 	for _, k := range keys {
-		e, err := readShown(r, deviceRef(k))
+		e, err := crdt.ReadShown(r, deviceRef(k))
 		if err != nil {
 			return nil, err
 		}
@@ -280,9 +272,9 @@ func (s *Store) EnrolledDevices() ([]Key, error) { return s.DevicesWith(fieldEnr
 
 // HasEnrolKeys reports whether there is an enrol key, even one that is no longer open.
 func (s *Store) HasEnrolKeys() (found bool, err error) {
-	err = s.view(func(txn *badger.Txn) error {
-		return eachOf(txn, string(GrantEnrolKey), func(_ []byte, e *entity) error {
-			found = found || e.alive()
+	err = s.View(func(txn snapshot) error {
+		return crdt.EachOf(txn, string(GrantEnrolKey), func(_ []byte, e *entity) error {
+			found = found || e.Alive()
 			return nil
 		})
 	})

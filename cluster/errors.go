@@ -17,19 +17,13 @@ var (
 	ErrNoPool = errors.New("cluster has no address pool")
 	// ErrInvalidKey says that a WireGuard public key is malformed or of low order.
 	ErrInvalidKey = errors.New("invalid public key")
-	// ErrInvalidPart says that a digest or a part of a delta is malformed. Nothing of it was merged.
-	ErrInvalidPart = errors.New("invalid replication data")
 	// ErrInvalidStatement says that an admission statement is malformed, has a wrong signature, or is for another
 	// cluster.
 	ErrInvalidStatement = errors.New("invalid admission statement")
-	// ErrTooLarge says that a value or a transaction exceeds its limit.
-	ErrTooLarge = errors.New("too large")
 	// ErrReadOnly says that writes are refused. See [ReadOnlyError] and [ReadOnlyReason].
 	ErrReadOnly = disk.ErrReadOnly
 	// ErrEvicted says that a gateway was evicted; its key is never admitted again.
 	ErrEvicted = errors.New("gateway was evicted")
-	// ErrClosed says that the store was closed or Run has ended.
-	ErrClosed = errors.New("store is closed")
 )
 
 // Errors of opening a store and of a full disk.
@@ -39,15 +33,7 @@ type (
 	DamageError   = disk.DamageError
 )
 
-// FormatError says that the store was written by a newer version.
-type FormatError struct {
-	Dir          string
-	Found, Known uint64
-}
 
-func (e *FormatError) Error() string {
-	return fmt.Sprintf("%s has format %d, this version knows formats up to %d", e.Dir, e.Found, e.Known)
-}
 
 // ExistsError says that a name or a key is already in use.
 type ExistsError struct {

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // An eviction is a field of an admission, named after the gateway that evicted. Its value says when, and which writes
@@ -24,22 +24,22 @@ import (
 
 // Eviction ends a gateway's membership for good.
 type Eviction struct {
-	Node Node
+	Node GatewayID
 	Name string // at the time of its admission
-	By   Node
+	By   GatewayID
 	At   time.Time // to the millisecond
 	// Since is when the gateway may have fallen into the wrong hands, as the administrator has named it; zero: not named.
 	Since       time.Time
-	at          stamp
-	knownWrites vector
-	trusted     map[Node]bool // see wireEviction.Trusted; nil: unknown
-	hash        uint64        // of the cell that holds the eviction
+	at          crdt.Stamp
+	knownWrites crdt.Vector
+	trusted     map[GatewayID]bool // see wireEviction.Trusted; nil: unknown
+	hash        uint64             // of the cell that holds the eviction
 }
 
 // wireEviction is the value of an eviction in CBOR.
 type wireEviction struct {
-	At          int64      `cbor:"1,keyasint"` // Unix milliseconds
-	KnownWrites wireDigest `cbor:"2,keyasint"` // vector of the evicted gateway's writes
+	At          int64           `cbor:"1,keyasint"` // Unix milliseconds
+	KnownWrites crdt.WireDigest `cbor:"2,keyasint"` // vector of the evicted gateway's writes
 	// Trusted has the gateways that stay members: those that its writer knew, except for those that joined since Since.
 	// Any other gateway may have joined with the stolen key, and needs an admission by a member that knows the eviction.
 	Trusted [][]byte `cbor:"3,keyasint"`
@@ -49,69 +49,42 @@ type wireEviction struct {
 
 // decodeEviction reads an eviction from a cell; ok is false if the cell is none. If the value is malformed, none of
 // the evicted gateway's writes count as known.
-func decodeEviction(n Node, c *cell) (v Eviction, ok bool) {
-	by, isEviction := strings.CutPrefix(c.field, fieldEvicted)
-	v = Eviction{Node: n, By: c.stamp.replica.node(), At: c.stamp.wallTime(), at: c.stamp, hash: c.hash(admissionRef(n))}
+func decodeEviction(n GatewayID, c *cell) (v Eviction, ok bool) {
+	by, isEviction := strings.CutPrefix(c.Field, fieldEvicted)
+	v = Eviction{Node: n, By: c.Stamp.Replica.Node(), At: c.Stamp.WallTime(), at: c.Stamp, hash: c.Hash(admissionRef(n))}
 	if !isEviction || by != v.By.String() || v.By == n {
 		return v, false
 	}
 	var w wireEviction
-	if decoder.Unmarshal(c.value, &w) != nil {
+	if decoder.Unmarshal(c.Value, &w) != nil {
 		return v, true
 	}
 	v.At = time.UnixMilli(w.At).UTC()
 	if w.Since != 0 {
 		v.Since = time.UnixMilli(w.Since).UTC()
 	}
-	if known, err := w.KnownWrites.vector(); err == nil {
+	if known, err := w.KnownWrites.Vector(); err == nil {
 		v.knownWrites = known
 	}
 	if w.Trusted != nil {
-		v.trusted = map[Node]bool{}
+		v.trusted = map[GatewayID]bool{}
 	}
 	for _, b := range w.Trusted {
-		if len(b) == len(Node{}) {
-			v.trusted[Node(b)] = true
+		if len(b) == len(GatewayID{}) {
+			v.trusted[GatewayID(b)] = true
 		}
 	}
 	return v, true
 }
 
-// isUnauthorized reports whether a cell must be dropped because only another gateway may write its field, or because
-// it sets an admission's generation, which would delete what others wrote.
-func (r *placedCell) isUnauthorized() bool {
-	if r.ref.kind() != kindAdmission {
-		return false
-	}
-	by := r.cell.stamp.replica.node()
-	if r.cell.field == fieldLeft {
-		return r.cell.generation > 0 || string(r.ref.id()) != string(by[:])
-	}
-	of, ok := strings.CutPrefix(r.cell.field, fieldEvicted)
-	if !ok {
-		of, ok = strings.CutPrefix(r.cell.field, fieldRemoved)
-	}
-	return r.cell.generation > 0 || ok && of != by.String()
-}
-
-// isEviction reports whether a cell of an entity is an eviction.
-func (c *cell) isEviction(r ref) bool {
-	return r.kind() == kindAdmission && strings.HasPrefix(c.field, fieldEvicted)
-}
-
 // unseenAtEviction reports whether a write of the evicted gateway was not known when it was evicted.
-func (v *Eviction) unseenAtEviction(c *cell) bool { return c.seq > v.knownWrites[c.stamp.replica] }
+func (v *Eviction) unseenAtEviction(c *cell) bool { return c.Seq > v.knownWrites[c.Stamp.Replica] }
 
-// Evict ends a gateway's membership, whatever is written about it elsewhere at the same time. It returns an error
+
+// EvictAndRotateKeys ends a gateway's membership, whatever is written about it elsewhere at the same time. It returns an error
 // that wraps ErrNotFound.
-func (s *Store) Evict(ctx context.Context, n Node) error {
-	return s.update(ctx, func(t *tx) error {
-		_, err := s.evict(t, n, time.Time{})
-		return err
-	})
-}
-
-// EvictAndRotateKeys is Evict with a new key of each kind in the same transaction. The old cluster keys are invalid
+//
+// It creates a new key of each kind in the same transaction. The old cluster keys are invalid
 // at once, the old gossip keys when all present members have the new one. Old WireGuard keys stay until retired.
 //
 // Unless since is zero, the other gateways that joined at or after that time are suspended, and so get no new key until a
@@ -120,7 +93,7 @@ func (s *Store) Evict(ctx context.Context, n Node) error {
 // The given tokens are revoked with the eviction.
 //
 // The secrets of invalid keys are overwritten afterwards, since they may be too many for one transaction.
-func (s *Store) EvictAndRotateKeys(ctx context.Context, n Node, since time.Time, revoke ...TokenID) error {
+func (s *Store) EvictAndRotateKeys(ctx context.Context, n GatewayID, since time.Time, revoke ...TokenID) error {
 	var ended []SharedKey
 	err := s.updateAll(ctx, revoking(revoke, func(t *tx) error {
 		done, err := s.evict(t, n, since)
@@ -147,12 +120,12 @@ func (s *Store) EvictAndRotateKeys(ctx context.Context, n Node, since time.Time,
 }
 
 // evict returns false if the gateway was evicted before.
-func (s *Store) evict(t *tx, n Node, since time.Time) (done bool, err error) {
+func (s *Store) evict(t *tx, n GatewayID, since time.Time) (done bool, err error) {
 	v, err := readEvictionEffects(t)
 	if err != nil {
 		return false, err
 	}
-	e, err := t.entity(admissionRef(n))
+	e, err := t.Entity(admissionRef(n))
 	if err != nil {
 		return false, err
 	}
@@ -162,15 +135,15 @@ func (s *Store) evict(t *tx, n Node, since time.Time) (done bool, err error) {
 	if _, evicted := v.evicted[n]; evicted {
 		return false, nil
 	}
-	var known vector // what a suspended gateway has written stays ignored
+	var known crdt.Vector // what a suspended gateway has written stays ignored
 	_, valid, err := v.admissionOf(t, n)
 	if valid {
-		known, err = s.knownWritesOf(t, n)
+		known, err = s.KnownWritesOf(t.Tx, n)
 	}
 	if err != nil {
 		return false, err
 	}
-	w := wireEviction{At: s.clock.now().UnixMilli(), KnownWrites: known.wire(0), Salt: make([]byte, 16)}
+	w := wireEviction{At: s.now().UnixMilli(), KnownWrites: known.Wire(0), Salt: make([]byte, 16)}
 	_, _ = io.ReadFull(s.random, w.Salt) // never fails, crypto/rand
 	if !since.IsZero() {
 		w.Since = max(since.UnixMilli(), 1)
@@ -182,20 +155,20 @@ func (s *Store) evict(t *tx, n Node, since time.Time) (done bool, err error) {
 	if err != nil {
 		return false, fmt.Errorf("encode eviction: %w", err)
 	}
-	return true, t.put(admissionRef(n), fieldEvicted+s.node.String(), value)
+	return true, t.Put(admissionRef(n), fieldEvicted+s.node.String(), value)
 }
 
 // trustedGateways returns wireEviction.Trusted for the eviction of n. It includes gateways that have left, so that what they
 // wrote stays valid.
-func (t *tx) trustedGateways(v *evictionEffects, n Node, since time.Time) ([][]byte, error) {
+func (t *tx) trustedGateways(v *evictionEffects, n GatewayID, since time.Time) ([][]byte, error) {
 	all := [][]byte{}
 	for _, other := range admissionNodes(t) {
 		a, valid, err1 := v.admissionOf(t, other)
-		seen, err2 := readNumber(t, keyAt(atFirstSeen, other[:])) // a.At is the sponsor's claim, and a stolen sponsor can lie
+		seen, err2 := crdt.ReadNumber(t, crdt.KeyAt(atFirstSeen, other[:])) // a.At is the sponsor's claim, and a stolen sponsor can lie
 		if err := cmp.Or(err1, err2); err != nil {
 			return nil, err
 		}
-		late := !since.IsZero() && max(a.At.UnixMilli(), int64(seen)) >= since.UnixMilli() && other != t.replica.node()
+		late := !since.IsZero() && max(a.At.UnixMilli(), int64(seen)) >= since.UnixMilli() && other != t.Replica.Node()
 		if _, evicted := v.evicted[other]; valid && !late && !evicted && other != n {
 			all = append(all, other[:])
 		}
@@ -203,34 +176,9 @@ func (t *tx) trustedGateways(v *evictionEffects, n Node, since time.Time) ([][]b
 	return all, nil
 }
 
-// knownWritesOf returns the vector of a gateway's writes. It leaves out incarnations without stored cells and, if
-// there are too many, those with the fewest.
-func (s *Store) knownWritesOf(t *tx, n Node) (vector, error) {
-	heads := map[replicaID]head{}
-	for a := range s.heads {
-		h, err := t.head(a)
-		if err != nil {
-			return nil, err
-		}
-		if a.node() == n && h.cells > 0 {
-			heads[a] = h
-		}
-	}
-	all := slices.SortedFunc(maps.Keys(heads), func(a, b replicaID) int {
-		return cmp.Or(cmp.Compare(heads[b].cells, heads[a].cells), compareReplicas(a, b))
-	})
-	known := vector{}
-	for _, a := range all[:min(len(all), maxReplicas)] {
-		if h := heads[a]; h.seq > 0 {
-			known[a] = h.seq
-		}
-	}
-	return known, nil
-}
-
 // Evicted returns the eviction of a gateway, and whether there is one.
-func (s *Store) Evicted(n Node) (v Eviction, ok bool, err error) {
-	err = s.viewMembership(func(_ *badger.Txn, all *evictionEffects) error {
+func (s *Store) Evicted(n GatewayID) (v Eviction, ok bool, err error) {
+	err = s.viewMembership(func(_ snapshot, all *evictionEffects) error {
 		v, ok = all.evicted[n]
 		return nil
 	})
@@ -240,7 +188,7 @@ func (s *Store) Evicted(n Node) (v Eviction, ok bool, err error) {
 // Evictions returns all evictions, the newest first.
 func (s *Store) Evictions() ([]Eviction, error) {
 	var all []Eviction
-	err := s.viewMembership(func(_ *badger.Txn, v *evictionEffects) error {
+	err := s.viewMembership(func(_ snapshot, v *evictionEffects) error {
 		all = slices.SortedFunc(maps.Values(v.evicted), func(a, b Eviction) int {
 			return cmp.Or(b.At.Compare(a.At), bytes.Compare(a.Node[:], b.Node[:]))
 		})
@@ -252,8 +200,8 @@ func (s *Store) Evictions() ([]Eviction, error) {
 // Suspended returns gateways that are not members until another member admits them, sorted by node: an eviction does not
 // list them as trusted, and their admission does not know that eviction.
 func (s *Store) Suspended() (all []Admission, err error) {
-	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
-		return v.each(snapshot{txn}, func(a Admission, valid bool) {
+	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+		return v.each(txn, func(a Admission, valid bool) {
 			if !valid {
 				all = append(all, a)
 			}
@@ -264,17 +212,17 @@ func (s *Store) Suspended() (all []Admission, err error) {
 
 // ExclusionCause returns the eviction or removal because of which n is no member: by evicted or removed subject. subject is n, or
 // the gateway whose eviction suspended n. ok is false if n is a member, or if no single eviction or removal is the cause.
-func (s *Store) ExclusionCause(n Node) (subject, by Node, ok bool, err error) {
-	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
+func (s *Store) ExclusionCause(n GatewayID) (subject, by GatewayID, ok bool, err error) {
+	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
 		if x, evicted := v.evicted[n]; evicted {
 			subject, by, ok = n, x.By, true
 			return nil
 		}
 		if at, removed := v.removed[n]; removed {
-			subject, by, ok = n, at.replica.node(), true
+			subject, by, ok = n, at.Replica.Node(), true
 			return nil
 		}
-		a, valid, err := v.admissionOf(snapshot{txn}, n)
+		a, valid, err := v.admissionOf(txn, n)
 		if err != nil || valid {
 			return err
 		}
@@ -304,47 +252,38 @@ const maxWrittenEntities = 1000
 
 // WritesBy returns the current cells that a gateway wrote since a time, and all suspect ones, newest first and at
 // most 1000 entities. It leaves out the audit log and what the gateway wrote about itself.
-func (s *Store) WritesBy(n Node, since time.Time) ([]WrittenEntity, error) {
+func (s *Store) WritesBy(n GatewayID, since time.Time) ([]WrittenEntity, error) {
 	found := map[ref]*WrittenEntity{}
-	err := s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
-		it := txn.NewIterator(keysOnly(append([]byte{atDot}, n[:]...)))
-		defer it.Close()
+	err := s.viewMembership(func(txn snapshot, v *evictionEffects) (err error) {
 		var last ref
 		var e *entity // entity of last; a transaction's cells of one entity are adjacent
-		for it.Rewind(); it.Valid(); it.Next() {
-			_, _, r, field, ok := cutDot(it.Item().Key())
-			if !ok || !isReviewed(r, n) || field == fieldUsedTOTP {
-				continue
+		crdt.EachDot(txn, n[:], nil, func(r ref, field string) bool {
+			if string(r.ID()) == string(n[:]) && kindOf(r).automatic || hasFlag(r, field, unreviewed) {
+				return true
 			}
-			if e == nil || r != last {
-				var err error
-				if e, err = readEntity(snapshot{txn}, r); err != nil {
-					return err
+			if r != last {
+				if e, err = crdt.ReadEntity(txn, r); err != nil {
+					return false
 				}
 				last = r
 			}
-			c := e.get(field)
-			if c == nil {
-				continue
-			}
-			beyond, err := v.ignored(snapshot{txn}, c)
-			if err != nil {
-				return err
-			}
-			if !beyond && c.stamp.wallTime().Before(since) {
-				continue
+			c := e.Get(field)
+			var beyond bool
+			if beyond, err = v.ignored(txn, c); err != nil || c == nil || !beyond && c.Stamp.WallTime().Before(since) {
+				return err == nil
 			}
 			w := found[r]
 			if w == nil {
-				w = &WrittenEntity{Ref: r.public(), Name: nameOf(r, e)}
+				w = &WrittenEntity{Ref: publicRef(r), Name: titleOf(r, e)}
 				found[r] = w
 			}
-			w.Fields, w.Suspect = append(w.Fields, publicField(field)), w.Suspect || beyond
-			if at := c.stamp.wallTime(); at.After(w.At) {
+			w.Fields, w.Suspect = append(w.Fields, labelOf(r, field)), w.Suspect || beyond
+			if at := c.Stamp.WallTime(); at.After(w.At) {
 				w.At = at
 			}
-		}
-		return nil
+			return true
+		})
+		return err
 	})
 	all := make([]WrittenEntity, 0, len(found))
 	for _, w := range found {
@@ -355,22 +294,4 @@ func (s *Store) WritesBy(n Node, since time.Time) ([]WrittenEntity, error) {
 		return cmp.Or(b.At.Compare(a.At), strings.Compare(a.Ref.Kind, b.Ref.Kind), strings.Compare(a.Ref.ID, b.Ref.ID))
 	})
 	return all[:min(len(all), maxWrittenEntities)], err
-}
-
-// isReviewed reports whether an administrator should review a gateway's writes of an entity.
-func isReviewed(r ref, by Node) bool {
-	switch r.kind() {
-	case kindAudit, kindAuditCut, kindAck, kindKeyStatus, kindConflict, string(GrantLogin):
-		return false
-	case kindGateway, kindAdmission:
-		return string(r.id()) != string(by[:])
-	}
-	return true
-}
-
-func nameOf(r ref, e *entity) string {
-	if a, ok := decodeAdmission(r.id(), e); ok && r.kind() == kindAdmission {
-		return a.Name
-	}
-	return string(e.value(fieldName))
 }

@@ -7,19 +7,19 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // evictionEffects are the evictions that count, and their consequences.
 type evictionEffects struct {
 	// If several gateways evicted the same one, only writes that none of them knew are unseen.
-	evicted map[Node]Eviction
+	evicted map[GatewayID]Eviction
 	// Every eviction that counts, also several of one gateway.
 	counted []Eviction
 	// Hashes of all evictions, even ignored ones, sorted. Only a gateway that received an eviction can know its hash.
 	hashes []uint64
 	// The stamps of the removals of gateways that were not evicted.
-	removed map[Node]stamp
+	removed map[GatewayID]crdt.Stamp
 }
 
 // cachedEffects caches the effects for one version of the admissions.
@@ -29,15 +29,15 @@ type cachedEffects struct {
 }
 
 // viewMembership reads one committed state together with its eviction effects.
-func (s *Store) viewMembership(fn func(txn *badger.Txn, v *evictionEffects) error) error {
-	return s.view(func(txn *badger.Txn) error {
-		version, err := readNumber(snapshot{txn}, metaAdmissionsVersion)
+func (s *Store) viewMembership(fn func(txn snapshot, v *evictionEffects) error) error {
+	return s.View(func(txn snapshot) error {
+		version, err := crdt.ReadNumber(txn, metaAdmissionsVersion)
 		if err != nil {
 			return err
 		}
 		j := s.effects.Load()
 		if j == nil || j.version != version {
-			v, err := readEvictionEffects(snapshot{txn})
+			v, err := readEvictionEffects(txn)
 			if err != nil {
 				return err
 			}
@@ -50,42 +50,39 @@ func (s *Store) viewMembership(fn func(txn *badger.Txn, v *evictionEffects) erro
 
 // raiseAdmissionsVersion invalidates the cached effects when an admission changes. The version is part of the same
 // transaction, so no reader combines a new state with old effects.
-func (t *tx) raiseAdmissionsVersion(r ref) error {
-	if r.kind() != kindAdmission {
-		return nil
-	}
-	n, err := readNumber(t, metaAdmissionsVersion)
-	t.setNumber(metaAdmissionsVersion, n+1)
+func (t *tx) raiseAdmissionsVersion() error {
+	n, err := crdt.ReadNumber(t, metaAdmissionsVersion)
+	t.SetNumber(metaAdmissionsVersion, n+1)
 	return err
 }
 
 // readEvictionEffects decides which evictions count. It goes through them by stamp and skips those that are ignored
 // because of earlier ones. So an evicted gateway cannot evict in return, nor can gateways that it let in.
 func readEvictionEffects(s source) (evictionEffects, error) {
-	v := evictionEffects{evicted: map[Node]Eviction{}}
+	v := evictionEffects{evicted: map[GatewayID]Eviction{}}
 	type written struct {
 		Eviction
 		c *cell
 	}
 	var all []written
 	var hashes []uint64
-	removals := map[Node][]cell{}
-	err := eachIn(s, kindAdmission, func(id []byte, e *entity) error {
-		if len(id) != len(Node{}) || !e.evicted() && !e.removed() {
+	removals := map[GatewayID][]cell{}
+	err := crdt.EachIn(s, kindAdmission, func(id []byte, e *entity) error {
+		if len(id) != len(GatewayID{}) || !hasEviction(e) && !hasRemoval(e) {
 			return nil
 		}
-		for i := range e.cells {
-			if e.cells[i].isRemoval() {
-				removals[Node(id)] = append(removals[Node(id)], e.cells[i])
+		for i := range e.Cells {
+			if isRemoval(&e.Cells[i]) {
+				removals[GatewayID(id)] = append(removals[GatewayID(id)], e.Cells[i])
 			}
-			x, ok := decodeEviction(Node(id), &e.cells[i])
+			x, ok := decodeEviction(GatewayID(id), &e.Cells[i])
 			if !ok {
 				continue
 			}
 			if a, ok := decodeAdmission(id, e); ok {
 				x.Name = a.Name
 			}
-			all = append(all, written{x, &e.cells[i]})
+			all = append(all, written{x, &e.Cells[i]})
 			hashes = append(hashes, x.hash)
 		}
 		return nil
@@ -93,7 +90,7 @@ func readEvictionEffects(s source) (evictionEffects, error) {
 	if err != nil {
 		return v, err
 	}
-	slices.SortFunc(all, func(a, b written) int { return a.at.compare(b.at) })
+	slices.SortFunc(all, func(a, b written) int { return a.at.Compare(b.at) })
 	for _, x := range all {
 		ignored, err := v.ignored(s, x.c)
 		if err != nil {
@@ -121,7 +118,7 @@ func (v Eviction) with(o *Eviction) Eviction {
 	known := maps.Clone(o.knownWrites)
 	for a, seq := range v.knownWrites {
 		if known == nil {
-			known = vector{}
+			known = crdt.Vector{}
 		}
 		known[a] = max(known[a], seq)
 	}
@@ -151,7 +148,7 @@ func (v *evictionEffects) unseenAtEviction(c *cell) bool {
 	if c == nil {
 		return false
 	}
-	x, evicted := v.evicted[c.stamp.replica.node()]
+	x, evicted := v.evicted[c.Stamp.Replica.Node()]
 	return evicted && x.unseenAtEviction(c)
 }
 
@@ -161,7 +158,7 @@ func (v *evictionEffects) ignored(s source, c *cell) (bool, error) {
 	if c == nil || len(v.evicted) == 0 {
 		return false, nil
 	}
-	by := c.stamp.replica.node()
+	by := c.Stamp.Replica.Node()
 	if _, evicted := v.evicted[by]; evicted {
 		return v.unseenAtEviction(c), nil
 	}
@@ -170,18 +167,18 @@ func (v *evictionEffects) ignored(s source, c *cell) (bool, error) {
 }
 
 // departed reports whether a gateway was a member and has left, or was removed or evicted.
-func (v *evictionEffects) departed(s source, n Node) (bool, error) {
+func (v *evictionEffects) departed(s source, n GatewayID) (bool, error) {
 	_, removed := v.removed[n]
 	if _, evicted := v.evicted[n]; evicted || removed {
 		return true, nil
 	}
-	e, err := s.entity(admissionRef(n))
-	return err == nil && e.get(fieldLeft) != nil, err
+	e, err := s.Entity(admissionRef(n))
+	return err == nil && e.Get(fieldLeft) != nil, err
 }
 
 // memberAdmission returns the admission of a gateway and whether it is valid. It returns the zero Admission if the
 // gateway has departed, or was never admitted.
-func (v *evictionEffects) memberAdmission(s source, n Node) (Admission, bool, error) {
+func (v *evictionEffects) memberAdmission(s source, n GatewayID) (Admission, bool, error) {
 	if gone, err := v.departed(s, n); err != nil || gone {
 		return Admission{}, false, err
 	}
@@ -194,11 +191,11 @@ func (v *evictionEffects) memberAdmission(s source, n Node) (Admission, bool, er
 // Each eviction must either list the gateway as trusted, or have been known to the writer of the admission. If no eviction
 // lists the gateway, that writer must be the gateway itself, a valid member, or a gateway that was evicted by one that
 // already had this admission. Gateways that only admitted each other are not members.
-func (v *evictionEffects) admissionOf(s source, n Node) (Admission, bool, error) {
+func (v *evictionEffects) admissionOf(s source, n GatewayID) (Admission, bool, error) {
 	var first Admission
-	for seen := map[Node]bool{}; !seen[n]; {
+	for seen := map[GatewayID]bool{}; !seen[n]; {
 		seen[n] = true
-		e, err := s.entity(admissionRef(n))
+		e, err := s.Entity(admissionRef(n))
 		if err != nil {
 			return Admission{}, false, err
 		}
@@ -214,8 +211,8 @@ func (v *evictionEffects) admissionOf(s source, n Node) (Admission, bool, error)
 		if !ok { // the sponsor has no admission
 			break
 		}
-		c := e.get(fieldAdmission)
-		by := c.stamp.replica.node()
+		c := e.Get(fieldAdmission)
+		by := c.Stamp.Replica.Node()
 		if listed, passes := v.screen(n, a.knownEvictions); listed || !passes || by == n {
 			return first, passes, nil
 		}
@@ -229,7 +226,7 @@ func (v *evictionEffects) admissionOf(s source, n Node) (Admission, bool, error)
 
 // screen reports whether any eviction lists a gateway as trusted, and whether each one either does or is among the known
 // ones.
-func (v *evictionEffects) screen(n Node, known []uint64) (listed, passes bool) {
+func (v *evictionEffects) screen(n GatewayID, known []uint64) (listed, passes bool) {
 	for _, x := range v.counted {
 		if x.suspends(n, known) {
 			return false, false
@@ -241,7 +238,7 @@ func (v *evictionEffects) screen(n Node, known []uint64) (listed, passes bool) {
 
 // suspends reports whether the eviction suspends gateway n, whose admission names the known evictions. An eviction that cannot be
 // read suspends nobody.
-func (v *Eviction) suspends(n Node, known []uint64) bool {
+func (v *Eviction) suspends(n GatewayID, known []uint64) bool {
 	return v.trusted != nil && !v.trusted[n] && !slices.Contains(known, v.hash)
 }
 
@@ -250,8 +247,8 @@ func (v *Eviction) suspends(n Node, known []uint64) bool {
 // was named, the stamps of the evicted gateway itself prove nothing. known has the evictions that the writer knew.
 func (v *evictionEffects) inStolenPeriod(c *cell, known []uint64) bool {
 	return slices.ContainsFunc(v.counted, func(x Eviction) bool {
-		late := !c.stamp.wallTime().Before(cmp.Or(x.Since, x.At))
-		return !slices.Contains(known, x.hash) && (late || !x.Since.IsZero() && c.stamp.replica.node() == x.Node)
+		late := !c.Stamp.WallTime().Before(cmp.Or(x.Since, x.At))
+		return !slices.Contains(known, x.hash) && (late || !x.Since.IsZero() && c.Stamp.Replica.Node() == x.Node)
 	})
 }
 
@@ -270,13 +267,28 @@ func (v *evictionEffects) each(s source, fn func(a Admission, valid bool)) error
 }
 
 // admissionNodes returns the nodes of all admissions, valid or not, sorted.
-func admissionNodes(s source) (all []Node) {
+func admissionNodes(s source) (all []GatewayID) {
 	found := map[ref]struct{}{}
-	s.listRefs(kindAdmission, found)
+	s.ListRefs(kindAdmission, found)
 	for _, r := range slices.Sorted(maps.Keys(found)) {
-		if len(r.id()) == len(Node{}) {
-			all = append(all, Node(r.id()))
+		if len(r.ID()) == len(GatewayID{}) {
+			all = append(all, GatewayID(r.ID()))
 		}
 	}
 	return all
+}
+
+// admittedNodes implements [crdt.Schema.Members].
+func admittedNodes(s source) (departed map[GatewayID]bool, err error) {
+	v, err := readEvictionEffects(s)
+	if err != nil {
+		return nil, err
+	}
+	departed = map[GatewayID]bool{}
+	return departed, crdt.EachIn(s, kindAdmission, func(id []byte, e *entity) (err error) {
+		if _, ok := decodeAdmission(id, e); ok {
+			departed[GatewayID(id)], err = v.departed(s, GatewayID(id))
+		}
+		return err
+	})
 }

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // admittedAt checks who is a member according to some replicas.
@@ -83,8 +83,8 @@ func TestKeysOfTheEvicted(t *testing.T) {
 	if made, err := a.ReplaceUnsafeKeys(ctx); err != nil || len(made) != 0 {
 		t.Errorf("made %v, %v", made, err)
 	}
-	members := []Node{memberNode(0), memberNode(3)}
-	next := NextRotationStep(ring(t, a), GossipKey, memberNode(0), members, func(Node) bool { return false })
+	members := []GatewayID{memberNode(0), memberNode(3)}
+	next := NextRotationStep(ring(t, a), GossipKey, memberNode(0), members, func(GatewayID) bool { return false })
 	if next.Use != gossip[0].ID {
 		t.Errorf("uses %v", next.Use)
 	}
@@ -133,7 +133,7 @@ func TestGenerations(t *testing.T) {
 	_, err := a.RotateKey(ctx, JoinKey, false)
 	check(t, err)
 	converge(t, c.all...)
-	for i, g := range []uint64{maxCount - 1, maxGeneration + 1, maxGeneration, 2 * maxGenerationStep} {
+	for i, g := range []uint64{crdt.MaxCount - 1, maxGeneration + 1, maxGeneration, 2 * maxGenerationStep} {
 		k := SharedKey{Kind: JoinKey, Secret: [32]byte{byte(i)}, Generation: g, By: memberNode(2)}
 		k.ID = KeyIDOf(k.Kind, k.Secret)
 		check(t, e.update(ctx, func(t *tx) error { return t.addKey(&k) }))
@@ -192,13 +192,13 @@ func TestRevenge(t *testing.T) {
 		check(t, e.Evict(ctx, memberNode(n)))
 	}
 	// A field that belongs to one gateway is accepted only from that one.
-	for _, by := range []Node{memberNode(0), memberNode(1)} {
+	for _, by := range []GatewayID{memberNode(0), memberNode(1)} {
 		check(t, e.update(ctx, func(t *tx) error {
-			return t.put(admissionRef(memberNode(2)), fieldEvicted+by.String(), nil)
+			return t.Put(admissionRef(memberNode(2)), fieldEvicted+by.String(), nil)
 		}))
 	}
 	check(t, e.update(ctx, func(t *tx) error {
-		return t.write(admissionRef(memberNode(2)), cell{field: fieldEvicted + memberNode(2).String(), rank: 2})
+		return t.Write(admissionRef(memberNode(2)), cell{Field: fieldEvicted + memberNode(2).String(), Rank: 2})
 	}))
 	pull(t, storeState{b}, storeState{e})
 	converge(t, a, b, c.all[3])
@@ -311,16 +311,16 @@ func TestLifeOfAnAdmission(t *testing.T) {
 	c.clock.move(time.Second)
 	check(t, e.update(ctx, func(t *tx) error {
 		for _, n := range []int{0, 1} {
-			if err := t.write(admissionRef(memberNode(n)), cell{field: fieldLeft, rank: 1}); err != nil {
+			if err := t.Write(admissionRef(memberNode(n)), cell{Field: fieldLeft, Rank: 1}); err != nil {
 				return err
 			}
 		}
 		for _, n := range []int{2, 3} {
-			if err := t.write(admissionRef(memberNode(n)), cell{generation: 2}); err != nil {
+			if err := t.Write(admissionRef(memberNode(n)), cell{Generation: 2}); err != nil {
 				return err
 			}
 		}
-		return t.put(admissionRef(memberNode(3)), fieldAdmission, nil)
+		return t.Put(admissionRef(memberNode(3)), fieldAdmission, nil)
 	}))
 	pull(t, storeState{b}, storeState{e})
 	three := []*Store{a, b, c.all[3]}
@@ -361,7 +361,7 @@ func TestAdmittedByItself(t *testing.T) {
 	check(t, x.Admit(ctx, memberAdmission(7)))
 	check(t, x.Admit(ctx, memberAdmission(8)))
 	check(t, e.Admit(ctx, memberAdmission(9)))
-	check(t, x.update(ctx, func(t *tx) error { return t.put(admissionRef(memberNode(2)), fieldAdmission, nil) }))
+	check(t, x.update(ctx, func(t *tx) error { return t.Put(admissionRef(memberNode(2)), fieldAdmission, nil) }))
 	converge(t, b, e, x)
 	converge(t, a, b, c.all[3])
 	y := join(5, a)
@@ -431,8 +431,8 @@ func TestEffectsOfTheStateRead(t *testing.T) {
 	check(t, err)
 	read, told := make(chan struct{}), make(chan struct{})
 	evicting := false
-	s.pipeline.send = func(o overlay, done chan<- error) error {
-		err := s.flush(o)
+	hooks(s).InterceptCommits(func(o crdt.Overlay, done chan<- error) error {
+		err := hooks(s).Overwrite(o)
 		if evicting {
 			close(read)
 			<-told
@@ -440,7 +440,7 @@ func TestEffectsOfTheStateRead(t *testing.T) {
 		}
 		done <- err
 		return nil
-	}
+	})
 	ran := make(chan error, 1)
 	go func() { ran <- s.Run(context.Background()) }()
 	for i := range 2 {
@@ -481,15 +481,16 @@ func TestOnlyValidEvictionsFreeTombstones(t *testing.T) {
 	converge(t, a, b)
 	c.remove(b, 0)
 	check(t, b.AcknowledgeTombstones(t.Context(), DefaultMaxAbsence)) // a has not acknowledged it
-	check(t, b.view(func(txn *badger.Txn) error {
-		all, err := b.members(newTx(snapshot{txn}, nil, *b.replica.Load()))
-		if o, absent := all[memberNode(1)].exclusionOf(memberNode(0)); absent {
-			t.Errorf("called absent: %v", o)
+	check(t, b.View(func(txn snapshot) error {
+		absent, err1 := hooks(b).Excludes(txn, memberNode(1), memberNode(0))
+		if absent {
+			t.Error("called absent")
 		}
-		if _, absent := all[memberNode(1)].exclusionOf(memberNode(2)); !absent {
+		absent, err2 := hooks(b).Excludes(txn, memberNode(1), memberNode(2))
+		if !absent {
 			t.Error("the evicted one is waited for")
 		}
-		return err
+		return errors.Join(err1, err2)
 	}))
 }
 

@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
+
+	"gatemesh/cluster/crdt"
 )
 
 // keyed creates the first keys of a crew.
@@ -51,7 +53,7 @@ func TestRotateKeys(t *testing.T) {
 		if len(keys) != 3 || keys[2].Generation != 0 || !keys[0].newer(&keys[1]) || keys[0].Generation != keys[1].Generation {
 			t.Fatalf("keys after two rotations at once: %v", keys)
 		}
-		if got := keys[slices.IndexFunc(keys, func(k SharedKey) bool { return k.ID == b.ID })]; !slices.Equal(got.Skipped, []Node{memberNode(2)}) {
+		if got := keys[slices.IndexFunc(keys, func(k SharedKey) bool { return k.ID == b.ID })]; !slices.Equal(got.Skipped, []GatewayID{memberNode(2)}) {
 			t.Errorf("left behind: %v", got.Skipped)
 		}
 		if h := r.Status[memberNode(0)][GossipKey]; h.Uses != a.ID || len(h.Accepts) != 2 || !r.Rotated() {
@@ -161,20 +163,20 @@ func put(t *testing.T, s *Store, name string, i int) {
 func FuzzKeyring(f *testing.F) {
 	k, _ := encoder.Marshal(wireKey{Kind: "gossip", Secret: make([]byte, 32), Generation: 1, By: make([]byte, 16)})
 	h, _ := encoder.Marshal([]wireKeyStatus{{"gossip", [][]byte{make([]byte, 16)}, make([]byte, 16)}})
-	v, _ := encoder.Marshal(wireEviction{At: 1, KnownWrites: vector{replicaID{1}: 2}.wire(0), Trusted: [][]byte{make([]byte, 16)}})
+	v, _ := encoder.Marshal(wireEviction{At: 1, KnownWrites: crdt.Vector{crdt.ReplicaID{1}: 2}.Wire(0), Trusted: [][]byte{make([]byte, 16)}})
 	f.Add(k)
 	f.Add(h)
 	f.Add(v)
 	f.Fuzz(func(t *testing.T, b []byte) {
-		by := replicaID{1}
-		c := cell{field: fieldEvicted + by.node().String(), value: b, stamp: stamp{replica: by}}
-		e := &entity{cells: []cell{c, {field: fieldKeyStatus, value: b}, {field: fieldSecret, value: b}}}
+		by := crdt.ReplicaID{1}
+		c := cell{Field: fieldEvicted + by.Node().String(), Value: b, Stamp: crdt.Stamp{Replica: by}}
+		e := &entity{Cells: []cell{c, {Field: fieldKeyStatus, Value: b}, {Field: fieldSecret, Value: b}}}
 		k, gone, ok := decodeSharedKey(make([]byte, 16), e)
 		if ok && (gone || k.ID != KeyIDOf(k.Kind, k.Secret)) {
 			t.Errorf("read %v", k)
 		}
 		decodeKeyStatus(e)
-		if _, ok := decodeEviction(Node{}, &c); !ok {
+		if _, ok := decodeEviction(GatewayID{}, &c); !ok {
 			t.Error("an eviction that cannot be read is none")
 		}
 	})
@@ -201,7 +203,7 @@ func TestEvictAfterManyStarts(t *testing.T) {
 		pull(t, storeState{a}, storeState{e})
 		check(t, a.update(t.Context(), func(t *tx) error {
 			for i := range uint64(3000) {
-				t.setHead(newReplicaID(memberNode(2), i), head{seq: 1, cells: cells})
+				t.SetHead(crdt.NewReplicaID(memberNode(2), i), crdt.Head{Seq: 1, Cells: cells})
 			}
 			return nil
 		}))
@@ -219,7 +221,7 @@ func TestEvictFilled(t *testing.T) {
 		for err := error(nil); !errors.Is(err, ErrTooLarge); i++ {
 			check(t, err)
 			err = e.update(t.Context(), func(t *tx) error {
-				return t.put(admissionRef(memberNode(2)), fmt.Sprint("x", i), make([]byte, size))
+				return t.Put(admissionRef(memberNode(2)), fmt.Sprint("x", i), make([]byte, size))
 			})
 		}
 	}

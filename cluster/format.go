@@ -43,7 +43,7 @@ func (s *Store) WithoutFormat(format int) (older []Admission, err error) {
 	if err != nil {
 		return nil, err
 	}
-	understood := map[Node]int{}
+	understood := map[GatewayID]int{}
 	for _, g := range gateways {
 		understood[g.Node] = g.Format
 	}

@@ -2,7 +2,11 @@
 
 package cluster
 
-import "context"
+import (
+	"context"
+
+	"gatemesh/cluster/crdt"
+)
 
 // Format is that of a future version with one more kind, to test clusters of mixed versions.
 const Format = 2
@@ -14,26 +18,26 @@ func init() { formats[kindNext] = Format }
 // PutNext writes an entity of the new kind, and a setting and a gateway field that this version does not know.
 func (s *Store) PutNext(ctx context.Context, id, value string) error {
 	return s.update(ctx, func(t *tx) error {
-		if err := t.put(refOf(kindNext, []byte(id)), fieldValue, []byte(value)); err != nil {
+		if err := t.Put(crdt.RefOf(kindNext, []byte(id)), fieldValue, []byte(value)); err != nil {
 			return err
 		}
-		if err := t.put(gatewayRef(s.node), "next", []byte(value)); err != nil {
+		if err := t.Put(gatewayRef(s.node), "next", []byte(value)); err != nil {
 			return err
 		}
-		return t.put(settingRef("next-"+id), fieldValue, []byte(value))
+		return t.Put(settingRef("next-"+id), fieldValue, []byte(value))
 	})
 }
 
 // Next returns what PutNext wrote, as text: kind and value.
 func (s *Store) Next() (all []string, err error) {
 	for _, kind := range []string{kindNext, kindGateway, kindSetting} {
-		err = s.eachEntity(kind, func(id []byte, e *entity) error {
+		err = s.Each(kind, func(id []byte, e *entity) error {
 			field := fieldValue
 			if kind == kindGateway {
 				field = "next"
 			}
-			if c := e.get(field); c != nil && (kind != kindSetting || string(id[:min(5, len(id))]) == "next-") {
-				all = append(all, kind+" "+string(c.value))
+			if c := e.Get(field); c != nil && (kind != kindSetting || string(id[:min(5, len(id))]) == "next-") {
+				all = append(all, kind+" "+string(c.Value))
 			}
 			return nil
 		})

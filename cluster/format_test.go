@@ -4,6 +4,8 @@ import (
 	"errors"
 	"slices"
 	"testing"
+
+	"gatemesh/cluster/crdt"
 )
 
 // A kind of a later format is not written before all admitted gateways understand it.
@@ -14,9 +16,9 @@ func TestFormatGate(t *testing.T) {
 	formats[kind] = 2
 	defer delete(formats, kind)
 	put := func() error {
-		return s.update(ctx, func(t *tx) error { return t.put(refOf(kind, []byte{1}), fieldValue, []byte("blue")) })
+		return s.update(ctx, func(t *tx) error { return t.Put(crdt.RefOf(kind, []byte{1}), fieldValue, []byte("blue")) })
 	}
-	admit := func(i int, name string) Node {
+	admit := func(i int, name string) GatewayID {
 		a := memberAdmission(i)
 		a.Name = name
 		check(t, s.Admit(ctx, a))

@@ -29,7 +29,7 @@ func TestTwoFullSyncsAtOnce(t *testing.T) {
 			_, err := restored.Merge(p)
 			check(t, err)
 		}
-		if !restored.fullSync.isRequested() {
+		if requested, _ := hooks(restored).WantsFullSync(); !requested {
 			t.Fatal("it wants no whole delta")
 		}
 		var last [][]byte

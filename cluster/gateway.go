@@ -12,13 +12,13 @@ import (
 	"strings"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // Gateway is a gateway's entry: what it reports about itself, and what an administrator may change of it on any
 // gateway. Each field is replicated on its own.
 type Gateway struct {
-	Node     Node
+	Node     GatewayID
 	Name     string
 	Public   string           // host:port that devices connect to; "" if unknown
 	Mesh     []netip.AddrPort // addresses at which other gateways may reach it
@@ -77,86 +77,42 @@ func (g Gateway) TCPEndpoint() string {
 // HasGatewayKey reports whether the gateway answers under its own key.
 func (g Gateway) HasGatewayKey() bool { return g.WireGuard != Key{} }
 
-// gatewayFields converts each field of a Gateway from and to the stored text.
-var gatewayFields = []struct {
-	name string
-	get  func(*Gateway) string
-	set  func(*Gateway, string)
-}{
-	{"name", func(g *Gateway) string { return g.Name }, func(g *Gateway, v string) { g.Name = v }},
-	{"public", func(g *Gateway) string { return g.Public }, func(g *Gateway, v string) { g.Public = v }},
-	{
-		"mesh", func(g *Gateway) string { return joinAddrs(g.Mesh) },
-		func(g *Gateway, v string) { g.Mesh = splitAddrs(v, netip.ParseAddrPort) },
-	},
-	{"capacity", func(g *Gateway) string { return strconv.Itoa(g.Capacity) }, func(g *Gateway, v string) { g.Capacity, _ = strconv.Atoi(v) }},
-	{"os", func(g *Gateway) string { return g.OS }, func(g *Gateway, v string) { g.OS = v }},
-	{"arch", func(g *Gateway) string { return g.Arch }, func(g *Gateway, v string) { g.Arch = v }},
-	{"hostname", func(g *Gateway) string { return g.Hostname }, func(g *Gateway, v string) { g.Hostname = v }},
-	{"version", func(g *Gateway) string { return g.Version }, func(g *Gateway, v string) { g.Version = v }},
-	{"started", func(g *Gateway) string { return formatTime(g.Started) }, func(g *Gateway, v string) { g.Started = parseTime(v) }},
-	{
-		"role", func(g *Gateway) string { return roleText(g.Standby) },
-		func(g *Gateway, v string) { g.Standby = v == roleStandby },
-	},
-	{fieldTold, func(g *Gateway) string { return g.Told }, func(g *Gateway, v string) { g.Told = v }},
-	{
-		"format", func(g *Gateway) string { return strconv.Itoa(g.Format) },
-		func(g *Gateway, v string) { g.Format, _ = strconv.Atoi(v) },
-	},
-	{
-		"wireguard", func(g *Gateway) string { return keyText(g.WireGuard) },
-		func(g *Gateway, v string) { g.WireGuard = keyOfText(v) },
-	},
-	{fieldAdmin, func(g *Gateway) string { return g.Admin }, func(g *Gateway, v string) { g.Admin = v }},
-	{fieldAdminURL, func(g *Gateway) string { return g.AdminURL }, func(g *Gateway, v string) { g.AdminURL = v }},
-	{fieldDataplane, func(g *Gateway) string { return g.Dataplane }, func(g *Gateway, v string) { g.Dataplane = v }},
-	{
-		fieldVirtual, func(g *Gateway) string { return joinAddrs(g.Virtual) },
-		func(g *Gateway, v string) { g.Virtual = splitAddrs(v, netip.ParseAddr) },
-	},
-	{fieldDNS, func(g *Gateway) string { return g.DNS }, func(g *Gateway, v string) { g.DNS = v }},
-	{
-		fieldFurther, func(g *Gateway) string { return joinAddrs(g.Further) },
-		func(g *Gateway, v string) { g.Further = splitAddrs(v, netip.ParseAddr) },
-	},
-	{
-		fieldLinks, func(g *Gateway) string { return joinAddrs(g.Links) },
-		func(g *Gateway, v string) { g.Links = splitAddrs(v, netip.ParsePrefix) },
-	},
-	{fieldSite, func(g *Gateway) string { return g.Site }, func(g *Gateway, v string) { g.Site = v }},
-	{fieldHealth, func(g *Gateway) string { return portText(g.HealthPort) }, func(g *Gateway, v string) { g.HealthPort = portOfText(v) }},
-	{fieldProbe, func(g *Gateway) string { return ProbeText(g.Probe) }, func(g *Gateway, v string) { g.Probe = ParseProbe(v) }},
-	{fieldTCP, func(g *Gateway) string { return g.TCP }, func(g *Gateway, v string) { g.TCP = v }},
-	{fieldEphemeral, func(g *Gateway) string { return flagText(g.Ephemeral) }, func(g *Gateway, v string) { g.Ephemeral = v != "" }},
-	{fieldNoNAT, func(g *Gateway) string { return joinAddrs(g.NoNAT) }, func(g *Gateway, v string) { g.NoNAT = splitAddrs(v, netip.ParsePrefix) }},
-}
+const kindGateway = "gateway" // the ID is the gateway's
 
-const (
-	fieldTold      = "told"
-	fieldAdmin     = "admin"
-	fieldAdminURL  = "admin-url"
-	fieldDataplane = "dataplane"
-	fieldVirtual   = "virtual"
-	fieldDNS       = "dns"
-	fieldFurther   = "further"
-	fieldLinks     = "links"
-	fieldSite      = "site"
-	fieldHealth    = "health"
-	fieldProbe     = "probe"
-	fieldTCP       = "tcp"
-	fieldEphemeral = "ephemeral"
-	fieldNoNAT     = "no-nat"
-
-	roleActive  = "active"
-	roleStandby = "standby"
+var gatewayTable = declareTable(
+	kind{
+		name: kindGateway, Kind: crdt.Kind{IDSize: len(GatewayID{})}, automatic: true, fields: []field{{name: fieldReserved, flags: public}},
+		audit: func(rec *AuditRecord, _ []byte, _, _ *entity) { rec.Level = AuditAll },
+	},
+	columnOf(fieldName, public|conflicts, asText, func(g *Gateway) *string { return &g.Name }),
+	columnOf("public", public|conflicts, asText, func(g *Gateway) *string { return &g.Public }),
+	columnOf("mesh", public, asList(netip.ParseAddrPort), func(g *Gateway) *[]netip.AddrPort { return &g.Mesh }),
+	columnOf("capacity", public|conflicts, asInt, func(g *Gateway) *int { return &g.Capacity }),
+	columnOf("os", public, asText, func(g *Gateway) *string { return &g.OS }),
+	columnOf("arch", public, asText, func(g *Gateway) *string { return &g.Arch }),
+	columnOf("hostname", public, asText, func(g *Gateway) *string { return &g.Hostname }),
+	columnOf("version", public, asText, func(g *Gateway) *string { return &g.Version }),
+	columnOf("started", public, asTime, func(g *Gateway) *time.Time { return &g.Started }),
+	columnOf("role", public, codec[bool]{roleText, func(s string) bool { return s == roleStandby }}, func(g *Gateway) *bool { return &g.Standby }),
+	columnOf("told", unaudited, asText, func(g *Gateway) *string { return &g.Told }),
+	columnOf("format", public, asInt, func(g *Gateway) *int { return &g.Format }),
+	columnOf("wireguard", public, codec[Key]{keyText, keyOfText}, func(g *Gateway) *Key { return &g.WireGuard }),
+	columnOf("admin", public, asText, func(g *Gateway) *string { return &g.Admin }),
+	columnOf("admin-url", public, asText, func(g *Gateway) *string { return &g.AdminURL }),
+	columnOf("dataplane", public, asText, func(g *Gateway) *string { return &g.Dataplane }),
+	columnOf("virtual", public, asList(netip.ParseAddr), func(g *Gateway) *[]netip.Addr { return &g.Virtual }),
+	columnOf("dns", public, asText, func(g *Gateway) *string { return &g.DNS }),
+	columnOf("further", public, asList(netip.ParseAddr), func(g *Gateway) *[]netip.Addr { return &g.Further }),
+	columnOf("links", public, asList(netip.ParsePrefix), func(g *Gateway) *[]netip.Prefix { return &g.Links }),
+	columnOf("site", public|conflicts, asText, func(g *Gateway) *string { return &g.Site }),
+	columnOf("health", public, codec[uint16]{portText, portOfText}, func(g *Gateway) *uint16 { return &g.HealthPort }),
+	columnOf("probe", public|conflicts, codec[netip.AddrPort]{ProbeText, ParseProbe}, func(g *Gateway) *netip.AddrPort { return &g.Probe }),
+	columnOf("tcp", public, asText, func(g *Gateway) *string { return &g.TCP }),
+	columnOf("ephemeral", public, asFlag, func(g *Gateway) *bool { return &g.Ephemeral }),
+	columnOf("no-nat", public|conflicts, asList(netip.ParsePrefix), func(g *Gateway) *[]netip.Prefix { return &g.NoNAT }),
 )
 
-// optionalGatewayFields are not written while they are empty.
-var optionalGatewayFields = []string{
-	fieldAdmin, fieldDataplane, fieldVirtual, fieldSite, fieldFurther, fieldLinks, fieldDNS, fieldHealth, fieldProbe, fieldTCP,
-	fieldEphemeral, fieldAdminURL, fieldNoNAT,
-}
+const roleActive, roleStandby = "active", "standby"
 
 // ProbeText returns ADDRESS, or ADDRESS:PORT for TCP, as people write what is probed; "" for zero.
 func ProbeText(to netip.AddrPort) string {
@@ -258,55 +214,41 @@ func parseTime(s string) time.Time {
 	return time.UnixMilli(ms).UTC()
 }
 
-func gatewayRef(n Node) ref { return refOf(kindGateway, n[:]) }
+func gatewayRef(n GatewayID) ref { return crdt.RefOf(kindGateway, n[:]) }
 
-// PutGateway writes the fields that differ from the stored ones, in one transaction. If there are none, it writes
-// nothing.
-func (s *Store) PutGateway(ctx context.Context, g Gateway) error {
-	return s.EditGateway(ctx, g.Node, func(stored *Gateway) { *stored = g })
-}
 
 // EditGateway lets edit change the stored entry, in one transaction. edit may be called several times and must not do
 // anything else.
-func (s *Store) EditGateway(ctx context.Context, n Node, edit func(*Gateway)) error {
+func (s *Store) EditGateway(ctx context.Context, n GatewayID, edit func(*Gateway)) error {
 	if n.IsZero() {
 		return fmt.Errorf("gateway without a node: %w", ErrNotFound)
 	}
 	return s.update(ctx, func(t *tx) error { return t.editGateway(n, edit) })
 }
 
-func (t *tx) editGateway(n Node, edit func(*Gateway)) error {
-	r := gatewayRef(n)
-	e, err := t.entity(r)
+func (t *tx) editGateway(n GatewayID, edit func(*Gateway)) error {
+	e, err := t.Entity(gatewayRef(n))
 	if err != nil {
 		return err
 	}
 	g := gatewayOf(n, e)
 	edit(&g)
-	for _, f := range gatewayFields {
-		v := f.get(&g)
-		if err := checkLength("gateway's "+f.name, len(v), 4<<10); err != nil {
-			return err
-		}
-		optional := slices.Contains(optionalGatewayFields, f.name)
-		if c := e.get(f.name); c != nil && string(c.value) == v || c == nil && v == "" && optional {
-			continue
-		}
-		if err := t.put(r, f.name, []byte(v)); err != nil {
+	for _, c := range gatewayTable.columns {
+		if err := checkLength("gateway's "+c.name, len(c.get(&g)), 4<<10); err != nil {
 			return err
 		}
 	}
-	return nil
+	return gatewayTable.put(t, n[:], g)
 }
 
 // Gateway returns a gateway, or an error that wraps ErrNotFound.
-func (s *Store) Gateway(n Node) (g Gateway, err error) {
-	err = s.view(func(txn *badger.Txn) error {
-		e, err := readEntity(snapshot{txn}, gatewayRef(n))
+func (s *Store) Gateway(n GatewayID) (g Gateway, err error) {
+	err = s.View(func(txn snapshot) error {
+		e, err := crdt.ReadEntity(txn, gatewayRef(n))
 		if err != nil {
 			return err
 		}
-		if len(e.cells) == 0 {
+		if len(e.Cells) == 0 {
 			return fmt.Errorf("gateway %s: %w", n, ErrNotFound)
 		}
 		g = gatewayOf(n, e)
@@ -318,14 +260,14 @@ func (s *Store) Gateway(n Node) (g Gateway, err error) {
 // Gateways returns all gateways that were neither evicted nor removed, by name, then node.
 func (s *Store) Gateways() ([]Gateway, error) {
 	var gs []Gateway
-	err := s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
-		return eachOf(txn, kindGateway, func(id []byte, e *entity) error {
-			if len(id) != len(Node{}) {
+	err := s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+		return crdt.EachOf(txn, kindGateway, func(id []byte, e *entity) error {
+			if len(id) != len(GatewayID{}) {
 				return nil
 			}
-			_, removed := v.removed[Node(id)]
-			if _, evicted := v.evicted[Node(id)]; !evicted && !removed {
-				gs = append(gs, gatewayOf(Node(id), e))
+			_, removed := v.removed[GatewayID(id)]
+			if _, evicted := v.evicted[GatewayID(id)]; !evicted && !removed {
+				gs = append(gs, gatewayOf(GatewayID(id), e))
 			}
 			return nil
 		})
@@ -339,15 +281,15 @@ func (s *Store) Gateways() ([]Gateway, error) {
 // AdmittedGateways returns all gateways that were ever admitted and not evicted, by node. One that died before it wrote
 // its entry has the name of its admission.
 func (s *Store) AdmittedGateways() (all []Gateway, err error) {
-	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
-		return eachOf(txn, kindAdmission, func(id []byte, e *entity) error {
+	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+		return crdt.EachOf(txn, kindAdmission, func(id []byte, e *entity) error {
 			a, ok := decodeAdmission(id, e)
 			if !ok {
 				return nil
 			}
-			entry, err := readEntity(snapshot{txn}, gatewayRef(Node(id)))
-			if _, evicted := v.evicted[Node(id)]; err == nil && !evicted {
-				g := gatewayOf(Node(id), entry)
+			entry, err := crdt.ReadEntity(txn, gatewayRef(GatewayID(id)))
+			if _, evicted := v.evicted[GatewayID(id)]; err == nil && !evicted {
+				g := gatewayOf(GatewayID(id), entry)
 				g.Name = cmp.Or(g.Name, a.Name)
 				all = append(all, g)
 			}
@@ -358,7 +300,7 @@ func (s *Store) AdmittedGateways() (all []Gateway, err error) {
 }
 
 // GatewayNames returns the names of all gateways, including removed and evicted ones.
-func (s *Store) GatewayNames() (map[Node]string, error) {
+func (s *Store) GatewayNames() (map[GatewayID]string, error) {
 	gateways, err := s.AdmittedGateways()
 	if err != nil {
 		return nil, err
@@ -367,7 +309,7 @@ func (s *Store) GatewayNames() (map[Node]string, error) {
 	if err != nil {
 		return nil, err
 	}
-	names := make(map[Node]string, len(gateways))
+	names := make(map[GatewayID]string, len(gateways))
 	for _, v := range gone {
 		names[v.Node] = v.Name
 	}
@@ -377,13 +319,9 @@ func (s *Store) GatewayNames() (map[Node]string, error) {
 	return names, nil
 }
 
-func gatewayOf(n Node, e *entity) Gateway {
-	g := Gateway{Node: n}
-	for _, f := range gatewayFields {
-		if c := e.get(f.name); c != nil {
-			f.set(&g, string(c.value))
-		}
-	}
+func gatewayOf(n GatewayID, e *entity) Gateway {
+	g := gatewayTable.decode(e)
+	g.Node = n
 	return g
 }
 

@@ -9,13 +9,12 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
-	"sync"
 	"testing"
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
-	"pgregory.net/rapid"
 
+	"gatemesh/cluster/crdt"
 	"gatemesh/node/nodetest/testenv"
 )
 
@@ -40,7 +39,7 @@ func newCrew(t *testing.T, n int) *crew {
 	return c
 }
 
-func memberNode(i int) Node { return NodeOf(memberAdmission(i).Key) }
+func memberNode(i int) GatewayID { return NodeOf(memberAdmission(i).Key) }
 
 func memberAdmission(i int) Admission {
 	return Admission{Key: testSigner(i).Public().(ed25519.PublicKey), At: wallStart}
@@ -59,8 +58,8 @@ func (c *crew) round(some ...*Store) {
 func (c *crew) counts() (ns []int) {
 	c.t.Helper()
 	for _, s := range c.all {
-		n := 0
-		check(c.t, s.eachTombstone(func(tombstone) bool { n++; return true }))
+		n, err := s.CountTombstones()
+		check(c.t, err)
 		ns = append(ns, n)
 	}
 	return ns
@@ -348,8 +347,8 @@ func TestSplitBeyondHorizon(t *testing.T) {
 // rollback returns a store with the contents of another one, in a new incarnation.
 func rollback(t *testing.T, s *Store, now func() time.Time) (revive func() *Store) {
 	t.Helper()
-	group := overlay{}
-	check(t, s.view(func(txn *badger.Txn) error {
+	group := crdt.Overlay{}
+	check(t, s.View(func(txn snapshot) error {
 		it := txn.NewIterator(badger.DefaultIteratorOptions)
 		defer it.Close()
 		for it.Rewind(); it.Valid(); it.Next() {
@@ -365,7 +364,7 @@ func rollback(t *testing.T, s *Store, now func() time.Time) (revive func() *Stor
 		dir := t.TempDir()
 		old, err := Open(Config{Dir: dir, Node: s.node, Now: now, Log: quiet})
 		check(t, err)
-		check(t, old.flush(group))
+		check(t, hooks(old).Overwrite(group))
 		check(t, old.Close())
 		return open(t, Config{Dir: dir, Node: s.node, Now: now})
 	}
@@ -425,73 +424,9 @@ func TestRestoredFromBackup(t *testing.T) {
 	c.round(c.all...)
 	add(t, c.all[0], "phone", testKey(1))
 	pull(t, storeState{restored}, storeState{c.all[0]})
-	if restored.fullSync.isRequested() || restored.fullSync.isRestored() {
+	if requested, marked := hooks(restored).WantsFullSync(); requested || marked {
 		t.Error("it still wants a whole delta")
 	}
-}
-
-// TestStable: the common vector is the greatest that no awaited member is below.
-func TestStable(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
-		all := members{}
-		for i := range rapid.IntRange(0, 4).Draw(t, "members") {
-			a := ack{replica: newReplicaID(testNode(i), 1), acknowledged: vector{}}
-			a.seq = rapid.Uint64Range(0, 3).Draw(t, "seq")
-			for j := range 4 {
-				if seq := rapid.Uint64Range(0, 4).Draw(t, "have"); seq > 0 {
-					a.acknowledged[newReplicaID(testNode(j), 1)] = seq
-				}
-			}
-			for j := range 4 {
-				if a.seq > 0 && rapid.IntRange(0, 3).Draw(t, "without") == 0 {
-					by := rapid.IntRange(0, 3).Draw(t, "by")
-					a.excluded = append(a.excluded, exclusion{testNode(j), newReplicaID(testNode(by), 1), rapid.Uint64Range(1, 4).Draw(t, "since")})
-				}
-			}
-			all[testNode(i)] = a
-		}
-		cut, counted := all.acknowledgedByAll(), all.awaited()
-		for j := range 4 {
-			a := newReplicaID(testNode(j), 1)
-			low := uint64(1 << 62)
-			for _, n := range counted {
-				low = min(low, all[n].acknowledged[a])
-			}
-			if len(counted) == 0 {
-				low = 0
-			}
-			if cut[a] != low {
-				t.Fatalf("%d of %v, want %d", cut[a], cut, low)
-			}
-		}
-		for n, own := range all {
-			left := false
-			for by, a := range all {
-				for _, o := range a.excluded {
-					left = left || by != n && o.node == n && own.acknowledged[o.replica] < o.seq
-				}
-			}
-			if left == slices.Contains(counted, n) {
-				t.Fatalf("member %v: left out %v, counted %v", n, left, counted)
-			}
-		}
-	})
-}
-
-func FuzzAck(f *testing.F) {
-	b, err := ack{acknowledged: vector{newReplicaID(testNode(0), 1): 7}, excluded: []exclusion{{node: testNode(1)}}}.encode()
-	check(f, err)
-	f.Add(b)
-	f.Add([]byte{})
-	f.Fuzz(func(t *testing.T, b []byte) {
-		if len(b) > MaxValue {
-			return
-		}
-		a := decodeAck(&entity{cells: []cell{{field: fieldAck, seq: 1, value: b}}})
-		if len(a.acknowledged) > maxReplicas || len(a.excluded) > MaxValue/len(Node{}) {
-			t.Fatal(len(a.acknowledged), len(a.excluded))
-		}
-	})
 }
 
 var collections = flag.Int("cluster.collections", testenv.Size(3, 20), "how many seeds TestCollectHistories runs")
@@ -510,7 +445,7 @@ func TestCollectHistories(t *testing.T) {
 func collectHistory(t *testing.T, rnd *rand.Rand) {
 	c := newCrew(t, 3+rnd.IntN(2))
 	n := len(c.all)
-	written := map[replicaID]map[uint64][]placedCell{}
+	written := map[crdt.ReplicaID]map[uint64][]crdt.PlacedCell{}
 	side := make([]int, n)
 	var revive func() *Store
 	old := 0
@@ -533,7 +468,7 @@ func collectHistory(t *testing.T, rnd *rand.Rand) {
 			for range 3 { // another member has its writes
 				pull(t, storeState{c.all[next]}, storeState{c.all[old]})
 			}
-			if c.all[next].fullSync.isRequested() {
+			if requested, _ := hooks(c.all[next]).WantsFullSync(); requested {
 				continue
 			}
 			c.all[old], revive = revive(), nil
@@ -563,62 +498,37 @@ func collectHistory(t *testing.T, rnd *rand.Rand) {
 }
 
 // joined fails unless a store has the merge of all cells, except tombstones.
-func joined(t *testing.T, s *Store, written map[replicaID]map[uint64][]placedCell) {
+func joined(t *testing.T, s *Store, written map[crdt.ReplicaID]map[uint64][]crdt.PlacedCell) {
 	t.Helper()
 	want := map[ref]*entity{}
 	for _, bySeq := range written {
 		for _, rs := range bySeq {
 			for _, r := range rs {
-				if want[r.ref] == nil {
-					want[r.ref] = &entity{}
+				if want[r.Ref] == nil {
+					want[r.Ref] = &entity{}
 				}
-				want[r.ref].merge(r.cell)
+				want[r.Ref].Merge(r.Cell)
 			}
 		}
 	}
-	check(t, s.view(func(txn *badger.Txn) error {
+	check(t, s.View(func(txn snapshot) error {
 		for r, e := range want {
-			got, err := readEntity(snapshot{txn}, r)
+			got, err := crdt.ReadEntity(txn, r)
 			if err != nil {
 				return err
 			}
-			if e.isTombstone() {
+			if e.IsTombstone() {
 				e = &entity{}
 			}
-			for _, c := range e.cells {
-				if g := got.get(c.field); g == nil || g.compare(&c) < 0 {
-					t.Errorf("%q %q is %v, want life %d rank %d %v", r, c.field, g, c.generation, c.rank, c.value)
+			for _, c := range e.Cells {
+				if g := got.Get(c.Field); g == nil || g.Compare(&c) < 0 {
+					t.Errorf("%q %q is %v, want life %d rank %d %v", r, c.Field, g, c.Generation, c.Rank, c.Value)
 				}
 			}
-			if len(e.cells) == 0 && len(got.cells) > 0 {
+			if len(e.Cells) == 0 && len(got.Cells) > 0 {
 				t.Errorf("%q came back", r)
 			}
 		}
 		return nil
 	}))
-}
-
-// A request that did not fit its group is applied while that is committed. A purge at that moment must see it.
-func TestPurgeSparesRevived(t *testing.T) {
-	c := newCrew(t, 1)
-	s := c.all[0]
-	add(t, s, "phone", testKey(0))
-	c.remove(s, 0)
-	revive := newRequest(func(t *tx) error {
-		_, err := t.addDevice("phone", testKey(0), nil, wallStart)
-		return err
-	})
-	var once sync.Once
-	s.Subscribe(func([]Ref) { // in the committer, after the acknowledgement
-		once.Do(func() {
-			s.pipeline.apply(newRequest(nil))
-			s.pipeline.deferred = revive
-		})
-	})
-	c.round(s)
-	check(t, <-revive.done)
-	c.want("revived", 0)
-	if _, err := s.Device(testKey(0)); err != nil {
-		t.Errorf("an acknowledged device is lost: %v", err)
-	}
 }

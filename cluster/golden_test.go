@@ -5,12 +5,15 @@ import (
 	"bytes"
 	"context"
 	"crypto/ed25519"
+	"encoding/binary"
 	"encoding/hex"
 	"fmt"
 	"os"
 	"strings"
 	"testing"
 	"time"
+
+	"gatemesh/cluster/crdt"
 )
 
 // Golden data: the parts of a delta in format 1, one per line in hex, and the resulting store as text. Later versions
@@ -36,7 +39,7 @@ func TestGolden(t *testing.T) {
 	check(t, err)
 	defer f.Close()
 	lines := bufio.NewScanner(f)
-	lines.Buffer(nil, 3*maxPart)
+	lines.Buffer(nil, 3*crdt.MaxPart)
 	for lines.Scan() {
 		p, err := hex.DecodeString(lines.Text())
 		check(t, err)
@@ -94,7 +97,7 @@ func goldenHistory(t *testing.T) *Store {
 	a.ConfirmTokens()
 	check(t, spend(a, id, 7))
 	check(t, a.RevokeToken(ctx, id))
-	check(t, b.update(ctx, func(tx *tx) error { return tx.put(refOf("hologram", []byte("x")), "shade", []byte("blue")) }))
+	check(t, b.update(ctx, func(tx *tx) error { return tx.Put(crdt.RefOf("hologram", []byte("x")), "shade", []byte("blue")) }))
 	converge(t, a, b, fast)
 	wall.move(time.Minute)
 	check(t, a.EnableDevice(ctx, testKey(1), true))
@@ -140,10 +143,10 @@ func goldenText(t *testing.T, s *Store) string {
 		fmt.Fprintf(&b, "conflict %s %s %v %s %s: %q by %s, not %q by %s\n",
 			c.ID, c.Reason, c.Ref, c.Name, c.Field, c.Stands.Text, c.Stands.Node, c.Other.Text, c.Other.Node)
 	}
-	check(t, s.eachEntity("hologram", func(id []byte, e *entity) error {
-		fmt.Fprintf(&b, "hologram %s %s\n", id, e.value("shade"))
+	check(t, s.Each("hologram", func(id []byte, e *entity) error {
+		fmt.Fprintf(&b, "hologram %s %s\n", id, e.Value("shade"))
 		return nil
 	}))
-	fmt.Fprintf(&b, "print %x\n", s.stateHash)
+	fmt.Fprintf(&b, "print %x\n", binary.BigEndian.Uint64(contents(t, s)[string(crdt.MetaStateHash)]))
 	return b.String()
 }

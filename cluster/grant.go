@@ -10,7 +10,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // A grant lets the holder of a secret in. It is stored under the hash of the secret, and revoked by deleting it.
@@ -26,14 +26,36 @@ const (
 	GrantEnrolKey   GrantKind = "enrol-key"
 )
 
-var grantKinds = []GrantKind{GrantLogin, GrantAPIToken, GrantInvitation, GrantEnrolKey}
+var grantTables = map[GrantKind]table[GrantState]{
+	GrantLogin:      declareGrant(kind{name: string(GrantLogin), flags: unreviewed, automatic: true}, 0),
+	GrantAPIToken:   declareGrant(kind{name: string(GrantAPIToken)}, revokes),
+	GrantInvitation: declareGrant(kind{name: string(GrantInvitation)}, revokes),
+	GrantEnrolKey:   declareGrant(kind{name: string(GrantEnrolKey)}, revokes),
+}
+
+// declareGrant declares a kind of grant, with the flags of its deletion. Grants are left out of a restore: only a member that
+// still has them knows that they were not revoked since the backup.
+func declareGrant(k kind, deletion crdt.Flags) table[GrantState] {
+	k.NotRestored = true
+	k.fields = []field{{name: existence, flags: deletion}, {name: fieldName, flags: public}, {name: fieldTerms}}
+	k.audit = func(rec *AuditRecord, id []byte, was, is *entity) {
+		rec.Action, rec.Changes = grantAction(k.ref(id), was, is)
+	}
+	return declareTable(
+		k,
+		columnOf(fieldRole, public, asText, func(g *GrantState) *string { return &g.Role }),
+		columnOf(fieldSeal, 0, asText, func(g *GrantState) *string { return &g.Seal }),
+		columnOf(fieldSecret, 0, asBytes, func(g *GrantState) *[]byte { return &g.Secret }),
+		columnOf(fieldSpentBy, 0, asText, func(g *GrantState) *string { return &g.SpentBy }),
+		columnOf("added", 0, asText, func(g *GrantState) *string { return &g.Added }),
+	)
+}
 
 // Fields of a grant, besides fieldName, fieldRole and fieldSecret.
 const (
 	fieldTerms   = "terms" // wireTerms
 	fieldSeal    = "seal"
 	fieldSpentBy = "spent-by"
-	fieldAdded   = "added"
 )
 
 // GrantID identifies a grant. It is not secret.
@@ -82,13 +104,6 @@ type GrantState struct {
 	Added   string // key of the device that was added with an invitation
 }
 
-func (g GrantState) fields() map[string][]byte {
-	return map[string][]byte{
-		fieldRole: []byte(g.Role), fieldSeal: []byte(g.Seal), fieldSecret: g.Secret,
-		fieldSpentBy: []byte(g.SpentBy), fieldAdded: []byte(g.Added),
-	}
-}
-
 // wireTerms is the value of fieldTerms in CBOR. It never changes.
 type wireTerms struct {
 	Created   int64             `cbor:"1,keyasint"` // Unix milliseconds
@@ -101,9 +116,7 @@ type wireTerms struct {
 	Enrol     EnrolTerms        `cbor:"8,keyasint,omitzero"`
 }
 
-func grantRef(kind GrantKind, id GrantID) ref { return refOf(string(kind), id[:]) }
-
-func (r ref) isGrant() bool { return slices.Contains(grantKinds, GrantKind(r.kind())) }
+func grantRef(kind GrantKind, id GrantID) ref { return crdt.RefOf(string(kind), id[:]) }
 
 // AddGrant stores a grant. It returns a *NameError, except for a login, whose name may come from a directory.
 func (s *Store) AddGrant(ctx context.Context, g Grant) error {
@@ -115,8 +128,7 @@ func (s *Store) AddGrant(ctx context.Context, g Grant) error {
 		if err != nil {
 			return err
 		}
-		fields := g.fields()
-		fields[fieldName] = []byte(brief(g.Name))
+		fields := map[string][]byte{fieldName: []byte(brief(g.Name))}
 		fields[fieldTerms], err = encoder.Marshal(wireTerms{
 			g.Created.UnixMilli(), g.Expires.UnixMilli(), g.Method, []byte(g.Person), brief(g.From), g.Details, v.hash(), g.Enrol,
 		})
@@ -124,10 +136,10 @@ func (s *Store) AddGrant(ctx context.Context, g Grant) error {
 			return fmt.Errorf("encode %s: %w", g.Kind, err)
 		}
 		r := grantRef(g.Kind, g.ID)
-		if err := t.write(r, cell{generation: 1}); err != nil {
+		if err := t.Write(r, cell{Generation: 1}); err != nil {
 			return err
 		}
-		return t.putChanged(r, fields)
+		return cmp.Or(t.PutChanged(r, fields), grantTables[g.Kind].put(t, g.ID[:], g.GrantState))
 	})
 }
 
@@ -135,18 +147,15 @@ func (s *Store) AddGrant(ctx context.Context, g Grant) error {
 // possibly twice. For a grant that is gone the error wraps ErrNotFound.
 func (s *Store) ChangeGrant(ctx context.Context, kind GrantKind, id GrantID, change func(*GrantState) error) error {
 	return s.update(ctx, func(t *tx) error {
-		e, err := t.entity(grantRef(kind, id))
+		e, err := grantTables[kind].existing(t, id[:])
 		if err != nil {
 			return err
 		}
-		if !e.alive() {
-			return fmt.Errorf("%s %s: %w", kind, id, ErrNotFound)
-		}
-		state := grantStateOf(e)
+		state := grantTables[kind].decode(e)
 		if err := change(&state); err != nil {
 			return err
 		}
-		return t.putChanged(grantRef(kind, id), state.fields())
+		return grantTables[kind].put(t, id[:], state)
 	})
 }
 
@@ -157,11 +166,7 @@ func (s *Store) RevokeGrants(ctx context.Context, kind GrantKind, ids ...GrantID
 
 func (t *tx) deleteGrants(kind GrantKind, ids []GrantID) error {
 	for _, id := range ids {
-		e, err := t.entity(grantRef(kind, id))
-		if err == nil && e.alive() {
-			err = t.write(grantRef(kind, id), cell{generation: e.generation() + 1})
-		}
-		if err != nil {
+		if err := t.Delete(grantRef(kind, id)); err != nil {
 			return err
 		}
 	}
@@ -172,23 +177,23 @@ func (t *tx) deleteGrants(kind GrantKind, ids []GrantID) error {
 // them, so that each is deleted once, and by the clock that has set its expiry.
 func (s *Store) PurgeGrants(ctx context.Context, kind GrantKind, before time.Time) error {
 	var ids []GrantID
-	err := s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
-		return eachOf(txn, string(kind), func(id []byte, e *entity) error {
+	err := s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+		return crdt.EachOf(txn, string(kind), func(id []byte, e *entity) error {
 			w, ok := decodeTerms(id, e)
 			if !ok || w.Expires >= before.UnixMilli() {
 				return nil
 			}
-			by := e.get(fieldTerms).stamp.replica.node()
-			gone, err := v.departed(snapshot{txn}, by)
+			by := e.Get(fieldTerms).Stamp.Replica.Node()
+			gone, err := v.departed(txn, by)
 			if gone || by == s.node {
 				ids = append(ids, GrantID(id))
 			}
 			return err
 		})
 	})
-	for some := range slices.Chunk(ids, purgeBatch) {
+	for some := range slices.Chunk(ids, 256) {
 		if err == nil {
-			err = s.submit(ctx, newRequest(s.unlessReadOnly(func(t *tx) error { return t.deleteGrants(kind, some) })))
+			err = s.submit(ctx, s.unlessReadOnly(func(t *tx) error { return t.deleteGrants(kind, some) }))
 		}
 	}
 	return err
@@ -196,30 +201,35 @@ func (s *Store) PurgeGrants(ctx context.Context, kind GrantKind, before time.Tim
 
 // Grant returns a grant, even an expired one, or an error that wraps ErrNotFound. Without evictions it is two point reads.
 func (s *Store) Grant(kind GrantKind, id GrantID) (g Grant, err error) {
-	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
-		e, err := readEntity(snapshot{txn}, grantRef(kind, id))
-		if err != nil {
-			return err
-		}
-		w, ok := decodeTerms(id[:], e)
-		if !ok {
-			return fmt.Errorf("%s %s: %w", kind, id, ErrNotFound)
-		}
-		g, err = v.grantOf(snapshot{txn}, kind, id, &w, e)
+	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+		g, err = v.readGrant(txn, kind, id)
 		return err
 	})
 	return g, err
 }
 
+// readGrant returns a grant, or an error that wraps ErrNotFound.
+func (v *evictionEffects) readGrant(s source, kind GrantKind, id GrantID) (Grant, error) {
+	e, err := s.Entity(grantRef(kind, id))
+	if err != nil {
+		return Grant{}, err
+	}
+	w, ok := decodeTerms(id[:], e)
+	if !ok {
+		return Grant{}, fmt.Errorf("%s %s: %w", kind, id, ErrNotFound)
+	}
+	return v.grantOf(s, kind, id, &w, e)
+}
+
 // Grants returns all grants of a kind, the oldest first.
 func (s *Store) Grants(kind GrantKind) (all []Grant, err error) {
-	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
-		return eachOf(txn, string(kind), func(id []byte, e *entity) error {
+	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+		return crdt.EachOf(txn, string(kind), func(id []byte, e *entity) error {
 			w, ok := decodeTerms(id, e)
 			if !ok {
 				return nil
 			}
-			g, err := v.grantOf(snapshot{txn}, kind, GrantID(id), &w, e)
+			g, err := v.grantOf(txn, kind, GrantID(id), &w, e)
 			all = append(all, g)
 			return err
 		})
@@ -230,26 +240,19 @@ func (s *Store) Grants(kind GrantKind) (all []Grant, err error) {
 
 // decodeTerms reads the terms of a grant; ok is false if it is malformed or deleted.
 func decodeTerms(id []byte, e *entity) (w wireTerms, ok bool) {
-	ok = len(id) == len(GrantID{}) && e.alive() && decoder.Unmarshal(e.value(fieldTerms), &w) == nil
+	ok = len(id) == len(GrantID{}) && e.Alive() && decoder.Unmarshal(e.Value(fieldTerms), &w) == nil
 	return w, ok
-}
-
-func grantStateOf(e *entity) GrantState {
-	return GrantState{
-		Role: string(e.value(fieldRole)), Seal: string(e.value(fieldSeal)), Secret: slices.Clone(e.value(fieldSecret)),
-		SpentBy: string(e.value(fieldSpentBy)), Added: string(e.value(fieldAdded)),
-	}
 }
 
 func (v *evictionEffects) grantOf(s source, kind GrantKind, id GrantID, w *wireTerms, e *entity) (Grant, error) {
 	g := Grant{
-		Kind: kind, ID: id, Name: string(e.value(fieldName)), Method: w.Method, Person: string(w.Person), From: w.From,
+		Kind: kind, ID: id, Name: string(e.Value(fieldName)), Method: w.Method, Person: string(w.Person), From: w.From,
 		Details: w.Details, Created: time.UnixMilli(w.Created).UTC(), Expires: time.UnixMilli(w.Expires).UTC(),
-		GrantState: grantStateOf(e), Void: !bytes.Equal(w.Evictions, v.hash()), Enrol: w.Enrol, Used: usesOf(e),
+		GrantState: grantTables[kind].decode(e), Void: !bytes.Equal(w.Evictions, v.hash()), Enrol: w.Enrol, Used: usesOf(e),
 	}
-	for i := range e.cells {
-		_, evicted := v.evicted[e.cells[i].stamp.replica.node()]
-		ignored, err := v.ignored(s, &e.cells[i])
+	for i := range e.Cells {
+		_, evicted := v.evicted[e.Cells[i].Stamp.Replica.Node()]
+		ignored, err := v.ignored(s, &e.Cells[i])
 		if err != nil {
 			return g, err
 		}
@@ -263,28 +266,25 @@ func (v *evictionEffects) grantOf(s source, kind GrantKind, id GrantID, w *wireT
 	return g, err
 }
 
-// revives reports whether a cell of a backup could bring back a grant that was revoked after the backup was made.
-func (c placedCell) revives() bool { return c.ref.isGrant() && c.cell.generation%2 == 1 }
-
 // grantAction returns the action and the changes of a grant for the audit log; no action: nothing to log.
 func grantAction(r ref, was, is *entity) (action string, changes []FieldChange) {
-	if before, after := string(was.value(fieldRole)), string(is.value(fieldRole)); before != after {
+	if before, after := auditText(r, was.Get(fieldRole)), auditText(r, is.Get(fieldRole)); before != after {
 		changes = append(changes, FieldChange{fieldRole, before, after})
 	}
-	login := GrantKind(r.kind()) == GrantLogin
-	w, alive := decodeTerms(r.id(), is)
+	login := GrantKind(r.Kind()) == GrantLogin
+	w, alive := decodeTerms(r.ID(), is)
 	switch {
 	case !alive && login:
 		return "log out", nil
 	case !alive:
 		return "revoke", nil
-	case !was.alive():
+	case !was.Alive():
 		changes = append(changes, FieldChange{"expires", "", time.UnixMilli(w.Expires).UTC().Format(time.RFC3339)})
 		if login {
 			return "log in", changes
 		}
 		return "add", changes
-	case was.get(fieldSpentBy) == nil && is.get(fieldSpentBy) != nil:
+	case was.Get(fieldSpentBy) == nil && is.Get(fieldSpentBy) != nil:
 		return "use", nil
 	case len(changes) > 0:
 		return "change", changes

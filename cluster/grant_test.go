@@ -20,7 +20,7 @@ func addGrant(t *testing.T, s *Store, kind GrantKind, name string) GrantID {
 func validGrants(t *testing.T, s *Store) string {
 	t.Helper()
 	var valid []string
-	for _, kind := range grantKinds {
+	for _, kind := range []GrantKind{GrantLogin, GrantAPIToken, GrantInvitation, GrantEnrolKey} {
 		all, err := s.Grants(kind)
 		check(t, err)
 		for _, g := range all {

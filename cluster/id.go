@@ -1,51 +1,10 @@
 package cluster
 
 import (
-	"crypto/ed25519"
-	"crypto/sha256"
 	"encoding/base64"
-	"encoding/hex"
 	"fmt"
 	"slices"
 )
-
-// Node identifies a gateway: the first 16 bytes of the SHA-256 of its Ed25519 public key.
-type Node [16]byte
-
-// NodeOf returns the node of a public key.
-func NodeOf(key ed25519.PublicKey) Node {
-	sum := sha256.Sum256(key)
-	return Node(sum[:16])
-}
-
-// ParseNode reads 32 lower-case hex digits, as String writes them.
-func ParseNode(s string) (Node, error) {
-	var n Node
-	b, err := hex.DecodeString(s)
-	if err != nil || len(b) != len(n) || hex.EncodeToString(b) != s {
-		return Node{}, fmt.Errorf("node %q: want 32 lower-case hex digits", s)
-	}
-	return Node(b), nil
-}
-
-// String returns 32 hex digits.
-func (n Node) String() string { return hex.EncodeToString(n[:]) }
-
-// IsZero reports whether n is the zero Node, which stands for no gateway.
-func (n Node) IsZero() bool { return n == Node{} }
-
-// MarshalText implements encoding.TextMarshaler.
-func (n Node) MarshalText() ([]byte, error) { return []byte(n.String()), nil }
-
-// UnmarshalText implements encoding.TextUnmarshaler.
-func (n *Node) UnmarshalText(text []byte) error {
-	v, err := ParseNode(string(text))
-	if err != nil {
-		return err
-	}
-	*n = v
-	return nil
-}
 
 // Key is a WireGuard public key.
 type Key = [32]byte
@@ -101,6 +60,3 @@ func validKey(k Key) error {
 	}
 	return nil
 }
-
-// GatewayID identifies a gateway.
-type GatewayID = Node

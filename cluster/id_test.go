@@ -16,11 +16,11 @@ import (
 
 func TestNode(t *testing.T) {
 	n := NodeOf(testSigner(0).Public().(ed25519.PublicKey))
-	text, err := json.Marshal(map[string]Node{"n": n})
+	text, err := json.Marshal(map[string]GatewayID{"n": n})
 	check(t, err)
-	var back map[string]Node
+	var back map[string]GatewayID
 	check(t, json.Unmarshal(text, &back))
-	if back["n"] != n || len(n.String()) != 32 || n.IsZero() || !(Node{}).IsZero() {
+	if back["n"] != n || len(n.String()) != 32 || n.IsZero() || !(GatewayID{}).IsZero() {
 		t.Errorf("%s", text)
 	}
 	for _, bad := range []string{"", n.String()[1:], n.String() + "0", "X" + n.String()[1:], "ABCDEF" + n.String()[6:]} {
@@ -177,11 +177,11 @@ func TestAdmissions(t *testing.T) {
 	}
 	// An admission under another node's ID is ignored.
 	check(t, a.update(ctx, func(tx *tx) error {
-		e, err := tx.entity(admissionRef(NodeOf(key)))
+		e, err := tx.Entity(admissionRef(NodeOf(key)))
 		if err != nil {
 			return err
 		}
-		return tx.put(admissionRef(testNode(7)), fieldAdmission, e.value(fieldAdmission))
+		return tx.Put(admissionRef(testNode(7)), fieldAdmission, e.Value(fieldAdmission))
 	}))
 	if _, ok, err := a.Admitted(testNode(7)); ok || err != nil {
 		t.Error("a foreign key was admitted", err)

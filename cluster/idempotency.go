@@ -9,7 +9,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 const (
@@ -33,7 +33,7 @@ func WithIdempotencyKey(ctx context.Context, id IdempotencyKey) context.Context 
 	return context.WithValue(ctx, idempotencyContextKey{}, id)
 }
 
-func idempotencyKey(id IdempotencyKey) []byte { return keyAt(atIdempotency, id[:]) }
+func idempotencyKey(id IdempotencyKey) []byte { return crdt.KeyAt(atIdempotency, id[:]) }
 
 // idempotent wraps a transaction so that it runs once per key.
 func (s *Store) idempotent(ctx context.Context, run func(*tx) error) func(*tx) error {
@@ -41,23 +41,23 @@ func (s *Store) idempotent(ctx context.Context, run func(*tx) error) func(*tx) e
 	if !ok {
 		return run
 	}
-	now := s.clock.now()
+	now := s.now()
 	return func(t *tx) error {
-		b, err := t.get(idempotencyKey(id))
+		b, err := t.Get(idempotencyKey(id))
 		if err != nil {
 			return err
 		}
 		if b != nil {
 			return ErrRepeated
 		}
-		t.set(idempotencyKey(id), encodeAnswer(now, nil))
+		t.SetKey(idempotencyKey(id), encodeAnswer(now, nil))
 		return run(t)
 	}
 }
 
 // encodeAnswer returns the stored form of a key: its time and, when known, the answer.
 func encodeAnswer(at time.Time, answer []byte) []byte {
-	return append(binary.BigEndian.AppendUint64(nil, wallTime(at)), answer...)
+	return append(binary.BigEndian.AppendUint64(nil, crdt.WallTime(at)), answer...)
 }
 
 // SaveAnswer stores the answer to a request for a day. It returns ErrTooLarge (wrapped) for more than 64 KiB.
@@ -65,18 +65,16 @@ func (s *Store) SaveAnswer(ctx context.Context, id IdempotencyKey, answer []byte
 	if len(answer) > maxAnswer {
 		return fmt.Errorf("answer of %d bytes: %w", len(answer), ErrTooLarge)
 	}
-	r := newRequest(func(t *tx) error {
-		t.set(idempotencyKey(id), encodeAnswer(s.clock.now(), answer))
+	return s.submit(ctx, func(t *tx) error {
+		t.SetKey(idempotencyKey(id), encodeAnswer(s.now(), answer))
 		return nil
 	})
-	r.local = false // not replicated
-	return s.submit(ctx, r)
 }
 
 // Done reports whether a write with this key was done within the last day.
 func (s *Store) Done(id IdempotencyKey) (done bool, err error) {
-	err = s.view(func(txn *badger.Txn) error {
-		b, err := snapshot{txn}.get(idempotencyKey(id))
+	err = s.View(func(txn snapshot) error {
+		b, err := txn.Get(idempotencyKey(id))
 		done = b != nil
 		return err
 	})
@@ -85,8 +83,8 @@ func (s *Store) Done(id IdempotencyKey) (done bool, err error) {
 
 // Answer returns the stored answer to a request, nil if there is none.
 func (s *Store) Answer(id IdempotencyKey) (answer []byte, err error) {
-	err = s.view(func(txn *badger.Txn) error {
-		b, err := snapshot{txn}.get(idempotencyKey(id))
+	err = s.View(func(txn snapshot) error {
+		b, err := txn.Get(idempotencyKey(id))
 		if len(b) > 8 {
 			answer = b[8:]
 		}
@@ -106,9 +104,9 @@ type rememberedKey struct {
 	at uint64 // hybrid time
 }
 
-func (o *idempotencyLog) load(txn *badger.Txn) error {
+func (o *idempotencyLog) load(txn snapshot) error {
 	o.at = map[IdempotencyKey]uint64{}
-	it := txn.NewIterator(prefixed([]byte{atIdempotency}))
+	it := txn.NewIterator(crdt.Prefixed([]byte{atIdempotency}))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); it.Next() {
 		b, err := it.Item().ValueCopy(nil)
@@ -137,7 +135,7 @@ func (o *idempotencyLog) note(key string, b []byte) {
 
 // expired removes and returns keys to be deleted, at most maxExpired.
 func (o *idempotencyLog) expired(now time.Time) (ids []IdempotencyKey) {
-	before := wallTime(now.Add(-idempotencyTTL))
+	before := crdt.WallTime(now.Add(-idempotencyTTL))
 	for len(o.order) > 0 && len(ids) < maxExpired {
 		first := o.order[0]
 		at, known := o.at[first.id]
@@ -154,13 +152,13 @@ func (o *idempotencyLog) expired(now time.Time) (ids []IdempotencyKey) {
 
 // expireIdempotencyKeys deletes keys older than a day.
 func (s *Store) expireIdempotencyKeys() error {
-	ids := s.idempotency.expired(s.clock.now())
+	ids := s.idempotency.expired(s.now())
 	if len(ids) == 0 {
 		return nil
 	}
 	return s.updateNow(func(t *tx) error {
 		for _, id := range ids {
-			t.delete(idempotencyKey(id))
+			t.DeleteKey(idempotencyKey(id))
 		}
 		return nil
 	})

@@ -107,7 +107,7 @@ func TestEntityBound(t *testing.T) {
 	var err error
 	for i := 0; i < 8 && err == nil; i++ {
 		err = s.update(context.Background(), func(tx *tx) error {
-			return tx.put(settingRef("large"), fmt.Sprint("field", i), make([]byte, MaxValue))
+			return tx.Put(settingRef("large"), fmt.Sprint("field", i), make([]byte, MaxValue))
 		})
 	}
 	if !errors.Is(err, ErrTooLarge) {

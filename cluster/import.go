@@ -7,6 +7,8 @@ import (
 	"maps"
 	"slices"
 	"strings"
+
+	"gatemesh/cluster/crdt"
 )
 
 // SettingImport records an import: importBegun or importDone, a space, and the server's public key.
@@ -124,7 +126,7 @@ func (s *Store) beginImport(ctx context.Context, im *Import) error {
 	}
 	steps := []step{func(t *tx) error {
 		was, _, err := readSetting(t, SettingImport)
-		n, err2 := readNumber(t, metaDevices)
+		n, err2 := crdt.ReadNumber(t, metaDevices)
 		if err := errors.Join(err, err2); err != nil {
 			return err
 		}

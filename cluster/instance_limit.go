@@ -30,7 +30,7 @@ func ParseMaxInstances(value []byte) (int, error) {
 
 // Instance is a running member, as Serving needs it.
 type Instance struct {
-	Node  Node
+	Node  GatewayID
 	At    time.Time // of its admission, to the millisecond
 	Limit int       // max-instances as the sponsor knew it; 0: no limit
 }
@@ -39,13 +39,13 @@ type Instance struct {
 // the current limit or within the one at their admission; 0 means no limit. So lowering the limit stops no gateway
 // that serves. If both sides of a partition admitted the last one, the later of the two stops. The result does not
 // depend on the order of members; duplicates count once, by the earliest admission.
-func Serving(members []Instance, limit int) []Node {
+func Serving(members []Instance, limit int) []GatewayID {
 	members = slices.Clone(members)
 	slices.SortFunc(members, func(a, b Instance) int {
 		return cmp.Or(a.At.Compare(b.At), bytes.Compare(a.Node[:], b.Node[:]), cmp.Compare(a.Limit, b.Limit))
 	})
-	seen := map[Node]bool{}
-	var serving []Node
+	seen := map[GatewayID]bool{}
+	var serving []GatewayID
 	for _, m := range members {
 		if seen[m.Node] {
 			continue

@@ -26,10 +26,10 @@ type SharedKey struct {
 	Secret     [32]byte
 	Generation uint64 // 0 for a cluster's first key; a new key has more than all that its creator knew
 	Made       time.Time
-	By         Node
+	By         GatewayID
 	// Urgent says that an older key has leaked: its removal does not wait for absent members.
 	Urgent  bool
-	Skipped []Node // members that the removal of older keys does not wait for, sorted
+	Skipped []GatewayID // members that the removal of older keys does not wait for, sorted
 	// Safe says that the key's creator knew all current evictions, so no evicted gateway has the key.
 	Safe bool
 
@@ -59,7 +59,7 @@ type Keyring struct {
 	Keys      []SharedKey       // valid keys, newest first
 	Former    map[KeyID]KeyKind // keys that are no longer valid
 	Undeleted []SharedKey       // of those, keys whose secrets are not deleted yet
-	Status    map[Node]map[KeyKind]KeyStatus
+	Status    map[GatewayID]map[KeyKind]KeyStatus
 }
 
 // Of returns the keys of a kind, newest first.
@@ -98,13 +98,13 @@ type RotationStep struct {
 	Accept   []SharedKey // accept these, newest first
 	Use      KeyID       // encrypt with this one
 	Remove   []KeyID     // remove these, after reporting that it uses a newer one
-	WaitsFor []Node      // members that the removal of the oldest key waits for, sorted; nil if there is one key
+	WaitsFor []GatewayID // members that the removal of the oldest key waits for, sorted; nil if there is one key
 }
 
 // NextRotationStep decides what self does next. members are all admitted gateways, present those that self is
 // connected to. Members with the same data decide alike, so no leader is needed. Absent members take no part: they
 // get the valid keys when they return, over links that do not depend on these keys.
-func NextRotationStep(r *Keyring, kind KeyKind, self Node, members []Node, present func(Node) bool) RotationStep {
+func NextRotationStep(r *Keyring, kind KeyKind, self GatewayID, members []GatewayID, present func(GatewayID) bool) RotationStep {
 	t := RotationStep{Accept: r.Of(kind)}
 	if len(t.Accept) == 0 {
 		return t
@@ -131,7 +131,7 @@ func NextRotationStep(r *Keyring, kind KeyKind, self Node, members []Node, prese
 }
 
 // installed reports whether all present members accept a key.
-func (r *Keyring) installed(k *SharedKey, self Node, members []Node, present func(Node) bool) bool {
+func (r *Keyring) installed(k *SharedKey, self GatewayID, members []GatewayID, present func(GatewayID) bool) bool {
 	for _, m := range members {
 		if m == self || slices.Contains(k.Skipped, m) || !present(m) {
 			continue
@@ -144,8 +144,8 @@ func (r *Keyring) installed(k *SharedKey, self Node, members []Node, present fun
 }
 
 // waitingFor returns the members, sorted, that the removal of keys[old] waits for: they use no newer key.
-func (r *Keyring) waitingFor(keys []SharedKey, old int, members []Node, present func(Node) bool) (waits []Node) {
-	urgent, behind := false, []Node(nil)
+func (r *Keyring) waitingFor(keys []SharedKey, old int, members []GatewayID, present func(GatewayID) bool) (waits []GatewayID) {
+	urgent, behind := false, []GatewayID(nil)
 	for _, k := range keys[:old] {
 		urgent, behind = urgent || k.Urgent || k.Safe && !keys[old].Safe, append(behind, k.Skipped...)
 	}
@@ -158,6 +158,6 @@ func (r *Keyring) waitingFor(keys []SharedKey, old int, members []Node, present 
 			waits = append(waits, m)
 		}
 	}
-	slices.SortFunc(waits, func(a, b Node) int { return bytes.Compare(a[:], b[:]) })
+	slices.SortFunc(waits, func(a, b GatewayID) int { return bytes.Compare(a[:], b[:]) })
 	return slices.Compact(waits)
 }

@@ -12,7 +12,7 @@ const maxDeletedKeys = 100
 
 // RotateKey creates a key of a kind that replaces all existing ones. urgent and skipped are as in [SharedKey]. It
 // returns a *LimitError if there are MaxKeys keys already.
-func (s *Store) RotateKey(ctx context.Context, kind KeyKind, urgent bool, behind ...Node) (k SharedKey, err error) {
+func (s *Store) RotateKey(ctx context.Context, kind KeyKind, urgent bool, behind ...GatewayID) (k SharedKey, err error) {
 	err = s.update(ctx, func(t *tx) error {
 		v, r, err := t.keyring()
 		if err != nil {
@@ -87,7 +87,7 @@ func (s *Store) deleteSecrets(ctx context.Context, keys []SharedKey) {
 
 // newKey generates a key that is newer than all others of its kind.
 func (s *Store) newKey(v *evictionEffects, r *Keyring, kind KeyKind, urgent bool) (SharedKey, error) {
-	k := SharedKey{Kind: kind, Made: s.clock.now(), By: s.node, Urgent: urgent, Safe: true, knownEvictions: v.hash()}
+	k := SharedKey{Kind: kind, Made: s.now(), By: s.node, Urgent: urgent, Safe: true, knownEvictions: v.hash()}
 	for _, o := range r.Of(kind) {
 		k.Generation = max(k.Generation, o.Generation)
 	}
@@ -111,16 +111,16 @@ func (t *tx) addKey(k *SharedKey) error {
 	if err != nil {
 		return fmt.Errorf("encode key: %w", err)
 	}
-	return t.put(keyRef(k.ID), fieldSecret, value)
+	return t.Put(keyRef(k.ID), fieldSecret, value)
 }
 
 // SkipMembers lets the removal of keys older than this one not wait for members.
-func (s *Store) SkipMembers(ctx context.Context, id KeyID, members ...Node) error {
+func (s *Store) SkipMembers(ctx context.Context, id KeyID, members ...GatewayID) error {
 	return s.update(ctx, func(t *tx) error { return t.skipMembers(id, members) })
 }
 
-func (t *tx) skipMembers(id KeyID, members []Node) error {
-	e, err := t.entity(keyRef(id))
+func (t *tx) skipMembers(id KeyID, members []GatewayID) error {
+	e, err := t.Entity(keyRef(id))
 	if err != nil {
 		return err
 	}
@@ -128,10 +128,10 @@ func (t *tx) skipMembers(id KeyID, members []Node) error {
 		return fmt.Errorf("key %s: %w", id, ErrNotFound)
 	}
 	for _, m := range members {
-		if e.get(fieldSkipped+m.String()) != nil {
+		if e.Get(fieldSkipped+m.String()) != nil {
 			continue
 		}
-		if err := t.put(keyRef(id), fieldSkipped+m.String(), nil); err != nil {
+		if err := t.Put(keyRef(id), fieldSkipped+m.String(), nil); err != nil {
 			return err
 		}
 	}
@@ -150,7 +150,7 @@ func (s *Store) RemoveKeys(ctx context.Context, keys ...SharedKey) error {
 
 func (t *tx) removeKeys(keys []SharedKey) error {
 	for _, k := range keys {
-		e, err := t.entity(keyRef(k.ID))
+		e, err := t.Entity(keyRef(k.ID))
 		if err != nil {
 			return err
 		}
@@ -161,7 +161,7 @@ func (t *tx) removeKeys(keys []SharedKey) error {
 		if err != nil {
 			return fmt.Errorf("encode key: %w", err)
 		}
-		if err := t.write(keyRef(k.ID), cell{field: fieldSecret, rank: 1, value: value}); err != nil {
+		if err := t.Write(keyRef(k.ID), cell{Field: fieldSecret, Rank: 1, Value: value}); err != nil {
 			return err
 		}
 		if k.Generation > 0 {

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // A shared key is an entity of kind "key", whose ID is a hash of the secret. To delete the secret for good, it is
@@ -33,6 +33,27 @@ const (
 	MaxKeys = 8
 )
 
+var (
+	// A gateway that got a key before the eviction that caused it would pass it on to the evicted gateway. So keys are sent last.
+	_ = declare(kind{
+		name: kindKey, Kind: crdt.Kind{SendLast: true}, automatic: true, audit: auditKey,
+		fields: []field{{name: fieldSecret, flags: revokes}, {name: fieldSkipped + "*"}},
+	})
+	_ = declare(kind{name: kindKeyStatus, flags: unaudited | unreviewed, automatic: true})
+)
+
+func auditKey(rec *AuditRecord, id []byte, was, is *entity) {
+	k, gone, _ := decodeSharedKey(id, is)
+	switch rec.Object = string(k.Kind); {
+	case gone:
+		rec.Action, rec.Changes = "remove", nil
+	case was.Get(fieldSecret) != nil:
+		rec.Action = "force"
+	default:
+		rec.Action, rec.Changes = "rotate", nil
+	}
+}
+
 // firstKeys names the settings that hold a cluster's first keys.
 var firstKeys = map[KeyKind]string{GossipKey: "gossip", JoinKey: "key", WireGuardKey: "wireguard"}
 
@@ -49,8 +70,8 @@ func KeyIDOf(kind KeyKind, secret [32]byte) KeyID {
 	return KeyID(h.Sum(nil)[:16])
 }
 
-func keyRef(id KeyID) ref     { return refOf(kindKey, id[:]) }
-func keyStatusRef(n Node) ref { return refOf(kindKeyStatus, n[:]) }
+func keyRef(id KeyID) ref          { return crdt.RefOf(kindKey, id[:]) }
+func keyStatusRef(n GatewayID) ref { return crdt.RefOf(kindKeyStatus, n[:]) }
 
 // wireKey is the value of fieldSecret in CBOR. A deleted key has only the kind.
 type wireKey struct {
@@ -72,22 +93,22 @@ type wireKeyStatus struct {
 
 // decodeSharedKey reads a key. gone says that it was deleted, ok is false if it is malformed.
 func decodeSharedKey(id []byte, e *entity) (k SharedKey, gone, ok bool) {
-	c := e.get(fieldSecret)
+	c := e.Get(fieldSecret)
 	var w wireKey
-	if c == nil || len(id) != len(KeyID{}) || decoder.Unmarshal(c.value, &w) != nil {
+	if c == nil || len(id) != len(KeyID{}) || decoder.Unmarshal(c.Value, &w) != nil {
 		return k, false, false
 	}
 	k = SharedKey{ID: KeyID(id), Kind: KeyKind(w.Kind)}
-	if c.rank > 0 {
+	if c.Rank > 0 {
 		return k, true, true
 	}
-	if len(w.Secret) != len(k.Secret) || len(w.By) != len(Node{}) || w.Generation == 0 || w.Generation > maxGeneration {
+	if len(w.Secret) != len(k.Secret) || len(w.By) != len(GatewayID{}) || w.Generation == 0 || w.Generation > maxGeneration {
 		return k, false, false
 	}
-	k.Secret, k.By = [32]byte(w.Secret), Node(w.By)
+	k.Secret, k.By = [32]byte(w.Secret), GatewayID(w.By)
 	k.Generation, k.Made, k.Urgent, k.knownEvictions = w.Generation, time.UnixMilli(w.Made).UTC(), w.Urgent, w.KnownEvictions
-	for i := range e.cells {
-		text, cut := strings.CutPrefix(e.cells[i].field, fieldSkipped)
+	for i := range e.Cells {
+		text, cut := strings.CutPrefix(e.Cells[i].Field, fieldSkipped)
 		if n, err := ParseNode(text); cut && err == nil {
 			k.Skipped = append(k.Skipped, n)
 		}
@@ -98,7 +119,7 @@ func decodeSharedKey(id []byte, e *entity) (k SharedKey, gone, ok bool) {
 // decodeKeyStatus reads what a member reports. Malformed data counts as nothing.
 func decodeKeyStatus(e *entity) map[KeyKind]KeyStatus {
 	var ws []wireKeyStatus
-	if decoder.Unmarshal(e.value(fieldKeyStatus), &ws) != nil {
+	if decoder.Unmarshal(e.Value(fieldKeyStatus), &ws) != nil {
 		return nil
 	}
 	all := map[KeyKind]KeyStatus{}
@@ -119,8 +140,8 @@ func decodeKeyStatus(e *entity) map[KeyKind]KeyStatus {
 
 // Keyring returns the shared keys and what the members report about them.
 func (s *Store) Keyring() (r Keyring, err error) {
-	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
-		r, err = readKeyring(snapshot{txn}, v)
+	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+		r, err = readKeyring(txn, v)
 		return err
 	})
 	return r, err
@@ -129,13 +150,13 @@ func (s *Store) Keyring() (r Keyring, err error) {
 // readKeyring reads the valid keys. It ignores keys written by evicted gateways or invalid members, see
 // evictionEffects.ignored, and unsafe cluster keys once there is a safe one.
 func readKeyring(s source, v *evictionEffects) (Keyring, error) {
-	r := Keyring{Former: map[KeyID]KeyKind{}, Status: map[Node]map[KeyKind]KeyStatus{}}
-	err := eachIn(s, kindKey, func(id []byte, e *entity) error {
+	r := Keyring{Former: map[KeyID]KeyKind{}, Status: map[GatewayID]map[KeyKind]KeyStatus{}}
+	err := crdt.EachIn(s, kindKey, func(id []byte, e *entity) error {
 		k, gone, ok := decodeSharedKey(id, e)
 		if !ok || k.Kind == authorityKey {
 			return nil
 		}
-		ignored, err := v.ignored(s, e.get(fieldSecret))
+		ignored, err := v.ignored(s, e.Get(fieldSecret))
 		if err != nil {
 			return err
 		}
@@ -170,9 +191,9 @@ func readKeyring(s source, v *evictionEffects) (Keyring, error) {
 		}
 	}
 	r.order()
-	return r, eachIn(s, kindKeyStatus, func(id []byte, e *entity) error {
-		if len(id) == len(Node{}) {
-			r.Status[Node(id)] = decodeKeyStatus(e)
+	return r, crdt.EachIn(s, kindKeyStatus, func(id []byte, e *entity) error {
+		if len(id) == len(GatewayID{}) {
+			r.Status[GatewayID(id)] = decodeKeyStatus(e)
 		}
 		return nil
 	})
@@ -231,13 +252,6 @@ func (s *Store) ReportKeys(ctx context.Context, held map[KeyKind]KeyStatus) erro
 		return fmt.Errorf("encode ring: %w", err)
 	}
 	return s.update(ctx, func(t *tx) error {
-		e, err := t.entity(keyStatusRef(s.node))
-		if err != nil {
-			return err
-		}
-		if c := e.get(fieldKeyStatus); c != nil && bytes.Equal(c.value, value) {
-			return nil
-		}
-		return t.put(keyStatusRef(s.node), fieldKeyStatus, value)
+		return t.PutChanged(keyStatusRef(s.node), map[string][]byte{fieldKeyStatus: value})
 	})
 }

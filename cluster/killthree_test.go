@@ -16,6 +16,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"gatemesh/cluster/crdt"
 )
 
 // childMember is the environment variable that makes the test binary a gateway of TestKillThree: its number, and the
@@ -140,7 +142,7 @@ func readPart(r io.Reader) ([]byte, error) {
 	if _, err := io.ReadFull(r, n[:]); err != nil {
 		return nil, err
 	}
-	b := make([]byte, min(binary.BigEndian.Uint32(n[:]), maxPart))
+	b := make([]byte, min(binary.BigEndian.Uint32(n[:]), crdt.MaxPart))
 	_, err := io.ReadFull(r, b)
 	return b, err
 }

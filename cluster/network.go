@@ -7,18 +7,23 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // KindNetwork is Ref.Kind of a network. Its ID is the name. The whole definition is one field, so that concurrent
 // changes cannot be merged into a network that nobody has checked.
 const KindNetwork = "network"
 
+var networkKind = declare(kind{
+	name: KindNetwork, idText: nameID,
+	fields: []field{{name: fieldValue, flags: public | conflicts | revokes}, {name: "*", flags: revokes}},
+})
+
 // Network is a named range of addresses behind gateways.
 type Network struct {
 	Name     string
 	Prefixes []netip.Prefix // those in effect: no other network has the same, and none lies in the pool
-	Via      []Node         // the members that offer it
+	Via      []GatewayID    // the members that offer it
 	Probe    netip.AddrPort // what they try to reach in it; port 0: by ICMP echo, else by TCP; zero: nothing
 	Routed   bool           // packets keep the device's address, instead of being masqueraded
 
@@ -42,7 +47,7 @@ func (n Network) AllPrefixes() []netip.Prefix {
 	return all
 }
 
-func networkRef(name string) ref { return refOf(KindNetwork, []byte(name)) }
+func networkRef(name string) ref { return networkKind.ref([]byte(name)) }
 
 // encode returns words such as "10.99.0.0/24 via=ID probe=10.99.0.5:0 routed".
 func (n Network) encode() []byte {
@@ -116,8 +121,8 @@ func (s *Store) NetworksWithoutRoutes() ([]Network, error) {
 // networksAfter returns the networks as edits would leave them, by name and without Routes. If there are any, it also returns
 // the pool in use.
 func (s *Store) networksAfter(edits NetworkEdits) (all []Network, pool Pool, err error) {
-	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
-		all, err = v.networks(snapshot{txn})
+	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+		all, err = v.networks(txn)
 		return err
 	})
 	all = filter(all, func(n Network) bool { return !slices.Contains(edits.Remove, n.Name) })
@@ -166,29 +171,21 @@ func route(networks []Network, pool Pool, branches *branchTable, gateways []Gate
 	}
 }
 
-// Network returns a network, or an error that wraps ErrNotFound.
-func (s *Store) Network(name string) (Network, error) {
-	all, err := s.Networks()
-	if i := slices.IndexFunc(all, func(n Network) bool { return n.Name == name }); i >= 0 {
-		return all[i], nil
-	}
-	return Network{}, cmp.Or(err, fmt.Errorf("network %q: %w", name, ErrNotFound))
-}
 
 // networks returns the networks as they were written, the oldest first, without the gateways that have departed.
 func (v *evictionEffects) networks(s source) (all []Network, err error) {
 	created := map[string]uint64{}
-	err = eachIn(s, KindNetwork, func(id []byte, e *entity) (err error) {
-		if !e.alive() || checkName(string(id)) != nil {
+	err = crdt.EachIn(s, KindNetwork, func(id []byte, e *entity) (err error) {
+		if !e.Alive() || checkName(string(id)) != nil {
 			return nil
 		}
-		n := decodeNetwork(string(id), e.value(fieldValue))
-		n.Via = filter(n.Via, func(via Node) bool {
+		n := decodeNetwork(string(id), e.Value(fieldValue))
+		n.Via = filter(n.Via, func(via GatewayID) bool {
 			gone, failed := v.departed(s, via)
 			err = cmp.Or(err, failed)
 			return !gone
 		})
-		all, created[n.Name] = append(all, n), e.generation()
+		all, created[n.Name] = append(all, n), e.Generation()
 		return err
 	})
 	slices.SortStableFunc(all, func(a, b Network) int { return cmp.Compare(created[a.Name], created[b.Name]) })

@@ -160,8 +160,7 @@ func (s *Store) editNetworks(t *tx, edits NetworkEdits) (err error) {
 		if _, err := t.network(name); err != nil {
 			return err
 		}
-		r := networkRef(name)
-		if err := t.write(r, cell{generation: t.entities[r].generation() + 1}); err != nil {
+		if err := t.Delete(networkRef(name)); err != nil {
 			return err
 		}
 	}
@@ -212,16 +211,14 @@ func (t *tx) putNetwork(n Network) (was Network, err error) {
 		return was, err
 	}
 	r := networkRef(n.Name)
-	e, err := t.entity(r)
+	e, err := t.Entity(r)
 	if err != nil {
 		return was, err
 	}
-	if e.alive() {
-		was = decodeNetwork(n.Name, e.value(fieldValue))
-	} else if err := t.write(r, cell{generation: nextGeneration(e.generation(), t.time)}); err != nil {
-		return was, err
+	if e.Alive() {
+		was = decodeNetwork(n.Name, e.Value(fieldValue))
 	}
-	return was, t.putChanged(r, map[string][]byte{fieldValue: n.encode()})
+	return was, cmp.Or(t.Create(r), t.PutChanged(r, map[string][]byte{fieldValue: n.encode()}))
 }
 
 func (t *tx) network(name string) (Network, error) {
@@ -233,8 +230,7 @@ func (t *tx) network(name string) (Network, error) {
 	if i < 0 {
 		return Network{}, fmt.Errorf("network %q: %w", name, ErrNotFound)
 	}
-	_, err = t.entity(networkRef(name))
-	return all[i], err
+	return all[i], nil
 }
 
 // checkNetwork returns what speaks against changing was into n. What stays is not checked again, so that a network that

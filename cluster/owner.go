@@ -8,7 +8,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 const (
@@ -56,14 +56,16 @@ func (e *OwnerDisabledError) Hint() string {
 	return "enable the owner, or first detach the device: `gatemesh device set --no-owner " + e.Device + "`"
 }
 
+var _ = declare(kind{name: kindOwner, fields: []field{{name: fieldValue}}, audit: auditOwner})
+
 func ownerRef(id string) ref {
 	n, _ := ParseNode(id) // an invalid ID refers to no record
-	return refOf(kindOwner, n[:])
+	return crdt.RefOf(kindOwner, n[:])
 }
 
 // decodeOwner returns the zero Owner for a missing or malformed record.
 func decodeOwner(e *entity) (o Owner) {
-	if decoder.Unmarshal(e.value(fieldValue), &o) != nil {
+	if decoder.Unmarshal(e.Value(fieldValue), &o) != nil {
 		return Owner{}
 	}
 	o.ID = PersonID(o.Method, o.Person)
@@ -74,19 +76,19 @@ func decodeOwner(e *entity) (o Owner) {
 // record without its user means that the user was removed, even after the tombstone is purged.
 func ownerOf(s source, e *entity) (Owner, error) {
 	o := decodeOwner(e)
-	if o.Method != MethodPassword || len(o.Name) > maxID {
+	if o.Method != MethodPassword || len(o.Name) > crdt.MaxID {
 		return o, nil
 	}
-	user, err := s.entity(userRef(o.Name))
+	user, err := s.Entity(userRef(o.Name))
 	if err != nil {
 		return Owner{}, err
 	}
-	o.Disabled = !user.alive() || userID(o.Name, user) != o.Person || userDisabled(user)
+	o.Disabled = !user.Alive() || userID(o.Name, user) != o.Person || userDisabled(user)
 	return o, nil
 }
 
 func readOwner(s source, id string) (Owner, error) {
-	e, err := s.entity(ownerRef(id))
+	e, err := s.Entity(ownerRef(id))
 	if err != nil {
 		return Owner{}, err
 	}
@@ -95,8 +97,8 @@ func readOwner(s source, id string) (Owner, error) {
 
 // Owner returns the record of a person, or the zero Owner if there is none.
 func (s *Store) Owner(id string) (o Owner, err error) {
-	err = s.view(func(txn *badger.Txn) error {
-		o, err = readOwner(snapshot{txn}, id)
+	err = s.View(func(txn snapshot) error {
+		o, err = readOwner(txn, id)
 		return err
 	})
 	return o, err
@@ -104,9 +106,9 @@ func (s *Store) Owner(id string) (o Owner, err error) {
 
 // Owners returns all records, also those of removed users.
 func (s *Store) Owners() (all []Owner, err error) {
-	err = s.view(func(txn *badger.Txn) error {
-		return eachOf(txn, kindOwner, func(_ []byte, e *entity) error {
-			o, err := ownerOf(snapshot{txn}, e)
+	err = s.View(func(txn snapshot) error {
+		return crdt.EachOf(txn, kindOwner, func(_ []byte, e *entity) error {
+			o, err := ownerOf(txn, e)
 			if o.ID != "" {
 				all = append(all, o)
 			}
@@ -135,11 +137,7 @@ func (t *tx) putOwner(o Owner) error {
 	if err != nil {
 		return fmt.Errorf("encode owner: %w", err)
 	}
-	r := ownerRef(PersonID(o.Method, o.Person))
-	if _, err := t.entity(r); err != nil {
-		return err
-	}
-	return t.putChanged(r, map[string][]byte{fieldValue: value})
+	return t.PutChanged(ownerRef(PersonID(o.Method, o.Person)), map[string][]byte{fieldValue: value})
 }
 
 // SetOwnedDevices disables those of the devices whose owner is disabled, and undoes that for those whose owner is not. A
@@ -154,13 +152,13 @@ func (s *Store) SetOwnedDevices(ctx context.Context, keys []Key) error {
 		}
 		o, err := readOwner(t, detailsOf(e).OwnerID)
 		var rank uint64
-		if c := e.get(fieldOwnerOff); c != nil {
-			rank = c.rank
+		if c := e.Get(fieldOwnerOff); c != nil {
+			rank = c.Rank
 		}
 		if err != nil || o.ID == "" || o.Disabled == (rank%2 == 1) {
 			return err
 		}
-		return t.write(deviceRef(key), cell{field: fieldOwnerOff, rank: rank + 1})
+		return t.Write(deviceRef(key), cell{Field: fieldOwnerOff, Rank: rank + 1})
 	})
 }
 
@@ -186,19 +184,18 @@ func (s *Store) RemoveOwnDevice(ctx context.Context, key Key, now time.Time) err
 func (t *tx) checkOwnerEnabled(device *entity) error {
 	o, err := readOwner(t, detailsOf(device).OwnerID)
 	if err == nil && o.Disabled {
-		return &OwnerDisabledError{Device: string(device.value(fieldName)), Owner: o.Name}
+		return &OwnerDisabledError{Device: string(device.Value(fieldName)), Owner: o.Name}
 	}
 	return err
 }
 
-// ownerAction returns the action and the name of an owner for the audit log; no action: nothing to log.
-func ownerAction(was, is *entity) (action, name string) {
+// auditOwner logs only that an owner was disabled or enabled.
+func auditOwner(rec *AuditRecord, _ []byte, was, is *entity) {
 	before, after := decodeOwner(was), decodeOwner(is)
-	switch {
-	case before.Disabled == after.Disabled:
-		return "", ""
-	case after.Disabled:
-		return "disable", after.Name
+	rec.Action, rec.Object, rec.Changes = "enable", after.Name, nil
+	if before.Disabled == after.Disabled {
+		rec.Action = ""
+	} else if after.Disabled {
+		rec.Action = "disable"
 	}
-	return "enable", after.Name
 }

@@ -133,7 +133,7 @@ func (s *Store) EditPreferences(ctx context.Context, edit func(Preferences) Pref
 }
 
 // ChangeGateway is EditGateway after which the preferences that name the gateway follow a new name.
-func (s *Store) ChangeGateway(ctx context.Context, n Node, edit func(*Gateway)) error {
+func (s *Store) ChangeGateway(ctx context.Context, n GatewayID, edit func(*Gateway)) error {
 	return s.update(ctx, func(t *tx) error {
 		var was, is string
 		if err := t.editGateway(n, func(g *Gateway) { was = g.Name; edit(g); is = g.Name }); err != nil || was == is {

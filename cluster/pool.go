@@ -8,7 +8,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // The value of the setting "pool" is the prefix for new devices. A change also writes the old and the new prefix to
@@ -122,10 +122,10 @@ func checkPool(s string) error {
 
 // Pool returns the pool with every prefix that it has ever had, or an error that wraps ErrNoPool.
 func (s *Store) Pool() (p Pool, err error) {
-	err = s.view(func(txn *badger.Txn) error {
-		e, err := readShown(snapshot{txn}, settingRef(SettingPool))
+	err = s.View(func(txn snapshot) error {
+		e, err := crdt.ReadShown(txn, settingRef(SettingPool))
 		if err == nil {
-			p, err = poolOf(snapshot{txn}, e)
+			p, err = poolOf(txn, e)
 		}
 		return err
 	})
@@ -157,14 +157,14 @@ func (s *Store) PoolInUse() (Pool, error) {
 
 // DeviceIn returns the name of the device with the lowest address in a prefix, or ErrNotFound.
 func (s *Store) DeviceIn(prefix netip.Prefix) (name string, err error) {
-	err = s.view(func(txn *badger.Txn) error {
+	err = s.View(func(txn snapshot) error {
 		first := addressKey(prefix.Masked().Addr())
-		it := txn.NewIterator(keysOnly(first[:1+prefix.Bits()/8]))
+		it := txn.NewIterator(crdt.KeysOnly(first[:1+prefix.Bits()/8]))
 		defer it.Close()
 		for it.Seek(first); it.Valid(); it.Next() {
 			a, _ := netip.AddrFromSlice(it.Item().Key()[1:])
 			if prefix.Contains(a) {
-				name, err = nameAt(snapshot{txn}, a)
+				name, err = nameAt(txn, a)
 				return err
 			}
 			if a.Is4() == prefix.Addr().Is4() { // the index mixes the families
@@ -185,24 +185,24 @@ func nameAt(r reader, a netip.Addr) (string, error) {
 	if key == (Key{}) {
 		return "", ErrNotFound
 	}
-	e, err := readShown(r, deviceRef(key))
+	e, err := crdt.ReadShown(r, deviceRef(key))
 	if err != nil {
 		return "", err
 	}
-	return string(e.value(fieldName)), nil
+	return string(e.Value(fieldName)), nil
 }
 
 // pool returns the pool as this transaction has changed it.
 func (t *tx) pool() (Pool, error) {
-	if _, err := t.entity(settingRef(SettingPool)); err != nil {
+	if _, err := t.Entity(settingRef(SettingPool)); err != nil {
 		return Pool{}, err
 	}
-	return poolOf(t, t.shown(settingRef(SettingPool)))
+	return poolOf(t, t.Shown(settingRef(SettingPool)))
 }
 
 // poolOf decodes e, the setting "pool". It skips malformed prefixes: they may come from a newer version.
 func poolOf(r reader, e *entity) (p Pool, err error) {
-	current, err := ParsePool(string(e.value(fieldValue)))
+	current, err := ParsePool(string(e.Value(fieldValue)))
 	if err != nil {
 		return p, fmt.Errorf("%w: %w", ErrNoPool, err)
 	}
@@ -211,18 +211,18 @@ func poolOf(r reader, e *entity) (p Pool, err error) {
 		return p, err
 	}
 	ula, err := netip.ParsePrefix(string(text))
-	if err != nil || !ula.Addr().Is6() || ula.Bits() != 64 && e.get(fieldImported) == nil {
+	if err != nil || !ula.Addr().Is6() || ula.Bits() != 64 && e.Get(fieldImported) == nil {
 		return p, fmt.Errorf("setting %q is not an IPv6 /64: %w", settingULA, ErrNoPool)
 	}
 	p.ULA = ula.Masked()
-	for i := range e.cells {
-		if text, ok := strings.CutPrefix(e.cells[i].field, fieldPrefix); ok && len(e.cells[i].value) > 0 {
+	for i := range e.Cells {
+		if text, ok := strings.CutPrefix(e.Cells[i].Field, fieldPrefix); ok && len(e.Cells[i].Value) > 0 {
 			if prefix, err := ParsePool(text); err == nil {
 				p.Prefixes = append(p.Prefixes, prefix)
 			}
 		}
 	}
-	p.Imported, p.Own = splitPrefixes(e.value(fieldImported)), splitPrefixes(e.value(fieldOwn))
+	p.Imported, p.Own = splitPrefixes(e.Value(fieldImported)), splitPrefixes(e.Value(fieldOwn))
 	return p.withImported().With(current), nil
 }
 
@@ -260,10 +260,10 @@ func (t *tx) growPool(value string) error {
 	}
 	r := settingRef(SettingPool)
 	for _, text := range []string{was.Prefixes[0].String(), prefix.String()} {
-		if t.isUnchanged(r, fieldPrefix+text, []byte(text)) {
+		if t.IsUnchanged(r, fieldPrefix+text, []byte(text)) {
 			continue
 		}
-		if err := t.put(r, fieldPrefix+text, []byte(text)); err != nil {
+		if err := t.Put(r, fieldPrefix+text, []byte(text)); err != nil {
 			return err
 		}
 	}

@@ -192,7 +192,7 @@ func (t *tx) installPool(p Pool) error {
 			fields[fieldPrefix+q.String()] = nil
 		}
 	}
-	if err := t.putChanged(settingRef(SettingPool), fields); err != nil || !p.ULA.IsValid() {
+	if err := t.PutChanged(settingRef(SettingPool), fields); err != nil || !p.ULA.IsValid() {
 		return err
 	}
 	return t.setSettings(map[string][]byte{settingULA: []byte(p.ULA.String())})

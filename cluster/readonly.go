@@ -1,10 +1,6 @@
 package cluster
 
-import (
-	"context"
-
-	"gatemesh/cluster/disk"
-)
+import "gatemesh/cluster/disk"
 
 // ReadOnlyReason says why the store refuses changes, other than a full disk: this gateway leaves or was evicted. It wraps
 // ErrReadOnly.
@@ -30,10 +26,6 @@ func (s *Store) ReplaceReadOnlyReason(e *ReadOnlyReason) { s.readOnlyReason.Stor
 // ClearReadOnly makes the store accept changes again if it refuses them with e.
 func (s *Store) ClearReadOnly(e *ReadOnlyReason) { s.readOnlyReason.CompareAndSwap(e, nil) }
 
-// Barrier returns when all earlier changes are durable and visible, or have failed. After it, nothing that this gateway
-// wrote to a read-only store changes, except by Leave. It blocks and fails as a write does.
-func (s *Store) Barrier(ctx context.Context) error { return s.submit(ctx, newRequest(nil)) }
-
 // unlessReadOnly is run, unless the store is read-only when its turn comes.
 func (s *Store) unlessReadOnly(run func(*tx) error) func(*tx) error {
 	return func(t *tx) error {
@@ -50,17 +42,11 @@ func (s *Store) Refusal() error {
 	if e := s.readOnlyReason.Load(); e != nil {
 		return e
 	}
-	return s.volume.Refusal()
+	return s.DiskRefusal()
 }
-
-// Room returns the free space of the store's volume as of the last check, at most a second ago.
-func (s *Store) Room() disk.Room { return s.volume.Room() }
 
 // MeasureDisk returns the free and total bytes of the volume that holds a directory.
 func MeasureDisk(dir string) (free, total uint64, err error) { return disk.Measure(dir) }
 
 // MinFreeDisk returns the free bytes of a volume below which a store on it refuses writes.
 func MinFreeDisk(total uint64) uint64 { return disk.MinFree(total) }
-
-// Usage returns the bytes that the store's files take on the disk, and its commits since Open.
-func (s *Store) Usage() (size, commits uint64) { return disk.Size(s.dir), s.commits.Load() }

@@ -7,26 +7,26 @@ import (
 	"strings"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // A removal is a field of an admission, named after the gateway that removed. It is Leave on behalf of a gateway that is
 // gone. Unlike an eviction it casts no doubt on keys, passwords, or anything that the gateway wrote.
 
 // isRemoval reports whether a cell of an admission is a removal.
-func (c *cell) isRemoval() bool {
-	by, ok := strings.CutPrefix(c.field, fieldRemoved)
-	return ok && by == c.stamp.replica.node().String()
+func isRemoval(c *cell) bool {
+	by, ok := strings.CutPrefix(c.Field, fieldRemoved)
+	return ok && by == c.Stamp.Replica.Node().String()
 }
 
-// removed reports whether any gateway removed this one, even if that removal is ignored.
-func (e *entity) removed() bool {
-	return slices.ContainsFunc(e.cells, func(c cell) bool { return c.isRemoval() })
+// hasRemoval reports whether any gateway removed this one, even if that removal is ignored.
+func hasRemoval(e *entity) bool {
+	return slices.ContainsFunc(e.Cells, func(c cell) bool { return isRemoval(&c) })
 }
 
 // addRemovals takes in the removals that count. All evictions must be known: an evicted gateway cannot remove in return.
-func (v *evictionEffects) addRemovals(s source, cells map[Node][]cell) error {
-	v.removed = map[Node]stamp{}
+func (v *evictionEffects) addRemovals(s source, cells map[GatewayID][]cell) error {
+	v.removed = map[GatewayID]crdt.Stamp{}
 	for n, all := range cells {
 		for i := range all {
 			ignored, err := v.ignored(s, &all[i])
@@ -34,7 +34,7 @@ func (v *evictionEffects) addRemovals(s source, cells map[Node][]cell) error {
 				return err
 			}
 			if _, evicted := v.evicted[n]; !evicted && !ignored {
-				v.removed[n] = all[i].stamp
+				v.removed[n] = all[i].Stamp
 			}
 		}
 	}
@@ -43,27 +43,27 @@ func (v *evictionEffects) addRemovals(s source, cells map[Node][]cell) error {
 
 // RemoveGateway ends the membership of another gateway for good, so that no member waits for it any more. It can still
 // be evicted. The given tokens are revoked with it. It returns an error that wraps ErrNotFound.
-func (s *Store) RemoveGateway(ctx context.Context, n Node, revoke ...TokenID) error {
+func (s *Store) RemoveGateway(ctx context.Context, n GatewayID, revoke ...TokenID) error {
 	return s.updateAll(ctx, revoking(revoke, func(t *tx) error { return s.removeGateway(t, n) }))
 }
 
-func (s *Store) removeGateway(t *tx, n Node) error {
-	e, err := t.entity(admissionRef(n))
+func (s *Store) removeGateway(t *tx, n GatewayID) error {
+	e, err := t.Entity(admissionRef(n))
 	if err != nil {
 		return err
 	}
 	if _, ok := decodeAdmission(n[:], e); !ok || n == s.node {
 		return fmt.Errorf("gateway %s: %w", n, ErrNotFound)
 	}
-	return t.put(admissionRef(n), fieldRemoved+s.node.String(), nil)
+	return t.Put(admissionRef(n), fieldRemoved+s.node.String(), nil)
 }
 
 // Removals returns when gateways were removed, without those that were also evicted. The caller owns the map.
-func (s *Store) Removals() (all map[Node]time.Time, err error) {
-	err = s.viewMembership(func(_ *badger.Txn, v *evictionEffects) error {
-		all = make(map[Node]time.Time, len(v.removed))
+func (s *Store) Removals() (all map[GatewayID]time.Time, err error) {
+	err = s.viewMembership(func(_ snapshot, v *evictionEffects) error {
+		all = make(map[GatewayID]time.Time, len(v.removed))
 		for n, at := range v.removed {
-			all[n] = at.wallTime()
+			all[n] = at.WallTime()
 		}
 		return nil
 	})

@@ -32,7 +32,7 @@ func TestRemovalByEvicted(t *testing.T) {
 	check(t, a.Evict(t.Context(), memberNode(2)))
 	check(t, e.RemoveGateway(t.Context(), memberNode(0)))
 	check(t, e.update(t.Context(), func(t *tx) error {
-		return t.put(admissionRef(memberNode(3)), fieldRemoved+memberNode(0).String(), []byte{1})
+		return t.Put(admissionRef(memberNode(3)), fieldRemoved+memberNode(0).String(), []byte{1})
 	}))
 	pull(t, storeState{b}, storeState{e})
 	converge(t, a, b)

@@ -7,13 +7,13 @@ import (
 	"fmt"
 	"testing"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // lose deletes an entity from the disk with its dots and indices, unnoticed by the store.
 func lose(t *testing.T, s *Store, r ref) {
 	t.Helper()
-	check(t, s.update(context.Background(), func(x *tx) error { return x.purge([]ref{r}) }))
+	check(t, s.update(context.Background(), func(x *tx) error { return hooks(s).Purge(x.Tx, r) }))
 }
 
 // repair copies the cells of differing buckets.
@@ -27,7 +27,7 @@ func repair(t *testing.T, to, from *Store) (pages int) {
 	for after := []byte(nil); ; pages++ {
 		part, next, err := from.RepairPage(buckets, after)
 		check(t, err)
-		if len(part) > maxPart {
+		if len(part) > crdt.MaxPart {
 			t.Fatalf("page of %d bytes", len(part))
 		}
 		_, err = to.RepairCells(part)
@@ -83,7 +83,7 @@ func TestBucketHashesReadTheDisk(t *testing.T) {
 	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
 	before, err := s.BucketHashes()
 	check(t, err)
-	check(t, s.db.Update(func(txn *badger.Txn) error { return txn.Delete(entityKey(settingRef("pool"))) }))
+	check(t, hooks(s).Overwrite(crdt.Overlay{string(crdt.EntityKey(settingRef("pool"))): nil}))
 	after, err := s.BucketHashes()
 	check(t, err)
 	if n := len(after.Diff(&before)); n != 1 {

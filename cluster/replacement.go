@@ -9,9 +9,9 @@ import (
 // ReplaceGateway has this gateway take the place of another one, in one transaction: it becomes an exit of that gateway's
 // networks, edit copies settings from the old entry into the own one, and the old gateway is removed. edit may be called several
 // times and must not do anything else. It returns an error that wraps ErrNotFound.
-func (s *Store) ReplaceGateway(ctx context.Context, old Node, edit func(own *Gateway, old Gateway)) error {
+func (s *Store) ReplaceGateway(ctx context.Context, old GatewayID, edit func(own *Gateway, old Gateway)) error {
 	return s.update(ctx, func(t *tx) error {
-		e, err := t.entity(gatewayRef(old))
+		e, err := t.Entity(gatewayRef(old))
 		if err != nil {
 			return err
 		}

@@ -3,6 +3,8 @@ package cluster
 import (
 	"context"
 	"net/netip"
+
+	"gatemesh/cluster/crdt"
 )
 
 // fieldReserved in a gateway's entry lists what its host needs outside the tunnel, separated by spaces.
@@ -15,12 +17,7 @@ const MaxReserved = 256
 // this one has departed; a device that has one keeps it. Prefixes beyond MaxReserved are ignored.
 func (s *Store) Reserve(ctx context.Context, prefixes []netip.Prefix) error {
 	r, value := gatewayRef(s.node), []byte(joinPrefixes(prefixes[:min(len(prefixes), MaxReserved)], " "))
-	return s.update(ctx, func(t *tx) error {
-		if _, err := t.entity(r); err != nil || t.isUnchanged(r, fieldReserved, value) {
-			return err
-		}
-		return t.put(r, fieldReserved, value)
-	})
+	return s.update(ctx, func(t *tx) error { return t.PutChanged(r, map[string][]byte{fieldReserved: value}) })
 }
 
 // reservations maps prefixes to the name of a gateway that has reserved them.
@@ -41,20 +38,20 @@ func (t *tx) reservations() (reservations, error) {
 	if t.ofHosts != nil {
 		return t.ofHosts, nil
 	}
-	v, err := readEvictionEffects(t.read)
+	v, err := readEvictionEffects(t.Committed())
 	if err != nil {
 		return nil, err
 	}
 	t.ofHosts = reservations{}
-	return t.ofHosts, eachIn(t.read, kindGateway, func(id []byte, e *entity) error {
-		if len(id) != len(Node{}) || len(e.value(fieldReserved)) == 0 {
+	return t.ofHosts, crdt.EachIn(t.Committed(), kindGateway, func(id []byte, e *entity) error {
+		if len(id) != len(GatewayID{}) || len(e.Value(fieldReserved)) == 0 {
 			return nil
 		}
-		if gone, err := v.departed(t.read, Node(id)); err != nil || gone {
+		if gone, err := v.departed(t.Committed(), GatewayID(id)); err != nil || gone {
 			return err
 		}
-		for _, p := range splitPrefixes(e.value(fieldReserved)) {
-			t.ofHosts[p] = string(e.value(fieldName))
+		for _, p := range splitPrefixes(e.Value(fieldReserved)) {
+			t.ofHosts[p] = string(e.Value(fieldName))
 		}
 		return nil
 	})

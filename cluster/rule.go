@@ -10,7 +10,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 // Ref.Kind of rules and of expectations.
@@ -31,6 +31,17 @@ const (
 	// fieldRuleID is written to a device when a rule first names it. It goes with a new key and comes back with a restore,
 	// and no other device gets it, whether that takes the name or the old key.
 	fieldRuleID = "rule-id"
+)
+
+var ruleFields = []field{
+	{name: fieldEnds, flags: public},
+	{name: fieldExpect, flags: public | conflicts},
+	{name: DetailNote, flags: public | conflicts, text: detailText},
+}
+
+var (
+	_ = declare(kind{name: KindRule, fields: append([]field{{name: existence, flags: revokes}}, ruleFields...)})
+	_ = declare(kind{name: KindExpectation, fields: ruleFields})
 )
 
 // Verdict is what happens to a flow.
@@ -94,7 +105,7 @@ func (d Device) RuleIDOrNew() string {
 }
 
 func ruleIDOf(e *entity) string {
-	if id := string(e.value(fieldRuleID)); isRuleID(id) {
+	if id := string(e.Value(fieldRuleID)); isRuleID(id) {
 		return id
 	}
 	return ""
@@ -113,21 +124,21 @@ type Rulebook struct {
 // Rulebook returns defaults, rules and expectations of one committed state.
 func (s *Store) Rulebook() (b Rulebook, err error) {
 	created := map[string]uint64{}
-	err = s.view(func(txn *badger.Txn) error {
+	err = s.View(func(txn snapshot) error {
 		read := func(kind string, into *[]Rule) error {
-			return eachOf(txn, kind, func(id []byte, e *entity) error {
-				if !e.alive() {
+			return crdt.EachOf(txn, kind, func(id []byte, e *entity) error {
+				if !e.Alive() {
 					return nil
 				}
 				if r, ok := decodeRule(kind, id, e); ok {
-					*into, created[r.ID] = append(*into, r), e.generation()
+					*into, created[r.ID] = append(*into, r), e.Generation()
 				} else {
 					b.Unreadable = append(b.Unreadable, hex.EncodeToString(id))
 				}
 				return nil
 			})
 		}
-		b.Defaults, err = readDefaults(snapshot{txn})
+		b.Defaults, err = readDefaults(txn)
 		return cmp.Or(err, read(KindRule, &b.Rules), read(KindExpectation, &b.Expectations))
 	})
 	for _, rules := range [][]Rule{b.Rules, b.Expectations} {
@@ -138,14 +149,13 @@ func (s *Store) Rulebook() (b Rulebook, err error) {
 
 // decodeRule refuses a rule with a field that it does not know: that may narrow what the rule allows.
 func decodeRule(kind string, id []byte, e *entity) (Rule, bool) {
-	known := []string{"", fieldEnds, fieldExpect, DetailNote}
-	if slices.ContainsFunc(e.cells, func(c cell) bool { return !slices.Contains(known, c.field) }) {
+	if slices.ContainsFunc(e.Cells, func(c cell) bool { return kinds[kind].field(c.Field).name != c.Field }) {
 		return Rule{}, false
 	}
-	a, b, _ := strings.Cut(string(e.value(fieldEnds)), " ")
+	a, b, _ := strings.Cut(string(e.Value(fieldEnds)), " ")
 	from, err1 := ParseSelector(a)
 	to, err2 := ParseSelector(b)
-	r, err3 := NewRule(from, to, detailsOf(e).Note, Verdict(e.value(fieldExpect)))
+	r, err3 := NewRule(from, to, detailsOf(e).Note, Verdict(e.Value(fieldExpect)))
 	return r, cmp.Or(err1, err2, err3) == nil && r.kind() == kind && r.ID == hex.EncodeToString(id)
 }
 
@@ -203,7 +213,7 @@ func (t *tx) putRuleID(key Key) error {
 	if err != nil {
 		return err
 	}
-	return t.putChanged(deviceRef(key), map[string][]byte{fieldRuleID: []byte(claimedDevice(key, e).RuleIDOrNew())})
+	return t.PutChanged(deviceRef(key), map[string][]byte{fieldRuleID: []byte(claimedDevice(key, e).RuleIDOrNew())})
 }
 
 func (t *tx) putRule(r Rule) error {
@@ -211,17 +221,11 @@ func (t *tx) putRule(r Rule) error {
 	if err != nil {
 		return err
 	}
-	at := refOf(r.kind(), id)
-	e, err := t.entity(at)
-	if err != nil {
+	at := crdt.RefOf(r.kind(), id)
+	if err := t.Create(at); err != nil {
 		return err
 	}
-	if !e.alive() {
-		if err := t.write(at, cell{generation: nextGeneration(e.generation(), t.time)}); err != nil {
-			return err
-		}
-	}
-	return t.putChanged(at, map[string][]byte{
+	return t.PutChanged(at, map[string][]byte{
 		fieldEnds: fmt.Append(nil, r.From, r.To), fieldExpect: []byte(r.Expect), DetailNote: []byte(r.Note),
 	})
 }
@@ -231,14 +235,5 @@ func (t *tx) removeRule(text string) error {
 	if err != nil {
 		return err
 	}
-	for _, at := range []ref{refOf(KindRule, id), refOf(KindExpectation, id)} {
-		e, err := t.entity(at)
-		if err == nil && e.alive() {
-			err = t.write(at, cell{generation: e.generation() + 1})
-		}
-		if err != nil {
-			return err
-		}
-	}
-	return nil
+	return cmp.Or(t.Delete(crdt.RefOf(KindRule, id)), t.Delete(crdt.RefOf(KindExpectation, id)))
 }

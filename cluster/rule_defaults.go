@@ -1,10 +1,6 @@
 package cluster
 
-import (
-	"cmp"
-
-	"github.com/dgraph-io/badger/v4"
-)
+import "cmp"
 
 // Settings that make up the Defaults. Administrators change them with the rules, not as AdminSettings.
 const (
@@ -39,8 +35,8 @@ func isDefault(setting string) bool {
 
 // DefaultsAfterImport returns the defaults that an import would leave: the zero value, unless a rule or a default was written.
 func (s *Store) DefaultsAfterImport() (d Defaults, err error) {
-	err = s.view(func(txn *badger.Txn) error {
-		d, err = readDefaultsOver(snapshot{txn}, Defaults{})
+	err = s.View(func(txn snapshot) error {
+		d, err = readDefaultsOver(txn, Defaults{})
 		return err
 	})
 	return d, err
@@ -88,16 +84,16 @@ func (t *tx) putDefaults(set Defaults) error {
 }
 
 func (t *tx) putDefault(name string, v Verdict) error {
-	e, err := t.entity(settingRef(name))
-	if err != nil || t.isUnchanged(settingRef(name), fieldValue, []byte(v)) {
+	e, err := t.Entity(settingRef(name))
+	if err != nil || t.IsUnchanged(settingRef(name), fieldValue, []byte(v)) {
 		return err
 	}
-	c := cell{field: fieldValue, value: []byte(v)}
+	c := cell{Field: fieldValue, Value: []byte(v)}
 	if v == Deny {
-		c.rank = 1
-		if old := e.get(fieldValue); old != nil {
-			c.rank += old.rank
+		c.Rank = 1
+		if old := e.Get(fieldValue); old != nil {
+			c.Rank += old.Rank
 		}
 	}
-	return t.write(settingRef(name), c)
+	return t.Write(settingRef(name), c)
 }

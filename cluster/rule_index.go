@@ -5,6 +5,8 @@ import (
 	"sync/atomic"
 
 	"github.com/gaissmai/bart"
+
+	"gatemesh/cluster/crdt"
 )
 
 // ruleIndex knows the addresses that rules name, so that no new device gets what a rule gives to an address. It is in memory
@@ -48,7 +50,7 @@ func (s *Store) NamedByRules() (func(netip.Addr) bool, error) {
 func (s *Store) loadRuleIndex() error {
 	x := &s.ruleIndex
 	x.byRule = map[string][]netip.Prefix{}
-	err := s.eachEntity(KindRule, func(id []byte, e *entity) error {
+	err := s.Each(KindRule, func(id []byte, e *entity) error {
 		x.note(id, e)
 		return nil
 	})
@@ -57,11 +59,11 @@ func (s *Store) loadRuleIndex() error {
 }
 
 // follow notes the rules of a commit.
-func (x *ruleIndex) follow(changes []changedEntity) {
+func (x *ruleIndex) follow(changes []crdt.ChangedEntity) {
 	stale := false
 	for _, c := range changes {
-		if !c.ref.isDevice() && c.ref.kind() == KindRule {
-			x.note(c.ref.id(), c.shown)
+		if !isDevice(c.Ref) && c.Ref.Kind() == KindRule {
+			x.note(c.Ref.ID(), c.Shown)
 			stale = true
 		}
 	}
@@ -73,7 +75,7 @@ func (x *ruleIndex) follow(changes []changedEntity) {
 // note records the prefixes of a rule. e may be nil.
 func (x *ruleIndex) note(id []byte, e *entity) {
 	delete(x.byRule, string(id))
-	if e == nil || !e.alive() {
+	if e == nil || !e.Alive() {
 		return
 	}
 	r, _ := decodeRule(KindRule, id, e)

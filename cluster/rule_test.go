@@ -6,6 +6,8 @@ import (
 	"reflect"
 	"slices"
 	"testing"
+
+	"gatemesh/cluster/crdt"
 )
 
 var selectorTexts = map[string]string{ // what is written, and how it is shown; "": refused
@@ -107,7 +109,7 @@ func TestRulesBesideOtherVersions(t *testing.T) {
 	s, ctx, old, narrowed := openReplica(t, 0), t.Context(), allowAll("tag:a"), allowAll("tag:b")
 	check(t, s.ChangeRules(ctx, RuleChange{Put: []Rule{old, narrowed}}))
 	id := must(ParseNode(narrowed.ID))
-	check(t, s.update(ctx, func(t *tx) error { return t.put(refOf(KindRule, id[:]), "until", []byte("noon")) }))
+	check(t, s.update(ctx, func(t *tx) error { return t.Put(crdt.RefOf(KindRule, id[:]), "until", []byte("noon")) }))
 	check(t, s.ChangeRules(ctx, RuleChange{Remove: []string{old.ID}}))
 	if b := must(s.Rulebook()); len(b.Rules) != 0 || len(b.Unreadable) != 1 {
 		t.Errorf("%+v", b)

@@ -8,10 +8,47 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
-const fieldValue = "value"
+const (
+	kindSetting = "setting" // the ID is the name
+	fieldValue  = "value"
+)
+
+var _ = declare(kind{
+	name: kindSetting, Kind: crdt.Kind{HoldBack: true}, idText: nameID, flagsOf: settingFlags, audit: auditSetting,
+	fields: []field{{name: fieldValue, flags: conflicts}, {name: fieldPrefix + "*"}, {name: fieldImported}, {name: fieldOwn}},
+})
+
+// settingFlags says which settings may be shown, and which have a say in who may do what. All others count as secrets.
+func settingFlags(name string) (flags crdt.Flags) {
+	if _, ok := FindAdminSetting(name); ok || name == settingULA || name == SettingImport || isDefault(name) {
+		flags |= public
+	}
+	if isDefault(name) || name == SettingLDAP || name == SettingOIDC || name == SettingTagRoles {
+		flags |= revokes
+	}
+	return flags
+}
+
+// auditSetting shows the summary of a Directory in place of its value.
+func auditSetting(rec *AuditRecord, id []byte, was, is *entity) {
+	if dropIfUnchanged(rec, id, was, is); rec.Action != "" {
+		rec.Action = "set"
+	}
+	summary := func(e *entity, otherwise string) string {
+		if line, _, ok := strings.Cut(string(e.Value(fieldValue)), "\n"); ok && isPrintable(line) {
+			return line
+		}
+		return otherwise
+	}
+	for i, c := range rec.Changes {
+		if c.Field == fieldValue && isDirectory(string(id)) {
+			rec.Changes[i] = FieldChange{fieldValue, summary(was, c.Before), summary(is, c.After)}
+		}
+	}
+}
 
 // Settings that limit who may join. The store only keeps them.
 const (
@@ -231,39 +268,39 @@ func (s *Store) MaxInstances() (int, error) {
 
 // Setting returns the value of a setting, and whether it is set. The slice belongs to the caller.
 func (s *Store) Setting(name string) (value []byte, ok bool, err error) {
-	err = s.view(func(txn *badger.Txn) error {
-		value, ok, err = readSetting(snapshot{txn}, name)
+	err = s.View(func(txn snapshot) error {
+		value, ok, err = readSetting(txn, name)
 		return err
 	})
 	return value, ok, err
 }
 
-func settingRef(name string) ref { return refOf(kindSetting, []byte(name)) }
+func settingRef(name string) ref { return crdt.RefOf(kindSetting, []byte(name)) }
 
 func readSetting(r reader, name string) ([]byte, bool, error) {
-	if len(name) > maxID {
+	if len(name) > crdt.MaxID {
 		return nil, false, nil
 	}
-	e, err := readShown(r, settingRef(name))
+	e, err := crdt.ReadShown(r, settingRef(name))
 	if err != nil {
 		return nil, false, err
 	}
-	c := e.get(fieldValue)
+	c := e.Get(fieldValue)
 	if c == nil {
 		return nil, false, nil
 	}
-	return c.value, true, nil
+	return c.Value, true, nil
 }
 
 // SetSettings writes all given settings in one transaction, except those that are unchanged. Names have 1 to 128
 // bytes, values at most MaxValue, all together at most 192 KiB. A change of the pool may fail with a *PoolError.
 func (s *Store) SetSettings(ctx context.Context, values map[string][]byte) error {
 	for name := range values {
-		if err := checkLength("setting name", len(name), maxID); err != nil {
+		if err := checkLength("setting name", len(name), crdt.MaxID); err != nil {
 			return err
 		}
 		if name == "" {
-			return &LimitError{What: "setting name", Min: 1, Max: maxID}
+			return &LimitError{What: "setting name", Min: 1, Max: crdt.MaxID}
 		}
 		if err := checkLength("setting "+name, len(values[name]), MaxValue); err != nil {
 			return err
@@ -279,11 +316,11 @@ func (s *Store) SetSettings(ctx context.Context, values map[string][]byte) error
 
 func (t *tx) setSettings(values map[string][]byte) error {
 	for _, name := range sortedKeys(values) {
-		e, err := t.entity(settingRef(name))
+		e, err := t.Entity(settingRef(name))
 		if err != nil {
 			return err
 		}
-		if e.get(fieldValue) != nil && t.isUnchanged(settingRef(name), fieldValue, values[name]) {
+		if e.Get(fieldValue) != nil && t.IsUnchanged(settingRef(name), fieldValue, values[name]) {
 			continue
 		}
 		if name == SettingPool {
@@ -291,7 +328,7 @@ func (t *tx) setSettings(values map[string][]byte) error {
 				return err
 			}
 		}
-		if err := t.put(settingRef(name), fieldValue, values[name]); err != nil {
+		if err := t.Put(settingRef(name), fieldValue, values[name]); err != nil {
 			return err
 		}
 	}

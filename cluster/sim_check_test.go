@@ -6,35 +6,37 @@ import (
 	"net/netip"
 	"slices"
 	"testing"
+
+	"gatemesh/cluster/crdt"
 )
 
 // annals are all cells that any gateway ever wrote to a disk.
 type annals struct {
-	authors []replicaID
-	by      map[replicaID]*authored
+	authors []crdt.ReplicaID
+	by      map[crdt.ReplicaID]*authored
 	deaths  []death
 }
 
 // death is the deletion of a generation, and which disks ever had it.
 type death struct {
-	placedCell
+	crdt.PlacedCell
 	had map[*gateway]bool
 }
 
 // authored is what one replica wrote.
 type authored struct {
-	head  uint64                  // highest seq
-	cells map[uint64][]placedCell // by seq
-	dots  map[string]*dotRecord   // by their keys
+	head  uint64                       // highest seq
+	cells map[uint64][]crdt.PlacedCell // by seq
+	dots  map[string]*dotRecord        // by their keys
 }
 
 type dotRecord struct{ raw []byte }
 
-func (j *annals) init() { j.by = map[replicaID]*authored{} }
+func (j *annals) init() { j.by = map[crdt.ReplicaID]*authored{} }
 
-func (j *annals) of(a replicaID) *authored {
+func (j *annals) of(a crdt.ReplicaID) *authored {
 	if j.by[a] == nil {
-		j.by[a] = &authored{cells: map[uint64][]placedCell{}, dots: map[string]*dotRecord{}}
+		j.by[a] = &authored{cells: map[uint64][]crdt.PlacedCell{}, dots: map[string]*dotRecord{}}
 		j.authors = append(j.authors, a)
 	}
 	return j.by[a]
@@ -42,7 +44,7 @@ func (j *annals) of(a replicaID) *authored {
 
 // acknowledged is a cell whose writer was told that it is durable.
 type acknowledged struct {
-	placedCell
+	crdt.PlacedCell
 	by      *gateway
 	what    string
 	away    bool // the writer's disk was rolled back
@@ -50,13 +52,13 @@ type acknowledged struct {
 }
 
 // covers reports whether a disk has a cell, or one that supersedes it.
-func (g *gateway) covers(r *placedCell) bool {
-	e := g.entity(r.ref)
-	if r.cell.generation < e.generation() {
+func (g *gateway) covers(r *crdt.PlacedCell) bool {
+	e := g.entity(r.Ref)
+	if r.Cell.Generation < e.Generation() {
 		return true
 	}
-	c := e.get(r.cell.field)
-	return c != nil && c.compare(&r.cell) >= 0 || r.cell.generation > 0 && g.buried(r.ref, r.cell.generation)
+	c := e.Get(r.Cell.Field)
+	return c != nil && c.Compare(&r.Cell) >= 0 || r.Cell.Generation > 0 && g.buried(r.Ref, r.Cell.Generation)
 }
 
 // acknowledge checks that an edit is on its writer's disk, and remembers it.
@@ -66,8 +68,8 @@ func (w *world) acknowledge(g *gateway, what string, wants []want) {
 		if !x.ok(e) {
 			w.fail("gateway %d was told that it %s, but does not have it", g.i, what)
 		}
-		if c := e.get(x.field); c != nil {
-			w.acked = append(w.acked, acknowledged{placedCell: placedCell{x.ref, *c}, by: g, what: what})
+		if c := e.Get(x.field); c != nil {
+			w.acked = append(w.acked, acknowledged{PlacedCell: crdt.PlacedCell{Ref: x.ref, Cell: *c}, by: g, what: what})
 		}
 	}
 }
@@ -76,8 +78,8 @@ func (w *world) acknowledge(g *gateway, what string, wants []want) {
 func (w *world) excuse() {
 	for i := range w.acked {
 		a := &w.acked[i]
-		a.away = a.away || !a.by.covers(&a.placedCell)
-		a.excused = a.excused || !slices.ContainsFunc(w.all, func(g *gateway) bool { return g.covers(&a.placedCell) })
+		a.away = a.away || !a.by.covers(&a.PlacedCell)
+		a.excused = a.excused || !slices.ContainsFunc(w.all, func(g *gateway) bool { return g.covers(&a.PlacedCell) })
 	}
 }
 
@@ -87,13 +89,13 @@ func (w *world) examine(g *gateway) {
 	w.bury()
 	w.vector(g)
 	for i := range w.acked {
-		if a := &w.acked[i]; a.by == g && !a.away && !g.covers(&a.placedCell) {
+		if a := &w.acked[i]; a.by == g && !a.away && !g.covers(&a.PlacedCell) {
 			w.fail("gateway %d was told that it %s, and has it no more", g.i, a.what)
 		}
 	}
 	for r, d := range g.cells {
-		life := d.entity.generation()
-		if !d.entity.alive() && g.buried(r, g.lives[r]) {
+		life := d.entity.Generation()
+		if !d.entity.Alive() && g.buried(r, g.lives[r]) {
 			continue // edits or earlier deletions of a purged entity
 		}
 		if life < g.lives[r] {
@@ -101,27 +103,27 @@ func (w *world) examine(g *gateway) {
 		}
 		g.lives[r] = life
 	}
-	if g.store != nil && g.calm && g.store.clock.latest() > wallTime(g.now().Add(maxOffset))+1<<10 {
-		w.fail("gateway %d: its clock followed another beyond %v", g.i, maxOffset)
+	if g.store != nil && g.calm && hooks(g.store).LastStamp() > crdt.WallTime(g.now().Add(crdt.MaxOffset))+1<<10 {
+		w.fail("gateway %d: its clock followed another beyond %v", g.i, crdt.MaxOffset)
 	}
 }
 
 // known checks that every cell on a disk was written by its replica and that no dot was used twice, and records new
 // cells.
 func (w *world) known(g *gateway) {
-	own := map[replicaID]uint64{} // heads before
+	own := map[crdt.ReplicaID]uint64{} // heads before
 	for k, v := range g.disk {
-		if k[0] != atDot {
+		if k[0] != crdt.AtDot {
 			continue
 		}
-		a, seq, r, field, _ := cutDot([]byte(k))
-		c := g.entity(r).get(field)
-		if c == nil || c.stamp.replica != a || c.seq != seq || len(v) > 0 {
+		a, seq, r, field, _ := crdt.CutDot([]byte(k))
+		c := g.entity(r).Get(field)
+		if c == nil || c.Stamp.Replica != a || c.Seq != seq || len(v) > 0 {
 			w.fail("gateway %d: the dot %q is of no cell", g.i, k)
 		}
 		by := w.journal.of(a)
 		if d := by.dots[k]; d != nil {
-			if !bytes.Equal(d.raw, c.raw) {
+			if !bytes.Equal(d.raw, c.Raw) {
 				w.fail("gateway %d: seq %d of %s stands for two transactions", g.i, seq, name(a))
 			}
 			continue
@@ -131,41 +133,34 @@ func (w *world) known(g *gateway) {
 			head = by.head
 			own[a] = head
 		}
-		if a.node() != g.node || seq <= head {
+		if a.Node() != g.node || seq <= head {
 			w.fail("gateway %d: seq %d of %s has a cell of %q that its author did not write", g.i, seq, name(a), r)
 		}
-		by.dots[k] = &dotRecord{c.raw}
-		by.cells[seq] = append(by.cells[seq], placedCell{r, *c})
-		if field == "" && c.generation%2 == 0 {
-			w.journal.deaths = append(w.journal.deaths, death{placedCell{r, *c}, map[*gateway]bool{}})
+		by.dots[k] = &dotRecord{c.Raw}
+		by.cells[seq] = append(by.cells[seq], crdt.PlacedCell{Ref: r, Cell: *c})
+		if field == "" && c.Generation%2 == 0 {
+			w.journal.deaths = append(w.journal.deaths, death{crdt.PlacedCell{Ref: r, Cell: *c}, map[*gateway]bool{}})
 		}
 		by.head = max(by.head, seq)
 	}
 	for _, a := range w.journal.authors {
-		if h := decodeHead(g.disk[string(headKey(a))]); a.node() == g.node {
-			w.journal.of(a).head = max(w.journal.of(a).head, h.seq)
+		if h := crdt.DecodeHead(g.disk[string(crdt.HeadKey(a))]); a.Node() == g.node {
+			w.journal.of(a).head = max(w.journal.of(a).head, h.Seq)
 		}
 	}
 }
 
-// latest returns the greatest time returned or received.
-func (c *clock) latest() uint64 {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.last
-}
-
-func name(a replicaID) string { return fmt.Sprintf("%x/%x", a[7:8], a[16:18]) }
+func name(a crdt.ReplicaID) string { return fmt.Sprintf("%x/%x", a[7:8], a[16:18]) }
 
 // vector checks that a gateway has everything that its version vector claims.
 func (w *world) vector(g *gateway) {
 	for _, a := range w.journal.authors {
-		h := decodeHead(g.disk[string(headKey(a))])
+		h := crdt.DecodeHead(g.disk[string(crdt.HeadKey(a))])
 		by := w.journal.of(a)
-		for seq := uint64(1); seq <= h.seq; seq++ {
+		for seq := uint64(1); seq <= h.Seq; seq++ {
 			for i := range by.cells[seq] {
 				if r := &by.cells[seq][i]; !g.covers(r) {
-					w.fail("gateway %d claims seq %d of %s but lacks its cell %q of %q", g.i, seq, name(a), r.cell.field, r.ref)
+					w.fail("gateway %d claims seq %d of %s but lacks its cell %q of %q", g.i, seq, name(a), r.Cell.Field, r.Ref)
 				}
 			}
 		}
@@ -182,13 +177,13 @@ func (w *world) equal() {
 			w.fail("after quiet, the digest of gateway %d differs", g.i)
 		}
 		for i := range w.acked {
-			if a := &w.acked[i]; !a.excused && !g.covers(&a.placedCell) {
+			if a := &w.acked[i]; !a.excused && !g.covers(&a.PlacedCell) {
 				w.fail("after quiet, gateway %d lacks what %d was told: it %s", g.i, a.by.i, a.what)
 			}
 		}
 	}
 	for r, d := range left[0].cells {
-		if d.entity.alive() && slices.ContainsFunc(left, func(g *gateway) bool { return g.buried(r, d.entity.generation()) }) {
+		if d.entity.Alive() && slices.ContainsFunc(left, func(g *gateway) bool { return g.buried(r, d.entity.Generation()) }) {
 			w.fail("%q came back", r)
 		}
 	}
@@ -209,7 +204,7 @@ func (w *world) sameCells() {
 	for _, g := range left[1:] {
 		for _, pair := range [][2]*gateway{{g, left[0]}, {left[0], g}} {
 			for r, d := range pair[0].cells {
-				if !bytes.Equal(d.raw, pair[1].disk[string(entityKey(r))]) {
+				if !bytes.Equal(d.raw, pair[1].disk[string(crdt.EntityKey(r))]) {
 					w.fail("after quiet, %q differs between gateways %d and %d", r, g.i, left[0].i)
 				}
 			}

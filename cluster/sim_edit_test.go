@@ -15,11 +15,11 @@ type want struct {
 }
 
 func wantLife(k Key, alive bool) want {
-	return want{deviceRef(k), "", func(e *entity) bool { return e.alive() == alive }}
+	return want{deviceRef(k), "", func(e *entity) bool { return e.Alive() == alive }}
 }
 
 func wantValue(r ref, field string, value []byte) want {
-	return want{r, field, func(e *entity) bool { c := e.get(field); return c != nil && bytes.Equal(c.value, value) }}
+	return want{r, field, func(e *entity) bool { c := e.Get(field); return c != nil && bytes.Equal(c.Value, value) }}
 }
 
 // edit makes a random change of any kind.

@@ -13,13 +13,15 @@ import (
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
+
+	"gatemesh/cluster/crdt"
 )
 
 // gateway is one replica of a history: a disk, and a process while it runs.
 type gateway struct {
 	w      *world
 	i      int
-	node   Node
+	node   GatewayID
 	skew   atomic.Int64 // nanoseconds; the committer looks at its clock also after an answer
 	side   int          // of the partition
 	full   bool
@@ -47,14 +49,14 @@ type decoded struct {
 // image is the contents of a disk.
 type image map[string][]byte
 
-func (m image) get(key []byte) ([]byte, error) { return m[string(key)], nil }
+func (m image) Get(key []byte) ([]byte, error) { return m[string(key)], nil }
 
 var _ reader = image(nil)
 
 // imageOf copies the contents of a store at a version of Badger's.
 func imageOf(s *Store, version uint64) (image, error) {
 	m := image{}
-	err := s.view(func(txn *badger.Txn) error {
+	err := s.View(func(txn snapshot) error {
 		o := badger.DefaultIteratorOptions
 		o.PrefetchValues = false
 		o.AllVersions = version < math.MaxUint64
@@ -83,7 +85,7 @@ func imageOf(s *Store, version uint64) (image, error) {
 
 // versionOf returns the number of the last commit.
 func versionOf(s *Store) (v uint64) {
-	_ = s.view(func(txn *badger.Txn) error {
+	_ = s.View(func(txn snapshot) error {
 		v = txn.ReadTs()
 		return nil
 	})
@@ -102,17 +104,16 @@ func (g *gateway) now() time.Time { return g.w.now().Add(time.Duration(g.skew.Lo
 
 // start opens the store from the disk.
 func (g *gateway) start() {
-	s, err := Open(Config{Node: g.node, Now: g.now, Log: quiet, random: g})
+	s, err := Open(Config{Node: g.node, Now: g.now, Log: quiet, Random: g})
 	g.w.check(err)
-	s.part = g.w.weather.part
+	hooks(s).SetPartSize(g.w.weather.part)
 	if len(g.disk) > 0 {
-		group := overlay{}
+		group := crdt.Overlay{}
 		for k, v := range g.disk {
 			group[k] = v
 		}
-		g.w.check(s.flush(group))
-		s.heads, s.addressConflicts = map[replicaID]head{}, addressConflicts{}
-		g.w.check(s.load(g.now))
+		g.w.check(hooks(s).Overwrite(group))
+		g.w.check(errors.Join(hooks(s).Reload(), s.load()))
 	}
 	g.store, g.done = s, make(chan error, 1)
 	go func() { g.done <- s.Run(context.Background()) }()
@@ -138,25 +139,25 @@ func (g *gateway) halt() {
 // settle waits until the committer is idle.
 func (g *gateway) settle() {
 	s := g.store
-	patient := newRequest(func(*tx) error {
+	patient := func(*tx) error {
 		for a, due := range s.addressConflicts {
 			if !due.IsZero() {
 				s.addressConflicts[a] = time.Now().Add(time.Hour) // the history decides when a delay ends, not the machine's clock
 			}
 		}
-		s.releaseAt = time.Now().Add(time.Hour)
+		hooks(s).SetNextRelease(time.Now().Add(time.Hour))
 		return nil
-	})
+	}
 	for {
 		before := s.Digest()
 		for range 2 {
-			g.w.check(s.submit(context.Background(), newRequest(nil)))
+			g.w.check(s.Barrier(context.Background()))
 		}
-		if len(s.raise) > 0 || !bytes.Equal(before, s.Digest()) {
+		if hooks(s).Busy() || !bytes.Equal(before, s.Digest()) {
 			continue
 		}
 		for range 2 {
-			g.w.check(s.submit(context.Background(), newRequest(nil)))
+			g.w.check(s.Barrier(context.Background()))
 		}
 		if bytes.Equal(before, s.Digest()) {
 			g.w.check(s.submit(context.Background(), patient))
@@ -189,7 +190,7 @@ func (g *gateway) take(m image) {
 	g.disk = m
 	cells := make(map[ref]*decoded, len(g.cells))
 	for k, raw := range m {
-		if k[0] != atEntity {
+		if k[0] != crdt.AtEntity {
 			continue
 		}
 		r := ref(k[1:])
@@ -197,7 +198,7 @@ func (g *gateway) take(m image) {
 			cells[r] = d
 			continue
 		}
-		e, err := decodeEntity(raw)
+		e, err := crdt.DecodeEntity(raw)
 		g.w.check(err)
 		cells[r] = &decoded{raw, e}
 	}
@@ -405,12 +406,12 @@ func (w *world) impatient(g *gateway) {
 
 func (g *gateway) impatient() {
 	s := g.store
-	g.w.check(s.submit(context.Background(), newRequest(func(*tx) error {
+	g.w.check(s.submit(context.Background(), func(*tx) error {
 		for a, due := range s.addressConflicts {
 			if !due.IsZero() {
 				s.addressConflicts[a] = time.Unix(1, 0)
 			}
 		}
 		return nil
-	})))
+	}))
 }

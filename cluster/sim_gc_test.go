@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"slices"
+
+	"gatemesh/cluster/crdt"
 )
 
 // collect lets a gateway acknowledge tombstones and purge those that all have.
@@ -35,11 +37,11 @@ func (w *world) bury() {
 	w.journal.deaths = slices.DeleteFunc(w.journal.deaths, func(d death) bool {
 		missing := false
 		for _, g := range w.living() {
-			d.had[g] = d.had[g] || g.covers(&d.placedCell)
+			d.had[g] = d.had[g] || g.covers(&d.PlacedCell)
 			missing = missing || !d.had[g]
 		}
 		if !missing {
-			w.gone[d.ref] = append(w.gone[d.ref], d.placedCell)
+			w.gone[d.Ref] = append(w.gone[d.Ref], d.PlacedCell)
 		}
 		return !missing
 	})
@@ -47,7 +49,7 @@ func (w *world) bury() {
 
 // buried reports whether a disk knows of a deletion, once on all disks, that ended a generation.
 func (g *gateway) buried(r ref, life uint64) bool {
-	return slices.ContainsFunc(g.w.gone[r], func(d placedCell) bool {
-		return life <= d.cell.generation && decodeHead(g.disk[string(headKey(d.cell.stamp.replica))]).seq >= d.cell.seq
+	return slices.ContainsFunc(g.w.gone[r], func(d crdt.PlacedCell) bool {
+		return life <= d.Cell.Generation && crdt.DecodeHead(g.disk[string(crdt.HeadKey(d.Cell.Stamp.Replica))]).Seq >= d.Cell.Seq
 	})
 }

@@ -5,6 +5,8 @@ import (
 	"context"
 	"fmt"
 	"time"
+
+	"gatemesh/cluster/crdt"
 )
 
 func (w *world) linked(a, b *gateway) bool {
@@ -165,7 +167,7 @@ func (w *world) page(from, to *gateway) {
 func (w *world) holds() bool {
 	for _, g := range w.living() {
 		for k := range g.disk {
-			if k[0] == atHeld {
+			if k[0] == crdt.AtHeld {
 				return true
 			}
 		}
@@ -178,10 +180,10 @@ func (w *world) releaseHeld() {
 	w.note("their time comes")
 	w.wait(farthest)
 	for _, g := range w.living() {
-		w.check(g.store.submit(context.Background(), newRequest(func(*tx) error {
-			g.store.releaseAt = time.Time{}
+		w.check(g.store.submit(context.Background(), func(*tx) error {
+			hooks(g.store).SetNextRelease(time.Time{})
 			return nil
-		})))
+		}))
 		g.look()
 	}
 }

@@ -5,13 +5,15 @@ import (
 	"fmt"
 	"testing"
 	"time"
+
+	"gatemesh/cluster/crdt"
 )
 
 // fairWorld is a world without random faults.
 func fairWorld(t *testing.T, seed uint64, gateways int) *world {
 	w := newWorld(seed)
 	w.say, w.over = t.Log, true
-	w.weather = weather{gateways: gateways, even: true, devices: 40, pool: "10.0.0.0/24", part: maxPart, delay: 80 * time.Millisecond}
+	w.weather = weather{gateways: gateways, even: true, devices: 40, pool: "10.0.0.0/24", part: crdt.MaxPart, delay: 80 * time.Millisecond}
 	return w
 }
 
@@ -99,13 +101,13 @@ func (w *world) olderDisk(of string, alone bool) {
 	}
 	edits(30)
 	w.quiet()
-	before := *g.store.replica.Load()
+	before := g.store.Replica()
 	g.replace(disk)
 	if alone {
 		g.side = 1
 	}
 	g.start()
-	if *g.store.replica.Load() == before {
+	if g.store.Replica() == before {
 		w.fail("the same incarnation")
 	}
 	if !alone {

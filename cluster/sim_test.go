@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/cluster/crdt"
 	"gatemesh/node/nodetest/testenv"
 )
 
@@ -112,7 +113,7 @@ type world struct {
 	all     []*gateway
 	journal annals
 	acked   []acknowledged
-	gone    map[ref][]placedCell // tombstones that were on all disks at some time
+	gone    map[ref][]crdt.PlacedCell // tombstones that were on all disks at some time
 }
 
 // weather is the parameters of a history.
@@ -133,15 +134,15 @@ type weather struct {
 func newWorld(seed uint64) *world {
 	w := &world{seed: seed, rnd: rand.New(rand.NewPCG(seed, 1)), sum: fnv.New64a()}
 	w.journal.init()
-	w.gone = map[ref][]placedCell{}
+	w.gone = map[ref][]crdt.PlacedCell{}
 	w.weather = weather{
 		gateways: 2 + w.rnd.IntN(5), steps: 40 + w.rnd.IntN(60), devices: 2 + w.rnd.IntN(6),
 		loss: w.rnd.Float64() * 0.3, double: w.rnd.Float64() * 0.3, tear: w.rnd.Float64() * 0.4,
 		pool:  pick(w, "10.0.0.0/24", "10.0.0.0/28"),
-		part:  pick(w, 1, 400, 400, 2<<10, maxPart),
+		part:  pick(w, 1, 400, 400, 2<<10, crdt.MaxPart),
 		delay: pick(w, 5*time.Millisecond, 100*time.Millisecond, 3*time.Second),
 	}
-	if w.weather.part == maxPart && w.rnd.IntN(4) == 0 {
+	if w.weather.part == crdt.MaxPart && w.rnd.IntN(4) == 0 {
 		w.weather.value = 50 << 10
 	}
 	return w

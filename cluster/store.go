@@ -2,38 +2,86 @@ package cluster
 
 import (
 	"cmp"
-	"crypto/rand"
+	"context"
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"math/bits"
+	"net/netip"
 	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
-
-	"gatemesh/cluster/disk"
+	"gatemesh/cluster/crdt"
 )
 
-// format is the version of the key layout in Badger, see layout.go. Version 1 was never released.
-const format = 2
+// The names of package crdt that are part of this package's API.
+type (
+	Config       = crdt.Config
+	GatewayID    = crdt.GatewayID
+	Mark         = crdt.Mark
+	BucketHashes = crdt.BucketHashes
+	FormatError  = crdt.FormatError
+)
 
-// Config configures a store.
-type Config struct {
-	Dir  string           // directory, created if missing; "" keeps everything in memory
-	Node Node             // this gateway
-	Now  func() time.Time // wall clock; nil means time.Now
-	Log  *slog.Logger     // nil means slog.Default
-	// Disk returns the free and total bytes of the volume that holds Dir; nil means MeasureDisk.
-	Disk func(dir string) (free, total uint64, err error)
+// See package crdt.
+const (
+	MaxValue          = crdt.MaxValue
+	DefaultMaxAbsence = crdt.DefaultMaxAbsence
+)
 
-	random io.Reader // source of incarnations in tests; nil means crypto/rand
-}
+// See package crdt.
+var (
+	NodeOf           = crdt.NodeOf
+	ParseNode        = crdt.ParseNode
+	SameVector       = crdt.SameVector
+	ErrClosed        = crdt.ErrClosed
+	ErrInvalidPart   = crdt.ErrInvalidPart
+	ErrNeedsFullSync = crdt.ErrNeedsFullSync
+	ErrTooLarge      = crdt.ErrTooLarge
+)
+
+// Short names for what nearly every file uses.
+type (
+	ref      = crdt.Ref
+	entity   = crdt.Entity
+	cell     = crdt.Cell
+	reader   = crdt.Reader
+	source   = crdt.Source
+	snapshot = crdt.Snapshot
+)
+
+var encoder, decoder = crdt.Encoder, crdt.Decoder
+
+// Keys in Badger, besides those of package crdt. They are not replicated.
+//
+//	n name                     keys of the devices with a name, sorted
+//	a address                  keys of the devices with an address, sorted
+//	x address                  an address that several devices have
+//	l key                      a device that lacks an address of a family
+//	v key                      a device as readers get it, see device_index.go
+//	o key                      an idempotency key, see idempotency.go
+//	t key                      last TAI64N received from a device, see device_timestamps.go
+//	j node                     when this replica first had a gateway's admission, in Unix milliseconds
+const (
+	atName            = 'n'
+	atAddress         = 'a'
+	atAddressConflict = 'x'
+	atMissingAddress  = 'l'
+	atView            = 'v'
+	atTimestamp       = 't'
+	atIdempotency     = 'o'
+	atFirstSeen       = 'j'
+)
+
+var (
+	metaDevices           = []byte("mdevices") // number of devices
+	metaAdmissionsVersion = []byte("mepoch")   // raised when an admission changes
+)
 
 // Ref identifies an entity.
 type Ref struct {
@@ -66,247 +114,181 @@ func compareRefs(a, b Ref) int {
 // Store is the replicated configuration on disk. Its methods may be called from several goroutines. Reads return
 // committed data, writes need Run.
 type Store struct {
-	dir    string
-	node   Node
-	log    *slog.Logger
-	db     *badger.DB
-	clock  *clock
-	random io.Reader // of incarnations
-	part   int       // size limit of the parts that Delta makes
+	*crdt.Store
 
-	requests chan *request // unbuffered: an accepted request is answered
-	raise    chan struct{} // buffered 1: the clock is above its stored ceiling
-	changed  chan struct{} // buffered 1: there are local writes to push
-	closing  chan struct{} // closed by Close
-	stopped  chan struct{} // closed when Run has ended
-	stopOnce sync.Once
-	running  atomic.Bool
-	cloned   atomic.Bool // another replica has writes of our incarnation that we did not make
+	node   GatewayID
+	log    *slog.Logger
+	now    func() time.Time // wall clock
+	random io.Reader
+
 	// irregular says that cells were held back or an address was contested since the store was opened. Until then a
 	// device follows from its entity alone. It is set before the commit that causes it.
 	irregular atomic.Bool
 
-	confirmed atomic.Bool // tokens may be used, see ConfirmTokens
+	confirmed  atomic.Bool // tokens may be used, see ConfirmTokens
+	tokenLeads sync.Map    // TokenID to the time.Duration by which SteadyNow was ahead of the wall clock when the token was created
 
-	replica atomic.Pointer[replicaID] // our own; only the committer changes it
-	digest  atomic.Pointer[[]byte]
-	mark    atomic.Pointer[Mark]
-	devices atomic.Int64
-	commits atomic.Uint64
-
-	gate           gate
-	volume         *disk.Volume
-	unsaved        unsavedWrites
+	devices        atomic.Int64
 	readOnlyReason atomic.Pointer[ReadOnlyReason] // nil: changes are accepted
-
-	effects   atomic.Pointer[cachedEffects]
-	branches  branchIndex
-	ruleIndex ruleIndex
+	effects        atomic.Pointer[cachedEffects]
+	branches       branchIndex
+	ruleIndex      ruleIndex
+	access         accessCache
 
 	mu          sync.Mutex // guards subscribers
 	subscribers []func([]Ref)
 
 	// The committer's state, loaded by Open.
-	heads            map[replicaID]head
-	stateHash        uint64
-	incoming         incomingDeltas
 	addressConflicts addressConflicts
-	access           accessCache
 	idempotency      idempotencyLog
-	pipeline         pipeline
-	// Number of listed conflicts, and of entities with held cells.
-	conflicts, held uint64
-	releaseAt       time.Time         // next check of held cells
-	nodes           map[Node]struct{} // ever admitted, or had an acknowledgement
-	purgeDue        bool              // there may be tombstones to purge
-	newAcks         bool              // acknowledgements arrived since needsFullSync last checked them
-
-	fullSync fullSync
-	actor    *Actor // of Run's context
+	actor            *Actor // of Run's context
 }
 
 // Open opens or creates a store. Errors: *InUseError if another process has it open, *FormatError if a newer version
 // wrote it, *DamageError, *ReadOnlyError if there is no room to open it. Call Run to make changes possible, and Close
 // at the end.
-func Open(cfg Config) (*Store, error) {
-	if cfg.Log == nil {
-		cfg.Log = slog.Default()
-	}
-	if cfg.random == nil {
-		cfg.random = rand.Reader
-	}
-	log := cfg.Log
-	db, volume, err := disk.Open(cfg.Dir, cfg.Disk, log)
+func Open(cfg Config) (_ *Store, err error) {
+	cfg = cfg.WithDefaults()
+	s := &Store{node: cfg.Node, log: cfg.Log, now: cfg.Now, random: cfg.Random, addressConflicts: addressConflicts{}}
+	s.Store, err = crdt.Open(cfg, crdt.Schema{
+		Kinds: replicationRules(), MayWrite: s.mayWrite, Members: admittedNodes,
+		OwnWritesLost: s.adapt(s.voidTokens), Finish: s.adapt(s.updateIndexes), Committed: s.remember, Changed: s.publish,
+		Maintain: s.maintain, NextMaintenance: s.addressConflicts.wait,
+	})
 	if err != nil {
 		return nil, err
 	}
-	s := &Store{
-		dir: cfg.Dir, node: cfg.Node, log: log, db: db, volume: volume, random: cfg.random, part: maxPart,
-		requests: make(chan *request), raise: make(chan struct{}, 1), changed: make(chan struct{}, 1),
-		closing: make(chan struct{}), stopped: make(chan struct{}),
-		heads: map[replicaID]head{}, addressConflicts: addressConflicts{}, nodes: map[Node]struct{}{},
-	}
-	s.pipeline = pipeline{store: s, send: s.send, tx: newTx(nil, nil, replicaID{}), next: newGroup(), committed: make(chan error, 1)}
-	s.unsaved.changed = make(chan struct{}, 1)
-	s.newIncarnation()
-	if err := s.load(cfg.Now); err != nil {
-		_ = volume.Close(db, cfg.Dir)
-		return nil, err
+	if err := s.load(); err != nil {
+		_ = s.Close()
+		return nil, fmt.Errorf("open store %s: %w", cfg.Dir, err)
 	}
 	return s, nil
 }
 
-// newIncarnation draws a random incarnation.
-func (s *Store) newIncarnation() {
-	var b [8]byte
-	_, _ = io.ReadFull(s.random, b[:]) // never fails, crypto/rand
-	a := newReplicaID(s.node, binary.BigEndian.Uint64(b[:]))
-	s.replica.Store(&a)
+// load reads what is kept in memory.
+func (s *Store) load() error {
+	err := s.View(func(txn snapshot) error {
+		s.addressConflicts.load(txn)
+		s.irregular.Store(hasPrefix(txn, crdt.AtHeld) || hasPrefix(txn, atAddressConflict))
+		devices, err := crdt.ReadNumber(txn, metaDevices)
+		s.setDeviceCount(devices)
+		return cmp.Or(err, s.idempotency.load(txn))
+	})
+	return cmp.Or(err, s.loadBranches(), s.loadRuleIndex())
 }
 
-// load reads what is kept in memory, and writes the format of a new store.
-func (s *Store) load(now func() time.Time) error {
-	var found, ceiling, devices uint64
-	err := s.db.View(func(txn *badger.Txn) error {
-		r := snapshot{txn}
-		for key, to := range map[string]*uint64{
-			string(metaFormat): &found, string(metaCeiling): &ceiling,
-			string(metaStateHash): &s.stateHash, string(metaDevices): &devices, string(metaConflicts): &s.conflicts,
-		} {
-			n, err := readNumber(r, []byte(key))
-			if err != nil {
+func (s *Store) setDeviceCount(n uint64) { s.devices.Store(int64(n & (1<<(bits.UintSize-1) - 1))) }
+
+// updateIndexes ends a transaction.
+func (s *Store) updateIndexes(t *tx) error {
+	for _, r := range t.Changed() {
+		if index := kindOf(r).index; index != nil {
+			if err := index(t, r); err != nil {
 				return err
 			}
-			*to = n
 		}
-		if found > format {
-			return nil
+	}
+	for _, r := range t.Changed() { // with the devices that the index of addresses has added
+		if !isDevice(r) {
+			continue
 		}
-		s.addressConflicts.load(txn)
-		if err := s.idempotency.load(txn); err != nil {
+		if err := t.updateView(r); err != nil {
 			return err
 		}
-		if err := s.loadNodes(txn); err != nil {
-			return err
-		}
-		restored, err := r.get(metaRestored)
-		if err != nil {
-			return err
-		}
-		s.fullSync.restoredFromBackup = restored != nil
-		heads, err := readHeads(txn)
-		s.heads = heads
-		s.irregular.Store(hasPrefix(txn, atHeld) || hasPrefix(txn, atAddressConflict))
-		return errors.Join(err, eachHeld(txn, func(ref, *entity, *entity) { s.held++ }))
-	})
-	if err != nil {
-		return fmt.Errorf("open store %s: %w", s.dir, err)
-	}
-	if found > format {
-		return &FormatError{Dir: s.dir, Found: found, Known: format}
-	}
-	if found == 0 {
-		if err := s.flush(overlay{string(metaFormat): number(format)}); err != nil {
-			return fmt.Errorf("open store %s: %w", s.dir, err)
+		if t.HasHeld(r) || t.contested {
+			s.irregular.Store(true)
 		}
 	}
-	if err := cmp.Or(s.loadBranches(), s.loadRuleIndex()); err != nil {
-		return fmt.Errorf("open store %s: %w", s.dir, err)
-	}
-	s.clock = newClock(now, ceiling)
-	s.publishState(devices)
 	return nil
 }
 
 // remember updates what is kept in memory after a commit.
-func (s *Store) remember(group overlay) {
-	devices := uint64(s.devices.Load())
+func (s *Store) remember(group crdt.Overlay) {
 	for k, v := range group {
 		s.access.note(k, v)
 		switch k[0] {
-		case atHead:
-			s.heads[replicaID([]byte(k[1:]))] = decodeHead(v)
 		case atAddressConflict, atMissingAddress:
 			s.addressConflicts.note(k, v != nil)
 		case atIdempotency:
 			s.idempotency.note(k, v)
-		case atHeld:
-			s.held++ // may count an entity twice; releaseHeld checks
-		case atEntity:
-			s.noteNode(ref(k[1:]))
 		}
 	}
-	if v, ok := group[string(metaStateHash)]; ok {
-		s.stateHash = binary.BigEndian.Uint64(v)
-	}
-	if v, ok := group[string(metaConflicts)]; ok {
-		s.conflicts = binary.BigEndian.Uint64(v)
-	}
 	if v, ok := group[string(metaDevices)]; ok {
-		devices = binary.BigEndian.Uint64(v)
+		s.setDeviceCount(binary.BigEndian.Uint64(v))
 	}
-	s.publishState(devices)
 }
 
-// publishState updates the values that are returned without reading.
-func (s *Store) publishState(devices uint64) {
-	v := vectorOf(s.heads)
-	if s.fullSync.isRequested() {
-		v = vector{}
+// publish updates the indexes in memory after a commit, and notifies the subscribers.
+func (s *Store) publish(changes []crdt.ChangedEntity) {
+	changed := make([]Ref, 0, len(changes))
+	for _, c := range changes {
+		if !kindOf(c.Ref).silent {
+			changed = append(changed, publicRef(c.Ref))
+		}
 	}
-	d := v.digest(s.stateHash)
-	s.digest.Store(&d)
-	own := *s.replica.Load()
-	s.mark.Store(&Mark{own, s.heads[own].seq})
-	s.devices.Store(int64(devices & (1<<(bits.UintSize-1) - 1)))
-}
-
-// Close ends Run, waits for readers and closes the database. It may be called twice.
-func (s *Store) Close() error {
-	if !s.gate.close() {
-		return nil
+	s.ruleIndex.follow(changes)
+	if s.branches.follow(changes) {
+		changed = append(changed, s.publishBranches()...)
 	}
-	close(s.closing)
-	s.gate.users.Wait()
-	s.stopOnce.Do(func() { close(s.stopped) })
-	return s.volume.Close(s.db, s.dir)
+	s.notify(changed)
 }
 
-// gate counts the users of the store, so that Close can wait for them.
-type gate struct {
-	users  sync.WaitGroup
-	mu     sync.Mutex // guards closed
-	closed bool
-}
-
-// close closes the gate and reports whether it was open.
-func (g *gate) close() bool {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	was := !g.closed
-	g.closed = true
-	return was
-}
-
-func (s *Store) enter() error {
-	s.gate.mu.Lock()
-	defer s.gate.mu.Unlock()
-	if s.gate.closed {
-		return ErrClosed
+// maintain implements [crdt.Schema.Maintain].
+func (s *Store) maintain(ctx context.Context, now time.Time) error {
+	s.actor = actorOf(ctx)
+	if s.addressConflicts.wait(now) == 0 {
+		if err := s.reassignDue(now); err != nil {
+			return fmt.Errorf("settle addresses: %w", err)
+		}
 	}
-	s.gate.users.Add(1)
+	if err := s.expireIdempotencyKeys(); err != nil {
+		return fmt.Errorf("forget requests: %w", err)
+	}
 	return nil
 }
 
-func (s *Store) leave() { s.gate.users.Done() }
+// tx is a transaction with what it has learned about addresses.
+type tx struct {
+	*crdt.Tx
+	branches    *branchTable            // as committed; nil: unknown
+	named       *namedPrefixes          // likewise
+	allocated   map[netip.Addr]struct{} // addresses allocated so far; may be nil
+	reserved    map[netip.Addr]struct{} // addresses that must not be allocated; read-only
+	ofHosts     reservations            // nil: not read yet
+	allocatesIn *Pool                   // as it was at the first allocation; nil: there was none
+	contested   bool                    // it has given an address to a second device
+}
 
-// view runs fn on one committed state.
-func (s *Store) view(fn func(*badger.Txn) error) error {
-	if err := s.enter(); err != nil {
-		return err
-	}
-	defer s.leave()
-	return s.read(fn)
+// newTx extends a transaction of package crdt.
+func (s *Store) newTx(t *crdt.Tx) *tx {
+	return &tx{Tx: t, branches: s.branches.table.Load(), named: s.ruleIndex.named.Load()}
+}
+
+// adapt returns run in the form that package crdt calls.
+func (s *Store) adapt(run func(*tx) error) func(*crdt.Tx) error {
+	return func(t *crdt.Tx) error { return run(s.newTx(t)) }
+}
+
+// submit is update without the audit log, the idempotency key and the check for a read-only store.
+func (s *Store) submit(ctx context.Context, run func(*tx) error) error {
+	return s.Submit(ctx, s.adapt(run))
+}
+
+// updateNow is submit for maintain.
+func (s *Store) updateNow(run func(*tx) error) error { return s.SubmitNow(s.adapt(run)) }
+
+// updateAlways is update even if the store is read-only, except for a full disk.
+func (s *Store) updateAlways(ctx context.Context, run func(*tx) error) error {
+	run, actor := s.idempotent(ctx, run), actorOf(ctx)
+	return s.submit(ctx, func(t *tx) error {
+		if ctx.Err() != nil { // t has its stamp already, so it is older than what the caller does after giving up
+			return context.Cause(ctx)
+		}
+		if err := run(t); err != nil || actor == nil {
+			return err
+		}
+		return t.audit(*actor)
+	})
 }
 
 // Subscribe calls fn after each commit of local or merged changes, before the write returns. It gets the changed
@@ -318,33 +300,13 @@ func (s *Store) Subscribe(fn func([]Ref)) {
 	s.subscribers = append(s.subscribers[:len(s.subscribers):len(s.subscribers)], fn)
 }
 
-// Changed receives a value after local writes.
-func (s *Store) Changed() <-chan struct{} { return s.changed }
-
-// IsEmpty reports whether the store has no entities.
-func (s *Store) IsEmpty() (blank bool, err error) {
-	err = s.view(func(txn *badger.Txn) error {
-		it := txn.NewIterator(keysOnly([]byte{atEntity}))
-		defer it.Close()
-		it.Rewind()
-		blank = !it.Valid()
-		return nil
-	})
-	return blank, err
-}
-
 // IsConfigured reports whether the store holds more than gateways write by themselves: members, keys, the audit log and the
 // settings in initial. Logins do not count; deleted entities count until their tombstones are collected.
 func (s *Store) IsConfigured(initial ...string) (configured bool, err error) {
-	err = s.view(func(txn *badger.Txn) error {
-		return eachEntity(txn, nil, func(r ref, _ *entity) error {
-			switch r.kind() {
-			case kindAdmission, kindGateway, kindKey, kindKeyStatus, kindAck, kindAudit, kindAuditCut, string(GrantLogin):
-			case kindSetting:
-				configured = configured || !slices.Contains(initial, string(r.id()))
-			default:
-				configured = true
-			}
+	err = s.View(func(txn snapshot) error {
+		return crdt.EachEntity(txn, nil, func(r ref, _ *entity) error {
+			isInitial := r.Kind() == kindSetting && slices.Contains(initial, string(r.ID()))
+			configured = configured || !kindOf(r).automatic && !isInitial
 			return nil
 		})
 	})
@@ -353,3 +315,36 @@ func (s *Store) IsConfigured(initial ...string) (configured bool, err error) {
 
 // CountDevices returns the number of devices, without reading.
 func (s *Store) CountDevices() int { return int(s.devices.Load()) }
+
+// notify calls the subscribers with what changed.
+func (s *Store) notify(refs []Ref) {
+	if len(refs) == 0 {
+		return
+	}
+	slices.SortFunc(refs, compareRefs)
+	refs = slices.Compact(refs)
+	s.mu.Lock()
+	subscribers := s.subscribers
+	s.mu.Unlock()
+	for _, fn := range subscribers {
+		fn(refs)
+	}
+}
+
+// update runs a local transaction and waits until it is durable. If ctx ends before its turn, it is not begun; if
+// ctx ends later, it may still be committed.
+func (s *Store) update(ctx context.Context, run func(*tx) error) error {
+	return s.updateAlways(ctx, s.unlessReadOnly(run))
+}
+
+func sortedKeys[K cmp.Ordered, V any](m map[K]V) []K { return slices.Sorted(maps.Keys(m)) }
+
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
+
+// The acknowledgements of tombstones, which package crdt writes.
+var _ = declare(kind{name: crdt.KindAck, flags: unaudited | unreviewed, automatic: true})

@@ -13,6 +13,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"gatemesh/cluster/crdt"
 )
 
 func TestSettings(t *testing.T) {
@@ -55,7 +57,7 @@ func TestReopen(t *testing.T) {
 	s, stop := start(t, Config{Dir: dir, Node: testNode(0)})
 	withPool(t, s, "10.0.0.0/24")
 	d := add(t, s, "laptop", testKey(0))
-	digest, author := s.Digest(), *s.replica.Load()
+	digest, author := s.Digest(), s.Replica()
 	stop()
 	stop()
 	if err := s.Close(); err != nil {
@@ -76,7 +78,7 @@ func TestReopen(t *testing.T) {
 	if fmt.Sprint(got) != fmt.Sprint(d) {
 		t.Errorf("got %v, want %v", got, d)
 	}
-	if *s.replica.Load() == author {
+	if s.Replica() == author {
 		t.Error("the same incarnation again")
 	}
 	sound(t, s)
@@ -88,18 +90,6 @@ func TestInUse(t *testing.T) {
 	_, err := Open(Config{Dir: dir, Node: testNode(0), Log: quiet})
 	var inUse *InUseError
 	if !errors.As(err, &inUse) || inUse.Dir != dir || inUse.PID != os.Getpid() {
-		t.Fatal(err)
-	}
-}
-
-func TestNewerFormat(t *testing.T) {
-	dir := t.TempDir()
-	s, stop := start(t, Config{Dir: dir, Node: testNode(0)})
-	check(t, s.flush(overlay{string(metaFormat): number(format + 1)}))
-	stop()
-	_, err := Open(Config{Dir: dir, Node: testNode(0), Log: quiet})
-	var newer *FormatError
-	if !errors.As(err, &newer) || newer.Found != format+1 || newer.Known != format || newer.Dir != dir {
 		t.Fatal(err)
 	}
 }
@@ -156,7 +146,7 @@ func TestGroups(t *testing.T) {
 		var commits [][]Ref
 		s.Subscribe(func(rs []Ref) { commits = append(commits, rs) })
 		var writers, run sync.WaitGroup
-		for i := range maxGroup {
+		for i := range crdt.MaxGroup {
 			writers.Go(func() {
 				if err := s.SetSettings(t.Context(), map[string][]byte{fmt.Sprint(i): {1}}); err != nil {
 					t.Error(err)
@@ -173,7 +163,7 @@ func TestGroups(t *testing.T) {
 		sound(t, s)
 		check(t, s.Close())
 		run.Wait()
-		if len(commits) != 1 || len(commits[0]) != maxGroup || !slices.IsSortedFunc(commits[0], compareRefs) {
+		if len(commits) != 1 || len(commits[0]) != crdt.MaxGroup || !slices.IsSortedFunc(commits[0], compareRefs) {
 			t.Errorf("%d commits: %v", len(commits), commits)
 		}
 	})
@@ -182,11 +172,11 @@ func TestGroups(t *testing.T) {
 // TestLargeGroup: waiting writes that do not fit into one Badger transaction are split.
 func TestLargeGroup(t *testing.T) {
 	s := openReplica(t, 0)
-	var rs []*request
+	var rs []func(*tx) error
 	for i := range 40 {
-		rs = append(rs, newRequest(func(tx *tx) error {
-			return tx.put(settingRef(fmt.Sprint(i)), fieldValue, make([]byte, MaxValue))
-		}))
+		rs = append(rs, func(tx *tx) error {
+			return tx.Put(settingRef(fmt.Sprint(i)), fieldValue, make([]byte, MaxValue))
+		})
 	}
 	var wg sync.WaitGroup
 	for _, r := range rs {
@@ -209,17 +199,17 @@ func TestLargeGroup(t *testing.T) {
 func TestFailedRequest(t *testing.T) {
 	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
 	boom := errors.New("boom")
-	good := newRequest(func(tx *tx) error { return tx.put(settingRef("good"), fieldValue, nil) })
-	bad := newRequest(func(tx *tx) error {
-		if err := tx.put(settingRef("bad"), fieldValue, nil); err != nil {
+	good := func(tx *tx) error { return tx.Put(settingRef("good"), fieldValue, nil) }
+	bad := func(tx *tx) error {
+		if err := tx.Put(settingRef("bad"), fieldValue, nil); err != nil {
 			return err
 		}
 		return boom
-	})
+	}
 	var wg sync.WaitGroup
 	for range 20 {
-		wg.Go(func() { _ = s.submit(context.Background(), newRequest(bad.run)) })
-		wg.Go(func() { _ = s.submit(context.Background(), newRequest(good.run)) })
+		wg.Go(func() { _ = s.submit(context.Background(), bad) })
+		wg.Go(func() { _ = s.submit(context.Background(), good) })
 	}
 	wg.Wait()
 	if err := s.submit(context.Background(), bad); !errors.Is(err, boom) {
@@ -269,7 +259,7 @@ func TestCeiling(t *testing.T) {
 				t.Fatalf("stamp %d after %d", n, last)
 			}
 			last = n
-			check(t, s.submit(context.Background(), newRequest(nil)))
+			check(t, s.Barrier(context.Background()))
 		}
 		if ahead := last>>16 - uint64(c.at.UnixMilli()); int64(ahead) > 4*3_600_000 {
 			t.Fatalf("stamps run away: %d ms ahead", ahead)
@@ -287,9 +277,9 @@ func TestRestartStaysInBounds(t *testing.T) {
 	for range 5 {
 		s, stop := start(t, Config{Dir: dir, Node: testNode(0), Now: c.now})
 		n := s.Stamp()
-		check(t, s.submit(context.Background(), newRequest(nil)))
+		check(t, s.Barrier(context.Background()))
 		stop()
-		if ahead := time.Duration(n>>16-uint64(c.at.UnixMilli())) * time.Millisecond; ahead > maxOffset {
+		if ahead := time.Duration(n>>16-uint64(c.at.UnixMilli())) * time.Millisecond; ahead > crdt.MaxOffset {
 			t.Fatalf("stamp is %v ahead of the wall", ahead)
 		}
 		c.move(600 * time.Millisecond)
@@ -299,11 +289,11 @@ func TestRestartStaysInBounds(t *testing.T) {
 func TestStampAfter(t *testing.T) {
 	c := &fakeClock{at: time.Date(2026, 11, 20, 12, 0, 0, 0, time.UTC)}
 	s := open(t, Config{Node: testNode(0), Now: c.now})
-	far := wallTime(c.at.Add(time.Hour))
+	far := crdt.WallTime(c.at.Add(time.Hour))
 	if got := s.StampAfter(far); got != far+1 {
 		t.Errorf("got %d, want %d", got, far+1)
 	}
-	if got := s.Stamp(); got > wallTime(c.at.Add(maxOffset))+2 {
+	if got := s.Stamp(); got > crdt.WallTime(c.at.Add(crdt.MaxOffset))+2 {
 		t.Errorf("a fast clock spread: %v ahead", time.UnixMilli(int64(got>>16)).Sub(c.at))
 	}
 }

@@ -11,8 +11,6 @@ import (
 	"slices"
 	"strings"
 	"time"
-
-	"github.com/dgraph-io/badger/v4"
 )
 
 // A join token has a limited number of uses in the whole cluster, even during a partition. So only its issuer grants
@@ -52,7 +50,7 @@ var (
 )
 
 // ElsewhereError says that only the token's issuer can grant a use.
-type ElsewhereError struct{ Issuer Node }
+type ElsewhereError struct{ Issuer GatewayID }
 
 func (e *ElsewhereError) Error() string {
 	return "token can be used at its issuer " + e.Issuer.String() + " only"
@@ -66,12 +64,12 @@ func (id TokenID) String() string { return hex.EncodeToString(id[:]) }
 // Token permits an action a limited number of times.
 type Token struct {
 	ID      TokenID
-	Issuer  Node
+	Issuer  GatewayID
 	Purpose string // set by the caller; at most 255 bytes
 	Note    string // an administrator's text; at most 255 bytes
 	Uses    int    // allowed in total
 	Spent   int
-	UsedBy  []Node // sorted
+	UsedBy  []GatewayID // sorted
 	Minted  time.Time
 	Expires time.Time
 	Revoked bool
@@ -90,7 +88,12 @@ type wireMint struct {
 	Note    string
 }
 
-func tokenRef(id TokenID) ref { return refOf(kindToken, id[:]) }
+var tokenKind = declare(kind{
+	name: kindToken, audit: auditToken,
+	fields: []field{{name: fieldMint}, {name: fieldUsed + "*"}, {name: fieldRevoked, flags: revokes}},
+})
+
+func tokenRef(id TokenID) ref { return tokenKind.ref(id[:]) }
 
 // MintToken creates a token issued by this gateway. hash is the SHA-256 of its secret, or zero if the use is
 // authenticated otherwise. It returns a *LimitError unless uses is 1 to MaxUses.
@@ -102,10 +105,12 @@ func (s *Store) MintToken(ctx context.Context, purpose, note string, uses int, e
 		return Token{}, err
 	}
 	var id TokenID
-	_, _ = rand.Read(id[:]) // never fails, crypto/rand
-	s.clock.steady.minted(id)
+	_, _ = rand.Read(id[:])                                     // never fails, crypto/rand
+	if lead := s.SteadyNow().Sub(s.now()); lead > time.Second { // the expiry is meant by the wall clock as it is set now
+		s.tokenLeads.Store(id, lead)
+	}
 	w := wireMint{
-		Issuer: s.node[:], Hash: hash[:], Uses: uint64(uses), Minted: s.clock.now().UnixMilli(),
+		Issuer: s.node[:], Hash: hash[:], Uses: uint64(uses), Minted: s.now().UnixMilli(),
 		Expires: expires.UnixMilli(), Purpose: purpose, Note: note,
 	}
 	err := s.update(ctx, func(t *tx) error {
@@ -118,10 +123,10 @@ func (s *Store) MintToken(ctx context.Context, purpose, note string, uses int, e
 		if err != nil {
 			return fmt.Errorf("encode token: %w", err)
 		}
-		if err := t.write(tokenRef(id), cell{generation: 1}); err != nil {
+		if err := t.Write(tokenRef(id), cell{Generation: 1}); err != nil {
 			return err
 		}
-		return t.put(tokenRef(id), fieldMint, value)
+		return t.Put(tokenRef(id), fieldMint, value)
 	})
 	if err != nil {
 		return Token{}, err
@@ -131,7 +136,7 @@ func (s *Store) MintToken(ctx context.Context, purpose, note string, uses int, e
 
 // disk returns the ID of this disk, creating it if there is none.
 func (t *tx) disk() ([]byte, error) {
-	b, err := t.get(metaDisk)
+	b, err := t.Get(metaDisk)
 	if err != nil || len(b) == len(TokenID{}) {
 		return b, err
 	}
@@ -142,7 +147,7 @@ func (t *tx) disk() ([]byte, error) {
 func (t *tx) newDisk() []byte {
 	b := make([]byte, len(TokenID{}))
 	_, _ = rand.Read(b) // never fails, crypto/rand
-	t.set(metaDisk, b)
+	t.SetKey(metaDisk, b)
 	return b
 }
 
@@ -153,51 +158,28 @@ func (s *Store) ConfirmTokens() { s.confirmed.Store(true) }
 // TokensConfirmed reports whether ConfirmTokens was called.
 func (s *Store) TokensConfirmed() bool { return s.confirmed.Load() }
 
-// detectRollback looks for writes of this gateway that this disk does not have: it was rolled back, or another copy
-// of it ran. Tokens created here cannot be used any more.
-func (s *Store) detectRollback(t *tx, rs []placedCell) error {
-	for _, r := range rs {
-		a := r.cell.stamp.replica
-		if a.node() != s.node {
-			continue
-		}
-		h, err := t.head(a)
-		if err != nil {
-			return err
-		}
-		e, err := t.entity(r.ref)
-		if err != nil {
-			return err
-		}
-		if c := e.get(r.cell.field); r.cell.seq <= h.seq || c != nil && c.compare(&r.cell) == 0 {
-			continue
-		}
-		if b, err := t.get(metaDisk); err != nil || b == nil {
-			return err
-		}
-		t.newDisk()
-		s.log.Warn("this gateway's disk was restored from an older state; its join tokens are void", "node", s.node)
-		return nil
+// voidTokens is called when this disk was rolled back, or another copy of it ran. Tokens created here cannot be used any more.
+func (s *Store) voidTokens(t *tx) error {
+	if b, err := t.Get(metaDisk); err != nil || b == nil {
+		return err
 	}
+	t.newDisk()
+	s.log.Warn("this gateway's disk was restored from an older state; its join tokens are void", "node", s.node)
 	return nil
 }
 
 // SpendToken grants a node one use of a token, and returns when that is durable. A node that used the token before is
 // accepted again without spending another use. Errors: ErrNotFound (wrapped), *ElsewhereError, ErrSpent and the
 // others listed there.
-func (s *Store) SpendToken(ctx context.Context, id TokenID, hash [32]byte, by Node) (Token, error) {
-	now := s.clock.now()
+func (s *Store) SpendToken(ctx context.Context, id TokenID, hash [32]byte, by GatewayID) (Token, error) {
+	now := s.now()
 	var tok Token
 	err := s.update(ctx, func(t *tx) error {
-		e, err := t.entity(tokenRef(id))
+		w, e, err := readToken(t, id)
 		if err != nil {
 			return err
 		}
-		w, ok := decodeToken(e)
-		if !ok {
-			return fmt.Errorf("token %s: %w", id, ErrNotFound)
-		}
-		disk, err := t.get(metaDisk)
+		disk, err := t.Get(metaDisk)
 		if err != nil {
 			return err
 		}
@@ -205,8 +187,8 @@ func (s *Store) SpendToken(ctx context.Context, id TokenID, hash [32]byte, by No
 			return err
 		}
 		field := fieldUsed + by.String()
-		if e.get(field) == nil {
-			if err := t.put(tokenRef(id), field, []byte(formatTime(now))); err != nil {
+		if e.Get(field) == nil {
+			if err := t.Put(tokenRef(id), field, []byte(formatTime(now))); err != nil {
 				return err
 			}
 		}
@@ -220,7 +202,7 @@ func (s *Store) SpendToken(ctx context.Context, id TokenID, hash [32]byte, by No
 }
 
 // checkUse returns why a use is refused, nil if it is granted.
-func (s *Store) checkUse(w *wireMint, e *entity, disk []byte, hash [32]byte, by Node, now time.Time) error {
+func (s *Store) checkUse(w *wireMint, e *entity, disk []byte, hash [32]byte, by GatewayID, now time.Time) error {
 	tok := tokenOf(TokenID{}, w, e)
 	switch {
 	case tok.Issuer != s.node:
@@ -235,7 +217,7 @@ func (s *Store) checkUse(w *wireMint, e *entity, disk []byte, hash [32]byte, by 
 		return ErrNoRights
 	case !s.confirmed.Load():
 		return ErrUnconfirmed
-	case tok.Spent >= tok.Uses && e.get(fieldUsed+by.String()) == nil:
+	case tok.Spent >= tok.Uses && e.Get(fieldUsed+by.String()) == nil:
 		return ErrSpent
 	}
 	return nil
@@ -248,17 +230,11 @@ func (s *Store) RevokeToken(ctx context.Context, id TokenID) error {
 }
 
 func (t *tx) revokeToken(id TokenID) error {
-	e, err := t.entity(tokenRef(id))
-	if err != nil {
+	_, e, err := readToken(t, id)
+	if err != nil || e.Get(fieldRevoked) != nil {
 		return err
 	}
-	if _, ok := decodeToken(e); !ok {
-		return fmt.Errorf("token %s: %w", id, ErrNotFound)
-	}
-	if e.get(fieldRevoked) != nil {
-		return nil
-	}
-	return t.write(tokenRef(id), cell{field: fieldRevoked, rank: 1})
+	return t.Write(tokenRef(id), cell{Field: fieldRevoked, Rank: 1})
 }
 
 // revoking returns first, followed by steps that revoke those of the tokens that still exist.
@@ -274,33 +250,25 @@ func revoking(tokens []TokenID, first step) []step {
 // DropToken deletes a token that was revoked or has expired; others must be revoked first. It returns an error that
 // wraps ErrNotFound.
 func (s *Store) DropToken(ctx context.Context, id TokenID) error {
-	now := s.clock.now()
+	now := s.now()
 	return s.update(ctx, func(t *tx) error {
-		e, err := t.entity(tokenRef(id))
+		w, e, err := readToken(t, id)
 		if err != nil {
 			return err
-		}
-		w, ok := decodeToken(e)
-		if !ok {
-			return fmt.Errorf("token %s: %w", id, ErrNotFound)
 		}
 		if tok := tokenOf(id, &w, e); !tok.Revoked && !now.After(tok.Expires.Add(expiryLeeway)) {
 			return fmt.Errorf("token %s is still valid; revoke it first", id)
 		}
-		return t.write(tokenRef(id), cell{generation: e.generation() + 1})
+		return t.Delete(tokenRef(id))
 	})
 }
 
 // Token returns a token, or an error that wraps ErrNotFound.
 func (s *Store) Token(id TokenID) (tok Token, err error) {
-	err = s.view(func(txn *badger.Txn) error {
-		e, err := readEntity(snapshot{txn}, tokenRef(id))
+	err = s.View(func(txn snapshot) error {
+		w, e, err := readToken(txn, id)
 		if err != nil {
 			return err
-		}
-		w, ok := decodeToken(e)
-		if !ok {
-			return fmt.Errorf("token %s: %w", id, ErrNotFound)
 		}
 		tok = tokenOf(id, &w, e)
 		return nil
@@ -310,7 +278,7 @@ func (s *Store) Token(id TokenID) (tok Token, err error) {
 
 // Tokens returns all tokens, the oldest first.
 func (s *Store) Tokens() (all []Token, err error) {
-	err = s.eachEntity(kindToken, func(id []byte, e *entity) error {
+	err = s.Each(kindToken, func(id []byte, e *entity) error {
 		if w, ok := decodeToken(e); ok && len(id) == len(TokenID{}) {
 			all = append(all, tokenOf(TokenID(id), &w, e))
 		}
@@ -324,38 +292,60 @@ func (s *Store) Tokens() (all []Token, err error) {
 
 // decodeToken reads a token; ok is false if it is malformed or deleted.
 func decodeToken(e *entity) (w wireMint, ok bool) {
-	if !e.alive() || decoder.Unmarshal(e.value(fieldMint), &w) != nil {
+	if !e.Alive() || decoder.Unmarshal(e.Value(fieldMint), &w) != nil {
 		return w, false
 	}
-	return w, len(w.Issuer) == len(Node{}) && len(w.Disk) == len(TokenID{}) && len(w.Hash) == 32 && w.Uses >= 1 && w.Uses <= MaxUses
+	return w, len(w.Issuer) == len(GatewayID{}) && len(w.Disk) == len(TokenID{}) && len(w.Hash) == 32 && w.Uses >= 1 && w.Uses <= MaxUses
 }
 
-// tokenAction returns the action and the note of a token for the audit log.
-func tokenAction(was, is *entity) (action, note string) {
+// auditToken sets the action, and the note of the token as its name.
+func auditToken(rec *AuditRecord, _ []byte, was, is *entity) {
 	before, minted := decodeToken(was)
 	now, there := decodeToken(is)
+	rec.Action, rec.Object = "use", now.Note
 	switch {
 	case !minted:
-		return "add", now.Note
+		rec.Action = "add"
 	case !there:
-		return "remove", before.Note
-	case was.get(fieldRevoked) == nil && is.get(fieldRevoked) != nil:
-		return "revoke", now.Note
+		rec.Action, rec.Object = "remove", before.Note
+	case was.Get(fieldRevoked) == nil && is.Get(fieldRevoked) != nil:
+		rec.Action = "revoke"
 	}
-	return "use", now.Note
+}
+
+// readToken returns a token and its entity, or an error that wraps ErrNotFound.
+func readToken(s source, id TokenID) (wireMint, *entity, error) {
+	e, err := tokenKind.existing(s, id[:])
+	if err != nil {
+		return wireMint{}, nil, err
+	}
+	w, ok := decodeToken(e)
+	if !ok {
+		err = fmt.Errorf("token %s: %w", id, ErrNotFound)
+	}
+	return w, e, err
 }
 
 func tokenOf(id TokenID, w *wireMint, e *entity) Token {
 	tok := Token{
-		ID: id, Issuer: Node(w.Issuer), Purpose: w.Purpose, Note: w.Note, Uses: int(w.Uses),
-		Minted: time.UnixMilli(w.Minted).UTC(), Expires: time.UnixMilli(w.Expires).UTC(), Revoked: e.get(fieldRevoked) != nil,
+		ID: id, Issuer: GatewayID(w.Issuer), Purpose: w.Purpose, Note: w.Note, Uses: int(w.Uses),
+		Minted: time.UnixMilli(w.Minted).UTC(), Expires: time.UnixMilli(w.Expires).UTC(), Revoked: e.Get(fieldRevoked) != nil,
 	}
-	for i := range e.cells {
-		text, ok := strings.CutPrefix(e.cells[i].field, fieldUsed)
+	for i := range e.Cells {
+		text, ok := strings.CutPrefix(e.Cells[i].Field, fieldUsed)
 		if n, err := ParseNode(text); ok && err == nil {
 			tok.UsedBy = append(tok.UsedBy, n)
 		}
 	}
 	tok.Spent = len(tok.UsedBy)
 	return tok
+}
+
+// TokenNow returns the time to compare a token's expiry with: that of the wall clock, had it not been set back since
+// the token was made here, or else since the store was opened.
+func (s *Store) TokenNow(id TokenID) time.Time {
+	now, wall := s.SteadyNow(), s.now()
+	stored, _ := s.tokenLeads.Load(id)
+	lead, _ := stored.(time.Duration)
+	return wall.Add((now.Sub(wall) - lead).Truncate(time.Second))
 }

@@ -21,7 +21,7 @@ var secretHash = sha256.Sum256([]byte("secret"))
 
 func mint(t testing.TB, s *Store, uses int) TokenID {
 	t.Helper()
-	tok, err := s.MintToken(context.Background(), "join", "for the branch office", uses, s.clock.now().Add(time.Hour), secretHash)
+	tok, err := s.MintToken(context.Background(), "join", "for the branch office", uses, s.now().Add(time.Hour), secretHash)
 	check(t, err)
 	return tok.ID
 }
@@ -62,7 +62,7 @@ func TestTokens(t *testing.T) {
 	converge(t, a, b)
 	want := Token{
 		ID: id, Issuer: testNode(0), Purpose: "join", Note: "for the branch office", Uses: 2, Spent: 2,
-		UsedBy: []Node{testNode(10), testNode(11)}, Minted: wallStart, Expires: wallStart.Add(time.Hour),
+		UsedBy: []GatewayID{testNode(10), testNode(11)}, Minted: wallStart, Expires: wallStart.Add(time.Hour),
 	}
 	for _, s := range []*Store{a, b} {
 		if got, err := s.Tokens(); err != nil || len(got) != 1 || !reflect.DeepEqual(got[0], want) {

@@ -12,7 +12,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
+	"gatemesh/cluster/crdt"
 )
 
 const (
@@ -55,14 +55,26 @@ type User struct {
 	Stale bool
 }
 
-func userRef(name string) ref { return refOf(kindUser, []byte(name)) }
+var userTable = declareTable(
+	kind{
+		name: kindUser, idText: nameID, audit: dropIfUnchanged,
+		fields: []field{{name: fieldUsedTOTP, flags: unaudited | unreviewed}, {name: "*", flags: revokes}},
+	},
+	columnOf(fieldCreated, public|revokes, asTime, func(u *User) *time.Time { return &u.Created }),
+	columnOf(fieldRole, public|conflicts|revokes, asText, func(u *User) *string { return &u.Role }),
+	columnOf(fieldDisabled, public|conflicts|revokes, asFlag, func(u *User) *bool { return &u.Disabled }),
+	columnOf(fieldPassword, conflicts|revokes, asText, func(u *User) *string { return &u.Verifier }), // see passwordValue
+	columnOf(fieldTOTP, conflicts|revokes, asText, func(u *User) *string { return &u.TOTP }),
+)
+
+func userRef(name string) ref { return crdt.RefOf(kindUser, []byte(name)) }
 
 // userID returns User.ID.
 func userID(name string, e *entity) string {
-	return name + "/" + strconv.FormatUint(e.generation(), 16)
+	return name + "/" + strconv.FormatUint(e.Generation(), 16)
 }
 
-func userDisabled(e *entity) bool { return len(e.value(fieldDisabled)) > 0 }
+func userDisabled(e *entity) bool { return len(e.Value(fieldDisabled)) > 0 }
 
 // AddUser adds a user. It returns an *ExistsError with the field "user", or a *NameError.
 func (s *Store) AddUser(ctx context.Context, name, role, verifier string) error {
@@ -72,27 +84,23 @@ func (s *Store) AddUser(ctx context.Context, name, role, verifier string) error 
 	if err := cmp.Or(checkLength("role", len(role), maxNote), checkLength("password", len(verifier), maxVerifier)); err != nil {
 		return err
 	}
-	created := formatTime(s.clock.now())
+	created := s.now()
 	return s.update(ctx, func(t *tx) error {
 		r := userRef(name)
-		e, err := t.entity(r)
+		e, err := t.Entity(r)
 		if err != nil {
 			return err
 		}
-		if e.alive() {
+		if e.Alive() {
 			return &ExistsError{Field: "user", Value: name, ID: name}
-		}
-		if err := t.write(r, cell{generation: nextGeneration(e.generation(), t.time)}); err != nil {
-			return err
 		}
 		password, err := t.passwordValue(verifier)
 		if err != nil {
 			return err
 		}
 		return cmp.Or(
-			t.put(r, fieldCreated, []byte(created)),
-			t.put(r, fieldRole, []byte(role)),
-			t.put(r, fieldPassword, password),
+			t.Create(r),
+			userTable.put(t, []byte(name), User{Created: created, Role: role, Verifier: string(password)}),
 			t.putOwner(Owner{Method: MethodPassword, Person: userID(name, e), Name: name}),
 		)
 	})
@@ -121,44 +129,40 @@ func (s *Store) ChangeUser(ctx context.Context, name string, c UserChange) error
 		}
 	}
 	return s.update(ctx, func(t *tx) error {
-		e, err := t.aliveUser(name)
+		e, err := userTable.existing(t, []byte(name))
 		if err != nil {
 			return err
 		}
 		if c.By == (GrantID{}) {
 			return t.changeUser(userRef(name), e, c)
 		}
-		login, err := t.entity(grantRef(GrantLogin, c.By))
+		login, err := t.Entity(grantRef(GrantLogin, c.By))
 		if err != nil {
 			return err
 		}
-		if !login.alive() || string(login.value(fieldSeal)) != sealOf(e) {
+		if !login.Alive() || string(login.Value(fieldSeal)) != sealOf(e) {
 			return fmt.Errorf("login %s: %w", c.By, ErrNotFound)
 		}
 		if err := t.changeUser(userRef(name), e, c); err != nil {
 			return err
 		}
-		return t.put(grantRef(GrantLogin, c.By), fieldSeal, []byte(sealOf(e)))
+		return t.Put(grantRef(GrantLogin, c.By), fieldSeal, []byte(sealOf(e)))
 	})
 }
 
 func (t *tx) changeUser(r ref, e *entity, c UserChange) error {
 	if c.Role != nil {
-		if err := t.put(r, fieldRole, []byte(*c.Role)); err != nil {
+		if err := t.Put(r, fieldRole, []byte(*c.Role)); err != nil {
 			return err
 		}
 	}
 	if c.Disabled != nil && *c.Disabled != userDisabled(e) {
-		var value []byte
-		if *c.Disabled {
-			value = []byte("yes")
-		}
-		if err := t.put(r, fieldDisabled, value); err != nil {
+		if err := t.Put(r, fieldDisabled, []byte(flagText(*c.Disabled))); err != nil {
 			return err
 		}
 	}
-	if c.TOTP != nil && (*c.TOTP != "" || e.get(fieldTOTP) != nil) {
-		if err := cmp.Or(t.put(r, fieldTOTP, []byte(*c.TOTP)), t.put(r, fieldUsedTOTP, nil)); err != nil {
+	if c.TOTP != nil && (*c.TOTP != "" || e.Get(fieldTOTP) != nil) {
+		if err := cmp.Or(t.Put(r, fieldTOTP, []byte(*c.TOTP)), t.Put(r, fieldUsedTOTP, nil)); err != nil {
 			return err
 		}
 	}
@@ -178,7 +182,7 @@ func (t *tx) changeUser(r ref, e *entity, c UserChange) error {
 		t.replaceIgnored(r, fieldRole, []byte(roleLeast)),
 		t.replaceIgnored(r, fieldTOTP, nil),
 		t.replaceIgnored(r, fieldDisabled, []byte("yes")),
-		t.put(r, fieldPassword, password),
+		t.Put(r, fieldPassword, password),
 	)
 }
 
@@ -186,8 +190,8 @@ func (t *tx) changeUser(r ref, e *entity, c UserChange) error {
 func sealOf(e *entity) string {
 	var b []byte
 	for _, field := range []string{"", fieldPassword, fieldTOTP, fieldDisabled} {
-		if c := e.get(field); c != nil {
-			b = c.stamp.append(b)
+		if c := e.Get(field); c != nil {
+			b = c.Stamp.Append(b)
 		}
 	}
 	sum := sha256.Sum256(b)
@@ -198,12 +202,12 @@ func sealOf(e *entity) string {
 // ErrCodeUsed, or an error that wraps ErrNotFound.
 func (s *Store) UseCode(ctx context.Context, name string, step, oldest uint64) error {
 	return s.update(ctx, func(t *tx) error {
-		e, err := t.aliveUser(name)
+		e, err := userTable.existing(t, []byte(name))
 		if err != nil {
 			return err
 		}
-		used := number(step)
-		for b := e.value(fieldUsedTOTP); len(b) >= 8; b = b[8:] {
+		used := crdt.Number(step)
+		for b := e.Value(fieldUsedTOTP); len(b) >= 8; b = b[8:] {
 			switch n := binary.BigEndian.Uint64(b); {
 			case n == step:
 				return ErrCodeUsed
@@ -211,7 +215,7 @@ func (s *Store) UseCode(ctx context.Context, name string, step, oldest uint64) e
 				used = append(used, b[:8]...)
 			}
 		}
-		return t.put(userRef(name), fieldUsedTOTP, used)
+		return t.Put(userRef(name), fieldUsedTOTP, used)
 	})
 }
 
@@ -221,50 +225,32 @@ func (t *tx) replaceIgnored(r ref, field string, value []byte) error {
 	if err != nil {
 		return err
 	}
-	e, err := t.entity(r)
+	e, err := t.Entity(r)
 	if err != nil {
 		return err
 	}
-	if ignored, err := v.ignored(t, e.get(field)); err != nil || !ignored {
+	if ignored, err := v.ignored(t, e.Get(field)); err != nil || !ignored {
 		return err
 	}
-	return t.put(r, field, value)
+	return t.Put(r, field, value)
 }
 
 // RemoveUser deletes a user, which disables the user's [Owner]. It returns an error that wraps ErrNotFound.
 func (s *Store) RemoveUser(ctx context.Context, name string) error {
 	return s.update(ctx, func(t *tx) error {
-		e, err := t.aliveUser(name)
-		if err != nil {
+		if _, err := userTable.existing(t, []byte(name)); err != nil {
 			return err
 		}
-		return t.write(userRef(name), cell{generation: e.generation() + 1})
+		return t.Delete(userRef(name))
 	})
-}
-
-func (t *tx) aliveUser(name string) (*entity, error) {
-	if len(name) > maxID {
-		return nil, fmt.Errorf("user: %w", ErrNotFound)
-	}
-	e, err := t.entity(userRef(name))
-	if err == nil && !e.alive() {
-		err = fmt.Errorf("user %q: %w", name, ErrNotFound)
-	}
-	return e, err
 }
 
 // User returns a user, or an error that wraps ErrNotFound.
 func (s *Store) User(name string) (u User, err error) {
-	if len(name) > maxID {
-		return u, fmt.Errorf("user: %w", ErrNotFound)
-	}
-	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
-		e, err := readEntity(snapshot{txn}, userRef(name))
-		if err == nil && !e.alive() {
-			err = fmt.Errorf("user %q: %w", name, ErrNotFound)
-		}
+	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+		e, err := userTable.existing(txn, []byte(name))
 		if err == nil {
-			u, err = v.userOf(snapshot{txn}, name, e)
+			u, err = v.userOf(txn, name, e)
 		}
 		return err
 	})
@@ -273,12 +259,12 @@ func (s *Store) User(name string) (u User, err error) {
 
 // Users returns all users, by name.
 func (s *Store) Users() (all []User, err error) {
-	err = s.viewMembership(func(txn *badger.Txn, v *evictionEffects) error {
-		return eachOf(txn, kindUser, func(id []byte, e *entity) error {
-			if !e.alive() {
+	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+		return crdt.EachOf(txn, kindUser, func(id []byte, e *entity) error {
+			if !e.Alive() {
 				return nil
 			}
-			u, err := v.userOf(snapshot{txn}, string(id), e)
+			u, err := v.userOf(txn, string(id), e)
 			all = append(all, u)
 			return err
 		})
@@ -288,13 +274,10 @@ func (s *Store) Users() (all []User, err error) {
 }
 
 func (v *evictionEffects) userOf(s source, name string, e *entity) (User, error) {
-	u := User{
-		Name: name, Role: string(e.value(fieldRole)), Verifier: string(e.value(fieldPassword)),
-		ID: userID(name, e), TOTP: string(e.value(fieldTOTP)), Seal: sealOf(e),
-		Created: parseTime(string(e.value(fieldCreated))), Disabled: userDisabled(e),
-	}
+	u := userTable.decode(e)
+	u.Name, u.ID, u.Seal = name, userID(name, e), sealOf(e)
 	for _, field := range []string{fieldRole, fieldPassword, fieldTOTP, fieldDisabled} {
-		ignored, err := v.ignored(s, e.get(field))
+		ignored, err := v.ignored(s, e.Get(field))
 		if err != nil {
 			return u, err
 		}
@@ -302,7 +285,7 @@ func (v *evictionEffects) userOf(s source, name string, e *entity) (User, error)
 	}
 	var sum string
 	u.Verifier, sum, _ = strings.Cut(u.Verifier, evictionsMark)
-	u.Stale = e.get(fieldPassword) != nil && !u.Suspended && sum != string(v.hash())
+	u.Stale = e.Get(fieldPassword) != nil && !u.Suspended && sum != string(v.hash())
 	unused, err := v.unusedRecoveryCodes(s, e)
 	u.RecoveryCodes = len(unused)
 	return u, err

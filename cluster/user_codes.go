@@ -26,18 +26,18 @@ func (t *tx) putRecoveryCodes(r ref, hashes [][]byte) error {
 			fields[recoveryField(i)] = hashes[i]
 		}
 	}
-	return t.putChanged(r, fields)
+	return t.PutChanged(r, fields)
 }
 
 // unusedRecoveryCodes returns their cells, without those that an evicted gateway has written.
 func (v *evictionEffects) unusedRecoveryCodes(s source, user *entity) (cells []cell, err error) {
 	for i := range RecoveryCodes {
-		c := user.get(recoveryField(i))
+		c := user.Get(recoveryField(i))
 		ignored, err := v.ignored(s, c)
 		if err != nil {
 			return nil, err
 		}
-		if c != nil && len(c.value) > 0 && !ignored {
+		if c != nil && len(c.Value) > 0 && !ignored {
 			cells = append(cells, *c)
 		}
 	}
@@ -47,7 +47,7 @@ func (v *evictionEffects) unusedRecoveryCodes(s source, user *entity) (cells []c
 // UseRecoveryCode spends the recovery code with a hash. It returns ErrNoRecoveryCode, or an error that wraps ErrNotFound.
 func (s *Store) UseRecoveryCode(ctx context.Context, name string, hash []byte) error {
 	return s.update(ctx, func(t *tx) error {
-		e, err := t.aliveUser(name)
+		e, err := userTable.existing(t, []byte(name))
 		if err != nil {
 			return err
 		}
@@ -60,8 +60,8 @@ func (s *Store) UseRecoveryCode(ctx context.Context, name string, hash []byte) e
 			return err
 		}
 		for _, c := range unused {
-			if subtle.ConstantTimeCompare(c.value, hash) == 1 {
-				return t.put(userRef(name), c.field, nil)
+			if subtle.ConstantTimeCompare(c.Value, hash) == 1 {
+				return t.Put(userRef(name), c.Field, nil)
 			}
 		}
 		return ErrNoRecoveryCode

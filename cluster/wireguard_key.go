@@ -95,29 +95,29 @@ func (s *Store) SetKeysInUse(ctx context.Context, byDevice map[Key]Key) error {
 		} else if err != nil {
 			return err
 		}
-		return t.put(deviceRef(device), fieldKeyInUse, []byte(keyText(byDevice[device])))
+		return t.Put(deviceRef(device), fieldKeyInUse, []byte(keyText(byDevice[device])))
 	})
 }
 
 // keepKeyInUse is called before a device's file is replaced by one with the key next. The device goes on with its old
 // file until a handshake shows otherwise.
 func (t *tx) keepKeyInUse(device, next Key) error {
-	e := t.shown(deviceRef(device))
+	e := t.Shown(deviceRef(device))
 	inUse := fileOf(e).KeyInUse
-	if e.get(fieldKeyInUse) != nil || inUse == next {
+	if e.Get(fieldKeyInUse) != nil || inUse == next {
 		return nil
 	}
-	return t.put(deviceRef(device), fieldKeyInUse, []byte(keyText(inUse)))
+	return t.Put(deviceRef(device), fieldKeyInUse, []byte(keyText(inUse)))
 }
 
 // fileOf returns the file of a device, with KeyInUse and Client.
 func fileOf(e *entity) DeviceFile {
-	f := decodeDeviceFile(e.value(fieldFile))
+	f := decodeDeviceFile(e.Value(fieldFile))
 	f.KeyInUse = f.ClusterKey
-	if c := e.get(fieldKeyInUse); c != nil {
-		f.KeyInUse = keyOfText(string(c.value))
+	if c := e.Get(fieldKeyInUse); c != nil {
+		f.KeyInUse = keyOfText(string(c.Value))
 	}
-	if f.Client = decodeClient(e.value(fieldClient)); f.Client != nil {
+	if f.Client = decodeClient(e.Value(fieldClient)); f.Client != nil {
 		f.Backups = f.Client.Backups
 	}
 	return f

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"testing"
 	"time"
+
+	"gatemesh/cluster/crdt"
 )
 
 // wireGuardCrew returns n members with all first keys.
@@ -104,7 +106,7 @@ func TestKeysArriveAfterEvictions(t *testing.T) {
 		converge(t, evicts, rotates)
 		_, err := rotates.RotateKey(t.Context(), WireGuardKey, false)
 		check(t, err)
-		for i := range maxPart/MaxValue + 1 {
+		for i := range crdt.MaxPart/MaxValue + 1 {
 			check(t, rotates.SetSettings(t.Context(), map[string][]byte{fmt.Sprint("filler", i): make([]byte, MaxValue)}))
 		}
 		for i, p := range parts(t, storeState{rotates}, behind.Digest()) {

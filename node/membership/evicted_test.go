@@ -79,7 +79,7 @@ func TestRefusalsOfNonMembers(t *testing.T) {
 	if !m.isCredible(cause(self, ids[2])) || !m.isCredible(cause(ids[2], ids[1])) {
 		t.Error("an eviction by a member is not believed")
 	}
-	if err := store.Evict(ctx, ids[2]); err != nil {
+	if err := store.EvictAndRotateKeys(ctx, ids[2], time.Time{}); err != nil {
 		t.Fatal(err)
 	}
 	for name, c := range map[string][]byte{

@@ -89,26 +89,14 @@ func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resoluti
 
 // conflict returns a conflict for the administrator, without secret values.
 func conflict(c cluster.Conflict, names map[cluster.GatewayID]string) api.Conflict {
-	out := api.Conflict{
-		ID: c.ID, Reason: string(c.Reason), Kind: c.Ref.Kind, Object: c.Ref.ID, Name: c.Name, Field: c.Field, IDs: c.IDs,
+	return api.Conflict{
+		ID: c.ID, Reason: string(c.Reason), Kind: c.Ref.Kind, Object: c.Ref.ID, Name: cmp.Or(c.Name, c.Ref.ID), Field: c.Field, IDs: c.IDs,
+		Stands: side(c.Stands, names), Other: side(c.Other, names),
 	}
-	switch {
-	case c.Ref.Kind == "setting":
-		out.Name = c.Ref.ID
-		c.Stands.Secret = !cluster.PublicSetting(c.Ref.ID)
-		c.Other.Secret = c.Stands.Secret
-	case out.Name == "":
-		out.Name = c.Ref.ID
-	}
-	out.Stands, out.Other = side(c.Stands, names), side(c.Other, names)
-	return out
 }
 
 func side(s cluster.ConflictSide, names map[cluster.GatewayID]string) api.Side {
 	out := api.Side{Value: s.Text, Secret: s.Secret}
-	if s.Secret {
-		out.Value = ""
-	}
 	if s.Node.IsZero() {
 		return out
 	}

@@ -62,28 +62,28 @@ var mutations = []mutation{
 
 	// The design of the replication rules these mistakes out.
 	foundBySimulator("timestamp-only ties", []sourceEdit{
-		{"cluster/cell.go", "	return bytes.Compare(s.replica[:], o.replica[:])\n", "	return 0\n"},
-		{"cluster/cell.go", "		bytes.Compare(c.raw, o.raw),\n", "		bytes.Compare(nil, nil),\n"},
+		{"cluster/crdt/cell.go", "	return bytes.Compare(s.Replica[:], o.Replica[:])\n", "	return 0\n"},
+		{"cluster/crdt/cell.go", "		bytes.Compare(c.Raw, o.Raw),\n", "		bytes.Compare(nil, nil),\n"},
 	}),
 	foundBySimulator("bounded clock without the bump", []sourceEdit{
-		{"cluster/tx.go", "		c.stamp.time = max(c.stamp.time, old.stamp.time+1)\n", ""},
+		{"cluster/crdt/tx.go", "		c.Stamp.Time = max(c.Stamp.Time, old.Stamp.Time+1)\n", ""},
 	}),
 	foundBySimulator("vector moved with the first part", []sourceEdit{
-		{"cluster/delta.go", "	yield func([]byte, error) bool\n", "	yield func([]byte, error) bool\n	every wirePart\n"},
-		{"cluster/delta.go", "	p := &packer{", "	f, o := from.wire(0), to.wire(0)\n	p := &packer{every: wirePart{Last: true, From: &f, To: &o}, "},
-		{"cluster/delta.go", "		if err := p.send(wirePart{}); err != nil {\n			return err\n		}\n	}\n	p.part,", "		if err := p.send(p.every); err != nil {\n			return err\n		}\n	}\n	p.part,"},
+		{"cluster/crdt/delta.go", "	yield func([]byte, error) bool\n", "	yield func([]byte, error) bool\n	every wirePart\n"},
+		{"cluster/crdt/delta.go", "	p := &packer{", "	f, o := from.Wire(0), to.Wire(0)\n	p := &packer{every: wirePart{Last: true, From: &f, To: &o}, "},
+		{"cluster/crdt/delta.go", "		if err := p.send(wirePart{}); err != nil {\n			return err\n		}\n	}\n	p.part,", "		if err := p.send(p.every); err != nil {\n			return err\n		}\n	}\n	p.part,"},
 	}),
 	foundBySimulator("cells beyond the sender's vector left out", []sourceEdit{
-		{"cluster/delta.go", "	if err := p.addMissing(txn, from); err != nil {", "	if err := p.addMissing(txn, from, heads); err != nil {"},
-		{"cluster/delta.go", "addMissing(txn *badger.Txn, from vector) error {", "addMissing(txn *badger.Txn, from vector, heads map[replicaID]head) error {"},
-		{"cluster/delta.go", "		a, n, r, field, ok := cutDot(it.Item().Key())\n		if !ok {", "		a, n, r, field, ok := cutDot(it.Item().Key())\n		if !ok || n > heads[a].seq {"},
+		{"cluster/crdt/delta.go", "	if err := p.addMissing(txn, from); err != nil {", "	if err := p.addMissing(txn, from, heads); err != nil {"},
+		{"cluster/crdt/delta.go", "addMissing(txn Snapshot, from Vector) error {", "addMissing(txn Snapshot, from Vector, heads map[ReplicaID]Head) error {"},
+		{"cluster/crdt/delta.go", "		a, n, r, field, ok := CutDot(it.Item().Key())\n		if !ok {", "		a, n, r, field, ok := CutDot(it.Item().Key())\n		if !ok || n > heads[a].Seq {"},
 	}),
 	foundBySimulator("collection by time", []sourceEdit{
-		{"cluster/gc.go", "	for err == nil && len(cut) > 0 {\n", "	for err == nil {\n"},
-		{"cluster/gc.go", "			if m.covered(cut) {\n", "			if m.covered(cut) || m.cells[0].stamp.time+uint64(time.Minute.Milliseconds())<<16 < wallTime(s.clock.now()) {\n"},
+		{"cluster/crdt/gc.go", "	for err == nil && len(cut) > 0 {\n", "	for err == nil {\n"},
+		{"cluster/crdt/gc.go", "			if m.covered(cut) {\n", "			if m.covered(cut) || m.cells[0].Stamp.Time+uint64(time.Minute.Milliseconds())<<16 < WallTime(s.clock.now()) {\n"},
 	}),
 	foundBySimulator("seq reused after a rollback", []sourceEdit{
-		{"cluster/store.go", "	s.newIncarnation()\n", "	same := newReplicaID(s.node, 1)\n	s.replica.Store(&same)\n"},
+		{"cluster/crdt/store.go", "	s.newIncarnation()\n", "	same := NewReplicaID(s.node, 1)\n	s.replica.Store(&same)\n"},
 	}),
 }
 

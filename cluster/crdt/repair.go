@@ -1,4 +1,4 @@
-package cluster
+package crdt
 
 import (
 	"bytes"
@@ -6,8 +6,6 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
-
-	"github.com/dgraph-io/badger/v4"
 )
 
 // Anti-entropy repair. Replicas with equal vectors must have equal cells; otherwise a disk or this code is broken.
@@ -27,7 +25,7 @@ func (b *BucketHashes) Diff(o *BucketHashes) (numbers []byte) {
 	return numbers
 }
 
-func (r ref) bucket() byte { return sha256.Sum256([]byte(r))[0] }
+func (r Ref) bucket() byte { return sha256.Sum256([]byte(r))[0] }
 
 // ErrNeedsFullSync says that this replica's data is too old to compare with others.
 var ErrNeedsFullSync = errors.New("replica waits for a full sync")
@@ -37,10 +35,10 @@ func (s *Store) BucketHashes() (b BucketHashes, err error) {
 	if s.fullSync.isRequested() {
 		return b, ErrNeedsFullSync
 	}
-	err = s.view(func(txn *badger.Txn) error {
-		return eachEntity(txn, nil, func(r ref, e *entity) error {
-			for i := range e.cells {
-				b[r.bucket()] ^= e.cells[i].hash(r)
+	err = s.View(func(txn Snapshot) error {
+		return EachEntity(txn, nil, func(r Ref, e *Entity) error {
+			for i := range e.Cells {
+				b[r.bucket()] ^= e.Cells[i].Hash(r)
 			}
 			return nil
 		})
@@ -56,28 +54,28 @@ func (s *Store) RepairPage(buckets, after []byte) (part, upTo []byte, err error)
 	}
 	var p packer
 	p.yield = func(b []byte, _ error) bool { part = b; return true }
-	err = s.view(func(txn *badger.Txn) error {
-		it := txn.NewIterator(keysOnly([]byte{atEntity}))
+	err = s.View(func(txn Snapshot) error {
+		it := txn.NewIterator(KeysOnly([]byte{AtEntity}))
 		defer it.Close()
-		for it.Seek(append([]byte{atEntity}, after...)); it.Valid(); it.Next() {
-			r, _, ok := cutRef(it.Item().Key()[1:])
+		for it.Seek(append([]byte{AtEntity}, after...)); it.Valid(); it.Next() {
+			r, _, ok := CutRef(it.Item().Key()[1:])
 			if !ok || bytes.IndexByte(buckets, r.bucket()) < 0 || string(r) == string(after) {
 				continue
 			}
-			e, err := readEntity(snapshot{txn}, r)
+			e, err := ReadEntity(txn, r)
 			if err != nil {
 				return err
 			}
 			var size int
-			for i := range e.cells {
-				size += len(r) + len(e.cells[i].raw) + cellOverhead
+			for i := range e.Cells {
+				size += len(r) + len(e.Cells[i].Raw) + cellOverhead
 			}
-			full := p.partSize+size > maxPart-partOverhead || len(p.part)+len(e.cells) > maxPartCells
+			full := p.partSize+size > MaxPart-partOverhead || len(p.part)+len(e.Cells) > maxPartCells
 			if full && len(p.part) > 0 {
 				return nil
 			}
-			for i := range e.cells {
-				p.part = append(p.part, wirePlacedCell{Kind: r.kind(), ID: r.id(), Cell: e.cells[i].raw})
+			for i := range e.Cells {
+				p.part = append(p.part, wirePlacedCell{Kind: r.Kind(), ID: r.ID(), Cell: e.Cells[i].Raw})
 			}
 			p.partSize, upTo = p.partSize+size, []byte(r)
 			if full {
@@ -96,7 +94,7 @@ func (s *Store) RepairPage(buckets, after []byte) (part, upTo []byte, err error)
 // RepairCells merges a page of another replica, even cells that the vector covers. It returns how many entities
 // changed.
 func (s *Store) RepairCells(b []byte) (changed int, err error) {
-	p, err := decodePart(b)
+	p, err := DecodePart(b)
 	if err != nil {
 		return 0, err
 	}
@@ -105,7 +103,7 @@ func (s *Store) RepairCells(b []byte) (changed int, err error) {
 	}
 	defer s.leave()
 	p.cellsOnly, p.repair = true, true
-	r := newRequest(func(t *tx) error {
+	r := newRequest(func(t *Tx) error {
 		if _, err := s.merge(t, &p); err != nil {
 			return err
 		}
@@ -113,44 +111,44 @@ func (s *Store) RepairCells(b []byte) (changed int, err error) {
 		return nil
 	})
 	r.local = false
-	if err := s.submit(context.Background(), r); err != nil {
+	if err := s.enqueue(context.Background(), r); err != nil {
 		return 0, fmt.Errorf("mend: %w", err)
 	}
 	return changed, nil
 }
 
-// maxMissing is the most that Missing counts.
-const maxMissing = 10_000
+// MaxMissing is the most that Missing counts.
+const MaxMissing = 10_000
 
 // Missing returns how many cells the holder of a digest lacks, up to 10,000, and how many of its writes are missing
 // here.
 func (s *Store) Missing(digest []byte) (cells int, ahead uint64, err error) {
-	theirs, err := decodeDigest(digest)
+	theirs, err := DecodeDigest(digest)
 	if err != nil {
 		return 0, 0, err
 	}
-	err = s.view(func(txn *badger.Txn) error {
-		heads, err := readHeads(txn)
+	err = s.View(func(txn Snapshot) error {
+		heads, err := ReadHeads(txn)
 		if err != nil {
 			return err
 		}
 		for a, seq := range theirs {
-			if mine := heads[a].seq; mine < seq {
+			if mine := heads[a].Seq; mine < seq {
 				ahead += seq - mine
 			}
 		}
-		eachDotAbove(txn, theirs, func(ref, string) bool { cells++; return cells < maxMissing })
+		EachDot(txn, nil, theirs, func(Ref, string) bool { cells++; return cells < MaxMissing })
 		return nil
 	})
 	return cells, ahead, err
 }
 
-// eachDotAbove calls fn for each cell above a vector until it returns false.
-func eachDotAbove(txn *badger.Txn, v vector, fn func(r ref, field string) bool) {
-	it := txn.NewIterator(keysOnly([]byte{atDot}))
+// EachDot calls fn for each cell above a vector until it returns false. It visits only the replicas whose IDs begin with writer.
+func EachDot(txn Snapshot, writer []byte, v Vector, fn func(r Ref, field string) bool) {
+	it := txn.NewIterator(KeysOnly(KeyAt(AtDot, writer)))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); {
-		a, n, r, field, ok := cutDot(it.Item().Key())
+		a, n, r, field, ok := CutDot(it.Item().Key())
 		switch {
 		case !ok:
 			it.Next()
@@ -166,14 +164,14 @@ func eachDotAbove(txn *badger.Txn, v vector, fn func(r ref, field string) bool) 
 
 // SameVector reports whether two digests have equal version vectors. Their cells may still differ.
 func SameVector(a, b []byte) bool {
-	v, err := decodeDigest(a)
-	w, werr := decodeDigest(b)
+	v, err := DecodeDigest(a)
+	w, werr := DecodeDigest(b)
 	return err == nil && werr == nil && v.covers(w) && w.covers(v)
 }
 
 // Mark is a position in a replica's own writes.
 type Mark struct {
-	replica replicaID
+	replica ReplicaID
 	seq     uint64
 }
 
@@ -182,6 +180,6 @@ func (s *Store) Mark() Mark { return *s.mark.Load() }
 
 // In reports whether the holder of a digest has all writes up to the mark.
 func (m Mark) In(digest []byte) bool {
-	v, err := decodeDigest(digest)
+	v, err := DecodeDigest(digest)
 	return err == nil && v[m.replica] >= m.seq
 }

@@ -1,12 +1,10 @@
-package cluster
+package crdt
 
 import (
 	"context"
 	"fmt"
 	"slices"
 	"time"
-
-	"github.com/dgraph-io/badger/v4"
 )
 
 // DefaultMaxAbsence is how long members wait for an absent one before they purge tombstones without it.
@@ -16,10 +14,10 @@ const DefaultMaxAbsence = 30 * 24 * time.Hour
 const purgeBatch = 256
 
 // members maps every gateway that was admitted to its last acknowledgement.
-type members map[Node]ack
+type members map[GatewayID]ack
 
 // awaited returns the members whose acknowledgement is needed: all that no other member excludes.
-func (m members) awaited() (nodes []Node) {
+func (m members) awaited() (nodes []GatewayID) {
 	for n, own := range m {
 		out := false
 		for by, a := range m {
@@ -34,14 +32,14 @@ func (m members) awaited() (nodes []Node) {
 }
 
 // acknowledgedByAll returns the vector that all awaited members acknowledged, empty if there are none.
-func (m members) acknowledgedByAll() vector {
-	cut := vector{}
+func (m members) acknowledgedByAll() Vector {
+	cut := Vector{}
 	for i, n := range m.awaited() {
 		if i == 0 {
 			cut = m[n].acknowledged
 			continue
 		}
-		both := vector{}
+		both := Vector{}
 		for a, seq := range m[n].acknowledged {
 			if low := min(seq, cut[a]); low > 0 {
 				both[a] = low
@@ -54,14 +52,14 @@ func (m members) acknowledgedByAll() vector {
 
 // tombstone is what remains of a deleted entity.
 type tombstone struct {
-	ref   ref
-	cells []cell // the generation first
+	ref   Ref
+	cells []Cell // the generation first
 }
 
 // covered reports whether a vector covers all its cells.
-func (m *tombstone) covered(v vector) bool {
+func (m *tombstone) covered(v Vector) bool {
 	for i := range m.cells {
-		if v[m.cells[i].stamp.replica] < m.cells[i].seq {
+		if v[m.cells[i].Stamp.Replica] < m.cells[i].Seq {
 			return false
 		}
 	}
@@ -69,57 +67,57 @@ func (m *tombstone) covered(v vector) bool {
 }
 
 // capBelow lowers a vector so that it covers none of its cells.
-func (m *tombstone) capBelow(v vector) {
+func (m *tombstone) capBelow(v Vector) {
 	for i := range m.cells {
-		a, below := m.cells[i].stamp.replica, m.cells[i].seq-1
+		a, below := m.cells[i].Stamp.Replica, m.cells[i].Seq-1
 		if v[a] = min(v[a], below); v[a] == 0 {
 			delete(v, a)
 		}
 	}
 }
 
-func tombstoneKey(r ref) []byte { return keyAt(atTombstone, r) }
+func TombstoneKey(r Ref) []byte { return KeyAt(atTombstone, r) }
 
-// isTombstone reports whether an entity is deleted. Edits without a generation count, too: once the vector covers
+// IsTombstone reports whether an entity is deleted. Edits without a generation count, too: once the vector covers
 // them, they belong to an entity that was deleted and purged.
-func (e *entity) isTombstone() bool {
-	if e.generation() > 0 {
-		return !e.alive()
+func (e *Entity) IsTombstone() bool {
+	if e.Generation() > 0 {
+		return !e.Alive()
 	}
-	return len(e.cells) > 0 && !slices.ContainsFunc(e.cells, func(c cell) bool { return c.generation == 0 })
+	return len(e.Cells) > 0 && !slices.ContainsFunc(e.Cells, func(c Cell) bool { return c.Generation == 0 })
 }
 
 // reindexTombstone updates the index of tombstones. It precedes storeHeld, which forgets whether cells were held.
-func (t *tx) reindexTombstone(r ref) error {
-	is := t.entities[r].isTombstone()
-	if !is && t.held[r] == nil && !t.shownBefore[r].isTombstone() {
+func (t *Tx) reindexTombstone(r Ref) error {
+	is := t.entities[r].IsTombstone()
+	if !is && t.Held[r] == nil && !t.shownBefore[r].IsTombstone() {
 		return nil
 	}
-	was, err := t.get(tombstoneKey(r))
+	was, err := t.Get(TombstoneKey(r))
 	switch {
 	case is && was == nil:
-		t.set(tombstoneKey(r), []byte{})
+		t.SetKey(TombstoneKey(r), []byte{})
 	case !is && was != nil:
-		t.delete(tombstoneKey(r))
+		t.DeleteKey(TombstoneKey(r))
 	}
 	return err
 }
 
 // eachTombstone calls fn for each committed tombstone until it returns false.
 func (s *Store) eachTombstone(fn func(tombstone) bool) error {
-	return s.read(func(txn *badger.Txn) error {
-		it := txn.NewIterator(keysOnly([]byte{atTombstone}))
+	return s.read(func(txn Snapshot) error {
+		it := txn.NewIterator(KeysOnly([]byte{atTombstone}))
 		defer it.Close()
 		for it.Rewind(); it.Valid(); it.Next() {
-			r, _, ok := cutRef(it.Item().KeyCopy(nil)[1:])
+			r, _, ok := CutRef(it.Item().KeyCopy(nil)[1:])
 			if !ok {
 				continue
 			}
-			e, err := readEntity(snapshot{txn}, r)
+			e, err := ReadEntity(txn, r)
 			if err != nil {
 				return err
 			}
-			if e.isTombstone() && !fn(tombstone{r, e.cells}) {
+			if e.IsTombstone() && !fn(tombstone{r, e.Cells}) {
 				return nil
 			}
 		}
@@ -141,8 +139,8 @@ func (s *Store) CountTombstones() (n int, err error) {
 // excludes members that are behind for longer than maxAbsence. Call it regularly; it writes only if there is
 // something new.
 func (s *Store) AcknowledgeTombstones(ctx context.Context, maxAbsence time.Duration) error {
-	r := newRequest(func(t *tx) error { return s.acknowledge(t, maxAbsence, false) })
-	if err := s.submit(ctx, r); err != nil {
+	r := newRequest(func(t *Tx) error { return s.acknowledge(t, maxAbsence, false) })
+	if err := s.enqueue(ctx, r); err != nil {
 		return fmt.Errorf("acknowledge deletions: %w", err)
 	}
 	return nil
@@ -155,7 +153,7 @@ func (s *Store) purgeTombstones() error {
 		err = s.pipeline.drain()
 	}
 	for err == nil && len(cut) > 0 {
-		var gone []ref
+		var gone []Ref
 		err = s.eachTombstone(func(m tombstone) bool {
 			if m.covered(cut) {
 				gone = append(gone, m.ref)
@@ -165,7 +163,7 @@ func (s *Store) purgeTombstones() error {
 		if err != nil || len(gone) == 0 {
 			break
 		}
-		err = s.updateNow(func(t *tx) error { return t.purge(gone) })
+		err = s.SubmitNow(func(t *Tx) error { return t.purge(gone) })
 		s.log.Debug("tombstones purged", "entities", len(gone))
 	}
 	return err
@@ -174,15 +172,15 @@ func (s *Store) purgeTombstones() error {
 // purgeable returns the vector up to which all members have everything. It is empty, and asked for again, while this
 // replica lacks writes that a member had when it acknowledged, since these may admit another member. It does not wait
 // for writes of departed members.
-func (s *Store) purgeable() (cut vector, err error) {
-	err = s.read(func(txn *badger.Txn) error {
-		t := newTx(snapshot{txn}, nil, *s.replica.Load())
+func (s *Store) purgeable() (cut Vector, err error) {
+	err = s.read(func(txn Snapshot) error {
+		t := s.NewTx(txn)
 		all, err := s.members(t)
 		if err != nil {
 			return err
 		}
 		for _, n := range all.awaited() {
-			if a := all[n]; a.seq > 0 && s.heads[a.replica].seq < a.seq && !a.departed {
+			if a := all[n]; a.seq > 0 && s.heads[a.replica].Seq < a.seq && !a.departed {
 				return nil
 			}
 		}
@@ -193,14 +191,14 @@ func (s *Store) purgeable() (cut vector, err error) {
 }
 
 // purge deletes entities without leaving tombstones.
-func (t *tx) purge(gone []ref) error {
+func (t *Tx) purge(gone []Ref) error {
 	for _, r := range gone {
-		e, err := t.entity(r)
+		e, err := t.Entity(r)
 		if err != nil {
 			return err
 		}
-		for len(e.cells) > 0 {
-			if err := t.drop(r, e, len(e.cells)-1); err != nil {
+		for len(e.Cells) > 0 {
+			if err := t.drop(r, e, len(e.Cells)-1); err != nil {
 				return err
 			}
 		}
@@ -209,15 +207,15 @@ func (t *tx) purge(gone []ref) error {
 }
 
 // drop deletes a cell without replacing it.
-func (t *tx) drop(r ref, e *entity, i int) error {
-	c := e.cells[i]
-	e.cells = slices.Delete(e.cells, i, i+1)
-	if h := t.held[r]; h != nil {
-		if i, ok := h.find(c.field); ok && h.cells[i].compare(&c) == 0 {
-			h.cells = slices.Delete(h.cells, i, i+1)
+func (t *Tx) drop(r Ref, e *Entity, i int) error {
+	c := e.Cells[i]
+	e.Cells = slices.Delete(e.Cells, i, i+1)
+	if h := t.Held[r]; h != nil {
+		if i, ok := h.find(c.Field); ok && h.Cells[i].Compare(&c) == 0 {
+			h.Cells = slices.Delete(h.Cells, i, i+1)
 		}
 	}
 	t.refs[r] = struct{}{}
-	t.delete(dotKey(r, &c))
+	t.DeleteKey(DotKey(r, &c))
 	return t.account(r, &c, -1)
 }

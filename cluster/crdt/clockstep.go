@@ -1,4 +1,4 @@
-package cluster
+package crdt
 
 import (
 	"sync"
@@ -14,11 +14,10 @@ type steadyClock struct {
 
 	mu     sync.Mutex                // guards the fields below
 	origin time.Time                 // the latest that the wall clock has implied for opened
-	leads  map[TokenID]time.Duration // over the wall clock when a token was made; none: zero
 }
 
 func newSteadyClock(wall func() time.Time) *steadyClock {
-	return &steadyClock{wall: wall, origin: wall().Round(0), opened: time.Now(), leads: map[TokenID]time.Duration{}}
+	return &steadyClock{wall: wall, origin: wall().Round(0), opened: time.Now()}
 }
 
 func (c *steadyClock) now() time.Time {
@@ -31,21 +30,7 @@ func (c *steadyClock) now() time.Time {
 	return c.origin.Add(elapsed)
 }
 
-// minted notes that a token's expiry is meant by the wall clock as it is set now.
-func (c *steadyClock) minted(id TokenID) {
-	if lead := c.now().Sub(c.wall()); lead > time.Second {
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		c.leads[id] = lead
-	}
-}
 
-// TokenNow returns the time to compare a token's expiry with: that of the wall clock, had it not been set back since
-// the token was made here, or else since the store was opened.
-func (s *Store) TokenNow(id TokenID) time.Time {
-	c := s.clock.steady
-	now, wall := c.now(), c.wall()
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return wall.Add((now.Sub(wall) - c.leads[id]).Truncate(time.Second))
-}
+
+// SteadyNow returns the time of the wall clock as if it had not been set back since Open.
+func (s *Store) SteadyNow() time.Time { return s.clock.steady.now() }

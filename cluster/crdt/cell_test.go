@@ -1,10 +1,11 @@
-package cluster
+package crdt
 
 import (
 	"bytes"
 	"encoding/hex"
 	"fmt"
 	"math/rand/v2"
+	"reflect"
 	"testing"
 	"time"
 
@@ -12,37 +13,37 @@ import (
 )
 
 // someCells draws cells of a few replicas: every combination of generations, ranks, fields and equal times.
-func someCells(t *rapid.T) []cell {
+func someCells(t *rapid.T) []Cell {
 	n := rapid.IntRange(1, 12).Draw(t, "cells")
-	cells := make([]cell, n)
+	cells := make([]Cell, n)
 	for i := range cells {
-		c := cell{
-			field:      rapid.SampledFrom([]string{"", "name", "off/1", "off/2"}).Draw(t, "field"),
-			generation: rapid.Uint64Range(1, 5).Draw(t, "life"),
-			stamp: stamp{
+		c := Cell{
+			Field:      rapid.SampledFrom([]string{"", "name", "off/1", "off/2"}).Draw(t, "field"),
+			Generation: rapid.Uint64Range(1, 5).Draw(t, "life"),
+			Stamp: Stamp{
 				rapid.Uint64Range(1, 4).Draw(t, "time"),
-				newReplicaID(testNode(rapid.IntRange(0, 2).Draw(t, "node")), rapid.Uint64Range(0, 1).Draw(t, "incarnation")),
+				NewReplicaID(testNode(rapid.IntRange(0, 2).Draw(t, "node")), rapid.Uint64Range(0, 1).Draw(t, "incarnation")),
 			},
-			seq:   uint64(i) + 1,
-			value: []byte(rapid.SampledFrom([]string{"", "a", "b"}).Draw(t, "value")),
+			Seq:   uint64(i) + 1,
+			Value: []byte(rapid.SampledFrom([]string{"", "a", "b"}).Draw(t, "value")),
 		}
-		if len(c.field) > 4 {
-			c.rank = rapid.Uint64Range(0, 3).Draw(t, "rank")
+		if len(c.Field) > 4 {
+			c.Rank = rapid.Uint64Range(0, 3).Draw(t, "rank")
 		}
-		cells[i] = c.encoded()
+		cells[i] = c.Encoded()
 	}
 	return cells
 }
 
-func merged(cells ...cell) *entity {
-	e := &entity{}
+func merged(cells ...Cell) *Entity {
+	e := &Entity{}
 	for _, c := range cells {
-		e.merge(c)
+		e.Merge(c)
 	}
 	return e
 }
 
-func (e *entity) hash() string { return hex.EncodeToString(e.encode()) }
+func (e *Entity) hash() string { return hex.EncodeToString(e.Encode()) }
 
 // TestMergeLaws: the same cells in any order, number and grouping give one state.
 func TestMergeLaws(t *testing.T) {
@@ -57,7 +58,7 @@ func TestMergeLaws(t *testing.T) {
 		}
 		cut := rapid.IntRange(0, len(cells)).Draw(t, "cut")
 		left, right := merged(cells[:cut]...), merged(cells[cut:]...)
-		if got := merged(append(right.clone().cells, left.cells...)...).hash(); got != want {
+		if got := merged(append(right.Clone().Cells, left.Cells...)...).hash(); got != want {
 			t.Fatal("not associative")
 		}
 	})
@@ -66,20 +67,20 @@ func TestMergeLaws(t *testing.T) {
 // TestMergeAccounts: the cells that merge reports as taken and gone add up to the stored ones.
 func TestMergeAccounts(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		e, there := &entity{}, map[uint64]bool{}
+		e, there := &Entity{}, map[uint64]bool{}
 		for _, c := range someCells(t) {
-			taken, gone := e.merge(c)
+			taken, gone := e.Merge(c)
 			if taken {
-				there[c.seq] = true
+				there[c.Seq] = true
 			}
 			for _, g := range gone {
-				if !there[g.seq] {
+				if !there[g.Seq] {
 					t.Fatal("gone before it came")
 				}
-				delete(there, g.seq)
+				delete(there, g.Seq)
 			}
-			if len(there) != len(e.cells) {
-				t.Fatalf("%d cells, want %d", len(e.cells), len(there))
+			if len(there) != len(e.Cells) {
+				t.Fatalf("%d cells, want %d", len(e.Cells), len(there))
 			}
 		}
 	})
@@ -88,11 +89,11 @@ func TestMergeAccounts(t *testing.T) {
 func TestCellRoundTrip(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		for _, c := range someCells(t) {
-			got, err := decodeCell(c.raw)
+			got, err := decodeCell(c.Raw)
 			if err != nil {
 				t.Fatal(err)
 			}
-			if got.compare(&c) != 0 || got.field != c.field || got.seq != c.seq || !bytes.Equal(got.value, c.value) {
+			if got.Compare(&c) != 0 || got.Field != c.Field || got.Seq != c.Seq || !bytes.Equal(got.Value, c.Value) {
 				t.Fatalf("got %+v, want %+v", got, c)
 			}
 		}
@@ -101,14 +102,14 @@ func TestCellRoundTrip(t *testing.T) {
 
 // TestUnknownKeysStay: a cell of a newer version keeps its unknown fields.
 func TestUnknownKeysStay(t *testing.T) {
-	a := newReplicaID(testNode(0), 1)
-	raw, err := encoder.Marshal(map[int]any{1: "name", 2: 1, 4: 5, 5: a[:], 6: 1, 8: []byte("x"), 77: "future"})
+	a := NewReplicaID(testNode(0), 1)
+	raw, err := Encoder.Marshal(map[int]any{1: "name", 2: 1, 4: 5, 5: a[:], 6: 1, 8: []byte("x"), 77: "future"})
 	check(t, err)
 	c, err := decodeCell(raw)
 	check(t, err)
-	e, err := decodeEntity(merged(c).encode())
+	e, err := DecodeEntity(merged(c).Encode())
 	check(t, err)
-	if !bytes.Equal(e.cells[0].raw, raw) {
+	if !bytes.Equal(e.Cells[0].Raw, raw) {
 		t.Error("the cell was changed")
 	}
 }
@@ -128,31 +129,31 @@ func TestEditsSurviveABadClock(t *testing.T) {
 		}
 		clocks[i] = newClock(func() time.Time { return at.Add(offset) }, 0)
 	}
-	e := &entity{}
+	e := &Entity{}
 	lost := 0
 	for i := range edits {
 		at = at.Add(10 * time.Millisecond)
 		w := rnd.IntN(writers)
 		field := fmt.Sprint("f", rnd.IntN(fields))
 		now, _ := clocks[w].next()
-		c := cell{field: field, stamp: stamp{now, newReplicaID(testNode(w), 1)}, seq: uint64(i) + 1}
-		if old := e.get(field); old != nil {
-			c.supersedes = old.history()
-			c.stamp.time = max(c.stamp.time, old.stamp.time+1)
+		c := Cell{Field: field, Stamp: Stamp{now, NewReplicaID(testNode(w), 1)}, Seq: uint64(i) + 1}
+		if old := e.Get(field); old != nil {
+			c.Supersedes = old.History()
+			c.Stamp.Time = max(c.Stamp.Time, old.Stamp.Time+1)
 		}
-		c = c.encoded()
-		if taken, _ := e.merge(c); !taken {
+		c = c.Encoded()
+		if taken, _ := e.Merge(c); !taken {
 			lost++
 		}
 		for _, o := range clocks {
-			o.see(c.stamp.time)
+			o.see(c.Stamp.Time)
 		}
 	}
 	if lost > 0 {
 		t.Errorf("%d of %d edits lost that had seen the value", lost, edits)
 	}
 	now, _ := clocks[1].next()
-	if ahead := time.UnixMilli(int64(now >> 16)).Sub(at); ahead > maxOffset+time.Millisecond {
+	if ahead := time.UnixMilli(int64(now >> 16)).Sub(at); ahead > MaxOffset+time.Millisecond {
 		t.Errorf("an honest clock is %v ahead", ahead)
 	}
 }
@@ -171,16 +172,45 @@ func TestClock(t *testing.T) {
 					top = wall
 				}
 			case 1:
-				c.see(wallTime(wall.Add(time.Duration(rapid.IntRange(-5000, 3_600_000).Draw(t, "ahead")) * time.Millisecond)))
+				c.see(WallTime(wall.Add(time.Duration(rapid.IntRange(-5000, 3_600_000).Draw(t, "ahead")) * time.Millisecond)))
 			}
 			n, _ := c.next()
 			if n <= last {
 				t.Fatalf("%d after %d", n, last)
 			}
-			if n > wallTime(top.Add(maxOffset))+100 {
+			if n > WallTime(top.Add(MaxOffset))+100 {
 				t.Fatal("beyond the bound")
 			}
 			last = n
 		}
 	})
+}
+
+// TestSeen: the newest stamp of each node is kept, whatever the order and grouping.
+func TestSeen(t *testing.T) {
+	some := rapid.SliceOfN(rapid.Custom(func(t *rapid.T) Stamp {
+		return Stamp{
+			Time:    rapid.Uint64Range(1, 50).Draw(t, "time"),
+			Replica: NewReplicaID(testNode(rapid.IntRange(0, maxSupersedes-1).Draw(t, "node")), rapid.Uint64Range(0, 1).Draw(t, "incarnation")),
+		}
+	}), 0, 40)
+	rapid.Check(t, func(t *rapid.T) {
+		a, b := some.Draw(t, "a"), some.Draw(t, "b")
+		want := newestPerNode(a, b)
+		if got := newestPerNode(newestPerNode(b), newestPerNode(a), a); !reflect.DeepEqual(got, want) {
+			t.Fatalf("got %v, want %v", got, want)
+		}
+		for _, s := range append(a, b...) {
+			if !(&Cell{Supersedes: want}).saw(&Cell{Stamp: s}) {
+				t.Fatalf("%v is not seen by %v", s, want)
+			}
+		}
+	})
+	var many []Stamp
+	for i := range 3 * maxSupersedes {
+		many = append(many, Stamp{Time: uint64(i), Replica: NewReplicaID(testNode(i), 1)})
+	}
+	if got := newestPerNode(many); len(got) != maxSupersedes || !(&Cell{Supersedes: got}).saw(&Cell{Stamp: many[3*maxSupersedes-1]}) {
+		t.Errorf("%d stamps, or not the newest", len(got))
+	}
 }

@@ -1,10 +1,6 @@
-package cluster
+package crdt
 
-import (
-	"time"
-
-	"github.com/dgraph-io/badger/v4"
-)
+import "time"
 
 // A cell stamped more than maxClockLead ahead of the wall clock comes from a gateway with a wrong date; a wrong time
 // zone is off by less. It is stored, counted and forwarded like any other, because what replicas agree on must not
@@ -18,18 +14,14 @@ import (
 const maxClockLead = 24 * time.Hour
 
 // futureLimit returns the hybrid time above which cells are held back.
-func futureLimit(now time.Time) uint64 { return wallTime(now.Add(maxClockLead)) }
+func futureLimit(now time.Time) uint64 { return WallTime(now.Add(maxClockLead)) }
 
-func heldKey(r ref) []byte { return keyAt(atHeld, r) }
-
-// canHold reports whether cells from the future are held back. They are not where gateways describe themselves and
-// each other: the mesh needs that at once.
-func (r ref) canHold() bool { return r.isDevice() || r.kind() == kindSetting }
+func HeldKey(r Ref) []byte { return KeyAt(AtHeld, r) }
 
 // hasFuture reports whether an entity has cells from the future.
-func (e *entity) hasFuture(limit uint64) bool {
-	for i := range e.cells {
-		if e.cells[i].stamp.time > limit {
+func (e *Entity) hasFuture(limit uint64) bool {
+	for i := range e.Cells {
+		if e.Cells[i].Stamp.Time > limit {
 			return true
 		}
 	}
@@ -37,32 +29,32 @@ func (e *entity) hasFuture(limit uint64) bool {
 }
 
 // release adds to shown the cells that are no longer from the future, and reports whether that changed it.
-func (e *entity) release(shown *entity, limit uint64) (changed bool) {
-	for _, c := range e.cells {
-		if c.stamp.time <= limit {
-			taken, _ := shown.merge(c)
+func (e *Entity) release(shown *Entity, limit uint64) (changed bool) {
+	for _, c := range e.Cells {
+		if c.Stamp.Time <= limit {
+			taken, _ := shown.Merge(c)
 			changed = changed || taken
 		}
 	}
 	return changed
 }
 
-// readShown returns an entity without held cells.
-func readShown(r reader, at ref) (*entity, error) {
-	b, err := r.get(heldKey(at))
+// ReadShown returns an entity without held cells.
+func ReadShown(r Reader, at Ref) (*Entity, error) {
+	b, err := r.Get(HeldKey(at))
 	if err != nil {
 		return nil, err
 	}
 	if b != nil {
-		return decodeEntity(b)
+		return DecodeEntity(b)
 	}
-	return readEntity(r, at)
+	return ReadEntity(r, at)
 }
 
-// shown returns an entity without held cells, as this transaction will leave it. The transaction must have read it
+// Shown returns an entity without held cells, as this transaction will leave it. The transaction must have read it
 // before.
-func (t *tx) shown(r ref) *entity {
-	if h := t.held[r]; h != nil {
+func (t *Tx) Shown(r Ref) *Entity {
+	if h := t.Held[r]; h != nil {
 		return h
 	}
 	return t.entities[r]
@@ -70,53 +62,53 @@ func (t *tx) shown(r ref) *entity {
 
 // holdBack updates the shown copy after a cell was applied. was is the entity before, needed only for a cell from the
 // future.
-func (t *tx) holdBack(r ref, was *entity, c cell, taken bool) {
-	far := c.stamp.time > t.futureLimit
-	switch h := t.held[r]; {
+func (t *Tx) holdBack(r Ref, was *Entity, c Cell, taken bool) {
+	far := c.Stamp.Time > t.futureLimit
+	switch h := t.Held[r]; {
 	case h == nil && far && taken:
-		t.held[r] = was
+		t.Held[r] = was
 	case h != nil && !far:
-		if shown, _ := h.merge(c); shown {
+		if shown, _ := h.Merge(c); shown {
 			t.refs[r] = struct{}{}
 		}
 	}
 }
 
 // storeHeld writes the shown copy of an entity, or deletes it when nothing is held any more.
-func (t *tx) storeHeld(r ref) {
-	h := t.held[r]
+func (t *Tx) storeHeld(r Ref) {
+	h := t.Held[r]
 	if h == nil {
 		return
 	}
 	if !t.entities[r].hasFuture(t.futureLimit) {
-		t.held[r] = nil
-		t.delete(heldKey(r))
+		t.Held[r] = nil
+		t.DeleteKey(HeldKey(r))
 		return
 	}
-	t.set(heldKey(r), h.encode())
+	t.SetKey(HeldKey(r), h.Encode())
 }
 
-// restoreShown writes the shown entity in a new generation if the stored one is from the future.
-func (t *tx) restoreShown(r ref) error {
-	e, h := t.entities[r], t.held[r]
-	if h == nil || e.generation() == h.generation() {
+// RestoreShown writes the shown entity in a new generation if the stored one is from the future.
+func (t *Tx) RestoreShown(r Ref) error {
+	e, h := t.entities[r], t.Held[r]
+	if h == nil || e.Generation() == h.Generation() {
 		return nil
 	}
-	fields := h.clone().cells
-	if err := t.write(r, cell{generation: nextGeneration(e.generation(), t.time)}); err != nil {
+	fields := h.Clone().Cells
+	if err := t.Write(r, Cell{Generation: NextGeneration(e.Generation(), t.Time)}); err != nil {
 		return err
 	}
-	return t.copyFields(r, fields)
+	return t.CopyFields(r, fields)
 }
 
-// copyFields writes the fields of cells again, as local writes.
-func (t *tx) copyFields(r ref, cells []cell) error {
+// CopyFields writes the fields of cells again, as local writes.
+func (t *Tx) CopyFields(r Ref, cells []Cell) error {
 	for i := range cells {
 		c := &cells[i]
-		if c.field == "" {
+		if c.Field == "" {
 			continue
 		}
-		if err := t.write(r, cell{field: c.field, rank: c.rank, value: c.value, supersedes: c.history()}); err != nil {
+		if err := t.Write(r, Cell{Field: c.Field, Rank: c.Rank, Value: c.Value, Supersedes: c.History()}); err != nil {
 			return err
 		}
 	}
@@ -133,9 +125,9 @@ func (s *Store) releaseHeld(now time.Time) error {
 	}
 	s.releaseAt = now.Add(releaseInterval)
 	h := futureLimit(s.clock.steady.now())
-	var ripe []ref
-	err := s.read(func(txn *badger.Txn) error {
-		return eachHeld(txn, func(r ref, e, shown *entity) {
+	var ripe []Ref
+	err := s.read(func(txn Snapshot) error {
+		return EachHeld(txn, func(r Ref, e, shown *Entity) {
 			if e.release(shown, h) || !e.hasFuture(h) {
 				ripe = append(ripe, r)
 			}
@@ -145,8 +137,8 @@ func (s *Store) releaseHeld(now time.Time) error {
 		return err
 	}
 	for _, r := range ripe {
-		err := s.updateNow(func(t *tx) error {
-			_, err := t.entity(r)
+		err := s.SubmitNow(func(t *Tx) error {
+			_, err := t.Entity(r)
 			t.refs[r] = struct{}{}
 			return err
 		})
@@ -157,12 +149,12 @@ func (s *Store) releaseHeld(now time.Time) error {
 	return nil
 }
 
-// eachHeld calls fn with the stored and the shown form of each entity that has held cells.
-func eachHeld(txn *badger.Txn, fn func(r ref, e, shown *entity)) error {
-	it := txn.NewIterator(prefixed([]byte{atHeld}))
+// EachHeld calls fn with the stored and the shown form of each entity that has held cells.
+func EachHeld(txn Snapshot, fn func(r Ref, e, shown *Entity)) error {
+	it := txn.NewIterator(Prefixed([]byte{AtHeld}))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); it.Next() {
-		r, _, ok := cutRef(it.Item().KeyCopy(nil)[1:])
+		r, _, ok := CutRef(it.Item().KeyCopy(nil)[1:])
 		if !ok {
 			continue
 		}
@@ -170,11 +162,11 @@ func eachHeld(txn *badger.Txn, fn func(r ref, e, shown *entity)) error {
 		if err != nil {
 			return err
 		}
-		shown, err := decodeEntity(b)
+		shown, err := DecodeEntity(b)
 		if err != nil {
 			return err
 		}
-		e, err := readEntity(snapshot{txn}, r)
+		e, err := ReadEntity(txn, r)
 		if err != nil {
 			return err
 		}

@@ -1,4 +1,4 @@
-package cluster
+package crdt
 
 import (
 	"context"
@@ -6,13 +6,14 @@ import (
 	"fmt"
 	"slices"
 
+	"gatemesh/cluster/disk"
 	"gatemesh/node/loop"
 )
 
-// placedCell is a cell with its entity.
-type placedCell struct {
-	ref  ref
-	cell cell
+// PlacedCell is a cell with its entity.
+type PlacedCell struct {
+	Ref  Ref
+	Cell Cell
 }
 
 // part is a decoded part of a delta.
@@ -20,8 +21,8 @@ type part struct {
 	delta     uint64
 	index     uint64
 	last      bool
-	cells     []placedCell
-	from, to  vector
+	cells     []PlacedCell
+	from, to  Vector
 	received  bool // from another gateway, not from a backup
 	cellsOnly bool // the part belongs to no delta
 	repair    bool // merge also cells that the vector covers
@@ -29,37 +30,37 @@ type part struct {
 	purged    bool // those cells were dropped
 }
 
-// decodePart reads a part. It keeps b.
-func decodePart(b []byte) (part, error) {
-	if len(b) > maxPart {
+// DecodePart reads a part. It keeps b.
+func DecodePart(b []byte) (part, error) {
+	if len(b) > MaxPart {
 		return part{}, fmt.Errorf("%w: part of %d bytes", ErrInvalidPart, len(b))
 	}
 	var w wirePart
-	if err := decoder.Unmarshal(b, &w); err != nil {
+	if err := Decoder.Unmarshal(b, &w); err != nil {
 		return part{}, fmt.Errorf("%w: part: %w", ErrInvalidPart, err)
 	}
-	if len(w.Cells) > maxPartCells || w.Index >= maxCount || w.Last != (w.From != nil) || w.Last != (w.To != nil) {
+	if len(w.Cells) > maxPartCells || w.Index >= MaxCount || w.Last != (w.From != nil) || w.Last != (w.To != nil) {
 		return part{}, fmt.Errorf("%w: part out of bounds", ErrInvalidPart)
 	}
-	p := part{delta: w.Delta, index: w.Index, last: w.Last, cells: make([]placedCell, len(w.Cells))}
+	p := part{delta: w.Delta, index: w.Index, last: w.Last, cells: make([]PlacedCell, len(w.Cells))}
 	for i, r := range w.Cells {
-		if len(r.Kind) == 0 || len(r.Kind) > maxKind || len(r.ID) == 0 || len(r.ID) > maxID {
+		if len(r.Kind) == 0 || len(r.Kind) > maxKind || len(r.ID) == 0 || len(r.ID) > MaxID {
 			return part{}, fmt.Errorf("%w: cell out of bounds", ErrInvalidPart)
 		}
 		c, err := decodeCell(r.Cell)
 		if err != nil {
 			return part{}, err
 		}
-		p.cells[i] = placedCell{refOf(r.Kind, r.ID), c}
+		p.cells[i] = PlacedCell{RefOf(r.Kind, r.ID), c}
 	}
 	if !w.Last {
 		return p, nil
 	}
 	var err error
-	if p.from, err = w.From.vector(); err != nil {
+	if p.from, err = w.From.Vector(); err != nil {
 		return part{}, err
 	}
-	p.to, err = w.To.vector()
+	p.to, err = w.To.Vector()
 	return p, err
 }
 
@@ -68,7 +69,7 @@ func decodePart(b []byte) (part, error) {
 // part changes nothing and gives an error that wraps ErrInvalidPart. The slice must not be modified meanwhile. Merge blocks
 // until Run runs.
 func (s *Store) Merge(b []byte) (behind bool, err error) {
-	p, err := decodePart(b)
+	p, err := DecodePart(b)
 	if err != nil {
 		return false, err
 	}
@@ -79,10 +80,10 @@ func (s *Store) Merge(b []byte) (behind bool, err error) {
 	s.fullSync.observe(p)
 	p.received = true
 	behind, err = s.mergePart(p)
-	if errors.Is(err, ErrReadOnly) { // perhaps only because a local change was in the same group when the disk filled
+	if errors.Is(err, disk.ErrReadOnly) { // perhaps only because a local change was in the same group when the disk filled
 		behind, err = s.mergePart(p)
 	}
-	if errors.Is(err, ErrReadOnly) {
+	if errors.Is(err, disk.ErrReadOnly) {
 		s.unsaved.onRefusal()
 	}
 	return behind, err
@@ -91,13 +92,13 @@ func (s *Store) Merge(b []byte) (behind bool, err error) {
 // mergePart merges a part, in halves if it is too large for one transaction because its cells belong to large
 // entities.
 func (s *Store) mergePart(p part) (behind bool, err error) {
-	r := newRequest(func(t *tx) (err error) {
+	r := newRequest(func(t *Tx) (err error) {
 		behind, err = s.merge(t, &p)
 		return err
 	})
 	r.local, r.received = false, p.received
 	r.failed = func() { s.incoming.drop(p.delta) }
-	err = s.submit(context.Background(), r)
+	err = s.enqueue(context.Background(), r)
 	if half := len(p.cells) / 2; errors.Is(err, ErrTooLarge) && half > 0 {
 		first := part{cells: p.cells[:half], cellsOnly: true, received: p.received}
 		if _, err := s.mergePart(first); err != nil {
@@ -116,7 +117,7 @@ func (s *Store) mergePart(p part) (behind bool, err error) {
 		}
 		p.purged = true
 		if behind, err = s.mergePart(p); err == nil && !behind {
-			err = s.submit(context.Background(), newRequest(func(t *tx) error { return s.acknowledge(t, 0, true) }))
+			err = s.enqueue(context.Background(), newRequest(func(t *Tx) error { return s.acknowledge(t, 0, true) }))
 		}
 	}
 	if err != nil {
@@ -126,21 +127,22 @@ func (s *Store) mergePart(p part) (behind bool, err error) {
 }
 
 // merge is Merge in the committer.
-func (s *Store) merge(t *tx, p *part) (behind bool, err error) {
+func (s *Store) merge(t *Tx, p *part) (behind bool, err error) {
 	if err := s.detectRollback(t, p.cells); err != nil {
 		return false, err
 	}
 	for _, r := range p.cells {
-		if r.isUnauthorized() {
+		kind := s.schema.Kinds.Of(r.Ref)
+		if kind.Rejects != nil && kind.Rejects(r.Ref.ID(), &r.Cell) {
 			continue
 		}
-		s.clock.see(r.cell.stamp.time)
-		if known, err := t.isCovered(&r.cell); err != nil {
+		s.clock.see(r.Cell.Stamp.Time)
+		if known, err := t.isCovered(&r.Cell); err != nil {
 			return false, err
-		} else if known && !p.repair && !(r.revives() && s.fullSync.isRestored()) { // restorePart has left those out
+		} else if known && !p.repair && !(kind.revives(&r.Cell) && s.fullSync.isRestored()) { // RestorePart has left those out
 			continue // stored, superseded, or deleted and purged
 		}
-		if err := t.apply(r.ref, r.cell); err != nil {
+		if err := t.apply(r.Ref, r.Cell); err != nil {
 			return false, err
 		}
 	}
@@ -169,7 +171,7 @@ func (s *Store) merge(t *tx, p *part) (behind bool, err error) {
 		if err != nil {
 			return false, err
 		}
-		if h.seq < seq {
+		if h.Seq < seq {
 			return true, nil
 		}
 	}
@@ -178,23 +180,23 @@ func (s *Store) merge(t *tx, p *part) (behind bool, err error) {
 		if err != nil {
 			return false, err
 		}
-		if h.seq < seq {
-			h.seq = seq
-			t.setHead(a, h)
+		if h.Seq < seq {
+			h.Seq = seq
+			t.SetHead(a, h)
 		}
 	}
 	return false, nil
 }
 
 // isCovered reports whether the vector covers a cell.
-func (t *tx) isCovered(c *cell) (bool, error) {
-	h, err := t.head(c.stamp.replica)
-	return h.seq >= c.seq, err
+func (t *Tx) isCovered(c *Cell) (bool, error) {
+	h, err := t.head(c.Stamp.Replica)
+	return h.Seq >= c.Seq, err
 }
 
 // mayAdvance reports whether the vector may advance after a complete delta. It may not while this replica needs a
 // full sync; if this delta is one, p.fullSync is set.
-func (s *Store) mayAdvance(t *tx, p *part) (bool, error) {
+func (s *Store) mayAdvance(t *Tx, p *part) (bool, error) {
 	if p.purged {
 		return true, s.endFullSync(t)
 	}
@@ -212,13 +214,13 @@ func (s *Store) mayAdvance(t *tx, p *part) (bool, error) {
 }
 
 // detectClone looks for writes of our incarnation that we did not make.
-func (s *Store) detectClone(t *tx, p *part) error {
-	own, err := t.head(t.replica)
+func (s *Store) detectClone(t *Tx, p *part) error {
+	own, err := t.head(t.Replica)
 	if err != nil {
 		return err
 	}
-	above := p.to[t.replica] > own.seq || slices.ContainsFunc(p.cells, func(r placedCell) bool {
-		return r.cell.stamp.replica == t.replica && r.cell.seq > own.seq
+	above := p.to[t.Replica] > own.Seq || slices.ContainsFunc(p.cells, func(r PlacedCell) bool {
+		return r.Cell.Stamp.Replica == t.Replica && r.Cell.Seq > own.Seq
 	})
 	if above {
 		s.cloned.Store(true)
@@ -227,7 +229,7 @@ func (s *Store) detectClone(t *tx, p *part) error {
 }
 
 // suspectClone records that another replica has writes of our incarnation that we did not make. It does not block.
-func (s *Store) suspectClone(a replicaID) {
+func (s *Store) suspectClone(a ReplicaID) {
 	if !s.cloned.Swap(true) {
 		s.log.Debug("a peer has writes of this gateway that are not here", "replica", fmt.Sprintf("%x", a))
 	}
@@ -268,4 +270,50 @@ func (d *incomingDeltas) advance(id, index uint64) bool {
 func (d *incomingDeltas) drop(id uint64) {
 	delete(d.next, id)
 	d.order = slices.DeleteFunc(d.order, func(o uint64) bool { return o == id })
+}
+
+// detectRollback looks for writes of this gateway that this disk does not have: it was rolled back, or another copy
+// of it ran.
+func (s *Store) detectRollback(t *Tx, rs []PlacedCell) error {
+	for _, r := range rs {
+		a := r.Cell.Stamp.Replica
+		if a.Node() != s.node {
+			continue
+		}
+		h, err := t.head(a)
+		if err != nil {
+			return err
+		}
+		e, err := t.Entity(r.Ref)
+		if err != nil {
+			return err
+		}
+		if c := e.Get(r.Cell.Field); r.Cell.Seq <= h.Seq || c != nil && c.Compare(&r.Cell) == 0 {
+			continue
+		}
+		return s.schema.OwnWritesLost(t)
+	}
+	return nil
+}
+
+// RestorePart merges a part like one from a member, except that it cannot serve as a full sync. See
+// [Kind.NotRestored] for what is left out.
+func (s *Store) RestorePart(data []byte) error {
+	p, err := DecodePart(data)
+	if err != nil {
+		return err
+	}
+	if err := s.enter(); err != nil {
+		return err
+	}
+	defer s.leave()
+	p.cells = slices.DeleteFunc(p.cells, func(c PlacedCell) bool { return s.schema.Kinds.Of(c.Ref).revives(&c.Cell) })
+	_, err = s.mergePart(p)
+	return err
+}
+
+// DecodeCells returns the cells of a part, which point into b. An error wraps ErrInvalidPart.
+func DecodeCells(b []byte) ([]PlacedCell, error) {
+	p, err := DecodePart(b)
+	return p.cells, err
 }

@@ -1,8 +1,4 @@
-package cluster
-
-import (
-	"github.com/dgraph-io/badger/v4"
-)
+package crdt
 
 // renewIncarnation takes a new incarnation after another copy of this machine wrote with the same one. It rewrites
 // our cells under the new incarnation and resets the old one's head, so that the other copy's cells can be merged.
@@ -21,13 +17,13 @@ func (s *Store) renewIncarnation() error {
 		if len(dots) == 0 && !first {
 			return nil
 		}
-		err = s.updateNow(func(t *tx) error {
+		err = s.SubmitNow(func(t *Tx) error {
 			h, err := t.head(old)
 			if err != nil {
 				return err
 			}
-			h.seq = 0
-			t.setHead(old, h)
+			h.Seq = 0
+			t.SetHead(old, h)
 			return t.rewrite(dots)
 		})
 		if err != nil {
@@ -38,41 +34,37 @@ func (s *Store) renewIncarnation() error {
 
 // dot identifies a stored cell.
 type dot struct {
-	ref   ref
+	ref   Ref
 	field string
 }
 
 // dotsOf returns up to limit cells of a replica.
-func (s *Store) dotsOf(a replicaID, limit int) (dots []dot, err error) {
-	prefix := append([]byte{atDot}, a[:]...)
-	err = s.read(func(txn *badger.Txn) error {
-		it := txn.NewIterator(keysOnly(prefix))
-		defer it.Close()
-		for it.Rewind(); it.Valid() && len(dots) < limit; it.Next() {
-			if _, _, r, field, ok := cutDot(it.Item().Key()); ok {
-				dots = append(dots, dot{r, field})
-			}
-		}
+func (s *Store) dotsOf(a ReplicaID, limit int) (dots []dot, err error) {
+	err = s.read(func(txn Snapshot) error {
+		EachDot(txn, a[:], nil, func(r Ref, field string) bool {
+			dots = append(dots, dot{r, field})
+			return len(dots) < limit
+		})
 		return nil
 	})
 	return dots, err
 }
 
 // rewrite writes our cells again under the current incarnation: at least one, at most as many as fit a transaction.
-func (t *tx) rewrite(dots []dot) error {
+func (t *Tx) rewrite(dots []dot) error {
 	for _, d := range dots {
-		e, err := t.entity(d.ref)
+		e, err := t.Entity(d.ref)
 		if err != nil {
 			return err
 		}
-		c := e.get(d.field)
+		c := e.Get(d.field)
 		if c == nil {
 			continue
 		}
 		if t.written > maxTransaction/2 {
 			return nil
 		}
-		if err := t.write(d.ref, cell{field: c.field, generation: c.generation, rank: c.rank, value: c.value}); err != nil {
+		if err := t.Write(d.ref, Cell{Field: c.Field, Generation: c.Generation, Rank: c.Rank, Value: c.Value}); err != nil {
 			return err
 		}
 	}

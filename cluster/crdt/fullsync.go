@@ -1,11 +1,9 @@
-package cluster
+package crdt
 
 import (
 	"context"
 	"slices"
 	"sync"
-
-	"github.com/dgraph-io/badger/v4"
 )
 
 // Full sync. Tombstones are purged once all members have them, so a replica that was away for too long would keep
@@ -67,7 +65,7 @@ func (w *fullSync) observe(p part) {
 	}
 	d.next++
 	for i := range p.cells {
-		d.hashes[p.cells[i].cell.hash(p.cells[i].ref)] = struct{}{}
+		d.hashes[p.cells[i].Cell.Hash(p.cells[i].Ref)] = struct{}{}
 	}
 }
 
@@ -101,15 +99,15 @@ func (w *fullSync) isRestored() bool {
 // MarkRestored records, durably, that the cells came from a backup. When this replica meets a member, it drops what
 // was deleted since. It blocks until Run runs.
 func (s *Store) MarkRestored(ctx context.Context) error {
-	return s.update(ctx, func(t *tx) error {
+	return s.Submit(ctx, func(t *Tx) error {
 		s.markRestored(t)
 		return nil
 	})
 }
 
 // markRestored takes effect at once, and durably with the transaction.
-func (s *Store) markRestored(t *tx) {
-	t.set(metaRestored, []byte{})
+func (s *Store) markRestored(t *Tx) {
+	t.SetKey(MetaRestored, []byte{})
 	s.fullSync.mu.Lock()
 	defer s.fullSync.mu.Unlock()
 	s.fullSync.restoredFromBackup = true
@@ -118,11 +116,11 @@ func (s *Store) markRestored(t *tx) {
 // needsFullSync reports whether members may have purged tombstones that this replica never had: they stopped waiting
 // for it, or it lost its own acknowledgement because its disk was rolled back. It is called with the last part of a
 // delta, before the vector advances. A peer that purged tombstones has sent the acknowledgements that allowed it.
-func (s *Store) needsFullSync(t *tx, p *part) (bool, error) {
+func (s *Store) needsFullSync(t *Tx, p *part) (bool, error) {
 	if s.fullSync.isRestored() || s.fullSync.isRequested() {
 		return true, nil
 	}
-	if !s.newAcks && !slices.ContainsFunc(p.cells, func(r placedCell) bool { return r.ref.kind() == kindAck }) {
+	if !s.newAcks && !slices.ContainsFunc(p.cells, func(r PlacedCell) bool { return r.Ref.Kind() == KindAck }) {
 		return false, nil
 	}
 	all, err := s.members(t)
@@ -138,7 +136,7 @@ func (s *Store) needsFullSync(t *tx, p *part) (bool, error) {
 			if o.node != s.node {
 				continue
 			}
-			if h, err := t.head(o.replica); err != nil || h.seq < o.seq {
+			if h, err := t.head(o.replica); err != nil || h.Seq < o.seq {
 				return true, err
 			}
 		}
@@ -148,25 +146,25 @@ func (s *Store) needsFullSync(t *tx, p *part) (bool, error) {
 }
 
 // endFullSync ends the request in the transaction that advances the vector.
-func (s *Store) endFullSync(t *tx) error {
+func (s *Store) endFullSync(t *Tx) error {
 	s.fullSync.finish()
-	if b, err := t.get(metaRestored); err != nil {
+	if b, err := t.Get(MetaRestored); err != nil {
 		return err
 	} else if b != nil {
-		t.delete(metaRestored)
+		t.DeleteKey(MetaRestored)
 	}
 	return nil
 }
 
 // dropPurged drops the cells that a full sync's sender covers but no longer has. Local edits of deleted entities stay
 // without their generation, and are purged as tombstones.
-func (s *Store) dropPurged(received map[uint64]struct{}, to vector) error {
-	var gone []placedCell
-	err := s.view(func(txn *badger.Txn) error {
-		return eachEntity(txn, nil, func(r ref, e *entity) error {
-			for _, c := range e.cells {
-				if _, ok := received[c.hash(r)]; !ok && c.seq <= to[c.stamp.replica] {
-					gone = append(gone, placedCell{r, c})
+func (s *Store) dropPurged(received map[uint64]struct{}, to Vector) error {
+	var gone []PlacedCell
+	err := s.View(func(txn Snapshot) error {
+		return EachEntity(txn, nil, func(r Ref, e *Entity) error {
+			for _, c := range e.Cells {
+				if _, ok := received[c.Hash(r)]; !ok && c.Seq <= to[c.Stamp.Replica] {
+					gone = append(gone, PlacedCell{r, c})
 				}
 			}
 			return nil
@@ -177,24 +175,24 @@ func (s *Store) dropPurged(received map[uint64]struct{}, to vector) error {
 	}
 	s.log.Warn("removed records that the cluster deleted while this gateway was away", "cells", len(gone))
 	for some := range slices.Chunk(gone, purgeBatch) {
-		r := newRequest(func(t *tx) error { return t.dropAll(some) })
+		r := newRequest(func(t *Tx) error { return t.DropAll(some) })
 		r.local = false
-		if err := s.submit(context.Background(), r); err != nil {
+		if err := s.enqueue(context.Background(), r); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// dropAll drops those of the cells that did not change since.
-func (t *tx) dropAll(gone []placedCell) error {
+// DropAll drops those of the cells that did not change since.
+func (t *Tx) DropAll(gone []PlacedCell) error {
 	for _, g := range gone {
-		e, err := t.entity(g.ref)
+		e, err := t.Entity(g.Ref)
 		if err != nil {
 			return err
 		}
-		if i, ok := e.find(g.cell.field); ok && e.cells[i].compare(&g.cell) == 0 {
-			if err := t.drop(g.ref, e, i); err != nil {
+		if i, ok := e.find(g.Cell.Field); ok && e.Cells[i].Compare(&g.Cell) == 0 {
+			if err := t.drop(g.Ref, e, i); err != nil {
 				return err
 			}
 		}

@@ -1,17 +1,14 @@
-package cluster
+package crdt
 
 import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
-
-	"gatemesh/node/loop"
 )
 
 const (
-	maxGroup = 256 // requests in one commit
+	MaxGroup = 256 // requests in one commit
 	// maxEntries and maxBytes limit one Badger transaction, below Badger's own limits of 15 % of a memory table.
 	maxEntries = 10_000
 	maxBytes   = 1 << 20
@@ -20,12 +17,10 @@ const (
 
 // request is one transaction for the committer.
 type request struct {
-	run      func(*tx) error // may run more than once; nil: only raise the clock's ceiling
+	run      func(*Tx) error // may run more than once; nil: only raise the clock's ceiling
 	failed   func()          // called by the committer when run's writes are lost; may be nil
-	applied  func()          // called by the committer when later requests see run's writes; may be nil
 	local    bool            // to be pushed to other gateways
 	received bool            // merges what another gateway sent, so it may be kept in memory, see unsavedWrites
-	actor    *Actor          // logged as the author; nil: not logged
 	done     chan error      // buffered 1
 }
 
@@ -36,11 +31,11 @@ func (r *request) abandon() {
 	}
 }
 
-func newRequest(run func(*tx) error) *request {
+func newRequest(run func(*Tx) error) *request {
 	return &request{run: run, local: true, done: make(chan error, 1)}
 }
 
-// Run is the committer. It groups waiting writes, up to maxGroup, commits them as one synced transaction, and then
+// Run is the committer. It groups waiting writes, up to MaxGroup, commits them as one synced transaction, and then
 // notifies subscribers and writers. It returns nil when ctx is done or the store is closed, and an error after a
 // failed commit, which makes the store unusable. It may be called once.
 func (s *Store) Run(ctx context.Context) error {
@@ -52,7 +47,6 @@ func (s *Store) Run(ctx context.Context) error {
 		return errors.New("committer runs already")
 	}
 	defer s.stopOnce.Do(func() { close(s.stopped) })
-	s.actor = actorOf(ctx)
 	p := &s.pipeline
 	defer p.closeBase()
 	timer := time.NewTimer(s.wait())
@@ -84,7 +78,7 @@ func (s *Store) Run(ctx context.Context) error {
 			err = p.commit()
 		}
 		if err == nil {
-			err = s.maintain()
+			err = s.maintain(ctx)
 		}
 		if err != nil {
 			return err
@@ -98,11 +92,11 @@ func (s *Store) wait() time.Duration {
 	if s.volume.ReadOnly() {
 		return time.Hour // or until there is room
 	}
-	return s.addressConflicts.wait(time.Now())
+	return s.schema.NextMaintenance(time.Now())
 }
 
 // maintain does the committer's own work, if there is any, while no commit is under way.
-func (s *Store) maintain() error {
+func (s *Store) maintain(ctx context.Context) error {
 	if s.volume.ReadOnly() {
 		return nil
 	}
@@ -117,41 +111,31 @@ func (s *Store) maintain() error {
 	if err := errors.Join(s.releaseHeld(now), s.trimConflicts()); err != nil {
 		return fmt.Errorf("keep house: %w", err)
 	}
-	if s.addressConflicts.wait(now) == 0 {
-		if err := s.reassignDue(now); err != nil {
-			return fmt.Errorf("settle addresses: %w", err)
-		}
+	if err := s.schema.Maintain(ctx, now); err != nil {
+		return err
 	}
 	if s.purgeDue {
 		if err := s.purgeTombstones(); err != nil {
 			return fmt.Errorf("collect deletions: %w", err)
 		}
 	}
-	if err := s.expireIdempotencyKeys(); err != nil {
-		return fmt.Errorf("forget requests: %w", err)
-	}
 	return nil
 }
 
-func (s *Store) perform(r *request, t *tx) error {
+func (s *Store) perform(r *request, t *Tx) error {
 	if r.run == nil {
 		return nil
 	}
 	t.futureLimit, t.stampLimit = futureLimit(s.clock.steady.now()), futureLimit(s.clock.now())
-	t.time = s.clock.nextWithin(t.stampLimit)
+	t.Time = s.clock.nextWithin(t.stampLimit)
 	if err := r.run(t); err != nil {
 		return err
-	}
-	if r.actor != nil {
-		if err := t.audit(*r.actor); err != nil {
-			return err
-		}
 	}
 	return t.finish()
 }
 
 // flush commits an overlay and waits for it.
-func (s *Store) flush(o overlay) error {
+func (s *Store) flush(o Overlay) error {
 	done := make(chan error, 1)
 	if err := s.send(o, done); err != nil {
 		return err
@@ -160,7 +144,7 @@ func (s *Store) flush(o overlay) error {
 }
 
 // send hands an overlay to Badger, which reports on done whether it is durable. It does not wait for the disk.
-func (s *Store) send(o overlay, done chan<- error) error {
+func (s *Store) send(o Overlay, done chan<- error) error {
 	txn := s.db.NewTransaction(true)
 	if err := o.copyTo(txn); err != nil {
 		txn.Discard()
@@ -170,76 +154,32 @@ func (s *Store) send(o overlay, done chan<- error) error {
 	return nil
 }
 
-// noteIrregular sets Store.irregular if writes that are about to be committed call for it.
-func (s *Store) noteIrregular(o overlay) {
-	for k, v := range o {
-		if v != nil && (k[0] == atHeld || k[0] == atAddressConflict) {
-			s.irregular.Store(true)
-		}
-	}
-}
-
 // publish makes a commit visible to readers, then notifies the mesh, the subscribers and at last the writers.
 func (s *Store) publish(g *group) {
 	s.commits.Add(1)
+	s.schema.Committed(g.writes)
 	s.remember(g.writes)
-	changed := make([]Ref, len(g.changes))
-	for i, c := range g.changes {
-		changed[i] = c.ref.public()
-	}
-	s.ruleIndex.follow(g.changes)
-	if s.branches.follow(g.changes) {
-		changed = append(changed, s.publishBranches()...)
-	}
 	if g.push {
-		loop.Wake(s.changed)
+		s.NotifyChanged()
 	}
-	s.notify(changed)
+	s.schema.Changed(g.changes)
 	for i, r := range g.done {
 		r.done <- g.failed[i]
 	}
 }
 
-// notify calls the subscribers with what changed.
-func (s *Store) notify(refs []Ref) {
-	if len(refs) == 0 {
-		return
-	}
-	slices.SortFunc(refs, compareRefs)
-	refs = slices.Compact(refs)
-	s.mu.Lock()
-	subscribers := s.subscribers
-	s.mu.Unlock()
-	for _, fn := range subscribers {
-		fn(refs)
-	}
+// Submit runs a local transaction in the committer and waits until it is durable. run may be called more than once. If ctx ends
+// first, the transaction may still be committed.
+func (s *Store) Submit(ctx context.Context, run func(*Tx) error) error {
+	return s.enqueue(ctx, newRequest(run))
 }
 
-// update runs a local transaction and waits until it is durable. If ctx ends before its turn, it is not begun; if
-// ctx ends later, it may still be committed.
-func (s *Store) update(ctx context.Context, run func(*tx) error) error {
-	return s.updateAlways(ctx, s.unlessReadOnly(run))
-}
+// Barrier returns when all earlier changes are durable and visible, or have failed. After it, nothing that this gateway
+// wrote to a read-only store changes, except by Leave. It blocks and fails as a write does.
+func (s *Store) Barrier(ctx context.Context) error { return s.enqueue(ctx, newRequest(nil)) }
 
-// updateAlways is update even if the store is read-only, except for a full disk.
-func (s *Store) updateAlways(ctx context.Context, run func(*tx) error) error {
-	return s.submit(ctx, s.localRequest(ctx, run))
-}
-
-// localRequest returns the request for a transaction on behalf of ctx's actor.
-func (s *Store) localRequest(ctx context.Context, run func(*tx) error) *request {
-	run = s.idempotent(ctx, run)
-	r := newRequest(func(t *tx) error {
-		if ctx.Err() != nil { // t has its stamp already, so it is older than what the caller does after giving up
-			return context.Cause(ctx)
-		}
-		return run(t)
-	})
-	r.actor = actorOf(ctx)
-	return r
-}
-
-func (s *Store) submit(ctx context.Context, r *request) error {
+// enqueue hands a request to the committer and waits for the result.
+func (s *Store) enqueue(ctx context.Context, r *request) error {
 	if err := s.volume.Refusal(); err != nil && !r.received {
 		return err
 	}

@@ -1,4 +1,4 @@
-package cluster
+package crdt
 
 import (
 	"sync"
@@ -8,26 +8,26 @@ import (
 )
 
 const (
-	// maxOffset is how far another gateway's stamp may push our clock ahead of the wall clock. It keeps one wrong
+	// MaxOffset is how far another gateway's stamp may push our clock ahead of the wall clock. It keeps one wrong
 	// clock from spreading through the cluster.
-	maxOffset = 500 * time.Millisecond
-	// reserve is how far the stored ceiling is above the last stamp. It equals maxOffset, so that peers accept the
+	MaxOffset = 500 * time.Millisecond
+	// reserve is how far the stored ceiling is above the last stamp. It equals MaxOffset, so that peers accept the
 	// stamps of a gateway that restarts right after a crash.
-	reserve = maxOffset
+	reserve = MaxOffset
 
-	maxCount = 1 << 63 // limit of every number in a cell; more is damage
+	MaxCount = 1 << 63 // limit of every number in a cell; more is damage
 )
 
-// wallTime converts to hybrid time: 48 bit Unix milliseconds, 16 bit counter.
-func wallTime(t time.Time) uint64 { return uint64(max(t.UnixMilli(), 0)) << 16 }
+// WallTime converts to hybrid time: 48 bit Unix milliseconds, 16 bit counter.
+func WallTime(t time.Time) uint64 { return uint64(max(t.UnixMilli(), 0)) << 16 }
 
 // nextTime returns the hybrid time of the next event.
 func nextTime(last, now uint64) uint64 { return max(last+1, now) }
 
 // seenTime returns a clock's hybrid time after it received another gateway's stamp, which counts at most up to now +
-// maxOffset.
+// MaxOffset.
 func seenTime(last, now, stamp uint64) uint64 {
-	return max(last, min(stamp, now+uint64(maxOffset.Milliseconds())<<16))
+	return max(last, min(stamp, now+uint64(MaxOffset.Milliseconds())<<16))
 }
 
 // clock is a hybrid logical clock (Kulkarni et al., 2014) with a limit on how far received stamps can push it.
@@ -42,15 +42,12 @@ type clock struct {
 }
 
 func newClock(now func() time.Time, ceiling uint64) *clock {
-	if now == nil {
-		now = time.Now
-	}
 	return &clock{now: now, steady: newSteadyClock(now), last: ceiling, ceiling: ceiling}
 }
 
 // next returns the next time and whether it is above the ceiling.
 func (c *clock) next() (t uint64, above bool) {
-	wall := wallTime(c.now())
+	wall := WallTime(c.now())
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.last = nextTime(c.last, wall)
@@ -64,7 +61,7 @@ func (c *clock) nextWithin(limit uint64) uint64 {
 	if t <= limit {
 		return t
 	}
-	wall := wallTime(c.now())
+	wall := WallTime(c.now())
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.near = nextTime(c.near, wall)
@@ -73,7 +70,7 @@ func (c *clock) nextWithin(limit uint64) uint64 {
 
 // see updates the clock with a stamp of another gateway.
 func (c *clock) see(stamp uint64) {
-	wall := wallTime(c.now())
+	wall := WallTime(c.now())
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.last = seenTime(c.last, wall, stamp)

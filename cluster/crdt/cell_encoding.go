@@ -1,4 +1,4 @@
-package cluster
+package crdt
 
 import (
 	"encoding/binary"
@@ -30,37 +30,37 @@ type wireCell struct {
 	Value      []byte `cbor:"8,keyasint,omitempty"`
 }
 
-// encoded returns the cell with its encoding in raw: what encoder makes of a wireCell, without reflection.
-func (c cell) encoded() cell {
+// Encoded returns the cell with its encoding in raw: what encoder makes of a wireCell, without reflection.
+func (c Cell) Encoded() Cell {
 	const others = 96 // bytes of keys, numbers and the replica, at most
-	b := append(make([]byte, 0, others+len(c.field)+len(c.supersedes)*stampSize+len(c.value)), cborMap<<5)
+	b := append(make([]byte, 0, others+len(c.Field)+len(c.Supersedes)*stampSize+len(c.Value)), cborMap<<5)
 	put := func(key, major byte, n uint64) {
 		b[0]++
 		b = appendHead(append(b, key), major, n)
 	}
-	put(1, cborText, uint64(len(c.field)))
-	b = append(b, c.field...)
-	if c.generation > 0 {
-		put(2, cborNumber, c.generation)
+	put(1, cborText, uint64(len(c.Field)))
+	b = append(b, c.Field...)
+	if c.Generation > 0 {
+		put(2, cborNumber, c.Generation)
 	}
-	if c.rank > 0 {
-		put(3, cborNumber, c.rank)
+	if c.Rank > 0 {
+		put(3, cborNumber, c.Rank)
 	}
-	put(4, cborNumber, c.stamp.time)
-	put(5, cborBytes, uint64(len(c.stamp.replica)))
-	b = append(b, c.stamp.replica[:]...)
-	put(6, cborNumber, c.seq)
-	if len(c.supersedes) > 0 {
-		put(7, cborBytes, uint64(len(c.supersedes)*stampSize))
-		for _, s := range c.supersedes {
-			b = s.append(b)
+	put(4, cborNumber, c.Stamp.Time)
+	put(5, cborBytes, uint64(len(c.Stamp.Replica)))
+	b = append(b, c.Stamp.Replica[:]...)
+	put(6, cborNumber, c.Seq)
+	if len(c.Supersedes) > 0 {
+		put(7, cborBytes, uint64(len(c.Supersedes)*stampSize))
+		for _, s := range c.Supersedes {
+			b = s.Append(b)
 		}
 	}
-	if len(c.value) > 0 {
-		put(8, cborBytes, uint64(len(c.value)))
-		b = append(b, c.value...)
+	if len(c.Value) > 0 {
+		put(8, cborBytes, uint64(len(c.Value)))
+		b = append(b, c.Value...)
 	}
-	c.raw = b
+	c.Raw = b
 	return c
 }
 
@@ -80,9 +80,9 @@ func appendHead(b []byte, major byte, n uint64) []byte {
 }
 
 // decodeCell reads a cell. It keeps raw.
-func decodeCell(raw []byte) (c cell, err error) {
+func decodeCell(raw []byte) (c Cell, err error) {
 	if len(raw) > maxCell {
-		return cell{}, fmt.Errorf("cell of %d bytes: %w", len(raw), ErrInvalidPart)
+		return Cell{}, fmt.Errorf("cell of %d bytes: %w", len(raw), ErrInvalidPart)
 	}
 	if r := (plainReader{rest: raw}); r.cell(&c) && len(r.rest) == 0 {
 		return c, nil
@@ -91,62 +91,62 @@ func decodeCell(raw []byte) (c cell, err error) {
 }
 
 // decodeAnyCell is decodeCell for all that CBOR allows, such as the further keys of a newer version.
-func decodeAnyCell(raw []byte) (c cell, err error) {
+func decodeAnyCell(raw []byte) (c Cell, err error) {
 	var w wireCell
-	if err := decoder.Unmarshal(raw, &w); err != nil {
-		return cell{}, fmt.Errorf("%w: cell: %w", ErrInvalidPart, err)
+	if err := Decoder.Unmarshal(raw, &w); err != nil {
+		return Cell{}, fmt.Errorf("%w: cell: %w", ErrInvalidPart, err)
 	}
 	if !w.fill(&c, raw) {
-		return cell{}, fmt.Errorf("%w: cell out of bounds", ErrInvalidPart)
+		return Cell{}, fmt.Errorf("%w: cell out of bounds", ErrInvalidPart)
 	}
 	return c, nil
 }
 
 // fill sets c, unless something is out of bounds.
-func (w *wireCell) fill(c *cell, raw []byte) bool {
+func (w *wireCell) fill(c *Cell, raw []byte) bool {
 	switch {
 	case len(raw) > maxCell, len(w.Field) > maxField, len(w.Value) > MaxValue,
-		len(w.Replica) != len(replicaID{}), len(w.Supersedes)%stampSize != 0 || len(w.Supersedes) > 4*maxSupersedes*stampSize,
-		w.Seq == 0, max(w.Generation, w.Rank, w.Time, w.Seq) >= maxCount,
+		len(w.Replica) != len(ReplicaID{}), len(w.Supersedes)%stampSize != 0 || len(w.Supersedes) > 4*maxSupersedes*stampSize,
+		w.Seq == 0, max(w.Generation, w.Rank, w.Time, w.Seq) >= MaxCount,
 		w.Field == "" && w.Generation == 0:
 		return false
 	}
-	*c = cell{
-		field: w.Field, generation: w.Generation, rank: w.Rank,
-		stamp: stamp{w.Time, replicaID(w.Replica)}, seq: w.Seq, value: w.Value, raw: raw,
+	*c = Cell{
+		Field: w.Field, Generation: w.Generation, Rank: w.Rank,
+		Stamp: Stamp{w.Time, ReplicaID(w.Replica)}, Seq: w.Seq, Value: w.Value, Raw: raw,
 	}
 	for b := range slices.Chunk(w.Supersedes, stampSize) {
-		c.supersedes = append(c.supersedes, stamp{binary.BigEndian.Uint64(b), replicaID(b[8:])})
+		c.Supersedes = append(c.Supersedes, Stamp{binary.BigEndian.Uint64(b), ReplicaID(b[8:])})
 	}
 	return true
 }
 
-// encode returns the stored form: an array of its cells.
-func (e *entity) encode() []byte {
-	b := appendHead(make([]byte, 0, 3+e.size()), cborArray, uint64(len(e.cells)))
-	for i := range e.cells {
-		b = append(b, e.cells[i].raw...)
+// Encode returns the stored form: an array of its cells.
+func (e *Entity) Encode() []byte {
+	b := appendHead(make([]byte, 0, 3+e.size()), cborArray, uint64(len(e.Cells)))
+	for i := range e.Cells {
+		b = append(b, e.Cells[i].Raw...)
 	}
 	return b
 }
 
-// decodeEntity reads the stored form. It keeps b.
-func decodeEntity(b []byte) (*entity, error) {
-	e := &entity{}
-	if err := e.decode(b); err != nil {
+// DecodeEntity reads the stored form. It keeps b.
+func DecodeEntity(b []byte) (*Entity, error) {
+	e := &Entity{}
+	if err := e.Decode(b); err != nil {
 		return nil, err
 	}
 	return e, nil
 }
 
-// decode is decodeEntity into the memory of e, whose cells it overwrites.
-func (e *entity) decode(b []byte) error {
-	if r := (plainReader{rest: b}); r.entity(e) {
+// Decode is DecodeEntity into the memory of e, whose cells it overwrites.
+func (e *Entity) Decode(b []byte) error {
+	if r := (plainReader{rest: b}); r.Entity(e) {
 		return nil
 	}
-	e.cells = e.cells[:0]
+	e.Cells = e.Cells[:0]
 	var raws []cbor.RawMessage
-	if err := decoder.Unmarshal(b, &raws); err != nil {
+	if err := Decoder.Unmarshal(b, &raws); err != nil {
 		return fmt.Errorf("decode entity: %w", err)
 	}
 	for _, raw := range raws {
@@ -154,7 +154,7 @@ func (e *entity) decode(b []byte) error {
 		if err != nil {
 			return fmt.Errorf("decode entity: %w", err)
 		}
-		e.cells = append(e.cells, c)
+		e.Cells = append(e.Cells, c)
 	}
 	return nil
 }
@@ -198,7 +198,7 @@ func (r *plainReader) head(major byte) (n uint64) {
 }
 
 // cell reads a map with some of the keys of a wireCell, ascending.
-func (r *plainReader) cell(c *cell) bool {
+func (r *plainReader) cell(c *Cell) bool {
 	var w wireCell
 	from := r.rest
 	for n, last := r.head(cborMap), uint64(0); n > 0 && !r.gaveUp; n-- {
@@ -208,7 +208,7 @@ func (r *plainReader) cell(c *cell) bool {
 		}
 		switch last = key; key {
 		case 1:
-			w.Field = fieldString(r.take(r.head(cborText)))
+			w.Field = string(r.take(r.head(cborText)))
 		case 2:
 			w.Generation = r.head(cborNumber)
 		case 3:
@@ -231,27 +231,17 @@ func (r *plainReader) cell(c *cell) bool {
 	return !r.gaveUp && utf8.ValidString(w.Field) && w.fill(c, from[:size:size])
 }
 
-// entity reads an array of cells, and nothing may follow.
-func (r *plainReader) entity(e *entity) bool {
+// Entity reads an array of cells, and nothing may follow.
+func (r *plainReader) Entity(e *Entity) bool {
 	n := r.head(cborArray)
 	if r.gaveUp || n > min(maxArray, uint64(len(r.rest))) {
 		return false
 	}
-	e.cells = slices.Grow(e.cells[:0], int(n))[:n]
-	for i := range e.cells {
-		if !r.cell(&e.cells[i]) {
+	e.Cells = slices.Grow(e.Cells[:0], int(n))[:n]
+	for i := range e.Cells {
+		if !r.cell(&e.Cells[i]) {
 			return false
 		}
 	}
 	return len(r.rest) == 0
-}
-
-// fieldString is string(b) without an allocation for the fields that most entities have.
-func fieldString(b []byte) string {
-	for _, f := range [...]string{fieldCreated, fieldIPv4, fieldIPv6, fieldName, fieldFile, fieldRecord, fieldValue} {
-		if string(b) == f {
-			return f
-		}
-	}
-	return string(b)
 }

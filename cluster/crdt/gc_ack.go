@@ -1,4 +1,4 @@
-package cluster
+package crdt
 
 import (
 	"bytes"
@@ -6,19 +6,17 @@ import (
 	"maps"
 	"slices"
 	"time"
-
-	"github.com/dgraph-io/badger/v4"
 )
 
-// fieldAck is the only field of an entity of kindAck. The entity's ID is a node, and only that node writes it.
+// fieldAck is the only field of an entity of KindAck. The entity's ID is a node, and only that node writes it.
 const fieldAck = "have"
 
 // ack is a member's acknowledgement.
 type ack struct {
-	replica      replicaID // of the cell that holds it; zero: the member never acknowledged anything
+	replica      ReplicaID // of the cell that holds it; zero: the member never acknowledged anything
 	seq          uint64
 	time         uint64 // hybrid time of the cell
-	acknowledged vector // the member has every write up to here, or one that supersedes it
+	acknowledged Vector // the member has every write up to here, or one that supersedes it
 	excluded     []exclusion
 	rolledBack   []exclusion // still awaited, but told to do a full sync
 	departed     bool        // left, removed or evicted
@@ -28,8 +26,8 @@ type ack struct {
 // long. It ends when the member acknowledges the cell that holds the exclusion. The member then knows that it needs a
 // full sync.
 type exclusion struct {
-	node    Node
-	replica replicaID
+	node    GatewayID
+	replica ReplicaID
 	seq     uint64
 }
 
@@ -37,7 +35,7 @@ type exclusion struct {
 func (a ack) ends(o exclusion) bool { return a.acknowledged[o.replica] >= o.seq }
 
 // exclusionOf returns the exclusion of a member, if there is one.
-func (a ack) exclusionOf(n Node) (exclusion, bool) {
+func (a ack) exclusionOf(n GatewayID) (exclusion, bool) {
 	i := slices.IndexFunc(a.excluded, func(o exclusion) bool { return o.node == n })
 	if i < 0 {
 		return exclusion{}, false
@@ -47,7 +45,7 @@ func (a ack) exclusionOf(n Node) (exclusion, bool) {
 
 // wireAck is the value of an acknowledgement in CBOR.
 type wireAck struct {
-	Acknowledged wireDigest      `cbor:"1,keyasint"`
+	Acknowledged WireDigest      `cbor:"1,keyasint"`
 	Excluded     []wireExclusion `cbor:"2,keyasint,omitempty"` // sorted by node
 	RolledBack   []wireExclusion `cbor:"3,keyasint,omitempty"` // sorted by node
 }
@@ -59,20 +57,20 @@ type wireExclusion struct {
 	Seq     uint64
 }
 
-func ackRef(n Node) ref { return refOf(kindAck, n[:]) }
+func ackRef(n GatewayID) Ref { return RefOf(KindAck, n[:]) }
 
 // decodeAck reads an acknowledgement. A malformed one counts as empty.
-func decodeAck(e *entity) ack {
-	c := e.get(fieldAck)
+func decodeAck(e *Entity) ack {
+	c := e.Get(fieldAck)
 	if c == nil {
 		return ack{}
 	}
-	a := ack{replica: c.stamp.replica, seq: c.seq, time: c.stamp.time}
+	a := ack{replica: c.Stamp.Replica, seq: c.Seq, time: c.Stamp.Time}
 	var w wireAck
-	if decoder.Unmarshal(c.value, &w) != nil {
+	if Decoder.Unmarshal(c.Value, &w) != nil {
 		return a
 	}
-	v, err := w.Acknowledged.vector()
+	v, err := w.Acknowledged.Vector()
 	if err != nil {
 		return a
 	}
@@ -83,19 +81,19 @@ func decodeAck(e *entity) ack {
 func (a ack) decodeExclusions(all []wireExclusion) (out []exclusion) {
 	for _, o := range all {
 		switch {
-		case len(o.Node) != len(Node{}):
+		case len(o.Node) != len(GatewayID{}):
 		case len(o.Replica) == 0:
-			out = append(out, exclusion{Node(o.Node), a.replica, a.seq})
-		case len(o.Replica) == len(replicaID{}):
-			out = append(out, exclusion{Node(o.Node), replicaID(o.Replica), o.Seq})
+			out = append(out, exclusion{GatewayID(o.Node), a.replica, a.seq})
+		case len(o.Replica) == len(ReplicaID{}):
+			out = append(out, exclusion{GatewayID(o.Node), ReplicaID(o.Replica), o.Seq})
 		}
 	}
 	return out
 }
 
 func (a ack) encode() ([]byte, error) {
-	w := wireAck{Acknowledged: a.acknowledged.wire(0), Excluded: encodeExclusions(a.excluded), RolledBack: encodeExclusions(a.rolledBack)}
-	b, err := encoder.Marshal(w)
+	w := wireAck{Acknowledged: a.acknowledged.Wire(0), Excluded: encodeExclusions(a.excluded), RolledBack: encodeExclusions(a.rolledBack)}
+	b, err := Encoder.Marshal(w)
 	if err != nil {
 		return nil, fmt.Errorf("encode acknowledgement: %w", err)
 	}
@@ -114,54 +112,16 @@ func encodeExclusions(all []exclusion) (out []wireExclusion) {
 	return out
 }
 
-// loadNodes reads which nodes were ever admitted or acknowledged anything.
-func (s *Store) loadNodes(txn *badger.Txn) error {
-	for _, kind := range []string{kindAdmission, kindAck} {
-		err := eachEntity(txn, append([]byte{byte(len(kind))}, kind...), func(r ref, _ *entity) error {
-			s.noteNode(r)
-			return nil
-		})
-		if err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// noteNode updates the set of nodes after an entity changed.
-func (s *Store) noteNode(r ref) {
-	if k := r.kind(); (k == kindAdmission || k == kindAck) && len(r.id()) == len(Node{}) {
-		s.nodes[Node(r.id())] = struct{}{}
-		s.purgeDue, s.newAcks = true, true
-	}
-}
-
 // members returns all admitted gateways with their acknowledgements, including uncommitted ones of t.
-func (s *Store) members(t *tx) (members, error) {
-	nodes := maps.Clone(s.nodes)
-	for r := range t.entities {
-		if r.kind() == kindAdmission && len(r.id()) == len(Node{}) {
-			nodes[Node(r.id())] = struct{}{}
-		}
-	}
-	v, err := readEvictionEffects(t)
+func (s *Store) members(t *Tx) (members, error) {
+	departed, err := s.schema.Members(t)
 	if err != nil {
 		return nil, err
 	}
 	all := members{}
-	for n := range nodes {
-		e, err := t.entity(admissionRef(n))
+	for n, gone := range departed {
+		e, err := t.Entity(ackRef(n))
 		if err != nil {
-			return nil, err
-		}
-		if _, ok := decodeAdmission(n[:], e); !ok {
-			continue
-		}
-		gone, err := v.departed(t, n)
-		if err != nil {
-			return nil, err
-		}
-		if e, err = t.entity(ackRef(n)); err != nil {
 			return nil, err
 		}
 		a := decodeAck(e)
@@ -173,12 +133,12 @@ func (s *Store) members(t *tx) (members, error) {
 
 // acknowledge writes this replica's acknowledgement if it has none yet, if there are unacknowledged tombstones, if a
 // member is to be excluded, or if force is set. A maxAbsence of zero excludes nobody.
-func (s *Store) acknowledge(t *tx, maxAbsence time.Duration, force bool) error {
+func (s *Store) acknowledge(t *Tx, maxAbsence time.Duration, force bool) error {
 	return s.acknowledgeWith(t, nil, maxAbsence, force)
 }
 
 // acknowledgeWith also marks members as rolled back.
-func (s *Store) acknowledgeWith(t *tx, rolledBack map[Node]struct{}, maxAbsence time.Duration, force bool) error {
+func (s *Store) acknowledgeWith(t *Tx, rolledBack map[GatewayID]struct{}, maxAbsence time.Duration, force bool) error {
 	all, err := s.members(t)
 	if err != nil {
 		return err
@@ -189,18 +149,18 @@ func (s *Store) acknowledgeWith(t *tx, rolledBack map[Node]struct{}, maxAbsence 
 	}
 	have, awaited := s.acknowledgeableVector(), all.awaited()
 	old := uint64(0)
-	if age := uint64(maxAbsence.Milliseconds()) << 16; maxAbsence > 0 && age < t.time {
-		old = t.time - age
+	if age := uint64(maxAbsence.Milliseconds()) << 16; maxAbsence > 0 && age < t.Time {
+		old = t.Time - age
 	}
-	wanted, out := force || own.seq == 0 || !slices.Contains(awaited, s.node), map[Node]exclusion{}
+	wanted, out := force || own.seq == 0 || !slices.Contains(awaited, s.node), map[GatewayID]exclusion{}
 	err = s.eachTombstone(func(m tombstone) bool {
-		if m.cells[0].generation >= t.time {
+		if m.cells[0].Generation >= t.Time {
 			m.capBelow(have) // a new generation of ours would be below it
 			return true
 		}
 		wanted = wanted || !m.covered(own.acknowledged)
 		for _, n := range awaited {
-			late := all[n].departed || m.cells[0].stamp.time < old
+			late := all[n].departed || m.cells[0].Stamp.Time < old
 			if n != s.node && late && !m.covered(all[n].acknowledged) {
 				out[n], wanted = exclusion{node: n}, true
 			}
@@ -211,7 +171,7 @@ func (s *Store) acknowledgeWith(t *tx, rolledBack map[Node]struct{}, maxAbsence 
 		return err
 	}
 	for _, n := range awaited { // its last writes never arrived
-		if a := all[n]; n != s.node && a.seq > 0 && s.heads[a.replica].seq < a.seq && a.time < old {
+		if a := all[n]; n != s.node && a.seq > 0 && s.heads[a.replica].Seq < a.seq && a.time < old {
 			out[n], wanted = exclusion{node: n}, true
 		}
 	}
@@ -223,7 +183,7 @@ func (s *Store) acknowledgeWith(t *tx, rolledBack map[Node]struct{}, maxAbsence 
 			out[o.node] = o
 		}
 	}
-	toSync := map[Node]exclusion{}
+	toSync := map[GatewayID]exclusion{}
 	for _, o := range own.rolledBack {
 		if a, ok := all[o.node]; ok && !a.ends(o) {
 			toSync[o.node] = o
@@ -238,26 +198,26 @@ func (s *Store) acknowledgeWith(t *tx, rolledBack map[Node]struct{}, maxAbsence 
 // noteRollback detects a member whose disk was rolled back: one of its acknowledgements replaced another without
 // having seen it. Others may have purged tombstones because of the lost one, and the next acknowledgement may hide
 // that.
-func (t *tx) noteRollback(r ref, e *entity, c cell, taken bool, gone []cell) {
-	if r.kind() != kindAck || c.field != fieldAck || len(r.id()) != len(Node{}) {
+func (t *Tx) noteRollback(r Ref, e *Entity, c Cell, taken bool, gone []Cell) {
+	if r.Kind() != KindAck || c.Field != fieldAck || len(r.ID()) != len(GatewayID{}) {
 		return
 	}
-	unseen := slices.ContainsFunc(gone, func(g cell) bool { return !c.saw(&g) })
-	if by := e.get(fieldAck); !taken && by != nil {
-		unseen = !bytes.Equal(by.raw, c.raw) && !by.saw(&c)
+	unseen := slices.ContainsFunc(gone, func(g Cell) bool { return !c.saw(&g) })
+	if by := e.Get(fieldAck); !taken && by != nil {
+		unseen = !bytes.Equal(by.Raw, c.Raw) && !by.saw(&c)
 	}
 	if !unseen {
 		return
 	}
 	if t.rolledBack == nil {
-		t.rolledBack = map[Node]struct{}{}
+		t.rolledBack = map[GatewayID]struct{}{}
 	}
-	t.rolledBack[Node(r.id())] = struct{}{}
+	t.rolledBack[GatewayID(r.ID())] = struct{}{}
 }
 
 // syncRolledBack makes rolled back members do a full sync: this replica itself, or others by marking them in our
 // acknowledgement.
-func (s *Store) syncRolledBack(t *tx) error {
+func (s *Store) syncRolledBack(t *Tx) error {
 	if len(t.rolledBack) == 0 {
 		return nil
 	}
@@ -274,12 +234,12 @@ func (s *Store) syncRolledBack(t *tx) error {
 	return s.acknowledgeWith(t, nodes, 0, true)
 }
 
-func (s *Store) writeAck(t *tx, a ack) error {
+func (s *Store) writeAck(t *Tx, a ack) error {
 	value, err := a.encode()
 	if err != nil {
 		return err
 	}
-	return t.put(ackRef(s.node), fieldAck, value)
+	return t.Put(ackRef(s.node), fieldAck, value)
 }
 
 // maxEmptyReplicas limits the replicas without stored cells in an acknowledgement.
@@ -287,16 +247,16 @@ const maxEmptyReplicas = 512
 
 // acknowledgeableVector returns the vector for our acknowledgement. It includes replicas whose cells are all gone
 // here, since other members may still have them.
-func (s *Store) acknowledgeableVector() vector {
+func (s *Store) acknowledgeableVector() Vector {
 	v := vectorOf(s.heads)
 	return withEmptyReplicas(v, s.heads, min(maxReplicas, len(v)+maxEmptyReplicas))
 }
 
 // withEmptyReplicas adds replicas without stored cells to a vector, up to limit entries.
-func withEmptyReplicas(v vector, heads map[replicaID]head, limit int) vector {
+func withEmptyReplicas(v Vector, heads map[ReplicaID]Head, limit int) Vector {
 	for _, a := range slices.SortedFunc(maps.Keys(heads), compareReplicas) {
-		if h := heads[a]; h.seq > 0 && h.cells == 0 && len(v) < limit {
-			v[a] = h.seq
+		if h := heads[a]; h.Seq > 0 && h.Cells == 0 && len(v) < limit {
+			v[a] = h.Seq
 		}
 	}
 	return v

@@ -1,4 +1,4 @@
-package cluster
+package crdt
 
 import (
 	"cmp"
@@ -24,9 +24,9 @@ const (
 // Only the committer uses it.
 type pipeline struct {
 	store      *Store
-	send       func(o overlay, done chan<- error) error // [Store.send], replaced in tests of failures
+	send       func(o Overlay, done chan<- error) error // [Store.send], replaced in tests of failures
 	base       *badger.Txn                              // committed state before the group in committing; nil: not open
-	tx         *tx                                      // empty between two requests
+	tx         *Tx                                      // empty between two requests
 	next       *group
 	committing *group     // nil: none
 	committed  chan error // buffered 1: result of committing
@@ -37,32 +37,32 @@ type pipeline struct {
 
 // group is a number of requests committed together.
 type group struct {
-	writes  overlay
+	writes  Overlay
 	bytes   int
 	done    []*request      // in the order in which they were applied
 	failed  []error         // result of each
 	ceiling uint64          // of the clock, committed with the group
-	changes []changedEntity // in the order of the requests
+	changes []ChangedEntity // in the order of the requests
 	push    bool            // other gateways lack some of them
 }
 
-// changedEntity is an entity as a transaction has left it for readers.
-type changedEntity struct {
-	ref   ref
-	shown *entity
+// ChangedEntity is an entity as a transaction has left it for readers.
+type ChangedEntity struct {
+	Ref   Ref
+	Shown *Entity
 }
 
-func newGroup() *group { return &group{writes: overlay{}} }
+func newGroup() *group { return &group{writes: Overlay{}} }
 
 // successor returns an empty group with room for as much as g has, unless that is much.
 func (g *group) successor() *group {
 	n := len(g.done)
-	return &group{writes: make(overlay, min(len(g.writes), 4*maxGroup)), done: make([]*request, 0, n), failed: make([]error, 0, n)}
+	return &group{writes: make(Overlay, min(len(g.writes), 4*MaxGroup)), done: make([]*request, 0, n), failed: make([]error, 0, n)}
 }
 
 // inlet returns the channel for the next request, nil while none can be accepted.
 func (p *pipeline) inlet() <-chan *request {
-	if p.deferred != nil || len(p.next.done) >= maxGroup {
+	if p.deferred != nil || len(p.next.done) >= MaxGroup {
 		return nil
 	}
 	return p.store.requests
@@ -100,8 +100,7 @@ func (p *pipeline) apply(r *request) {
 	}
 	t := p.tx
 	defer t.reset()
-	t.read, t.group, t.replica = p.reader(), g.writes, *s.replica.Load()
-	t.mayWrite, t.branches, t.named = s.mayWrite, s.branches.table.Load(), s.ruleIndex.named.Load()
+	t.read, t.group, t.Replica = p.reader(), g.writes, *s.replica.Load()
 	err = s.perform(r, t)
 	size := t.mine.bytes()
 	if err == nil && (len(t.mine) > maxEntries || size > maxBytes) {
@@ -118,23 +117,21 @@ func (p *pipeline) apply(r *request) {
 	}
 	maps.Copy(g.writes, t.mine)
 	g.bytes += size
-	if r.applied != nil {
-		r.applied()
+	if t.applied != nil {
+		t.applied()
 	}
 	g.push = g.push || r.local && len(t.refs) > 0 || t.seq > 0 // a merge may add conflicts
 	for at := range t.refs {
-		if k := at.kind(); k != kindAudit && k != kindAuditCut { // no subscriber depends on them
-			g.changes = append(g.changes, changedEntity{at, t.shown(at)})
-		}
+		g.changes = append(g.changes, ChangedEntity{at, t.Shown(at)})
 	}
 }
 
 // reader returns the state that next builds on.
-func (p *pipeline) reader() source {
+func (p *pipeline) reader() Source {
 	if p.committing == nil {
-		return snapshot{p.base}
+		return Snapshot{p.base}
 	}
-	return layered{p.committing.writes, snapshot{p.base}}
+	return layered{p.committing.writes, Snapshot{p.base}}
 }
 
 // commit starts to commit the next group, unless it is empty or another commit is under way. If the disk is full it keeps
@@ -160,9 +157,8 @@ func (p *pipeline) commit() error {
 	}
 	err = cmp.Or(err, p.openBase()) // opened later, it would wait for this group
 	if ceiling, raised := s.clock.ceilingFor(); raised {
-		g.writes[string(metaCeiling)], g.ceiling = number(ceiling), ceiling
+		g.writes[string(MetaCeiling)], g.ceiling = Number(ceiling), ceiling
 	}
-	s.noteIrregular(g.writes)
 	if err == nil && full != nil && !s.unsaved.add(g) {
 		p.refuse(g, full)
 		p.next = newGroup()
@@ -253,8 +249,9 @@ func (p *pipeline) closeBase() {
 	}
 }
 
-// updateNow runs a transaction of the committer itself, after all accepted requests.
-func (s *Store) updateNow(run func(*tx) error) error {
+// SubmitNow runs a transaction of the committer itself, after all accepted requests. Only [Schema.Maintain] and the committer may
+// call it.
+func (s *Store) SubmitNow(run func(*Tx) error) error {
 	p := &s.pipeline
 	if err := p.drain(); err != nil {
 		return err

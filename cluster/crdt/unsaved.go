@@ -1,4 +1,4 @@
-package cluster
+package crdt
 
 import (
 	"fmt"
@@ -16,7 +16,7 @@ import (
 //
 // They are limited to one transaction. A change beyond that limit is refused, and the store is outdated.
 type unsavedWrites struct {
-	writes  atomic.Pointer[overlay] // never modified once stored; nil: none
+	writes  atomic.Pointer[Overlay] // never modified once stored; nil: none
 	state   atomic.Int32            // one of the constants below
 	changed chan struct{}           // buffered 1: state has changed
 }
@@ -38,7 +38,7 @@ func (u *unsavedWrites) add(g *group) bool {
 	if len(g.writes) == 0 {
 		return true
 	}
-	all := overlay{}
+	all := Overlay{}
 	if old := u.writes.Load(); old != nil {
 		all = maps.Clone(*old)
 	}
@@ -96,13 +96,13 @@ func (s *Store) begin() (*badger.Txn, error) {
 }
 
 // read runs fn on the committed state. Callers outside the committer use view.
-func (s *Store) read(fn func(*badger.Txn) error) error {
+func (s *Store) read(fn func(Snapshot) error) error {
 	txn, err := s.begin()
 	if err != nil {
 		return err
 	}
 	defer txn.Discard()
-	return fn(txn)
+	return fn(Snapshot{txn})
 }
 
 // Unsaved reports whether some of what Digest describes is in memory only, because the disk is full.

@@ -1,4 +1,4 @@
-package cluster
+package crdt
 
 import (
 	"crypto/rand"
@@ -8,12 +8,11 @@ import (
 	"iter"
 	"slices"
 
-	"github.com/dgraph-io/badger/v4"
 	"github.com/fxamacker/cbor/v2"
 )
 
 const (
-	maxPart        = 256 << 10 // bytes of an encoded part
+	MaxPart        = 256 << 10 // bytes of an encoded part
 	maxPartCells   = 1024      // cells of a part
 	maxTransaction = 192 << 10 // bytes of one local transaction, which must fit one part
 	cellOverhead   = 16        // bytes around a cell in a part
@@ -30,8 +29,8 @@ type wirePart struct {
 	Index uint64           `cbor:"2,keyasint"`
 	Last  bool             `cbor:"3,keyasint,omitempty"`
 	Cells []wirePlacedCell `cbor:"4,keyasint,omitempty"`
-	From  *wireDigest      `cbor:"5,keyasint,omitempty"`
-	To    *wireDigest      `cbor:"6,keyasint,omitempty"`
+	From  *WireDigest      `cbor:"5,keyasint,omitempty"`
+	To    *WireDigest      `cbor:"6,keyasint,omitempty"`
 }
 
 // wirePlacedCell is a cell with its entity.
@@ -51,9 +50,9 @@ func (s *Store) Digest() []byte { return *s.digest.Load() }
 // ErrInvalidPart for a malformed digest. The parts belong to the caller. Close waits until the sequence has ended.
 func (s *Store) Delta(digest []byte) iter.Seq2[[]byte, error] {
 	return func(yield func([]byte, error) bool) {
-		from, err := decodeDigest(digest)
+		from, err := DecodeDigest(digest)
 		if err == nil {
-			err = s.view(func(txn *badger.Txn) error { return s.delta(txn, from, yield) })
+			err = s.View(func(txn Snapshot) error { return s.delta(txn, from, yield) })
 		}
 		if err != nil && !errors.Is(err, errStopped) {
 			yield(nil, err)
@@ -64,19 +63,19 @@ func (s *Store) Delta(digest []byte) iter.Seq2[[]byte, error] {
 // errStopped says that the consumer ended a sequence.
 var errStopped = errors.New("stopped by the consumer")
 
-func (s *Store) delta(txn *badger.Txn, from vector, yield func([]byte, error) bool) error {
-	heads, err := readHeads(txn)
+func (s *Store) delta(txn Snapshot, from Vector, yield func([]byte, error) bool) error {
+	heads, err := ReadHeads(txn)
 	if err != nil {
 		return err
 	}
-	if own := *s.replica.Load(); from[own] > heads[own].seq {
+	if own := *s.replica.Load(); from[own] > heads[own].Seq {
 		s.suspectClone(own)
 	}
 	to := vectorOf(heads)
 	if len(from) == 0 { // also replicas whose cells are all gone, so that the receiver does not take those from others
 		to = withEmptyReplicas(to, heads, maxReplicas)
 	}
-	p := &packer{yield: yield, limit: s.part - partOverhead}
+	p := &packer{yield: yield, kinds: s.schema.Kinds, limit: s.part - partOverhead}
 	_, _ = rand.Read(p.id[:]) // never fails, crypto/rand
 	if err := p.addMissing(txn, from); err != nil {
 		return err
@@ -90,26 +89,27 @@ func (s *Store) delta(txn *badger.Txn, from vector, yield func([]byte, error) bo
 // packer builds the parts of a delta. Cells of one transaction share a part, so that they become visible together.
 type packer struct {
 	yield func([]byte, error) bool
+	kinds Kinds
 	limit int // bytes of a part with several transactions
 	id    [8]byte
 	index uint64
 
 	part, transaction         []wirePlacedCell // finished, and of the current transaction
 	partSize, transactionSize int
-	withKeys                  []wirePlacedCell // of the transactions that wait for addKeys
+	deferred                  []wirePlacedCell // of the transactions that wait for addDeferred
 
-	entityRef ref // last entity read
-	entity    *entity
+	entityRef Ref // last entity read
+	entity    *Entity
 }
 
 // addMissing adds the cells above a vector, replica by replica.
-func (p *packer) addMissing(txn *badger.Txn, from vector) error {
-	it := txn.NewIterator(keysOnly([]byte{atDot}))
+func (p *packer) addMissing(txn Snapshot, from Vector) error {
+	it := txn.NewIterator(KeysOnly([]byte{AtDot}))
 	defer it.Close()
-	var at replicaID
+	var at ReplicaID
 	var seq uint64
 	for it.Rewind(); it.Valid(); {
-		a, n, r, field, ok := cutDot(it.Item().Key())
+		a, n, r, field, ok := CutDot(it.Item().Key())
 		if !ok {
 			it.Next()
 			continue
@@ -124,7 +124,7 @@ func (p *packer) addMissing(txn *badger.Txn, from vector) error {
 			}
 			at, seq = a, n
 		}
-		if err := p.add(snapshot{txn}, r, field); err != nil {
+		if err := p.add(txn, r, field); err != nil {
 			return err
 		}
 		it.Next()
@@ -132,14 +132,13 @@ func (p *packer) addMissing(txn *badger.Txn, from vector) error {
 	if err := p.endTransaction(); err != nil {
 		return err
 	}
-	return p.addKeys()
+	return p.addDeferred()
 }
 
-// addKeys ends the delta with the transactions that have keys, and these with the keys. A gateway that got a key before
-// the eviction that caused it would pass it on to the evicted gateway.
-func (p *packer) addKeys() error {
-	keys := filter(p.withKeys, wirePlacedCell.isKey)
-	for _, c := range append(slices.DeleteFunc(p.withKeys, wirePlacedCell.isKey), keys...) {
+// addDeferred ends the delta with the transactions that have cells of a kind with SendLast, and these with those cells.
+func (p *packer) addDeferred() error {
+	last := slices.DeleteFunc(slices.Clone(p.deferred), func(c wirePlacedCell) bool { return !p.sendsLast(c) })
+	for _, c := range append(slices.DeleteFunc(p.deferred, p.sendsLast), last...) {
 		if full := p.addCell(c); full {
 			if err := p.pack(); err != nil {
 				return err
@@ -149,21 +148,21 @@ func (p *packer) addKeys() error {
 	return p.pack()
 }
 
-func (c wirePlacedCell) isKey() bool { return c.Kind == kindKey }
+func (p *packer) sendsLast(c wirePlacedCell) bool { return p.kinds[c.Kind].SendLast }
 
-func (p *packer) add(r reader, at ref, field string) error {
+func (p *packer) add(r Reader, at Ref, field string) error {
 	if p.entity == nil || p.entityRef != at {
-		e, err := readEntity(r, at)
+		e, err := ReadEntity(r, at)
 		if err != nil {
 			return err
 		}
 		p.entityRef, p.entity = at, e
 	}
-	c := p.entity.get(field)
+	c := p.entity.Get(field)
 	if c == nil {
-		return fmt.Errorf("index lists a missing cell of %s", at.kind())
+		return fmt.Errorf("index lists a missing cell of %s", at.Kind())
 	}
-	if full := p.addCell(wirePlacedCell{Kind: at.kind(), ID: at.id(), Cell: c.raw}); full {
+	if full := p.addCell(wirePlacedCell{Kind: at.Kind(), ID: at.ID(), Cell: c.Raw}); full {
 		return p.endTransaction() // written by another version, with other limits
 	}
 	return nil
@@ -176,10 +175,10 @@ func (p *packer) addCell(c wirePlacedCell) (full bool) {
 	return p.transactionSize > maxTransaction || len(p.transaction) == maxPartCells/2
 }
 
-// endTransaction packs the current transaction, or keeps it for addKeys.
+// endTransaction packs the current transaction, or keeps it for addDeferred.
 func (p *packer) endTransaction() error {
-	if slices.ContainsFunc(p.transaction, wirePlacedCell.isKey) {
-		p.withKeys = append(p.withKeys, p.transaction...)
+	if slices.ContainsFunc(p.transaction, p.sendsLast) {
+		p.deferred = append(p.deferred, p.transaction...)
 		p.transaction, p.transactionSize = nil, 0
 	}
 	return p.pack()
@@ -201,20 +200,20 @@ func (p *packer) pack() error {
 }
 
 // last sends the final part.
-func (p *packer) last(from, to vector) error {
-	const entry = len(replicaID{}) + 9
+func (p *packer) last(from, to Vector) error {
+	const entry = len(ReplicaID{}) + 9
 	if size := (len(from) + len(to)) * entry; p.partSize+size > p.limit {
 		if err := p.send(wirePart{}); err != nil {
 			return err
 		}
 	}
-	f, t := from.wire(0), to.wire(0)
+	f, t := from.Wire(0), to.Wire(0)
 	return p.send(wirePart{Last: true, From: &f, To: &t})
 }
 
 func (p *packer) send(w wirePart) error {
 	w.Delta, w.Index, w.Cells = binary.BigEndian.Uint64(p.id[:]), p.index, p.part
-	b, err := encoder.Marshal(w)
+	b, err := Encoder.Marshal(w)
 	if err != nil {
 		return fmt.Errorf("encode delta: %w", err)
 	}

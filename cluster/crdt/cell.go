@@ -1,0 +1,250 @@
+package crdt
+
+import (
+	"bytes"
+	"cmp"
+	"crypto/sha256"
+	"encoding/binary"
+	"slices"
+	"sort"
+	"time"
+
+	"github.com/fxamacker/cbor/v2"
+)
+
+// Limits of replicated data.
+const (
+	MaxValue = 64 << 10 // bytes of a cell's value
+	maxKind  = 32       // bytes of a kind
+	MaxID    = 128      // bytes of an id
+	maxField = 64       // bytes of a field's name
+	maxCell  = MaxValue + 4<<10
+	maxArray = 8192 // elements of an array in CBOR
+
+	// maxEntity limits in bytes what a local write may make of an entity: a quarter of what a commit can hold, so
+	// that it still fits one after several gateways have added to it during a partition.
+	maxEntity = 256 << 10
+)
+
+// Deterministic CBOR (RFC 8949, section 4.2.1), with limits.
+var (
+	Encoder = must(cbor.CoreDetEncOptions().EncMode())
+	Decoder = must(cbor.DecOptions{
+		DupMapKey:        cbor.DupMapKeyEnforcedAPF,
+		IndefLength:      cbor.IndefLengthForbidden,
+		TagsMd:           cbor.TagsForbidden,
+		MaxNestedLevels:  8,
+		MaxArrayElements: maxArray,
+		MaxMapPairs:      64,
+	}.DecMode())
+)
+
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
+
+// ReplicaID identifies one run of a gateway's store: 16 bytes of node, 8 of incarnation.
+type ReplicaID [24]byte
+
+func NewReplicaID(n GatewayID, incarnation uint64) (a ReplicaID) {
+	copy(a[:], n[:])
+	binary.BigEndian.PutUint64(a[16:], incarnation)
+	return a
+}
+
+func (a ReplicaID) Node() GatewayID     { return GatewayID(a[:16]) }
+func (a ReplicaID) Incarnation() uint64 { return binary.BigEndian.Uint64(a[16:]) }
+
+// Stamp orders writes: by hybrid time, then by replica. The zero stamp is before all others.
+type Stamp struct {
+	Time    uint64
+	Replica ReplicaID
+}
+
+func (s Stamp) Compare(o Stamp) int {
+	if c := cmp.Compare(s.Time, o.Time); c != 0 {
+		return c
+	}
+	return bytes.Compare(s.Replica[:], o.Replica[:])
+}
+
+const stampSize = 8 + len(ReplicaID{})
+
+func (s Stamp) Append(b []byte) []byte {
+	return append(binary.BigEndian.AppendUint64(b, s.Time), s.Replica[:]...)
+}
+
+// WallTime returns the stamp's time to the millisecond.
+func (s Stamp) WallTime() time.Time { return time.UnixMilli(int64(s.Time >> 16)).UTC() }
+
+// maxSupersedes limits how many nodes a cell's history names. If a write of a node that was left out arrives again,
+// it is listed as a conflict by mistake.
+const maxSupersedes = 16
+
+// newestPerNode returns the newest stamp of each node, ascending by node. It does not change its arguments.
+func newestPerNode(stamps ...[]Stamp) (all []Stamp) {
+	for _, s := range slices.Concat(stamps...) {
+		i, ok := slices.BinarySearchFunc(all, s, func(a, b Stamp) int {
+			return bytes.Compare(a.Replica[:len(GatewayID{})], b.Replica[:len(GatewayID{})])
+		})
+		switch {
+		case !ok:
+			all = slices.Insert(all, i, s)
+		case all[i].Compare(s) < 0:
+			all[i] = s
+		}
+	}
+	for len(all) > maxSupersedes {
+		oldest := slices.MinFunc(all, Stamp.Compare)
+		all = slices.DeleteFunc(all, func(s Stamp) bool { return s == oldest })
+	}
+	return all
+}
+
+// History returns the stamps of a cell and of what it supersedes.
+func (c *Cell) History() []Stamp { return newestPerNode(c.Supersedes, []Stamp{c.Stamp}) }
+
+// saw reports whether the writer of c knew o or a later write of o's node. A node's writes of a field are ordered by
+// stamp, so the newest one stands for the others.
+func (c *Cell) saw(o *Cell) bool {
+	return slices.ContainsFunc(c.Supersedes, func(s Stamp) bool {
+		return s.Replica.Node() == o.Stamp.Replica.Node() && s.Time >= o.Stamp.Time
+	})
+}
+
+// Cell is one field of one entity. It is never modified: raw is the encoding made by its writer, which is stored and
+// forwarded as it is.
+type Cell struct {
+	Field      string
+	Generation uint64
+	Rank       uint64
+	Stamp      Stamp
+	Seq        uint64
+	Supersedes []Stamp // newest overwritten stamp of each node, ascending by node
+	Value      []byte
+	Raw        []byte
+}
+
+// Compare orders the cells of one field; the greatest wins.
+func (c *Cell) Compare(o *Cell) int {
+	return cmp.Or(
+		cmp.Compare(c.Generation, o.Generation),
+		cmp.Compare(c.Rank, o.Rank),
+		c.Stamp.Compare(o.Stamp),
+		bytes.Compare(c.Raw, o.Raw),
+	)
+}
+
+// Hash returns 64 bits of the SHA-256 of a cell and its entity. The hash of a state is the exclusive or of its cells'
+// hashes.
+func (c *Cell) Hash(r Ref) uint64 {
+	sum := sha256.Sum256(append(append(make([]byte, 0, 512), r...), c.Raw...))
+	return binary.BigEndian.Uint64(sum[:])
+}
+
+// Kinds of the entities that this package writes itself.
+const (
+	KindConflict = "conflict"
+	KindAck      = "have" // a member's acknowledgement, see gc_ack.go
+)
+
+// Ref is the kind and ID of an entity, each after its length.
+type Ref string
+
+func RefOf(kind string, id []byte) Ref {
+	return Ref(string(byte(len(kind))) + kind + string(byte(len(id))) + string(id))
+}
+
+// CutRef splits a ref off the front of b.
+func CutRef(b []byte) (r Ref, rest []byte, ok bool) {
+	n := 0
+	for range 2 {
+		if len(b) <= n || len(b) < n+1+int(b[n]) {
+			return "", nil, false
+		}
+		n += 1 + int(b[n])
+	}
+	return Ref(b[:n]), b[n:], true
+}
+
+func (r Ref) Kind() string { return string(r[1 : 1+r[0]]) }
+func (r Ref) ID() []byte   { return []byte(r[2+r[0]:]) }
+
+// Entity is the stored cells of one entity, sorted by field. The generation is in the cell of the empty field, which
+// comes first.
+type Entity struct{ Cells []Cell }
+
+// Get returns the cell of a field, nil if there is none.
+func (e *Entity) Get(field string) *Cell {
+	i, ok := e.find(field)
+	if !ok {
+		return nil
+	}
+	return &e.Cells[i]
+}
+
+func (e *Entity) find(field string) (int, bool) {
+	i := sort.Search(len(e.Cells), func(i int) bool { return e.Cells[i].Field >= field }) // package slices copies cells
+	return i, i < len(e.Cells) && e.Cells[i].Field == field
+}
+
+// Value returns the value of a field, nil if there is none.
+func (e *Entity) Value(field string) []byte {
+	if c := e.Get(field); c != nil {
+		return c.Value
+	}
+	return nil
+}
+
+// Generation returns the causal length: odd while the entity exists, even after a deletion, 0 if it was never
+// created.
+func (e *Entity) Generation() uint64 {
+	if len(e.Cells) > 0 && e.Cells[0].Field == "" {
+		return e.Cells[0].Generation
+	}
+	return 0
+}
+
+func (e *Entity) Alive() bool { return e.Generation()%2 == 1 }
+
+// Merge applies a cell. It returns whether the cell is now part of the entity, and the cells that it replaced. This
+// is the only rule for merging: any order and repetition of the same cells gives the same result.
+func (e *Entity) Merge(c Cell) (taken bool, gone []Cell) {
+	if c.Field != "" && c.Generation < e.Generation() {
+		return false, nil
+	}
+	i, ok := e.find(c.Field)
+	switch {
+	case !ok:
+		e.Cells = slices.Insert(e.Cells, i, c)
+	case e.Cells[i].Compare(&c) >= 0:
+		return false, nil
+	default:
+		gone = append(gone, e.Cells[i])
+		e.Cells[i] = c
+	}
+	if c.Field == "" {
+		e.Cells = slices.DeleteFunc(e.Cells, func(o Cell) bool {
+			old := o.Generation < c.Generation
+			if old {
+				gone = append(gone, o)
+			}
+			return old
+		})
+	}
+	return true, gone
+}
+
+// size returns the bytes of its cells.
+func (e *Entity) size() (n int) {
+	for i := range e.Cells {
+		n += len(e.Cells[i].Raw)
+	}
+	return n
+}
+
+// Clone returns a copy whose cells may be replaced.
+func (e *Entity) Clone() *Entity { return &Entity{slices.Clone(e.Cells)} }

@@ -1,0 +1,184 @@
+package crdt
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"fmt"
+	"slices"
+
+	"github.com/fxamacker/cbor/v2"
+)
+
+// A conflict is a write that was overwritten by another whose writer had not seen it. The replica on which the two
+// meet lists it in the same transaction, as an entity named by a hash of the lost cell. So it is one conflict however
+// many replicas detect it, and all list the same. The entity's generation is 1 while it is listed, and 2 for good
+// once it was resolved or dropped, so a replica that receives the lost cell later does not list it again.
+//
+// A replica keeps its own cell until another supersedes it there. Either that one's writer had seen the cell, or the
+// replica lists the conflict. So no conflict is missed as long as one replica that had the cell survives.
+
+const (
+	FieldLost = "lost"
+	// MaxConflicts limits how many are listed; the oldest are dropped.
+	MaxConflicts = 1000
+	// maxLost is the size up to which a lost cell is stored in its conflict; of a larger one the value is left out.
+	maxLost = MaxValue - 1024
+)
+
+// wireLostWrite is the value of FieldLost in CBOR.
+type wireLostWrite struct {
+	_       struct{} `cbor:",toarray"`
+	Kind    string
+	ID      []byte
+	Cell    cbor.RawMessage
+	Omitted bool // the cell's value was too large
+}
+
+// noteLosses collects the writes that c overwrote, or that overwrote c, without their writers having seen each other.
+// e is the entity after merging c.
+func (t *Tx) noteLosses(r Ref, e *Entity, c Cell, taken bool, gone []Cell) {
+	kind := t.schema.Kinds.Of(r)
+	for i := range gone {
+		if kind.has(gone[i].Field, ListConflicts) && !c.saw(&gone[i]) {
+			t.losses = append(t.losses, PlacedCell{r, gone[i]})
+		}
+	}
+	t.noteRollback(r, e, c, taken, gone)
+	if taken || !kind.has(c.Field, ListConflicts) {
+		return
+	}
+	by := e.Get(c.Field)
+	if c.Generation < e.Generation() {
+		by = e.Get("")
+	}
+	if by != nil && !bytes.Equal(by.Raw, c.Raw) && !by.saw(&c) {
+		t.losses = append(t.losses, PlacedCell{r, c})
+	}
+}
+
+// listConflicts lists the collected losses whose value differs from the current one.
+func (t *Tx) listConflicts() error {
+	losses := t.losses
+	t.losses = nil
+	for _, l := range losses {
+		e, err := t.Entity(l.Ref)
+		if err != nil {
+			return err
+		}
+		if s := e.Get(l.Cell.Field); s != nil && t.schema.Kinds.Of(l.Ref).SameValue(s, &l.Cell) {
+			continue
+		}
+		if err := t.ListConflict(l); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func conflictRef(r Ref, c *Cell) Ref {
+	h := sha256.New()
+	h.Write([]byte(r))
+	h.Write(c.Raw)
+	return RefOf(KindConflict, h.Sum(nil)[:16])
+}
+
+// ListConflict lists a lost write unless it was listed before.
+func (t *Tx) ListConflict(l PlacedCell) error {
+	at := conflictRef(l.Ref, &l.Cell)
+	e, err := t.Entity(at)
+	if err != nil || len(e.Cells) > 0 {
+		return err
+	}
+	w := wireLostWrite{Kind: l.Ref.Kind(), ID: l.Ref.ID(), Cell: l.Cell.Raw}
+	if len(l.Cell.Raw) > maxLost {
+		bare := l.Cell
+		bare.Value = nil
+		bare = bare.Encoded()
+		w.Cell, w.Omitted = bare.Raw, true
+	}
+	value, err := Encoder.Marshal(w)
+	if err != nil {
+		return fmt.Errorf("encode conflict: %w", err)
+	}
+	if err := t.Write(at, Cell{Generation: 1}); err != nil {
+		return err
+	}
+	return t.Put(at, FieldLost, value)
+}
+
+// LostWrite is a stored conflict.
+type LostWrite struct {
+	PlacedCell
+	Omitted bool
+}
+
+// DecodeConflict reads a conflict; ok is false if it is malformed or no longer listed.
+func DecodeConflict(e *Entity) (l LostWrite, ok bool) {
+	var w wireLostWrite
+	if !e.Alive() || Decoder.Unmarshal(e.Value(FieldLost), &w) != nil {
+		return l, false
+	}
+	if len(w.Kind) == 0 || len(w.Kind) > maxKind || len(w.ID) == 0 || len(w.ID) > MaxID {
+		return l, false
+	}
+	c, err := decodeCell(w.Cell)
+	l = LostWrite{PlacedCell{RefOf(w.Kind, w.ID), c}, w.Omitted}
+	return l, err == nil
+}
+
+// countConflicts updates the number of listed conflicts.
+func (t *Tx) countConflicts(r Ref) error {
+	if r.Kind() != KindConflict || t.shownBefore[r].Alive() == t.entities[r].Alive() {
+		return nil
+	}
+	n, err := ReadNumber(t, MetaConflicts)
+	if err != nil {
+		return err
+	}
+	if t.entities[r].Alive() {
+		n++
+	} else {
+		n--
+	}
+	t.SetNumber(MetaConflicts, n)
+	return nil
+}
+
+// trimConflicts drops the oldest conflicts beyond MaxConflicts.
+func (s *Store) trimConflicts() error {
+	if s.conflicts <= MaxConflicts {
+		return nil
+	}
+	var old []PlacedCell
+	err := s.read(func(txn Snapshot) error {
+		return EachOf(txn, KindConflict, func(id []byte, e *Entity) error {
+			if e.Alive() {
+				l, _ := DecodeConflict(e)
+				old = append(old, PlacedCell{RefOf(KindConflict, id), l.Cell})
+			}
+			return nil
+		})
+	})
+	if err != nil || len(old) <= MaxConflicts {
+		return err
+	}
+	slices.SortFunc(old, func(a, b PlacedCell) int {
+		return bytes.Compare(append(a.Cell.Stamp.Append(nil), a.Ref...), append(b.Cell.Stamp.Append(nil), b.Ref...))
+	})
+	old = old[:len(old)-MaxConflicts]
+	s.log.Warn("conflict list is full; dropping the oldest", "listed", MaxConflicts, "gone", len(old))
+	for some := range slices.Chunk(old, 512) {
+		err := s.SubmitNow(func(t *Tx) error {
+			for _, r := range some {
+				if err := t.Write(r.Ref, Cell{Generation: 2}); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}

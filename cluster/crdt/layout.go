@@ -1,0 +1,290 @@
+package crdt
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/dgraph-io/badger/v4"
+)
+
+// Keys in Badger. All numbers are big-endian. Other first bytes, and other names after m, are free for the user of the package.
+//
+//	e ref                      an entity: its cells
+//	d replica seq ref field    the dot of a stored cell: its writer, and the number of the write
+//	h replica                  the head of a replica: seq (8), number of its stored cells (8)
+//	g ref                      a tombstone, see gc.go
+//	m name                     a number or text about the store itself
+//	f ref                      an entity without its held cells, see clockskew.go
+const (
+	AtEntity    = 'e'
+	AtDot       = 'd'
+	AtHead      = 'h'
+	atMeta      = 'm'
+	AtHeld      = 'f'
+	atTombstone = 'g'
+)
+
+var (
+	MetaFormat    = []byte("mformat")
+	MetaCeiling   = []byte("mceiling")
+	MetaStateHash = []byte("mprint") // exclusive or of the hashes of all cells
+	MetaConflicts = []byte("mconflicts")
+	MetaRestored  = []byte("mforeign") // the cells came from a backup, see fullsync.go
+)
+
+// KeyAt returns a key of the database, made with one allocation.
+func KeyAt[T ~string | ~[]byte](at byte, rest T) []byte {
+	return append(append(make([]byte, 0, 1+len(rest)), at), rest...)
+}
+
+func EntityKey(r Ref) []byte { return KeyAt(AtEntity, r) }
+
+func DotKey(r Ref, c *Cell) []byte {
+	b := make([]byte, 0, 1+len(c.Stamp.Replica)+8+len(r)+len(c.Field))
+	b = append(append(b, AtDot), c.Stamp.Replica[:]...)
+	b = binary.BigEndian.AppendUint64(b, c.Seq)
+	b = append(b, r...)
+	return append(b, c.Field...)
+}
+
+// dotsAbove returns the key at which the dots of a replica above a seq begin.
+func dotsAbove(a ReplicaID, seq uint64) []byte {
+	return binary.BigEndian.AppendUint64(append([]byte{AtDot}, a[:]...), seq+1)
+}
+
+// CutDot splits a key made by DotKey.
+func CutDot(b []byte) (a ReplicaID, seq uint64, r Ref, field string, ok bool) {
+	if len(b) < 1+len(a)+8 {
+		return a, 0, "", "", false
+	}
+	a, b = ReplicaID(b[1:1+len(a)]), b[1+len(a):]
+	seq, b = binary.BigEndian.Uint64(b), b[8:]
+	r, b, ok = CutRef(b)
+	return a, seq, r, string(b), ok
+}
+
+func HeadKey(a ReplicaID) []byte { return KeyAt(AtHead, a[:]) }
+
+// Head is how much this store has of a replica's writes.
+type Head struct {
+	Seq   uint64 // every cell up to it is here, or one that supersedes it
+	Cells uint64 // number of stored cells
+}
+
+func DecodeHead(b []byte) Head {
+	if len(b) != 16 {
+		return Head{}
+	}
+	return Head{binary.BigEndian.Uint64(b), binary.BigEndian.Uint64(b[8:])}
+}
+
+func (h Head) encode() []byte {
+	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(make([]byte, 0, 16), h.Seq), h.Cells)
+}
+
+// Reader reads one state of the store. It returns nil for a missing key. The slice is valid as long as the state.
+type Reader interface {
+	Get(key []byte) ([]byte, error)
+}
+
+// Snapshot reads a committed state.
+type Snapshot struct{ *badger.Txn }
+
+func (s Snapshot) Get(key []byte) ([]byte, error) {
+	item, err := s.Txn.Get(key)
+	if errors.Is(err, badger.ErrKeyNotFound) {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, fmt.Errorf("read store: %w", err)
+	}
+	b, err := item.ValueCopy(nil)
+	if err != nil {
+		return nil, fmt.Errorf("read store: %w", err)
+	}
+	return b, nil
+}
+
+// ReadEntity returns an entity, an empty one if it does not exist.
+func ReadEntity(r Reader, at Ref) (*Entity, error) {
+	b, err := r.Get(EntityKey(at))
+	if err != nil || b == nil {
+		return &Entity{}, err
+	}
+	return DecodeEntity(b)
+}
+
+func ReadNumber(r Reader, key []byte) (uint64, error) {
+	b, err := r.Get(key)
+	if err != nil || len(b) != 8 {
+		return 0, err
+	}
+	return binary.BigEndian.Uint64(b), nil
+}
+
+// Overlay holds uncommitted writes; nil deletes.
+type Overlay map[string][]byte
+
+// bytes estimates the size that Badger will count.
+func (o Overlay) bytes() (n int) {
+	for k, v := range o {
+		n += len(k) + len(v) + 16
+	}
+	return n
+}
+
+// copyTo makes the writes in a Badger transaction, which keeps the values.
+func (o Overlay) copyTo(txn *badger.Txn) (err error) {
+	for k, v := range o {
+		if v == nil {
+			err = txn.Delete([]byte(k))
+		} else {
+			err = txn.Set([]byte(k), v)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Source reads the entities of one state, committed or as a transaction has changed it.
+type Source interface {
+	Reader
+	// Entity returns an entity, an empty one if it does not exist. It must not be modified.
+	Entity(r Ref) (*Entity, error)
+	// ListRefs adds the refs of a kind to found. Some may not exist any more.
+	ListRefs(kind string, found map[Ref]struct{})
+}
+
+var (
+	_ Source = Snapshot{}
+	_ Source = layered{}
+	_ Source = (*Tx)(nil)
+)
+
+func KindPrefix(kind string) string { return string(append([]byte{byte(len(kind))}, kind...)) }
+
+// EachIn calls fn with every entity of a kind, by ID. It reads them one by one, so it suits kinds with few entities.
+func EachIn(s Source, kind string, fn func(id []byte, e *Entity) error) error {
+	found := map[Ref]struct{}{}
+	s.ListRefs(kind, found)
+	for _, r := range slices.Sorted(maps.Keys(found)) {
+		e, err := s.Entity(r)
+		if err != nil {
+			return err
+		}
+		if len(e.Cells) == 0 {
+			continue
+		}
+		if err := fn(r.ID(), e); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (s Snapshot) Entity(r Ref) (*Entity, error) { return ReadEntity(s, r) }
+
+func (s Snapshot) ListRefs(kind string, found map[Ref]struct{}) {
+	it := s.NewIterator(KeysOnly([]byte(string(AtEntity) + KindPrefix(kind))))
+	defer it.Close()
+	for it.Rewind(); it.Valid(); it.Next() {
+		if r, _, ok := CutRef(it.Item().KeyCopy(nil)[1:]); ok {
+			found[r] = struct{}{}
+		}
+	}
+}
+
+func (o Overlay) ListRefs(kind string, found map[Ref]struct{}) {
+	for k := range o {
+		if !strings.HasPrefix(k, string(AtEntity)+KindPrefix(kind)) {
+			continue
+		}
+		if r, _, ok := CutRef([]byte(k)[1:]); ok {
+			found[r] = struct{}{}
+		}
+	}
+}
+
+func (l layered) Entity(r Ref) (*Entity, error) { return ReadEntity(l, r) }
+
+func (l layered) ListRefs(kind string, found map[Ref]struct{}) {
+	l.over.ListRefs(kind, found)
+	l.below.ListRefs(kind, found)
+}
+
+func (t *Tx) ListRefs(kind string, found map[Ref]struct{}) {
+	t.group.ListRefs(kind, found)
+	t.mine.ListRefs(kind, found)
+	for r := range t.entities {
+		if r.Kind() == kind {
+			found[r] = struct{}{}
+		}
+	}
+	t.read.ListRefs(kind, found)
+}
+
+// Each calls fn with every entity of a kind, by ID, of one committed state. fn may keep its arguments.
+func (s *Store) Each(kind string, fn func(id []byte, e *Entity) error) error {
+	return s.View(func(txn Snapshot) error { return EachOf(txn, kind, fn) })
+}
+
+func EachOf(txn Snapshot, kind string, fn func(id []byte, e *Entity) error) error {
+	prefix := append([]byte{byte(len(kind))}, kind...)
+	return EachEntity(txn, prefix, func(r Ref, e *Entity) error { return fn(r.ID(), e) })
+}
+
+// EachEntity calls fn with every entity whose ref begins with a prefix. fn may keep the entity.
+func EachEntity(txn Snapshot, prefix []byte, fn func(r Ref, e *Entity) error) error {
+	it := txn.NewIterator(Prefixed(append([]byte{AtEntity}, prefix...)))
+	defer it.Close()
+	for it.Rewind(); it.Valid(); it.Next() {
+		r, _, ok := CutRef(it.Item().Key()[1:])
+		if !ok {
+			continue
+		}
+		b, err := it.Item().ValueCopy(nil)
+		if err != nil {
+			return fmt.Errorf("read %s: %w", r.Kind(), err)
+		}
+		e, err := DecodeEntity(b)
+		if err != nil {
+			return err
+		}
+		if err := fn(r, e); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// layered reads uncommitted writes on top of another state.
+type layered struct {
+	over  Overlay
+	below Source
+}
+
+func (l layered) Get(key []byte) ([]byte, error) {
+	if b, ok := l.over[string(key)]; ok {
+		return b, nil
+	}
+	return l.below.Get(key)
+}
+
+// Prefixed iterates over the keys with a prefix, and their values.
+func Prefixed(prefix []byte) badger.IteratorOptions {
+	o := badger.DefaultIteratorOptions
+	o.Prefix, o.PrefetchSize = prefix, 32
+	return o
+}
+
+func KeysOnly(prefix []byte) badger.IteratorOptions {
+	return badger.IteratorOptions{Prefix: prefix}
+}
+
+func Number(n uint64) []byte { return binary.BigEndian.AppendUint64(nil, n) }

@@ -1,0 +1,296 @@
+package crdt
+
+import (
+	"cmp"
+	"crypto/rand"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/dgraph-io/badger/v4"
+
+	"gatemesh/cluster/disk"
+	"gatemesh/node/loop"
+)
+
+// Format is the version of the key layout in Badger, see layout.go. Version 1 was never released.
+const Format = 2
+
+var (
+	// ErrInvalidPart says that a digest or a part of a delta is malformed. Nothing of it was merged.
+	ErrInvalidPart = errors.New("invalid replication data")
+	// ErrTooLarge says that a value or a transaction exceeds its limit.
+	ErrTooLarge = errors.New("too large")
+	// ErrClosed says that the store was closed or Run has ended.
+	ErrClosed = errors.New("store is closed")
+)
+
+// FormatError says that the store was written by a newer version.
+type FormatError struct {
+	Dir          string
+	Found, Known uint64
+}
+
+func (e *FormatError) Error() string {
+	return fmt.Sprintf("%s has format %d, this version knows formats up to %d", e.Dir, e.Found, e.Known)
+}
+
+// Config configures a store.
+type Config struct {
+	Dir  string           // directory, created if missing; "" keeps everything in memory
+	Node GatewayID        // this gateway
+	Now  func() time.Time // wall clock; nil means time.Now
+	Log  *slog.Logger     // nil means slog.Default
+	// Disk returns the free and total bytes of the volume that holds Dir; nil means MeasureDisk.
+	Disk func(dir string) (free, total uint64, err error)
+
+	Random io.Reader // source of incarnations in tests; nil means crypto/rand
+}
+
+// WithDefaults returns c with the defaults in place of a nil Now, Log or Random.
+func (c Config) WithDefaults() Config {
+	if c.Now == nil {
+		c.Now = time.Now
+	}
+	c.Log, c.Random = cmp.Or(c.Log, slog.Default()), cmp.Or(c.Random, rand.Reader)
+	return c
+}
+
+// Store is one replica of the entities, on disk. Its methods may be called from several goroutines. Reads return
+// committed data, writes need Run.
+type Store struct {
+	schema Schema
+	dir    string
+	node   GatewayID
+	log    *slog.Logger
+	db     *badger.DB
+	clock  *clock
+	random io.Reader // of incarnations
+	part   int       // size limit of the parts that Delta makes
+
+	requests chan *request // unbuffered: an accepted request is answered
+	raise    chan struct{} // buffered 1: the clock is above its stored ceiling
+	changed  chan struct{} // buffered 1: there are local writes to push
+	closing  chan struct{} // closed by Close
+	stopped  chan struct{} // closed when Run has ended
+	stopOnce sync.Once
+	running  atomic.Bool
+	cloned   atomic.Bool // another replica has writes of our incarnation that we did not make
+
+	replica atomic.Pointer[ReplicaID] // our own; only the committer changes it
+	digest  atomic.Pointer[[]byte]
+	mark    atomic.Pointer[Mark]
+	commits atomic.Uint64
+
+	gate    gate
+	volume  *disk.Volume
+	unsaved unsavedWrites
+
+	// The committer's state, loaded by Open.
+	heads     map[ReplicaID]Head
+	stateHash uint64
+	incoming  incomingDeltas
+	pipeline  pipeline
+	// Number of listed conflicts, and of entities with held cells.
+	conflicts, held uint64
+	releaseAt       time.Time // next check of held cells
+	purgeDue        bool      // there may be tombstones to purge
+	newAcks         bool      // acknowledgements arrived since needsFullSync last checked them
+
+	fullSync fullSync
+}
+
+// Open opens or creates a store. Errors: *InUseError if another process has it open, *FormatError if a newer version
+// wrote it, *DamageError, *ReadOnlyError if there is no room to open it. Call Run to make changes possible, and Close
+// at the end.
+func Open(cfg Config, schema Schema) (*Store, error) {
+	cfg = cfg.WithDefaults()
+	log := cfg.Log
+	db, volume, err := disk.Open(cfg.Dir, cfg.Disk, log)
+	if err != nil {
+		return nil, err
+	}
+	s := &Store{
+		schema: schema, dir: cfg.Dir, node: cfg.Node, log: log, db: db, volume: volume, random: cfg.Random, part: MaxPart,
+		requests: make(chan *request), raise: make(chan struct{}, 1), changed: make(chan struct{}, 1),
+		closing: make(chan struct{}), stopped: make(chan struct{}),
+		heads: map[ReplicaID]Head{},
+	}
+	s.newIncarnation()
+	s.pipeline = pipeline{store: s, send: s.send, tx: s.NewTx(nil), next: newGroup(), committed: make(chan error, 1)}
+	s.unsaved.changed = make(chan struct{}, 1)
+	if err := s.load(cfg.Now); err != nil {
+		_ = volume.Close(db, cfg.Dir)
+		return nil, err
+	}
+	return s, nil
+}
+
+// newIncarnation draws a random incarnation.
+func (s *Store) newIncarnation() {
+	var b [8]byte
+	_, _ = io.ReadFull(s.random, b[:]) // never fails, crypto/rand
+	a := NewReplicaID(s.node, binary.BigEndian.Uint64(b[:]))
+	s.replica.Store(&a)
+}
+
+// load reads what is kept in memory, and writes the format of a new store.
+func (s *Store) load(now func() time.Time) error {
+	var found, ceiling uint64
+	err := s.read(func(txn Snapshot) error {
+		for key, to := range map[string]*uint64{
+			string(MetaFormat): &found, string(MetaCeiling): &ceiling,
+			string(MetaStateHash): &s.stateHash, string(MetaConflicts): &s.conflicts,
+		} {
+			n, err := ReadNumber(txn, []byte(key))
+			if err != nil {
+				return err
+			}
+			*to = n
+		}
+		if found > Format {
+			return nil
+		}
+		restored, err := txn.Get(MetaRestored)
+		if err != nil {
+			return err
+		}
+		s.fullSync.restoredFromBackup = restored != nil
+		heads, err := ReadHeads(txn)
+		s.heads = heads
+		return errors.Join(err, EachHeld(txn, func(Ref, *Entity, *Entity) { s.held++ }))
+	})
+	if err != nil {
+		return fmt.Errorf("open store %s: %w", s.dir, err)
+	}
+	if found > Format {
+		return &FormatError{Dir: s.dir, Found: found, Known: Format}
+	}
+	if found == 0 {
+		if err := s.flush(Overlay{string(MetaFormat): Number(Format)}); err != nil {
+			return fmt.Errorf("open store %s: %w", s.dir, err)
+		}
+	}
+	s.purgeDue, s.newAcks = true, true
+	s.clock = newClock(now, ceiling)
+	s.publishState()
+	return nil
+}
+
+// remember updates what is kept in memory after a commit.
+func (s *Store) remember(group Overlay) {
+	for k, v := range group {
+		switch k[0] {
+		case AtHead:
+			s.heads[ReplicaID([]byte(k[1:]))] = DecodeHead(v)
+		case AtHeld:
+			s.held++ // may count an entity twice; releaseHeld checks
+		case AtEntity:
+			if r := Ref(k[1:]); r.Kind() == KindAck || s.schema.Kinds.Of(r).Membership {
+				s.purgeDue, s.newAcks = true, true
+			}
+		}
+	}
+	if v, ok := group[string(MetaStateHash)]; ok {
+		s.stateHash = binary.BigEndian.Uint64(v)
+	}
+	if v, ok := group[string(MetaConflicts)]; ok {
+		s.conflicts = binary.BigEndian.Uint64(v)
+	}
+	s.publishState()
+}
+
+// publishState updates the values that are returned without reading.
+func (s *Store) publishState() {
+	v := vectorOf(s.heads)
+	if s.fullSync.isRequested() {
+		v = Vector{}
+	}
+	d := v.digest(s.stateHash)
+	s.digest.Store(&d)
+	own := *s.replica.Load()
+	s.mark.Store(&Mark{own, s.heads[own].Seq})
+}
+
+// Close ends Run, waits for readers and closes the database. It may be called twice.
+func (s *Store) Close() error {
+	if !s.gate.close() {
+		return nil
+	}
+	close(s.closing)
+	s.gate.users.Wait()
+	s.stopOnce.Do(func() { close(s.stopped) })
+	return s.volume.Close(s.db, s.dir)
+}
+
+// gate counts the users of the store, so that Close can wait for them.
+type gate struct {
+	users  sync.WaitGroup
+	mu     sync.Mutex // guards closed
+	closed bool
+}
+
+// close closes the gate and reports whether it was open.
+func (g *gate) close() bool {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	was := !g.closed
+	g.closed = true
+	return was
+}
+
+func (s *Store) enter() error {
+	s.gate.mu.Lock()
+	defer s.gate.mu.Unlock()
+	if s.gate.closed {
+		return ErrClosed
+	}
+	s.gate.users.Add(1)
+	return nil
+}
+
+func (s *Store) leave() { s.gate.users.Done() }
+
+// View runs fn on one committed state.
+func (s *Store) View(fn func(Snapshot) error) error {
+	if err := s.enter(); err != nil {
+		return err
+	}
+	defer s.leave()
+	return s.read(fn)
+}
+
+// Changed receives a value after local writes.
+func (s *Store) Changed() <-chan struct{} { return s.changed }
+
+// IsEmpty reports whether the store has no entities.
+func (s *Store) IsEmpty() (blank bool, err error) {
+	err = s.View(func(txn Snapshot) error {
+		it := txn.NewIterator(KeysOnly([]byte{AtEntity}))
+		defer it.Close()
+		it.Rewind()
+		blank = !it.Valid()
+		return nil
+	})
+	return blank, err
+}
+
+// NotifyChanged sends a value on Changed, unless one is waiting.
+func (s *Store) NotifyChanged() { loop.Wake(s.changed) }
+
+// Replica returns the ID under which this store writes.
+func (s *Store) Replica() ReplicaID { return *s.replica.Load() }
+
+// DiskRefusal returns the *disk.ReadOnlyError with which a write would fail now, or nil if the disk has room.
+func (s *Store) DiskRefusal() error { return s.volume.Refusal() }
+
+// Room returns the free space of the store's volume as of the last check, at most a second ago.
+func (s *Store) Room() disk.Room { return s.volume.Room() }
+
+// Usage returns the bytes that the store's files take on the disk, and its commits since Open.
+func (s *Store) Usage() (size, commits uint64) { return disk.Size(s.dir), s.commits.Load() }

@@ -1,0 +1,69 @@
+package crdt
+
+import "time"
+
+// TestHooks gives simulators and fault injection in other packages access to the inside of a store.
+type TestHooks struct{ Store *Store }
+
+// Overwrite writes keys to the database without the store's knowledge. A nil value deletes a key.
+func (h TestHooks) Overwrite(o Overlay) error { return h.Store.flush(o) }
+
+// Reload reads the database again, as Open does. It must precede Run.
+func (h TestHooks) Reload() error { return h.Store.load(h.Store.clock.now) }
+
+// SetPartSize sets the size in bytes at which Delta starts a new part. It must precede Run.
+func (h TestHooks) SetPartSize(n int) { h.Store.part = n }
+
+// InterceptCommits makes send responsible for writing each group and reporting on done. It must precede Run.
+func (h TestHooks) InterceptCommits(send func(o Overlay, done chan<- error) error) {
+	h.Store.pipeline.send = send
+}
+
+// SetNextRelease sets when held cells are checked next, and reports whether any may exist. Only a transaction may call it.
+func (h TestHooks) SetNextRelease(at time.Time) (held bool) {
+	h.Store.releaseAt = at
+	return h.Store.held > 0
+}
+
+// Busy reports whether the committer has been woken and has not reacted yet.
+func (h TestHooks) Busy() bool { return len(h.Store.raise) > 0 }
+
+// LastStamp returns the greatest hybrid time that the clock has returned or received.
+func (h TestHooks) LastStamp() uint64 {
+	h.Store.clock.mu.Lock()
+	defer h.Store.clock.mu.Unlock()
+	return h.Store.clock.last
+}
+
+// GrowBallast reserves disk space now, not at the next check.
+func (h TestHooks) GrowBallast() { h.Store.volume.GrowBallast() }
+
+// Purge deletes entities without leaving tombstones.
+func (TestHooks) Purge(t *Tx, gone ...Ref) error { return t.purge(gone) }
+
+// Excludes reports whether the acknowledgement of one member excludes another member.
+func (TestHooks) Excludes(s Source, by, member GatewayID) (bool, error) {
+	e, err := s.Entity(ackRef(by))
+	if err != nil {
+		return false, err
+	}
+	_, excluded := decodeAck(e).exclusionOf(member)
+	return excluded, nil
+}
+
+// TxAfter returns a transaction that follows the uncommitted writes of its group and of the group before, and its own writes.
+func (TestHooks) TxAfter(group, committing Overlay) (*Tx, Overlay) {
+	t := &Tx{group: group, read: layered{over: committing}, mine: Overlay{}}
+	return t, t.mine
+}
+
+// Restart takes a new incarnation, as Open does.
+func (h TestHooks) Restart() { h.Store.newIncarnation() }
+
+// ResetSize lets a transaction grow beyond the size that fits one part of a delta.
+func (TestHooks) ResetSize(t *Tx) { t.written = 0 }
+
+// WantsFullSync reports whether the store has requested a full sync, and whether its cells count as restored from a backup.
+func (h TestHooks) WantsFullSync() (requested, restored bool) {
+	return h.Store.fullSync.isRequested(), h.Store.fullSync.isRestored()
+}

@@ -1,0 +1,367 @@
+package crdt
+
+import (
+	"cmp"
+	"encoding/binary"
+	"fmt"
+	"slices"
+)
+
+// Tx is one transaction in the committer. It sees the earlier ones of the same group.
+type Tx struct {
+	schema  *Schema
+	read    Source  // committed state
+	group   Overlay // earlier transactions of the group
+	mine    Overlay
+	Replica ReplicaID
+	Time    uint64 // hybrid time of local writes
+	// Cells stamped later are held back, see clockskew.go.
+	futureLimit uint64
+	stampLimit  uint64 // of local writes; lower after the wall clock was set back
+
+	seq         uint64          // of local writes; 0 before the first
+	written     int             // bytes of local cells
+	shownBefore map[Ref]*Entity // as readers got it before
+	entities    map[Ref]*Entity
+	Held        map[Ref]*Entity        // as readers get it, if it has held cells
+	refs        map[Ref]struct{}       // changed entities
+	heads       map[ReplicaID]txHead   // that were read; finish writes the changed ones
+	hashes      uint64                 // exclusive or of the hashes of the cells that came and went
+	losses      []PlacedCell           // writes that were overwritten without having been seen
+	applied func() // see OnApplied; may be nil
+	rolledBack  map[GatewayID]struct{} // members whose disk was rolled back; may be nil
+}
+
+// txHead is a head as a transaction has it.
+type txHead struct {
+	Head
+	changed bool
+}
+
+// NewTx returns a transaction on a state that is never committed, to find out what a change would do.
+func (s *Store) NewTx(read Source) *Tx {
+	t := &Tx{schema: &s.schema}
+	t.reset()
+	t.read, t.Replica = read, s.Replica()
+	return t
+}
+
+// DryRun runs a transaction outside the committer, on a snapshot with earlier writes on top. It commits nothing, and on success
+// adds its own writes to earlier.
+func (s *Store) DryRun(txn Snapshot, earlier Overlay, run func(*Tx) error) error {
+	t, now := s.NewTx(txn), s.clock.now()
+	t.group, t.Time, t.futureLimit, t.stampLimit = earlier, WallTime(now), futureLimit(now), futureLimit(now)
+	if err := run(t); err != nil {
+		return err
+	}
+	if err := t.finish(); err != nil {
+		return err
+	}
+	for key, value := range t.mine {
+		if key[0] != AtDot { // most of the keys, and no transaction reads them
+			earlier[key] = value
+		}
+	}
+	return nil
+}
+
+// reset empties t for the next transaction. It keeps the maps of a small one, which are most of what a small write allocates.
+func (t *Tx) reset() {
+	*t = Tx{
+		schema: t.schema,
+		mine:   emptied(t.mine), heads: emptied(t.heads), refs: emptied(t.refs),
+		shownBefore: emptied(t.shownBefore), entities: emptied(t.entities), Held: emptied(t.Held),
+	}
+}
+
+// emptied returns m without entries, or a new map if m is nil or has grown: that would stay slow to clear and to range over.
+func emptied[M ~map[K]V, K comparable, V any](m M) M {
+	if m == nil || len(m) > 8 {
+		return M{}
+	}
+	clear(m)
+	return m
+}
+
+func (t *Tx) Get(key []byte) ([]byte, error) {
+	if b, ok := t.mine[string(key)]; ok {
+		return b, nil
+	}
+	if b, ok := t.group[string(key)]; ok {
+		return b, nil
+	}
+	return t.read.Get(key)
+}
+
+// Uncommitted reports whether t sees a write of a key that has not been published.
+func (t *Tx) Uncommitted(key []byte) bool {
+	committing, _ := t.read.(layered)
+	_, mine := t.mine[string(key)]
+	_, group := t.group[string(key)]
+	_, earlier := committing.over[string(key)]
+	return mine || group || earlier
+}
+
+// SetKey writes a key of the database, which is not replicated. See layout.go for the keys of this package.
+func (t *Tx) SetKey(key, value []byte) { t.mine[string(key)] = value }
+
+// DeleteKey deletes a key of the database.
+func (t *Tx) DeleteKey(key []byte) { t.mine[string(key)] = nil }
+
+// Entity returns an entity as this transaction has changed it.
+func (t *Tx) Entity(r Ref) (*Entity, error) {
+	if e, ok := t.entities[r]; ok {
+		return e, nil
+	}
+	e, err := ReadEntity(t, r)
+	if err != nil {
+		return nil, err
+	}
+	t.entities[r] = e
+	t.shownBefore[r] = e.Clone()
+	if !t.schema.Kinds.Of(r).HoldBack || len(e.Cells) == 0 {
+		return e, nil
+	}
+	b, err := t.Get(HeldKey(r))
+	if err != nil || b == nil {
+		return e, err
+	}
+	h, err := DecodeEntity(b)
+	if err != nil {
+		return nil, err
+	}
+	t.shownBefore[r] = h.Clone()
+	e.release(h, t.futureLimit)
+	t.Held[r] = h
+	return e, nil
+}
+
+// Stored returns an entity with its held cells, as this transaction has changed it. The transaction must have read it.
+func (t *Tx) Stored(r Ref) *Entity { return t.entities[r] }
+
+// Before returns an entity as readers got it before this transaction. The transaction must have read it.
+func (t *Tx) Before(r Ref) *Entity { return t.shownBefore[r] }
+
+// HasHeld reports whether an entity that the transaction has read has held cells.
+func (t *Tx) HasHeld(r Ref) bool { return t.Held[r] != nil }
+
+// Committed returns the state before the group of transactions to which t belongs.
+func (t *Tx) Committed() Source { return t.read }
+
+// OnApplied makes the committer call fn once later transactions see the writes of t, which is before they are durable.
+func (t *Tx) OnApplied(fn func()) { t.applied = fn }
+
+// Touch marks an entity as changed. The transaction must read the entity before it ends.
+func (t *Tx) Touch(r Ref) { t.refs[r] = struct{}{} }
+
+// Changed returns the entities that the transaction has changed so far, sorted.
+func (t *Tx) Changed() []Ref { return sortedKeys(t.refs) }
+
+// apply merges one cell. All changes, local or received, go through it.
+func (t *Tx) apply(r Ref, c Cell) error {
+	e, err := t.Entity(r)
+	if err != nil {
+		return err
+	}
+	var was *Entity
+	if c.Stamp.Time > t.futureLimit {
+		was = e.Clone()
+	}
+	taken, gone := e.Merge(c)
+	t.noteLosses(r, e, c, taken, gone)
+	if t.schema.Kinds.Of(r).HoldBack {
+		t.holdBack(r, was, c, taken)
+	}
+	if !taken {
+		return nil
+	}
+	t.refs[r] = struct{}{}
+	for i := range gone {
+		t.DeleteKey(DotKey(r, &gone[i]))
+		if err := t.account(r, &gone[i], -1); err != nil {
+			return err
+		}
+	}
+	t.SetKey(DotKey(r, &c), []byte{})
+	return t.account(r, &c, 1)
+}
+
+// account adds a cell to the counters and hashes, or removes it.
+func (t *Tx) account(r Ref, c *Cell, n int) error {
+	h, err := t.head(c.Stamp.Replica)
+	if err != nil {
+		return err
+	}
+	h.Cells += uint64(n)
+	t.SetHead(c.Stamp.Replica, h)
+	t.hashes ^= c.Hash(r)
+	return nil
+}
+
+func (t *Tx) head(a ReplicaID) (Head, error) {
+	if h, ok := t.heads[a]; ok {
+		return h.Head, nil
+	}
+	b, err := t.Get(HeadKey(a))
+	if err != nil {
+		return Head{}, err
+	}
+	t.heads[a] = txHead{Head: DecodeHead(b)}
+	return DecodeHead(b), nil
+}
+
+func (t *Tx) SetHead(a ReplicaID, h Head) { t.heads[a] = txHead{h, true} }
+
+// storeAccounts writes the heads and the state hash.
+func (t *Tx) storeAccounts() error {
+	for a, h := range t.heads {
+		if h.changed {
+			t.SetKey(HeadKey(a), h.encode())
+		}
+	}
+	if t.hashes == 0 {
+		return nil
+	}
+	sum, err := ReadNumber(t, MetaStateHash)
+	t.SetNumber(MetaStateHash, sum^t.hashes)
+	return err
+}
+
+func (t *Tx) SetNumber(key []byte, n uint64) { t.SetKey(key, binary.BigEndian.AppendUint64(nil, n)) }
+
+// Put writes a field in the entity's current generation.
+func (t *Tx) Put(r Ref, field string, value []byte) error {
+	return t.Write(r, Cell{Field: field, Value: value})
+}
+
+// IsUnchanged reports whether writing a value would have no effect, now or when held cells are released.
+func (t *Tx) IsUnchanged(r Ref, field string, value []byte) bool {
+	return t.Held[r] == nil && string(t.entities[r].Value(field)) == string(value)
+}
+
+// PutChanged writes those fields of an entity that differ.
+func (t *Tx) PutChanged(r Ref, fields map[string][]byte) error {
+	if _, err := t.Entity(r); err != nil {
+		return err
+	}
+	for _, f := range sortedKeys(fields) {
+		if t.IsUnchanged(r, f, fields[f]) {
+			continue
+		}
+		if err := t.Put(r, f, fields[f]); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// NextGeneration returns the causal length of an entity that is created after old. It is odd, and at least the
+// clock's time: so it is above any tombstone, even one that was purged elsewhere.
+func NextGeneration(old, now uint64) uint64 { return max(old+1, now) | 1 }
+
+// Create starts a new generation of an entity, without fields, unless the entity exists.
+func (t *Tx) Create(r Ref) error {
+	e, err := t.Entity(r)
+	if err != nil || e.Alive() {
+		return err
+	}
+	return t.Write(r, Cell{Generation: NextGeneration(e.Generation(), t.Time)})
+}
+
+// Delete deletes an entity if it exists.
+func (t *Tx) Delete(r Ref) error {
+	e, err := t.Entity(r)
+	if err != nil || !e.Alive() {
+		return err
+	}
+	return t.Write(r, Cell{Generation: e.Generation() + 1})
+}
+
+// Write stamps a cell and applies it. Generation 0 means the current one. c.supersedes may name writes that the cell
+// has seen besides those in the store.
+func (t *Tx) Write(r Ref, c Cell) error {
+	if len(c.Value) > MaxValue || len(r.ID()) > MaxID || len(c.Field) > maxField {
+		return fmt.Errorf("%s %s: value %w: at most %d bytes", r.Kind(), c.Field, ErrTooLarge, MaxValue)
+	}
+	if err := t.schema.MayWrite(r.Kind()); err != nil {
+		return err
+	}
+	e, err := t.Entity(r)
+	if err != nil {
+		return err
+	}
+	if c.Generation == 0 {
+		c.Generation = e.Generation()
+	}
+	c.Stamp = Stamp{t.Time, t.Replica}
+	if c.Field == "" { // creating or deleting the entity supersedes all its fields
+		for i := range e.Cells {
+			c.Supersedes = newestPerNode(c.Supersedes, e.Cells[i].History())
+		}
+	}
+	if old := e.Get(c.Field); old != nil {
+		c.Supersedes = newestPerNode(c.Supersedes, old.History())
+		switch far := old.Stamp.Time >= t.stampLimit && t.schema.Kinds.Of(r).HoldBack; {
+		case !far:
+			c.Rank = max(c.Rank, old.Rank)
+			c.Stamp.Time = max(c.Stamp.Time, old.Stamp.Time+1)
+		case c.Rank <= old.Rank:
+			c.Rank += (old.Rank-c.Rank)/2*2 + 2 // keep a causal length odd or even
+		}
+	}
+	if t.seq == 0 {
+		h, err := t.head(t.Replica)
+		if err != nil {
+			return err
+		}
+		h.Seq++
+		t.seq = h.Seq
+		t.SetHead(t.Replica, h)
+	}
+	c.Seq = t.seq
+	c = c.Encoded()
+	if n := e.size() + len(c.Raw); n > maxEntity && !t.schema.Kinds.Of(r).has(c.Field, Unbounded) {
+		return fmt.Errorf("%s of %d bytes %w: at most %d", r.Kind(), n, ErrTooLarge, maxEntity)
+	}
+	if t.written += len(r) + len(c.Raw) + cellOverhead; t.written > maxTransaction {
+		return fmt.Errorf("transaction beyond %d bytes: %w", maxTransaction, ErrTooLarge)
+	}
+	return t.apply(r, c)
+}
+
+// finish writes the entities and the indexes.
+func (t *Tx) finish() error {
+	for _, r := range t.Changed() {
+		t.store(r)
+		if err := t.reindexTombstone(r); err != nil {
+			return err
+		}
+		t.storeHeld(r)
+		if err := t.countConflicts(r); err != nil {
+			return err
+		}
+	}
+	if err := t.schema.Finish(t); err != nil {
+		return err
+	}
+	return t.storeAccounts()
+}
+
+// store writes an entity, or deletes it if it has no cells.
+func (t *Tx) store(r Ref) {
+	var b []byte
+	if e := t.entities[r]; len(e.Cells) > 0 {
+		b = e.Encode()
+	}
+	t.mine[string(AtEntity)+string(r)] = b
+}
+
+// sortedKeys returns the keys of a map in order, with one allocation at most.
+func sortedKeys[K cmp.Ordered, V any](m map[K]V) []K {
+	keys := make([]K, 0, len(m))
+	for k := range m {
+		keys = append(keys, k)
+	}
+	slices.Sort(keys)
+	return keys
+}

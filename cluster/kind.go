@@ -1,0 +1,245 @@
+package cluster
+
+import (
+	"cmp"
+	"encoding/hex"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+	"unicode"
+	"unicode/utf8"
+
+	"gatemesh/cluster/crdt"
+)
+
+// A kind declares all that the store needs to know about one type of entity. Replication, the audit log, conflicts, the review
+// of an evicted gateway's writes and the notifications of subscribers follow from the declaration. Each kind is declared in the
+// file that reads and writes it.
+type kind struct {
+	crdt.Kind // how it is replicated; declare sets Flags
+
+	name   string
+	fields []field    // the first match counts; an undeclared field has no flags, and so is secret
+	flags  crdt.Flags // of all fields, declared or not: unaudited, unreviewed
+
+	automatic bool // gateways write it without being asked, so it does not count for IsConfigured
+	silent    bool // subscribers are not notified
+
+	// The functions may be nil.
+
+	// idText formats an ID; the default is hex.
+	idText func(id []byte) string
+	// flagsOf returns further flags for the declared fields of one entity.
+	flagsOf func(id string) crdt.Flags
+	// title returns the name of an entity for people; the default is the field "name", if that is public.
+	title func(id []byte, e *entity) string
+	// audit adjusts the record of a change, whose Object is still only the title. An empty Action drops the record.
+	audit func(rec *AuditRecord, id []byte, was, is *entity)
+	// index updates local indexes at the end of each transaction that has changed an entity.
+	index func(*tx, ref) error
+}
+
+// existence is the name by which a kind declares the cell that creates and deletes an entity.
+const existence = ""
+
+// A field declares one field of a kind. Its value is secret unless it has the flag public.
+type field struct {
+	name  string // a final * matches any text
+	flags crdt.Flags
+	label string             // in conflicts and reviews; "": the name of the cell's field
+	text  func(*cell) string // formats a public value; nil: the value is text
+}
+
+// Flags of fields.
+const (
+	public     = crdt.FirstFreeFlag << iota // the audit log and conflicts show the value
+	revokes                                 // a change may take a right away, see MissingRevocations
+	unaudited                               // the audit log leaves out changes
+	unreviewed                              // WritesBy leaves out changes
+
+	conflicts = crdt.ListConflicts // for what administrators set, not for what gateways report about themselves
+)
+
+// kinds has the declared kinds by name. It does not change after initialisation.
+var kinds = map[string]*kind{}
+
+// unknownKind stands for the kinds of newer versions.
+var unknownKind kind
+
+// declare adds a kind to kinds.
+func declare(k kind) *kind {
+	k.Flags = func(name string) crdt.Flags { return k.field(name).flags }
+	kinds[k.name] = &k
+	return &k
+}
+
+func kindOf(r ref) *kind {
+	if k := kinds[r.Kind()]; k != nil && k.Fits(r) {
+		return k
+	}
+	return &unknownKind
+}
+
+// replicationRules returns what package crdt needs to know of the kinds.
+func replicationRules() crdt.Kinds {
+	rules := crdt.Kinds{}
+	for name, k := range kinds {
+		rules[name] = k.Kind
+	}
+	return rules
+}
+
+func (k *kind) ref(id []byte) ref { return crdt.RefOf(k.name, id) }
+
+// field returns the declaration of a field, or the zero value.
+func (k *kind) field(name string) field {
+	for _, f := range k.fields {
+		if prefix, wild := strings.CutSuffix(f.name, "*"); f.name == name || wild && strings.HasPrefix(name, prefix) {
+			return f
+		}
+	}
+	return field{}
+}
+
+// existing returns an entity, or an error that wraps ErrNotFound if it was deleted or never created.
+func (k *kind) existing(s source, id []byte) (*entity, error) {
+	if len(id) > crdt.MaxID {
+		return nil, fmt.Errorf("%s: %w", k.name, ErrNotFound)
+	}
+	e, err := s.Entity(k.ref(id))
+	switch {
+	case err != nil || e.Alive():
+		return e, err
+	case k.idText == nil:
+		return nil, fmt.Errorf("%s %x: %w", k.name, id, ErrNotFound)
+	}
+	return nil, fmt.Errorf("%s %q: %w", k.name, k.idText(id), ErrNotFound)
+}
+
+// hasFlag reports whether a field of an entity has a flag.
+func hasFlag(r ref, name string, flag crdt.Flags) bool {
+	k := kindOf(r)
+	f := k.field(name)
+	if f.name != existence && k.flagsOf != nil {
+		f.flags |= k.flagsOf(string(r.ID()))
+	}
+	return (f.flags|k.flags&^public)&flag != 0
+}
+
+// publicText returns the value of a cell as people may see it. ok is false for a secret, and for a value that is not one
+// printable line. All values in the audit log and in conflicts come from here, except those that a kind's audit function adds.
+func publicText(r ref, c *cell) (text string, ok bool) {
+	if !hasFlag(r, c.Field, public) {
+		return "", false
+	}
+	text = string(c.Value)
+	if format := kindOf(r).field(c.Field).text; format != nil {
+		text = format(c)
+	}
+	if !isPrintable(text) {
+		return "", false
+	}
+	return text, true
+}
+
+// isPrintable reports whether a text is one line without control characters.
+func isPrintable(s string) bool {
+	const joiners = "\u200c\u200d" // part of Persian words and of emoji
+	return utf8.ValidString(s) && !strings.ContainsFunc(s, func(r rune) bool { return !unicode.IsGraphic(r) && !strings.ContainsRune(joiners, r) })
+}
+
+// publicRef returns the Ref that subscribers get.
+func publicRef(r ref) Ref {
+	if text := kindOf(r).idText; text != nil {
+		return Ref{r.Kind(), text(r.ID())}
+	}
+	return Ref{r.Kind(), hex.EncodeToString(r.ID())}
+}
+
+// labelOf returns the name of a field in conflicts and reviews.
+func labelOf(r ref, name string) string { return cmp.Or(kindOf(r).field(name).label, name) }
+
+// titleOf returns the name of an entity for people, "" if it has none.
+func titleOf(r ref, e *entity) string {
+	if title := kindOf(r).title; title != nil {
+		return title(r.ID(), e)
+	}
+	if !hasFlag(r, fieldName, public) {
+		return ""
+	}
+	return string(e.Value(fieldName))
+}
+
+// Values of kind.idText.
+func nameID(id []byte) string { return string(id) }
+func keyID(id []byte) string  { return KeyString(Key(id)) }
+
+// A table is a kind whose fields are stored from, and read into, the fields of a T.
+type table[T any] struct {
+	*kind
+	columns []column[T]
+}
+
+// A column is a field with the conversion between its value and a T.
+type column[T any] struct {
+	field
+	get func(*T) string
+	set func(*T, string)
+}
+
+// A codec converts a V to the value of a cell, and back. parse must accept any value: cells are replicated unchecked.
+type codec[V any] struct {
+	format func(V) string
+	parse  func(string) V
+}
+
+var (
+	asText  = codec[string]{func(s string) string { return s }, func(s string) string { return s }}
+	asBytes = codec[[]byte]{func(b []byte) string { return string(b) }, func(s string) []byte { return []byte(s) }}
+	asInt   = codec[int]{strconv.Itoa, func(s string) int { n, _ := strconv.Atoi(s); return n }}
+	asTime  = codec[time.Time]{formatTime, parseTime}
+	asFlag  = codec[bool]{flagText, func(s string) bool { return s != "" }}
+)
+
+// asList is the codec of a list that is separated by spaces. It skips malformed elements: they may come from a newer version.
+func asList[V fmt.Stringer](parse func(string) (V, error)) codec[[]V] {
+	return codec[[]V]{joinAddrs[V], func(s string) []V { return splitAddrs(s, parse) }}
+}
+
+// columnOf declares a field that holds the part of a T to which at points.
+func columnOf[T, V any](name string, flags crdt.Flags, c codec[V], at func(*T) *V) column[T] {
+	return column[T]{
+		field{name: name, flags: flags},
+		func(v *T) string { return c.format(*at(v)) },
+		func(v *T, s string) { *at(v) = c.parse(s) },
+	}
+}
+
+// declareTable is declare for a kind with columns. k.fields has the fields that are read and written by code of their own.
+func declareTable[T any](k kind, columns ...column[T]) table[T] {
+	for _, c := range columns {
+		k.fields = slices.Insert(k.fields, 0, c.field)
+	}
+	return table[T]{declare(k), columns}
+}
+
+// decode returns the columns of an entity.
+func (k table[T]) decode(e *entity) (v T) {
+	for _, c := range k.columns {
+		if stored := e.Get(c.name); stored != nil {
+			c.set(&v, string(stored.Value))
+		}
+	}
+	return v
+}
+
+// put writes the columns that differ from the stored ones.
+func (k table[T]) put(t *tx, id []byte, v T) error {
+	values := make(map[string][]byte, len(k.columns))
+	for _, c := range k.columns {
+		values[c.name] = []byte(c.get(&v))
+	}
+	return t.PutChanged(k.ref(id), values)
+}
