@@ -266,7 +266,7 @@ func TestDropWhatIsHeld(t *testing.T) {
 	}
 	drop(fieldName)
 	check(t, b.View(func(txn snapshot) error {
-		if h, err := (txn).Get(crdt.HeldKey(r)); h != nil || err != nil {
+		if h, err := txn.Get(crdt.HeldKey(r)); h != nil || err != nil {
 			t.Errorf("holds %x %v", h, err)
 		}
 		return nil

@@ -101,8 +101,12 @@ func TestConflicts(t *testing.T) {
 			func(s *Store, k Key) error { return s.EnableDevice(ctx, k, false) }, nil,
 		},
 		{
-			"a setting", func(s *Store, _ Key) error { return s.SetSettings(ctx, map[string][]byte{SettingJoinHosts: []byte("a")}) },
-			func(s *Store, _ Key) error { return s.SetSettings(ctx, map[string][]byte{SettingJoinHosts: []byte("b")}) },
+			"a setting", func(s *Store, _ Key) error {
+				return s.SetSettings(ctx, map[string][]byte{SettingJoinHosts: []byte("a")})
+			},
+			func(s *Store, _ Key) error {
+				return s.SetSettings(ctx, map[string][]byte{SettingJoinHosts: []byte("b")})
+			},
 			[]string{"overwritten setting  value: b, not a"},
 		},
 		{

@@ -33,8 +33,6 @@ type (
 	DamageError   = disk.DamageError
 )
 
-
-
 // ExistsError says that a name or a key is already in use.
 type ExistsError struct {
 	Field string // "name" or "key" of a device, or "user"

@@ -80,7 +80,6 @@ func decodeEviction(n GatewayID, c *cell) (v Eviction, ok bool) {
 // unseenAtEviction reports whether a write of the evicted gateway was not known when it was evicted.
 func (v *Eviction) unseenAtEviction(c *cell) bool { return c.Seq > v.knownWrites[c.Stamp.Replica] }
 
-
 // EvictAndRotateKeys ends a gateway's membership, whatever is written about it elsewhere at the same time. It returns an error
 // that wraps ErrNotFound.
 //

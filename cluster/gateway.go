@@ -216,7 +216,6 @@ func parseTime(s string) time.Time {
 
 func gatewayRef(n GatewayID) ref { return crdt.RefOf(kindGateway, n[:]) }
 
-
 // EditGateway lets edit change the stored entry, in one transaction. edit may be called several times and must not do
 // anything else.
 func (s *Store) EditGateway(ctx context.Context, n GatewayID, edit func(*Gateway)) error {

@@ -171,7 +171,6 @@ func route(networks []Network, pool Pool, branches *branchTable, gateways []Gate
 	}
 }
 
-
 // networks returns the networks as they were written, the oldest first, without the gateways that have departed.
 func (v *evictionEffects) networks(s source) (all []Network, err error) {
 	created := map[string]uint64{}

@@ -12,8 +12,8 @@ type steadyClock struct {
 	wall   func() time.Time
 	opened time.Time // monotonic
 
-	mu     sync.Mutex                // guards the fields below
-	origin time.Time                 // the latest that the wall clock has implied for opened
+	mu     sync.Mutex // guards the fields below
+	origin time.Time  // the latest that the wall clock has implied for opened
 }
 
 func newSteadyClock(wall func() time.Time) *steadyClock {
@@ -29,8 +29,6 @@ func (c *steadyClock) now() time.Time {
 	}
 	return c.origin.Add(elapsed)
 }
-
-
 
 // SteadyNow returns the time of the wall clock as if it had not been set back since Open.
 func (s *Store) SteadyNow() time.Time { return s.clock.steady.now() }

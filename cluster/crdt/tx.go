@@ -28,7 +28,7 @@ type Tx struct {
 	heads       map[ReplicaID]txHead   // that were read; finish writes the changed ones
 	hashes      uint64                 // exclusive or of the hashes of the cells that came and went
 	losses      []PlacedCell           // writes that were overwritten without having been seen
-	applied func() // see OnApplied; may be nil
+	applied     func()                 // see OnApplied; may be nil
 	rolledBack  map[GatewayID]struct{} // members whose disk was rolled back; may be nil
 }
 
