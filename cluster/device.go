@@ -55,8 +55,8 @@ var _ = declare(kind{
 	name: kindDevice, Kind: crdt.Kind{IDSize: len(Key{}), HoldBack: true}, idText: keyID, audit: auditDevice, index: (*tx).reindex,
 	fields: append(detailFields(), []field{
 		{name: existence, flags: revokes},
-		{name: fieldName, flags: public | conflicts},
-		{name: fieldPSK, flags: conflicts | revokes},
+		{name: fieldName, flags: public | conflicts | keptOnRekey},
+		{name: fieldPSK, flags: conflicts | revokes | keptOnRekey},
 		{name: fieldOwnerOff, flags: offFlags, label: "enabled", text: enabledText},
 		{name: fieldOff + "*", flags: offFlags | conflicts, label: "enabled", text: enabledText},
 		{name: fieldIPv4, flags: public, label: "address", text: addressText},
@@ -66,8 +66,8 @@ var _ = declare(kind{
 		{name: fieldNetworks, flags: public | conflicts | revokes, text: func(c *cell) string { return joinNetworks(splitNetworks(c.Value)) }},
 		{name: fieldFile, flags: public, text: func(c *cell) string { return decodeDeviceFile(c.Value).endpoints() }},
 		{name: fieldClient, flags: unaudited},
-		{name: fieldCreated, flags: public},
-		{name: fieldRuleID, flags: public},
+		{name: fieldCreated, flags: public | keptOnRekey},
+		{name: fieldRuleID, flags: public | keptOnRekey},
 		{name: fieldKeyInUse, flags: public},
 		{name: fieldClockReset, flags: public},
 		{name: fieldEnrolment, flags: public},
@@ -80,7 +80,7 @@ const offFlags = public | revokes | unaudited | crdt.Toggle
 // detailFields declares a field for each of the details.
 func detailFields() (all []field) {
 	for _, name := range detailNames {
-		f := field{name: name, flags: public | conflicts, text: detailText}
+		f := field{name: name, flags: public | conflicts | keptOnRekey, text: detailText}
 		if name == DetailTags || name == DetailExpires {
 			f.flags |= revokes
 		}

@@ -310,9 +310,9 @@ func (t *tx) rekeyDevice(old, key Key, psk *Key) (Device, error) {
 		return Device{}, err
 	}
 	fields := map[string][]byte{}
-	for _, f := range append([]string{fieldName, fieldCreated, fieldPSK, fieldRuleID}, detailNames...) {
-		if c := e.Get(f); c != nil {
-			fields[f] = c.Value
+	for _, c := range e.Cells {
+		if hasFlag(deviceRef(old), c.Field, keptOnRekey) {
+			fields[c.Field] = c.Value
 		}
 	}
 	replacePSK(fields, psk)

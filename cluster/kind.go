@@ -58,6 +58,7 @@ const (
 	revokes                                 // a change may take a right away, see MissingRevocations
 	unaudited                               // the audit log leaves out changes
 	unreviewed                              // WritesBy leaves out changes
+	keptOnRekey                             // a device keeps the value when it gets a new key
 
 	conflicts = crdt.ListConflicts // for what administrators set, not for what gateways report about themselves
 )

@@ -46,7 +46,7 @@ type Config struct {
 	Node GatewayID        // this gateway
 	Now  func() time.Time // wall clock; nil means time.Now
 	Log  *slog.Logger     // nil means slog.Default
-	// Disk returns the free and total bytes of the volume that holds Dir; nil means MeasureDisk.
+	// Disk returns the free and total bytes of the volume that holds Dir; nil means disk.Measure.
 	Disk func(dir string) (free, total uint64, err error)
 
 	Random io.Reader // source of incarnations in tests; nil means crypto/rand
