@@ -69,7 +69,7 @@ func (r *run) check(ctx context.Context) (err error) {
 		}
 		// Not every role that may change devices may ask this.
 		return r.api.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error {
-			_, err := s.SyncStatus(ctx)
+			_, err := api.SyncStatus.Call(ctx, s, "", nil)
 			return err
 		})
 	}

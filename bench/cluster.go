@@ -39,10 +39,10 @@ func Reach(ctx context.Context, dial func(address string) (*api.Client, error), 
 	}
 	defer first.Close()
 	c := &Cluster{dial: dial}
-	if c.status, err = first.Status(ctx); err != nil {
+	if c.status, err = api.ShowStatus.Call(ctx, first, "", nil); err != nil {
 		return nil, err
 	}
-	gateways, err := first.ListGateways(ctx)
+	gateways, err := api.ListGateways.Call(ctx, first, "", nil)
 	c.servers = []server{{c.status.Gateway, ""}}
 	for _, g := range gateways {
 		if others && g.State == api.Alive && g.Admin != "" && g.ID != c.status.ID {
@@ -127,7 +127,7 @@ func denied(err error) bool {
 // gateways is impatient at first, so that the others soon tell of a gateway that has frozen.
 func (c *caller) gateways(ctx context.Context) (all []api.Gateway, err error) {
 	list := func(ctx context.Context, s *api.Client) (err error) {
-		all, err = s.ListGateways(ctx)
+		all, err = api.ListGateways.Call(ctx, s, "", nil)
 		return err
 	}
 	if err = c.ask(ctx, time.Second, list); err != nil {
@@ -139,7 +139,7 @@ func (c *caller) gateways(ctx context.Context) (all []api.Gateway, err error) {
 // devices returns those whose names, or other texts, contain the name of a run.
 func (c *caller) devices(ctx context.Context, run string) (all []api.Device, err error) {
 	err = c.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) (err error) {
-		all, _, err = s.SearchDevices(ctx, api.DeviceQuery{Page: api.Page{Search: run}})
+		all, err = api.ListDevices.Call(ctx, s, "", api.DeviceQuery{Page: api.Page{Search: run}})
 		return err
 	})
 	return all, err
@@ -149,7 +149,7 @@ func (c *caller) devices(ctx context.Context, run string) (all []api.Device, err
 func (c *caller) awaitCopies(ctx context.Context) error {
 	return c.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error {
 		for began := time.Now(); ; {
-			sync, err := s.SyncStatus(ctx)
+			sync, err := api.SyncStatus.Call(ctx, s, "", nil)
 			if err != nil || !slices.ContainsFunc(sync.Peers, func(p api.SyncPeer) bool { return p.Linked && p.Behind > 0 }) {
 				return err
 			}

@@ -80,7 +80,7 @@ func (r *run) enrol(ctx context.Context) (files []file, err error) {
 // plan checks a batch at the first gateway, which the files so name, as those of `gatemesh device add` do.
 func (r *run) plan(ctx context.Context, b api.DeviceBatch) (plan api.DevicePlan, err error) {
 	err = r.api.askAt(ctx, 0, time.Minute, func(ctx context.Context, s *api.Client) (err error) {
-		plan, err = s.PlanDevices(ctx, b)
+		plan, err = api.PlanDevices.Call(ctx, s, "", b)
 		return err
 	})
 	if err == nil && (len(plan.Batch.Devices) != len(b.Devices) || len(plan.Backups) != len(b.Devices)) {
@@ -100,7 +100,7 @@ func (r *run) add(ctx context.Context, b api.DeviceBatch) (api.DevicePlan, error
 		r.ids = append(r.ids, d.PublicKey)
 	}
 	err = r.api.askAt(context.WithoutCancel(ctx), 0, time.Minute, func(ctx context.Context, s *api.Client) error {
-		return s.AddDevices(ctx, plan.Batch)
+		return api.AddDevices.Do(ctx, s, "", plan.Batch)
 	})
 	r.unsure = err != nil && refusal(err) == ""
 	return plan, err
@@ -190,7 +190,7 @@ func (c *Cluster) removeEach(ctx context.Context, ids []string, removed *atomic.
 			caller := c.newCaller()
 			defer caller.close()
 			for i := int(next.Add(1)) - 1; i < len(ids) && !failed.Load(); i = int(next.Add(1)) - 1 {
-				err := caller.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error { return s.RemoveDevice(ctx, ids[i]) })
+				err := caller.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error { return api.RemoveDevice.Do(ctx, s, ids[i], nil) })
 				if err == nil {
 					removed.Add(1)
 				} else if refusal(err) != api.NotFound {

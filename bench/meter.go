@@ -74,7 +74,7 @@ func (r *run) usage(ctx context.Context) usage {
 		all.Go(func() {
 			var text bytes.Buffer
 			_ = r.api.askAt(ctx, i, quickAnswer, func(ctx context.Context, s *api.Client) error { // it may be dead, or out of reach
-				return s.Metrics(ctx, api.MetricsQuery{}, &text)
+				return api.Metrics.Call(ctx, s, api.MetricsQuery{}, &text)
 			})
 			_, value, _ := strings.Cut(text.String(), "\nprocess_cpu_seconds_total ")
 			value, _, _ = strings.Cut(value, "\n")

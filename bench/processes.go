@@ -68,8 +68,8 @@ func Start(ctx context.Context, command []string, gateways, devices int, progres
 	for _, p := range slices.Backward(c.own.all) {
 		c.servers = slices.Insert(c.servers, 0, server{p.name, p.socket()})
 		err := p.await(ctx, func(s *api.Client) bool {
-			all, _ := s.ListGateways(ctx)
-			c.status, _ = s.Status(ctx)
+			all, _ := api.ListGateways.Call(ctx, s, "", nil)
+			c.status, _ = api.ShowStatus.Call(ctx, s, "", nil)
 			unready := func(g api.Gateway) bool {
 				return !takesDevices(g) || g.ID != c.status.ID && g.Trunk.State != api.TrunkDirect
 			}
@@ -107,7 +107,7 @@ func (ps *processes) startAll(ctx context.Context, command []string, gateways in
 			continue
 		}
 		var key api.ClusterKey
-		if err := p.await(ctx, func(s *api.Client) bool { key, _ = s.ClusterKey(ctx); return key.Key != "" }); err != nil {
+		if err := p.await(ctx, func(s *api.Client) bool { key, _ = api.ShowClusterKey.Call(ctx, s, "", nil); return key.Key != "" }); err != nil {
 			return err
 		}
 		env = append(slices.Clip(env), "GATEMESH_KEY="+key.Key, "GATEMESH_JOIN="+p.mesh)

@@ -16,7 +16,7 @@ import (
 
 // describe returns the OpenAPI 3.1 document of the operations. Its schemas come from their Go types. Each operation has
 // the extension x-roles: who may call it, with "anybody" for callers without a login.
-func describe(operations []api.Operation, version string) ([]byte, error) {
+func describe(version string) ([]byte, error) {
 	schemas := huma.NewMapRegistry("#/components/schemas/", huma.DefaultSchemaNamer)
 	schemas.RegisterTypeAlias(reflect.TypeFor[netip.Addr](), reflect.TypeFor[string]()) // of either IP version
 	doc := &huma.OpenAPI{
@@ -28,8 +28,10 @@ func describe(operations []api.Operation, version string) ([]byte, error) {
 			"login": {Type: "apiKey", In: "cookie", Name: api.LoginCookie},
 		}},
 	}
-	for _, op := range operations {
-		doc.AddOperation(describeOperation(op, schemas))
+	for _, op := range api.All {
+		if op.Audience.Has(api.RoleAdmin) { // else it is only for the control socket
+			doc.AddOperation(describeOperation(op, schemas))
+		}
 	}
 	for _, s := range schemas.Map() {
 		allowZeroValues(s)
@@ -39,7 +41,7 @@ func describe(operations []api.Operation, version string) ([]byte, error) {
 
 var notInID = regexp.MustCompile(`[^a-z0-9]+`)
 
-func describeOperation(op api.Operation, schemas huma.Registry) *huma.Operation {
+func describeOperation(op *api.Operation, schemas huma.Registry) *huma.Operation {
 	id := strings.Trim(notInID.ReplaceAllString(strings.ToLower(op.Method)+strings.TrimPrefix(op.Path, "/v1"), "-"), "-")
 	roles := slices.DeleteFunc(slices.Clone(api.Roles), func(r string) bool { return !op.Audience.Has(r) })
 	out := &huma.Operation{
@@ -82,9 +84,9 @@ var meanings = map[string]string{
 	"expect": "JSON object with the fields to be changed, as they were read; if they differ now, the answer is 409 with both values",
 }
 
-func parameters(op api.Operation, schemas huma.Registry) (all []*huma.Param) {
+func parameters(op *api.Operation, schemas huma.Registry) (all []*huma.Param) {
 	text := &huma.Schema{Type: huma.TypeString}
-	if strings.Contains(op.Path, "{ref}") {
+	if op.HasRef() {
 		all = append(all, &huma.Param{Name: "ref", In: "path", Required: true, Description: "name or ID", Schema: text})
 	}
 	if op.Idempotent() {
@@ -93,13 +95,9 @@ func parameters(op api.Operation, schemas huma.Registry) (all []*huma.Param) {
 			Description: "up to 64 bytes; a repetition at the same gateway within a day gets the first answer and changes nothing",
 		})
 	}
-	if op.Query == nil {
-		return all
-	}
-	for _, f := range reflect.VisibleFields(op.Query) {
-		if name := f.Tag.Get("query"); name != "" {
-			all = append(all, &huma.Param{Name: name, In: "query", Description: meanings[name], Schema: schemas.Schema(f.Type, true, "")})
-		}
+	for _, f := range op.Query {
+		name := f.Tag.Get("query")
+		all = append(all, &huma.Param{Name: name, In: "query", Description: meanings[name], Schema: schemas.Schema(f.Type, true, "")})
 	}
 	return all
 }
@@ -108,7 +106,7 @@ func content(t reflect.Type, schemas huma.Registry) map[string]*huma.MediaType {
 	switch {
 	case t == reflect.TypeFor[[]byte]():
 		return map[string]*huma.MediaType{"application/octet-stream": {}}
-	case t.Kind() == reflect.Struct && t.NumField() == 0:
+	case t == reflect.TypeFor[api.None]():
 		return map[string]*huma.MediaType{"application/json": {Schema: &huma.Schema{Type: huma.TypeObject}}}
 	}
 	return map[string]*huma.MediaType{"application/json": {Schema: schemas.Schema(t, true, "")}}

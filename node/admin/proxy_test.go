@@ -48,7 +48,13 @@ func FuzzProxyClient(f *testing.F) {
 	})
 }
 
-type proxiedService struct{ api.WebService }
+type proxiedService struct{ api.OpenIDLogins }
+
+func (s proxiedService) Routes(r *api.Router) {
+	api.ShowCaller.Serve(r, func(ctx context.Context, _ string, _ api.None) (api.Caller, error) { return api.CallerOf(ctx), nil })
+	api.Watch.Serve(r, s.Watch)
+	api.ServeOpenID(r, s)
+}
 
 func (proxiedService) Authenticate(context.Context, string) (api.Caller, error) {
 	return api.Caller{Role: api.Roles[0]}, nil

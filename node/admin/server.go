@@ -93,8 +93,8 @@ const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 
 
 // Handler is what Serve serves.
 func Handler(cfg Config) http.Handler {
-	operations, all := api.RemoteHandler(cfg.Service, cfg.Identify, cfg.Log)
-	document := sync.OnceValues(func() ([]byte, error) { return describe(all, cfg.Version) })
+	operations := api.RemoteHandler(cfg.Service, cfg.Identify, cfg.Log)
+	document := sync.OnceValues(func() ([]byte, error) { return describe(cfg.Version) })
 	mux := newMux(cfg.Open)
 	mux.Handle("/api/", http.StripPrefix("/api", operations))
 	mux.HandleFunc("GET /metrics", func(w http.ResponseWriter, r *http.Request) { // where Prometheus looks

@@ -11,8 +11,6 @@ import (
 	"testing"
 
 	"golang.org/x/net/http2"
-
-	"gatemesh/node/api"
 )
 
 // Anybody can fill the buffers that HTTP/2 offers, on every connection.
@@ -31,7 +29,7 @@ func TestStrangersGetLittleMemory(t *testing.T) {
 	served := make(chan error)
 	go func() {
 		served <- Serve(ctx, l, Config{
-			Service: struct{ api.WebService }{}, TLS: &tls.Config{Certificates: lender.TLS.Certificates}, Log: slog.New(slog.DiscardHandler),
+			Service: proxiedService{}, TLS: &tls.Config{Certificates: lender.TLS.Certificates}, Log: slog.New(slog.DiscardHandler),
 		})
 	}()
 	defer func() { stop(); must(<-served) }()
@@ -75,7 +73,7 @@ func TestFailedServeLeavesNoConnection(t *testing.T) {
 	served := make(chan error)
 	go func() {
 		served <- Serve(t.Context(), l, Config{
-			Service: struct{ api.WebService }{}, TLS: &tls.Config{Certificates: lender.TLS.Certificates}, Log: slog.New(slog.DiscardHandler),
+			Service: proxiedService{}, TLS: &tls.Config{Certificates: lender.TLS.Certificates}, Log: slog.New(slog.DiscardHandler),
 		})
 	}()
 	ask := func() error {

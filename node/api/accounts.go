@@ -1,23 +1,18 @@
 package api
 
-import (
-	"context"
-	"net/http"
-	"net/url"
-	"slices"
-	"time"
-)
+import "time"
 
-// Accounts changes what people may do. A login's ref is the beginning of its ID, at least 6 digits.
-type Accounts interface {
+// These operations change what people may do. A login's ref is the beginning of its ID, at least 6 digits.
+var (
 	// ChangeUser takes effect in the user's logins at once.
-	ChangeUser(ctx context.Context, name string, c UserChange) (User, error)
+	ChangeUser = op[UserChange, User]("PATCH /v1/users/{ref}", admins,
+		"Change a user's role, disable or enable them, or switch their one-time codes off", conditional)
 	// RenewRecoveryCodes replaces all recovery codes of a user who has one-time codes.
-	RenewRecoveryCodes(ctx context.Context, name string) (RecoveryCodes, error)
+	RenewRecoveryCodes = op[None, RecoveryCodes]("POST /v1/users/{ref}/recovery", admins, "Replace a user's recovery codes")
 	// ListLogins returns those that are valid, the oldest first.
-	ListLogins(ctx context.Context) ([]Login, error)
-	RevokeLogin(ctx context.Context, ref string) error
-}
+	ListLogins  = list[None, Login]("GET /v1/logins", admins, "List who is logged in", beforeStart)
+	RevokeLogin = op[None, None]("DELETE /v1/logins/{ref}", admins, "End a login")
+)
 
 // UserChange changes the fields that are set.
 type UserChange struct {
@@ -39,13 +34,13 @@ type Login struct {
 	Expires time.Time `json:"expires"`
 }
 
-// APITokens manages the secrets with which programs call the API. A ref is a name, or the beginning of an ID.
-type APITokens interface {
-	CreateAPIToken(ctx context.Context, t NewAPIToken) (MintedAPIToken, error)
+// These operations manage the secrets with which programs call the API. A ref is a name, or the beginning of an ID.
+var (
+	CreateAPIToken = op[NewAPIToken, MintedAPIToken]("POST /v1/api-tokens", admins, "Create an API token")
 	// ListAPITokens returns them without their secrets, the oldest first.
-	ListAPITokens(ctx context.Context) ([]APIToken, error)
-	RevokeAPIToken(ctx context.Context, ref string) error
-}
+	ListAPITokens  = list[None, APIToken]("GET /v1/api-tokens", admins, "List API tokens", beforeStart)
+	RevokeAPIToken = op[None, None]("DELETE /v1/api-tokens/{ref}", admins, "Revoke an API token")
+)
 
 // NewAPIToken describes a token to create.
 type NewAPIToken struct {
@@ -72,63 +67,3 @@ type MintedAPIToken struct {
 }
 
 func (MintedAPIToken) shownOnce() {}
-
-func accountRoutes(mux *router, s Service) {
-	routeEdit(mux, "PATCH /v1/users/{ref}", s.ChangeUser, func(ctx context.Context, name string) (User, error) {
-		all, err := s.ListUsers(ctx)
-		if i := slices.IndexFunc(all, func(u User) bool { return u.Name == name }); i >= 0 {
-			return all[i], err
-		} else if err == nil {
-			err = Errorf(NotFound, "`gatemesh user list` lists them", "no user is called %q", name)
-		}
-		return User{}, err
-	})
-	route(mux, "POST /v1/users/{ref}/recovery", func(ctx context.Context, name string, _ none) (RecoveryCodes, error) {
-		return s.RenewRecoveryCodes(ctx, name)
-	})
-	routeList(mux, "GET /v1/logins", s.ListLogins)
-	routeDo(mux, "DELETE /v1/logins/{ref}", s.RevokeLogin)
-}
-
-func apiTokenRoutes(mux *router, s APITokens) {
-	routeBody(mux, "POST /v1/api-tokens", s.CreateAPIToken)
-	routeList(mux, "GET /v1/api-tokens", s.ListAPITokens)
-	routeDo(mux, "DELETE /v1/api-tokens/{ref}", s.RevokeAPIToken)
-}
-
-// ChangeUser implements [Accounts].
-func (c *Client) ChangeUser(ctx context.Context, name string, ch UserChange) (User, error) {
-	return call[User](ctx, c, http.MethodPatch, user(name), ch)
-}
-
-// RenewRecoveryCodes implements [Accounts].
-func (c *Client) RenewRecoveryCodes(ctx context.Context, name string) (RecoveryCodes, error) {
-	return call[RecoveryCodes](ctx, c, http.MethodPost, user(name)+"/recovery", nil)
-}
-
-// ListLogins implements [Accounts].
-func (c *Client) ListLogins(ctx context.Context) ([]Login, error) {
-	return call[[]Login](ctx, c, http.MethodGet, "/v1/logins", nil)
-}
-
-// RevokeLogin implements [Accounts].
-func (c *Client) RevokeLogin(ctx context.Context, ref string) error {
-	_, err := call[none](ctx, c, http.MethodDelete, "/v1/logins/"+url.PathEscape(ref), nil)
-	return err
-}
-
-// CreateAPIToken implements [APITokens].
-func (c *Client) CreateAPIToken(ctx context.Context, t NewAPIToken) (MintedAPIToken, error) {
-	return call[MintedAPIToken](ctx, c, http.MethodPost, "/v1/api-tokens", t)
-}
-
-// ListAPITokens implements [APITokens].
-func (c *Client) ListAPITokens(ctx context.Context) ([]APIToken, error) {
-	return call[[]APIToken](ctx, c, http.MethodGet, "/v1/api-tokens", nil)
-}
-
-// RevokeAPIToken implements [APITokens].
-func (c *Client) RevokeAPIToken(ctx context.Context, ref string) error {
-	_, err := call[none](ctx, c, http.MethodDelete, "/v1/api-tokens/"+url.PathEscape(ref), nil)
-	return err
-}

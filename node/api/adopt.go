@@ -1,21 +1,17 @@
 package api
 
-import (
-	"context"
-	"net/http"
-)
-
-// Adoptions moves a running gateway from another cluster into this one.
-type Adoptions interface {
-	// AdoptionCode returns the code with which another cluster can adopt this gateway. It makes one if there is none,
-	// or if q asks for a new one.
-	AdoptionCode(ctx context.Context, q AdoptionCodeQuery) (AdoptionCode, error)
+// These operations move a running gateway from another cluster into this one.
+var (
+	// ShowAdoptionCode returns the code with which another cluster can adopt this gateway. It makes one if there is none,
+	// or if the request asks for a new one.
+	ShowAdoptionCode = op[AdoptionCodeQuery, AdoptionCode]("POST /v1/adoption-code", admins,
+		"Get the code with which this gateway can be adopted")
 	// InspectGateway asks another gateway, which checks the code, what it would lose.
-	InspectGateway(ctx context.Context, a GatewayAt) (Candidate, error)
+	InspectGateway = op[GatewayAt, Candidate]("POST /v1/candidates", admins, "Ask a gateway what it would lose by being adopted", untimed)
 	// AddGateway makes another gateway leave its cluster and join this one. It returns when it has joined, or after a
 	// minute.
-	AddGateway(ctx context.Context, a GatewayAt) (AddedGateway, error)
-}
+	AddGateway = op[GatewayAt, AddedGateway]("POST /v1/gateways", admins, "Adopt a running gateway", untimed)
+)
 
 // AdoptionCodeQuery asks for the code.
 type AdoptionCodeQuery struct {
@@ -55,31 +51,4 @@ type AddedGateway struct {
 	ID     string `json:"id"`     // its new ID
 	Saved  string `json:"saved"`  // directory at that gateway with a copy of its old data
 	Joined bool   `json:"joined"` // it is a member by now
-}
-
-func adoptionRoutes(mux *router, s Service) {
-	route(mux, "POST /v1/adoption-code", func(ctx context.Context, _ string, q AdoptionCodeQuery) (AdoptionCode, error) {
-		return s.AdoptionCode(ctx, q)
-	})
-	route(mux, "POST /v1/candidates", func(ctx context.Context, _ string, a GatewayAt) (Candidate, error) {
-		return s.InspectGateway(ctx, a)
-	})
-	route(mux, "POST /v1/gateways", func(ctx context.Context, _ string, a GatewayAt) (AddedGateway, error) {
-		return s.AddGateway(ctx, a)
-	})
-}
-
-// AdoptionCode implements [Adoptions].
-func (c *Client) AdoptionCode(ctx context.Context, q AdoptionCodeQuery) (AdoptionCode, error) {
-	return call[AdoptionCode](ctx, c, http.MethodPost, "/v1/adoption-code", q)
-}
-
-// InspectGateway implements [Adoptions].
-func (c *Client) InspectGateway(ctx context.Context, a GatewayAt) (Candidate, error) {
-	return callUntimed[Candidate](ctx, c, http.MethodPost, "/v1/candidates", a)
-}
-
-// AddGateway implements [Adoptions].
-func (c *Client) AddGateway(ctx context.Context, a GatewayAt) (AddedGateway, error) {
-	return callUntimed[AddedGateway](ctx, c, http.MethodPost, "/v1/gateways", a)
 }

@@ -1,29 +1,24 @@
 package api
 
-import (
-	"context"
-	"net/http"
-	"net/url"
-	"time"
-)
+import "time"
 
-// Alerts manages what the cluster tells people by itself.
-type Alerts interface {
+// These operations manage what the cluster tells people by itself.
+var (
 	// ListAlerts returns those that fire, the critical ones first, and then the solved ones, the newest first.
-	ListAlerts(ctx context.Context, q AlertQuery) ([]ClusterAlert, error)
-	ListAlertRules(ctx context.Context) ([]AlertRule, error)
-	ChangeAlertRule(ctx context.Context, name string, c AlertRuleChange) (AlertRule, error)
-	ListReceivers(ctx context.Context) ([]Receiver, error)
-	AddReceiver(ctx context.Context, r NewReceiver) (Receiver, error)
-	RemoveReceiver(ctx context.Context, name string) error
+	ListAlerts      = op[AlertQuery, []ClusterAlert]("GET /v1/alerts", staff, "List alerts")
+	ListAlertRules  = list[None, AlertRule]("GET /v1/alert-rules", staff, "List the rules for alerts")
+	ChangeAlertRule = op[AlertRuleChange, AlertRule]("PATCH /v1/alert-rules/{ref}", admins, "Change such a rule")
+	ListReceivers   = list[None, Receiver]("GET /v1/receivers", staff, "List the receivers of alerts, without secrets")
+	AddReceiver     = op[NewReceiver, Receiver]("POST /v1/receivers", admins, "Add a receiver")
+	RemoveReceiver  = op[None, None]("DELETE /v1/receivers/{ref}", admins, "Remove a receiver")
 	// TestReceivers sends a message from this gateway, and returns one Check for each receiver.
-	TestReceivers(ctx context.Context, t ReceiverTest) ([]Check, error)
+	TestReceivers = op[ReceiverTest, []Check]("POST /v1/alerts/test", admins, "Send a test alert")
 	// ListSilences returns those that have not ended.
-	ListSilences(ctx context.Context) ([]Silence, error)
+	ListSilences = list[None, Silence]("GET /v1/silences", staff, "List silences")
 	// AddSilence replaces a silence for the same alerts.
-	AddSilence(ctx context.Context, s NewSilence) (Silence, error)
-	RemoveSilence(ctx context.Context, id string) error
-}
+	AddSilence    = op[NewSilence, Silence]("POST /v1/silences", admins, "Hold alerts back for a time")
+	RemoveSilence = op[None, None]("DELETE /v1/silences/{ref}", admins, "End a silence")
+)
 
 // Severities of an alert.
 const (
@@ -161,77 +156,4 @@ type Silence struct {
 	GatewayID string    `json:"gateway_id"`
 	Until     time.Time `json:"until"`
 	Comment   string    `json:"comment"`
-}
-
-func alertRoutes(mux *router, s Alerts) {
-	mux.add("GET /v1/alerts", Operation{Query: typeOf[AlertQuery](), Out: typeOf[[]ClusterAlert]()},
-		func(w http.ResponseWriter, r *http.Request) error {
-			q, err := decodeQuery[AlertQuery](r.URL.Query())
-			if err != nil {
-				return err
-			}
-			all, err := s.ListAlerts(r.Context(), q)
-			return replyWith(w, all, err)
-		})
-	routeList(mux, "GET /v1/alert-rules", s.ListAlertRules)
-	route(mux, "PATCH /v1/alert-rules/{ref}", s.ChangeAlertRule)
-	routeList(mux, "GET /v1/receivers", s.ListReceivers)
-	routeBody(mux, "POST /v1/receivers", s.AddReceiver)
-	routeDo(mux, "DELETE /v1/receivers/{ref}", s.RemoveReceiver)
-	routeBody(mux, "POST /v1/alerts/test", s.TestReceivers)
-	routeList(mux, "GET /v1/silences", s.ListSilences)
-	routeBody(mux, "POST /v1/silences", s.AddSilence)
-	routeDo(mux, "DELETE /v1/silences/{ref}", s.RemoveSilence)
-}
-
-// ListAlerts implements [Alerts].
-func (c *Client) ListAlerts(ctx context.Context, q AlertQuery) ([]ClusterAlert, error) {
-	return call[[]ClusterAlert](ctx, c, http.MethodGet, "/v1/alerts?"+encodeQuery(q), nil)
-}
-
-// ListAlertRules implements [Alerts].
-func (c *Client) ListAlertRules(ctx context.Context) ([]AlertRule, error) {
-	return call[[]AlertRule](ctx, c, http.MethodGet, "/v1/alert-rules", nil)
-}
-
-// ChangeAlertRule implements [Alerts].
-func (c *Client) ChangeAlertRule(ctx context.Context, name string, change AlertRuleChange) (AlertRule, error) {
-	return call[AlertRule](ctx, c, http.MethodPatch, "/v1/alert-rules/"+url.PathEscape(name), change)
-}
-
-// ListReceivers implements [Alerts].
-func (c *Client) ListReceivers(ctx context.Context) ([]Receiver, error) {
-	return call[[]Receiver](ctx, c, http.MethodGet, "/v1/receivers", nil)
-}
-
-// AddReceiver implements [Alerts].
-func (c *Client) AddReceiver(ctx context.Context, r NewReceiver) (Receiver, error) {
-	return call[Receiver](ctx, c, http.MethodPost, "/v1/receivers", r)
-}
-
-// RemoveReceiver implements [Alerts].
-func (c *Client) RemoveReceiver(ctx context.Context, name string) error {
-	_, err := call[none](ctx, c, http.MethodDelete, "/v1/receivers/"+url.PathEscape(name), nil)
-	return err
-}
-
-// TestReceivers implements [Alerts].
-func (c *Client) TestReceivers(ctx context.Context, t ReceiverTest) ([]Check, error) {
-	return call[[]Check](ctx, c, http.MethodPost, "/v1/alerts/test", t)
-}
-
-// ListSilences implements [Alerts].
-func (c *Client) ListSilences(ctx context.Context) ([]Silence, error) {
-	return call[[]Silence](ctx, c, http.MethodGet, "/v1/silences", nil)
-}
-
-// AddSilence implements [Alerts].
-func (c *Client) AddSilence(ctx context.Context, s NewSilence) (Silence, error) {
-	return call[Silence](ctx, c, http.MethodPost, "/v1/silences", s)
-}
-
-// RemoveSilence implements [Alerts].
-func (c *Client) RemoveSilence(ctx context.Context, id string) error {
-	_, err := call[none](ctx, c, http.MethodDelete, "/v1/silences/"+url.PathEscape(id), nil)
-	return err
 }

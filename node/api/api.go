@@ -1,93 +1,38 @@
 package api
 
 import (
-	"context"
 	"net/netip"
 	"time"
 )
 
-// Service is everything that an administrator can ask of a gateway.
-type Service interface {
-	Clusters
-	Gateways
-	Administration
-	Policies
-	Monitors
-	Doctors
-	Meters
-	Diagnostics
-	Devices
-	DeviceBatches
-	Rules
-	Imports
-	Conflicts
-	Addresses
-	Replication
-	Backups
-	Configs
-	Audits
-	Keys
-	Evictions
-	Tokens
-	Settings
-	NameServers
-	Resets
-	Users
-	Adoptions
-	Accounts
-	APITokens
-	Directories
-	Invitations
-	EnrolKeys
-	Setups
-	Overviews
-	Histories
-	Authorities
-	Networks
-	Alerts
-}
+// These operations describe the cluster as a whole.
+var (
+	ShowStatus = op[None, Status]("GET /v1/status", staff, "Show the cluster and this gateway")
+	// ShowClusterKey returns the secret with which gateways join.
+	ShowClusterKey = op[None, ClusterKey]("GET /v1/key", admins, "Show the cluster key")
+)
 
-// WebService is what a gateway offers over HTTPS: the Service, and what only a browser needs.
-type WebService interface {
-	Service
-	Authenticator
-	Logins
-	OpenIDLogins
-	OwnAccounts
-	OwnDevices
-	EncryptedBackups
-	Watches
-}
+// These operations list and drain gateways.
+var (
+	ListGateways = list[None, Gateway]("GET /v1/gateways", staff, "List gateways")
+	// DrainGateway moves the devices of a gateway to others, or ends that. It returns when all are moved that can be.
+	DrainGateway = op[Drain, Drained]("POST /v1/drain", admins, "Move a gateway's devices to others", untimed)
+)
 
-// Clusters describes the cluster as a whole.
-type Clusters interface {
-	Status(ctx context.Context) (Status, error)
-	// ClusterKey returns the secret with which gateways join.
-	ClusterKey(ctx context.Context) (ClusterKey, error)
-}
-
-// Gateways lists and drains gateways.
-type Gateways interface {
-	ListGateways(ctx context.Context) ([]Gateway, error)
-	// Drain moves the devices of a gateway to others, or ends that. It returns when all are moved that can be.
-	Drain(ctx context.Context, d Drain) (Drained, error)
-}
-
-// Devices manages devices. A ref is a name, a public key, or the unambiguous beginning of a public key.
-type Devices interface {
-	ListDevices(ctx context.Context) ([]Device, error)
-	// SearchDevices returns a page of the devices that match, and how many match in all.
-	SearchDevices(ctx context.Context, q DeviceQuery) (page []Device, total int, err error)
-	ShowDevice(ctx context.Context, ref string) (Device, error)
-	AddDevice(ctx context.Context, d NewDevice) (Enrolment, error)
-	ChangeDevice(ctx context.Context, ref string, c DeviceChange) (Device, error)
-	RekeyDevice(ctx context.Context, ref string, k NewKey) (Enrolment, error)
+// These operations manage devices. A ref is a name, a public key, or the unambiguous beginning of a public key.
+var (
+	// ListDevices returns a page of the devices that match.
+	ListDevices  = list[DeviceQuery, Device]("GET /v1/devices", staff, "List devices")
+	ShowDevice   = op[None, Device]("GET /v1/devices/{ref}", staff, "Show a device")
+	AddDevice    = op[NewDevice, Enrolment]("POST /v1/devices", operators, "Add a device")
+	ChangeDevice = op[DeviceChange, Device]("PATCH /v1/devices/{ref}", operators, "Change a device", conditional)
+	RekeyDevice  = op[NewKey, Enrolment]("POST /v1/devices/{ref}/rekey", operators, "Give a device another key")
 	// RenewDeviceFile chooses the gateways of a device's file again, and records them.
-	RenewDeviceFile(ctx context.Context, ref string, o FileOptions) (Enrolment, error)
-	RemoveDevice(ctx context.Context, ref string) error
+	RenewDeviceFile = op[FileOptions, Enrolment]("POST /v1/devices/{ref}/file", operators, "Renew a device's file")
+	RemoveDevice    = op[None, None]("DELETE /v1/devices/{ref}", operators, "Remove a device")
 	// RestoreDevice undoes a RemoveDevice of the last UndoTime at this gateway. The device's file works again.
-	RestoreDevice(ctx context.Context, ref string) (Device, error)
-}
+	RestoreDevice = op[None, Device]("POST /v1/devices/{ref}/restore", operators, "Undo the removal of a device")
+)
 
 // UndoTime is how long a removed device can be restored.
 const UndoTime = 10 * time.Minute

@@ -1,18 +1,14 @@
 package api
 
-import (
-	"context"
-	"net/http"
-	"time"
-)
+import "time"
 
-// Audits reads the audit log.
-type Audits interface {
+// These operations read the audit log.
+var (
 	// ListAudit returns records, oldest first.
-	ListAudit(ctx context.Context, q AuditQuery) ([]AuditRecord, error)
+	ListAudit = list[AuditQuery, AuditRecord]("GET /v1/audit", viewers, "List audit records", untimed, beforeStart)
 	// VerifyAudit checks the hash chains of all gateways as stored here.
-	VerifyAudit(ctx context.Context) (AuditReport, error)
-}
+	VerifyAudit = op[None, AuditReport]("GET /v1/audit/verify", viewers, "Check the audit log's hash chains", untimed, beforeStart)
+)
 
 // AuditQuery selects records. Its zero value selects all.
 type AuditQuery struct {
@@ -59,34 +55,4 @@ type AuditFault struct {
 	Run     string `json:"run"`
 	Seq     uint64 `json:"seq"`
 	Reason  string `json:"reason"`
-}
-
-// ListAudit implements [Audits].
-func (c *Client) ListAudit(ctx context.Context, q AuditQuery) ([]AuditRecord, error) {
-	return callUntimed[[]AuditRecord](ctx, c, http.MethodGet, "/v1/audit?"+encodeQuery(q), nil)
-}
-
-// VerifyAudit implements [Audits].
-func (c *Client) VerifyAudit(ctx context.Context) (AuditReport, error) {
-	return callUntimed[AuditReport](ctx, c, http.MethodGet, "/v1/audit/verify", nil)
-}
-
-func auditRoutes(mux *router, s Audits) {
-	routePage(mux, "GET /v1/audit", func(ctx context.Context, q struct {
-		AuditQuery
-		Page
-	},
-	) ([]AuditRecord, int, error) {
-		if q.Level != "" && q.Level != "all" && q.Level != "security" {
-			return nil, 0, Errorf(Invalid, "use all or security", "there is no level %q", q.Level)
-		}
-		all, err := s.ListAudit(ctx, q.AuditQuery)
-		if err != nil {
-			return nil, 0, err
-		}
-		return selectPage(all, q.Page)
-	})
-	route(mux, "GET /v1/audit/verify", func(ctx context.Context, _ string, _ none) (AuditReport, error) {
-		return s.VerifyAudit(ctx)
-	})
 }

@@ -1,22 +1,22 @@
 package api
 
 import (
+	"bytes"
 	"context"
 	"io"
 	"net/http"
-	"reflect"
 	"time"
 )
 
-// Backups copies the cluster's configuration. A backup contains the cluster's secrets in the clear: the client must encrypt
+// These operations copy the cluster's configuration. A backup contains the cluster's secrets in the clear: the client must encrypt
 // it before writing it to a disk.
-type Backups interface {
+var (
 	// Backup writes a consistent copy to w while the gateway keeps running. After an error the output is incomplete.
-	Backup(ctx context.Context, w io.Writer) error
+	Backup = download[None]("GET /v1/backup", admins, "Get a backup, not encrypted", untimed)
 	// Restore merges a backup into the cluster. It refuses a damaged one, or one of another cluster, before it changes
 	// anything.
-	Restore(ctx context.Context, r io.Reader) (Restored, error)
-}
+	Restore = op[io.Reader, Restored]("POST /v1/restore", admins, "Merge such a backup into the cluster", untimed)
+)
 
 // Restored describes a backup and what it changed.
 type Restored struct {
@@ -33,32 +33,13 @@ type Restored struct {
 	FormerOnHost string `json:"former_on_host,omitempty"`
 }
 
-// Backup implements [Backups].
-func (c *Client) Backup(ctx context.Context, w io.Writer) error {
-	resp, err := c.send(ctx, http.MethodGet, "/v1/backup", nil)
-	if err != nil {
-		return err
-	}
-	defer resp.Body.Close()
-	_, err = io.Copy(w, resp.Body)
-	return err
-}
-
-// Restore implements [Backups].
-func (c *Client) Restore(ctx context.Context, r io.Reader) (Restored, error) {
-	resp, err := c.send(ctx, http.MethodPost, "/v1/restore", r)
-	if err != nil {
-		return Restored{}, err
-	}
-	return answer[Restored](resp)
-}
-
-// EncryptedBackups is [Backups] for browsers, which cannot encrypt. The files are those of `gatemesh backup`.
-type EncryptedBackups interface {
-	EncryptedBackup(ctx context.Context, p Passphrase, w io.Writer) error
+// These operations are Backup and Restore for browsers, which cannot encrypt. The files are those of `gatemesh backup`.
+var (
+	EncryptedBackup = download[Passphrase]("POST /v1/backup/encrypted", admins, "Get a backup, encrypted with a passphrase", httpsOnly)
 	// RestoreEncrypted is Restore. With DryRun it only checks the backup and says what is in it.
-	RestoreEncrypted(ctx context.Context, r EncryptedRestore) (Restored, error)
-}
+	RestoreEncrypted = op[EncryptedRestore, Restored]("POST /v1/restore/encrypted", admins,
+		"Merge an encrypted backup into the cluster", largeBody, httpsOnly)
+)
 
 // Passphrase encrypts a backup.
 type Passphrase struct {
@@ -72,32 +53,45 @@ type EncryptedRestore struct {
 	DryRun     bool   `json:"dry_run"`
 }
 
-func backupRoutes(mux *router, s Backups) {
-	routeDownload(mux, "GET /v1/backup", func(ctx context.Context, _ none, w io.Writer) error { return s.Backup(ctx, w) })
-	mux.add("POST /v1/restore", Operation{In: rawBytes, Out: reflect.TypeFor[Restored]()}, func(w http.ResponseWriter, r *http.Request) error {
-		out, err := s.Restore(r.Context(), r.Body)
-		return replyWith(w, out, err)
-	})
+// Download is an operation whose response is a file of any size.
+type Download[In any] struct{ *Operation }
+
+func download[In any](pattern string, who Audience, summary string, options ...option) Download[In] {
+	return Download[In]{op[In, []byte](pattern, who, summary, options...).Operation}
 }
 
-func encryptedBackupRoutes(mux *router, s EncryptedBackups) {
-	routeDownload(mux, "POST /v1/backup/encrypted", s.EncryptedBackup)
-	routeUpTo(maxConfig, mux, "POST /v1/restore/encrypted", func(ctx context.Context, _ string, r EncryptedRestore) (Restored, error) {
-		return s.RestoreEncrypted(ctx, r)
-	})
+// Call copies the response to w. After an error the output is incomplete.
+func (o Download[In]) Call(ctx context.Context, c *Client, in In, w io.Writer) error {
+	ctx, cancel := o.withTimeout(ctx)
+	defer cancel()
+	path, body, err := o.encode("", in)
+	if err != nil {
+		return err
+	}
+	resp, err := c.send(ctx, o.Method, path, bytes.NewReader(body))
+	if err != nil {
+		return err
+	}
+	defer resp.Body.Close()
+	file := io.Reader(resp.Body)
+	if o.timeout > 0 { // the size does not grow with the cluster's data
+		file = io.LimitReader(file, maxAnswer)
+	}
+	_, err = io.Copy(w, file)
+	return err
 }
 
-// routeDownload registers a function that writes its answer as it goes.
-func routeDownload[In any](mux *router, pattern string, f func(context.Context, In, io.Writer) error) {
-	mux.add(pattern, Operation{In: typeOf[In](), Out: rawBytes}, func(w http.ResponseWriter, r *http.Request) error {
-		in, err := readBody[In](w, r, maxBody)
+// Serve registers a function that writes its answer as it goes.
+func (o Download[In]) Serve(mux *Router, f func(context.Context, In, io.Writer) error) {
+	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
+		in, err := readInput[In](o.Operation, w, r)
 		if err != nil {
 			return err
 		}
 		w.Header().Set("Content-Type", "application/octet-stream")
 		out := &startedWriter{w: w}
 		if err = f(r.Context(), in, out); err != nil && out.started { // cut the answer off, or the client would take it as complete
-			mux.log.Error("request", "route", pattern, "err", err)
+			mux.log.Error("request", "route", o.String(), "err", err)
 			panic(http.ErrAbortHandler)
 		}
 		return err

@@ -25,7 +25,7 @@ var ErrNotRunning = errors.New("no gateway is running here")
 // ErrNotAllowed is returned by a [Client] whose user may not use the socket.
 var ErrNotAllowed = errors.New("the gateway's socket belongs to another user")
 
-// Client is a [Service] at the other end of a unix socket, or of HTTPS.
+// Client is a connection to a gateway over a unix socket or HTTPS. See [Op.Call].
 type Client struct {
 	where string // the socket's path or the server's URL, for errors
 	base  string // stands before /v1/ in URLs
@@ -35,8 +35,6 @@ type Client struct {
 	// first request.
 	OnStored func(Stored)
 }
-
-var _ Service = (*Client)(nil)
 
 // NewClient returns a client of the gateway that listens on the control socket at
 // path. It connects with the first request.
@@ -48,111 +46,53 @@ func NewClient(path string) *Client {
 // Close drops idle connections.
 func (c *Client) Close() { c.http.CloseIdleConnections() }
 
-// Status implements [Clusters].
-func (c *Client) Status(ctx context.Context) (Status, error) {
-	return call[Status](ctx, c, http.MethodGet, "/v1/status", nil)
-}
-
-// ClusterKey implements [Clusters].
-func (c *Client) ClusterKey(ctx context.Context) (ClusterKey, error) {
-	return call[ClusterKey](ctx, c, http.MethodGet, "/v1/key", nil)
-}
-
-// ListGateways implements [Gateways].
-func (c *Client) ListGateways(ctx context.Context) ([]Gateway, error) {
-	return call[[]Gateway](ctx, c, http.MethodGet, "/v1/gateways", nil)
-}
-
-// Drain implements [Gateways].
-func (c *Client) Drain(ctx context.Context, d Drain) (Drained, error) {
-	return callUntimed[Drained](ctx, c, http.MethodPost, "/v1/drain", d)
-}
-
-// ListDevices implements [Devices].
-func (c *Client) ListDevices(ctx context.Context) ([]Device, error) {
-	return call[[]Device](ctx, c, http.MethodGet, "/v1/devices", nil)
-}
-
-// SearchDevices implements [Devices].
-func (c *Client) SearchDevices(ctx context.Context, q DeviceQuery) ([]Device, int, error) {
-	resp, err := c.send(ctx, http.MethodGet, "/v1/devices?"+encodeQuery(q), nil)
-	if err != nil {
-		return nil, 0, err
+// withTimeout limits ctx to the time that a client waits for the operation.
+func (op *Operation) withTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
+	if op.timeout == 0 {
+		return ctx, func() {}
 	}
-	return readDevices(resp)
+	return context.WithTimeoutCause(ctx, op.timeout, fmt.Errorf("gave up after %v", op.timeout))
 }
 
-// RestoreDevice implements [Devices].
-func (c *Client) RestoreDevice(ctx context.Context, ref string) (Device, error) {
-	return call[Device](ctx, c, http.MethodPost, device(ref)+"/restore", nil)
+// encode returns the path, with its query, and the JSON body of a request.
+func (op *Operation) encode(ref string, in any) (path string, body []byte, err error) {
+	path = strings.Replace(op.Path, "{ref}", url.PathEscape(ref), 1)
+	if _, none := in.(None); none {
+		return path, nil, nil
+	}
+	if op.In == nil {
+		return path + "?" + encodeQuery(in), nil, nil
+	}
+	if body, err = json.Marshal(in); err != nil {
+		return "", nil, fmt.Errorf("encode request: %w", err)
+	}
+	return path, body, nil
 }
 
-// ShowDevice implements [Devices].
-func (c *Client) ShowDevice(ctx context.Context, ref string) (Device, error) {
-	return call[Device](ctx, c, http.MethodGet, device(ref), nil)
-}
-
-// AddDevice implements [Devices].
-func (c *Client) AddDevice(ctx context.Context, d NewDevice) (Enrolment, error) {
-	return call[Enrolment](ctx, c, http.MethodPost, "/v1/devices", d)
-}
-
-// ChangeDevice implements [Devices].
-func (c *Client) ChangeDevice(ctx context.Context, ref string, ch DeviceChange) (Device, error) {
-	return call[Device](ctx, c, http.MethodPatch, device(ref), ch)
-}
-
-// RekeyDevice implements [Devices].
-func (c *Client) RekeyDevice(ctx context.Context, ref string, k NewKey) (Enrolment, error) {
-	return call[Enrolment](ctx, c, http.MethodPost, device(ref)+"/rekey", k)
-}
-
-// RenewDeviceFile implements [Devices].
-func (c *Client) RenewDeviceFile(ctx context.Context, ref string, o FileOptions) (Enrolment, error) {
-	return call[Enrolment](ctx, c, http.MethodPost, device(ref)+"/file", o)
-}
-
-// RemoveDevice implements [Devices].
-func (c *Client) RemoveDevice(ctx context.Context, ref string) error {
-	_, err := call[none](ctx, c, http.MethodDelete, device(ref), nil)
-	return err
-}
-
-func device(ref string) string { return "/v1/devices/" + url.PathEscape(ref) }
-
-// call is callUntimed for at most answerTimeout.
-func call[Out any](ctx context.Context, c *Client, method, path string, in any) (Out, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, answerTimeout, fmt.Errorf("gave up after %v", answerTimeout))
-	defer cancel()
-	return callUntimed[Out](ctx, c, method, path, in)
-}
-
-// callUntimed sends in as JSON, unless it is nil, and decodes the answer. If the connection breaks, it sends the request
-// once more.
-func callUntimed[Out any](ctx context.Context, c *Client, method, path string, in any) (out Out, err error) {
-	var body []byte
-	if in != nil {
-		if body, err = json.Marshal(in); err != nil {
-			return out, fmt.Errorf("encode request: %w", err)
-		}
+// call returns the successful response to an operation, whose body the caller closes. If the connection breaks, call sends
+// the request once more, unless the input is a file.
+func (c *Client) call(ctx context.Context, op *Operation, ref string, in any) (*http.Response, error) {
+	if file, ok := in.(io.Reader); ok {
+		return c.send(ctx, op.Method, op.Path, file)
+	}
+	path, body, err := op.encode(ref, in)
+	if err != nil {
+		return nil, err
 	}
 	key := newIdempotencyKey()
 	if len(body) > maxBody { // no gateway remembers its answer; repeating such a request changes nothing
 		key = ""
 	}
-	resp, err := c.ask(ctx, method, path, key, bytes.NewReader(body))
+	resp, err := c.ask(ctx, op.Method, path, key, bytes.NewReader(body))
 	if err != nil && dialing(err) == nil && ctx.Err() == nil {
-		if again, err2 := c.ask(ctx, method, path, key, bytes.NewReader(body)); err2 == nil {
+		if again, err2 := c.ask(ctx, op.Method, path, key, bytes.NewReader(body)); err2 == nil {
 			resp, err = again, nil
 		}
 	}
 	if err != nil && ctx.Err() != nil {
-		return out, c.unanswered(ctx, method)
+		return nil, c.unanswered(ctx, op.Method)
 	}
-	if resp, err = c.accept(resp, err); err != nil {
-		return out, err
-	}
-	return answer[Out](resp)
+	return c.accept(resp, err)
 }
 
 // send sends one request and returns a successful response, whose body the caller closes.

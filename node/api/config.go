@@ -1,20 +1,14 @@
 package api
 
-import (
-	"context"
-	"net/http"
-	"strconv"
-)
-
-// Configs reads and writes devices and settings as one document, and returns what further gateways start with.
-type Configs interface {
-	// Config returns the document, with preshared keys if secrets is set.
-	Config(ctx context.Context, secrets bool) (Config, error)
+// These operations read and write devices and settings as one document, and return what further gateways start with.
+var (
+	// ExportConfig returns the document, with preshared keys if Secrets is set.
+	ExportConfig = op[SecretsQuery, Config]("GET /v1/config", admins, "Get devices and settings as one document", untimed)
 	// ApplyConfig changes the cluster to match a document.
-	ApplyConfig(ctx context.Context, a ConfigApply) (ConfigApplied, error)
-	// PoolConfig returns the settings for further gateways, with the cluster key if secrets is set.
-	PoolConfig(ctx context.Context, secrets bool) (PoolConfig, error)
-}
+	ApplyConfig = op[ConfigApply, ConfigApplied]("POST /v1/config", admins, "Apply such a document", untimed, largeBody)
+	// ShowPoolConfig returns the settings for further gateways, with the cluster key if Secrets is set.
+	ShowPoolConfig = op[SecretsQuery, PoolConfig]("GET /v1/pool", admins, "Get the settings for further gateways")
+)
 
 // Config is the devices and settings of a cluster. Devices are sorted by name, then key, so equal configurations are equal
 // documents.
@@ -85,33 +79,10 @@ type PoolConfig struct {
 	Cluster   string `json:"cluster"`
 }
 
-// Config implements [Configs].
-func (c *Client) Config(ctx context.Context, secrets bool) (Config, error) {
-	return callUntimed[Config](ctx, c, http.MethodGet, "/v1/config?secrets="+strconv.FormatBool(secrets), nil)
-}
-
-// ApplyConfig implements [Configs].
-func (c *Client) ApplyConfig(ctx context.Context, a ConfigApply) (ConfigApplied, error) {
-	return callUntimed[ConfigApplied](ctx, c, http.MethodPost, "/v1/config", a)
-}
-
-// PoolConfig implements [Configs].
-func (c *Client) PoolConfig(ctx context.Context, secrets bool) (PoolConfig, error) {
-	return call[PoolConfig](ctx, c, http.MethodGet, "/v1/pool?secrets="+strconv.FormatBool(secrets), nil)
-}
-
 // maxConfig bounds a configuration, in bytes: some 400,000 devices.
 const maxConfig = 128 << 20
 
-// secretsQuery asks for an answer with its secrets.
-type secretsQuery struct {
+// SecretsQuery asks for an answer with its secrets.
+type SecretsQuery struct {
 	Secrets bool `query:"secrets"`
-}
-
-func configRoutes(mux *router, s Configs) {
-	routeQuery(mux, "GET /v1/config", func(ctx context.Context, q secretsQuery) (Config, error) { return s.Config(ctx, q.Secrets) })
-	routeUpTo(maxConfig, mux, "POST /v1/config", func(ctx context.Context, _ string, a ConfigApply) (ConfigApplied, error) {
-		return s.ApplyConfig(ctx, a)
-	})
-	routeQuery(mux, "GET /v1/pool", func(ctx context.Context, q secretsQuery) (PoolConfig, error) { return s.PoolConfig(ctx, q.Secrets) })
 }

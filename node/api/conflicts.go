@@ -1,25 +1,17 @@
 package api
 
-import (
-	"context"
-	"net/http"
-	"net/url"
-	"time"
+import "time"
+
+// These operations list and end conflicts: changes that gateways made without knowing of each other.
+var (
+	// ListConflicts returns all conflicts, oldest first. All gateways return the same.
+	ListConflicts = list[None, Conflict]("GET /v1/conflicts", viewers, "List conflicts")
+	// ResolveConflict ends a conflict. The ref is the beginning of its ID, at least 6 digits.
+	ResolveConflict = op[Resolution, Conflict]("POST /v1/conflicts/{ref}/resolve", admins, "Resolve a conflict")
 )
 
-// Conflicts lists and ends conflicts: changes that gateways made without knowing of each other.
-type Conflicts interface {
-	// ListConflicts returns all conflicts, oldest first. All gateways return the same.
-	ListConflicts(ctx context.Context) ([]Conflict, error)
-	// ResolveConflict ends a conflict. id is the beginning of its ID, at least 6 digits.
-	ResolveConflict(ctx context.Context, id string, r Resolution) (Conflict, error)
-}
-
-// Addresses lists the addresses inside the tunnel.
-type Addresses interface {
-	// ListAddresses returns the addresses of all devices, and devices that lost one to another.
-	ListAddresses(ctx context.Context) ([]Address, error)
-}
+// ListAddresses returns the addresses of all devices, and devices that lost one to another.
+var ListAddresses = list[None, Address]("GET /v1/addresses", staff, "List the addresses of devices")
 
 // Conflict is two changes made without knowing of each other, or one that is dated in the future and does not count yet.
 type Conflict struct {
@@ -61,27 +53,4 @@ type Address struct {
 	Keeps     bool   `json:"keeps"`
 	Contested bool   `json:"contested"`
 	Why       string `json:"why"`
-}
-
-// ListConflicts implements [Conflicts].
-func (c *Client) ListConflicts(ctx context.Context) ([]Conflict, error) {
-	return call[[]Conflict](ctx, c, http.MethodGet, "/v1/conflicts", nil)
-}
-
-// ResolveConflict implements [Conflicts].
-func (c *Client) ResolveConflict(ctx context.Context, id string, r Resolution) (Conflict, error) {
-	return call[Conflict](ctx, c, http.MethodPost, "/v1/conflicts/"+url.PathEscape(id)+"/resolve", r)
-}
-
-// ListAddresses implements [Addresses].
-func (c *Client) ListAddresses(ctx context.Context) ([]Address, error) {
-	return call[[]Address](ctx, c, http.MethodGet, "/v1/addresses", nil)
-}
-
-func conflictRoutes(mux *router, s Service) {
-	routeList(mux, "GET /v1/conflicts", s.ListConflicts)
-	route(mux, "POST /v1/conflicts/{ref}/resolve", func(ctx context.Context, ref string, r Resolution) (Conflict, error) {
-		return s.ResolveConflict(ctx, ref, r)
-	})
-	routeList(mux, "GET /v1/addresses", s.ListAddresses)
 }

@@ -83,7 +83,7 @@ func TestClientGivesUp(t *testing.T) {
 			return conn, nil
 		}}
 		var e *Error
-		if err := c.RemoveDevice(t.Context(), "phone"); !errors.As(err, &e) ||
+		if err := RemoveDevice.Do(t.Context(), c, "phone", nil); !errors.As(err, &e) ||
 			e.Message != "no answer from the gateway at frozen: gave up after 30s" || !strings.Contains(e.Hint, "may have made it") {
 			t.Errorf("%#v", err)
 		}

@@ -1,21 +1,17 @@
 package api
 
-import (
-	"context"
-	"net/http"
-)
-
-// DeviceBatches adds and changes many devices in one request. Adding has two steps, so that the caller can put the
+// These operations add and change many devices in one request. Adding has two steps, so that the caller can put the
 // complete files on its disk before any of the devices exists.
-type DeviceBatches interface {
+var (
 	// PlanDevices checks a batch and chooses its addresses. It changes nothing.
-	PlanDevices(ctx context.Context, b DeviceBatch) (DevicePlan, error)
+	PlanDevices = op[DeviceBatch, DevicePlan]("POST /v1/batch/plan", operators,
+		"Check many new devices and choose their addresses", untimed, largeBody)
 	// AddDevices adds the batch of a plan, in order. After a failure it may be repeated, and adds the rest; the codes
 	// Invalid and Exists say that this is of no use.
-	AddDevices(ctx context.Context, b DeviceBatch) error
+	AddDevices = op[DeviceBatch, None]("POST /v1/batch", operators, "Add many devices", untimed, largeBody)
 	// SetDetails changes devices. If one of them is not found, it changes none.
-	SetDetails(ctx context.Context, c DetailChange) error
-}
+	SetDetails = op[DetailChange, None]("PATCH /v1/batch", operators, "Change many devices", untimed, largeBody)
+)
 
 // MaxBatch is the number of devices in one batch.
 const MaxBatch = 50_000
@@ -58,40 +54,11 @@ func (p DevicePlan) Enrolment(i int) Enrolment {
 
 // DetailChange gives several devices the same details.
 type DetailChange struct {
-	Devices []string          `json:"devices"`         // refs, see Devices
+	Devices []string          `json:"devices"`         // refs, as for ShowDevice
 	Details map[string]string `json:"details"`         // as in a ConfigDevice
 	Tag     []string          `json:"tag,omitempty"`   // added to the tags that each has
 	Untag   []string          `json:"untag,omitempty"` // taken from them
 	Force   bool              `json:"force,omitempty"` // also if that locks the caller out
 	// Networks is as in a DeviceChange, and for one device only.
 	Networks []BranchNetwork `json:"networks,omitzero"`
-}
-
-// PlanDevices implements [DeviceBatches].
-func (c *Client) PlanDevices(ctx context.Context, b DeviceBatch) (DevicePlan, error) {
-	return callUntimed[DevicePlan](ctx, c, http.MethodPost, "/v1/batch/plan", b)
-}
-
-// AddDevices implements [DeviceBatches].
-func (c *Client) AddDevices(ctx context.Context, b DeviceBatch) error {
-	_, err := callUntimed[none](ctx, c, http.MethodPost, "/v1/batch", b)
-	return err
-}
-
-// SetDetails implements [DeviceBatches].
-func (c *Client) SetDetails(ctx context.Context, ch DetailChange) error {
-	_, err := callUntimed[none](ctx, c, http.MethodPatch, "/v1/batch", ch)
-	return err
-}
-
-func batchRoutes(mux *router, s DeviceBatches) {
-	routeUpTo(maxConfig, mux, "POST /v1/batch/plan", func(ctx context.Context, _ string, b DeviceBatch) (DevicePlan, error) {
-		return s.PlanDevices(ctx, b)
-	})
-	routeUpTo(maxConfig, mux, "POST /v1/batch", func(ctx context.Context, _ string, b DeviceBatch) (none, error) {
-		return none{}, s.AddDevices(ctx, b)
-	})
-	routeUpTo(maxConfig, mux, "PATCH /v1/batch", func(ctx context.Context, _ string, c DetailChange) (none, error) {
-		return none{}, s.SetDetails(ctx, c)
-	})
 }

@@ -1,19 +1,15 @@
 package api
 
 import (
-	"context"
 	"fmt"
-	"net/http"
 	"strings"
 	"text/tabwriter"
 	"time"
 )
 
-// Diagnostics collects what a bug report needs.
-type Diagnostics interface {
-	// Diagnostics returns one archive about all gateways, without secrets. It takes some seconds, and at most two minutes.
-	Diagnostics(ctx context.Context, q DiagnosticsQuery) (Archive, error)
-}
+// Diagnostics returns one archive about all gateways, without secrets. It takes some seconds, and at most two minutes.
+var Diagnostics = op[DiagnosticsQuery, Archive]("GET /v1/diagnostics", admins,
+	"Get an archive about all gateways, for a bug report", timeout(diagnosticsTimeout), beforeStart)
 
 // DiagnosticsQuery says what an [Archive] may tell.
 type DiagnosticsQuery struct {
@@ -60,10 +56,3 @@ func (a Archive) Listing() string {
 
 // diagnosticsTimeout is how long a client waits for an Archive.
 const diagnosticsTimeout = 2 * time.Minute
-
-// Diagnostics implements [Diagnostics].
-func (c *Client) Diagnostics(ctx context.Context, q DiagnosticsQuery) (Archive, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, diagnosticsTimeout, fmt.Errorf("gave up after %v", diagnosticsTimeout))
-	defer cancel()
-	return callUntimed[Archive](ctx, c, http.MethodGet, "/v1/diagnostics?"+encodeQuery(q), nil)
-}

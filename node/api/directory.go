@@ -1,19 +1,14 @@
 package api
 
-import (
-	"context"
-	"net/http"
-)
-
-// Directories connects the cluster to where a company keeps its people.
-type Directories interface {
-	// Directory returns the settings, without their secrets.
-	Directory(ctx context.Context) (Directory, error)
+// These operations connect the cluster to where a company keeps its people.
+var (
+	// ShowDirectory returns the settings, without their secrets.
+	ShowDirectory = op[None, Directory]("GET /v1/directory", admins, "Show the LDAP server and the OpenID provider, without secrets")
 	// SetDirectory replaces them. An empty secret stays as it is, unless its server changes.
-	SetDirectory(ctx context.Context, d Directory) (Directory, error)
+	SetDirectory = op[Directory, Directory]("PUT /v1/directory", admins, "Set them", conditional)
 	// TestDirectory tries settings from this gateway, and stores nothing.
-	TestDirectory(ctx context.Context, t DirectoryTest) ([]Check, error)
-}
+	TestDirectory = op[DirectoryTest, []Check]("POST /v1/directory/test", admins, "Try such settings")
+)
 
 // Directory is the servers that know people.
 type Directory struct {
@@ -61,27 +56,4 @@ const EveryGroup = "*"
 type DirectoryTest struct {
 	Directory Directory `json:"directory"`
 	Person    string    `json:"person,omitempty"` // name to look up by LDAP, to show groups and role
-}
-
-func directoryRoutes(mux *router, s Directories) {
-	routeGet(mux, "GET /v1/directory", s.Directory)
-	routeEdit(mux, "PUT /v1/directory",
-		func(ctx context.Context, _ string, d Directory) (Directory, error) { return s.SetDirectory(ctx, d) },
-		func(ctx context.Context, _ string) (Directory, error) { return s.Directory(ctx) })
-	routeBody(mux, "POST /v1/directory/test", s.TestDirectory)
-}
-
-// Directory implements [Directories].
-func (c *Client) Directory(ctx context.Context) (Directory, error) {
-	return call[Directory](ctx, c, http.MethodGet, "/v1/directory", nil)
-}
-
-// SetDirectory implements [Directories].
-func (c *Client) SetDirectory(ctx context.Context, d Directory) (Directory, error) {
-	return call[Directory](ctx, c, http.MethodPut, "/v1/directory", d)
-}
-
-// TestDirectory implements [Directories].
-func (c *Client) TestDirectory(ctx context.Context, t DirectoryTest) ([]Check, error) {
-	return call[[]Check](ctx, c, http.MethodPost, "/v1/directory/test", t)
 }

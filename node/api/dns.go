@@ -1,16 +1,9 @@
 package api
 
-import (
-	"context"
-	"net/http"
-	"net/netip"
-)
+import "net/netip"
 
-// NameServers describes the cluster's name servers. They are changed through [Settings].
-type NameServers interface {
-	// DNS asks each resolver, and so takes up to 2 s.
-	DNS(ctx context.Context) (DNS, error)
-}
+// ShowDNS asks each resolver, and so takes up to 2 s.
+var ShowDNS = op[None, DNS]("GET /v1/dns", viewers, "Show the name servers, and ask the resolvers")
 
 // DNS is the state of both name servers, as this gateway sees it.
 type DNS struct {
@@ -32,9 +25,4 @@ type DNS struct {
 type NameServer struct {
 	Gateway string `json:"gateway"` // its name
 	Listen  string `json:"listen"`  // its --dns
-}
-
-// DNS implements [NameServers].
-func (c *Client) DNS(ctx context.Context) (DNS, error) {
-	return call[DNS](ctx, c, http.MethodGet, "/v1/dns", nil)
 }

@@ -1,7 +1,8 @@
-// Package api defines what an administrator can ask of a running gateway: plain types, a small interface for each noun, and
-// the client and server that carry them as JSON over HTTP.
+// Package api declares the operations that an administrator can call on a running gateway, and carries them as JSON over HTTP.
 //
-// The gateway implements [Service]. [Handler] serves it on the control socket, and [RemoteHandler] over HTTPS to those whom
-// the table in operations.go allows it. To add a request, add a method to an interface here, its route and its client method
-// beside it, its row in that table, and the answer in node/service.
+// Each operation is one variable beside its input and output types, such as [ChangeNetwork]. Its route, its roles, the
+// client's call, the OpenAPI description and the web page's types follow from that declaration. [Handler] serves the
+// operations on the control socket, and [RemoteHandler] over HTTPS.
+//
+// To add an operation, declare it here, write its method in node/service, and connect the two in node/service/routes.go.
 package api

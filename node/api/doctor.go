@@ -1,15 +1,7 @@
 package api
 
-import (
-	"context"
-	"net/http"
-)
-
-// Doctors finds problems of a gateway.
-type Doctors interface {
-	// Doctor runs all checks. It takes a few seconds.
-	Doctor(ctx context.Context) ([]Check, error)
-}
+// Doctor runs all checks. It takes a few seconds.
+var Doctor = op[None, []Check]("GET /v1/doctor", viewers, "Run all checks")
 
 // Results of a check.
 const (
@@ -24,17 +16,6 @@ type Check struct {
 	Result string `json:"result"` // OK, Warn or Fail
 	Text   string `json:"text"`   // one line
 	Hint   string `json:"hint"`   // what to do; "" for nothing
-}
-
-// Doctor implements [Doctors].
-func (c *Client) Doctor(ctx context.Context) ([]Check, error) {
-	return call[[]Check](ctx, c, http.MethodGet, "/v1/doctor", nil)
-}
-
-func doctorRoutes(mux *router, s Doctors) {
-	route(mux, "GET /v1/doctor", func(ctx context.Context, _ string, _ none) ([]Check, error) {
-		return s.Doctor(ctx)
-	})
 }
 
 // PrivateEndpointCheck describes Status.PrivateEndpoint. Only in a container is that likely to be wrong, and a warning.

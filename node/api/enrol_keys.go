@@ -1,21 +1,16 @@
 package api
 
-import (
-	"context"
-	"net/http"
-	"net/url"
-	"time"
-)
+import "time"
 
-// EnrolKeys manages the keys with which devices add themselves. A ref is a key's name, or at least 6 digits of its ID.
-type EnrolKeys interface {
+// These operations manage the keys with which devices add themselves. A ref is a key's name, or at least 6 digits of its ID.
+var (
 	// CreateEnrolKey creates a key. Every gateway accepts it, also while this one is down.
-	CreateEnrolKey(ctx context.Context, k NewEnrolKey) (MintedEnrolKey, error)
+	CreateEnrolKey = op[NewEnrolKey, MintedEnrolKey]("POST /v1/enrol-keys", operators, "Create a key with which devices add themselves")
 	// ListEnrolKeys returns all keys, the oldest first, without their secrets.
-	ListEnrolKeys(ctx context.Context) ([]EnrolKey, error)
+	ListEnrolKeys = list[None, EnrolKey]("GET /v1/enrol-keys", operators, "List enrol keys")
 	// RevokeEnrolKey deletes a key. The devices that have enrolled with it stay.
-	RevokeEnrolKey(ctx context.Context, ref string) error
-}
+	RevokeEnrolKey = op[None, None]("DELETE /v1/enrol-keys/{ref}", operators, "Revoke an enrol key")
+)
 
 // MaxEnrolUses is how many devices one enrol key can add at most.
 const MaxEnrolUses = 1_000_000
@@ -60,26 +55,4 @@ type DeviceEnrolment struct {
 	Key       string `json:"key"`       // ID of the enrol key
 	Ephemeral bool   `json:"ephemeral"` // it is removed some time after its last session
 	Pending   bool   `json:"pending"`   // it awaits approval: enabling it approves it
-}
-
-// CreateEnrolKey implements [EnrolKeys].
-func (c *Client) CreateEnrolKey(ctx context.Context, k NewEnrolKey) (MintedEnrolKey, error) {
-	return call[MintedEnrolKey](ctx, c, http.MethodPost, "/v1/enrol-keys", k)
-}
-
-// ListEnrolKeys implements [EnrolKeys].
-func (c *Client) ListEnrolKeys(ctx context.Context) ([]EnrolKey, error) {
-	return call[[]EnrolKey](ctx, c, http.MethodGet, "/v1/enrol-keys", nil)
-}
-
-// RevokeEnrolKey implements [EnrolKeys].
-func (c *Client) RevokeEnrolKey(ctx context.Context, ref string) error {
-	_, err := call[none](ctx, c, http.MethodDelete, "/v1/enrol-keys/"+url.PathEscape(ref), nil)
-	return err
-}
-
-func enrolKeyRoutes(mux *router, s EnrolKeys) {
-	routeBody(mux, "POST /v1/enrol-keys", s.CreateEnrolKey)
-	routeList(mux, "GET /v1/enrol-keys", s.ListEnrolKeys)
-	routeDo(mux, "DELETE /v1/enrol-keys/{ref}", s.RevokeEnrolKey)
 }

@@ -1,21 +1,16 @@
 package api
 
-import (
-	"context"
-	"net/http"
-	"net/url"
-	"time"
-)
+import "time"
 
-// Evictions removes gateways from the cluster against their will.
-type Evictions interface {
+// These operations remove gateways from the cluster against their will.
+var (
 	// EvictGateway removes a gateway, by name or ID, for good.
-	EvictGateway(ctx context.Context, gateway string, o EvictOptions) (Eviction, error)
+	EvictGateway = op[EvictOptions, Eviction]("POST /v1/gateways/{ref}/evict", admins, "Evict a gateway")
 	// ListEvictions returns all evictions, the newest first.
-	ListEvictions(ctx context.Context) ([]Eviction, error)
+	ListEvictions = list[None, Eviction]("GET /v1/evictions", viewers, "List evictions")
 	// ReadmitGateway admits a suspended gateway, by name or ID.
-	ReadmitGateway(ctx context.Context, gateway string) (Readmitted, error)
-}
+	ReadmitGateway = op[None, Readmitted]("POST /v1/gateways/{ref}/admit", admins, "Admit a suspended gateway again")
+)
 
 // EvictOptions say what is known about the loss of a gateway.
 type EvictOptions struct {
@@ -78,27 +73,4 @@ type Exposure struct {
 type Readmitted struct {
 	Name string `json:"name"`
 	ID   string `json:"id"`
-}
-
-func evictionRoutes(mux *router, s Service) {
-	routeList(mux, "GET /v1/evictions", s.ListEvictions)
-	route(mux, "POST /v1/gateways/{ref}/evict", s.EvictGateway)
-	route(mux, "POST /v1/gateways/{ref}/admit", func(ctx context.Context, ref string, _ none) (Readmitted, error) {
-		return s.ReadmitGateway(ctx, ref)
-	})
-}
-
-// EvictGateway implements [Evictions].
-func (c *Client) EvictGateway(ctx context.Context, gateway string, o EvictOptions) (Eviction, error) {
-	return call[Eviction](ctx, c, http.MethodPost, "/v1/gateways/"+url.PathEscape(gateway)+"/evict", o)
-}
-
-// ListEvictions implements [Evictions].
-func (c *Client) ListEvictions(ctx context.Context) ([]Eviction, error) {
-	return call[[]Eviction](ctx, c, http.MethodGet, "/v1/evictions", nil)
-}
-
-// ReadmitGateway implements [Evictions].
-func (c *Client) ReadmitGateway(ctx context.Context, gateway string) (Readmitted, error) {
-	return call[Readmitted](ctx, c, http.MethodPost, "/v1/gateways/"+url.PathEscape(gateway)+"/admit", nil)
 }

@@ -1,16 +1,9 @@
 package api
 
-import (
-	"context"
-	"net/http"
-	"time"
-)
+import "time"
 
-// Histories tells what has happened.
-type Histories interface {
-	// History answers from this gateway's copy, which has events at once, and traffic after five minutes at most.
-	History(ctx context.Context, q HistoryQuery) (History, error)
-}
+// ShowHistory answers from this gateway's copy, which has events at once, and traffic after five minutes at most.
+var ShowHistory = op[HistoryQuery, History]("GET /v1/history", staff, "Show events and traffic of the cluster, a gateway or a device")
 
 // Kinds of events that only the history has, besides the causes of a [Move].
 const (
@@ -74,9 +67,4 @@ type TrafficStep struct {
 	Rx      uint64    `json:"rx"`      // bytes from devices
 	Tx      uint64    `json:"tx"`      // bytes to devices
 	Devices float64   `json:"devices"` // connected on average, or now if the step has not ended; 0 in the history of a device
-}
-
-// History implements [Histories].
-func (c *Client) History(ctx context.Context, q HistoryQuery) (History, error) {
-	return call[History](ctx, c, http.MethodGet, "/v1/history?"+encodeQuery(q), nil)
 }

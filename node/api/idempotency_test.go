@@ -16,14 +16,18 @@ import (
 
 // counting is a gateway that adds devices and remembers answers.
 type counting struct {
-	api.Service
 	mu      sync.Mutex // guards the fields below
 	added   int
 	known   map[api.Request][]byte
 	refuses error
 }
 
-func (c *counting) AddDevice(_ context.Context, d api.NewDevice) (api.Enrolment, error) {
+func (c *counting) Routes(r *api.Router) {
+	api.AddDevice.Serve(r, c.AddDevice)
+	api.ApplyConfig.Serve(r, c.ApplyConfig)
+}
+
+func (c *counting) AddDevice(_ context.Context, _ string, d api.NewDevice) (api.Enrolment, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.refuses != nil {
@@ -46,7 +50,7 @@ func (c *counting) Remember(_ context.Context, r api.Request, answer []byte) err
 	return nil
 }
 
-func (c *counting) ApplyConfig(_ context.Context, a api.ConfigApply) (api.ConfigApplied, error) {
+func (c *counting) ApplyConfig(_ context.Context, _ string, a api.ConfigApply) (api.ConfigApplied, error) {
 	return api.ConfigApplied{Changes: make([]api.ConfigChange, len(a.Config.Devices))}, nil
 }
 
@@ -140,7 +144,7 @@ func answering(t *testing.T, s api.Service, broken int) *api.Client {
 // A client whose connection breaks before the answer asks again, and what it asked is done once.
 func TestBrokenConnection(t *testing.T) {
 	s := &counting{known: map[api.Request][]byte{}}
-	e, err := answering(t, s, 1).AddDevice(context.Background(), api.NewDevice{Name: "a"})
+	e, err := api.AddDevice.Call(context.Background(), answering(t, s, 1), "", api.NewDevice{Name: "a"})
 	if err != nil || e.Keepalive != 1 || s.added != 1 {
 		t.Errorf("%+v, %v, carried out %d times", e, err, s.added)
 	}
@@ -150,7 +154,7 @@ func TestBrokenConnection(t *testing.T) {
 func TestLargeConfig(t *testing.T) {
 	c := answering(t, &counting{known: map[api.Request][]byte{}}, 0)
 	devices := make([]api.ConfigDevice, 10_000)
-	out, err := c.ApplyConfig(context.Background(), api.ConfigApply{Config: api.Config{Devices: devices}})
+	out, err := api.ApplyConfig.Call(context.Background(), c, "", api.ConfigApply{Config: api.Config{Devices: devices}})
 	if err != nil || len(out.Changes) != len(devices) {
 		t.Errorf("%d changes, %v", len(out.Changes), err)
 	}

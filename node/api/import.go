@@ -1,19 +1,14 @@
 package api
 
 import (
-	"context"
-	"net/http"
 	"net/netip"
 	"slices"
 	"time"
 )
 
-// Imports makes a WireGuard server the cluster.
-type Imports interface {
-	// Import gives a cluster without devices the server's key, port, networks and peers. After a failure the same request
-	// finishes it. Gateways whose port or MTU changes restart a second later.
-	Import(ctx context.Context, q Import) (ImportPlan, error)
-}
+// ImportServer gives a cluster without devices the server's key, port, networks and peers. After a failure the same request
+// finishes it. Gateways whose port or MTU changes restart a second later.
+var ImportServer = op[Import, ImportPlan]("POST /v1/import", admins, "Import a WireGuard server", untimed, largeBody)
 
 // Import asks for an import.
 type Import struct {
@@ -89,15 +84,4 @@ type ClientSettings struct {
 	DNS        []string       `json:"dns,omitempty"`         // addresses and search domains
 	MTU        int            `json:"mtu,omitempty"`         // bytes
 	AllowedIPs []netip.Prefix `json:"allowed_ips,omitempty"` // what the client routes into the tunnel
-}
-
-// Import implements [Imports].
-func (c *Client) Import(ctx context.Context, q Import) (ImportPlan, error) {
-	return callUntimed[ImportPlan](ctx, c, http.MethodPost, "/v1/import", q)
-}
-
-func importRoutes(mux *router, s Imports) {
-	routeUpTo(maxConfig, mux, "POST /v1/import", func(ctx context.Context, _ string, q Import) (ImportPlan, error) {
-		return s.Import(ctx, q)
-	})
 }

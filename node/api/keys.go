@@ -1,22 +1,19 @@
 package api
 
 import (
-	"context"
-	"net/http"
-	"net/url"
 	"slices"
 	"time"
 )
 
-// Keys lists and replaces the secrets that gateways share. It never returns a secret.
-type Keys interface {
-	// KeyRing returns the valid keys and the progress of their rotation.
-	KeyRing(ctx context.Context) (KeyRing, error)
+// These operations list and replace the secrets that gateways share. They never return a secret.
+var (
+	// ShowKeyRing returns the valid keys and the progress of their rotation.
+	ShowKeyRing = op[None, KeyRing]("GET /v1/keys", viewers, "List the cluster's keys, without secrets")
 	// RotateKey replaces the keys of a kind.
-	RotateKey(ctx context.Context, kind string, r Rotation) (KeyRing, error)
+	RotateKey = op[Rotation, KeyRing]("POST /v1/keys/{ref}/rotate", admins, "Replace a key")
 	// RetireKey ends the old WireGuard key with that ID, or all old ones for KeyWireGuard, and returns them.
-	RetireKey(ctx context.Context, key string, r Retirement) ([]Key, error)
-}
+	RetireKey = op[Retirement, []Key]("POST /v1/keys/{ref}/retire", admins, "End an old WireGuard key")
+)
 
 // Kinds of keys.
 const (
@@ -95,31 +92,4 @@ type Rotation struct {
 // Retirement are the options of RetireKey.
 type Retirement struct {
 	Force bool `json:"force,omitempty"` // even if devices need the key or gateways are offline
-}
-
-func keyRoutes(mux *router, s Service) {
-	route(mux, "GET /v1/keys", func(ctx context.Context, _ string, _ none) (KeyRing, error) {
-		return s.KeyRing(ctx)
-	})
-	route(mux, "POST /v1/keys/{ref}/rotate", func(ctx context.Context, ref string, r Rotation) (KeyRing, error) {
-		return s.RotateKey(ctx, ref, r)
-	})
-	route(mux, "POST /v1/keys/{ref}/retire", func(ctx context.Context, ref string, r Retirement) ([]Key, error) {
-		return s.RetireKey(ctx, ref, r)
-	})
-}
-
-// KeyRing implements [Keys].
-func (c *Client) KeyRing(ctx context.Context) (KeyRing, error) {
-	return call[KeyRing](ctx, c, http.MethodGet, "/v1/keys", nil)
-}
-
-// RotateKey implements [Keys].
-func (c *Client) RotateKey(ctx context.Context, kind string, r Rotation) (KeyRing, error) {
-	return call[KeyRing](ctx, c, http.MethodPost, "/v1/keys/"+url.PathEscape(kind)+"/rotate", r)
-}
-
-// RetireKey implements [Keys].
-func (c *Client) RetireKey(ctx context.Context, key string, r Retirement) ([]Key, error) {
-	return call[[]Key](ctx, c, http.MethodPost, "/v1/keys/"+url.PathEscape(key)+"/retire", r)
 }

@@ -7,14 +7,25 @@ import (
 	"time"
 )
 
+// These operations start and end logins. [ServeLogins] and [ServeOpenID] serve those that use cookies.
+var (
+	ShowLoginMethods = op[None, LoginMethods]("GET /v1/login", Anybody, "List the ways to log in", httpsOnly)
+	ShowCaller       = op[None, Caller]("GET /v1/me", people, "Show who is asking", httpsOnly, forTOTPSetup)
+	LogIn            = op[Credentials, Caller]("POST /v1/login", Anybody, "Log in with a password", httpsOnly)
+	LogInWithCode    = op[LinkCode, Caller]("POST /v1/login/code", Anybody, "Log in with the code of a setup link or an invitation", httpsOnly)
+	LogOut           = op[None, None]("DELETE /v1/login", people, "Log out", httpsOnly, forTOTPSetup)
+	BeginOpenID      = op[None, None]("GET /v1/login/oidc", Anybody, "Go to the OpenID provider", httpsOnly, redirects)
+	FinishOpenID     = op[OpenIDCallback, None]("GET /v1/login/oidc/callback", Anybody, "Come back from the OpenID provider", httpsOnly, redirects)
+)
+
 // Logins lets people in. The token of a login travels in a cookie that scripts cannot read.
 type Logins interface {
-	LoginMethods(ctx context.Context) (LoginMethods, error)
 	// Login checks the password of a user, or else of a person in the LDAP directory. Its errors have the codes
 	// Unauthenticated, NeedsCode, Forbidden (no group has a role), TooMany and Unavailable (the directory).
 	Login(ctx context.Context, c Credentials) (NewLogin, error)
 	// LoginWithCode spends the code of a setup link or an invitation.
 	LoginWithCode(ctx context.Context, c LinkCode) (NewLogin, error)
+	RevokeLogin(ctx context.Context, ref string) error
 }
 
 // LoginMethods is what the login page offers.
@@ -85,8 +96,8 @@ func (l NewLogin) setCookies(w http.ResponseWriter) {
 // maxLoginBody bounds what is read from a caller who has not logged in, in bytes.
 const maxLoginBody = 4 << 10
 
-func routeLogin[In any](mux *router, pattern string, login func(*http.Request, In) (NewLogin, error)) {
-	mux.add(pattern, Operation{In: typeOf[In](), Out: typeOf[Caller]()}, func(w http.ResponseWriter, r *http.Request) error {
+func serveLogin[In any](mux *Router, o Op[In, Caller], login func(*http.Request, In) (NewLogin, error)) {
+	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
 		in, err := readBody[In](w, r, maxLoginBody)
 		if err != nil {
 			return err
@@ -99,20 +110,20 @@ func routeLogin[In any](mux *router, pattern string, login func(*http.Request, I
 	})
 }
 
-func loginRoutes(mux *router, s WebService) {
-	routeGet(mux, "GET /v1/login", s.LoginMethods)
-	routeLogin(mux, "POST /v1/login", func(r *http.Request, c Credentials) (NewLogin, error) {
+// ServeLogins serves [LogIn], [LogInWithCode] and [LogOut].
+func ServeLogins(mux *Router, s Logins) {
+	serveLogin(mux, LogIn, func(r *http.Request, c Credentials) (NewLogin, error) {
 		c.Browser = cookie(r, browserCookie)
 		return s.Login(r.Context(), c)
 	})
-	routeLogin(mux, "POST /v1/login/code", func(r *http.Request, c LinkCode) (NewLogin, error) { return s.LoginWithCode(r.Context(), c) })
-	mux.add("DELETE /v1/login", Operation{Out: typeOf[struct{}]()}, func(w http.ResponseWriter, r *http.Request) error {
+	serveLogin(mux, LogInWithCode, func(r *http.Request, c LinkCode) (NewLogin, error) { return s.LoginWithCode(r.Context(), c) })
+	mux.add(LogOut.Operation, func(w http.ResponseWriter, r *http.Request) error {
 		c := CallerOf(r.Context())
 		if c.Method == ByAPIToken {
 			return Errorf(Invalid, "`gatemesh api-token revoke` ends it", "an API token cannot log out")
 		}
 		setCookie(w, LoginCookie, "", -time.Second, http.SameSiteStrictMode)
-		return replyWith(w, none{}, s.RevokeLogin(r.Context(), c.Login))
+		return replyWith(w, None(nil), s.RevokeLogin(r.Context(), c.Login))
 	})
 }
 
@@ -120,7 +131,8 @@ func loginRoutes(mux *router, s WebService) {
 // anybody could make the page show their words.
 const RefusalCookie = "__Host-gatemesh-refusal"
 
-func openIDRoutes(mux *router, s OpenIDLogins) {
+// ServeOpenID serves [BeginOpenID] and [FinishOpenID].
+func ServeOpenID(mux *Router, s OpenIDLogins) {
 	backToPage := func(w http.ResponseWriter, r *http.Request, err error) error {
 		if err != nil && r.Context().Err() == nil { // else the browser has gone
 			e := asError(err)
@@ -134,7 +146,7 @@ func openIDRoutes(mux *router, s OpenIDLogins) {
 		http.Redirect(w, r, pageURL(r.Context())+"/", http.StatusSeeOther)
 		return nil
 	}
-	mux.add("GET /v1/login/oidc", Operation{}, func(w http.ResponseWriter, r *http.Request) error {
+	mux.add(BeginOpenID.Operation, func(w http.ResponseWriter, r *http.Request) error {
 		start, err := s.BeginOpenID(r.Context())
 		if err != nil {
 			return backToPage(w, r, err)
@@ -143,7 +155,7 @@ func openIDRoutes(mux *router, s OpenIDLogins) {
 		http.Redirect(w, r, start.URL, http.StatusSeeOther)
 		return nil
 	})
-	mux.add("GET /v1/login/oidc/callback", Operation{Query: typeOf[OpenIDCallback]()}, func(w http.ResponseWriter, r *http.Request) error {
+	mux.add(FinishOpenID.Operation, func(w http.ResponseWriter, r *http.Request) error {
 		back, err := decodeQuery[OpenIDCallback](r.URL.Query())
 		if err != nil {
 			return backToPage(w, r, err)

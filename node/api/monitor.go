@@ -7,17 +7,13 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"reflect"
 	"strings"
 	"time"
 )
 
-// Monitors reports events.
-type Monitors interface {
-	// Monitor calls f with each event that this gateway sees from now on. It returns nil when ctx ends or the gateway
-	// stops, else the error of f. If f is too slow, events are dropped and replaced by one of kind EventMissed.
-	Monitor(ctx context.Context, f func(Event) error) error
-}
+// Monitor calls f with each event that this gateway sees from now on. It returns nil when ctx ends or the gateway
+// stops, else the error of f. If f is too slow, events are dropped and replaced by one of kind EventMissed.
+var Monitor = stream[Event]("GET /v1/events", viewers, "Follow events", beforeStart)
 
 // Kinds of an event.
 const (
@@ -64,9 +60,18 @@ type Event struct {
 // maxEvent bounds what a client reads of one event, in bytes.
 const maxEvent = 64 << 10
 
-// Monitor implements [Monitors].
-func (c *Client) Monitor(ctx context.Context, f func(Event) error) error {
-	resp, err := c.send(ctx, http.MethodGet, "/v1/events", nil)
+// Stream is an operation whose response is an endless sequence of values.
+type Stream[T any] struct{ *Operation }
+
+func stream[T any](pattern string, who Audience, summary string, options ...option) Stream[T] {
+	o := op[None, T](pattern, who, summary, options...)
+	o.Stream = true
+	return Stream[T]{o.Operation}
+}
+
+// Call passes each value to f. It returns nil when ctx ends or the gateway stops.
+func (o Stream[T]) Call(ctx context.Context, c *Client, f func(T) error) error {
+	resp, err := c.send(ctx, o.Method, o.Path, nil)
 	if err != nil {
 		return err
 	}
@@ -75,7 +80,7 @@ func (c *Client) Monitor(ctx context.Context, f func(Event) error) error {
 	d := json.NewDecoder(lines)
 	for {
 		lines.N = maxEvent
-		var e Event
+		var e T
 		if err := d.Decode(&e); err != nil {
 			if ctx.Err() != nil || errors.Is(err, io.EOF) && lines.N > 0 {
 				return nil // asked to end, or the gateway stops
@@ -89,12 +94,9 @@ func (c *Client) Monitor(ctx context.Context, f func(Event) error) error {
 	}
 }
 
-// Watches tells a page what to read again.
-type Watches interface {
-	// Watch calls f at once, after changes (at most four times a second), and at least every two seconds. It returns as
-	// Monitor does.
-	Watch(ctx context.Context, f func(Change) error) error
-}
+// Watch calls f at once, after changes (at most four times a second), and at least every two seconds. It returns as
+// Monitor does.
+var Watch = stream[Change]("GET /v1/changes", staff, "Follow what changes", httpsOnly)
 
 // Topics of a [Change].
 const (
@@ -109,9 +111,9 @@ type Change struct {
 	Topics []string `json:"topics"`
 }
 
-// routeStream serves values as JSON: as server-sent events to a client that accepts them, else one per line.
-func routeStream[T any](mux *router, pattern string, stream func(context.Context, func(T) error) error) {
-	mux.add(pattern, Operation{Out: reflect.TypeFor[T](), Stream: true}, func(w http.ResponseWriter, r *http.Request) error {
+// Serve serves values as JSON: as server-sent events to a client that accepts them, else one per line.
+func (o Stream[T]) Serve(mux *Router, stream func(context.Context, func(T) error) error) {
+	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
 		contentType, format := "application/x-ndjson", "%s\n"
 		if strings.Contains(r.Header.Get("Accept"), "text/event-stream") {
 			contentType, format = "text/event-stream", "data: %s\n\n"
@@ -133,7 +135,7 @@ func routeStream[T any](mux *router, pattern string, stream func(context.Context
 			return rc.Flush()
 		})
 		if err != nil && r.Context().Err() == nil {
-			mux.log.Debug("request", "route", pattern, "err", err) // the client went away
+			mux.log.Debug("request", "route", o.String(), "err", err) // the client went away
 		}
 		return nil
 	})

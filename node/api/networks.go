@@ -1,22 +1,20 @@
 package api
 
-import (
-	"context"
-	"net/http"
-	"net/netip"
-	"net/url"
-	"reflect"
-	"strconv"
+import "net/netip"
+
+// These operations manage the named networks behind gateways.
+var (
+	ListNetworks  = list[None, Network]("GET /v1/networks", staff, "List the networks behind gateways")
+	ShowNetwork   = op[None, Network]("GET /v1/networks/{ref}", staff, "Show a network")
+	AddNetwork    = op[NewNetwork, Network]("POST /v1/networks", admins, "Add a network")
+	ChangeNetwork = op[NetworkChange, Network]("PATCH /v1/networks/{ref}", admins, "Change a network", conditional)
+	// RemoveNetwork refuses a network that rules name or a branch needs, unless Force is set.
+	RemoveNetwork = op[Removal, None]("DELETE /v1/networks/{ref}", admins, "Remove a network")
 )
 
-// Networks manages the named networks behind gateways.
-type Networks interface {
-	ListNetworks(ctx context.Context) ([]Network, error)
-	ShowNetwork(ctx context.Context, name string) (Network, error)
-	AddNetwork(ctx context.Context, n NewNetwork) (Network, error)
-	ChangeNetwork(ctx context.Context, name string, c NetworkChange) (Network, error)
-	// RemoveNetwork refuses a network that rules name or a branch needs, unless force is set.
-	RemoveNetwork(ctx context.Context, name string, force bool) error
+// Removal is the input of [RemoveNetwork].
+type Removal struct {
+	Force bool `query:"force"`
 }
 
 // NewNetwork describes a network to add, also in a [Config].
@@ -68,53 +66,4 @@ type NetworkChange struct {
 	Via      *[]string       `json:"via,omitempty"`
 	Probe    *string         `json:"probe,omitempty"`
 	Routed   *bool           `json:"routed,omitempty"`
-}
-
-func networkRoutes(mux *router, s Networks) {
-	routeList(mux, "GET /v1/networks", s.ListNetworks)
-	routeBody(mux, "POST /v1/networks", s.AddNetwork)
-	route(mux, "GET /v1/networks/{ref}", func(ctx context.Context, ref string, _ none) (Network, error) { return s.ShowNetwork(ctx, ref) })
-	routeEdit(mux, "PATCH /v1/networks/{ref}", s.ChangeNetwork, s.ShowNetwork)
-	type query struct {
-		Force bool `query:"force"`
-	}
-	mux.add("DELETE /v1/networks/{ref}", Operation{Query: typeOf[query](), Out: reflect.TypeFor[none]()},
-		func(w http.ResponseWriter, r *http.Request) error {
-			q, err := decodeQuery[query](r.URL.Query())
-			if err == nil {
-				_, err = readBody[none](w, r, maxBody)
-			}
-			if err != nil {
-				return err
-			}
-			return replyWith(w, none{}, s.RemoveNetwork(r.Context(), r.PathValue("ref"), q.Force))
-		})
-}
-
-func network(name string) string { return "/v1/networks/" + url.PathEscape(name) }
-
-// ListNetworks implements [Networks].
-func (c *Client) ListNetworks(ctx context.Context) ([]Network, error) {
-	return call[[]Network](ctx, c, http.MethodGet, "/v1/networks", nil)
-}
-
-// ShowNetwork implements [Networks].
-func (c *Client) ShowNetwork(ctx context.Context, name string) (Network, error) {
-	return call[Network](ctx, c, http.MethodGet, network(name), nil)
-}
-
-// AddNetwork implements [Networks].
-func (c *Client) AddNetwork(ctx context.Context, n NewNetwork) (Network, error) {
-	return call[Network](ctx, c, http.MethodPost, "/v1/networks", n)
-}
-
-// ChangeNetwork implements [Networks].
-func (c *Client) ChangeNetwork(ctx context.Context, name string, change NetworkChange) (Network, error) {
-	return call[Network](ctx, c, http.MethodPatch, network(name), change)
-}
-
-// RemoveNetwork implements [Networks].
-func (c *Client) RemoveNetwork(ctx context.Context, name string, force bool) error {
-	_, err := call[none](ctx, c, http.MethodDelete, network(name)+"?force="+strconv.FormatBool(force), nil)
-	return err
 }

@@ -1,8 +1,12 @@
 package api
 
 import (
+	"context"
+	"io"
 	"net/http"
 	"reflect"
+	"strings"
+	"time"
 )
 
 // Roles of people and of API tokens.
@@ -40,146 +44,140 @@ func (a Audience) Has(role string) bool {
 	return a == Anybody
 }
 
+// All lists every operation. Callers must not change it.
+var All []*Operation
+
 // Operation describes a request.
 type Operation struct {
 	Method, Path string // the path begins with /v1/ and may have a {ref}
 	Summary      string
 	Audience     Audience
-	Query        reflect.Type // a struct whose fields have the tag "query"; nil: none
-	In, Out      reflect.Type // of the bodies; []byte: not JSON; nil: none, or for Out a redirect
-	Paged        bool         // the answer has a TotalHeader
-	Stream       bool         // the answer is one Out after another, without end
+	Query        []reflect.StructField // the URL's parameters, named by the tag "query"
+	In, Out      reflect.Type          // of the bodies; []byte: not JSON; nil: none, or for Out a redirect
+	Paged        bool                  // the answer has a TotalHeader
+	Stream       bool                  // the answer is one Out after another, without end
+
+	timeout                              time.Duration // of the client; 0: none
+	maxBody                              int64         // bytes
+	httpsOnly, beforeStart, forTOTPSetup bool          // see the options of these names
 }
+
+// String returns the pattern, such as "GET /v1/devices/{ref}".
+func (op *Operation) String() string { return op.Method + " " + op.Path }
+
+// HasRef reports whether the path names an object.
+func (op *Operation) HasRef() bool { return strings.Contains(op.Path, "{ref}") }
 
 // Idempotent reports whether an [IdempotencyHeader] has an effect. Not so for logins and files, or where the answer has a
 // secret of which only the hash may be stored.
-func (op Operation) Idempotent() bool {
+func (op *Operation) Idempotent() bool {
 	secret := op.Out != nil && op.Out.Implements(reflect.TypeFor[interface{ shownOnce() }]())
 	return op.Method != http.MethodGet && op.Audience != Anybody && op.In != rawBytes && op.Out != rawBytes && !secret
 }
 
-// totpSetup lists all that a caller with TOTPMissing may call.
-var totpSetup = []string{"GET /v1/me", "POST /v1/me/totp", "PUT /v1/me/totp", "DELETE /v1/login"}
+// An option sets what is unusual about an operation.
+type option func(*Operation)
 
-// rules is the authorisation table. No operation can be registered without a row.
-var rules = map[string]struct {
-	audience Audience
-	summary  string
-}{
-	"GET /v1/login":                    {Anybody, "List the ways to log in"},
-	"POST /v1/login":                   {Anybody, "Log in with a password"},
-	"POST /v1/login/code":              {Anybody, "Log in with the code of a setup link or an invitation"},
-	"GET /v1/login/oidc":               {Anybody, "Go to the OpenID provider"},
-	"GET /v1/login/oidc/callback":      {Anybody, "Come back from the OpenID provider"},
-	"DELETE /v1/login":                 {people, "Log out"},
-	"GET /v1/me":                       {people, "Show who is asking"},
-	"PUT /v1/me/password":              {people, "Change one's own password"},
-	"POST /v1/me/totp":                 {people, "Make a secret for one-time codes"},
-	"PUT /v1/me/totp":                  {people, "Switch one's own one-time codes on or off"},
-	"POST /v1/me/recovery-codes":       {people, "Replace one's own recovery codes"},
-	"GET /v1/me/devices":               {people, "List one's own devices"},
-	"POST /v1/me/devices":              {people, "Add a device of one's own"},
-	"DELETE /v1/me/devices/{ref}":      {people, "Remove a device of one's own; one with an expiry is disabled"},
-	"GET /v1/authority":                {people, "Get the certificate of the cluster's certificate authority"},
-	"GET /v1/status":                   {staff, "Show the cluster and this gateway"},
-	"GET /v1/overview":                 {staff, "Say whether any one gateway may fail"},
-	"GET /v1/overview/load":            {staff, "List traffic and connected devices over time"},
-	"GET /v1/history":                  {staff, "Show events and traffic of the cluster, a gateway or a device"},
-	"GET /v1/changes":                  {staff, "Follow what changes"},
-	"GET /v1/events":                   {viewers, "Follow events"},
-	"GET /v1/doctor":                   {viewers, "Run all checks"},
-	"GET /v1/metrics":                  {viewers, "Get this gateway's metrics for Prometheus; also at /metrics"},
-	"GET /v1/diagnostics":              {admins, "Get an archive about all gateways, for a bug report"},
-	"GET /v1/devices":                  {staff, "List devices"},
-	"GET /v1/devices/{ref}":            {staff, "Show a device"},
-	"GET /v1/addresses":                {staff, "List the addresses of devices"},
-	"POST /v1/devices":                 {operators, "Add a device"},
-	"PATCH /v1/devices/{ref}":          {operators, "Change a device"},
-	"DELETE /v1/devices/{ref}":         {operators, "Remove a device"},
-	"POST /v1/devices/{ref}/restore":   {operators, "Undo the removal of a device"},
-	"POST /v1/devices/{ref}/rekey":     {operators, "Give a device another key"},
-	"POST /v1/devices/{ref}/file":      {operators, "Renew a device's file"},
-	"POST /v1/batch/plan":              {operators, "Check many new devices and choose their addresses"},
-	"POST /v1/batch":                   {operators, "Add many devices"},
-	"PATCH /v1/batch":                  {operators, "Change many devices"},
-	"GET /v1/rules":                    {staff, "List defaults, rules and expectations"},
-	"PATCH /v1/rules":                  {admins, "Add or remove rules and expectations, or set defaults"},
-	"GET /v1/rules/test":               {staff, "Say what decides about a flow"},
-	"GET /v1/invitations":              {operators, "List invitations"},
-	"POST /v1/invitations":             {operators, "Make a link with which somebody adds one device"},
-	"DELETE /v1/invitations/{ref}":     {operators, "Revoke an invitation"},
-	"GET /v1/enrol-keys":               {operators, "List enrol keys"},
-	"POST /v1/enrol-keys":              {operators, "Create a key with which devices add themselves"},
-	"DELETE /v1/enrol-keys/{ref}":      {operators, "Revoke an enrol key"},
-	"GET /v1/gateways":                 {staff, "List gateways"},
-	"POST /v1/gateways":                {admins, "Adopt a running gateway"},
-	"POST /v1/candidates":              {admins, "Ask a gateway what it would lose by being adopted"},
-	"POST /v1/adoption-code":           {admins, "Get the code with which this gateway can be adopted"},
-	"PATCH /v1/gateways/{ref}":         {admins, "Change a gateway"},
-	"DELETE /v1/gateways/{ref}":        {admins, "Remove a dead gateway"},
-	"POST /v1/gateways/{ref}/role":     {admins, "Make a gateway active or standby"},
-	"POST /v1/gateways/{ref}/evict":    {admins, "Evict a gateway"},
-	"POST /v1/gateways/{ref}/admit":    {admins, "Admit a suspended gateway again"},
-	"GET /v1/networks":                 {staff, "List the networks behind gateways"},
-	"GET /v1/networks/{ref}":           {staff, "Show a network"},
-	"POST /v1/networks":                {admins, "Add a network"},
-	"PATCH /v1/networks/{ref}":         {admins, "Change a network"},
-	"DELETE /v1/networks/{ref}":        {admins, "Remove a network"},
-	"GET /v1/policy":                   {staff, "Show how devices are shared among gateways"},
-	"PUT /v1/policy":                   {admins, "Choose the policy"},
-	"PUT /v1/preferences/{ref}":        {admins, "Have the devices with a tag prefer a gateway or a site"},
-	"DELETE /v1/preferences/{ref}":     {admins, "Remove the preference of a tag"},
-	"GET /v1/evictions":                {viewers, "List evictions"},
-	"POST /v1/drain":                   {admins, "Move a gateway's devices to others"},
-	"POST /v1/reset":                   {admins, "Take this gateway out of its cluster"},
-	"POST /v1/join":                    {admins, "Have this new gateway join another cluster"},
-	"POST /v1/setup-link":              {socketOnly, "Make the link that sets a new cluster up"},
-	"GET /v1/tokens":                   {admins, "List join tokens"},
-	"POST /v1/tokens":                  {admins, "Create a join token"},
-	"DELETE /v1/tokens/{ref}":          {admins, "Revoke a join token"},
-	"GET /v1/key":                      {admins, "Show the cluster key"},
-	"GET /v1/keys":                     {viewers, "List the cluster's keys, without secrets"},
-	"POST /v1/keys/{ref}/rotate":       {admins, "Replace a key"},
-	"POST /v1/keys/{ref}/retire":       {admins, "End an old WireGuard key"},
-	"GET /v1/settings":                 {viewers, "List settings"},
-	"PATCH /v1/settings":               {admins, "Change settings"},
-	"GET /v1/dns":                      {viewers, "Show the name servers, and ask the resolvers"},
-	"GET /v1/config":                   {admins, "Get devices and settings as one document"},
-	"POST /v1/config":                  {admins, "Apply such a document"},
-	"GET /v1/pool":                     {admins, "Get the settings for further gateways"},
-	"POST /v1/import":                  {admins, "Import a WireGuard server"},
-	"GET /v1/alerts":                   {staff, "List alerts"},
-	"POST /v1/alerts/test":             {admins, "Send a test alert"},
-	"GET /v1/alert-rules":              {staff, "List the rules for alerts"},
-	"PATCH /v1/alert-rules/{ref}":      {admins, "Change such a rule"},
-	"GET /v1/receivers":                {staff, "List the receivers of alerts, without secrets"},
-	"POST /v1/receivers":               {admins, "Add a receiver"},
-	"DELETE /v1/receivers/{ref}":       {admins, "Remove a receiver"},
-	"GET /v1/silences":                 {staff, "List silences"},
-	"POST /v1/silences":                {admins, "Hold alerts back for a time"},
-	"DELETE /v1/silences/{ref}":        {admins, "End a silence"},
-	"GET /v1/conflicts":                {viewers, "List conflicts"},
-	"POST /v1/conflicts/{ref}/resolve": {admins, "Resolve a conflict"},
-	"GET /v1/sync":                     {viewers, "Show how far the other gateways are"},
-	"POST /v1/sync/{ref}":              {admins, "Compare all data with a gateway"},
-	"GET /v1/audit":                    {viewers, "List audit records"},
-	"GET /v1/audit/verify":             {viewers, "Check the audit log's hash chains"},
-	"GET /v1/backup":                   {admins, "Get a backup, not encrypted"},
-	"POST /v1/restore":                 {admins, "Merge such a backup into the cluster"},
-	"POST /v1/backup/encrypted":        {admins, "Get a backup, encrypted with a passphrase"},
-	"POST /v1/restore/encrypted":       {admins, "Merge an encrypted backup into the cluster"},
-	"GET /v1/users":                    {admins, "List users"},
-	"POST /v1/users":                   {admins, "Add a user"},
-	"PATCH /v1/users/{ref}":            {admins, "Change a user's role, disable or enable them, or switch their one-time codes off"},
-	"PUT /v1/users/{ref}/password":     {admins, "Set a user's password"},
-	"POST /v1/users/{ref}/recovery":    {admins, "Replace a user's recovery codes"},
-	"DELETE /v1/users/{ref}":           {admins, "Remove a user, and disable their devices"},
-	"GET /v1/logins":                   {admins, "List who is logged in"},
-	"DELETE /v1/logins/{ref}":          {admins, "End a login"},
-	"GET /v1/api-tokens":               {admins, "List API tokens"},
-	"POST /v1/api-tokens":              {admins, "Create an API token"},
-	"DELETE /v1/api-tokens/{ref}":      {admins, "Revoke an API token"},
-	"GET /v1/directory":                {admins, "Show the LDAP server and the OpenID provider, without secrets"},
-	"PUT /v1/directory":                {admins, "Set them"},
-	"POST /v1/directory/test":          {admins, "Try such settings"},
+// timeout replaces answerTimeout as the time that a client waits.
+func timeout(d time.Duration) option { return func(op *Operation) { op.timeout = d } }
+
+// untimed lets a client wait without a limit, for work that grows with the cluster.
+func untimed(op *Operation) { op.timeout = 0 }
+
+// largeBody allows a request as large as a whole configuration.
+func largeBody(op *Operation) { op.maxBody = maxConfig }
+
+// conditional adds the parameter "expect". Serve the operation with [ServeEdit].
+func conditional(op *Operation) { op.Query = append(op.Query, queryFields[expectQuery]()...) }
+
+// httpsOnly keeps the operation off the control socket.
+func httpsOnly(op *Operation) { op.httpsOnly = true }
+
+// beforeStart allows the operation while the gateway is not in its cluster yet.
+func beforeStart(op *Operation) { op.beforeStart = true }
+
+// forTOTPSetup allows the operation to a [Caller] with TOTPMissing.
+func forTOTPSetup(op *Operation) { op.forTOTPSetup = true }
+
+// redirects says that the response sends a browser to another page.
+func redirects(op *Operation) { op.Out = nil }
+
+// None is the input or output of an operation that has none. Its value is always nil.
+type None *struct{}
+
+// rawBytes is the type of a body that is not JSON.
+var rawBytes = reflect.TypeFor[[]byte]()
+
+// Op is an operation with its input and output types. The input of GET and DELETE is the URL's query. Other methods send
+// it as JSON, or an [io.Reader] as it is.
+type Op[In, Out any] struct {
+	*Operation
+	page func(Out, Page) (Out, int, error) // selectPage for a list; else nil
+}
+
+// op declares an operation and adds it to All. The pattern is that of an [http.ServeMux].
+func op[In, Out any](pattern string, who Audience, summary string, options ...option) Op[In, Out] {
+	o := &Operation{Summary: summary, Audience: who, Out: reflect.TypeFor[Out](), timeout: answerTimeout, maxBody: maxBody}
+	o.Method, o.Path, _ = strings.Cut(pattern, " ")
+	switch in := reflect.TypeFor[In](); {
+	case in == reflect.TypeFor[None]():
+	case in == reflect.TypeFor[io.Reader]():
+		o.In = rawBytes
+	case o.Method == http.MethodGet || o.Method == http.MethodDelete:
+		o.Query = queryFields[In]()
+	default:
+		o.In = in
+	}
+	for _, set := range options {
+		set(o)
+	}
+	All = append(All, o)
+	return Op[In, Out]{Operation: o}
+}
+
+// list declares an operation that returns a list, of which the parameters of a [Page] select a part.
+func list[In, T any](pattern string, who Audience, summary string, options ...option) Op[In, []T] {
+	o := op[In, []T](pattern, who, summary, options...)
+	o.Paged, o.page = true, selectPage[T]
+	if _, embedsPage := any(*new(In)).(interface{ Bounds(int) (int, int) }); !embedsPage {
+		o.Query = append(o.Query, queryFields[Page]()...)
+	}
+	return o
+}
+
+// Serve registers f as the operation's handler. f gets the path's {ref}, or "" if the path has none.
+func (o Op[In, Out]) Serve(mux *Router, f func(ctx context.Context, ref string, in In) (Out, error)) {
+	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
+		in, err := readInput[In](o.Operation, w, r)
+		if err != nil {
+			return err
+		}
+		out, err := f(r.Context(), r.PathValue("ref"), in)
+		if err != nil || !o.Paged {
+			return replyWith(w, out, err)
+		}
+		p, err := decodeQuery[Page](r.URL.Query())
+		if err != nil {
+			return err
+		}
+		out, total, err := o.page(out, p)
+		return replyPage(w, out, total, err)
+	})
+}
+
+// Call sends the request and returns the response. ref is ignored if the path has no {ref}. A refusal is an [*Error].
+func (o Op[In, Out]) Call(ctx context.Context, c *Client, ref string, in In) (out Out, err error) {
+	ctx, cancel := o.withTimeout(ctx)
+	defer cancel()
+	resp, err := c.call(ctx, o.Operation, ref, in)
+	if err != nil {
+		return out, err
+	}
+	return answer[Out](resp)
+}
+
+// Do is Call for a caller that does not need the output.
+func (o Op[In, Out]) Do(ctx context.Context, c *Client, ref string, in In) error {
+	_, err := o.Call(ctx, c, ref, in)
+	return err
 }

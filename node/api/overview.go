@@ -1,18 +1,14 @@
 package api
 
-import (
-	"context"
-	"net/http"
-	"time"
-)
+import "time"
 
-// Overviews answers "is all well, and what if one gateway dies?".
-type Overviews interface {
-	// Overview may be a second old; what it says of single devices, and the alarms of other gateways, some seconds.
-	Overview(ctx context.Context) (Overview, error)
-	// Load returns the cluster's load of the last day, oldest first, as far as this gateway has run.
-	Load(ctx context.Context) ([]LoadSample, error)
-}
+// These operations answer "is all well, and what if one gateway dies?".
+var (
+	// ShowOverview may be a second old; what it says of single devices, and the alarms of other gateways, some seconds.
+	ShowOverview = op[None, Overview]("GET /v1/overview", staff, "Say whether any one gateway may fail")
+	// ListLoad returns the cluster's load of the last day, oldest first, as far as this gateway has run.
+	ListLoad = list[None, LoadSample]("GET /v1/overview/load", staff, "List traffic and connected devices over time")
+)
 
 // Overview is the cluster at a glance.
 type Overview struct {
@@ -76,19 +72,4 @@ type LoadSample struct {
 	Sessions int       `json:"sessions"`
 	Rx       uint64    `json:"rx"` // bytes per second from devices
 	Tx       uint64    `json:"tx"` // bytes per second to devices
-}
-
-func overviewRoutes(mux *router, s Overviews) {
-	routeGet(mux, "GET /v1/overview", s.Overview)
-	routeList(mux, "GET /v1/overview/load", s.Load)
-}
-
-// Overview implements [Overviews].
-func (c *Client) Overview(ctx context.Context) (Overview, error) {
-	return call[Overview](ctx, c, http.MethodGet, "/v1/overview", nil)
-}
-
-// Load implements [Overviews].
-func (c *Client) Load(ctx context.Context) ([]LoadSample, error) {
-	return call[[]LoadSample](ctx, c, http.MethodGet, "/v1/overview/load", nil)
 }

@@ -1,23 +1,18 @@
 package api
 
-import (
-	"context"
-	"net/http"
-	"net/url"
-	"time"
-)
+import "time"
 
-// OwnAccounts lets the [Caller], who is a [User], change how they log in.
-type OwnAccounts interface {
+// These operations let the [Caller], who is a [User], change how they log in.
+var (
 	// ChangeOwnPassword ends the user's other logins.
-	ChangeOwnPassword(ctx context.Context, c PasswordChange) error
+	ChangeOwnPassword = op[PasswordChange, None]("PUT /v1/me/password", people, "Change one's own password", httpsOnly)
 	// NewTOTP makes a secret for SetTOTP. It stores nothing.
-	NewTOTP(ctx context.Context) (TOTPSecret, error)
+	NewTOTP = op[None, TOTPSecret]("POST /v1/me/totp", people, "Make a secret for one-time codes", httpsOnly, forTOTPSetup)
 	// SetTOTP returns new recovery codes if it has switched one-time codes on.
-	SetTOTP(ctx context.Context, c TOTPChange) (RecoveryCodes, error)
+	SetTOTP = op[TOTPChange, RecoveryCodes]("PUT /v1/me/totp", people, "Switch one's own one-time codes on or off", httpsOnly, forTOTPSetup)
 	// RenewOwnRecoveryCodes replaces all of them.
-	RenewOwnRecoveryCodes(ctx context.Context, c Confirmation) (RecoveryCodes, error)
-}
+	RenewOwnRecoveryCodes = op[Confirmation, RecoveryCodes]("POST /v1/me/recovery-codes", people, "Replace one's own recovery codes", httpsOnly)
+)
 
 // PasswordChange is the present password and the next one.
 type PasswordChange struct {
@@ -53,15 +48,16 @@ type RecoveryCodes struct {
 
 func (RecoveryCodes) shownOnce() {}
 
-// OwnDevices are the devices of the [Caller], who sees and changes no others through it.
-type OwnDevices interface {
-	ListOwnDevices(ctx context.Context) (OwnDeviceList, error)
+// These operations manage the devices of the [Caller], and no other devices.
+var (
+	ListOwnDevices = op[None, OwnDeviceList]("GET /v1/me/devices", people, "List one's own devices", httpsOnly)
 	// AddOwnDevice may put the caller's name before the device's. For a caller with an invitation it works once, and the
 	// invitation names the device.
-	AddOwnDevice(ctx context.Context, d NewOwnDevice) (Enrolment, error)
+	AddOwnDevice = op[NewOwnDevice, Enrolment]("POST /v1/me/devices", people, "Add a device of one's own", httpsOnly)
 	// RemoveOwnDevice only disables a device that has an expiry, and refuses one that is disabled or has expired.
-	RemoveOwnDevice(ctx context.Context, ref string) error
-}
+	RemoveOwnDevice = op[None, None]("DELETE /v1/me/devices/{ref}", people,
+		"Remove a device of one's own; one with an expiry is disabled", httpsOnly)
+)
 
 // OwnDeviceList is a person's devices.
 type OwnDeviceList struct {
@@ -76,14 +72,14 @@ type NewOwnDevice struct {
 	PublicKey string `json:"public_key"`
 }
 
-// Invitations manages links with which somebody without an account adds one device. A ref is the device's name, or the
+// These operations manage links with which somebody without an account adds one device. A ref is the device's name, or the
 // beginning of an ID.
-type Invitations interface {
-	CreateInvitation(ctx context.Context, i NewInvitation) (Link, error)
+var (
+	CreateInvitation = op[NewInvitation, Link]("POST /v1/invitations", operators, "Make a link with which somebody adds one device")
 	// ListInvitations returns those that are open, the oldest first.
-	ListInvitations(ctx context.Context) ([]Invitation, error)
-	RevokeInvitation(ctx context.Context, ref string) error
-}
+	ListInvitations  = list[None, Invitation]("GET /v1/invitations", operators, "List invitations", beforeStart)
+	RevokeInvitation = op[None, None]("DELETE /v1/invitations/{ref}", operators, "Revoke an invitation")
+)
 
 // NewInvitation describes an invitation to create.
 type NewInvitation struct {
@@ -109,36 +105,3 @@ type Link struct {
 }
 
 func (Link) shownOnce() {}
-
-func ownRoutes(mux *router, s WebService) {
-	routeGet(mux, "GET /v1/me", func(ctx context.Context) (Caller, error) { return CallerOf(ctx), nil })
-	routeBody(mux, "PUT /v1/me/password", func(ctx context.Context, c PasswordChange) (none, error) { return none{}, s.ChangeOwnPassword(ctx, c) })
-	routeGet(mux, "POST /v1/me/totp", s.NewTOTP)
-	routeBody(mux, "PUT /v1/me/totp", s.SetTOTP)
-	routeBody(mux, "POST /v1/me/recovery-codes", s.RenewOwnRecoveryCodes)
-	routeGet(mux, "GET /v1/me/devices", s.ListOwnDevices)
-	routeBody(mux, "POST /v1/me/devices", s.AddOwnDevice)
-	routeDo(mux, "DELETE /v1/me/devices/{ref}", s.RemoveOwnDevice)
-}
-
-func invitationRoutes(mux *router, s Invitations) {
-	routeBody(mux, "POST /v1/invitations", s.CreateInvitation)
-	routeList(mux, "GET /v1/invitations", s.ListInvitations)
-	routeDo(mux, "DELETE /v1/invitations/{ref}", s.RevokeInvitation)
-}
-
-// CreateInvitation implements [Invitations].
-func (c *Client) CreateInvitation(ctx context.Context, i NewInvitation) (Link, error) {
-	return call[Link](ctx, c, http.MethodPost, "/v1/invitations", i)
-}
-
-// ListInvitations implements [Invitations].
-func (c *Client) ListInvitations(ctx context.Context) ([]Invitation, error) {
-	return call[[]Invitation](ctx, c, http.MethodGet, "/v1/invitations", nil)
-}
-
-// RevokeInvitation implements [Invitations].
-func (c *Client) RevokeInvitation(ctx context.Context, ref string) error {
-	_, err := call[none](ctx, c, http.MethodDelete, "/v1/invitations/"+url.PathEscape(ref), nil)
-	return err
-}

@@ -1,20 +1,14 @@
 package api
 
-import (
-	"context"
-	"net/http"
-	"net/url"
-)
-
-// Policies decides which gateway serves a device.
-type Policies interface {
-	ShowPolicy(ctx context.Context) (Policy, error)
+// These operations decide which gateway serves a device.
+var (
+	ShowPolicy = op[None, Policy]("GET /v1/policy", staff, "Show how devices are shared among gateways")
 	// SetPolicy chooses how devices are shared from now on. It moves none that are connected.
-	SetPolicy(ctx context.Context, c PolicyChange) (Policy, error)
+	SetPolicy = op[PolicyChange, Policy]("PUT /v1/policy", admins, "Choose the policy")
 	// Prefer makes the preference of a tag, after all others, or changes it where it stands.
-	Prefer(ctx context.Context, tag string, p NewPreference) (Policy, error)
-	RemovePreference(ctx context.Context, tag string) (Policy, error)
-}
+	Prefer           = op[NewPreference, Policy]("PUT /v1/preferences/{ref}", admins, "Have the devices with a tag prefer a gateway or a site")
+	RemovePreference = op[None, Policy]("DELETE /v1/preferences/{ref}", admins, "Remove the preference of a tag")
+)
 
 // Policy is all that decides on the gateway of a device: its preference, then the site at which it knocks, then the policy.
 type Policy struct {
@@ -46,35 +40,4 @@ type PolicyChange struct {
 type NewPreference struct {
 	Prefer string `json:"prefer"`          // a gateway's name or ID, or site:SITE
 	Force  bool   `json:"force,omitempty"` // although no device has the tag, or there is no such gateway or site yet
-}
-
-// ShowPolicy implements [Policies].
-func (c *Client) ShowPolicy(ctx context.Context) (Policy, error) {
-	return call[Policy](ctx, c, http.MethodGet, "/v1/policy", nil)
-}
-
-// SetPolicy implements [Policies].
-func (c *Client) SetPolicy(ctx context.Context, ch PolicyChange) (Policy, error) {
-	return call[Policy](ctx, c, http.MethodPut, "/v1/policy", ch)
-}
-
-// Prefer implements [Policies].
-func (c *Client) Prefer(ctx context.Context, tag string, p NewPreference) (Policy, error) {
-	return call[Policy](ctx, c, http.MethodPut, preference(tag), p)
-}
-
-// RemovePreference implements [Policies].
-func (c *Client) RemovePreference(ctx context.Context, tag string) (Policy, error) {
-	return call[Policy](ctx, c, http.MethodDelete, preference(tag), nil)
-}
-
-func preference(tag string) string { return "/v1/preferences/" + url.PathEscape(tag) }
-
-func policyRoutes(mux *router, s Policies) {
-	routeGet(mux, "GET /v1/policy", s.ShowPolicy)
-	routeBody(mux, "PUT /v1/policy", s.SetPolicy)
-	route(mux, "PUT /v1/preferences/{ref}", s.Prefer)
-	route(mux, "DELETE /v1/preferences/{ref}", func(ctx context.Context, tag string, _ none) (Policy, error) {
-		return s.RemovePreference(ctx, tag)
-	})
 }

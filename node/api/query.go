@@ -36,46 +36,28 @@ func (p Page) Bounds(n int) (from, to int) {
 	return from, from + min(p.Limit, n-from)
 }
 
-// routeQuery registers a function that gets the URL's query.
-func routeQuery[Q, Out any](mux *router, pattern string, f func(context.Context, Q) (Out, error)) {
-	mux.add(pattern, Operation{Query: typeOf[Q](), Out: typeOf[Out]()}, func(w http.ResponseWriter, r *http.Request) error {
-		q, err := decodeQuery[Q](r.URL.Query())
-		if err != nil {
-			return err
-		}
-		out, err := f(r.Context(), q)
-		return replyWith(w, out, err)
-	})
-}
-
-// routePage is routeQuery for a function that returns a page and the number of all matches.
-func routePage[Q, T any](mux *router, pattern string, f func(context.Context, Q) ([]T, int, error)) {
-	mux.add(pattern, Operation{Query: typeOf[Q](), Out: typeOf[[]T](), Paged: true}, func(w http.ResponseWriter, r *http.Request) error {
-		q, err := decodeQuery[Q](r.URL.Query())
+// ServePage is [Op.Serve] for a function that selects the [Page] itself, and also returns the number of all matches.
+func ServePage[Q, T any](mux *Router, o Op[Q, []T], f func(context.Context, Q) ([]T, int, error)) {
+	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
+		q, err := readInput[Q](o.Operation, w, r)
 		if err != nil {
 			return err
 		}
 		page, total, err := f(r.Context(), q)
-		if err != nil {
-			return err
-		}
-		if page == nil {
-			page = []T{}
-		}
-		w.Header().Set(TotalHeader, strconv.Itoa(total))
-		return replyWith(w, page, nil)
+		return replyPage(w, page, total, err)
 	})
 }
 
-// routeList is routePage for a function that returns a whole list.
-func routeList[T any](mux *router, pattern string, list func(context.Context) ([]T, error)) {
-	routePage(mux, pattern, func(ctx context.Context, p Page) ([]T, int, error) {
-		all, err := list(ctx)
-		if err != nil {
-			return nil, 0, err
-		}
-		return selectPage(all, p)
-	})
+// replyPage is replyWith for a slice that holds some of total items.
+func replyPage(w http.ResponseWriter, page any, total int, err error) error {
+	if err != nil {
+		return err
+	}
+	if reflect.ValueOf(page).IsNil() {
+		page = []any{}
+	}
+	w.Header().Set(TotalHeader, strconv.Itoa(total))
+	return replyWith(w, page, nil)
 }
 
 // selectPage searches the text fields of structs and sorts them by the JSON name of a field. It reorders all.
@@ -135,6 +117,11 @@ func comparer(t reflect.Type) func(a, b reflect.Value) int {
 
 // maxParameter bounds a value in a query, in bytes.
 const maxParameter = 8 << 10
+
+// queryFields returns the fields of a struct that have the tag "query".
+func queryFields[Q any]() []reflect.StructField {
+	return slices.DeleteFunc(reflect.VisibleFields(reflect.TypeFor[Q]()), func(f reflect.StructField) bool { return f.Tag.Get("query") == "" })
+}
 
 // decodeQuery fills the fields of a struct that have the tag "query": strings, booleans, times and counts.
 func decodeQuery[Q any](values url.Values) (q Q, err error) {
@@ -199,15 +186,14 @@ type StaleField struct {
 	Current  any    `json:"current"`
 }
 
-// routeEdit is route for a change that may have an expectQuery. read returns the thing as it is now. Edits at different
+// ServeEdit is [Op.Serve] for a change that may have an expectQuery. read returns the thing as it is now. Edits at different
 // gateways that cross each other on the way become a [Conflict] instead.
-func routeEdit[In, Out, Thing any](mux *router, pattern string, edit func(context.Context, string, In) (Out, error),
+func ServeEdit[In, Out, Thing any](mux *Router, o Op[In, Out], edit func(context.Context, string, In) (Out, error),
 	read func(context.Context, string) (Thing, error),
 ) {
 	var conditional sync.Mutex // held from the comparison to the end of the edit
-	op := Operation{Query: typeOf[expectQuery](), In: typeOf[In](), Out: typeOf[Out]()}
-	mux.add(pattern, op, func(w http.ResponseWriter, r *http.Request) error {
-		in, err := readBody[In](w, r, maxBody)
+	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
+		in, err := readInput[In](o.Operation, w, r)
 		if err != nil {
 			return err
 		}

@@ -17,7 +17,6 @@ import (
 
 // threeUsers is a Service with only a list of users, whose roles can be changed.
 type threeUsers struct {
-	Service
 	all []User
 }
 
@@ -29,7 +28,13 @@ func newThreeUsers() *threeUsers {
 	}}
 }
 
-func (s *threeUsers) ListUsers(context.Context) ([]User, error) {
+func (s *threeUsers) Routes(r *Router) {
+	ListUsers.Serve(r, s.ListUsers)
+	ServeEdit(r, ChangeUser, s.ChangeUser, func(context.Context, string) (User, error) { return s.all[0], nil })
+	AddDevice.Serve(r, nil) // gets only malformed requests
+}
+
+func (s *threeUsers) ListUsers(context.Context, string, None) ([]User, error) {
 	return append([]User{}, s.all...), nil
 }
 

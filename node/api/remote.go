@@ -14,6 +14,12 @@ import (
 	"time"
 )
 
+// WebService is a [Service] that can be offered over HTTPS.
+type WebService interface {
+	Service
+	Authenticator
+}
+
 // Authenticator finds out who has sent a request over HTTPS.
 type Authenticator interface {
 	// Authenticate returns the holder of a login's token or an API token, or an error with the code Unauthenticated. It
@@ -85,20 +91,15 @@ const (
 // recheckInterval is how often a long request is authenticated again, so that a revocation ends it.
 const recheckInterval = 500 * time.Millisecond
 
-// RemoteHandler is [Handler] for HTTPS: it serves each operation to its [Audience] only, and lists them. identify adds
+// RemoteHandler is [Handler] for HTTPS: it serves each operation to its [Audience] only. identify adds
 // to the context of a request whatever else must know its caller.
-func RemoteHandler(s WebService, identify func(context.Context, Caller) context.Context, log *slog.Logger) (http.Handler, []Operation) {
-	mux := &router{service: s, log: log, guard: func(op Operation, h http.Handler) http.Handler { return authorize(op, h, s, identify) }}
-	serviceRoutes(mux, s)
-	loginRoutes(mux, s)
-	openIDRoutes(mux, s)
-	ownRoutes(mux, s)
-	encryptedBackupRoutes(mux, s)
-	routeStream(mux, "GET /v1/changes", s.Watch)
+func RemoteHandler(s WebService, identify func(context.Context, Caller) context.Context, log *slog.Logger) http.Handler {
+	mux := &Router{service: s, log: log, guard: func(op *Operation, h http.Handler) http.Handler { return authorize(op, h, s, identify) }}
+	s.Routes(mux)
 	mux.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
 		Refuse(w, Errorf(NotFound, "/api/v1/openapi.json lists them; "+olderGateway, "the gateway has no such operation"))
 	})
-	return &mux.mux, slices.DeleteFunc(mux.operations, func(op Operation) bool { return op.Audience == socketOnly })
+	return &mux.mux
 }
 
 // TokenOf returns the API token or the token of the login with which a request was sent; "": none.
@@ -117,7 +118,7 @@ func cookie(r *http.Request, name string) string {
 }
 
 // authorize passes a request on if its caller belongs to the operation's audience, and cancels it when that ends.
-func authorize(op Operation, next http.Handler, a Authenticator, identify func(context.Context, Caller) context.Context) http.Handler {
+func authorize(op *Operation, next http.Handler, a Authenticator, identify func(context.Context, Caller) context.Context) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		check := func() (Caller, error) {
 			if op.Audience == Anybody {
@@ -127,7 +128,7 @@ func authorize(op Operation, next http.Handler, a Authenticator, identify func(c
 			if err == nil && !op.Audience.Has(c.Role) {
 				err = op.forbidden(c.Role)
 			}
-			if err == nil && c.TOTPMissing && !slices.Contains(totpSetup, op.Method+" "+op.Path) {
+			if err == nil && c.TOTPMissing && !op.forTOTPSetup {
 				err = Errorf(Forbidden, "set them up on the web page", "the role %s requires one-time codes", c.Role)
 			}
 			return c, err
@@ -186,7 +187,7 @@ func cancelWhen(ctx context.Context, cancel func(), revoked func() bool) {
 	}
 }
 
-func (op Operation) forbidden(role string) error {
+func (op *Operation) forbidden(role string) error {
 	may := slices.DeleteFunc(slices.Clone(Roles), func(r string) bool { return !op.Audience.Has(r) })
 	if len(may) == 0 {
 		return Errorf(Forbidden, "run the command on the gateway's machine", "this cannot be done over the network")

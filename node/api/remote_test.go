@@ -13,7 +13,8 @@ import (
 
 // oneLogin is a WebService with one administrator's login, who can add users.
 type oneLogin struct {
-	WebService
+	Logins
+	OpenIDLogins
 	ended, added bool
 }
 
@@ -24,7 +25,13 @@ func (s *oneLogin) Authenticate(context.Context, string) (Caller, error) {
 	return Caller{Role: RoleAdmin}, nil
 }
 
-func (s *oneLogin) AddUser(context.Context, NewUser) (User, error) {
+func (s *oneLogin) Routes(r *Router) {
+	AddUser.Serve(r, s.AddUser)
+	ServeLogins(r, s)
+	ServeOpenID(r, s)
+}
+
+func (s *oneLogin) AddUser(context.Context, string, NewUser) (User, error) {
 	s.added = true
 	return User{}, nil
 }
@@ -37,7 +44,7 @@ func (s *oneLogin) Remember(context.Context, Request, []byte) error { return nil
 
 func (s *oneLogin) serve(r *http.Request) (status int, logged string) {
 	var log bytes.Buffer
-	h, _ := RemoteHandler(s, func(ctx context.Context, _ Caller) context.Context { return ctx }, slog.New(slog.NewTextHandler(&log, nil)))
+	h := RemoteHandler(s, func(ctx context.Context, _ Caller) context.Context { return ctx }, slog.New(slog.NewTextHandler(&log, nil)))
 	w := httptest.NewRecorder()
 	h.ServeHTTP(w, r)
 	return w.Code, log.String()

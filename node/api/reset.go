@@ -1,16 +1,8 @@
 package api
 
-import (
-	"context"
-	"net/http"
-)
-
-// Resets takes this gateway out of its cluster.
-type Resets interface {
-	// ResetGateway moves this gateway's devices to others, ends its membership and stops it. The next start makes it a new
-	// gateway.
-	ResetGateway(ctx context.Context, r Reset) (ResetDone, error)
-}
+// ResetGateway moves this gateway's devices to others, ends its membership and stops it. The next start makes it a new
+// gateway.
+var ResetGateway = op[Reset, ResetDone]("POST /v1/reset", admins, "Take this gateway out of its cluster", untimed)
 
 // Reset is a request to leave the cluster.
 type Reset struct {
@@ -24,15 +16,4 @@ type ResetDone struct {
 	Moved   int    `json:"moved"`   // devices that other gateways have contact to
 	Left    int    `json:"left"`    // devices that have not moved yet
 	Told    int    `json:"told"`    // other gateways that know of it
-}
-
-// ResetGateway implements [Resets].
-func (c *Client) ResetGateway(ctx context.Context, r Reset) (ResetDone, error) {
-	return callUntimed[ResetDone](ctx, c, http.MethodPost, "/v1/reset", r)
-}
-
-func resetRoutes(mux *router, s Resets) {
-	route(mux, "POST /v1/reset", func(ctx context.Context, _ string, r Reset) (ResetDone, error) {
-		return s.ResetGateway(ctx, r)
-	})
 }

@@ -1,20 +1,15 @@
 package api
 
-import (
-	"context"
-	"net/http"
-)
-
-// Rules decides which flows pass between devices and networks. An end of a rule is a device's name, tag:NAME,
+// These operations decide which flows pass between devices and networks. An end of a rule is a device's name, tag:NAME,
 // network:NAME, an address or prefix, devices, gateways, internet or any. A destination may go on with ports, as in
 // [fd00::5]:tcp/443,8000-8100,udp/53,icmp.
-type Rules interface {
-	ListRules(ctx context.Context) (Rulebook, error)
+var (
+	ListRules = op[None, Rulebook]("GET /v1/rules", staff, "List defaults, rules and expectations")
 	// ChangeRules refuses a change after which an expectation no longer holds.
-	ChangeRules(ctx context.Context, c RuleChange) (RulesChanged, error)
+	ChangeRules = op[RuleChange, RulesChanged]("PATCH /v1/rules", admins, "Add or remove rules and expectations, or set defaults")
 	// TestRules says what this gateway decides about new flows.
-	TestRules(ctx context.Context, t RuleTest) (RuleVerdict, error)
-}
+	TestRules = op[RuleTest, RuleVerdict]("GET /v1/rules/test", staff, "Say what decides about a flow")
+)
 
 // Verdicts about flows.
 const (
@@ -87,25 +82,4 @@ type FlowVerdict struct {
 	Why     string `json:"why"`
 	Rule    string `json:"rule"`  // ID of the one that allows it; "": none
 	Alike   int    `json:"alike"` // further flows with the same decision
-}
-
-// ListRules implements [Rules].
-func (c *Client) ListRules(ctx context.Context) (Rulebook, error) {
-	return call[Rulebook](ctx, c, http.MethodGet, "/v1/rules", nil)
-}
-
-// ChangeRules implements [Rules].
-func (c *Client) ChangeRules(ctx context.Context, change RuleChange) (RulesChanged, error) {
-	return call[RulesChanged](ctx, c, http.MethodPatch, "/v1/rules", change)
-}
-
-// TestRules implements [Rules].
-func (c *Client) TestRules(ctx context.Context, t RuleTest) (RuleVerdict, error) {
-	return call[RuleVerdict](ctx, c, http.MethodGet, "/v1/rules/test?"+encodeQuery(t), nil)
-}
-
-func ruleRoutes(mux *router, s Rules) {
-	routeGet(mux, "GET /v1/rules", s.ListRules)
-	routeBody(mux, "PATCH /v1/rules", s.ChangeRules)
-	routeQuery(mux, "GET /v1/rules/test", s.TestRules)
 }

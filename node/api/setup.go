@@ -1,20 +1,16 @@
 package api
 
-import (
-	"context"
-	"net/http"
-	"time"
-)
+import "time"
 
-// Setups is the first start in a browser.
-type Setups interface {
+// These operations set a new gateway up in a browser.
+var (
 	// SetupLink returns a link that makes its first visitor an administrator of this gateway, for SetupTime or until the
 	// cluster has one. It replaces the last link.
-	SetupLink(ctx context.Context) (Link, error)
+	SetupLink = op[None, Link]("POST /v1/setup-link", socketOnly, "Make the link that sets a new cluster up")
 	// JoinCluster has this gateway, which must be alone and without devices, leave its cluster for another one. It
 	// returns when that cluster has accepted the secret. The gateway then starts again, as a member.
-	JoinCluster(ctx context.Context, j Join) (Joining, error)
-}
+	JoinCluster = op[Join, Joining]("POST /v1/join", admins, "Have this new gateway join another cluster", untimed)
+)
 
 // SetupTime is how long a setup link is valid.
 const SetupTime = 15 * time.Minute
@@ -38,10 +34,8 @@ type Joining struct {
 	Fingerprint string `json:"fingerprint"` // ID of the member
 }
 
-// Authorities hands out what browsers must trust.
-type Authorities interface {
-	Authority(ctx context.Context) (Authority, error)
-}
+// ShowAuthority hands out what browsers must trust.
+var ShowAuthority = op[None, Authority]("GET /v1/authority", people, "Get the certificate of the cluster's certificate authority")
 
 // Authority is the cluster's certificate authority. Its certificate changes with the cluster's names, its key and so its
 // Fingerprint only with an eviction.
@@ -67,24 +61,4 @@ type AdminPort struct {
 	Fingerprint string    `json:"fingerprint"` // SHA-256 of the gateway's certificate, hex, as browsers show it
 	Authority   string    `json:"authority"`   // Authority.Fingerprint; "": another authority has signed it
 	Expires     time.Time `json:"expires"`
-}
-
-func setupRoutes(mux *router, s Setups) {
-	routeGet(mux, "POST /v1/setup-link", s.SetupLink)
-	routeBody(mux, "POST /v1/join", s.JoinCluster)
-}
-
-// SetupLink implements [Setups].
-func (c *Client) SetupLink(ctx context.Context) (Link, error) {
-	return call[Link](ctx, c, http.MethodPost, "/v1/setup-link", nil)
-}
-
-// JoinCluster implements [Setups].
-func (c *Client) JoinCluster(ctx context.Context, j Join) (Joining, error) {
-	return callUntimed[Joining](ctx, c, http.MethodPost, "/v1/join", j)
-}
-
-// Authority implements [Authorities].
-func (c *Client) Authority(ctx context.Context) (Authority, error) {
-	return call[Authority](ctx, c, http.MethodGet, "/v1/authority", nil)
 }

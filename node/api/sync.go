@@ -1,18 +1,13 @@
 package api
 
-import (
-	"context"
-	"net/http"
-	"net/url"
-	"time"
-)
+import "time"
 
-// Replication reports and repairs the copies that other gateways have.
-type Replication interface {
-	SyncStatus(ctx context.Context) (Sync, error)
+// These operations report and repair the copies that other gateways have.
+var (
+	SyncStatus = op[None, Sync]("GET /v1/sync", viewers, "Show how far the other gateways are")
 	// Resync compares all data with a gateway, by name or ID, exchanges what differs, and returns then.
-	Resync(ctx context.Context, gateway string) (Resynced, error)
-}
+	Resync = op[None, Resynced]("POST /v1/sync/{ref}", admins, "Compare all data with a gateway", untimed)
+)
 
 // Sync is how far the other gateways are, as this one sees it.
 type Sync struct {
@@ -61,14 +56,4 @@ type Resynced struct {
 	Buckets  int `json:"buckets"`  // parts that differed, of 256
 	Received int `json:"received"` // records that changed here
 	Sent     int `json:"sent"`     // records that changed there
-}
-
-// SyncStatus implements [Replication].
-func (c *Client) SyncStatus(ctx context.Context) (Sync, error) {
-	return call[Sync](ctx, c, http.MethodGet, "/v1/sync", nil)
-}
-
-// Resync implements [Replication].
-func (c *Client) Resync(ctx context.Context, gateway string) (Resynced, error) {
-	return callUntimed[Resynced](ctx, c, http.MethodPost, "/v1/sync/"+url.PathEscape(gateway), nil)
 }

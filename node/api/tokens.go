@@ -1,21 +1,16 @@
 package api
 
-import (
-	"context"
-	"net/http"
-	"net/url"
-	"time"
-)
+import "time"
 
-// Tokens manages join tokens. A ref is the beginning of a token's ID, at least 6 digits.
-type Tokens interface {
+// These operations manage join tokens. A ref is the beginning of a token's ID, at least 6 digits.
+var (
 	// CreateToken creates a token. This gateway issues it and counts its uses.
-	CreateToken(ctx context.Context, t NewToken) (MintedToken, error)
+	CreateToken = op[NewToken, MintedToken]("POST /v1/tokens", admins, "Create a join token")
 	// ListTokens returns all tokens, the oldest first, without their secrets.
-	ListTokens(ctx context.Context) ([]Token, error)
+	ListTokens = list[None, Token]("GET /v1/tokens", admins, "List join tokens")
 	// RevokeToken makes a token void.
-	RevokeToken(ctx context.Context, ref string) (Token, error)
-}
+	RevokeToken = op[None, Token]("DELETE /v1/tokens/{ref}", admins, "Revoke a join token")
+)
 
 // NewToken describes a token to create. Zero values are the defaults.
 type NewToken struct {
@@ -60,29 +55,4 @@ type Token struct {
 type MintedToken struct {
 	Token
 	Secret string `json:"token"` // gmt1-…
-}
-
-// CreateToken implements [Tokens].
-func (c *Client) CreateToken(ctx context.Context, t NewToken) (MintedToken, error) {
-	return call[MintedToken](ctx, c, http.MethodPost, "/v1/tokens", t)
-}
-
-// ListTokens implements [Tokens].
-func (c *Client) ListTokens(ctx context.Context) ([]Token, error) {
-	return call[[]Token](ctx, c, http.MethodGet, "/v1/tokens", nil)
-}
-
-// RevokeToken implements [Tokens].
-func (c *Client) RevokeToken(ctx context.Context, ref string) (Token, error) {
-	return call[Token](ctx, c, http.MethodDelete, "/v1/tokens/"+url.PathEscape(ref), nil)
-}
-
-func tokenRoutes(mux *router, s Tokens) {
-	route(mux, "POST /v1/tokens", func(ctx context.Context, _ string, t NewToken) (MintedToken, error) {
-		return s.CreateToken(ctx, t)
-	})
-	routeList(mux, "GET /v1/tokens", s.ListTokens)
-	route(mux, "DELETE /v1/tokens/{ref}", func(ctx context.Context, ref string, _ none) (Token, error) {
-		return s.RevokeToken(ctx, ref)
-	})
 }

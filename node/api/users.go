@@ -1,20 +1,15 @@
 package api
 
-import (
-	"context"
-	"net/http"
-	"net/url"
-	"time"
-)
+import "time"
 
-// Users manages the people whose passwords the cluster keeps.
-type Users interface {
-	ListUsers(ctx context.Context) ([]User, error)
-	AddUser(ctx context.Context, u NewUser) (User, error)
-	SetPassword(ctx context.Context, name string, p Password) error
+// These operations manage the people whose passwords the cluster keeps.
+var (
+	ListUsers   = list[None, User]("GET /v1/users", admins, "List users")
+	AddUser     = op[NewUser, User]("POST /v1/users", admins, "Add a user")
+	SetPassword = op[Password, None]("PUT /v1/users/{ref}/password", admins, "Set a user's password")
 	// RemoveUser also disables the user's own devices, and revokes the invitations that the user has made.
-	RemoveUser(ctx context.Context, name string) error
-}
+	RemoveUser = op[None, None]("DELETE /v1/users/{ref}", admins, "Remove a user, and disable their devices")
+)
 
 // User is a person with a password in the cluster.
 type User struct {
@@ -47,39 +42,4 @@ type NewUser struct {
 // Password is a new password.
 type Password struct {
 	Password string `json:"password"`
-}
-
-func userRoutes(mux *router, s Service) {
-	routeList(mux, "GET /v1/users", s.ListUsers)
-	route(mux, "POST /v1/users", func(ctx context.Context, _ string, u NewUser) (User, error) { return s.AddUser(ctx, u) })
-	route(mux, "PUT /v1/users/{ref}/password", func(ctx context.Context, ref string, p Password) (none, error) {
-		return none{}, s.SetPassword(ctx, ref, p)
-	})
-	route(mux, "DELETE /v1/users/{ref}", func(ctx context.Context, ref string, _ none) (none, error) {
-		return none{}, s.RemoveUser(ctx, ref)
-	})
-}
-
-func user(name string) string { return "/v1/users/" + url.PathEscape(name) }
-
-// ListUsers implements [Users].
-func (c *Client) ListUsers(ctx context.Context) ([]User, error) {
-	return call[[]User](ctx, c, http.MethodGet, "/v1/users", nil)
-}
-
-// AddUser implements [Users].
-func (c *Client) AddUser(ctx context.Context, u NewUser) (User, error) {
-	return call[User](ctx, c, http.MethodPost, "/v1/users", u)
-}
-
-// SetPassword implements [Users].
-func (c *Client) SetPassword(ctx context.Context, name string, p Password) error {
-	_, err := call[none](ctx, c, http.MethodPut, user(name)+"/password", p)
-	return err
-}
-
-// RemoveUser implements [Users].
-func (c *Client) RemoveUser(ctx context.Context, name string) error {
-	_, err := call[none](ctx, c, http.MethodDelete, user(name), nil)
-	return err
 }

@@ -24,8 +24,8 @@ func adoptionCodeCommand() *cli.Command {
 			if err := noArgs(c); err != nil {
 				return err
 			}
-			return ask(c, func(s api.Service) error {
-				code, err := s.AdoptionCode(c.Context, api.AdoptionCodeQuery{Renew: c.Bool("renew")})
+			return ask(c, func(s *api.Client) error {
+				code, err := api.ShowAdoptionCode.Call(c.Context, s, "", api.AdoptionCodeQuery{Renew: c.Bool("renew")})
 				if err != nil {
 					return err
 				}
@@ -71,8 +71,8 @@ func gatewayAdd(c *cli.Context) error {
 		return err
 	}
 	at := api.GatewayAt{Address: where, Code: code, Force: c.Bool("force")}
-	return ask(c, func(s api.Service) error {
-		found, err := s.InspectGateway(c.Context, at)
+	return ask(c, func(s *api.Client) error {
+		found, err := api.InspectGateway.Call(c.Context, s, "", at)
 		if err != nil {
 			return err
 		}
@@ -87,7 +87,7 @@ func gatewayAdd(c *cli.Context) error {
 			}
 		}
 		at.Fingerprint = found.Fingerprint
-		added, err := s.AddGateway(c.Context, at)
+		added, err := api.AddGateway.Call(c.Context, s, "", at)
 		if err != nil {
 			return err
 		}

@@ -40,7 +40,9 @@ func alertCommand() *cli.Command {
 				},
 			},
 			{Name: "silences", Usage: "list the silences", Flags: onlyJSON, Action: alertSilences},
-			{Name: "unsilence", Usage: "end a silence", ArgsUsage: "ID", Action: withRef(api.Service.RemoveSilence)},
+			{Name: "unsilence", Usage: "end a silence", ArgsUsage: "ID", Action: withRef(func(s *api.Client, ctx context.Context, ref string) error {
+				return api.RemoveSilence.Do(ctx, s, ref, nil)
+			})},
 			receiverCommand(),
 			{Name: "rule", Usage: "see and change when a problem becomes an alert", Subcommands: []*cli.Command{
 				{Name: "list", Aliases: []string{"ls"}, Usage: "list the rules", Flags: onlyJSON, Action: alertRuleList},
@@ -61,8 +63,8 @@ func alertCommand() *cli.Command {
 
 func alertList(c *cli.Context) error {
 	var notes []string
-	list := func(s api.Service, ctx context.Context) ([]api.ClusterAlert, error) {
-		receivers, err := s.ListReceivers(ctx)
+	list := func(s *api.Client, ctx context.Context) ([]api.ClusterAlert, error) {
+		receivers, err := api.ListReceivers.Call(ctx, s, "", nil)
 		if err != nil {
 			return nil, err
 		}
@@ -74,7 +76,7 @@ func alertList(c *cli.Context) error {
 				notes = append(notes, fmt.Sprintf("warning: receiver %s fails: %s", r.Name, r.Problem))
 			}
 		}
-		return s.ListAlerts(ctx, api.AlertQuery{All: c.Bool("all")})
+		return api.ListAlerts.Call(ctx, s, "", api.AlertQuery{All: c.Bool("all")})
 	}
 	head := table.Row{"since", "gateway", "problem", "state", "rule", "sent to", "id"}
 	err := printList(c, list, head, func(a api.ClusterAlert) table.Row {
@@ -121,8 +123,8 @@ func alertTest(c *cli.Context) error {
 	if c.NArg() > 1 {
 		return usagef("unexpected argument %q", c.Args().Get(1))
 	}
-	return ask(c, func(s api.Service) error {
-		checks, err := s.TestReceivers(c.Context, api.ReceiverTest{Receiver: c.Args().First()})
+	return ask(c, func(s *api.Client) error {
+		checks, err := api.TestReceivers.Call(c.Context, s, "", api.ReceiverTest{Receiver: c.Args().First()})
 		if err != nil {
 			return err
 		}
@@ -131,8 +133,8 @@ func alertTest(c *cli.Context) error {
 }
 
 // printResult prints the answer to a request: as JSON, or as one line.
-func printResult[T any](c *cli.Context, request func(api.Service) (T, error), line func(T) string) error {
-	return ask(c, func(s api.Service) error {
+func printResult[T any](c *cli.Context, request func(*api.Client) (T, error), line func(T) string) error {
+	return ask(c, func(s *api.Client) error {
 		v, err := request(s)
 		if err != nil {
 			return err
@@ -154,7 +156,7 @@ func alertSilence(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return printResult(c, func(s api.Service) (api.Silence, error) { return s.AddSilence(c.Context, n) }, func(x api.Silence) string {
+	return printResult(c, func(s *api.Client) (api.Silence, error) { return api.AddSilence.Call(c.Context, s, "", n) }, func(x api.Silence) string {
 		return fmt.Sprintf("silenced %s until %s; `gatemesh alert unsilence %s` ends that", silenceScope(x), localTime(x.Until), x.ID)
 	})
 }
@@ -168,14 +170,18 @@ func silenceScope(x api.Silence) string {
 }
 
 func alertSilences(c *cli.Context) error {
-	return printList(c, api.Service.ListSilences, table.Row{"id", "silences", "until", "comment"}, func(x api.Silence) table.Row {
+	return printList(c, func(s *api.Client, ctx context.Context) ([]api.Silence, error) {
+		return api.ListSilences.Call(ctx, s, "", nil)
+	}, table.Row{"id", "silences", "until", "comment"}, func(x api.Silence) table.Row {
 		return table.Row{x.ID, silenceScope(x), localTime(x.Until), dash(x.Comment)}
 	})
 }
 
 func alertRuleList(c *cli.Context) error {
 	head := table.Row{"name", "category", "severity", "wait", "threshold", "meaning"}
-	return printList(c, api.Service.ListAlertRules, head, func(r api.AlertRule) table.Row {
+	return printList(c, func(s *api.Client, ctx context.Context) ([]api.AlertRule, error) {
+		return api.ListAlertRules.Call(ctx, s, "", nil)
+	}, head, func(r api.AlertRule) table.Row {
 		return table.Row{r.Name, r.Category, ruleSeverity(r), secondsText(r.Wait), dash(ruleThreshold(r)), r.Meaning}
 	})
 }
@@ -226,7 +232,9 @@ func alertRuleSet(c *cli.Context) error {
 	if err := cmp.Or(err1, err2); err != nil {
 		return err
 	}
-	request := func(s api.Service) (api.AlertRule, error) { return s.ChangeAlertRule(c.Context, name, change) }
+	request := func(s *api.Client) (api.AlertRule, error) {
+		return api.ChangeAlertRule.Call(c.Context, s, name, change)
+	}
 	return printResult(c, request, func(r api.AlertRule) string {
 		line := fmt.Sprintf("%s: %s, waits %s, settles in %s", r.Name, ruleSeverity(r), secondsText(r.Wait), secondsText(r.Settle))
 		return strings.TrimSuffix(line+", "+ruleThreshold(r), ", ")

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"os"
 	"slices"
@@ -42,7 +43,9 @@ func receiverCommand() *cli.Command {
 			},
 		},
 		{Name: "list", Aliases: []string{"ls"}, Usage: "list the receivers, without secrets", Flags: []cli.Flag{jsonFlag}, Action: receiverList},
-		{Name: "remove", Aliases: removeAliases, Usage: "remove a receiver", ArgsUsage: "NAME", Action: withRef(api.Service.RemoveReceiver)},
+		{Name: "remove", Aliases: removeAliases, Usage: "remove a receiver", ArgsUsage: "NAME", Action: withRef(func(s *api.Client, ctx context.Context, ref string) error {
+			return api.RemoveReceiver.Do(ctx, s, ref, nil)
+		})},
 	}}
 }
 
@@ -65,7 +68,7 @@ func receiverAdd(c *cli.Context) error {
 			}
 		}
 	}
-	return printResult(c, func(s api.Service) (api.Receiver, error) { return s.AddReceiver(c.Context, r) }, func(r api.Receiver) string {
+	return printResult(c, func(s *api.Client) (api.Receiver, error) { return api.AddReceiver.Call(c.Context, s, "", r) }, func(r api.Receiver) string {
 		return fmt.Sprintf("added receiver %s: %s at %s; try it with `gatemesh alert test %s`", r.Name, r.Kind, r.Server, r.Name)
 	})
 }
@@ -85,7 +88,9 @@ func readReceiverSecrets(c *cli.Context, r *api.NewReceiver) (err error) {
 
 func receiverList(c *cli.Context) error {
 	head := table.Row{"name", "kind", "server", "to", "categories", "severity", "problem"}
-	return printList(c, api.Service.ListReceivers, head, func(r api.Receiver) table.Row {
+	return printList(c, func(s *api.Client, ctx context.Context) ([]api.Receiver, error) {
+		return api.ListReceivers.Call(ctx, s, "", nil)
+	}, head, func(r api.Receiver) table.Row {
 		categories := cmp.Or(strings.Join(r.Categories, ","), "all")
 		return table.Row{r.Name, dash(r.Kind), dash(r.Server), dash(strings.Join(r.To, ",")), categories, dash(r.Severity), dash(r.Problem)}
 	})

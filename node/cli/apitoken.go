@@ -26,29 +26,31 @@ func apiTokenCommand() *cli.Command {
 			{Name: "list", Aliases: []string{"ls"}, Usage: "list API tokens", Flags: []cli.Flag{jsonFlag}, Action: apiTokenList},
 			{
 				Name: "revoke", Aliases: removeAliases, Usage: "revoke an API token", ArgsUsage: "NAME",
-				Action: withRef(api.Service.RevokeAPIToken),
+				Action: withRef(func(s *api.Client, ctx context.Context, ref string) error {
+					return api.RevokeAPIToken.Do(ctx, s, ref, nil)
+				}),
 			},
 		},
 	}
 }
 
 // withRef returns the action of a command that has one argument and prints nothing.
-func withRef(do func(api.Service, context.Context, string) error) cli.ActionFunc {
+func withRef(do func(*api.Client, context.Context, string) error) cli.ActionFunc {
 	return func(c *cli.Context) error {
 		ref, err := oneArg(c)
 		if err != nil {
 			return err
 		}
-		return ask(c, func(s api.Service) error { return do(s, c.Context, ref) })
+		return ask(c, func(s *api.Client) error { return do(s, c.Context, ref) })
 	}
 }
 
 // printList is the action of a command that lists things, each in a row.
-func printList[T any](c *cli.Context, list func(api.Service, context.Context) ([]T, error), head table.Row, row func(T) table.Row) error {
+func printList[T any](c *cli.Context, list func(*api.Client, context.Context) ([]T, error), head table.Row, row func(T) table.Row) error {
 	if err := noArgs(c); err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
+	return ask(c, func(s *api.Client) error {
 		all, err := list(s, c.Context)
 		if err != nil {
 			return err
@@ -84,8 +86,8 @@ func apiTokenCreate(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		t, err := s.CreateAPIToken(c.Context, api.NewAPIToken{Name: name, Role: c.String("role"), TTL: ttl})
+	return ask(c, func(s *api.Client) error {
+		t, err := api.CreateAPIToken.Call(c.Context, s, "", api.NewAPIToken{Name: name, Role: c.String("role"), TTL: ttl})
 		if err != nil {
 			return err
 		}
@@ -100,7 +102,9 @@ func apiTokenCreate(c *cli.Context) error {
 
 func apiTokenList(c *cli.Context) error {
 	head := table.Row{"name", "id", "role", "state", "expires", "created by"}
-	return printList(c, api.Service.ListAPITokens, head, func(t api.APIToken) table.Row {
+	return printList(c, func(s *api.Client, ctx context.Context) ([]api.APIToken, error) {
+		return api.ListAPITokens.Call(ctx, s, "", nil)
+	}, head, func(t api.APIToken) table.Row {
 		return table.Row{t.Name, t.ID[:8], t.Role, t.State, localTime(t.Expires), t.CreatedBy}
 	})
 }

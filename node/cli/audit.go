@@ -54,8 +54,8 @@ func listAudit(c *cli.Context, last int, f func([]api.AuditRecord) error) error 
 	if err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		records, err := s.ListAudit(c.Context, q)
+	return ask(c, func(s *api.Client) error {
+		records, err := api.ListAudit.Call(c.Context, s, "", q)
 		if err != nil {
 			return err
 		}
@@ -123,8 +123,8 @@ func auditVerify(c *cli.Context) error {
 	if err := noArgs(c); err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		r, err := s.VerifyAudit(c.Context)
+	return ask(c, func(s *api.Client) error {
+		r, err := api.VerifyAudit.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err
 		}

@@ -44,7 +44,7 @@ func backup(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
+	return ask(c, func(s *api.Client) error {
 		var b api.Restored
 		write := func(w io.Writer) (err error) {
 			b, err = encryptBackup(c.Context, s, w, to)
@@ -63,7 +63,7 @@ func backup(c *cli.Context) error {
 }
 
 // encryptBackup writes an encrypted backup to w and checks it on the way, so that an incomplete one is an error.
-func encryptBackup(ctx context.Context, s api.Service, w io.Writer, to []age.Recipient) (b api.Restored, err error) {
+func encryptBackup(ctx context.Context, s *api.Client, w io.Writer, to []age.Recipient) (b api.Restored, err error) {
 	enc, err := age.Encrypt(w, to...)
 	if err != nil {
 		return b, fmt.Errorf("encrypt backup: %w", err)
@@ -76,7 +76,7 @@ func encryptBackup(ctx context.Context, s api.Service, w io.Writer, to []age.Rec
 		pr.CloseWithError(err)
 		checked <- err
 	}()
-	err = s.Backup(ctx, io.MultiWriter(enc, pw))
+	err = api.Backup.Call(ctx, s, nil, io.MultiWriter(enc, pw))
 	pw.CloseWithError(err) // nil: the end
 	if bad := <-checked; err == nil {
 		err = bad
@@ -166,7 +166,7 @@ func restoreTo(c *cli.Context, r io.Reader) (out api.Restored, dir string, err e
 		if c.IsSet("as") {
 			return out, "", errRunning
 		}
-		err = ask(c, func(s api.Service) (err error) { out, err = s.Restore(c.Context, r); return err })
+		err = ask(c, func(s *api.Client) (err error) { out, err = api.Restore.Call(c.Context, s, "", r); return err })
 		return out, "", err
 	}
 	if dir, _, err = dataDir(cmp.Or(c.String("data"), os.Getenv("GATEMESH_DATA"))); err != nil {
@@ -175,12 +175,12 @@ func restoreTo(c *cli.Context, r io.Reader) (out api.Restored, dir string, err e
 	socket := cmp.Or(c.String(socketFlag.Name), filepath.Join(dir, node.SocketName))
 	client := api.NewClient(socket)
 	defer client.Close()
-	_, err = client.Status(c.Context)
+	_, err = api.ShowStatus.Call(c.Context, client, "", nil)
 	switch {
 	case err == nil && c.IsSet("as"):
 		return out, "", errRunning
 	case err == nil:
-		out, err = client.Restore(c.Context, r)
+		out, err = api.Restore.Call(c.Context, client, "", r)
 		return out, "", err
 	case !errors.Is(err, api.ErrNotRunning) || c.String(socketFlag.Name) != "":
 		return out, "", err

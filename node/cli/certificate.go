@@ -20,8 +20,8 @@ func certificateCommand() *cli.Command {
 			if err := noArgs(c); err != nil {
 				return err
 			}
-			return ask(c, func(s api.Service) error {
-				a, err := s.Authority(c.Context)
+			return ask(c, func(s *api.Client) error {
+				a, err := api.ShowAuthority.Call(c.Context, s, "", nil)
 				if err != nil {
 					return err
 				}

@@ -28,8 +28,8 @@ func clusterShow(c *cli.Context) error {
 	if err := noArgs(c); err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		all, err := s.ListSettings(c.Context)
+	return ask(c, func(s *api.Client) error {
+		all, err := api.ListSettings.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err
 		}
@@ -62,8 +62,8 @@ func clusterSet(c *cli.Context) error {
 	if len(values) == 0 {
 		return usagef("missing NAME VALUE")
 	}
-	return ask(c, func(s api.Service) error {
-		out, err := s.ChangeSettings(c.Context, values)
+	return ask(c, func(s *api.Client) error {
+		out, err := api.ChangeSettings.Call(c.Context, s, "", values)
 		if err != nil {
 			return err
 		}

@@ -112,8 +112,8 @@ func configExport(c *cli.Context) error {
 	if err := noArgs(c); err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		cfg, err := s.Config(c.Context, c.Bool("secrets"))
+	return ask(c, func(s *api.Client) error {
+		cfg, err := api.ExportConfig.Call(c.Context, s, "", api.SecretsQuery{Secrets: c.Bool("secrets")})
 		if err != nil {
 			return err
 		}
@@ -254,8 +254,8 @@ func applyFile(c *cli.Context, dryRun bool) (out api.ConfigApplied, err error) {
 	if err != nil {
 		return out, err
 	}
-	err = ask(c, func(s api.Service) error {
-		settings, err := s.ListSettings(c.Context)
+	err = ask(c, func(s *api.Client) error {
+		settings, err := api.ListSettings.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err
 		}
@@ -268,7 +268,7 @@ func applyFile(c *cli.Context, dryRun bool) (out api.ConfigApplied, err error) {
 		if err != nil {
 			return err
 		}
-		out, err = s.ApplyConfig(c.Context, api.ConfigApply{
+		out, err = api.ApplyConfig.Call(c.Context, s, "", api.ConfigApply{
 			Config: cfg, DryRun: dryRun, Remove: c.Bool("remove"), Merge: merge, Force: c.Bool("force"),
 		})
 		return err

@@ -39,7 +39,9 @@ func conflictsList(c *cli.Context) error {
 	if err := noArgs(c); err != nil {
 		return err
 	}
-	get := func(ctx context.Context, s api.Service) ([]api.Conflict, error) { return s.ListConflicts(ctx) }
+	get := func(ctx context.Context, s *api.Client) ([]api.Conflict, error) {
+		return api.ListConflicts.Call(ctx, s, "", nil)
+	}
 	return list(c, get, func(w io.Writer, all []api.Conflict) error {
 		rows := make([]table.Row, 0, len(all))
 		for _, x := range all {
@@ -62,8 +64,8 @@ func conflictsResolve(c *cli.Context) error {
 	if take != api.TakeWinner && take != api.TakeOther {
 		return usagef("--take is winner or other, not %q", take)
 	}
-	return ask(c, func(s api.Service) error {
-		x, err := s.ResolveConflict(c.Context, id, api.Resolution{Take: take})
+	return ask(c, func(s *api.Client) error {
+		x, err := api.ResolveConflict.Call(c.Context, s, id, api.Resolution{Take: take})
 		if err != nil || !c.Bool("json") {
 			return err
 		}
@@ -109,7 +111,9 @@ func addressList(c *cli.Context) error {
 	if err := noArgs(c); err != nil {
 		return err
 	}
-	get := func(ctx context.Context, s api.Service) ([]api.Address, error) { return s.ListAddresses(ctx) }
+	get := func(ctx context.Context, s *api.Client) ([]api.Address, error) {
+		return api.ListAddresses.Call(ctx, s, "", nil)
+	}
 	return list(c, get, func(w io.Writer, all []api.Address) error {
 		rows := make([]table.Row, 0, len(all))
 		for _, a := range all {

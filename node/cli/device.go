@@ -80,8 +80,8 @@ func deviceRekey(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		e, err := s.RekeyDevice(c.Context, ref, api.NewKey{PublicKey: public, File: options, NoPresharedKey: c.Bool(noPresharedFlag.Name)})
+	return ask(c, func(s *api.Client) error {
+		e, err := api.RekeyDevice.Call(c.Context, s, ref, api.NewKey{PublicKey: public, File: options, NoPresharedKey: c.Bool(noPresharedFlag.Name)})
 		if err != nil {
 			return err
 		}
@@ -98,9 +98,8 @@ func deviceList(c *cli.Context) error {
 		Page:  api.Page{Search: strings.Join(c.Args().Slice(), " "), Sort: c.String("sort"), Limit: c.Int("limit")},
 		State: c.String("state"), Gateway: c.String("gateway"),
 	}
-	get := func(ctx context.Context, s api.Service) ([]api.Device, error) {
-		page, _, err := s.SearchDevices(ctx, q)
-		return page, err
+	get := func(ctx context.Context, s *api.Client) ([]api.Device, error) {
+		return api.ListDevices.Call(ctx, s, "", q)
 	}
 	return list(c, get, func(w io.Writer, devices []api.Device) error {
 		err := printDevices(w, devices, time.Now())
@@ -176,7 +175,7 @@ func deviceRemove(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error { return s.RemoveDevice(c.Context, ref) })
+	return ask(c, func(s *api.Client) error { return api.RemoveDevice.Do(c.Context, s, ref, nil) })
 }
 
 func deviceRestore(c *cli.Context) error {
@@ -184,8 +183,8 @@ func deviceRestore(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		_, err := s.RestoreDevice(c.Context, ref)
+	return ask(c, func(s *api.Client) error {
+		_, err := api.RestoreDevice.Call(c.Context, s, ref, nil)
 		return err
 	})
 }
@@ -198,8 +197,8 @@ func deviceChange(change api.DeviceChange) cli.ActionFunc {
 		if err != nil {
 			return err
 		}
-		return ask(c, func(s api.Service) error {
-			d, err := s.ChangeDevice(c.Context, ref, change)
+		return ask(c, func(s *api.Client) error {
+			d, err := api.ChangeDevice.Call(c.Context, s, ref, change)
 			if err == nil && d.Enabled && d.Expired {
 				fmt.Fprintf(c.App.ErrWriter, "warning: %s has expired, and is still refused\n%s\n", d.Name, renewalHint(d))
 			}
@@ -213,8 +212,8 @@ func deviceRename(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		_, err := s.ChangeDevice(c.Context, args[0], api.DeviceChange{Name: &args[1]})
+	return ask(c, func(s *api.Client) error {
+		_, err := api.ChangeDevice.Call(c.Context, s, args[0], api.DeviceChange{Name: &args[1]})
 		return err
 	})
 }

@@ -81,7 +81,7 @@ func deviceAdd(c *cli.Context) (err error) {
 	case c.Bool("qr") || c.IsSet("public-key") || networks != nil:
 		return usagef("--networks, --qr and --public-key are for one device, without --file and --out")
 	default:
-		err = ask(c, func(s api.Service) error { return addBatch(c, s, b, dir) })
+		err = ask(c, func(s *api.Client) error { return addBatch(c, s, b, dir) })
 	}
 	if err == nil {
 		tellExpiry(c, b.Details)
@@ -97,8 +97,8 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 	}
 	d.PublicKey, d.NoPresharedKey = public, c.Bool(noPresharedFlag.Name)
 	signal.Ignore(syscall.SIGPIPE)
-	return ask(c, func(s api.Service) error {
-		e, err := s.AddDevice(c.Context, d)
+	return ask(c, func(s *api.Client) error {
+		e, err := api.AddDevice.Call(c.Context, s, "", d)
 		added := err == nil
 		if added && c.Bool("json") {
 			err = printJSON(c.App.Writer, []addedDevice{{Name: d.Name, ID: public, Addresses: e.Device.Addresses, Config: wgquick.Text(e, file)}})
@@ -114,7 +114,7 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 		}
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(c.Context), time.Second)
 		defer cancel()
-		if s.RemoveDevice(ctx, public) == nil {
+		if api.RemoveDevice.Do(ctx, s, public, nil) == nil {
 			return api.Hintf(d.Name+" was removed again, since nobody has its private key; repeat the command", "%w", err)
 		} else if added {
 			return api.Hintf(fmt.Sprintf("nobody has its private key; `gatemesh device rekey %s` makes a new one", d.Name), "%w", err)

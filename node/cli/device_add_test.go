@@ -58,19 +58,27 @@ func TestReadNames(t *testing.T) {
 // failingGateway adds the first device of a batch, and then fails with each of its errors in turn. With
 // http.ErrAbortHandler the answer is lost.
 type failingGateway struct {
-	api.Service
 	mu     sync.Mutex
 	errors []error
 	added  []api.BatchDevice
 }
 
-func (g *failingGateway) Status(context.Context) (api.Status, error) { return api.Status{}, nil }
+func (g *failingGateway) Routes(r *api.Router) {
+	api.ShowStatus.Serve(r, g.Status)
+	api.PlanDevices.Serve(r, g.PlanDevices)
+	api.AddDevices.Serve(r, g.AddDevices)
+	api.ListDevices.Serve(r, g.ListDevices)
+}
 
-func (g *failingGateway) PlanDevices(_ context.Context, b api.DeviceBatch) (api.DevicePlan, error) {
+func (g *failingGateway) Status(context.Context, string, api.None) (api.Status, error) {
+	return api.Status{}, nil
+}
+
+func (g *failingGateway) PlanDevices(_ context.Context, _ string, b api.DeviceBatch) (api.DevicePlan, error) {
 	return api.DevicePlan{Batch: b, Backups: make([][]api.BackupGateway, len(b.Devices))}, nil
 }
 
-func (g *failingGateway) AddDevices(_ context.Context, b api.DeviceBatch) (err error) {
+func (g *failingGateway) AddDevices(_ context.Context, _ string, b api.DeviceBatch) (_ api.None, err error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.added = b.Devices; len(g.errors) > 0 {
@@ -79,10 +87,10 @@ func (g *failingGateway) AddDevices(_ context.Context, b api.DeviceBatch) (err e
 	if err == http.ErrAbortHandler {
 		panic(err)
 	}
-	return err
+	return nil, err
 }
 
-func (g *failingGateway) ListDevices(context.Context) (all []api.Device, _ error) {
+func (g *failingGateway) ListDevices(context.Context, string, api.DeviceQuery) (all []api.Device, _ error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for _, d := range g.added {
@@ -137,7 +145,7 @@ func TestBatchKeepsPrivateKeys(t *testing.T) {
 			if add("a", "b") || c.resume && add("c", "d") || add("--resume") != c.resume {
 				t.Fatal(said.String())
 			}
-			devices, _ := g.ListDevices(t.Context())
+			devices, _ := g.ListDevices(t.Context(), "", api.DeviceQuery{})
 			if files, _ := filepath.Glob("devices/*"); len(files) != len(devices) || c.resume != (len(files) == 2) {
 				t.Errorf("%d devices have the files %v", len(devices), files)
 			}

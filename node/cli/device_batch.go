@@ -69,7 +69,7 @@ func (dir batchDir) setAside(devices []api.BatchDevice) (string, error) {
 }
 
 // addBatch makes keys and files for the devices of b, and then adds them.
-func addBatch(c *cli.Context, s api.Service, b api.DeviceBatch, dir batchDir) error {
+func addBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir) error {
 	if _, err := os.Lstat(dir.journal()); err == nil {
 		return api.Hintf(dir.resumeHint(), "an earlier `device add` into %s has not finished", dir)
 	}
@@ -85,7 +85,7 @@ func addBatch(c *cli.Context, s api.Service, b api.DeviceBatch, dir batchDir) er
 	if err := g.Wait(); err != nil {
 		return err
 	}
-	plan, err := s.PlanDevices(c.Context, b)
+	plan, err := api.PlanDevices.Call(c.Context, s, "", b)
 	if err != nil {
 		return err
 	}
@@ -114,12 +114,12 @@ func resumeBatch(c *cli.Context, dir batchDir) error {
 			return api.Hintf("put it back, or delete "+dir.journal()+" to give up", "%q is missing or has another key", dir.file(d))
 		}
 	}
-	return ask(c, func(s api.Service) error { return finishBatch(c, s, b, dir, "") })
+	return ask(c, func(s *api.Client) error { return finishBatch(c, s, b, dir, "") })
 }
 
 // finishBatch adds devices whose files are written. endpoint is that of the files; "": not known.
-func finishBatch(c *cli.Context, s api.Service, b api.DeviceBatch, dir batchDir, endpoint string) error {
-	if err := s.AddDevices(c.Context, b); isFinal(err) {
+func finishBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir, endpoint string) error {
+	if err := api.AddDevices.Do(c.Context, s, "", b); isFinal(err) {
 		return abandonBatch(c, s, b, dir, err)
 	} else if err != nil {
 		return api.Hintf(dir.resumeHint(), "%w", err)
@@ -148,8 +148,8 @@ func finishBatch(c *cli.Context, s api.Service, b api.DeviceBatch, dir batchDir,
 }
 
 // abandonBatch takes away the files of the devices that were not added, and returns the refusal with what is left to do.
-func abandonBatch(c *cli.Context, s api.Service, b api.DeviceBatch, dir batchDir, refusal error) error {
-	all, err := s.ListDevices(c.Context)
+func abandonBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir, refusal error) error {
+	all, err := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{})
 	if err != nil {
 		return api.Hintf(dir.resumeHint(), "%w", refusal)
 	}

@@ -163,11 +163,11 @@ func deviceFile(c *cli.Context) error {
 		return usagef("--qr needs the private key: give --from FILE, or make a new key with `gatemesh device rekey %s --qr`", ref)
 	}
 	old, options = combine(old, options)
-	return ask(c, func(s api.Service) error {
+	return ask(c, func(s *api.Client) error {
 		if err := checkFileIsOf(c, s, ref, old); err != nil {
 			return err
 		}
-		e, err := s.RenewDeviceFile(c.Context, ref, options)
+		e, err := api.RenewDeviceFile.Call(c.Context, s, ref, options)
 		if err != nil {
 			return err
 		}
@@ -243,11 +243,11 @@ func combine(old wgquick.File, o api.FileOptions) (wgquick.File, api.FileOptions
 
 // checkFileIsOf refuses an old file whose private key is not that of the device ref. A file without one must have the
 // device's address.
-func checkFileIsOf(c *cli.Context, s api.Service, ref string, old wgquick.File) error {
+func checkFileIsOf(c *cli.Context, s *api.Client, ref string, old wgquick.File) error {
 	if old.Peer == nil {
 		return nil
 	}
-	d, err := s.ShowDevice(c.Context, ref)
+	d, err := api.ShowDevice.Call(c.Context, s, ref, nil)
 	if err != nil {
 		return err
 	}

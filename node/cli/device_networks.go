@@ -38,8 +38,8 @@ func parseNetworks(c *cli.Context, devices int) ([]api.BranchNetwork, error) {
 }
 
 // tellOfOldRoutes names the devices whose files do not fit the networks any more. The change is made, so it does not fail.
-func tellOfOldRoutes(c *cli.Context, s api.Service) {
-	devices, _ := s.ListDevices(c.Context)
+func tellOfOldRoutes(c *cli.Context, s *api.Client) {
+	devices, _ := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{})
 	var names []string
 	for _, d := range devices {
 		if slices.Contains(d.Problems, api.FileOldRoutes) {

@@ -67,8 +67,8 @@ func deviceSet(c *cli.Context) error {
 	for _, d := range devices {
 		change.Devices = append(change.Devices, d.Name)
 	}
-	err = ask(c, func(s api.Service) error {
-		err := s.SetDetails(c.Context, change)
+	err = ask(c, func(s *api.Client) error {
+		err := api.SetDetails.Do(c.Context, s, "", change)
 		if err == nil && change.Networks != nil {
 			tellOfOldRoutes(c, s)
 		}

@@ -19,8 +19,8 @@ func deviceShow(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		d, err := s.ShowDevice(c.Context, ref)
+	return ask(c, func(s *api.Client) error {
+		d, err := api.ShowDevice.Call(c.Context, s, ref, nil)
 		if err != nil {
 			return err
 		}

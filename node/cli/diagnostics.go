@@ -33,8 +33,8 @@ func diagnostics(c *cli.Context) error {
 		return err
 	}
 	var a api.Archive
-	err = ask(c, func(s api.Service) (err error) {
-		a, err = s.Diagnostics(c.Context, api.DiagnosticsQuery{KeepNames: c.Bool("keep-names")})
+	err = ask(c, func(s *api.Client) (err error) {
+		a, err = api.Diagnostics.Call(c.Context, s, "", api.DiagnosticsQuery{KeepNames: c.Bool("keep-names")})
 		return err
 	})
 	if err != nil {

@@ -166,8 +166,8 @@ func changeDirectory(c *cli.Context, change func(*api.Directory) (api.Directory,
 	if err := noArgs(c); err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		d, err := s.Directory(c.Context)
+	return ask(c, func(s *api.Client) error {
+		d, err := api.ShowDirectory.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err
 		}
@@ -176,15 +176,15 @@ func changeDirectory(c *cli.Context, change func(*api.Directory) (api.Directory,
 			err = tryDirectory(c, s, api.DirectoryTest{Directory: changed}, "nothing was stored; follow the hints above, or use --force")
 		}
 		if err == nil {
-			_, err = s.SetDirectory(c.Context, d)
+			_, err = api.SetDirectory.Call(c.Context, s, "", d)
 		}
 		return err
 	})
 }
 
 // tryDirectory prints the checks, and returns an error with the hint if one fails.
-func tryDirectory(c *cli.Context, s api.Service, t api.DirectoryTest, hint string) error {
-	checks, err := s.TestDirectory(c.Context, t)
+func tryDirectory(c *cli.Context, s *api.Client, t api.DirectoryTest, hint string) error {
+	checks, err := api.TestDirectory.Call(c.Context, s, "", t)
 	if err != nil {
 		return err
 	}
@@ -195,8 +195,8 @@ func directoryTest(c *cli.Context) error {
 	if c.NArg() > 1 {
 		return usagef("give at most one name")
 	}
-	return ask(c, func(s api.Service) error {
-		d, err := s.Directory(c.Context)
+	return ask(c, func(s *api.Client) error {
+		d, err := api.ShowDirectory.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err
 		}
@@ -217,8 +217,8 @@ func directoryRemove(c *cli.Context) error {
 			return err
 		}
 	}
-	return ask(c, func(s api.Service) error {
-		d, err := s.Directory(c.Context)
+	return ask(c, func(s *api.Client) error {
+		d, err := api.ShowDirectory.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err
 		}
@@ -227,7 +227,7 @@ func directoryRemove(c *cli.Context) error {
 		} else {
 			d.OIDC = nil
 		}
-		_, err = s.SetDirectory(c.Context, d)
+		_, err = api.SetDirectory.Call(c.Context, s, "", d)
 		return err
 	})
 }
@@ -236,8 +236,8 @@ func directoryShow(c *cli.Context) error {
 	if err := noArgs(c); err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		d, err := s.Directory(c.Context)
+	return ask(c, func(s *api.Client) error {
+		d, err := api.ShowDirectory.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err
 		}

@@ -42,7 +42,7 @@ func dnsShow(c *cli.Context) error {
 	if err := noArgs(c); err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error { return printDNS(c, s) })
+	return ask(c, func(s *api.Client) error { return printDNS(c, s) })
 }
 
 func dnsSet(c *cli.Context) error {
@@ -58,16 +58,16 @@ func dnsSet(c *cli.Context) error {
 	if len(values) == 0 {
 		return usagef("nothing to change: give --inside, --domain, --resolvers or --public-name")
 	}
-	return ask(c, func(s api.Service) error {
-		if _, err := s.ChangeSettings(c.Context, values); err != nil {
+	return ask(c, func(s *api.Client) error {
+		if _, err := api.ChangeSettings.Call(c.Context, s, "", values); err != nil {
 			return err
 		}
 		return printDNS(c, s)
 	})
 }
 
-func printDNS(c *cli.Context, s api.Service) error {
-	d, err := s.DNS(c.Context)
+func printDNS(c *cli.Context, s *api.Client) error {
+	d, err := api.ShowDNS.Call(c.Context, s, "", nil)
 	if err != nil {
 		return err
 	}

@@ -32,8 +32,8 @@ func doctor(c *cli.Context) error {
 		return err
 	}
 	var checks []api.Check
-	err := ask(c, func(s api.Service) (err error) {
-		checks, err = s.Doctor(c.Context)
+	err := ask(c, func(s *api.Client) (err error) {
+		checks, err = api.Doctor.Call(c.Context, s, "", nil)
 		return err
 	})
 	if errors.Is(err, api.ErrNotRunning) && c.String(socketFlag.Name) == "" {

@@ -27,8 +27,8 @@ func drainCommand() *cli.Command {
 				}
 				it, undo = "gateway "+name, undo+" "+quote(name)
 			}
-			return ask(c, func(s api.Service) error {
-				d, err := s.Drain(c.Context, api.Drain{Undo: c.Bool("undo"), Gateway: name})
+			return ask(c, func(s *api.Client) error {
+				d, err := api.DrainGateway.Call(c.Context, s, "", api.Drain{Undo: c.Bool("undo"), Gateway: name})
 				if err != nil {
 					return err
 				}

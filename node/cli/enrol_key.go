@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"context"
 	"fmt"
 	"strings"
 	"time"
@@ -31,7 +32,9 @@ func enrolKeyCommand() *cli.Command {
 			},
 			{Name: "list", Aliases: []string{"ls"}, Usage: "list enrol keys", Flags: []cli.Flag{jsonFlag}, Action: enrolKeyList},
 			{
-				Name: "revoke", Aliases: removeAliases, Usage: "revoke an enrol key", ArgsUsage: "NAME", Action: withRef(api.Service.RevokeEnrolKey),
+				Name: "revoke", Aliases: removeAliases, Usage: "revoke an enrol key", ArgsUsage: "NAME", Action: withRef(func(s *api.Client, ctx context.Context, ref string) error {
+					return api.RevokeEnrolKey.Do(ctx, s, ref, nil)
+				}),
 				Description: "NAME may also be the beginning of its id. Devices that have enrolled with it stay.",
 			},
 		},
@@ -58,8 +61,8 @@ func enrolKeyCreate(c *cli.Context) error {
 		}
 		want.TTL = max(1, int(min(at.Sub(now), 20*365*day)/time.Second))
 	}
-	return ask(c, func(s api.Service) error {
-		k, err := s.CreateEnrolKey(c.Context, want)
+	return ask(c, func(s *api.Client) error {
+		k, err := api.CreateEnrolKey.Call(c.Context, s, "", want)
 		if err != nil {
 			return err
 		}
@@ -83,7 +86,9 @@ func enrolKeyCreate(c *cli.Context) error {
 
 func enrolKeyList(c *cli.Context) error {
 	head := table.Row{"name", "id", "state", "used", "expires", "tags", "options", "created by"}
-	return printList(c, api.Service.ListEnrolKeys, head, func(k api.EnrolKey) table.Row {
+	return printList(c, func(s *api.Client, ctx context.Context) ([]api.EnrolKey, error) {
+		return api.ListEnrolKeys.Call(ctx, s, "", nil)
+	}, head, func(k api.EnrolKey) table.Row {
 		var options []string
 		if k.Approve {
 			options = append(options, "approve")
@@ -116,15 +121,15 @@ func deviceApprove(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		d, err := s.ShowDevice(c.Context, ref)
+	return ask(c, func(s *api.Client) error {
+		d, err := api.ShowDevice.Call(c.Context, s, ref, nil)
 		switch {
 		case err != nil || d.Enabled:
 			return err
 		case d.Enrolment == nil || !d.Enrolment.Pending:
 			return api.Hintf("`gatemesh device enable` lets it connect again", "%s does not await approval: it is disabled", d.Name)
 		}
-		_, err = s.ChangeDevice(c.Context, d.ID, api.DeviceChange{Enabled: new(true)})
+		_, err = api.ChangeDevice.Call(c.Context, s, d.ID, api.DeviceChange{Enabled: new(true)})
 		return err
 	})
 }

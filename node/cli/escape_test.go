@@ -52,13 +52,13 @@ func TestCommandsEscapeControlCharacters(t *testing.T) {
 	server := http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch r.URL.Path {
 		case "/v1/evictions":
-			_ = api.WriteJSON(w, []api.Eviction{{Name: name}})
+			_ = json.NewEncoder(w).Encode([]api.Eviction{{Name: name}})
 		case "/v1/sync":
-			_ = api.WriteJSON(w, api.Sync{Peers: []api.SyncPeer{{Name: name}}})
+			_ = json.NewEncoder(w).Encode(api.Sync{Peers: []api.SyncPeer{{Name: name}}})
 		case "/v1/devices":
-			_ = api.WriteJSON(w, []api.Device{{Name: name}})
+			_ = json.NewEncoder(w).Encode([]api.Device{{Name: name}})
 		case "/v1/events":
-			_ = api.WriteJSON(w, api.Event{Kind: api.EventUp, Gateway: name})
+			_ = json.NewEncoder(w).Encode(api.Event{Kind: api.EventUp, Gateway: name})
 		default:
 			api.Refuse(w, api.Errorf(api.Unavailable, "", "%s does not answer", name))
 		}

@@ -24,14 +24,14 @@ func gatewayRemoveCommand() *cli.Command {
 			if err != nil {
 				return err
 			}
-			return ask(c, func(s api.Service) error {
+			return ask(c, func(s *api.Client) error {
 				if err := warnOfStranded(c, s); err != nil {
 					return err
 				}
 				if _, err := confirmedArg(c, "Remove %s for good?"); err != nil {
 					return err
 				}
-				g, err := s.RemoveGateway(c.Context, name)
+				g, err := api.RemoveGateway.Call(c.Context, s, name, nil)
 				if err != nil {
 					return err
 				}
@@ -47,14 +47,15 @@ func gatewayRemoveCommand() *cli.Command {
 }
 
 // warnOfStranded names the devices whose files lead to no running gateway.
-func warnOfStranded(c *cli.Context, s api.Service) error {
+func warnOfStranded(c *cli.Context, s *api.Client) error {
 	const few = 5
-	devices, total, err := s.SearchDevices(c.Context, api.DeviceQuery{State: "stranded", Page: api.Page{Limit: few}})
+	devices, err := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{State: "stranded"})
+	total := len(devices)
 	if err != nil || total == 0 {
 		return err
 	}
 	var names []string
-	for _, d := range devices {
+	for _, d := range devices[:min(total, few)] {
 		names = append(names, d.Name)
 	}
 	if total > few {
@@ -102,8 +103,8 @@ func evictCommand() *cli.Command {
 			if err != nil {
 				return err
 			}
-			return ask(c, func(s api.Service) error {
-				e, err := s.EvictGateway(c.Context, name, api.EvictOptions{Since: since})
+			return ask(c, func(s *api.Client) error {
+				e, err := api.EvictGateway.Call(c.Context, s, name, api.EvictOptions{Since: since})
 				if err != nil {
 					return err
 				}
@@ -124,8 +125,8 @@ func evictedCommand() *cli.Command {
 			if err := noArgs(c); err != nil {
 				return err
 			}
-			return ask(c, func(s api.Service) error {
-				all, err := s.ListEvictions(c.Context)
+			return ask(c, func(s *api.Client) error {
+				all, err := api.ListEvictions.Call(c.Context, s, "", nil)
 				if err != nil {
 					return err
 				}
@@ -208,8 +209,8 @@ func admitCommand() *cli.Command {
 			if err != nil {
 				return err
 			}
-			return ask(c, func(s api.Service) error {
-				g, err := s.ReadmitGateway(c.Context, name)
+			return ask(c, func(s *api.Client) error {
+				g, err := api.ReadmitGateway.Call(c.Context, s, name, nil)
 				if err != nil {
 					return err
 				}

@@ -60,7 +60,9 @@ func gatewayList(c *cli.Context) error {
 	if err := noArgs(c); err != nil {
 		return err
 	}
-	get := func(ctx context.Context, s api.Service) ([]api.Gateway, error) { return s.ListGateways(ctx) }
+	get := func(ctx context.Context, s *api.Client) ([]api.Gateway, error) {
+		return api.ListGateways.Call(ctx, s, "", nil)
+	}
 	if c.Bool("verbose") {
 		return list(c, get, gatewayDetails)
 	}
@@ -247,8 +249,8 @@ func gatewaySet(c *cli.Context) error {
 	if ch == (api.GatewayChange{}) {
 		return usagef("missing --public, --name, --capacity, --site, --probe or --no-nat")
 	}
-	return ask(c, func(s api.Service) error {
-		g, err := s.ChangeGateway(c.Context, name, ch)
+	return ask(c, func(s *api.Client) error {
+		g, err := api.ChangeGateway.Call(c.Context, s, name, ch)
 		if err == nil && ch.Probe != nil && *ch.Probe != "" {
 			err = reportProbe(c, g)
 		}
@@ -265,8 +267,8 @@ func gatewayRole(role string) cli.ActionFunc {
 		if err != nil {
 			return err
 		}
-		return ask(c, func(s api.Service) error {
-			r, err := s.SetRole(c.Context, name, api.RoleChange{Role: role, Force: c.Bool("force")})
+		return ask(c, func(s *api.Client) error {
+			r, err := api.SetRole.Call(c.Context, s, name, api.RoleChange{Role: role, Force: c.Bool("force")})
 			if err != nil {
 				return err
 			}

@@ -38,8 +38,8 @@ func historyCommand() *cli.Command {
 			if err != nil {
 				return err
 			}
-			return ask(c, func(s api.Service) error {
-				h, err := s.History(c.Context, q)
+			return ask(c, func(s *api.Client) error {
+				h, err := api.ShowHistory.Call(c.Context, s, "", q)
 				if err != nil {
 					return err
 				}

@@ -136,8 +136,8 @@ func importRunning(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		plan, err := s.Import(c.Context, api.Import{Server: q.Server.WithoutSecrets(), DryRun: true})
+	return ask(c, func(s *api.Client) error {
+		plan, err := api.ImportServer.Call(c.Context, s, "", api.Import{Server: q.Server.WithoutSecrets(), DryRun: true})
 		switch stopped := errors.Is(err, api.ErrNotRunning); {
 		case stopped && q.dryRun:
 			return q.dryRunAlone(c, node.Config{Data: "."}, path)
@@ -153,7 +153,7 @@ func importRunning(c *cli.Context) error {
 			fmt.Fprintln(c.App.ErrWriter, "Nothing was changed. To import, stop the server and give --yes in place of --dry-run.")
 			return nil
 		}
-		if _, err := s.Import(c.Context, api.Import{Server: q.Server}); err != nil {
+		if _, err := api.ImportServer.Call(c.Context, s, "", api.Import{Server: q.Server}); err != nil {
 			return err
 		}
 		fmt.Fprintf(c.App.ErrWriter, "Imported %s.\n", count(len(q.Server.Peers), "device"))
@@ -175,12 +175,12 @@ func (q *importRequest) dryRunAlone(c *cli.Context, cfg node.Config, path string
 }
 
 // awaitRestart returns when the gateway runs with the server's port and MTU.
-func awaitRestart(ctx context.Context, s api.Clusters) error {
+func awaitRestart(ctx context.Context, s *api.Client) error {
 	const limit = 30 * time.Second
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	for {
-		st, err := s.Status(ctx)
+		st, err := api.ShowStatus.Call(ctx, s, "", nil)
 		if err == nil && st.State != "starting" && !slices.ContainsFunc(st.Problems, func(c api.Check) bool { return c.Name == api.RestartCheck }) {
 			return nil
 		}

@@ -57,8 +57,8 @@ func keyShow(c *cli.Context) error {
 	if err := noArgs(c); err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		k, err := s.ClusterKey(c.Context)
+	return ask(c, func(s *api.Client) error {
+		k, err := api.ShowClusterKey.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err
 		}
@@ -71,8 +71,8 @@ func keyList(c *cli.Context) error {
 	if err := noArgs(c); err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		r, err := s.KeyRing(c.Context)
+	return ask(c, func(s *api.Client) error {
+		r, err := api.ShowKeyRing.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err
 		}
@@ -106,8 +106,8 @@ func keyStatus(c *cli.Context) error {
 	if err := noArgs(c); err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		r, err := s.KeyRing(c.Context)
+	return ask(c, func(s *api.Client) error {
+		r, err := api.ShowKeyRing.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err
 		}
@@ -162,8 +162,8 @@ func keyRotate(c *cli.Context) error {
 	if kind != api.KeyGossip && kind != api.KeyCluster && kind != api.KeyWireGuard {
 		return usagef("unknown kind of key %q; use gossip, cluster or wireguard", kind)
 	}
-	return ask(c, func(s api.Service) error {
-		r, err := s.RotateKey(c.Context, kind, api.Rotation{Skip: c.StringSlice("force")})
+	return ask(c, func(s *api.Client) error {
+		r, err := api.RotateKey.Call(c.Context, s, kind, api.Rotation{Skip: c.StringSlice("force")})
 		if err != nil {
 			return err
 		}

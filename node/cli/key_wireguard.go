@@ -26,8 +26,8 @@ func keyRetire(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		keys, err := s.RetireKey(c.Context, ref, api.Retirement{Force: c.Bool("force")})
+	return ask(c, func(s *api.Client) error {
+		keys, err := api.RetireKey.Call(c.Context, s, ref, api.Retirement{Force: c.Bool("force")})
 		if err != nil {
 			return err
 		}

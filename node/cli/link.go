@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"context"
 	"fmt"
 
 	"github.com/jedib0t/go-pretty/v6/table"
@@ -18,8 +19,8 @@ func setupLinkCommand() *cli.Command {
 			if err := noArgs(c); err != nil {
 				return err
 			}
-			return ask(c, func(s api.Service) error {
-				link, err := s.SetupLink(c.Context)
+			return ask(c, func(s *api.Client) error {
+				link, err := api.SetupLink.Call(c.Context, s, "", nil)
 				if err != nil {
 					return err
 				}
@@ -30,7 +31,7 @@ func setupLinkCommand() *cli.Command {
 }
 
 // printLink prints the link alone to standard output, and around it what a person needs to know.
-func printLink(c *cli.Context, s api.Service, link api.Link, what string) error {
+func printLink(c *cli.Context, s *api.Client, link api.Link, what string) error {
 	if c.Bool("json") {
 		return printJSON(c.App.Writer, link)
 	}
@@ -38,7 +39,7 @@ func printLink(c *cli.Context, s api.Service, link api.Link, what string) error 
 	if _, err := fmt.Fprintln(c.App.Writer, link.URL); err != nil {
 		return err
 	}
-	if st, err := s.Status(c.Context); err == nil && st.Admin != nil {
+	if st, err := api.ShowStatus.Call(c.Context, s, "", nil); err == nil && st.Admin != nil {
 		fmt.Fprintf(c.App.ErrWriter, "\n%s\n", certificateText(st.Admin))
 	}
 	return nil
@@ -63,7 +64,9 @@ func invitationCommands() []*cli.Command {
 			},
 		},
 		{Name: "invitations", Usage: "list open invitations", Flags: []cli.Flag{jsonFlag}, Action: deviceInvitations},
-		{Name: "uninvite", Usage: "revoke an invitation", ArgsUsage: "NAME", Action: withRef(api.Service.RevokeInvitation)},
+		{Name: "uninvite", Usage: "revoke an invitation", ArgsUsage: "NAME", Action: withRef(func(s *api.Client, ctx context.Context, ref string) error {
+			return api.RevokeInvitation.Do(ctx, s, ref, nil)
+		})},
 	}
 }
 
@@ -76,8 +79,8 @@ func deviceInvite(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		link, err := s.CreateInvitation(c.Context, api.NewInvitation{Device: name, TTL: ttl, Details: map[string]string{"note": c.String("note")}})
+	return ask(c, func(s *api.Client) error {
+		link, err := api.CreateInvitation.Call(c.Context, s, "", api.NewInvitation{Device: name, TTL: ttl, Details: map[string]string{"note": c.String("note")}})
 		if err != nil {
 			return err
 		}
@@ -87,7 +90,9 @@ func deviceInvite(c *cli.Context) error {
 
 func deviceInvitations(c *cli.Context) error {
 	head := table.Row{"device", "id", "expires", "created by"}
-	return printList(c, api.Service.ListInvitations, head, func(i api.Invitation) table.Row {
+	return printList(c, func(s *api.Client, ctx context.Context) ([]api.Invitation, error) {
+		return api.ListInvitations.Call(ctx, s, "", nil)
+	}, head, func(i api.Invitation) table.Row {
 		return table.Row{i.Device, i.ID[:8], localTime(i.Expires), i.CreatedBy}
 	})
 }

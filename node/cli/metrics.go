@@ -15,8 +15,8 @@ func metricsCommand() *cli.Command {
 			if err := noArgs(c); err != nil {
 				return err
 			}
-			return ask(c, func(s api.Service) error {
-				return s.Metrics(c.Context, api.MetricsQuery{Devices: c.Bool("devices")}, c.App.Writer)
+			return ask(c, func(s *api.Client) error {
+				return api.Metrics.Call(c.Context, s, api.MetricsQuery{Devices: c.Bool("devices")}, c.App.Writer)
 			})
 		},
 	}

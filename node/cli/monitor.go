@@ -21,8 +21,8 @@ func monitorCommand() *cli.Command {
 			if err := noArgs(c); err != nil {
 				return err
 			}
-			return ask(c, func(s api.Service) error {
-				return s.Monitor(c.Context, func(e api.Event) error {
+			return ask(c, func(s *api.Client) error {
+				return api.Monitor.Call(c.Context, s, func(e api.Event) error {
 					if c.Bool("json") {
 						return json.NewEncoder(c.App.Writer).Encode(e)
 					}

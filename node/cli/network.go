@@ -2,6 +2,7 @@ package cli
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"net/netip"
 	"strings"
@@ -95,7 +96,7 @@ func networkAdd(c *cli.Context) error {
 	want := api.NewNetwork{
 		Name: args[0], Prefixes: prefixes, Via: *flags.Via, Probe: *cmp.Or(flags.Probe, new("")), Routed: *cmp.Or(flags.Routed, new(false)),
 	}
-	return printNetwork(c, "added", func(s api.Service) (api.Network, error) { return s.AddNetwork(c.Context, want) })
+	return printNetwork(c, "added", func(s *api.Client) (api.Network, error) { return api.AddNetwork.Call(c.Context, s, "", want) })
 }
 
 func networkSet(c *cli.Context) error {
@@ -114,7 +115,7 @@ func networkSet(c *cli.Context) error {
 	if change == (api.NetworkChange{}) {
 		return usagef("nothing to change; give --prefixes, --via, --probe, --masquerade or --routed")
 	}
-	return printNetwork(c, "changed", func(s api.Service) (api.Network, error) { return s.ChangeNetwork(c.Context, name, change) })
+	return printNetwork(c, "changed", func(s *api.Client) (api.Network, error) { return api.ChangeNetwork.Call(c.Context, s, name, change) })
 }
 
 func networkShow(c *cli.Context) error {
@@ -122,7 +123,7 @@ func networkShow(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return printNetwork(c, "", func(s api.Service) (api.Network, error) { return s.ShowNetwork(c.Context, name) })
+	return printNetwork(c, "", func(s *api.Client) (api.Network, error) { return api.ShowNetwork.Call(c.Context, s, name, nil) })
 }
 
 func networkRemove(c *cli.Context) error {
@@ -130,11 +131,15 @@ func networkRemove(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error { return s.RemoveNetwork(c.Context, name, c.Bool("force")) })
+	return ask(c, func(s *api.Client) error {
+		return api.RemoveNetwork.Do(c.Context, s, name, api.Removal{Force: c.Bool("force")})
+	})
 }
 
 func networkList(c *cli.Context) error {
-	return printList(c, api.Service.ListNetworks, table.Row{"name", "prefixes", "via", "mode", "probe"}, func(n api.Network) table.Row {
+	return printList(c, func(s *api.Client, ctx context.Context) ([]api.Network, error) {
+		return api.ListNetworks.Call(ctx, s, "", nil)
+	}, table.Row{"name", "prefixes", "via", "mode", "probe"}, func(n api.Network) table.Row {
 		var via []string
 		for _, e := range n.Exits {
 			via = append(via, e.Gateway+" ("+e.Health+")")
@@ -156,8 +161,8 @@ func networkMode(n api.Network) string {
 
 // printNetwork prints the answer to a request. After a change, which done names, it leaves out the health: the gateways
 // have not reported yet.
-func printNetwork(c *cli.Context, done string, request func(api.Service) (api.Network, error)) error {
-	return ask(c, func(s api.Service) error {
+func printNetwork(c *cli.Context, done string, request func(*api.Client) (api.Network, error)) error {
+	return ask(c, func(s *api.Client) error {
 		n, err := request(s)
 		if err != nil {
 			return err

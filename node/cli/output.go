@@ -2,6 +2,7 @@ package cli
 
 import (
 	"bytes"
+	"encoding/json"
 	"fmt"
 	"io"
 	"os"
@@ -14,14 +15,16 @@ import (
 	"github.com/jedib0t/go-pretty/v6/text"
 	"github.com/urfave/cli/v2"
 	"golang.org/x/term"
-
-	"gatemesh/node/api"
 )
 
 var jsonFlag = &cli.BoolFlag{Name: "json", Usage: "print JSON"}
 
 // printJSON writes v for programs.
-func printJSON(w io.Writer, v any) error { return api.WriteJSON(&indenter{w: w}, v) }
+func printJSON(w io.Writer, v any) error {
+	e := json.NewEncoder(w)
+	e.SetIndent("", "  ")
+	return e.Encode(v)
+}
 
 // printTable writes rows for people, in columns without lines. On a terminal that is too narrow for all columns the
 // last ones are left out.

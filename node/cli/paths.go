@@ -72,7 +72,7 @@ func socketPath(c *cli.Context) (string, error) {
 }
 
 // ask calls f with a client of the gateway that the command is for.
-func ask(c *cli.Context, f func(api.Service) error) error {
+func ask(c *cli.Context, f func(*api.Client) error) error {
 	client, err := newClient(c)
 	if err != nil {
 		return err

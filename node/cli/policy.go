@@ -42,7 +42,9 @@ func policyShow(c *cli.Context) error {
 	if err := noArgs(c); err != nil {
 		return err
 	}
-	return list(c, func(ctx context.Context, s api.Service) (api.Policy, error) { return s.ShowPolicy(ctx) }, printPolicy)
+	return list(c, func(ctx context.Context, s *api.Client) (api.Policy, error) {
+		return api.ShowPolicy.Call(ctx, s, "", nil)
+	}, printPolicy)
 }
 
 func printPolicy(w io.Writer, p api.Policy) error {
@@ -81,7 +83,9 @@ func policySet(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return changePolicy(c, func(s api.Service) (api.Policy, error) { return s.SetPolicy(c.Context, api.PolicyChange{Policy: name}) })
+	return changePolicy(c, func(s *api.Client) (api.Policy, error) {
+		return api.SetPolicy.Call(c.Context, s, "", api.PolicyChange{Policy: name})
+	})
 }
 
 func policyPrefer(c *cli.Context) error {
@@ -92,8 +96,8 @@ func policyPrefer(c *cli.Context) error {
 	if c.String("tag") == "" {
 		return usagef("missing --tag")
 	}
-	return changePolicy(c, func(s api.Service) (api.Policy, error) {
-		return s.Prefer(c.Context, c.String("tag"), api.NewPreference{Prefer: target, Force: c.Bool("force")})
+	return changePolicy(c, func(s *api.Client) (api.Policy, error) {
+		return api.Prefer.Call(c.Context, s, c.String("tag"), api.NewPreference{Prefer: target, Force: c.Bool("force")})
 	})
 }
 
@@ -104,12 +108,14 @@ func policyRemove(c *cli.Context) error {
 	if c.String("tag") == "" {
 		return usagef("missing --tag")
 	}
-	return changePolicy(c, func(s api.Service) (api.Policy, error) { return s.RemovePreference(c.Context, c.String("tag")) })
+	return changePolicy(c, func(s *api.Client) (api.Policy, error) {
+		return api.RemovePreference.Call(c.Context, s, c.String("tag"), nil)
+	})
 }
 
 // changePolicy prints the policy after a change.
-func changePolicy(c *cli.Context, change func(api.Service) (api.Policy, error)) error {
-	return ask(c, func(s api.Service) error {
+func changePolicy(c *cli.Context, change func(*api.Client) (api.Policy, error)) error {
+	return ask(c, func(s *api.Client) error {
 		p, err := change(s)
 		if err != nil {
 			return err

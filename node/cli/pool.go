@@ -47,8 +47,8 @@ func poolConfig(c *cli.Context) error {
 	if err := noArgs(c); err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		p, err := s.PoolConfig(c.Context, c.Bool("secrets"))
+	return ask(c, func(s *api.Client) error {
+		p, err := api.ShowPoolConfig.Call(c.Context, s, "", api.SecretsQuery{Secrets: c.Bool("secrets")})
 		if err != nil {
 			return err
 		}

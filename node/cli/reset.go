@@ -25,8 +25,8 @@ func gatewayReset(c *cli.Context) error {
 	if err := noArgs(c); err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		r, err := s.ResetGateway(c.Context, api.Reset{Force: c.Bool("force")})
+	return ask(c, func(s *api.Client) error {
+		r, err := api.ResetGateway.Call(c.Context, s, "", api.Reset{Force: c.Bool("force")})
 		if err != nil {
 			return err
 		}

@@ -110,8 +110,8 @@ func ruleAdd(expect string) cli.ActionFunc {
 			Add:   []api.NewRule{{From: from, To: to, Expect: expect, Note: givenAt(c, "note").String("note")}},
 			Force: givenAt(c, "force").Bool("force"),
 		}
-		return ask(c, func(s api.Service) error {
-			out, err := s.ChangeRules(c.Context, change)
+		return ask(c, func(s *api.Client) error {
+			out, err := api.ChangeRules.Call(c.Context, s, "", change)
 			if err != nil {
 				return err
 			}
@@ -146,8 +146,8 @@ func ruleRemove(c *cli.Context) error {
 	if c.NArg() == 0 {
 		return usagef("missing ID")
 	}
-	return ask(c, func(s api.Service) error {
-		_, err := s.ChangeRules(c.Context, api.RuleChange{Remove: c.Args().Slice(), Force: c.Bool("force")})
+	return ask(c, func(s *api.Client) error {
+		_, err := api.ChangeRules.Call(c.Context, s, "", api.RuleChange{Remove: c.Args().Slice(), Force: c.Bool("force")})
 		return err
 	})
 }
@@ -162,15 +162,15 @@ func ruleDefault(c *cli.Context) error {
 			return usagef("invalid --%s %.20q; use allow or deny", flag, v)
 		}
 	}
-	return ask(c, func(s api.Service) error {
+	return ask(c, func(s *api.Client) error {
 		if want != (api.RuleDefaults{}) {
-			out, err := s.ChangeRules(c.Context, api.RuleChange{Defaults: want, Force: c.Bool("force")})
+			out, err := api.ChangeRules.Call(c.Context, s, "", api.RuleChange{Defaults: want, Force: c.Bool("force")})
 			if err != nil {
 				return err
 			}
 			return printDefaults(c.App.Writer, out.Defaults)
 		}
-		b, err := s.ListRules(c.Context)
+		b, err := api.ListRules.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err
 		}
@@ -192,8 +192,8 @@ func withRulebook(c *cli.Context, part func(api.Rulebook) any, show func(io.Writ
 	if err := noArgs(c); err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		b, err := s.ListRules(c.Context)
+	return ask(c, func(s *api.Client) error {
+		b, err := api.ListRules.Call(c.Context, s, "", nil)
 		switch {
 		case err != nil:
 			return err
@@ -245,8 +245,8 @@ func ruleTest(c *cli.Context) error {
 		return err
 	}
 	var v api.RuleVerdict
-	err = ask(c, func(s api.Service) (err error) {
-		if v, err = s.TestRules(c.Context, api.RuleTest{From: from, To: to}); err != nil {
+	err = ask(c, func(s *api.Client) (err error) {
+		if v, err = api.TestRules.Call(c.Context, s, "", api.RuleTest{From: from, To: to}); err != nil {
 			return err
 		}
 		if c.Bool("json") {

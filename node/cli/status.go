@@ -20,15 +20,15 @@ func statusCommand() *cli.Command {
 			if err := noArgs(c); err != nil {
 				return err
 			}
-			return ask(c, func(s api.Service) error {
-				st, err := s.Status(c.Context)
+			return ask(c, func(s *api.Client) error {
+				st, err := api.ShowStatus.Call(c.Context, s, "", nil)
 				if err != nil {
 					return err
 				}
 				if c.Bool("json") {
 					return printJSON(c.App.Writer, st)
 				}
-				o, _ := s.Overview(c.Context) // without it the row "failover" is left out
+				o, _ := api.ShowOverview.Call(c.Context, s, "", nil) // without it the row "failover" is left out
 				_, err = io.WriteString(c.App.Writer, statusText(st, o))
 				return err
 			})
@@ -48,8 +48,8 @@ func healthcheckCommand() *cli.Command {
 			}
 			ctx, cancel := context.WithTimeout(c.Context, healthcheckTimeout)
 			defer cancel()
-			return ask(c, func(s api.Service) error {
-				st, err := s.Status(ctx)
+			return ask(c, func(s *api.Client) error {
+				st, err := api.ShowStatus.Call(ctx, s, "", nil)
 				if err != nil {
 					return err
 				}
@@ -144,8 +144,8 @@ func stateText(st api.Status) string {
 
 // warnOfAddress is for commands that print the gateway's address for use elsewhere. It warns if that is a stopgap.
 // It also says if one of the endpoints in the output is a private address that nobody has chosen.
-func warnOfAddress(c *cli.Context, s api.Service, endpoints ...string) {
-	st, _ := s.Status(c.Context) // the command has succeeded, whatever this does
+func warnOfAddress(c *cli.Context, s *api.Client, endpoints ...string) {
+	st, _ := api.ShowStatus.Call(c.Context, s, "", nil) // the command has succeeded, whatever this does
 	if st.PrivateEndpoint != "" && slices.Contains(endpoints, st.PrivateEndpoint) {
 		fmt.Fprint(c.App.ErrWriter, privateEndpointText(st.PrivateEndpoint, st.Container))
 	}

@@ -29,7 +29,9 @@ func syncStatus(c *cli.Context) error {
 	if err := noArgs(c); err != nil {
 		return err
 	}
-	get := func(ctx context.Context, s api.Service) (api.Sync, error) { return s.SyncStatus(ctx) }
+	get := func(ctx context.Context, s *api.Client) (api.Sync, error) {
+		return api.SyncStatus.Call(ctx, s, "", nil)
+	}
 	return list(c, get, func(w io.Writer, st api.Sync) error {
 		now := time.Now()
 		rows := make([]table.Row, 0, len(st.Peers))
@@ -86,8 +88,8 @@ func resyncCommand() *cli.Command {
 			if err != nil {
 				return err
 			}
-			return ask(c, func(s api.Service) error {
-				r, err := s.Resync(c.Context, gateway)
+			return ask(c, func(s *api.Client) error {
+				r, err := api.Resync.Call(c.Context, s, gateway, nil)
 				if err != nil {
 					return err
 				}

@@ -56,8 +56,8 @@ func tokenCreate(c *cli.Context) error {
 	if c.Int("uses") < 1 {
 		return usagef("invalid --uses %d; use 1 or more", c.Int("uses"))
 	}
-	return ask(c, func(s api.Service) error {
-		t, err := s.CreateToken(c.Context, api.NewToken{
+	return ask(c, func(s *api.Client) error {
+		t, err := api.CreateToken.Call(c.Context, s, "", api.NewToken{
 			TTL: int(ttl / time.Second), Uses: c.Int("uses"), Host: c.String("host"), Standby: c.Bool("standby"),
 			Label: c.String("label"), Address: c.StringSlice("address"),
 		})
@@ -108,8 +108,8 @@ func tokenList(c *cli.Context) error {
 	if err := noArgs(c); err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		all, err := s.ListTokens(c.Context)
+	return ask(c, func(s *api.Client) error {
+		all, err := api.ListTokens.Call(c.Context, s, "", nil)
 		if err != nil {
 			return err
 		}
@@ -134,8 +134,8 @@ func tokenRevoke(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		t, err := s.RevokeToken(c.Context, id)
+	return ask(c, func(s *api.Client) error {
+		t, err := api.RevokeToken.Call(c.Context, s, id, nil)
 		if err != nil || !c.Bool("json") {
 			return err
 		}

@@ -37,7 +37,7 @@ func userCommand() *cli.Command {
 			{Name: "enable", Usage: "enable a user, and the devices that were disabled with them", ArgsUsage: name, Action: withRef(setUserDisabled(false))},
 			{
 				Name: "remove", Aliases: removeAliases, Usage: "remove a user, and disable their own devices", ArgsUsage: name,
-				Description: offboardHelp, Flags: []cli.Flag{yesFlag}, Action: offboardUser("Remove", api.Service.RemoveUser),
+				Description: offboardHelp, Flags: []cli.Flag{yesFlag}, Action: offboardUser("Remove", func(s *api.Client, ctx context.Context, ref string) error { return api.RemoveUser.Do(ctx, s, ref, nil) }),
 			},
 			{Name: "logins", Usage: "list who is logged in", Flags: []cli.Flag{jsonFlag}, Action: userLogins},
 			{Name: "logout", Usage: "end a login, or all logins of a person", ArgsUsage: "ID|NAME", Action: withRef(logOut)},
@@ -58,8 +58,8 @@ func userAdd(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		u, err := s.AddUser(c.Context, api.NewUser{Name: name, Role: role, Password: p})
+	return ask(c, func(s *api.Client) error {
+		u, err := api.AddUser.Call(c.Context, s, "", api.NewUser{Name: name, Role: role, Password: p})
 		if err == nil {
 			_, err = fmt.Fprintf(c.App.Writer, "added %s %s\n", strings.Replace(u.Role, api.RoleAdmin, "administrator", 1), u.Name)
 		}
@@ -76,7 +76,7 @@ func userPassword(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error { return s.SetPassword(c.Context, name, api.Password{Password: p}) })
+	return ask(c, func(s *api.Client) error { return api.SetPassword.Do(c.Context, s, name, api.Password{Password: p}) })
 }
 
 func userRole(c *cli.Context) error {
@@ -84,14 +84,14 @@ func userRole(c *cli.Context) error {
 		return usagef("want NAME and ROLE")
 	}
 	role := c.Args().Get(1)
-	return ask(c, func(s api.Service) error {
-		_, err := s.ChangeUser(c.Context, c.Args().First(), api.UserChange{Role: &role})
+	return ask(c, func(s *api.Client) error {
+		_, err := api.ChangeUser.Call(c.Context, s, c.Args().First(), api.UserChange{Role: &role})
 		return err
 	})
 }
 
-func resetTOTP(s api.Service, ctx context.Context, name string) error {
-	_, err := s.ChangeUser(ctx, name, api.UserChange{ResetTOTP: true})
+func resetTOTP(s *api.Client, ctx context.Context, name string) error {
+	_, err := api.ChangeUser.Call(ctx, s, name, api.UserChange{ResetTOTP: true})
 	return err
 }
 
@@ -100,8 +100,8 @@ func userRecoveryCodes(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return ask(c, func(s api.Service) error {
-		r, err := s.RenewRecoveryCodes(c.Context, name)
+	return ask(c, func(s *api.Client) error {
+		r, err := api.RenewRecoveryCodes.Call(c.Context, s, name, nil)
 		if err == nil {
 			_, err = fmt.Fprintln(c.App.Writer, strings.Join(r.Codes, "\n"))
 		}
@@ -112,23 +112,23 @@ func userRecoveryCodes(c *cli.Context) error {
 const offboardHelp = "The user's logins end, their invitations and join tokens are revoked, and their API tokens and enrol keys are\n" +
 	"suspended. If the user has any of these or devices, the command lists them and asks first."
 
-func setUserDisabled(disabled bool) func(api.Service, context.Context, string) error {
-	return func(s api.Service, ctx context.Context, name string) error {
-		_, err := s.ChangeUser(ctx, name, api.UserChange{Disabled: &disabled})
+func setUserDisabled(disabled bool) func(*api.Client, context.Context, string) error {
+	return func(s *api.Client, ctx context.Context, name string) error {
+		_, err := api.ChangeUser.Call(ctx, s, name, api.UserChange{Disabled: &disabled})
 		return err
 	}
 }
 
 // offboardUser returns the action of a command that disables or removes a user. It first says what ends with the user.
-func offboardUser(verb string, do func(api.Service, context.Context, string) error) cli.ActionFunc {
+func offboardUser(verb string, do func(*api.Client, context.Context, string) error) cli.ActionFunc {
 	return func(c *cli.Context) error {
 		name, err := oneArg(c)
 		if err != nil {
 			return err
 		}
 		var user api.User // stays empty for an unknown name, which do refuses
-		err = ask(c, func(s api.Service) error {
-			users, err := s.ListUsers(c.Context)
+		err = ask(c, func(s *api.Client) error {
+			users, err := api.ListUsers.Call(c.Context, s, "", nil)
 			if err != nil {
 				return err
 			}
@@ -146,7 +146,7 @@ func offboardUser(verb string, do func(api.Service, context.Context, string) err
 				return err
 			}
 		}
-		return ask(c, func(s api.Service) error { return do(s, c.Context, name) })
+		return ask(c, func(s *api.Client) error { return do(s, c.Context, name) })
 	}
 }
 
@@ -171,17 +171,17 @@ func printOffboarding(w io.Writer, u api.User) {
 	}
 }
 
-func logOut(s api.Service, ctx context.Context, ref string) error {
-	all, err := s.ListLogins(ctx)
+func logOut(s *api.Client, ctx context.Context, ref string) error {
+	all, err := api.ListLogins.Call(ctx, s, "", nil)
 	if err != nil {
 		return err
 	}
 	all = slices.DeleteFunc(all, func(l api.Login) bool { return l.Name != ref })
 	if len(all) == 0 {
-		return s.RevokeLogin(ctx, ref)
+		return api.RevokeLogin.Do(ctx, s, ref, nil)
 	}
 	for _, l := range all {
-		if err := s.RevokeLogin(ctx, l.ID); err != nil {
+		if err := api.RevokeLogin.Do(ctx, s, l.ID, nil); err != nil {
 			return err
 		}
 	}
@@ -190,7 +190,9 @@ func logOut(s api.Service, ctx context.Context, ref string) error {
 
 func userList(c *cli.Context) error {
 	head := table.Row{"name", "role", "totp", "created", "state", "devices"}
-	return printList(c, api.Service.ListUsers, head, func(u api.User) table.Row {
+	return printList(c, func(s *api.Client, ctx context.Context) ([]api.User, error) {
+		return api.ListUsers.Call(ctx, s, "", nil)
+	}, head, func(u api.User) table.Row {
 		totp := "off"
 		if u.TOTP {
 			totp = "on"
@@ -207,7 +209,9 @@ func userList(c *cli.Context) error {
 
 func userLogins(c *cli.Context) error {
 	head := table.Row{"id", "name", "role", "by", "from", "since", "expires"}
-	return printList(c, api.Service.ListLogins, head, func(l api.Login) table.Row {
+	return printList(c, func(s *api.Client, ctx context.Context) ([]api.Login, error) {
+		return api.ListLogins.Call(ctx, s, "", nil)
+	}, head, func(l api.Login) table.Row {
 		return table.Row{l.ID[:8], l.Name, l.Role, l.Method, l.Address, localTime(l.Created), localTime(l.Expires)}
 	})
 }

@@ -75,10 +75,10 @@ func joinWatch(args []string) []string {
 
 // list prints what get returns: as JSON, or by table; with --watch again and again, as one JSON document a line or
 // in place of the table before.
-func list[T any](c *cli.Context, get func(context.Context, api.Service) (T, error),
+func list[T any](c *cli.Context, get func(context.Context, *api.Client) (T, error),
 	table func(io.Writer, T) error,
 ) error {
-	return ask(c, func(s api.Service) error {
+	return ask(c, func(s *api.Client) error {
 		w, _ := c.Generic(watchName).(*interval)
 		if w == nil || w.d == 0 {
 			v, err := get(c.Context, s)

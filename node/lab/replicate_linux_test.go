@@ -33,13 +33,13 @@ func TestLabVisible(t *testing.T) {
 		began := time.Now()
 		key := deviceKey(i)
 		d := api.NewDevice{Name: name, PublicKey: base64.StdEncoding.EncodeToString(key[:])}
-		if _, err := clients[0].AddDevice(t.Context(), d); err != nil {
+		if _, err := api.AddDevice.Call(t.Context(), clients[0], "", d); err != nil {
 			t.Fatal(err)
 		}
 		acknowledged = append(acknowledged, time.Since(began))
 		for _, c := range clients {
 			poll(t, recoverLimit, func() bool {
-				_, err := c.ShowDevice(t.Context(), name)
+				_, err := api.ShowDevice.Call(t.Context(), c, name, nil)
 				return err == nil
 			})
 		}
@@ -86,7 +86,7 @@ func TestLabManyDevices(t *testing.T) {
 	away := gws[2]
 	wholeStore := trafficOf(away) // the join has transferred it
 	inStep := func() bool {
-		s, err := clients[0].SyncStatus(t.Context())
+		s, err := api.SyncStatus.Call(t.Context(), clients[0], "", nil)
 		if err != nil || len(s.Peers) != len(gws)-1 {
 			return false
 		}
@@ -102,14 +102,14 @@ func TestLabManyDevices(t *testing.T) {
 		lab.Eventually(recoverLimit, "all are in step", inStep)
 		away.Loss(100, 100)
 		lab.Eventually(recoverLimit, "the one cut off is missed", func() bool {
-			s, err := clients[0].SyncStatus(t.Context())
+			s, err := api.SyncStatus.Call(t.Context(), clients[0], "", nil)
 			return err == nil && (!s.Peers[0].Linked || !s.Peers[1].Linked)
 		})
 		mark := strconv.FormatInt(time.Now().UnixNano(), 36)
 		changed := func(i int) string { return fmt.Sprint("changed-", i, "-", mark) }
 		for i := range 10 {
 			name := changed(i)
-			if _, err := clients[0].ChangeDevice(t.Context(), named(i), api.DeviceChange{Name: &name}); err != nil {
+			if _, err := api.ChangeDevice.Call(t.Context(), clients[0], named(i), api.DeviceChange{Name: &name}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -125,7 +125,7 @@ func TestLabManyDevices(t *testing.T) {
 				linked = time.Now()
 			}
 			for i := range 10 {
-				if _, err := clients[2].ShowDevice(t.Context(), changed(i)); err != nil {
+				if _, err := api.ShowDevice.Call(t.Context(), clients[2], changed(i), nil); err != nil {
 					return false
 				}
 			}

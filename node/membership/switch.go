@@ -29,7 +29,7 @@ type switchTarget struct {
 	standby    bool           // the token says so
 }
 
-// SwitchCluster is [api.Setups.JoinCluster]. If the answer is Accepted, the caller stops the gateway. Otherwise nothing has
+// SwitchCluster is [api.JoinCluster]. If the answer is Accepted, the caller stops the gateway. Otherwise nothing has
 // changed.
 func (m *Manager) SwitchCluster(ctx context.Context, j api.Join) (api.Joining, error) {
 	if err := cmp.Or(checkJoin(j), m.checkNothingToLose(ctx), m.store.Refusal()); err != nil {

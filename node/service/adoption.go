@@ -8,12 +8,9 @@ import (
 	"gatemesh/node/api"
 )
 
-// AdoptionCode implements [api.Adoptions].
+// AdoptionCode implements [api.ShowAdoptionCode].
 func (s *Service) AdoptionCode(ctx context.Context, q api.AdoptionCodeQuery) (api.AdoptionCode, error) {
-	r, err := s.started()
-	if err != nil {
-		return api.AdoptionCode{}, err
-	}
+	r := s.running.Load()
 	code, renewed, err := s.membership.AdoptionCode(q.Renew)
 	var known *api.Error
 	if errors.As(err, &known) {
@@ -32,18 +29,12 @@ func (s *Service) AdoptionCode(ctx context.Context, q api.AdoptionCodeQuery) (ap
 	}, nil
 }
 
-// InspectGateway implements [api.Adoptions].
+// InspectGateway implements [api.InspectGateway].
 func (s *Service) InspectGateway(ctx context.Context, a api.GatewayAt) (api.Candidate, error) {
-	if _, err := s.started(); err != nil {
-		return api.Candidate{}, err
-	}
 	return s.membership.InspectGateway(ctx, a)
 }
 
-// AddGateway implements [api.Adoptions].
+// AddGateway implements [api.AddGateway].
 func (s *Service) AddGateway(ctx context.Context, a api.GatewayAt) (api.AddedGateway, error) {
-	if _, err := s.started(); err != nil {
-		return api.AddedGateway{}, err
-	}
 	return s.membership.AddGateway(ctx, a)
 }

@@ -9,36 +9,27 @@ import (
 	"gatemesh/node/monitor/alert"
 )
 
-// withAlerts answers a request once the gateway has started.
-func withAlerts[T any](s *Service, f func(*alert.Manager) (T, error)) (out T, err error) {
-	r, err := s.started()
-	if err != nil {
-		return out, err
-	}
-	return f(r.Alerts)
-}
-
-// ListAlerts implements [api.Alerts].
+// ListAlerts implements [api.ListAlerts].
 func (s *Service) ListAlerts(_ context.Context, q api.AlertQuery) ([]api.ClusterAlert, error) {
-	return withAlerts(s, func(m *alert.Manager) ([]api.ClusterAlert, error) { return m.List(q) })
+	return s.running.Load().Alerts.List(q)
 }
 
-// ListAlertRules implements [api.Alerts].
+// ListAlertRules implements [api.ListAlertRules].
 func (s *Service) ListAlertRules(context.Context) ([]api.AlertRule, error) {
-	return withAlerts(s, (*alert.Manager).Rules)
+	return s.running.Load().Alerts.Rules()
 }
 
-// ChangeAlertRule implements [api.Alerts].
+// ChangeAlertRule implements [api.ChangeAlertRule].
 func (s *Service) ChangeAlertRule(ctx context.Context, name string, c api.AlertRuleChange) (api.AlertRule, error) {
-	return withAlerts(s, func(m *alert.Manager) (api.AlertRule, error) { return m.ChangeRule(ctx, name, c) })
+	return s.running.Load().Alerts.ChangeRule(ctx, name, c)
 }
 
-// ListReceivers implements [api.Alerts].
+// ListReceivers implements [api.ListReceivers].
 func (s *Service) ListReceivers(context.Context) ([]api.Receiver, error) {
-	return withAlerts(s, (*alert.Manager).Receivers)
+	return s.running.Load().Alerts.Receivers()
 }
 
-// AddReceiver implements [api.Alerts].
+// AddReceiver implements [api.AddReceiver].
 func (s *Service) AddReceiver(ctx context.Context, n api.NewReceiver) (api.Receiver, error) {
 	if err := s.cfg.Outbound.CheckURL(n.URL); err != nil {
 		return api.Receiver{}, err
@@ -54,27 +45,27 @@ func (s *Service) AddReceiver(ctx context.Context, n api.NewReceiver) (api.Recei
 	return api.Receiver{Name: n.Name, Kind: n.Kind}, err // it was removed meanwhile
 }
 
-// RemoveReceiver implements [api.Alerts].
+// RemoveReceiver implements [api.RemoveReceiver].
 func (s *Service) RemoveReceiver(ctx context.Context, name string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error { return s.running.Load().Alerts.RemoveReceiver(ctx, name) })
 }
 
-// TestReceivers implements [api.Alerts].
+// TestReceivers implements [api.TestReceivers].
 func (s *Service) TestReceivers(ctx context.Context, t api.ReceiverTest) ([]api.Check, error) {
-	return withAlerts(s, func(m *alert.Manager) ([]api.Check, error) { return m.Test(ctx, t.Receiver) })
+	return s.running.Load().Alerts.Test(ctx, t.Receiver)
 }
 
-// ListSilences implements [api.Alerts].
+// ListSilences implements [api.ListSilences].
 func (s *Service) ListSilences(context.Context) ([]api.Silence, error) {
-	return withAlerts(s, (*alert.Manager).Silences)
+	return s.running.Load().Alerts.Silences()
 }
 
-// AddSilence implements [api.Alerts].
+// AddSilence implements [api.AddSilence].
 func (s *Service) AddSilence(ctx context.Context, n api.NewSilence) (api.Silence, error) {
-	return withAlerts(s, func(m *alert.Manager) (api.Silence, error) { return m.AddSilence(ctx, n) })
+	return s.running.Load().Alerts.AddSilence(ctx, n)
 }
 
-// RemoveSilence implements [api.Alerts].
+// RemoveSilence implements [api.RemoveSilence].
 func (s *Service) RemoveSilence(ctx context.Context, id string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error { return s.running.Load().Alerts.RemoveSilence(ctx, id) })
 }

@@ -49,8 +49,11 @@ func (s *Service) auditLoop(ctx context.Context) error {
 	return nil
 }
 
-// ListAudit implements [api.Audits].
+// ListAudit implements [api.ListAudit].
 func (s *Service) ListAudit(_ context.Context, q api.AuditQuery) ([]api.AuditRecord, error) {
+	if q.Level != "" && q.Level != "all" && q.Level != "security" {
+		return nil, api.Errorf(api.Invalid, "use all or security", "there is no level %q", q.Level)
+	}
 	names, err := s.store.GatewayNames()
 	if err != nil {
 		return nil, err
@@ -86,7 +89,7 @@ func auditGateway(id cluster.GatewayID, names map[cluster.GatewayID]string) stri
 
 func runText(run uint64) string { return fmt.Sprintf("%016x", run) }
 
-// VerifyAudit implements [api.Audits].
+// VerifyAudit implements [api.VerifyAudit].
 func (s *Service) VerifyAudit(context.Context) (api.AuditReport, error) {
 	names, err := s.store.GatewayNames()
 	if err != nil {

@@ -7,11 +7,8 @@ import (
 	"gatemesh/node/api"
 )
 
-// Authority implements [api.Authorities].
+// Authority implements [api.ShowAuthority].
 func (s *Service) Authority(ctx context.Context) (api.Authority, error) {
-	r, err := s.started()
-	if err != nil {
-		return api.Authority{}, err
-	}
+	r := s.running.Load()
 	return r.Authority(cluster.WithActor(ctx, Actor)) // what it may write is not the caller's doing
 }

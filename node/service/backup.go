@@ -13,12 +13,9 @@ import (
 	"gatemesh/node/membership"
 )
 
-// Backup implements [api.Backups].
+// Backup implements [api.Backup].
 func (s *Service) Backup(ctx context.Context, w io.Writer) error {
-	r, err := s.started()
-	if err != nil {
-		return err
-	}
+	r := s.running.Load()
 	b, err := s.store.Backup(w, cluster.Backup{
 		Cluster: r.Cluster.ID, Made: s.cfg.Now(), Version: s.cfg.Version, Endpoints: s.sessions.Endpoints(),
 	})
@@ -30,12 +27,9 @@ func (s *Service) Backup(ctx context.Context, w io.Writer) error {
 	return nil
 }
 
-// Restore implements [api.Backups]. Nothing is merged before the whole backup was read into a file and checked.
+// Restore implements [api.Restore]. Nothing is merged before the whole backup was read into a file and checked.
 func (s *Service) Restore(ctx context.Context, from io.Reader) (api.Restored, error) {
-	r, err := s.started()
-	if err != nil {
-		return api.Restored{}, err
-	}
+	r := s.running.Load()
 	f, err := os.CreateTemp(s.cfg.Data, ".restore-*")
 	if err != nil {
 		return api.Restored{}, fmt.Errorf("keep backup: %w", err)

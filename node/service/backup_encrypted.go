@@ -15,11 +15,8 @@ import (
 
 var errNoPassphrase = api.Errorf(api.Invalid, "a backup holds all secrets of the cluster, so it has one", "the passphrase is empty")
 
-// EncryptedBackup implements [api.EncryptedBackups].
+// EncryptedBackup implements [api.EncryptedBackup].
 func (s *Service) EncryptedBackup(ctx context.Context, p api.Passphrase, w io.Writer) error {
-	if _, err := s.started(); err != nil {
-		return err
-	}
 	to, err := agefile.PassphraseRecipient(p.Passphrase)
 	if err != nil {
 		return errNoPassphrase
@@ -34,12 +31,9 @@ func (s *Service) EncryptedBackup(ctx context.Context, p api.Passphrase, w io.Wr
 	return encrypted.Close()
 }
 
-// RestoreEncrypted implements [api.EncryptedBackups].
+// RestoreEncrypted implements [api.RestoreEncrypted].
 func (s *Service) RestoreEncrypted(ctx context.Context, q api.EncryptedRestore) (api.Restored, error) {
-	r, err := s.started()
-	if err != nil {
-		return api.Restored{}, err
-	}
+	r := s.running.Load()
 	id, err := age.NewScryptIdentity(q.Passphrase)
 	if err != nil {
 		return api.Restored{}, errNoPassphrase

@@ -18,11 +18,8 @@ import (
 	"gatemesh/node/membership"
 )
 
-// Config implements [api.Configs].
+// Config implements [api.ExportConfig].
 func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) {
-	if _, err := s.started(); err != nil {
-		return api.Config{}, err
-	}
 	if secrets {
 		s.audit(ctx, "show", "preshared keys of all devices")
 	}
@@ -68,12 +65,9 @@ func pskText(k cluster.Key) string {
 	return cluster.KeyString(k)
 }
 
-// ApplyConfig implements [api.Configs].
+// ApplyConfig implements [api.ApplyConfig].
 func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (api.ConfigApplied, error) {
 	out := api.ConfigApplied{Changes: []api.ConfigChange{}}
-	if _, err := s.started(); err != nil {
-		return out, err
-	}
 	settings, changes, err := s.changedSettings(ctx, a.Config.Settings)
 	if err != nil {
 		return out, err
@@ -306,12 +300,9 @@ func configError(err error) error {
 	return deviceError("", err)
 }
 
-// PoolConfig implements [api.Configs].
+// PoolConfig implements [api.ShowPoolConfig].
 func (s *Service) PoolConfig(ctx context.Context, secrets bool) (api.PoolConfig, error) {
-	r, err := s.started()
-	if err != nil {
-		return api.PoolConfig{}, err
-	}
+	r := s.running.Load()
 	key := ""
 	if secrets {
 		s.audit(ctx, "show", "cluster key")

@@ -14,11 +14,8 @@ import (
 	"gatemesh/node/api"
 )
 
-// ListConflicts implements [api.Conflicts].
+// ListConflicts implements [api.ListConflicts].
 func (s *Service) ListConflicts(context.Context) ([]api.Conflict, error) {
-	if _, err := s.started(); err != nil {
-		return nil, err
-	}
 	names, err := s.store.GatewayNames()
 	if err != nil {
 		return nil, err
@@ -57,11 +54,8 @@ func (s *Service) indexConflicts(ctx context.Context) (conflictIndex, error) {
 	})
 }
 
-// ResolveConflict implements [api.Conflicts].
+// ResolveConflict implements [api.ResolveConflict].
 func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resolution) (api.Conflict, error) {
-	if _, err := s.started(); err != nil {
-		return api.Conflict{}, err
-	}
 	if r.Take != api.TakeWinner && r.Take != api.TakeOther {
 		return api.Conflict{}, api.Errorf(api.Invalid, "take winner or other", "%q is not a side of a conflict", r.Take)
 	}
@@ -104,11 +98,8 @@ func side(s cluster.ConflictSide, names map[cluster.GatewayID]string) api.Side {
 	return out
 }
 
-// ListAddresses implements [api.Addresses].
+// ListAddresses implements [api.ListAddresses].
 func (s *Service) ListAddresses(context.Context) ([]api.Address, error) {
-	if _, err := s.started(); err != nil {
-		return nil, err
-	}
 	names, err := s.store.GatewayNames()
 	if err != nil {
 		return nil, err

@@ -14,7 +14,7 @@ import (
 	"gatemesh/node/api/wgquick"
 )
 
-// PlanDevices implements [api.DeviceBatches].
+// PlanDevices implements [api.PlanDevices].
 func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.DevicePlan, err error) {
 	want, err := s.parseBatch(ctx, b)
 	if err != nil {
@@ -47,7 +47,7 @@ func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.
 	return plan, nil
 }
 
-// AddDevices implements [api.DeviceBatches].
+// AddDevices implements [api.AddDevices].
 func (s *Service) AddDevices(ctx context.Context, b api.DeviceBatch) error {
 	// One at a time: a batch that is refused because it is still being added would lose the files of the rest.
 	select {
@@ -136,11 +136,8 @@ func batchError(b api.DeviceBatch, err error) error {
 	return api.Errorf(e.Code, "no device was added; "+e.Hint, "%s: %.200s", b.Devices[refused.Index].Where, e.Message)
 }
 
-// SetDetails implements [api.DeviceBatches].
+// SetDetails implements [api.SetDetails].
 func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) error {
-	if _, err := s.started(); err != nil {
-		return err
-	}
 	var devices []cluster.Device
 	for _, ref := range c.Devices {
 		d, err := s.store.FindDevice(ref)

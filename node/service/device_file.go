@@ -19,11 +19,8 @@ import (
 // deviceKeepalive is the PersistentKeepalive in a device's file, in seconds. It keeps a NAT open.
 const deviceKeepalive = 25
 
-// RenewDeviceFile implements [api.Devices].
+// RenewDeviceFile implements [api.RenewDeviceFile].
 func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOptions) (api.Enrolment, error) {
-	if _, err := s.started(); err != nil {
-		return api.Enrolment{}, err
-	}
 	d, err := s.store.FindDevice(ref)
 	if err != nil {
 		return api.Enrolment{}, deviceError(ref, err)

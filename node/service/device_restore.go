@@ -52,11 +52,8 @@ func (r *removedDevices) find(ref string, now time.Time) (cluster.RemovedDevice,
 	return cluster.RemovedDevice{}, false
 }
 
-// RestoreDevice implements [api.Devices].
+// RestoreDevice implements [api.RestoreDevice].
 func (s *Service) RestoreDevice(ctx context.Context, ref string) (api.Device, error) {
-	if _, err := s.started(); err != nil {
-		return api.Device{}, err
-	}
 	d, ok := s.removed.find(ref, s.cfg.Now())
 	if !ok {
 		return api.Device{}, api.Errorf(api.NotFound,

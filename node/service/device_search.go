@@ -19,11 +19,8 @@ const (
 	minKeyWord     = 4   // a shorter word begins the keys of too many devices by chance
 )
 
-// SearchDevices implements [api.Devices]. Traffic counters and Since may be some seconds old.
+// SearchDevices implements [api.ListDevices]. Traffic counters and Since may be some seconds old.
 func (s *Service) SearchDevices(ctx context.Context, q api.DeviceQuery) ([]api.Device, int, error) {
-	if _, err := s.started(); err != nil {
-		return nil, 0, err
-	}
 	words := strings.Fields(strings.ToLower(q.Search))
 	order, descending := strings.CutPrefix(q.Sort, "-")
 	if err := checkQuery(q, words, order); err != nil {

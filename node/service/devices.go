@@ -14,11 +14,8 @@ import (
 	"gatemesh/vpn"
 )
 
-// ListDevices implements [api.Devices].
+// ListDevices implements [api.ListDevices].
 func (s *Service) ListDevices(ctx context.Context) ([]api.Device, error) {
-	if _, err := s.started(); err != nil {
-		return nil, err
-	}
 	all, err := s.index.read()
 	if err != nil {
 		return nil, err
@@ -34,11 +31,8 @@ func (s *Service) ListDevices(ctx context.Context) ([]api.Device, error) {
 	return s.devices(all, v), nil
 }
 
-// ShowDevice implements [api.Devices].
+// ShowDevice implements [api.ShowDevice].
 func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error) {
-	if _, err := s.started(); err != nil {
-		return api.Device{}, err
-	}
 	d, err := s.store.FindDevice(ref)
 	if err != nil {
 		return api.Device{}, deviceError(ref, err)
@@ -104,11 +98,8 @@ func (s *Service) devices(some []*indexedDevice, v deviceView) []api.Device {
 	return out
 }
 
-// AddDevice implements [api.Devices].
+// AddDevice implements [api.AddDevice].
 func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.Enrolment, error) {
-	if _, err := s.started(); err != nil {
-		return api.Enrolment{}, err
-	}
 	key, err := parseDeviceKey(d.PublicKey)
 	if err != nil {
 		return api.Enrolment{}, err
@@ -149,11 +140,8 @@ func (s *Service) addDevice(ctx context.Context, key cluster.Key, d api.NewDevic
 	return added, nil
 }
 
-// ChangeDevice implements [api.Devices].
+// ChangeDevice implements [api.ChangeDevice].
 func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChange) (api.Device, error) {
-	if _, err := s.started(); err != nil {
-		return api.Device{}, err
-	}
 	d, err := s.findOnce(ctx, ref)
 	if errors.Is(err, cluster.ErrRepeated) && c.Name != nil { // it has its new name
 		d, err = s.store.FindDevice(*c.Name)
@@ -174,11 +162,8 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 	return s.ShowDevice(ctx, cluster.KeyString(d.Key))
 }
 
-// RekeyDevice implements [api.Devices].
+// RekeyDevice implements [api.RekeyDevice].
 func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (api.Enrolment, error) {
-	if _, err := s.started(); err != nil {
-		return api.Enrolment{}, err
-	}
 	key, err := parseDeviceKey(k.PublicKey)
 	if err != nil {
 		return api.Enrolment{}, err
@@ -206,11 +191,8 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 	return s.enrolment(d)
 }
 
-// RemoveDevice implements [api.Devices].
+// RemoveDevice implements [api.RemoveDevice].
 func (s *Service) RemoveDevice(ctx context.Context, ref string) error {
-	if _, err := s.started(); err != nil {
-		return err
-	}
 	d, err := s.findOnce(ctx, ref)
 	var removed cluster.RemovedDevice
 	if err == nil {

@@ -33,17 +33,17 @@ func (s *Service) newCollector() *diagnostics.Collector {
 	return diagnostics.New(diagnostics.Config{Known: s.knownWords, Now: s.cfg.Now, Parts: []diagnostics.Part{
 		part("version.json", s.versions),
 		part("flags.json", func(context.Context) (any, error) { return own.Flags, nil }),
-		part("settings.json", s.settingValues),
+		partAfterStart(s, "settings.json", s.settingValues),
 		part("status.json", s.Status),
 		part("gateways.json", s.ListGateways),
-		part("doctor.json", s.Doctor),
-		part("sync.json", s.SyncStatus),
-		part("networks.json", s.ListNetworks),
+		partAfterStart(s, "doctor.json", s.Doctor),
+		partAfterStart(s, "sync.json", s.SyncStatus),
+		partAfterStart(s, "networks.json", s.ListNetworks),
 		part("rules.json", s.ListRules),
-		part("engine.json", s.engineCounters),
+		partAfterStart(s, "engine.json", s.engineCounters),
 		part("metrics.txt", s.metricsText),
-		part("history.json", s.lastEvents),
-		part("alerts.json", s.lastAlerts),
+		partAfterStart(s, "history.json", s.lastEvents),
+		partAfterStart(s, "alerts.json", s.lastAlerts),
 		part("host.txt", s.describeHost),
 		part("log.txt", own.Log.Read),
 		part("goroutines.txt", diagnostics.Goroutines),
@@ -52,6 +52,16 @@ func (s *Service) newCollector() *diagnostics.Collector {
 
 func part[T any](name string, read func(context.Context) (T, error)) diagnostics.Part {
 	return diagnostics.Part{Name: name, Read: func(ctx context.Context) (any, error) { return read(ctx) }}
+}
+
+// partAfterStart is part for a function that must not be called before Start.
+func partAfterStart[T any](s *Service, name string, read func(context.Context) (T, error)) diagnostics.Part {
+	return diagnostics.Part{Name: name, Read: func(ctx context.Context) (any, error) {
+		if err := s.Started(); err != nil {
+			return nil, err
+		}
+		return read(ctx)
+	}}
 }
 
 // Diagnostics implements [api.Diagnostics]. A gateway that has not joined its cluster yet reports about itself.
@@ -111,11 +121,7 @@ func (s *Service) settingValues(ctx context.Context) (map[string]string, error) 
 }
 
 func (s *Service) engineCounters(context.Context) (vpn.Stats, error) {
-	r, err := s.started()
-	if err != nil {
-		return vpn.Stats{}, err
-	}
-	return r.Engine.Stats(), nil
+	return s.running.Load().Engine.Stats(), nil
 }
 
 func (s *Service) metricsText(ctx context.Context) (diagnostics.Metrics, error) {

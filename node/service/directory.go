@@ -10,16 +10,13 @@ import (
 	"gatemesh/node/api"
 )
 
-// Directory implements [api.Directories].
+// Directory implements [api.ShowDirectory].
 func (s *Service) Directory(context.Context) (api.Directory, error) {
-	if _, err := s.started(); err != nil {
-		return api.Directory{}, err
-	}
 	d, err := s.cfg.Access.Directory()
 	return directory.WithoutSecrets(d), err
 }
 
-// SetDirectory implements [api.Directories].
+// SetDirectory implements [api.SetDirectory].
 func (s *Service) SetDirectory(ctx context.Context, d api.Directory) (api.Directory, error) {
 	err := s.doOnce(ctx, func(ctx context.Context) error {
 		complete, err := s.cfg.Access.CompleteDirectory(d)
@@ -43,12 +40,9 @@ func (s *Service) SetDirectory(ctx context.Context, d api.Directory) (api.Direct
 	return s.Directory(ctx)
 }
 
-// TestDirectory implements [api.Directories].
+// TestDirectory implements [api.TestDirectory].
 func (s *Service) TestDirectory(ctx context.Context, t api.DirectoryTest) ([]api.Check, error) {
-	r, err := s.started()
-	if err != nil {
-		return nil, err
-	}
+	r := s.running.Load()
 	d, err := s.cfg.Access.CompleteDirectory(t.Directory)
 	switch {
 	case err != nil:
@@ -78,17 +72,11 @@ func (s *Service) TestDirectory(ctx context.Context, t api.DirectoryTest) ([]api
 
 // BeginOpenID implements [api.OpenIDLogins].
 func (s *Service) BeginOpenID(ctx context.Context) (api.OpenIDStart, error) {
-	if _, err := s.started(); err != nil {
-		return api.OpenIDStart{}, err
-	}
 	return s.cfg.Access.BeginOpenID(ctx)
 }
 
 // FinishOpenID implements [api.OpenIDLogins].
 func (s *Service) FinishOpenID(ctx context.Context, back api.OpenIDCallback) (api.NewLogin, error) {
-	if _, err := s.started(); err != nil {
-		return api.NewLogin{}, err
-	}
 	return s.logins.count(s.cfg.Access.FinishOpenID(ctx, back))
 }
 

@@ -11,12 +11,9 @@ import (
 	"gatemesh/node/api"
 )
 
-// DNS implements [api.NameServers].
+// DNS implements [api.ShowDNS].
 func (s *Service) DNS(ctx context.Context) (api.DNS, error) {
-	r, err := s.started()
-	if err != nil {
-		return api.DNS{}, err
-	}
+	r := s.running.Load()
 	return r.DNS.Status(ctx)
 }
 

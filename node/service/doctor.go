@@ -16,12 +16,9 @@ import (
 	"gatemesh/node/session"
 )
 
-// Doctor implements [api.Doctors].
+// Doctor implements [api.Doctor].
 func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
-	r, err := s.started()
-	if err != nil {
-		return nil, err
-	}
+	r := s.running.Load()
 	all := []api.Check{CheckDirectory(s.cfg.Data), s.checkDisk(), s.checkDataplane(r)}
 	all = append(all, r.DNS.Probe(ctx)...) // first: it finds loops
 	var paths []api.Check

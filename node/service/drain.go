@@ -29,12 +29,9 @@ type drainReply struct {
 	Refusal *api.Error  `json:"refusal"`
 }
 
-// Drain implements [api.Gateways].
+// Drain implements [api.DrainGateway].
 func (s *Service) Drain(ctx context.Context, d api.Drain) (api.Drained, error) {
-	r, err := s.started()
-	if err != nil {
-		return api.Drained{}, err
-	}
+	r := s.running.Load()
 	if d.Gateway != "" {
 		g, err := s.store.FindGateway(d.Gateway)
 		if err != nil {

@@ -14,12 +14,9 @@ import (
 	"gatemesh/vpn/agent/control"
 )
 
-// CreateEnrolKey implements [api.EnrolKeys].
+// CreateEnrolKey implements [api.CreateEnrolKey].
 func (s *Service) CreateEnrolKey(ctx context.Context, want api.NewEnrolKey) (out api.MintedEnrolKey, err error) {
-	r, err := s.started()
-	if err != nil {
-		return out, err
-	}
+	r := s.running.Load()
 	tags, err := cluster.Tags("").With(want.Tags, nil)
 	if err != nil {
 		return out, deviceError("", err)
@@ -44,15 +41,12 @@ func (s *Service) CreateEnrolKey(ctx context.Context, want api.NewEnrolKey) (out
 	return out, nil
 }
 
-// ListEnrolKeys implements [api.EnrolKeys].
+// ListEnrolKeys implements [api.ListEnrolKeys].
 func (s *Service) ListEnrolKeys(ctx context.Context) ([]api.EnrolKey, error) {
-	if _, err := s.started(); err != nil {
-		return nil, err
-	}
 	return s.cfg.Access.ListEnrolKeys(ctx)
 }
 
-// RevokeEnrolKey implements [api.EnrolKeys].
+// RevokeEnrolKey implements [api.RevokeEnrolKey].
 func (s *Service) RevokeEnrolKey(ctx context.Context, ref string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeEnrolKey(ctx, ref) })
 }

@@ -143,7 +143,7 @@ func (l *listener) take(now time.Time) []api.Event {
 	return out
 }
 
-// Monitor implements [api.Monitors].
+// Monitor implements [api.Monitor].
 func (s *Service) Monitor(ctx context.Context, f func(api.Event) error) error {
 	l, remove := s.cfg.Events.subscribe()
 	defer remove()

@@ -16,11 +16,8 @@ import (
 // reviewPeriod is how far before the eviction of a gateway its writes are listed.
 const reviewPeriod = 30 * day
 
-// EvictGateway implements [api.Evictions].
+// EvictGateway implements [api.EvictGateway].
 func (s *Service) EvictGateway(ctx context.Context, ref string, o api.EvictOptions) (api.Eviction, error) {
-	if _, err := s.started(); err != nil {
-		return api.Eviction{}, err
-	}
 	if o.Since.After(s.cfg.Now()) {
 		return api.Eviction{}, api.Errorf(api.Invalid, "name the earliest time at which the gateway may have been stolen",
 			"%s is in the future", o.Since.UTC().Format(time.RFC3339))
@@ -71,11 +68,8 @@ func (s *Service) findEvicted(ref string) (cluster.Eviction, bool) {
 	return all[i], true
 }
 
-// ListEvictions implements [api.Evictions].
+// ListEvictions implements [api.ListEvictions].
 func (s *Service) ListEvictions(context.Context) ([]api.Eviction, error) {
-	if _, err := s.started(); err != nil {
-		return nil, err
-	}
 	all, err := s.store.Evictions()
 	out := make([]api.Eviction, 0, len(all))
 	for _, v := range all {
@@ -206,11 +200,8 @@ func (s *Service) checkSuspended() []api.Check {
 	}}
 }
 
-// ReadmitGateway implements [api.Evictions].
+// ReadmitGateway implements [api.ReadmitGateway].
 func (s *Service) ReadmitGateway(ctx context.Context, ref string) (api.Readmitted, error) {
-	if _, err := s.started(); err != nil {
-		return api.Readmitted{}, err
-	}
 	suspended, err := s.membership.Pending()
 	if err != nil {
 		return api.Readmitted{}, err

@@ -17,7 +17,7 @@ import (
 	"gatemesh/node/session"
 )
 
-// ListGateways implements [api.Gateways].
+// ListGateways implements [api.ListGateways].
 func (s *Service) ListGateways(context.Context) ([]api.Gateway, error) {
 	r, err := s.started()
 	if err != nil {
@@ -157,12 +157,9 @@ func (s *Service) oneGateway(ctx context.Context, id cluster.GatewayID) (api.Gat
 	return api.Gateway{}, gatewayError(id.String(), cluster.ErrNotFound)
 }
 
-// ChangeGateway implements [api.Administration].
+// ChangeGateway implements [api.ChangeGateway].
 func (s *Service) ChangeGateway(ctx context.Context, ref string, c api.GatewayChange) (api.Gateway, error) {
-	r, err := s.started()
-	if err != nil {
-		return api.Gateway{}, err
-	}
+	r := s.running.Load()
 	g, err := s.store.FindGateway(ref)
 	if err != nil {
 		return api.Gateway{}, gatewayError(ref, err)
@@ -264,12 +261,9 @@ const (
 	reportPoll = 50 * time.Millisecond
 )
 
-// SetRole implements [api.Administration].
+// SetRole implements [api.SetRole].
 func (s *Service) SetRole(ctx context.Context, ref string, c api.RoleChange) (api.RoleChanged, error) {
 	out := api.RoleChanged{}
-	if _, err := s.started(); err != nil {
-		return out, err
-	}
 	if c.Role != api.Active && c.Role != api.Standby {
 		return out, api.Errorf(api.Invalid, "use active or standby", "there is no role %q", c.Role)
 	}

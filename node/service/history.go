@@ -22,11 +22,8 @@ const (
 	maxHistorySteps = 10_000
 )
 
-// History implements [api.Histories].
+// History implements [api.ShowHistory].
 func (s *Service) History(_ context.Context, want api.HistoryQuery) (api.History, error) {
-	if _, err := s.started(); err != nil {
-		return api.History{}, err
-	}
 	now := s.cfg.Now()
 	q, err := historyTime(want, now)
 	if err != nil {

@@ -12,12 +12,9 @@ import (
 	"gatemesh/node/membership"
 )
 
-// Import implements [api.Imports].
+// Import implements [api.ImportServer].
 func (s *Service) Import(ctx context.Context, q api.Import) (api.ImportPlan, error) {
-	r, err := s.started()
-	if err != nil {
-		return api.ImportPlan{}, err
-	}
+	r := s.running.Load()
 	select {
 	case s.adding <- struct{}{}:
 		defer func() { <-s.adding }()

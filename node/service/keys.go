@@ -11,11 +11,8 @@ import (
 	"gatemesh/node/api"
 )
 
-// KeyRing implements [api.Keys].
+// KeyRing implements [api.ShowKeyRing].
 func (s *Service) KeyRing(context.Context) (api.KeyRing, error) {
-	if _, err := s.started(); err != nil {
-		return api.KeyRing{}, err
-	}
 	r, err := s.store.Keyring()
 	if err != nil {
 		return api.KeyRing{}, err
@@ -75,11 +72,8 @@ func showKey(k cluster.SharedKey, state string, r *cluster.Keyring, members []cl
 	return out
 }
 
-// RotateKey implements [api.Keys].
+// RotateKey implements [api.RotateKey].
 func (s *Service) RotateKey(ctx context.Context, kind string, q api.Rotation) (api.KeyRing, error) {
-	if _, err := s.started(); err != nil {
-		return api.KeyRing{}, err
-	}
 	k := cluster.KeyKind(kind)
 	if k == cluster.WireGuardKey {
 		return s.rotateWireGuardKey(ctx, q)

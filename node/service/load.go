@@ -96,11 +96,8 @@ func thinned(samples []api.LoadSample, limit int) []api.LoadSample {
 	return out
 }
 
-// Load implements [api.Overviews].
+// Load implements [api.ListLoad].
 func (s *Service) Load(context.Context) ([]api.LoadSample, error) {
-	if _, err := s.started(); err != nil {
-		return nil, err
-	}
 	s.load.look(s.cfg.Now(), s.sessions.Gateways(), false)
 	s.load.mu.Lock()
 	defer s.load.mu.Unlock()

@@ -9,68 +9,54 @@ import (
 	"gatemesh/node/loop"
 )
 
-// whenStarted passes a request on once the gateway is in its cluster.
-func whenStarted[In, Out any](ctx context.Context, s *Service, f func(context.Context, In) (Out, error), in In) (out Out, err error) {
-	if _, err := s.started(); err != nil {
-		return out, err
-	}
-	return f(ctx, in)
-}
-
 // Authenticate implements [api.Authenticator].
 func (s *Service) Authenticate(ctx context.Context, token string) (api.Caller, error) {
 	return s.cfg.Access.Authenticate(ctx, token)
 }
 
-// LoginMethods implements [api.Logins].
+// LoginMethods implements [api.ShowLoginMethods].
 func (s *Service) LoginMethods(ctx context.Context) (api.LoginMethods, error) {
-	if _, err := s.started(); err != nil {
-		return api.LoginMethods{}, err
-	}
 	return s.cfg.Access.LoginMethods(ctx)
 }
 
 // Login implements [api.Logins].
 func (s *Service) Login(ctx context.Context, c api.Credentials) (api.NewLogin, error) {
-	return s.logins.count(whenStarted(ctx, s, s.cfg.Access.Login, c))
+	return s.logins.count(s.cfg.Access.Login(ctx, c))
 }
 
 // LoginWithCode implements [api.Logins].
 func (s *Service) LoginWithCode(ctx context.Context, c api.LinkCode) (api.NewLogin, error) {
-	return s.logins.count(whenStarted(ctx, s, s.cfg.Access.LoginWithCode, c))
+	return s.logins.count(s.cfg.Access.LoginWithCode(ctx, c))
 }
 
-// ListLogins implements [api.Accounts].
+// ListLogins implements [api.ListLogins].
 func (s *Service) ListLogins(ctx context.Context) ([]api.Login, error) {
 	return s.cfg.Access.ListLogins(ctx)
 }
 
-// RevokeLogin implements [api.Accounts].
+// RevokeLogin implements [api.RevokeLogin].
 func (s *Service) RevokeLogin(ctx context.Context, ref string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeLogin(ctx, ref) })
 }
 
-// CreateAPIToken implements [api.APITokens].
+// CreateAPIToken implements [api.CreateAPIToken].
 func (s *Service) CreateAPIToken(ctx context.Context, t api.NewAPIToken) (api.MintedAPIToken, error) {
-	minted, err := whenStarted(ctx, s, s.cfg.Access.CreateAPIToken, t)
+	minted, err := s.cfg.Access.CreateAPIToken(ctx, t)
 	return minted, deviceError(t.Name, err)
 }
 
-// ListAPITokens implements [api.APITokens].
+// ListAPITokens implements [api.ListAPITokens].
 func (s *Service) ListAPITokens(ctx context.Context) ([]api.APIToken, error) {
 	return s.cfg.Access.ListAPITokens(ctx)
 }
 
-// RevokeAPIToken implements [api.APITokens].
+// RevokeAPIToken implements [api.RevokeAPIToken].
 func (s *Service) RevokeAPIToken(ctx context.Context, ref string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeAPIToken(ctx, ref) })
 }
 
 // doOnce carries out a request that has one write, unless that was done before.
 func (s *Service) doOnce(ctx context.Context, do func(context.Context) error) error {
-	if _, err := s.started(); err != nil {
-		return err
-	}
 	if r, ok := api.RequestOf(ctx); ok {
 		if done, err := s.store.Done(cluster.IdempotencyKey(r)); err != nil || done {
 			return err
@@ -79,7 +65,7 @@ func (s *Service) doOnce(ctx context.Context, do func(context.Context) error) er
 	return done(do(once(ctx)))
 }
 
-// SetupLink implements [api.Setups].
+// SetupLink implements [api.SetupLink].
 func (s *Service) SetupLink(ctx context.Context) (api.Link, error) {
 	origin, err := s.pageOrigin(ctx)
 	if err != nil {

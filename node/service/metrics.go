@@ -16,7 +16,7 @@ import (
 	"gatemesh/node/monitor/metrics"
 )
 
-// Metrics implements [api.Meters].
+// Metrics implements [api.Metrics].
 func (s *Service) Metrics(ctx context.Context, q api.MetricsQuery, w io.Writer) error {
 	b, err := s.scrape(ctx, q)
 	if err == nil {

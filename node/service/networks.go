@@ -11,16 +11,13 @@ import (
 	"gatemesh/node/network"
 )
 
-// ListNetworks implements [api.Networks].
+// ListNetworks implements [api.ListNetworks].
 func (s *Service) ListNetworks(context.Context) ([]api.Network, error) {
-	r, err := s.started()
-	if err != nil {
-		return nil, err
-	}
+	r := s.running.Load()
 	return s.describeNetworks(r)
 }
 
-// ShowNetwork implements [api.Networks].
+// ShowNetwork implements [api.ShowNetwork].
 func (s *Service) ShowNetwork(ctx context.Context, name string) (api.Network, error) {
 	all, err := s.ListNetworks(ctx)
 	if i := slices.IndexFunc(all, func(n api.Network) bool { return n.Name == name }); i >= 0 {
@@ -29,9 +26,9 @@ func (s *Service) ShowNetwork(ctx context.Context, name string) (api.Network, er
 	return api.Network{}, cmp.Or(err, networkError(name, cluster.ErrNotFound))
 }
 
-// AddNetwork implements [api.Networks].
+// AddNetwork implements [api.AddNetwork].
 func (s *Service) AddNetwork(ctx context.Context, want api.NewNetwork) (api.Network, error) {
-	gateways, err := s.startedGateways()
+	gateways, err := s.store.Gateways()
 	if err != nil {
 		return api.Network{}, err
 	}
@@ -46,9 +43,9 @@ func (s *Service) AddNetwork(ctx context.Context, want api.NewNetwork) (api.Netw
 	return s.ShowNetwork(ctx, n.Name)
 }
 
-// ChangeNetwork implements [api.Networks].
+// ChangeNetwork implements [api.ChangeNetwork].
 func (s *Service) ChangeNetwork(ctx context.Context, name string, c api.NetworkChange) (api.Network, error) {
-	gateways, err := s.startedGateways()
+	gateways, err := s.store.Gateways()
 	if err != nil {
 		return api.Network{}, err
 	}
@@ -72,7 +69,7 @@ func (s *Service) ChangeNetwork(ctx context.Context, name string, c api.NetworkC
 	return s.ShowNetwork(ctx, name)
 }
 
-// RemoveNetwork implements [api.Networks].
+// RemoveNetwork implements [api.RemoveNetwork].
 func (s *Service) RemoveNetwork(ctx context.Context, name string, force bool) error {
 	c, err := s.rules()
 	if err != nil {
@@ -89,13 +86,6 @@ func (s *Service) RemoveNetwork(ctx context.Context, name string, force bool) er
 	}
 	s.log.Info("network removed", "name", name)
 	return nil
-}
-
-func (s *Service) startedGateways() ([]cluster.Gateway, error) {
-	if _, err := s.started(); err != nil {
-		return nil, err
-	}
-	return s.store.Gateways()
 }
 
 func parseNetwork(want api.NewNetwork, gateways []cluster.Gateway) (cluster.Network, error) {

@@ -17,12 +17,9 @@ import (
 // gateways come or go.
 const overviewAge = time.Second
 
-// Overview implements [api.Overviews]. Its slices are shared: read only.
+// Overview implements [api.ShowOverview]. Its slices are shared: read only.
 func (s *Service) Overview(ctx context.Context) (api.Overview, error) {
-	r, err := s.started()
-	if err != nil {
-		return api.Overview{}, err
-	}
+	r := s.running.Load()
 	living := s.sessions.Gateways()
 	state := [...]any{s.gatewayVersion(living), s.changes.read().other}
 	return s.overview.get(ctx, state, overviewAge, func() (api.Overview, error) { return s.newOverview(ctx, r, living) })

@@ -9,7 +9,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// ChangeOwnPassword implements [api.OwnAccounts].
+// ChangeOwnPassword implements [api.ChangeOwnPassword].
 func (s *Service) ChangeOwnPassword(ctx context.Context, c api.PasswordChange) error {
 	if err := checkPassword(c.New); err != nil {
 		return err
@@ -17,26 +17,23 @@ func (s *Service) ChangeOwnPassword(ctx context.Context, c api.PasswordChange) e
 	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.ChangeOwnPassword(ctx, c) })
 }
 
-// NewTOTP implements [api.OwnAccounts].
+// NewTOTP implements [api.NewTOTP].
 func (s *Service) NewTOTP(ctx context.Context) (api.TOTPSecret, error) {
 	return s.cfg.Access.NewTOTP(ctx)
 }
 
-// SetTOTP implements [api.OwnAccounts].
+// SetTOTP implements [api.SetTOTP].
 func (s *Service) SetTOTP(ctx context.Context, c api.TOTPChange) (api.RecoveryCodes, error) {
-	return whenStarted(ctx, s, s.cfg.Access.SetTOTP, c)
+	return s.cfg.Access.SetTOTP(ctx, c)
 }
 
-// RenewOwnRecoveryCodes implements [api.OwnAccounts].
+// RenewOwnRecoveryCodes implements [api.RenewOwnRecoveryCodes].
 func (s *Service) RenewOwnRecoveryCodes(ctx context.Context, c api.Confirmation) (api.RecoveryCodes, error) {
-	return whenStarted(ctx, s, s.cfg.Access.RenewOwnRecoveryCodes, c)
+	return s.cfg.Access.RenewOwnRecoveryCodes(ctx, c)
 }
 
-// ListOwnDevices implements [api.OwnDevices].
+// ListOwnDevices implements [api.ListOwnDevices].
 func (s *Service) ListOwnDevices(ctx context.Context) (api.OwnDeviceList, error) {
-	if _, err := s.started(); err != nil {
-		return api.OwnDeviceList{}, err
-	}
 	own, err := s.cfg.Access.OwnDevices(ctx)
 	list := api.OwnDeviceList{Devices: []api.Device{}, Limit: own.Limit, Invited: own.Invited}
 	if err != nil || len(own.Devices) == 0 {
@@ -52,11 +49,8 @@ func (s *Service) ListOwnDevices(ctx context.Context) (api.OwnDeviceList, error)
 	return list, err
 }
 
-// AddOwnDevice implements [api.OwnDevices].
+// AddOwnDevice implements [api.AddOwnDevice].
 func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.Enrolment, error) {
-	if _, err := s.started(); err != nil {
-		return api.Enrolment{}, err
-	}
 	key, err := parseDeviceKey(want.PublicKey)
 	if err != nil {
 		return api.Enrolment{}, err
@@ -83,7 +77,7 @@ func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.
 	return s.enrolment(d)
 }
 
-// RemoveOwnDevice implements [api.OwnDevices]. It answers the same for the device of another as for none.
+// RemoveOwnDevice implements [api.RemoveOwnDevice]. It answers the same for the device of another as for none.
 func (s *Service) RemoveOwnDevice(ctx context.Context, ref string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error {
 		own, err := s.cfg.Access.OwnDevices(ctx)
@@ -102,7 +96,7 @@ func (s *Service) RemoveOwnDevice(ctx context.Context, ref string) error {
 	})
 }
 
-// CreateInvitation implements [api.Invitations].
+// CreateInvitation implements [api.CreateInvitation].
 func (s *Service) CreateInvitation(ctx context.Context, i api.NewInvitation) (api.Link, error) {
 	origin, err := s.pageOrigin(ctx)
 	if err == nil {
@@ -115,12 +109,12 @@ func (s *Service) CreateInvitation(ctx context.Context, i api.NewInvitation) (ap
 	return link, deviceError(i.Device, err)
 }
 
-// ListInvitations implements [api.Invitations].
+// ListInvitations implements [api.ListInvitations].
 func (s *Service) ListInvitations(ctx context.Context) ([]api.Invitation, error) {
 	return s.cfg.Access.ListInvitations(ctx)
 }
 
-// RevokeInvitation implements [api.Invitations].
+// RevokeInvitation implements [api.RevokeInvitation].
 func (s *Service) RevokeInvitation(ctx context.Context, ref string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeInvitation(ctx, ref) })
 }

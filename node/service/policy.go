@@ -13,7 +13,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// ShowPolicy implements [api.Policies].
+// ShowPolicy implements [api.ShowPolicy].
 func (s *Service) ShowPolicy(ctx context.Context) (api.Policy, error) {
 	out := api.Policy{Preferences: []api.Preference{}, Sites: []api.Site{}}
 	gateways, err := s.memberGateways(ctx)
@@ -98,7 +98,7 @@ func (s *Service) preferenceOf(ctx context.Context, d cluster.Device) (*api.Pref
 	return &out, err
 }
 
-// SetPolicy implements [api.Policies].
+// SetPolicy implements [api.SetPolicy].
 func (s *Service) SetPolicy(ctx context.Context, c api.PolicyChange) (api.Policy, error) {
 	if !slices.Contains(cluster.Policies, c.Policy) {
 		hint := api.DidYouMean(c.Policy, cluster.Policies, "use "+strings.Join(cluster.Policies, ", "))
@@ -110,11 +110,8 @@ func (s *Service) SetPolicy(ctx context.Context, c api.PolicyChange) (api.Policy
 	return s.ShowPolicy(ctx)
 }
 
-// Prefer implements [api.Policies].
+// Prefer implements [api.Prefer].
 func (s *Service) Prefer(ctx context.Context, tag string, want api.NewPreference) (api.Policy, error) {
-	if _, err := s.started(); err != nil {
-		return api.Policy{}, err
-	}
 	members, err := s.store.Members()
 	if err != nil {
 		return api.Policy{}, err
@@ -169,11 +166,8 @@ func (s *Service) checkTagged(tag string) error {
 	return s.ruleEnds(c).checkExists(cluster.Selector{Kind: cluster.SelectTag, Name: tag}, ", or add --force")
 }
 
-// RemovePreference implements [api.Policies].
+// RemovePreference implements [api.RemovePreference].
 func (s *Service) RemovePreference(ctx context.Context, tag string) (api.Policy, error) {
-	if _, err := s.started(); err != nil {
-		return api.Policy{}, err
-	}
 	var tags []string
 	p, err := s.editPreferences(ctx, func(all cluster.Preferences) cluster.Preferences {
 		tags = []string{}

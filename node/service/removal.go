@@ -11,11 +11,8 @@ import (
 	"gatemesh/node/session"
 )
 
-// RemoveGateway implements [api.Administration].
+// RemoveGateway implements [api.RemoveGateway].
 func (s *Service) RemoveGateway(ctx context.Context, ref string) (api.RemovedGateway, error) {
-	if _, err := s.started(); err != nil {
-		return api.RemovedGateway{}, err
-	}
 	if s.sessions.Has(session.Starting) {
 		return api.RemovedGateway{}, api.Errorf(api.Unavailable, "try again in a moment", "this gateway does not know yet which others are alive")
 	}

@@ -17,13 +17,10 @@ const (
 	stopNotice  = 500 * time.Millisecond // for the heartbeats of gateways that are stopped at the same time
 )
 
-// ResetGateway implements [api.Resets]. The reset is on disk before the others are told: if the process ends in between,
+// ResetGateway implements [api.ResetGateway]. The reset is on disk before the others are told: if the process ends in between,
 // the gateway is a new one at its next start all the same, and the others miss the old one until they remove it.
 func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetDone, err error) {
-	r, err := s.started()
-	if err != nil {
-		return out, err
-	}
+	r := s.running.Load()
 	others := 0
 	for _, m := range r.Mesh.Members() {
 		if m.Status == mesh.Alive {
@@ -80,11 +77,8 @@ func (s *Service) LeaveAtStop(ctx context.Context) {
 	s.log.Info("this ephemeral gateway left its cluster", "told", s.leaveMesh(ctx, r, others))
 }
 
-// JoinCluster implements [api.Setups].
+// JoinCluster implements [api.JoinCluster].
 func (s *Service) JoinCluster(ctx context.Context, j api.Join) (api.Joining, error) {
-	if _, err := s.started(); err != nil {
-		return api.Joining{}, err
-	}
 	out, err := s.membership.SwitchCluster(ctx, j)
 	if out.Accepted {
 		time.AfterFunc(answerGrace, s.cfg.Stop)

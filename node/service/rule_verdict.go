@@ -13,7 +13,7 @@ import (
 	"gatemesh/vpn/filter"
 )
 
-// TestRules implements [api.Rules].
+// TestRules implements [api.TestRules].
 func (s *Service) TestRules(_ context.Context, t api.RuleTest) (v api.RuleVerdict, err error) {
 	c, err := s.rules()
 	if err != nil {

@@ -26,7 +26,7 @@ func (s *Service) rules() (*network.CompiledRules, error) {
 	return r.Rules.Current()
 }
 
-// ListRules implements [api.Rules].
+// ListRules implements [api.ListRules].
 func (s *Service) ListRules(context.Context) (api.Rulebook, error) {
 	c, err := s.rules()
 	if err != nil {
@@ -95,7 +95,7 @@ func missingEnd(c *network.CompiledRules, end cluster.Selector) string {
 	return fmt.Sprintf("%s %s was removed", end.Kind, end.Name)
 }
 
-// ChangeRules implements [api.Rules].
+// ChangeRules implements [api.ChangeRules].
 func (s *Service) ChangeRules(ctx context.Context, want api.RuleChange) (out api.RulesChanged, err error) {
 	c, err := s.rules()
 	if err != nil {

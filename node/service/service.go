@@ -141,7 +141,7 @@ type Service struct {
 	problems  sync.Map // mesh.GatewayID to *polled[[]api.Check]
 }
 
-var _ api.WebService = (*Service)(nil)
+var _ api.Starter = (*Service)(nil)
 
 // New returns a Service. Requests can come at once.
 func New(cfg Config) *Service {
@@ -183,6 +183,12 @@ func (s *Service) Run(ctx context.Context) error {
 
 // SetWaiting has requests refused with what the start of the gateway waits for; nil ends that.
 func (s *Service) SetWaiting(why *api.Error) { s.waiting.Store(why) }
+
+// Started implements [api.Starter]. The methods that answer operations rely on it: most of them must not be called before Start.
+func (s *Service) Started() error {
+	_, err := s.started()
+	return err
+}
 
 // started returns what runs, or an *api.Error while the cluster is not known yet.
 func (s *Service) started() (*Running, error) {

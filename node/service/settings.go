@@ -7,11 +7,8 @@ import (
 	"gatemesh/node/api"
 )
 
-// ListSettings implements [api.Settings].
+// ListSettings implements [api.ListSettings].
 func (s *Service) ListSettings(context.Context) ([]api.Setting, error) {
-	if _, err := s.started(); err != nil {
-		return nil, err
-	}
 	out := make([]api.Setting, 0, len(cluster.AdminSettings))
 	for _, x := range cluster.AdminSettings {
 		v, err := s.store.AdminSetting(x.Name)
@@ -23,12 +20,9 @@ func (s *Service) ListSettings(context.Context) ([]api.Setting, error) {
 	return out, nil
 }
 
-// ChangeSettings implements [api.Settings].
+// ChangeSettings implements [api.ChangeSettings].
 func (s *Service) ChangeSettings(ctx context.Context, want map[string]string) (api.ConfigApplied, error) {
 	out := api.ConfigApplied{Changes: []api.ConfigChange{}}
-	if _, err := s.started(); err != nil {
-		return out, err
-	}
 	for name, v := range want {
 		if x, ok := cluster.FindAdminSetting(name); ok && x.Empty != "" && v == x.Empty {
 			want[name] = ""

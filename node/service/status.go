@@ -12,7 +12,7 @@ import (
 	"gatemesh/node/session"
 )
 
-// Status implements [api.Clusters].
+// Status implements [api.ShowStatus].
 func (s *Service) Status(context.Context) (api.Status, error) {
 	r, err := s.started()
 	if err != nil {
@@ -99,11 +99,8 @@ func (s *Service) missingMembers(peers []mesh.Member) (failed, stopped []string,
 	return failed, stopped, err
 }
 
-// ClusterKey implements [api.Clusters].
+// ClusterKey implements [api.ShowClusterKey].
 func (s *Service) ClusterKey(ctx context.Context) (api.ClusterKey, error) {
-	if _, err := s.started(); err != nil {
-		return api.ClusterKey{}, err
-	}
 	s.audit(ctx, "show", "cluster key")
 	key, err := s.membership.ClusterKey()
 	if err != nil {

@@ -13,23 +13,17 @@ const (
 	storedPoll = 5 * time.Millisecond
 )
 
-// SyncStatus implements [api.Replication].
+// SyncStatus implements [api.SyncStatus].
 func (s *Service) SyncStatus(context.Context) (api.Sync, error) {
-	r, err := s.started()
-	if err != nil {
-		return api.Sync{}, err
-	}
+	r := s.running.Load()
 	out, err := r.Replication.Status()
 	out.Gateway = s.membership.Self().Name
 	return out, err
 }
 
-// Resync implements [api.Replication].
+// Resync implements [api.Resync].
 func (s *Service) Resync(ctx context.Context, ref string) (api.Resynced, error) {
-	r, err := s.started()
-	if err != nil {
-		return api.Resynced{}, err
-	}
+	r := s.running.Load()
 	g, err := s.store.FindGateway(ref)
 	if err != nil {
 		return api.Resynced{}, gatewayError(ref, err)

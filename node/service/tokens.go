@@ -11,11 +11,8 @@ import (
 // minTokenRef is how many digits of a token's ID name it.
 const minTokenRef = 6
 
-// CreateToken implements [api.Tokens].
+// CreateToken implements [api.CreateToken].
 func (s *Service) CreateToken(ctx context.Context, want api.NewToken) (out api.MintedToken, err error) {
-	if _, err := s.started(); err != nil {
-		return out, err
-	}
 	maker, err := s.cfg.Access.Maker(ctx)
 	if err != nil {
 		return out, err
@@ -30,11 +27,8 @@ func (s *Service) CreateToken(ctx context.Context, want api.NewToken) (out api.M
 	return out, err
 }
 
-// ListTokens implements [api.Tokens].
+// ListTokens implements [api.ListTokens].
 func (s *Service) ListTokens(context.Context) ([]api.Token, error) {
-	if _, err := s.started(); err != nil {
-		return nil, err
-	}
 	all, err := s.store.Tokens()
 	if err != nil {
 		return nil, err
@@ -49,11 +43,8 @@ func (s *Service) ListTokens(context.Context) ([]api.Token, error) {
 	return out, err
 }
 
-// RevokeToken implements [api.Tokens].
+// RevokeToken implements [api.RevokeToken].
 func (s *Service) RevokeToken(ctx context.Context, ref string) (out api.Token, err error) {
-	if _, err := s.started(); err != nil {
-		return out, err
-	}
 	id, err := s.findToken(ref)
 	if err != nil {
 		return out, err

@@ -19,11 +19,8 @@ const (
 	maxPassword = 256
 )
 
-// ListUsers implements [api.Users].
+// ListUsers implements [api.ListUsers].
 func (s *Service) ListUsers(context.Context) ([]api.User, error) {
-	if _, err := s.started(); err != nil {
-		return nil, err
-	}
 	all, err := s.store.Users()
 	if err != nil {
 		return nil, err
@@ -74,7 +71,7 @@ func (s *Service) showUser(name string) (api.User, error) {
 
 func ownerID(u cluster.User) string { return cluster.PersonID(cluster.MethodPassword, u.ID) }
 
-// AddUser implements [api.Users].
+// AddUser implements [api.AddUser].
 func (s *Service) AddUser(ctx context.Context, u api.NewUser) (api.User, error) {
 	u.Role = cmp.Or(u.Role, api.RoleAdmin)
 	if err := access.CheckRole(u.Role); err != nil {
@@ -91,7 +88,7 @@ func (s *Service) AddUser(ctx context.Context, u api.NewUser) (api.User, error) 
 	return s.showUser(u.Name)
 }
 
-// ChangeUser implements [api.Accounts].
+// ChangeUser implements [api.ChangeUser].
 func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange) (api.User, error) {
 	change := cluster.UserChange{Role: c.Role, Disabled: c.Disabled}
 	if c.ResetTOTP {
@@ -124,9 +121,9 @@ func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange)
 	return s.showUser(name)
 }
 
-// RenewRecoveryCodes implements [api.Accounts].
+// RenewRecoveryCodes implements [api.RenewRecoveryCodes].
 func (s *Service) RenewRecoveryCodes(ctx context.Context, name string) (api.RecoveryCodes, error) {
-	codes, err := whenStarted(ctx, s, s.cfg.Access.RenewRecoveryCodes, name)
+	codes, err := s.cfg.Access.RenewRecoveryCodes(ctx, name)
 	return codes, userError(name, err)
 }
 
@@ -141,7 +138,7 @@ func (s *Service) checkNotLastAdmin(ctx context.Context, name string) error {
 	return err
 }
 
-// SetPassword implements [api.Users].
+// SetPassword implements [api.SetPassword].
 func (s *Service) SetPassword(ctx context.Context, name string, p api.Password) error {
 	v, err := s.newPassword(ctx, p.Password)
 	if err != nil {
@@ -150,7 +147,7 @@ func (s *Service) SetPassword(ctx context.Context, name string, p api.Password) 
 	return userError(name, done(s.store.SetPassword(once(ctx), name, v)))
 }
 
-// RemoveUser implements [api.Users].
+// RemoveUser implements [api.RemoveUser].
 func (s *Service) RemoveUser(ctx context.Context, name string) error {
 	s.demoting.Lock()
 	defer s.demoting.Unlock()
@@ -172,9 +169,6 @@ func (s *Service) RemoveUser(ctx context.Context, name string) error {
 
 // newPassword returns what the store keeps of a password.
 func (s *Service) newPassword(ctx context.Context, password string) (string, error) {
-	if _, err := s.started(); err != nil {
-		return "", err
-	}
 	if err := checkPassword(password); err != nil {
 		return "", err
 	}

@@ -93,11 +93,8 @@ func (w watched) since(was watched) []string {
 	return topics
 }
 
-// Watch implements [api.Watches].
+// Watch implements [api.Watch].
 func (s *Service) Watch(ctx context.Context, f func(api.Change) error) error {
-	if _, err := s.started(); err != nil {
-		return err
-	}
 	tick := time.NewTicker(watchPoll)
 	defer tick.Stop()
 	was := s.watched()

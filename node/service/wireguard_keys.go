@@ -97,12 +97,9 @@ func (s *Service) rotateWireGuardKey(ctx context.Context, q api.Rotation) (api.K
 	return s.KeyRing(ctx)
 }
 
-// RetireKey implements [api.Keys].
+// RetireKey implements [api.RetireKey].
 func (s *Service) RetireKey(ctx context.Context, ref string, q api.Retirement) ([]api.Key, error) {
-	r, err := s.started()
-	if err != nil {
-		return nil, err
-	}
+	r := s.running.Load()
 	keys, err := s.wireGuardKeys()
 	if err != nil {
 		return nil, err

@@ -13,7 +13,7 @@ import (
 
 const maxAPITokens = 1000
 
-// CreateAPIToken implements [api.APITokens]. It may return a *cluster.NameError.
+// CreateAPIToken implements [api.CreateAPIToken]. It may return a *cluster.NameError.
 func (m *Manager) CreateAPIToken(ctx context.Context, t api.NewAPIToken) (out api.MintedAPIToken, err error) {
 	if err := checkRole(t.Role, []string{api.RoleAdmin, api.RoleOperator, api.RoleViewer}); err != nil {
 		return out, err
@@ -159,7 +159,7 @@ func (m *Manager) EndedByEviction() (tokens, invitations, people []string, err e
 	return tokens, invitations, slices.Compact(people), cmp.Or(err, failed)
 }
 
-// ListAPITokens implements [api.APITokens].
+// ListAPITokens implements [api.ListAPITokens].
 func (m *Manager) ListAPITokens(context.Context) ([]api.APIToken, error) {
 	all, err := m.store.Grants(cluster.GrantAPIToken)
 	out := make([]api.APIToken, 0, len(all))
@@ -169,7 +169,7 @@ func (m *Manager) ListAPITokens(context.Context) ([]api.APIToken, error) {
 	return out, err
 }
 
-// RevokeAPIToken implements [api.APITokens].
+// RevokeAPIToken implements [api.RevokeAPIToken].
 func (m *Manager) RevokeAPIToken(ctx context.Context, ref string) error {
 	return m.revoke(ctx, cluster.GrantAPIToken, ref, "API token", "`gatemesh api-token list`")
 }

@@ -43,7 +43,7 @@ func (m *Manager) CreateEnrolKey(ctx context.Context, k api.NewEnrolKey, pinned 
 	return m.enrolKey(g), secret, nil
 }
 
-// ListEnrolKeys implements [api.EnrolKeys].
+// ListEnrolKeys implements [api.ListEnrolKeys].
 func (m *Manager) ListEnrolKeys(context.Context) ([]api.EnrolKey, error) {
 	all, err := m.store.Grants(cluster.GrantEnrolKey)
 	out := make([]api.EnrolKey, 0, len(all))
@@ -53,7 +53,7 @@ func (m *Manager) ListEnrolKeys(context.Context) ([]api.EnrolKey, error) {
 	return out, err
 }
 
-// RevokeEnrolKey implements [api.EnrolKeys].
+// RevokeEnrolKey implements [api.RevokeEnrolKey].
 func (m *Manager) RevokeEnrolKey(ctx context.Context, ref string) error {
 	return m.revoke(ctx, cluster.GrantEnrolKey, ref, "enrol key", "`gatemesh enrol-key list`")
 }

@@ -17,7 +17,7 @@ const (
 var errInvitation = api.Errorf(api.Unauthenticated, "ask who has sent it for another",
 	"the invitation was used before, was revoked, or has expired")
 
-// CreateInvitation is that of [api.Invitations], for the page at origin. It may return a *cluster.NameError or a
+// CreateInvitation is that of [api.CreateInvitation], for the page at origin. It may return a *cluster.NameError or a
 // *cluster.DetailError.
 func (m *Manager) CreateInvitation(ctx context.Context, i api.NewInvitation, origin string) (api.Link, error) {
 	ttl, err := lifetime(i.TTL, 3*day, 30*day)
@@ -43,7 +43,7 @@ func (m *Manager) CreateInvitation(ctx context.Context, i api.NewInvitation, ori
 	return api.Link{URL: origin + "/#/invite/" + code, Expires: g.Expires}, nil
 }
 
-// ListInvitations implements [api.Invitations].
+// ListInvitations implements [api.ListInvitations].
 func (m *Manager) ListInvitations(context.Context) ([]api.Invitation, error) {
 	all, err := m.store.Grants(cluster.GrantInvitation)
 	out := []api.Invitation{}
@@ -57,7 +57,7 @@ func (m *Manager) ListInvitations(context.Context) ([]api.Invitation, error) {
 	return out, err
 }
 
-// RevokeInvitation implements [api.Invitations]. It also ends the login for which the invitation was spent.
+// RevokeInvitation implements [api.RevokeInvitation]. It also ends the login for which the invitation was spent.
 func (m *Manager) RevokeInvitation(ctx context.Context, ref string) error {
 	return m.revoke(ctx, cluster.GrantInvitation, ref, "invitation", "`gatemesh device invitations`")
 }

@@ -71,7 +71,7 @@ func displaced(all []cluster.Grant, next cluster.Grant) (ids []cluster.GrantID) 
 	return ids[:min(len(ids), 100)] // after a split there may be more than fit one transaction
 }
 
-// LoginMethods implements [api.Logins].
+// LoginMethods implements [api.ShowLoginMethods].
 func (m *Manager) LoginMethods(context.Context) (methods api.LoginMethods, err error) {
 	d := m.usableDirectory()
 	if methods.LDAP = d.LDAP != nil; d.OIDC != nil {
@@ -94,7 +94,7 @@ func (m *Manager) LoginWithCode(ctx context.Context, c api.LinkCode) (l api.NewL
 	return l, err
 }
 
-// ListLogins implements [api.Accounts].
+// ListLogins implements [api.ListLogins].
 func (m *Manager) ListLogins(context.Context) ([]api.Login, error) {
 	all, err := m.store.Grants(cluster.GrantLogin)
 	out := []api.Login{}
@@ -114,7 +114,7 @@ func (m *Manager) ListLogins(context.Context) ([]api.Login, error) {
 	return out, err
 }
 
-// RevokeLogin implements [api.Accounts].
+// RevokeLogin implements [api.RevokeLogin].
 func (m *Manager) RevokeLogin(ctx context.Context, ref string) error {
 	if m.setup.logOut(ref) {
 		return nil

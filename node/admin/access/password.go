@@ -117,7 +117,7 @@ func (m *Manager) changeSelf(ctx context.Context, change cluster.UserChange) err
 	return nil
 }
 
-// ChangeOwnPassword implements [api.OwnAccounts], for a new password that is acceptable.
+// ChangeOwnPassword implements [api.ChangeOwnPassword], for a new password that is acceptable.
 func (m *Manager) ChangeOwnPassword(ctx context.Context, c api.PasswordChange) error {
 	u, err := m.confirmSelf(ctx, c.Old)
 	if err != nil {

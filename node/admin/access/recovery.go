@@ -50,7 +50,7 @@ func (m *Manager) useRecoveryCode(ctx context.Context, name string, hash []byte)
 	return nil
 }
 
-// RenewRecoveryCodes implements [api.Accounts]. It may return an error that wraps cluster.ErrNotFound.
+// RenewRecoveryCodes implements [api.RenewRecoveryCodes]. It may return an error that wraps cluster.ErrNotFound.
 func (m *Manager) RenewRecoveryCodes(ctx context.Context, name string) (api.RecoveryCodes, error) {
 	u, err := m.store.User(name)
 	if err != nil {
@@ -66,7 +66,7 @@ func (m *Manager) RenewRecoveryCodes(ctx context.Context, name string) (api.Reco
 	return codes, nil
 }
 
-// RenewOwnRecoveryCodes implements [api.OwnAccounts].
+// RenewOwnRecoveryCodes implements [api.RenewOwnRecoveryCodes].
 func (m *Manager) RenewOwnRecoveryCodes(ctx context.Context, c api.Confirmation) (api.RecoveryCodes, error) {
 	u, err := m.confirmSelf(ctx, c.Password)
 	if err == nil {

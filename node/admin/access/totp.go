@@ -109,7 +109,7 @@ func (m *Manager) useCode(ctx context.Context, name string, step uint64) error {
 	return err
 }
 
-// NewTOTP implements [api.OwnAccounts].
+// NewTOTP implements [api.NewTOTP].
 func (m *Manager) NewTOTP(ctx context.Context) (api.TOTPSecret, error) {
 	u, err := m.self(ctx)
 	if err != nil {
@@ -125,7 +125,7 @@ func (m *Manager) NewTOTP(ctx context.Context) (api.TOTPSecret, error) {
 // totpSecret matches what NewTOTP makes: 160 bits in base32.
 var totpSecret = regexp.MustCompile(`^[A-Z2-7]{32}$`)
 
-// SetTOTP implements [api.OwnAccounts]. It ends the user's other logins.
+// SetTOTP implements [api.SetTOTP]. It ends the user's other logins.
 func (m *Manager) SetTOTP(ctx context.Context, c api.TOTPChange) (api.RecoveryCodes, error) {
 	if c.Secret != "" && !totpSecret.MatchString(c.Secret) {
 		return api.RecoveryCodes{}, api.Errorf(api.Invalid, "POST /api/v1/me/totp makes one", "that is not a secret for one-time codes")

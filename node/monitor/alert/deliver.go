@@ -252,7 +252,7 @@ func (m *Manager) Checks() (all []api.Check) {
 	return all
 }
 
-// Test implements [api.Alerts.TestReceivers]. The test alert is solved at once, so that no incident stays open. A receiver
+// Test implements [api.TestReceivers]. The test alert is solved at once, so that no incident stays open. A receiver
 // that fails the test counts as failing until a message reaches it.
 func (m *Manager) Test(ctx context.Context, name string) ([]api.Check, error) {
 	s, err := m.current()

@@ -184,7 +184,7 @@ func (m *Manager) Stats() Stats {
 	return s
 }
 
-// List implements [api.Alerts.ListAlerts].
+// List implements [api.ListAlerts].
 func (m *Manager) List(q api.AlertQuery) ([]api.ClusterAlert, error) {
 	if _, err := m.current(); err != nil {
 		return nil, err

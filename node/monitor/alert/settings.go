@@ -132,7 +132,7 @@ func (m *Manager) change(ctx context.Context, f func(*settings) (setting, summar
 	return m.cfg.Store.SetDirectories(ctx, map[string]cluster.Directory{setting: d})
 }
 
-// Rules implements [api.Alerts.ListAlertRules].
+// Rules implements [api.ListAlertRules].
 func (m *Manager) Rules() (all []api.AlertRule, err error) {
 	s, err := m.current()
 	if err != nil {
@@ -144,7 +144,7 @@ func (m *Manager) Rules() (all []api.AlertRule, err error) {
 	return all, nil
 }
 
-// ChangeRule implements [api.Alerts.ChangeAlertRule]. Only what was set is stored, so the rest follows later defaults.
+// ChangeRule implements [api.ChangeAlertRule]. Only what was set is stored, so the rest follows later defaults.
 func (m *Manager) ChangeRule(ctx context.Context, name string, c api.AlertRuleChange) (api.AlertRule, error) {
 	var r rule
 	err := m.change(ctx, func(s *settings) (string, string, any, error) {
@@ -176,7 +176,7 @@ func unless[T comparable](v, usual T) *T {
 	return &v
 }
 
-// Receivers implements [api.Alerts.ListReceivers].
+// Receivers implements [api.ListReceivers].
 func (m *Manager) Receivers() ([]api.Receiver, error) {
 	s, err := m.current()
 	if err != nil {
@@ -217,7 +217,7 @@ func checkReceiver(r api.NewReceiver) error {
 	return cmp.Or(oneOf("severity", cmp.Or(r.Severity, warning), api.Severities, "use warning or critical"), notify.Check(r))
 }
 
-// AddReceiver implements [api.Alerts.AddReceiver].
+// AddReceiver implements [api.AddReceiver].
 func (m *Manager) AddReceiver(ctx context.Context, n api.NewReceiver) error {
 	n.Categories = slices.Compact(slices.Sorted(slices.Values(n.Categories)))
 	r := receiver{NewReceiver: n, Added: m.cfg.Now().UTC()}
@@ -246,7 +246,7 @@ func (s *settings) noReceiver(name string) error {
 	return notFound("receiver", name, s.receiverNames(), "`gatemesh alert receiver list` lists them")
 }
 
-// RemoveReceiver implements [api.Alerts.RemoveReceiver].
+// RemoveReceiver implements [api.RemoveReceiver].
 func (m *Manager) RemoveReceiver(ctx context.Context, name string) error {
 	return m.change(ctx, func(s *settings) (_, _ string, _ any, err error) {
 		if !slices.Contains(s.receiverNames(), name) {

@@ -22,7 +22,7 @@ func (s *settings) silencing(e *entry, now time.Time) string {
 	return ""
 }
 
-// Silences implements [api.Alerts.ListSilences].
+// Silences implements [api.ListSilences].
 func (m *Manager) Silences() ([]api.Silence, error) {
 	s, err := m.current()
 	if err != nil {
@@ -35,7 +35,7 @@ func (s *settings) lasting(now time.Time) []api.Silence {
 	return slices.DeleteFunc(append([]api.Silence{}, s.silences...), func(x api.Silence) bool { return !now.Before(x.Until) })
 }
 
-// AddSilence implements [api.Alerts.AddSilence]. The ID follows from what is silenced, so ended silences do not pile up in the store.
+// AddSilence implements [api.AddSilence]. The ID follows from what is silenced, so ended silences do not pile up in the store.
 func (m *Manager) AddSilence(ctx context.Context, n api.NewSilence) (x api.Silence, err error) {
 	err = m.change(ctx, func(s *settings) (_, _ string, _ any, err error) {
 		x, err = s.newSilence(n, m.cfg.Now())
@@ -73,7 +73,7 @@ func (s *settings) newSilence(n api.NewSilence, now time.Time) (x api.Silence, e
 	return x, err
 }
 
-// RemoveSilence implements [api.Alerts.RemoveSilence].
+// RemoveSilence implements [api.RemoveSilence].
 func (m *Manager) RemoveSilence(ctx context.Context, id string) error {
 	return m.change(ctx, func(s *settings) (_, _ string, _ any, err error) {
 		var ids []string
