@@ -16,7 +16,7 @@ var (
 
 // UserChange changes the fields that are set.
 type UserChange struct {
-	Role      *string `json:"role,omitempty"`
+	Role      *string `json:"role,omitempty" arg:"ROLE"`
 	ResetTOTP bool    `json:"reset_totp,omitempty"` // the password alone is enough again, as after a lost phone
 	// Disabled set to true ends the user's logins and invitations, and disables their own devices. Set to false it enables
 	// those devices again, except those that were also disabled individually.
@@ -44,9 +44,9 @@ var (
 
 // NewAPIToken describes a token to create.
 type NewAPIToken struct {
-	Name string `json:"name"`
-	Role string `json:"role"` // RoleAdmin, RoleOperator or RoleViewer
-	TTL  int    `json:"ttl"`  // seconds; 0: 90 days
+	Name string `json:"name" arg:"NAME"`
+	Role string `json:"role" flag:"role ROLE" help:"admin, operator or viewer" preset:"viewer"`                 // RoleAdmin, RoleOperator or RoleViewer
+	TTL  int    `json:"ttl" flag:"ttl DURATION" help:"validity; 1m to 87600h (default 2160h, 90 days)" min:"1"` // seconds; 0: 90 days
 }
 
 // APIToken is a token without its secret.

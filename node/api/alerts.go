@@ -34,7 +34,7 @@ var AlertCategories = []string{"cluster", "tunnels", "replication", "cpu", "disk
 
 // AlertQuery selects alerts.
 type AlertQuery struct {
-	All bool `query:"all"` // also the solved ones, of 30 days at most
+	All bool `query:"all" flag:"all" help:"also those that were solved in the last 30 days"` // also the solved ones, of 30 days at most
 }
 
 // ClusterAlert is one episode of a problem. All gateways know it by the same ID.
@@ -72,12 +72,12 @@ type AlertRule struct {
 
 // AlertRuleChange changes the fields of an [AlertRule] that are not nil.
 type AlertRuleChange struct {
-	Reset     bool    `json:"reset,omitempty"` // to the default, before the other changes
+	Reset     bool    `json:"reset,omitempty" flag:"reset" help:"return to the defaults"` // to the default, before the other changes
 	Enabled   *bool   `json:"enabled,omitempty"`
-	Severity  *string `json:"severity,omitempty"`
-	Wait      *int    `json:"wait_seconds,omitempty"`
-	Settle    *int    `json:"settle_seconds,omitempty"`
-	Threshold *int    `json:"threshold,omitempty"`
+	Severity  *string `json:"severity,omitempty" flag:"severity LEVEL" help:"warning or critical"`
+	Wait      *int    `json:"wait_seconds,omitempty" flag:"wait DURATION" help:"for which the problem must last"`
+	Settle    *int    `json:"settle_seconds,omitempty" flag:"settle DURATION" help:"for which it must be gone, if it has come three times within an hour"`
+	Threshold *int    `json:"threshold,omitempty" flag:"threshold NUMBER" help:"in the rule's unit"`
 }
 
 // Kinds of a receiver.
@@ -105,21 +105,21 @@ const (
 
 // NewReceiver describes where alerts go. URL, Secret and Key are never shown again.
 type NewReceiver struct {
-	Name string `json:"name"`
-	Kind string `json:"kind"` // one of ReceiverKinds
+	Name string `json:"name" arg:"NAME"`
+	Kind string `json:"kind" arg:"KIND"` // one of ReceiverKinds
 	// URL is smtp:// (STARTTLS), smtps:// or smtp+plain://HOST[:PORT] for e-mail; udp://, tcp:// or tls://HOST[:PORT] for syslog;
 	// else http(s)://. PagerDuty and Opsgenie have a default.
-	URL         string   `json:"url,omitempty"`
-	User        string   `json:"user,omitempty"`
-	Secret      string   `json:"secret,omitempty"`                       // User's password; without a User the service's key, or a bearer token
-	CA          string   `json:"ca,omitempty" multiline:"true"`          // PEM; "": those that the host trusts
-	Certificate string   `json:"certificate,omitempty" multiline:"true"` // PEM, for a server that wants a client certificate
-	Key         string   `json:"key,omitempty" multiline:"true"`         // PEM, of Certificate
-	Framing     string   `json:"framing,omitempty"`                      // of syslog over TCP or TLS: newline or octet-counting; "": the latter
-	From        string   `json:"from,omitempty"`                         // of e-mail
-	To          []string `json:"to,omitempty"`
-	Categories  []string `json:"categories,omitempty"` // none: all
-	Severity    string   `json:"severity,omitempty"`   // the lowest that it gets; "": all
+	URL         string   `json:"url,omitempty" flag:"url URL" help:"of the server, or file:PATH"`
+	User        string   `json:"user,omitempty" flag:"user NAME" help:"with which gateways log in"`
+	Secret      string   `json:"secret,omitempty"`                                                                                                                            // User's password; without a User the service's key, or a bearer token
+	CA          string   `json:"ca,omitempty" multiline:"true" flag:"ca PATH" help:"PEM file of the authority that has signed the server's certificate (default the host's)"` // PEM; "": those that the host trusts
+	Certificate string   `json:"certificate,omitempty" multiline:"true" flag:"cert PATH" help:"PEM file of a client certificate, if the server wants one"`                    // PEM, for a server that wants a client certificate
+	Key         string   `json:"key,omitempty" multiline:"true" flag:"key PATH" help:"PEM file of its private key"`                                                           // PEM, of Certificate
+	Framing     string   `json:"framing,omitempty" flag:"framing METHOD" help:"for syslog over TCP or TLS: octet-counting or newline (default octet-counting)"`               // of syslog over TCP or TLS: newline or octet-counting; "": the latter
+	From        string   `json:"from,omitempty" flag:"from ADDRESS" help:"sender of e-mail"`                                                                                  // of e-mail
+	To          []string `json:"to,omitempty" flag:"to ADDRESSES" help:"its recipients, separated by commas"`
+	Categories  []string `json:"categories,omitempty"`                                                                                           // none: all
+	Severity    string   `json:"severity,omitempty" flag:"severity LEVEL" help:"the lowest that it gets: warning or critical (default warning)"` // the lowest that it gets; "": all
 }
 
 // Receiver is a [NewReceiver] without its secrets.
@@ -135,16 +135,16 @@ type Receiver struct {
 
 // ReceiverTest says who gets a test message.
 type ReceiverTest struct {
-	Receiver string `json:"receiver,omitempty"` // "": all
+	Receiver string `json:"receiver,omitempty" arg:"[RECEIVER]"` // "": all
 }
 
 // NewSilence holds back the alerts that match all of Rule, Category and Gateway; "" matches any.
 type NewSilence struct {
-	Rule     string `json:"rule,omitempty"`
-	Category string `json:"category,omitempty"`
-	Gateway  string `json:"gateway,omitempty"` // name or ID
-	Seconds  int    `json:"seconds"`
-	Comment  string `json:"comment,omitempty"`
+	Rule     string `json:"rule,omitempty" flag:"rule NAME" help:"only the alerts of this rule"`
+	Category string `json:"category,omitempty" flag:"category NAME" help:"only the alerts of this category"`
+	Gateway  string `json:"gateway,omitempty" flag:"gateway NAME" help:"only the alerts of this gateway"` // name or ID
+	Seconds  int    `json:"seconds" arg:"DURATION"`
+	Comment  string `json:"comment,omitempty" flag:"comment TEXT" help:"why"`
 }
 
 // Silence holds alerts back for a time. Those that still fire at its end are sent then.

@@ -187,8 +187,8 @@ type Trunk struct {
 
 // Drain starts or ends a drain.
 type Drain struct {
-	Undo    bool   `json:"undo"`              // serve devices again
-	Gateway string `json:"gateway,omitempty"` // name or ID; "": the one that is asked
+	Undo    bool   `json:"undo" flag:"undo" help:"serve devices again"` // serve devices again
+	Gateway string `json:"gateway,omitempty" arg:"[GATEWAY]"`           // name or ID; "": the one that is asked
 }
 
 // Drained is the result of a drain.

@@ -12,10 +12,10 @@ var (
 
 // AuditQuery selects records. Its zero value selects all.
 type AuditQuery struct {
-	Since time.Time `query:"since"`
-	Until time.Time `query:"until"` // zero: no end
-	Level string    `query:"level"` // "security": only those; else all
-	Last  int       `query:"last"`  // number of newest records; 0: all
+	Since time.Time `query:"since" flag:"since TIME" help:"first time to show: 2006-01-02, 2006-01-02T15:04:05Z, or 24h for the last day"`
+	Until time.Time `query:"until"`                                                        // zero: no end
+	Level string    `query:"level" flag:"level LEVEL" help:"all or security" preset:"all"` // "security": only those; else all
+	Last  int       `query:"last"`                                                         // number of newest records; 0: all
 }
 
 // AuditRecord is one change at one gateway. The records of a gateway's run form a chain of hashes.

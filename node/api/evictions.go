@@ -16,7 +16,7 @@ var (
 type EvictOptions struct {
 	// Since is the earliest time at which somebody else may have had the gateway's secrets. Gateways that joined since then
 	// are suspended, and so is a directory that was set since then. Zero: all current members are trusted.
-	Since time.Time `json:"since,omitzero"`
+	Since time.Time `json:"since,omitzero" flag:"since TIME" help:"from which somebody else may have had it: 2006-01-02, 03:00, or how long ago: 7d"`
 }
 
 // Eviction is an evicted gateway and what to review after it.

@@ -32,20 +32,20 @@ type RemovedGateway struct {
 
 // GatewayChange changes the fields that are not nil.
 type GatewayChange struct {
-	Name     *string `json:"name,omitempty"`
-	Public   *string `json:"public,omitempty"` // host:port for devices
-	Capacity *int    `json:"capacity,omitempty"`
-	Site     *string `json:"site,omitempty"` // "": none
+	Public   *string `json:"public,omitempty" flag:"public HOST:PORT" help:"address that devices connect to"` // host:port for devices
+	Name     *string `json:"name,omitempty" flag:"name NEWNAME" help:"new name"`
+	Capacity *int    `json:"capacity,omitempty" flag:"capacity N" help:"devices to serve at most"`
+	Site     *string `json:"site,omitempty" flag:"site SITE" help:"where it stands, or none" empty:"none"` // "": none
 	// Probe is as in Gateway. The answer waits up to 3 s for its ProbeState.
-	Probe *string `json:"probe,omitempty"`
+	Probe *string `json:"probe,omitempty" flag:"probe ADDRESS[:PORT]" help:"a host behind it that it pings, or connects to by TCP; or none" empty:"none"`
 	// NoNAT are the sources that it does not masquerade: prefixes, separated by commas; "": none.
-	NoNAT *string `json:"no_nat,omitempty"`
+	NoNAT *string `json:"no_nat,omitempty" flag:"no-nat PREFIX,…" help:"addresses of devices that it does not masquerade, or none" empty:"none"`
 }
 
 // RoleChange is the wanted role.
 type RoleChange struct {
-	Role  string `json:"role"`  // Active or Standby
-	Force bool   `json:"force"` // ignore what prevents it
+	Role  string `json:"role"`                                                                           // Active or Standby
+	Force bool   `json:"force" flag:"force" help:"ignore what prevents it; a warning says what that is"` // ignore what prevents it
 }
 
 // RoleChanged is the result.

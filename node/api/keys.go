@@ -86,10 +86,10 @@ type KeyWait struct {
 type Rotation struct {
 	// Skip names gateways, by name or ID, that the rotation does not wait for. If one is under way, it continues without
 	// them and no further key is made.
-	Skip []string `json:"skip,omitempty"`
+	Skip []string `json:"skip,omitempty" flag:"force GATEWAY" help:"do not wait for this gateway; may be repeated" repeat:"true"`
 }
 
 // Retirement are the options of RetireKey.
 type Retirement struct {
-	Force bool `json:"force,omitempty"` // even if devices need the key or gateways are offline
+	Force bool `json:"force,omitempty" flag:"force" help:"retire it even if that locks devices out"` // even if devices need the key or gateways are offline
 }

@@ -14,16 +14,16 @@ var (
 
 // Removal is the input of [RemoveNetwork].
 type Removal struct {
-	Force bool `query:"force"`
+	Force bool `query:"force" flag:"force" help:"remove it although rules name it or a branch needs it"`
 }
 
 // NewNetwork describes a network to add, also in a [Config].
 type NewNetwork struct {
-	Name     string         `json:"name"`
-	Prefixes []netip.Prefix `json:"prefixes"`
-	Via      []string       `json:"via"`             // names or IDs of the gateways that reach it
-	Probe    string         `json:"probe,omitempty"` // an address in it for ICMP echo, or address:port for TCP; "": none
-	Routed   bool           `json:"routed"`          // packets keep the device's address, instead of being masqueraded
+	Name     string         `json:"name" arg:"NAME"`
+	Prefixes []netip.Prefix `json:"prefixes" arg:"PREFIXES"`
+	Via      []string       `json:"via" flag:"via GATEWAYS" help:"those that reach it, separated by commas"`                                                           // names or IDs of the gateways that reach it
+	Probe    string         `json:"probe,omitempty" flag:"probe ADDRESS[:PORT]" help:"a host in it that they ping, or connect to by TCP; none: no probe" empty:"none"` // an address in it for ICMP echo, or address:port for TCP; "": none
+	Routed   bool           `json:"routed" flag:"routed" help:"its hosts see the device's address; its router needs a route back"`                                     // packets keep the device's address, instead of being masqueraded
 }
 
 // Network is a named range of addresses behind gateways.
@@ -62,8 +62,8 @@ type LANRoute struct {
 
 // NetworkChange changes the fields of a [NewNetwork] that are not nil.
 type NetworkChange struct {
-	Prefixes *[]netip.Prefix `json:"prefixes,omitempty"`
-	Via      *[]string       `json:"via,omitempty"`
-	Probe    *string         `json:"probe,omitempty"`
-	Routed   *bool           `json:"routed,omitempty"`
+	Prefixes *[]netip.Prefix `json:"prefixes,omitempty" flag:"prefixes PREFIXES" help:"its addresses, separated by commas"`
+	Via      *[]string       `json:"via,omitempty" flag:"via GATEWAYS" help:"those that reach it, separated by commas"`
+	Probe    *string         `json:"probe,omitempty" flag:"probe ADDRESS[:PORT]" help:"a host in it that they ping, or connect to by TCP; none: no probe" empty:"none"`
+	Routed   *bool           `json:"routed,omitempty" flag:"routed" help:"its hosts see the device's address; its router needs a route back"`
 }

@@ -33,7 +33,7 @@ type Site struct {
 
 // PolicyChange is the wanted policy.
 type PolicyChange struct {
-	Policy string `json:"policy"`
+	Policy string `json:"policy" arg:"POLICY"`
 }
 
 // NewPreference is what a tag is to prefer.

@@ -34,8 +34,8 @@ type User struct {
 
 // NewUser describes a user to add.
 type NewUser struct {
-	Name     string `json:"name"`
-	Role     string `json:"role,omitempty"` // "": RoleAdmin
+	Name     string `json:"name" arg:"NAME"`
+	Role     string `json:"role,omitempty" flag:"role ROLE" help:"admin, operator, viewer or user" preset:"admin"` // "": RoleAdmin
 	Password string `json:"password"`
 }
 

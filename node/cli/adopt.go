@@ -12,34 +12,15 @@ import (
 )
 
 func adoptionCodeCommand() *cli.Command {
-	return &cli.Command{
+	return derive(api.ShowAdoptionCode, cli.Command{
 		Name: "adoption-code", Usage: "print the code with which another cluster can adopt this gateway",
 		Description: "Run this at the gateway that is to change clusters, then `gatemesh gateway add` at a member of the new cluster.\n" +
 			"A gateway cannot be adopted before its code was shown. The code works once.",
-		Flags: []cli.Flag{
-			&cli.BoolFlag{Name: "renew", Usage: "make a new code; the old one becomes void"},
-			jsonFlag,
-		},
-		Action: func(c *cli.Context) error {
-			if err := noArgs(c); err != nil {
-				return err
-			}
-			return ask(c, func(s *api.Client) error {
-				code, err := api.ShowAdoptionCode.Call(c.Context, s, "", api.AdoptionCodeQuery{Renew: c.Bool("renew")})
-				if err != nil {
-					return err
-				}
-				warnOfAddress(c, s)
-				if c.Bool("json") {
-					return printJSON(c.App.Writer, code)
-				}
-				fmt.Fprintf(c.App.ErrWriter, "fingerprint %s\nat a member of the new cluster: gatemesh gateway add %s\n",
-					code.Fingerprint, code.Mesh)
-				_, err = fmt.Fprintln(c.App.Writer, code.Code)
-				return err
-			})
-		},
-	}
+	}, nil, func(o *output, code api.AdoptionCode) error {
+		warnOfAddress(o.Context, o.client)
+		o.notef("fingerprint %s\nat a member of the new cluster: gatemesh gateway add %s\n", code.Fingerprint, code.Mesh)
+		return o.printf("%s\n", code.Code)
+	})
 }
 
 func gatewayAddCommand() *cli.Command {

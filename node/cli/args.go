@@ -91,16 +91,21 @@ func takesValue(f cli.Flag) bool {
 	return ok && d.TakesValue() && f.Names()[0] != watchName // --watch takes one after "=" only
 }
 
-// arguments returns the command's arguments, one for each word of its ArgsUsage.
+// arguments returns the command's arguments, one for each word of its ArgsUsage. The last word may be "[OPTIONAL]", or
+// "REPEATED...", or both.
 func arguments(c *cli.Context) ([]string, error) {
 	want, got := strings.Fields(c.Command.ArgsUsage), c.Args().Slice()
+	required := len(want) - strings.Count(c.Command.ArgsUsage, " [")
+	if strings.HasPrefix(c.Command.ArgsUsage, "[") {
+		required = 0
+	}
 	switch {
-	case len(got) < len(want):
-		return nil, usagef("missing %s", want[len(got)])
-	case len(got) > len(want):
+	case len(got) < required:
+		return nil, usagef("missing %s", strings.TrimSuffix(want[len(got)], "..."))
+	case len(got) > len(want) && !strings.Contains(c.Command.ArgsUsage, "..."):
 		return nil, usagef("unexpected argument %q", got[len(want)])
 	}
-	for i, arg := range got {
+	for i, arg := range got[:required] {
 		if arg == "" || arg == "." || arg == ".." { // would name another resource in a URL
 			return nil, usagef("%q is not a valid %s", arg, want[i])
 		}

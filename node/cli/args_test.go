@@ -82,3 +82,17 @@ func TestEveryCommandIsDescribed(t *testing.T) {
 	}
 	check(nil, app.Commands)
 }
+
+func TestEveryListCanBeWatched(t *testing.T) {
+	var visit func(path, commands []*cli.Command)
+	visit = func(path, commands []*cli.Command) {
+		for _, c := range commands {
+			if path := append(path, c); c.HasName("list") && findFlag(c.Flags, watchName) == nil {
+				t.Errorf("`%s` has no --watch", name(path))
+			} else {
+				visit(path, c.Subcommands)
+			}
+		}
+	}
+	visit(nil, newApp(io.Discard, io.Discard).Commands)
+}

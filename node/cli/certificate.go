@@ -1,8 +1,6 @@
 package cli
 
 import (
-	"fmt"
-	"io"
 	"net/netip"
 	"strings"
 
@@ -12,28 +10,14 @@ import (
 )
 
 func certificateCommand() *cli.Command {
-	return &cli.Command{
-		Name: "certificate", Usage: "print the certificate of the cluster's authority, for browsers to trust", Flags: []cli.Flag{jsonFlag},
+	return derive(api.ShowAuthority, cli.Command{
+		Name: "certificate", Usage: "print the certificate of the cluster's authority, for browsers to trust",
 		Description: "It is valid only for the names and addresses of this cluster. Import it again for new ones,\n" +
 			"and after an eviction.",
-		Action: func(c *cli.Context) error {
-			if err := noArgs(c); err != nil {
-				return err
-			}
-			return ask(c, func(s *api.Client) error {
-				a, err := api.ShowAuthority.Call(c.Context, s, "", nil)
-				if err != nil {
-					return err
-				}
-				if c.Bool("json") {
-					return printJSON(c.App.Writer, a)
-				}
-				fmt.Fprintf(c.App.ErrWriter, "fingerprint %s\nvalid for   %s\n", a.Fingerprint, strings.Join(a.Names, ", "))
-				_, err = io.WriteString(c.App.Writer, a.Certificate)
-				return err
-			})
-		},
-	}
+	}, nil, func(o *output, a api.Authority) error {
+		o.notef("fingerprint %s\nvalid for   %s\n", a.Fingerprint, strings.Join(a.Names, ", "))
+		return o.printf("%s", a.Certificate)
+	})
 }
 
 // parsePrefixList parses the value of a flag that takes addresses and prefixes, separated by commas.

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"strings"
 
 	"github.com/jedib0t/go-pretty/v6/table"
@@ -13,7 +14,7 @@ func clusterCommand() *cli.Command {
 	return &cli.Command{
 		Name: "cluster", Usage: "show and change the cluster's settings",
 		Subcommands: []*cli.Command{
-			{Name: "show", Usage: "list the settings", Aliases: []string{"list", "ls"}, Flags: []cli.Flag{jsonFlag}, Action: clusterShow},
+			derive(api.ListSettings, cli.Command{Name: "show", Usage: "list the settings", Aliases: []string{"list", "ls"}}, nil, settingTable),
 			{
 				Name: "set", Usage: "change settings", ArgsUsage: "NAME VALUE | NAME=VALUE…",
 				Description: "`gatemesh cluster show` lists the names. Settings apply to all gateways.\n" +
@@ -24,28 +25,9 @@ func clusterCommand() *cli.Command {
 	}
 }
 
-func clusterShow(c *cli.Context) error {
-	if err := noArgs(c); err != nil {
-		return err
-	}
-	return ask(c, func(s *api.Client) error {
-		all, err := api.ListSettings.Call(c.Context, s, "", nil)
-		if err != nil {
-			return err
-		}
-		if c.Bool("json") {
-			return printJSON(c.App.Writer, all)
-		}
-		rows := make([]table.Row, 0, len(all))
-		for _, x := range all {
-			if x.Value == "" {
-				x.Value = x.Empty
-			}
-			rows = append(rows, table.Row{x.Name, dash(x.Value), x.Meaning})
-		}
-		return printTable(c.App.Writer, table.Row{"name", "value", "meaning"}, rows)
-	})
-}
+var settingTable = asTable(table.Row{"name", "value", "meaning"}, func(x api.Setting) table.Row {
+	return table.Row{x.Name, dash(cmp.Or(x.Value, x.Empty)), x.Meaning}
+})
 
 func clusterSet(c *cli.Context) error {
 	values, args := map[string]string{}, c.Args().Slice()

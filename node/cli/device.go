@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"context"
 	"fmt"
 	"io"
 	"slices"
@@ -24,23 +23,27 @@ func deviceCommand() *cli.Command {
 		Description: "NAME may also be a device's public key, or the beginning of one.",
 		Subcommands: append([]*cli.Command{
 			deviceAddCommand(),
-			{
-				Name: "list", Aliases: []string{"ls"}, Usage: "list devices", ArgsUsage: "[WORD...]", Action: deviceList,
+			derive(api.ListDevices, cli.Command{
+				Name: "list", Usage: "list devices", ArgsUsage: "[WORD...]",
 				Description: "Each WORD must be in a device's name, note, owner, tags, addresses or networks, or begin its key.\n" +
 					"tag:branch is that very tag.",
-				Flags: listFlags(
+				Flags: []cli.Flag{
 					&cli.StringFlag{Name: "state", Usage: "`STATE` only those that are: " + strings.Join(api.DeviceStates, ", ")},
 					&cli.StringFlag{Name: "gateway", Usage: "`NAME` only those that this gateway serves"},
 					&cli.StringFlag{Name: "sort", Usage: "`FIELD` order, or -FIELD for the greatest first: " + strings.Join(api.DeviceSorts, ", ")},
 					&cli.IntFlag{Name: "limit", Usage: "`N` list at most so many"},
-				),
-			},
-			{Name: "show", Usage: "show a device, how it is reached, and what a failure would do to it", ArgsUsage: ref, Flags: []cli.Flag{jsonFlag}, Action: deviceShow},
+				},
+			}, readDeviceQuery, printDeviceList),
+			derive(api.ShowDevice, cli.Command{Name: "show", Usage: "show a device, how it is reached, and what a failure would do to it", ArgsUsage: ref}, nil,
+				func(o *output, d api.Device) error { return o.printf("%s", deviceText(d, time.Now())) }),
 			deviceSetCommand(),
 			deviceFileCommand(),
-			{Name: "rename", Usage: "rename a device", ArgsUsage: "NAME NEWNAME", Action: deviceRename},
-			{Name: "disable", Usage: "disconnect a device and refuse it until it is enabled", ArgsUsage: ref, Action: deviceEnable(false)},
-			{Name: "enable", Usage: "let a disabled device connect again", ArgsUsage: ref, Action: deviceEnable(true)},
+			derive(api.ChangeDevice, cli.Command{Name: "rename", Usage: "rename a device", ArgsUsage: "NAME NEWNAME"},
+				func(c *cli.Context, ch *api.DeviceChange) error { ch.Name = new(c.Args().Get(1)); return nil }, nil),
+			derive(api.ChangeDevice, cli.Command{Name: "disable", Usage: "disconnect a device and refuse it until it is enabled", ArgsUsage: ref},
+				always(api.DeviceChange{Enabled: new(false)}), nil),
+			derive(api.ChangeDevice, cli.Command{Name: "enable", Usage: "let a disabled device connect again", ArgsUsage: ref},
+				always(api.DeviceChange{Enabled: new(true)}), warnOfExpiry),
 			{
 				Name: "approve", Usage: "let a device connect that has enrolled and awaits approval", ArgsUsage: ref, Action: deviceApprove,
 				Description: "`gatemesh device list --state pending` lists them. `gatemesh device remove` rejects one.",
@@ -49,18 +52,17 @@ func deviceCommand() *cli.Command {
 				Name: "rekey", Usage: "replace a device's key and preshared key, and print its new configuration", ArgsUsage: ref,
 				Flags: fileFlags(publicKeyFlag, noPresharedFlag), Action: deviceRekey,
 			},
-			{
+			derive(api.ChangeDevice, cli.Command{
 				Name: "reset-clock", Usage: "let a device whose clock went back connect again", ArgsUsage: ref,
-				Action: deviceChange(api.DeviceChange{ResetClock: true}),
-			},
-			{
-				Name: "remove", Aliases: removeAliases, Usage: "remove a device", ArgsUsage: ref, Action: deviceRemove,
+			}, always(api.DeviceChange{ResetClock: true}), warnOfExpiry),
+			derive(api.RemoveDevice, cli.Command{
+				Name: "remove", Aliases: removeAliases, Usage: "remove a device", ArgsUsage: ref,
 				Description: "`gatemesh device restore NAME` undoes it, for 10 minutes.",
-			},
-			{
-				Name: "restore", Usage: "undo the removal of a device; its file works again", ArgsUsage: ref, Action: deviceRestore,
+			}, nil, nil),
+			derive(api.RestoreDevice, cli.Command{
+				Name: "restore", Usage: "undo the removal of a device; its file works again", ArgsUsage: ref,
 				Description: "For 10 minutes, at the gateway that removed it, unless that was restarted. NAME may be the whole public key.",
-			},
+			}, nil, nil),
 		}, invitationCommands()...),
 	}
 }
@@ -93,21 +95,21 @@ func deviceRekey(c *cli.Context) error {
 	})
 }
 
-func deviceList(c *cli.Context) error {
-	q := api.DeviceQuery{
-		Page:  api.Page{Search: strings.Join(c.Args().Slice(), " "), Sort: c.String("sort"), Limit: c.Int("limit")},
-		State: c.String("state"), Gateway: c.String("gateway"),
+func readDeviceQuery(c *cli.Context, q *api.DeviceQuery) error {
+	q.Page = api.Page{Search: strings.Join(c.Args().Slice(), " "), Sort: c.String("sort"), Limit: c.Int("limit")}
+	q.State, q.Gateway = c.String("state"), c.String("gateway")
+	return nil
+}
+
+func printDeviceList(o *output, devices []api.Device) error {
+	if o.json != nil { // a table of thousands takes long
+		return nil
 	}
-	get := func(ctx context.Context, s *api.Client) ([]api.Device, error) {
-		return api.ListDevices.Call(ctx, s, "", q)
+	err := printDevices(o.stdout, devices, time.Now())
+	if slices.ContainsFunc(devices, needsFile) {
+		o.notef("hint: renew marked files with `gatemesh device file NAME --update FILE`, and load them on the devices\n")
 	}
-	return list(c, get, func(w io.Writer, devices []api.Device) error {
-		err := printDevices(w, devices, time.Now())
-		if slices.ContainsFunc(devices, needsFile) && !c.IsSet(watchName) {
-			fmt.Fprintln(c.App.ErrWriter, "hint: renew marked files with `gatemesh device file NAME --update FILE`, and load them on the devices")
-		}
-		return err
-	})
+	return err
 }
 
 // printDevices has columns for tags, networks, expiry and note only if some device has one.
@@ -170,50 +172,9 @@ func firstOf(s []string) string {
 	return s[0]
 }
 
-func deviceRemove(c *cli.Context) error {
-	ref, err := oneArg(c)
-	if err != nil {
-		return err
+func warnOfExpiry(o *output, d api.Device) error {
+	if d.Enabled && d.Expired {
+		fmt.Fprintf(o.App.ErrWriter, "warning: %s has expired, and is still refused\n%s\n", d.Name, renewalHint(d))
 	}
-	return ask(c, func(s *api.Client) error { return api.RemoveDevice.Do(c.Context, s, ref, nil) })
-}
-
-func deviceRestore(c *cli.Context) error {
-	ref, err := oneArg(c)
-	if err != nil {
-		return err
-	}
-	return ask(c, func(s *api.Client) error {
-		_, err := api.RestoreDevice.Call(c.Context, s, ref, nil)
-		return err
-	})
-}
-
-func deviceEnable(on bool) cli.ActionFunc { return deviceChange(api.DeviceChange{Enabled: &on}) }
-
-func deviceChange(change api.DeviceChange) cli.ActionFunc {
-	return func(c *cli.Context) error {
-		ref, err := oneArg(c)
-		if err != nil {
-			return err
-		}
-		return ask(c, func(s *api.Client) error {
-			d, err := api.ChangeDevice.Call(c.Context, s, ref, change)
-			if err == nil && d.Enabled && d.Expired {
-				fmt.Fprintf(c.App.ErrWriter, "warning: %s has expired, and is still refused\n%s\n", d.Name, renewalHint(d))
-			}
-			return err
-		})
-	}
-}
-
-func deviceRename(c *cli.Context) error {
-	args, err := arguments(c)
-	if err != nil {
-		return err
-	}
-	return ask(c, func(s *api.Client) error {
-		_, err := api.ChangeDevice.Call(c.Context, s, args[0], api.DeviceChange{Name: &args[1]})
-		return err
-	})
+	return nil
 }

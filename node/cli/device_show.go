@@ -3,34 +3,13 @@ package cli
 import (
 	"cmp"
 	"fmt"
-	"io"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
 
-	"github.com/urfave/cli/v2"
-
 	"gatemesh/node/api"
 )
-
-func deviceShow(c *cli.Context) error {
-	ref, err := oneArg(c)
-	if err != nil {
-		return err
-	}
-	return ask(c, func(s *api.Client) error {
-		d, err := api.ShowDevice.Call(c.Context, s, ref, nil)
-		if err != nil {
-			return err
-		}
-		if c.Bool("json") {
-			return printJSON(c.App.Writer, d)
-		}
-		_, err = io.WriteString(c.App.Writer, deviceText(d, time.Now()))
-		return err
-	})
-}
 
 func deviceText(d api.Device, now time.Time) string {
 	var b strings.Builder

@@ -27,7 +27,7 @@ func directoryCommand() *cli.Command {
 	return &cli.Command{
 		Name: "directory", Usage: "let people log in by LDAP, Active Directory or OpenID Connect",
 		Subcommands: []*cli.Command{
-			{Name: "show", Usage: "show the settings, without secrets", Flags: []cli.Flag{jsonFlag}, Action: directoryShow},
+			derive(api.ShowDirectory, cli.Command{Name: "show", Usage: "show the settings, without secrets"}, nil, printDirectory),
 			{
 				Name: "ldap", Usage: "set the LDAP server or Active Directory controller", Description: changes, Action: directoryLDAP,
 				Flags: directoryFlags("DN",
@@ -232,22 +232,9 @@ func directoryRemove(c *cli.Context) error {
 	})
 }
 
-func directoryShow(c *cli.Context) error {
-	if err := noArgs(c); err != nil {
-		return err
-	}
-	return ask(c, func(s *api.Client) error {
-		d, err := api.ShowDirectory.Call(c.Context, s, "", nil)
-		if err != nil {
-			return err
-		}
-		if c.Bool("json") {
-			return printJSON(c.App.Writer, d)
-		}
-		const none = "no directory; `gatemesh directory ldap` or `gatemesh directory oidc` sets one\n"
-		_, err = fmt.Fprint(c.App.Writer, cmp.Or(directoryText(d), none))
-		return err
-	})
+func printDirectory(o *output, d api.Directory) error {
+	const none = "no directory; `gatemesh directory ldap` or `gatemesh directory oidc` sets one\n"
+	return o.printf("%s", cmp.Or(directoryText(d), none))
 }
 
 func directoryText(d api.Directory) string {

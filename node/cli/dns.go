@@ -3,7 +3,6 @@ package cli
 import (
 	"cmp"
 	"fmt"
-	"io"
 	"net/netip"
 	"strings"
 
@@ -19,7 +18,7 @@ func dnsCommand() *cli.Command {
 	return &cli.Command{
 		Name: "dns", Usage: "give names to devices, gateways and the cluster",
 		Subcommands: []*cli.Command{
-			{Name: "show", Usage: "show both name servers, and the records for your zone", Flags: []cli.Flag{jsonFlag}, Action: dnsShow},
+			derive(api.ShowDNS, cli.Command{Name: "show", Usage: "show both name servers, and the records for your zone"}, nil, printDNS),
 			{
 				Name: "set", Usage: "change the name servers",
 				Description: "Inside the tunnel the gateways answer for NAME.DOMAIN of each device and gateway, and ask resolvers about the rest.\n" +
@@ -38,13 +37,6 @@ func dnsCommand() *cli.Command {
 	}
 }
 
-func dnsShow(c *cli.Context) error {
-	if err := noArgs(c); err != nil {
-		return err
-	}
-	return ask(c, func(s *api.Client) error { return printDNS(c, s) })
-}
-
 func dnsSet(c *cli.Context) error {
 	if err := noArgs(c); err != nil {
 		return err
@@ -58,25 +50,13 @@ func dnsSet(c *cli.Context) error {
 	if len(values) == 0 {
 		return usagef("nothing to change: give --inside, --domain, --resolvers or --public-name")
 	}
-	return ask(c, func(s *api.Client) error {
-		if _, err := api.ChangeSettings.Call(c.Context, s, "", values); err != nil {
-			return err
-		}
-		return printDNS(c, s)
-	})
-}
-
-func printDNS(c *cli.Context, s *api.Client) error {
-	d, err := api.ShowDNS.Call(c.Context, s, "", nil)
-	if err != nil {
+	if err := ask(c, func(s *api.Client) error { return api.ChangeSettings.Do(c.Context, s, "", values) }); err != nil {
 		return err
 	}
-	if c.Bool("json") {
-		return printJSON(c.App.Writer, d)
-	}
-	_, err = io.WriteString(c.App.Writer, dnsText(d))
-	return err
+	return callAndPrint(c, api.ShowDNS, "", nil, printDNS)
 }
+
+func printDNS(o *output, d api.DNS) error { return o.printf("%s", dnsText(d)) }
 
 func dnsText(d api.DNS) string {
 	var b strings.Builder

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -52,14 +53,19 @@ func printChecks(c *cli.Context, checks []api.Check, hint string) (err error) {
 	} else {
 		_, err = fmt.Fprint(c.App.Writer, checksText(checks))
 	}
+	return cmp.Or(err, failedChecks(checks, hint))
+}
+
+// failedChecks returns an error with the hint if a check fails.
+func failedChecks(checks []api.Check, hint string) error {
 	failed := 0
 	for _, k := range checks {
 		if k.Result == api.Fail {
 			failed++
 		}
 	}
-	if err != nil || failed == 0 {
-		return err
+	if failed == 0 {
+		return nil
 	}
 	return api.Hintf(hint, "%d of %d checks fail", failed, len(checks))
 }

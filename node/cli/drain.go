@@ -10,45 +10,34 @@ import (
 )
 
 func drainCommand() *cli.Command {
-	return &cli.Command{
+	return derive(api.DrainGateway, cli.Command{
 		Name: "drain", Usage: "move a gateway's devices to the other gateways", ArgsUsage: "[GATEWAY]",
 		Description: "For maintenance. The gateway serves no devices until --undo or a restart. No packets are lost. The command returns\n" +
 			"when the other gateways have contact to the devices; those that cannot be moved yet are retried. Stopping\n" +
 			"`gatemesh up` with Ctrl-C or SIGTERM drains it, too. GATEWAY is a name or an ID; without it, this gateway is meant.",
-		Flags: []cli.Flag{&cli.BoolFlag{Name: "undo", Usage: "serve devices again"}, jsonFlag},
-		Action: func(c *cli.Context) error {
-			if c.NArg() > 1 {
-				return usagef("unexpected argument %q", c.Args().Get(1))
-			}
-			name, it, undo := c.Args().First(), "this gateway", "drain --undo"
-			if c.NArg() == 1 {
-				if name == "" {
-					return usagef("GATEWAY is empty")
-				}
-				it, undo = "gateway "+name, undo+" "+quote(name)
-			}
-			return ask(c, func(s *api.Client) error {
-				d, err := api.DrainGateway.Call(c.Context, s, "", api.Drain{Undo: c.Bool("undo"), Gateway: name})
-				if err != nil {
-					return err
-				}
-				switch {
-				case c.Bool("json"):
-					err = printJSON(c.App.Writer, d)
-				case c.Bool("undo"):
-					_, err = fmt.Fprintln(c.App.Writer, it, "serves devices again")
-				default:
-					_, err = fmt.Fprintf(c.App.Writer, "moved %d\nleft  %d\n", d.Moved, d.Left)
-					fmt.Fprint(c.App.Writer, leftBehindText(d.LeftBehind))
-					fmt.Fprintf(c.App.ErrWriter, "%s takes no devices until a restart or `gatemesh %s`.\n", strings.ToUpper(it[:1])+it[1:], undo)
-				}
-				if err != nil || d.Left == 0 || c.Bool("undo") {
-					return err
-				}
-				return api.Hintf("they work while "+it+" runs; stopping it may cut them off", "%s left behind", count(d.Left, "device"))
-			})
-		},
+	}, func(c *cli.Context, d *api.Drain) error {
+		if c.NArg() == 1 && d.Gateway == "" {
+			return usagef("GATEWAY is empty")
+		}
+		return nil
+	}, printDrained)
+}
+
+func printDrained(o *output, d api.Drained) error {
+	it, undo := "this gateway", "drain --undo"
+	if name := o.Args().First(); name != "" {
+		it, undo = "gateway "+name, undo+" "+quote(name)
 	}
+	if o.Bool("undo") {
+		return o.printf("%s serves devices again\n", it)
+	}
+	err := o.printf("moved %d\nleft  %d\n", d.Moved, d.Left)
+	fmt.Fprint(o.stdout, leftBehindText(d.LeftBehind))
+	o.notef("%s takes no devices until a restart or `gatemesh %s`.\n", strings.ToUpper(it[:1])+it[1:], undo)
+	if err != nil || d.Left == 0 {
+		return err
+	}
+	return api.Hintf("they work while "+it+" runs; stopping it may cut them off", "%s left behind", count(d.Left, "device"))
 }
 
 // maxNames is how many devices are named for one reason.

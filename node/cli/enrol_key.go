@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"context"
 	"fmt"
 	"strings"
 	"time"
@@ -16,79 +15,49 @@ func enrolKeyCommand() *cli.Command {
 	return &cli.Command{
 		Name: "enrol-key", Usage: "create and revoke keys with which devices add themselves",
 		Subcommands: []*cli.Command{
-			{
-				Name: "create", Usage: "print a key for `gatemesh connect`", Action: enrolKeyCreate,
+			derive(api.CreateEnrolKey, cli.Command{
+				Name: "create", Usage: "print a key for `gatemesh connect`",
 				Description: "Devices enrol with it at any gateway, over TCP, and are named by their host names. The key is shown only once.",
 				Flags: []cli.Flag{
-					&cli.StringFlag{Name: "name", Usage: "`NAME` of the key", DefaultText: "made of its id"},
-					&cli.StringSliceFlag{Name: "tag", Usage: "`TAG` of the devices; may be repeated"},
-					&cli.IntFlag{Name: "uses", Usage: "`N` number of devices that may enrol", Value: 1},
 					&cli.StringFlag{Name: "expires", Usage: "`WHEN` the key ends, such as 12h, 90d or 2030-12-31; its devices stay", DefaultText: "30d"},
-					&cli.BoolFlag{Name: "approve", Usage: "each device waits for `gatemesh device approve`"},
-					&cli.BoolFlag{Name: "ephemeral", Usage: "each device is removed 30 minutes after its last session"},
-					&cli.StringSliceFlag{Name: "address", Usage: "`HOST:PORT` another TCP address to enrol at, such as a balancer; may be repeated"},
-					jsonFlag,
 				},
-			},
-			{Name: "list", Aliases: []string{"ls"}, Usage: "list enrol keys", Flags: []cli.Flag{jsonFlag}, Action: enrolKeyList},
-			{
-				Name: "revoke", Aliases: removeAliases, Usage: "revoke an enrol key", ArgsUsage: "NAME", Action: withRef(func(s *api.Client, ctx context.Context, ref string) error {
-					return api.RevokeEnrolKey.Do(ctx, s, ref, nil)
-				}),
+			}, readEnrolKeyExpiry, printEnrolKey),
+			derive(api.ListEnrolKeys, cli.Command{Name: "list", Usage: "list enrol keys"}, nil, enrolKeyTable),
+			derive(api.RevokeEnrolKey, cli.Command{
+				Name: "revoke", Aliases: removeAliases, Usage: "revoke an enrol key", ArgsUsage: "NAME",
 				Description: "NAME may also be the beginning of its id. Devices that have enrolled with it stay.",
-			},
+			}, nil, nil),
 		},
 	}
 }
 
-func enrolKeyCreate(c *cli.Context) error {
-	if err := noArgs(c); err != nil {
-		return err
-	}
-	want := api.NewEnrolKey{
-		Name: c.String("name"), Uses: c.Int("uses"), Tags: c.StringSlice("tag"), Approve: c.Bool("approve"),
-		Ephemeral: c.Bool("ephemeral"), Addresses: c.StringSlice("address"),
-	}
-	if want.Uses < 1 {
-		return usagef("invalid --uses %d; use 1 or more", want.Uses)
-	}
-	if c.IsSet("expires") {
-		now := time.Now().Truncate(time.Second)
-		text, _ := parseExpiry(c.String("expires"), now) // empty after an error, and for "never"
-		at, err := time.Parse(time.RFC3339, text)
-		if err != nil {
-			return usagef("invalid --expires; use a time in the future, such as 12h, 90d or 2030-12-31")
-		}
-		want.TTL = max(1, int(min(at.Sub(now), 20*365*day)/time.Second))
-	}
-	return ask(c, func(s *api.Client) error {
-		k, err := api.CreateEnrolKey.Call(c.Context, s, "", want)
-		if err != nil {
-			return err
-		}
-		warnOfAddress(c, s)
-		if c.Bool("json") {
-			return printJSON(c.App.Writer, k)
-		}
-		devices := "1 device"
-		if k.Uses > 1 {
-			devices = fmt.Sprint(k.Uses, " devices")
-		}
-		fmt.Fprintf(c.App.ErrWriter, "Enrol key %s for %s, valid until %s. It is shown only now:\n\n", k.Name, devices, localTime(k.Expires))
-		if _, err := fmt.Fprintln(c.App.Writer, k.Secret); err != nil {
-			return err
-		}
-		fmt.Fprintf(c.App.ErrWriter, "\nSave it in a file on the device, and run `gatemesh connect file:PATH` there.\n"+
-			"The device must reach one of these over TCP: %s\n", strings.Join(k.Addresses, ", "))
+func readEnrolKeyExpiry(c *cli.Context, want *api.NewEnrolKey) error {
+	if !c.IsSet("expires") {
 		return nil
-	})
+	}
+	now := time.Now().Truncate(time.Second)
+	text, _ := parseExpiry(c.String("expires"), now) // empty after an error, and for "never"
+	at, err := time.Parse(time.RFC3339, text)
+	if err != nil {
+		return usagef("invalid --expires; use a time in the future, such as 12h, 90d or 2030-12-31")
+	}
+	want.TTL = max(1, int(min(at.Sub(now), 20*365*day)/time.Second))
+	return nil
 }
 
-func enrolKeyList(c *cli.Context) error {
-	head := table.Row{"name", "id", "state", "used", "expires", "tags", "options", "created by"}
-	return printList(c, func(s *api.Client, ctx context.Context) ([]api.EnrolKey, error) {
-		return api.ListEnrolKeys.Call(ctx, s, "", nil)
-	}, head, func(k api.EnrolKey) table.Row {
+func printEnrolKey(o *output, k api.MintedEnrolKey) error {
+	warnOfAddress(o.Context, o.client)
+	o.notef("Enrol key %s for %s, valid until %s. It is shown only now:\n\n", k.Name, count(k.Uses, "device"), localTime(k.Expires))
+	if err := o.printf("%s\n", k.Secret); err != nil {
+		return err
+	}
+	o.notef("\nSave it in a file on the device, and run `gatemesh connect file:PATH` there.\n"+
+		"The device must reach one of these over TCP: %s\n", strings.Join(k.Addresses, ", "))
+	return nil
+}
+
+var enrolKeyTable = asTable(table.Row{"name", "id", "state", "used", "expires", "tags", "options", "created by"},
+	func(k api.EnrolKey) table.Row {
 		var options []string
 		if k.Approve {
 			options = append(options, "approve")
@@ -101,7 +70,6 @@ func enrolKeyList(c *cli.Context) error {
 			dash(strings.Join(options, ",")), k.CreatedBy,
 		}
 	})
-}
 
 // enrolmentText describes how a device has added itself.
 func enrolmentText(d api.Device) string {

@@ -13,37 +13,22 @@ import (
 )
 
 func gatewayRemoveCommand() *cli.Command {
-	return &cli.Command{
+	return derive(api.RemoveGateway, cli.Command{
 		Name: "remove", Aliases: []string{"rm", "delete"}, Usage: "remove a gateway that is dead for good", ArgsUsage: "NAME",
 		Description: "Nothing waits for it any more, and its name and its address are free. Its changes\n" +
 			"and the gateways that it admitted stay; its join tokens are revoked. No key is replaced: if somebody else may\n" +
 			"have its disk, use `gatemesh gateway evict`, now or later. If it starts again, it is refused and ends.",
-		Flags: []cli.Flag{yesFlag, jsonFlag},
-		Action: func(c *cli.Context) error {
-			name, err := oneArg(c)
-			if err != nil {
-				return err
-			}
-			return ask(c, func(s *api.Client) error {
-				if err := warnOfStranded(c, s); err != nil {
-					return err
-				}
-				if _, err := confirmedArg(c, "Remove %s for good?"); err != nil {
-					return err
-				}
-				g, err := api.RemoveGateway.Call(c.Context, s, name, nil)
-				if err != nil {
-					return err
-				}
-				if c.Bool("json") {
-					return printJSON(c.App.Writer, g)
-				}
-				_, err = fmt.Fprintf(c.App.Writer, "removed %s (%s)\n", dash(g.Name), g.ID)
-				fmt.Fprintf(c.App.ErrWriter, "No key was replaced. If somebody else may have its disk: `gatemesh gateway evict %s`\n", g.ID)
-				return err
-			})
-		},
-	}
+		Flags: []cli.Flag{yesFlag},
+	}, func(c *cli.Context, _ *api.None) error {
+		if err := ask(c, func(s *api.Client) error { return warnOfStranded(c, s) }); err != nil {
+			return err
+		}
+		return confirmArg(c, "Remove %s for good?")
+	}, func(o *output, g api.RemovedGateway) error {
+		err := o.printf("removed %s (%s)\n", dash(g.Name), g.ID)
+		o.notef("No key was replaced. If somebody else may have its disk: `gatemesh gateway evict %s`\n", g.ID)
+		return err
+	})
 }
 
 // warnOfStranded names the devices whose files lead to no running gateway.
@@ -66,17 +51,16 @@ func warnOfStranded(c *cli.Context, s *api.Client) error {
 	return nil
 }
 
-// confirmedArg returns the only argument, after --yes or a yes to the question about it.
-func confirmedArg(c *cli.Context, question string) (string, error) {
-	arg, err := oneArg(c)
-	if err == nil && !c.Bool("yes") {
-		err = confirm(c, fmt.Sprintf(question, arg), "--yes")
+// confirmArg returns nil after --yes, or after a yes to the question about the first argument.
+func confirmArg(c *cli.Context, question string) error {
+	if c.Bool("yes") {
+		return nil
 	}
-	return arg, err
+	return confirm(c, fmt.Sprintf(question, c.Args().First()), "--yes")
 }
 
 func evictCommand() *cli.Command {
-	return &cli.Command{
+	return derive(api.EvictGateway, cli.Command{
 		Name: "evict", Usage: "shut out a gateway that is in the wrong hands, and replace the keys", ArgsUsage: "NAME",
 		Description: "For a gateway that is lost or stolen. Its devices move to the other gateways, the cluster key and the gossip key\n" +
 			"are replaced, and all join tokens, API tokens, enrol keys, invitations, logins and passwords end. Its recent changes stay and\n" +
@@ -86,65 +70,30 @@ func evictCommand() *cli.Command {
 			"only after `gatemesh gateway admit`, and a directory that was set since then must be set again. Evict at a\n" +
 			"gateway that was a member before that time: a younger one cannot tell, and suspends all others.\n\n" +
 			"The cluster also gets a new WireGuard key. Every device needs a new file; then `gatemesh key retire wireguard`.",
-		Flags: []cli.Flag{
-			&cli.StringFlag{Name: "since", Usage: "`TIME` from which somebody else may have had it: 2006-01-02, 03:00, or how long ago: 7d"},
-			yesFlag, jsonFlag,
-		},
-		Action: func(c *cli.Context) error {
-			since, err := timeFlag(c, "since", time.Now(), time.Now())
-			if err != nil {
-				return err
-			}
-			question := "All passwords, API tokens, enrol keys and invitations will end, and every device will need a new file. Evict %s for good?"
-			if since.IsZero() {
-				question = "Without --since every other gateway gets the new keys, also one that a thief has joined. " + question
-			}
-			name, err := confirmedArg(c, question)
-			if err != nil {
-				return err
-			}
-			return ask(c, func(s *api.Client) error {
-				e, err := api.EvictGateway.Call(c.Context, s, name, api.EvictOptions{Since: since})
-				if err != nil {
-					return err
-				}
-				if c.Bool("json") {
-					return printJSON(c.App.Writer, e)
-				}
-				return printEviction(c.App.Writer, e)
-			})
-		},
-	}
+		Flags: []cli.Flag{yesFlag},
+	}, func(c *cli.Context, e *api.EvictOptions) error {
+		question := "All passwords, API tokens, enrol keys and invitations will end, and every device will need a new file. Evict %s for good?"
+		if e.Since.IsZero() {
+			question = "Without --since every other gateway gets the new keys, also one that a thief has joined. " + question
+		}
+		return confirmArg(c, question)
+	}, toStdout(printEviction))
 }
 
 func evictedCommand() *cli.Command {
-	return &cli.Command{
+	return derive(api.ListEvictions, cli.Command{
 		Name: "evicted", Usage: "list evicted gateways and what to review after them",
-		Flags: []cli.Flag{jsonFlag},
-		Action: func(c *cli.Context) error {
-			if err := noArgs(c); err != nil {
+	}, nil, func(o *output, all []api.Eviction) error {
+		for i, e := range all {
+			if i > 0 {
+				fmt.Fprintln(o.stdout)
+			}
+			if err := printEviction(o.stdout, e); err != nil {
 				return err
 			}
-			return ask(c, func(s *api.Client) error {
-				all, err := api.ListEvictions.Call(c.Context, s, "", nil)
-				if err != nil {
-					return err
-				}
-				if c.Bool("json") {
-					return printJSON(c.App.Writer, all)
-				}
-				for i, e := range all {
-					if i > 0 {
-						fmt.Fprintln(c.App.Writer)
-					}
-					if err := printEviction(c.App.Writer, e); err != nil {
-						return err
-					}
-				}
-				return nil
-			})
-		},
-	}
+		}
+		return nil
+	})
 }
 
 func printEviction(w io.Writer, e api.Eviction) error {
@@ -201,25 +150,7 @@ func printJoined(w io.Writer, title string, all []api.JoinedGateway) {
 }
 
 func admitCommand() *cli.Command {
-	return &cli.Command{
+	return derive(api.ReadmitGateway, cli.Command{
 		Name: "admit", Usage: "admit a gateway that an eviction has suspended", ArgsUsage: "NAME",
-		Flags: []cli.Flag{jsonFlag},
-		Action: func(c *cli.Context) error {
-			name, err := oneArg(c)
-			if err != nil {
-				return err
-			}
-			return ask(c, func(s *api.Client) error {
-				g, err := api.ReadmitGateway.Call(c.Context, s, name, nil)
-				if err != nil {
-					return err
-				}
-				if c.Bool("json") {
-					return printJSON(c.App.Writer, g)
-				}
-				_, err = fmt.Fprintf(c.App.Writer, "admitted %s (%s)\n", dash(g.Name), g.ID)
-				return err
-			})
-		},
-	}
+	}, nil, func(o *output, g api.Readmitted) error { return o.printf("admitted %s (%s)\n", dash(g.Name), g.ID) })
 }

@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"context"
 	"fmt"
 	"io"
 	"slices"
@@ -21,52 +20,32 @@ func gatewayCommand() *cli.Command {
 	return &cli.Command{
 		Name: "gateway", Usage: "list, add, change and remove gateways",
 		Subcommands: []*cli.Command{
-			{Name: "list", Aliases: []string{"ls"}, Usage: "list gateways", Flags: listFlags(verboseFlag), Action: gatewayList},
-			{
+			derive(api.ListGateways, cli.Command{Name: "list", Usage: "list gateways", Flags: []cli.Flag{verboseFlag}}, nil, printGateways),
+			derive(api.ChangeGateway, cli.Command{
 				Name: "set", Usage: "change a gateway's name, public address, capacity, site, probe or NAT", ArgsUsage: "NAME",
 				Description: "It can be run at any gateway. The change takes effect at once and survives restarts, until that gateway is\n" +
 					"started with another value for the same flag.\n\n" +
 					"A gateway whose probe fails hands its devices to gateways whose probes are answered, so give each one a probe.",
-				Flags: []cli.Flag{
-					&cli.StringFlag{Name: "public", Usage: "`HOST:PORT` address that devices connect to"},
-					&cli.StringFlag{Name: "name", Usage: "`NEWNAME` new name"},
-					&cli.IntFlag{Name: "capacity", Usage: "`N` devices to serve at most"},
-					&cli.StringFlag{Name: "site", Usage: "`SITE` where it stands, or none"},
-					&cli.StringFlag{Name: "probe", Usage: "`ADDRESS[:PORT]` a host behind it that it pings, or connects to by TCP; or none"},
-					&cli.StringFlag{Name: "no-nat", Usage: "`PREFIX,…` addresses of devices that it does not masquerade, or none"},
-					jsonFlag,
-				},
-				Action: gatewaySet,
-			},
-			{
+			}, nil, reportProbe),
+			derive(api.SetRole, cli.Command{
 				Name: "promote", Usage: "make a standby gateway active", ArgsUsage: "NAME",
 				Description: "It must be connected and able to serve devices, unless --force is given.",
-				Flags:       []cli.Flag{forceRoleFlag, jsonFlag}, Action: gatewayRole(api.Active),
-			},
-			{
+			}, withRole(api.Active), warnOfRole),
+			derive(api.SetRole, cli.Command{
 				Name: "demote", Usage: "make an active gateway standby", ArgsUsage: "NAME",
 				Description: "Its devices move to the active gateways without losing packets. It serves devices again when no active\n" +
 					"gateway has room.",
-				Flags: []cli.Flag{forceRoleFlag, jsonFlag}, Action: gatewayRole(api.Standby),
-			},
+			}, withRole(api.Standby), warnOfRole),
 			gatewayAddCommand(), gatewayResetCommand(), gatewayRemoveCommand(), evictCommand(), evictedCommand(), admitCommand(),
 		},
 	}
 }
 
-var forceRoleFlag = &cli.BoolFlag{Name: "force", Usage: "ignore what prevents it; a warning says what that is"}
-
-func gatewayList(c *cli.Context) error {
-	if err := noArgs(c); err != nil {
-		return err
+func printGateways(o *output, gateways []api.Gateway) error {
+	if o.Bool("verbose") {
+		return gatewayDetails(o.stdout, gateways)
 	}
-	get := func(ctx context.Context, s *api.Client) ([]api.Gateway, error) {
-		return api.ListGateways.Call(ctx, s, "", nil)
-	}
-	if c.Bool("verbose") {
-		return list(c, get, gatewayDetails)
-	}
-	return list(c, get, gatewayTable)
+	return gatewayTable(o.stdout, gateways)
 }
 
 func gatewayTable(w io.Writer, gateways []api.Gateway) error {
@@ -130,12 +109,15 @@ func probeText(g api.Gateway) string {
 }
 
 // reportProbe says what has become of the probe that a gateway was just given.
-func reportProbe(c *cli.Context, g api.Gateway) error {
+func reportProbe(o *output, g api.Gateway) error {
+	if probe := o.String("probe"); probe == "" || probe == "none" {
+		return nil
+	}
 	switch g.ProbeState {
 	case api.ProbeUnknown:
-		fmt.Fprintf(c.App.ErrWriter, "warning: %s has not tried the probe: it may be down\n", g.Name)
+		fmt.Fprintf(o.App.ErrWriter, "warning: %s has not tried the probe: it may be down\n", g.Name)
 	case api.ProbeFailing:
-		fmt.Fprintf(c.App.ErrWriter, "warning: %s does not reach %s; it hands its devices to any gateway whose probe is answered\n"+
+		fmt.Fprintf(o.App.ErrWriter, "warning: %s does not reach %s; it hands its devices to any gateway whose probe is answered\n"+
 			"hint: `gatemesh doctor` there says why; `gatemesh gateway set %[1]s --probe none` takes the probe away\n", g.Name, g.Probe)
 	}
 	return nil
@@ -211,74 +193,13 @@ func stateSince(g api.Gateway, now time.Time) string {
 	return text + ", since " + strings.TrimSuffix(ago(g.Since, now), " ago")
 }
 
-func gatewaySet(c *cli.Context) error {
-	name, err := oneArg(c)
-	if err != nil {
-		return err
-	}
-	var ch api.GatewayChange
-	if c.IsSet("name") {
-		s := c.String("name")
-		ch.Name = &s
-	}
-	if c.IsSet("public") {
-		s := c.String("public")
-		ch.Public = &s
-	}
-	if c.IsSet("capacity") {
-		i := c.Int("capacity")
-		ch.Capacity = &i
-	}
-	if c.IsSet("site") {
-		s := c.String("site")
-		if s == "none" {
-			s = ""
-		}
-		ch.Site = &s
-	}
-	if s := c.String("probe"); s == "none" {
-		ch.Probe = new("")
-	} else if c.IsSet("probe") {
-		ch.Probe = &s
-	}
-	if s := c.String("no-nat"); s == "none" {
-		ch.NoNAT = new("")
-	} else if c.IsSet("no-nat") {
-		ch.NoNAT = &s
-	}
-	if ch == (api.GatewayChange{}) {
-		return usagef("missing --public, --name, --capacity, --site, --probe or --no-nat")
-	}
-	return ask(c, func(s *api.Client) error {
-		g, err := api.ChangeGateway.Call(c.Context, s, name, ch)
-		if err == nil && ch.Probe != nil && *ch.Probe != "" {
-			err = reportProbe(c, g)
-		}
-		if err != nil || !c.Bool("json") {
-			return err
-		}
-		return printJSON(c.App.Writer, g)
-	})
+func withRole(role string) func(*cli.Context, *api.RoleChange) error {
+	return func(_ *cli.Context, r *api.RoleChange) error { r.Role = role; return nil }
 }
 
-func gatewayRole(role string) cli.ActionFunc {
-	return func(c *cli.Context) error {
-		name, err := oneArg(c)
-		if err != nil {
-			return err
-		}
-		return ask(c, func(s *api.Client) error {
-			r, err := api.SetRole.Call(c.Context, s, name, api.RoleChange{Role: role, Force: c.Bool("force")})
-			if err != nil {
-				return err
-			}
-			if r.Warning != "" {
-				fmt.Fprintf(c.App.ErrWriter, "warning: %s\n", r.Warning)
-			}
-			if c.Bool("json") {
-				return printJSON(c.App.Writer, r)
-			}
-			return nil
-		})
+func warnOfRole(o *output, r api.RoleChanged) error {
+	if r.Warning != "" {
+		fmt.Fprintf(o.App.ErrWriter, "warning: %s\n", r.Warning)
 	}
+	return nil
 }

@@ -22,7 +22,7 @@ const (
 )
 
 func historyCommand() *cli.Command {
-	return &cli.Command{
+	return derive(api.ShowHistory, cli.Command{
 		Name: "history", Usage: "show what has happened: failures, moves, alerts and traffic", ArgsUsage: "[DEVICE|GATEWAY]",
 		Description: "Without a name it is the history of the cluster. That of a device also says which gateway served it when.\n" +
 			"Every gateway has all of it. The settings history-days, history-detail-days and history-mb define how much is kept.\n\n" +
@@ -31,49 +31,30 @@ func historyCommand() *cli.Command {
 			&cli.StringFlag{Name: "since", Usage: "`TIME` beginning: 03:00, \"2006-01-02 03:00\", 2006-01-02, or how long ago: 90m, 7d (default: 24h)"},
 			&cli.StringFlag{Name: "until", Usage: "`TIME` end, likewise (default: now)"},
 			&cli.StringFlag{Name: "step", Usage: "`DURATION` of each line of traffic: 5m, 1h, 1d (default: what fits a screen)"},
-			jsonFlag,
 		},
-		Action: func(c *cli.Context) error {
-			q, err := historyQuery(c, time.Now())
-			if err != nil {
-				return err
-			}
-			return ask(c, func(s *api.Client) error {
-				h, err := api.ShowHistory.Call(c.Context, s, "", q)
-				if err != nil {
-					return err
-				}
-				if c.Bool("json") {
-					return printJSON(c.App.Writer, h)
-				}
-				return printHistory(c.App.Writer, h)
-			})
-		},
-	}
+	}, readHistoryQuery, toStdout(printHistory))
 }
 
-func historyQuery(c *cli.Context, now time.Time) (q api.HistoryQuery, err error) {
-	if c.NArg() > 1 {
-		return q, usagef("unexpected argument %q", c.Args().Get(1))
-	}
+func readHistoryQuery(c *cli.Context, q *api.HistoryQuery) (err error) {
+	now := time.Now()
 	q.Of = c.Args().First()
 	if q.Until, err = timeFlag(c, "until", now, now); err != nil {
-		return q, err
+		return err
 	}
 	end := cmp.Or(q.Until, now)
 	if q.Since, err = timeFlag(c, "since", now, end); err != nil {
-		return q, err
+		return err
 	}
 	if text := c.String("step"); text != "" {
 		step, ok := parseSpan(text)
 		if !ok || step == 0 || step%(5*time.Minute) != 0 || step > 365*24*time.Hour {
-			return q, usagef("--step %q is no multiple of 5 minutes up to a year, such as 5m, 1h or 1d", text)
+			return usagef("--step %q is no multiple of 5 minutes up to a year, such as 5m, 1h or 1d", text)
 		}
 		q.Step = int(step.Seconds())
 	} else if !c.Bool("json") {
 		q.Step = int(fittingStep(end.Sub(cmp.Or(q.Since, end.Add(-24*time.Hour)))).Seconds())
 	}
-	return q, nil
+	return nil
 }
 
 func fittingStep(span time.Duration) (step time.Duration) {

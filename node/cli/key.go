@@ -21,25 +21,21 @@ func keyCommand() *cli.Command {
 				Description: "It asks no gateway. Start all gateways with this key as --key. `gatemesh key rotate cluster` replaces the key of a\n" +
 					"running cluster.",
 			},
-			{Name: "show", Usage: "print the cluster key, with which gateways join", Action: keyShow},
-			{
-				Name: "list", Aliases: []string{"ls"}, Usage: "list the valid keys, without their secrets",
+			derive(api.ShowClusterKey, cli.Command{Name: "show", Usage: "print the cluster key, with which gateways join"}, nil,
+				func(o *output, k api.ClusterKey) error { return o.printf("%s\n", k.Key) }),
+			derive(api.ShowKeyRing, cli.Command{
+				Name: "list", Usage: "list the valid keys, without their secrets",
 				Description: "INSTALLED is how many gateways have a key, USED how many of them use it, or how many devices need an old\nWireGuard key.",
-				Flags:       []cli.Flag{jsonFlag}, Action: keyList,
-			},
-			{Name: "status", Usage: "show the progress of a key rotation", Flags: []cli.Flag{jsonFlag}, Action: keyStatus},
-			{
+			}, nil, printKeys),
+			watchable(derive(api.ShowKeyRing, cli.Command{Name: "status", Usage: "show the progress of a key rotation"}, nil, printRotation)),
+			derive(api.RotateKey, cli.Command{
 				Name: "rotate", Usage: "replace the gossip key, the cluster key or the WireGuard key", ArgsUsage: "gossip|cluster|wireguard",
 				Description: "All gateways get the new key, then use it, then drop the old one. The rotation waits for gateways that are\n" +
 					"offline, unless --force names them; those get the new key when they are back. Join tokens made under the old\n" +
 					"cluster key become void.\n\n" +
 					"The WireGuard key is in every device's file. New files get the new key, and the old one is answered beside it\n" +
 					"until `gatemesh key retire wireguard`. `gatemesh device list` marks the devices that still use it.",
-				Flags: []cli.Flag{
-					&cli.StringSliceFlag{Name: "force", Usage: "`GATEWAY` do not wait for this gateway; may be repeated"}, jsonFlag,
-				},
-				Action: keyRotate,
-			},
+			}, checkKeyKind, printRotation),
 			keyRetireCommand(),
 		},
 	}
@@ -53,38 +49,9 @@ func keyGenerate(c *cli.Context) error {
 	return err
 }
 
-func keyShow(c *cli.Context) error {
-	if err := noArgs(c); err != nil {
-		return err
-	}
-	return ask(c, func(s *api.Client) error {
-		k, err := api.ShowClusterKey.Call(c.Context, s, "", nil)
-		if err != nil {
-			return err
-		}
-		_, err = fmt.Fprintln(c.App.Writer, k.Key)
-		return err
-	})
-}
-
-func keyList(c *cli.Context) error {
-	if err := noArgs(c); err != nil {
-		return err
-	}
-	return ask(c, func(s *api.Client) error {
-		r, err := api.ShowKeyRing.Call(c.Context, s, "", nil)
-		if err != nil {
-			return err
-		}
-		r.Keys = append(r.Keys, r.WireGuard...)
-		if c.Bool("json") {
-			return printJSON(c.App.Writer, r.Keys)
-		}
-		return printKeys(c, r)
-	})
-}
-
-func printKeys(c *cli.Context, r api.KeyRing) error {
+func printKeys(o *output, r api.KeyRing) error {
+	r.Keys = append(r.Keys, r.WireGuard...)
+	o.asJSON(r.Keys)
 	rows := make([]table.Row, 0, len(r.Keys))
 	for _, k := range r.Keys {
 		made := "with the cluster"
@@ -99,32 +66,16 @@ func printKeys(c *cli.Context, r api.KeyRing) error {
 		}
 		rows = append(rows, table.Row{k.Kind, k.ID[:12], k.State, made, installed, used})
 	}
-	return printTable(c.App.Writer, table.Row{"kind", "id", "state", "made", "installed", "used"}, rows)
+	return printTable(o.stdout, table.Row{"kind", "id", "state", "made", "installed", "used"}, rows)
 }
 
-func keyStatus(c *cli.Context) error {
-	if err := noArgs(c); err != nil {
-		return err
-	}
-	return ask(c, func(s *api.Client) error {
-		r, err := api.ShowKeyRing.Call(c.Context, s, "", nil)
-		if err != nil {
-			return err
-		}
-		return printStatus(c, r)
-	})
-}
-
-func printStatus(c *cli.Context, r api.KeyRing) error {
-	if c.Bool("json") {
-		return printJSON(c.App.Writer, r)
-	}
+func printRotation(o *output, r api.KeyRing) error {
 	for _, s := range r.Status {
-		if _, err := fmt.Fprintf(c.App.Writer, "%-10s %s\n", s.Kind, rotationText(s)); err != nil {
+		if err := o.printf("%-10s %s\n", s.Kind, rotationText(s)); err != nil {
 			return err
 		}
 	}
-	return printWireGuardStatus(c.App.Writer, r.WireGuard)
+	return printWireGuardStatus(o.stdout, r.WireGuard)
 }
 
 // rotationText describes the progress of a rotation.
@@ -154,19 +105,9 @@ func rotationText(s api.KeyStatus) string {
 	return text
 }
 
-func keyRotate(c *cli.Context) error {
-	kind, err := oneArg(c)
-	if err != nil {
-		return err
-	}
-	if kind != api.KeyGossip && kind != api.KeyCluster && kind != api.KeyWireGuard {
+func checkKeyKind(c *cli.Context, _ *api.Rotation) error {
+	if kind := c.Args().First(); kind != api.KeyGossip && kind != api.KeyCluster && kind != api.KeyWireGuard {
 		return usagef("unknown kind of key %q; use gossip, cluster or wireguard", kind)
 	}
-	return ask(c, func(s *api.Client) error {
-		r, err := api.RotateKey.Call(c.Context, s, kind, api.Rotation{Skip: c.StringSlice("force")})
-		if err != nil {
-			return err
-		}
-		return printStatus(c, r)
-	})
+	return nil
 }

@@ -12,32 +12,15 @@ import (
 )
 
 func keyRetireCommand() *cli.Command {
-	return &cli.Command{
+	return derive(api.RetireKey, cli.Command{
 		Name: "retire", Usage: "end the old WireGuard keys, or one of them", ArgsUsage: "wireguard|ID",
 		Description: "Devices whose file has such a key are disconnected, and are not answered until they have a new file. This cannot\n" +
 			"be undone, so it is refused while a device needs the key or a gateway is offline.",
-		Flags:  []cli.Flag{&cli.BoolFlag{Name: "force", Usage: "retire it even if that locks devices out"}, jsonFlag},
-		Action: keyRetire,
-	}
-}
-
-func keyRetire(c *cli.Context) error {
-	ref, err := oneArg(c)
-	if err != nil {
-		return err
-	}
-	return ask(c, func(s *api.Client) error {
-		keys, err := api.RetireKey.Call(c.Context, s, ref, api.Retirement{Force: c.Bool("force")})
-		if err != nil {
-			return err
-		}
-		if c.Bool("json") {
-			return printJSON(c.App.Writer, keys)
-		}
+	}, nil, func(o *output, keys []api.Key) error {
 		for _, k := range keys {
-			fmt.Fprintf(c.App.Writer, "retired WireGuard key %.12s\n", k.ID)
+			fmt.Fprintf(o.stdout, "retired WireGuard key %.12s\n", k.ID)
 		}
-		return printFilesToRenew(c.App.Writer, "These devices had a file with a retired key.", api.DevicesOf(keys))
+		return printFilesToRenew(o.stdout, "These devices had a file with a retired key.", api.DevicesOf(keys))
 	})
 }
 

@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"context"
 	"fmt"
 	"io"
 	"slices"
@@ -17,13 +16,14 @@ func policyCommand() *cli.Command {
 	return &cli.Command{
 		Name: "policy", Usage: "choose which gateway serves a device",
 		Subcommands: []*cli.Command{
-			{Name: "show", Aliases: []string{"list", "ls"}, Usage: "show policy, preferences and sites", Flags: listFlags(), Action: policyShow},
-			{
+			watchable(derive(api.ShowPolicy, cli.Command{
+				Name: "show", Aliases: []string{"list", "ls"}, Usage: "show policy, preferences and sites",
+			}, nil, toStdout(printPolicy))),
+			derive(api.SetPolicy, cli.Command{
 				Name: "set", Usage: "choose how gateways share the devices that connect", ArgsUsage: "POLICY",
 				Description: "least-loaded: by load for the capacity. round-robin: each gateway in turn. weighted: in turn, in\n" +
 					"proportion to the capacities (`gatemesh gateway set NAME --capacity N`). Connected devices stay where they are.",
-				Flags: []cli.Flag{jsonFlag}, Action: policySet,
-			},
+			}, nil, toStdout(printPolicy)),
 			{
 				Name: "prefer", Usage: "have the devices with a tag served by a gateway or at a site", ArgsUsage: "GATEWAY|site:SITE",
 				Description: "Connected devices move there. Other gateways serve them while it is down, drains or is full; they return\n" +
@@ -36,15 +36,6 @@ func policyCommand() *cli.Command {
 			{Name: "remove", Aliases: []string{"rm"}, Usage: "remove the preference of a tag", Flags: []cli.Flag{tag, jsonFlag}, Action: policyRemove},
 		},
 	}
-}
-
-func policyShow(c *cli.Context) error {
-	if err := noArgs(c); err != nil {
-		return err
-	}
-	return list(c, func(ctx context.Context, s *api.Client) (api.Policy, error) {
-		return api.ShowPolicy.Call(ctx, s, "", nil)
-	}, printPolicy)
 }
 
 func printPolicy(w io.Writer, p api.Policy) error {
@@ -78,16 +69,6 @@ func preferenceText(p api.Preference, gateway string) string {
 	return text
 }
 
-func policySet(c *cli.Context) error {
-	name, err := oneArg(c)
-	if err != nil {
-		return err
-	}
-	return changePolicy(c, func(s *api.Client) (api.Policy, error) {
-		return api.SetPolicy.Call(c.Context, s, "", api.PolicyChange{Policy: name})
-	})
-}
-
 func policyPrefer(c *cli.Context) error {
 	target, err := oneArg(c)
 	if err != nil {
@@ -96,9 +77,8 @@ func policyPrefer(c *cli.Context) error {
 	if c.String("tag") == "" {
 		return usagef("missing --tag")
 	}
-	return changePolicy(c, func(s *api.Client) (api.Policy, error) {
-		return api.Prefer.Call(c.Context, s, c.String("tag"), api.NewPreference{Prefer: target, Force: c.Bool("force")})
-	})
+	want := api.NewPreference{Prefer: target, Force: c.Bool("force")}
+	return callAndPrint(c, api.Prefer, c.String("tag"), want, toStdout(printPolicy))
 }
 
 func policyRemove(c *cli.Context) error {
@@ -108,21 +88,5 @@ func policyRemove(c *cli.Context) error {
 	if c.String("tag") == "" {
 		return usagef("missing --tag")
 	}
-	return changePolicy(c, func(s *api.Client) (api.Policy, error) {
-		return api.RemovePreference.Call(c.Context, s, c.String("tag"), nil)
-	})
-}
-
-// changePolicy prints the policy after a change.
-func changePolicy(c *cli.Context, change func(*api.Client) (api.Policy, error)) error {
-	return ask(c, func(s *api.Client) error {
-		p, err := change(s)
-		if err != nil {
-			return err
-		}
-		if c.Bool("json") {
-			return printJSON(c.App.Writer, p)
-		}
-		return printPolicy(c.App.Writer, p)
-	})
+	return callAndPrint(c, api.RemovePreference, c.String("tag"), nil, toStdout(printPolicy))
 }

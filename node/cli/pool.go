@@ -17,19 +17,20 @@ const poolKeyFile = "/etc/gatemesh/cluster.key"
 func poolCommand() *cli.Command {
 	return &cli.Command{
 		Name: "pool", Usage: "run many gateways with the same settings",
-		Subcommands: []*cli.Command{{
-			Name: "config", Usage: "print the settings for further gateways",
-			Description: "TOML for `gatemesh up --config FILE`: the settings of this gateway without its name, data directory and public\n" +
-				"address, and all gateways to join. With --base64 it is for the environment variable GATEMESH_CONFIG. The cluster key is\n" +
-				"read from --key-file there, unless --secrets includes it.",
-			Flags: []cli.Flag{
-				&cli.BoolFlag{Name: "base64", Usage: "print base64 for " + configEnv},
-				&cli.StringFlag{Name: "join", Usage: "`HOST[:PORT]` DNS name of all gateways, in place of their addresses"},
-				&cli.BoolFlag{Name: "secrets", Usage: "include the cluster key"},
-				&cli.StringFlag{Name: "key-file", Usage: "`PATH` file with the cluster key on those machines", Value: poolKeyFile},
-			},
-			Action: poolConfig,
-		}},
+		Subcommands: []*cli.Command{
+			fixedFormat(derive(api.ShowPoolConfig, cli.Command{
+				Name: "config", Usage: "print the settings for further gateways",
+				Description: "TOML for `gatemesh up --config FILE`: the settings of this gateway without its name, data directory and public\n" +
+					"address, and all gateways to join. With --base64 it is for the environment variable GATEMESH_CONFIG. The cluster key is\n" +
+					"read from --key-file there, unless --secrets includes it.",
+				Flags: []cli.Flag{
+					&cli.BoolFlag{Name: "base64", Usage: "print base64 for " + configEnv},
+					&cli.StringFlag{Name: "join", Usage: "`HOST[:PORT]` DNS name of all gateways, in place of their addresses"},
+					&cli.BoolFlag{Name: "secrets", Usage: "include the cluster key"},
+					&cli.StringFlag{Name: "key-file", Usage: "`PATH` file with the cluster key on those machines", Value: poolKeyFile},
+				},
+			}, func(c *cli.Context, q *api.SecretsQuery) error { q.Secrets = c.Bool("secrets"); return nil }, printPoolConfig)),
+		},
 	}
 }
 
@@ -43,29 +44,18 @@ type poolFile struct {
 	Dataplane string `toml:"dataplane"`
 }
 
-func poolConfig(c *cli.Context) error {
-	if err := noArgs(c); err != nil {
-		return err
+func printPoolConfig(o *output, p api.PoolConfig) error {
+	warnOfAddress(o.Context, o.client)
+	f := poolFile{"file:" + o.String("key-file"), cmp.Or(o.String("join"), p.Join), p.Listen, p.Mesh, p.Capacity, p.Dataplane}
+	if o.Bool("secrets") {
+		f.Key = p.Key
 	}
-	return ask(c, func(s *api.Client) error {
-		p, err := api.ShowPoolConfig.Call(c.Context, s, "", api.SecretsQuery{Secrets: c.Bool("secrets")})
-		if err != nil {
-			return err
-		}
-		warnOfAddress(c, s)
-		f := poolFile{"file:" + c.String("key-file"), cmp.Or(c.String("join"), p.Join), p.Listen, p.Mesh, p.Capacity, p.Dataplane}
-		if c.Bool("secrets") {
-			f.Key = p.Key
-		}
-		b, err := toml.Marshal(f)
-		if err != nil {
-			return fmt.Errorf("encode settings: %w", err)
-		}
-		if c.Bool("base64") {
-			_, err = fmt.Fprintln(c.App.Writer, base64.StdEncoding.EncodeToString(b))
-			return err
-		}
-		_, err = fmt.Fprintf(c.App.Writer, "# further gateways of cluster %s\n%s", p.Cluster, b)
-		return err
-	})
+	b, err := toml.Marshal(f)
+	if err != nil {
+		return fmt.Errorf("encode settings: %w", err)
+	}
+	if o.Bool("base64") {
+		return o.printf("%s\n", base64.StdEncoding.EncodeToString(b))
+	}
+	return o.printf("# further gateways of cluster %s\n%s", p.Cluster, b)
 }

@@ -45,11 +45,11 @@ func ruleCommand() *cli.Command {
 					ruleNoteFlag, &cli.BoolFlag{Name: "force", Usage: "also with a tag that no device has yet"}, jsonFlag,
 				},
 			},
-			{Name: "list", Aliases: []string{"ls"}, Usage: "list defaults, rules and expectations", Flags: []cli.Flag{jsonFlag}, Action: ruleList},
-			{
+			derive(api.ListRules, cli.Command{Name: "list", Usage: "list defaults, rules and expectations"}, nil, toStdout(printRulebook)),
+			derive(api.ChangeRules, cli.Command{
 				Name: "remove", Aliases: removeAliases, Usage: "remove rules; their standing flows stop", ArgsUsage: "ID...",
-				Flags: []cli.Flag{lockOutFlag}, Action: ruleRemove,
-			},
+				Flags: []cli.Flag{lockOutFlag},
+			}, readRemovedRules, nil),
 			{
 				Name: "default", Usage: "show or set what happens to flows that no rule allows", Action: ruleDefault,
 				Flags: []cli.Flag{
@@ -77,8 +77,9 @@ func expectCommand() *cli.Command {
 		Subcommands: []*cli.Command{
 			{Name: api.Allow, Usage: "expect that a flow is allowed", Flags: flags, Action: ruleAdd(api.Allow)},
 			{Name: api.Deny, Usage: "expect that a flow is denied", Flags: flags, Action: ruleAdd(api.Deny)},
-			{Name: "list", Aliases: []string{"ls"}, Usage: "list expectations", Flags: []cli.Flag{jsonFlag}, Action: expectList},
-			{Name: "remove", Aliases: removeAliases, Usage: "remove expectations", ArgsUsage: "ID...", Action: ruleRemove},
+			derive(api.ListRules, cli.Command{Name: "list", Usage: "list expectations"}, nil, printExpectations),
+			derive(api.ChangeRules, cli.Command{Name: "remove", Aliases: removeAliases, Usage: "remove expectations", ArgsUsage: "ID..."},
+				readRemovedRules, nil),
 		},
 	}
 }
@@ -110,18 +111,11 @@ func ruleAdd(expect string) cli.ActionFunc {
 			Add:   []api.NewRule{{From: from, To: to, Expect: expect, Note: givenAt(c, "note").String("note")}},
 			Force: givenAt(c, "force").Bool("force"),
 		}
-		return ask(c, func(s *api.Client) error {
-			out, err := api.ChangeRules.Call(c.Context, s, "", change)
-			if err != nil {
-				return err
-			}
+		return callAndPrint(c, api.ChangeRules, "", change, func(o *output, out api.RulesChanged) error {
 			added := out.Added[0]
 			warnOfRule(c.App.ErrWriter, added, out.Defaults)
-			if givenAt(c, "json").Bool("json") {
-				return printJSON(c.App.Writer, added)
-			}
-			_, err = fmt.Fprintln(c.App.Writer, shortRuleID(added))
-			return err
+			o.asJSON(added)
+			return o.printf("%s\n", shortRuleID(added))
 		})
 	}
 }
@@ -142,14 +136,9 @@ func warnOfRule(w io.Writer, r api.Rule, d api.RuleDefaults) {
 	}
 }
 
-func ruleRemove(c *cli.Context) error {
-	if c.NArg() == 0 {
-		return usagef("missing ID")
-	}
-	return ask(c, func(s *api.Client) error {
-		_, err := api.ChangeRules.Call(c.Context, s, "", api.RuleChange{Remove: c.Args().Slice(), Force: c.Bool("force")})
-		return err
-	})
+func readRemovedRules(c *cli.Context, change *api.RuleChange) error {
+	change.Remove, change.Force = c.Args().Slice(), c.Bool("force")
+	return nil
 }
 
 func ruleDefault(c *cli.Context) error {
@@ -162,20 +151,11 @@ func ruleDefault(c *cli.Context) error {
 			return usagef("invalid --%s %.20q; use allow or deny", flag, v)
 		}
 	}
-	return ask(c, func(s *api.Client) error {
-		if want != (api.RuleDefaults{}) {
-			out, err := api.ChangeRules.Call(c.Context, s, "", api.RuleChange{Defaults: want, Force: c.Bool("force")})
-			if err != nil {
-				return err
-			}
-			return printDefaults(c.App.Writer, out.Defaults)
-		}
-		b, err := api.ListRules.Call(c.Context, s, "", nil)
-		if err != nil {
-			return err
-		}
-		return printDefaults(c.App.Writer, b.Defaults)
-	})
+	if want == (api.RuleDefaults{}) {
+		return callAndPrint(c, api.ListRules, "", nil, func(o *output, b api.Rulebook) error { return printDefaults(o.stdout, b.Defaults) })
+	}
+	return callAndPrint(c, api.ChangeRules, "", api.RuleChange{Defaults: want, Force: c.Bool("force")},
+		func(o *output, r api.RulesChanged) error { return printDefaults(o.stdout, r.Defaults) })
 }
 
 func printDefaults(w io.Writer, d api.RuleDefaults) error {
@@ -187,40 +167,20 @@ func printDefaults(w io.Writer, d api.RuleDefaults) error {
 	return err
 }
 
-// withRulebook calls show, or with --json prints what part returns.
-func withRulebook(c *cli.Context, part func(api.Rulebook) any, show func(io.Writer, api.Rulebook) error) error {
-	if err := noArgs(c); err != nil {
-		return err
+func printRulebook(w io.Writer, b api.Rulebook) error {
+	err := printDefaults(w, b.Defaults)
+	for _, rules := range [][]api.Rule{b.Rules, b.Expectations} {
+		if err == nil && len(rules) > 0 {
+			fmt.Fprintln(w)
+			err = printRules(w, rules, rules[0].Expect != "")
+		}
 	}
-	return ask(c, func(s *api.Client) error {
-		b, err := api.ListRules.Call(c.Context, s, "", nil)
-		switch {
-		case err != nil:
-			return err
-		case givenAt(c, "json").Bool("json"):
-			return printJSON(c.App.Writer, part(b))
-		}
-		return show(c.App.Writer, b)
-	})
+	return err
 }
 
-func ruleList(c *cli.Context) error {
-	return withRulebook(c, func(b api.Rulebook) any { return b }, func(w io.Writer, b api.Rulebook) error {
-		err := printDefaults(w, b.Defaults)
-		for _, rules := range [][]api.Rule{b.Rules, b.Expectations} {
-			if err == nil && len(rules) > 0 {
-				fmt.Fprintln(w)
-				err = printRules(w, rules, rules[0].Expect != "")
-			}
-		}
-		return err
-	})
-}
-
-func expectList(c *cli.Context) error {
-	return withRulebook(c, func(b api.Rulebook) any { return b.Expectations }, func(w io.Writer, b api.Rulebook) error {
-		return printRules(w, b.Expectations, true)
-	})
+func printExpectations(o *output, b api.Rulebook) error {
+	o.asJSON(b.Expectations)
+	return printRules(o.stdout, b.Expectations, true)
 }
 
 func printRules(w io.Writer, rules []api.Rule, expectations bool) error {
@@ -244,21 +204,15 @@ func ruleTest(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	var v api.RuleVerdict
-	err = ask(c, func(s *api.Client) (err error) {
-		if v, err = api.TestRules.Call(c.Context, s, "", api.RuleTest{From: from, To: to}); err != nil {
-			return err
-		}
-		if c.Bool("json") {
-			return printJSON(c.App.Writer, v)
-		}
-		_, err = io.WriteString(c.App.Writer, verdictText(v))
-		return err
+	allowed := false
+	err = callAndPrint(c, api.TestRules, "", api.RuleTest{From: from, To: to}, func(o *output, v api.RuleVerdict) error {
+		allowed = v.Allowed
+		return o.printf("%s", verdictText(v))
 	})
 	switch {
 	case err != nil:
 		return &statusError{err, exitUsage}
-	case !v.Allowed:
+	case !allowed:
 		return errDenied
 	}
 	return nil

@@ -37,13 +37,21 @@ func hasFlag(c *cli.Context, f *cli.StringFlag) bool {
 	return c.String(f.Name) != os.Getenv(f.EnvVars[0])
 }
 
-// newClient returns a client of the gateway that the command is for.
+// newClient returns a client of the gateway that the command is for. Only the first call reads the API token.
 func newClient(c *cli.Context) (*api.Client, error) {
+	const key = "client"
+	if client, ok := c.App.Metadata[key].(*api.Client); ok {
+		return client, nil
+	}
 	dial, err := newDialer(c)
 	if err != nil {
 		return nil, err
 	}
-	return dial("")
+	client, err := dial("")
+	if err == nil {
+		c.App.Metadata[key] = client
+	}
+	return client, err
 }
 
 // newDialer returns a function that makes clients of the gateway that the command is for. With --server it also takes the

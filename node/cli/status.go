@@ -3,7 +3,6 @@ package cli
 import (
 	"context"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
 	"time"
@@ -14,26 +13,15 @@ import (
 )
 
 func statusCommand() *cli.Command {
-	return &cli.Command{
-		Name: "status", Usage: "show the state of the cluster and this gateway", Flags: []cli.Flag{jsonFlag},
-		Action: func(c *cli.Context) error {
-			if err := noArgs(c); err != nil {
-				return err
-			}
-			return ask(c, func(s *api.Client) error {
-				st, err := api.ShowStatus.Call(c.Context, s, "", nil)
-				if err != nil {
-					return err
-				}
-				if c.Bool("json") {
-					return printJSON(c.App.Writer, st)
-				}
-				o, _ := api.ShowOverview.Call(c.Context, s, "", nil) // without it the row "failover" is left out
-				_, err = io.WriteString(c.App.Writer, statusText(st, o))
-				return err
-			})
-		},
-	}
+	return derive(api.ShowStatus, cli.Command{
+		Name: "status", Usage: "show the state of the cluster and this gateway",
+	}, nil, func(o *output, st api.Status) error {
+		if o.json != nil {
+			return nil
+		}
+		overview, _ := api.ShowOverview.Call(o.ctx(), o.client, "", nil) // without it the row "failover" is left out
+		return o.printf("%s", statusText(st, overview))
+	})
 }
 
 // healthcheckTimeout ends a health check of a gateway that is stuck.

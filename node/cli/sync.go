@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"context"
 	"fmt"
 	"io"
 	"strconv"
@@ -16,46 +15,39 @@ import (
 func syncCommand() *cli.Command {
 	return &cli.Command{
 		Name: "sync", Usage: "see whether all gateways have the latest changes",
-		Subcommands: []*cli.Command{{
-			Name: "status", Usage: "show how far each other gateway is",
-			Description: "BEHIND counts the records that a gateway lacks, and REVOCATIONS the changes among them that take a right away.\n" +
-				"AHEAD counts the changes that this gateway lacks of it. Alerts of the last day follow.",
-			Flags: listFlags(), Action: syncStatus,
-		}},
+		Subcommands: []*cli.Command{
+			watchable(derive(api.SyncStatus, cli.Command{
+				Name: "status", Usage: "show how far each other gateway is",
+				Description: "BEHIND counts the records that a gateway lacks, and REVOCATIONS the changes among them that take a right away.\n" +
+					"AHEAD counts the changes that this gateway lacks of it. Alerts of the last day follow.",
+			}, nil, toStdout(printSync))),
+		},
 	}
 }
 
-func syncStatus(c *cli.Context) error {
-	if err := noArgs(c); err != nil {
+func printSync(w io.Writer, st api.Sync) error {
+	now := time.Now()
+	rows := make([]table.Row, 0, len(st.Peers))
+	for _, p := range st.Peers {
+		rows = append(rows, table.Row{
+			dash(p.Name), syncState(p), behindText(p.Behind), p.Revocations, p.Ahead, ago(&p.Since, now), ago(p.LastSeen, now),
+			p.Failed, p.ID,
+		})
+	}
+	header := table.Row{"gateway", "state", "behind", "revocations", "ahead", "since", "last seen", "failed", "id"}
+	if err := printTable(w, header, rows); err != nil || len(st.Alerts) == 0 {
 		return err
 	}
-	get := func(ctx context.Context, s *api.Client) (api.Sync, error) {
-		return api.SyncStatus.Call(ctx, s, "", nil)
+	rows = rows[:0]
+	for _, a := range st.Alerts {
+		resolved := "-"
+		if a.Resolved != nil {
+			resolved = ago(a.Resolved, now)
+		}
+		rows = append(rows, table.Row{a.Kind, dash(a.Gateway), ago(&a.Since, now), resolved, a.Text})
 	}
-	return list(c, get, func(w io.Writer, st api.Sync) error {
-		now := time.Now()
-		rows := make([]table.Row, 0, len(st.Peers))
-		for _, p := range st.Peers {
-			rows = append(rows, table.Row{
-				dash(p.Name), syncState(p), behindText(p.Behind), p.Revocations, p.Ahead, ago(&p.Since, now), ago(p.LastSeen, now),
-				p.Failed, p.ID,
-			})
-		}
-		header := table.Row{"gateway", "state", "behind", "revocations", "ahead", "since", "last seen", "failed", "id"}
-		if err := printTable(w, header, rows); err != nil || len(st.Alerts) == 0 {
-			return err
-		}
-		rows = rows[:0]
-		for _, a := range st.Alerts {
-			resolved := "-"
-			if a.Resolved != nil {
-				resolved = ago(a.Resolved, now)
-			}
-			rows = append(rows, table.Row{a.Kind, dash(a.Gateway), ago(&a.Since, now), resolved, a.Text})
-		}
-		fmt.Fprintln(w)
-		return printTable(w, table.Row{"alert", "gateway", "since", "resolved", "what"}, rows)
-	})
+	fmt.Fprintln(w)
+	return printTable(w, table.Row{"alert", "gateway", "since", "resolved", "what"}, rows)
 }
 
 // syncState describes how far a gateway is.
@@ -79,26 +71,10 @@ func behindText(n int) string {
 }
 
 func resyncCommand() *cli.Command {
-	return &cli.Command{
+	return derive(api.Resync, cli.Command{
 		Name: "resync", Usage: "compare all data with another gateway and repair differences", ArgsUsage: "GATEWAY",
 		Description: "Gateways do this by themselves when they find a difference. Missing records are exchanged; none is removed.",
-		Flags:       []cli.Flag{jsonFlag},
-		Action: func(c *cli.Context) error {
-			gateway, err := oneArg(c)
-			if err != nil {
-				return err
-			}
-			return ask(c, func(s *api.Client) error {
-				r, err := api.Resync.Call(c.Context, s, gateway, nil)
-				if err != nil {
-					return err
-				}
-				if c.Bool("json") {
-					return printJSON(c.App.Writer, r)
-				}
-				_, err = fmt.Fprintf(c.App.Writer, "differed  %d of 256 parts\nreceived  %d records\nsent      %d records\n", r.Buckets, r.Received, r.Sent)
-				return err
-			})
-		},
-	}
+	}, nil, func(o *output, r api.Resynced) error {
+		return o.printf("differed  %d of 256 parts\nreceived  %d records\nsent      %d records\n", r.Buckets, r.Received, r.Sent)
+	})
 }

@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"context"
 	"fmt"
 	"io"
 	"slices"
@@ -15,139 +14,80 @@ import (
 
 func userCommand() *cli.Command {
 	const name = "NAME"
-	role := &cli.StringFlag{Name: "role", Usage: "`ROLE` admin, operator, viewer or user", Value: api.RoleAdmin}
 	return &cli.Command{
 		Name: "user", Usage: "manage the people who log in with a password, and all logins",
 		Description: "An admin does everything, and can add gateways with the password. An operator manages devices. A viewer reads.\n" +
 			"A user has only devices of their own. `gatemesh cluster set totp-roles` requires one-time codes for roles.",
 		Subcommands: []*cli.Command{
-			{Name: "add", Usage: "add a user", ArgsUsage: name, Flags: []cli.Flag{role, passwordFlag}, Action: userAdd},
-			{Name: "list", Aliases: []string{"ls"}, Usage: "list users", Flags: []cli.Flag{jsonFlag}, Action: userList},
-			{Name: "password", Usage: "set a user's password, and end their logins", ArgsUsage: name, Flags: []cli.Flag{passwordFlag}, Action: userPassword},
-			{Name: "role", Usage: "change a user's role", ArgsUsage: "NAME ROLE", Action: userRole},
-			{Name: "reset-totp", Usage: "switch a user's one-time codes off, and end their logins", ArgsUsage: name, Action: withRef(resetTOTP)},
-			{
-				Name: "recovery-codes", Usage: "replace a user's recovery codes, and print the new ones", ArgsUsage: name, Action: userRecoveryCodes,
+			derive(api.AddUser, cli.Command{Name: "add", Usage: "add a user", ArgsUsage: name, Flags: []cli.Flag{passwordFlag}},
+				readNewUser, printNewUser),
+			derive(api.ListUsers, cli.Command{Name: "list", Usage: "list users"}, nil, userTable),
+			derive(api.SetPassword, cli.Command{
+				Name: "password", Usage: "set a user's password, and end their logins", ArgsUsage: name,
+				Flags: []cli.Flag{passwordFlag},
+			}, readPassword, nil),
+			derive(api.ChangeUser, cli.Command{Name: "role", Usage: "change a user's role", ArgsUsage: "NAME ROLE"}, nil, nil),
+			derive(api.ChangeUser, cli.Command{Name: "reset-totp", Usage: "switch a user's one-time codes off, and end their logins", ArgsUsage: name},
+				always(api.UserChange{ResetTOTP: true}), nil),
+			derive(api.RenewRecoveryCodes, cli.Command{
+				Name: "recovery-codes", Usage: "replace a user's recovery codes, and print the new ones", ArgsUsage: name,
 				Description: "Each code replaces a one-time code once: on the web page, and with `gatemesh up --user`.",
-			},
-			{
+			}, nil, func(o *output, r api.RecoveryCodes) error { return o.printf("%s\n", strings.Join(r.Codes, "\n")) }),
+			derive(api.ChangeUser, cli.Command{
 				Name: "disable", Usage: "disable a user and their own devices", ArgsUsage: name, Description: offboardHelp,
-				Flags: []cli.Flag{yesFlag}, Action: offboardUser("Disable", setUserDisabled(true)),
-			},
-			{Name: "enable", Usage: "enable a user, and the devices that were disabled with them", ArgsUsage: name, Action: withRef(setUserDisabled(false))},
-			{
+				Flags: []cli.Flag{yesFlag},
+			}, func(c *cli.Context, change *api.UserChange) error {
+				change.Disabled = new(true)
+				return confirmOffboarding(c, "Disable")
+			}, nil),
+			derive(api.ChangeUser, cli.Command{Name: "enable", Usage: "enable a user, and the devices that were disabled with them", ArgsUsage: name},
+				always(api.UserChange{Disabled: new(false)}), nil),
+			derive(api.RemoveUser, cli.Command{
 				Name: "remove", Aliases: removeAliases, Usage: "remove a user, and disable their own devices", ArgsUsage: name,
-				Description: offboardHelp, Flags: []cli.Flag{yesFlag}, Action: offboardUser("Remove", func(s *api.Client, ctx context.Context, ref string) error { return api.RemoveUser.Do(ctx, s, ref, nil) }),
-			},
-			{Name: "logins", Usage: "list who is logged in", Flags: []cli.Flag{jsonFlag}, Action: userLogins},
-			{Name: "logout", Usage: "end a login, or all logins of a person", ArgsUsage: "ID|NAME", Action: withRef(logOut)},
+				Description: offboardHelp,
+				Flags:       []cli.Flag{yesFlag},
+			}, func(c *cli.Context, _ *api.None) error { return confirmOffboarding(c, "Remove") }, nil),
+			derive(api.ListLogins, cli.Command{Name: "logins", Usage: "list who is logged in"}, nil, loginTable),
+			{Name: "logout", Usage: "end a login, or all logins of a person", ArgsUsage: "ID|NAME", Action: logOut},
 		},
 	}
 }
 
-func userAdd(c *cli.Context) error {
-	name, err := oneArg(c)
-	if err != nil {
-		return err
+func readNewUser(c *cli.Context, u *api.NewUser) (err error) {
+	if !slices.Contains(api.Roles, u.Role) {
+		return usagef("invalid --role %q; use one of %s", u.Role, strings.Join(api.Roles, ", "))
 	}
-	role := c.String("role")
-	if !slices.Contains(api.Roles, role) {
-		return usagef("invalid --role %q; use one of %s", role, strings.Join(api.Roles, ", "))
-	}
-	p, err := newPassword.read(c, c.String(passwordFlag.Name))
-	if err != nil {
-		return err
-	}
-	return ask(c, func(s *api.Client) error {
-		u, err := api.AddUser.Call(c.Context, s, "", api.NewUser{Name: name, Role: role, Password: p})
-		if err == nil {
-			_, err = fmt.Fprintf(c.App.Writer, "added %s %s\n", strings.Replace(u.Role, api.RoleAdmin, "administrator", 1), u.Name)
-		}
-		return err
-	})
-}
-
-func userPassword(c *cli.Context) error {
-	name, err := oneArg(c)
-	if err != nil {
-		return err
-	}
-	p, err := newPassword.read(c, c.String(passwordFlag.Name))
-	if err != nil {
-		return err
-	}
-	return ask(c, func(s *api.Client) error { return api.SetPassword.Do(c.Context, s, name, api.Password{Password: p}) })
-}
-
-func userRole(c *cli.Context) error {
-	if c.NArg() != 2 {
-		return usagef("want NAME and ROLE")
-	}
-	role := c.Args().Get(1)
-	return ask(c, func(s *api.Client) error {
-		_, err := api.ChangeUser.Call(c.Context, s, c.Args().First(), api.UserChange{Role: &role})
-		return err
-	})
-}
-
-func resetTOTP(s *api.Client, ctx context.Context, name string) error {
-	_, err := api.ChangeUser.Call(ctx, s, name, api.UserChange{ResetTOTP: true})
+	u.Password, err = newPassword.read(c, c.String(passwordFlag.Name))
 	return err
 }
 
-func userRecoveryCodes(c *cli.Context) error {
-	name, err := oneArg(c)
-	if err != nil {
-		return err
-	}
-	return ask(c, func(s *api.Client) error {
-		r, err := api.RenewRecoveryCodes.Call(c.Context, s, name, nil)
-		if err == nil {
-			_, err = fmt.Fprintln(c.App.Writer, strings.Join(r.Codes, "\n"))
-		}
-		return err
-	})
+func printNewUser(o *output, u api.User) error {
+	return o.printf("added %s %s\n", strings.Replace(u.Role, api.RoleAdmin, "administrator", 1), u.Name)
+}
+
+func readPassword(c *cli.Context, p *api.Password) (err error) {
+	p.Password, err = newPassword.read(c, c.String(passwordFlag.Name))
+	return err
 }
 
 const offboardHelp = "The user's logins end, their invitations and join tokens are revoked, and their API tokens and enrol keys are\n" +
 	"suspended. If the user has any of these or devices, the command lists them and asks first."
 
-func setUserDisabled(disabled bool) func(*api.Client, context.Context, string) error {
-	return func(s *api.Client, ctx context.Context, name string) error {
-		_, err := api.ChangeUser.Call(ctx, s, name, api.UserChange{Disabled: &disabled})
-		return err
-	}
-}
-
-// offboardUser returns the action of a command that disables or removes a user. It first says what ends with the user.
-func offboardUser(verb string, do func(*api.Client, context.Context, string) error) cli.ActionFunc {
-	return func(c *cli.Context) error {
-		name, err := oneArg(c)
-		if err != nil {
+// confirmOffboarding lists what ends with the user, and asks for a confirmation if there is anything.
+func confirmOffboarding(c *cli.Context, verb string) error {
+	return ask(c, func(s *api.Client) error {
+		users, err := api.ListUsers.Call(c.Context, s, "", nil)
+		i := slices.IndexFunc(users, func(u api.User) bool { return u.Name == c.Args().First() })
+		if i < 0 { // the operation refuses an unknown name
 			return err
 		}
-		var user api.User // stays empty for an unknown name, which do refuses
-		err = ask(c, func(s *api.Client) error {
-			users, err := api.ListUsers.Call(c.Context, s, "", nil)
-			if err != nil {
-				return err
-			}
-			if i := slices.IndexFunc(users, func(u api.User) bool { return u.Name == name }); i >= 0 {
-				user = users[i]
-			}
-			return nil
-		})
-		if err != nil {
-			return err
-		}
+		user := users[i]
 		printOffboarding(c.App.ErrWriter, user)
-		if len(user.Devices)+user.Invitations+user.JoinTokens+len(user.APITokens)+len(user.EnrolKeys) > 0 && !c.Bool(yesFlag.Name) {
-			if err := confirm(c, verb+" "+name+"?", "--yes"); err != nil {
-				return err
-			}
+		if len(user.Devices)+user.Invitations+user.JoinTokens+len(user.APITokens)+len(user.EnrolKeys) == 0 {
+			return nil
 		}
-		return ask(c, func(s *api.Client) error { return do(s, c.Context, name) })
-	}
+		return confirmArg(c, verb+" %s?")
+	})
 }
 
 func printOffboarding(w io.Writer, u api.User) {
@@ -171,28 +111,31 @@ func printOffboarding(w io.Writer, u api.User) {
 	}
 }
 
-func logOut(s *api.Client, ctx context.Context, ref string) error {
-	all, err := api.ListLogins.Call(ctx, s, "", nil)
+func logOut(c *cli.Context) error {
+	ref, err := oneArg(c)
 	if err != nil {
 		return err
 	}
-	all = slices.DeleteFunc(all, func(l api.Login) bool { return l.Name != ref })
-	if len(all) == 0 {
-		return api.RevokeLogin.Do(ctx, s, ref, nil)
-	}
-	for _, l := range all {
-		if err := api.RevokeLogin.Do(ctx, s, l.ID, nil); err != nil {
+	return ask(c, func(s *api.Client) error {
+		all, err := api.ListLogins.Call(c.Context, s, "", nil)
+		if err != nil {
 			return err
 		}
-	}
-	return nil
+		all = slices.DeleteFunc(all, func(l api.Login) bool { return l.Name != ref })
+		if len(all) == 0 {
+			return api.RevokeLogin.Do(c.Context, s, ref, nil)
+		}
+		for _, l := range all {
+			if err := api.RevokeLogin.Do(c.Context, s, l.ID, nil); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
 }
 
-func userList(c *cli.Context) error {
-	head := table.Row{"name", "role", "totp", "created", "state", "devices"}
-	return printList(c, func(s *api.Client, ctx context.Context) ([]api.User, error) {
-		return api.ListUsers.Call(ctx, s, "", nil)
-	}, head, func(u api.User) table.Row {
+var userTable = asTable(table.Row{"name", "role", "totp", "created", "state", "devices"},
+	func(u api.User) table.Row {
 		totp := "off"
 		if u.TOTP {
 			totp = "on"
@@ -205,13 +148,8 @@ func userList(c *cli.Context) error {
 		}
 		return table.Row{u.Name, u.Role, totp, localTime(u.Created), state, len(u.Devices)}
 	})
-}
 
-func userLogins(c *cli.Context) error {
-	head := table.Row{"id", "name", "role", "by", "from", "since", "expires"}
-	return printList(c, func(s *api.Client, ctx context.Context) ([]api.Login, error) {
-		return api.ListLogins.Call(ctx, s, "", nil)
-	}, head, func(l api.Login) table.Row {
+var loginTable = asTable(table.Row{"id", "name", "role", "by", "from", "since", "expires"},
+	func(l api.Login) table.Row {
 		return table.Row{l.ID[:8], l.Name, l.Role, l.Method, l.Address, localTime(l.Created), localTime(l.Expires)}
 	})
-}

@@ -1,8 +1,6 @@
 package cli
 
 import (
-	"context"
-	"encoding/json"
 	"fmt"
 	"io"
 	"os"
@@ -13,8 +11,6 @@ import (
 	"github.com/jedib0t/go-pretty/v6/text"
 	"github.com/urfave/cli/v2"
 	"golang.org/x/term"
-
-	"gatemesh/node/api"
 )
 
 // watchEvery is how often a list is asked for again.
@@ -49,12 +45,13 @@ func (p *interval) IsBoolFlag() bool { return true }
 
 const watchName = "watch"
 
-// listFlags are those of every list.
-func listFlags(more ...cli.Flag) []cli.Flag {
-	return append(more, jsonFlag, &cli.GenericFlag{
+// watchable adds --watch to a command that uses callAndPrint.
+func watchable(cmd *cli.Command) *cli.Command {
+	cmd.Flags = append(cmd.Flags, &cli.GenericFlag{
 		Name: watchName, Usage: "`[SECONDS]` repeat every so many seconds, until Ctrl-C", Value: &interval{},
 		DefaultText: "2",
 	})
+	return cmd
 }
 
 // joinWatch writes "--watch 5" as "--watch=5", which is how package flag takes a value that may be left out.
@@ -71,40 +68,6 @@ func joinWatch(args []string) []string {
 		out = append(out, args[i])
 	}
 	return out
-}
-
-// list prints what get returns: as JSON, or by table; with --watch again and again, as one JSON document a line or
-// in place of the table before.
-func list[T any](c *cli.Context, get func(context.Context, *api.Client) (T, error),
-	table func(io.Writer, T) error,
-) error {
-	return ask(c, func(s *api.Client) error {
-		w, _ := c.Generic(watchName).(*interval)
-		if w == nil || w.d == 0 {
-			v, err := get(c.Context, s)
-			if err != nil {
-				return err
-			}
-			if c.Bool("json") {
-				return printJSON(c.App.Writer, v)
-			}
-			return table(c.App.Writer, v)
-		}
-		return watch(c, w.d, func() error {
-			v, err := get(c.Context, s)
-			if err != nil {
-				return err
-			}
-			if c.Bool("json") {
-				return json.NewEncoder(c.App.Writer).Encode(v)
-			}
-			b := tableBuffer{width: terminalWidth(c.App.Writer)}
-			if err := table(&b, v); err != nil {
-				return err
-			}
-			return redraw(c.App.Writer, b.String())
-		})
-	})
 }
 
 // watch calls show every so often until the program is interrupted, which is no error.

@@ -1,0 +1,259 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"net/netip"
+	"reflect"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/jedib0t/go-pretty/v6/table"
+	"github.com/urfave/cli/v2"
+
+	"gatemesh/node/api"
+)
+
+// derive completes a command that calls one operation:
+//
+//   - The words of ArgsUsage are its arguments. The first is the operation's ref, if the path has one. A field of the
+//     input with the tag arg:"WORD" gets the argument of that name.
+//   - Each field with the tag "flag" becomes a flag: see inputFlag. They precede cmd.Flags.
+//   - It gets --json if the operation has an output, and --watch if it lists something.
+//
+// read validates and completes the input, and show prints the output. Either may be nil.
+func derive[In, Out any](op api.Op[In, Out], cmd cli.Command, read func(*cli.Context, *In) error, show printer[Out]) *cli.Command {
+	fields := inputFields[In]()
+	var flags []cli.Flag
+	for _, f := range fields {
+		if f.Tag.Get("flag") != "" {
+			flags = append(flags, inputFlag(f))
+		}
+	}
+	flags = append(flags, cmd.Flags...)
+	cmd.Flags = slices.Clone(flags)
+	if cmd.Name == "list" {
+		cmd.Aliases = []string{"ls"}
+	}
+	if op.Out != reflect.TypeFor[api.None]() {
+		cmd.Flags = append(cmd.Flags, jsonFlag)
+	}
+	if op.Method == http.MethodGet && (op.Out.Kind() == reflect.Slice || cmd.Name == "list") {
+		watchable(&cmd)
+	}
+	cmd.Action = func(c *cli.Context) error {
+		args, err := arguments(c)
+		if err != nil {
+			return err
+		}
+		var in In
+		for _, f := range fields {
+			if err := readField(c, f, reflect.ValueOf(&in).Elem().FieldByIndex(f.Index)); err != nil {
+				return err
+			}
+		}
+		if read != nil {
+			if err := read(c, &in); err != nil {
+				return err
+			}
+		}
+		if op.Method == http.MethodPatch && len(flags) > 1 && reflect.ValueOf(in).IsZero() {
+			return usagef("missing %s", anyOf(flags))
+		}
+		return callAndPrint(c, op, firstOf(args), in, show)
+	}
+	return &cmd
+}
+
+// fixedFormat removes --json and --watch from a derived command whose output has one format only.
+func fixedFormat(cmd *cli.Command) *cli.Command {
+	cmd.Flags = slices.DeleteFunc(cmd.Flags, func(f cli.Flag) bool { return f == jsonFlag || f.Names()[0] == watchName })
+	return cmd
+}
+
+// always returns the read function of a command whose input is fixed.
+func always[In any](value In) func(*cli.Context, *In) error {
+	return func(_ *cli.Context, in *In) error { *in = value; return nil }
+}
+
+// anyOf returns "--a, --b or --c", for at least two flags.
+func anyOf(flags []cli.Flag) string {
+	var names []string
+	for _, f := range flags {
+		names = append(names, "--"+f.Names()[0])
+	}
+	return strings.Join(names[:len(names)-1], ", ") + " or " + names[len(names)-1]
+}
+
+// inputFields returns the fields that flags and arguments set.
+func inputFields[In any]() []reflect.StructField {
+	t := reflect.TypeFor[In]()
+	if t.Kind() != reflect.Struct {
+		return nil
+	}
+	return slices.DeleteFunc(reflect.VisibleFields(t), func(f reflect.StructField) bool { return f.Tag.Get("flag")+f.Tag.Get("arg") == "" })
+}
+
+// inputFlag returns the flag that these tags of a field describe:
+//
+//	flag:"name VALUE"  the flag's name, and its value's name in the help; a boolean has none. An int with DURATION holds seconds
+//	help:"text"        the flag's description
+//	preset:"text"      the value without the flag; without this tag the field stays zero or nil
+//	empty:"none"       a word that stands for ""
+//	min:"1"            the least value of an int
+//	repeat:"true"      a list's flag may be repeated; commas separate the items in either case
+func inputFlag(f reflect.StructField) cli.Flag {
+	name, value, takesValue := strings.Cut(f.Tag.Get("flag"), " ")
+	usage := "`" + value + "` " + f.Tag.Get("help")
+	switch {
+	case !takesValue:
+		return &cli.BoolFlag{Name: name, Usage: f.Tag.Get("help")}
+	case f.Tag.Get("repeat") != "":
+		return &cli.StringSliceFlag{Name: name, Usage: usage}
+	}
+	return &cli.StringFlag{Name: name, Usage: usage, Value: f.Tag.Get("preset")}
+}
+
+// readField sets the value v of a field from its argument or its flag, if that was given.
+func readField(c *cli.Context, f reflect.StructField, v reflect.Value) error {
+	name, _, _ := strings.Cut(f.Tag.Get("flag"), " ")
+	arg := slices.Index(strings.Fields(c.Command.ArgsUsage), f.Tag.Get("arg"))
+	text := c.Args().Get(max(arg, 0))
+	if arg < 0 {
+		if name == "" || !c.IsSet(name) && f.Tag.Get("preset") == "" {
+			return nil
+		}
+		text = c.String(name)
+	}
+	if v.Kind() == reflect.Pointer {
+		v.Set(reflect.New(v.Type().Elem()))
+		v = v.Elem()
+	}
+	var err error
+	switch p := v.Addr().Interface().(type) {
+	case *bool:
+		*p = c.Bool(name)
+	case *string:
+		if text != f.Tag.Get("empty") {
+			*p = text
+		}
+	case *[]string:
+		if *p = append([]string{}, commaFields(text)...); f.Tag.Get("repeat") != "" {
+			*p = c.StringSlice(name)
+		}
+	case *[]netip.Prefix:
+		*p, err = parseNetworkPrefixes(text)
+	case *time.Time:
+		*p, err = timeFlag(c, name, time.Now(), time.Now())
+	case *int:
+		*p, err = parseInt(f, name, text)
+	default:
+		panic("cli: no flag can set a " + f.Type.String())
+	}
+	return err
+}
+
+// parseInt reads the value of an int field: a number, or a duration in seconds. flag is "" for an argument.
+func parseInt(f reflect.StructField, flag, text string) (int, error) {
+	n, err := strconv.Atoi(text)
+	unit := ""
+	if strings.HasSuffix(f.Tag.Get("flag")+f.Tag.Get("arg"), "DURATION") {
+		n, err = parseSeconds(text)
+		unit = "s"
+	} else if err != nil {
+		err = usagef("%q is not a whole number", text)
+	}
+	if err != nil && flag != "" {
+		return 0, usagef("invalid value %q for --%s: %v", text, flag, err)
+	}
+	if least, unlimited := strconv.Atoi(f.Tag.Get("min")); err == nil && unlimited == nil && n < least {
+		return 0, usagef("invalid --%s %s; use %d%s or more", flag, text, least, unit)
+	}
+	return n, err
+}
+
+// A printer prints the output of an operation for people. It also runs with --json, for its warnings and its error.
+type printer[T any] = func(*output, T) error
+
+// output is where a printer writes. Warnings, which appear in any mode, go to App.ErrWriter.
+type output struct {
+	*cli.Context
+	client *api.Client // for further requests
+	stdout io.Writer   // discards with --json
+	notes  io.Writer   // standard error, for text that explains stdout; discards with --json and --watch
+	json   any         // what --json prints, at first the operation's output; nil without --json
+}
+
+func (o *output) ctx() context.Context { return o.Context.Context }
+
+func (o *output) printf(format string, args ...any) error {
+	_, err := fmt.Fprintf(o.stdout, format, args...)
+	return err
+}
+
+func (o *output) notef(format string, args ...any) { fmt.Fprintf(o.notes, format, args...) }
+
+// asJSON replaces what --json prints.
+func (o *output) asJSON(v any) {
+	if o.json != nil {
+		o.json = v
+	}
+}
+
+// toStdout returns a printer that only writes to standard output.
+func toStdout[T any](write func(io.Writer, T) error) printer[T] {
+	return func(o *output, v T) error { return write(o.stdout, v) }
+}
+
+// asTable returns a printer of a list with one row for each item.
+func asTable[T any](head table.Row, row func(T) table.Row) printer[[]T] {
+	return func(o *output, all []T) error {
+		rows := make([]table.Row, len(all))
+		for i, x := range all {
+			rows[i] = row(x)
+		}
+		return printTable(o.stdout, head, rows)
+	}
+}
+
+// callAndPrint calls an operation and prints its output: as JSON, or with show, which may be nil. With --watch it does so
+// repeatedly, as one JSON document a line or in place of the previous text.
+func callAndPrint[In, Out any](c *cli.Context, op api.Op[In, Out], ref string, in In, show printer[Out]) error {
+	return ask(c, func(s *api.Client) error {
+		once := func(stdout, notes io.Writer, encode func(io.Writer, any) error) error {
+			v, err := op.Call(c.Context, s, ref, in)
+			if err != nil {
+				return err
+			}
+			o := &output{Context: c, client: s, stdout: stdout, notes: notes}
+			if givenAt(c, "json").Bool("json") {
+				o.stdout, o.notes, o.json = io.Discard, io.Discard, v
+			}
+			if show != nil {
+				err = show(o, v)
+			}
+			if o.json != nil {
+				err = cmp.Or(encode(c.App.Writer, o.json), err)
+			}
+			return err
+		}
+		every, _ := c.Generic(watchName).(*interval)
+		if every == nil || every.d == 0 {
+			return once(c.App.Writer, c.App.ErrWriter, printJSON)
+		}
+		return watch(c, every.d, func() error {
+			b := tableBuffer{width: terminalWidth(c.App.Writer)}
+			err := once(&b, io.Discard, func(w io.Writer, v any) error { return json.NewEncoder(w).Encode(v) })
+			if err != nil || givenAt(c, "json").Bool("json") {
+				return err
+			}
+			return redraw(c.App.Writer, b.String())
+		})
+	})
+}
