@@ -1,4 +1,4 @@
-// Web builds the page: it writes src/types.ts from the types of node/api, and bundles src into dist.
+// Web builds the page: it writes src/types.ts from the operations of node/api, and bundles src into dist.
 //
 //	go generate ./node/admin
 package main
@@ -31,11 +31,16 @@ func generate() (map[string][]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+	names, err := operationNames()
+	if err != nil {
+		return nil, err
+	}
 	built := esbuild.Build(esbuild.BuildOptions{
 		AbsWorkingDir: dir,
 		EntryPoints:   []string{"src/app.tsx", "src/app.css", "src/index.html", "src/icon.svg"},
 		Loader:        map[string]esbuild.Loader{".html": esbuild.LoaderCopy, ".svg": esbuild.LoaderCopy},
 		Outdir:        "dist",
+		Define:        map[string]string{"routes": routeTable(names)},
 		Alias: map[string]string{
 			"preact":               "./third_party/preact/preact.mjs",
 			"preact/hooks":         "./third_party/preact/hooks.mjs",
@@ -52,7 +57,7 @@ func generate() (map[string][]byte, error) {
 	if faults := append(built.Errors, built.Warnings...); len(faults) > 0 {
 		return nil, errors.New(strings.Join(esbuild.FormatMessages(faults, esbuild.FormatMessagesOptions{}), ""))
 	}
-	files := map[string][]byte{"src/types.ts": []byte(typeScript(contract...))}
+	files := map[string][]byte{"src/types.ts": []byte(typeScript(names))}
 	for _, f := range built.OutputFiles {
 		files["dist/"+filepath.Base(f.Path)] = f.Contents
 	}

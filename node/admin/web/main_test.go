@@ -5,6 +5,9 @@ import (
 	"compress/gzip"
 	"os"
 	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
 	"testing"
 )
 
@@ -35,4 +38,30 @@ func TestCommittedPageIsCurrentAndSmall(t *testing.T) {
 	if t.Logf("%d bytes compressed", sent.Len()); sent.Len() > maxPage {
 		t.Errorf("the page has %d bytes compressed, more than %d", sent.Len(), maxPage)
 	}
+}
+
+func TestSourceHasNoImportCycles(t *testing.T) {
+	imports := map[string][]string{}
+	files, _ := filepath.Glob("src/*.ts*")
+	for _, file := range files {
+		source, err := os.ReadFile(file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		module := strings.TrimSuffix(filepath.Base(file), filepath.Ext(file))
+		for _, m := range regexp.MustCompile(`from "\./(\w+)"`).FindAllStringSubmatch(string(source), -1) {
+			imports[module] = append(imports[module], m[1])
+		}
+	}
+	var visit func(path []string, module string)
+	visit = func(path []string, module string) {
+		if slices.Contains(path, module) {
+			t.Fatalf("import cycle: %s", append(path, module))
+		}
+		for _, next := range imports[module] {
+			visit(append(path, module), next)
+		}
+		delete(imports, module) // no cycle leads through it
+	}
+	visit(nil, "app")
 }

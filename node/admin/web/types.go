@@ -3,72 +3,70 @@ package main
 import (
 	"cmp"
 	"encoding"
+	"encoding/json"
 	"fmt"
 	"maps"
+	"os"
+	"path/filepath"
 	"reflect"
+	"regexp"
 	"slices"
 	"strings"
 
 	"gatemesh/node/api"
 )
 
-// contract is what the page sends and gets. The types that these contain follow by themselves.
-var contract = []any{
-	api.AddedGateway{},
-	api.AdoptionCode{},
-	api.AlertRule{},
-	api.Archive{},
-	api.AuditRecord{},
-	api.AuditReport{},
-	api.Authority{},
-	api.Caller{},
-	api.Candidate{},
-	api.Change{},
-	api.ClusterAlert{},
-	api.ClusterKey{},
-	api.Conflict{},
-	api.DevicePlan{},
-	api.Directory{},
-	api.Drained{},
-	api.EnrolKey{},
-	api.Eviction{},
-	api.History{},
-	api.Invitation{},
-	api.Joining{},
-	api.KeyRing{},
-	api.Link{},
-	api.Login{},
-	api.LoginMethods{},
-	api.MintedAPIToken{},
-	api.MintedEnrolKey{},
-	api.MintedToken{},
-	api.APIToken{},
-	api.Token{},
-	api.Network{},
-	api.Overview{},
-	api.OwnDeviceList{},
-	api.Problem{},
-	api.Receiver{},
-	api.RecoveryCodes{},
-	api.Restored{},
-	api.Resynced{},
-	api.RoleChanged{},
-	api.Rulebook{},
-	api.RuleVerdict{},
-	api.Setting{},
-	api.Silence{},
-	api.Sync{},
-	api.TOTPSecret{},
-	api.User{},
+// declaration matches the name and the pattern in the declaration of an operation.
+var declaration = regexp.MustCompile(`(\w+) += (?:op|list|stream|download)\[.*?\]\("([A-Z]+ /v1/[^"]*)"`)
+
+// operationNames returns the page's name for each operation, by pattern. That is the name of its variable in node/api with
+// a lower-case first letter, which reflection cannot see.
+func operationNames() (map[string]string, error) {
+	names := map[string]string{}
+	files, _ := filepath.Glob("../../api/*.go") // the pattern is valid
+	for _, file := range files {
+		source, err := os.ReadFile(file)
+		if err != nil {
+			return nil, err
+		}
+		for _, m := range declaration.FindAllStringSubmatch(string(source), -1) {
+			names[m[2]] = strings.ToLower(m[1][:1]) + m[1][1:]
+		}
+	}
+	for _, op := range api.All {
+		if names[op.String()] == "" {
+			return nil, fmt.Errorf("found no variable for %s in node/api", op)
+		}
+	}
+	return names, nil
 }
 
-// typeScript declares the types of values as encoding/json writes them.
-func typeScript(values ...any) string {
-	all := declarations{}
-	for _, v := range values {
-		all.name(reflect.TypeOf(v))
+// routeTable returns a JavaScript object with the method and path of each operation, by name.
+func routeTable(names map[string]string) string {
+	routes := map[string]string{}
+	for pattern, name := range names {
+		routes[name] = strings.Replace(pattern, " /v1", " ", 1)
 	}
-	text := "// Code generated from node/api by `go generate ./node/admin`. DO NOT EDIT.\n"
+	text, _ := json.Marshal(routes) // cannot fail for strings
+	return string(text)
+}
+
+// typeScript declares the arguments and the output of each operation, and their types as encoding/json writes them.
+func typeScript(names map[string]string) string {
+	all := declarations{}
+	all.name(reflect.TypeFor[api.Problem]())
+	var lines []string
+	for _, op := range api.All {
+		out := "unknown"
+		if op.Out != nil && op.Out != reflect.TypeFor[api.None]() {
+			out = strings.TrimSuffix(all.name(op.Out), " | null")
+		}
+		lines = append(lines, fmt.Sprintf("  %s: { args: [%s]; out: %s }\n", names[op.String()], all.arguments(op), out))
+	}
+	slices.Sort(lines)
+	all["Operations"] = strings.Join(lines, "")
+	text := "// Code generated from node/api by `go generate ./node/admin`. DO NOT EDIT.\n\n" +
+		"/** A request may leave out any field. */\nexport type Input<T> = { [K in keyof T]?: Input<T[K]> }\n"
 	for _, name := range slices.Sorted(maps.Keys(all)) {
 		text += fmt.Sprintf("\nexport interface %s {\n%s}\n", name, all[name])
 	}
@@ -77,6 +75,24 @@ func typeScript(values ...any) string {
 
 // declarations holds the fields of structs by their name.
 type declarations map[string]string
+
+// arguments returns the parameters that follow an operation's name in a call: ref, body and query, where it has them.
+func (d declarations) arguments(op *api.Operation) string {
+	var args, query []string
+	if op.HasRef() {
+		args = append(args, "ref: string")
+	}
+	if op.In != nil {
+		args = append(args, "body: Input<"+d.name(op.In)+">")
+	}
+	for _, f := range op.Query {
+		query = append(query, f.Tag.Get("query")+"?: "+d.name(f.Type))
+	}
+	if query != nil {
+		args = append(args, "query?: { "+strings.Join(query, "; ")+" }")
+	}
+	return strings.Join(args, ", ")
+}
 
 // name returns what TypeScript calls t, and declares the structs in it.
 func (d declarations) name(t reflect.Type) string {

@@ -1,12 +1,12 @@
 // How a person logs in.
-import { get, identify, loginReason, me, post, remove, roles, send } from "./api"
+import { call, identify, loginReason, me, roles, urlOf } from "./api"
 import { attempt, Dialog, Done, show, useUnsaved } from "./dialog"
 import { download } from "./files"
 import { confirm, Field, NewPassword, newPassword, OneTimeCode } from "./form"
 import { count, date, moment, names } from "./format"
 import { useRead } from "./live"
 import { go } from "./route"
-import type { Authority, RecoveryCodes, TOTPSecret } from "./types"
+import type { RecoveryCodes } from "./types"
 import { Badge, Card, Copyable, Entrance, Facts, Heading, Icon, QR } from "./ui"
 
 export const methods: Record<string, string> = { password: "password", ldap: "LDAP", oidc: "OpenID Connect" }
@@ -25,7 +25,7 @@ const changePassword = () =>
     </>,
     {
       submit: "Save password",
-      run: v => send("PUT", "/me/password", { old: v.old, new: newPassword(v) }).then(() => "Changed your password."),
+      run: v => call("changeOwnPassword", { old: v.old, new: newPassword(v) }).then(() => "Changed your password."),
     },
   )
 
@@ -44,7 +44,7 @@ function RecoveryCodeList({ codes }: RecoveryCodes) {
 export const showRecoveryCodes = (r: RecoveryCodes) => show(<RecoveryCodeList {...r} />)
 
 const setTOTP = (secret: string) => async (v: Record<string, string>) => {
-  const recovery = await send<RecoveryCodes>("PUT", "/me/totp", { password: v.old, secret, code: v.code })
+  const recovery = await call("setTOTP", { password: v.old, secret, code: v.code })
   if (secret) showRecoveryCodes(recovery) // first: they must not get lost with the next request
   await identify()
   return secret ? undefined : "One-time codes are off."
@@ -62,13 +62,12 @@ const renewRecoveryCodes = () =>
     </>,
     {
       submit: "Replace",
-      run: v =>
-        post<RecoveryCodes>("/me/recovery-codes", { password: v.old, code: v.code }).then(showRecoveryCodes).then(identify),
+      run: v => call("renewOwnRecoveryCodes", { password: v.old, code: v.code }).then(showRecoveryCodes).then(identify),
     },
   )
 
 async function switchTOTPOn() {
-  const { secret, url } = await post<TOTPSecret>("/me/totp")
+  const { secret, url } = await call("newTOTP")
   confirm(
     "Set up one-time codes",
     <>
@@ -98,8 +97,8 @@ const switchTOTPOff = () =>
   )
 
 async function logOut() {
-  await remove("/login").catch(async e => {
-    await get("/me") // leads to the login page if the login has ended already
+  await call("logOut").catch(async e => {
+    await call("showCaller") // leads to the login page if the login has ended already
     throw e
   })
   me.value = null
@@ -122,7 +121,7 @@ export const TOTPMissing = () => (
 
 export function Account() {
   const { name, role, method, expires, totp, recovery_codes } = me.value!
-  const authority = useRead<Authority>("/authority").data
+  const authority = useRead(urlOf("showAuthority")).data
   return (
     <>
       <Heading

@@ -1,13 +1,13 @@
 // What the cluster tells people by itself: alerts, silences and rules.
 import { useState } from "preact/hooks"
-import { may, path, post, remove, send } from "./api"
+import { call, may, urlOf } from "./api"
 import { attempt, close, Menu } from "./dialog"
 import { Choice, confirm, Field, Select } from "./form"
 import { capital, duration, lasting, moment, names, number } from "./format"
 import { gateways, useRead } from "./live"
 import { Receivers } from "./receivers"
 import { around, historyLink, route } from "./route"
-import type { AlertRule, ClusterAlert, Receiver, Silence } from "./types"
+import type { AlertRule, AlertRuleChange, ClusterAlert, Input, Silence } from "./types"
 import { Badge, Card, Empty, Heading, Icon, Loaded, Note, Pager, pageSize, Said, State, Table } from "./ui"
 
 const pace = { on: ["gateways", "other"], gap: 1000, every: 4000 }
@@ -15,7 +15,7 @@ const pace = { on: ["gateways", "other"], gap: 1000, every: 4000 }
 export function Alerts() {
   const tabs = { "": "Firing and solved", receivers: "Receivers", rules: "Rules" },
     current = route.value[1] == "receivers" || route.value[1] == "rules" ? route.value[1] : ""
-  const receivers = useRead<Receiver[]>("/receivers", pace),
+  const receivers = useRead(urlOf("listReceivers"), pace),
     failing = receivers.data?.filter(r => r.problem).map(r => r.name) ?? []
   const toReceivers = (
     <a class="button" href="#/alerts/receivers">
@@ -72,7 +72,7 @@ function silence(a?: ClusterAlert) {
     {
       submit: "Begin silence",
       run: v =>
-        post<Silence>("/silences", { ...scopes[+v.scope], seconds: +v.seconds, comment: v.comment }).then(
+        call("addSilence", { ...scopes[+v.scope], seconds: +v.seconds, comment: v.comment }).then(
           s => `Silenced until ${moment(s.until)}.`,
         ),
     },
@@ -127,7 +127,7 @@ function Episode({ alert: a, all }: { alert: ClusterAlert; all: ClusterAlert[] }
 function Episodes() {
   const [offset, setOffset] = useState(0)
   return (
-    <Loaded read={useRead<ClusterAlert[]>("/alerts?all=true", pace)}>
+    <Loaded read={useRead(urlOf("listAlerts", { all: true }), pace)}>
       {all => {
         const firing = all.filter(a => !a.solved),
           solved = all.filter(a => a.solved)
@@ -156,9 +156,9 @@ function Episodes() {
 }
 
 function Silences() {
-  const all = useRead<Silence[]>("/silences", pace).data
+  const all = useRead(urlOf("listSilences"), pace).data
   if (!all?.length) return null
-  const end = (s: Silence) => attempt(() => remove(path`/silences/${s.id}`), "Ended the silence.")
+  const end = (s: Silence) => attempt(() => call("removeSilence", s.id), "Ended the silence.")
   return (
     <Card title="Silences">
       <ul class="list">
@@ -183,7 +183,7 @@ function Silences() {
   )
 }
 
-const change = (r: AlertRule, c: object) => send("PATCH", path`/alert-rules/${r.name}`, c)
+const change = (r: AlertRule, c: Input<AlertRuleChange>) => call("changeAlertRule", r.name, c)
 
 function edit(r: AlertRule) {
   const field = (name: "wait_seconds" | "settle_seconds" | "threshold", label: string, hint?: string) => (
@@ -229,7 +229,7 @@ const limits = (r: AlertRule) =>
 
 const Rules = () => (
   <div class="card">
-    <Loaded read={useRead<AlertRule[]>("/alert-rules")}>
+    <Loaded read={useRead(urlOf("listAlertRules"))}>
       {all => (
         <Table
           rows={all}

@@ -1,6 +1,6 @@
 // Requests to the gateway, and who makes them.
 import { signal } from "@preact/signals"
-import type { Caller, Problem, StaleField } from "./types"
+import type { Caller, Operations, Problem, StaleField } from "./types"
 
 /** Who is logged in; null: nobody; undefined: not known yet. */
 export const me = signal<Caller | null | undefined>(undefined)
@@ -34,11 +34,8 @@ export class Refusal extends Error {
 
 export const asRefusal = (e: unknown) => (e instanceof Refusal ? e : new Refusal(e instanceof Error ? e.message : String(e)))
 
-/** Fills in a path: path`/devices/${id}`. */
-export const path = (parts: TemplateStringsArray, ...refs: string[]) => String.raw(parts, ...refs.map(encodeURIComponent))
-
 /** Returns a URL's query with the values that are not empty. */
-export const query = (values: Record<string, string | number | undefined>) =>
+export const query = (values: object) =>
   "?" + new URLSearchParams(Object.entries(values).flatMap(([name, v]) => (v ? [[name, String(v)]] : [])))
 
 /** Sends a request and throws a Refusal unless it succeeds. One that is refused for want of a login leads to the login page. */
@@ -61,7 +58,31 @@ export async function request(url: string, init: RequestInit = {}): Promise<Resp
   throw refusal
 }
 
-export const get = async <T>(url: string, signal?: AbortSignal): Promise<T> => (await request(url, { signal })).json()
+type Name = keyof Operations
+type Output<N extends Name> = Operations[N]["out"]
+
+/** "METHOD /path" of each operation. The bundler defines it. */
+declare const routes: Record<Name, string>
+
+/** Splits the arguments of a call. The body is JSON text. */
+function parts(name: Name, args: unknown[]) {
+  let [method, url] = routes[name].split(" ")
+  url = url.replace("{ref}", () => encodeURIComponent(args.shift() as string))
+  const body = method == "GET" || method == "DELETE" ? undefined : JSON.stringify(args.shift())
+  return { method, body, url: url + query(args[0] ?? {}).replace(/^\?$/, "") }
+}
+
+/** A URL that returns a T. */
+export type Url<T> = string & { returns?: T }
+
+/** Returns the URL of an operation, for useRead or request. */
+export const urlOf = <N extends Name>(name: N, ...args: Operations[N]["args"]): Url<Output<N>> => parts(name, args).url
+
+/** Calls an operation of node/api. The arguments are its ref, its body and its query, where it has them. */
+export function call<N extends Name>(name: N, ...args: Operations[N]["args"]): Promise<Output<N>> {
+  const { method, url, body } = parts(name, args)
+  return method == "GET" ? request(url).then(answer => answer.json()) : send(method, url, body)
+}
 
 /** Counts the changes that this page has made. */
 export const changesMade = signal(0)
@@ -74,8 +95,7 @@ let unanswered = { change: "", key: "" }
 let storedOn = ""
 
 /** Sends a change. */
-export async function send<T = unknown>(method: string, url: string, value?: unknown): Promise<T> {
-  const body = value === undefined ? undefined : JSON.stringify(value)
+async function send(method: string, url: string, body?: string) {
   const headers: Record<string, string> = { "Content-Type": "application/json" }
   const change = method + url + body
   const key = change == unanswered.change ? unanswered.key : crypto.randomUUID()
@@ -94,9 +114,6 @@ export async function send<T = unknown>(method: string, url: string, value?: unk
   }
 }
 
-export const post = <T = unknown>(url: string, value?: unknown) => send<T>("POST", url, value)
-export const remove = (url: string) => send("DELETE", url)
-
 /** Returns, once, a sentence about the last change if no other gateway had it when it was answered. */
 export function takeStored() {
   const text = storedOn
@@ -104,9 +121,9 @@ export function takeStored() {
   return text
 }
 
-/** Logs in by a password ("/login") or the code of a link ("/login/code"). */
-export async function logIn(url: string, credentials: object) {
-  const caller = await post<Caller>(url, credentials)
+/** Logs in by a password or the code of a link. */
+export async function logIn<N extends "logIn" | "logInWithCode">(name: N, ...credentials: Operations[N]["args"]) {
+  const caller = await call(name, ...credentials)
   takeStored()
   loginReason.value = undefined
   me.value = caller
@@ -115,7 +132,7 @@ export async function logIn(url: string, credentials: object) {
 /** Asks the gateway who is logged in. It throws if the gateway cannot say. */
 export async function identify() {
   try {
-    const caller = await get<Caller>("/me", AbortSignal.timeout(4000))
+    const caller: Caller = await (await request(urlOf("showCaller"), { signal: AbortSignal.timeout(4000) })).json()
     if (JSON.stringify(caller) != JSON.stringify(me.peek())) me.value = caller
   } catch (e) {
     if (asRefusal(e).code != "unauthenticated") throw e

@@ -4,7 +4,7 @@ import { render } from "preact"
 import { useEffect, useErrorBoundary, useLayoutEffect, useRef, useState } from "preact/hooks"
 import { Account, TOTPMissing } from "./account"
 import { Alerts } from "./alerts"
-import { asRefusal, identify, may, me, type Refusal, roles } from "./api"
+import { asRefusal, identify, may, me, type Refusal, roles, urlOf } from "./api"
 import { DevicePage } from "./device"
 import { Devices } from "./devices"
 import { close, Overlays, unsaved } from "./dialog"
@@ -20,7 +20,6 @@ import { OverviewPage } from "./overview"
 import { Invited, OwnDevices } from "./own"
 import { link, route } from "./route"
 import { Settings } from "./settings"
-import type { ClusterAlert } from "./types"
 import { Brand, type Children, Empty, Entrance, Heading, Icon, type IconName, Note, Trouble } from "./ui"
 import { SetupLink, Wizard, wizardStep } from "./wizard"
 
@@ -100,7 +99,7 @@ function Guarded({ children }: { children: Children }) {
 function Sidebar({ onSkip }: { onSkip: () => void }) {
   const o = overview.value.data,
     { name, role } = me.value!
-  const firing = useRead<ClusterAlert[]>(may.watch() && "/alerts", { on: ["gateways", "other"], gap: 1000, every: 10_000 }).data
+  const firing = useRead(may.watch() && urlOf("listAlerts"), { on: ["gateways", "other"], gap: 1000, every: 10_000 }).data
   let section = ["invitations", "enrol-keys"].includes(route.value[0]) ? "devices" : route.value[0]
   if (!may.watch() && section != "account") section = "me"
   const item = (to: string, icon: IconName, label: string, n?: number, warn?: boolean) => (

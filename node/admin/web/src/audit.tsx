@@ -1,11 +1,11 @@
 // Who changed what, and from where.
 import { useState } from "preact/hooks"
-import { get, query } from "./api"
+import { call, urlOf } from "./api"
 import { Dialog, Done, show } from "./dialog"
 import { Form } from "./form"
 import { capital, count, date, moment, seconds } from "./format"
 import { useRead } from "./live"
-import type { AuditChange, AuditRecord, AuditReport } from "./types"
+import type { AuditChange, AuditRecord } from "./types"
 import { Checks, Empty, Loaded, Note, Pager, pageSize, Search, Table } from "./ui"
 
 const spans = [
@@ -42,7 +42,7 @@ export function What({ record: r }: { record: AuditRecord }) {
 }
 
 async function verify() {
-  const { records, faults } = await get<AuditReport>("/audit/verify")
+  const { records, faults } = await call("verifyAudit")
   const found = (faults ?? [])
     .slice(0, 50)
     .map(f => ({ result: "fail", text: `record ${f.seq} of ${f.gateway} ${f.reason}`, hint: "" }))
@@ -65,7 +65,7 @@ export function Audit() {
   const [filter, setFilter] = useState(() => ({ q: "", level: "", since: daysAgo(7), offset: 0 })),
     [days, setDays] = useState(7)
   const narrow = (by: Partial<typeof filter>) => setFilter({ ...filter, offset: 0, ...by })
-  const read = useRead<AuditRecord[]>("/audit" + query({ ...filter, sort: "-time", limit: pageSize }), {
+  const read = useRead(urlOf("listAudit", { ...filter, sort: "-time", limit: pageSize }), {
     on: ["devices", "gateways", "other"],
     gap: 10_000,
     every: Infinity, // the gateway reads the whole span each time

@@ -1,14 +1,16 @@
 // Backup and restore.
-import { post, request } from "./api"
+import { call, request, urlOf } from "./api"
 import { notify } from "./dialog"
 import { base64Of, download } from "./files"
 import { chosenFile, confirm, Field, Form, NewPassword, newPassword, type Submission, type Values } from "./form"
 import { count, lastDay, moment } from "./format"
-import type { Restored } from "./types"
 import { Card, Facts } from "./ui"
 
 async function backUp(v: Values, s: Submission) {
-  const answer = await request("/backup/encrypted", { method: "POST", body: JSON.stringify({ passphrase: newPassword(v) }) })
+  const answer = await request(urlOf("encryptedBackup", {}), {
+    method: "POST",
+    body: JSON.stringify({ passphrase: newPassword(v) }),
+  })
   download(`gatemesh-${lastDay(new Date().toISOString())}.age`, await answer.blob())
   s.form.reset()
   notify("Made the backup. Without its passphrase nobody can read it.")
@@ -16,7 +18,7 @@ async function backUp(v: Values, s: Submission) {
 
 async function check(v: Values, s: Submission) {
   const backup = { file: await base64Of(chosenFile(s)!), passphrase: v.passphrase }
-  const found = await post<Restored>("/restore/encrypted", { ...backup, dry_run: true })
+  const found = await call("restoreEncrypted", { ...backup, dry_run: true })
   confirm(
     "Merge this backup into the cluster?",
     <>
@@ -26,7 +28,7 @@ async function check(v: Values, s: Submission) {
     {
       submit: "Restore backup",
       async run() {
-        const { before, after } = await post<Restored>("/restore/encrypted", backup)
+        const { before, after } = await call("restoreEncrypted", backup)
         s.form.reset()
         return `Merged the backup. The cluster had ${count(before, "device")} and has ${after}.`
       },

@@ -1,6 +1,6 @@
 // Changes that gateways made without knowing of each other.
 import { useState } from "preact/hooks"
-import { may, path, post, query } from "./api"
+import { call, may, urlOf } from "./api"
 import { attempt } from "./dialog"
 import { moment } from "./format"
 import { useRead } from "./live"
@@ -27,9 +27,7 @@ export function ConflictCard({ conflict: c }: { conflict: Conflict }) {
         </small>
       )}
       {may.administer() && label && (
-        <button onClick={() => attempt(() => post(path`/conflicts/${c.id}/resolve`, { take }), "Resolved the conflict.")}>
-          {label}
-        </button>
+        <button onClick={() => attempt(() => call("resolveConflict", c.id, { take }), "Resolved the conflict.")}>{label}</button>
       )}
     </div>
   )
@@ -57,7 +55,7 @@ export function ConflictCard({ conflict: c }: { conflict: Conflict }) {
 
 export function Conflicts() {
   const [offset, setOffset] = useState(0)
-  const read = useRead<Conflict[]>("/conflicts" + query({ offset, limit: pageSize }), { on: ["other", "devices"], gap: 1000 })
+  const read = useRead(urlOf("listConflicts", { offset, limit: pageSize }), { on: ["other", "devices"], gap: 1000 })
   const none = (
     <div class="card">
       <Empty icon="ok" title="No conflicts">

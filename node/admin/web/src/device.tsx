@@ -1,5 +1,5 @@
 // One device: what is known of it, and what can be done to it.
-import { may, path, post, remove, send } from "./api"
+import { call, may, urlOf } from "./api"
 import { ConflictCard } from "./conflicts"
 import { attempt, close, Menu, type MenuItem, notify, show } from "./dialog"
 import { DetailFields, Rekey, renewFile } from "./enrol"
@@ -7,10 +7,8 @@ import { confirm, expecting, Field, listOf, More } from "./form"
 import { bytes, capital, endOfDay, lastDay, moment, names } from "./format"
 import { useRead } from "./live"
 import { go, historyLink, route } from "./route"
-import type { Conflict, Device, Failure } from "./types"
+import type { Device, Failure } from "./types"
 import { Badge, Card, Checks, Copy, Empty, Facts, Heading, Icon, Loaded, Note, State, When } from "./ui"
-
-const url = (d: Device) => path`/devices/${d.id}`
 
 export function DeviceState({ device: d }: { device: Device }) {
   if (d.enrolment?.pending) return <State tone="warn">Awaiting approval</State>
@@ -92,11 +90,12 @@ const edit = (d: Device) =>
           changed.map(f => [f.replace("_", "-"), f == "expires" ? endOfDay(v[f]) : f == "tags" ? listOf(v[f]).join() : v[f]]),
         )
         const read = Object.fromEntries(changed.map(f => [f, d[f] ?? null]))
-        await send("PATCH", url(d) + expecting(read, s), {
-          name,
-          details,
-          networks: networks == null ? undefined : listOf(networks),
-        })
+        await call(
+          "changeDevice",
+          d.id,
+          { name, details, networks: networks == null ? undefined : listOf(networks) },
+          expecting(read, s),
+        )
         return `Saved ${v.name}.`
       },
     },
@@ -106,7 +105,7 @@ const disable = (d: Device) =>
   confirm(
     `Disable ${d.name}?`,
     <p>It is disconnected and refused until you enable it again. It keeps its file and addresses.</p>,
-    { submit: "Disable device", run: () => send("PATCH", url(d), { enabled: false }).then(() => `Disabled ${d.name}.`) },
+    { submit: "Disable device", run: () => call("changeDevice", d.id, { enabled: false }).then(() => `Disabled ${d.name}.`) },
   )
 
 const removeDevice = (d: Device) =>
@@ -117,9 +116,9 @@ const removeDevice = (d: Device) =>
       submit: "Remove device",
       danger: true,
       async run(_, s) {
-        await remove(url(d))
+        await call("removeDevice", d.id)
         if (s.form.isConnected) close()
-        notify(`Removed ${d.name}.`, () => post(url(d) + "/restore").then(() => notify(`Restored ${d.name}.`)))
+        notify(`Removed ${d.name}.`, () => call("restoreDevice", d.id).then(() => notify(`Restored ${d.name}.`)))
         if (route.value[1]) go("#/devices")
       },
     },
@@ -131,7 +130,7 @@ export const deviceActions = (d: Device): (MenuItem | false)[] => [
     ? ["Disable", () => disable(d)]
     : [
         d.enrolment?.pending ? "Approve" : "Enable",
-        () => attempt(() => send("PATCH", url(d), { enabled: true }), `Enabled ${d.name}.`),
+        () => attempt(() => call("changeDevice", d.id, { enabled: true }), `Enabled ${d.name}.`),
       ],
   ["Renew file", () => renewFile(d)],
   ["New key", () => show(<Rekey device={d} />)],
@@ -140,7 +139,7 @@ export const deviceActions = (d: Device): (MenuItem | false)[] => [
 
 /** Returns what a problem means, and its remedy. */
 function explain(d: Device, problem: string): [string, MenuItem] {
-  const resetClock = () => attempt(() => send("PATCH", url(d), { reset_clock: true }), `${d.name} may connect again.`)
+  const resetClock = () => attempt(() => call("changeDevice", d.id, { reset_clock: true }), `${d.name} may connect again.`)
   if (problem == "clock went back") return ["Its handshakes are refused as replays.", ["Accept its clock", resetClock]]
   if (problem == "used twice")
     return ["Two machines have its key, and disturb each other.", ["Replace its key", () => show(<Rekey device={d} />)]]
@@ -162,7 +161,7 @@ function outcome(f: Failure, d: Device) {
 }
 
 export function DevicePage({ id }: { id: string }) {
-  const read = useRead<Device>(path`/devices/${id}`, { on: ["devices"], every: 2000 })
+  const read = useRead(urlOf("showDevice", id), { on: ["devices"], every: 2000 })
   return (
     <>
       <a class="up" href="#/devices">
@@ -182,7 +181,7 @@ export function DevicePage({ id }: { id: string }) {
 }
 
 function Details({ device: d }: { device: Device }) {
-  const conflicts = useRead<Conflict[]>(may.view() && !!d.conflicts?.length && "/conflicts").data
+  const conflicts = useRead(may.view() && !!d.conflicts?.length && urlOf("listConflicts")).data
   const [first, second, ...others] = deviceActions(d) as MenuItem[]
   return (
     <>

@@ -1,11 +1,11 @@
 // The list of devices.
 import { signal } from "@preact/signals"
-import { may, query } from "./api"
+import { may, urlOf } from "./api"
 import { deviceActions, DeviceState, Marks } from "./device"
 import { Menu, show } from "./dialog"
 import { AddDevice, AddDevices } from "./enrol"
 import { bytes, count, lasting, number } from "./format"
-import { Invite } from "./invitations"
+import { Invite } from "./invite"
 import { gateways, overview, useRead } from "./live"
 import { deviceLink, go, route } from "./route"
 import type { Device } from "./types"
@@ -119,7 +119,7 @@ const columns = (): (Column<Device> | false)[] => [
 
 export function Devices() {
   const f = filter.value
-  const read = useRead<Device[]>("/devices" + query({ ...f, limit: pageSize }), { on: ["devices"], gap: 500, every: 2000 })
+  const read = useRead(urlOf("listDevices", { ...f, limit: pageSize }), { on: ["devices"], gap: 500, every: 2000 })
   const empty =
     f.q || f.state || f.gateway ? (
       <Empty icon="search" title="No device matches">

@@ -1,10 +1,10 @@
 // The servers that know a company's people: LDAP and OpenID Connect.
 import { useState } from "preact/hooks"
-import { asRefusal, post, roles, send } from "./api"
+import { asRefusal, call, roles, urlOf } from "./api"
 import { show } from "./dialog"
 import { confirm, expecting, Field, FormDialog, Lines, listOf, More, type Submission, type Values, valuesOf } from "./form"
 import { ownPage, useRead } from "./live"
-import type { Check, Directory, LDAP, OIDC, Status } from "./types"
+import type { Check, Directory, LDAP, OIDC } from "./types"
 import { Card, Checks, Copyable, Facts, Icon, Loaded } from "./ui"
 
 type Kind = keyof Directory
@@ -16,8 +16,8 @@ const titles = { ldap: "LDAP or Active Directory", oidc: "OpenID Connect" }
 const maxExpect = 7000
 
 function save(was: Directory, kind: Kind, server: LDAP | OIDC | null, s: Submission) {
-  const condition = JSON.stringify(was).length < maxExpect ? expecting(was, s) : ""
-  return send("PUT", "/directory" + condition, { ...was, ...s.seen, [kind]: server })
+  const condition = JSON.stringify(was).length < maxExpect ? expecting(was, s) : {}
+  return call("setDirectory", { ...was, ...s.seen, [kind]: server }, condition)
 }
 
 function GroupFields({ groups, example }: { groups?: Groups; example: string }) {
@@ -111,7 +111,7 @@ const LDAPFields = ({ ldap }: { ldap: LDAP | null }) => (
 )
 
 function RedirectURI() {
-  const port = useRead<Status>("/status").data?.admin
+  const port = useRead(urlOf("showStatus")).data?.admin
   return (
     <>
       <p>Register this redirect URI at the provider, and the same for every other name under which people open this page.</p>
@@ -152,7 +152,7 @@ function EditServer({ was, kind }: { was: Directory; kind: Kind }) {
     const v = valuesOf(form)
     setTesting(true)
     setChecks(
-      await post<Check[]>("/directory/test", { directory: { [kind]: serverOf(kind, v) }, person: v.person }).catch(e => [
+      await call("testDirectory", { directory: { [kind]: serverOf(kind, v) }, person: v.person }).catch(e => [
         { name: "", result: "fail", text: asRefusal(e).message, hint: asRefusal(e).hint },
       ]),
     )
@@ -222,7 +222,7 @@ function Server({
 }
 
 export const DirectoryPage = () => (
-  <Loaded read={useRead<Directory>("/directory")}>
+  <Loaded read={useRead(urlOf("showDirectory"))}>
     {d => (
       <>
         <Server

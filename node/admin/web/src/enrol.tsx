@@ -1,6 +1,6 @@
 // Adding devices, and handing their files over.
 import { useRef, useState } from "preact/hooks"
-import { asRefusal, path, post, Refusal } from "./api"
+import { asRefusal, call, Refusal, urlOf } from "./api"
 import { Dialog, Done, show, useUnsaved } from "./dialog"
 import { download, fileName, type KeyPair, keyPairIn, newKeyPair, withKey, zip } from "./files"
 import { chosenFile, confirm, Field, Form, FormDialog, Lines, listOf, More, Tick, type Values } from "./form"
@@ -76,7 +76,7 @@ const fileOptionsOf = (v: Values): FileOptions => ({
 
 /** Reports whether a device is connected, for the staff. */
 export const useOnline = (id?: string) =>
-  !!useRead<Device>(!!id && path`/devices/${id}`, { on: ["sessions"], gap: 1000, every: 2000 }).data?.gateway
+  !!useRead(!!id && urlOf("showDevice", id), { on: ["sessions"], gap: 1000, every: 2000 }).data?.gateway
 
 const emailText = (name: string) => `Hello,
 
@@ -166,7 +166,7 @@ export function AddDevice() {
   async function add(v: Values) {
     const { publicKey, privateKey } = await keyPair(v)
     const device = { name: v.name, public_key: publicKey, details: detailsOf(v), file: fileOptionsOf(v) }
-    show(<FileDialog enrolment={await post<Enrolment>("/devices", device)} privateKey={privateKey} />)
+    show(<FileDialog enrolment={await call("addDevice", device)} privateKey={privateKey} />)
   }
   return (
     <FormDialog title="Add a device" submit="Create file" run={add}>
@@ -185,7 +185,7 @@ export function Rekey({ device }: { device: Device }) {
   const keyPair = useKeyPair()
   async function rekey(v: Values) {
     const { publicKey, privateKey } = await keyPair(v)
-    const enrolment = await post<Enrolment>(path`/devices/${device.id}/rekey`, { public_key: publicKey, file: fileOptionsOf(v) })
+    const enrolment = await call("rekeyDevice", device.id, { public_key: publicKey, file: fileOptionsOf(v) })
     show(<FileDialog enrolment={enrolment} privateKey={privateKey} />)
     if (route.value[1]) rename(deviceLink(enrolment.device.id)) // the key is its ID
   }
@@ -222,7 +222,7 @@ export const renewFile = (d: Device) =>
           keys = old && (await keyPairIn(await old.slice(0, 1 << 20).text()))
         if (keys && keys.publicKey != d.id)
           throw new Refusal(`this is not the file of ${d.name}`, "if that is lost, give it a new key")
-        const enrolment = await post<Enrolment>(path`/devices/${d.id}/file`, fileOptionsOf(v))
+        const enrolment = await call("renewDeviceFile", d.id, fileOptionsOf(v))
         show(<FileDialog enrolment={enrolment} privateKey={keys?.privateKey ?? ""} watch={false} />)
       },
     },
@@ -247,14 +247,14 @@ export function AddDevices() {
     const named = namesIn(v.names),
       keys = await Promise.all(named.map(newKeyPair))
     const devices = named.map((d, i) => ({ ...d, public_key: keys[i].publicKey }))
-    const plan = await post<DevicePlan>("/batch/plan", { devices, details: detailsOf(v), file: fileOptionsOf(v), texts: true })
+    const plan = await call("planDevices", { devices, details: detailsOf(v), file: fileOptionsOf(v), texts: true })
     const files = zip(
       named.map(({ name }, i) => ({
         name: name.length > 15 ? `${name}/${fileName(name)}` : fileName(name), // short forms may be the same
         text: withKey(plan.texts![i], keys[i].privateKey),
       })),
     )
-    const failure = await post("/batch", plan.batch).then(() => undefined, asRefusal)
+    const failure = await call("addDevices", plan.batch).then(() => undefined, asRefusal)
     show(<BatchFiles plan={plan} files={files} failure={failure} />)
   }
   return (
@@ -293,7 +293,7 @@ function BatchFiles({ plan, files, ...p }: { plan: DevicePlan; files: Blob; fail
         </button>
       </div>
       {failure && !final && (
-        <Form submit="Add the rest" run={() => post("/batch", plan.batch).then(() => setFailure(undefined))} />
+        <Form submit="Add the rest" run={() => call("addDevices", plan.batch).then(() => setFailure(undefined))} />
       )}
     </Dialog>
   )

@@ -1,16 +1,16 @@
 // Keys with which devices add themselves.
-import { path, post, remove } from "./api"
+import { call, urlOf } from "./api"
 import { DevicesHeading } from "./devices"
 import { Dialog, Done, show } from "./dialog"
 import { confirm, Field, FormDialog, listOf, Select, Tick, type Values } from "./form"
 import { capital, count, moment, number } from "./format"
 import { useRead } from "./live"
-import type { EnrolKey, MintedEnrolKey } from "./types"
+import type { EnrolKey } from "./types"
 import { Badge, Copyable, Empty, Loaded, State, Table, When } from "./ui"
 
 function CreateKey() {
   async function create(v: Values) {
-    const k = await post<MintedEnrolKey>("/enrol-keys", {
+    const k = await call("createEnrolKey", {
       name: v.name,
       uses: +v.uses,
       ttl: +v.ttl,
@@ -57,7 +57,7 @@ const revoke = (k: EnrolKey) =>
   confirm(`Revoke the enrol key ${k.name}?`, <p>No further device can enrol with it. Its devices stay.</p>, {
     submit: "Revoke key",
     danger: true,
-    run: () => remove(path`/enrol-keys/${k.id}`).then(() => "Revoked the key."),
+    run: () => call("revokeEnrolKey", k.id).then(() => "Revoked the key."),
   })
 
 const name = (k: EnrolKey) => (
@@ -80,7 +80,7 @@ export function EnrolKeys() {
         <button onClick={() => show(<CreateKey />)}>Create enrol key</button>
       </div>
       <div class="card">
-        <Loaded read={useRead<EnrolKey[]>("/enrol-keys", { on: ["other", "devices"] })}>
+        <Loaded read={useRead(urlOf("listEnrolKeys"), { on: ["other", "devices"] })}>
           {rows => (
             <Table
               rows={rows}

@@ -1,5 +1,5 @@
 // Shutting a gateway out, and what is left to do afterwards.
-import { may, path, post, Refusal } from "./api"
+import { call, may, Refusal, urlOf } from "./api"
 import { confirm, Field, More } from "./form"
 import { count, moment, names } from "./format"
 import { overview, useRead } from "./live"
@@ -38,7 +38,7 @@ export const evict = (g: Gateway) =>
       danger: true,
       async run(v) {
         if (v.name != g.name) throw new Refusal("that is not its name", `type \`${g.name}\``)
-        await post(path`/gateways/${g.id}/evict`, { since: v.since ? new Date(v.since).toISOString() : undefined })
+        await call("evictGateway", g.id, { since: v.since ? new Date(v.since).toISOString() : undefined })
         return `Evicted ${g.name}.`
       },
     },
@@ -51,7 +51,7 @@ const admit = (g: JoinedGateway) =>
       It gets all keys. Do so only if you know the gateway with the ID <code>{g.id}</code>, which joined on {moment(g.joined)} at{" "}
       {g.sponsor}.
     </p>,
-    { submit: "Admit gateway", run: () => post(path`/gateways/${g.id}/admit`).then(() => `Admitted ${g.name}.`) },
+    { submit: "Admit gateway", run: () => call("readmitGateway", g.id).then(() => `Admitted ${g.name}.`) },
   )
 
 function Review({ eviction: e }: { eviction: Eviction }) {
@@ -125,7 +125,7 @@ function Review({ eviction: e }: { eviction: Eviction }) {
 
 export const Evictions = () => (
   <>
-    {useRead<Eviction[]>("/evictions", { on: ["gateways", "other"], gap: 5000 }).data?.map(e => (
+    {useRead(urlOf("listEvictions"), { on: ["gateways", "other"], gap: 5000 }).data?.map(e => (
       <Card key={e.id} title={`Evicted: ${e.name || e.id}`} lead={`On ${moment(e.at)} at ${e.by}.`}>
         <Review eviction={e} />
       </Card>

@@ -1,7 +1,7 @@
 // Forms. Their fields keep their own values, so nothing that is read meanwhile disturbs the typing.
 import type { InputHTMLAttributes } from "preact"
 import { useId, useLayoutEffect, useRef, useState } from "preact/hooks"
-import { asRefusal, query, Refusal, takeStored } from "./api"
+import { asRefusal, Refusal, takeStored } from "./api"
 import { close, Dialog, notify, notifyFailure, show } from "./dialog"
 import { capital } from "./format"
 import { type Children, Facts, Note, Trouble } from "./ui"
@@ -16,7 +16,7 @@ export interface Submission {
 }
 
 /** Returns the query that makes an edit conditional on the fields as they were read. */
-export const expecting = (fields: object, s: Submission) => query({ expect: JSON.stringify({ ...fields, ...s.seen }) })
+export const expecting = (fields: object, s: Submission) => ({ expect: JSON.stringify({ ...fields, ...s.seen }) })
 
 export interface FormProps {
   submit: string

@@ -1,18 +1,17 @@
 // The gateways, and what can be done to one.
 import { useEffect, useState } from "preact/hooks"
-import { asRefusal, may, path, post, type Refusal, remove, send } from "./api"
+import { asRefusal, call, may, type Refusal, urlOf } from "./api"
+import { showDevices } from "./devices"
 import { attempt, close, Dialog, Done, Menu, type MenuItem, show } from "./dialog"
 import { evict, Evictions } from "./evictions"
 import { confirm, expecting, Field, More } from "./form"
-import { count, duration, names } from "./format"
+import { count, duration, names, number } from "./format"
 import { AddGateway, JoinTokens, showAdoptionCode } from "./joining"
 import { gateways, overview, pageOf, useRead } from "./live"
-import { GatewayLoad } from "./overview"
 import { historyLink } from "./route"
-import type { Drained, Gateway, RoleChanged } from "./types"
+import type { Drained, Gateway } from "./types"
 import { Badge, Checks, Facts, Heading, Icon, Loaded, Meter, Note, State, Trouble, When } from "./ui"
 
-const url = (g: Gateway) => path`/gateways/${g.id}`
 const isOwn = (g: Gateway) => g.id == overview.value.data?.status.id
 
 export function GatewayState({ gateway: g }: { gateway: Gateway }) {
@@ -40,6 +39,21 @@ export const Version = ({ gateway: g }: { gateway: Gateway }) => (
     </span>
     {isBehind(g) && <Badge tone="warn">older</Badge>}
   </>
+)
+
+export const GatewayLoad = ({ gateway: g }: { gateway: Gateway }) => (
+  <div class="load">
+    <span>
+      <a
+        href="#/devices"
+        aria-label={`${count(g.sessions, "device")} at ${g.name}`}
+        onClick={() => showDevices({ gateway: g.name })}>
+        {number(g.sessions)}
+      </a>
+      <span class="soft"> of {number(g.capacity)}</span>
+    </span>
+    <Meter value={g.sessions} of={g.capacity} label={"Load of " + g.name} />
+  </div>
 )
 
 const edit = (g: Gateway) =>
@@ -79,7 +93,7 @@ const edit = (g: Gateway) =>
         const changed = (["name", "public", "capacity", "site", "probe"] as const).filter(f => want[f] != g[f])
         const pick = (from: typeof want) => Object.fromEntries(changed.map(f => [f, from[f]]))
         if (!changed.length) return close()
-        const now = await send<Gateway>("PATCH", url(g) + expecting(pick(g), s), pick(want))
+        const now = await call("changeGateway", g.id, pick(want), expecting(pick(g), s))
         return `Saved ${v.name}.${now.probe_state == "failing" ? " Its probe is not answered." : ""}`
       },
     },
@@ -108,7 +122,7 @@ function drain(g: Gateway) {
 function Draining({ gateway: g }: { gateway: Gateway }) {
   const [result, setResult] = useState<Drained>(),
     [error, setError] = useState<Refusal>()
-  useEffect(() => void post<Drained>("/drain", { gateway: g.id }).then(setResult, e => setError(asRefusal(e))), [])
+  useEffect(() => void call("drainGateway", { gateway: g.id }).then(setResult, e => setError(asRefusal(e))), [])
   const now = gateways.value.find(x => x.id == g.id)?.sessions ?? 0
   const left = result ? result.left && now : now,
     all = Math.max(g.sessions, left),
@@ -149,12 +163,12 @@ function changeRole(g: Gateway) {
   confirm(`Make ${g.name} ${role}?`, <p>{what}</p>, {
     submit: `Make it ${role}`,
     force: "Do it anyway",
-    run: (_, s) => post<RoleChanged>(url(g) + "/role", { role, force: s.forced }).then(() => `${g.name} is ${role}.`),
+    run: (_, s) => call("setRole", g.id, { role, force: s.forced }).then(() => `${g.name} is ${role}.`),
   })
 }
 
 function Stranded() {
-  const { total } = useRead("/devices?state=stranded&limit=1")
+  const { total } = useRead(urlOf("listDevices", { state: "stranded", limit: 1 }))
   return total ? (
     <Note tone="warn">{count(total, "device")} cannot connect without a new file: the old one names no running gateway.</Note>
   ) : null
@@ -171,7 +185,7 @@ const removeGateway = (g: Gateway) =>
       <Stranded />
       <Note tone="warn">No key is replaced. If somebody else may have its disk, evict it instead.</Note>
     </>,
-    { submit: "Remove gateway", danger: true, run: () => remove(url(g)).then(() => `Removed ${g.name}.`) },
+    { submit: "Remove gateway", danger: true, run: () => call("removeGateway", g.id).then(() => `Removed ${g.name}.`) },
   )
 
 const actions = (g: Gateway): (MenuItem | false)[] => [
@@ -183,7 +197,7 @@ const actions = (g: Gateway): (MenuItem | false)[] => [
 ]
 
 function GatewayCard({ gateway: g }: { gateway: Gateway }) {
-  const resume = () => attempt(() => post("/drain", { gateway: g.id, undo: true }), `${g.name} serves devices again.`)
+  const resume = () => attempt(() => call("drainGateway", { gateway: g.id, undo: true }), `${g.name} serves devices again.`)
   const offset = g.clock_offset_ms
   return (
     <section class="card gateway">

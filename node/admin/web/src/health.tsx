@@ -1,12 +1,12 @@
 // The checks of `gatemesh doctor`, and how far the other gateways' copies are.
 import { useState } from "preact/hooks"
-import { get, may, path, post } from "./api"
+import { call, may, urlOf } from "./api"
 import { close, show } from "./dialog"
 import { download } from "./files"
 import { confirm, Form, FormDialog, More, Tick, type Values } from "./form"
 import { bytes, count, date, localTime } from "./format"
 import { overview, useRead } from "./live"
-import type { Archive, Check, Resynced, Sync, SyncPeer } from "./types"
+import type { Check, SyncPeer } from "./types"
 import { Card, Checks, Empty, Facts, Loaded, Note, Said, State, Table, When } from "./ui"
 
 const compare = (p: SyncPeer) =>
@@ -15,13 +15,13 @@ const compare = (p: SyncPeer) =>
     <p>The two gateways exchange what differs. Nothing is lost, and devices notice nothing.</p>,
     {
       submit: "Compare data",
-      run: () => post<Resynced>(path`/sync/${p.id}`).then(r => `Received ${count(r.received, "record")}, sent ${r.sent}.`),
+      run: () => call("resync", p.id).then(r => `Received ${count(r.received, "record")}, sent ${r.sent}.`),
     },
   )
 
 /** Lists the archive before it is saved. */
 async function collect(v: Values) {
-  const a = await get<Archive>("/diagnostics?keep_names=" + !!v.keep_names)
+  const a = await call("diagnostics", { keep_names: !!v.keep_names })
   async function save() {
     download(
       `gatemesh-diagnostics-${localTime(a.made).slice(0, 10)}.zip`,
@@ -78,11 +78,11 @@ export function Health() {
       <Card
         title="Checks"
         lead="Tries this gateway's ports, firewall, clock and disk. It takes a few seconds and changes nothing."
-        actions={<Form submit="Run checks" run={() => get<Check[]>("/doctor").then(setChecks)} />}>
+        actions={<Form submit="Run checks" run={() => call("doctor").then(setChecks)} />}>
         {checks && <Checks checks={checks} />}
       </Card>
       <Card title="Copies" lead="Every gateway keeps all data.">
-        <Loaded read={useRead<Sync>("/sync", { on: ["gateways"], gap: 1000, every: 4000 })}>
+        <Loaded read={useRead(urlOf("syncStatus"), { on: ["gateways"], gap: 1000, every: 4000 })}>
           {sync => (
             <Table
               rows={sync.peers ?? []}

@@ -1,13 +1,13 @@
 // What happened when. The address says of what and for which time, so "back" undoes a zoom and a link shows the same.
 import { useLayoutEffect, useMemo, useRef, useState } from "preact/hooks"
-import { may, query } from "./api"
+import { may, urlOf } from "./api"
 import { What } from "./audit"
 import { Chart } from "./chart"
 import { valuesOf } from "./form"
 import { bytes, count, date, duration, localTime, moment, number, rate, seconds } from "./format"
 import { gateways, useRead } from "./live"
 import { around, go, historyLink, params } from "./route"
-import type { AuditRecord, Device, History, LoadSample, Stay } from "./types"
+import type { AuditRecord, History, LoadSample, Stay } from "./types"
 import { Card, type Children, Empty, Heading, Icon, Loaded, Note, Pager, pageSize, Said, Table, Trouble } from "./ui"
 
 const minute = 60_000,
@@ -42,7 +42,7 @@ export function HistoryPage() {
   const span = params.value.since || until ? "" : Object.hasOwn(spans, last) ? last : "day"
   // The beginning moves in steps, or every answer would lead to the next request.
   const since = span ? iso(Math.floor((Date.now() - spans[span][1]) / (5 * minute)) * 5 * minute) : (params.value.since ?? "")
-  const read = useRead<History>("/history" + query({ of, since, until }), { on: ["gateways"], gap: 2000, every: 10_000 })
+  const read = useRead(urlOf("showHistory", { of, since, until }), { on: ["gateways"], gap: 2000, every: 10_000 })
   return (
     <>
       <Heading title="History" lead={`What all gateways have recorded. Time zone: ${timeZone()}.`} />
@@ -67,7 +67,7 @@ function Selection({ of, span, ...time }: { of: string; span: string; since: str
     setTyped(of)
     for (const name of ["since", "until"] as const) form.current![name].value = localTime(first[name])
   }, [params.value])
-  const devices = useRead<Device[]>(typed != of && "/devices" + query({ q: typed, limit: 8 }), { on: [], every: Infinity }).data
+  const devices = useRead(typed != of && urlOf("listDevices", { q: typed, limit: 8 }), { on: [], every: Infinity }).data
   function submit(e: SubmitEvent) {
     e.preventDefault()
     const v = valuesOf(form.current!)
@@ -128,8 +128,8 @@ const bearsOn = (r: AuditRecord, { device }: History) =>
   (!device || !r.object.startsWith("device ") || r.object.split(" ").includes(device))
 
 function Answer({ h, until }: { h: History; until: string }) {
-  const audit = useRead<AuditRecord[]>(
-    may.view() && "/audit" + query({ since: h.since, until, sort: "-time", limit: maxChanges }),
+  const audit = useRead(
+    may.view() && urlOf("listAudit", { since: h.since, until, sort: "-time", limit: maxChanges }),
     { on: until ? [] : ["devices", "gateways", "other"], gap: 10_000, every: Infinity }, // the gateway reads the whole log
   )
   const changes = (audit.data ?? []).filter(r => bearsOn(r, h)),

@@ -1,63 +1,16 @@
 // Links with which somebody adds one device.
-import { path, post, remove } from "./api"
+import { call, urlOf } from "./api"
 import { DevicesHeading } from "./devices"
-import { Dialog, Done, show } from "./dialog"
-import { DetailFields, detailsOf } from "./enrol"
-import { confirm, Field, FormDialog, Select, type Values } from "./form"
-import { moment } from "./format"
+import { confirm } from "./form"
 import { useRead } from "./live"
-import type { Invitation, Link } from "./types"
-import { Copy, Copyable, Empty, Loaded, Table, When } from "./ui"
-
-const emailText = (device: string, link: Link) => `Hello,
-
-this link sets up the VPN on your device (${device}):
-
-${link.url}
-
-It works once, until ${moment(link.expires)}. You need the WireGuard app, from wireguard.com/install or your app store.
-`
-
-export function Invite() {
-  async function create(v: Values) {
-    const link = await post<Link>("/invitations", { device: v.name, details: detailsOf(v), ttl: +v.ttl })
-    show(
-      <Dialog title={"Invitation for " + v.name}>
-        <p>
-          Whoever opens this link first gets the device's access. It is shown only now, and works until {moment(link.expires)}.
-        </p>
-        <Copyable text={link.url} what="link" />
-        <div class="actions">
-          <Copy text={emailText(v.name, link)} label="Copy e-mail text" />
-        </div>
-        <Done />
-      </Dialog>,
-    )
-  }
-  return (
-    <FormDialog title="Invite somebody" submit="Create link" run={create}>
-      <p>You get a link with which somebody adds one device, without an account. The key is made in their browser.</p>
-      <Field label="Device name" name="name" required maxLength={63} placeholder="anna-phone" />
-      <DetailFields />
-      <Select
-        label="The link works for"
-        name="ttl"
-        initial={259200}
-        options={[
-          [3600, "1 hour"],
-          [259200, "3 days"],
-          [604800, "7 days"],
-        ]}
-      />
-    </FormDialog>
-  )
-}
+import type { Invitation } from "./types"
+import { Empty, Loaded, Table, When } from "./ui"
 
 const revoke = (i: Invitation) =>
   confirm(`Revoke the invitation for ${i.device}?`, <p>Its link stops working.</p>, {
     submit: "Revoke invitation",
     danger: true,
-    run: () => remove(path`/invitations/${i.id}`).then(() => "Revoked the invitation."),
+    run: () => call("revokeInvitation", i.id).then(() => "Revoked the invitation."),
   })
 
 export function Invitations() {
@@ -70,7 +23,7 @@ export function Invitations() {
     <>
       <DevicesHeading />
       <div class="card">
-        <Loaded read={useRead<Invitation[]>("/invitations", { on: ["other", "devices"] })}>
+        <Loaded read={useRead(urlOf("listInvitations"), { on: ["other", "devices"] })}>
           {rows => (
             <Table
               rows={rows}

@@ -1,29 +1,23 @@
 // How further gateways get into the cluster.
 import { useState } from "preact/hooks"
-import { path, post, Refusal, remove } from "./api"
+import { call, Refusal, urlOf } from "./api"
 import { attempt, Dialog, Done, show } from "./dialog"
 import { Choice, confirm, Field, FormDialog, More, Select, Tick, type Values } from "./form"
 import { count, moment, names } from "./format"
 import { overview, useRead } from "./live"
-import type { AddedGateway, AdoptionCode, Candidate, MintedToken, Token } from "./types"
+import type { Candidate, MintedToken, Token } from "./types"
 import { Badge, Card, Checks, Copyable, Facts, Icon, Note, Table, When } from "./ui"
 
-const useTokens = () => useRead<Token[]>("/tokens", { on: ["other", "gateways"] }).data ?? []
+const useTokens = () => useRead(urlOf("listTokens"), { on: ["other", "gateways"] }).data ?? []
 
 export function AddGateway() {
   const [adopts, setAdopts] = useState(false)
   async function createToken(v: Values) {
-    const token = await post<MintedToken>("/tokens", {
-      ttl: +v.ttl,
-      uses: +v.uses,
-      host: v.host,
-      label: v.label,
-      standby: !!v.standby,
-    })
+    const token = await call("createToken", { ttl: +v.ttl, uses: +v.uses, host: v.host, label: v.label, standby: !!v.standby })
     show(<JoinCommand token={token} />)
   }
   async function inspect({ address, code }: Values) {
-    adopt({ address, code }, await post<Candidate>("/candidates", { address, code }))
+    adopt({ address, code }, await call("inspectGateway", { address, code }))
   }
   return (
     <FormDialog title="Add a gateway" submit={adopts ? "Look at it" : "Create join token"} run={adopts ? inspect : createToken}>
@@ -129,7 +123,7 @@ const adopt = (at: { address: string; code: string }, c: Candidate) =>
       submit: "Adopt gateway",
       danger: c.devices > 0 || c.connected > 0,
       async run(v) {
-        const added = await post<AddedGateway>("/gateways", { ...at, fingerprint: c.fingerprint, force: !!v.force })
+        const added = await call("addGateway", { ...at, fingerprint: c.fingerprint, force: !!v.force })
         if (added.joined) return `${added.name} has joined.`
         throw new Refusal(`${added.name} has not joined yet`, "if it cannot within ten minutes, it returns to its old cluster")
       },
@@ -143,8 +137,8 @@ export const showAdoptionCode = () =>
     {
       submit: "Show code",
       async run() {
-        const { code, mesh, fingerprint } = await post<AdoptionCode>("/adoption-code", { renew: false })
-        const renew = () => attempt(() => post("/adoption-code", { renew: true }), "That code is void.")
+        const { code, mesh, fingerprint } = await call("showAdoptionCode", { renew: false })
+        const renew = () => attempt(() => call("showAdoptionCode", { renew: true }), "That code is void.")
         show(
           <Dialog title="Adoption code">
             <p>Enter it in the other cluster, under Gateways, Add gateway.</p>
@@ -164,7 +158,7 @@ const revoke = (t: Token) =>
   confirm("Revoke this join token?", <p>No further gateway can join with it. Those that have joined stay.</p>, {
     submit: "Revoke token",
     danger: true,
-    run: () => remove(path`/tokens/${t.id}`).then(() => "Revoked the token."),
+    run: () => call("revokeToken", t.id).then(() => "Revoked the token."),
   })
 
 export function JoinTokens() {

@@ -1,10 +1,10 @@
 // The secrets that gateways share, and their rotation.
-import { get, may, path, post } from "./api"
+import { call, may, urlOf } from "./api"
 import { attempt, Dialog, Done, show } from "./dialog"
 import { confirm } from "./form"
 import { count, names } from "./format"
 import { useRead } from "./live"
-import type { ClusterKey, Key, KeyRing, KeyWait } from "./types"
+import type { Key, KeyRing, KeyWait } from "./types"
 import { Badge, Card, Copyable, Loaded, Note, Table, When } from "./ui"
 
 const stepwise = "All gateways get the new key, then use it, then drop the old one. Devices notice nothing."
@@ -25,13 +25,13 @@ const rotate = (kind: Kind) =>
   confirm(`Replace the ${kinds[kind].name}?`, <p>{kinds[kind].rotation}</p>, {
     submit: "Replace key",
     danger: kind == "wireguard",
-    run: () => post(path`/keys/${kind}/rotate`, {}).then(() => `Made a new ${kinds[kind].name}.`),
+    run: () => call("rotateKey", kind, {}).then(() => `Made a new ${kinds[kind].name}.`),
   })
 
 const skip = (kind: Kind, away: KeyWait[]) =>
   confirm(`Go on without ${names(away.map(w => w.name || w.id))}?`, <p>They get the new key when they are back.</p>, {
     submit: "Go on",
-    run: () => post(path`/keys/${kind}/rotate`, { skip: away.map(w => w.id) }).then(() => "The rotation goes on."),
+    run: () => call("rotateKey", kind, { skip: away.map(w => w.id) }).then(() => "The rotation goes on."),
   })
 
 const retire = (k: Key) =>
@@ -49,12 +49,12 @@ const retire = (k: Key) =>
       submit: "Retire key",
       force: "Retire it anyway",
       danger: true,
-      run: (_, s) => post(path`/keys/${k.id}/retire`, { force: s.forced }).then(() => "Retired the key."),
+      run: (_, s) => call("retireKey", k.id, { force: s.forced }).then(() => "Retired the key."),
     },
   )
 
 async function showClusterKey() {
-  const { key } = await get<ClusterKey>("/key")
+  const { key } = await call("showClusterKey")
   show(
     <Dialog title="The cluster key">
       <p>Whoever has it can add a gateway, and so read everything. A join token is safer: it works once.</p>
@@ -132,7 +132,7 @@ function KeyCard({ ring, kind }: { ring: KeyRing; kind: Kind }) {
 }
 
 export const Keys = () => (
-  <Loaded read={useRead<KeyRing>("/keys", { gap: 1000, every: 4000 })}>
+  <Loaded read={useRead(urlOf("showKeyRing"), { gap: 1000, every: 4000 })}>
     {ring => (Object.keys(kinds) as Kind[]).map(kind => <KeyCard ring={ring} kind={kind} />)}
   </Loaded>
 )

@@ -1,7 +1,7 @@
 // Keeps what is on the screen current, and notices when the gateway is gone.
 import { computed, effect, signal } from "@preact/signals"
 import { useEffect, useLayoutEffect, useState } from "preact/hooks"
-import { asRefusal, changesMade, identify, may, me, type Refusal, request } from "./api"
+import { asRefusal, changesMade, identify, may, me, type Refusal, request, type Url, urlOf } from "./api"
 import type { Change, Gateway, Overview } from "./types"
 
 /** A gateway sends a Change at least every 2 s. After this many milliseconds without one it counts as gone. */
@@ -28,7 +28,7 @@ const readers = new Set<(topics?: string[]) => void>()
 const tell = (topics?: string[]) => readers.forEach(r => r(topics))
 
 /** Reads a path now and again, one request at a time, until the returned function is called. */
-function follow<T>(url: string, { on = ["other"], gap = 250, every = 30_000 }: Pace, got: (r: Partial<Read<T>>) => void) {
+function follow<T>(url: Url<T>, { on = ["other"], gap = 250, every = 30_000 }: Pace, got: (r: Partial<Read<T>>) => void) {
   let running: AbortController | undefined
   let last = 0,
     due = false,
@@ -75,7 +75,7 @@ const cache = new Map<string, Partial<Read<unknown>>>()
 const maxCached = 40
 
 /** Returns the current answer for a path; false reads nothing. While another path is read, the last answer stays. */
-export function useRead<T>(url: string | false, pace: Pace = {}): Read<T> {
+export function useRead<T>(url: Url<T> | false, pace: Pace = {}): Read<T> {
   const [read, setRead] = useState({ total: 0, ...cache.get(url || "") } as Read<T>)
   useLayoutEffect(() => {
     if (!url) return
@@ -205,7 +205,7 @@ export function useLive() {
   useEffect(() => listen(staff), [staff, login.value])
   useLayoutEffect(() => {
     if (!staff) return
-    return follow<Overview>("/overview", { on: ["devices", "sessions", "gateways", "other"], gap: 1000, every: 2000 }, r => {
+    return follow(urlOf("showOverview"), { on: ["devices", "sessions", "gateways", "other"], gap: 1000, every: 2000 }, r => {
       overview.value = { ...overview.peek(), ...r }
       if (r.data) rememberGateways(r.data)
     })

@@ -1,9 +1,8 @@
 // The login page.
 import { useEffect, useState } from "preact/hooks"
-import { asRefusal, logIn, loginReason, Refusal } from "./api"
+import { asRefusal, logIn, loginReason, Refusal, urlOf } from "./api"
 import { Field, Form, OneTimeCode, type Values } from "./form"
 import { useRead } from "./live"
-import type { LoginMethods } from "./types"
 import { Copyable, Entrance, Trouble } from "./ui"
 
 /** See api.RefusalCookie. */
@@ -17,13 +16,13 @@ if (refused) {
 }
 
 export function Login() {
-  const { data: methods, error } = useRead<LoginMethods>("/login")
+  const { data: methods, error } = useRead(urlOf("showLoginMethods"))
   const [needsCode, setNeedsCode] = useState(false)
   useEffect(() => document.querySelector<HTMLElement>("[name=code]")?.focus(), [needsCode])
   async function submit({ name, password, code }: Values) {
     loginReason.value = undefined
     try {
-      await logIn("/login", { name, password, code: code?.replaceAll(" ", "") })
+      await logIn("logIn", { name, password, code: code?.replaceAll(" ", "") })
     } catch (e) {
       if (asRefusal(e).code != "needs_code" || needsCode) throw e
       setNeedsCode(true)

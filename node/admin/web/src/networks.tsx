@@ -1,6 +1,6 @@
 // The networks behind gateways, and the rules for what may pass.
 import { useState } from "preact/hooks"
-import { get, may, path, post, query, remove, send } from "./api"
+import { call, may, urlOf } from "./api"
 import { close } from "./dialog"
 import { Choice, confirm, Field, Form, listOf, Select, type Submission, Tick, type Values } from "./form"
 import { count } from "./format"
@@ -39,7 +39,7 @@ const addNetwork = () =>
       submit: "Add network",
       async run(v) {
         const via = gateways.value.map(g => g.id).filter(id => v["via " + id])
-        await post("/networks", { name: v.name, prefixes: listOf(v.prefixes), via, probe: v.probe, routed: v.mode == "routed" })
+        await call("addNetwork", { name: v.name, prefixes: listOf(v.prefixes), via, probe: v.probe, routed: v.mode == "routed" })
         return `Added ${v.name}.`
       },
     },
@@ -50,7 +50,7 @@ const removeNetwork = ({ name }: Network) =>
     submit: "Remove network",
     danger: true,
     force: "Remove anyway",
-    run: (_, s) => remove(path`/networks/${name}` + "?force=" + s.forced).then(() => `Removed ${name}.`),
+    run: (_, s) => call("removeNetwork", name, { force: s.forced }).then(() => `Removed ${name}.`),
   })
 
 const ExitState = ({ exit: e }: { exit: Exit }) => (
@@ -64,7 +64,7 @@ const ExitState = ({ exit: e }: { exit: Exit }) => (
 function NetworkCard() {
   return (
     <Card title="Behind gateways" actions={may.administer() && <button onClick={addNetwork}>Add network</button>}>
-      <Loaded read={useRead<Network[]>("/networks", { every: 2000 })}>
+      <Loaded read={useRead(urlOf("listNetworks"), { every: 2000 })}>
         {rows => (
           <>
             {rows
@@ -121,7 +121,7 @@ function NetworkCard() {
 }
 
 const changeRules = (change: object, s: Submission, done: string) =>
-  send("PATCH", "/rules", { ...change, force: s.forced }).then(() => done)
+  call("changeRules", { ...change, force: s.forced }).then(() => done)
 
 const addRule = () =>
   confirm(
@@ -280,7 +280,7 @@ function TestCard() {
   const [verdict, setVerdict] = useState<RuleVerdict>()
   async function test(v: Values) {
     setVerdict(undefined)
-    setVerdict(await get<RuleVerdict>("/rules/test" + query(v)))
+    setVerdict(await call("testRules", v))
   }
   const findings = (verdict?.flows ?? []).map(f => ({
     result: f.allowed ? "ok" : "fail",
@@ -306,7 +306,7 @@ export const Networks = () => (
     <Heading title="Networks" lead="What devices can reach, and what they may." />
     <div class="stack">
       <NetworkCard />
-      <Loaded read={useRead<Rulebook>("/rules", { on: ["other", "devices"], gap: 1000 })}>
+      <Loaded read={useRead(urlOf("listRules"), { on: ["other", "devices"], gap: 1000 })}>
         {book => (
           <>
             <RuleCard book={book} />

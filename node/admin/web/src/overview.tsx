@@ -1,17 +1,17 @@
 // Is all well, and what if one gateway dies?
-import { may } from "./api"
+import { may, urlOf } from "./api"
 import { Chart } from "./chart"
 import { showDevices } from "./devices"
 import { show } from "./dialog"
 import { AddDevice } from "./enrol"
 import { count, duration, names, number, rate } from "./format"
-import { GatewayState, Version } from "./gateways"
+import { GatewayLoad, GatewayState, Version } from "./gateways"
 import { samplesOf } from "./history"
 import { AddGateway } from "./joining"
 import { overview, useRead } from "./live"
 import { around, historyLink } from "./route"
-import type { Gateway, History, LoadSample, Loss, Move, Overview } from "./types"
-import { Card, Checks, Empty, type Finding, Icon, Loaded, Meter, Said, Table, useTitle, When } from "./ui"
+import type { History, LoadSample, Loss, Move, Overview } from "./types"
+import { Card, Checks, Empty, type Finding, Icon, Loaded, Said, Table, useTitle, When } from "./ui"
 
 const causes: Record<string, string> = { failover: "failed", drain: "was drained", spread: "shared its load" }
 
@@ -37,8 +37,8 @@ function lastDay(o: Overview, load: LoadSample[], h?: History) {
 
 export function OverviewPage() {
   useTitle("Overview")
-  const load = useRead<LoadSample[]>("/overview/load", { on: [], every: 60_000 }).data ?? [],
-    history = useRead<History>("/history", { on: [], every: 300_000 }).data
+  const load = useRead(urlOf("listLoad"), { on: [], every: 60_000 }).data ?? [],
+    history = useRead(urlOf("showHistory"), { on: [], every: 300_000 }).data
   return (
     <Loaded read={overview.value}>
       {o => {
@@ -173,21 +173,6 @@ function IfItDied({ loss, because }: { loss?: Loss; because: string }) {
     </div>
   )
 }
-
-export const GatewayLoad = ({ gateway: g }: { gateway: Gateway }) => (
-  <div class="load">
-    <span>
-      <a
-        href="#/devices"
-        aria-label={`${count(g.sessions, "device")} at ${g.name}`}
-        onClick={() => showDevices({ gateway: g.name })}>
-        {number(g.sessions)}
-      </a>
-      <span class="soft"> of {number(g.capacity)}</span>
-    </span>
-    <Meter value={g.sessions} of={g.capacity} label={"Load of " + g.name} />
-  </div>
-)
 
 const GatewayTable = ({ o }: { o: Overview }) => (
   <Table

@@ -1,6 +1,6 @@
 // A person's own devices, and the page behind an invitation.
 import { useState } from "preact/hooks"
-import { get, logIn, me, path, post, remove } from "./api"
+import { call, logIn, me, urlOf } from "./api"
 import { DeviceState } from "./device"
 import { Dialog, Done, show } from "./dialog"
 import { DeviceFile, KeyField, type MadeFile, useKeyPair } from "./enrol"
@@ -8,22 +8,17 @@ import { confirm, Field, Form, FormDialog, More, type Values } from "./form"
 import { count } from "./format"
 import { useLive, useRead } from "./live"
 import { link } from "./route"
-import type { Device, Enrolment, OwnDeviceList } from "./types"
+import type { Device } from "./types"
 import { Empty, Entrance, Heading, Icon, Loaded, Note, Table, When } from "./ui"
 
-const useOwnDevices = () => useRead<OwnDeviceList>("/me/devices", { on: ["devices"], every: 2000 })
+const useOwnDevices = () => useRead(urlOf("listOwnDevices"), { on: ["devices"], every: 2000 })
 const useOwnOnline = (file: MadeFile) => !!useOwnDevices().data?.devices?.some(d => d.id == file.enrolment.device.id && d.gateway)
 
 function AddOwnDevice() {
   const keyPair = useKeyPair()
   async function add(v: Values) {
     const { publicKey, privateKey } = await keyPair(v)
-    show(
-      <OwnFile
-        enrolment={await post<Enrolment>("/me/devices", { name: v.name, public_key: publicKey })}
-        privateKey={privateKey}
-      />,
-    )
+    show(<OwnFile enrolment={await call("addOwnDevice", { name: v.name, public_key: publicKey })} privateKey={privateKey} />)
   }
   return (
     <FormDialog title="Add a device of your own" submit="Create file" run={add}>
@@ -50,14 +45,14 @@ const removeOwn = (d: Device) =>
   confirm(
     `Remove ${d.name}?`,
     <p>It is disconnected, and its file stops working for good. Do this at once if the device is lost.</p>,
-    { submit: "Remove device", danger: true, run: () => remove(path`/me/devices/${d.id}`).then(() => `Removed ${d.name}.`) },
+    { submit: "Remove device", danger: true, run: () => call("removeOwnDevice", d.id).then(() => `Removed ${d.name}.`) },
   )
 
 const disableOwn = (d: Device) =>
   confirm(
     `Disable ${d.name}?`,
     <p>It is disconnected. Do this at once if the device is lost. Only an administrator can enable or remove it.</p>,
-    { submit: "Disable device", danger: true, run: () => remove(path`/me/devices/${d.id}`).then(() => `Disabled ${d.name}.`) },
+    { submit: "Disable device", danger: true, run: () => call("removeOwnDevice", d.id).then(() => `Disabled ${d.name}.`) },
   )
 
 /** A device that an administrator has restricted cannot be removed by its owner. */
@@ -131,16 +126,16 @@ export function Invited() {
   const [file, setFile] = useState<MadeFile>(),
     [spent, setSpent] = useState(!link.value),
     keyPair = useKeyPair()
-  const earlier = useRead<OwnDeviceList>(!link.value && "/me/devices").data?.devices?.[0] // before a reload
+  const earlier = useRead(!link.value && urlOf("listOwnDevices")).data?.devices?.[0] // before a reload
   async function accept(v: Values) {
     const { publicKey, privateKey } = await keyPair(v) // first, or a browser without keys would use the link up
-    if (!spent) await logIn("/login/code", { code: link.value!.code })
+    if (!spent) await logIn("logInWithCode", { code: link.value!.code })
     setSpent(true)
-    const { invited } = await get<OwnDeviceList>("/me/devices")
-    setFile({ enrolment: await post<Enrolment>("/me/devices", { name: invited, public_key: publicKey }), privateKey })
+    const { invited } = await call("listOwnDevices")
+    setFile({ enrolment: await call("addOwnDevice", { name: invited, public_key: publicKey }), privateKey })
   }
   async function leave() {
-    if (me.value?.method == "invitation") await remove("/login").catch(() => {}) // it may have ended
+    if (me.value?.method == "invitation") await call("logOut").catch(() => {}) // it may have ended
     location.reload()
   }
   const other = (

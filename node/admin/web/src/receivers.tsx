@@ -1,6 +1,6 @@
 // Where alerts go. A receiver's URL and secret are sent once, and no gateway shows them again.
 import { useEffect, useState } from "preact/hooks"
-import { asRefusal, may, path, post, type Refusal, remove } from "./api"
+import { asRefusal, call, may, type Refusal } from "./api"
 import { Dialog, Done, Menu, show } from "./dialog"
 import { confirm, Field, FormDialog, Lines, listOf, More, Select, Tick } from "./form"
 import { names } from "./format"
@@ -42,7 +42,7 @@ function AddReceiver() {
       run={async ({ name, url, user, secret, ca, certificate, key, framing, from, to, severity, ...ticked }) => {
         const wanted = { severity, categories: categories.filter(c => c in ticked) }
         const tls = { ca, certificate, key }
-        await post("/receivers", { name, kind, url, user, secret, ...tls, framing, from, to: listOf(to ?? ""), ...wanted })
+        await call("addReceiver", { name, kind, url, user, secret, ...tls, framing, from, to: listOf(to ?? ""), ...wanted })
         show(<Test name={name} />)
       }}>
       <Field label="Receiver name" name="name" required maxLength={63} placeholder="on-call" />
@@ -101,7 +101,7 @@ function AddReceiver() {
 function Test({ name }: { name: string }) {
   const [checks, setChecks] = useState<Check[]>(),
     [error, setError] = useState<Refusal>()
-  useEffect(() => void post<Check[]>("/alerts/test", { receiver: name }).then(setChecks, e => setError(asRefusal(e))), [])
+  useEffect(() => void call("testReceivers", { receiver: name }).then(setChecks, e => setError(asRefusal(e))), [])
   return (
     <Dialog title={"Test of " + name}>
       <Trouble error={error} />
@@ -115,7 +115,7 @@ const removeReceiver = (r: Receiver) =>
   confirm(`Remove ${r.name}?`, <p>It gets no more alerts, nor the news that those which fire now are solved.</p>, {
     submit: "Remove receiver",
     danger: true,
-    run: () => remove(path`/receivers/${r.name}`).then(() => `Removed ${r.name}.`),
+    run: () => call("removeReceiver", r.name).then(() => `Removed ${r.name}.`),
   })
 
 export const Receivers = ({ read }: { read: Read<Receiver[]> }) => (

@@ -1,6 +1,6 @@
 // The pages under Settings, and the first of them: the cluster's own.
 import type { FunctionComponent } from "preact"
-import { may, send } from "./api"
+import { call, may, urlOf } from "./api"
 import { Audit } from "./audit"
 import { Backup } from "./backup"
 import { Conflicts } from "./conflicts"
@@ -130,7 +130,7 @@ function change(s: Setting) {
     </>,
     {
       submit: "Save",
-      run: (v, sent) => send("PATCH", "/settings" + expecting({ [s.name]: s.value }, sent), v).then(() => "Saved the setting."),
+      run: (v, sent) => call("changeSettings", v, expecting({ [s.name]: s.value }, sent)).then(() => "Saved the setting."),
     },
   )
 }
@@ -153,7 +153,7 @@ function Cluster() {
     </li>
   )
   return (
-    <Loaded read={useRead<Setting[]>("/settings")}>
+    <Loaded read={useRead(urlOf("listSettings"))}>
       {all =>
         groups.map(([group]) => {
           const rows = all.filter(s => groups.find(g => g[1].test(s.name))?.[0] == group)

@@ -1,5 +1,8 @@
 // Code generated from node/api by `go generate ./node/admin`. DO NOT EDIT.
 
+/** A request may leave out any field. */
+export type Input<T> = { [K in keyof T]?: Input<T[K]> }
+
 export interface APIToken {
   id: string
   name: string
@@ -17,6 +20,15 @@ export interface AddedGateway {
   joined: boolean
 }
 
+export interface Address {
+  address: string
+  device: string
+  id: string
+  keeps: boolean
+  contested: boolean
+  why: string
+}
+
 export interface AdminPort {
   url: string
   proxied: boolean
@@ -30,6 +42,10 @@ export interface AdoptionCode {
   code: string
   mesh: string
   fingerprint: string
+}
+
+export interface AdoptionCodeQuery {
+  renew: boolean
 }
 
 export interface Alarm {
@@ -60,6 +76,15 @@ export interface AlertRule {
   threshold: number
   unit: string
   changed: boolean
+}
+
+export interface AlertRuleChange {
+  reset?: boolean
+  enabled?: boolean | null
+  severity?: string | null
+  wait_seconds?: number | null
+  settle_seconds?: number | null
+  threshold?: number | null
 }
 
 export interface Archive {
@@ -170,6 +195,12 @@ export interface Check {
   hint: string
 }
 
+export interface ClientSettings {
+  dns?: Array<string> | null
+  mtu?: number
+  allowed_ips?: Array<string> | null
+}
+
 export interface ClusterAlert {
   id: string
   rule: string
@@ -191,6 +222,52 @@ export interface ClusterKey {
   key: string
 }
 
+export interface Config {
+  settings: Record<string, string> | null
+  networks?: Array<NewNetwork> | null
+  devices: Array<ConfigDevice> | null
+  rules?: ConfigRules | null
+}
+
+export interface ConfigApplied {
+  changes: Array<ConfigChange> | null
+}
+
+export interface ConfigApply {
+  config: Config
+  dry_run: boolean
+  remove: boolean
+  merge?: boolean
+  force?: boolean
+}
+
+export interface ConfigChange {
+  what: string
+  object: string
+  fields?: Array<string> | null
+}
+
+export interface ConfigDevice {
+  name: string
+  key: string
+  addresses?: Array<string> | null
+  enabled: boolean | null
+  preshared_key?: string | null
+  exact_addresses?: boolean
+  networks?: Array<string> | null
+  details?: Record<string, string> | null
+}
+
+export interface ConfigRules {
+  defaults: RuleDefaults
+  rules: Array<NewRule> | null
+}
+
+export interface Confirmation {
+  password: string
+  code: string
+}
+
 export interface Conflict {
   id: string
   reason: string
@@ -201,6 +278,34 @@ export interface Conflict {
   stands: Side
   other: Side
   ids?: Array<string> | null
+}
+
+export interface Credentials {
+  name: string
+  password: string
+  code?: string
+}
+
+export interface DNS {
+  inside: boolean
+  domain: string
+  addresses: Array<string> | null
+  resolvers: Array<string> | null
+  public_name: string
+  public_port: number
+  public_addresses: Array<string> | null
+  servers: Array<NameServer> | null
+  records: Array<string> | null
+  checks: Array<Check> | null
+}
+
+export interface DetailChange {
+  devices: Array<string> | null
+  details: Record<string, string> | null
+  tag?: Array<string> | null
+  untag?: Array<string> | null
+  force?: boolean
+  networks?: Array<string> | null
 }
 
 export interface Device {
@@ -242,6 +347,14 @@ export interface DeviceBatch {
   gateways?: string
 }
 
+export interface DeviceChange {
+  name?: string | null
+  enabled?: boolean | null
+  details?: Record<string, string> | null
+  networks?: Array<string> | null
+  reset_clock?: boolean
+}
+
 export interface DeviceClient {
   version: string
   os: string
@@ -272,10 +385,20 @@ export interface Directory {
   oidc: OIDC | null
 }
 
+export interface DirectoryTest {
+  directory: Directory
+  person?: string
+}
+
 export interface Disk {
   read_only: boolean
   free: number
   needed: number
+}
+
+export interface Drain {
+  undo: boolean
+  gateway?: string
 }
 
 export interface Drained {
@@ -289,6 +412,12 @@ export interface DuplicateCluster {
   created: string
   gateway: string
   older: boolean
+}
+
+export interface EncryptedRestore {
+  file: string
+  passphrase: string
+  dry_run: boolean
 }
 
 export interface EnrolKey {
@@ -319,6 +448,28 @@ export interface Enrolment {
   backup_gateways: Array<BackupGateway> | null
   follows_networks?: boolean
   text?: string
+}
+
+export interface Error {
+  code: string
+  message: string
+  hint?: string
+  fields?: Array<StaleField> | null
+}
+
+export interface Event {
+  time: string
+  kind: string
+  gateway?: string
+  gateway_id?: string
+  device?: string
+  device_id?: string
+  count?: number
+  text?: string
+}
+
+export interface EvictOptions {
+  since?: string
 }
 
 export interface Eviction {
@@ -417,6 +568,22 @@ export interface Gateway {
   trunk: Trunk
 }
 
+export interface GatewayAt {
+  address: string
+  code: string
+  fingerprint?: string
+  force?: boolean
+}
+
+export interface GatewayChange {
+  public?: string | null
+  name?: string | null
+  capacity?: number | null
+  site?: string | null
+  probe?: string | null
+  no_nat?: string | null
+}
+
 export interface History {
   device?: string
   gateway?: string
@@ -443,12 +610,38 @@ export interface HistoryEvent {
   gap_ms?: number | null
 }
 
+export interface Import {
+  server: WireGuardServer
+  dry_run: boolean
+}
+
+export interface ImportPlan {
+  pool: Array<string> | null
+  no_nat: Array<string> | null
+  settings: Record<string, string> | null
+  capacity: number
+  warnings: Array<string> | null
+  userspace: string
+  obstacle?: Error | null
+}
+
 export interface Invitation {
   id: string
   device: string
   created_by: string
   created: string
   expires: string
+}
+
+export interface Join {
+  token?: string
+  key?: string
+  address?: string
+  user?: string
+  password?: string
+  code?: string
+  fingerprint?: string
+  standby?: boolean
 }
 
 export interface JoinedGateway {
@@ -523,6 +716,10 @@ export interface LeftBehind {
 export interface Link {
   url: string
   expires: string
+}
+
+export interface LinkCode {
+  code: string
 }
 
 export interface LoadSample {
@@ -608,6 +805,11 @@ export interface Move {
   gap_ms: number | null
 }
 
+export interface NameServer {
+  gateway: string
+  listen: string
+}
+
 export interface Network {
   name: string
   prefixes: Array<string> | null
@@ -619,6 +821,114 @@ export interface Network {
   problems: Array<Check> | null
 }
 
+export interface NetworkChange {
+  prefixes?: Array<string> | null | null
+  via?: Array<string> | null | null
+  probe?: string | null
+  routed?: boolean | null
+}
+
+export interface NewAPIToken {
+  name: string
+  role: string
+  ttl: number
+}
+
+export interface NewDevice {
+  name: string
+  public_key: string
+  details?: Record<string, string> | null
+  networks?: Array<string> | null
+  file?: FileOptions
+  no_preshared_key?: boolean
+}
+
+export interface NewEnrolKey {
+  name?: string
+  ttl?: number
+  uses?: number
+  tags?: Array<string> | null
+  approve?: boolean
+  ephemeral?: boolean
+  addresses?: Array<string> | null
+}
+
+export interface NewInvitation {
+  device: string
+  details?: Record<string, string> | null
+  ttl: number
+}
+
+export interface NewKey {
+  public_key: string
+  file?: FileOptions
+  no_preshared_key?: boolean
+}
+
+export interface NewNetwork {
+  name: string
+  prefixes: Array<string> | null
+  via: Array<string> | null
+  probe?: string
+  routed: boolean
+}
+
+export interface NewOwnDevice {
+  name: string
+  public_key: string
+}
+
+export interface NewPreference {
+  prefer: string
+  force?: boolean
+}
+
+export interface NewReceiver {
+  name: string
+  kind: string
+  url?: string
+  user?: string
+  secret?: string
+  ca?: string
+  certificate?: string
+  key?: string
+  framing?: string
+  from?: string
+  to?: Array<string> | null
+  categories?: Array<string> | null
+  severity?: string
+}
+
+export interface NewRule {
+  from: string
+  to: string
+  expect?: string
+  note?: string
+}
+
+export interface NewSilence {
+  rule?: string
+  category?: string
+  gateway?: string
+  seconds: number
+  comment?: string
+}
+
+export interface NewToken {
+  ttl: number
+  uses: number
+  host?: string
+  standby?: boolean
+  label?: string
+  address?: Array<string> | null
+}
+
+export interface NewUser {
+  name: string
+  role?: string
+  password: string
+}
+
 export interface OIDC {
   name: string
   issuer: string
@@ -628,6 +938,125 @@ export interface OIDC {
   groups_claim?: string
   scopes?: Array<string> | null
   groups: Record<string, string> | null
+}
+
+export interface Operations {
+  addDevice: { args: [body: Input<NewDevice>]; out: Enrolment }
+  addDevices: { args: [body: Input<DeviceBatch>]; out: unknown }
+  addGateway: { args: [body: Input<GatewayAt>]; out: AddedGateway }
+  addNetwork: { args: [body: Input<NewNetwork>]; out: Network }
+  addOwnDevice: { args: [body: Input<NewOwnDevice>]; out: Enrolment }
+  addReceiver: { args: [body: Input<NewReceiver>]; out: Receiver }
+  addSilence: { args: [body: Input<NewSilence>]; out: Silence }
+  addUser: { args: [body: Input<NewUser>]; out: User }
+  applyConfig: { args: [body: Input<ConfigApply>]; out: ConfigApplied }
+  backup: { args: []; out: string }
+  beginOpenID: { args: []; out: unknown }
+  changeAlertRule: { args: [ref: string, body: Input<AlertRuleChange>]; out: AlertRule }
+  changeDevice: { args: [ref: string, body: Input<DeviceChange>, query?: { expect?: string }]; out: Device }
+  changeGateway: { args: [ref: string, body: Input<GatewayChange>, query?: { expect?: string }]; out: Gateway }
+  changeNetwork: { args: [ref: string, body: Input<NetworkChange>, query?: { expect?: string }]; out: Network }
+  changeOwnPassword: { args: [body: Input<PasswordChange>]; out: unknown }
+  changeRules: { args: [body: Input<RuleChange>]; out: RulesChanged }
+  changeSettings: { args: [body: Input<Record<string, string> | null>, query?: { expect?: string }]; out: ConfigApplied }
+  changeUser: { args: [ref: string, body: Input<UserChange>, query?: { expect?: string }]; out: User }
+  createAPIToken: { args: [body: Input<NewAPIToken>]; out: MintedAPIToken }
+  createEnrolKey: { args: [body: Input<NewEnrolKey>]; out: MintedEnrolKey }
+  createInvitation: { args: [body: Input<NewInvitation>]; out: Link }
+  createToken: { args: [body: Input<NewToken>]; out: MintedToken }
+  diagnostics: { args: [query?: { keep_names?: boolean }]; out: Archive }
+  doctor: { args: []; out: Array<Check> }
+  drainGateway: { args: [body: Input<Drain>]; out: Drained }
+  encryptedBackup: { args: [body: Input<Passphrase>]; out: string }
+  evictGateway: { args: [ref: string, body: Input<EvictOptions>]; out: Eviction }
+  exportConfig: { args: [query?: { secrets?: boolean }]; out: Config }
+  finishOpenID: { args: [query?: { code?: string; state?: string; error?: string }]; out: unknown }
+  importServer: { args: [body: Input<Import>]; out: ImportPlan }
+  inspectGateway: { args: [body: Input<GatewayAt>]; out: Candidate }
+  joinCluster: { args: [body: Input<Join>]; out: Joining }
+  listAPITokens: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<APIToken> }
+  listAddresses: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Address> }
+  listAlertRules: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<AlertRule> }
+  listAlerts: { args: [query?: { all?: boolean }]; out: Array<ClusterAlert> }
+  listAudit: { args: [query?: { since?: string; until?: string; level?: string; last?: number; q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<AuditRecord> }
+  listConflicts: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Conflict> }
+  listDevices: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number; state?: string; gateway?: string }]; out: Array<Device> }
+  listEnrolKeys: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<EnrolKey> }
+  listEvictions: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Eviction> }
+  listGateways: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Gateway> }
+  listInvitations: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Invitation> }
+  listLoad: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<LoadSample> }
+  listLogins: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Login> }
+  listNetworks: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Network> }
+  listOwnDevices: { args: []; out: OwnDeviceList }
+  listReceivers: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Receiver> }
+  listRules: { args: []; out: Rulebook }
+  listSettings: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Setting> }
+  listSilences: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Silence> }
+  listTokens: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Token> }
+  listUsers: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<User> }
+  logIn: { args: [body: Input<Credentials>]; out: Caller }
+  logInWithCode: { args: [body: Input<LinkCode>]; out: Caller }
+  logOut: { args: []; out: unknown }
+  metrics: { args: [query?: { devices?: boolean }]; out: string }
+  monitor: { args: []; out: Event }
+  newTOTP: { args: []; out: TOTPSecret }
+  planDevices: { args: [body: Input<DeviceBatch>]; out: DevicePlan }
+  prefer: { args: [ref: string, body: Input<NewPreference>]; out: Policy }
+  readmitGateway: { args: [ref: string]; out: Readmitted }
+  rekeyDevice: { args: [ref: string, body: Input<NewKey>]; out: Enrolment }
+  removeDevice: { args: [ref: string]; out: unknown }
+  removeGateway: { args: [ref: string]; out: RemovedGateway }
+  removeNetwork: { args: [ref: string, query?: { force?: boolean }]; out: unknown }
+  removeOwnDevice: { args: [ref: string]; out: unknown }
+  removePreference: { args: [ref: string]; out: Policy }
+  removeReceiver: { args: [ref: string]; out: unknown }
+  removeSilence: { args: [ref: string]; out: unknown }
+  removeUser: { args: [ref: string]; out: unknown }
+  renewDeviceFile: { args: [ref: string, body: Input<FileOptions>]; out: Enrolment }
+  renewOwnRecoveryCodes: { args: [body: Input<Confirmation>]; out: RecoveryCodes }
+  renewRecoveryCodes: { args: [ref: string]; out: RecoveryCodes }
+  resetGateway: { args: [body: Input<Reset>]; out: ResetDone }
+  resolveConflict: { args: [ref: string, body: Input<Resolution>]; out: Conflict }
+  restore: { args: [body: Input<string>]; out: Restored }
+  restoreDevice: { args: [ref: string]; out: Device }
+  restoreEncrypted: { args: [body: Input<EncryptedRestore>]; out: Restored }
+  resync: { args: [ref: string]; out: Resynced }
+  retireKey: { args: [ref: string, body: Input<Retirement>]; out: Array<Key> }
+  revokeAPIToken: { args: [ref: string]; out: unknown }
+  revokeEnrolKey: { args: [ref: string]; out: unknown }
+  revokeInvitation: { args: [ref: string]; out: unknown }
+  revokeLogin: { args: [ref: string]; out: unknown }
+  revokeToken: { args: [ref: string]; out: Token }
+  rotateKey: { args: [ref: string, body: Input<Rotation>]; out: KeyRing }
+  setDetails: { args: [body: Input<DetailChange>]; out: unknown }
+  setDirectory: { args: [body: Input<Directory>, query?: { expect?: string }]; out: Directory }
+  setPassword: { args: [ref: string, body: Input<Password>]; out: unknown }
+  setPolicy: { args: [body: Input<PolicyChange>]; out: Policy }
+  setRole: { args: [ref: string, body: Input<RoleChange>]; out: RoleChanged }
+  setTOTP: { args: [body: Input<TOTPChange>]; out: RecoveryCodes }
+  setupLink: { args: []; out: Link }
+  showAdoptionCode: { args: [body: Input<AdoptionCodeQuery>]; out: AdoptionCode }
+  showAuthority: { args: []; out: Authority }
+  showCaller: { args: []; out: Caller }
+  showClusterKey: { args: []; out: ClusterKey }
+  showDNS: { args: []; out: DNS }
+  showDevice: { args: [ref: string]; out: Device }
+  showDirectory: { args: []; out: Directory }
+  showHistory: { args: [query?: { of?: string; since?: string; until?: string; step?: number }]; out: History }
+  showKeyRing: { args: []; out: KeyRing }
+  showLoginMethods: { args: []; out: LoginMethods }
+  showNetwork: { args: [ref: string]; out: Network }
+  showOverview: { args: []; out: Overview }
+  showPolicy: { args: []; out: Policy }
+  showPoolConfig: { args: [query?: { secrets?: boolean }]; out: PoolConfig }
+  showStatus: { args: []; out: Status }
+  syncStatus: { args: []; out: Sync }
+  testDirectory: { args: [body: Input<DirectoryTest>]; out: Array<Check> }
+  testReceivers: { args: [body: Input<ReceiverTest>]; out: Array<Check> }
+  testRules: { args: [query?: { from?: string; to?: string }]; out: RuleVerdict }
+  verifyAudit: { args: []; out: AuditReport }
+  watch: { args: []; out: Change }
 }
 
 export interface Overview {
@@ -648,6 +1077,39 @@ export interface OwnDeviceList {
   devices: Array<Device> | null
   limit: number
   invited: string
+}
+
+export interface Passphrase {
+  passphrase: string
+}
+
+export interface Password {
+  password: string
+}
+
+export interface PasswordChange {
+  old: string
+  new: string
+}
+
+export interface Policy {
+  policy: string
+  preferences: Array<Preference> | null
+  sites: Array<Site> | null
+}
+
+export interface PolicyChange {
+  policy: string
+}
+
+export interface PoolConfig {
+  key: string
+  join: string
+  listen: string
+  mesh: string
+  capacity: number
+  dataplane: string
+  cluster: string
 }
 
 export interface Preference {
@@ -675,6 +1137,11 @@ export interface Reach {
   dependent: boolean
 }
 
+export interface Readmitted {
+  name: string
+  id: string
+}
+
 export interface Receiver {
   name: string
   kind: string
@@ -685,8 +1152,33 @@ export interface Receiver {
   problem?: string
 }
 
+export interface ReceiverTest {
+  receiver?: string
+}
+
 export interface RecoveryCodes {
   codes: Array<string> | null
+}
+
+export interface RemovedGateway {
+  name: string
+  id: string
+}
+
+export interface Reset {
+  force: boolean
+}
+
+export interface ResetDone {
+  cluster: string
+  saved: string
+  moved: number
+  left: number
+  told: number
+}
+
+export interface Resolution {
+  take: string
 }
 
 export interface Restored {
@@ -707,9 +1199,22 @@ export interface Resynced {
   sent: number
 }
 
+export interface Retirement {
+  force?: boolean
+}
+
+export interface RoleChange {
+  role: string
+  force: boolean
+}
+
 export interface RoleChanged {
   gateway: Gateway
   warning: string
+}
+
+export interface Rotation {
+  skip?: Array<string> | null
 }
 
 export interface Rule {
@@ -719,6 +1224,13 @@ export interface Rule {
   expect?: string
   note?: string
   problem?: string
+}
+
+export interface RuleChange {
+  add?: Array<NewRule> | null
+  remove?: Array<string> | null
+  defaults?: RuleDefaults
+  force?: boolean
 }
 
 export interface RuleDefaults {
@@ -735,6 +1247,11 @@ export interface Rulebook {
   defaults: RuleDefaults
   rules: Array<Rule> | null
   expectations: Array<Rule> | null
+}
+
+export interface RulesChanged {
+  added: Array<Rule> | null
+  defaults: RuleDefaults
 }
 
 export interface Setting {
@@ -760,6 +1277,11 @@ export interface Silence {
   gateway_id: string
   until: string
   comment: string
+}
+
+export interface Site {
+  name: string
+  gateways: Array<string> | null
 }
 
 export interface StaleField {
@@ -830,6 +1352,12 @@ export interface SyncPeer {
   failed: number
 }
 
+export interface TOTPChange {
+  password: string
+  secret: string
+  code: string
+}
+
 export interface TOTPSecret {
   secret: string
   url: string
@@ -886,10 +1414,45 @@ export interface User {
   enrol_keys?: Array<string> | null
 }
 
+export interface UserChange {
+  role?: string | null
+  reset_totp?: boolean
+  disabled?: boolean | null
+}
+
 export interface VirtualAddress {
   address: string
   holder: string
   next: Array<string> | null
+}
+
+export interface WireGuardPeer {
+  name: string
+  note: string
+  public_key: string
+  preshared_key: string
+  addresses: Array<string> | null
+  networks: Array<string> | null
+  endpoint: string
+  keepalive: number
+  disabled: boolean
+  created?: string
+  expires?: string
+  client?: ClientSettings
+}
+
+export interface WireGuardServer {
+  kind: string
+  private_key: string
+  public_key: string
+  port: number
+  public: string
+  mtu: number
+  addresses: Array<string> | null
+  nat4?: boolean
+  nat6?: boolean
+  defaults: ClientSettings
+  peers: Array<WireGuardPeer> | null
 }
 
 export interface Written {

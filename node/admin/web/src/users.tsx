@@ -1,11 +1,11 @@
 // Who may get in: users, their logins, and API tokens.
 import { methods, showRecoveryCodes } from "./account"
-import { me, path, post, remove, roles, send } from "./api"
+import { call, me, roles, urlOf } from "./api"
 import { Dialog, Done, Menu, show } from "./dialog"
 import { Choice, confirm, expecting, Field, NewPassword, newPassword, Select } from "./form"
 import { count, date, names } from "./format"
 import { ownPage, useRead } from "./live"
-import type { APIToken, Login, MintedAPIToken, RecoveryCodes, User } from "./types"
+import type { APIToken, Login, User } from "./types"
 import { Badge, Card, Copyable, Empty, Icon, Loaded, Note, Table, When } from "./ui"
 
 const powers: Record<string, string> = {
@@ -26,7 +26,6 @@ const RoleChoice = ({ initial, without }: { initial: string; without?: string })
   />
 )
 
-const url = (u: User) => path`/users/${u.name}`
 const isMe = (u: User) => me.value?.method == "password" && me.value.name == u.name
 
 const addUser = () =>
@@ -39,7 +38,7 @@ const addUser = () =>
     </>,
     {
       submit: "Create user",
-      run: v => post("/users", { name: v.name, role: v.role, password: newPassword(v) }).then(() => `Added ${v.name}.`),
+      run: v => call("addUser", { name: v.name, role: v.role, password: newPassword(v) }).then(() => `Added ${v.name}.`),
     },
   )
 
@@ -53,7 +52,7 @@ const changeRole = (u: User) =>
     </>,
     {
       submit: "Save",
-      run: (v, s) => send("PATCH", url(u) + expecting({ role: u.role }, s), { role: v.role }).then(() => `Saved ${u.name}.`),
+      run: (v, s) => call("changeUser", u.name, { role: v.role }, expecting({ role: u.role }, s)).then(() => `Saved ${u.name}.`),
     },
   )
 
@@ -66,7 +65,7 @@ const setPassword = (u: User) =>
     </>,
     {
       submit: "Save password",
-      run: v => send("PUT", url(u) + "/password", { password: newPassword(v) }).then(() => `Set the password of ${u.name}.`),
+      run: v => call("setPassword", u.name, { password: newPassword(v) }).then(() => `Set the password of ${u.name}.`),
     },
   )
 
@@ -77,14 +76,14 @@ const resetTOTP = (u: User) =>
     {
       submit: "Switch off",
       danger: true,
-      run: () => send("PATCH", url(u), { reset_totp: true }).then(() => `${u.name} needs no code any more.`),
+      run: () => call("changeUser", u.name, { reset_totp: true }).then(() => `${u.name} needs no code any more.`),
     },
   )
 
 const renewRecoveryCodes = (u: User) =>
   confirm(`Replace the recovery codes of ${u.name}?`, <p>The present ones stop working. Hand the new ones over safely.</p>, {
     submit: "Replace",
-    run: () => post<RecoveryCodes>(url(u) + "/recovery").then(showRecoveryCodes),
+    run: () => call("renewRecoveryCodes", u.name).then(showRecoveryCodes),
   })
 
 /** What ends when a user is disabled or removed. */
@@ -107,26 +106,26 @@ const disableUser = (u: User) =>
   confirm(`Disable ${u.name}?`, <Offboarding u={u} />, {
     submit: "Disable user",
     danger: true,
-    run: () => send("PATCH", url(u), { disabled: true }).then(() => `Disabled ${u.name}.`),
+    run: () => call("changeUser", u.name, { disabled: true }).then(() => `Disabled ${u.name}.`),
   })
 
 const enableUser = (u: User) =>
   confirm(`Enable ${u.name}?`, <p>They can log in again, and the devices that were disabled with them can connect.</p>, {
     submit: "Enable user",
-    run: () => send("PATCH", url(u), { disabled: false }).then(() => `Enabled ${u.name}.`),
+    run: () => call("changeUser", u.name, { disabled: false }).then(() => `Enabled ${u.name}.`),
   })
 
 const removeUser = (u: User) =>
   confirm(`Remove ${u.name}?`, <Offboarding u={u} />, {
     submit: "Remove user",
     danger: true,
-    run: () => remove(url(u)).then(() => `Removed ${u.name}.`),
+    run: () => call("removeUser", u.name).then(() => `Removed ${u.name}.`),
   })
 
 const endLogin = (l: Login) =>
   confirm(`End this login of ${l.name}?`, <p>That browser is logged out at once. They can log in again.</p>, {
     submit: "End login",
-    run: () => remove(path`/logins/${l.id}`).then(() => "Ended the login."),
+    run: () => call("revokeLogin", l.id).then(() => "Ended the login."),
   })
 
 export const Users = () => (
@@ -140,7 +139,7 @@ export const Users = () => (
           Add user
         </button>
       }>
-      <Loaded read={useRead<User[]>("/users")}>
+      <Loaded read={useRead(urlOf("listUsers"))}>
         {rows => (
           <Table
             rows={rows}
@@ -196,7 +195,7 @@ export const Users = () => (
       </Loaded>
     </Card>
     <Card title="Logged in now">
-      <Loaded read={useRead<Login[]>("/logins?sort=-created&limit=200")}>
+      <Loaded read={useRead(urlOf("listLogins", { sort: "-created", limit: 200 }))}>
         {rows => (
           <Table
             rows={rows}
@@ -249,7 +248,7 @@ const createToken = () =>
     {
       submit: "Create",
       async run(v) {
-        const t = await post<MintedAPIToken>("/api-tokens", { name: v.name, role: v.role, ttl: +v.ttl })
+        const t = await call("createAPIToken", { name: v.name, role: v.role, ttl: +v.ttl })
         show(
           <Dialog title={"API token " + t.name}>
             <p>It is shown only now. Put it into a file that only you can read.</p>
@@ -268,7 +267,7 @@ const revokeToken = (t: APIToken) =>
   confirm(`Revoke ${t.name}?`, <p>Programs that use it are refused at once.</p>, {
     submit: "Revoke token",
     danger: true,
-    run: () => remove(path`/api-tokens/${t.id}`).then(() => `Revoked ${t.name}.`),
+    run: () => call("revokeAPIToken", t.id).then(() => `Revoked ${t.name}.`),
   })
 
 export const APITokens = () => (
@@ -285,7 +284,7 @@ export const APITokens = () => (
         Create token
       </button>
     }>
-    <Loaded read={useRead<APIToken[]>("/api-tokens")}>
+    <Loaded read={useRead(urlOf("listAPITokens"))}>
       {rows => (
         <Table
           rows={rows}

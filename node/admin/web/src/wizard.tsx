@@ -1,12 +1,12 @@
 // The first start: from the setup link to a connected device.
 import { batch, signal } from "@preact/signals"
 import { useEffect, useRef, useState } from "preact/hooks"
-import { asRefusal, get, logIn, loginReason, me, path, post, send } from "./api"
+import { asRefusal, call, logIn, loginReason, me, urlOf } from "./api"
 import { DeviceFile, KeyField, type MadeFile, useKeyPair, useOnline } from "./enrol"
 import { Choice, Field, Form, More, NewPassword, newPassword, OneTimeCode, Tick, type Values } from "./form"
 import { useLive, useRead } from "./live"
 import { link } from "./route"
-import type { Enrolment, Gateway, Joining, Status } from "./types"
+import type { Gateway } from "./types"
 import { type Children, Entrance, Icon, Loaded, Note } from "./ui"
 
 const steps = { cluster: "Cluster", address: "Address", admin: "Administrator", device: "First device" }
@@ -24,7 +24,7 @@ function goTo(step: Step) {
 /** Spends the code of a setup link. */
 export function SetupLink({ code }: { code: string }) {
   useEffect(() => {
-    logIn("/login/code", { code })
+    logIn("logInWithCode", { code })
       .then(
         () => goTo("cluster"),
         e => me.value || (loginReason.value = asRefusal(e)),
@@ -76,7 +76,7 @@ function Cluster() {
     if (!joins) return goTo("address")
     const fingerprint = by == "login" && unconfirmed?.address == address ? unconfirmed.fingerprint : undefined
     token &&= /gmt1-\S+/.exec(token)?.[0] ?? token // the whole command may have been pasted
-    const answer = await post<Joining>("/join", { token, key, address, user, password, code, fingerprint, standby: !!standby })
+    const answer = await call("joinCluster", { token, key, address, user, password, code, fingerprint, standby: !!standby })
     if (answer.accepted) goTo("joined")
     else setUnconfirmed({ address, fingerprint: answer.fingerprint })
   }
@@ -176,8 +176,8 @@ const Joined = () => (
 )
 
 function Address() {
-  const status = useRead<Status>("/status").data,
-    all = useRead<Gateway[]>("/gateways")
+  const status = useRead(urlOf("showStatus")).data,
+    all = useRead(urlOf("listGateways"))
   const own = all.data?.find(g => g.id == status?.id)
   return (
     <Frame step="address" title="Where do devices reach this gateway?">
@@ -194,7 +194,7 @@ function AddressForm({ gateway }: { gateway: Gateway }) {
   if (browsed != gateway.public) options.push([browsed, browsed, "The host in your browser's address bar."])
   async function submit(v: Values) {
     const address = v.chosen || (/:\d+$/.test(v.other) ? v.other : `${v.other}:${port}`)
-    if (address != gateway.public) await send("PATCH", path`/gateways/${gateway.id}`, { public: address })
+    if (address != gateway.public) await call("changeGateway", gateway.id, { public: address })
     goTo("admin")
   }
   return (
@@ -216,14 +216,14 @@ function Administrator() {
   async function submit(v: Values) {
     const account = { name: v.name, password: newPassword(v) }
     try {
-      if (!created.current) await post("/users", { ...account, role: "admin" }) // this ends the setup link's login
+      if (!created.current) await call("addUser", { ...account, role: "admin" }) // this ends the setup link's login
     } catch (e) {
-      await get("/me") // leads to the login page if the link's time is over
+      await call("showCaller") // leads to the login page if the link's time is over
       throw e
     }
     created.current = true
     sessionStorage.wizard = "device"
-    const caller = await post<typeof me.value>("/login", account)
+    const caller = await call("logIn", account)
     batch(() => (goTo("device"), (me.value = caller)))
   }
   return (
@@ -247,8 +247,8 @@ function FirstDevice() {
   async function submit(v: Values) {
     const { publicKey: public_key, privateKey } = await keyPair(v)
     const enrolment = await (earlier
-      ? post<Enrolment>(path`/devices/${earlier}/rekey`, { public_key })
-      : post<Enrolment>("/devices", { name: v.name, public_key }))
+      ? call("rekeyDevice", earlier, { public_key })
+      : call("addDevice", { name: v.name, public_key }))
     sessionStorage.firstDevice = enrolment.device.id
     setFile({ enrolment, privateKey })
   }
