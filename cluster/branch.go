@@ -48,6 +48,12 @@ func (e *BranchError) Error() string {
 	return fmt.Sprintf("network %s of device %q %s", e.Network, e.Device, e.Reason)
 }
 
+// Refusal implements [Refusal].
+func (e *BranchError) Refusal() (code, hint string) {
+	return "invalid", "name the range of the device's own LAN; if that lies elsewhere too, " +
+		"map a free range of the same size to it, as in 10.77.5.0/24=192.168.1.0/24"
+}
+
 // branchClaim is what a device's cells say about its networks. The zero value: it has none.
 type branchClaim struct {
 	key      Key

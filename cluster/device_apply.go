@@ -24,6 +24,11 @@ func (e *AddressError) Error() string {
 	return fmt.Sprintf("address %s of device %q %s", e.Address, e.Device, e.Reason)
 }
 
+// Refusal implements [Refusal].
+func (e *AddressError) Refusal() (code, hint string) {
+	return "invalid", "leave its addresses out to have one allocated"
+}
+
 // DesiredDevice is a device as an administrator wants it.
 type DesiredDevice struct {
 	Name         string

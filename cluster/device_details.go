@@ -161,6 +161,9 @@ type DetailError struct {
 
 func (e *DetailError) Error() string { return fmt.Sprintf("invalid %q: %v", e.Detail, e.Err) }
 
+// Refusal implements [Refusal].
+func (e *DetailError) Refusal() (code, hint string) { return "invalid", "" }
+
 // NormalDetails returns texts of details as [Details.Texts] writes them, or a *DetailError. Empty ones stay.
 func NormalDetails(texts map[string]string) (map[string]string, error) {
 	normal := maps.Clone(texts)

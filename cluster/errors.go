@@ -12,7 +12,10 @@ var (
 	// ErrNotFound says that an entity, such as a device or gateway, does not exist.
 	ErrNotFound = errors.New("not found")
 	// ErrPoolFull says that the address pool has no free address.
-	ErrPoolFull = errors.New("address pool is full")
+	ErrPoolFull error = &refusal{
+		"address pool is full", "unavailable",
+		"add a prefix with `gatemesh cluster set pool PREFIX`, or remove devices that are gone and rules that name parts of the pool",
+	}
 	// ErrNoPool says that the settings "pool" and "ula" are missing or invalid.
 	ErrNoPool = errors.New("cluster has no address pool")
 	// ErrInvalidKey says that a WireGuard public key is malformed or of low order.
@@ -50,11 +53,27 @@ func (e *ExistsError) Error() string {
 	return fmt.Sprintf("device %q exists", e.Value)
 }
 
+// Refusal implements [Refusal].
+func (e *ExistsError) Refusal() (code, hint string) {
+	switch e.Field {
+	case "user":
+		return "exists", "`gatemesh user password NAME` gives it another password"
+	case KindNetwork:
+		return "exists", "choose another name, or change it with `gatemesh network set`"
+	}
+	return "exists", "choose another, or remove the old device first"
+}
+
 // NameError says that a name is invalid.
 type NameError struct{ Name string }
 
 func (e *NameError) Error() string {
 	return fmt.Sprintf("name %q: 1 to %d letters, digits, '-', '_' or '.', the first and the last a letter or a digit", e.Name, MaxName)
+}
+
+// Refusal implements [Refusal].
+func (e *NameError) Refusal() (code, hint string) {
+	return "invalid", "use letters, digits, '-', '_' and '.', 63 at most"
 }
 
 // AmbiguousError says that several entities match a name or prefix.
@@ -64,7 +83,12 @@ type AmbiguousError struct {
 }
 
 func (e *AmbiguousError) Error() string {
-	return fmt.Sprintf("%q is ambiguous: %s", e.Name, strings.Join(e.IDs, ", "))
+	return fmt.Sprintf("%q is ambiguous: %s", e.Name, strings.Join(e.IDs, " "))
+}
+
+// Refusal implements [Refusal].
+func (e *AmbiguousError) Refusal() (code, hint string) {
+	return "ambiguous", "use one of these ids instead of the name"
 }
 
 // PoolError says why a prefix cannot be the address pool.
@@ -76,6 +100,9 @@ type PoolError struct {
 func (e *PoolError) Error() string {
 	return fmt.Sprintf("address pool %s %s", e.Pool, e.Reason)
 }
+
+// Refusal implements [Refusal].
+func (e *PoolError) Refusal() (code, hint string) { return "invalid", "choose another prefix" }
 
 // LimitError says that a value is out of its range. It wraps ErrTooLarge.
 type LimitError struct {
@@ -99,3 +126,18 @@ func checkLength(what string, got, most int) error {
 	}
 	return nil
 }
+
+// A Refusal is an error that says why the store refuses a request, and what the administrator can do about it.
+type Refusal interface {
+	error
+	// Refusal returns an error code of the API ("invalid", "exists", "ambiguous" or "unavailable") and a hint, which may be empty.
+	Refusal() (code, hint string)
+}
+
+// refusal is a Refusal with a constant message.
+type refusal struct{ message, code, hint string }
+
+func (e *refusal) Error() string { return e.message }
+
+// Refusal implements [Refusal].
+func (e *refusal) Refusal() (code, hint string) { return e.code, e.hint }

@@ -24,6 +24,9 @@ type NetworkError struct {
 
 func (e *NetworkError) Error() string { return fmt.Sprintf("network %q %s", e.Name, e.Reason) }
 
+// Refusal implements [Refusal].
+func (e *NetworkError) Refusal() (code, hint string) { return "invalid", e.Advice }
+
 // notForNetworks are the ranges whose packets no router passes on, RFC 6890.
 var notForNetworks = []struct {
 	prefix netip.Prefix

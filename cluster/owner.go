@@ -51,6 +51,9 @@ func (e *OwnerDisabledError) Error() string {
 	return fmt.Sprintf("cannot enable %s: its owner %s is disabled or removed", e.Device, e.Owner)
 }
 
+// Refusal implements [Refusal].
+func (e *OwnerDisabledError) Refusal() (code, hint string) { return "invalid", e.Hint() }
+
 // Hint says what to do.
 func (e *OwnerDisabledError) Hint() string {
 	return "enable the owner, or first detach the device: `gatemesh device set --no-owner " + e.Device + "`"

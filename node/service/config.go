@@ -109,7 +109,7 @@ func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (api.Confi
 			return nil
 		}
 		change := cluster.Change{Networks: networks.NetworkEdits, Settings: settings, Devices: edits, Rules: rules.change}
-		return networkError("", configError(s.store.Apply(ctx, change)))
+		return configError(s.store.Apply(ctx, change))
 	})
 	if err != nil {
 		return out, err
@@ -288,12 +288,9 @@ func describeEdit(e cluster.DeviceEdit) api.ConfigChange {
 // configError turns an error of the store into one for the administrator.
 func configError(err error) error {
 	var exists *cluster.ExistsError
-	var address *cluster.AddressError
 	switch {
 	case errors.As(err, &exists):
 		return api.Errorf(api.Invalid, "names and keys are unique", "%s %s is in the file twice", exists.Field, exists.Value)
-	case errors.As(err, &address):
-		return api.Errorf(api.Invalid, "leave its addresses out to have one allocated", "%v", err)
 	case errors.Is(err, cluster.ErrDevicesChanged):
 		return api.Errorf(api.Unavailable, "look at `gatemesh config diff` and apply again", "%v", err)
 	}

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"net/netip"
-	"strings"
 	"time"
 
 	"gatemesh/cluster"
@@ -252,41 +251,22 @@ func (s *Service) device(d *indexedDevice, names map[cluster.GatewayID]string, s
 	return out
 }
 
-// deviceError turns an error of the store into one for the administrator. ref is what the device was called in the
-// request.
-func deviceError(ref string, err error) error {
-	var ambiguous *cluster.AmbiguousError
-	var exists *cluster.ExistsError
-	var name *cluster.NameError
-	var detail *cluster.DetailError
-	var pool *cluster.PoolError
-	var branch *cluster.BranchError
-	var owner *cluster.OwnerDisabledError
-	switch {
-	case err == nil:
-		return nil
+// storeError turns an error of the store into an [api.Error] with a code and a hint. noun is the kind of entity that the
+// request names, as on the command line, and ref is its name in the request. Other errors, and nil, are returned unchanged.
+func storeError(noun, ref string, err error) error {
+	switch refusal, refused := errors.AsType[cluster.Refusal](err); {
 	case errors.Is(err, cluster.ErrNotFound):
-		return api.Errorf(api.NotFound, "`gatemesh device list` lists them", "no device is called %q", ref)
-	case errors.As(err, &ambiguous):
-		return api.Errorf(api.Ambiguous, "use one of these ids instead of the name", "%q is ambiguous: %s", ref,
-			strings.Join(ambiguous.IDs, " "))
-	case errors.As(err, &exists):
-		return api.Errorf(api.Exists, "choose another, or remove the old device first", "%v", err)
-	case errors.As(err, &name):
-		return api.Errorf(api.Invalid, "use letters, digits, '-', '_' and '.', 63 at most", "%v", err)
-	case errors.As(err, &detail):
-		return api.Errorf(api.Invalid, "", "%v", err)
+		return api.Errorf(api.NotFound, "`gatemesh "+noun+" list` lists them", "no %s is called %.70q", noun, ref)
+	case refused:
+		code, hint := refusal.Refusal()
+		return api.Errorf(api.Code(code), hint, "%v", err)
 	case errors.Is(err, cluster.ErrTooLarge):
 		return api.Errorf(api.Invalid, "make it smaller", "%v", err)
-	case errors.As(err, &branch):
-		return api.Errorf(api.Invalid, "name the range of the device's own LAN; if that lies elsewhere too, "+
-			"map a free range of the same size to it, as in 10.77.5.0/24=192.168.1.0/24", "%v", err)
-	case errors.As(err, &owner):
-		return api.Errorf(api.Invalid, owner.Hint(), "%v", err)
-	case errors.As(err, &pool):
-		return api.Errorf(api.Invalid, "choose another prefix", "%v", err)
-	case errors.Is(err, cluster.ErrPoolFull):
-		return api.Errorf(api.Unavailable, "add a prefix with `gatemesh cluster set pool PREFIX`, or remove devices that are gone and rules that name parts of the pool", "%v", err)
 	}
 	return err
 }
+
+func deviceError(ref string, err error) error  { return storeError("device", ref, err) }
+func gatewayError(ref string, err error) error { return storeError("gateway", ref, err) }
+func networkError(ref string, err error) error { return storeError("network", ref, err) }
+func userError(ref string, err error) error    { return storeError("user", ref, err) }

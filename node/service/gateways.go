@@ -3,7 +3,6 @@ package service
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -245,15 +244,6 @@ func (s *Service) checkChange(g cluster.Gateway, c api.GatewayChange) error {
 		return membership.CheckCapacity(*c.Capacity)
 	}
 	return nil
-}
-
-// gatewayError turns an error of the store into one for the administrator. ref is what the gateway was called in the
-// request.
-func gatewayError(ref string, err error) error {
-	if errors.Is(err, cluster.ErrNotFound) {
-		return api.Errorf(api.NotFound, "`gatemesh gateway list` lists them", "no gateway is called %q", ref)
-	}
-	return deviceError(ref, err)
 }
 
 const (

@@ -3,7 +3,6 @@ package service
 import (
 	"cmp"
 	"context"
-	"errors"
 	"slices"
 
 	"gatemesh/cluster"
@@ -134,18 +133,4 @@ func checkRouted(n cluster.Network, gateways []cluster.Gateway) error {
 		}
 	}
 	return nil
-}
-
-// networkError turns an error of the store into one for the administrator.
-func networkError(name string, err error) error {
-	if refused, ok := errors.AsType[*cluster.NetworkError](err); ok {
-		return api.Errorf(api.Invalid, refused.Advice, "%v", err)
-	}
-	if _, ok := errors.AsType[*cluster.ExistsError](err); ok {
-		return api.Errorf(api.Exists, "choose another name, or change it with `gatemesh network set`", "%v", err)
-	}
-	if errors.Is(err, cluster.ErrNotFound) {
-		return api.Errorf(api.NotFound, "`gatemesh network list` lists them", "no network is called %.70q", name)
-	}
-	return deviceError(name, err)
 }

@@ -181,14 +181,3 @@ func checkPassword(password string) error {
 	}
 	return nil
 }
-
-func userError(name string, err error) error {
-	var exists *cluster.ExistsError
-	switch {
-	case errors.Is(err, cluster.ErrNotFound):
-		return api.Errorf(api.NotFound, "`gatemesh user list` lists them", "no user is called %q", name)
-	case errors.As(err, &exists):
-		return api.Errorf(api.Exists, "`gatemesh user password NAME` gives it another password", "%v", err)
-	}
-	return deviceError(name, err)
-}

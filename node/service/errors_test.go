@@ -1,0 +1,37 @@
+package service
+
+import (
+	"errors"
+	"fmt"
+	"net/http/httptest"
+	"testing"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+// The store spells the codes as strings, because it cannot import the API.
+func TestStoreErrorCodes(t *testing.T) {
+	for cause, want := range map[error]int{
+		&cluster.ExistsError{Field: "name"}:              409,
+		&cluster.ExistsError{Field: "user"}:              409,
+		&cluster.ExistsError{Field: cluster.KindNetwork}: 409,
+		&cluster.AmbiguousError{}:                        409,
+		&cluster.NameError{}:                             400,
+		&cluster.PoolError{}:                             400,
+		&cluster.DetailError{}:                           400,
+		&cluster.NetworkError{}:                          400,
+		&cluster.AddressError{}:                          400,
+		&cluster.BranchError{}:                           400,
+		&cluster.OwnerDisabledError{}:                    400,
+		cluster.ErrTooLarge:                              400,
+		cluster.ErrNotFound:                              404,
+		cluster.ErrPoolFull:                              503,
+		errors.New("broken"):                             500,
+	} {
+		w := httptest.NewRecorder()
+		if api.Refuse(w, deviceError("laptop", fmt.Errorf("write: %w", cause))); w.Code != want {
+			t.Errorf("%T %[1]v: status %d, want %d", cause, w.Code, want)
+		}
+	}
+}
