@@ -79,8 +79,7 @@ func TestRestoreOld(t *testing.T) {
 	_, err := s.Restore(t.Context(), bytes.NewReader(old))
 	check(t, err)
 	var got []string
-	for d, err := range s.Devices() {
-		check(t, err)
+	for _, d := range s.Devices() {
 		got = append(got, d.Name)
 	}
 	if strings.Join(got, " ") != "kept new newname" {

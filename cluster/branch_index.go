@@ -52,29 +52,13 @@ func (s *Store) BranchID(a netip.Addr) string {
 	return ""
 }
 
-// loadBranches builds the index when the store is opened.
-func (s *Store) loadBranches() error {
-	x := &s.branches
-	x.writing, x.claims = make(chan struct{}, 1), map[Key]branchClaim{}
-	x.table.Store(&branchTable{})
-	keys, err := s.DevicesWith(fieldNetworks)
-	if err != nil || len(keys) == 0 {
-		return err
+// loadBranches settles the claims that loadDevices has noted.
+func (s *Store) loadBranches() (err error) {
+	s.branches.writing = make(chan struct{}, 1)
+	s.branches.table.Store(&branchTable{})
+	if len(s.branches.claims) > 0 {
+		_, err = s.settleBranches()
 	}
-	err = s.View(func(txn snapshot) error {
-		for _, key := range keys {
-			e, err := crdt.ReadShown(txn, deviceRef(key))
-			if err != nil {
-				return err
-			}
-			x.note(key, e)
-		}
-		return nil
-	})
-	if err != nil {
-		return err
-	}
-	_, err = s.settleBranches()
 	return err
 }
 

@@ -262,7 +262,7 @@ func same(t testing.TB, all ...*Store) {
 // sound fails unless the heads, hashes, counters and indices of a store match its entities.
 func sound(t testing.TB, s *Store) {
 	t.Helper()
-	soundAccess(t, s)
+	soundTable(t, s)
 	got := contents(t, s)
 	want := map[string][]byte{}
 	cells := map[crdt.ReplicaID]uint64{}
@@ -303,14 +303,6 @@ func sound(t testing.TB, s *Store) {
 		key := Key(r.ID())
 		name := string(nameKey(string(e.Value(fieldName))))
 		lists[name] = append(lists[name], key)
-		check(t, s.View(func(txn snapshot) error {
-			d, err := deviceOf(txn, key, e)
-			if err != nil {
-				return err
-			}
-			want[string(viewKey(key))], err = d.encode()
-			return err
-		}))
 		if missesAddress(e) {
 			want[string(missingAddressKey(key))] = []byte{}
 		}
@@ -357,30 +349,12 @@ func sound(t testing.TB, s *Store) {
 	if s.CountDevices() != int(devices) {
 		t.Errorf("CountDevices is %d, want %d", s.CountDevices(), devices)
 	}
-	var scanned sync.Mutex // guards devices
-	scan := func(d Device, f *DeviceFile) {
-		scanned.Lock()
-		defer scanned.Unlock()
-		devices--
-		if stored, err := viewedDevice(s, d.Key); err != nil || fmt.Sprint(d) != fmt.Sprint(stored) {
-			t.Errorf("ScanDevices has %v, its view %v: %v", d, stored, err)
-		}
-		want, _ := s.Device(d.Key)
-		if file, _ := s.DeviceFile(d.Key); fmt.Sprint(d, *f) != fmt.Sprint(want, file) {
-			t.Errorf("ScanDevices has %v with %v, want %v with %v", d, f, want, file)
-		}
-	}
-	check(t, s.ScanDevices(scan, scan, scan))
-	if devices != 0 {
-		t.Errorf("ScanDevices misses %d devices", int64(devices))
-	}
 }
 
 // names returns the devices as "name address", in order.
 func names(t testing.TB, s *Store) (all []string) {
 	t.Helper()
-	for d, err := range s.Devices() {
-		check(t, err)
+	for _, d := range s.Devices() {
 		all = append(all, fmt.Sprint(d.Name, " ", d.Addresses))
 	}
 	return all
@@ -409,15 +383,6 @@ func (c *fakeClock) set(at time.Time) {
 var wallStart = time.Date(2026, 11, 20, 12, 0, 0, 0, time.UTC)
 
 func addr(s string) netip.Addr { return netip.MustParseAddr(s) }
-
-// viewedDevice is Device as it is in a store that is irregular.
-func viewedDevice(s *Store, key Key) (d Device, err error) {
-	err = s.View(func(txn snapshot) error {
-		d, err = readDevice(txn, key)
-		return err
-	})
-	return d, err
-}
 
 func hooks(s *Store) crdt.TestHooks { return crdt.TestHooks{Store: s.Store} }
 

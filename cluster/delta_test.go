@@ -129,9 +129,6 @@ func FuzzMerge(f *testing.F) {
 			return
 		}
 		sound(t, s)
-		for _, err := range s.Devices() {
-			check(t, err)
-		}
 		_, err := s.Gateways()
 		check(t, err)
 		_, err = s.Admissions()

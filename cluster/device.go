@@ -3,9 +3,7 @@ package cluster
 import (
 	"bytes"
 	"encoding/base64"
-	"errors"
 	"fmt"
-	"iter"
 	"net/netip"
 	"slices"
 	"strconv"
@@ -178,145 +176,47 @@ func ownerOfAddress(r reader, a netip.Addr) (Key, error) {
 	return keeper, nil
 }
 
-// Device returns a device, or an error that wraps ErrNotFound. It is one point read, at most three.
-func (s *Store) Device(key Key) (d Device, err error) {
-	err = s.View(func(txn snapshot) error {
-		d, _, err = s.deviceReader()(txn, key)
-		return err
-	})
-	return d, err
-}
-
-// deviceReader reads a committed device and its entity, or returns an error that wraps ErrNotFound.
-type deviceReader func(snapshot, Key) (Device, *entity, error)
-
-// deviceReader returns the quickest one that is right for the snapshots that have been opened so far.
-func (s *Store) deviceReader() deviceReader {
-	if s.irregular.Load() {
-		return readDeviceAndEntity
-	}
-	return readRegularDevice
-}
-
-func readRegularDevice(r snapshot, key Key) (Device, *entity, error) {
-	e, err := crdt.ReadEntity(r, deviceRef(key))
-	if err != nil {
-		return Device{}, nil, err
-	}
-	if !e.Alive() {
-		return Device{}, nil, fmt.Errorf("device %s: %w", KeyString(key), ErrNotFound)
-	}
-	return claimedDevice(key, e), e, nil
-}
-
-// Devices yields all devices by name, then key, of one committed state. Close waits until the sequence has ended.
-func (s *Store) Devices() iter.Seq2[Device, error] {
-	return func(yield func(Device, error) bool) {
-		err := s.View(func(txn snapshot) error {
-			it := txn.NewIterator(crdt.Prefixed([]byte{atName}))
-			defer it.Close()
-			for it.Rewind(); it.Valid(); it.Next() {
-				b, err := it.Item().ValueCopy(nil)
-				if err != nil {
-					return fmt.Errorf("read devices: %w", err)
-				}
-				for _, k := range decodeKeys(b) {
-					d, err := readDevice(txn, k)
-					if err != nil {
-						return err
-					}
-					if !yield(d, nil) {
-						return errStopped
-					}
-				}
-			}
-			return nil
-		})
-		if err != nil && !errors.Is(err, errStopped) {
-			yield(Device{}, err)
-		}
-	}
-}
-
-// DeviceByAddress returns the device that has an address inside the tunnel, or an error that wraps ErrNotFound.
-func (s *Store) DeviceByAddress(a netip.Addr) (d Device, err error) {
-	a = a.Unmap().WithZone("")
-	err = s.View(func(txn snapshot) error {
-		k, err := ownerOfAddress(txn, a)
-		if err != nil {
-			return err
-		}
-		if k == (Key{}) {
-			return fmt.Errorf("device with address %s: %w", a, ErrNotFound)
-		}
-		d, err = readDevice(txn, k)
-		return err
-	})
-	return d, err
-}
-
 // FindDevice returns a device by its name, its base64 key, or a prefix of the key with at least 6 characters, in this
 // order. It returns an error that wraps ErrNotFound, or an *AmbiguousError with some of the keys.
-func (s *Store) FindDevice(nameOrKey string) (d Device, err error) {
-	err = s.View(func(txn snapshot) error {
-		keys, err := findKeys(txn, nameOrKey)
-		if err != nil {
-			return err
-		}
-		switch len(keys) {
-		case 0:
-			return fmt.Errorf("device %q: %w", nameOrKey, ErrNotFound)
-		case 1:
-			d, err = readDevice(txn, keys[0])
-			return err
-		}
-		e := &AmbiguousError{Name: nameOrKey}
-		for _, k := range keys {
-			e.IDs = append(e.IDs, KeyString(k))
-		}
-		slices.Sort(e.IDs)
-		return e
-	})
-	return d, err
+func (s *Store) FindDevice(nameOrKey string) (Device, error) {
+	keys, err := s.findKeys(nameOrKey)
+	switch {
+	case err != nil:
+		return Device{}, err
+	case len(keys) == 0:
+		return Device{}, fmt.Errorf("device %q: %w", nameOrKey, ErrNotFound)
+	case len(keys) == 1:
+		return s.Device(keys[0])
+	}
+	e := &AmbiguousError{Name: nameOrKey}
+	for _, k := range keys {
+		e.IDs = append(e.IDs, KeyString(k))
+	}
+	slices.Sort(e.IDs)
+	return Device{}, e
 }
 
-func findKeys(txn snapshot, text string) (keyList, error) {
+// findKeys returns the devices with a name, or else up to 16 whose key in base64 begins with text.
+func (s *Store) findKeys(text string) (keys []Key, err error) {
 	if len(text) == 0 || len(text) > MaxName {
 		return nil, nil
 	}
-	b, err := txn.Get(nameKey(text))
-	if err != nil || b != nil {
-		return decodeKeys(b), err
+	err = s.View(func(txn snapshot) error {
+		b, err := txn.Get(nameKey(text))
+		keys = decodeKeys(b)
+		return err
+	})
+	if err != nil || len(keys) > 0 || len(text) < minPrefix {
+		return keys, err
 	}
-	if len(text) < minPrefix {
-		return nil, nil
-	}
-	return keysBeginning(txn, text)
-}
-
-// keysBeginning returns up to 16 keys of devices whose base64 begins with text.
-func keysBeginning(txn snapshot, text string) (keys keyList, err error) {
-	whole := strings.TrimRight(text, "=")
-	head, err := base64.RawStdEncoding.DecodeString(whole[:len(whole)/4*4])
-	if err != nil || len(head) > len(Key{}) {
-		return nil, nil // text that is no base64 begins no key
-	}
-	kind := append([]byte{crdt.AtEntity}, crdt.RefOf(kindDevice, nil)...)
-	kind[len(kind)-1] = byte(len(Key{}))
-	it := txn.NewIterator(crdt.Prefixed(append(kind, head...)))
-	defer it.Close()
-	for it.Rewind(); it.Valid() && len(keys) < 16; it.Next() {
-		id := bytes.TrimPrefix(it.Item().Key(), kind)
-		if len(id) != len(Key{}) || !strings.HasPrefix(KeyString(Key(id)), text) {
-			continue
-		}
-		e, err := crdt.ReadShown(txn, deviceRef(Key(id)))
-		if err != nil {
-			return nil, err
-		}
-		if e.Alive() {
-			keys = append(keys, Key(id))
+	if key, err := ParseKey(text); err == nil {
+		if _, err := s.DeviceRecord(key); err == nil {
+			return []Key{key}, nil
 		}
 	}
-	return keys, nil
+	head, _ := base64.StdEncoding.DecodeString(text[:4]) // saves encoding nearly all keys
+	keys = s.DevicesWhere(func(d *DeviceRecord) bool {
+		return len(head) > 0 && bytes.HasPrefix(d.Key[:], head) && strings.HasPrefix(KeyString(d.Key), text)
+	})
+	return keys[:min(len(keys), 16)], nil
 }

@@ -1,9 +1,11 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"errors"
-	"maps"
+	"fmt"
+	"net/netip"
 	"reflect"
 	"slices"
 	"testing"
@@ -11,25 +13,56 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// soundAccess compares what Access has kept with the database. Then it asks for all devices, for its next call.
-func soundAccess(t testing.TB, s *Store) {
+// soundTable compares the table of devices with the database.
+func soundTable(t testing.TB, s *Store) {
 	t.Helper()
-	s.access.mu.Lock()
-	keys := slices.Collect(maps.Keys(s.access.entries))
-	s.access.mu.Unlock()
-	for d, err := range s.Devices() {
-		check(t, err)
-		keys = append(keys, d.Key)
+	all := s.Devices()
+	if len(all) != s.CountDevices() || !slices.IsSortedFunc(all, compareRecords) {
+		t.Errorf("%d of %d devices are listed, or they are out of order", len(all), s.CountDevices())
 	}
-	for _, k := range keys {
-		got, err := s.Access(k)
-		check(t, s.View(func(txn snapshot) error {
-			if want, wantErr := readAccess(txn, k, readDeviceAndEntity); !reflect.DeepEqual(got, want) || (err == nil) != (wantErr == nil) {
-				t.Errorf("access of %s: %+v, %v; stored: %+v, %v", KeyString(k), got, err, want, wantErr)
+	check(t, s.View(func(txn snapshot) error {
+		for _, got := range all {
+			e := must(crdt.ReadShown(txn, deviceRef(got.Key)))
+			want := must(deviceOf(txn, got.Key, e))
+			if !e.Alive() || got != must(s.DeviceRecord(got.Key)) || fmt.Sprint(got.Device) != fmt.Sprint(want) || !reflect.DeepEqual(*got.File, fileOf(e)) {
+				t.Errorf("the table has %v with %v, the database %v with %v", got.Device, got.File, want, fileOf(e))
 			}
-			return nil
-		}))
+			received := decodeReceived(must(txn.Get(timestampKey(got.Key))))
+			if c := e.Get(fieldClockReset); c != nil {
+				received = received.Max(Received{Reset: c.Rank})
+			}
+			if a := must(s.Access(got.Key)); a.Received != received {
+				t.Errorf("the table has the timestamp %v, the database %v", a.Received, received)
+			}
+		}
+		return nil
+	}))
+}
+
+// deviceAt returns the device that has an address according to the index in the database.
+func (s *Store) deviceAt(a netip.Addr) (Device, error) {
+	var owner Key
+	err := s.View(func(txn snapshot) (err error) { owner, err = ownerOfAddress(txn, a); return err })
+	d, missing := s.Device(owner)
+	return d, cmp.Or(err, missing)
+}
+
+// A store that is opened again has the table that it had built commit by commit.
+func TestTableIsLoaded(t *testing.T) {
+	cfg := Config{Dir: t.TempDir(), Node: testNode(0), Log: quiet}
+	s := withPool(t, open(t, cfg), "10.0.0.0/24")
+	add(t, s, "kept", testKey(0))
+	add(t, s, "removed", testKey(1))
+	check(t, s.RemoveDevice(t.Context(), testKey(1)))
+	check(t, s.SetSettings(t.Context(), map[string][]byte{SettingDeviceMTU: []byte("1300")}))
+	check(t, s.SaveTimestamps(t.Context(), map[Key]Received{testKey(0): taiOf(5)}))
+	want := must(s.Access(testKey(0)))
+	check(t, s.Close())
+	s = open(t, cfg)
+	if got := must(s.Access(testKey(0))); !reflect.DeepEqual(got, want) || got.MTU != 1300 || s.CountDevices() != 1 {
+		t.Errorf("%d devices, the first with %+v, want %+v", s.CountDevices(), got, want)
 	}
+	soundTable(t, s)
 }
 
 func TestAccessFollowsChanges(t *testing.T) {
@@ -40,18 +73,18 @@ func TestAccessFollowsChanges(t *testing.T) {
 	var seen Access // by a subscriber, as the engine is one
 	var seenErr error
 	s.Subscribe(func([]Ref) { seen, seenErr = s.Access(k) })
-	soundAccess(t, s)
+	soundTable(t, s)
 
 	check(t, s.SaveTimestamps(ctx, map[Key]Received{k: taiOf(5)}))
-	if a, _, kept := s.access.get(k); !kept || a.Received != taiOf(5) {
-		t.Errorf("after a handshake: %+v, kept: %v", a, kept)
+	if a := must(s.Access(k)); a.Received != taiOf(5) {
+		t.Errorf("after a handshake: %+v", a)
 	}
 	check(t, s.ChangeDevices(ctx, []Key{k}, DeviceChange{ResetClock: true}))
 	if seen.Received.Reset == 0 || seen.Received.Timestamp != [12]byte{} {
 		t.Errorf("after a reset: %+v", seen)
 	}
 	check(t, s.SaveTimestamps(ctx, map[Key]Received{k: taiOf(6)})) // from before the reset
-	soundAccess(t, s)
+	soundTable(t, s)
 	check(t, s.SetDeviceFile(ctx, k, DeviceFile{Endpoint: "a:1", Backups: []BackupGateway{{testNode(1), "b:1"}}}))
 	if !slices.Equal(seen.Backups, []GatewayID{testNode(1)}) || !seen.Enabled {
 		t.Errorf("with a new file: %+v", seen)
@@ -62,37 +95,17 @@ func TestAccessFollowsChanges(t *testing.T) {
 	}
 }
 
-// TestAccessKeepsNoStaleRead has a commit overtake a reader.
-func TestAccessKeepsNoStaleRead(t *testing.T) {
-	var c accessCache
-	k := testKey(0)
-	for _, written := range [][]byte{viewKey(k), timestampKey(k), crdt.EntityKey(deviceRef(k)), crdt.HeldKey(deviceRef(k))} {
-		_, version, _ := c.get(k)
-		c.note(string(written), []byte{})
-		c.put(k, Access{Enabled: true}, version)
-		if _, _, kept := c.get(k); kept {
-			t.Fatalf("kept across a write of %q", written[0])
-		}
-	}
-}
-
-func TestAccessIsBounded(t *testing.T) {
-	var c accessCache
-	for i := range maxCachedAccess + 10 {
-		c.put(Key{byte(i), byte(i >> 8)}, Access{}, 0)
-	}
-	if len(c.entries) != maxCachedAccess {
-		t.Errorf("%d are kept", len(c.entries))
-	}
-}
-
-// TestTimestampsFollowUncommittedWrites saves timestamps of devices whose Access is kept, but about to change.
+// TestTimestampsFollowUncommittedWrites saves timestamps of devices that are in the table, but about to change.
 func TestTimestampsFollowUncommittedWrites(t *testing.T) {
-	var c accessCache
 	removed, newer := testKey(0), testKey(1)
-	c.put(removed, Access{}, 0)
-	c.put(newer, Access{}, 0)
-	writes := crdt.Overlay{string(viewKey(removed)): nil, string(timestampKey(removed)): nil, string(viewKey(newer)): {1}, string(timestampKey(newer)): taiOf(9).encode()}
+	c := deviceTable{byKey: map[Key]*DeviceRecord{removed: {}, newer: {}}}
+	stored := func(generation uint64) []byte {
+		return (&entity{Cells: []cell{cell{Generation: generation, Seq: 1}.Encoded()}}).Encode()
+	}
+	writes := crdt.Overlay{
+		string(crdt.HeldKey(deviceRef(removed))): stored(2), string(timestampKey(removed)): nil,
+		string(crdt.HeldKey(deviceRef(newer))): stored(1), string(timestampKey(newer)): taiOf(9).encode(),
+	}
 	for _, before := range [][2]crdt.Overlay{{writes, nil}, {nil, writes}} {
 		inner, mine := crdt.TestHooks{}.TxAfter(before[0], before[1])
 		t1 := &tx{Tx: inner}

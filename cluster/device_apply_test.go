@@ -19,9 +19,8 @@ var (
 
 func devices(t testing.TB, s *Store) (all []Device) {
 	t.Helper()
-	for d, err := range s.Devices() {
-		check(t, err)
-		all = append(all, d)
+	for _, d := range s.Devices() {
+		all = append(all, d.Device)
 	}
 	return all
 }

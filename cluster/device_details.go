@@ -35,6 +35,9 @@ type Details struct {
 	Tags           Tags      // by which rules and policies select it
 }
 
+// ExpiredAt reports whether the device has an expiry, and that is not after now.
+func (d Details) ExpiredAt(now time.Time) bool { return !d.Expires.IsZero() && !now.Before(d.Expires) }
+
 // detail converts one of the Details. The empty text stands for the zero value, and parse never gets it.
 type detail struct {
 	text  func(Details) string

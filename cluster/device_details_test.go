@@ -12,7 +12,7 @@ func setDetail(t *testing.T, s *Store, name, text string) error {
 	return s.ChangeDevices(t.Context(), []Key{testKey(0)}, DeviceChange{Details: map[string]string{name: text}})
 }
 
-// An expiry does not disable a device, and DevicesWith finds the devices that have one.
+// An expiry does not disable a device, and DevicesWhere finds the devices that have one.
 func TestExpiryInTheStore(t *testing.T) {
 	s, key := withPool(t, openReplica(t, 0), "10.0.0.0/24"), testKey(0)
 	add(t, s, "guest", key)
@@ -21,7 +21,7 @@ func TestExpiryInTheStore(t *testing.T) {
 		if d := must(s.Device(key)); !d.Enabled || d.ExpiredAt(time.Now()) != strings.HasPrefix(expires, "200") {
 			t.Errorf("expiry %q: device %+v", expires, d)
 		}
-		if found := must(s.DevicesWith(DetailExpires)); slices.Contains(found, key) != (expires != "") {
+		if found := s.DevicesWhere(func(d *DeviceRecord) bool { return !d.Expires.IsZero() }); slices.Contains(found, key) != (expires != "") {
 			t.Errorf("expiry %q: found %v", expires, found)
 		}
 	}

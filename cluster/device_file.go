@@ -7,12 +7,9 @@ import (
 	"regexp"
 	"slices"
 	"strings"
-
-	"gatemesh/cluster/crdt"
 )
 
-// fieldFile is a DeviceFile in CBOR. It is one cell, so that two files written at once are not mixed. A handshake does
-// not need it, so it is no part of a wireDevice.
+// fieldFile is a DeviceFile in CBOR. It is one cell, so that two files written at once are not mixed.
 const fieldFile = "file"
 
 // MaxBackups is how many backup gateways a device's file names at most.
@@ -85,16 +82,13 @@ func decodeDeviceFile(b []byte) (f DeviceFile) {
 	return f
 }
 
-// DeviceFile returns what a device's last file says; the zero value also if there is no such device.
-func (s *Store) DeviceFile(key Key) (f DeviceFile, err error) {
-	err = s.View(func(txn snapshot) error {
-		e, err := crdt.ReadShown(txn, deviceRef(key))
-		if err == nil && e.Alive() {
-			f = fileOf(e)
-		}
-		return err
-	})
-	return f, err
+// DeviceFile returns what a device's last file says; the zero value also if there is no such device. Its slices and its
+// Client are shared: read only.
+func (s *Store) DeviceFile(key Key) DeviceFile {
+	if d, err := s.DeviceRecord(key); err == nil {
+		return *d.File
+	}
+	return DeviceFile{}
 }
 
 // SetDeviceFile records a device's new file. It returns an error that wraps ErrNotFound or ErrTooLarge.

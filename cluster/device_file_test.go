@@ -19,8 +19,8 @@ func TestDeviceFile(t *testing.T) {
 	has := func(s *Store, k Key, want DeviceFile) {
 		t.Helper()
 		want.KeyInUse = want.ClusterKey
-		if got, err := s.DeviceFile(k); err != nil || !reflect.DeepEqual(got, want) {
-			t.Errorf("file %+v, %v; want %+v", got, err, want)
+		if got := s.DeviceFile(k); !reflect.DeepEqual(got, want) {
+			t.Errorf("file %+v; want %+v", got, want)
 		}
 	}
 	huge := DeviceFile{Endpoint: strings.Repeat("x", MaxValue)}

@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"bytes"
-	"fmt"
 	"net/netip"
 	"slices"
 
@@ -114,11 +113,13 @@ func (t *tx) reindexAddresses(key Key, was, is []netip.Addr) error {
 		}
 		if len(claims) > 1 {
 			t.SetKey(addressConflictKey(a), []byte{})
-			t.contested = true
 		} else if released { // only that can end a conflict
 			t.DeleteKey(addressConflictKey(a))
 		}
 		for _, k := range claims {
+			if _, err := t.Entity(deviceRef(k)); err != nil {
+				return err
+			}
 			t.Touch(deviceRef(k))
 		}
 	}
@@ -152,91 +153,4 @@ func (t *tx) removeFromIndex(at []byte, key Key) (keyList, error) {
 		t.SetKey(at, l.encode())
 	}
 	return l, nil
-}
-
-// wireDevice is a Device in CBOR. It is stored besides the cells that it follows from, so that a handshake need not
-// ask who owns an address.
-type wireDevice struct {
-	_         struct{} `cbor:",toarray"`
-	Name      string
-	Created   string
-	PSK       []byte
-	Addresses [][]byte
-}
-
-func viewKey(k Key) []byte { return crdt.KeyAt(atView, k[:]) }
-
-// updateView stores the wireDevice of a device, or deletes it with the device.
-func (t *tx) updateView(r ref) error {
-	key := Key(r.ID())
-	if _, err := t.Entity(r); err != nil {
-		return err
-	}
-	e := t.Shown(r)
-	if !e.Alive() {
-		t.DeleteKey(viewKey(key))
-		return nil
-	}
-	d, err := deviceOf(t, key, e)
-	if err != nil {
-		return err
-	}
-	b, err := d.encode()
-	if err != nil {
-		return err
-	}
-	t.SetKey(viewKey(key), b)
-	return nil
-}
-
-func (d Device) encode() ([]byte, error) {
-	w := wireDevice{Name: d.Name, Created: formatTime(d.Created)}
-	if d.PresharedKey != (Key{}) {
-		w.PSK = d.PresharedKey[:]
-	}
-	for _, a := range d.Addresses {
-		w.Addresses = append(w.Addresses, a.AsSlice())
-	}
-	b, err := encoder.Marshal(w)
-	if err != nil {
-		return nil, fmt.Errorf("encode device: %w", err)
-	}
-	return b, nil
-}
-
-// readDevice returns a committed device, or an error that wraps ErrNotFound.
-func readDevice(r snapshot, key Key) (Device, error) {
-	d, _, err := readDeviceAndEntity(r, key)
-	return d, err
-}
-
-func readDeviceAndEntity(r snapshot, key Key) (Device, *entity, error) {
-	b, err := r.Get(viewKey(key))
-	if err != nil {
-		return Device{}, nil, err
-	}
-	if b == nil {
-		return Device{}, nil, fmt.Errorf("device %s: %w", KeyString(key), ErrNotFound)
-	}
-	var w wireDevice
-	if err := decoder.Unmarshal(b, &w); err != nil {
-		return Device{}, nil, fmt.Errorf("decode device: %w", err)
-	}
-	d := Device{Key: key, Name: w.Name, Created: parseTime(w.Created)}
-	e, err := crdt.ReadShown(r, deviceRef(key))
-	if err != nil {
-		return Device{}, nil, err
-	}
-	d.Enabled, d.Details, d.RuleID, d.Enrolment = enabled(e), detailsOf(e), ruleIDOf(e), enrolmentOf(e)
-	d.Exact, d.Networks = isExact(e), splitNetworks(e.Value(fieldNetworks))
-	if len(w.PSK) == len(Key{}) {
-		d.PresharedKey = Key(w.PSK)
-	}
-	d.Addresses = make([]netip.Addr, 0, len(w.Addresses))
-	for _, b := range w.Addresses {
-		if a, ok := netip.AddrFromSlice(b); ok {
-			d.Addresses = append(d.Addresses, a)
-		}
-	}
-	return d, e, nil
 }

@@ -26,7 +26,7 @@ func TestDevices(t *testing.T) {
 		t.Errorf("got %v, want %v", got, d)
 	}
 	for _, a := range d.Addresses {
-		if got, err := s.DeviceByAddress(a); err != nil || got.Key != d.Key {
+		if got, err := s.deviceAt(a); err != nil || got.Key != d.Key {
 			t.Errorf("device of %s is %v, %v", a, got, err)
 		}
 	}
@@ -57,7 +57,7 @@ func TestDevices(t *testing.T) {
 	check(t, s.RemoveDevice(ctx, d.Key))
 	for _, err := range []error{
 		s.RemoveDevice(ctx, d.Key), s.RenameDevice(ctx, d.Key, "x"), s.EnableDevice(ctx, d.Key, true),
-		s.SetPresharedKey(ctx, d.Key, psk), second(s.Device(d.Key)), second(s.DeviceByAddress(d.Addresses[0])),
+		s.SetPresharedKey(ctx, d.Key, psk), second(s.Device(d.Key)), second(s.deviceAt(d.Addresses[0])),
 		second(s.FindDevice("tablet")), second(s.RekeyDevice(ctx, d.Key, testKey(5))),
 	} {
 		if !errors.Is(err, ErrNotFound) {
@@ -132,15 +132,11 @@ func TestOrderAndFind(t *testing.T) {
 	}
 	slices.Sort(want)
 	var got []string
-	for d, err := range a.Devices() {
-		check(t, err)
+	for _, d := range a.Devices() {
 		got = append(got, d.Name)
 	}
 	if !slices.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
-	}
-	for range a.Devices() {
-		break // a consumer may stop early
 	}
 	full := KeyString(testKey(3))
 	for _, text := range []string{"z.z", full, full[:6], full[:11], full[:43]} {
@@ -383,15 +379,13 @@ func testAddressConflict(t *testing.T) {
 	check(t, d.Barrier(context.Background()))
 	same(t, c, d)
 	sound(t, d)
-	for d, err := range d.Devices() {
-		check(t, err)
+	for _, d := range d.Devices() {
 		if !d.Addresses[0].Is4() && !changed[KeyString(d.Key)] {
 			t.Errorf("subscribers were not told that %s lost its address", d.Name)
 		}
 	}
 	contested := 0
-	for d, err := range c.Devices() {
-		check(t, err)
+	for _, d := range c.Devices() {
 		if want, ok := older[d.Key]; ok && fmt.Sprint(d.Addresses) != want {
 			t.Errorf("%s has %v, want %v", d.Name, d.Addresses, want)
 		}
@@ -410,8 +404,7 @@ func testAddressConflict(t *testing.T) {
 	converge(t, a, b, c)
 	same(t, a, b, c)
 	seen := map[string]bool{}
-	for d, err := range a.Devices() {
-		check(t, err)
+	for _, d := range a.Devices() {
 		if len(d.Addresses) != 2 {
 			t.Fatalf("%s has %v", d.Name, d.Addresses)
 		}
@@ -420,7 +413,7 @@ func testAddressConflict(t *testing.T) {
 				t.Errorf("%s twice", x)
 			}
 			seen[x.String()] = true
-			if by, err := b.DeviceByAddress(x); err != nil || by.Key != d.Key {
+			if by, err := b.deviceAt(x); err != nil || by.Key != d.Key {
 				t.Errorf("device of %s is %v, %v", x, by.Name, err)
 			}
 		}

@@ -58,48 +58,30 @@ func (t *tx) resetClock(key Key, e *entity, now time.Time) error {
 // Removing a device removes its timestamp.
 func (s *Store) SaveTimestamps(ctx context.Context, clocks map[Key]Received) error {
 	for keys := range slices.Chunk(slices.Collect(maps.Keys(clocks)), timestampsPerWrite) {
-		if err := s.submit(ctx, func(t *tx) error { return t.saveTimestamps(keys, clocks, &s.access) }); err != nil {
+		if err := s.submit(ctx, func(t *tx) error { return t.saveTimestamps(keys, clocks, &s.devices) }); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (t *tx) saveTimestamps(keys []Key, clocks map[Key]Received, cache *accessCache) error {
+// saveTimestamps reads the database only for devices that an uncommitted write has changed.
+func (t *tx) saveTimestamps(keys []Key, clocks map[Key]Received, committed *deviceTable) error {
 	for _, k := range keys {
-		if a, _, ok := cache.get(k); ok && !t.Uncommitted(viewKey(k)) && !t.Uncommitted(timestampKey(k)) {
-			if c := clocks[k]; c.After(a.Received) {
-				t.SetKey(timestampKey(k), c.encode())
+		committed.mu.RLock()
+		exists, known := committed.byKey[k] != nil, committed.received[k]
+		committed.mu.RUnlock()
+		if r := deviceRef(k); t.Uncommitted(crdt.EntityKey(r)) || t.Uncommitted(crdt.HeldKey(r)) || t.Uncommitted(timestampKey(k)) {
+			e, err1 := crdt.ReadShown(t, r)
+			b, err2 := t.Get(timestampKey(k))
+			if err := cmp.Or(err1, err2); err != nil {
+				return err
 			}
-			continue
+			exists, known = e.Alive(), decodeReceived(b)
 		}
-		device, err := t.Get(viewKey(k))
-		if err != nil {
-			return err
-		}
-		known, err := t.Get(timestampKey(k))
-		if err != nil {
-			return err
-		}
-		if c := clocks[k]; device != nil && c.After(decodeReceived(known)) {
-			t.SetKey(timestampKey(k), c.encode())
+		if exists && clocks[k].After(known) {
+			t.SetKey(timestampKey(k), clocks[k].encode())
 		}
 	}
 	return nil
-}
-
-// readTimestamp returns the stored TAI64N of a device, zero if there is none since the last reset of its clock.
-func readTimestamp(r snapshot, k Key) (received Received, err error) {
-	b, err := r.Get(timestampKey(k))
-	if err != nil {
-		return received, err
-	}
-	e, err := crdt.ReadEntity(r, deviceRef(k))
-	if err != nil {
-		return received, err
-	}
-	if c := e.Get(fieldClockReset); c != nil {
-		received.Reset = c.Rank
-	}
-	return received.Max(decodeReceived(b)), nil
 }

@@ -25,13 +25,9 @@ func TestSaveTimestamps(t *testing.T) {
 	s = open(t, cfg)
 	want := func(device int, n byte) {
 		t.Helper()
-		check(t, s.View(func(txn snapshot) error {
-			c, err := readTimestamp(txn, testKey(device))
-			if c != taiOf(n) {
-				t.Errorf("device %d: %x, want %d", device, c, n)
-			}
-			return err
-		}))
+		if a, _ := s.Access(testKey(device)); a.Received != taiOf(n) {
+			t.Errorf("device %d: %x, want %d", device, a.Received, n)
+		}
 	}
 	want(0, 5)
 	want(1, 6)

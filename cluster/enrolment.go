@@ -268,7 +268,9 @@ func nameLosers(r reader, name string) (losers []Key, err error) {
 }
 
 // EnrolledDevices returns the keys of the devices that have enrolled themselves, some perhaps twice.
-func (s *Store) EnrolledDevices() ([]Key, error) { return s.DevicesWith(fieldEnrolment) }
+func (s *Store) EnrolledDevices() []Key {
+	return s.DevicesWhere(func(d *DeviceRecord) bool { return d.Enrolment != Enrolment{} })
+}
 
 // HasEnrolKeys reports whether there is an enrol key, even one that is no longer open.
 func (s *Store) HasEnrolKeys() (found bool, err error) {

@@ -110,8 +110,7 @@ func goldenHistory(t *testing.T) *Store {
 // goldenText returns the contents of a store as text.
 func goldenText(t *testing.T, s *Store) string {
 	var b strings.Builder
-	for d, err := range s.Devices() {
-		check(t, err)
+	for _, d := range s.Devices() {
 		fmt.Fprintf(&b, "device %s %s %v psk %x enabled %v created %s\n",
 			d.Name, KeyString(d.Key), d.Addresses, d.PresharedKey, d.Enabled, d.Created.Format(time.RFC3339))
 	}

@@ -82,14 +82,11 @@ func (s *Store) planImport(im *Import) ([]DeviceEdit, error) {
 		servers[d.Key] = true
 	}
 	var have []Device
-	for d, err := range s.Devices() {
-		if err != nil {
-			return nil, err
-		}
+	for _, d := range s.Devices() {
 		if state != (ImportState{PublicKey: im.PublicKey}) || !servers[d.Key] {
 			return nil, &HasDevicesError{d.Name}
 		}
-		have = append(have, d)
+		have = append(have, d.Device)
 	}
 	edits, err := PlanDevices(have, im.Devices, im.Pool)
 	for i := range edits {

@@ -65,7 +65,7 @@ func TestImport(t *testing.T) {
 	converge(t, a, b)
 
 	keys, pool := must(b.WireGuardKeys()), must(b.PoolInUse())
-	if len(keys) != 1 || keys[0].Secret != im.PrivateKey || !keys[0].Safe || keys.Index(must(b.DeviceFile(testKey(0))).KeyInUse) != 0 {
+	if len(keys) != 1 || keys[0].Secret != im.PrivateKey || !keys[0].Safe || keys.Index(b.DeviceFile(testKey(0)).KeyInUse) != 0 {
 		t.Errorf("%d keys, or not the server's", len(keys))
 	}
 	if got := fmt.Sprint(pool.Prefixes, pool.Gateway(pool.Prefixes[0])); got != "[10.8.0.0/16] [10.8.255.254/16]" {

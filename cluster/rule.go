@@ -112,7 +112,9 @@ func ruleIDOf(e *entity) string {
 }
 
 // SelectableDevices returns the keys of the devices that may have Tags or a RuleID.
-func (s *Store) SelectableDevices() ([]Key, error) { return s.DevicesWith(DetailTags, fieldRuleID) }
+func (s *Store) SelectableDevices() []Key {
+	return s.DevicesWhere(func(d *DeviceRecord) bool { return d.Tags != "" || d.RuleID != "" })
+}
 
 // Rulebook is what administrators have said about flows.
 type Rulebook struct {

@@ -215,8 +215,7 @@ func (w *world) sameCells() {
 // addresses checks that no two devices share an address, and that each has one of each family.
 func (w *world) addresses(g *gateway) {
 	seen := map[netip.Addr]string{}
-	for d, err := range g.store.Devices() {
-		w.check(err)
+	for _, d := range g.store.Devices() {
 		if len(d.Addresses) != len(families) {
 			w.fail("after quiet, %s has the addresses %v", d.Name, d.Addresses)
 		}

@@ -3,12 +3,10 @@ package cluster
 import (
 	"cmp"
 	"context"
-	"encoding/binary"
 	"fmt"
 	"io"
 	"log/slog"
 	"maps"
-	"math/bits"
 	"net/netip"
 	"slices"
 	"strings"
@@ -63,7 +61,6 @@ var encoder, decoder = crdt.Encoder, crdt.Decoder
 //	a address                  keys of the devices with an address, sorted
 //	x address                  an address that several devices have
 //	l key                      a device that lacks an address of a family
-//	v key                      a device as readers get it, see device_index.go
 //	o key                      an idempotency key, see idempotency.go
 //	t key                      last TAI64N received from a device, see device_timestamps.go
 //	j node                     when this replica first had a gateway's admission, in Unix milliseconds
@@ -72,7 +69,6 @@ const (
 	atAddress         = 'a'
 	atAddressConflict = 'x'
 	atMissingAddress  = 'l'
-	atView            = 'v'
 	atTimestamp       = 't'
 	atIdempotency     = 'o'
 	atFirstSeen       = 'j'
@@ -121,19 +117,14 @@ type Store struct {
 	now    func() time.Time // wall clock
 	random io.Reader
 
-	// irregular says that cells were held back or an address was contested since the store was opened. Until then a
-	// device follows from its entity alone. It is set before the commit that causes it.
-	irregular atomic.Bool
-
 	confirmed  atomic.Bool // tokens may be used, see ConfirmTokens
 	tokenLeads sync.Map    // TokenID to the time.Duration by which SteadyNow was ahead of the wall clock when the token was created
 
-	devices        atomic.Int64
+	devices        deviceTable
 	readOnlyReason atomic.Pointer[ReadOnlyReason] // nil: changes are accepted
 	effects        atomic.Pointer[cachedEffects]
 	branches       branchIndex
 	ruleIndex      ruleIndex
-	access         accessCache
 
 	mu          sync.Mutex // guards subscribers
 	subscribers []func([]Ref)
@@ -150,6 +141,7 @@ type Store struct {
 func Open(cfg Config) (_ *Store, err error) {
 	cfg = cfg.WithDefaults()
 	s := &Store{node: cfg.Node, log: cfg.Log, now: cfg.Now, random: cfg.Random, addressConflicts: addressConflicts{}}
+	s.branches.claims = map[Key]branchClaim{}
 	s.Store, err = crdt.Open(cfg, crdt.Schema{
 		Kinds: replicationRules(), MayWrite: s.mayWrite, Members: admittedNodes,
 		OwnWritesLost: s.adapt(s.voidTokens), Finish: s.adapt(s.updateIndexes), Committed: s.remember, Changed: s.publish,
@@ -169,15 +161,10 @@ func Open(cfg Config) (_ *Store, err error) {
 func (s *Store) load() error {
 	err := s.View(func(txn snapshot) error {
 		s.addressConflicts.load(txn)
-		s.irregular.Store(hasPrefix(txn, crdt.AtHeld) || hasPrefix(txn, atAddressConflict))
-		devices, err := crdt.ReadNumber(txn, metaDevices)
-		s.setDeviceCount(devices)
-		return cmp.Or(err, s.idempotency.load(txn))
+		return cmp.Or(s.loadDevices(txn), s.idempotency.load(txn))
 	})
 	return cmp.Or(err, s.loadBranches(), s.loadRuleIndex())
 }
-
-func (s *Store) setDeviceCount(n uint64) { s.devices.Store(int64(n & (1<<(bits.UintSize-1) - 1))) }
 
 // updateIndexes ends a transaction.
 func (s *Store) updateIndexes(t *tx) error {
@@ -188,24 +175,12 @@ func (s *Store) updateIndexes(t *tx) error {
 			}
 		}
 	}
-	for _, r := range t.Changed() { // with the devices that the index of addresses has added
-		if !isDevice(r) {
-			continue
-		}
-		if err := t.updateView(r); err != nil {
-			return err
-		}
-		if t.HasHeld(r) || t.contested {
-			s.irregular.Store(true)
-		}
-	}
 	return nil
 }
 
 // remember updates what is kept in memory after a commit.
-func (s *Store) remember(group crdt.Overlay) {
+func (s *Store) remember(group crdt.Overlay, changes []crdt.ChangedEntity) {
 	for k, v := range group {
-		s.access.note(k, v)
 		switch k[0] {
 		case atAddressConflict, atMissingAddress:
 			s.addressConflicts.note(k, v != nil)
@@ -213,9 +188,7 @@ func (s *Store) remember(group crdt.Overlay) {
 			s.idempotency.note(k, v)
 		}
 	}
-	if v, ok := group[string(metaDevices)]; ok {
-		s.setDeviceCount(binary.BigEndian.Uint64(v))
-	}
+	s.updateDevices(group, changes)
 }
 
 // publish updates the indexes in memory after a commit, and notifies the subscribers.
@@ -256,7 +229,6 @@ type tx struct {
 	reserved    map[netip.Addr]struct{} // addresses that must not be allocated; read-only
 	ofHosts     reservations            // nil: not read yet
 	allocatesIn *Pool                   // as it was at the first allocation; nil: there was none
-	contested   bool                    // it has given an address to a second device
 }
 
 // newTx extends a transaction of package crdt.
@@ -312,9 +284,6 @@ func (s *Store) IsConfigured(initial ...string) (configured bool, err error) {
 	})
 	return configured, err
 }
-
-// CountDevices returns the number of devices, without reading.
-func (s *Store) CountDevices() int { return int(s.devices.Load()) }
 
 // notify calls the subscribers with what changed.
 func (s *Store) notify(refs []Ref) {

@@ -63,7 +63,7 @@ func TestReopen(t *testing.T) {
 	if err := s.Close(); err != nil {
 		t.Errorf("second Close: %v", err)
 	}
-	if _, err := s.Device(d.Key); !errors.Is(err, ErrClosed) {
+	if _, err := s.FindDevice("any"); !errors.Is(err, ErrClosed) {
 		t.Errorf("read after Close: %v", err)
 	}
 	if err := s.RemoveDevice(context.Background(), d.Key); !errors.Is(err, ErrClosed) {

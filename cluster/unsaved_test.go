@@ -14,8 +14,7 @@ import (
 // deviceNames lists the devices of a store, which iterates over the database.
 func deviceNames(t *testing.T, s *Store) (names string) {
 	t.Helper()
-	for d, err := range s.Devices() {
-		check(t, err)
+	for _, d := range s.Devices() {
 		names += d.Name + " "
 	}
 	return names

@@ -103,38 +103,25 @@ func (p *devicePort) wanted() (bool, error) {
 	if p.cfg.TCP != TCPAuto {
 		return p.cfg.TCP != TCPOff, nil
 	}
-	if clients, err := p.hasClients(); clients || err != nil {
-		return clients, err
+	if p.hasClients() {
+		return true, nil
 	}
 	return p.store.HasEnrolKeys()
 }
 
 // hasClients reports whether a device follows the cluster. It reads all devices once, and then those that have changed.
-func (p *devicePort) hasClients() (bool, error) {
-	changed, clients := p.changed.Take(), p.clients
-	p.clients = nil // after an error all devices are read again
-	if clients == nil {
-		clients = map[cluster.Key]bool{}
-		err := p.store.ScanDevices(func(d cluster.Device, f *cluster.DeviceFile) {
-			if f.Client != nil {
-				clients[d.Key] = true
-			}
-		})
-		if err != nil {
-			return false, err
-		}
+func (p *devicePort) hasClients() bool {
+	changed := p.changed.Take()
+	if p.clients == nil {
+		p.clients = map[cluster.Key]bool{}
+		changed = p.store.DevicesWhere(func(d *cluster.DeviceRecord) bool { return d.File.Client != nil })
 	}
 	for _, k := range changed {
-		f, err := p.store.DeviceFile(k)
-		if err != nil && !errors.Is(err, cluster.ErrNotFound) {
-			return false, err
-		}
-		if delete(clients, k); f.Client != nil {
-			clients[k] = true
+		if delete(p.clients, k); p.store.DeviceFile(k).Client != nil {
+			p.clients[k] = true
 		}
 	}
-	p.clients = clients
-	return len(clients) > 0, nil
+	return len(p.clients) > 0
 }
 
 // secrets is deviceport.Config.Secrets.

@@ -105,9 +105,8 @@ func (t *keyTracker) record(ctx context.Context) error {
 		return nil
 	}
 	maps.DeleteFunc(inUse, func(device, key cluster.Key) bool {
-		f, err := t.store.DeviceFile(device)
-		was, is := t.keys.Index(f.KeyInUse), t.keys.Index(key)
-		return err == nil && (is == was || is < was && t.changes[device] >= maxChanges)
+		was, is := t.keys.Index(t.store.DeviceFile(device).KeyInUse), t.keys.Index(key)
+		return is == was || is < was && t.changes[device] >= maxChanges
 	})
 	if err := t.store.SetKeysInUse(ctx, inUse); err != nil {
 		return err

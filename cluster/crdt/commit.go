@@ -157,7 +157,7 @@ func (s *Store) send(o Overlay, done chan<- error) error {
 // publish makes a commit visible to readers, then notifies the mesh, the subscribers and at last the writers.
 func (s *Store) publish(g *group) {
 	s.commits.Add(1)
-	s.schema.Committed(g.writes)
+	s.schema.Committed(g.writes, g.changes)
 	s.remember(g.writes)
 	if g.push {
 		s.NotifyChanged()

@@ -38,7 +38,7 @@ func testSchema() Schema {
 		Members:         func(Source) (map[GatewayID]bool, error) { return nil, nil },
 		OwnWritesLost:   func(*Tx) error { return nil },
 		Finish:          func(*Tx) error { return nil },
-		Committed:       func(Overlay) {},
+		Committed:       func(Overlay, []ChangedEntity) {},
 		Changed:         func([]ChangedEntity) {},
 		Maintain:        func(context.Context, time.Time) error { return nil },
 		NextMaintenance: func(time.Time) time.Duration { return time.Hour },

@@ -20,8 +20,8 @@ type Schema struct {
 	OwnWritesLost func(*Tx) error
 	// Finish updates local indexes at the end of each transaction, local or merged. It must not write cells.
 	Finish func(*Tx) error
-	// Committed gets the keys that a commit has written, before Digest changes. A nil value is a deletion.
-	Committed func(Overlay)
+	// Committed gets the keys and entities that a commit has written, before Digest changes. A nil value is a deletion.
+	Committed func(Overlay, []ChangedEntity)
 	// Changed gets the entities that a commit has changed, after Digest has changed and before the writers return.
 	Changed func([]ChangedEntity)
 	// Maintain is called between commits with the context of Run, and may call SubmitNow. An error ends Run.

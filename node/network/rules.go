@@ -234,10 +234,7 @@ func (r *Rules) swapStale(next staleRules) (last staleRules) {
 func (r *Rules) read(s RuleState, stale staleRules) (_ RuleState, differs bool, err error) {
 	store, keys := r.cfg.Store, slices.Collect(maps.Keys(stale.devices))
 	if stale.all {
-		s = RuleState{}
-		if keys, err = store.SelectableDevices(); err != nil {
-			return s, false, err
-		}
+		s, keys = RuleState{}, store.SelectableDevices()
 	}
 	devices := make([]cluster.Device, len(keys))
 	for i, key := range keys {

@@ -40,18 +40,16 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 		return out, err
 	}
 	out.Rules = rules
-	err = s.store.ScanDevices(func(d cluster.Device, _ *cluster.DeviceFile) {
-		c := api.ConfigDevice{Name: d.Name, Key: cluster.KeyString(d.Key), Enabled: &d.Enabled, Details: d.Texts()}
+	for _, d := range s.store.Devices() {
+		c := api.ConfigDevice{Name: d.Name, Key: cluster.KeyString(d.Key), Enabled: new(d.Enabled), Details: d.Texts()}
 		c.Exact, c.Networks = d.Exact, convertNetworks[api.BranchNetwork](d.Networks)
-		for _, a := range d.Addresses {
-			c.Addresses = append(c.Addresses, a.String())
-		}
+		c.Addresses = addressTexts(d.Device)
 		if secrets {
 			text := pskText(d.PresharedKey)
 			c.PresharedKey = &text
 		}
 		out.Devices = append(out.Devices, c)
-	})
+	}
 	slices.SortFunc(out.Devices, func(a, b api.ConfigDevice) int {
 		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.Key, b.Key))
 	})
@@ -183,12 +181,9 @@ func (s *Service) changedSettings(ctx context.Context, want map[string]string) (
 // changedDevices returns the edits that lead to the given devices, once the settings are changed.
 func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte) ([]cluster.DeviceEdit, error) {
 	have := make([]cluster.Device, 0, s.store.CountDevices())
-	if err := s.store.ScanDevices(func(d cluster.Device, _ *cluster.DeviceFile) { have = append(have, d) }); err != nil {
-		return nil, err
+	for _, d := range s.store.Devices() { // removals are listed in this order
+		have = append(have, d.Device)
 	}
-	slices.SortFunc(have, func(a, b cluster.Device) int { // removals are listed in this order
-		return cmp.Or(strings.Compare(a.Name, b.Name), bytes.Compare(a.Key[:], b.Key[:]))
-	})
 	want := a.Config.Devices
 	if a.Merge {
 		var err error

@@ -121,10 +121,7 @@ func (s *Service) ListAddresses(context.Context) ([]api.Address, error) {
 			Address: c.Address.String(), Device: c.Name, ID: cluster.KeyString(c.Device), Keeps: c.Keeps, Contested: true, Why: why,
 		})
 	}
-	for d, err := range s.store.Devices() {
-		if err != nil {
-			return nil, err
-		}
+	for _, d := range s.store.Devices() {
 		for _, a := range d.Addresses {
 			if contested[a] {
 				continue

@@ -25,9 +25,9 @@ func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOpt
 	if err != nil {
 		return api.Enrolment{}, deviceError(ref, err)
 	}
-	old, err1 := s.store.DeviceFile(d.Key)
+	old := s.store.DeviceFile(d.Key)
 	f, err := s.planFile(d.Key, d.Key, o, d.Networks)
-	if err = cmp.Or(err, err1); err == nil {
+	if err == nil {
 		f.Renewed = old.Renewed || !slices.Equal(old.Backups, f.Backups)
 		err = done(s.store.SetDeviceFile(once(ctx), d.Key, f))
 	}
@@ -66,11 +66,8 @@ func (s *Service) planCommonFile(old cluster.Key, o api.FileOptions, own []clust
 	if err != nil {
 		return cluster.DeviceFile{}, nil, err
 	}
-	f, err := s.store.DeviceFile(old)
+	f, err := withOptions(s.store.DeviceFile(old), o)
 	if err != nil {
-		return f, nil, err
-	}
-	if f, err = withOptions(f, o); err != nil {
 		return f, nil, err
 	}
 	settings, err := s.fileSettings()
@@ -117,10 +114,7 @@ func withOptions(f cluster.DeviceFile, o api.FileOptions) (cluster.DeviceFile, e
 
 // enrolment returns what a device needs to connect, by its recorded file.
 func (s *Service) enrolment(d cluster.Device) (api.Enrolment, error) {
-	f, err := s.store.DeviceFile(d.Key)
-	if err != nil {
-		return api.Enrolment{}, err
-	}
+	f := s.store.DeviceFile(d.Key)
 	if f.Endpoint == "" {
 		return api.Enrolment{}, api.Errorf(api.Unavailable, "see `gatemesh gateway list`, then `gatemesh device rekey` with --endpoint",
 			"device %s has no valid endpoint", d.Name)
@@ -131,7 +125,7 @@ func (s *Service) enrolment(d cluster.Device) (api.Enrolment, error) {
 	}
 	e.PresharedKey = pskText(d.PresharedKey)
 	gateways, err := s.store.Gateways()
-	e.Device, e.Backups = s.device(newIndexedDevice(d, nil), nil, session.Stats{}), backupsOf(f, gateways)
+	e.Device, e.Backups = s.device(d, nil, session.Stats{}), backupsOf(f, gateways)
 	e.Text = wgquick.Template(e)
 	return e, err
 }
@@ -224,17 +218,17 @@ func backupsOf(f cluster.DeviceFile, gateways []cluster.Gateway) (all []api.Back
 }
 
 // fileProblems returns what is wrong with the last file of a device. problem is that of the file's gateways.
-func (s *Service) fileProblems(d *indexedDevice, problem string, v *deviceView) (all []string) {
+func (s *Service) fileProblems(d *cluster.DeviceRecord, problem string, v *deviceView) (all []string) {
 	add := func(wrong bool, problem string) {
 		if wrong {
 			all = append(all, problem)
 		}
 	}
 	add(problem != "", problem)
-	add(v.gateways.strands(*d.file), api.FileStranded)
-	add(v.routes.outdated(*d.file, d.Networks, func(p netip.Prefix) bool { return v.peers(&d.Device, p) }), api.FileOldRoutes)
-	add(v.outdated(*d.file, d.Networks), api.FileOldSettings)
-	add(s.sessions.UsesOlderFile(d.Key, d.file, v.stats), api.FileNotInUse)
+	add(v.gateways.strands(*d.File), api.FileStranded)
+	add(v.routes.outdated(*d.File, d.Networks, func(p netip.Prefix) bool { return v.peers(&d.Device, p) }), api.FileOldRoutes)
+	add(v.outdated(*d.File, d.Networks), api.FileOldSettings)
+	add(s.sessions.UsesOlderFile(d.Key, d.File, v.stats), api.FileNotInUse)
 	return all
 }
 

@@ -15,8 +15,7 @@ import (
 
 const (
 	maxSearchWords = 16
-	maxFirstPage   = 100 // devices
-	minKeyWord     = 4   // a shorter word begins the keys of too many devices by chance
+	minKeyWord     = 4 // a shorter word begins the keys of too many devices by chance
 )
 
 // SearchDevices implements [api.ListDevices]. Traffic counters and Since may be some seconds old.
@@ -35,15 +34,6 @@ func (s *Service) SearchDevices(ctx context.Context, q api.DeviceQuery) ([]api.D
 	if err != nil {
 		return nil, 0, err
 	}
-	if q.Limit > 0 && q.Limit <= maxFirstPage && len(words) == 0 && q.State == "" && q.Gateway == "" && q.Offset == 0 &&
-		cmp.Or(q.Sort, "name") == "name" {
-		first, err := s.firstDevices(q.Limit)
-		return s.devices(first, v), s.store.CountDevices(), err
-	}
-	all, err := s.index.read()
-	if err != nil {
-		return nil, 0, err
-	}
 	var connected map[cluster.Key]placement.Session
 	if q.State != "" || q.Gateway != "" || order == "gateway" || order == "last_handshake" {
 		connected = s.sessions.Connected()
@@ -52,37 +42,15 @@ func (s *Service) SearchDevices(ctx context.Context, q api.DeviceQuery) ([]api.D
 	if err != nil {
 		return nil, 0, err
 	}
-	var found []*indexedDevice
-	for _, d := range all {
-		if d.matches(words) && (q.Gateway == "" || v.names[connected[d.Key].Owner] == q.Gateway) && inState(d) {
+	var found []*cluster.DeviceRecord
+	for _, d := range s.store.Devices() {
+		if matches(d, words) && (q.Gateway == "" || v.names[connected[d.Key].Owner] == q.Gateway) && inState(d) {
 			found = append(found, d)
 		}
 	}
 	sortDevices(found, order, descending, v, connected)
 	from, to := q.Bounds(len(found))
 	return s.devices(found[from:to], v), len(found), nil
-}
-
-// firstDevices returns the first n devices by name. It does without the index, which takes some µs for each device to build:
-// a page that has just been opened need not wait for that.
-func (s *Service) firstDevices(n int) (first []*indexedDevice, err error) {
-	var devices []cluster.Device
-	for d, err := range s.store.Devices() {
-		if err != nil {
-			return nil, err
-		}
-		if devices = append(devices, d); len(devices) == n {
-			break
-		}
-	}
-	for _, d := range devices {
-		f, err := s.store.DeviceFile(d.Key)
-		if err != nil {
-			return nil, err
-		}
-		first = append(first, newIndexedDevice(d, &f))
-	}
-	return first, nil
 }
 
 func checkQuery(q api.DeviceQuery, words []string, order string) error {
@@ -100,12 +68,12 @@ func checkQuery(q api.DeviceQuery, words []string, order string) error {
 }
 
 // matches reports whether each word, in lower case, is contained in the device, begins its key, or is tag: and one of its tags.
-func (d *indexedDevice) matches(words []string) bool {
+func matches(d *cluster.DeviceRecord, words []string) bool {
 	for _, w := range words {
 		if tag, ok := strings.CutPrefix(w, "tag:"); ok && d.Tags.Has(tag) {
 			continue
 		}
-		if !d.contains(w) && (len(w) < minKeyWord || len(w) > len(d.id) || !strings.EqualFold(d.id[:len(w)], w)) {
+		if !contains(d, w) && (len(w) < minKeyWord || !strings.HasPrefix(strings.ToLower(cluster.KeyString(d.Key)), w)) {
 			return false
 		}
 	}
@@ -113,60 +81,63 @@ func (d *indexedDevice) matches(words []string) bool {
 }
 
 // contains reports whether a word, in lower case, is in the device's name, note, owner, tags, addresses or networks.
-func (d *indexedDevice) contains(word string) bool {
+func contains(d *cluster.DeviceRecord, word string) bool {
 	has := func(s string) bool { return strings.Contains(strings.ToLower(s), word) }
-	return has(d.Name) || has(d.Note) || has(d.Owner) || has(string(d.Tags)) || slices.ContainsFunc(d.addresses, has) ||
+	return has(d.Name) || has(d.Note) || has(d.Owner) || has(string(d.Tags)) ||
+		slices.ContainsFunc(d.Addresses, func(a netip.Addr) bool { return has(a.String()) }) ||
 		slices.ContainsFunc(d.Networks, func(p cluster.BranchNetwork) bool { return has(p.String()) })
 }
 
 // stateFilter returns whether a device is in one of [api.DeviceStates].
 func (s *Service) stateFilter(
 	ctx context.Context, state string, v deviceView, connected map[cluster.Key]placement.Session,
-) (func(*indexedDevice) bool, error) {
-	isConnected := func(d *indexedDevice) bool { _, ok := connected[d.Key]; return ok }
+) (func(*cluster.DeviceRecord) bool, error) {
+	isConnected := func(d *cluster.DeviceRecord) bool { _, ok := connected[d.Key]; return ok }
 	switch state {
 	case "":
-		return func(*indexedDevice) bool { return true }, nil
+		return func(*cluster.DeviceRecord) bool { return true }, nil
 	case "connected":
 		return isConnected, nil
 	case "offline":
-		return func(d *indexedDevice) bool { return d.Enabled && !isConnected(d) && !s.sessions.Expired(d.Device) }, nil
+		return func(d *cluster.DeviceRecord) bool {
+			return d.Enabled && !isConnected(d) && !s.sessions.Expired(d.Device)
+		}, nil
 	case "pending":
-		return func(d *indexedDevice) bool { return d.Enrolment.Pending }, nil
+		return func(d *cluster.DeviceRecord) bool { return d.Enrolment.Pending }, nil
 	case "disabled":
-		return func(d *indexedDevice) bool { return !d.Enabled && !d.Enrolment.Pending }, nil
+		return func(d *cluster.DeviceRecord) bool { return !d.Enabled && !d.Enrolment.Pending }, nil
 	case "stranded":
-		return func(d *indexedDevice) bool { return s.isStranded(d, v.gateways) }, nil
+		return func(d *cluster.DeviceRecord) bool { return s.isStranded(d, v.gateways) }, nil
 	case "expired":
-		return func(d *indexedDevice) bool { return s.sessions.Expired(d.Device) }, nil
+		return func(d *cluster.DeviceRecord) bool { return s.sessions.Expired(d.Device) }, nil
 	}
 	e, err := s.deviceNeeds(ctx, s.sessions.Gateways())
 	if state == "dependent" {
-		return func(d *indexedDevice) bool { return e.dependent[d.Key] }, err
+		return func(d *cluster.DeviceRecord) bool { return e.dependent[d.Key] }, err
 	}
 	soon := s.cfg.Now().Add(api.ExpiryWarning)
-	return func(d *indexedDevice) bool {
-		if e.dependent[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) || v.keys.Index(d.file.KeyInUse) != 0 {
+	return func(d *cluster.DeviceRecord) bool {
+		if e.dependent[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) || v.keys.Index(d.File.KeyInUse) != 0 {
 			return true
 		}
-		return d.Enabled && !s.sessions.Expired(d.Device) && (d.ExpiredAt(soon) || len(s.fileProblems(d, v.gateways.problem(*d.file), &v)) > 0)
+		return d.Enabled && !s.sessions.Expired(d.Device) && (d.ExpiredAt(soon) || len(s.fileProblems(d, v.gateways.problem(*d.File), &v)) > 0)
 	}, err
 }
 
 // sortDevices orders devices that are sorted by name by one of [api.DeviceSorts]. Equal ones stay in their order. Those
 // without a gateway, a handshake, traffic or an expiry are last in both directions.
-func sortDevices(devices []*indexedDevice, order string, descending bool, v deviceView, connected map[cluster.Key]placement.Session) {
+func sortDevices(devices []*cluster.DeviceRecord, order string, descending bool, v deviceView, connected map[cluster.Key]placement.Session) {
 	switch order {
 	case "address":
-		sortBy(devices, descending, netip.Addr.Compare, func(d *indexedDevice) netip.Addr { return cmp.Or(d.Addresses...) })
+		sortBy(devices, descending, netip.Addr.Compare, func(d *cluster.DeviceRecord) netip.Addr { return cmp.Or(d.Addresses...) })
 	case "gateway":
-		sortBy(devices, descending, strings.Compare, func(d *indexedDevice) string { return v.names[connected[d.Key].Owner] })
+		sortBy(devices, descending, strings.Compare, func(d *cluster.DeviceRecord) string { return v.names[connected[d.Key].Owner] })
 	case "last_handshake":
-		sortBy(devices, descending, cmp.Compare, func(d *indexedDevice) int64 { return max(connected[d.Key].Handshake.Unix(), 0) })
+		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) int64 { return max(connected[d.Key].Handshake.Unix(), 0) })
 	case "traffic":
-		sortBy(devices, descending, cmp.Compare, func(d *indexedDevice) uint64 { return v.stats.Traffic(d.Key) })
+		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) uint64 { return v.stats.Traffic(d.Key) })
 	case "expires":
-		sortBy(devices, descending, cmp.Compare, func(d *indexedDevice) int64 { return max(d.Expires.Unix()+1, 0) })
+		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) int64 { return max(d.Expires.Unix()+1, 0) })
 	default:
 		if descending {
 			slices.Reverse(devices)
@@ -175,13 +146,13 @@ func sortDevices(devices []*indexedDevice, order string, descending bool, v devi
 }
 
 // sortBy sorts by a key that it gets once for each device. Those whose key is zero follow the others.
-func sortBy[K comparable](devices []*indexedDevice, descending bool, compare func(a, b K) int, key func(*indexedDevice) K) {
+func sortBy[K comparable](devices []*cluster.DeviceRecord, descending bool, compare func(a, b K) int, key func(*cluster.DeviceRecord) K) {
 	type keyed struct {
 		key K
 		was int
 	}
 	var with []keyed
-	var without []*indexedDevice
+	var without []*cluster.DeviceRecord
 	for i, d := range devices {
 		if k := key(d); k != *new(K) {
 			with = append(with, keyed{k, i})

@@ -15,10 +15,6 @@ import (
 
 // ListDevices implements [api.ListDevices].
 func (s *Service) ListDevices(ctx context.Context) ([]api.Device, error) {
-	all, err := s.index.read()
-	if err != nil {
-		return nil, err
-	}
 	conflicts, err := s.indexConflicts(ctx)
 	if err != nil {
 		return nil, err
@@ -27,7 +23,7 @@ func (s *Service) ListDevices(ctx context.Context) ([]api.Device, error) {
 	if err != nil {
 		return nil, err
 	}
-	return s.devices(all, v), nil
+	return s.devices(s.store.Devices(), v), nil
 }
 
 // ShowDevice implements [api.ShowDevice].
@@ -35,10 +31,6 @@ func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error
 	d, err := s.store.FindDevice(ref)
 	if err != nil {
 		return api.Device{}, deviceError(ref, err)
-	}
-	f, err := s.store.DeviceFile(d.Key)
-	if err != nil {
-		return api.Device{}, err
 	}
 	conflicts, err := s.store.ConflictsAbout(d)
 	if err != nil {
@@ -48,7 +40,7 @@ func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error
 	if err != nil {
 		return api.Device{}, err
 	}
-	out := s.devices([]*indexedDevice{newIndexedDevice(d, &f)}, v)[0]
+	out := s.devices([]*cluster.DeviceRecord{{Device: d, File: new(s.store.DeviceFile(d.Key))}}, v)[0]
 	out.Preference, err = s.preferenceOf(ctx, d)
 	return out, err
 }
@@ -75,19 +67,19 @@ func (s *Service) deviceView(stats session.Stats, conflicts conflictIndex) (devi
 }
 
 // devices describes devices in full.
-func (s *Service) devices(some []*indexedDevice, v deviceView) []api.Device {
+func (s *Service) devices(some []*cluster.DeviceRecord, v deviceView) []api.Device {
 	out := make([]api.Device, len(some))
 	problems := map[*cluster.DeviceFile]string{} // most devices share one of a few files
 	for i, d := range some {
-		problem, ok := problems[d.file]
+		problem, ok := problems[d.File]
 		if !ok {
-			problem = v.gateways.problem(*d.file)
-			problems[d.file] = problem
+			problem = v.gateways.problem(*d.File)
+			problems[d.File] = problem
 		}
 		o := &out[i]
-		*o = s.device(d, v.names, v.stats)
-		addKey(o, d.file, v.keys)
-		addFile(o, d.file, &v)
+		*o = s.device(d.Device, v.names, v.stats)
+		addKey(o, d.File, v.keys)
+		addFile(o, d.File, &v)
 		if o.Enabled && !o.Expired {
 			o.Problems = append(o.Problems, s.fileProblems(d, problem, &v)...)
 		}
@@ -218,8 +210,8 @@ func parseDeviceKey(s string) (cluster.Key, error) {
 }
 
 // device returns a device of the store together with its session.
-func (s *Service) device(d *indexedDevice, names map[cluster.GatewayID]string, stats session.Stats) api.Device {
-	out := api.Device{Name: d.Name, ID: d.id, Enabled: d.Enabled, Addresses: d.addresses}
+func (s *Service) device(d cluster.Device, names map[cluster.GatewayID]string, stats session.Stats) api.Device {
+	out := api.Device{Name: d.Name, ID: cluster.KeyString(d.Key), Enabled: d.Enabled, Addresses: addressTexts(d)}
 	out.Networks = convertNetworks[api.BranchNetwork](d.Networks)
 	v := s.sessions.Device(d.Key, stats)
 	if v.Connected {
@@ -233,7 +225,7 @@ func (s *Service) device(d *indexedDevice, names map[cluster.GatewayID]string, s
 	}
 	out.RxBytes, out.TxBytes = v.RxBytes, v.TxBytes
 	out.Problems = append([]string{}, v.Problems...)
-	out.Note, out.Owner, out.Expired = d.Note, d.Owner, s.sessions.Expired(d.Device)
+	out.Note, out.Owner, out.Expired = d.Note, d.Owner, s.sessions.Expired(d)
 	out.CallAt, out.Keepalive, out.Tags = d.Endpoint, int(d.Keepalive), d.Tags.List()
 	if !d.Expires.IsZero() {
 		out.Expires = new(d.Expires)
@@ -270,3 +262,11 @@ func deviceError(ref string, err error) error  { return storeError("device", ref
 func gatewayError(ref string, err error) error { return storeError("gateway", ref, err) }
 func networkError(ref string, err error) error { return storeError("network", ref, err) }
 func userError(ref string, err error) error    { return storeError("user", ref, err) }
+
+func addressTexts(d cluster.Device) []string {
+	texts := make([]string, len(d.Addresses))
+	for i, a := range d.Addresses {
+		texts[i] = a.String()
+	}
+	return texts
+}

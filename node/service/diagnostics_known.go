@@ -52,11 +52,11 @@ func (s *Service) knownPeople(k *diagnostics.Known) error {
 
 // knownDevices adds the devices, which are often named after people.
 func (s *Service) knownDevices(k *diagnostics.Known) error {
-	err := s.store.ScanDevices(func(d cluster.Device, _ *cluster.DeviceFile) {
+	for _, d := range s.store.Devices() {
 		k.Names = append(k.Names, d.Name, d.Owner)
 		knownHosts(k, d.Endpoint)
-	})
-	book, err2 := s.store.Rulebook()
+	}
+	book, err := s.store.Rulebook()
 	for _, r := range slices.Concat(book.Rules, book.Expectations) {
 		for _, end := range []cluster.Selector{r.From, r.To} {
 			if end.Kind == cluster.SelectDevice { // it may be gone
@@ -64,7 +64,7 @@ func (s *Service) knownDevices(k *diagnostics.Known) error {
 			}
 		}
 	}
-	return errors.Join(err, err2)
+	return err
 }
 
 // knownFormer adds the names that devices and receivers had: the history and solved alerts still tell of them.

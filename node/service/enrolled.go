@@ -3,7 +3,6 @@ package service
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"time"
 
@@ -32,10 +31,7 @@ func (s *Service) enrolledLoop(ctx context.Context) error {
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "enrolled device"})
 	changed := loop.NewPending[cluster.Key]()
 	s.store.Subscribe(func(refs []cluster.Ref) { changed.Add(cluster.DeviceKeys(refs)...) })
-	keys, err := s.store.EnrolledDevices()
-	if err != nil {
-		return fmt.Errorf("read enrolled devices: %w", err)
-	}
+	keys := s.store.EnrolledDevices()
 	watch := &ephemeralWatch{lastSeen: map[cluster.Key]time.Time{}}
 	for {
 		var failure error

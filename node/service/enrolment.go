@@ -181,14 +181,10 @@ func (s *Service) describeToDevice(d cluster.Device) (control.DeviceAnswer, erro
 		answer.State = control.DeviceExpired
 	default:
 		configs := s.ClientConfigs()
-		f, err := s.store.DeviceFile(d.Key)
-		if err == nil {
-			_, err = configs.Refresh()
-		}
-		if err != nil {
+		if _, err := configs.Refresh(); err != nil {
 			return control.DeviceAnswer{}, err
 		}
-		answer.Config, _ = configs.For(d, f)
+		answer.Config, _ = configs.For(d, s.store.DeviceFile(d.Key))
 	}
 	return answer, nil
 }

@@ -109,7 +109,6 @@ func (s *Service) Load(context.Context) ([]api.LoadSample, error) {
 func (s *Service) loadLoop(ctx context.Context) error {
 	for wait := earlyPeriod; loop.Sleep(ctx, wait) == nil; wait = loadPeriod {
 		s.load.look(s.cfg.Now(), s.sessions.Gateways(), true)
-		s.index.dropIfIdle()
 	}
 	return nil
 }

@@ -132,12 +132,10 @@ func distinctNames(gateways []cluster.Gateway) map[cluster.GatewayID]string {
 	return names
 }
 
-// deviceMetrics takes the names from the index, which reads the store once and then follows its changes.
 func (s *Service) deviceMetrics(r *Running) (all []metrics.Device, err error) {
-	devices, err := s.index.read()
-	for _, d := range devices {
+	for _, d := range s.store.Devices() {
 		if session := r.Engine.Session(d.Key); session.Confirmed {
-			all = append(all, metrics.Device{Name: d.Name, Key: d.id, Session: session})
+			all = append(all, metrics.Device{Name: d.Name, Key: cluster.KeyString(d.Key), Session: session})
 		}
 	}
 	return all, err

@@ -42,7 +42,7 @@ func (s *Service) ListOwnDevices(ctx context.Context) (api.OwnDeviceList, error)
 	names, err := s.store.GatewayNames()
 	stats := s.sessions.Stats(ctx)
 	for _, d := range own.Devices {
-		shown := s.device(newIndexedDevice(d, nil), names, stats)
+		shown := s.device(d, names, stats)
 		shown.Note = "" // the help desk's
 		list.Devices = append(list.Devices, shown)
 	}

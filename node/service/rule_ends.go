@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -37,9 +36,9 @@ func (s *Service) deviceCalled(name string) (cluster.Device, error) {
 	case err == nil && d.Name == name, err != nil && !errors.Is(err, cluster.ErrNotFound):
 		return d, err
 	}
-	devices, err := s.index.read()
-	c, err2 := s.rules()
-	if err = cmp.Or(err, err2); err != nil {
+	devices := s.store.Devices()
+	c, err := s.rules()
+	if err != nil {
 		return d, err
 	}
 	names := make([]string, 0, len(devices))

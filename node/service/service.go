@@ -131,7 +131,6 @@ type Service struct {
 	hostNames hostNames
 	stranded  strandedCount
 	changes   storeChanges
-	index     deviceIndex
 	load      loadHistory
 	overview  cached[api.Overview]
 	exposure  cached[deviceNeeds]
@@ -151,8 +150,7 @@ func New(cfg Config) *Service {
 		scraping: make(chan struct{}, 1), limitedLog: mesh.NewLimitedLog(cfg.Log),
 	}
 	s.collector = s.newCollector()
-	s.index.store, s.exposure.dear, s.metrics.dear = cfg.Store, true, true
-	cfg.Store.Subscribe(s.index.onChange)
+	s.exposure.dear, s.metrics.dear = true, true
 	cfg.Store.Subscribe(s.changes.count)
 	s.hostNames.changed = make(chan struct{}, 1)
 	loop.Follow(cfg.Store.Subscribe, changesHostNames, s.hostNames.changed)

@@ -20,8 +20,8 @@ func (all fileGateways) strands(f cluster.DeviceFile) bool {
 }
 
 // isStranded reports whether a device is allowed to connect, but its file names no running gateway.
-func (s *Service) isStranded(d *indexedDevice, gateways fileGateways) bool {
-	return d.Enabled && gateways.strands(*d.file) && !s.sessions.Expired(d.Device)
+func (s *Service) isStranded(d *cluster.DeviceRecord, gateways fileGateways) bool {
+	return d.Enabled && gateways.strands(*d.File) && !s.sessions.Expired(d.Device)
 }
 
 // strandedCount is the number of stranded devices whose files name a former gateway.
@@ -50,9 +50,8 @@ func (s *Service) countStranded() (n int, err error) {
 	if err := cmp.Or(err1, err2, err3); err != nil || len(ever)+len(evictions) <= len(gateways) { // there is no former gateway
 		return 0, err
 	}
-	devices, err := s.index.read()
-	for _, d := range devices {
-		if s.isStranded(d, gateways) && gateways.problem(*d.file) == api.FileNamesFormer && !gateways.namesMember(*d.file) {
+	for _, d := range s.store.Devices() {
+		if s.isStranded(d, gateways) && gateways.problem(*d.File) == api.FileNamesFormer && !gateways.namesMember(*d.File) {
 			n++
 		}
 	}

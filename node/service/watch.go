@@ -105,7 +105,6 @@ func (s *Service) Watch(ctx context.Context, f func(api.Change) error) error {
 				return err
 			}
 			was, quiet = is, 0
-			_, _ = s.index.read() // a page is open: its first search need not wait. The search reports errors
 		}
 		select {
 		case <-ctx.Done():

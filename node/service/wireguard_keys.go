@@ -57,12 +57,9 @@ func (s *Service) wireGuardKeys() ([]api.Key, error) {
 	if len(keys) < 2 {
 		return out, nil
 	}
-	devices, err := s.index.read()
-	if err != nil {
-		return nil, err
-	}
+	devices := s.store.Devices()
 	for _, d := range devices {
-		for _, i := range oldKeysOf(*d.file, keys) {
+		for _, i := range oldKeysOf(*d.File, keys) {
 			out[i].Devices = append(out[i].Devices, d.Name)
 		}
 	}

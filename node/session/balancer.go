@@ -91,11 +91,11 @@ func (m *Manager) isToldToUse(k cluster.Key, b Balancer) bool {
 	cache := m.balancers.targets.Load()
 	cached, ok := cache.Load(k)
 	if !ok {
-		f, err1 := m.store.DeviceFile(k)
-		d, err2 := m.store.Device(k)
-		names, err3 := m.store.DNS(nil)
-		setting, err4 := m.store.AdminSetting(cluster.SettingClientBalancers)
-		if cmp.Or(err1, err2, err3, err4) != nil { // the device may just have been removed
+		f := m.store.DeviceFile(k)
+		d, err1 := m.store.Device(k)
+		names, err2 := m.store.DNS(nil)
+		setting, err3 := m.store.AdminSetting(cluster.SettingClientBalancers)
+		if cmp.Or(err1, err2, err3) != nil { // the device may just have been removed
 			return false
 		}
 		preferred, _ := cluster.ParseBalancers(setting) // checked when it was set

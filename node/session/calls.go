@@ -29,11 +29,7 @@ const (
 // callLoop calls the devices that have an endpoint. Without any it sleeps.
 func (m *Manager) callLoop(ctx context.Context) error {
 	var lookups errgroup.Group
-	known, err := m.store.DevicesWith(cluster.DetailEndpoint)
-	if err != nil {
-		m.log.Error("read devices", "err", err)
-	}
-	m.DevicesChanged(known)
+	m.DevicesChanged(m.store.DevicesWhere(func(d *cluster.DeviceRecord) bool { return d.Endpoint != "" }))
 	for {
 		for k := range m.callees.changed.Range {
 			m.callees.changed.Delete(k)
@@ -55,8 +51,7 @@ func (m *Manager) callLoop(ctx context.Context) error {
 func (m *Manager) updateCallee(k cluster.Key, d cluster.Device, err error) {
 	var c *callee
 	if err == nil && d.Enabled && d.Endpoint != "" {
-		var f cluster.DeviceFile
-		f, err = m.store.DeviceFile(k)
+		f := m.store.DeviceFile(k)
 		c = &callee{endpoint: d.Endpoint, persistent: d.Keepalive > 0, addresses: d.Addresses, configured: f.Gateway, owed: quickCalls}
 	}
 	if err != nil && !errors.Is(err, cluster.ErrNotFound) {

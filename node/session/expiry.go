@@ -175,10 +175,7 @@ func (m *Manager) Expiring() string {
 func (m *Manager) expiryLoop(ctx context.Context) error {
 	x, started := m.expiries, m.now()
 	m.store.Subscribe(func(refs []cluster.Ref) { x.changed.Add(cluster.DeviceKeys(refs)...) })
-	keys, err := m.store.DevicesWith(cluster.DetailExpires)
-	if err != nil {
-		return fmt.Errorf("read expiries: %w", err)
-	}
+	keys := m.store.DevicesWhere(func(d *cluster.DeviceRecord) bool { return !d.Expires.IsZero() })
 	for ; ; keys = x.changed.Take() {
 		for _, k := range keys {
 			d, err := m.store.Device(k)

@@ -115,8 +115,8 @@ func (m *Manager) footingOf(row placement.Session, candidates []placement.Candid
 // path although its file names backup gateways has most likely just been switched off.
 func (m *Manager) isDependent(k cluster.Key, p prospect) bool {
 	if p == untried {
-		f, err := m.store.DeviceFile(k)
-		return err != nil || !slices.ContainsFunc(f.Backups, func(b cluster.BackupGateway) bool {
+		f := m.store.DeviceFile(k)
+		return !slices.ContainsFunc(f.Backups, func(b cluster.BackupGateway) bool {
 			return b.Node != f.Gateway && m.lives(b.Node)
 		})
 	}
@@ -147,8 +147,7 @@ func (m *Manager) renewedInVain(k cluster.Key, p prospect, stats Stats) bool {
 	if p != untried {
 		return false
 	}
-	f, err := m.store.DeviceFile(k)
-	return err == nil && m.UsesOlderFile(k, &f, stats)
+	return m.UsesOlderFile(k, new(m.store.DeviceFile(k)), stats)
 }
 
 // Reach describes the session of a device; nil if nobody owns it. name returns what a gateway is called.
@@ -223,8 +222,7 @@ func (m *Manager) Dependents(ctx context.Context) (certain, uncertain int) {
 }
 
 func (m *Manager) isRenewed(k cluster.Key) bool {
-	f, err := m.store.DeviceFile(k)
-	return err == nil && f.Renewed
+	return m.store.DeviceFile(k).Renewed
 }
 
 // CertainDependents is the first count of Dependents. Unlike the second it reads only the store's cached Access, of few devices.

@@ -189,7 +189,7 @@ func (m *Manager) readPolicy() ([]cluster.Key, error) {
 	m.policies.current.Store(next)
 	loop.Wake(m.copies.wakeup)
 	if m.policies.keepTags(len(preferences) > 0) {
-		return m.store.DevicesWith(cluster.DetailTags)
+		return m.store.DevicesWhere(func(d *cluster.DeviceRecord) bool { return d.Tags != "" }), nil
 	}
 	for _, row := range m.table.OwnedBy(m.self) {
 		m.checkPreferred(row.Device)
@@ -235,7 +235,7 @@ func (m *Manager) comesHome(k cluster.Key, owner cluster.GatewayID) bool {
 func (m *Manager) homeOf(row placement.Session) cluster.GatewayID {
 	for _, g := range m.policies.current.Load().gateways {
 		if g.Site != "" { // else it does not matter
-			file, _ := m.store.DeviceFile(row.Device) // the device may just have been removed
+			file := m.store.DeviceFile(row.Device) // the device may just have been removed
 			return cmp.Or(file.Gateway, row.Owner)
 		}
 	}

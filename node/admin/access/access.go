@@ -50,7 +50,6 @@ type Manager struct {
 	limits   *limits
 	contacts contacts
 	setup    setup
-	owners   owners
 	faults   faults
 	writes   writeLimits
 	adding   sync.Mutex // held from counting a person's devices until another is stored
@@ -73,9 +72,7 @@ func New(cfg Config) *Manager {
 func (m *Manager) onChange(refs []cluster.Ref) {
 	kinds := map[string]bool{}
 	for _, r := range refs {
-		if kinds[r.Kind] = true; r.Kind == "device" {
-			m.owners.onChange(r.ID)
-		} else if r.Kind == "setting" {
+		if kinds[r.Kind] = true; r.Kind == "setting" {
 			m.onDirectoryChange(r.ID)
 		}
 	}

@@ -107,10 +107,7 @@ func (m *Manager) registerOwner(ctx context.Context) error {
 
 // renewOwner is called after a directory has accepted a login. It enables the devices that were disabled with the person.
 func (m *Manager) renewOwner(ctx context.Context, c api.Caller) error {
-	keys, err := m.owners.keysOf(m.store, c.ID)
-	if err != nil {
-		return err
-	}
+	keys := m.devicesOf(c.ID)
 	if o, err := m.store.Owner(c.ID); err != nil || o.ID == "" && len(keys) == 0 {
 		return err
 	}

@@ -97,8 +97,8 @@ func (p *provider) round(want string) {
 	p.g.skip(recheckEvery)
 	must(p.g.t, p.g.recheckDirectory(p.g.ctx, recheckRound{method: api.ByOIDC, server: p, roles: p.Groups, start: p.g.cfg.Now()}))
 	var names []string
-	for d, err := range p.g.store.Devices() {
-		if must(p.g.t, err); d.Enabled {
+	for _, d := range p.g.store.Devices() {
+		if d.Enabled {
 			names = append(names, d.Owner)
 		}
 	}
@@ -294,9 +294,9 @@ func TestDevicesReturnWithTheirOwner(t *testing.T) {
 		for _, disabled := range []bool{true, false} {
 			setDisabled(disabled)
 			time.Sleep(time.Second)
-			for d, err := range g.store.Devices() {
-				if err != nil || d.Enabled == disabled {
-					t.Errorf("owner disabled: %v, device enabled: %v, %v", disabled, d.Enabled, err)
+			for _, d := range g.store.Devices() {
+				if d.Enabled == disabled {
+					t.Errorf("owner disabled: %v, device enabled: %v", disabled, d.Enabled)
 				}
 			}
 		}

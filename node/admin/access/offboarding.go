@@ -30,13 +30,11 @@ type Holdings struct {
 
 // Holdings returns those of all people who have any, by [api.Caller.ID].
 func (m *Manager) Holdings() (map[string]Holdings, error) {
-	devices, err := m.owners.byOwner(m.store)
-	if err != nil {
-		return nil, err
-	}
-	all := make(map[string]Holdings, len(devices))
-	for id, keys := range devices {
-		all[id] = Holdings{Devices: keys}
+	all := map[string]Holdings{}
+	for _, d := range m.store.Devices() {
+		if d.OwnerID != "" {
+			all[d.OwnerID] = Holdings{Devices: append(all[d.OwnerID].Devices, d.Key)}
+		}
 	}
 	invitations, err := m.store.Grants(cluster.GrantInvitation)
 	for _, g := range invitations {

@@ -3,11 +3,9 @@ package access
 import (
 	"context"
 	"errors"
-	"maps"
 	"regexp"
 	"slices"
 	"strings"
-	"sync"
 	"unicode"
 
 	"gatemesh/cluster"
@@ -28,9 +26,8 @@ func (m *Manager) OwnDevices(ctx context.Context) (own OwnDevices, err error) {
 	c := api.CallerOf(ctx)
 	switch c.Method {
 	case api.ByPassword, api.ByLDAP, api.ByOIDC:
-		if own.Limit, err = m.number(cluster.SettingOwnDevices); err == nil {
-			keys, err = m.owners.keysOf(m.store, c.ID)
-		}
+		own.Limit, err = m.number(cluster.SettingOwnDevices)
+		keys = m.devicesOf(c.ID)
 	case api.ByInvitation:
 		var i cluster.Grant
 		i, err = m.invitationOf(c)
@@ -130,86 +127,7 @@ func printable(r rune) rune {
 	return '?'
 }
 
-// owners finds a person's devices without reading all others. It is empty until somebody asks.
-type owners struct {
-	reading sync.Mutex             // guards of; not held by the committer, which must not wait
-	of      map[cluster.Key]string // Details.OwnerID of the devices that have one; nil: not read yet
-
-	mu      sync.Mutex      // guards changed
-	changed map[string]bool // keys of devices, since the last question; nil: all
-}
-
-func (o *owners) onChange(key string) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	if len(o.changed) >= 10_000 {
-		o.changed = nil
-	}
-	if o.changed != nil {
-		o.changed[key] = true
-	}
-}
-
-func (o *owners) keysOf(store *cluster.Store, id string) (keys []cluster.Key, err error) {
-	err = o.each(store, func(key cluster.Key, owner string) {
-		if owner == id {
-			keys = append(keys, key)
-		}
-	})
-	return keys, err
-}
-
-func (o *owners) byOwner(store *cluster.Store) (map[string][]cluster.Key, error) {
-	all := map[string][]cluster.Key{}
-	err := o.each(store, func(key cluster.Key, owner string) { all[owner] = append(all[owner], key) })
-	return all, err
-}
-
-// each calls visit for every device that has an owner.
-func (o *owners) each(store *cluster.Store, visit func(key cluster.Key, owner string)) (err error) {
-	o.reading.Lock()
-	defer o.reading.Unlock()
-	o.mu.Lock()
-	changed := o.changed
-	o.changed = map[string]bool{}
-	o.mu.Unlock()
-	if changed == nil || o.of == nil {
-		err = o.readAll(store)
-	} else {
-		err = o.readAgain(store, slices.Collect(maps.Keys(changed)))
-	}
-	if err != nil {
-		o.of = nil
-	}
-	for key, owner := range o.of {
-		visit(key, owner)
-	}
-	return err
-}
-
-func (o *owners) readAll(store *cluster.Store) error {
-	o.of = map[cluster.Key]string{}
-	for d, err := range store.Devices() {
-		if err != nil {
-			return err
-		}
-		if d.OwnerID != "" {
-			o.of[d.Key] = d.OwnerID
-		}
-	}
-	return nil
-}
-
-func (o *owners) readAgain(store *cluster.Store, keys []string) error {
-	for _, text := range keys {
-		key, _ := cluster.ParseKey(text) // the zero key has no device
-		d, err := store.Device(key)
-		if err != nil && !errors.Is(err, cluster.ErrNotFound) {
-			return err
-		}
-		if delete(o.of, key); d.OwnerID != "" {
-			o.of[key] = d.OwnerID
-		}
-	}
-	return nil
+// devicesOf returns the keys of a person's devices.
+func (m *Manager) devicesOf(id string) []cluster.Key {
+	return m.store.DevicesWhere(func(d *cluster.DeviceRecord) bool { return d.OwnerID == id && id != "" })
 }

@@ -240,8 +240,8 @@ func (s *Server) readHosts(v, old *view) error {
 	all := old.inside.hosts
 	if all == nil {
 		all = new(hosts)
-		if err := s.cfg.Store.ScanDevices(func(d cluster.Device, _ *cluster.DeviceFile) { all.set(d.Key, deviceHost(d)) }); err != nil {
-			return err
+		for _, d := range s.cfg.Store.Devices() {
+			all.set(d.Key, deviceHost(d.Device))
 		}
 	}
 	for _, g := range old.gateways {

@@ -132,7 +132,7 @@ func (s *Server) schedule(c *client) {
 // Serving tells the Server of a handshake or a takeover of devices. It pushes to those that have a client on record.
 func (s *Server) Serving(devices ...cluster.Key) {
 	for _, k := range devices {
-		if a, err := s.cfg.Store.Access(k); err != nil || !a.HasClient { // cached by the engine's lookup
+		if a, err := s.cfg.Store.Access(k); err != nil || !a.HasClient {
 			continue
 		}
 		s.mu.Lock()

@@ -118,12 +118,10 @@ func (s *Server) refresh() ([]*client, error) {
 
 // read reads a client's device, and builds its configuration.
 func (s *Server) read(c *client, engine Engine) error {
-	d, err1 := s.cfg.Store.Device(c.key)
-	f, err2 := s.cfg.Store.DeviceFile(c.key)
-	err := cmp.Or(err1, err2)
+	d, err := s.cfg.Store.Device(c.key)
 	if err == nil {
 		d.PresharedKey = cluster.Key{}
-		s.build(c, &d, f, engine)
+		s.build(c, &d, s.cfg.Store.DeviceFile(c.key), engine)
 		return nil
 	}
 	s.mu.Lock()

@@ -1,0 +1,239 @@
+package cluster
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+
+	"gatemesh/cluster/crdt"
+)
+
+// maxSharedFiles bounds deviceTable.files.
+const maxSharedFiles = 1024
+
+// DeviceRecord is a device together with its configuration file. It is shared: read only.
+type DeviceRecord struct {
+	Device
+	File       *DeviceFile // never nil; devices with equal files mostly share the pointer
+	clockReset uint64      // see Received.Reset
+}
+
+func compareRecords(a, b *DeviceRecord) int {
+	if n := strings.Compare(a.Name, b.Name); n != 0 {
+		return n
+	}
+	return compareKeys(a.Key, b.Key)
+}
+
+// deviceTable holds all devices in memory, about 600 bytes each. Every read of a device outside a transaction comes from
+// here. The committer updates it before the digest changes, and before subscribers or writers learn of a commit.
+type deviceTable struct {
+	files map[[3]string]*DeviceFile // by the cells that they are decoded from; only the committer uses it
+
+	mu         sync.RWMutex // guards the fields below
+	byKey      map[Key]*DeviceRecord
+	received   map[Key]Received // see SaveTimestamps
+	defaultMTU int              // SettingDeviceMTU; 0: not set
+	changed    map[Key]bool     // since sorted was made; nil: sorted has to be made anew
+
+	sorting sync.Mutex      // guards sorted; taken before mu
+	sorted  []*DeviceRecord // never modified, only replaced
+}
+
+// loadDevices fills the table and the claims of branches when the store is opened.
+func (s *Store) loadDevices(txn snapshot) error {
+	x := &s.devices
+	x.byKey, x.received = map[Key]*DeviceRecord{}, map[Key]Received{}
+	note := func(r ref, shown *entity) {
+		changes := []crdt.ChangedEntity{{Ref: r, Shown: shown}}
+		s.updateDevices(nil, changes)
+		s.branches.follow(changes)
+	}
+	err := crdt.EachEntity(txn, []byte(crdt.KindPrefix(kindDevice)), func(r ref, e *entity) error { note(r, e); return nil })
+	err = cmp.Or(err, crdt.EachHeld(txn, func(r ref, _, shown *entity) { note(r, shown) }))
+	mtu, _, mtuErr := readSetting(txn, SettingDeviceMTU)
+	x.defaultMTU, _ = strconv.Atoi(string(mtu))
+
+	it := txn.NewIterator(crdt.Prefixed([]byte{atTimestamp}))
+	defer it.Close()
+	for it.Rewind(); it.Valid() && err == nil; it.Next() {
+		err = it.Item().Value(func(b []byte) error { x.noteTimestamp(string(it.Item().Key()), b); return nil })
+	}
+	return cmp.Or(err, mtuErr)
+}
+
+// updateDevices applies a commit to the table. Readers see all of it or nothing.
+func (s *Store) updateDevices(writes crdt.Overlay, changes []crdt.ChangedEntity) {
+	x := &s.devices
+	records, mtu := map[Key]*DeviceRecord{}, x.defaultMTU
+	for _, c := range changes {
+		if isDevice(c.Ref) {
+			records[Key(c.Ref.ID())] = s.newRecord(Key(c.Ref.ID()), c.Shown)
+		} else if c.Ref == settingRef(SettingDeviceMTU) {
+			mtu, _ = strconv.Atoi(string(c.Shown.Value(fieldValue)))
+		}
+	}
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.defaultMTU = mtu
+	for key, d := range records {
+		if x.byKey[key] = d; d == nil {
+			delete(x.byKey, key)
+		}
+		if x.changed != nil {
+			x.changed[key] = true
+		}
+	}
+	if len(x.changed) > len(x.byKey) {
+		x.changed = nil
+	}
+	for at, value := range writes {
+		if at[0] == atTimestamp {
+			x.noteTimestamp(at, value)
+		}
+	}
+}
+
+// noteTimestamp records the value of a timestampKey; nil is a deletion.
+func (x *deviceTable) noteTimestamp(at string, value []byte) {
+	var key Key
+	copy(key[:], at[1:])
+	if x.received[key] = decodeReceived(value); value == nil {
+		delete(x.received, key)
+	}
+}
+
+// newRecord decodes a committed device. It returns nil for one that is deleted.
+func (s *Store) newRecord(key Key, e *entity) *DeviceRecord {
+	if !e.Alive() {
+		return nil
+	}
+	d := &DeviceRecord{Device: claimedDevice(key, e), File: s.devices.sharedFile(e)}
+	if c := e.Get(fieldClockReset); c != nil {
+		d.clockReset = c.Rank
+	}
+	d.Addresses = slices.DeleteFunc(d.Addresses, func(a netip.Addr) bool { return !s.keepsAddress(key, a) })
+	return d
+}
+
+// keepsAddress reports whether a device has an address that it claims. It reads the database only for an address that
+// several devices claim, and denies the address if that fails.
+func (s *Store) keepsAddress(key Key, a netip.Addr) bool {
+	if _, contested := s.addressConflicts[string(addressConflictKey(a))]; !contested {
+		return true
+	}
+	var owner Key
+	err := s.View(func(txn snapshot) (err error) {
+		owner, err = ownerOfAddress(txn, a)
+		return err
+	})
+	if err != nil && !errors.Is(err, ErrClosed) {
+		s.log.Error("read the owner of a contested address", "address", a, "err", err)
+	}
+	return owner == key
+}
+
+// sharedFile is fileOf that decodes equal files once. Most devices have one of a few.
+func (x *deviceTable) sharedFile(e *entity) *DeviceFile {
+	cells := [3]string{string(e.Value(fieldFile)), string(e.Value(fieldKeyInUse)), string(e.Value(fieldClient))}
+	if x.files[cells] == nil {
+		if x.files == nil || len(x.files) == maxSharedFiles {
+			x.files = map[[3]string]*DeviceFile{}
+		}
+		x.files[cells] = new(fileOf(e))
+	}
+	return x.files[cells]
+}
+
+// DeviceRecord returns a device, or an error that wraps ErrNotFound.
+func (s *Store) DeviceRecord(key Key) (*DeviceRecord, error) {
+	s.devices.mu.RLock()
+	defer s.devices.mu.RUnlock()
+	return s.devices.record(key)
+}
+
+// record is DeviceRecord for a caller that holds mu.
+func (x *deviceTable) record(key Key) (*DeviceRecord, error) {
+	if d := x.byKey[key]; d != nil {
+		return d, nil
+	}
+	return nil, fmt.Errorf("device %s: %w", KeyString(key), ErrNotFound)
+}
+
+// Device returns a copy of a device that the caller owns, or an error that wraps ErrNotFound.
+func (s *Store) Device(key Key) (Device, error) {
+	record, err := s.DeviceRecord(key)
+	if err != nil {
+		return Device{}, err
+	}
+	d := record.Device
+	d.Addresses, d.Networks = slices.Clone(d.Addresses), slices.Clone(d.Networks)
+	return d, nil
+}
+
+// CountDevices returns the number of devices.
+func (s *Store) CountDevices() int {
+	s.devices.mu.RLock()
+	defer s.devices.mu.RUnlock()
+	return len(s.devices.byKey)
+}
+
+// DevicesWhere returns the keys of the devices that match, in no particular order. match must not call the store.
+func (s *Store) DevicesWhere(match func(*DeviceRecord) bool) (keys []Key) {
+	s.devices.mu.RLock()
+	defer s.devices.mu.RUnlock()
+	for key, d := range s.devices.byKey {
+		if match(d) {
+			keys = append(keys, key)
+		}
+	}
+	return keys
+}
+
+// Devices returns all devices of one committed state by name, then key. The slice is shared: read only. Only the devices that
+// have changed since the last call are sorted again.
+func (s *Store) Devices() []*DeviceRecord {
+	x := &s.devices
+	x.sorting.Lock()
+	defer x.sorting.Unlock()
+	fresh, changed := x.takeChanged()
+	if changed == nil {
+		x.sorted = nil
+	} else if len(changed) == 0 {
+		return x.sorted
+	}
+	slices.SortFunc(fresh, compareRecords)
+	merged := make([]*DeviceRecord, 0, len(x.sorted)+len(fresh))
+	for _, d := range x.sorted {
+		if changed[d.Key] {
+			continue
+		}
+		for ; len(fresh) > 0 && compareRecords(fresh[0], d) < 0; fresh = fresh[1:] {
+			merged = append(merged, fresh[0])
+		}
+		merged = append(merged, d)
+	}
+	x.sorted = slices.Clip(append(merged, fresh...))
+	return x.sorted
+}
+
+// takeChanged returns and resets x.changed, and returns the current records of these devices.
+func (x *deviceTable) takeChanged() (fresh []*DeviceRecord, changed map[Key]bool) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if changed, x.changed = x.changed, map[Key]bool{}; changed == nil {
+		return slices.Collect(maps.Values(x.byKey)), nil
+	}
+	for key := range changed {
+		if d := x.byKey[key]; d != nil {
+			fresh = append(fresh, d)
+		}
+	}
+	return fresh, changed
+}
