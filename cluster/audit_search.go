@@ -35,10 +35,9 @@ func (s *Store) SearchAudit(q AuditQuery) (found []AuditRecord, err error) {
 		prefix := append(crdt.KeyAt(crdt.AtEntity, crdt.KindPrefix(kindAudit)), byte(auditIDSize))
 		it := txn.NewIterator(badger.IteratorOptions{Prefix: prefix, Reverse: true}) // so that q.Since rises early
 		defer it.Close()
-		var e entity
 		for it.Seek(slices.Concat(prefix, bytes.Repeat([]byte{0xff}, auditIDSize))); it.Valid(); it.Next() {
 			err := it.Item().Value(func(b []byte) error {
-				if e.Decode(b) == nil && e.Generation() == 0 { // else altered, or deleted by CutAudit
+				if e, err := crdt.DecodeEntity(b); err == nil && e.Generation() == 0 { // else altered, or deleted by CutAudit
 					found = q.appendIfWanted(found, it.Item().Key()[len(prefix):], e.Value(fieldRecord))
 				}
 				return nil
