@@ -45,8 +45,8 @@ type file struct {
 func (r *run) enrol(ctx context.Context) (files []file, err error) {
 	var added atomic.Int64
 	r.Progress.show(func() string { return fmt.Sprintf("adding devices: %d of %d", added.Load(), r.Devices) })
-	all := api.DeviceBatch{File: r.File, Details: map[string]string{
-		"tags": tag, "note": "added by `gatemesh bench`", "expires": time.Now().Add(life).UTC().Format(time.RFC3339),
+	all := api.DeviceBatch{File: r.File, Details: api.Details{
+		Tags: []string{tag}, Note: new("added by `gatemesh bench`"), Expires: new(time.Now().Add(life).UTC().Format(time.RFC3339)),
 	}}
 	keys := make([]client.KeyPair, r.Devices)
 	if err := inParallel(ctx, len(keys), func(i int) error { keys[i] = client.NewKeyPair(); return nil }); err != nil {

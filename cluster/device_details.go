@@ -123,14 +123,19 @@ func (d *Details) parseOwner(s string) error {
 	return nil
 }
 
+// AllTexts returns every detail by name; "" stands for one that is not set.
+func (d Details) AllTexts() map[string]string {
+	texts := make(map[string]string, len(details))
+	for name, x := range details {
+		texts[name] = x.text(d)
+	}
+	return texts
+}
+
 // Texts returns the details that are set, by name.
 func (d Details) Texts() map[string]string {
-	texts := map[string]string{}
-	for name, x := range details {
-		if text := x.text(d); text != "" {
-			texts[name] = text
-		}
-	}
+	texts := d.AllTexts()
+	maps.DeleteFunc(texts, func(_, text string) bool { return text == "" })
 	return texts
 }
 

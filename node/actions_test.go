@@ -51,10 +51,10 @@ func TestFileAsText(t *testing.T) {
 			}
 		}
 		name := "other"
-		if _, err := a.ChangeDevice(ctx, "laptop", api.DeviceChange{Name: &name, Details: map[string]string{"expires": "x"}}); err == nil {
+		if _, err := a.ChangeDevice(ctx, "laptop", api.DeviceChange{Name: &name, Details: api.Details{Expires: new("x")}}); err == nil {
 			f.t.Error("a malformed detail was taken")
 		}
-		if d, err := a.ChangeDevice(ctx, "laptop", api.DeviceChange{Details: map[string]string{"note": "Ann's"}}); d.Note != "Ann's" {
+		if d, err := a.ChangeDevice(ctx, "laptop", api.DeviceChange{Details: api.Details{Note: new("Ann's")}}); *d.Note != "Ann's" {
 			f.t.Errorf("%+v, %v", d, err)
 		}
 	})
@@ -81,7 +81,7 @@ func TestRestoreDevice(t *testing.T) {
 		a, b, off, psk, mtu := f.gateways[0], f.last(), false, newPublicKey(), 1300
 		succeeds(b.ApplyConfig(ctx, api.ConfigApply{Config: api.Config{Devices: []api.ConfigDevice{{
 			Name: "router", Key: newPublicKey(), Enabled: &off, PresharedKey: &psk, Networks: branchNetworks(netip.MustParsePrefix("192.168.7.0/24")),
-			Addresses: []string{"100.64.7.7"}, Details: map[string]string{"note": "branch", "expires": "2040-01-01T00:00:00Z"},
+			Addresses: []string{"100.64.7.7"}, Details: api.Details{Note: new("branch"), Expires: new("2040-01-01T00:00:00Z")},
 		}}}}))
 		file := succeeds(b.RenewDeviceFile(ctx, "router", api.FileOptions{MTU: &mtu}))
 		was := succeeds(b.ShowDevice(ctx, "router"))

@@ -79,7 +79,7 @@ func TestBranch(t *testing.T) {
 		f.Internet.Down(netip.MustParseAddr("10.1.0.9"), true)
 		router := f.Device(9, "br1", f.last(), f.last(), speaksForLAN, onlyAnswers)
 		succeeds(f.last().ChangeDevice(f.t.Context(), "br1", api.DeviceChange{
-			Networks: branchNetworks(branchLANs...), Details: map[string]string{"call-at": "10.1.0.9:7"},
+			Networks: branchNetworks(branchLANs...), Details: api.Details{CallAt: new("10.1.0.9:7")},
 		}))
 		time.Sleep(time.Minute) // the calls that it gets unasked are over
 		f.Internet.Down(router.Addr, false)

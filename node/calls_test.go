@@ -36,7 +36,7 @@ func (f *fleet) changeDevices(change func([]api.ConfigDevice) []api.ConfigDevice
 func (f *fleet) setCalls(at, keepalive string) {
 	f.t.Helper()
 	f.changeDevices(func(all []api.ConfigDevice) []api.ConfigDevice {
-		all[0].Details = map[string]string{"call-at": at, "keepalive": keepalive}
+		all[0].Details = succeeds(api.DetailsOf(map[string]string{"call-at": at, "keepalive": keepalive}))
 		return all
 	})
 }
@@ -181,7 +181,7 @@ func TestCalls(t *testing.T) {
 				_, key := vpntest.NewKey()
 				all = append(all, api.ConfigDevice{
 					Name: fmt.Sprint("d", i), Key: cluster.KeyString(key),
-					Details: map[string]string{"call-at": fmt.Sprint("10.1.0.1:", i+1)},
+					Details: api.Details{CallAt: new(fmt.Sprint("10.1.0.1:", i+1))},
 				})
 			}
 			return all

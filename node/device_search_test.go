@@ -38,7 +38,7 @@ func TestSearchDevices(t *testing.T) {
 		f.search(a, api.DeviceQuery{}) // the index follows from here on
 		add := func(name string, details map[string]string) api.Device {
 			_, public := vpntest.NewKey()
-			e, err := a.AddDevice(ctx, api.NewDevice{Name: name, PublicKey: cluster.KeyString(public), Details: details})
+			e, err := a.AddDevice(ctx, api.NewDevice{Name: name, PublicKey: cluster.KeyString(public), Details: succeeds(api.DetailsOf(details))})
 			if err != nil {
 				f.t.Fatal(err)
 			}

@@ -14,7 +14,7 @@ import (
 // expireIn gives all devices an expiry, and returns it.
 func (f *fleet) expireIn(d time.Duration) time.Time {
 	at := time.Now().Add(d).Truncate(time.Second)
-	change := api.DetailChange{Details: map[string]string{"expires": at.Format(time.RFC3339)}}
+	change := api.DetailChange{Details: api.Details{Expires: new(at.Format(time.RFC3339))}}
 	for _, d := range f.devices {
 		change.Devices = append(change.Devices, d.Name)
 	}

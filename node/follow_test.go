@@ -103,7 +103,7 @@ func TestClientFollowsTheCluster(t *testing.T) {
 			})
 		})
 		config = c.after("a tag", time.Second, func() {
-			succeeds(g.ChangeDevice(ctx, d.Name, api.DeviceChange{Details: map[string]string{"tags": "kiosk"}}))
+			succeeds(g.ChangeDevice(ctx, d.Name, api.DeviceChange{Details: api.Details{Tags: []string{"kiosk"}}}))
 		})
 		if config.Preferred != "lb.example.org:1" || !slices.Equal(gatewayNamesOf(config, false), []string{"a", "vpn.example.org:51820"}) {
 			t.Errorf("preferred %q, gateways %v", config.Preferred, config.Gateways)

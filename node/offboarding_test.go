@@ -109,7 +109,7 @@ func TestDevicesEndWithTheirUser(t *testing.T) {
 
 		noError(t, a.RemoveUser(ctx, "anna"))
 		wantEnabled(t, "server", a)
-		_, err = a.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Details: map[string]string{"owner": ""}})
+		_, err = a.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Details: api.Details{Owner: new("")}})
 		noError(t, err)
 		_, err = a.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Enabled: new(true)})
 		noError(t, err)
@@ -271,7 +271,7 @@ func TestOwnerKeepsRestrictedDevices(t *testing.T) {
 	withAnna(t, func(t *testing.T, _ *nodetest.World, a, _ *nodetest.Gateway, l api.NewLogin) {
 		anna := api.WithCaller(t.Context(), l.Caller)
 		expires := func(d time.Duration) api.DeviceChange {
-			return api.DeviceChange{Details: map[string]string{"expires": time.Now().Add(d).Format(time.RFC3339)}}
+			return api.DeviceChange{Details: api.Details{Expires: new(time.Now().Add(d).Format(time.RFC3339))}}
 		}
 		for name, change := range map[string]api.DeviceChange{
 			"disabled": {Enabled: new(false)}, "expired": expires(time.Second), "expiring": expires(time.Hour),

@@ -16,7 +16,7 @@ func TestOperatorGainsNoRights(t *testing.T) {
 	withFleet(t, "tags, addresses and keys", 1, 0, func(f *fleet) {
 		g, admin := f.gateways[0], f.t.Context()
 		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator, Origin: "https://a"})
-		tags := func(list string) map[string]string { return map[string]string{"tags": list} }
+		tags := func(list string) api.Details { return api.Details{Tags: strings.Split(list, ",")} }
 		add := func(ctx context.Context, d api.NewDevice) (api.Enrolment, error) {
 			d.PublicKey = newPublicKey()
 			return g.AddDevice(ctx, d)
@@ -49,7 +49,7 @@ func TestOperatorGainsNoRights(t *testing.T) {
 			_, err := add(operator, api.NewDevice{Name: name, Details: tags(list)})
 			return err
 		}
-		batch := func(details map[string]string, addresses ...string) error {
+		batch := func(details api.Details, addresses ...string) error {
 			b := api.DeviceBatch{Details: details, Devices: []api.BatchDevice{{Name: "many", PublicKey: newPublicKey(), Addresses: addresses}}}
 			plan, err := g.PlanDevices(admin, b)
 			f.ok(err)
@@ -72,7 +72,7 @@ func TestOperatorGainsNoRights(t *testing.T) {
 			"add with a tag of a rule":  addTagged("mine", "other,admins"),
 			"add with a reserved tag":   addTagged("mine", "future"),
 			"add many with the tag":     batch(tags("admins")),
-			"add with a rule's address": batch(nil, "100.64.9.9"),
+			"add with a rule's address": batch(api.Details{}, "100.64.9.9"),
 			"set the tag":               change("plain", "admins"),
 			"add the tag to many":       g.SetDetails(operator, api.DetailChange{Devices: []string{"plain"}, Tag: []string{"admins"}}),
 			"set the tag for a moment": g.SetDetails(operator,
@@ -124,7 +124,7 @@ func TestInvitationOutlastsNoRight(t *testing.T) {
 		links := map[string]api.Link{}
 		for _, role := range []string{api.RoleOperator, api.RoleAdmin} {
 			maker := api.WithCaller(ctx, api.Caller{Name: role, Role: role, Origin: "https://a"})
-			links[role] = succeeds(g.CreateInvitation(maker, api.NewInvitation{Device: role, Details: map[string]string{"tags": "admins"}}))
+			links[role] = succeeds(g.CreateInvitation(maker, api.NewInvitation{Device: role, Details: api.Details{Tags: []string{"admins"}}}))
 		}
 		succeeds(g.ChangeSettings(ctx, map[string]string{"tag-roles": "admins=admin"}))
 		for role, link := range links {
@@ -143,7 +143,7 @@ func TestOperatorRevivesNoPrivilegedDevice(t *testing.T) {
 	withFleet(t, "restore, enable, expiry and owner", 1, 0, func(f *fleet) {
 		g, admin := f.gateways[0], f.t.Context()
 		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator, Origin: "https://a"})
-		details := func(name, value string) map[string]string { return map[string]string{name: value} }
+		details := func(name, value string) api.Details { return succeeds(api.DetailsOf(map[string]string{name: value})) }
 		var printer api.Enrolment
 		devices := []api.NewDevice{
 			{Name: "plain"},
@@ -170,7 +170,7 @@ func TestOperatorRevivesNoPrivilegedDevice(t *testing.T) {
 				_, err := g.ChangeDevice(operator, d.Name, c)
 				return err
 			}
-			restrictions := map[string]string{"expires": "2040-01-01T00:00:00Z", "owner": strings.Repeat("a", 32) + " anna"}
+			restrictions := api.Details{Expires: new("2040-01-01T00:00:00Z"), Owner: new(strings.Repeat("a", 32) + " anna")}
 			succeeds(g.ChangeDevice(admin, d.Name, api.DeviceChange{Details: restrictions}))
 			f.ok(change(api.DeviceChange{Enabled: new(true), Details: restrictions})) // changes nothing
 			f.ok(change(api.DeviceChange{Enabled: new(false), Details: details("expires", "2039-01-01T00:00:00Z")}))

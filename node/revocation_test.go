@@ -144,7 +144,7 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 		token, err := a.CreateAPIToken(ctx, api.NewAPIToken{Name: "ci", Role: api.RoleAdmin})
 		f.ok(err)
 		small.full.Store(true)
-		batch := api.DeviceBatch{Details: map[string]string{"note": strings.Repeat("n", 1000)}}
+		batch := api.DeviceBatch{Details: api.Details{Note: new(strings.Repeat("n", 1000))}}
 		for i := range 600 {
 			batch.Devices = append(batch.Devices, api.BatchDevice{Name: fmt.Sprint("n", i), PublicKey: newPublicKey()})
 		}

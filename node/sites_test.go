@@ -32,7 +32,7 @@ func (f *fleet) preferForAll(target string) {
 	f.t.Helper()
 	f.changeDevices(func(all []api.ConfigDevice) []api.ConfigDevice {
 		for i := range all {
-			all[i].Details = map[string]string{cluster.DetailTags: "branch"}
+			all[i].Details = api.Details{Tags: []string{"branch"}}
 		}
 		return all
 	})

@@ -220,14 +220,11 @@ type Device struct {
 	// Silent means that its gateway has a session with it, but has not heard it for longer than the keepalive of 25 s.
 	Silent bool `json:"silent,omitempty"`
 
-	Tags    []string   `json:"tags,omitempty"`
-	Owner   string     `json:"owner"` // name of the person who added it as their own; "": nobody
-	Note    string     `json:"note"`
+	// Details has no nil field but Tags. Owner and Expires hide its fields of these names.
+	Details
+	Owner   string     `json:"owner"`   // name of the person who added it as their own; "": nobody
 	Expires *time.Time `json:"expires"` // nil: never
 	Expired bool       `json:"expired"` // it is refused, even if it is enabled
-
-	CallAt    string `json:"call_at"`   // host:port at which it is called while it is not connected; "": nowhere
-	Keepalive int    `json:"keepalive"` // seconds of silence after which it is sent one; 0: never
 
 	File  *DeviceFile `json:"file"`  // nil: none was recorded
 	Reach *Reach      `json:"reach"` // nil: not connected
@@ -255,11 +252,11 @@ func ExpiryText(at time.Time) string { return at.Local().Format("2006-01-02 15:0
 
 // NewDevice describes a device to add.
 type NewDevice struct {
-	Name      string            `json:"name"`
-	PublicKey string            `json:"public_key"`         // base64; the client makes the key pair and keeps the private key
-	Details   map[string]string `json:"details,omitempty"`  // as in a ConfigDevice
-	Networks  []BranchNetwork   `json:"networks,omitempty"` // behind it; for administrators only
-	File      FileOptions       `json:"file,omitzero"`
+	Name      string `json:"name"`
+	PublicKey string `json:"public_key"` // base64; the client makes the key pair and keeps the private key
+	Details
+	Networks []BranchNetwork `json:"networks,omitempty"` // behind it; for administrators only
+	File     FileOptions     `json:"file,omitzero"`
 	// NoPresharedKey leaves out the preshared key that the gateway makes otherwise, for a client that takes none.
 	NoPresharedKey bool `json:"no_preshared_key,omitempty"`
 }
@@ -273,9 +270,9 @@ type NewKey struct {
 
 // DeviceChange changes the fields that are not nil.
 type DeviceChange struct {
-	Name    *string           `json:"name,omitempty"`
-	Enabled *bool             `json:"enabled,omitempty"`
-	Details map[string]string `json:"details,omitempty"` // as in a ConfigDevice
+	Name    *string `json:"name,omitempty"`
+	Enabled *bool   `json:"enabled,omitempty"`
+	Details
 	// Networks replaces those behind the device; an empty list clears them. It is for administrators only.
 	Networks []BranchNetwork `json:"networks,omitzero"`
 	// ResetClock makes all gateways forget the timestamps of the device's handshakes.

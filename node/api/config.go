@@ -27,16 +27,15 @@ type ConfigRules struct {
 
 // ConfigDevice is a device in a [Config].
 type ConfigDevice struct {
-	Name         string   `json:"name"`
-	Key          string   `json:"key"`
-	Addresses    []string `json:"addresses,omitempty"`     // none: keep them, or allocate new ones
-	Enabled      *bool    `json:"enabled"`                 // nil: true; with ConfigApply.Merge: keep it
-	PresharedKey *string  `json:"preshared_key,omitempty"` // nil: keep it; "": none
+	Name      string   `json:"name" toml:"name"`
+	Key       string   `json:"key" toml:"key"`
+	Addresses []string `json:"addresses,omitempty" toml:"addresses,omitempty"` // none: keep them, or allocate new ones
 	// Exact says that it has Addresses and no others, however many of each IP version they are.
-	Exact    bool            `json:"exact_addresses,omitempty"`
-	Networks []BranchNetwork `json:"networks,omitzero"` // behind it; nil: keep them
-	// Details are its further fields as text, such as "note", "tags" and "expires". One that is missing is kept; "": none.
-	Details map[string]string `json:"details,omitempty"`
+	Exact        bool            `json:"exact_addresses,omitempty" toml:"exact-addresses,omitempty"`
+	Networks     []BranchNetwork `json:"networks,omitzero" toml:"networks,omitzero"`             // behind it; nil: keep them
+	Enabled      *bool           `json:"enabled" toml:"enabled"`                                 // nil: true; with ConfigApply.Merge: keep it
+	PresharedKey *string         `json:"preshared_key,omitempty" toml:"preshared-key,omitempty"` // nil: keep it; "": none
+	Details
 }
 
 // ConfigApply is a wanted configuration.

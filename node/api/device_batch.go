@@ -18,11 +18,11 @@ const MaxBatch = 50_000
 
 // DeviceBatch is devices to add, and what they have in common.
 type DeviceBatch struct {
-	Devices         []BatchDevice     `json:"devices"`
-	Details         map[string]string `json:"details,omitempty"` // as in a ConfigDevice
-	File            FileOptions       `json:"file,omitzero"`
-	Texts           bool              `json:"texts,omitempty"`             // the plan is to have the files as text
-	NoPresharedKeys bool              `json:"no_preshared_keys,omitempty"` // as in a NewDevice
+	Devices []BatchDevice `json:"devices"`
+	Details
+	File            FileOptions `json:"file,omitzero"`
+	Texts           bool        `json:"texts,omitempty"`             // the plan is to have the files as text
+	NoPresharedKeys bool        `json:"no_preshared_keys,omitempty"` // as in a NewDevice
 	// Gateways is set by PlanDevices: a hash of the gateways and the cluster's key that the files name.
 	Gateways []byte `json:"gateways,omitempty"`
 }
@@ -54,11 +54,11 @@ func (p DevicePlan) Enrolment(i int) Enrolment {
 
 // DetailChange gives several devices the same details.
 type DetailChange struct {
-	Devices []string          `json:"devices"`         // refs, as for ShowDevice
-	Details map[string]string `json:"details"`         // as in a ConfigDevice
-	Tag     []string          `json:"tag,omitempty"`   // added to the tags that each has
-	Untag   []string          `json:"untag,omitempty"` // taken from them
-	Force   bool              `json:"force,omitempty"` // also if that locks the caller out
+	Devices []string `json:"devices"` // refs, as for ShowDevice
+	Details
+	Tag   []string `json:"tag,omitempty"`   // added to the tags that each has
+	Untag []string `json:"untag,omitempty"` // taken from them
+	Force bool     `json:"force,omitempty"` // also if that locks the caller out
 	// Networks is as in a DeviceChange, and for one device only.
 	Networks []BranchNetwork `json:"networks,omitzero"`
 }

@@ -83,9 +83,9 @@ var (
 
 // NewInvitation describes an invitation to create.
 type NewInvitation struct {
-	Device  string            `json:"device" arg:"NAME"`                                                                     // its name
-	Details map[string]string `json:"details,omitempty"`                                                                     // as in a ConfigDevice
-	TTL     int               `json:"ttl" flag:"ttl DURATION" help:"validity of the link; 1m to 720h (default 72h)" min:"1"` // seconds; 0: three days
+	Device string `json:"device" arg:"NAME"` // its name
+	Details
+	TTL int `json:"ttl" flag:"ttl DURATION" help:"validity of the link; 1m to 720h (default 72h)" min:"1"` // seconds; 0: three days
 }
 
 // Invitation is an invitation without its secret.

@@ -64,7 +64,7 @@ type configFile struct {
 	Settings map[string]any `toml:"settings"`
 	Networks []networkTable `toml:"network,omitempty"` // nil: unchanged
 	Rules    *rulesTable    `toml:"rules,omitempty"`   // nil: unchanged
-	Devices  []deviceTable  `toml:"device"`
+	Devices  []fileDevice   `toml:"device"`
 }
 
 // networkTable is an [api.NewNetwork].
@@ -76,35 +76,13 @@ type networkTable struct {
 	Routed   bool           `toml:"routed,omitempty"`
 }
 
-type deviceTable struct {
-	Name         string               `toml:"name"`
-	Key          string               `toml:"key"`
-	Addresses    []string             `toml:"addresses,omitempty"`
-	Exact        bool                 `toml:"exact-addresses,omitempty"`
-	Networks     *[]api.BranchNetwork `toml:"networks,omitempty"` // nil: unchanged
-	Enabled      *bool                `toml:"enabled"`            // nil: true, or with --merge unchanged
-	PresharedKey *string              `toml:"preshared-key,omitempty"`
-	Note         any                  `toml:"note,omitempty"`
-	Expires      any                  `toml:"expires,omitempty"`
-	CallAt       any                  `toml:"call-at,omitempty"`
-	Keepalive    any                  `toml:"keepalive,omitempty"`
-	Owner        any                  `toml:"owner,omitempty"`
-	Tags         any                  `toml:"tags,omitempty"`
+// fileDevice lets the expiry of a device be one of TOML's dates, which only a field of type any accepts.
+type fileDevice struct {
+	api.ConfigDevice
+	Expires any `toml:"expires,omitempty"`
 }
 
-// details returns the fields that hold [api.ConfigDevice.Details]. They take text, and TOML's numbers and dates.
-func (t *deviceTable) details() map[string]*any {
-	return map[string]*any{
-		"note":      &t.Note,
-		"expires":   &t.Expires,
-		"call-at":   &t.CallAt,
-		"keepalive": &t.Keepalive,
-		"owner":     &t.Owner,
-		"tags":      &t.Tags,
-	}
-}
-
-var configKeys = slices.Concat(slices.Sorted(maps.Keys(new(deviceTable).details())), ruleKeys,
+var configKeys = slices.Concat(slices.Sorted(maps.Keys(api.DetailFields)), ruleKeys,
 	[]string{"network", "prefixes", "via", "probe", "routed"},
 	[]string{"format", "settings", "device", "name", "key", "addresses", "exact-addresses", "networks", "enabled", "preshared-key"})
 
@@ -147,22 +125,14 @@ func toFile(cfg api.Config) configFile {
 		f.Networks = append(f.Networks, networkTable(n))
 	}
 	for _, d := range cfg.Devices {
-		t := deviceTable{Name: d.Name, Key: d.Key, Addresses: d.Addresses, Exact: d.Exact, Enabled: d.Enabled}
-		if len(d.Networks) > 0 {
-			t.Networks = &d.Networks
+		if d.PresharedKey != nil && *d.PresharedKey == "" {
+			d.PresharedKey = nil
 		}
-		if d.PresharedKey != nil && *d.PresharedKey != "" {
-			t.PresharedKey = d.PresharedKey
+		entry := fileDevice{ConfigDevice: d}
+		if entry.ConfigDevice.Expires = nil; d.Expires != nil {
+			entry.Expires = *d.Expires
 		}
-		for name, field := range t.details() {
-			if text, ok := d.Details[name]; ok {
-				*field = text
-			}
-		}
-		if tags := d.Details["tags"]; tags != "" {
-			t.Tags = strings.Split(tags, ",")
-		}
-		f.Devices = append(f.Devices, t)
+		f.Devices = append(f.Devices, entry)
 	}
 	return f
 }
@@ -197,47 +167,20 @@ func fromFile(b []byte, where string, settings []string) (cfg api.Config, err er
 	for _, t := range f.Networks {
 		cfg.Networks = append(cfg.Networks, api.NewNetwork(t))
 	}
-	for _, t := range f.Devices {
-		d := api.ConfigDevice{Name: t.Name, Key: t.Key, Addresses: t.Addresses, Exact: t.Exact, Enabled: t.Enabled, PresharedKey: t.PresharedKey}
-		if t.Networks != nil {
-			d.Networks = append([]api.BranchNetwork{}, *t.Networks...)
+	for _, d := range f.Devices {
+		switch at := d.Expires.(type) {
+		case nil:
+		case time.Time:
+			d.ConfigDevice.Expires = new(at.Format(time.RFC3339))
+		case string, fmt.Stringer:
+			d.ConfigDevice.Expires = new(fixedExpiry(fmt.Sprint(at), time.Local))
+		default:
+			return cfg, fmt.Errorf("%s: device %q: expires must be text in quotes", where, d.Name)
 		}
-		if d.Details, err = t.detailTexts(); err != nil {
-			return cfg, fmt.Errorf("%s: device %q: %w", where, t.Name, err)
-		}
-		cfg.Devices = append(cfg.Devices, d)
+		cfg.Devices = append(cfg.Devices, d.ConfigDevice)
 	}
 	cfg.Rules, err = f.Rules.rules(where)
 	return cfg, err
-}
-
-// detailTexts returns the details that a file gives for a device.
-func (t *deviceTable) detailTexts() (map[string]string, error) {
-	texts := map[string]string{}
-	for name, field := range t.details() {
-		switch v := (*field).(type) {
-		case nil:
-		case time.Time:
-			texts[name] = v.Format(time.RFC3339)
-		case string, int64, fmt.Stringer:
-			texts[name] = fmt.Sprint(v)
-		case []any:
-			if name != "tags" {
-				return nil, fmt.Errorf("%s must be text in quotes", name)
-			}
-			var tags []string
-			for _, tag := range v {
-				tags = append(tags, fmt.Sprint(tag))
-			}
-			texts[name] = strings.Join(tags, ",")
-		default:
-			return nil, fmt.Errorf("%s must be text in quotes", name)
-		}
-	}
-	if text, ok := texts["expires"]; ok {
-		texts["expires"] = fixedExpiry(text, time.Local)
-	}
-	return texts, nil
 }
 
 // applyFile has the gateway apply the file that is the command's argument.

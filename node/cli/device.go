@@ -119,7 +119,7 @@ func printDevices(w io.Writer, devices []api.Device, now time.Time) error {
 	for i := range devices {
 		d := &devices[i]
 		tagged, branches = tagged || len(d.Tags) > 0, branches || len(d.Networks) > 0
-		expiries, notes = expiries || d.Expires != nil, notes || d.Note != ""
+		expiries, notes = expiries || d.Expires != nil, notes || valueOf(d.Note) != ""
 	}
 	endRow := func(r table.Row, tags, networks, expires, note, id string) table.Row {
 		if tagged {
@@ -153,7 +153,7 @@ func printDevices(w io.Writer, devices []api.Device, now time.Time) error {
 			bytesText(d.RxBytes), bytesText(d.TxBytes),
 		}
 		rows = append(rows, endRow(row, dash(strings.Join(d.Tags, ",")), dash(text.Snip(api.JoinNetworks(d.Networks), maxNote, "…")),
-			expiryText(d), dash(text.Snip(d.Note, maxNote, "…")), d.ID))
+			expiryText(d), dash(text.Snip(valueOf(d.Note), maxNote, "…")), d.ID))
 	}
 	return printTable(w, header, rows)
 }

@@ -36,7 +36,7 @@ func deviceAddCommand() *cli.Command {
 		Name: "add", Usage: "add a device, or many, and make their WireGuard configurations", ArgsUsage: "NAME...",
 		Description: "The configuration of one device is printed. With several names, --file or --out they go into a directory.\n" +
 			"No file is overwritten, and if one name is refused, no device is added.\n" + expiresHelp,
-		Flags: slices.Concat(own, detailFlags, fileFlags(publicKeyFlag, noPresharedFlag), []cli.Flag{jsonFlag}), Action: deviceAdd,
+		Flags: slices.Concat(own, detailFlags("add"), fileFlags(publicKeyFlag, noPresharedFlag), []cli.Flag{jsonFlag}), Action: deviceAdd,
 	}
 }
 
@@ -65,7 +65,7 @@ func deviceAdd(c *cli.Context) (err error) {
 		return err
 	}
 	if c.IsSet("tag") {
-		b.Details["tags"] = strings.Join(c.StringSlice("tag"), ",")
+		b.Tags = c.StringSlice("tag")
 	}
 	if b.File, err = parseFileOptions(c); err != nil {
 		return err

@@ -3,6 +3,7 @@ package cli
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -18,16 +19,15 @@ const day = 24 * time.Hour
 const expiresHelp = "With --expires 2030-12-31 a device works through that day, until midnight in this host's time zone.\n" +
 	"90d and 12h count from now; 2030-12-31T18:00:00Z is that moment. `gatemesh status` warns 14 days before."
 
-// detailFlags are named as the keys of [api.ConfigDevice.Details].
-var detailFlags = []cli.Flag{
-	&cli.StringFlag{Name: "expires", Usage: "`WHEN` access ends: a date, a time, a span such as 90d, or never"},
-	&cli.StringFlag{Name: "note", Usage: "`TEXT` one line for administrators, such as the owner"},
-}
-
-// callFlags are the details that only `device set` takes: beside `device add` they would pass for lines of the file.
-var callFlags = []cli.Flag{
-	&cli.StringFlag{Name: "keepalive", Usage: "`SECONDS` of silence after which its gateway sends the device a keepalive; 0: never"},
-	&cli.StringFlag{Name: "call-at", Usage: "`HOST:PORT` at which the device is called while it is not connected; '': nowhere"},
+// detailFlags returns --expires and the flags of those [api.Details] whose tag "command" is one of scopes.
+func detailFlags(scopes ...string) []cli.Flag {
+	flags := []cli.Flag{&cli.StringFlag{Name: "expires", Usage: "`WHEN` access ends: a date, a time, a span such as 90d, or never"}}
+	for _, name := range slices.Sorted(maps.Keys(api.DetailFields)) {
+		if tag := api.DetailFields[name].Tag; slices.Contains(scopes, tag.Get("command")) {
+			flags = append(flags, &cli.StringFlag{Name: name, Usage: "`" + tag.Get("value") + "` " + tag.Get("help")})
+		}
+	}
+	return flags
 }
 
 var (
@@ -41,7 +41,7 @@ func deviceSetCommand() *cli.Command {
 		Name: "set", Usage: "change the tags, expiry, note or other details of devices", ArgsUsage: "NAME...",
 		Description: expiresHelp + "\nAn expired device that is renewed connects again with the file that it has.\n" +
 			"What is in that file, such as DNS and MTU, is changed by `gatemesh device file`.",
-		Flags:  slices.Concat([]cli.Flag{namesFlag, tagFlag, untagFlag, networksFlag}, detailFlags, callFlags, []cli.Flag{noOwnerFlag, lockOutFlag}),
+		Flags:  slices.Concat([]cli.Flag{namesFlag, tagFlag, untagFlag, networksFlag}, detailFlags("add", "set"), []cli.Flag{noOwnerFlag, lockOutFlag}),
 		Action: deviceSet,
 	}
 }
@@ -56,12 +56,12 @@ func deviceSet(c *cli.Context) error {
 		return err
 	}
 	if c.Bool(noOwnerFlag.Name) {
-		change.Details["owner"] = ""
+		change.Owner = new("")
 	}
 	if change.Networks, err = parseNetworks(c, len(devices)); err != nil {
 		return err
 	}
-	if len(change.Details)+len(change.Tag)+len(change.Untag) == 0 && change.Networks == nil {
+	if len(change.Texts())+len(change.Tag)+len(change.Untag) == 0 && change.Networks == nil {
 		return usagef("nothing to change: give a flag such as --expires or --note")
 	}
 	for _, d := range devices {
@@ -81,22 +81,22 @@ func deviceSet(c *cli.Context) error {
 	return nil
 }
 
-// parseDetails returns those of detailFlags and callFlags that were given.
-func parseDetails(c *cli.Context) (map[string]string, error) {
-	details := map[string]string{}
-	for _, f := range slices.Concat(detailFlags, callFlags) {
-		if name := f.Names()[0]; c.IsSet(name) {
-			details[name] = c.String(name)
+// parseDetails returns the details whose flags were given.
+func parseDetails(c *cli.Context) (api.Details, error) {
+	texts := map[string]string{}
+	for name := range api.DetailFields {
+		if c.IsSet(name) {
+			texts[name] = c.String(name)
 		}
 	}
-	if text, ok := details["expires"]; ok {
+	if text, ok := texts["expires"]; ok {
 		at, err := parseExpiry(text, time.Now())
 		if err != nil {
-			return nil, usagef("--expires %.40q: %v", text, err)
+			return api.Details{}, usagef("--expires %.40q: %v", text, err)
 		}
-		details["expires"] = at
+		texts["expires"] = at
 	}
-	return details, nil
+	return api.DetailsOf(texts)
 }
 
 // parseExpiry reads the flag --expires. It returns a time after now in RFC 3339, or "" for never.
@@ -136,8 +136,8 @@ func fixedExpiry(text string, zone *time.Location) string {
 }
 
 // tellExpiry says how --expires was understood.
-func tellExpiry(c *cli.Context, details map[string]string) {
-	if at, err := time.Parse(time.RFC3339, details["expires"]); err == nil {
+func tellExpiry(c *cli.Context, details api.Details) {
+	if at, err := time.Parse(time.RFC3339, details.Texts()["expires"]); err == nil {
 		fmt.Fprintf(c.App.ErrWriter, "Access ends at %s.\n", api.ExpiryText(at))
 	}
 }

@@ -18,8 +18,8 @@ func deviceText(d api.Device, now time.Time) string {
 	if d.Owner != "" {
 		row("belongs to", d.Owner)
 	}
-	if d.Note != "" {
-		row("note", d.Note)
+	if valueOf(d.Note) != "" {
+		row("note", *d.Note)
 	}
 	if len(d.Tags) > 0 {
 		row("tags", strings.Join(d.Tags, ", "))
@@ -44,11 +44,11 @@ func deviceText(d api.Device, now time.Time) string {
 	if d.Expired || slices.Contains(d.Problems, api.ExpiresSoon) {
 		row("", renewalHint(d))
 	}
-	if d.CallAt != "" {
-		row("call at", d.CallAt)
+	if valueOf(d.CallAt) != "" {
+		row("call at", *d.CallAt)
 	}
-	if d.Keepalive > 0 {
-		row("keepalive", fmt.Sprintf("%d s", d.Keepalive))
+	if valueOf(d.Keepalive) > 0 {
+		row("keepalive", fmt.Sprintf("%d s", *d.Keepalive))
 	}
 	row("gateway", dash(d.Gateway)+deviceMarks(d))
 	if p := d.Preference; p != nil {
@@ -83,6 +83,9 @@ func deviceText(d api.Device, now time.Time) string {
 	}
 	return b.String()
 }
+
+// valueOf returns what p points to, or the zero value if p is nil.
+func valueOf[T any](p *T) T { return *cmp.Or(p, new(T)) }
 
 func fileText(f *api.DeviceFile) string {
 	switch {

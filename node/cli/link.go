@@ -40,7 +40,7 @@ func invitationCommands() []*cli.Command {
 			Description: "The link needs no account. The device's private key is made in the browser that opens it.",
 			Flags:       []cli.Flag{&cli.StringFlag{Name: "note", Usage: "`TEXT` note of the device"}},
 		}, func(c *cli.Context, i *api.NewInvitation) error {
-			i.Details = map[string]string{"note": c.String("note")}
+			i.Details = api.Details{Note: new(c.String("note"))}
 			return nil
 		}, func(o *output, link api.Link) error {
 			return printLink(o, link, "Send this link to who has "+o.Args().First())

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"errors"
+	"fmt"
 	"reflect"
 	"slices"
 	"strings"
@@ -50,6 +51,7 @@ func FuzzConfigFile(f *testing.F) {
 	f.Add([]byte("format = 1\n[settings]\na = 1\nb = \"x\"\n[[device]]\nname = \"n\"\nkey = \"k\"\naddresses = [\"1.2.3.4\"]\nenabled = false\npreshared-key = \"p\"\n"))
 	f.Add([]byte("format = 1\n[[device]]\nnmae = 1\n"))
 	f.Add([]byte("format = 2"))
+	f.Add([]byte("format = 1\n[[device]]\nnote = ''\nexpires = 2030-01-02 03:04:05Z\nkeepalive = 0\ntags = []\n"))
 	known := []string{"a", "b"}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		cfg, err := fromFile(b, "FILE", known)
@@ -69,6 +71,27 @@ func FuzzConfigFile(f *testing.F) {
 			t.Fatalf("%+v became %+v: %v\n%s", cfg, back, err, again)
 		}
 	})
+}
+
+// An empty detail removes what the device has, so a value of the wrong type must not be read as one.
+func TestDetailsInFile(t *testing.T) {
+	for line, want := range map[string]string{
+		"":                               "map[]",
+		"tags = []\nnote = ''":           "map[note: tags:]",
+		"keepalive = 25":                 "map[keepalive:25]",
+		"expires = 'never'":              "map[expires:]",
+		"expires = 2030-01-02 03:04:05Z": "map[expires:2030-01-02T03:04:05Z]",
+		"expires = ['2030-01-02']":       "refused",
+		"expires = {}":                   "refused",
+	} {
+		got := "refused"
+		if cfg, err := fromFile([]byte("format = 1\n[[device]]\n"+line), "FILE", nil); err == nil {
+			got = fmt.Sprint(cfg.Devices[0].Texts())
+		}
+		if got != want {
+			t.Errorf("%q: %s, want %s", line, got, want)
+		}
+	}
 }
 
 func sameDevice(a, b api.ConfigDevice) bool {

@@ -41,7 +41,7 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 	}
 	out.Rules = rules
 	for _, d := range s.store.Devices() {
-		c := api.ConfigDevice{Name: d.Name, Key: cluster.KeyString(d.Key), Enabled: new(d.Enabled), Details: d.Texts()}
+		c := api.ConfigDevice{Name: d.Name, Key: cluster.KeyString(d.Key), Enabled: new(d.Enabled), Details: apiDetails(d.Texts())}
 		c.Exact, c.Networks = d.Exact, convertNetworks[api.BranchNetwork](d.Networks)
 		c.Addresses = addressTexts(d.Device)
 		if secrets {
@@ -227,7 +227,7 @@ func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
 		return d, api.Errorf(api.Invalid, "give the 44 characters that `wg pubkey` prints",
 			"device %q: its key is not a WireGuard public key", w.Name)
 	}
-	if d.Details, err = cluster.NormalDetails(w.Details); err != nil {
+	if d.Details, err = cluster.NormalDetails(w.Texts()); err != nil {
 		return d, fmt.Errorf("device %q: %w", w.Name, err)
 	}
 	for _, s := range w.Addresses {

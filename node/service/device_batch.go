@@ -88,7 +88,7 @@ func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.
 	if file.Endpoint == "" {
 		return nil, api.Errorf(api.Unavailable, "see `gatemesh gateway list`, or give --endpoint", "no gateway has a valid endpoint")
 	}
-	details, err := cluster.NormalDetails(b.Details)
+	details, err := cluster.NormalDetails(b.Details.Texts())
 	if err != nil {
 		return nil, deviceError("", err)
 	}
@@ -149,7 +149,7 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) error {
 	if c.Networks != nil && len(devices) != 1 {
 		return api.Errorf(api.Invalid, "name one device", "a network can be behind only one device")
 	}
-	change := cluster.DeviceChange{Details: c.Details, Tag: c.Tag, Untag: c.Untag, Networks: convertNetworks[cluster.BranchNetwork](c.Networks)}
+	change := cluster.DeviceChange{Details: c.Texts(), Tag: c.Tag, Untag: c.Untag, Networks: convertNetworks[cluster.BranchNetwork](c.Networks)}
 	err := s.changeDevices(ctx, devices, change, c.Force)
 	if errors.Is(err, cluster.ErrNotFound) {
 		return api.Errorf(api.NotFound, "it was removed meanwhile; repeat the command without it", "%v", err)

@@ -95,7 +95,7 @@ func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.Enrolment
 	if err != nil {
 		return api.Enrolment{}, err
 	}
-	if err := s.checkPrivileges(ctx, func(p privileges) error { return p.mayAssignDetails(d.Details) }); err != nil {
+	if err := s.checkPrivileges(ctx, func(p privileges) error { return p.mayAssignDetails(d.Texts()) }); err != nil {
 		return api.Enrolment{}, err
 	}
 	added, err := s.addDevice(ctx, key, d)
@@ -115,7 +115,7 @@ func (s *Service) addDevice(ctx context.Context, key cluster.Key, d api.NewDevic
 		return cluster.Device{}, err
 	}
 	var added cluster.Device
-	want := cluster.DesiredDevice{Name: d.Name, Key: key, Details: d.Details, Networks: networks, File: f}
+	want := cluster.DesiredDevice{Name: d.Name, Key: key, Details: d.Texts(), Networks: networks, File: f}
 	want.PresharedKey = newPresharedKey(d.NoPresharedKey)
 	err = s.addingDevices(ctx, []cluster.DesiredDevice{want}, func() (err error) {
 		added, err = s.store.AddDesiredDevice(once(ctx), want)
@@ -137,7 +137,7 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 	if errors.Is(err, cluster.ErrRepeated) && c.Name != nil { // it has its new name
 		d, err = s.store.FindDevice(*c.Name)
 	}
-	change := cluster.DeviceChange{Details: c.Details, Networks: convertNetworks[cluster.BranchNetwork](c.Networks), ResetClock: c.ResetClock}
+	change := cluster.DeviceChange{Details: c.Texts(), Networks: convertNetworks[cluster.BranchNetwork](c.Networks), ResetClock: c.ResetClock}
 	if c.Name != nil && *c.Name != d.Name {
 		change.Name = c.Name
 	}
@@ -225,8 +225,8 @@ func (s *Service) device(d cluster.Device, names map[cluster.GatewayID]string, s
 	}
 	out.RxBytes, out.TxBytes = v.RxBytes, v.TxBytes
 	out.Problems = append([]string{}, v.Problems...)
-	out.Note, out.Owner, out.Expired = d.Note, d.Owner, s.sessions.Expired(d)
-	out.CallAt, out.Keepalive, out.Tags = d.Endpoint, int(d.Keepalive), d.Tags.List()
+	out.Details = apiDetails(d.AllTexts())
+	out.Tags, out.Owner, out.Expired = d.Tags.List(), d.Owner, s.sessions.Expired(d)
 	if !d.Expires.IsZero() {
 		out.Expires = new(d.Expires)
 	}
@@ -269,4 +269,10 @@ func addressTexts(d cluster.Device) []string {
 		texts[i] = a.String()
 	}
 	return texts
+}
+
+// apiDetails converts texts of the store's details, which are valid.
+func apiDetails(texts map[string]string) api.Details {
+	d, _ := api.DetailsOf(texts)
+	return d
 }

@@ -43,7 +43,7 @@ func (s *Service) ListOwnDevices(ctx context.Context) (api.OwnDeviceList, error)
 	stats := s.sessions.Stats(ctx)
 	for _, d := range own.Devices {
 		shown := s.device(d, names, stats)
-		shown.Note = "" // the help desk's
+		shown.Note = new("") // the help desk's
 		list.Devices = append(list.Devices, shown)
 	}
 	return list, err
@@ -59,7 +59,7 @@ func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.
 		own, err := s.cfg.Access.OwnDevices(ctx)
 		if err == nil { // a rule may have come to name a tag since the invitation was made
 			inviter := api.WithCaller(ctx, api.Caller{Role: own.InviterRole})
-			err = s.checkPrivileges(inviter, func(p privileges) error { return p.mayAssignDetails(d.Details) })
+			err = s.checkPrivileges(inviter, func(p privileges) error { return p.mayAssignDetails(d.Texts()) })
 		}
 		if err == nil {
 			_, err = s.addDevice(ctx, key, d)
@@ -100,7 +100,7 @@ func (s *Service) RemoveOwnDevice(ctx context.Context, ref string) error {
 func (s *Service) CreateInvitation(ctx context.Context, i api.NewInvitation) (api.Link, error) {
 	origin, err := s.pageOrigin(ctx)
 	if err == nil {
-		err = s.checkPrivileges(ctx, func(p privileges) error { return p.mayAssignDetails(i.Details) })
+		err = s.checkPrivileges(ctx, func(p privileges) error { return p.mayAssignDetails(i.Texts()) })
 	}
 	if err != nil {
 		return api.Link{}, err

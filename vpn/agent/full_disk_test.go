@@ -38,7 +38,7 @@ func startOnSmallDisk(g *nodetest.Gateway) *atomic.Bool {
 
 // writeMuch makes more changes than a gateway with a full disk keeps in memory.
 func (w *world) writeMuch(at *nodetest.Gateway) {
-	batch := api.DeviceBatch{Details: map[string]string{"note": strings.Repeat("n", 1000)}}
+	batch := api.DeviceBatch{Details: api.Details{Note: new(strings.Repeat("n", 1000))}}
 	for i := range 600 {
 		var key [32]byte
 		_, _ = rand.Read(key[:]) // never fails
@@ -88,7 +88,7 @@ func TestSingleGatewayServesOnAFullDisk(t *testing.T) {
 		g := w.gateways[0]
 		w.restartOnSmallDisk(g).Store(true)
 		w.Wait("changes are refused", time.Minute, func() bool {
-			_, err := g.ChangeDevice(w.t.Context(), "laptop", api.DeviceChange{Details: map[string]string{"note": rand.Text()}})
+			_, err := g.ChangeDevice(w.t.Context(), "laptop", api.DeviceChange{Details: api.Details{Note: new(rand.Text())}})
 			return err != nil
 		})
 		w.connect()

@@ -271,7 +271,7 @@ func TestAPITokens(t *testing.T) {
 func (g gateway) addOwn(ctx context.Context, name string, i byte) error {
 	key := cluster.Key{i, 9}
 	return g.AddOwnDevice(ctx, api.NewOwnDevice{Name: name, PublicKey: cluster.KeyString(key)}, func(d api.NewDevice) error {
-		_, err := g.store.AddDeviceWithFile(ctx, d.Name, key, cluster.DeviceFile{}, d.Details)
+		_, err := g.store.AddDeviceWithFile(ctx, d.Name, key, cluster.DeviceFile{}, d.Texts())
 		return err
 	})
 }
@@ -320,7 +320,7 @@ func TestOwnDevices(t *testing.T) {
 func TestInvitation(t *testing.T) {
 	withGateway(t, func(t *testing.T, g gateway) {
 		invite := func(name string) api.LinkCode {
-			link, err := g.CreateInvitation(g.ctx, api.NewInvitation{Device: name, TTL: 60, Details: map[string]string{"note": "n"}}, "https://a")
+			link, err := g.CreateInvitation(g.ctx, api.NewInvitation{Device: name, TTL: 60, Details: api.Details{Note: new("n")}}, "https://a")
 			must(t, err)
 			return codeIn(link)
 		}

@@ -24,7 +24,7 @@ func (m *Manager) CreateInvitation(ctx context.Context, i api.NewInvitation, ori
 	if err != nil {
 		return api.Link{}, err
 	}
-	details, err := cluster.NormalDetails(i.Details)
+	details, err := cluster.NormalDetails(i.Texts())
 	if err != nil {
 		return api.Link{}, err
 	}

@@ -85,7 +85,7 @@ func (m *Manager) AddOwnDevice(ctx context.Context, want api.NewOwnDevice, add f
 	if d, err := m.store.FindDevice(name); err == nil && d.OwnerID != c.ID { // of a namesake, or made by the help desk
 		name += "_" + c.ID[:6]
 	}
-	owner := map[string]string{cluster.DetailOwner: c.ID + " " + c.Name}
+	owner := api.Details{Owner: new(c.ID + " " + c.Name)}
 	return add(api.NewDevice{Name: name, PublicKey: want.PublicKey, Details: owner})
 }
 
@@ -98,7 +98,11 @@ func (m *Manager) addInvited(ctx context.Context, key string, add func(api.NewDe
 	if i.Added != "" {
 		return api.Errorf(api.Forbidden, "ask who has sent it for another", "the invitation was for one device, and that was added")
 	}
-	if err := add(api.NewDevice{Name: i.Name, PublicKey: key, Details: i.Details}); err != nil {
+	details, err := api.DetailsOf(i.Details)
+	if err == nil {
+		err = add(api.NewDevice{Name: i.Name, PublicKey: key, Details: details})
+	}
+	if err != nil {
 		return err
 	}
 	return m.store.ChangeGrant(context.WithoutCancel(ctx), i.Kind, i.ID, func(s *cluster.GrantState) error { s.Added = key; return nil })

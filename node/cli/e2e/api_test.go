@@ -432,7 +432,7 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 		"DELETE /v1/api-tokens/{ref}":      {"robot", "", 200},
 		"POST /v1/backup/encrypted":        {"", `{"passphrase":` + password + `}`, 200},
 		"POST /v1/batch":                   {"", `{"devices":[` + device("unplanned") + `]}`, 400},
-		"PATCH /v1/batch":                  {"", `{"devices":["` + me + `-kept"],"details":{"note":"a note"}}`, 200},
+		"PATCH /v1/batch":                  {"", `{"devices":["` + me + `-kept"],"note":"a note"}`, 200},
 		"POST /v1/batch/plan":              {"", `{"devices":[` + device("planned") + `],"texts":true}`, 200},
 		"POST /v1/candidates":              {"", `{"address":"127.0.0.1:1"}`, 400},
 		"POST /v1/config":                  {"", `{"dry_run":true}`, 200},

@@ -67,7 +67,7 @@ const edit = (d: Device) =>
           label="Call at"
           name="call_at"
           placeholder="host:port"
-          defaultValue={d.call_at}
+          defaultValue={d.call_at ?? ""}
           hint="Where gateways call it while it is not connected."
         />
       </More>
@@ -86,16 +86,15 @@ const edit = (d: Device) =>
         }
         const changed = (Object.keys(was) as (keyof typeof was)[]).filter(f => f in v && v[f] != was[f])
         if (!changed.length) return close()
-        const { name, networks, ...details } = Object.fromEntries(
-          changed.map(f => [f.replace("_", "-"), f == "expires" ? endOfDay(v[f]) : f == "tags" ? listOf(v[f]).join() : v[f]]),
-        )
+        const parse: Record<string, (text: string) => unknown> = {
+          expires: endOfDay,
+          keepalive: Number,
+          tags: listOf,
+          networks: listOf,
+        }
+        const change = Object.fromEntries(changed.map(f => [f, (parse[f] ?? String)(v[f])]))
         const read = Object.fromEntries(changed.map(f => [f, d[f] ?? null]))
-        await call(
-          "changeDevice",
-          d.id,
-          { name, details, networks: networks == null ? undefined : listOf(networks) },
-          expecting(read, s),
-        )
+        await call("changeDevice", d.id, change, expecting(read, s))
         return `Saved ${v.name}.`
       },
     },
@@ -250,7 +249,7 @@ function Details({ device: d }: { device: Device }) {
                 "Endpoint in its file": d.file?.endpoint,
                 "Backup gateways": d.file && (names(d.file.backup_gateways) || "none"),
                 "Called at": d.call_at,
-                Keepalive: d.keepalive > 0 && `${d.keepalive} s`,
+                Keepalive: !!d.keepalive && `${d.keepalive} s`,
               }}
             />
           </Card>

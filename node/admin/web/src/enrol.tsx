@@ -32,7 +32,7 @@ export function useKeyPair() {
 
 export const DetailFields = ({ of }: { of?: Device }) => (
   <div class="pair">
-    <Field label="Note" name="note" defaultValue={of?.note} hint="Such as who uses it." />
+    <Field label="Note" name="note" defaultValue={of?.note ?? ""} hint="Such as who uses it." />
     <Field
       label="Last day of access"
       name="expires"
@@ -165,7 +165,7 @@ export function AddDevice() {
   const keyPair = useKeyPair()
   async function add(v: Values) {
     const { publicKey, privateKey } = await keyPair(v)
-    const device = { name: v.name, public_key: publicKey, details: detailsOf(v), file: fileOptionsOf(v) }
+    const device = { name: v.name, public_key: publicKey, ...detailsOf(v), file: fileOptionsOf(v) }
     show(<FileDialog enrolment={await call("addDevice", device)} privateKey={privateKey} />)
   }
   return (
@@ -247,7 +247,7 @@ export function AddDevices() {
     const named = namesIn(v.names),
       keys = await Promise.all(named.map(newKeyPair))
     const devices = named.map((d, i) => ({ ...d, public_key: keys[i].publicKey }))
-    const plan = await call("planDevices", { devices, details: detailsOf(v), file: fileOptionsOf(v), texts: true })
+    const plan = await call("planDevices", { devices, ...detailsOf(v), file: fileOptionsOf(v), texts: true })
     const files = zip(
       named.map(({ name }, i) => ({
         name: name.length > 15 ? `${name}/${fileName(name)}` : fileName(name), // short forms may be the same

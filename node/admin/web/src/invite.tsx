@@ -18,7 +18,7 @@ It works once, until ${moment(link.expires)}. You need the WireGuard app, from w
 
 export function Invite() {
   async function create(v: Values) {
-    const link = await call("createInvitation", { device: v.name, details: detailsOf(v), ttl: +v.ttl })
+    const link = await call("createInvitation", { device: v.name, ...detailsOf(v), ttl: +v.ttl })
     show(
       <Dialog title={"Invitation for " + v.name}>
         <p>

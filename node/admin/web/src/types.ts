@@ -251,11 +251,16 @@ export interface ConfigDevice {
   name: string
   key: string
   addresses?: Array<string> | null
-  enabled: boolean | null
-  preshared_key?: string | null
   exact_addresses?: boolean
   networks?: Array<string> | null
-  details?: Record<string, string> | null
+  enabled: boolean | null
+  preshared_key?: string | null
+  note?: string | null
+  expires?: string | null
+  call_at?: string | null
+  keepalive?: number | null
+  owner?: string | null
+  tags?: Array<string> | null
 }
 
 export interface ConfigRules {
@@ -301,7 +306,12 @@ export interface DNS {
 
 export interface DetailChange {
   devices: Array<string> | null
-  details: Record<string, string> | null
+  note?: string | null
+  expires?: string | null
+  call_at?: string | null
+  keepalive?: number | null
+  owner?: string | null
+  tags?: Array<string> | null
   tag?: Array<string> | null
   untag?: Array<string> | null
   force?: boolean
@@ -324,13 +334,13 @@ export interface Device {
   problems: Array<string> | null
   conflicts?: Array<string> | null
   silent?: boolean
+  note?: string | null
+  call_at?: string | null
+  keepalive?: number | null
   tags?: Array<string> | null
   owner: string
-  note: string
   expires: string | null
   expired: boolean
-  call_at: string
-  keepalive: number
   file: DeviceFile | null
   reach: Reach | null
   client?: DeviceClient | null
@@ -340,7 +350,12 @@ export interface Device {
 
 export interface DeviceBatch {
   devices: Array<BatchDevice> | null
-  details?: Record<string, string> | null
+  note?: string | null
+  expires?: string | null
+  call_at?: string | null
+  keepalive?: number | null
+  owner?: string | null
+  tags?: Array<string> | null
   file?: FileOptions
   texts?: boolean
   no_preshared_keys?: boolean
@@ -350,7 +365,12 @@ export interface DeviceBatch {
 export interface DeviceChange {
   name?: string | null
   enabled?: boolean | null
-  details?: Record<string, string> | null
+  note?: string | null
+  expires?: string | null
+  call_at?: string | null
+  keepalive?: number | null
+  owner?: string | null
+  tags?: Array<string> | null
   networks?: Array<string> | null
   reset_clock?: boolean
 }
@@ -837,7 +857,12 @@ export interface NewAPIToken {
 export interface NewDevice {
   name: string
   public_key: string
-  details?: Record<string, string> | null
+  note?: string | null
+  expires?: string | null
+  call_at?: string | null
+  keepalive?: number | null
+  owner?: string | null
+  tags?: Array<string> | null
   networks?: Array<string> | null
   file?: FileOptions
   no_preshared_key?: boolean
@@ -855,7 +880,12 @@ export interface NewEnrolKey {
 
 export interface NewInvitation {
   device: string
-  details?: Record<string, string> | null
+  note?: string | null
+  expires?: string | null
+  call_at?: string | null
+  keepalive?: number | null
+  owner?: string | null
+  tags?: Array<string> | null
   ttl: number
 }
 
