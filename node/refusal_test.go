@@ -1,0 +1,143 @@
+package node_test
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+)
+
+// twoParts is a request in two JSON objects. The fields of invalid are added to those of valid, or replace them.
+type twoParts struct {
+	op             fmt.Stringer
+	ref            string
+	valid, invalid string
+	// refusal is set if the valid part cannot be sent alone. It is a part of the message, to show which part was refused.
+	refusal string
+}
+
+// requestsInTwoParts returns requests for gateway a, which has no devices yet, in the order in which they must be sent.
+func requestsInTwoParts() []twoParts {
+	device := func(name string) string { return fmt.Sprintf(`{"name":%q,"public_key":%q}`, name, newPublicKey()) }
+	config := func(devices int) string { // a /29 has room for 5
+		var all []string
+		for i := range devices {
+			all = append(all, fmt.Sprintf(`{"name":"filed%d","key":%q}`, i, newPublicKey()))
+		}
+		return `{"merge":true,"config":{"networks":[{"name":"dmz","prefixes":["10.97.0.0/24"],"via":["a"]}],"settings":{"pool":"10.50.0.0/29"},
+			"rules":{"rules":[{"from":"filed0","to":"any:icmp"}]},"devices":[` + strings.Join(all, ",") + `]}}`
+	}
+	server := newOldServer(2, 51820).WireGuardServer
+	server.PrivateKey, server.Public = "", "old.example.org:51820"
+	ldap := `"ldap":{"url":"ldaps://10.9.9.9","bind_dn":"cn=a","bind_password":"b","base_dn":"dc=c","groups":{"*":"user"}}`
+	return []twoParts{
+		{api.ImportServer, "", `{"server":` + string(succeeds(json.Marshal(server))) + `}`, `{}`, "private"},
+		{api.AddDevice, "", device("one"), `{"keepalive":70000}`, ""},
+		{api.AddDevice, "", device("two"), `{"networks":["127.0.0.0/8"]}`, ""},
+		{api.ChangeDevice, "two", `{"networks":["10.30.0.0/16"]}`, `{"name":"one"}`, ""},
+		{api.ChangeDevice, "two", `{"name":"three","enabled":false}`, `{"call_at":"nowhere"}`, ""},
+		{api.SetDetails, "", `{"devices":["one"],"networks":["10.31.0.0/16"]}`, `{"keepalive":70000}`, ""},
+		{api.SetDetails, "", `{"devices":["one"],"note":"n","tag":["staff"]}`, `{"devices":["one","nobody"]}`, ""},
+		{api.RekeyDevice, "one", `{"public_key":"` + newPublicKey() + `"}`, `{"file":{"mtu":1}}`, ""},
+		{api.RenewDeviceFile, "one", `{"mtu":1280}`, `{"dns":"no such!"}`, ""},
+		{api.AddOwnDevice, "", device("laptop"), `{"name":"-"}`, ""},
+		{api.ApplyConfig, "", config(1), config(6), ""},
+		{api.AddNetwork, "", `{"name":"lan","prefixes":["10.99.0.0/24"],"via":["a"]}`, `{"probe":"10.1.1.1"}`, ""},
+		{api.ChangeNetwork, "lan", `{"prefixes":["10.99.0.0/16"]}`, `{"via":["nobody"]}`, ""},
+		{api.ChangeRules, "", `{"add":[{"from":"one","to":"any:icmp"}]}`, `{"remove":["0123456789"]}`, ""},
+		{api.ChangeSettings, "", `{"device-mtu":"1380"}`, `{"pool":"10.99.0.0/16"}`, ""},
+		{api.Prefer, "staff", `{"prefer":"a"}`, `{"prefer":"nobody"}`, ""},
+		{api.ChangeGateway, "b", `{"site":"berlin"}`, `{"name":"a"}`, ""},
+		{api.RotateKey, "gossip", `{"skip":["b"]}`, `{"skip":["b","nobody"]}`, ""},
+		{api.AddUser, "", `{"name":"ben","password":"a long password"}`, `{"role":"king"}`, ""},
+		{api.ChangeUser, "ben", `{"disabled":true}`, `{"role":"king"}`, ""},
+		{api.CreateAPIToken, "", `{"name":"robot","role":"viewer"}`, `{"ttl":-1}`, ""},
+		{api.CreateToken, "", `{"label":"next"}`, `{"address":["no such!"]}`, ""},
+		{api.CreateEnrolKey, "", `{"name":"fleet"}`, `{"tags":["No Tag"]}`, ""},
+		{api.CreateInvitation, "", `{"device":"guest"}`, `{"expires":"soon"}`, ""},
+		{api.SetDirectory, "", `{` + ldap + `}`, `{"oidc":{"issuer":"no URL"}}`, ""},
+		{api.ChangeAlertRule, "cpu", `{"threshold":80}`, `{"severity":"dire"}`, ""},
+		{api.AddReceiver, "", `{"name":"log","kind":"syslog","url":"udp://10.9.9.9:9"}`, `{"categories":["none"]}`, ""},
+		{api.AddSilence, "", `{"seconds":60}`, `{"rule":"none"}`, ""},
+		{api.SetTOTP, "", `{"password":"korrekt pferd","secret":"` + strings.Repeat("A", 32) + `"}`, `{"code":"no"}`, "code"},
+		{api.ChangeOwnPassword, "", `{"old":"korrekt pferd","new":"another password"}`, `{"new":"short"}`, ""},
+	}
+}
+
+// withoutTwoParts lists, by reason, the operations with a body that have no request in requestsInTwoParts.
+var withoutTwoParts = map[string][]fmt.Stringer{
+	"it changes no configuration": {
+		api.PlanDevices, api.InspectGateway, api.TestReceivers, api.TestDirectory, api.EncryptedBackup, api.ShowAdoptionCode, api.DrainGateway,
+	},
+	"it has one value, perhaps with force": {api.SetPolicy, api.SetRole, api.SetPassword, api.ResolveConflict, api.RetireKey, api.ResetGateway},
+	"it has only credentials":              {api.LogIn, api.LogInWithCode, api.RenewOwnRecoveryCodes, api.AddGateway, api.JoinCluster},
+	"it has one file, which is read to its end before the first write": {api.Restore, api.RestoreEncrypted},
+}
+
+// A request with a valid and an invalid part is refused and changes nothing. The valid part alone changes the store.
+func TestRefusedRequestsChangeNothing(t *testing.T) {
+	t.Parallel()
+	withAnna(t, func(t *testing.T, _ *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
+		store, _ := node.Inside(a.Node)
+		h := api.RemoteHandler(a.Service, func(ctx context.Context, _ api.Caller) context.Context { return ctx }, slog.New(slog.DiscardHandler))
+		covered := map[string]bool{}
+		send := func(c twoParts, parts ...string) (answer *httptest.ResponseRecorder, changed bool) {
+			fields := map[string]json.RawMessage{}
+			for _, part := range parts {
+				noError(t, json.Unmarshal([]byte(part), &fields))
+			}
+			method, path, _ := strings.Cut(strings.Replace(c.op.String(), "{ref}", c.ref, 1), " ")
+			r := httptest.NewRequest(method, "https://a"+path, bytes.NewReader(succeeds(json.Marshal(fields))))
+			r.Header.Set("Authorization", "Bearer "+l.Token)
+			r.Header.Set("Content-Type", "application/json")
+			time.Sleep(time.Second) // for what follows from the last request
+			synctest.Wait()
+			before, answer := store.Digest(), httptest.NewRecorder()
+			h.ServeHTTP(answer, r)
+			return answer, !bytes.Equal(before, store.Digest())
+		}
+		check := func(c twoParts) {
+			covered[c.op.String()] = true
+			answer, changed := send(c, c.valid, c.invalid)
+			if answer.Code == http.StatusOK || changed || !strings.Contains(answer.Body.String(), c.refusal) {
+				t.Errorf("%s with %.200s: changed: %v, %d %.300s", c.op, c.invalid, changed, answer.Code, answer.Body)
+			}
+			if c.refusal != "" {
+				return
+			}
+			if answer, changed = send(c, c.valid); answer.Code != http.StatusOK || !changed {
+				t.Errorf("%s with only %.200s: changed: %v, %d %.300s", c.op, c.valid, changed, answer.Code, answer.Body)
+			}
+		}
+		for _, c := range requestsInTwoParts() {
+			check(c)
+		}
+		batch := api.DeviceBatch{Devices: []api.BatchDevice{{Name: "first", PublicKey: newPublicKey()}, {Name: "second", PublicKey: newPublicKey()}}}
+		planned := string(succeeds(json.Marshal(succeeds(a.PlanDevices(t.Context(), batch)).Batch)))
+		check(twoParts{api.AddDevices, "", planned, strings.Replace(planned, `"second"`, `"one"`, 1), ""})
+		check(twoParts{api.EvictGateway, "b", `{}`, `{"since":"2999-01-01T00:00:00Z"}`, ""}) // last: it ends all logins
+		_ = b.Failure(time.Minute)
+
+		for _, op := range slices.Concat(slices.Collect(maps.Values(withoutTwoParts))...) {
+			covered[op.String()] = true
+		}
+		for _, op := range api.All {
+			if op.In != nil && !covered[op.String()] { // without a body a request has one part, the object that it names
+				t.Errorf("%s is neither in requestsInTwoParts nor in withoutTwoParts", op)
+			}
+		}
+	})
+}
