@@ -34,8 +34,8 @@ func (s *Store) Apply(ctx context.Context, c Change) error {
 	return s.claiming(ctx, c, func() error { return s.updateAll(ctx, steps) })
 }
 
-// step is the smallest part of a change: it is never split between transactions. It may run several times, so it must
-// have no effect outside the transaction.
+// step is the smallest part of a change: it is never split between transactions. It may run several times, also outside
+// the committer, so it must neither read the committer's state nor have an effect outside the transaction.
 type step func(*tx) error
 
 // stepsPerWrite is the number of steps with which a transaction of a split change is first tried.

@@ -89,12 +89,10 @@ func (v *Eviction) unseenAtEviction(c *cell) bool { return c.Seq > v.knownWrites
 // Unless since is zero, the other gateways that joined at or after that time are suspended, and so get no new key until a
 // member admits them again. If this gateway itself joined since then, it cannot tell, and all others are suspended.
 //
-// The given tokens are revoked with the eviction.
-//
 // The secrets of invalid keys are overwritten afterwards, since they may be too many for one transaction.
-func (s *Store) EvictAndRotateKeys(ctx context.Context, n GatewayID, since time.Time, revoke ...TokenID) error {
+func (s *Store) EvictAndRotateKeys(ctx context.Context, n GatewayID, since time.Time) error {
 	var ended []SharedKey
-	err := s.updateAll(ctx, revoking(revoke, func(t *tx) error {
+	err := s.update(ctx, func(t *tx) error {
 		done, err := s.evict(t, n, since)
 		if err != nil || !done {
 			return err
@@ -111,7 +109,7 @@ func (s *Store) EvictAndRotateKeys(ctx context.Context, n GatewayID, since time.
 		}
 		_, ended, err = s.replaceKeys(t, &v, &r, kinds...)
 		return err
-	}))
+	})
 	if err == nil {
 		s.deleteSecrets(ctx, ended)
 	}

@@ -231,6 +231,28 @@ func TestEvictFilled(t *testing.T) {
 	admittedAt(t, map[int]bool{0: true, 1: true, 2: false}, a, c.all[1])
 }
 
+// A gateway cannot prevent its eviction, or the revocation of its tokens, by filling a token.
+func TestEvictWithFilledToken(t *testing.T) {
+	c := newCrew(t, 3)
+	a, e := c.all[0], c.all[2]
+	token := must(e.MintToken(t.Context(), "join", "", 1, time.Now().Add(time.Hour), secretHash))
+	i := 0
+	for _, size := range []int{60 << 10, 1 << 10, 1} {
+		for err := error(nil); !errors.Is(err, ErrTooLarge); i++ {
+			check(t, err)
+			err = e.update(t.Context(), func(t *tx) error { return t.Put(tokenRef(token.ID), fmt.Sprint("x", i), make([]byte, size)) })
+		}
+	}
+	converge(t, c.all...)
+	check(t, a.EvictAndRotateKeys(t.Context(), memberNode(2), time.Time{}))
+	check(t, a.RevokeTokensOf(t.Context(), memberNode(2)))
+	converge(t, a, c.all[1])
+	admittedAt(t, map[int]bool{0: true, 1: true, 2: false}, a, c.all[1])
+	if !must(c.all[1].Token(token.ID)).Revoked {
+		t.Error("the token is not revoked")
+	}
+}
+
 // A gateway cannot create so many keys that deleting them needs too large a transaction.
 func TestEvictWithManyKeys(t *testing.T) {
 	c := newCrew(t, 3)

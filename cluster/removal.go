@@ -42,9 +42,9 @@ func (v *evictionEffects) addRemovals(s source, cells map[GatewayID][]cell) erro
 }
 
 // RemoveGateway ends the membership of another gateway for good, so that no member waits for it any more. It can still
-// be evicted. The given tokens are revoked with it. It returns an error that wraps ErrNotFound.
-func (s *Store) RemoveGateway(ctx context.Context, n GatewayID, revoke ...TokenID) error {
-	return s.updateAll(ctx, revoking(revoke, func(t *tx) error { return s.removeGateway(t, n) }))
+// be evicted. It returns an error that wraps ErrNotFound.
+func (s *Store) RemoveGateway(ctx context.Context, n GatewayID) error {
+	return s.update(ctx, func(t *tx) error { return s.removeGateway(t, n) })
 }
 
 func (s *Store) removeGateway(t *tx, n GatewayID) error {

@@ -11,6 +11,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"gatemesh/cluster/crdt"
 )
 
 // A join token has a limited number of uses in the whole cluster, even during a partition. So only its issuer grants
@@ -90,7 +92,7 @@ type wireMint struct {
 
 var tokenKind = declare(kind{
 	name: kindToken, audit: auditToken,
-	fields: []field{{name: fieldMint}, {name: fieldUsed + "*"}, {name: fieldRevoked, flags: revokes}},
+	fields: []field{{name: fieldMint}, {name: fieldUsed + "*"}, {name: fieldRevoked, flags: revokes | crdt.Unbounded}},
 })
 
 func tokenRef(id TokenID) ref { return tokenKind.ref(id[:]) }
@@ -237,14 +239,20 @@ func (t *tx) revokeToken(id TokenID) error {
 	return t.Write(tokenRef(id), cell{Field: fieldRevoked, Rank: 1})
 }
 
-// revoking returns first, followed by steps that revoke those of the tokens that still exist.
-func revoking(tokens []TokenID, first step) []step {
-	return append([]step{first}, stepsFor(tokens, func(t *tx, id TokenID) error {
-		if err := t.revokeToken(id); !errors.Is(err, ErrNotFound) {
+// RevokeTokensOf revokes all tokens that a gateway has issued, all or nothing as Apply does. Call it after the gateway's eviction
+// or removal has been committed: the gateway controls the number and the size of its tokens, which must not delay either.
+func (s *Store) RevokeTokensOf(ctx context.Context, issuer GatewayID) error {
+	tokens, err := s.Tokens()
+	if err != nil {
+		return err
+	}
+	tokens = filter(tokens, func(tok Token) bool { return tok.Issuer == issuer && !tok.Revoked })
+	return s.updateAll(ctx, stepsFor(tokens, func(t *tx, tok Token) error {
+		if err := t.revokeToken(tok.ID); !errors.Is(err, ErrNotFound) {
 			return err
 		}
 		return nil
-	})...)
+	}))
 }
 
 // DropToken deletes a token that was revoked or has expired; others must be revoked first. It returns an error that

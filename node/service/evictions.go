@@ -40,14 +40,13 @@ func (s *Service) EvictGateway(ctx context.Context, ref string, o api.EvictOptio
 		hint := "evict it at another gateway, or take it out here with `gatemesh gateway reset`"
 		return api.Eviction{}, api.Errorf(api.Invalid, hint, "%s is this gateway itself", g.Name)
 	}
-	tokens, err := s.tokensOf(g.Node)
-	if err != nil {
-		return api.Eviction{}, err
-	}
-	if err := s.store.EvictAndRotateKeys(ctx, g.Node, o.Since, tokens...); err != nil {
+	if err := s.store.EvictAndRotateKeys(ctx, g.Node, o.Since); err != nil {
 		return api.Eviction{}, gatewayError(ref, err)
 	}
 	s.log.Warn("gateway evicted", "gateway", g.Name, "id", g.Node)
+	if err := s.revokeTokensOf(ctx, g); err != nil {
+		return api.Eviction{}, err
+	}
 	v, _, err := s.store.Evicted(g.Node)
 	if err != nil {
 		return api.Eviction{}, err

@@ -1,9 +1,9 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 
 	"gatemesh/cluster"
@@ -17,15 +17,14 @@ func (s *Service) RemoveGateway(ctx context.Context, ref string) (api.RemovedGat
 		return api.RemovedGateway{}, api.Errorf(api.Unavailable, "try again in a moment", "this gateway does not know yet which others are alive")
 	}
 	g, err := s.findGone(ref)
-	tokens, err2 := s.tokensOf(g.Node)
-	if err = cmp.Or(err, err2); err == nil {
-		err = s.store.RemoveGateway(ctx, g.Node, tokens...)
+	if err == nil {
+		err = s.store.RemoveGateway(ctx, g.Node)
 	}
 	if err != nil {
 		return api.RemovedGateway{}, gatewayError(ref, err)
 	}
 	s.log.Info("gateway removed", "gateway", g.Name, "id", g.Node)
-	return api.RemovedGateway{Name: g.Name, ID: g.Node.String()}, nil
+	return api.RemovedGateway{Name: g.Name, ID: g.Node.String()}, s.revokeTokensOf(ctx, g)
 }
 
 // findGone finds a gateway that is not alive. Its replacement may run under the same name already.
@@ -52,13 +51,11 @@ func (s *Service) findGone(ref string) (cluster.Gateway, error) {
 		"%s is alive", g.Name)
 }
 
-// tokensOf returns the join tokens that a gateway has issued and that are not revoked.
-func (s *Service) tokensOf(issuer cluster.GatewayID) (ids []cluster.TokenID, err error) {
-	tokens, err := s.store.Tokens()
-	for _, t := range tokens {
-		if t.Issuer == issuer && !t.Revoked {
-			ids = append(ids, t.ID)
-		}
+// revokeTokensOf revokes the join tokens of a gateway that has just been evicted or removed. It continues if the caller
+// disconnects, because the request cannot be repeated.
+func (s *Service) revokeTokensOf(ctx context.Context, g cluster.Gateway) error {
+	if err := s.store.RevokeTokensOf(context.WithoutCancel(ctx), g.Node); err != nil {
+		return fmt.Errorf("%s is no longer a member, but its join tokens could not be revoked: %w", g.Name, err)
 	}
-	return ids, err
+	return nil
 }
