@@ -104,10 +104,12 @@ func (s *Store) dryRun(steps ...step) error {
 	})
 }
 
-// updateInParts writes steps in order, in several transactions. It prepares a transaction while earlier ones go to the
-// disk, but begins the last only when all others are durable: a change whose last step is visible is complete.
+// updateInParts writes steps in order, in several transactions. It prepares a transaction while earlier ones are being
+// committed, but begins the last only when all others are durable: a change whose last step is visible is complete.
 func (s *Store) updateInParts(ctx context.Context, steps []step) error {
-	pending, pendingCtx := errgroup.WithContext(ctx)
+	ctx, cancel := context.WithCancelCause(ctx) // not errgroup.WithContext: parts may follow the first Wait
+	defer cancel(nil)
+	var pending errgroup.Group
 	pending.SetLimit(4)
 	done, err := inParts(steps, func(part step, last bool) error {
 		if last {
@@ -118,13 +120,14 @@ func (s *Store) updateInParts(ctx context.Context, steps []step) error {
 		}
 		outcome := make(chan error, 2)
 		pending.Go(func() error {
-			err := s.update(pendingCtx, func(t *tx) error {
+			err := s.update(ctx, func(t *tx) error {
 				t.OnApplied(func() { outcome <- nil })
 				return part(t)
 			})
-			if outcome <- err; errors.Is(err, ErrTooLarge) {
-				return nil // inParts tries again
+			if outcome <- err; err == nil || errors.Is(err, ErrTooLarge) { // inParts retries a part that is too large
+				return nil
 			}
+			cancel(err)
 			return err
 		})
 		return <-outcome

@@ -1,6 +1,30 @@
 package cluster
 
-import "context"
+import (
+	"context"
+	"fmt"
+	"testing"
+)
+
+// The last part of a split change is halved like any other if it is too large.
+func TestLastPartIsSplit(t *testing.T) {
+	s := openReplica(t, 0)
+	var names []string
+	for i := range stepsPerWrite {
+		names = append(names, fmt.Sprint("large-", i))
+	}
+	check(t, s.updateAll(t.Context(), stepsFor(names, func(t *tx, name string) error {
+		return t.Put(settingRef(name), fieldValue, make([]byte, 4<<10))
+	})))
+	check(t, s.View(func(txn snapshot) error {
+		for _, name := range names {
+			if value, _, err := readSetting(txn, name); err != nil || len(value) != 4<<10 {
+				t.Errorf("%s has %d bytes: %v", name, len(value), err)
+			}
+		}
+		return nil
+	}))
+}
 
 // Shorthands for changes of one field.
 
