@@ -73,3 +73,25 @@ func TestEvictionRevokesTokensAfterwards(t *testing.T) {
 		_ = b.Failure(time.Minute)
 	})
 }
+
+// A configuration replaces a rule that is committed while the configuration waits for its turn.
+func TestConfigReplacesConcurrentRule(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 1)
+		a := w.Gateway(1, "a")
+		a.Start()
+		w.WaitReady(10*time.Second, a)
+		concurrent := api.RuleChange{Add: []api.NewRule{{From: "devices", To: "10.1.0.0/16"}}}
+		config := api.Config{Rules: &api.ConfigRules{Rules: []api.NewRule{{From: "devices", To: "10.2.0.0/16"}}}}
+		var changeErr, applyErr error
+		whileCommitsWait(t, a,
+			func() { _, changeErr = a.ChangeRules(t.Context(), concurrent) },
+			func() { _, applyErr = a.ApplyConfig(t.Context(), api.ConfigApply{Config: config, Remove: true}) })
+		noError(t, changeErr)
+		noError(t, applyErr)
+		if rules := succeeds(a.ListRules(t.Context())).Rules; len(rules) != 1 || rules[0].To != "10.2.0.0/16" {
+			t.Errorf("want only the rule of the configuration: %+v", rules)
+		}
+	})
+}

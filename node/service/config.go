@@ -90,6 +90,11 @@ func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (api.Confi
 			removed = append(removed, e.Old.Name)
 		}
 	}
+	unlock, err := s.lockRules(ctx) // before planning: the plan depends on which rules exist
+	if err != nil {
+		return out, err
+	}
+	defer unlock()
 	rules, err := s.planConfigRules(a, edits)
 	if err != nil {
 		return out, err
@@ -102,13 +107,11 @@ func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (api.Confi
 	if err := checkUnnamed(rules.rules, rules.rules.With(rules.change).Rules, networks.Remove...); err != nil && !a.Force && !a.DryRun {
 		return out, err
 	}
-	err = s.keepingExpectations(ctx, a.Force || a.DryRun, foreseeConfig(networks.NetworkEdits, edits, rules), func() error {
-		if a.DryRun {
-			return nil
-		}
+	err = s.checkExpectations(ctx, a.Force || a.DryRun, foreseeConfig(networks.NetworkEdits, edits, rules))
+	if err == nil && !a.DryRun {
 		change := cluster.Change{Networks: networks.NetworkEdits, Settings: settings, Devices: edits, Rules: rules.change}
-		return configError(s.store.Apply(ctx, change))
-	})
+		err = configError(s.store.Apply(ctx, change))
+	}
 	if err != nil {
 		return out, err
 	}
@@ -286,7 +289,7 @@ func configError(err error) error {
 	switch {
 	case errors.As(err, &exists):
 		return api.Errorf(api.Invalid, "names and keys are unique", "%s %s is in the file twice", exists.Field, exists.Value)
-	case errors.Is(err, cluster.ErrDevicesChanged):
+	case errors.Is(err, cluster.ErrDevicesChanged), errors.Is(err, cluster.ErrNotFound): // changed or removed since the plan
 		return api.Errorf(api.Unavailable, "look at `gatemesh config diff` and apply again", "%v", err)
 	}
 	return deviceError("", err)

@@ -90,12 +90,29 @@ func breachText(c *network.CompiledRules, verb string, broken []network.Breach) 
 func (s *Service) keepingExpectations(
 	ctx context.Context, force bool, foresee func(network.RuleState) network.RuleState, write func() error,
 ) error {
+	unlock, err := s.lockRules(ctx)
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	if err := s.checkExpectations(ctx, force, foresee); err != nil {
+		return err
+	}
+	return write()
+}
+
+// lockRules acquires s.ruling, unless ctx ends first.
+func (s *Service) lockRules(ctx context.Context) (unlock func(), err error) {
 	select {
 	case s.ruling <- struct{}{}:
-		defer func() { <-s.ruling }()
+		return func() { <-s.ruling }, nil
 	case <-ctx.Done():
-		return ctx.Err()
+		return nil, ctx.Err()
 	}
+}
+
+// checkExpectations is the check of keepingExpectations. The caller holds s.ruling until it has written the change.
+func (s *Service) checkExpectations(ctx context.Context, force bool, foresee func(network.RuleState) network.RuleState) error {
 	before, err := s.rules()
 	if err != nil {
 		return err
@@ -113,7 +130,7 @@ func (s *Service) keepingExpectations(
 			return api.Errorf(api.Invalid, hint, "this change would lock you out: you reach %s through the tunnel, from %s", caller.Local, caller.Address)
 		}
 	}
-	return write()
+	return nil
 }
 
 // newBreach returns an error if an expectation is broken after a change that was not before.
