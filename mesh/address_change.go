@@ -163,7 +163,7 @@ func (m *Mesh) changeAddr(to netip.AddrPort) error {
 	m.mu.Lock()
 	m.addr, m.gossipBoot = to, boot
 	m.mu.Unlock()
-	loop.Wake(m.addrChanged) // a restart is pending already and will use the new address
+	loop.Wake(m.addrChanged) // if a restart is already pending, it uses the new address
 	for _, l := range m.links() {
 		l.close(errAddrChanged)
 	}

@@ -77,6 +77,7 @@ func (k Message[T]) Send(s Sender, to GatewayID, message T) error {
 	if err != nil {
 		return err
 	}
+	defer wipe[T](payload)
 	return s.Send(to, string(k), payload)
 }
 
@@ -97,7 +98,8 @@ var payloadMode = must(cbor.DecOptions{
 
 // Decode decodes the payload of a [Method] or [Message]. A []byte is the payload itself, and struct{} ignores the
 // payload. Other types are CBOR with at most 8 levels, 16,384 elements in an array and 256 pairs in a map; unknown fields are
-// ignored. If *T has a method Valid() bool, that method must return true. The only error is ErrMalformed, with the zero value.
+// ignored. If *T has a method Valid() bool, that method must return true; it may also normalise its receiver. The only
+// error is ErrMalformed, with the zero value.
 func Decode[T any](payload []byte) (T, error) {
 	var v, zero T
 	switch p := any(&v).(type) {

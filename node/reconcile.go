@@ -30,7 +30,7 @@ type reconciler struct {
 	events     *service.Events
 	log        *slog.Logger
 
-	devices   *loop.Pending[cluster.Key] // its channel also signals instances
+	devices   *loop.Pending[cluster.Key] // devices.C is also signalled when instances is set
 	instances atomic.Bool                // members, their states or settings have changed
 }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"gatemesh/cluster"
@@ -63,7 +64,9 @@ func (s *Service) drainSelf(ctx context.Context, undo bool) (api.Drained, error)
 }
 
 func drainPeer(ctx context.Context, peers *mesh.Mesh, g cluster.Gateway, undo bool) (api.Drained, error) {
-	reply, err := kindDrain.Call(ctx, peers, mesh.GatewayID(g.Node), drainRequest{undo, cluster.ActorOf(ctx)})
+	by := cluster.ActorOf(ctx)
+	by.Name = strings.ToValidUTF8(by.Name, "\uFFFD") // CBOR requires UTF-8; an account name may be in any encoding
+	reply, err := kindDrain.Call(ctx, peers, mesh.GatewayID(g.Node), drainRequest{undo, by})
 	const look = "`gatemesh gateway list` shows whether it runs, and whether it is draining"
 	switch {
 	case errors.Is(err, mesh.ErrNotLinked):

@@ -20,11 +20,13 @@ const (
 )
 
 type keepaliveRequest struct {
-	Device cluster.Key `cbor:"1,keyasint"`
-	Route  rowRoute    `cbor:"2,keyasint"` // on which the sender receives from the device
+	Device []byte   `cbor:"1,keyasint"` // a cluster.Key; the decoder would pad or cut an array
+	Route  rowRoute `cbor:"2,keyasint"` // on which the sender receives from the device
 }
 
-func (r *keepaliveRequest) Valid() bool { return zoneless(r.Route.Endpoint, r.Route.Local) }
+func (r *keepaliveRequest) Valid() bool {
+	return len(r.Device) == len(cluster.Key{}) && zoneless(r.Route.Endpoint, r.Route.Local)
+}
 
 // Bounds of the packets that wait until a successor has answered.
 const (
@@ -167,7 +169,7 @@ func (m *Manager) onStillHeard(k cluster.Key) {
 	next, do := is.afterHeard(now.Sub(since), m.Has(Stopping) || proxy)
 	if do == askSuccessorToRetry {
 		at := m.engine.RouteOf(k)
-		request := keepaliveRequest{k, rowRoute{at.Addr, at.Local, at.Proxy}}
+		request := keepaliveRequest{k[:], rowRoute{at.Addr, at.Local, at.Proxy}}
 		_ = kindKeepaliveRequest.Send(m.mesh, mesh.GatewayID(to), request) // if it is lost, the device is heard again
 	} else if is == transferred && do == rehandshake {
 		m.transferFailed(k)
@@ -178,7 +180,7 @@ func (m *Manager) onStillHeard(k cluster.Key) {
 // onKeepaliveRequest sends a keepalive to a device that still sends to its previous gateway. If the device has moved
 // since the transfer, it is called at its new address.
 func (m *Manager) onKeepaliveRequest(from mesh.GatewayID, r keepaliveRequest) error {
-	k, at := r.Device, r.Route
+	k, at := cluster.Key(r.Device), r.Route
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.ownershipOf(k) != active {

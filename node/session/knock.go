@@ -2,6 +2,7 @@ package session
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"sync"
 	"time"
@@ -18,7 +19,7 @@ import (
 // chooses: the device's owner if it lives, otherwise the first in rank with an open path.
 
 // kindCall carries the key of a device that the receiver is to call.
-const kindCall mesh.Message[cluster.Key] = "call-device"
+const kindCall mesh.Message[[]byte] = "call-device"
 
 const (
 	knockWait    = 300 * time.Millisecond // for news of the device's ordinary handshake, and of its other paths
@@ -203,7 +204,7 @@ func (m *Manager) haveCalled(row placement.Session) {
 func (m *Manager) askToCall(caller cluster.GatewayID, k cluster.Key) {
 	if caller == m.self {
 		m.call(k, m.self)
-	} else if kindCall.Send(m.mesh, mesh.GatewayID(caller), k) == nil { // if not, the device knocks again
+	} else if kindCall.Send(m.mesh, mesh.GatewayID(caller), k[:]) == nil { // if not, the device knocks again
 		m.peers.countSteered(caller, m.now())
 	}
 }
@@ -245,8 +246,11 @@ func (m *Manager) callAtNextPath(own placement.Session) {
 	}
 }
 
-func (m *Manager) onCall(from mesh.GatewayID, k cluster.Key) error {
-	m.call(k, cluster.GatewayID(from))
+func (m *Manager) onCall(from mesh.GatewayID, key []byte) error {
+	if len(key) != len(cluster.Key{}) {
+		return errors.New("not a device")
+	}
+	m.call(cluster.Key(key), cluster.GatewayID(from))
 	return nil
 }
 

@@ -13,7 +13,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// Kind is the mesh call for a piece of a gateway's report. It carries a request in JSON. The answer has pieceSize bytes,
+// Kind is the mesh call for a piece of a gateway's report. It carries a Request. The answer has pieceSize bytes,
 // and fewer at the end.
 const Kind mesh.Method[Request, []byte] = "diagnostics"
 

@@ -44,7 +44,7 @@ type Mesh interface {
 	mesh.Caller
 }
 
-// History records, copies and answers. Create it with New, give Handlers and OnMeshEvent to the mesh, then call Attach and Run.
+// History records, copies and answers. Create it with New, connect it to the mesh with Handle and OnMeshEvent, then call Attach and Run.
 // A failing disk never ends Run: see Check.
 type History struct {
 	cfg     Config
