@@ -35,7 +35,7 @@ const (
 	DefaultDataplane = DataplaneAuto
 
 	DefaultForwarding = string(tun.ForwardAuto)
-	LetsEncrypt       = "letsencrypt" // of the command line; in a Config, an empty AdminACME
+	LetsEncrypt       = "letsencrypt" // default of --admin-acme; Config.AdminACME is then empty
 )
 
 // How the packets of devices leave the gateway.
@@ -148,7 +148,7 @@ type Config struct {
 // A Flag declares a flag of `gatemesh up`. The command line, the environment variable, the key in the configuration file, the
 // saved flags and the diagnostics all follow from it.
 type Flag struct {
-	Name    string // the environment variable is GATEMESH_NAME
+	Name    string // --mesh-public is also read from GATEMESH_MESH_PUBLIC
 	Field   any    // points into a Config
 	Options FlagOptions
 	Default string // if it is "none", that word leaves Field zero

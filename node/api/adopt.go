@@ -15,7 +15,7 @@ var (
 
 // AdoptionCodeQuery asks for the code.
 type AdoptionCodeQuery struct {
-	Renew bool `json:"renew" flag:"renew" help:"make a new code; the old one becomes void"` // make a new code; the old one becomes void
+	Renew bool `json:"renew" flag:"renew" help:"make a new code; the old one becomes void"`
 }
 
 // AdoptionCode is a gateway's code.

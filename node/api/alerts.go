@@ -34,7 +34,7 @@ var AlertCategories = []string{"cluster", "tunnels", "replication", "cpu", "disk
 
 // AlertQuery selects alerts.
 type AlertQuery struct {
-	All bool `query:"all" flag:"all" help:"also those that were solved in the last 30 days"` // also the solved ones, of 30 days at most
+	All bool `query:"all" flag:"all" help:"also those that were solved in the last 30 days"`
 }
 
 // ClusterAlert is one episode of a problem. All gateways know it by the same ID.
@@ -113,10 +113,10 @@ type NewReceiver struct {
 	User        string   `json:"user,omitempty" flag:"user NAME" help:"with which gateways log in"`
 	Secret      string   `json:"secret,omitempty"`                                                                                                                            // User's password; without a User the service's key, or a bearer token
 	CA          string   `json:"ca,omitempty" multiline:"true" flag:"ca PATH" help:"PEM file of the authority that has signed the server's certificate (default the host's)"` // PEM; "": those that the host trusts
-	Certificate string   `json:"certificate,omitempty" multiline:"true" flag:"cert PATH" help:"PEM file of a client certificate, if the server wants one"`                    // PEM, for a server that wants a client certificate
-	Key         string   `json:"key,omitempty" multiline:"true" flag:"key PATH" help:"PEM file of its private key"`                                                           // PEM, of Certificate
-	Framing     string   `json:"framing,omitempty" flag:"framing METHOD" help:"for syslog over TCP or TLS: octet-counting or newline (default octet-counting)"`               // of syslog over TCP or TLS: newline or octet-counting; "": the latter
-	From        string   `json:"from,omitempty" flag:"from ADDRESS" help:"sender of e-mail"`                                                                                  // of e-mail
+	Certificate string   `json:"certificate,omitempty" multiline:"true" flag:"cert PATH" help:"PEM file of a client certificate, if the server wants one"`
+	Key         string   `json:"key,omitempty" multiline:"true" flag:"key PATH" help:"PEM file of its private key"` // PEM, of Certificate
+	Framing     string   `json:"framing,omitempty" flag:"framing METHOD" help:"for syslog over TCP or TLS: octet-counting or newline (default octet-counting)"`
+	From        string   `json:"from,omitempty" flag:"from ADDRESS" help:"sender of e-mail"`
 	To          []string `json:"to,omitempty" flag:"to ADDRESSES" help:"its recipients, separated by commas"`
 	Categories  []string `json:"categories,omitempty"`                                                                                           // none: all
 	Severity    string   `json:"severity,omitempty" flag:"severity LEVEL" help:"the lowest that it gets: warning or critical (default warning)"` // the lowest that it gets; "": all

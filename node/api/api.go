@@ -22,7 +22,7 @@ var (
 // These operations manage devices. A ref is a name, a public key, or the unambiguous beginning of a public key.
 var (
 	// ListDevices returns a page of the devices that match.
-	ListDevices  = list[DeviceQuery, Device]("GET /v1/devices", staff, "List devices")
+	ListDevices  = list[DeviceQuery, Device]("GET /v1/devices", staff, "List devices", untimed)
 	ShowDevice   = op[None, Device]("GET /v1/devices/{ref}", staff, "Show a device")
 	AddDevice    = op[NewDevice, Enrolment]("POST /v1/devices", operators, "Add a device")
 	ChangeDevice = op[DeviceChange, Device]("PATCH /v1/devices/{ref}", operators, "Change a device", conditional)
@@ -187,8 +187,8 @@ type Trunk struct {
 
 // Drain starts or ends a drain.
 type Drain struct {
-	Undo    bool   `json:"undo" flag:"undo" help:"serve devices again"` // serve devices again
-	Gateway string `json:"gateway,omitempty" arg:"[GATEWAY]"`           // name or ID; "": the one that is asked
+	Undo    bool   `json:"undo" flag:"undo" help:"serve devices again"`
+	Gateway string `json:"gateway,omitempty" arg:"[GATEWAY]"` // name or ID; "": the one that is asked
 }
 
 // Drained is the result of a drain.

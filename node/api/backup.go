@@ -11,7 +11,7 @@ import (
 // These operations copy the cluster's configuration. A backup contains the cluster's secrets in the clear: the client must encrypt
 // it before writing it to a disk.
 var (
-	// Backup writes a consistent copy to w while the gateway keeps running. After an error the output is incomplete.
+	// Backup returns a consistent copy while the gateway keeps running. After an error the output is incomplete.
 	Backup = download[None]("GET /v1/backup", admins, "Get a backup, not encrypted", untimed)
 	// Restore merges a backup into the cluster. It refuses a damaged one, or one of another cluster, before it changes
 	// anything.

@@ -17,12 +17,12 @@ const MaxEnrolUses = 1_000_000
 
 // NewEnrolKey describes an enrol key to create. Zero values are the defaults.
 type NewEnrolKey struct {
-	Name      string   `json:"name,omitempty" flag:"name NAME" help:"of the key (default made of its id)"`                                                             // default: made of its ID
-	TTL       int      `json:"ttl,omitempty"`                                                                                                                          // seconds; default 30 days
-	Uses      int      `json:"uses,omitempty" flag:"uses N" help:"number of devices that may enrol" preset:"1" min:"1"`                                                // devices that may enrol; default 1
-	Tags      []string `json:"tags,omitempty" flag:"tag TAG" help:"of the devices; may be repeated" repeat:"true"`                                                     // of each device
-	Approve   bool     `json:"approve,omitempty" flag:"approve" help:"each device waits for 'gatemesh device approve'"`                                                // devices connect only after they have been enabled
-	Ephemeral bool     `json:"ephemeral,omitempty" flag:"ephemeral" help:"each device is removed 30 minutes after its last session"`                                   // devices are removed 30 minutes after their last session
+	Name      string   `json:"name,omitempty" flag:"name NAME" help:"of the key (default made of its id)"`
+	TTL       int      `json:"ttl,omitempty"`                                                                           // seconds; default 30 days
+	Uses      int      `json:"uses,omitempty" flag:"uses N" help:"number of devices that may enrol" preset:"1" min:"1"` // devices that may enrol; default 1
+	Tags      []string `json:"tags,omitempty" flag:"tag TAG" help:"of the devices; may be repeated" repeat:"true"`
+	Approve   bool     `json:"approve,omitempty" flag:"approve" help:"each device waits for 'gatemesh device approve'"`
+	Ephemeral bool     `json:"ephemeral,omitempty" flag:"ephemeral" help:"each device is removed 30 minutes after its last session"`
 	Addresses []string `json:"addresses,omitempty" flag:"address HOST:PORT" help:"another TCP address to enrol at, such as a balancer; may be repeated" repeat:"true"` // further HOST:PORT of the device port, such as a balancer's; tried first
 }
 

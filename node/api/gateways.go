@@ -32,7 +32,7 @@ type RemovedGateway struct {
 
 // GatewayChange changes the fields that are not nil.
 type GatewayChange struct {
-	Public   *string `json:"public,omitempty" flag:"public HOST:PORT" help:"address that devices connect to"` // host:port for devices
+	Public   *string `json:"public,omitempty" flag:"public HOST:PORT" help:"address that devices connect to"`
 	Name     *string `json:"name,omitempty" flag:"name NEWNAME" help:"new name"`
 	Capacity *int    `json:"capacity,omitempty" flag:"capacity N" help:"devices to serve at most"`
 	Site     *string `json:"site,omitempty" flag:"site SITE" help:"where it stands, or none" empty:"none"` // "": none
@@ -44,8 +44,8 @@ type GatewayChange struct {
 
 // RoleChange is the wanted role.
 type RoleChange struct {
-	Role  string `json:"role"`                                                                           // Active or Standby
-	Force bool   `json:"force" flag:"force" help:"ignore what prevents it; a warning says what that is"` // ignore what prevents it
+	Role  string `json:"role"` // Active or Standby
+	Force bool   `json:"force" flag:"force" help:"ignore what prevents it; a warning says what that is"`
 }
 
 // RoleChanged is the result.

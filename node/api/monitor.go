@@ -11,8 +11,8 @@ import (
 	"time"
 )
 
-// Monitor calls f with each event that this gateway sees from now on. It returns nil when ctx ends or the gateway
-// stops, else the error of f. If f is too slow, events are dropped and replaced by one of kind EventMissed.
+// Monitor streams each event that this gateway sees from now on, until the request ends or the gateway stops. If the
+// client is too slow, events are dropped and replaced by one of kind EventMissed.
 var Monitor = stream[Event]("GET /v1/events", viewers, "Follow events", beforeStart)
 
 // Kinds of an event.
@@ -94,7 +94,7 @@ func (o Stream[T]) Call(ctx context.Context, c *Client, f func(T) error) error {
 	}
 }
 
-// Watch calls f at once, after changes (at most four times a second), and at least every two seconds. It returns as
+// Watch streams a Change at once, after changes (at most four times a second), and at least every two seconds. It ends as
 // Monitor does.
 var Watch = stream[Change]("GET /v1/changes", staff, "Follow what changes", httpsOnly)
 

@@ -23,7 +23,7 @@ type NewNetwork struct {
 	Prefixes []netip.Prefix `json:"prefixes" arg:"PREFIXES"`
 	Via      []string       `json:"via" flag:"via GATEWAYS" help:"those that reach it, separated by commas"`                                                           // names or IDs of the gateways that reach it
 	Probe    string         `json:"probe,omitempty" flag:"probe ADDRESS[:PORT]" help:"a host in it that they ping, or connect to by TCP; none: no probe" empty:"none"` // an address in it for ICMP echo, or address:port for TCP; "": none
-	Routed   bool           `json:"routed" flag:"routed" help:"its hosts see the device's address; its router needs a route back"`                                     // packets keep the device's address, instead of being masqueraded
+	Routed   bool           `json:"routed" flag:"routed" help:"its hosts see the device's address; its router needs a route back"`
 }
 
 // Network is a named range of addresses behind gateways.

@@ -6,7 +6,7 @@ var ResetGateway = op[Reset, ResetDone]("POST /v1/reset", admins, "Take this gat
 
 // Reset is a request to leave the cluster.
 type Reset struct {
-	Force bool `json:"force" flag:"force" help:"reset it although other gateways are connected"` // reset although other gateways are connected
+	Force bool `json:"force" flag:"force" help:"reset it although other gateways are connected"`
 }
 
 // ResetDone is the result.

@@ -14,12 +14,12 @@ var (
 
 // NewToken describes a token to create. Zero values are the defaults.
 type NewToken struct {
-	TTL     int      `json:"ttl" flag:"ttl DURATION" help:"validity, for example 24h; 1m to 720h" preset:"1h" min:"1"`                                               // seconds; default an hour
-	Uses    int      `json:"uses" flag:"uses N" help:"number of gateways that may join with it" preset:"1" min:"1"`                                                  // gateways that may join with it; default 1
-	Host    string   `json:"host,omitempty" flag:"host PREFIX" help:"addresses that gateways may join from (default any)"`                                           // prefix of addresses that may use it; default any
-	Standby bool     `json:"standby,omitempty" flag:"standby" help:"gateways that join with it are standby"`                                                         // gateways that join with it are standby
-	Label   string   `json:"label,omitempty" flag:"label TEXT" help:"description"`                                                                                   // for people
-	Address []string `json:"address,omitempty" flag:"address HOST[:PORT]" help:"another address of this gateway for those that join; may be repeated" repeat:"true"` // further host[:port] of this gateway, for those that join
+	TTL     int      `json:"ttl" flag:"ttl DURATION" help:"validity, for example 24h; 1m to 720h" preset:"1h" min:"1"` // seconds; default an hour
+	Uses    int      `json:"uses" flag:"uses N" help:"number of gateways that may join with it" preset:"1" min:"1"`    // gateways that may join with it; default 1
+	Host    string   `json:"host,omitempty" flag:"host PREFIX" help:"addresses that gateways may join from (default any)"`
+	Standby bool     `json:"standby,omitempty" flag:"standby" help:"gateways that join with it are standby"`
+	Label   string   `json:"label,omitempty" flag:"label TEXT" help:"description"`
+	Address []string `json:"address,omitempty" flag:"address HOST[:PORT]" help:"another address of this gateway for those that join; may be repeated" repeat:"true"`
 }
 
 // States of a token.

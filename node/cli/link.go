@@ -16,6 +16,9 @@ func setupLinkCommand() *cli.Command {
 
 // printLink prints the link alone to standard output, and around it what a person needs to know.
 func printLink(o *output, link api.Link, what string) error {
+	if o.json != nil { // saves the request below
+		return nil
+	}
 	o.notef("%s; it works once, until %s:\n\n", what, localTime(link.Expires))
 	if err := o.printf("%s\n", link.URL); err != nil {
 		return err

@@ -170,9 +170,9 @@ func parseInt(f reflect.StructField, flag, text string) (int, error) {
 		err = usagef("%q is not a whole number", text)
 	}
 	if err != nil && flag != "" {
-		return 0, usagef("invalid value %q for --%s: %v", text, flag, err)
+		return 0, usagef("--%s: %v", flag, err)
 	}
-	if least, unlimited := strconv.Atoi(f.Tag.Get("min")); err == nil && unlimited == nil && n < least {
+	if least, minErr := strconv.Atoi(f.Tag.Get("min")); err == nil && minErr == nil && n < least {
 		return 0, usagef("invalid --%s %s; use %d%s or more", flag, text, least, unit)
 	}
 	return n, err
@@ -214,6 +214,9 @@ func toStdout[T any](write func(io.Writer, T) error) printer[T] {
 // asTable returns a printer of a list with one row for each item.
 func asTable[T any](head table.Row, row func(T) table.Row) printer[[]T] {
 	return func(o *output, all []T) error {
+		if o.json != nil { // a table of thousands of rows takes long
+			return nil
+		}
 		rows := make([]table.Row, len(all))
 		for i, x := range all {
 			rows[i] = row(x)
@@ -244,7 +247,7 @@ func callAndPrint[In, Out any](c *cli.Context, op api.Op[In, Out], ref string, i
 			return err
 		}
 		every, _ := c.Generic(watchName).(*interval)
-		if every == nil || every.d == 0 {
+		if every == nil || every.d == 0 || op.Method != http.MethodGet { // the flag may be a parent command's
 			return once(c.App.Writer, c.App.ErrWriter, printJSON)
 		}
 		return watch(c, every.d, func() error {

@@ -8,7 +8,6 @@ import (
 	"os"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/jedib0t/go-pretty/v6/table"
@@ -29,31 +28,40 @@ func printJSON(w io.Writer, v any) error {
 // printTable writes rows for people, in columns without lines. On a terminal that is too narrow for all columns the
 // last ones are left out.
 func printTable(w io.Writer, header table.Row, rows []table.Row) error {
-	width := terminalWidth(w)
-	for n := len(header); ; n-- {
-		text := renderTable(header, rows, n)
-		if width <= 0 || n <= fewColumns || text.width() <= width {
-			_, err := fmt.Fprintln(w, string(text))
-			return err
+	_, err := fmt.Fprintln(w, renderTable(header, rows, fittingColumns(header, rows, terminalWidth(w))))
+	return err
+}
+
+// fittingColumns returns how many columns renderTable can show within width; all of them if width is not positive.
+func fittingColumns(header table.Row, rows []table.Row, width int) int {
+	if width <= 0 {
+		return len(header)
+	}
+	needed := 0 // for columns 0 to i
+	for i := range header {
+		widest := text.LongestLineLen(fmt.Sprint(header[i]))
+		for _, r := range rows {
+			if i < len(r) {
+				widest = max(widest, text.LongestLineLen(fmt.Sprint(r[i])))
+			}
+		}
+		if needed += widest; i < len(header)-1 {
+			needed += len(columnGap)
+		}
+		if sign := min(1, len(header)-1-i); i >= fewColumns && needed+sign > width {
+			return i
 		}
 	}
+	return len(header)
 }
+
+const columnGap = "  "
 
 // fewColumns are never left out.
 const fewColumns = 3
 
-// renderedTable is a table as text.
-type renderedTable string
-
-func (d renderedTable) width() (most int) {
-	for l := range strings.Lines(string(d)) {
-		most = max(most, text.StringWidthWithoutEscSequences(strings.TrimRight(l, "\n")))
-	}
-	return most
-}
-
 // renderTable renders the first n columns, and a sign if there are more.
-func renderTable(header table.Row, rows []table.Row, n int) renderedTable {
+func renderTable(header table.Row, rows []table.Row, n int) string {
 	first := func(r table.Row) table.Row { return r }
 	if n < len(header) {
 		header = append(slices.Clone(header[:n]), "…")
@@ -61,7 +69,7 @@ func renderTable(header table.Row, rows []table.Row, n int) renderedTable {
 	}
 	t := table.NewWriter()
 	t.SetStyle(table.Style{
-		Box:     table.BoxStyle{PaddingRight: "  "},
+		Box:     table.BoxStyle{PaddingRight: columnGap},
 		Format:  table.FormatOptions{Header: text.FormatUpper},
 		Options: table.OptionsNoBordersAndSeparators,
 	})
@@ -70,7 +78,7 @@ func renderTable(header table.Row, rows []table.Row, n int) renderedTable {
 	for _, r := range rows {
 		t.AppendRow(first(r))
 	}
-	return renderedTable(t.Render())
+	return t.Render()
 }
 
 // tableBuffer collects a table for a terminal of a known width.

@@ -41,11 +41,6 @@ func upCommand() *cli.Command {
 // gatewayFlags returns the flags that [node.Config.Flags] declares, and the flags for logging.
 func gatewayFlags() (all []cli.Flag) {
 	for _, f := range new(node.Config).Flags() {
-		if f.Name == "admin" { // the help lists logging before the admin port
-			all = append(all,
-				&cli.StringFlag{Name: "log", Usage: "`FORMAT` text or json", Value: "text", EnvVars: env("LOG")},
-				&cli.BoolFlag{Name: "debug", Usage: "log debug messages", EnvVars: env("DEBUG")})
-		}
 		variable := env(strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_")))
 		if f.Has(node.FlagNoEnv) {
 			variable = nil
@@ -61,7 +56,9 @@ func gatewayFlags() (all []cli.Flag) {
 			all = append(all, &cli.StringFlag{Name: f.Name, Usage: f.Usage, Value: f.Default, EnvVars: variable})
 		}
 	}
-	return all
+	return append(all,
+		&cli.StringFlag{Name: "log", Usage: "`FORMAT` text or json", Value: "text", EnvVars: env("LOG")},
+		&cli.BoolFlag{Name: "debug", Usage: "log debug messages", EnvVars: env("DEBUG")})
 }
 
 func up(c *cli.Context) error {
@@ -168,6 +165,7 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 	if given.c.Command.Name == benchGateway {
 		cfg.MDNS = node.MDNSOff
 	}
+	// These values mean an empty field.
 	for field, zero := range map[*string]string{&cfg.Health: "off", &cfg.Admin: "off", &cfg.AdminACME: node.LetsEncrypt} {
 		if *field == zero {
 			*field = ""

@@ -17,7 +17,7 @@ const (
 var errInvitation = api.Errorf(api.Unauthenticated, "ask who has sent it for another",
 	"the invitation was used before, was revoked, or has expired")
 
-// CreateInvitation is that of [api.CreateInvitation], for the page at origin. It may return a *cluster.NameError or a
+// CreateInvitation implements [api.CreateInvitation] for the page at origin. It may return a *cluster.NameError or a
 // *cluster.DetailError.
 func (m *Manager) CreateInvitation(ctx context.Context, i api.NewInvitation, origin string) (api.Link, error) {
 	ttl, err := lifetime(i.TTL, 3*day, 30*day)

@@ -49,7 +49,7 @@ func (m *Manager) endSetupIfDone() (goesOn bool) {
 	return !s.expires.IsZero()
 }
 
-// SetupLink is that of [api.SetupLink], for the page at origin.
+// SetupLink implements [api.SetupLink] for the page at origin.
 func (m *Manager) SetupLink(ctx context.Context, origin string) (api.Link, error) {
 	if needed, err := m.needsSetup(); err != nil {
 		return api.Link{}, err
