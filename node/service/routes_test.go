@@ -1,8 +1,11 @@
 package service
 
 import (
+	"log/slog"
 	"net/http"
 	"net/http/httptest"
+	"regexp"
+	"slices"
 	"testing"
 
 	"gatemesh/node/api"
@@ -14,6 +17,35 @@ func TestEveryOperationIsServed(t *testing.T) {
 	for _, op := range api.All {
 		if _, pattern := mux.Handler(httptest.NewRequest(op.Method, op.Path, nil)); pattern != op.String() {
 			t.Errorf("nothing serves %s: add it to routes.go", op)
+		}
+	}
+}
+
+// Most methods panic before Start, so the router must refuse their operations. The control socket lacks exactly the
+// operations of the web page.
+func TestControlSocketBeforeStart(t *testing.T) {
+	served := []string{
+		"GET /v1/logins", "GET /v1/api-tokens", "GET /v1/invitations", "GET /v1/audit", "GET /v1/audit/verify",
+		"GET /v1/events", "GET /v1/diagnostics",
+	}
+	httpsOnly := regexp.MustCompile(`^/v1/(login|me|changes|backup/encrypted|restore/encrypted)(/|$)`)
+	s := new(Service)
+	s.waiting.Store(&api.Error{Code: api.Unavailable, Message: "not started"})
+	routerOnly := struct { // hides the methods that need a store
+		api.Service
+		api.Starter
+	}{s, s}
+	mux := api.Handler(routerOnly, slog.New(slog.DiscardHandler)).(*http.ServeMux)
+	for _, op := range api.All {
+		r, answer := httptest.NewRequest(op.Method, op.Path, nil), httptest.NewRecorder()
+		_, pattern := mux.Handler(r)
+		onSocket := pattern == op.String()
+		if onSocket == httpsOnly.MatchString(op.Path) {
+			t.Errorf("%s is on the control socket: %t", op, onSocket)
+		} else if onSocket && !slices.Contains(served, op.String()) {
+			if mux.ServeHTTP(answer, r); answer.Code != http.StatusServiceUnavailable {
+				t.Errorf("%s: %d %s", op, answer.Code, answer.Body)
+			}
 		}
 	}
 }
