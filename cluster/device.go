@@ -214,9 +214,26 @@ func (s *Store) findKeys(text string) (keys []Key, err error) {
 			return []Key{key}, nil
 		}
 	}
-	head, _ := base64.StdEncoding.DecodeString(text[:4]) // saves encoding nearly all keys
-	keys = s.DevicesWhere(func(d *DeviceRecord) bool {
-		return len(head) > 0 && bytes.HasPrefix(d.Key[:], head) && strings.HasPrefix(KeyString(d.Key), text)
+	whole := strings.TrimRight(text, "=")
+	head, err := base64.RawStdEncoding.DecodeString(whole[:len(whole)/4*4])
+	if err != nil || len(head) == 0 || len(head) > len(Key{}) {
+		return nil, nil // not the beginning of a key
+	}
+	kind := append([]byte{crdt.AtEntity}, crdt.RefOf(kindDevice, nil)...)
+	kind[len(kind)-1] = byte(len(Key{}))
+	err = s.View(func(txn snapshot) error {
+		it := txn.NewIterator(crdt.Prefixed(append(kind, head...)))
+		defer it.Close()
+		for it.Rewind(); it.Valid() && len(keys) < 16; it.Next() {
+			id := bytes.TrimPrefix(it.Item().Key(), kind)
+			if len(id) != len(Key{}) || !strings.HasPrefix(KeyString(Key(id)), text) {
+				continue
+			}
+			if _, err := s.DeviceRecord(Key(id)); err == nil {
+				keys = append(keys, Key(id))
+			}
+		}
+		return nil
 	})
-	return keys[:min(len(keys), 16)], nil
+	return keys, err
 }

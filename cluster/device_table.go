@@ -31,16 +31,17 @@ func compareRecords(a, b *DeviceRecord) int {
 	return compareKeys(a.Key, b.Key)
 }
 
-// deviceTable holds all devices in memory, about 600 bytes each. Every read of a device outside a transaction comes from
-// here. The committer updates it before the digest changes, and before subscribers or writers learn of a commit.
+// deviceTable holds all devices in memory, about 600 bytes each. It serves reads outside transactions, also after Close;
+// only FindDevice also reads the database, which may be one commit ahead. The committer updates the table before the digest
+// changes, and before subscribers or writers learn of a commit.
 type deviceTable struct {
-	files map[[3]string]*DeviceFile // by the cells that they are decoded from; only the committer uses it
+	files map[[3]string]*DeviceFile // cache keyed by the file, key-in-use and client cells; only the committer uses it
 
 	mu         sync.RWMutex // guards the fields below
 	byKey      map[Key]*DeviceRecord
 	received   map[Key]Received // see SaveTimestamps
 	defaultMTU int              // SettingDeviceMTU; 0: not set
-	changed    map[Key]bool     // since sorted was made; nil: sorted has to be made anew
+	changed    map[Key]bool     // keys changed since sorted was built; nil: rebuild it
 
 	sorting sync.Mutex      // guards sorted; taken before mu
 	sorted  []*DeviceRecord // never modified, only replaced
@@ -139,7 +140,7 @@ func (s *Store) keepsAddress(key Key, a netip.Addr) bool {
 	return owner == key
 }
 
-// sharedFile is fileOf that decodes equal files once. Most devices have one of a few.
+// sharedFile returns a device's file from the cache, and decodes it if it is missing. Most devices have one of a few files.
 func (x *deviceTable) sharedFile(e *entity) *DeviceFile {
 	cells := [3]string{string(e.Value(fieldFile)), string(e.Value(fieldKeyInUse)), string(e.Value(fieldClient))}
 	if x.files[cells] == nil {
@@ -166,7 +167,7 @@ func (x *deviceTable) record(key Key) (*DeviceRecord, error) {
 	return nil, fmt.Errorf("device %s: %w", KeyString(key), ErrNotFound)
 }
 
-// Device returns a copy of a device that the caller owns, or an error that wraps ErrNotFound.
+// Device returns a copy of a device that the caller owns, or an error that wraps ErrNotFound. It also answers after Close.
 func (s *Store) Device(key Key) (Device, error) {
 	record, err := s.DeviceRecord(key)
 	if err != nil {
@@ -184,13 +185,11 @@ func (s *Store) CountDevices() int {
 	return len(s.devices.byKey)
 }
 
-// DevicesWhere returns the keys of the devices that match, in no particular order. match must not call the store.
+// DevicesWhere returns the keys of the devices that match, in the order of Devices. It holds no lock while it calls match.
 func (s *Store) DevicesWhere(match func(*DeviceRecord) bool) (keys []Key) {
-	s.devices.mu.RLock()
-	defer s.devices.mu.RUnlock()
-	for key, d := range s.devices.byKey {
+	for _, d := range s.Devices() {
 		if match(d) {
-			keys = append(keys, key)
+			keys = append(keys, d.Key)
 		}
 	}
 	return keys

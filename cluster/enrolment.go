@@ -267,7 +267,7 @@ func nameLosers(r reader, name string) (losers []Key, err error) {
 	return losers, nil
 }
 
-// EnrolledDevices returns the keys of the devices that have enrolled themselves, some perhaps twice.
+// EnrolledDevices returns the keys of the devices that have enrolled themselves.
 func (s *Store) EnrolledDevices() []Key {
 	return s.DevicesWhere(func(d *DeviceRecord) bool { return d.Enrolment != Enrolment{} })
 }

@@ -22,7 +22,7 @@ type kind struct {
 
 	name   string
 	fields []field    // the first match counts; an undeclared field has no flags, and so is secret
-	flags  crdt.Flags // of all fields, declared or not: unaudited, unreviewed
+	flags  crdt.Flags // apply to every field, declared or not: unaudited, unreviewed
 
 	automatic bool // gateways write it without being asked, so it does not count for IsConfigured
 	silent    bool // subscribers are not notified
@@ -54,11 +54,11 @@ type field struct {
 
 // Flags of fields.
 const (
-	public     = crdt.FirstFreeFlag << iota // the audit log and conflicts show the value
-	revokes                                 // a change may take a right away, see MissingRevocations
-	unaudited                               // the audit log leaves out changes
-	unreviewed                              // WritesBy leaves out changes
-	keptOnRekey                             // a device keeps the value when it gets a new key
+	public      = crdt.FirstFreeFlag << iota // the audit log and conflicts show the value
+	revokes                                  // a change may take a right away, see MissingRevocations
+	unaudited                                // the audit log leaves out changes
+	unreviewed                               // WritesBy leaves out changes
+	keptOnRekey                              // a device keeps the value when it gets a new key
 
 	conflicts = crdt.ListConflicts // for what administrators set, not for what gateways report about themselves
 )

@@ -132,7 +132,7 @@ func (s *Store) EditPreferences(ctx context.Context, edit func(Preferences) Pref
 	return s.update(ctx, func(t *tx) error { return t.editPreferences(edit) })
 }
 
-// ChangeGateway is EditGateway after which the preferences that name the gateway follow a new name.
+// ChangeGateway edits a gateway and, if its name changes, updates the preferences that name it.
 func (s *Store) ChangeGateway(ctx context.Context, n GatewayID, edit func(*Gateway)) error {
 	return s.update(ctx, func(t *tx) error {
 		var was, is string

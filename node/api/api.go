@@ -220,7 +220,7 @@ type Device struct {
 	// Silent means that its gateway has a session with it, but has not heard it for longer than the keepalive of 25 s.
 	Silent bool `json:"silent,omitempty"`
 
-	// Details has no nil field but Tags. Owner and Expires hide its fields of these names.
+	// All fields of Details are set, except that Tags may be nil. Owner and Expires hide its fields of these names.
 	Details
 	Owner   string     `json:"owner"`   // name of the person who added it as their own; "": nobody
 	Expires *time.Time `json:"expires"` // nil: never

@@ -11,7 +11,7 @@ import (
 //
 // A field that is added here and to the table in cluster/device_details.go, under its TOML name, appears in the API, in the
 // configuration file and, with the tag "command", on the command line: "set" is `device set`, "add" is `device add` as well.
-// The tag "value" names the flag's argument. Its type is a pointer to a string or an int, or a list of strings.
+// The tag "value" names the flag's argument. The field's type is a pointer to a string or an int, or a list of strings.
 type Details struct {
 	Note      *string  `json:"note,omitzero" toml:"note,omitzero" command:"add" value:"TEXT" help:"one line for administrators, such as the owner"`
 	Expires   *string  `json:"expires,omitzero" toml:"expires,omitzero" help:"when access ends, in RFC 3339; '': never"`

@@ -96,7 +96,11 @@ func parseDetails(c *cli.Context) (api.Details, error) {
 		}
 		texts["expires"] = at
 	}
-	return api.DetailsOf(texts)
+	details, err := api.DetailsOf(texts)
+	if err != nil {
+		return details, usagef("%v", err)
+	}
+	return details, nil
 }
 
 // parseExpiry reads the flag --expires. It returns a time after now in RFC 3339, or "" for never.

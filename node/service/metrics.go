@@ -45,7 +45,7 @@ func (s *Service) scrape(ctx context.Context, q api.MetricsQuery) ([]byte, error
 	}
 	m, err := s.snapshot(r)
 	if err == nil && q.Devices {
-		m.Devices, err = s.deviceMetrics(r)
+		m.Devices = s.deviceMetrics(r)
 	}
 	if err != nil {
 		return nil, err
@@ -132,13 +132,13 @@ func distinctNames(gateways []cluster.Gateway) map[cluster.GatewayID]string {
 	return names
 }
 
-func (s *Service) deviceMetrics(r *Running) (all []metrics.Device, err error) {
+func (s *Service) deviceMetrics(r *Running) (all []metrics.Device) {
 	for _, d := range s.store.Devices() {
 		if session := r.Engine.Session(d.Key); session.Confirmed {
 			all = append(all, metrics.Device{Name: d.Name, Key: cluster.KeyString(d.Key), Session: session})
 		}
 	}
-	return all, err
+	return all
 }
 
 // loginCounts are the attempts to log in, by outcome.

@@ -225,7 +225,7 @@ func (m *Manager) isRenewed(k cluster.Key) bool {
 	return m.store.DeviceFile(k).Renewed
 }
 
-// CertainDependents is the first count of Dependents. Unlike the second it reads only the store's cached Access, of few devices.
+// CertainDependents is the first count of Dependents. Unlike the second it reads only the store's Access, of few devices.
 func (m *Manager) CertainDependents() (n int) {
 	candidates, now := m.servingCandidates(), m.store.Now()
 	for row := range m.table.Owned() {
