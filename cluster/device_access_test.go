@@ -28,7 +28,7 @@ func soundTable(t testing.TB, s *Store) {
 				t.Errorf("the table has %v with %v, the database %v with %v", got.Device, got.File, want, fileOf(e))
 			}
 			received := decodeReceived(must(txn.Get(timestampKey(got.Key))))
-			if c := e.Get(fieldClockReset); c != nil {
+			if c := must(crdt.ReadEntity(txn, deviceRef(got.Key))).Get(fieldClockReset); c != nil {
 				received = received.Max(Received{Reset: c.Rank})
 			}
 			if a := must(s.Access(got.Key)); a.Received != received {
@@ -114,4 +114,15 @@ func TestTimestampsFollowUncommittedWrites(t *testing.T) {
 			t.Errorf("written: %q", mine)
 		}
 	}
+}
+
+// A reset of a device's clock takes effect even if it comes from a gateway whose date is far ahead.
+func TestClockResetIsNotHeldBack(t *testing.T) {
+	fast, a, _, _, key := twoYears(t)
+	check(t, fast.ChangeDevices(t.Context(), []Key{key}, DeviceChange{ResetClock: true}))
+	pull(t, storeState{a}, storeState{fast})
+	if got, want := must(a.Access(key)).Received.Reset, must(fast.Access(key)).Received.Reset; got != want || want == 0 {
+		t.Errorf("reset %d, want %d", got, want)
+	}
+	soundTable(t, a)
 }

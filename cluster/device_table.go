@@ -51,13 +51,13 @@ type deviceTable struct {
 func (s *Store) loadDevices(txn snapshot) error {
 	x := &s.devices
 	x.byKey, x.received = map[Key]*DeviceRecord{}, map[Key]Received{}
-	note := func(r ref, shown *entity) {
-		changes := []crdt.ChangedEntity{{Ref: r, Shown: shown}}
+	note := func(r ref, stored, shown *entity) {
+		changes := []crdt.ChangedEntity{{Ref: r, Shown: shown, Stored: stored}}
 		s.updateDevices(nil, changes)
 		s.branches.follow(changes)
 	}
-	err := crdt.EachEntity(txn, []byte(crdt.KindPrefix(kindDevice)), func(r ref, e *entity) error { note(r, e); return nil })
-	err = cmp.Or(err, crdt.EachHeld(txn, func(r ref, _, shown *entity) { note(r, shown) }))
+	err := crdt.EachEntity(txn, []byte(crdt.KindPrefix(kindDevice)), func(r ref, e *entity) error { note(r, e, e); return nil })
+	err = cmp.Or(err, crdt.EachHeld(txn, note))
 	mtu, _, mtuErr := readSetting(txn, SettingDeviceMTU)
 	x.defaultMTU, _ = strconv.Atoi(string(mtu))
 
@@ -75,7 +75,7 @@ func (s *Store) updateDevices(writes crdt.Overlay, changes []crdt.ChangedEntity)
 	records, mtu := map[Key]*DeviceRecord{}, x.defaultMTU
 	for _, c := range changes {
 		if isDevice(c.Ref) {
-			records[Key(c.Ref.ID())] = s.newRecord(Key(c.Ref.ID()), c.Shown)
+			records[Key(c.Ref.ID())] = s.newRecord(Key(c.Ref.ID()), c.Shown, c.Stored)
 		} else if c.Ref == settingRef(SettingDeviceMTU) {
 			mtu, _ = strconv.Atoi(string(c.Shown.Value(fieldValue)))
 		}
@@ -111,12 +111,12 @@ func (x *deviceTable) noteTimestamp(at string, value []byte) {
 }
 
 // newRecord decodes a committed device. It returns nil for one that is deleted.
-func (s *Store) newRecord(key Key, e *entity) *DeviceRecord {
+func (s *Store) newRecord(key Key, e, stored *entity) *DeviceRecord {
 	if !e.Alive() {
 		return nil
 	}
 	d := &DeviceRecord{Device: claimedDevice(key, e), File: s.devices.sharedFile(e)}
-	if c := e.Get(fieldClockReset); c != nil {
+	if c := stored.Get(fieldClockReset); c != nil { // a reset counts even while it is held back
 		d.clockReset = c.Rank
 	}
 	d.Addresses = slices.DeleteFunc(d.Addresses, func(a netip.Addr) bool { return !s.keepsAddress(key, a) })

@@ -48,8 +48,9 @@ type group struct {
 
 // ChangedEntity is an entity as a transaction has left it for readers.
 type ChangedEntity struct {
-	Ref   Ref
-	Shown *Entity
+	Ref    Ref
+	Shown  *Entity
+	Stored *Entity // Shown and the cells that are held back
 }
 
 func newGroup() *group { return &group{writes: Overlay{}} }
@@ -122,7 +123,7 @@ func (p *pipeline) apply(r *request) {
 	}
 	g.push = g.push || r.local && len(t.refs) > 0 || t.seq > 0 // a merge may add conflicts
 	for at := range t.refs {
-		g.changes = append(g.changes, ChangedEntity{at, t.Shown(at)})
+		g.changes = append(g.changes, ChangedEntity{at, t.Shown(at), t.entities[at]})
 	}
 }
 
